@@ -68,6 +68,7 @@ type Disk struct {
 	raw      []byte // gabion.json as it was read
 	mode     Mode
 	reflink  bool
+	maxFile  int64 // see MaxFileSize
 	boot     block.UUID
 	process  block.UUID
 	log      *slog.Logger
@@ -322,7 +323,10 @@ func (d *Disk) probe() error {
 	if err != nil {
 		return err
 	}
-	err = clone.CloneRange(f, 0, int64(len(d.raw)))
+	d.maxFile = maxFileSize(clone)
+	if err = clone.Truncate(0); err == nil { // a partial block can only be cloned to a file's end
+		err = clone.CloneRange(f, 0, int64(len(d.raw)))
+	}
 	d.reflink = err == nil || errors.Is(err, block.ErrNoSpace)
 	_ = clone.Close()
 	return d.dir.Unlink(probeFile)
