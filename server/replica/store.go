@@ -59,6 +59,7 @@ type Report struct {
 	Problem             string // a sentence, if it is not online
 	Mode                string
 	Reflink             bool
+	MaxFileSize         int64 // bytes of the largest image file; 0: unknown
 	Incarnation         block.Incarnation
 	Unknown             []block.VolumeID         // volumes here that the metadata service does not know
 	Used                map[block.VolumeID]int64 // bytes that each volume takes; not to be changed
@@ -319,6 +320,7 @@ func (s *Store) Reports() []Report {
 			r.Online = true
 			r.Capacity, r.Available = sl.usage.Capacity, max(0, sl.usage.Available)
 			r.Full = r.Available < r.Capacity/100
+			r.MaxFileSize = sl.disk.MaxFileSize()
 			r.Mode, r.Reflink, r.Incarnation = sl.disk.Mode().String(), sl.disk.Reflink(), sl.disk.Incarnation()
 			r.TrimsWritten, r.Used = sl.disk.Counters().TrimsWritten, sl.used
 		}
