@@ -58,7 +58,7 @@ type Stream interface {
 	// again from then on.
 	Complete(r *Request)
 	// Close asks the stream to end: it stops reading at once and calls
-	// Device.Disconnect. It does not wait.
+	// Device.Disconnect. It does not wait. A Resumable stream may go on with another Device.
 	Close(reason error)
 	// Moved says that the volume was handed over, so that whatever is submitted
 	// comes back with ErrMoved. It may come late, and does not wait.
@@ -99,6 +99,8 @@ type Info struct {
 	ReadOnly       bool
 	MultiConn      bool // a flush on one connection covers all
 	Resends        bool // the client sends unanswered requests again elsewhere (the kernel): what Disconnect drops gets no reply
+
+	Served Served // the primary's answer to the stream's Attempt; zero if it checked none
 }
 
 // Device is an open volume as one stream uses it.

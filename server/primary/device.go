@@ -33,6 +33,9 @@ type device struct {
 func newDevice(v *volume, s block.Stream, n name) *device {
 	d := &device{v: v, stream: s, answer: make(chan error, 1), zero: make(chan struct{}, 1)}
 	d.conn = Conn{Stream: s, Epoch: n.epoch, Number: n.session, Tag: d}
+	if n.session == 0 {
+		d.conn.Attempt = block.NextAttempt(s)
+	}
 	d.buffer = d.runBuffer
 	return d
 }
@@ -48,6 +51,9 @@ func (d *device) Info() block.Info {
 // grown is for the next server to say: until then no request is too far out.
 func (c *Core) Info(cn *Conn) block.Info {
 	i := info(&c.info, cn.readOnly, cn.Number)
+	if cn.Attempt.Number > 0 {
+		i.Served = block.Served{CacheEpoch: cn.answeredIn, Generation: c.generation}
+	}
 	if c.handover == givenBack {
 		i.Size = block.MaxVolumeSize
 	}

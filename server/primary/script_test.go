@@ -154,6 +154,18 @@ func errorName(err error) string {
 	return strings.Join(names, "+")
 }
 
+// attemptOf is the attempt of a "connect". With a generation, the stream was served before.
+func attemptOf(args []string) (a block.Attempt) {
+	if has(args, "stream") {
+		a.Stream, a.Number = id(byte(number(args, "stream", 0))), uint64(number(args, "attempt", 1))
+	}
+	if has(args, "generation") {
+		a.Last.CacheEpoch = block.CacheEpoch(number(args, "epoch", 1))
+		a.Last.Generation = block.Generation(number(args, "generation", 0))
+	}
+	return a
+}
+
 func diskID(name string) block.DiskID { return block.DiskID{UUID: id(name[0])} }
 
 // disksOf are the disks of "A+B".
@@ -209,9 +221,10 @@ func (s *script) verb(verb string, args []string) {
 		return
 	case "go": // [kind]: answers what was on hold; [grow:A], [sync:A]: that of one disk, and the rest stays
 		s.letGo(args)
-	case "connect": // name [attachment=1] [epoch=1] [session=0]
+	case "connect": // name [attachment=1] [epoch=1] [session=0] [stream=N attempt=N [generation=N]]
 		cn := &Conn{Attachment: block.AttachmentID{UUID: id(byte(number(args, "attachment", 1)))},
 			Epoch: block.CacheEpoch(number(args, "epoch", 1)), Number: block.SessionNumber(number(args, "session", 0)), Tag: args[0]}
+		cn.Attempt = attemptOf(args)
 		s.conns[args[0]] = cn
 		s.core.Connect(cn)
 	case "disconnect":
@@ -618,6 +631,9 @@ func (s *script) answer(a Action) {
 		c.MapRead(m, err)
 	case Answer:
 		s.printf("answer %s: %s", a.Conn.Tag, errorName(a.Err))
+		if served := c.Info(a.Conn).Served; a.Err == nil && !served.IsZero() {
+			s.printf("served in epoch %d, generation %d", served.CacheEpoch, served.Generation)
+		}
 	case CloseConn:
 		s.printf("close %s: %s", a.Conn.Tag, errorName(a.Reason))
 	case Report:

@@ -1,6 +1,7 @@
 package primary
 
 import (
+	"cmp"
 	"crypto/subtle"
 	"fmt"
 	"slices"
@@ -14,9 +15,11 @@ type Conn struct {
 	Attachment block.AttachmentID
 	Epoch      block.CacheEpoch    // numbered sessions
 	Number     block.SessionNumber // 0: plain
+	Attempt    block.Attempt       // plain connections whose requests a server may resend
 	Tag        any                 // the driver's own
 
 	state           connState
+	answeredIn      block.CacheEpoch // 0 until it is answered
 	readOnly        bool
 	silent          bool // the stream needs no telling: it said so itself
 	running         int  // of its requests: in flight
@@ -76,8 +79,8 @@ func (c *Core) Authorize(digest [32]byte) (block.AttachmentID, bool) {
 	return id, found == 1
 }
 
-// Connect asks for a place in a session; Answer follows. A newer session ends
-// older ones at once and is answered when they are drained.
+// Connect asks for a place in a session; Answer follows. A newer session, or a newer attempt of a
+// stream, ends older ones at once and is answered when they are drained.
 func (c *Core) Connect(cn *Conn) {
 	if err := c.admit(cn); err != nil {
 		cn.state = connClosed
@@ -93,6 +96,7 @@ func (c *Core) Connect(cn *Conn) {
 			}
 		}
 	}
+	c.closeOlderAttempts(a, cn)
 	cn.in, cn.readOnly = a, a.readOnly
 	a.conns = append(a.conns, cn)
 }
@@ -111,6 +115,7 @@ func (c *Core) admit(cn *Conn) error {
 		if slices.ContainsFunc(a.conns, func(o *Conn) bool { return o.Number > 0 && o.state != connClosed }) {
 			return fmt.Errorf("%w: the volume is in use as a device on %s", block.ErrInUse, a.node)
 		}
+		return c.admitAttempt(a, cn)
 	case cn.Epoch < c.info.CacheEpoch:
 		return cacheLost(cn.Epoch, c.info.CacheEpoch)
 	case cn.Epoch > c.info.CacheEpoch:
@@ -171,7 +176,7 @@ func (c *Core) drained(cn *Conn) {
 }
 
 // settleSessions answers who need not wait any more: the volume serves, and
-// nothing of another session is in flight.
+// nothing of another session, or of an older attempt of the same stream, is in flight.
 func (c *Core) settleSessions() {
 	if !c.serving {
 		return
@@ -181,24 +186,35 @@ func (c *Core) settleSessions() {
 			if cn.state != connWaiting {
 				continue
 			}
-			others := slices.ContainsFunc(a.conns, func(o *Conn) bool { return o.state == connClosed && o.session() != cn.session() })
+			others := slices.ContainsFunc(a.conns, cn.waitsFor)
 			if !others && c.alone() { // what a primary says that was succeeded may be old: the size
-				cn.state = connOpen
+				cn.state, cn.answeredIn = connOpen, c.info.CacheEpoch
 				c.act(Answer{Conn: cn})
 			}
 		}
 	}
 }
 
-// raiseEpoch ends every session of before the cache epoch. A plain client
-// carries no epoch: it only loses its connection.
+// waitsFor reports whether o must be drained before cn is answered.
+func (cn *Conn) waitsFor(o *Conn) bool {
+	return o.state == connClosed && (o.session() != cn.session() || cn.sameStream(o))
+}
+
+// cacheEpoch is the one that the client relies on; 0 for a plain client that was never answered.
+func (cn *Conn) cacheEpoch() block.CacheEpoch {
+	if cn.Number > 0 {
+		return cn.Epoch
+	}
+	return cmp.Or(cn.answeredIn, cn.Attempt.Last.CacheEpoch)
+}
+
+// raiseEpoch closes every connection whose client relies on an earlier cache epoch.
 func (c *Core) raiseEpoch() {
 	for _, a := range c.attachments {
 		for _, cn := range slices.Clone(a.conns) {
-			if cn.Number == 0 && cn.state == connWaiting || cn.Number > 0 && cn.Epoch >= c.info.CacheEpoch {
-				continue
+			if epoch := cn.cacheEpoch(); epoch > 0 && epoch < c.info.CacheEpoch {
+				c.close(cn, cacheLost(epoch, c.info.CacheEpoch))
 			}
-			c.close(cn, cacheLost(cn.Epoch, c.info.CacheEpoch))
 		}
 	}
 }

@@ -1,0 +1,35 @@
+package block
+
+// Attempt identifies one opening of a volume for a plain client's connection. The server that holds
+// the connection opens the volume again when the primary fails, and resends unanswered requests.
+// See "Failover" in nbd/DESIGN.md. The zero Attempt stands for a connection that never resends.
+type Attempt struct {
+	Stream UUID   // random; the same in all attempts of one client connection
+	Number uint64 // rises with every attempt of the stream, from 1
+	Last   Served // of the latest attempt that was answered; zero if there is none
+}
+
+// Served is the state of a volume in which its primary answered an Attempt.
+type Served struct {
+	CacheEpoch CacheEpoch
+	Generation Generation
+}
+
+// IsZero reports whether no primary has answered.
+func (s Served) IsZero() bool { return s == Served{} }
+
+// Resumable is a Stream that can outlive its primary. If its Device reports a non-zero Info.Served,
+// the stream opens the volume again after a Close whose reason wraps ErrUnavailable, and resends
+// requests that were completed with ErrShutdown.
+type Resumable interface {
+	// NextAttempt returns the identity to open the volume with. It is called for each try.
+	NextAttempt() Attempt
+}
+
+// NextAttempt is the stream's next Attempt, or the zero one if the stream is not Resumable.
+func NextAttempt(s Stream) Attempt {
+	if r, ok := s.(Resumable); ok {
+		return r.NextAttempt()
+	}
+	return Attempt{}
+}
