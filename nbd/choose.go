@@ -40,10 +40,8 @@ func (n *negotiation) metaContext(id uint32, data []byte) error {
 	if err := checkName(name); err != nil {
 		return n.refuseErr(id, err)
 	}
-	if _, err := n.describe(string(name)); err != nil {
-		if kind, _ := refusalOf(err); kind != wire.RepErrShutdown { // for the moment: GO can wait, and the context is every export's
-			return n.refuseErr(id, err)
-		}
+	if err := n.checkExport(string(name)); err != nil {
+		return n.refuseErr(id, err)
 	}
 	chosen := len(queries) == 0 && !set
 	for _, q := range queries {
@@ -58,6 +56,20 @@ func (n *negotiation) metaContext(id uint32, data []byte) error {
 	}
 	n.appendReply(id, wire.RepMetaContext, append(binary.BigEndian.AppendUint32(nil, context), wire.Allocation...))
 	return n.ack(id)
+}
+
+// checkExport refuses a metadata context for a name that GO would refuse for good. Every export has
+// the same context, so an export that is only unavailable passes.
+func (n *negotiation) checkExport(name string) error {
+	if n.relayResumes() { // it must not wait for the metadata service if the volume is open here
+		return nil
+	}
+	if _, err := n.describe(name); err != nil {
+		if kind, _ := refusalOf(err); kind != wire.RepErrShutdown {
+			return err
+		}
+	}
+	return nil
 }
 
 // metaData takes the name and the queries out of the data of the metadata context options.

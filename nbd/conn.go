@@ -79,6 +79,7 @@ type conn struct {
 	moving    bool         // dev serves no more: see move.go
 	again     bool         // so does the one that came after it
 	waiting   []*request   // for the next one
+	failover  failover     // see failover.go
 	between   bool         // Submit runs, and what was read and is not in its batch is untouched
 	blocking  bool         // Submit said that it may wait: the role of reading can be taken
 	handOff   func()       // what it wants to be called then
@@ -182,9 +183,6 @@ func (c *conn) over() {
 	c.logEnd()
 	c.srv.gone(c)
 }
-
-// Close implements block.Stream.
-func (c *conn) Close(reason error) { c.abort(reason) }
 
 // end asks for an orderly end: finished requests are still answered. In the
 // handshake there are none.
@@ -314,7 +312,7 @@ func (c *conn) ReadBuffer(br *block.Request) error {
 // TryReadBuffer implements block.Stream.
 func (c *conn) TryReadBuffer(br *block.Request) bool {
 	r := c.own(br)
-	if r.Data != nil { // a Device may begin anew with a read, or another one after it
+	if r.Data != nil { // a Device may restart a read
 		return true
 	}
 	weight := buffer.SizeOf(r.Length)
@@ -426,8 +424,8 @@ func (c *conn) dropQueue() {
 	c.last = nil
 }
 
-// recycle takes back a request and what it held. Called with mu held.
-func (c *conn) recycle(r *request) {
+// releaseMemory takes back a request's buffers and budget. Called with mu held.
+func (c *conn) releaseMemory(r *request) {
 	if r.buf != nil {
 		c.srv.pools.Put(r.buf)
 	}
@@ -441,6 +439,12 @@ func (c *conn) recycle(r *request) {
 			c.replies.put(r.taken)
 		}
 	}
+	r.buf, r.arena, r.taken, r.Data = nil, nil, 0, nil
+}
+
+// recycle takes back a request and what it held. Called with mu held.
+func (c *conn) recycle(r *request) {
+	c.releaseMemory(r)
 	*r = request{}
 	if len(c.free) < maxSpare {
 		c.free = append(c.free, r)

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/pojntfx/go-nbd/pkg/protocol"
@@ -134,6 +135,11 @@ func (n *negotiation) appendInfo(id uint32, info block.Info) {
 	p = binary.BigEndian.AppendUint32(p, uint32(max(info.PreferredBlock, minBlock)))
 	p = binary.BigEndian.AppendUint32(p, block.MaxPayload)
 	n.appendReply(id, protocol.NEGOTIATION_TYPE_REPLY_INFO, p)
+
+	if n.relayed && !info.Served.IsZero() {
+		p = binary.BigEndian.AppendUint16(p[:0], relaywire.InfoServed)
+		n.appendReply(id, protocol.NEGOTIATION_TYPE_REPLY_INFO, relaywire.AppendServed(p, info.Served))
+	}
 }
 
 func (n *negotiation) transmissionFlags(info block.Info) uint16 {
@@ -188,6 +194,9 @@ func (n *negotiation) open(name string) error {
 	n.size = n.info.Size
 	n.observer, _ = dev.(Observer)
 	n.allocation = n.meta && n.metaName == name
+	if err := n.adopt(n.info.Served); err != nil {
+		return err
+	}
 	return n.why()
 }
 

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
@@ -113,6 +114,8 @@ func (n *negotiation) option() (open bool, err error) {
 		return false, errors.Join(n.ack(id), errAborted)
 	case wire.OptRelay:
 		err = n.relay(id, data)
+	case relaywire.OptNoResend:
+		err = n.noResend(id, data)
 	case wire.OptStartTLS:
 		err = n.refuse(id, protocol.NEGOTIATION_TYPE_REPLY_ERR_UNSUPPORTED, "this server does not offer TLS yet")
 	default:
@@ -146,7 +149,7 @@ func known() []uint32 {
 	return []uint32{
 		protocol.NEGOTIATION_ID_OPTION_ABORT, protocol.NEGOTIATION_ID_OPTION_LIST,
 		protocol.NEGOTIATION_ID_OPTION_INFO, protocol.NEGOTIATION_ID_OPTION_GO,
-		wire.OptStructuredReply, wire.OptListMetaContext, wire.OptSetMetaContext, wire.OptRelay,
+		wire.OptStructuredReply, wire.OptListMetaContext, wire.OptSetMetaContext, wire.OptRelay, relaywire.OptNoResend,
 	}
 }
 

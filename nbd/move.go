@@ -5,7 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
+	"log/slog"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/nbd/wire"
@@ -50,11 +53,15 @@ func (c *conn) release(n int) {
 func (c *conn) Moved() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !c.relayed || c.slot == 0 || c.reason != nil {
-		return
+	if c.relayed && c.slot != 0 && c.reason == nil {
+		c.notify(block.ErrMoved)
 	}
+}
+
+// notify sends a relay a reply to cookie 0, which no request has. Called with mu held.
+func (c *conn) notify(err error) {
 	r := c.srv.requests.Get().(*request)
-	r.Stream, r.command, r.Err = c, wire.CmdFlush, block.ErrMoved // whose reply is a simple one
+	r.Stream, r.command, r.Err = c, wire.CmdFlush, err // whose reply is a simple one
 	c.inflight++
 	c.queue(r)
 	c.wakeWriter()
@@ -70,23 +77,32 @@ func (c *conn) settled() block.Device {
 	return c.dev
 }
 
-// cameBack keeps a request that its Device did not begin because the volume
-// moved, and has the connection move. Called with mu held.
+// cameBack keeps a request that its Device did not finish because the volume moved or the primary
+// failed, and has the connection move. Called with mu held.
 func (c *conn) cameBack(r *request) bool {
 	switch {
-	case !errors.Is(r.Err, block.ErrMoved), c.relayed:
+	case c.relayed, !errors.Is(r.Err, block.ErrMoved) && !c.interrupted(r.Err):
 		return false
 	case c.reason != nil:
 		r.Err = errShutdown
 		return false
 	}
 	r.Err = nil
-	c.waiting, c.again = append(c.waiting, r), true
+	if r.Op == block.OpRead { // or the reply to another read could wait for this one's memory
+		c.releaseMemory(r)
+	}
+	c.waiting = append(c.waiting, r)
+	c.startMove()
+	return true
+}
+
+// startMove has the mover replace the present Device. Called with mu held.
+func (c *conn) startMove() {
+	c.again = true
 	if !c.moving {
 		c.moving = true
 		c.srv.running.Go(c.move)
 	}
-	return true
 }
 
 // setAside keeps what the reader has for the next Device. Called with mu held.
@@ -103,7 +119,7 @@ func (c *conn) move() {
 		c.leave()
 		dev, err := c.reopen()
 		if err != nil {
-			c.stop(fmt.Errorf("nbd: the volume moved and could not be opened anew: %w", err), true)
+			c.stop(fmt.Errorf("nbd: the volume could not be reopened after its primary changed or failed: %w", err), true)
 		}
 		moved = c.resume(dev)
 	}
@@ -124,24 +140,61 @@ func (c *conn) leave() {
 
 // reopen opens the export as the client did.
 func (c *conn) reopen() (block.Device, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), c.srv.cfg.MoveTimeout)
-	defer cancel()
-	c.srv.running.Go(func() {
-		select {
-		case <-c.ended:
-			cancel()
-		case <-ctx.Done():
-		}
-	})
-	dev, err := c.srv.cfg.Exports.Open(ctx, c.export, c)
+	c.mu.Lock()
+	f := c.failover
+	c.mu.Unlock()
+	timeout := c.srv.cfg.MoveTimeout
+	if f.resumable {
+		timeout = c.srv.cfg.FailoverTimeout
+	}
+	if f.cause != nil {
+		c.srv.noisy(slog.LevelInfo, "primary lost; the client waits while the volume is reopened", "volume_id", c.volume, "err", f.cause)
+	}
+	dev, err := c.openWhileConnected(timeout)
+	if errors.Is(err, block.ErrCacheLost) && !f.attempt.Last.IsZero() {
+		c.srv.noisy(slog.LevelWarn, "unflushed data was lost; the client's requests fail until it reconnects", "volume_id", c.volume, "err", err)
+		return failedDevice{c.info, block.ErrCacheLost}, nil
+	}
 	if err != nil {
 		return nil, err
 	}
 	if now := dev.Info(); now.ReadOnly != c.info.ReadOnly || now.Size < c.info.Size {
+		err = errChanged
+	} else {
+		err = c.adopt(now.Served)
+	}
+	if err != nil {
 		dev.Disconnect()
-		return nil, errChanged
+		return nil, err
 	}
 	return dev, nil
+}
+
+// openWhileConnected calls Exports.Open, and cancels it when the connection ends.
+func (c *conn) openWhileConnected(timeout time.Duration) (block.Device, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	var watch sync.WaitGroup
+	watch.Go(func() {
+		poll := time.NewTicker(patience)
+		defer poll.Stop()
+		for opening := true; opening; {
+			select {
+			case <-c.ended:
+				cancel()
+			case <-ctx.Done():
+				opening = false
+			case <-poll.C:
+			}
+			// A reader that waits for memory does not see a hang-up. The last check follows Open, so
+			// that nothing is resent for a client that may have gone on elsewhere.
+			if hungUp(uintptr(c.link.fd)) {
+				c.stop(io.EOF, false)
+			}
+		}
+	})
+	defer watch.Wait()
+	defer cancel()
+	return c.srv.cfg.Exports.Open(ctx, c.export, c)
 }
 
 // resume submits what waits to the next Device, in the order in which it was

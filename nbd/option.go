@@ -10,7 +10,9 @@ import (
 	"net/netip"
 	"unicode/utf8"
 
+	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/wire"
+	"github.com/gabion-storage/gabion/server/block"
 	"github.com/pojntfx/go-nbd/pkg/protocol"
 	"golang.org/x/sys/unix"
 )
@@ -71,21 +73,35 @@ func (n *negotiation) refuseErr(id uint32, err error) error {
 		return why
 	}
 	kind, text := refusalOf(err)
+	if errors.Is(err, block.ErrUnavailable) && n.relayResumes() {
+		kind = wire.RepErrShutdown // the relay retries, also where a new client is told to go elsewhere
+	}
 	return n.refuse(id, kind, text)
 }
 
 // relay takes note that another server passes this session on, and for whom.
 func (n *negotiation) relay(id uint32, data []byte) error {
-	if len(data) > 0 {
-		ip, err := netip.ParseAddr(string(data))
-		if err != nil {
-			return n.refuse(id, wire.RepErrInvalid, "the address of the client's host is not one")
-		}
+	attempt, ip, err := relaywire.ParseOption(data)
+	if err != nil {
+		return n.refuse(id, wire.RepErrInvalid, err.Error())
+	}
+	if ip.IsValid() {
 		n.client = net.TCPAddrFromAddrPort(netip.AddrPortFrom(ip, 0))
 	}
 	n.mu.Lock()
-	n.relayed = true
+	n.relayed, n.failover.attempt = true, attempt
 	n.payloads.pool, n.replies.pool = &n.srv.relayed.payloads, &n.srv.relayed.replies
+	n.mu.Unlock()
+	return n.ack(id)
+}
+
+// noResend notes that the client fails over by itself, so this server must not resend for it.
+func (n *negotiation) noResend(id uint32, data []byte) error {
+	if len(data) != 0 {
+		return n.refuse(id, wire.RepErrInvalid, "NO_RESEND takes no data")
+	}
+	n.mu.Lock()
+	n.failover.declined = true
 	n.mu.Unlock()
 	return n.ack(id)
 }

@@ -32,6 +32,7 @@ type Config struct {
 	HandshakeTimeout time.Duration // of the client's part of a handshake, default 10 s
 	OpenTimeout      time.Duration // of one call of Exports, default 30 s
 	MoveTimeout      time.Duration // of opening an export anew that moved, default 10 s
+	FailoverTimeout  time.Duration // replaces MoveTimeout for a resumable stream, default 10 min
 	StallTimeout     time.Duration // without a byte of a waiting reply being taken, and of sending the rest of a request, default 60 s
 
 	ConnectionBytes int64 // in flight per connection and direction, default 128 MiB, at least block.MaxPayload
@@ -58,6 +59,7 @@ func (c *Config) defaults() error {
 	c.HandshakeTimeout = cmp.Or(c.HandshakeTimeout, 10*time.Second)
 	c.OpenTimeout = cmp.Or(c.OpenTimeout, 30*time.Second)
 	c.MoveTimeout = cmp.Or(c.MoveTimeout, 10*time.Second)
+	c.FailoverTimeout = cmp.Or(c.FailoverTimeout, 10*time.Minute)
 	c.StallTimeout = cmp.Or(c.StallTimeout, 60*time.Second)
 	c.ConnectionBytes = cmp.Or(c.ConnectionBytes, 128<<20)
 	c.ServerBytes = cmp.Or(c.ServerBytes, 512<<20)
@@ -66,7 +68,7 @@ func (c *Config) defaults() error {
 			block.ErrInvalid, block.MaxPayload, 4*block.MaxPayload)
 	}
 	if min(c.MaxConnections, c.MaxHandshakes, c.MaxRequests) < 1 ||
-		min(c.HandshakeTimeout, c.OpenTimeout, c.MoveTimeout, c.StallTimeout) < 0 {
+		min(c.HandshakeTimeout, c.OpenTimeout, c.MoveTimeout, c.FailoverTimeout, c.StallTimeout) < 0 {
 		return fmt.Errorf("nbd: %w: a limit of Config is negative", block.ErrInvalid)
 	}
 	return nil
@@ -148,6 +150,7 @@ func (s *Server) enter(ln net.Listener) bool {
 		s.started = true
 		s.beat.Store(int64(s.cfg.BootTime()))
 		s.heartbeat.Go(s.beats)
+		s.heartbeat.Go(s.keepalives)
 	}
 	return true
 }

@@ -44,7 +44,7 @@ type carrier interface {
 
 // Dial opens a target. ctx bounds the dialling and the handshakes.
 func Dial(ctx context.Context, t Target, cfg Config) (*Client, error) {
-	s, err := openSession(ctx, t, cfg.withDefaults(60*time.Second), 0)
+	s, err := openSession(ctx, t, cfg.withDefaults(60*time.Second), false)
 	if err != nil {
 		return nil, err
 	}

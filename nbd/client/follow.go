@@ -127,7 +127,7 @@ func (f *follower) try(ctx context.Context) (*session, error) {
 	defer cancel()
 	t := f.targets[f.tries%len(f.targets)].later(f.tries)
 	f.tries++
-	s, err := openSession(ctx, t, f.cfg, greetingTime)
+	s, err := openSession(ctx, t, f.cfg, true)
 	if err == nil && f.lanes != nil && len(s.links) != len(f.lanes) {
 		s.Abort()
 		err = fmt.Errorf("nbd: %s: %w: it does not allow as many connections as the one before", t, ErrProtocol)

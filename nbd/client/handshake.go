@@ -9,8 +9,10 @@ import (
 	"math"
 	"math/bits"
 	"net"
+	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/pojntfx/go-nbd/pkg/protocol"
@@ -30,6 +32,8 @@ type Export struct {
 	MaxPayload     int64  // bytes: the longest READ or WRITE
 	Structured     bool   // structured replies are agreed on
 	Allocation     bool   // so is base:allocation, BLOCK_STATUS can be asked
+
+	Served block.Served // the answer to Target.Attempt; zero if the server did not check it
 
 	contextID uint32 // of base:allocation
 }
@@ -57,6 +61,7 @@ type handshake struct {
 	target  Target
 	export  Export
 	greeted func() // called once the server has greeted
+	follows bool   // the client resends at another server when this one fails
 }
 
 func (h *handshake) do(ctx context.Context, structured bool) (Export, error) {
@@ -84,10 +89,8 @@ func (h *handshake) run(structured bool) (Export, error) {
 		return Export{}, err
 	}
 	h.greeted()
-	if h.target.Relayed {
-		if err := h.option(wire.OptRelay, []byte(h.target.Client), nothing); err != nil {
-			return Export{}, err
-		}
+	if err := h.introduce(); err != nil {
+		return Export{}, err
 	}
 	if structured {
 		if err := h.askStructured(); err != nil {
@@ -129,6 +132,24 @@ func (h *handshake) greet() error {
 	}
 	answer := wire.ClientFixed | uint32(flags&wire.FlagNoZeroes)
 	return h.send(binary.BigEndian.AppendUint32(nil, answer))
+}
+
+// introduce sends Gabion's own options, which say who resends after a failure.
+func (h *handshake) introduce() error {
+	t := h.target
+	switch {
+	case t.Relayed:
+		err := h.option(wire.OptRelay, relaywire.AppendOption(nil, t.Attempt, t.Client), nothing)
+		if t.Attempt.Number > 0 && errors.Is(err, block.ErrInvalid) { // an older server takes the address only
+			err = h.option(wire.OptRelay, []byte(t.Client), nothing)
+		}
+		return err
+	case h.follows && strings.Count(t.Export, "/") == 1: // no server resends for a numbered session
+		if err := h.option(relaywire.OptNoResend, nil, nothing); !refused(err) {
+			return err
+		}
+	}
+	return nil
 }
 
 // askStructured asks for structured replies and base:allocation. A server that
@@ -190,6 +211,10 @@ func (h *handshake) info(kind uint32, data []byte) (isExport bool, err error) {
 		h.export.MinBlock = int64(be.Uint32(data[2:]))
 		h.export.PreferredBlock = int64(be.Uint32(data[6:]))
 		h.export.MaxPayload = min(int64(be.Uint32(data[10:])), block.MaxPayload)
+	case info == relaywire.InfoServed && h.target.Attempt.Number > 0:
+		if h.export.Served, err = relaywire.ParseServed(data[2:]); err != nil {
+			return false, fmt.Errorf("%w: %v", ErrProtocol, err)
+		}
 	case info == protocol.NEGOTIATION_TYPE_INFO_EXPORT, info == protocol.NEGOTIATION_TYPE_INFO_BLOCKSIZE:
 		return false, fmt.Errorf("%w: information %d of %d bytes", ErrProtocol, info, len(data))
 	}

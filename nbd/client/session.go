@@ -17,13 +17,13 @@ type session struct {
 	next   chan int // the link whose turn it is; capacity 1
 }
 
-// openSession connects to a server. ctx bounds the dialling and the handshakes,
-// greeting the time until the server has greeted; 0: no limit of its own.
-func openSession(ctx context.Context, t Target, cfg Config, greeting time.Duration) (*session, error) {
+// openSession connects to a server. ctx bounds the dialling and the handshakes. With follows, the
+// client has other servers to turn to, so this one must greet within greetingTime.
+func openSession(ctx context.Context, t Target, cfg Config, follows bool) (*session, error) {
 	s := &session{next: make(chan int, 1)}
 	s.next <- 0
 	for i := range cfg.Connections {
-		nc, export, err := open(ctx, t, !cfg.Simple, greeting)
+		nc, export, err := open(ctx, t, !cfg.Simple, follows)
 		if err == nil && i > 0 && export != s.export {
 			_ = nc.Close()
 			err = fmt.Errorf("nbd: %s: %w: it describes one export in two ways", t, ErrProtocol)
@@ -41,12 +41,12 @@ func openSession(ctx context.Context, t Target, cfg Config, greeting time.Durati
 	return s, nil
 }
 
-func open(ctx context.Context, t Target, structured bool, greeting time.Duration) (net.Conn, Export, error) {
-	h := handshake{target: t, greeted: func() {}}
-	if greeting > 0 {
+func open(ctx context.Context, t Target, structured, follows bool) (net.Conn, Export, error) {
+	h := handshake{target: t, greeted: func() {}, follows: follows}
+	if follows {
 		limited, cancel := context.WithCancelCause(ctx)
 		defer cancel(nil)
-		late := time.AfterFunc(greeting, func() { cancel(fmt.Errorf("%w: no greeting within %v", block.ErrUnavailable, greeting)) })
+		late := time.AfterFunc(greetingTime, func() { cancel(fmt.Errorf("%w: no greeting within %v", block.ErrUnavailable, greetingTime)) })
 		defer late.Stop()
 		ctx, h.greeted = limited, func() { late.Stop() }
 	}

@@ -20,6 +20,8 @@ type Target struct {
 	// on to nobody. Client is the IP address of the client's host; empty: that of who connects.
 	Relayed bool
 	Client  string
+	// Attempt, if not zero, asks for a relayed session that can be resumed; see Export.Served.
+	Attempt block.Attempt
 }
 
 // ParseURI reads nbd://host[:port]/export and nbd+unix:///export?socket=path.

@@ -33,6 +33,8 @@ type device struct {
 	look   func(context.Context) (block.Info, error) // at the export, as it is now
 	ended  chan struct{}                             // closed when every request is completed
 
+	resumable bool // the stream reopens the volume and resends when this connection fails
+
 	info block.Info
 	told bool // the info, once
 
@@ -41,9 +43,10 @@ type device struct {
 	heads        []byte
 	pieces, rest net.Buffers
 
-	mu     sync.Mutex // a leaf
-	cookie uint64     // the last one
-	sent   map[uint64]*block.Request
+	mu       sync.Mutex // a leaf
+	cookie   uint64     // the last one
+	sent     map[uint64]*block.Request
+	watching bool // the watchdog ticks
 
 	replies replies // of run
 }
@@ -57,24 +60,39 @@ type query struct {
 
 var errOver = fmt.Errorf("%w: the connection to the volume's server ended", block.ErrShutdown)
 
-func newDevice(conn *net.TCPConn, s block.Stream, info block.Info, look func(context.Context) (block.Info, error)) *device {
-	d := &device{stream: s, conn: conn, look: look, info: info, ended: make(chan struct{}), sent: map[uint64]*block.Request{}}
-	d.replies = replies{d: d, in: bufio.NewReaderSize(conn, replyBuffer)}
+// newDevice takes over a connection after its handshake. replaced reports whether the volume has
+// another primary by now.
+func newDevice(conn *net.TCPConn, s block.Stream, info block.Info,
+	look func(context.Context) (block.Info, error), replaced func(context.Context) bool,
+) *device {
+	d := &device{
+		stream: s, conn: conn, look: look, info: info, resumable: !info.Served.IsZero(),
+		ended: make(chan struct{}), sent: map[uint64]*block.Request{},
+	}
+	var in io.Reader = conn
+	if d.resumable {
+		in = &watchdog{d: d, replaced: replaced}
+	}
+	_ = conn.SetLinger(0) // requests that have not left when the connection is closed never do
+	d.replies = replies{d: d, in: bufio.NewReaderSize(in, replyBuffer)}
 	go d.run()
 	return d
 }
 
 // run takes replies until the connection ends, and the stream with it, unless
 // the volume moved: then what was not answered before an orderly end was not begun,
-// and if nothing was asked it does not matter how that server ended.
+// and if nothing was asked it does not matter how that server ended. A resumable stream fails over.
 func (d *device) run() {
 	defer close(d.ended)
 	err := d.replies.read()
 	_ = d.conn.Close()
 	rest := errOver
-	if d.replies.moved && (errors.Is(err, io.EOF) || d.idle()) {
+	switch {
+	case d.replies.moved && (errors.Is(err, io.EOF) || d.idle()):
 		rest = block.ErrMoved
-	} else {
+	case d.resumable && !errors.Is(err, client.ErrProtocol):
+		d.stream.Close(fmt.Errorf("%w: the connection to the primary at %s: %w", block.ErrUnavailable, d.conn.RemoteAddr(), err))
+	default:
 		d.stream.Close(fmt.Errorf("the connection to the volume's server: %w", err))
 	}
 	d.out.Lock() // who sends reads what belongs to requests
@@ -169,6 +187,7 @@ func (d *device) send(batch []*block.Request) error {
 func (d *device) expect(batch []*block.Request) (first uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	d.watch()
 	first = d.cookie + 1
 	for _, r := range batch {
 		d.cookie++
@@ -196,7 +215,8 @@ func header(r *block.Request, cookie uint64) wire.Request {
 	return h
 }
 
-// Status implements block.Device. What nobody can tell, because the volume moved, is called data.
+// Status implements block.Device. If the volume moved or its primary failed, the range is reported
+// as data, which is always correct.
 func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error) {
 	q := &query{dst: dst, limit: len(dst) + limit, done: make(chan struct{})}
 	r := &block.Request{Offset: off, Length: min(length, maxStatus), Slot: q}
@@ -205,7 +225,7 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 		<-q.done
 		err = r.Err
 	}
-	if errors.Is(err, block.ErrMoved) {
+	if errors.Is(err, block.ErrMoved) || d.resumable && errors.Is(err, block.ErrShutdown) {
 		return append(dst, block.Status{Length: length}), nil
 	}
 	return q.dst, err
@@ -215,8 +235,8 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 // drops what it need not finish, answers the rest, and closes when nothing is in flight. One that is
 // stopped does not: see the server's DESIGN.md, Relay.
 func (d *device) Disconnect() {
-	_ = d.conn.SetDeadline(time.Now().Add(closeTime))
-	_ = d.conn.SetLinger(0) // then what was not sent never is
+	late := time.AfterFunc(closeTime, func() { _ = d.conn.Close() })
+	defer late.Stop()
 	d.out.Lock()
 	if d.over == nil {
 		d.over = errOver

@@ -19,8 +19,12 @@ import (
 
 const (
 	greetTime = time.Second            // for a server to take a connection and greet; one that is stopped does not
-	askAgain  = 20 * time.Millisecond  // while nobody can serve a volume
 	wireTime  = 500 * time.Millisecond // for a device's requests to be taken by the other server; see the server's DESIGN.md
+
+	// The pause between two tries to open a volume, and the time limit of one try to reopen it. Both
+	// grow with the outage.
+	minPause, maxPause = 20 * time.Millisecond, time.Second
+	minTry, maxTry     = 3 * time.Second, 30 * time.Second
 )
 
 // Where tells where a volume is to be served now: the address of that server, or
@@ -44,30 +48,43 @@ func (e *Exports) Open(ctx context.Context, name string, s block.Stream) (block.
 	if err != nil || c == nil || c.Relayed() { // two servers that disagree must not pass a client round in circles
 		return e.Exports.Open(ctx, name, s)
 	}
-	again := time.NewTicker(askAgain)
-	defer again.Stop()
+	o := &opening{
+		exports: e, id: block.VolumeID{UUID: id}, name: name, stream: s, client: c,
+		began: time.Now(), resumes: !block.NextAttempt(s).Last.IsZero(),
+	}
 	for {
-		d, err := e.open(ctx, block.VolumeID{UUID: id}, name, s, c)
-		if err == nil || !passing(err) {
+		d, err := o.try(ctx)
+		if err == nil || !o.passing(err) {
 			return d, err
 		}
 		select {
-		case <-again.C:
+		case <-time.After(min(max(time.Since(o.began)/50, minPause), maxPause)):
 		case <-ctx.Done():
 			return nil, err
 		}
 	}
 }
 
-func (e *Exports) open(ctx context.Context, id block.VolumeID, name string, s block.Stream, c nbd.Client) (block.Device, error) {
-	address, err := e.where(ctx, id)
+// opening is one call of Open for a client of this server.
+type opening struct {
+	exports *Exports
+	id      block.VolumeID
+	name    string
+	stream  block.Stream
+	client  nbd.Client
+	began   time.Time
+	resumes bool // a primary has served the stream before, and its client is waiting
+}
+
+func (o *opening) try(ctx context.Context) (block.Device, error) {
+	address, err := o.exports.where(ctx, o.id)
 	if err != nil {
 		return nil, err
 	}
 	if address == "" {
-		return e.Exports.Open(ctx, name, s)
+		return o.local(ctx)
 	}
-	far, err := e.relay(ctx, address, name, s, c)
+	far, err := o.relay(ctx, address)
 	if err == nil {
 		return far, nil
 	}
@@ -75,7 +92,7 @@ func (e *Exports) open(ctx context.Context, id block.VolumeID, name string, s bl
 		return nil, err
 	}
 	// It cannot be reached. Whether it is to be replaced, and by whom, is for the metadata service to say.
-	d, refusal := e.Exports.Open(ctx, name, s)
+	d, refusal := o.local(ctx)
 	if errors.Is(refusal, block.ErrUnavailable) || errors.Is(refusal, block.ErrPrecondition) { // another one may
 		return nil, err
 	}
@@ -83,25 +100,44 @@ func (e *Exports) open(ctx context.Context, id block.VolumeID, name string, s bl
 }
 
 // passing reports whether an export may be opened a moment later that could not be now.
-func passing(err error) bool {
+func (o *opening) passing(err error) bool {
 	if refused := (*client.RefusedError)(nil); errors.As(err, &refused) {
 		return refused.Code == wire.RepErrShutdown
 	}
-	return errors.Is(err, block.ErrUnavailable) && !errors.Is(err, block.ErrPrecondition)
+	return errors.Is(err, block.ErrUnavailable) && (o.resumes || !errors.Is(err, block.ErrPrecondition))
 }
 
-// relay opens an export of another server for a client of this one.
-func (e *Exports) relay(ctx context.Context, address, name string, s block.Stream, c nbd.Client) (*device, error) {
+// limit bounds one try to resume, because the next primary may freeze in its handshake too.
+func (o *opening) limit(ctx context.Context) (context.Context, context.CancelFunc) {
+	if !o.resumes {
+		return ctx, func() {}
+	}
+	return context.WithTimeout(ctx, min(minTry+time.Since(o.began)/2, maxTry))
+}
+
+// local opens the export on this server.
+func (o *opening) local(ctx context.Context) (block.Device, error) {
+	ctx, cancel := o.limit(ctx)
+	defer cancel()
+	return o.exports.Exports.Open(ctx, o.name, o.stream)
+}
+
+// relay opens the export on another server.
+func (o *opening) relay(ctx context.Context, address string) (*device, error) {
+	ctx, cancel := o.limit(ctx)
+	defer cancel()
 	conn, err := dial(ctx, address)
 	if err != nil {
 		return nil, err
 	}
 	late := time.AfterFunc(greetTime, func() { _ = conn.Close() })
 	defer late.Stop()
-	export, err := client.Handshake(ctx, greeting{conn, late}, client.Target{
-		Address: address, Export: name, Relayed: true, Client: hostOf(c.RemoteAddr()),
-	}, true)
-	device := OfDevice(name)
+	target := client.Target{Address: address, Export: o.name, Relayed: true, Client: hostOf(o.client.RemoteAddr())}
+	device := OfDevice(o.name)
+	if !device {
+		target.Attempt = block.NextAttempt(o.stream)
+	}
+	export, err := client.Handshake(ctx, greeting{conn, late}, target, true)
 	if err == nil && device {
 		err = dropLate(conn)
 	}
@@ -111,9 +147,14 @@ func (e *Exports) relay(ctx context.Context, address, name string, s block.Strea
 	}
 	info := block.Info{
 		Size: export.Size, MinBlock: export.MinBlock, PreferredBlock: export.PreferredBlock,
-		ReadOnly: export.ReadOnly(), MultiConn: export.MultiConn(), Resends: device,
+		ReadOnly: export.ReadOnly(), MultiConn: export.MultiConn(), Resends: device, Served: export.Served,
 	}
-	return newDevice(conn, s, info, func(ctx context.Context) (block.Info, error) { return e.Describe(ctx, name) }), nil
+	look := func(ctx context.Context) (block.Info, error) { return o.exports.Describe(ctx, o.name) }
+	replaced := func(ctx context.Context) bool {
+		now, err := o.exports.where(ctx, o.id)
+		return err == nil && ctx.Err() == nil && now != address
+	}
+	return newDevice(conn, o.stream, info, look, replaced), nil
 }
 
 // explain is what a client is told when an export was not opened at another server.

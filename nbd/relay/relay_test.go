@@ -46,16 +46,20 @@ func (s *server) where(context.Context, block.VolumeID) (string, error) {
 	return "", nil
 }
 
-func start(t *testing.T) *server {
+func start(t *testing.T, changes ...func(*server, *nbd.Config)) *server {
 	t.Helper()
 	s := &server{volume: nbdtest.NewMemory(48 << 20)}
 	s.exports.Volumes = map[string]*nbdtest.Memory{name: s.volume, name + "/1/7": s.volume}
-	var err error
-	s.Server, err = nbd.New(nbd.Config{
+	config := nbd.Config{
 		Exports: relay.New(&s.exports, s.where), OpenTimeout: 2 * time.Second,
 		ServerBytes: 4 * block.MaxPayload, ConnectionBytes: block.MaxPayload,
 		BootTime: func() time.Duration { return 0 }, // a busy machine must not look like a stopped process
-	})
+	}
+	for _, change := range changes {
+		change(s, &config)
+	}
+	var err error
+	s.Server, err = nbd.New(config)
 	must(t, err)
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	must(t, err)
@@ -390,7 +394,7 @@ func TestTheEndDoesNotWaitForAStoppedServer(t *testing.T) {
 	first.stop(t)
 }
 
-// When the volume's server dies the client's connection ends, so that it connects anew.
+// When the volume's server dies a device's connection ends, so that it reconnects.
 func TestTheEndOfTheOtherServerIsPassedOn(t *testing.T) {
 	first, second := pair(t)
 	c, err := first.dial(name + "/1/7")

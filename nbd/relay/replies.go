@@ -21,7 +21,9 @@ type replies struct {
 	head [wire.OffsetDataSize]byte
 	done []*block.Request // answered, not handed back: what came together leaves together
 
-	moved bool // something was not begun because the volume moved
+	moved   bool   // something was not begun because the volume moved
+	partial bool   // a reply is being read
+	count   uint64 // replies to requests so far
 }
 
 // read takes replies until the connection ends.
@@ -58,6 +60,10 @@ func (a *replies) reply() error {
 		a.moved = true
 		return nil
 	}
+	if cookie == 0 && magic == protocol.TRANSMISSION_MAGIC_REPLY && second == 0 { // a keepalive
+		return nil
+	}
+	a.count++
 	r := a.d.take(cookie)
 	switch {
 	case r == nil:
@@ -65,7 +71,9 @@ func (a *replies) reply() error {
 	case magic == protocol.TRANSMISSION_MAGIC_REPLY:
 		r.Err = client.ErrnoError(second)
 	case magic == wire.MagicStructured:
+		a.partial = true
 		err = a.chunk(r, uint16(second>>16), uint16(second))
+		a.partial = false
 	default:
 		err = fmt.Errorf("%w: a reply begins with %#x", client.ErrProtocol, magic)
 	}

@@ -107,8 +107,8 @@ func (r *racks) primaryDies(t *testing.T) {
 		t.Fatal(err)
 	}
 	r.servers[0].Kill()
-	if err := c.flush(); err == nil {
-		t.Error("the connection outlives the volume's server")
+	if err := c.flush(); err != nil {
+		t.Errorf("the connection did not outlive the primary: %v", err)
 	}
 	r.holds(t, r.servers[1], 210)
 	if shown := cli(t, r.servers[1], "volume", "show", "v"); !strings.Contains(shown, "n2") {

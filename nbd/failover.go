@@ -1,0 +1,148 @@
+package nbd
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// A plain client's connection outlives the failure of its primary: see DESIGN.md, Failover. The
+// mover (move.go) reopens the volume and resends; this file decides when that is safe.
+
+var errCannotResume = fmt.Errorf("%w: the primary failed, and the new one runs an older version that cannot take resent requests safely",
+	block.ErrUnsupported)
+
+// failover is a connection's state across primaries, guarded by its mu.
+type failover struct {
+	attempt   block.Attempt // the latest; on a relayed connection, the one in the RELAY option
+	declined  bool          // the client fails over by itself
+	resumable bool          // the latest Device answered an attempt, so its requests may be resent
+	cause     error         // why that Device failed; nil if it works, or was handed over in order
+}
+
+// NextAttempt implements block.Resumable.
+func (c *conn) NextAttempt() block.Attempt {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	f := &c.failover
+	switch {
+	case c.relayed: // the relay numbers the attempts
+		return f.attempt
+	case f.declined:
+		return block.Attempt{}
+	case f.attempt.Number == 0:
+		f.attempt.Stream = block.NewUUID()
+	}
+	f.attempt.Number++
+	return f.attempt
+}
+
+// adopt records how a Device was opened. After an error the Device must get no request.
+func (c *conn) adopt(served block.Served) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	f := &c.failover
+	switch {
+	case c.relayed:
+	case !served.IsZero():
+		f.attempt.Last, f.resumable, f.cause = served, true, nil
+	case f.cause != nil:
+		return errCannotResume
+	default:
+		f.resumable = false
+	}
+	return nil
+}
+
+// Close implements block.Stream.
+func (c *conn) Close(reason error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.reason != nil || !c.failover.resumable || !errors.Is(reason, block.ErrUnavailable) {
+		c.halt(reason, true)
+		return
+	}
+	c.failover.cause = reason
+	if c.transmitting() { // otherwise the first request comes back and starts the mover
+		c.startMove()
+	}
+}
+
+// interrupted reports whether a request's error means that its Device failed and the request is to
+// be resent. The Device's Close may come later. Called with mu held.
+func (c *conn) interrupted(err error) bool {
+	f := &c.failover
+	if !f.resumable || !errors.Is(err, block.ErrShutdown) {
+		return false
+	}
+	if f.cause == nil {
+		f.cause = err
+	}
+	return true
+}
+
+// transmitting reports whether the handshake is over. Called with mu held.
+func (c *conn) transmitting() bool { return c.wait == c.link }
+
+// relayResumes reports whether the peer is a relay that is reopening a stream.
+func (c *conn) relayResumes() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.relayed && !c.failover.attempt.Last.IsZero()
+}
+
+// keepalives tells relays with unanswered requests that this server is slow, not dead. It is not
+// part of the heartbeat, which must never wait for a connection's lock.
+func (s *Server) keepalives() {
+	t := time.NewTicker(relaywire.KeepaliveInterval)
+	defer t.Stop()
+	for {
+		select {
+		case <-t.C:
+			for _, c := range s.snapshot() {
+				c.keepalive()
+			}
+		case <-s.stop:
+			return
+		}
+	}
+}
+
+func (c *conn) keepalive() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	expected := c.relayed && c.failover.attempt.Number > 0 && c.transmitting()
+	owesReply := c.inflight > 0 || !c.idle
+	if expected && owesReply && c.reason == nil && c.first == nil && !c.sending {
+		c.notify(nil)
+	}
+}
+
+// failedDevice fails every request. It serves a connection whose cache epoch is over: if the
+// connection were closed instead, a client that reconnects by itself would not learn of the loss.
+type failedDevice struct {
+	info block.Info
+	err  error
+}
+
+// Info implements block.Device.
+func (d failedDevice) Info() block.Info { return d.info }
+
+// Submit implements block.Device.
+func (d failedDevice) Submit(batch []*block.Request) {
+	for _, r := range batch {
+		r.Err = d.err
+		r.Stream.Complete(r)
+	}
+}
+
+// Status implements block.Device.
+func (d failedDevice) Status(dst []block.Status, _, _ int64, _ int) ([]block.Status, error) {
+	return dst, d.err
+}
+
+// Disconnect implements block.Device.
+func (failedDevice) Disconnect() {}

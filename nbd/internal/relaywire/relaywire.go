@@ -1,0 +1,88 @@
+// Package relaywire encodes Gabion's additions to the NBD handshake. The layouts are in
+// nbd/DESIGN.md, under "Failover".
+package relaywire
+
+import (
+	"encoding/binary"
+	"fmt"
+	"net/netip"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	// OptNoResend is the option by which a client says that it fails over by itself.
+	OptNoResend = uint32(0x67620002)
+	// InfoServed is the type of the NBD_REP_INFO that carries a block.Served.
+	InfoServed = uint16(0x6762)
+	// KeepaliveInterval is how often a primary tells a waiting relay that it is running.
+	KeepaliveInterval = 500 * time.Millisecond
+
+	version     = 1
+	servedSize  = 16
+	attemptSize = 2 + 16 + 8 + servedSize
+)
+
+// AppendOption appends the data of the RELAY option. client is an IP address, or empty.
+func AppendOption(p []byte, a block.Attempt, client string) []byte {
+	if a.Number > 0 {
+		p = append(p, 0, version)
+		p = append(p, a.Stream[:]...)
+		p = binary.BigEndian.AppendUint64(p, a.Number)
+		p = AppendServed(p, a.Last)
+	}
+	return append(p, client...)
+}
+
+// ParseOption decodes the data of the RELAY option. A part that is absent is returned as zero.
+func ParseOption(p []byte) (a block.Attempt, client netip.Addr, err error) {
+	if len(p) > 0 && p[0] == 0 {
+		if a, err = parseAttempt(p); err != nil {
+			return block.Attempt{}, client, err
+		}
+		p = p[attemptSize:]
+	}
+	if len(p) > 0 {
+		if client, err = netip.ParseAddr(string(p)); err != nil {
+			return block.Attempt{}, client, fmt.Errorf("%w: the client's host is not an IP address", block.ErrInvalid)
+		}
+	}
+	return a, client, nil
+}
+
+func parseAttempt(p []byte) (a block.Attempt, err error) {
+	switch {
+	case len(p) > 1 && p[1] != version:
+		return a, fmt.Errorf("%w: RELAY version %d is not known", block.ErrInvalid, p[1])
+	case len(p) < attemptSize:
+		return a, fmt.Errorf("%w: RELAY has %d bytes, and an attempt needs %d", block.ErrInvalid, len(p), attemptSize)
+	}
+	a.Stream, a.Number = block.UUID(p[2:18]), binary.BigEndian.Uint64(p[18:])
+	if a.Stream.IsZero() || a.Number == 0 {
+		return a, fmt.Errorf("%w: RELAY has a zero stream id or attempt number", block.ErrInvalid)
+	}
+	a.Last, err = ParseServed(p[attemptSize-servedSize : attemptSize])
+	return a, err
+}
+
+// AppendServed appends a cache epoch and a generation.
+func AppendServed(p []byte, s block.Served) []byte {
+	p = binary.BigEndian.AppendUint64(p, uint64(s.CacheEpoch))
+	return binary.BigEndian.AppendUint64(p, uint64(s.Generation))
+}
+
+// ParseServed decodes exactly what AppendServed appends.
+func ParseServed(p []byte) (block.Served, error) {
+	if len(p) != servedSize {
+		return block.Served{}, fmt.Errorf("%w: cache epoch and generation take %d bytes, not %d", block.ErrInvalid, servedSize, len(p))
+	}
+	s := block.Served{
+		CacheEpoch: block.CacheEpoch(binary.BigEndian.Uint64(p)),
+		Generation: block.Generation(binary.BigEndian.Uint64(p[8:])),
+	}
+	if (s.CacheEpoch == 0) != (s.Generation == 0) {
+		return block.Served{}, fmt.Errorf("%w: only one of cache epoch and generation is zero", block.ErrInvalid)
+	}
+	return s, nil
+}
