@@ -13,12 +13,16 @@ import (
 // session, requests that wait out a timeout and are sent again under a new
 // cookie on a sibling or in a new session, until they are answered. It outlives
 // the servers. What it is told goes into the volume's log.
+//
+// With name.relayed it is one connection of a plain client, together with its relay: it has one
+// socket, each new one is the next attempt, and all unanswered requests are resent there at once.
 type device struct {
 	*world
 	primary func() *server // that serves the volume now, or will again
 	log     *checker.Log
 	node    string
-	name    name // volume, token, epoch, newest session
+	name    name       // volume, token, epoch, newest session
+	stream  block.UUID // set by the first dial; a relay names it
 
 	socks   []*conn
 	want    int           // how many sockets
@@ -112,13 +116,13 @@ func (d *device) anyUp() bool {
 }
 
 // opened is a socket of the session that the server answers; the size is the server's word, too.
-func (d *device) opened(c *conn, size int64) {
+func (d *device) opened(c *conn, info block.Info) {
 	if !slices.Contains(d.socks, c) {
 		return
 	}
-	d.size = size
+	d.size, d.name.generation = info.Size, info.Served.Generation
 	for _, k := range d.pending {
-		if k.conn == nil {
+		if k.conn == nil || d.name.relayed {
 			d.send(k, c)
 		}
 	}
@@ -196,7 +200,7 @@ func (d *device) pick(not *conn) *conn {
 
 // send sends a request, for the first time or again; then its bytes may have changed.
 func (d *device) send(k *call, c *conn) {
-	if k.sent > 0 && k.op == block.OpWrite && d.chance(50) {
+	if k.sent > 0 && k.op == block.OpWrite && !d.name.relayed && d.chance(50) {
 		k.write = k.write.Resend()
 	}
 	c.send(k)

@@ -34,6 +34,7 @@ type setup struct {
 	writeThrough bool
 	errorOnFull  bool
 	direct       bool // O_DIRECT disks
+	relayed      bool // clients are plain ones behind a relay, not devices
 	sockets      int
 	timeout      time.Duration
 }
@@ -214,6 +215,9 @@ func (s *sim) stage(a *metapb.Attachment) *device {
 	d := &device{
 		world: s.world, primary: s.turnTo, log: s.log, node: a.Node, want: s.sockets, timeout: s.timeout,
 		name: name{volume: s.id, digest: digestOf(a.Token), epoch: s.epoch()},
+	}
+	if s.relayed {
+		d.name.relayed, d.want = true, 1
 	}
 	d.connect()
 	return d

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"crypto/sha256"
+	"encoding/binary"
 	"errors"
 	"slices"
 	"time"
@@ -20,6 +21,10 @@ type name struct {
 	digest  [32]byte
 	epoch   block.CacheEpoch
 	session block.SessionNumber
+
+	// relayed: the connection is a relay's for a plain client, and session is its attempt number.
+	relayed    bool
+	generation block.Generation // relayed: of the last primary that answered
 }
 
 func digestOf(token []byte) [32]byte { return sha256.Sum256(token) }
@@ -60,6 +65,9 @@ type message struct {
 func (s *server) dial(dev *device, n name, longer time.Duration) *conn {
 	s.dials++
 	c := &conn{world: s.world, n: s.dials, dev: dev, server: s, life: s.life, name: n, up: true}
+	if dev.stream.IsZero() {
+		binary.BigEndian.PutUint64(dev.stream[:], uint64(c.n))
+	}
 	c.tracef("conn %d: dialled, epoch %d, session %d", c.n, n.epoch, n.session)
 	c.toThere = c.now + longer
 	c.there(func() {
@@ -114,6 +122,17 @@ func (s *server) postConn(c *conn, f func()) {
 
 // The server's end.
 
+// identity is the connection as the core sees it.
+func (c *conn) identity(id block.AttachmentID) primary.Conn {
+	n := c.name
+	if !n.relayed {
+		return primary.Conn{Attachment: id, Epoch: n.epoch, Number: n.session, Tag: c}
+	}
+	return primary.Conn{Attachment: id, Tag: c, Attempt: block.Attempt{
+		Stream: c.dev.stream, Number: uint64(n.session), Last: block.Served{CacheEpoch: n.epoch, Generation: n.generation},
+	}}
+}
+
 // refuse ends a connection in its handshake.
 func (c *conn) refuse(err error) {
 	if !c.served {
@@ -136,11 +155,11 @@ func (c *conn) answer(err error) {
 		c.refuse(err)
 	case c.served:
 		c.opened = true
-		size := c.volume.core.Info(&c.core).Size
+		info := c.volume.core.Info(&c.core)
 		c.tracef("conn %d: open", c.n)
 		c.here(func() {
 			c.ready = true
-			c.dev.opened(c, size)
+			c.dev.opened(c, info)
 		})
 	}
 }
@@ -173,12 +192,12 @@ func (c *conn) holdUp(d time.Duration) {
 	c.after(d, func() { c.server.post(c.life, c.resume) })
 }
 
-// resume reads on, unless what waits has waited too long.
+// resume reads on, unless what waits has waited too long. A relay must be safe without that rule.
 func (c *conn) resume() {
 	if !c.served || c.held > c.now {
 		return
 	}
-	if len(c.unread) > 0 && c.now-c.unread[0].arrived > stallLimit && !c.server.switches.parseLate {
+	if len(c.unread) > 0 && c.now-c.unread[0].arrived > stallLimit && !c.name.relayed && !c.server.switches.parseLate {
 		c.tracef("conn %d: closed unparsed after a stall", c.n)
 		c.serverClose()
 		return
