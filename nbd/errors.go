@@ -35,7 +35,7 @@ var outcomes = []outcome{
 	{block.ErrNotFound, wire.EIO, refusedUnknown, verify},
 	{block.ErrPermission, wire.EPERM, refusedUnknown, verify},
 	{block.ErrInvalid, wire.EINVAL, wire.RepErrInvalid, ""},
-	{block.ErrTooLarge, wire.EINVAL, wire.RepErrTooBig, ""},
+	{block.ErrTooLarge, wire.ENOSPC, wire.RepErrTooBig, ""}, // the protocol maps EFBIG to ENOSPC
 	{block.ErrReadOnly, wire.EPERM, wire.RepErrInvalid, ""},
 	{block.ErrExists, wire.EIO, wire.RepErrInvalid, ""},
 	{block.ErrNoSpace, wire.ENOSPC, wire.RepErrPlatform, ""},

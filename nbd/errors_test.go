@@ -36,7 +36,7 @@ func TestEverySentinelHasARow(t *testing.T) {
 		t.Errorf("%d sentinels, %d rows", found, len(rows))
 	}
 	for err, want := range map[error]uint32{
-		block.ErrNoSpace: wire.ENOSPC, block.ErrReadOnly: wire.EPERM, block.ErrPermission: wire.EPERM,
+		block.ErrNoSpace: wire.ENOSPC, block.ErrTooLarge: wire.ENOSPC, block.ErrReadOnly: wire.EPERM, block.ErrPermission: wire.EPERM,
 		block.ErrInvalid: wire.EINVAL, block.ErrShutdown: wire.ESHUTDOWN, block.ErrIO: wire.EIO, block.ErrCorrupt: wire.EIO,
 	} {
 		if got := nbd.Errnos()[err]; got != want {

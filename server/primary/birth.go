@@ -21,6 +21,9 @@ type births struct {
 	err    error   // of a Birth
 	held   bool    // the next batch waits for a retry
 	full   bool    // the last batch found no room
+
+	singly        int  // so many of the next batches have one run each; see birthsTooLarge
+	limitReported bool // the FileSizeLimit event
 }
 
 var errMissedBirth = errors.New("a run was born on it while it was coming back")
@@ -57,6 +60,9 @@ func (c *Core) settleBirths() {
 	case birthIdle:
 		if len(b.wanted) > 0 && !b.held && c.opened && c.mayBear() {
 			n := min(len(b.wanted), MaxRunsPerBirth)
+			if b.singly > 0 {
+				n, b.singly = 1, b.singly-1
+			}
 			b.batch = append(b.batch[:0], b.wanted[:n]...)
 			b.wanted = slices.Delete(b.wanted, 0, n)
 			b.phase = birthPlacing
@@ -186,7 +192,10 @@ func count(copies []*Copy, r Run) (n int) {
 // Born answers BirthRuns.
 func (c *Core) Born(cp *Copy, err error) {
 	b := &c.births
-	if !c.answered(cp, &cp.birth, "birth", err) && !c.spare(cp) && b.err == nil {
+	if errors.Is(err, block.ErrTooLarge) { // the replica stays in service
+		c.answered(cp, &cp.birth, "birth", nil)
+		b.err = err
+	} else if !c.answered(cp, &cp.birth, "birth", err) && !c.spare(cp) && b.err == nil {
 		b.err = err
 		if err == nil {
 			b.err = fmt.Errorf("%w: disk %s went away", block.ErrUnavailable, cp.Disk)
@@ -267,33 +276,50 @@ func (c *Core) commitRun(r Run) {
 // birthsFailed gives the batch back. By policy, requests that wait for it fail
 // when the reason is want of space; all others ask again at the next retry.
 func (c *Core) birthsFailed(err error) {
+	if errors.Is(err, block.ErrTooLarge) {
+		c.birthsTooLarge(err)
+		return
+	}
 	b := &c.births
-	b.phase, b.held = birthIdle, true
+	full := errors.Is(err, block.ErrNoSpace)
+	b.held, b.full = true, full
+	if full && !c.info.WaitWhenFull {
+		c.returnBatch(err)
+	} else {
+		c.returnBatch(nil)
+	}
+	if c.count[opBirth] == 0 {
+		return
+	}
+	c.problem = "space cannot be placed: " + err.Error()
+	if full && c.info.WaitWhenFull {
+		c.spaceShort(block.DiskID{})
+	}
+}
+
+// returnBatch ends a batch that allocated nothing. Requests that touch it fail with err, unless
+// that is nil; the others ask for their runs again, in the old order.
+func (c *Core) returnBatch(err error) {
+	b := &c.births
+	b.phase = birthIdle
 	for _, run := range b.batch {
 		c.runs.put(run, unborn)
 	}
 	for _, cp := range b.copies {
 		cp.wanted = false
 	}
-	full := errors.Is(err, block.ErrNoSpace)
-	b.full = full
 	var next *Op
 	for op := c.lists[opBirth].head; op != nil; op = next {
 		next = op.next
-		if full && !c.info.WaitWhenFull && c.touches(op, b.batch) {
+		if err != nil && c.touches(op, b.batch) {
 			c.finish(op, err)
 			continue
 		}
 		c.move(op, opReady)
 	}
-	c.examineReady()           // asks for the births again, in the old order
-	if c.count[opBirth] == 0 { // nobody does
+	c.examineReady()
+	if c.count[opBirth] == 0 {
 		c.problem, b.full = "", false
-		return
-	}
-	c.problem = "space cannot be placed: " + err.Error()
-	if full && c.info.WaitWhenFull {
-		c.spaceShort(block.DiskID{})
 	}
 }
 
