@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"time"
 
@@ -21,6 +22,10 @@ const (
 	callLimit   = 10 * time.Second
 )
 
+// maxDiskTexts bounds the paths of a server's disks, and their problems, in bytes: so a heartbeat
+// with the most disks and conditions still has room for usage.
+const maxDiskTexts = 128 << 10
+
 // registrar tells the metadata service of this node and its disks.
 type registrar struct {
 	client  metapb.MetadataClient
@@ -30,6 +35,7 @@ type registrar struct {
 	wrong   func() []*metapb.Condition // called by run only
 	log     *slog.Logger
 	changed chan struct{} // capacity 1: report now
+	usage   usageReport   // used by run only
 }
 
 // soon makes the next report come at once. It does not block.
@@ -43,9 +49,9 @@ func (r *registrar) soon() {
 // register announces this process until it is accepted or refused.
 func (r *registrar) register(ctx context.Context) error {
 	return retry(ctx, func() error {
-		ctx, cancel := context.WithTimeout(ctx, callLimit)
+		call, cancel := context.WithTimeout(ctx, callLimit)
 		defer cancel()
-		err := r.announce(ctx)
+		err := r.announce(call)
 		if passing(err) && ctx.Err() == nil {
 			r.log.Warn("the metadata service does not take this node's registration; it is tried again", "node", r.node.GetName(), "err", err)
 		}
@@ -54,30 +60,35 @@ func (r *registrar) register(ctx context.Context) error {
 }
 
 func (r *registrar) announce(ctx context.Context) error {
-	_, err := r.client.RegisterNode(ctx, &metapb.RegisterNodeRequest{Node: r.node, Disks: r.report(), ClusterId: r.cluster.String()})
+	disks := r.disks()
+	paths := 0
+	for _, d := range disks {
+		paths += len(d.Path)
+	}
+	if paths > maxDiskTexts {
+		return fmt.Errorf("%w: the paths of --disk have %d bytes in total; at most %d are allowed", block.ErrTooLarge, paths, maxDiskTexts)
+	}
+	in := &metapb.RegisterNodeRequest{Node: r.node, ClusterId: r.cluster.String()}
+	in.Disks, in.MaxFileSizes = describeDisks(disks)
+	_, err := r.client.RegisterNode(ctx, in)
 	return err
 }
 
-// report is every disk that has an identity: one that could never be opened has none.
-func (r *registrar) report() (list []*metapb.Disk) {
-	for _, d := range r.disks() {
-		if !d.ID.IsZero() {
-			list = append(list, diskTo(r.node.GetName(), d))
+// describeDisks returns every disk that has an identity (one that was never opened has none), and
+// the known file size limits by disk id.
+func describeDisks(disks []replica.Report) (list []*metapb.Disk, maxFileSizes map[string]int64) {
+	maxFileSizes = map[string]int64{}
+	for _, d := range disks {
+		if d.ID.IsZero() {
+			continue
+		}
+		d.Problem = d.Problem[:min(len(d.Problem), maxDiskTexts/len(disks))]
+		list = append(list, diskTo(d))
+		if d.MaxFileSize > 0 {
+			maxFileSizes[d.ID.String()] = d.MaxFileSize
 		}
 	}
-	return list
-}
-
-// contents are what the volumes take on each disk.
-func (r *registrar) contents() (list []*metapb.DiskContent) {
-	for _, d := range r.disks() {
-		used := make(map[string]int64, len(d.Used))
-		for id, bytes := range d.Used {
-			used[id.String()] = bytes
-		}
-		list = append(list, &metapb.DiskContent{DiskId: d.ID.String(), Used: used})
-	}
-	return list
+	return list, maxFileSizes
 }
 
 // run reports until ctx ends.
@@ -103,18 +114,24 @@ func (r *registrar) run(ctx context.Context) {
 func (r *registrar) send(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, callLimit)
 	defer cancel()
-	_, err := r.client.ReportDisks(ctx, &metapb.ReportDisksRequest{
-		Node: r.node.GetName(), Process: r.node.GetProcess(), Disks: r.report(), Conditions: r.wrong(), Contents: r.contents(),
-	})
+	disks := r.disks()
+	in := &metapb.ReportDisksRequest{Node: r.node.GetName(), Process: r.node.GetProcess(), Conditions: r.wrong()}
+	in.Disks, in.MaxFileSizes = describeDisks(disks)
+	r.usage.addTo(in, disks)
+	out, err := r.client.ReportDisks(ctx, in)
+	if err == nil && r.usage.answered(out.GetUsageVersion()) {
+		r.soon()
+	}
 	if errors.Is(err, block.ErrNotFound) { // a metadata service restored from before, or a predecessor's registration came late
 		err = r.announce(ctx)
 	}
 	return err
 }
 
-func diskTo(node string, r replica.Report) *metapb.Disk {
+// diskTo leaves the node for the leader to fill in.
+func diskTo(r replica.Report) *metapb.Disk {
 	d := &metapb.Disk{
-		Id: r.ID.String(), Node: node, Path: r.Path, Capacity: r.Capacity, Available: r.Available,
+		Id: r.ID.String(), Path: r.Path, Capacity: r.Capacity, Available: r.Available,
 		State: metapb.Disk_FAILED, Problem: sentence(r.Problem), IoMode: r.Mode, Reflink: r.Reflink,
 	}
 	if r.Online {

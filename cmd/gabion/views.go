@@ -106,6 +106,8 @@ type (
 		Drained   bool   `json:"drained"` // what is on it moves to other disks: an operator said so
 		Lost      bool   `json:"lost"`    // or it was away for too long
 		Left      int64  `json:"left"`    // parts of volumes that are still to be moved off it
+
+		MaxFileSize int64 `json:"max_file_size,omitempty"` // bytes; absent: unknown
 	}
 	eventView struct {
 		Index      uint64    `json:"index"`
@@ -218,7 +220,7 @@ func viewDisk(d *metapb.Disk) diskView {
 	return diskView{
 		ID: d.GetId(), Node: d.GetNode(), Path: d.GetPath(), State: diskStates[d.GetState()], Problem: d.GetProblem(),
 		Capacity: d.GetCapacity(), Available: d.GetAvailable(), IOMode: d.GetIoMode(), Reflink: d.GetReflink(),
-		Drained: d.GetDrained(), Lost: d.GetLost(), Left: d.GetRuns(),
+		Drained: d.GetDrained(), Lost: d.GetLost(), Left: d.GetRuns(), MaxFileSize: d.GetMaxFileSize(),
 	}
 }
 

@@ -62,6 +62,9 @@ func checkDisks(v *View) error {
 		if err := checkDisk(d.Disk); err != nil {
 			return broken("%v", err)
 		}
+		if d.MaxFileSize != 0 && v.level < LevelFileSizes {
+			return broken("disk %s has a file size limit at level %d", id, v.level)
+		}
 		if d.Runs != 0 || (d.Drained || d.Lost) && v.level < LevelMoves {
 			return broken("disk %s is drained %t, lost %t, with %d runs told, at level %d", id, d.Drained, d.Lost, d.Runs, v.level)
 		}

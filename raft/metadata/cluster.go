@@ -140,6 +140,8 @@ func checkDisk(d *metapb.Disk) error {
 	case d.Capacity < 0 || d.Available < 0 || d.Available > d.Capacity:
 		return fmt.Errorf("%w: disk %s of node %q says %d of %d bytes are available",
 			block.ErrInvalid, d.Id, d.Node, d.Available, d.Capacity)
+	case d.MaxFileSize < 0:
+		return fmt.Errorf("%w: disk %s of node %q says its largest file has %d bytes", block.ErrInvalid, d.Id, d.Node, d.MaxFileSize)
 	}
 	if d.Incarnation != nil {
 		if err := checkIncarnation(d.Incarnation); err != nil {

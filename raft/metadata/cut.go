@@ -68,6 +68,10 @@ func sameAsSource(source *volume, c *metapb.CreateVolume) error {
 func (v *View) mayCut(source *volume) error {
 	for _, m := range source.members {
 		if disk := v.diskOf(m); !isOut(m) && !disk.GetReflink() && source.lies(v.number(m.DiskId)) {
+			if disk.GetState() == metapb.Disk_FAILED { // it reports no features
+				return fmt.Errorf("%w: volume %q has data on disk %s, at %q, which has failed: repair the disk, or move its data with `gabion disk drain %s`",
+					block.ErrPrecondition, source.Name, disk.GetId(), disk.GetPath(), disk.GetId())
+			}
 			return fmt.Errorf("%w: volume %q has data on disk %s, at %q of node %q, whose file system cannot share blocks between files: "+
 				"XFS with reflink can; `gabion disk drain %s` moves what is there to other disks",
 				block.ErrPrecondition, source.Name, disk.GetId(), disk.GetPath(), disk.GetNode(), disk.GetId())

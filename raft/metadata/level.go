@@ -13,7 +13,7 @@ import (
 
 // Level is the highest feature level this binary can apply. A proposer uses
 // View.Level: a level above 1 starts only when all nodes have announced it.
-const Level = LevelCuts
+const Level = LevelFileSizes
 
 // The levels, each with what it added.
 const (
@@ -36,6 +36,8 @@ const (
 	LevelMoves = 7
 	// LevelCuts: volumes are made of others, snapshots among them.
 	LevelCuts = 8
+	// LevelFileSizes: disks record the largest file that their file system can hold.
+	LevelFileSizes = 9
 )
 
 // ErrNewer says that a command or a snapshot comes from a newer feature level.
@@ -67,6 +69,9 @@ func Validate(c *metapb.Command) error {
 // needs is the lowest level at which a command can be applied wholly. At a lower
 // one an older voter would halt at it.
 func needs(c *metapb.Command) uint32 {
+	if slices.ContainsFunc(disksIn(c), func(d *metapb.Disk) bool { return d.GetMaxFileSize() != 0 }) {
+		return LevelFileSizes
+	}
 	if v, f := c.GetCreateVolume(), c.GetFenced(); v.GetSource() != "" || v.GetSnapshot() || f.GetTakeCut() != nil || f.GetFinishCut() != nil || c.GetDeleteVolume().GetVersion() != 0 {
 		return LevelCuts
 	}
@@ -95,9 +100,12 @@ func needs(c *metapb.Command) uint32 {
 func tellsOfMoves(c *metapb.Command) bool {
 	f := c.GetFenced()
 	members := slices.Concat(f.GetTakeover().GetMembers(), f.GetCommitRuns().GetMembers(), []*metapb.Member{f.GetJoin().GetMember()})
-	disks := slices.Concat(c.GetPutNode().GetDisks(), c.GetPutDisks().GetDisks())
 	return slices.ContainsFunc(members, func(m *metapb.Member) bool { return m.GetMovedGeneration() > 0 || m.GetLeaving() || m.GetLeftover() }) ||
-		slices.ContainsFunc(disks, func(d *metapb.Disk) bool { return d.GetDrained() || d.GetLost() || d.GetRuns() != 0 })
+		slices.ContainsFunc(disksIn(c), func(d *metapb.Disk) bool { return d.GetDrained() || d.GetLost() || d.GetRuns() != 0 })
+}
+
+func disksIn(c *metapb.Command) []*metapb.Disk {
+	return slices.Concat(c.GetPutNode().GetDisks(), c.GetPutDisks().GetDisks())
 }
 
 func isOut(m *metapb.Member) bool { return m.GetState() == metapb.Member_OUT }

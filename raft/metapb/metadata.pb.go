@@ -2292,7 +2292,8 @@ type RegisterNodeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          *Node                  `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Disks         []*Disk                `protobuf:"bytes,2,rep,name=disks,proto3" json:"disks,omitempty"`
-	ClusterId     string                 `protobuf:"bytes,3,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // that its data directory, or its disks, belong to; empty: not known yet
+	ClusterId     string                 `protobuf:"bytes,3,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`                                                                                       // that its data directory, or its disks, belong to; empty: not known yet
+	MaxFileSizes  map[string]int64       `protobuf:"bytes,4,rep,name=max_file_sizes,json=maxFileSizes,proto3" json:"max_file_sizes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // Disk.max_file_size by disk id
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2348,6 +2349,13 @@ func (x *RegisterNodeRequest) GetClusterId() string {
 	return ""
 }
 
+func (x *RegisterNodeRequest) GetMaxFileSizes() map[string]int64 {
+	if x != nil {
+		return x.MaxFileSizes
+	}
+	return nil
+}
+
 type RegisterNodeResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -2401,12 +2409,18 @@ func (x *RegisterNodeResponse) GetExtentSize() int64 {
 }
 
 type ReportDisksRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
-	Disks         []*Disk                `protobuf:"bytes,2,rep,name=disks,proto3" json:"disks,omitempty"`
-	Conditions    []*Condition           `protobuf:"bytes,3,rep,name=conditions,proto3" json:"conditions,omitempty"` // what else is wrong there now; takes the place of what the node said before
-	Process       string                 `protobuf:"bytes,4,opt,name=process,proto3" json:"process,omitempty"`       // that reports; NOT_FOUND unless it is the registered one. Empty: not checked
-	Contents      []*DiskContent         `protobuf:"bytes,5,rep,name=contents,proto3" json:"contents,omitempty"`
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Node         string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	Disks        []*Disk                `protobuf:"bytes,2,rep,name=disks,proto3" json:"disks,omitempty"`
+	Conditions   []*Condition           `protobuf:"bytes,3,rep,name=conditions,proto3" json:"conditions,omitempty"` // what else is wrong there now; takes the place of what the node said before
+	Process      string                 `protobuf:"bytes,4,opt,name=process,proto3" json:"process,omitempty"`       // that reports; NOT_FOUND unless it is the registered one. Empty: not checked
+	Contents     []*DiskContent         `protobuf:"bytes,5,rep,name=contents,proto3" json:"contents,omitempty"`
+	MaxFileSizes map[string]int64       `protobuf:"bytes,6,rep,name=max_file_sizes,json=maxFileSizes,proto3" json:"max_file_sizes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // Disk.max_file_size by disk id
+	// With usage_base 0, contents replace the usage of the disks they name. Otherwise they are changes
+	// to the usage of that version (0 bytes removes an entry), and a leader with another version
+	// ignores them.
+	UsageBase     uint64 `protobuf:"varint,7,opt,name=usage_base,json=usageBase,proto3" json:"usage_base,omitempty"`
+	UsageVersion  uint64 `protobuf:"varint,8,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"` // of the node's usage once contents are applied
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2476,6 +2490,27 @@ func (x *ReportDisksRequest) GetContents() []*DiskContent {
 	return nil
 }
 
+func (x *ReportDisksRequest) GetMaxFileSizes() map[string]int64 {
+	if x != nil {
+		return x.MaxFileSizes
+	}
+	return nil
+}
+
+func (x *ReportDisksRequest) GetUsageBase() uint64 {
+	if x != nil {
+		return x.UsageBase
+	}
+	return 0
+}
+
+func (x *ReportDisksRequest) GetUsageVersion() uint64 {
+	if x != nil {
+		return x.UsageVersion
+	}
+	return 0
+}
+
 // What the copies on a disk take there.
 type DiskContent struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2531,6 +2566,7 @@ func (x *DiskContent) GetUsed() map[string]int64 {
 
 type ReportDisksResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	UsageVersion  uint64                 `protobuf:"varint,1,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"` // that the leader has now; 0: none, or an older leader
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2563,6 +2599,13 @@ func (x *ReportDisksResponse) ProtoReflect() protoreflect.Message {
 // Deprecated: Use ReportDisksResponse.ProtoReflect.Descriptor instead.
 func (*ReportDisksResponse) Descriptor() ([]byte, []int) {
 	return file_metadata_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *ReportDisksResponse) GetUsageVersion() uint64 {
+	if x != nil {
+		return x.UsageVersion
+	}
+	return 0
 }
 
 type ReportEventRequest struct {
@@ -4114,17 +4157,21 @@ const file_metadata_proto_rawDesc = "" +
 	"\vafter_index\x18\x01 \x01(\x04R\n" +
 	"afterIndex\x12\x18\n" +
 	"\ahistory\x18\x02 \x01(\bR\ahistory\x12\x16\n" +
-	"\x06follow\x18\x03 \x01(\bR\x06follow\"\x80\x01\n" +
+	"\x06follow\x18\x03 \x01(\bR\x06follow\"\x99\x02\n" +
 	"\x13RegisterNodeRequest\x12#\n" +
 	"\x04node\x18\x01 \x01(\v2\x0f.gabion.v1.NodeR\x04node\x12%\n" +
 	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x03 \x01(\tR\tclusterId\"V\n" +
+	"cluster_id\x18\x03 \x01(\tR\tclusterId\x12V\n" +
+	"\x0emax_file_sizes\x18\x04 \x03(\v20.gabion.v1.RegisterNodeRequest.MaxFileSizesEntryR\fmaxFileSizes\x1a?\n" +
+	"\x11MaxFileSizesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"V\n" +
 	"\x14RegisterNodeResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
 	"\vextent_size\x18\x02 \x01(\x03R\n" +
-	"extentSize\"\xd3\x01\n" +
+	"extentSize\"\xaf\x03\n" +
 	"\x12ReportDisksRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
 	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x124\n" +
@@ -4132,14 +4179,22 @@ const file_metadata_proto_rawDesc = "" +
 	"conditions\x18\x03 \x03(\v2\x14.gabion.v1.ConditionR\n" +
 	"conditions\x12\x18\n" +
 	"\aprocess\x18\x04 \x01(\tR\aprocess\x122\n" +
-	"\bcontents\x18\x05 \x03(\v2\x16.gabion.v1.DiskContentR\bcontents\"\x95\x01\n" +
+	"\bcontents\x18\x05 \x03(\v2\x16.gabion.v1.DiskContentR\bcontents\x12U\n" +
+	"\x0emax_file_sizes\x18\x06 \x03(\v2/.gabion.v1.ReportDisksRequest.MaxFileSizesEntryR\fmaxFileSizes\x12\x1d\n" +
+	"\n" +
+	"usage_base\x18\a \x01(\x04R\tusageBase\x12#\n" +
+	"\rusage_version\x18\b \x01(\x04R\fusageVersion\x1a?\n" +
+	"\x11MaxFileSizesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\x95\x01\n" +
 	"\vDiskContent\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x124\n" +
 	"\x04used\x18\x02 \x03(\v2 .gabion.v1.DiskContent.UsedEntryR\x04used\x1a7\n" +
 	"\tUsedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\x15\n" +
-	"\x13ReportDisksResponse\"<\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\":\n" +
+	"\x13ReportDisksResponse\x12#\n" +
+	"\rusage_version\x18\x01 \x01(\x04R\fusageVersion\"<\n" +
 	"\x12ReportEventRequest\x12&\n" +
 	"\x05event\x18\x01 \x01(\v2\x10.gabion.v1.EventR\x05event\"\x15\n" +
 	"\x13ReportEventResponse\"D\n" +
@@ -4298,7 +4353,7 @@ func file_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
+var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 69)
 var file_metadata_proto_goTypes = []any{
 	(Condition_Severity)(0),          // 0: gabion.v1.Condition.Severity
 	(LookupVolumeResponse_State)(0),  // 1: gabion.v1.LookupVolumeResponse.State
@@ -4367,164 +4422,168 @@ var file_metadata_proto_goTypes = []any{
 	(*GetProgressResponse)(nil),      // 64: gabion.v1.GetProgressResponse
 	(*LocateRequest)(nil),            // 65: gabion.v1.LocateRequest
 	(*LocateResponse)(nil),           // 66: gabion.v1.LocateResponse
-	nil,                              // 67: gabion.v1.DiskContent.UsedEntry
-	nil,                              // 68: gabion.v1.LocateResponse.RaftAddressesEntry
-	(*Policy)(nil),                   // 69: gabion.v1.Policy
-	(*Volume)(nil),                   // 70: gabion.v1.Volume
-	(*Attachment)(nil),               // 71: gabion.v1.Attachment
-	(*Grant)(nil),                    // 72: gabion.v1.Grant
-	(*Member)(nil),                   // 73: gabion.v1.Member
-	(Volume_Format)(0),               // 74: gabion.v1.Volume.Format
-	(*Node)(nil),                     // 75: gabion.v1.Node
-	(*Disk)(nil),                     // 76: gabion.v1.Disk
-	(*Event)(nil),                    // 77: gabion.v1.Event
-	(*Run)(nil),                      // 78: gabion.v1.Run
-	(*Fence)(nil),                    // 79: gabion.v1.Fence
-	(*Takeover)(nil),                 // 80: gabion.v1.Takeover
-	(*CommitRuns)(nil),               // 81: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),              // 82: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),            // 83: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                    // 84: gabion.v1.Leave
-	(*Join)(nil),                     // 85: gabion.v1.Join
-	(*MoveRun)(nil),                  // 86: gabion.v1.MoveRun
-	(*TakeCut)(nil),                  // 87: gabion.v1.TakeCut
-	(*FinishCut)(nil),                // 88: gabion.v1.FinishCut
-	(*Consumer)(nil),                 // 89: gabion.v1.Consumer
+	nil,                              // 67: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	nil,                              // 68: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	nil,                              // 69: gabion.v1.DiskContent.UsedEntry
+	nil,                              // 70: gabion.v1.LocateResponse.RaftAddressesEntry
+	(*Policy)(nil),                   // 71: gabion.v1.Policy
+	(*Volume)(nil),                   // 72: gabion.v1.Volume
+	(*Attachment)(nil),               // 73: gabion.v1.Attachment
+	(*Grant)(nil),                    // 74: gabion.v1.Grant
+	(*Member)(nil),                   // 75: gabion.v1.Member
+	(Volume_Format)(0),               // 76: gabion.v1.Volume.Format
+	(*Node)(nil),                     // 77: gabion.v1.Node
+	(*Disk)(nil),                     // 78: gabion.v1.Disk
+	(*Event)(nil),                    // 79: gabion.v1.Event
+	(*Run)(nil),                      // 80: gabion.v1.Run
+	(*Fence)(nil),                    // 81: gabion.v1.Fence
+	(*Takeover)(nil),                 // 82: gabion.v1.Takeover
+	(*CommitRuns)(nil),               // 83: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),              // 84: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),            // 85: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                    // 86: gabion.v1.Leave
+	(*Join)(nil),                     // 87: gabion.v1.Join
+	(*MoveRun)(nil),                  // 88: gabion.v1.MoveRun
+	(*TakeCut)(nil),                  // 89: gabion.v1.TakeCut
+	(*FinishCut)(nil),                // 90: gabion.v1.FinishCut
+	(*Consumer)(nil),                 // 91: gabion.v1.Consumer
 }
 var file_metadata_proto_depIdxs = []int32{
-	69, // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
+	71, // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
 	4,  // 1: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
 	2,  // 2: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
 	4,  // 3: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	70, // 4: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
-	71, // 5: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
-	72, // 6: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
-	73, // 7: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
+	72, // 4: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
+	73, // 5: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
+	74, // 6: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
+	75, // 7: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
 	35, // 8: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
 	7,  // 9: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
-	70, // 10: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
-	71, // 11: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
+	72, // 10: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
+	73, // 11: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
 	4,  // 12: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,  // 13: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,  // 14: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,  // 15: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,  // 16: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
-	70, // 17: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
-	71, // 18: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
+	72, // 17: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
+	73, // 18: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
 	18, // 19: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
 	4,  // 20: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,  // 21: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,  // 22: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
-	74, // 23: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
-	75, // 24: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
-	76, // 25: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
-	76, // 26: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
+	76, // 23: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
+	77, // 24: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
+	78, // 25: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
+	78, // 26: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
 	35, // 27: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
 	0,  // 28: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	69, // 29: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	75, // 30: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	76, // 31: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
-	76, // 32: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
-	35, // 33: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
-	42, // 34: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
-	67, // 35: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	77, // 36: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	18, // 37: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	1,  // 38: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	70, // 39: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	72, // 40: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	78, // 41: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
-	73, // 42: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
-	71, // 43: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	57, // 44: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
-	70, // 45: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
-	78, // 46: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
-	79, // 47: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	80, // 48: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	81, // 49: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
-	82, // 50: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	83, // 51: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	84, // 52: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
-	85, // 53: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
-	86, // 54: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
-	87, // 55: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
-	88, // 56: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
-	68, // 57: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	2,  // 58: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,  // 59: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	5,  // 60: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	8,  // 61: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	10, // 62: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	11, // 63: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	13, // 64: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	15, // 65: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	16, // 66: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	19, // 67: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	21, // 68: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	22, // 69: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	89, // 70: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	24, // 71: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	25, // 72: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	31, // 73: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	27, // 74: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	29, // 75: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	33, // 76: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	36, // 77: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	38, // 78: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	39, // 79: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	41, // 80: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	44, // 81: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	46, // 82: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	48, // 83: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	49, // 84: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	51, // 85: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	53, // 86: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	54, // 87: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	58, // 88: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	60, // 89: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	61, // 90: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	63, // 91: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	65, // 92: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	70, // 93: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	70, // 94: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	6,  // 95: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	9,  // 96: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	70, // 97: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	12, // 98: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	14, // 99: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	70, // 100: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	17, // 101: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	20, // 102: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	17, // 103: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	70, // 104: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	23, // 105: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	89, // 106: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	26, // 107: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	32, // 108: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	28, // 109: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	30, // 110: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	34, // 111: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	37, // 112: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	77, // 113: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	40, // 114: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	43, // 115: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	45, // 116: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	47, // 117: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	56, // 118: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	50, // 119: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	52, // 120: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	56, // 121: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	55, // 122: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	59, // 123: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	78, // 124: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	62, // 125: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	64, // 126: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	66, // 127: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	93, // [93:128] is the sub-list for method output_type
-	58, // [58:93] is the sub-list for method input_type
-	58, // [58:58] is the sub-list for extension type_name
-	58, // [58:58] is the sub-list for extension extendee
-	0,  // [0:58] is the sub-list for field type_name
+	71, // 29: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	77, // 30: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	78, // 31: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	67, // 32: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	78, // 33: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	35, // 34: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
+	42, // 35: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
+	68, // 36: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	69, // 37: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	79, // 38: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	18, // 39: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	1,  // 40: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	72, // 41: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	74, // 42: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	80, // 43: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
+	75, // 44: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
+	73, // 45: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	57, // 46: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
+	72, // 47: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
+	80, // 48: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
+	81, // 49: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	82, // 50: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	83, // 51: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
+	84, // 52: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	85, // 53: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	86, // 54: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
+	87, // 55: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
+	88, // 56: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
+	89, // 57: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
+	90, // 58: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
+	70, // 59: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	2,  // 60: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,  // 61: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	5,  // 62: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	8,  // 63: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	10, // 64: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	11, // 65: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	13, // 66: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	15, // 67: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	16, // 68: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	19, // 69: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	21, // 70: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	22, // 71: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	91, // 72: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	24, // 73: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	25, // 74: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	31, // 75: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	27, // 76: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	29, // 77: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	33, // 78: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	36, // 79: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	38, // 80: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	39, // 81: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	41, // 82: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	44, // 83: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	46, // 84: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	48, // 85: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	49, // 86: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	51, // 87: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	53, // 88: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	54, // 89: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	58, // 90: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	60, // 91: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	61, // 92: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	63, // 93: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	65, // 94: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	72, // 95: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	72, // 96: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	6,  // 97: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	9,  // 98: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	72, // 99: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	12, // 100: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	14, // 101: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	72, // 102: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	17, // 103: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	20, // 104: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	17, // 105: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	72, // 106: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	23, // 107: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	91, // 108: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	26, // 109: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	32, // 110: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	28, // 111: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	30, // 112: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	34, // 113: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	37, // 114: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	79, // 115: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	40, // 116: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	43, // 117: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	45, // 118: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	47, // 119: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	56, // 120: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	50, // 121: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	52, // 122: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	56, // 123: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	55, // 124: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	59, // 125: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	80, // 126: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	62, // 127: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	64, // 128: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	66, // 129: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	95, // [95:130] is the sub-list for method output_type
+	60, // [60:95] is the sub-list for method input_type
+	60, // [60:60] is the sub-list for extension type_name
+	60, // [60:60] is the sub-list for extension extendee
+	0,  // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }
@@ -4550,7 +4609,7 @@ func file_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_metadata_proto_rawDesc), len(file_metadata_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   67,
+			NumMessages:   69,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1391,9 +1391,12 @@ type Disk struct {
 	Reflink     bool                   `protobuf:"varint,9,opt,name=reflink,proto3" json:"reflink,omitempty"`
 	Incarnation *Incarnation           `protobuf:"bytes,10,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// The disk leaves: its runs are to be moved to other disks, and it gets no others. A node's reports carry neither. Since level 7.
-	Drained       bool  `protobuf:"varint,11,opt,name=drained,proto3" json:"drained,omitempty"` // an operator said so
-	Lost          bool  `protobuf:"varint,12,opt,name=lost,proto3" json:"lost,omitempty"`       // the leader missed it for too long; ends when it is there again
-	Runs          int64 `protobuf:"varint,13,opt,name=runs,proto3" json:"runs,omitempty"`       // that lie on it, if it leaves; told by the leader, not replicated
+	Drained bool  `protobuf:"varint,11,opt,name=drained,proto3" json:"drained,omitempty"` // an operator said so
+	Lost    bool  `protobuf:"varint,12,opt,name=lost,proto3" json:"lost,omitempty"`       // the leader missed it for too long; ends when it is there again
+	Runs    int64 `protobuf:"varint,13,opt,name=runs,proto3" json:"runs,omitempty"`       // that lie on it, if it leaves; told by the leader, not replicated
+	// The largest image file that its file system can hold, at most 64 TiB; 0: unknown. Nodes send it
+	// in max_file_sizes, because an older leader refuses a Disk with this field. Since level 9.
+	MaxFileSize   int64 `protobuf:"varint,14,opt,name=max_file_size,json=maxFileSize,proto3" json:"max_file_size,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1515,6 +1518,13 @@ func (x *Disk) GetLost() bool {
 func (x *Disk) GetRuns() int64 {
 	if x != nil {
 		return x.Runs
+	}
+	return 0
+}
+
+func (x *Disk) GetMaxFileSize() int64 {
+	if x != nil {
+		return x.MaxFileSize
 	}
 	return 0
 }
@@ -2287,7 +2297,7 @@ const file_objects_proto_rawDesc = "" +
 	"\n" +
 	"\x06LEADER\x10\x01\x12\t\n" +
 	"\x05VOTER\x10\x02\x12\v\n" +
-	"\aLEARNER\x10\x03\"\xb0\x03\n" +
+	"\aLEARNER\x10\x03\"\xd4\x03\n" +
 	"\x04Disk\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x12\n" +
@@ -2302,7 +2312,8 @@ const file_objects_proto_rawDesc = "" +
 	" \x01(\v2\x16.gabion.v1.IncarnationR\vincarnation\x12\x18\n" +
 	"\adrained\x18\v \x01(\bR\adrained\x12\x12\n" +
 	"\x04lost\x18\f \x01(\bR\x04lost\x12\x12\n" +
-	"\x04runs\x18\r \x01(\x03R\x04runs\"@\n" +
+	"\x04runs\x18\r \x01(\x03R\x04runs\x12\"\n" +
+	"\rmax_file_size\x18\x0e \x01(\x03R\vmaxFileSize\"@\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\n" +
 	"\n" +

@@ -26,6 +26,7 @@ type Request struct {
 	Members    []*metapb.Member
 	Generation uint64 // the present primary's
 	Salt       uint64 // of the draw: who asks again, because a disk could not be reached, gets others, too
+	FileSize   int64  // bytes that an image file needs to hold the last of the runs; 0: any disk will do
 }
 
 // MinReplicas is how many of a run's copies must be there for it to be born, and
@@ -37,6 +38,7 @@ func MinReplicas(replicas int) int { return max(replicas-1, 1) }
 // beside MinReplicas on nodes that are up. It returns ErrPrecondition if no such
 // cluster as this can place the policy, ErrUnavailable if it could were its nodes
 // up, ErrNoSpace if disks are full; each says what is missing and the remedy.
+// ErrTooLarge: too few disks can hold a file of q.FileSize; of several runs, the lower ones may fit.
 func (c Cell) Place(q Request) ([]*metapb.Run, error) {
 	want := q.Policy.GetReplicas()
 	if want < 1 || want > MaxReplicas {
@@ -44,7 +46,7 @@ func (c Cell) Place(q Request) ([]*metapb.Run, error) {
 	}
 	p := c.placer(q)
 	if err := p.shortage(c); err != nil {
-		return nil, err
+		return nil, p.refusal(c, err)
 	}
 	runs := make([]*metapb.Run, 0, len(q.Runs))
 	for _, index := range q.Runs {
@@ -88,6 +90,8 @@ type placer struct {
 	up    map[string]bool // nodes that are up, with a disk that is not failed; true: one has room
 	down  map[string]bool // the other nodes, likewise
 	disks []*candidate    // eligible, by id
+
+	limited bool // a disk cannot hold a file of q.FileSize
 }
 
 func (c Cell) placer(q Request) *placer {
@@ -107,6 +111,9 @@ func (c Cell) placer(q Request) *placer {
 			continue
 		}
 		room := d.State == metapb.Disk_ONLINE && d.Capacity > 0 && d.Available >= max(q.ExtentSize, 1)
+		if q.FileSize > MaxFileSize(d) {
+			room, p.limited = false, true
+		}
 		if n.Up {
 			p.up[n.Name] = p.up[n.Name] || room
 		} else {

@@ -37,7 +37,7 @@ func (c Cell) PickRack(promised Promises, p *metapb.Policy, size int64, wish []s
 	picked, found := "", false
 	var refusals []error
 	for _, rack := range racks {
-		switch err := c.CheckCreate(promised, p, rack, size); {
+		switch err := cmp.Or(c.CheckCreate(promised, p, rack, size), c.CheckFileSize(p, rack, size)); {
 		case err != nil:
 			refusals = append(refusals, err)
 		case ready[rack] >= int(p.GetReplicas()):

@@ -47,7 +47,7 @@ func (c Cell) ReplaceDisk(q Request, run *metapb.Run) (*metapb.Run, error) {
 		return d.standing < away && fits(d.node, d.rack) && d.available-float64(q.ExtentSize) >= d.capacity*spared
 	})
 	if len(p.disks) == 0 {
-		return nil, c.noPlace(p.rack, fits, apart)
+		return nil, p.withFileSize(c.noPlace(p.rack, fits, apart))
 	}
 	from := p.candidates(others)
 	next := proto.CloneOf(run)

@@ -71,7 +71,7 @@ func (c Cell) Capacity(promised Promises, rack string, replicas int) Capacity {
 	if replicas < 1 || replicas > MaxReplicas || c.counts()[rack].online < replicas {
 		return Capacity{}
 	}
-	return c.room(promised).capacity(replicas, rack)
+	return c.capacity(c.room(promised), replicas, rack)
 }
 
 // CapacityOfRacks is Capacity for volumes whose rack is still to be chosen.
@@ -83,7 +83,7 @@ func (c Cell) CapacityOfRacks(promised Promises, replicas int) Capacity {
 	var all Capacity
 	for _, rack := range c.racks() {
 		if counts[rack].online >= replicas {
-			in := r.capacity(replicas, rack)
+			in := c.capacity(r, replicas, rack)
 			all.Available = add(all.Available, in.Available)
 			all.MaximumVolumeSize = max(all.MaximumVolumeSize, in.MaximumVolumeSize)
 		}
@@ -163,9 +163,9 @@ func (c Cell) room(promised Promises) room {
 	return r
 }
 
-func (r room) capacity(replicas int, rack string) Capacity {
+func (c Cell) capacity(r room, replicas int, rack string) Capacity {
 	left := r.left(replicas, rack)
-	return Capacity{Available: left, MaximumVolumeSize: min(left, block.MaxVolumeSize)}
+	return Capacity{Available: left, MaximumVolumeSize: min(left, block.MaxVolumeSize, quantum(c.maxFileSize(replicas, rack, false)))}
 }
 
 // left is how many bytes of volumes with so many replicas can still be

@@ -61,7 +61,7 @@ func (s *Service) degradation(v *metadata.View, vol *metapb.Volume) []*metapb.Co
 		return nil
 	}
 	var out, gone []string
-	moves := true
+	moves, obstacle := true, ""
 	for _, m := range v.Copies(id) {
 		if m.GetState() != metapb.Member_OUT {
 			continue
@@ -72,6 +72,9 @@ func (s *Service) degradation(v *metadata.View, vol *metapb.Volume) []*metapb.Co
 			where = fmt.Sprintf("disk %s, which no server has", m.GetDiskId())
 		}
 		out = append(out, where)
+		if obstacle == "" {
+			obstacle = s.recoveryObstacle(v, id, m)
+		}
 		moves = moves && m.GetLeaving()
 		if !s.nodes.up(node) {
 			gone = append(gone, where)
@@ -87,6 +90,8 @@ func (s *Service) degradation(v *metadata.View, vol *metapb.Volume) []*metapb.Co
 	}
 	remedy := fmt.Sprintf("What it misses is copied by itself; if this lasts, look at the log of its primary, node %s.", v.Grant(id).GetNode())
 	switch {
+	case obstacle != "":
+		remedy = obstacle
 	case moves:
 		remedy = "What is there is copied to other disks by itself."
 	case gone != nil:
@@ -94,6 +99,18 @@ func (s *Service) degradation(v *metadata.View, vol *metapb.Volume) []*metapb.Co
 	}
 	return []*metapb.Condition{condition(metapb.Condition_WARNING, "volume "+vol.GetName(),
 		fmt.Sprintf("It is degraded: newer writes are missing on %s.", strings.Join(out, " and ")), remedy)}
+}
+
+// recoveryObstacle says what keeps a replica that is out from being rebuilt, or from resyncing on a
+// node that is up; empty: nothing that the leader knows of.
+func (s *Service) recoveryObstacle(v *metadata.View, id block.VolumeID, m *metapb.Member) string {
+	switch d := diskOf(v, m.GetDiskId()); {
+	case m.GetLeaving():
+		return s.hindrance(s.nodes.cell(v), v, id, d.GetId())
+	case s.nodes.up(d.GetNode()) && s.nodes.failed(v, d.GetId()):
+		return fmt.Sprintf("The replica cannot resync, because its disk has failed: repair it, or rebuild elsewhere with `gabion disk drain %s`.", d.GetId())
+	}
+	return ""
 }
 
 func (s *Service) nodeConditions(v *metadata.View) (list []*metapb.Condition) {
@@ -204,7 +221,10 @@ func (s *Service) volumeConditions(v *metadata.View, vol *metapb.Volume, id bloc
 				confirmation(waits)))
 		}
 	}
-	if vol.GetWantedSize() > vol.GetSize() {
+	if err := checkLastRun(v, id, vol.GetWantedSize()); err != nil {
+		list = append(list, condition(metapb.Condition_WARNING, object,
+			fmt.Sprintf("It cannot grow to %s, and is served at its present size.", block.FormatSize(vol.GetWantedSize())), fmt.Sprintf("It is %v.", err)))
+	} else if vol.GetWantedSize() > vol.GetSize() {
 		list = append(list, condition(metapb.Condition_WARNING, object,
 			fmt.Sprintf("It is to grow to %s, and node %s has not confirmed that yet.", block.FormatSize(vol.GetWantedSize()), grant.GetNode()), confirmation(waits)))
 	}

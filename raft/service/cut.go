@@ -1,6 +1,7 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -88,6 +89,7 @@ func sourceOf(v *metadata.View, in *metapb.CutVolumeRequest) (like *metapb.Volum
 }
 
 // made waits until a volume can be used. If the source's primary is not there another node does it.
+// It gives up at once when the source gets data on a healthy disk that cannot make the new volume.
 func (s *Service) made(ctx context.Context, vol *metapb.Volume) (*metapb.Volume, error) {
 	id, err := metapb.ParseVolumeID("volume id", vol.GetId())
 	if err != nil {
@@ -97,12 +99,18 @@ func (s *Service) made(ctx context.Context, vol *metapb.Volume) (*metapb.Volume,
 	if err != nil {
 		return nil, err
 	}
+	refusal := func(v *metadata.View) error {
+		return cmp.Or(v.MayCut(source), checkSourceDisks(v, source, vol.GetSize()))
+	}
 	wait, cancel := s.pending(ctx)
 	defer cancel()
-	v, err := s.confirmed(wait, source, func(v *metadata.View) bool { return !v.Volume(id).GetSource().GetPending() })
+	v, err := s.confirmed(wait, source, func(v *metadata.View) bool {
+		from := v.Volume(id).GetSource()
+		return !from.GetPending() || from.GetTakenAt() == 0 && refusal(v) != nil && !hasFailedReplica(v, source)
+	})
 	s.asked.add(vol.GetId())
-	if err != nil {
-		if why := v.MayCut(source); why != nil { // who is refused asks no more, and deletes nothing
+	if v.Volume(id).GetSource().GetPending() {
+		if why := refusal(v); why != nil { // who is refused asks no more, and deletes nothing
 			_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: vol.GetId(), Version: v.Volume(id).GetVersion()}}})
 			if err != nil {
 				return nil, fmt.Errorf("%w: volume %q is still to be made: %v", block.ErrUnavailable, vol.GetName(), why)
@@ -115,6 +123,13 @@ func (s *Service) made(ctx context.Context, vol *metapb.Volume) (*metapb.Volume,
 		return now, nil
 	}
 	return nil, fmt.Errorf("%w: volume %q was deleted before it was made: try again", block.ErrUnavailable, vol.GetName())
+}
+
+// hasFailedReplica reports whether an in-sync replica of a volume is on a disk that has failed.
+func hasFailedReplica(v *metadata.View, id block.VolumeID) bool {
+	return slices.ContainsFunc(v.Copies(id), func(m *metapb.Member) bool {
+		return m.GetState() == metapb.Member_IN && diskOf(v, m.GetDiskId()).GetState() == metapb.Disk_FAILED
+	})
 }
 
 // slowCuts are the volumes that are being made for long.

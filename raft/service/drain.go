@@ -61,11 +61,12 @@ func toDrain(v *metadata.View, in *metapb.DrainRequest) (ids []string, err error
 }
 
 // mayDrain refuses what would never end: a volume on these disks has more copies than
-// nodes with disks would be left. Whether there is room, and who is up, may change.
+// nodes with disks would be left, or needs a larger file than those can hold.
+// Whether there is room, and who is up, may change.
 func mayDrain(v *metadata.View, disks []string) error {
 	leaves := func(d *metapb.Disk) bool { return slices.Contains(disks, d.GetId()) }
 	left := placement.Cell{Nodes: v.Nodes(), Disks: slices.DeleteFunc(v.Disks(), leaves)}
-	for _, content := range v.Contents(func(d *metapb.Disk) bool { return leaves(d) && !d.GetDrained() }) {
+	for disk, content := range v.Contents(func(d *metapb.Disk) bool { return leaves(d) && !d.GetDrained() }) {
 		for _, id := range content.Volumes {
 			vol, rack, where := v.Volume(id), "", ""
 			if vol.GetPolicy().GetAccess() == metapb.Policy_SAME_RACK {
@@ -75,6 +76,11 @@ func mayDrain(v *metadata.View, disks []string) error {
 			if n := left.Equipped(rack); n < int(vol.GetPolicy().GetReplicas()) {
 				return fmt.Errorf("%w: volume %q has %s on different nodes%s, and %s disks without what is to be drained: add a node with a disk%s first",
 					block.ErrPrecondition, vol.GetName(), copiesText(int(vol.GetPolicy().GetReplicas())), where, onlyNodesHave(n), where)
+			}
+			size := fileSizeFor(v, lastRunOn(v, id, disk).GetIndex(), vol.GetWantedSize())
+			if left.CheckFileSize(vol.GetPolicy(), rack, size) != nil {
+				return fmt.Errorf("%w: volume %q needs a file of %s, and too few of the remaining disks%s have a file system that can hold one: add a disk with XFS first",
+					block.ErrPrecondition, vol.GetName(), block.FormatSize(size), where)
 			}
 		}
 	}
@@ -105,7 +111,7 @@ func (s *Service) leavingConditions(v *metadata.View, disks []*metapb.Disk) (lis
 		case len(list) == leavingNamed:
 			more++
 		default:
-			list = append(list, leavingCondition(cell, v, d, left))
+			list = append(list, s.leavingCondition(cell, v, d, left))
 		}
 	}
 	if more > 0 {
@@ -118,7 +124,7 @@ func (s *Service) leavingConditions(v *metadata.View, disks []*metapb.Disk) (lis
 // leavingNamed is how many disks that leave a status names: when a rack is away for long all of its do.
 const leavingNamed = 20
 
-func leavingCondition(c placement.Cell, v *metadata.View, d *metapb.Disk, left metadata.Content) *metapb.Condition {
+func (s *Service) leavingCondition(c placement.Cell, v *metadata.View, d *metapb.Disk, left metadata.Content) *metapb.Condition {
 	object, what := "disk "+d.GetId(), "The disk at "+d.GetPath()
 	if d.GetNode() != "" {
 		what += " on node " + d.GetNode()
@@ -129,7 +135,7 @@ func leavingCondition(c placement.Cell, v *metadata.View, d *metapb.Disk, left m
 	}
 	remedy := "They are moved to other disks by themselves."
 	for _, id := range left.Volumes[:min(len(left.Volumes), hindrancesSought)] {
-		if in := hindrance(c, v, id, d.GetId()); in != "" {
+		if in := s.hindrance(c, v, id, d.GetId()); in != "" {
 			remedy = in
 			break
 		}
@@ -157,16 +163,24 @@ func removal(d *metapb.Disk) string {
 	return remedy
 }
 
-// hindrance is why nothing of a volume can be moved off a disk now, empty if it can.
-func hindrance(c placement.Cell, v *metadata.View, id block.VolumeID, disk string) string {
+// hindrance is why a volume cannot be moved off a disk now, empty if it can. It tries the first run,
+// which needs the most space, and the last, which needs the largest file.
+func (s *Service) hindrance(c placement.Cell, v *metadata.View, id block.VolumeID, disk string) string {
+	name := v.Volume(id).GetName()
+	if s.blocked(v, id) {
+		return fmt.Sprintf("Volume %s waits: part of it has no reachable in-sync replica to copy from. "+
+			"Bring one back; if none will return, see `gabion volume declare-lost %s`, or delete the volume.", name, id)
+	}
 	for run := range v.Runs(id) {
 		if !slices.Contains(run.GetDisks(), disk) {
 			continue
 		}
-		if _, err := replaceDisk(c, v, id, run); err != nil {
-			return fmt.Sprintf("Volume %s waits: %s.", v.Volume(id).GetName(), strings.TrimPrefix(err.Error(), block.ErrNoSpace.Error()+": "))
+		for _, r := range []*metapb.Run{run, lastRunOn(v, id, disk)} {
+			if _, err := replaceDisk(c, v, id, r); err != nil {
+				return fmt.Sprintf("Volume %s waits: %s.", name, strings.TrimPrefix(err.Error(), block.ErrNoSpace.Error()+": "))
+			}
 		}
-		return ""
+		break
 	}
 	return ""
 }
@@ -178,7 +192,7 @@ func (s *Service) moving(v *metadata.View, vol *metapb.Volume, id block.VolumeID
 			continue
 		}
 		d := diskOf(v, m.GetDiskId())
-		remedy := hindrance(s.nodes.cell(v), v, id, d.GetId())
+		remedy := s.hindrance(s.nodes.cell(v), v, id, d.GetId())
 		if remedy == "" {
 			remedy = "That happens by itself."
 		}

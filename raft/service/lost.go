@@ -84,7 +84,7 @@ func (s *Service) place(v *metadata.View, id block.VolumeID, m *metapb.Member) *
 	p := &metapb.Place{
 		Node: d.GetNode(), Rack: v.Node(d.GetNode()).GetRack(), Path: d.GetPath(),
 		Away: s.nodes.failed(v, m.GetDiskId()) || !s.nodes.up(d.GetNode()),
-		Used: s.nodes.usedBy(id.String(), m.GetDiskId()),
+		Used: s.nodes.usage.of(id.String(), m.GetDiskId()),
 	}
 	if m.GetState() == metapb.Member_OUT {
 		p.LeftAt = leftAt(v, id, m.GetDiskId())

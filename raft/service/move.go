@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -104,8 +105,13 @@ func (s *Service) askToHandOver(ctx context.Context, n *metapb.Node, in *metapb.
 	if err != nil {
 		return err
 	}
-	if _, err := metapb.NewMetadataClient(conn).HandOver(ctx, in); err != nil {
-		return fmt.Errorf("node %q did not hand over volume %s: %w", n.GetName(), in.GetVolumeId(), metapb.FromStatus(err))
+	_, err = metapb.NewMetadataClient(conn).HandOver(ctx, in)
+	switch err = metapb.FromStatus(err); {
+	case errors.Is(err, context.DeadlineExceeded): // passed on, it would blame the metadata service
+		return fmt.Errorf("%w: node %q did not finish handing over volume %s in time, and may still do so: see `gabion volume show` and that node's log",
+			block.ErrUnknown, n.GetName(), in.GetVolumeId())
+	case err != nil:
+		return fmt.Errorf("node %q did not hand over volume %s: %w", n.GetName(), in.GetVolumeId(), err)
 	}
 	return nil
 }

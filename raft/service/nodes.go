@@ -27,13 +27,13 @@ import (
 type nodes struct {
 	downAfter time.Duration
 	clock     func() time.Time
+	usage     usage
 
 	mu      sync.Mutex
 	term    uint64 // in which it began: what was heard before that is old
 	lives   map[string]life
 	reports map[string]*metapb.Disk        // by disk id
 	wrong   map[string][]*metapb.Condition // by node, as it reported last
-	used    map[string]map[string]int64    // bytes by disk id and volume id, as reported last
 }
 
 // life is what was heard of one node.
@@ -47,7 +47,7 @@ type life struct {
 func newNodes(downAfter time.Duration, clock func() time.Time) *nodes {
 	return &nodes{
 		downAfter: downAfter, clock: clock,
-		lives: map[string]life{}, reports: map[string]*metapb.Disk{}, wrong: map[string][]*metapb.Condition{}, used: map[string]map[string]int64{},
+		lives: map[string]life{}, reports: map[string]*metapb.Disk{}, wrong: map[string][]*metapb.Condition{},
 	}
 }
 
@@ -62,7 +62,7 @@ func (n *nodes) begin(v *metadata.View, term uint64) {
 	clear(n.lives)
 	clear(n.reports)
 	clear(n.wrong)
-	clear(n.used)
+	n.usage.reset()
 	for _, node := range v.Nodes() {
 		n.lives[node.GetName()] = life{seen: n.clock()}
 	}
@@ -99,24 +99,6 @@ func (n *nodes) complains(v *metadata.View, node string, wrong []*metapb.Conditi
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.wrong[node] = wrong
-}
-
-// holds records what the copies on the disks of a node take.
-func (n *nodes) holds(v *metadata.View, node string, contents []*metapb.DiskContent) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	for _, c := range contents {
-		if d := diskOf(v, c.GetDiskId()); d.GetNode() == node {
-			n.used[d.GetId()] = c.GetUsed()
-		}
-	}
-}
-
-// usedBy is what the copy of a volume on a disk takes there, in bytes, as was said last.
-func (n *nodes) usedBy(volume, disk string) int64 {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return n.used[disk][volume]
 }
 
 // complaints are what the nodes that are up say is wrong. What one that is down
@@ -338,11 +320,11 @@ func (s *Service) stays(ctx context.Context, n *metapb.Node) bool {
 func (s *Service) register(ctx context.Context, in *metapb.RegisterNodeRequest) error {
 	for {
 		v, node := s.machine.View(), in.GetNode()
-		complete := true
+		setMaxFileSizes(v, in.GetDisks(), in.GetMaxFileSizes())
 		if node != nil {
 			node = proto.CloneOf(node)
 			node.Up, node.SeenAt, node.Role = false, 0, metapb.Node_ROLE_UNSPECIFIED
-			if complete = v.Level() >= metadata.LevelServers || node.GetDirectory() == ""; !complete {
+			if v.Level() < metadata.LevelServers {
 				node.Directory = ""
 			}
 		}
@@ -352,7 +334,7 @@ func (s *Service) register(ctx context.Context, in *metapb.RegisterNodeRequest) 
 				return err
 			}
 		}
-		if complete || s.machine.View().Level() < metadata.LevelServers {
+		if s.machine.View().Level() <= v.Level() {
 			return nil
 		}
 	}
@@ -422,6 +404,7 @@ func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 	if p := in.GetProcess(); p != "" && p != node.GetProcess() {
 		return nil, fmt.Errorf("%w: server process %.300q of node %q is not the registered one", block.ErrNotFound, p, in.GetNode())
 	}
+	setMaxFileSizes(v, in.GetDisks(), in.GetMaxFileSizes())
 	if !sameDisks(v, in.GetNode(), in.GetDisks()) {
 		put := &metapb.PutDisks{Node: in.GetNode(), Disks: in.GetDisks()}
 		if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: put}}); err != nil {
@@ -431,8 +414,7 @@ func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 	v = s.machine.View()
 	s.nodes.heard(v, in.GetNode(), in.GetDisks())
 	s.nodes.complains(v, in.GetNode(), in.GetConditions())
-	s.nodes.holds(v, in.GetNode(), in.GetContents())
-	return &metapb.ReportDisksResponse{}, nil
+	return &metapb.ReportDisksResponse{UsageVersion: s.nodes.usage.apply(v, in)}, nil
 }
 
 // ListNodes implements the API.

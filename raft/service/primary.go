@@ -87,9 +87,10 @@ func (s *Service) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest) (*
 			continue
 		}
 		q.Runs = append(q.Runs, block.RunIndex(r))
+		q.FileSize = max(q.FileSize, fileSizeFor(v, r, vol.GetWantedSize()))
 	}
 	if len(q.Runs) > 0 {
-		placed, err := s.placesFor(v, v.Grant(id).GetNode()).Place(q)
+		placed, err := withinMemberLimit(s.placesFor(v, v.Grant(id).GetNode()), q.Members).Place(q)
 		if err != nil {
 			return nil, fmt.Errorf("volume %q: %w", vol.GetName(), err)
 		}
@@ -129,8 +130,8 @@ func replaceDisk(c placement.Cell, v *metadata.View, id block.VolumeID, run *met
 	whole := v.Cluster().GetExtentSize() * block.ExtentsPerRun
 	left := v.Volume(id).GetWantedSize() - int64(run.GetIndex())*whole // the last one may be short
 	q := placing(v, id, min(whole, left))
-	q.Salt = rand.Uint64()
-	return c.ReplaceDisk(q, run)
+	q.Salt, q.FileSize = rand.Uint64(), fileSizeFor(v, run.GetIndex(), v.Volume(id).GetWantedSize())
+	return withinMemberLimit(c, q.Members).ReplaceDisk(q, run)
 }
 
 // placesFor is the part of the cell that a primary on a node can reach.

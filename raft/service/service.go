@@ -237,7 +237,10 @@ func (s *Service) apply(ctx context.Context, command []byte) (r metadata.Result,
 // failing call costs nobody a sync. The caller has read linearizably since its
 // call began, so that state is a moment at which the answer is true.
 func (s *Service) foresee(c *metapb.Command) (r metadata.Result, settled bool) {
-	r = s.machine.View().Try(c)
+	v := s.machine.View()
+	if r = v.Try(c); r.Changed {
+		r.Err = checkLimits(v, c, r)
+	}
 	return r, r.Err != nil || !r.Changed
 }
 

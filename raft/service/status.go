@@ -71,6 +71,7 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 			out.Conditions = append(out.Conditions, wrong)
 		}
 	}
+	out.Conditions = boundConditions(out.Conditions)
 	return out, nil
 }
 
@@ -96,7 +97,7 @@ func (s *Service) GetCapacity(ctx context.Context, in *metapb.GetCapacityRequest
 		if mayHave(v, p) != nil {
 			return &metapb.GetCapacityResponse{}, nil
 		}
-		return capacity(capacityOf(v, p, in.GetRack())), nil
+		return capacity(v, capacityOf(v, p, in.GetRack())), nil
 	}
 	replicas := cmp.Or(in.GetReplicas(), v.Cluster().GetDefaultReplicas())
 	if replicas > placement.MaxReplicas {
@@ -105,7 +106,7 @@ func (s *Service) GetCapacity(ctx context.Context, in *metapb.GetCapacityRequest
 	if mayHave(v, &metapb.Policy{Replicas: replicas}) != nil {
 		return &metapb.GetCapacityResponse{}, nil
 	}
-	return capacity(v.Capacity(in.GetRack(), int(replicas))), nil
+	return capacity(v, v.Capacity(in.GetRack(), int(replicas))), nil
 }
 
 // capacityOf is the room for volumes of a policy that a consumer in a rack can reach.
@@ -122,6 +123,6 @@ func capacityOf(v *metadata.View, p *metapb.Policy, rack string) placement.Capac
 	return v.Capacity("", replicas)
 }
 
-func capacity(c placement.Capacity) *metapb.GetCapacityResponse {
-	return &metapb.GetCapacityResponse{Available: c.Available, MaximumVolumeSize: c.MaximumVolumeSize}
+func capacity(v *metadata.View, c placement.Capacity) *metapb.GetCapacityResponse {
+	return &metapb.GetCapacityResponse{Available: c.Available, MaximumVolumeSize: min(c.MaximumVolumeSize, maxMappedSize(v))}
 }

@@ -167,7 +167,7 @@ func (s *Service) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) (*
 	}
 	out := &metapb.GetVolumeResponse{Volume: vol, Grant: v.Grant(id), BornExtents: v.BornExtents(id), Members: v.Copies(id)}
 	out.Attachments = shown(v.Attachments(id))
-	out.Conditions = s.volumeConditions(v, vol, id)
+	out.Conditions = boundConditions(s.volumeConditions(v, vol, id))
 	runs := map[string]int64{}
 	for run := range v.Runs(id) {
 		for _, disk := range run.GetDisks() {
@@ -247,24 +247,29 @@ func (s *Service) ListVolumes(ctx context.Context, in *metapb.ListVolumesRequest
 	page := v.Select(after, limit+1, func(vol *metapb.Volume) bool {
 		return vol.GetSnapshot() == in.GetSnapshots() && (in.GetSourceId() == "" || vol.GetSource().GetVolumeId() == in.GetSourceId())
 	})
-	out := &metapb.ListVolumesResponse{Volumes: page}
-	if len(page) > limit {
-		out.Volumes = page[:limit]
-		if out.NextToken, err = newPageToken(page[limit-1]); err != nil {
-			return nil, err
-		}
-	}
-	for i, vol := range out.Volumes {
+	return s.listPage(v, page, limit)
+}
+
+// listPage answers with the first of the volumes: at most limit, and about maxPageBytes.
+func (s *Service) listPage(v *metadata.View, volumes []*metapb.Volume, limit int) (*metapb.ListVolumesResponse, error) {
+	out, size := &metapb.ListVolumesResponse{}, 0
+	for i, vol := range volumes {
 		id, err := metapb.ParseVolumeID("volume id", vol.GetId())
 		if err != nil {
 			return nil, err
 		}
+		if i == limit || size >= maxPageBytes {
+			out.NextToken, err = newPageToken(volumes[i-1])
+			return out, err
+		}
 		vol = proto.CloneOf(vol)
 		for _, m := range v.Members(id) {
-			vol.Used += s.nodes.usedBy(vol.GetId(), m.GetDiskId())
+			vol.Used += s.nodes.usage.of(vol.GetId(), m.GetDiskId())
 		}
-		out.Volumes[i] = vol
-		out.Attachments = append(out.Attachments, shown(v.Attachments(id))...)
+		out.Volumes, size = append(out.Volumes, vol), size+proto.Size(vol)
+		for _, a := range shown(v.Attachments(id)) {
+			out.Attachments, size = append(out.Attachments, a), size+proto.Size(a)
+		}
 	}
 	return out, nil
 }
@@ -303,6 +308,9 @@ func (s *Service) ResizeVolume(ctx context.Context, in *metapb.ResizeVolumeReque
 	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_ResizeVolume{ResizeVolume: c}}); err != nil {
 		return nil, err
 	}
+	if err := checkLastRun(v, id, in.GetSize()); err != nil { // a growth that was accepted earlier
+		return nil, fmt.Errorf("volume %q: %w", vol.GetName(), err)
+	}
 	wait, cancel := s.pending(ctx)
 	defer cancel()
 	v, err = s.confirmed(wait, id, func(v *metadata.View) bool { return v.Volume(id) == nil || v.Volume(id).GetSize() >= in.GetSize() })
@@ -326,7 +334,7 @@ func (s *Service) confirmed(ctx context.Context, id block.VolumeID, ok func(*met
 		patience, cancel := context.WithTimeout(ctx, confirmPatience)
 		v, err := s.machine.until(patience, ok)
 		cancel()
-		if err == nil || ctx.Err() != nil {
+		if err == nil || ctx.Err() != nil || !s.leads() { // the caller asks the next leader
 			return v, err
 		}
 		s.replace(ctx, v, id)
@@ -346,21 +354,6 @@ func (s *Service) replace(ctx context.Context, v *metadata.View, id block.Volume
 	if err != nil {
 		s.log.Debug("nobody can take the place of a primary that does not answer", "volume_id", id, "node", holder, "err", err)
 	}
-}
-
-// unconfirmed says whose confirmation is missing. The intent stands. That nobody
-// else can confirm it either is a detail.
-func (s *Service) unconfirmed(v *metadata.View, id block.VolumeID, what string, err error) error {
-	node := v.Grant(id).GetNode()
-	const text = "%w: %s, but node %q has not confirmed it yet, %s: %w"
-	if s.nodes.up(node) {
-		return fmt.Errorf(text, block.ErrUnavailable, what, node, "which is up; try again, or look at its log", err)
-	}
-	err = fmt.Errorf(text, block.ErrUnavailable, what, node, "which is down; it is done when that node is back", err)
-	if _, none := s.next(v, id, "", s.nodes.up); none != nil {
-		return metapb.WithDetail(err, metapb.DetailStranded, node)
-	}
-	return err
 }
 
 // DeleteVolume implements the API. An absent volume is deleted.

@@ -8,9 +8,9 @@ import (
 	"time"
 )
 
-// A volume of 64 TiB is created, attached, read and deleted at once and uses nothing.
+// On XFS a volume of 64 TiB is created, attached, read and deleted at once and uses nothing.
 func TestB055HugeVolumeUsesNothing(t *testing.T) {
-	s := start(t)
+	s := startOn(t, mount(t, "xfs", 512<<20))
 	disk := s.Disks[0]
 	before := used(t, disk)
 	began := time.Now()

@@ -1,0 +1,162 @@
+package service
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	tib        = 1 << 40
+	ext4Limit  = 16*tib - 4096
+	xfsLimit   = block.MaxVolumeSize
+	runAtLimit = 16<<10 - 1 // holds the last byte of the largest ext4 file
+	highRun    = 17 << 10
+)
+
+// reportLimits sends a heartbeat for each node of cellOf, with the largest file of its disk.
+func (w *world) reportLimits(disks []*metapb.Disk, limits ...int64) {
+	w.t.Helper()
+	for i, limit := range limits {
+		must(w.ReportDisks(w.t.Context(), &metapb.ReportDisksRequest{
+			Node: fmt.Sprint("n", i+1), Disks: disks[i : i+1], MaxFileSizes: map[string]int64{disks[i].Id: limit},
+		}))
+	}
+}
+
+func (w *world) tryCreate(name string, size int64, p *metapb.Policy) error {
+	return second(w.CreateVolume(w.t.Context(), &metapb.CreateVolumeRequest{Name: name, Size: size, Policy: p}))
+}
+
+func (p *primary) commitRun(index uint32, disks ...*metapb.Disk) {
+	p.w.t.Helper()
+	p.must(&metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Index: index, Disks: ids(disks...)}}}})
+}
+
+func (p *primary) placeRuns(runs ...uint32) (*metapb.PlaceRunsResponse, error) {
+	return p.w.PlaceRuns(p.w.t.Context(), &metapb.PlaceRunsRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, Runs: runs})
+}
+
+// wantError fails unless err is want (which may be nil) and has all the words.
+func wantError(t *testing.T, err, want error, words ...string) {
+	t.Helper()
+	if !errors.Is(err, want) || slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(err.Error(), w) }) {
+		t.Errorf("got %v; want %v with %q", err, want, words)
+	}
+}
+
+func TestFileSizeLimitsVolumes(t *testing.T) {
+	w, d := cellOf(t, 3)
+	two := &metapb.Policy{Replicas: 2}
+	wantError(t, w.tryCreate("old", 20*tib, two), nil)
+	capacity := func() *metapb.GetCapacityResponse {
+		return must(w.GetCapacity(t.Context(), &metapb.GetCapacityRequest{Policy: two}))
+	}
+	before := capacity()
+	w.reportLimits(d, ext4Limit, ext4Limit, xfsLimit)
+	w.restart() // a new leader knows the limits before any heartbeat
+	if now := capacity(); now.Available != before.Available || now.MaximumVolumeSize != ext4Limit {
+		t.Errorf("capacity was %v, and is %v", before, now)
+	}
+	wantError(t, w.tryCreate("v", ext4Limit+4096, two), block.ErrTooLarge, `volume "v"`, fmt.Sprint(ext4Limit), "XFS")
+	wantError(t, w.tryCreate("v", ext4Limit, two), nil)
+	wantError(t, w.tryCreate("old", 20*tib, two), nil) // a repeat
+	wantError(t, second(w.CutVolume(t.Context(), snapshotOf("old", "kept"))), nil)
+	wantError(t, second(w.ResizeVolume(t.Context(), &metapb.ResizeVolumeRequest{Volume: byName("v"), Size: 16 * tib})), block.ErrTooLarge)
+	clone := &metapb.CutVolumeRequest{Source: byName("v"), Volume: &metapb.CreateVolumeRequest{Name: "c", Size: 16 * tib}}
+	wantError(t, second(w.CutVolume(t.Context(), clone)), block.ErrTooLarge)
+	wantError(t, w.tryCreate("one", 20*tib, sameRack(1)), nil)
+	if rack := w.volume("one").Volume.Rack; rack != "r3" {
+		t.Errorf("the volume is in rack %s, which has no XFS", rack)
+	}
+}
+
+func TestFileSizeLimitsPlacement(t *testing.T) {
+	w, d := cellOf(t, 2)
+	w.reportLimits(d, ext4Limit, xfsLimit)
+	p := w.serve(w.create("v", 20*tib).Id, "n1", d...)
+	for run, want := range map[uint32]*metapb.Disk{runAtLimit - 1: d[0], runAtLimit: d[1], highRun: d[1]} {
+		if got := must(p.placeRuns(run)).Runs[0].Disks[0]; got != want.Id {
+			t.Errorf("run %d is on %s, want %s", run, got, want.Id)
+		}
+	}
+	d[1].State, d[1].Available = metapb.Disk_FULL, 0
+	w.reportLimits(d, ext4Limit, xfsLimit)
+	wantError(t, second(p.placeRuns(highRun)), block.ErrNoSpace, "XFS") // waiting can help
+	wantError(t, second(p.placeRuns(0, highRun)), block.ErrTooLarge, "one at a time")
+	w.reportLimits(d, ext4Limit, ext4Limit)
+	wantError(t, second(p.placeRuns(highRun)), block.ErrTooLarge, "XFS")
+	wantError(t, second(p.placeRuns(0)), nil)
+}
+
+func TestFileSizeLimitsDrain(t *testing.T) {
+	w, d := cellOf(t, 3)
+	w.reportLimits(d, xfsLimit, ext4Limit, ext4Limit)
+	p := w.serve(w.create("v", 20*tib).Id, "n1", d[0])
+	p.commitRun(0, d[0])
+	p.commitRun(highRun, d[0])
+	wantError(t, second(w.Drain(t.Context(), &metapb.DrainRequest{Node: "n1"})), block.ErrPrecondition, "17TiB", "XFS")
+	w.reportLimits(d, xfsLimit, ext4Limit, xfsLimit)
+	w.drain(&metapb.DrainRequest{Node: "n1"})
+	for range 20 { // the choice is random
+		r := must(w.ReplaceDisk(t.Context(), &metapb.ReplaceDiskRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, Run: highRun}))
+		if r.Disks[0] != d[2].Id {
+			t.Fatalf("the run moves to %v", r.Disks)
+		}
+	}
+	d[2].State, d[2].Available = metapb.Disk_FULL, 0
+	w.beat(d[2])
+	says(t, w.status(), "disk "+d[0].Id, "Volume v waits", "17TiB")
+}
+
+// Allocated data stays on its disks when the volume grows or is cloned, whatever other disks can hold.
+func TestFileSizeLimitsAllocatedData(t *testing.T) {
+	w, d := cellOf(t, 2)
+	w.reportLimits(d, ext4Limit, xfsLimit)
+	v := w.create("v", ext4Limit)
+	w.serve(v.Id, "n1", d[0]).commitRun(runAtLimit, d[0])
+	remedy := "gabion disk drain " + d[0].Id
+	ctx, cancel := contextFor(t, defaultDeadline)
+	defer cancel()
+	clone := &metapb.CutVolumeRequest{Source: byName("v"), Volume: &metapb.CreateVolumeRequest{Name: "c", Size: 20 * tib}}
+	wantError(t, second(w.CutVolume(ctx, clone)), block.ErrTooLarge, remedy)
+	grow := &metapb.ResizeVolumeRequest{Volume: byName("v"), Size: 20 * tib}
+	wantError(t, second(w.ResizeVolume(ctx, grow)), block.ErrTooLarge, remedy)
+	if got := w.volume("v").Volume.WantedSize; got != ext4Limit {
+		t.Fatalf("the refused growth to %d is pending", got)
+	}
+
+	w.reportLimits(d, xfsLimit) // so that it is accepted, as by an older leader
+	must(w.service.propose(ctx, &metapb.Command{Kind: &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{Id: v.Id, Size: grow.Size}}}))
+	w.reportLimits(d, ext4Limit)
+	wantError(t, second(w.ResizeVolume(ctx, grow)), block.ErrTooLarge, remedy)
+	says(t, w.volume("v").Conditions, "volume v", "cannot grow to 20TiB", remedy)
+}
+
+// An older server would halt at the field, so it reaches the log only when all are upgraded.
+func TestFileSizeWaitsForFeatureLevel(t *testing.T) {
+	w, d := newWorld(t), disk(1, gib)
+	for _, c := range []struct {
+		level    uint32
+		reported int64
+		stored   int64
+	}{{metadata.LevelCuts, ext4Limit, 0}, {metadata.LevelFileSizes, ext4Limit, ext4Limit}, {metadata.LevelFileSizes, 0, ext4Limit}} {
+		n := node("n1")
+		n.FeatureLevel = c.level
+		must(w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: n, Disks: []*metapb.Disk{d}, MaxFileSizes: map[string]int64{d.Id: c.reported}}))
+		index := w.index()
+		w.reportLimits([]*metapb.Disk{d}, c.reported)
+		if got := diskOf(w.service.machine.View(), d.Id).MaxFileSize; got != c.stored || w.index() != index {
+			t.Errorf("%+v: stored %d; the heartbeat made %d log entries", c, got, w.index()-index)
+		}
+	}
+	d.MaxFileSize = ext4Limit
+	put := &metapb.Command{Level: metadata.LevelCuts, Kind: &metapb.Command_PutDisks{PutDisks: &metapb.PutDisks{Node: "n1", Disks: []*metapb.Disk{d}}}}
+	wantError(t, w.service.machine.View().Try(put).Err, block.ErrUnavailable, "feature level 9")
+}

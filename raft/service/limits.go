@@ -1,0 +1,154 @@
+package service
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// These limits keep every message that is not paged within what its receiver accepts. DESIGN.md
+// says which message each one bounds, and docs/limits.md states them for users.
+const (
+	maxNodes       = 1024
+	maxDisks       = 16384   // ever registered: the state never forgets a disk
+	maxVolumeRuns  = 1 << 17 // twice as many as the largest volume has with the default extent size
+	maxMembers     = 4096    // of a volume; from then on, placement uses only these disks
+	maxAttachments = 5000    // of a volume
+	maxPendingCuts = 1024    // of a source
+
+	maxConditions    = 1000    // in one answer
+	maxConditionText = 2048    // bytes of a problem or a remedy
+	maxPageBytes     = 1 << 20 // a page of volumes ends with the volume that reaches it
+)
+
+// checkLimits refuses a command that would change the state, with result r, to beyond a limit. The
+// leader checks and the state machine does not, so that servers of all releases apply a command
+// alike. Concurrent calls can therefore pass a count by as many as are in flight.
+func checkLimits(v *metadata.View, c *metapb.Command, r metadata.Result) error {
+	switch k := c.GetKind().(type) {
+	case *metapb.Command_PutNode:
+		if name := k.PutNode.GetNode().GetName(); v.Node(name) == nil && len(v.Nodes()) >= maxNodes {
+			return fmt.Errorf("%w: node %q cannot join: a cluster has at most %d nodes; `gabion node remove` frees a place", block.ErrTooLarge, name, maxNodes)
+		}
+		return checkDiskCount(v, k.PutNode.GetDisks())
+	case *metapb.Command_PutDisks:
+		return checkDiskCount(v, k.PutDisks.GetDisks())
+	case *metapb.Command_AttachVolume:
+		return checkAttachmentCount(v, k.AttachVolume.GetAttachment())
+	case *metapb.Command_CreateVolume:
+		return checkVolume(v, r, checkCreation)
+	case *metapb.Command_ResizeVolume:
+		return checkVolume(v, r, checkGrowth)
+	}
+	return nil
+}
+
+func checkDiskCount(v *metadata.View, disks []*metapb.Disk) error {
+	added := 0
+	for _, d := range disks {
+		if diskOf(v, d.GetId()) == nil {
+			added++
+		}
+	}
+	if added > 0 && len(v.Disks())+added > maxDisks {
+		return fmt.Errorf("%w: %s cannot be added: a cluster registers at most %d disks, removed ones included", block.ErrTooLarge, count(added, "disk"), maxDisks)
+	}
+	return nil
+}
+
+func checkAttachmentCount(v *metadata.View, a *metapb.Attachment) error {
+	vol, id, err := findID(v, a.GetVolumeId())
+	if err == nil && len(v.Attachments(id)) >= maxAttachments && v.Attachment(id, a.GetNode()) == nil {
+		return fmt.Errorf("%w: volume %q can be attached to at most %d nodes: detach it from one, or attach a clone", block.ErrNoSpace, vol.GetName(), maxAttachments)
+	}
+	return err
+}
+
+// checkVolume runs check on the volume as a command would leave it.
+func checkVolume(v *metadata.View, r metadata.Result, check func(*metadata.View, *metapb.Volume) error) error {
+	vol, err := value[*metapb.Volume](r)
+	if err != nil {
+		return err
+	}
+	if err := check(v, vol); err != nil {
+		return fmt.Errorf("volume %q: %w", vol.GetName(), err)
+	}
+	return nil
+}
+
+func checkCreation(v *metadata.View, vol *metapb.Volume) error {
+	if vol.GetSource() == nil {
+		return checkSize(v, vol)
+	}
+	source, id, err := findID(v, vol.GetSource().GetVolumeId())
+	if err != nil {
+		return err
+	}
+	if len(source.GetCuts()) >= maxPendingCuts {
+		return fmt.Errorf("%w: volume %q can have at most %d unfinished snapshots and clones: wait for them, or delete some",
+			block.ErrNoSpace, source.GetName(), maxPendingCuts)
+	}
+	if vol.GetSize() > source.GetWantedSize() { // an existing volume can be copied whatever its size
+		err = checkSize(v, vol)
+	}
+	return cmp.Or(err, checkSourceDisks(v, id, vol.GetSize()))
+}
+
+func checkGrowth(v *metadata.View, vol *metapb.Volume) error {
+	_, id, err := findID(v, vol.GetId())
+	if err != nil {
+		return err
+	}
+	return cmp.Or(checkSize(v, vol), checkLastRun(v, id, vol.GetWantedSize()))
+}
+
+// checkSize refuses a volume that could not be filled to its wanted size.
+func checkSize(v *metadata.View, vol *metapb.Volume) error {
+	if limit := maxMappedSize(v); vol.GetWantedSize() > limit {
+		return fmt.Errorf("%w: %s asked for, and with this cluster's --extent-size of %s the largest volume is %s",
+			block.ErrTooLarge, block.FormatSize(vol.GetWantedSize()), block.FormatSize(v.Cluster().GetExtentSize()), block.FormatSize(limit))
+	}
+	return checkFileSize(v, vol)
+}
+
+// maxMappedSize is the size of a volume with maxVolumeRuns, in bytes.
+func maxMappedSize(v *metadata.View) int64 { return maxVolumeRuns * v.Geometry().RunSize() }
+
+// withinMemberLimit is c without the disks that a volume with these members may not spread to.
+func withinMemberLimit(c placement.Cell, members []*metapb.Member) placement.Cell {
+	if len(members) < maxMembers {
+		return c
+	}
+	isMember := make(map[string]bool, len(members))
+	for _, m := range members {
+		isMember[m.GetDiskId()] = true
+	}
+	c.Disks = slices.DeleteFunc(slices.Clone(c.Disks), func(d *metapb.Disk) bool { return !isMember[d.GetId()] })
+	return c
+}
+
+// boundConditions shortens a list for an answer. Errors are kept before warnings.
+func boundConditions(list []*metapb.Condition) []*metapb.Condition {
+	if more := len(list) - maxConditions; more > 0 {
+		slices.SortStableFunc(list, func(a, b *metapb.Condition) int { return cmp.Compare(b.GetSeverity(), a.GetSeverity()) })
+		list = append(list[:maxConditions], condition(list[maxConditions].GetSeverity(), "cluster",
+			fmt.Sprintf("This list omits %s.", count(more, "more condition")), "Resolve the listed ones, or see `gabion node list` and `gabion disk list`."))
+	}
+	for i, c := range list {
+		list[i] = condition(c.GetSeverity(), clip(c.GetObject()), clip(c.GetProblem()), clip(c.GetRemedy()))
+	}
+	return list
+}
+
+func clip(text string) string {
+	if len(text) <= maxConditionText {
+		return text
+	}
+	return strings.ToValidUTF8(text[:maxConditionText], "") + "..."
+}
