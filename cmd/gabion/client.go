@@ -1,12 +1,15 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/client"
@@ -35,7 +38,7 @@ func (a *app) ask(ctx context.Context, f func(ctx context.Context, c *client.Cli
 		return err
 	}
 	defer c.Close()
-	if err := someListens(ctx, addresses); err != nil {
+	if err := someListens(ctx, addresses, new(net.Dialer).DialContext); err != nil {
 		return err
 	}
 	return f(ctx, c)
@@ -53,27 +56,44 @@ func checkServers(flag, list string) error {
 }
 
 // someListens spares a person the whole --timeout when the address is wrong or
-// nothing runs there: the client itself would wait for a server to come.
-func someListens(ctx context.Context, addresses []string) error {
-	ctx, cancel := context.WithTimeout(ctx, firstContact)
+// nothing runs there: the client itself would wait for a server to come. It tries all
+// addresses at once, so that one that drops packets does not hide the others.
+func someListens(ctx context.Context, addresses []string, dial func(ctx context.Context, network, address string) (net.Conn, error)) error {
+	contact, cancel := context.WithTimeout(ctx, firstContact)
 	defer cancel()
-	for {
-		for _, address := range addresses {
-			var d net.Dialer
-			if c, err := d.DialContext(ctx, "tcp", strings.TrimSpace(address)); err == nil {
-				return c.Close()
+	errs := make([]error, len(addresses))
+	var dials sync.WaitGroup
+	for i, address := range addresses {
+		dials.Go(func() {
+			for errs[i] == nil || contact.Err() == nil {
+				c, err := dial(contact, "tcp", strings.TrimSpace(address))
+				if err == nil {
+					errs[i] = c.Close()
+					cancel()
+					return
+				}
+				errs[i] = cmp.Or(errs[i], err) // the last error is only the deadline
+				sleep(contact, 50*time.Millisecond)
 			}
-		}
-		if sleep(ctx, 50*time.Millisecond); ctx.Err() != nil {
-			return fmt.Errorf("%w: no metadata server listens at %s: start `gabion server`, or name one with --server or GABION_SERVER",
-				block.ErrUnavailable, strings.Join(addresses, ", "))
-		}
+		})
 	}
+	dials.Wait()
+	switch {
+	case slices.Contains(errs, nil):
+		return nil
+	case errors.Is(ctx.Err(), context.Canceled):
+		return ctx.Err()
+	}
+	return fmt.Errorf("%w: no metadata server listens at %s: start `gabion server`, or name one with --server or GABION_SERVER (%v)",
+		block.ErrUnavailable, strings.Join(addresses, ", "), errs[0])
 }
 
 // sentence is what a person is told about err.
 func (a *app) sentence(err error) string {
+	var call *metapb.Error
 	switch {
+	case errors.Is(err, context.DeadlineExceeded) && !errors.As(err, &call): // a device, or a connection: err says which
+		return fmt.Sprintf("no answer within %v: %v; wait longer with --timeout", a.timeout, err)
 	case errors.Is(err, context.DeadlineExceeded) && errors.Is(err, block.ErrUnknown):
 		return fmt.Sprintf("no answer within %v: what was asked may or may not be done; look, and wait longer with --timeout", a.timeout)
 	case errors.Is(err, context.DeadlineExceeded):

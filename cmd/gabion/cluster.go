@@ -62,12 +62,23 @@ upgrade one after the other, and for the probes of Kubernetes.`,
 				case !n.GetUp():
 					return fmt.Errorf("%w: node %q is down", block.ErrUnavailable, n.GetName())
 				case n.GetOutdated() > 0:
-					return fmt.Errorf("%w: node %q lacks newer writes of %d copies; they are copied by themselves", block.ErrUnavailable, n.GetName(), n.GetOutdated())
+					return fmt.Errorf("%w: node %q lacks newer writes of %d copies; %s", block.ErrUnavailable, n.GetName(), n.GetOutdated(), resyncOutlook(ctx, c, n.GetName()))
 				}
 				return a.print(viewNode(n), func(t *table) { t.line("node " + n.GetName() + " is ready") })
 			})
 		}),
 	}
+}
+
+// resyncOutlook says whether waiting will bring the outdated replicas of a node in sync.
+func resyncOutlook(ctx context.Context, c metapb.MetadataClient, node string) string {
+	r, _ := c.ListDisks(ctx, &metapb.ListDisksRequest{}) // without an answer the general advice applies
+	for _, d := range r.GetDisks() {
+		if d.GetNode() == node && d.GetState() != metapb.Disk_ONLINE {
+			return fmt.Sprintf("its disk at %s is in state %q, which can keep them from resyncing: see `gabion status`", d.GetPath(), diskStates[d.GetState()])
+		}
+	}
+	return "they resync automatically while an in-sync replica is reachable: `gabion status` shows progress and obstacles"
 }
 
 func findNode(ctx context.Context, c *client.Client, name string) (*metapb.Node, error) {
