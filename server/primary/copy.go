@@ -240,6 +240,7 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 	case err == nil && s.Incarnation == cp.failed:
 		c.letGo(member)
 		c.unreachable(cp, fmt.Errorf("%w: the open instance that failed still answers", block.ErrIO))
+	case c.postponeGrowth(cp, err): // sealed again at once, at the present size
 	case err != nil:
 		c.unreachable(cp, err)
 	case slices.ContainsFunc(s.Unsettled, func(r block.RunIndex) bool { return c.runs.at(r) < firstSet }):
@@ -427,7 +428,9 @@ func (c *Core) startGrow(cp *Copy) {
 
 // Grown answers GrowCopy.
 func (c *Core) Grown(cp *Copy, err error) {
-	if c.answered(cp, &cp.grow, "grow", err) {
+	if c.postponeGrowth(cp, err) {
+		c.answered(cp, &cp.grow, "grow", nil)
+	} else if c.answered(cp, &cp.grow, "grow", err) {
 		cp.size = cp.asked
 	}
 }

@@ -138,6 +138,7 @@ var scriptErrors = map[string]error{
 	"io": block.ErrIO, "corrupt": block.ErrCorrupt, "nospace": block.ErrNoSpace, "stale": block.ErrStale, "unknown": block.ErrUnknown,
 	"unavailable": block.ErrUnavailable, "precondition": block.ErrPrecondition, "invalid": block.ErrInvalid, "notfound": block.ErrNotFound, "permission": block.ErrPermission,
 	"moved": block.ErrMoved, "cachelost": block.ErrCacheLost, "inuse": block.ErrInUse, "shutdown": block.ErrShutdown, "readonly": block.ErrReadOnly,
+	"toolarge": block.ErrTooLarge,
 }
 
 func errorName(err error) string {
