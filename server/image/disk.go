@@ -74,6 +74,7 @@ type Disk struct {
 	log      *slog.Logger
 	fault    *fault.Set
 	space    space
+	queue    *syncQueue
 	buffers  *buffers
 	digests  *buffers // apart, so that no client waits for a comparison
 
@@ -190,6 +191,7 @@ func Open(fs vfs.FS, c Config) (*Disk, error) {
 	d := &Disk{
 		fs: fs, path: c.Path, mode: c.Mode, boot: c.Boot, process: c.Process, log: c.Log, fault: c.Fault,
 		failed: make(chan struct{}), holders: map[block.VolumeID]*holder{}, buffers: newBuffers(), digests: newBuffers(),
+		queue: newSyncQueue(),
 	}
 	if d.log == nil {
 		d.log = slog.New(slog.DiscardHandler)

@@ -179,7 +179,7 @@ func (i *Image) openIndex() error {
 	x.geometry = i.disk.identity.Geometry
 	x.failed, x.doubt = i.disk.judge, i.disk.doubt
 	x.inject = func() error { return i.disk.fault.Hit("disk.record", i.name) }
-	x.syncs = &i.disk.recordSyncs
+	x.syncs, x.admit = &i.disk.recordSyncs, i.disk.queue
 	x.turn, x.commits.turn, x.idle.L = newTurn(), newTurn(), &x.mu
 	x.completed.Store(1)
 	pages := make([]byte, headerSize)
@@ -462,7 +462,7 @@ func (i *Image) syncAll() error {
 	i.syncs.turn.Lock()
 	defer i.syncs.turn.Unlock()
 	i.disk.syncs.Add(1)
-	if err := i.img.Sync(); err != nil {
+	if err := i.disk.queue.run(i.disk.queue.data, i.img.Sync); err != nil {
 		return i.disk.judge(fmt.Errorf("%w: %w", errSync, err))
 	}
 	return i.disk.Err()

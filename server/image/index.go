@@ -27,6 +27,7 @@ type index struct {
 	failed   func(error) error // judges a failed write or sync of the file: ErrNoSpace goes on, the rest ends the instance
 	doubt    func(error)       // remembers a failed read
 	inject   func() error      // fault point disk.record
+	admit    *syncQueue        // the disk's
 	syncs    *atomic.Uint64    // counts syncs of the file
 
 	// turn is held by whoever writes to the file, across the I/O.
@@ -485,7 +486,7 @@ func (x *index) writeSlots(slots []slot) error {
 			return x.failed(err)
 		}
 	}
-	return x.sync()
+	return x.admit.run(x.admit.index, x.sync)
 }
 
 func (x *index) sync() error {

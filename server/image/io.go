@@ -318,7 +318,7 @@ func (i *Image) syncOnce() error {
 	err := i.disk.fault.Hit("disk.sync", i.name)
 	if err == nil {
 		i.disk.syncs.Add(1)
-		err = i.img.Datasync()
+		err = i.disk.queue.run(i.disk.queue.data, i.img.Datasync)
 	}
 	if err != nil {
 		return i.disk.judge(fmt.Errorf("%w: %w", errSync, err))
