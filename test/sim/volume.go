@@ -65,7 +65,7 @@ func (v *volume) connect(c *conn, id block.AttachmentID) {
 		return
 	}
 	c.volume = v
-	c.core = primary.Conn{Attachment: id, Epoch: c.name.epoch, Number: c.name.session, Tag: c}
+	c.core = c.identity(id)
 	v.event(func(core *primary.Core) { core.Connect(&c.core) })
 }
 
