@@ -30,6 +30,11 @@ var binary string // of the server under test
 
 func TestMain(m *testing.M) {
 	flag.Parse()
+	if os.Getenv(endpoint) != "" {
+		// The driver is another process with its own servers. It could not see staging and target
+		// paths on a file system that is mounted in a private namespace.
+		os.Exit(run(m))
+	}
 	mounttest.MainOnXFS(func() int { return run(m) })
 }
 

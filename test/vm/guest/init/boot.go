@@ -142,6 +142,9 @@ func prepare() error {
 	if err := unix.Mount("/gabion/lib/modules", "/lib/modules", "", unix.MS_BIND, ""); err != nil {
 		return err
 	}
+	if err := makeStaticNodes(); err != nil {
+		return err
+	}
 	for _, args := range [][]string{
 		{"ip", "link", "set", "lo", "up"},
 		{"/lib/systemd/systemd-udevd", "--daemon"},
@@ -151,6 +154,21 @@ func prepare() error {
 		}
 	}
 	return mountData()
+}
+
+// makeStaticNodes creates the nodes that load their driver when first opened, as systemd does.
+// Without them a scenario would depend on the modules that earlier ones happened to load.
+func makeStaticNodes() error {
+	const miscMajor = 10
+	for path, minor := range map[string]uint32{"/dev/loop-control": 237, "/dev/mapper/control": 236} {
+		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+			return err
+		}
+		if err := unix.Mknod(path, unix.S_IFCHR|0o600, int(unix.Mkdev(miscMajor, minor))); err != nil && !errors.Is(err, unix.EEXIST) {
+			return fmt.Errorf("creating %s: %w", path, err)
+		}
+	}
+	return nil
 }
 
 // mountData mounts the persistent disk.
