@@ -49,7 +49,10 @@ type Config struct {
 type Fencer struct {
 	Config
 
-	silent map[string]silence // by the node's UID; of the goroutine that looks at the nodes
+	// Owned by the goroutine that lists the nodes.
+	silent  map[string]silence // by the node's UID
+	listed  time.Time          // when the last list succeeded
+	failure string             // the error of the last list; empty if it succeeded
 
 	mu   sync.Mutex
 	told map[string]string // by the node's UID: the last that was said of it
@@ -70,9 +73,13 @@ func New(c Config) *Fencer {
 }
 
 const (
-	// pause between two looks at the nodes; longer where that takes long, so that it is a twentieth of the time at most.
-	pause = 2 * time.Second
-	share = 20
+	// The pause after a successful list is share times its duration, from pause to maxPause, to
+	// spare the API server of a large cluster. After a failed list it is always pause.
+	pause, maxPause = 2 * time.Second, 10 * time.Second
+	share           = 20
+	// apiOutage is how long lists must fail to restart the grace period. It is longer than two
+	// consecutive timeouts, which the death of a single API server can cause.
+	apiOutage = 40 * time.Second
 	// storageLimit is for one call. A volume whose server is gone, too, changes hands in 4 s, and then its attachment ends.
 	storageLimit = 10 * time.Second
 	// How many nodes are seen to, and how many attachments of each are ended, at a time.
@@ -81,28 +88,40 @@ const (
 
 // Run sees to dead nodes until ctx ends.
 func (f *Fencer) Run(ctx context.Context) {
-	said := ""
 	for ctx.Err() == nil {
-		began := time.Now()
-		nodes, err := f.API.Nodes(ctx)
-		took := time.Since(began)
-		switch {
-		case ctx.Err() != nil:
-			return
-		case err == nil:
-			said = ""
-			f.look(ctx, nodes)
-		default:
-			f.silent = nil // who hears nothing does not know who is silent
-			if err.Error() != said {
-				said = err.Error()
-				f.Log.Warn("dead nodes are not fenced meanwhile", "err", err)
-			}
-		}
 		select {
-		case <-time.After(max(pause, share*took)):
+		case <-time.After(f.poll(ctx)):
 		case <-ctx.Done():
 		}
+	}
+}
+
+// poll lists the nodes, acts on them, and returns the pause before the next list.
+func (f *Fencer) poll(ctx context.Context) time.Duration {
+	began := f.Clock()
+	nodes, err := f.API.Nodes(ctx)
+	if err != nil {
+		if ctx.Err() == nil && err.Error() != f.failure {
+			f.failure = err.Error()
+			f.Log.Warn("dead nodes are not fenced meanwhile", "err", err)
+		}
+		return pause
+	}
+	took := f.Clock().Sub(began)
+	f.look(ctx, nodes)
+	return min(max(pause, share*took), maxPause)
+}
+
+// discount removes a period of failed lists from every node's silence, because the kubelets may
+// have been unable to report, too. One pause still counts, so that the grace period ends even if
+// every other list fails. After an outage the kubelets get a whole grace period to reconnect.
+func (f *Fencer) discount(gap time.Duration) {
+	if gap > apiOutage {
+		clear(f.silent)
+	}
+	for uid, s := range f.silent {
+		s.seen = s.seen.Add(max(0, gap-pause))
+		f.silent[uid] = s
 	}
 }
 
@@ -128,6 +147,10 @@ func (f *Fencer) look(ctx context.Context, nodes []kube.Node) {
 // listen counts for how long each node has been silent. What is known of nodes that are gone is dropped.
 func (f *Fencer) listen(nodes []kube.Node) (seen []sight) {
 	now, silent, told := f.Clock(), map[string]silence{}, map[string]string{}
+	if f.failure != "" {
+		f.discount(now.Sub(f.listed))
+	}
+	f.listed, f.failure = now, ""
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, n := range nodes {

@@ -276,6 +276,7 @@ func TestControlPlaneTrouble(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	f.Log = slog.New(slog.NewTextHandler(writer(func(p []byte) { cancel() }), nil)) // it says once that it cannot look
 	f.Run(ctx)
+	c.now = c.now.Add(time.Minute)
 	c.api.Down(false)
 	c.look(f)
 	c.want("", false)
