@@ -60,13 +60,13 @@ func (c *Client) do(ctx context.Context, r request, out any) error {
 		if errors.As(err, &u) {
 			err = u.Err // without the URL
 		}
-		return fmt.Errorf("%w: the Kubernetes API at %s: %w", block.ErrUnavailable, c.base.Host, err)
+		return c.unanswered(err)
 	}
 	defer answer.Body.Close()
 	body, err := io.ReadAll(io.LimitReader(answer.Body, maxAnswer))
 	switch {
 	case err != nil:
-		return fmt.Errorf("%w: the Kubernetes API at %s: %w", block.ErrUnavailable, c.base.Host, err)
+		return c.unanswered(err)
 	case answer.StatusCode >= 300:
 		return refusal(answer.StatusCode, body)
 	case out == nil:
@@ -76,6 +76,13 @@ func (c *Client) do(ctx context.Context, r request, out any) error {
 		return fmt.Errorf("%w: the Kubernetes API at %s does not speak JSON as expected: %w", block.ErrCorrupt, c.base.Host, err)
 	}
 	return nil
+}
+
+// unanswered reports a transport error and closes the idle connections: if the API server's
+// machine has died, each of them would cost another call its whole timeout.
+func (c *Client) unanswered(err error) error {
+	c.http.CloseIdleConnections()
+	return fmt.Errorf("%w: the Kubernetes API at %s: %w", block.ErrUnavailable, c.base.Host, err)
 }
 
 func (c *Client) build(ctx context.Context, r request) (*http.Request, error) {

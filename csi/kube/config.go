@@ -48,11 +48,12 @@ type access struct {
 	cert, key  []byte // PEM
 	token      string
 	tokenFile  string // read for each call
+	useProxy   bool   // follow HTTPS_PROXY and NO_PROXY, as kubectl does with a kubeconfig
 }
 
 func (a access) client() (*Client, error) {
-	base, err := url.Parse(a.server)
-	if err != nil || base.Host == "" || base.Scheme != "https" && base.Scheme != "http" {
+	base, ok := serverURL(a.server)
+	if !ok {
 		return nil, fmt.Errorf("%w: the Kubernetes API server %.200q: it is a URL such as https://10.0.0.1:6443", block.ErrInvalid, a.server)
 	}
 	config := &tls.Config{MinVersion: tls.VersionTLS12, ServerName: a.serverName, InsecureSkipVerify: a.skipVerify}
@@ -71,8 +72,26 @@ func (a access) client() (*Client, error) {
 	}
 	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.TLSClientConfig = config
+	if !a.useProxy {
+		transport.Proxy = nil
+	}
 	transport.ForceAttemptHTTP2 = false // a call that times out ends its connection; HTTP/2 would try the same dead one again
 	return &Client{base: base, http: &http.Client{Transport: transport, CheckRedirect: stay}, token: a.bearer}, nil
+}
+
+func serverURL(text string) (*url.URL, bool) {
+	u, err := url.Parse(text)
+	return u, err == nil && u.Host != "" && (u.Scheme == "https" || u.Scheme == "http")
+}
+
+// withoutPath strips the file name from an error. A name from a kubeconfig may be a secret that
+// was pasted into the wrong field.
+func withoutPath(err error) error {
+	var e *os.PathError
+	if errors.As(err, &e) {
+		return e.Err
+	}
+	return err
 }
 
 // stay follows no redirect: the token is for one server.
@@ -87,7 +106,7 @@ func (a access) bearer() (string, error) {
 		err = errors.New("it is empty")
 	}
 	if err != nil {
-		return "", fmt.Errorf("%w: the token for the Kubernetes API: %w", block.ErrUnavailable, err)
+		return "", fmt.Errorf("%w: the token file for the Kubernetes API: %w", block.ErrUnavailable, withoutPath(err))
 	}
 	return strings.TrimSpace(string(b)), nil
 }

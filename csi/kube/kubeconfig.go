@@ -1,128 +1,213 @@
 package kube
 
 import (
+	"cmp"
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/base64"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
+	"strings"
+	"unicode"
 
 	"go.yaml.in/yaml/v3"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// kubeconfig is what is understood of such a file: everything but helpers that it would have run.
+// maxFile bounds a kubeconfig, a certificate file and a key file, in bytes.
+const maxFile = 16 << 20
+
+// kubeconfig is the supported part of the format: everything but credential helpers.
 type kubeconfig struct {
-	Current  string `yaml:"current-context"`
+	Current  field `yaml:"current-context"`
 	Contexts []struct {
-		Name    string
-		Context struct{ Cluster, User string }
+		Name    field
+		Context struct{ Cluster, User field }
 	}
 	Clusters []struct {
-		Name    string
-		Cluster struct {
-			Server     string
-			ServerName string `yaml:"tls-server-name"`
-			SkipVerify bool   `yaml:"insecure-skip-tls-verify"`
-			CA         string `yaml:"certificate-authority"`
-			CAData     string `yaml:"certificate-authority-data"`
-		}
+		Name    field
+		Cluster clusterEntry
 	}
 	Users []struct {
-		Name string
-		User struct {
-			Cert      string `yaml:"client-certificate"`
-			CertData  string `yaml:"client-certificate-data"`
-			Key       string `yaml:"client-key"`
-			KeyData   string `yaml:"client-key-data"`
-			Token     string
-			TokenFile string `yaml:"tokenFile"`
-			Exec      any
-			Provider  any `yaml:"auth-provider"`
-			Username  string
-		}
+		Name field
+		User userEntry
 	}
+}
+
+type clusterEntry struct {
+	Server     field
+	ServerName string `yaml:"tls-server-name"`
+	SkipVerify bool   `yaml:"insecure-skip-tls-verify"`
+	CA         field  `yaml:"certificate-authority"`
+	CAData     field  `yaml:"certificate-authority-data"`
+}
+
+type userEntry struct {
+	Cert      field `yaml:"client-certificate"`
+	CertData  field `yaml:"client-certificate-data"`
+	Key       field `yaml:"client-key"`
+	KeyData   field `yaml:"client-key-data"`
+	Token     field
+	TokenFile string `yaml:"tokenFile"`
+	Exec      any
+	Provider  any `yaml:"auth-provider"`
+	Username  string
+}
+
+// field is a string with its line. Errors name the line and never the value: in a malformed file
+// any value may hold a secret.
+type field struct {
+	value string
+	line  int // 0 if the field is absent
+}
+
+// UnmarshalYAML implements yaml.Unmarshaler.
+func (f *field) UnmarshalYAML(n *yaml.Node) error {
+	f.line = n.Line
+	return n.Decode(&f.value)
+}
+
+func (f field) fault(sentinel error, cause string) error {
+	if f.line == 0 {
+		return fmt.Errorf("%w: %s", sentinel, cause)
+	}
+	return fmt.Errorf("%w: line %d: %s", sentinel, f.line, cause)
 }
 
 // fromFile reads the current context of a kubeconfig.
 func fromFile(path string) (*Client, error) {
-	b, err := os.ReadFile(path)
+	text, err := readFile(path)
 	if err != nil {
 		return nil, fmt.Errorf("%w: --kubeconfig: %w", block.ErrNotFound, err)
 	}
-	var k kubeconfig
-	if yaml.Unmarshal(b, &k) != nil { // whose error may quote the file, and with it a token
-		return nil, fmt.Errorf("%w: --kubeconfig %s is not a kubeconfig file", block.ErrInvalid, path)
-	}
-	a, err := k.access(filepath.Dir(path))
+	a, err := loader{dir: filepath.Dir(path), read: readFile}.load(text)
 	if err != nil {
 		return nil, fmt.Errorf("--kubeconfig %s: %w", path, err)
 	}
 	return a.client()
 }
 
-func (k *kubeconfig) access(dir string) (a access, err error) {
-	cluster, user := "", ""
+func readFile(path string) ([]byte, error) {
+	f, err := os.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = f.Close() }()
+	b, err := io.ReadAll(io.LimitReader(f, maxFile+1))
+	if len(b) > maxFile {
+		return nil, fmt.Errorf("the file is larger than %d MiB", maxFile>>20)
+	}
+	return b, err
+}
+
+// loader resolves a kubeconfig and the files that it names.
+type loader struct {
+	dir  string // base of relative paths
+	read func(path string) ([]byte, error)
+}
+
+func (l loader) load(text []byte) (access, error) {
+	k, err := parseKubeconfig(text)
+	if err != nil {
+		return access{}, err
+	}
+	a := access{useProxy: true}
+	var cluster, user field
+	at, gap := k.Current, "current-context is not set or matches no entry of contexts: choose one with `kubectl config use-context`"
 	for _, c := range k.Contexts {
-		if c.Name == k.Current {
+		if c.Name.value == k.Current.value {
 			cluster, user = c.Context.Cluster, c.Context.User
+			at, gap = cmp.Or(cluster, c.Name), "its cluster matches no entry of clusters"
 		}
 	}
+	var entry clusterEntry
 	for _, c := range k.Clusters {
-		if c.Name == cluster {
-			a.server, a.serverName, a.skipVerify = c.Cluster.Server, c.Cluster.ServerName, c.Cluster.SkipVerify
-			if a.ca, err = material(dir, c.Cluster.CAData, c.Cluster.CA); err != nil {
-				return a, err
-			}
+		if c.Name.value == cluster.value {
+			entry, at, gap = c.Cluster, c.Name, "its cluster has no server field"
 		}
 	}
-	if a.server == "" {
-		return a, fmt.Errorf("%w: its current context %.100q names no server: choose one with `kubectl config use-context`", block.ErrInvalid, k.Current)
+	if entry.Server.value == "" {
+		return a, at.fault(block.ErrInvalid, "the current context names no server: "+gap)
+	}
+	if err := l.cluster(&a, entry); err != nil {
+		return a, err
 	}
 	for _, u := range k.Users {
-		if u.Name != user {
+		if u.Name.value != user.value {
 			continue
 		}
 		if u.User.Exec != nil || u.User.Provider != nil || u.User.Username != "" {
-			return a, fmt.Errorf("%w: user %.100q logs in by a helper program or a password: use one with a token or a certificate", block.ErrUnsupported, user)
+			return a, u.Name.fault(block.ErrUnsupported, "the user logs in by a helper program or a password: use one with a token or a certificate")
 		}
-		a.token = u.User.Token
-		if u.User.TokenFile != "" {
-			a.tokenFile = under(dir, u.User.TokenFile)
-		}
-		if a.cert, err = material(dir, u.User.CertData, u.User.Cert); err != nil {
-			return a, err
-		}
-		if a.key, err = material(dir, u.User.KeyData, u.User.Key); err != nil {
+		if err := l.user(&a, u.User); err != nil {
 			return a, err
 		}
 	}
 	return a, nil
 }
 
-// material is PEM that stands in the file as base64, or in a file of its own.
-func material(dir, data, path string) ([]byte, error) {
-	if data != "" {
-		b, err := base64.StdEncoding.DecodeString(data)
+func (l loader) cluster(a *access, c clusterEntry) (err error) {
+	a.server, a.serverName, a.skipVerify = strings.TrimSpace(c.Server.value), c.ServerName, c.SkipVerify
+	if _, ok := serverURL(a.server); !ok {
+		return c.Server.fault(block.ErrInvalid, "server must be a URL such as https://10.0.0.1:6443")
+	}
+	if a.ca, err = l.material(c.CAData, c.CA); err != nil {
+		return err
+	}
+	if len(a.ca) > 0 && !x509.NewCertPool().AppendCertsFromPEM(a.ca) {
+		return cmp.Or(c.CAData, c.CA).fault(block.ErrInvalid, "the certificate authority is not PEM")
+	}
+	return nil
+}
+
+func (l loader) user(a *access, u userEntry) (err error) {
+	a.token = strings.TrimSpace(u.Token.value)
+	if u.TokenFile != "" {
+		a.tokenFile = l.path(u.TokenFile)
+	} else if strings.ContainsFunc(a.token, unicode.IsControl) { // no HTTP request could carry it
+		return u.Token.fault(block.ErrInvalid, "the token contains a line break or a control character")
+	}
+	if a.cert, err = l.material(u.CertData, u.Cert); err != nil {
+		return err
+	}
+	if a.key, err = l.material(u.KeyData, u.Key); err != nil {
+		return err
+	}
+	if len(a.cert) == 0 && len(a.key) == 0 {
+		return nil
+	}
+	if _, err := tls.X509KeyPair(a.cert, a.key); err != nil {
+		return cmp.Or(u.CertData, u.Cert, u.KeyData, u.Key).fault(block.ErrInvalid, "the client certificate and key are not a matching PEM pair")
+	}
+	return nil
+}
+
+// material returns PEM that is given inline as base64, or in a file of its own.
+func (l loader) material(data, file field) ([]byte, error) {
+	if data.value != "" {
+		// YAML folds a wrapped value with spaces.
+		b, err := base64.StdEncoding.DecodeString(strings.Join(strings.Fields(data.value), ""))
 		if err != nil {
-			return nil, fmt.Errorf("%w: a certificate or key in it is not base64", block.ErrInvalid)
+			return nil, data.fault(block.ErrInvalid, "the certificate or key is not base64")
 		}
 		return b, nil
 	}
-	if path == "" {
+	if file.value == "" {
 		return nil, nil
 	}
-	b, err := os.ReadFile(under(dir, path))
+	b, err := l.read(l.path(file.value))
 	if err != nil {
-		return nil, fmt.Errorf("%w: %w", block.ErrNotFound, err)
+		return nil, file.fault(block.ErrNotFound, "cannot read the certificate or key file: "+withoutPath(err).Error())
 	}
 	return b, nil
 }
 
-// under is a path as a file in dir means it.
-func under(dir, path string) string {
-	if filepath.IsAbs(path) {
-		return path
+func (l loader) path(name string) string {
+	if filepath.IsAbs(name) {
+		return name
 	}
-	return filepath.Join(dir, path)
+	return filepath.Join(l.dir, name)
 }

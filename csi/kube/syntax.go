@@ -1,0 +1,120 @@
+package kube
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"sort"
+	"strings"
+	"unicode/utf16"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// parseKubeconfig decodes a kubeconfig. An error has a line number and a cause from a fixed list.
+// The YAML library's messages are never passed on, because they can quote a token.
+func parseKubeconfig(text []byte) (*kubeconfig, error) {
+	text = normalize(text)
+	if len(bytes.TrimSpace(text)) == 0 {
+		return nil, fmt.Errorf("%w: the file is empty", block.ErrInvalid)
+	}
+	var k kubeconfig
+	if err := yaml.Unmarshal(text, &k); err != nil {
+		line, cause := diagnose(bytes.SplitAfter(text, []byte("\n")), err)
+		return nil, fmt.Errorf("%w: not a kubeconfig file: line %d: %s", block.ErrInvalid, line, cause)
+	}
+	return &k, nil
+}
+
+// diagnose returns the line and the cause of an error of the YAML library.
+func diagnose(lines [][]byte, err error) (line int, cause string) {
+	var mismatch *yaml.TypeError
+	message := err.Error()
+	if errors.As(err, &mismatch) {
+		message = mismatch.Errors[0]
+		_, _ = fmt.Sscanf(message, "line %d:", &line)
+	}
+	if line < 1 || line > len(lines) {
+		line = failingLine(lines)
+	}
+	// Pasted text has faults that the parser notices only on a later line.
+	for i, text := range lines[:line] {
+		text = bytes.TrimLeft(text, " -")
+		switch starts := func(s string) bool { return bytes.HasPrefix(text, []byte(s)) }; {
+		case starts("#"):
+		case starts("```"):
+			return i + 1, "a Markdown code fence: remove it"
+		case starts("// "):
+			return i + 1, "a comment must start with #"
+		case starts("\u00a0"), bytes.Contains(text, []byte(":\u00a0")):
+			return i + 1, "a non-breaking space: replace it with a plain space"
+		case starts("\t") && i+1 == line && strings.Contains(message, "cannot start any token"):
+			return line, tabIndent
+		}
+	}
+	return line, causeOf(message)
+}
+
+// normalize converts text to UTF-8 with LF line endings and no byte-order mark. Windows
+// PowerShell writes UTF-16 when it redirects kubectl's output.
+func normalize(text []byte) []byte {
+	const mark = '\ufeff'
+	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
+		if len(text) >= 2 && len(text)%2 == 0 && order.Uint16(text) == mark {
+			units := make([]uint16, len(text)/2)
+			for i := range units {
+				units[i] = order.Uint16(text[2*i:])
+			}
+			text = []byte(string(utf16.Decode(units)))
+		}
+	}
+	return []byte(strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(strings.TrimPrefix(string(text), string(mark))))
+}
+
+// failingLine finds the line of a syntax error, by bisecting for the prefix of the text that fails
+// like the whole. The library's own number is that of the enclosing block or of the previous
+// value, and some of its errors have none.
+func failingLine(lines [][]byte) int {
+	failure := func(n int) string {
+		// Without the empty line, the message about a block on line 1 varies with the prefix.
+		prefix := append([]byte("\n"), bytes.Join(lines[:n], nil)...)
+		return fmt.Sprint(yaml.Unmarshal(prefix, new(kubeconfig)))
+	}
+	whole := failure(len(lines))
+	return 1 + sort.Search(len(lines)-1, func(i int) bool { return failure(i+1) == whole })
+}
+
+const tabIndent = "a tab is used as indentation: indent with spaces"
+
+// causeOf translates a message of the YAML library.
+func causeOf(message string) string {
+	for _, c := range []struct{ match, cause string }{
+		{"already defined", "a key appears twice in the same block"},
+		{"into bool", "expected true or false, without quotes"},
+		{"into string", "expected a single value, not a list or a block"},
+		{"into []", `expected a list whose items start with "- "`},
+		{"cannot unmarshal", `expected "key: value" pairs`},
+		{"tab character", tabIndent},
+		{"cannot start any token", "a value starts with a reserved character: put it in quotes"},
+		{"are not allowed in this context", "wrong indentation, a missing colon on the line before, or a value that needs quotes"},
+		{"expected ':'", `expected "key: value": a colon or the space after it is missing, or a long value was wrapped`},
+		{"expected key", "wrong indentation, or text after a closing quote"},
+		{"expected '-'", "wrong indentation in a list"},
+		{"expected ','", "a comma or a closing bracket is missing"},
+		{"expected node content", "a value or a closing bracket is missing"},
+		{"unexpected end of stream", "a quote is not closed"},
+		{"escape", "invalid backslash escape: use single quotes"},
+		{"hexdecimal", "invalid backslash escape: use single quotes"},
+		{"anchor", "a value that starts with * is not a valid alias: put it in quotes"},
+		{"control characters", "the line contains a control character"},
+		{"UTF-", "invalid text encoding: save the file as UTF-8"},
+	} {
+		if strings.Contains(message, c.match) {
+			return c.cause
+		}
+	}
+	return "invalid YAML syntax"
+}
