@@ -38,7 +38,7 @@ const (
 )
 
 // Config is what an endpoint serves. Log is needed; a service that is nil is
-// not served, and not announced.
+// not served: its calls answer UNIMPLEMENTED.
 type Config struct {
 	Version    string
 	Controller csispec.ControllerServer

@@ -126,7 +126,7 @@ func TestIdentity(t *testing.T) {
 		want   string
 	}{
 		"controller": {Config{Controller: s}, "VOLUME_ACCESSIBILITY_CONSTRAINTS ONLINE CONTROLLER_SERVICE"},
-		"node":       {Config{Node: s}, "VOLUME_ACCESSIBILITY_CONSTRAINTS ONLINE"},
+		"node":       {Config{Node: s}, "VOLUME_ACCESSIBILITY_CONSTRAINTS ONLINE CONTROLLER_SERVICE"},
 		"all":        {Config{Controller: s, Node: s}, "VOLUME_ACCESSIBILITY_CONSTRAINTS ONLINE CONTROLLER_SERVICE"},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -20,17 +20,15 @@ func (i *identity) GetPluginInfo(context.Context, *csispec.GetPluginInfoRequest)
 	return &csispec.GetPluginInfoResponse{Name: Name, VendorVersion: i.config.Version}, nil
 }
 
-// GetPluginCapabilities implements the Identity service. CONTROLLER_SERVICE is
-// said by an endpoint that has it only, because whoever hears it calls it there.
+// GetPluginCapabilities implements the Identity service. The answer describes the plugin as a
+// whole: CSI requires the same set from every instance, whichever services it serves.
 func (i *identity) GetPluginCapabilities(context.Context, *csispec.GetPluginCapabilitiesRequest) (*csispec.GetPluginCapabilitiesResponse, error) {
 	list := []*csispec.PluginCapability{
 		service(csispec.PluginCapability_Service_VOLUME_ACCESSIBILITY_CONSTRAINTS),
 		{Type: &csispec.PluginCapability_VolumeExpansion_{VolumeExpansion: &csispec.PluginCapability_VolumeExpansion{
 			Type: csispec.PluginCapability_VolumeExpansion_ONLINE,
 		}}},
-	}
-	if i.config.Controller != nil {
-		list = append(list, service(csispec.PluginCapability_Service_CONTROLLER_SERVICE))
+		service(csispec.PluginCapability_Service_CONTROLLER_SERVICE),
 	}
 	return &csispec.GetPluginCapabilitiesResponse{Capabilities: list}, nil
 }
