@@ -9,8 +9,10 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -49,14 +51,20 @@ func Dial(addresses []string, options ...grpc.DialOption) (*Client, error) {
 		if _, _, err := net.SplitHostPort(a); err != nil {
 			return nil, errors.Join(fmt.Errorf("%w: metadata server %q: want HOST:PORT, such as 127.0.0.1:7400", block.ErrInvalid, a), l.close())
 		}
-		conn, err := grpc.NewClient("passthrough:///"+a, append(DialOptions(), options...)...)
+		s := &server{address: a}
+		own := append(DialOptions(), grpc.WithContextDialer(s.dial))
+		conn, err := grpc.NewClient("passthrough:///"+a, append(own, options...)...)
 		if err != nil {
 			return nil, errors.Join(fmt.Errorf("%w: metadata server %q: %w", block.ErrInvalid, a, err), l.close())
 		}
-		l.servers = append(l.servers, &server{address: a, conn: conn})
+		s.conn = conn
+		l.servers = append(l.servers, s)
 	}
 	if len(l.servers) == 0 {
 		return nil, fmt.Errorf("%w: no metadata server given", block.ErrInvalid)
+	}
+	if !slices.ContainsFunc(l.servers, (*server).hasValidPort) {
+		return nil, errors.Join(fmt.Errorf("%w: metadata server %q: the port must be a number up to 65535", block.ErrInvalid, l.servers[0].address), l.close())
 	}
 	return &Client{MetadataClient: metapb.NewMetadataClient(l), list: l}, nil
 }
@@ -69,6 +77,7 @@ func (c *Client) Close() error { return c.list.close() }
 func DialOptions() []grpc.DialOption {
 	return []grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithNoProxy(), // like Raft and NBD; a proxy would also see the attachment tokens
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessage)),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 3 * time.Second}),
 		grpc.WithConnectParams(grpc.ConnectParams{
@@ -82,6 +91,7 @@ func DialOptions() []grpc.DialOption {
 type server struct {
 	address string
 	conn    *grpc.ClientConn
+	dialErr atomic.Pointer[error] // of the last dial
 }
 
 // ready returns when the connection can carry a call. An error means that no
@@ -94,12 +104,12 @@ func (s *server) ready(ctx context.Context) error {
 		case connectivity.Ready:
 			return nil
 		case connectivity.TransientFailure, connectivity.Shutdown:
-			return fmt.Errorf("%w: no metadata server answers at %s: is `gabion server` running there?", block.ErrUnavailable, s.address)
+			return errUnreachable
 		case connectivity.Idle:
 			s.conn.Connect()
 		}
 		if !s.conn.WaitForStateChange(ctx, state) {
-			return fmt.Errorf("%w: no metadata server answers at %s: %w", block.ErrUnavailable, s.address, ctx.Err())
+			return fmt.Errorf("%w: %w", errUnreachable, ctx.Err())
 		}
 	}
 }
@@ -148,18 +158,16 @@ func (l *list) Invoke(ctx context.Context, method string, args, reply any, opts 
 	}
 	kind := kindOf(method)
 	var pause time.Duration
-	var said error // the last that a server answered
+	var failed failures
 	for {
 		s, at := l.pick()
 		err := l.once(ctx, s, kind, method, args, reply, opts)
-		switch {
-		case err != nil && ended(err) && said != nil && kind != once:
-			return said // why it is not done yet says more than that the time is up
-		case err == nil || !again(err, kind):
+		if err == nil || kind == once && errors.Is(err, block.ErrUnknown) {
 			return err
 		}
-		if answered(err) {
-			said = err
+		failed.note(s, err)
+		if !again(err, kind) {
+			return failed.cause(err)
 		}
 		l.pass(at)
 		if at != len(l.servers)-1 && ctx.Err() == nil {
@@ -167,7 +175,7 @@ func (l *list) Invoke(ctx context.Context, method string, args, reply any, opts 
 		}
 		pause = min(max(2*pause, firstPause), lastPause)
 		if !sleep(ctx, pause/2+rand.N(pause/2)) {
-			return err
+			return failed.cause(err)
 		}
 	}
 }
@@ -181,10 +189,11 @@ func (l *list) once(ctx context.Context, s *server, kind kind, method string, ar
 	if err == nil || answered(err) && !ended(err) || refused(err) {
 		return err
 	}
+	outcome := block.ErrUnknown
 	if kind == reads {
-		return fmt.Errorf("%w: %w", block.ErrUnavailable, err)
+		outcome = block.ErrUnavailable
 	}
-	return fmt.Errorf("%w: no answer from the metadata server: %w", block.ErrUnknown, err)
+	return fmt.Errorf("%w: no answer from the metadata server at %s: %w", outcome, s.address, err)
 }
 
 // refused reports whether gRPC itself turned the call down, before the service
@@ -226,6 +235,7 @@ func ended(err error) bool {
 // with an error; the caller resumes by index.
 func (l *list) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
 	var last error
+	var failed failures
 	for range l.servers {
 		s, at := l.pick()
 		if last = s.ready(ctx); last == nil {
@@ -235,9 +245,10 @@ func (l *list) NewStream(ctx context.Context, desc *grpc.StreamDesc, method stri
 			}
 			last = metapb.FromStatus(err)
 		}
+		failed.note(s, last)
 		l.pass(at)
 	}
-	return nil, last
+	return nil, failed.cause(last)
 }
 
 // sentinels is a stream whose errors wrap the sentinels of block.

@@ -1,0 +1,111 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Metadata calls ignore HTTPS_PROXY. The client runs in a child process because Go reads the
+// proxy variables only once.
+func TestProxyIsIgnored(t *testing.T) {
+	const target = "GABION_TEST_METADATA"
+	if address := os.Getenv(target); address != "" {
+		conn, err := grpc.NewClient("passthrough:///"+address, DialOptions()...)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() { _ = conn.Close() }()
+		for _, c := range []metapb.MetadataClient{metapb.NewMetadataClient(conn), dial(t, address)} {
+			if _, err := c.ReadMap(t.Context(), &metapb.ReadMapRequest{}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		return
+	}
+	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		t.Errorf("the proxy got %s %s", r.Method, r.Host)
+		w.WriteHeader(http.StatusForbidden)
+	}))
+	defer proxy.Close()
+	s := &script{}
+	// Go never proxies 127.0.0.1. It would proxy 0.0.0.0, which reaches the same listener.
+	address := strings.Replace(serve(t, s), "127.0.0.1", "0.0.0.0", 1)
+	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestProxyIsIgnored$", "-test.timeout=1m")
+	cmd.Env = []string{target + "=" + address, "HTTPS_PROXY=" + proxy.URL}
+	if out, err := cmd.CombinedOutput(); err != nil || s.made() != "map map" {
+		t.Errorf("%v, calls %q:\n%s", err, s.made(), out)
+	}
+}
+
+// A timeout names the cause, whichever server was tried last.
+func TestTimeoutNamesTheCause(t *testing.T) {
+	for _, c := range []struct {
+		servers, want string
+		hangs, dies   bool
+	}{
+		{servers: "up:1,down:1", want: "no quorum"},
+		{servers: "down:1,up:1", want: "no quorum"},
+		{servers: "down:1,down:2", want: "answers at down:1, down:2"},
+		{servers: "up:1,down:1", dies: true, want: "answers at down:1, up:1"},
+		{servers: "down:1,up:1", hangs: true, want: "no answer from the metadata server at up:1"},
+	} {
+		t.Run(c.want, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := &script{block: c.hangs}
+				for range 100 {
+					s.answers = append(s.answers, fmt.Errorf("%w: no quorum", block.ErrUnavailable))
+				}
+				l, server := bufconn.Listen(1<<16), grpc.NewServer()
+				metapb.RegisterMetadataServer(server, s)
+				go func() { _ = server.Serve(l) }()
+				defer server.Stop()
+				if c.dies {
+					time.AfterFunc(time.Second, server.Stop)
+				}
+				api, err := Dial(strings.Split(c.servers, ","), grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+					if address != "up:1" {
+						return nil, net.ErrClosed
+					}
+					return l.DialContext(ctx)
+				}))
+				if err != nil {
+					t.Fatal(err)
+				}
+				defer func() { _ = api.Close() }()
+				ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+				defer cancel()
+				if _, err := api.ReadMap(ctx, &metapb.ReadMapRequest{}); !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), c.want) {
+					t.Error(err)
+				}
+			})
+		})
+	}
+}
+
+// A list that can never connect is refused at once. In a list that can, a failed dial is explained.
+func TestUnusableAddresses(t *testing.T) {
+	const bad = "127.0.0.1:74000"
+	if c, err := Dial([]string{bad, "127.0.0.1:"}); !errors.Is(err, block.ErrInvalid) {
+		t.Errorf("no valid port: %v", errors.Join(err, c.Close()))
+	}
+	_, err := dial(t, bad, dead(t)).Watch(t.Context(), &metapb.WatchRequest{})
+	if !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), "invalid port") {
+		t.Errorf("one valid port: %v", err)
+	}
+}
