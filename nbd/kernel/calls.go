@@ -31,6 +31,9 @@ type call struct {
 // do waits for its turn and for the call's end. When ctx ends first, a call that
 // has not begun is not made, and the outcome of one that has is ErrUnknown.
 func (c *calls) do(ctx context.Context, call call) error {
+	if ctx.Err() != nil { // the select could blame the driver
+		return fmt.Errorf("%w: %s: %w", block.ErrUnavailable, call.name, ctx.Err())
+	}
 	select {
 	case c.turn <- struct{}{}:
 	case <-ctx.Done():

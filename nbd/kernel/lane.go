@@ -33,6 +33,9 @@ type lane struct {
 // enter waits for the volume's turn, and asks who has it to yield. Work that
 // yields does so when others want the turn: then the returned context ends.
 func (ls *lanes) enter(ctx context.Context, id block.VolumeID, yields bool) (_ context.Context, leave func(), err error) {
+	if ctx.Err() != nil {
+		return nil, nil, fmt.Errorf("%w: volume %s: %w", block.ErrUnavailable, id, ctx.Err())
+	}
 	ls.mu.Lock()
 	l := ls.of[id]
 	if l == nil {

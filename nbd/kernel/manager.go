@@ -208,8 +208,18 @@ func (m *Manager) attachNew(ctx context.Context, i Identity, a Attachment, readO
 	})
 }
 
-// reconsider looks whether a server's contradiction is but newer than the answer of metadata that a device is made by.
+// errOutdated ends the retries of an attach. A new call starts from the current attachment.
+var errOutdated = fmt.Errorf("%w: the attachment has changed", block.ErrUnavailable)
+
+// reconsider asks the metadata service again when a server denies or contradicts the attachment.
 func (m *Manager) reconsider(ctx context.Context, r *record, failure error) error {
+	if errors.Is(failure, errNoAccess) {
+		ctx, cancel := context.WithTimeout(ctx, inquiryGlance)
+		defer cancel()
+		if reason := r.verdict(m.attachment(ctx, r.Volume)); reason != "" {
+			return fmt.Errorf("%w: %s", errOutdated, reason)
+		}
+	}
 	if errors.Is(failure, block.ErrCorrupt) {
 		a, err := m.attachment(ctx, r.Volume)
 		if err == nil && r.verdict(a, nil) == "" && block.ValidateSize(a.Size) == nil {
@@ -238,13 +248,22 @@ func (m *Manager) mend(ctx context.Context, r *record, ask bool) error {
 	return m.answers(ctx, r, ask, patience)
 }
 
-// insist repeats a step until ctx ends, while its error is one that passes.
+// insist repeats a step until ctx ends, while its error is transient. An attempt that the
+// deadline interrupts may show no cause, so the previous error is reported with it.
 func insist(ctx context.Context, step func() error) error {
+	var previous error
 	for b := (backoff{}); ; {
 		err := step()
-		if err == nil || !errors.Is(err, block.ErrUnavailable) && !errors.Is(err, block.ErrCorrupt) || b.wait(ctx) != nil {
+		transient := errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrCorrupt)
+		switch {
+		case err == nil, errors.Is(err, errOutdated):
+			return err
+		case ctx.Err() != nil && previous != nil:
+			return fmt.Errorf("%w; the attempt before: %v", err, previous)
+		case !transient || b.wait(ctx) != nil:
 			return err
 		}
+		previous = err
 	}
 }
 
@@ -391,10 +410,14 @@ func (m *Manager) forgetGone(id block.VolumeID) error {
 // Resize makes the volume's device as large as the volume is served, at least
 // size bytes (0: whatever that is); it never makes it smaller. ErrUnavailable: the volume has not
 // grown so far yet, or its server does not answer now; the device keeps its size.
+// ErrPrecondition: the device has ended, so repeating the call does not help.
 func (m *Manager) Resize(ctx context.Context, id block.VolumeID, size int64) (Device, error) {
 	now, err := m.Find(id)
 	if err != nil || size > 0 && now.Size >= size {
 		return now, err
+	}
+	if now.Condition.Health == Refused || now.Condition.Health == Zombie {
+		return Device{}, fmt.Errorf("%w: %s of volume %s has ended and cannot grow: %s", block.ErrPrecondition, now.Path, id, now.Condition.Reason)
 	}
 	if now.Condition.Health != Connected { // who mends it is not to be disturbed
 		return Device{}, fmt.Errorf("%w: resizing %s of volume %s: %s", block.ErrUnavailable, now.Path, id, now.Condition.Reason)

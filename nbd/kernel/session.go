@@ -54,6 +54,9 @@ func (m *Manager) openSession(ctx context.Context, r *record) (*session, error) 
 	var failure error
 	for _, address := range r.Addresses {
 		s, err := m.openAt(ctx, r, address)
+		if err != nil && failure != nil && ctx.Err() != nil {
+			return nil, fmt.Errorf("%v; %w", failure, err)
+		}
 		if err == nil || ctx.Err() != nil {
 			return s, err
 		}

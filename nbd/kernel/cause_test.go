@@ -1,0 +1,91 @@
+package kernel_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/nbd/client"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Attach stops retrying once the metadata service confirms that its token or epoch is outdated.
+func TestAttachStopsWhenOutdated(t *testing.T) {
+	for _, cause := range []string{"not attached", "lost data"} {
+		bubble(t, func(t *testing.T, r *rig) {
+			m := r.manager()
+			defer m.Close()
+			v := r.volume(r.two) // the server that the attachment names denies access
+			time.AfterFunc(time.Second, func() {
+				if cause == "not attached" {
+					r.md.Remove(v.Volume)
+					return
+				}
+				r.f.Change(func() { v.Epoch++ })
+				r.attachment(v, oneHost)
+			})
+			began := time.Now()
+			_, err := m.Attach(t.Context(), v.Volume, false)
+			if took := time.Since(began); !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), cause) || took > 2*time.Second {
+				t.Errorf("%s: after %v: %v", cause, took, err)
+			}
+			r.noResidue()
+		})
+	}
+}
+
+// An attempt that the deadline interrupts does not hide why the earlier ones failed.
+func TestAttachTimeoutKeepsTheCause(t *testing.T) {
+	for _, addresses := range [][]string{{oneHost}, {oneHost, another}} {
+		bubble(t, func(t *testing.T, r *rig) {
+			m := r.manager()
+			defer m.Close()
+			v := r.volume()
+			r.attachment(v, addresses...)
+			r.one.Say(func(e *client.Export) { e.Size = 2 * gib })
+			r.two.Stop()
+			time.AfterFunc(100*time.Millisecond, r.one.Stop)
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			defer cancel()
+			if _, err := m.Attach(ctx, v.Volume, false); !strings.Contains(fmt.Sprint(err), "the server says the volume has") {
+				t.Errorf("%v: %v", addresses, err)
+			}
+		})
+	}
+}
+
+// A call that arrives after its deadline blames no other call.
+func TestExpiredCallBlamesNoOther(t *testing.T) {
+	bubble(t, func(t *testing.T, r *rig) {
+		m := r.manager()
+		defer m.Close()
+		v := r.volume()
+		r.attach(m, v)
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		for range 50 { // select chooses at random
+			if err := m.Detach(ctx, v.Volume); strings.Contains(fmt.Sprint(err), "another") {
+				t.Fatal(err)
+			}
+		}
+	})
+}
+
+// The caller is not told to retry the growth of a device that has ended.
+func TestResizeOfEndedDevice(t *testing.T) {
+	bubble(t, func(t *testing.T, r *rig) {
+		m := r.manager()
+		defer m.Close()
+		v := r.volume()
+		defer r.f.Mount(r.attach(m, v).Index, "/mnt")()
+		if err := m.Fail(t.Context(), v.Volume, "given up"); !errors.Is(err, block.ErrInUse) {
+			t.Fatal(err)
+		}
+		if _, err := m.Resize(t.Context(), v.Volume, 2*gib); !errors.Is(err, block.ErrPrecondition) {
+			t.Error(err)
+		}
+	})
+}
