@@ -152,7 +152,25 @@ func (s *Service) turn(ctx context.Context, call string, in volumeRequest, do fu
 	if err != nil {
 		return fmt.Errorf("%w: %w", block.ErrInvalid, err)
 	}
-	return s.flights.do(ctx, in.GetVolumeId(), call, call+"\x00"+string(same), do)
+	err = s.flights.do(ctx, in.GetVolumeId(), call, call+"\x00"+string(same), do)
+	if err != nil && ctx.Err() != nil {
+		return s.explainTimeout(ctx, in.GetVolumeId(), err)
+	}
+	return err
+}
+
+// explainTimeout adds the device's condition to the error of a call that ran out of time: mount,
+// unmount, mkfs and fsck all block while the device has no server.
+func (s *Service) explainTimeout(ctx context.Context, volume string, timeout error) error {
+	id, err := parseID(volume)
+	if err != nil {
+		return timeout
+	}
+	d, err := s.cfg.Attacher.Find(context.WithoutCancel(ctx), id) // never blocks
+	if err != nil || d.Condition.State != Waiting {
+		return timeout
+	}
+	return fmt.Errorf("%w; %s is waiting for a server: %s", timeout, d.Path, d.Condition.Message)
 }
 
 // facts are what the kernel says now.
