@@ -12,6 +12,8 @@ import (
 	"slices"
 	"syscall"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -33,6 +35,7 @@ type task struct {
 	Type     FS       `json:",omitempty"`
 	Options  []string `json:",omitempty"`
 	ReadOnly bool     `json:",omitempty"`
+	View     view     `json:",omitzero"`
 }
 
 type job string
@@ -45,6 +48,10 @@ const (
 	doUnmount  job = "unmount"
 	doWritable job = "writable"
 	doHold     job = "hold"
+
+	doBindView    job = "bind a read-only view"
+	doGrowView    job = "grow a read-only view"
+	doReleaseView job = "release a read-only view"
 )
 
 // answer is what a child says when its task is done.
@@ -127,6 +134,12 @@ func (t task) do() (c Content, err error) {
 		return c, writable(t.Point)
 	case doHold:
 		return c, hold(t.Device)
+	case doBindView:
+		return c, bindView(t.View, t.Point)
+	case doGrowView:
+		return c, controlView(t.Device, t.View.Volume, unix.LOOP_SET_CAPACITY)
+	case doReleaseView:
+		return c, releaseView(t.Device, t.View.Volume)
 	case doTry, doMount:
 	default:
 		return c, fmt.Errorf("%w: task %q", block.ErrInvalid, t.Do)

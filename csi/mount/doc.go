@@ -24,6 +24,17 @@
 //	             device that was meant, and made read-only, before it shows anywhere
 //	unmount      umount2 without MNT_DETACH or MNT_FORCE: busy is an error, never hidden
 //
+// # Read-only views
+//
+// Linux ignores a mount's read-only flag when a process opens a device node. A view is a loop
+// device whose backing file is a volume's device, opened read-only, so no privilege makes the view
+// writable. It has the device's logical block size and reads it with direct I/O.
+//
+// The backing file is an unlinked device node named gabion-ro_<volume id>_<major>:<minor>. Sysfs
+// shows that name for as long as the view exists, so a restarted plugin recognises its views
+// without a state file and without opening a device. The mount table reports a bound view as a
+// mount of the underlying device's node.
+//
 // # Children
 //
 // Whoever waits in the kernel for a device that does not answer cannot be killed,

@@ -200,7 +200,8 @@ func (l *Linux) BindFS(source, target string, n Number, readOnly bool) error {
 	})
 }
 
-// BindNode shows the device node source at the file target, if it is device n's.
+// BindNode shows the device node source at the file target, if it is device n's. readOnly
+// applies to the mount only and does not stop writes to the device: see BindView.
 func (l *Linux) BindNode(source, target string, n Number, readOnly bool) error {
 	return bind(source, target, readOnly, func(st *unix.Stat_t) error {
 		if got := number(st.Rdev); st.Mode&unix.S_IFMT != unix.S_IFBLK || got != n {

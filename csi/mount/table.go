@@ -26,6 +26,7 @@ type Entry struct {
 	SuperReadOnly bool   // of the file system as a whole, also after an error
 	StopsOnError  bool   // ext4: takes no changes any more after its first error, which not all kernels show as SuperReadOnly
 	Unreplayed    bool   // it was mounted without what its journal has: what was written last may be missing
+	View          Number // of the loop device, if what is mounted is a read-only view of device Node; else zero
 }
 
 // deleted is what the kernel appends to the root of a mount whose file is gone.
@@ -116,6 +117,9 @@ func entry(i mountutils.MountInfo) Entry {
 		var st unix.Stat_t
 		if unix.Lstat(e.Point, &st) == nil && st.Mode&unix.S_IFMT == unix.S_IFBLK {
 			e.Node = number(st.Rdev)
+		}
+		if v, ok := viewAt(e.Node); ok {
+			e.Node, e.View = v.Of, e.Node
 		}
 	}
 	return e

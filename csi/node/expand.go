@@ -100,8 +100,10 @@ func (s *Service) expand(f *flight, r expandRequest) error {
 		return fmt.Errorf("%w: volume %s: the kernel shows %d bytes, not %d yet", block.ErrUnavailable, r.id, b.Size, r.required)
 	case r.limit > 0 && b.Size > r.limit:
 		return fmt.Errorf("%w: volume %s has %d bytes already, more than the limit of %d", block.ErrTooLarge, r.id, b.Size, r.limit)
-	case isNode || dev.ReadOnly:
-		return nil // what a raw volume holds is the user's; a read-only one grows when it is staged for writing
+	case isNode:
+		return s.growViews(r.id) // the content of a raw volume is the user's
+	case dev.ReadOnly:
+		return nil // the file system grows when it is next staged for writing
 	}
 	if err := f.commit(); err != nil {
 		return err

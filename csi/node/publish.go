@@ -30,21 +30,38 @@ func (s *Service) publish(f *flight, r publishRequest) error {
 	if err := f.commit(); err != nil {
 		return err
 	}
-	place, bind := s.cfg.Mounter.MakeDir, s.cfg.Mounter.BindFS
+	place := s.cfg.Mounter.MakeDir
 	if r.raw {
-		place, bind = s.cfg.Mounter.MakeFile, s.cfg.Mounter.BindNode
+		place = s.cfg.Mounter.MakeFile
 	}
 	made, err := place(r.target)
 	if err != nil {
 		return err
 	}
-	if err := bind(source, r.target, now.device.Number, r.readOnly); err != nil {
+	if err := s.bind(source, now.device, r); err != nil {
 		if made {
 			err = errors.Join(err, s.cfg.Mounter.Remove(r.target))
 		}
 		return fmt.Errorf("volume %s: %w", r.id, err)
 	}
 	return nil
+}
+
+// bind mounts the staged file system, the device's node or a read-only view at the target.
+func (s *Service) bind(source string, d Device, r publishRequest) error {
+	if !r.raw {
+		return s.cfg.Mounter.BindFS(source, r.target, d.Number, r.readOnly)
+	}
+	views, ok := s.cfg.Mounter.(ViewMounter)
+	if !ok || !r.readOnly || d.ReadOnly {
+		return s.cfg.Mounter.BindNode(source, r.target, d.Number, r.readOnly)
+	}
+	err := views.BindView(r.id, d.Number, r.target)
+	// This attempt or an interrupted one may have left an unbound view.
+	if err := views.ReleaseViews(r.id); err != nil {
+		s.cfg.Log.Warn("an unused read-only loop device remains", "volume_id", r.id, "err", err)
+	}
+	return err
 }
 
 // source is what is bound: there must be a staged volume of the caller's
@@ -114,6 +131,9 @@ func (s *Service) unpublish(f *flight, r pathRequest) error {
 	}
 	if err := s.clear(f, r.path); err != nil {
 		return err
+	}
+	if err := s.releaseViews(r.id); err != nil && !errors.Is(err, block.ErrInUse) {
+		return fmt.Errorf("volume %s: %w", r.id, err)
 	}
 	return s.cfg.Mounter.Remove(r.path)
 }

@@ -203,6 +203,12 @@ func (s *Service) attach(f *flight, now facts, r stageRequest, v Volume) (Device
 func (s *Service) detach(ctx context.Context, id block.VolumeID) error {
 	ctx, cancel := context.WithTimeout(ctx, detachPatience)
 	defer cancel()
+	if err := s.releaseViews(id); err != nil {
+		// A failed device reaches no server, so an open view of it need not block the detach.
+		if d, findErr := s.cfg.Attacher.Find(ctx, id); findErr != nil || d.Condition.State != Failed {
+			return err
+		}
+	}
 	return s.cfg.Attacher.Detach(ctx, id)
 }
 

@@ -22,6 +22,7 @@ func filesystem() []lab.Scenario {
 		{Name: "B080-power-cut-under-load", Run: powerCutUnderLoad, Timeout: 4 * time.Minute, Cuts: true},
 		{Name: "B081-read-only-as-it-is", Run: readOnlyAsItIs, Once: true, Timeout: 3 * time.Minute},
 		{Name: "B071-B072-B093-raw-block", Run: rawIsTheUsers, Timeout: 3 * time.Minute},
+		{Name: "B071-raw-read-only", Run: rawReadOnly, Timeout: 3 * time.Minute},
 		{Name: "B073-B074-B079-stage-again", Run: stageAgain, Once: true, Timeout: 3 * time.Minute},
 		{Name: "B075-stages-at-once", Run: stagesAtOnce, Once: true, Timeout: 5 * time.Minute},
 		{Name: "B076-B083-B084-half-way", Run: halfWay, Once: true, Timeout: 4 * time.Minute},

@@ -1,0 +1,31 @@
+package mount
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// A view is recognised from any mount namespace, and no other loop device is taken for one.
+func FuzzParseView(f *testing.F) {
+	want := view{Volume: block.VolumeID{UUID: block.NewUUID()}, Of: Number{Major: 43, Minor: 32}}
+	for text, isView := range map[string]bool{
+		"/dev/" + want.name() + " (deleted)\n": true,
+		"/" + want.name() + " (deleted)\n":     true,
+		"/dev/" + want.name() + ".img\n":       false,
+		"/" + want.name() + "/disk\n":          false,
+		"/dev/nbd1\n":                          false,
+		"":                                     false,
+	} {
+		if got, ok := parseView(text); ok != isView || ok && got != want {
+			f.Errorf("%q: %+v, %t", text, got, ok)
+		}
+		f.Add(text)
+	}
+	f.Fuzz(func(t *testing.T, text string) {
+		if v, ok := parseView(text); ok && !strings.Contains(text, v.name()) {
+			t.Errorf("%q is taken for %s", text, v.name())
+		}
+	})
+}
