@@ -25,7 +25,8 @@ const hardened = "GABION_HARDENED"
 //     opened or started; a signal that a dead parent is to send stays set.
 //   - The kernel kills every other process first (oom_score_adj, CAP_SYS_RESOURCE).
 //   - What is in memory stays there, as it comes to be used (mlockall with
-//     MCL_ONFAULT, Linux 4.4, CAP_IPC_LOCK): an idle process stays small.
+//     MCL_ONFAULT, Linux 4.4, CAP_IPC_LOCK or an unlimited RLIMIT_MEMLOCK): an idle
+//     process stays small.
 func Harden() []error { return take(ioFlusher, lastKilled, inMemory) }
 
 // HardenRunner is Harden for a process that runs tools, which may need much
@@ -80,8 +81,22 @@ func surviveOOM() error {
 	return needs("CAP_SYS_RESOURCE", os.WriteFile("/proc/self/oom_score_adj", []byte("-1000"), 0))
 }
 
-func stayInMemory() error {
-	return needs("CAP_IPC_LOCK", unix.Mlockall(unix.MCL_CURRENT|unix.MCL_FUTURE|unix.MCL_ONFAULT))
+// stayInMemory locks memory only if no limit applies. Under a finite RLIMIT_MEMLOCK mlockall can
+// succeed, but later mappings beyond the limit fail, and the Go runtime then ends the process.
+func stayInMemory() (err error) {
+	var limit unix.Rlimit
+	if err := unix.Getrlimit(unix.RLIMIT_MEMLOCK, &limit); err != nil {
+		return err
+	}
+	if limit.Cur != unix.RLIM_INFINITY {
+		// With a limit of zero, mlockall succeeds only for a process that is exempt from the limit.
+		// capget cannot tell: CAP_IPC_LOCK in a user namespace is no exemption.
+		if err := unix.Setrlimit(unix.RLIMIT_MEMLOCK, &unix.Rlimit{Max: limit.Max}); err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, unix.Setrlimit(unix.RLIMIT_MEMLOCK, &limit)) }()
+	}
+	return needs("CAP_IPC_LOCK or an unlimited RLIMIT_MEMLOCK", unix.Mlockall(unix.MCL_CURRENT|unix.MCL_FUTURE|unix.MCL_ONFAULT))
 }
 
 // needs names the capability whose absence err is.

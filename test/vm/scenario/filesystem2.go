@@ -16,6 +16,7 @@ func filesystem2() []lab.Scenario {
 		{Name: "H68-full-disk/error-xfs", Run: func(t *lab.T) { fullDiskFails(t, "xfs") }, Once: true, Timeout: 4 * time.Minute},
 		{Name: "B048-H85-shutdown", Run: shutdown, Timeout: 4 * time.Minute},
 		{Name: "H87-B049-little-memory", Run: littleMemory, Memory: 512, Timeout: 8 * time.Minute},
+		{Name: "memory-lock", Run: memoryLock, Once: true, Timeout: 3 * time.Minute},
 		{Name: "csi-sanity/mount", Run: func(t *lab.T) { sanity(t, "mount") }, Once: true, Timeout: 10 * time.Minute},
 		{Name: "csi-sanity/block", Run: func(t *lab.T) { sanity(t, "block") }, Timeout: 10 * time.Minute, Long: true},
 	}
