@@ -99,14 +99,22 @@ func (c *Core) unreadable(io *IO) outcome {
 	op.bad = append(op.bad, cp)
 	index, _ := c.stretch(io.Offset, io.Offset+io.Length)
 	set := c.runs.set(index)
-	if c.hopeless(op, set) {
+	if c.hopeless(op, set) && !c.divisible(op) {
 		return outcomeFailed
 	}
 	if op.Req.Op.Mutates() {
 		return outcomeOK
 	}
 	if c.source(set, io.Offset, io.Offset+io.Length, op.bad) != nil {
-		c.startMend(&mend{off: io.Offset, length: io.Length, bad: []*Copy{cp}})
+		c.startMend(&mend{off: io.Offset, length: io.Length, bad: []*Copy{cp}, optional: true})
 	}
 	return outcomeAgain
 }
+
+// divisible reports whether a read that no replica can serve whole may succeed in parts.
+func (c *Core) divisible(op *Op) bool {
+	return op.Req.Op == block.OpRead && c.info.Replicas > 1 && op.window.blocks() > 1
+}
+
+// resumed reports whether a read has part of its data in its buffer already.
+func (op *Op) resumed() bool { return op.window.off > op.Req.Offset }

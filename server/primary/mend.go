@@ -7,26 +7,48 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// mend makes the copies of a range equal, in an op of its own that holds the range
-// in the lock: whatever came before is done, whatever comes later waits.
+// mend is a repair: it makes the replicas of a range equal, in an op that holds the range
+// exclusively.
 type mend struct {
 	off, length int64
-	joiner      *Copy // not nil: only this one is given what it lacks
-	life        uint64
-	from        *Copy   // whose content the others get; nil: the best source's
-	bad         []*Copy // could not be read here
-	evening     bool    // it is one of the evening's
-	err         error   // what its request, if it has one, is answered in the end
-	waits       []*Copy // that Equalise actions which are not answered go to
-	again       bool    // some failed
-	full        bool    // a member had no room
+	joiner      *Copy   // not nil: the only target, a replica that resyncs
+	life        uint64  // of the joiner
+	old         *Copy   // preferred source: it has the content from before a failed write
+	stale       []*Copy // never a source: they failed a write that the others did
+	evening     bool    // part of the reconciliation
+	optional    bool    // it only rewrites bad sectors, so it does not wait for space
+	err         error   // the answer to its request, if it has one
 	moved       int64   // bytes
+
+	// For the op's present window.
+	from     *Copy   // preferred source; nil: the authority
+	bad      []*Copy // not usable as a source
+	reversed bool    // from is a target that had no room
+
+	// For the Equalise actions that are under way.
+	waits []*Copy // targets that have not answered
+	again bool    // one failed
+	full  *Copy   // an in-sync target that had no room
 }
 
-// startMend gives a mend its place in the lock.
+// whole is the repair's range in whole blocks, which the lock's grain covers.
+func (m *mend) whole() window {
+	const grain = block.LockGrain
+	return wholeRange(m.off/grain*grain, (m.off+m.length+grain-1)/grain*grain)
+}
+
+// next forgets what was learnt about the previous window, if the window has changed.
+func (m *mend) next(changed bool) bool {
+	if changed {
+		m.from, m.bad, m.reversed = m.old, slices.Clone(m.stale), false
+	}
+	return changed
+}
+
+// startMend gives a repair its place in the lock.
 func (c *Core) startMend(m *mend) {
 	op := c.takeOp()
-	op.mend = m
+	op.mend, op.window = m, m.whole()
 	if c.locks.acquire(op, m.off, m.length, true) {
 		c.move(op, opReady)
 	} else {
@@ -34,48 +56,48 @@ func (c *Core) startMend(m *mend) {
 	}
 }
 
-// mendPartial goes on with an op that some copies may have done and others not,
-// as a mend in its place. A client that is gone is answered at once.
+// mendPartial turns a mutation that only some replicas may have done into a repair, which keeps its
+// place in the lock. A client that is gone is answered at once.
 func (c *Core) mendPartial(op *Op, err error) {
 	op.partial = false
-	m := &mend{off: op.Req.Offset, length: op.Req.Length, from: op.old, bad: op.bad, err: err}
+	m := &mend{off: op.Req.Offset, length: op.Req.Length, old: op.old, stale: op.bad, err: err}
+	m.next(true)
 	if op.conn.state == connClosed {
 		c.answer(op, err)
 	}
-	op.mend = m
 	c.move(op, opReady)
+	op.mend, op.window = m, m.whole()
 }
 
-// examineMend starts a mend, or finds that a copy it needs is not live.
+// examineMend starts the repair of a window, or finds that a replica it needs is not live.
 func (c *Core) examineMend(op *Op) {
 	m := op.mend
-	var work []Equalise
-	if m.joiner == nil || m.joiner.life == m.life {
-		// Copies are compared in whole blocks; the lock's grain covers them.
-		begin, end := m.off/block.LockGrain*block.LockGrain, (m.off+m.length+block.LockGrain-1)/block.LockGrain*block.LockGrain
-		for off := begin; off < end; {
-			set, stop := c.stretch(off, end)
-			if set >= firstSet {
-				from, to, ok := c.parties(m, c.runs.set(set), off, stop)
-				if !ok {
-					c.move(op, opBlocked)
-					return
-				}
-				for _, cp := range to {
-					work = append(work, Equalise{Op: op, Offset: off, Length: stop - off, From: from, To: cp})
-				}
-			}
-			off = stop
+	work, obstacle := c.planMend(op)
+	switch obstacle {
+	case replicaMissing:
+		c.move(op, opBlocked)
+		return
+	case noReadableSource:
+		if len(m.bad) > len(m.stale) && m.next(op.window.shrink()) {
+			return // still ready
+		}
+		c.torn = true
+		if m.err == nil {
+			m.err = errUnreadable
+		}
+		if m.joiner != nil { // no content may be invented for a block that no member can read
+			c.lose(m.joiner, errNoSource)
+			work = nil
 		}
 	}
 	if len(work) == 0 {
-		c.keep(op)
+		c.windowMended(op)
 		return
 	}
 	c.sequence++
 	op.first = c.sequence
 	c.mutating++
-	m.waits, m.again, m.full = m.waits[:0], false, false
+	m.waits, m.again, m.full = m.waits[:0], false, nil
 	c.begin(op)
 	c.move(op, opMending)
 	for _, a := range work {
@@ -87,45 +109,90 @@ func (c *Core) examineMend(op *Op) {
 	}
 }
 
-// parties are the copies of a stretch that a mend compares: one with each of the others. ok is false if one is missing.
-func (c *Core) parties(m *mend, set *copySet, off, end int64) (from *Copy, to []*Copy, ok bool) {
-	if m.joiner != nil {
-		if !slices.Contains(set.copies, m.joiner) {
-			return nil, nil, true
+// obstacle is why a window cannot be repaired, or not all of it.
+type obstacle uint8
+
+const (
+	noObstacle obstacle = iota
+	noReadableSource
+	replicaMissing
+)
+
+// planMend lists the comparisons that repair an op's window.
+func (c *Core) planMend(op *Op) (work []Equalise, found obstacle) {
+	m := op.mend
+	if m.joiner != nil && m.joiner.life != m.life {
+		return nil, noObstacle
+	}
+	for off, stop := op.window.off, int64(0); off < op.window.end; off = stop {
+		var index setIndex
+		if index, stop = c.stretch(off, op.window.end); index < firstSet {
+			continue
 		}
-		to = []*Copy{m.joiner}
-	} else {
-		if needed := slices.ContainsFunc(set.copies, func(cp *Copy) bool { return cp.state == copyJoining }) || c.several(set); !needed {
-			return nil, nil, true
+		set := c.runs.set(index)
+		targets, ok := c.targets(op, set, off, stop)
+		if !ok {
+			return nil, replicaMissing
 		}
-		for _, cp := range set.copies {
-			switch {
-			case cp.takes(c.geometry, off, end):
-				to = append(to, cp)
-			case cp.obeyed():
-				return nil, nil, false
+		if len(targets) == 0 {
+			continue
+		}
+		from := m.from // it may have been marked out since, and be resyncing
+		if !slices.Contains(targets, from) || !from.tells(c.geometry, off, stop) || slices.Contains(m.bad, from) {
+			from = c.authority(set, off, stop, m.bad)
+		}
+		if from == nil {
+			if !slices.ContainsFunc(m.bad, func(cp *Copy) bool { return slices.Contains(set.copies, cp) }) {
+				return nil, replicaMissing
+			}
+			found = noReadableSource
+			continue
+		}
+		for _, cp := range targets {
+			if cp != from {
+				work = append(work, Equalise{Op: op, Offset: off, Length: stop - off, From: from, To: cp})
 			}
 		}
-		if len(to) < 2 {
-			return nil, nil, true
+	}
+	return work, found
+}
+
+// targets are the replicas of a stretch that a repair makes equal to its source, which may be among
+// them. ok is false if the repair has to wait for one.
+func (c *Core) targets(op *Op, set *copySet, off, end int64) (list []*Copy, ok bool) {
+	if j := op.mend.joiner; j != nil {
+		if slices.Contains(set.copies, j) {
+			list = []*Copy{j}
+		}
+		return list, true
+	}
+	if !c.several(set) && !slices.ContainsFunc(set.copies, func(cp *Copy) bool { return cp.state == copyJoining }) {
+		return nil, true
+	}
+	for _, cp := range set.copies {
+		switch {
+		case cp.takes(c.geometry, off, end):
+			list = append(list, cp)
+		case cp.obeyed():
+			return nil, false
 		}
 	}
-	from = m.from
-	if from == nil || !slices.Contains(to, from) || !from.tells(c.geometry, off, end) || slices.Contains(m.bad, from) { // it may have left since, and join
-		from = c.authority(set, off, end, m.bad)
+	if len(list) < 2 {
+		return nil, true
 	}
-	if from == nil {
-		unreadable := slices.ContainsFunc(m.bad, func(cp *Copy) bool { return slices.Contains(set.copies, cp) })
-		if unreadable && m.joiner != nil { // nothing may be made up for what no member can read
-			c.lose(m.joiner, errNoSource)
-		}
-		c.torn = c.torn || unreadable // for its other blocks may differ
-		if unreadable && m.err == nil {
-			m.err = errUnreadable
-		}
-		return nil, nil, unreadable
+	return list, true
+}
+
+// windowMended goes on to a repair's next window, or to its end.
+func (c *Core) windowMended(op *Op) {
+	m := op.mend
+	if m.next(op.window.advance()) {
+		c.move(op, opReady)
+		return
 	}
-	return from, slices.DeleteFunc(to, func(cp *Copy) bool { return cp == from }), true
+	m.next(op.window != m.whole())
+	op.window = m.whole() // if a sync fails, all of it is compared again
+	c.keep(op)
 }
 
 // several reports whether more than one copy of a set counts.
@@ -168,11 +235,10 @@ func (c *Core) Equalised(a Equalise, moved int64, of *Copy, err error) {
 		c.torn = true
 	case of == a.From && (errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrCorrupt)):
 		m.bad, m.again = append(m.bad, of), true
-	case errors.Is(err, block.ErrNoSpace) && m.joiner == nil && m.from == nil && of == a.To && of.isMember() && of.even == a.From.even:
-		m.from, m.again = of, true // nobody was told of what only the others have, or saw it: they take the old content back
-	case errors.Is(err, block.ErrNoSpace) && of.obeyed(): // nobody leaves because of that
-		c.spaceShort(of.Disk)
-		m.again, m.full = true, true
+	case errors.Is(err, block.ErrNoSpace) && of == a.To && reversible(a):
+		m.from, m.reversed, m.again = of, true, true
+	case errors.Is(err, block.ErrNoSpace) && of.obeyed(): // a full replica is not marked out
+		m.again, m.full = true, of
 	default:
 		c.answerLost(of, err)
 		m.again = true
@@ -186,12 +252,23 @@ func (c *Core) Equalised(a Equalise, moved int64, of *Copy, err error) {
 	case c.over != nil:
 		c.mended(op)
 	case !m.again:
-		c.keep(op)
-	case m.full:
-		c.move(op, opSpace)
-	default:
+		c.windowMended(op)
+	case m.full == nil, m.next(op.window.shrink()): // each full replica may lack other blocks
 		c.move(op, opReady)
+	case m.optional:
+		c.windowMended(op)
+	default:
+		c.spaceShort(m.full.Disk)
+		c.move(op, opSpace)
 	}
+}
+
+// reversible reports whether a target that has no room may be the source instead. No client was
+// told of the content that it lacks, or read it, so the other replicas can take the old one back.
+func reversible(a Equalise) bool {
+	m := a.Op.mend
+	return m.joiner == nil && !m.reversed && (m.from == nil || a.Op.window.blocks() == 1) &&
+		a.To.isMember() && a.To.even == a.From.even
 }
 
 // keep ends a mend once no power cut can undo it, if its request wants that or the volume is write-through: a reader could not be told of that.

@@ -12,7 +12,8 @@ import (
 type Op struct {
 	Req *block.Request
 	// IOs are to be done all at once, in any order, each reported by Finished.
-	// They cover a read's range; a stretch without a Copy reads as zeros.
+	// A stretch without a Copy reads as zeros. A read that meets bad sectors is started
+	// several times, for one part after the other: Req.Data must be kept in between.
 	IOs []IO
 	// Err is set before the first Finished if nothing of the request was done.
 	Err error
@@ -27,7 +28,8 @@ type Op struct {
 	partial bool           // a mutation that some copies may have done and others not
 	loose   bool           // a mutation of a write-through volume that a copy may have done and not synced
 	old     *Copy          // partial: has the range as it was before; may be nil
-	bad     []*Copy        // could not be read here
+	window  window         // the part of the range to do next; a mutation is always done whole
+	bad     []*Copy        // could not read the window
 	first   block.Sequence // running: of its first IO
 	epoch   uint64         // running, mending: in which it began
 	ticks   int            // running: how often the clock ticked meanwhile
@@ -124,7 +126,7 @@ func (c *Core) takeOp() *Op {
 
 func (c *Core) newOp(cn *Conn, r *block.Request) *Op {
 	op := c.takeOp()
-	op.Req, op.conn = r, cn
+	op.Req, op.conn, op.window = r, cn, wholeRange(r.Offset, r.Offset+r.Length)
 	if r.Op != block.OpWrite {
 		c.timed++
 	}
@@ -202,7 +204,7 @@ func (c *Core) examine(op *Op) {
 	op.IOs = op.IOs[:0]
 	births := r.Op == block.OpWrite || r.Op == block.OpZero && r.NoHole
 	needBirth, blocked, unreadable := false, false, false
-	for off, end := r.Offset, r.Offset+r.Length; off < end; {
+	for off, end := op.window.off, op.window.end; off < end; {
 		set, stop := c.stretch(off, end)
 		switch {
 		case set >= firstSet:
@@ -223,6 +225,10 @@ func (c *Core) examine(op *Op) {
 		off = stop
 	}
 	switch {
+	case unreadable && c.divisible(op):
+		op.window.shrink()
+		op.bad = nil
+		c.examine(op)
 	case unreadable:
 		c.finish(op, errUnreadable)
 	case needBirth:
@@ -381,6 +387,9 @@ func (c *Core) returned(op *Op) {
 		c.finish(op, errConnClosed)
 	case op.durable && !op.partial:
 		c.awaitSyncs(op)
+	case op.window.advance():
+		op.bad = nil
+		c.move(op, opReady)
 	default:
 		c.finish(op, nil)
 	}

@@ -142,7 +142,7 @@ func (v *volume) pump(s *scratch) {
 // run does a request as far as that does not block, and hands off the rest.
 func (v *volume) run(op *Op, s *scratch) {
 	if r := op.Req; r.Op == block.OpRead {
-		if r.Stream.TryReadBuffer(r) {
+		if op.resumed() || r.Stream.TryReadBuffer(r) {
 			v.read(op, s)
 		} else {
 			op.conn.Tag.(*device).later(op)

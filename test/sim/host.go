@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -47,7 +48,8 @@ type disk struct {
 	tears   bool           // an error is armed that may cost what was not synced
 	torn    bool           // it happened: what is left is decided at the next open
 
-	badReads int // that were made to fail
+	badReads  int     // that were made to fail
+	badBlocks []int64 // offsets of image blocks that cannot be read until they are overwritten
 
 	held [kinds][]func() // operations that hang, per kind; nil: none is held
 	one  [kinds]bool     // only the first of them
@@ -101,7 +103,27 @@ func (d *disk) hook(op vfstest.Op) error {
 			return errDead
 		}
 	}
+	if err := d.meetBadBlocks(op); err != nil {
+		return err
+	}
 	return d.rules.Hook(op)
+}
+
+// meetBadBlocks fails a read that touches a bad block. Overwriting the whole block repairs it.
+func (d *disk) meetBadBlocks(op vfstest.Op) error {
+	if len(d.badBlocks) == 0 || op.Name != "head.img" {
+		return nil
+	}
+	end := op.Offset + op.Length
+	switch op.Kind {
+	case "read":
+		if slices.ContainsFunc(d.badBlocks, func(at int64) bool { return op.Offset < at+blockSize && at < end }) {
+			return fmt.Errorf("%w: bad sector", block.ErrIO)
+		}
+	case "write", "punch", "zero":
+		d.badBlocks = slices.DeleteFunc(d.badBlocks, func(at int64) bool { return op.Offset <= at && at+blockSize <= end })
+	}
+	return nil
 }
 
 // open opens the disk for a process.

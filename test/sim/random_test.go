@@ -23,19 +23,14 @@ var (
 // TestRandom lets random faults strike a random workload and judges everything
 // the clients see. One seed is one run.
 func TestRandom(t *testing.T) {
-	runs, base := *runsFlag, *baseFlag
-	switch {
-	case *seedFlag > 0:
+	if *seedFlag > 0 {
 		s := randomRun(t, uint64(*seedFlag), *copiesFlag)
 		if testing.Verbose() {
 			s.dump()
 		}
 		return
-	case *seedFlag < 0 && base == 0:
-		runs, base = fixedRuns, 1
-	case base == 0:
-		base = rand.Uint64N(1<<32) + 1
 	}
+	base, runs := seedRange(fixedRuns, *runsFlag)
 	t.Logf("%d runs from seed %d", runs, base)
 	for seed := base; seed < base+uint64(runs) && !t.Failed(); seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -46,6 +41,31 @@ func TestRandom(t *testing.T) {
 			}()
 			randomRun(t, seed, *copiesFlag)
 		})
+	}
+}
+
+// seedRange is the seeds that the flags select: the first few by default, or many others.
+func seedRange(few, many int) (base uint64, runs int) {
+	switch {
+	case *seedFlag > 0:
+		return uint64(*seedFlag), 1
+	case *baseFlag > 0:
+		return *baseFlag, many
+	case *seedFlag == 0:
+		return rand.Uint64N(1<<32) + 1, many
+	}
+	return 1, few
+}
+
+// eachSeed runs a seeded scenario: with the first few seeds by default, and as -seed, -base and
+// -runs say otherwise. -runs counts random runs; a scenario gets a tenth as many.
+func eachSeed(t *testing.T, few int, scenario func(t *testing.T, seed uint64)) {
+	t.Helper()
+	base, runs := seedRange(few, max(1, *runsFlag/10))
+	for seed := base; seed < base+uint64(runs) && !t.Failed(); seed++ {
+		if !t.Run(fmt.Sprint(seed), func(t *testing.T) { scenario(t, seed) }) {
+			t.Logf("repeat with: go test -count=1 ./test/sim -run '^%s$' -seed %d", t.Name(), seed)
+		}
 	}
 }
 

@@ -1,0 +1,73 @@
+package sim
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// scatterBadBlocks makes some blocks of a range unreadable on all but one of the disks, and a
+// different disk the readable one each time.
+func (s *sim) scatterBadBlocks(off, length int64, disks ...*disk) {
+	for i, n := range s.rand.Perm(int(length / blockSize))[:len(disks)+s.rand.IntN(4)] {
+		for k, d := range disks {
+			if k != i%len(disks) {
+				d.badBlocks = append(d.badBlocks, off+int64(n)*blockSize)
+			}
+		}
+	}
+}
+
+// A read succeeds if each of its blocks is readable on some replica, and repairs the others.
+func TestReadAcrossBadBlocks(t *testing.T) {
+	eachSeed(t, 12, func(t *testing.T, seed uint64) {
+		s := start(t, seed, setup{copies: 2 + int(seed%2), direct: seed%3 == 0})
+		dev := s.device("n1")
+		length := (8 + s.rand.Int64N(120)) * blockSize
+		off := runSize - s.rand.Int64N(length/blockSize)*blockSize // mostly across two extent groups
+		s.do(dev, write(off, length))
+		s.scatterBadBlocks(off, length, s.holders(1)...)
+
+		s.do(dev, read(off+grain, length-2*grain))
+		s.until("the bad blocks that the read met are rewritten", func() bool { return len(s.on(0).badBlocks) == 0 })
+		s.unbroken(dev, 1)
+		s.same()
+	})
+}
+
+// A block that no replica can read fails the reads that touch it, and no others.
+func TestBlockThatIsBadEverywhere(t *testing.T) {
+	s := start(t, 1, setup{copies: 2})
+	dev := s.device("n1")
+	s.do(dev, write(0, 16*blockSize))
+	s.on(0).badBlocks = []int64{2 * blockSize, 9 * blockSize}
+	s.on(1).badBlocks = []int64{2 * blockSize, 10 * blockSize}
+
+	all := dev.submit(read(0, 16*blockSize))
+	s.until("the read is answered", func() bool { return all.done })
+	if !errors.Is(all.err, block.ErrIO) {
+		s.failf("%s: %v, want an I/O error", all, all.err)
+	}
+	s.do(dev, read(0, 2*blockSize), read(3*blockSize, 13*blockSize))
+	s.do(dev, write(2*blockSize, blockSize))
+	s.verify(dev)
+	s.same()
+}
+
+// A resync takes each block from a replica that can read it.
+func TestResyncAcrossBadBlocks(t *testing.T) {
+	eachSeed(t, 4, func(t *testing.T, seed uint64) {
+		s := start(t, seed, setup{copies: 3})
+		dev := s.device("n1")
+		s.do(dev, write(0, blockSize))
+		late := s.on(2)
+		late.host.server.kill()
+		s.do(dev, write(0, 16*blockSize))
+		s.scatterBadBlocks(0, 16*blockSize, s.on(0), s.on(1))
+
+		late.host.server.start()
+		s.joins(late)
+		s.same()
+	})
+}
