@@ -94,6 +94,7 @@ type Equalise struct {
 	Offset, Length int64
 	Sequence       block.Sequence
 	From, To       *Copy
+	All            bool // write the blocks that are equal too, which sets their dirty bits on To
 }
 
 // HangUp ends a member that is not used any more, and with it what it was asked for. No event.

@@ -55,7 +55,7 @@ func (v *volume) equaliseStep(a Equalise, off, length int64) (moved int64, of *C
 	}
 	for i := 0; i < blocks; i++ {
 		first := i
-		for i < blocks && (blind || sums[0][i] != sums[1][i]) {
+		for i < blocks && (blind || a.All || sums[0][i] != sums[1][i]) {
 			i++
 		}
 		if i == first {

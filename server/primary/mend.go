@@ -148,9 +148,10 @@ func (c *Core) planMend(op *Op) (work []Equalise, found obstacle) {
 			found = noReadableSource
 			continue
 		}
+		all := m.joiner != nil && m.joiner.host != nil && c.mayDiffer(m, set, off, stop)
 		for _, cp := range targets {
 			if cp != from {
-				work = append(work, Equalise{Op: op, Offset: off, Length: stop - off, From: from, To: cp})
+				work = append(work, Equalise{Op: op, Offset: off, Length: stop - off, From: from, To: cp, All: all})
 			}
 		}
 	}

@@ -174,6 +174,15 @@ func (c *Core) everywhere() (marks []block.ExtentMarks) {
 	return marks
 }
 
+// mayDiffer reports whether the replicas that a move leaves in place may differ from its source in
+// a range. The new replica then needs dirty bits there even if it has nothing to copy: the only
+// record of a trim may be on the disk that leaves.
+func (c *Core) mayDiffer(m *mend, set *copySet, off, end int64) bool {
+	return c.torn || !c.evening.over() || slices.ContainsFunc(set.copies, func(cp *Copy) bool {
+		return cp != m.joiner && cp != c.moving.from && !cp.tells(c.geometry, off, end)
+	})
+}
+
 // moveRun is the command that makes the guest's disk one of the run's.
 func (c *Core) moveRun() MoveRun {
 	cmd, host := MoveRun{Run: c.moving.run}, c.moving.to.host

@@ -97,7 +97,7 @@ func (e *equaliser) compared(off, length int64, sums [2][]uint64, errs [2]error)
 	}
 	var differ []int64
 	for i := range sums[0] {
-		if blind || sums[0][i] != sums[1][i] {
+		if blind || e.All || sums[0][i] != sums[1][i] {
 			differ = append(differ, off+int64(i)*block.DigestBlock)
 		}
 	}

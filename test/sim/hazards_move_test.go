@@ -300,3 +300,19 @@ func TestMoveToAnUnreachableDisk(t *testing.T) {
 		})
 	}
 }
+
+// A replica misses a trim, and the only replica that recorded it moves to another disk. The new
+// disk reads as zeros already, but it must take over the dirty bit.
+func TestMoveKeepsTheDirtyBitsOfATrim(t *testing.T) {
+	s := start(t, 1, setup{nodes: 3, copies: 2, size: runSize})
+	n1 := s.device("n1")
+	s.do(n1, write(0, 16*blockSize))
+	s.same()
+	moved, late := s.holders(0)[0], s.holders(0)[1]
+	late.host.server.kill()
+	s.do(n1, trim(0, 16*blockSize))
+	s.drain(moved)
+	s.emptied(moved)
+	late.host.server.start()
+	s.settled()
+}
