@@ -37,6 +37,7 @@ type Core struct {
 	begun    [2]int // requests and mends under way, by whether their epoch is even or odd
 	free     *Op    // list through next
 	granted  []*Op  // scratch of release
+	reorder  bool   // a repair may be queued behind a parked op
 
 	births  births
 	evening evening
@@ -142,6 +143,7 @@ func (c *Core) settle() {
 		c.settleJoins()
 		c.settleMove()
 		c.settleCut()
+		c.settleLock()
 	}
 	c.settleBirths()
 	c.settleSpace()
@@ -159,6 +161,8 @@ func (c *Core) examineReady() {
 	for ready := &c.lists[opReady]; ready.head != nil; {
 		op := ready.head
 		switch {
+		case op.lock.held && op.lock.blockers > 0: // a repair overtook it while it was parked
+			c.move(op, opQueued)
 		case op.mend != nil && c.over != nil: // left to the next primary
 			c.torn = true
 			c.mended(op)
@@ -218,7 +222,7 @@ func (c *Core) trim() {
 	}
 	if c.free != nil && c.now-c.idle.since >= quietBeforeTrim {
 		c.free, c.granted, c.out = nil, nil, Output{}
-		c.locks = rangeLock{order: c.locks.order}
+		c.locks = rangeLock{}
 	}
 }
 

@@ -14,7 +14,8 @@ import "github.com/gabion-storage/gabion/server/block"
 type rangeLock struct {
 	buckets [lockBuckets][]span
 	long    []span // longer than a region
-	order   uint64 // of the last arrival
+	order   int64  // of the last arrival; it counts up
+	front   int64  // of the last promotion; it counts down
 	entries int
 	waiting int // entries with blockers; with none, a release looks at nobody
 }
@@ -34,7 +35,7 @@ type span struct {
 // lockEntry is an operation's part of the lock, embedded in Op.
 type lockEntry struct {
 	first, last int64
-	order       uint64
+	order       int64
 	blockers    int // earlier conflicting entries that are still there
 	bucket      int
 	index       int // in its bucket
@@ -79,6 +80,33 @@ func (l *rangeLock) release(op *Op, granted []*Op) []*Op {
 		}
 	})
 	return granted
+}
+
+// promote moves a waiting entry ahead of the earlier conflicting entries that yield, and reports
+// whether it need not wait any more. An entry that does not yield must be one that does not wait.
+// The order among all other entries is unchanged.
+func (l *rangeLock) promote(op *Op, yields func(*Op) bool) bool {
+	e := &op.lock
+	was := e.order
+	l.front--
+	e.order = l.front
+	l.visit(e, func(o *lockEntry, other *Op) {
+		switch {
+		case other == op || o.order > was:
+		case yields(other):
+			e.blockers--
+			if o.blockers++; o.blockers == 1 {
+				l.waiting++
+			}
+		default: // it is ahead of all that it conflicts with, and stays so
+			l.front--
+			o.order = l.front
+		}
+	})
+	if e.blockers == 0 {
+		l.waiting--
+	}
+	return e.blockers == 0
 }
 
 // visit calls f for every entry that conflicts with e.

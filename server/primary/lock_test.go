@@ -26,7 +26,7 @@ func seeds(t *testing.T, n int, f func(t *testing.T, r *rand.Rand)) {
 }
 
 // TestRangeLock compares the lock with the rule in its shortest form: an entry
-// waits for every earlier entry that conflicts with it.
+// waits for every earlier entry that conflicts with it. A promotion changes which are earlier.
 func TestRangeLock(t *testing.T) {
 	type entry struct {
 		op      *Op
@@ -57,6 +57,18 @@ func TestRangeLock(t *testing.T) {
 				continue
 			}
 			i := r.IntN(len(list))
+			if e := list[i]; !e.granted && r.IntN(2) == 0 {
+				var ahead []*entry
+				e.granted = l.promote(e.op, func(op *Op) bool {
+					o := list[slices.IndexFunc(list, func(o *entry) bool { return o.op == op })]
+					if o.granted = o.granted && r.IntN(2) == 0; o.granted {
+						ahead = append(ahead, o)
+					}
+					return !o.granted
+				})
+				ahead = append(ahead, e)
+				list = append(ahead, slices.DeleteFunc(list, func(o *entry) bool { return slices.Contains(ahead, o) })...)
+			}
 			gone := list[i]
 			list = slices.Delete(list, i, i+1)
 			for _, op := range l.release(gone.op, nil) {

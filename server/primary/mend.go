@@ -17,6 +17,7 @@ type mend struct {
 	stale       []*Copy // never a source: they failed a write that the others did
 	evening     bool    // part of the reconciliation
 	optional    bool    // it only rewrites bad sectors, so it does not wait for space
+	overtook    bool    // an op behind it may have left the replicas different
 	err         error   // the answer to its request, if it has one
 	moved       int64   // bytes
 

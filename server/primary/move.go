@@ -39,7 +39,8 @@ func (c *Core) settleMove() {
 	m := &c.moving
 	switch m.phase {
 	case moveIdle:
-		if m.due && c.serving && c.handover == notBegun && c.now >= m.rest && c.evening.over() {
+		// The reconciliation goes first, unless it may be waiting for the space that the move frees.
+		if m.due && c.serving && c.handover == notBegun && c.now >= m.rest && (c.evening.over() || c.short.on) {
 			c.startMove()
 		}
 	case moveSealing:
@@ -178,7 +179,7 @@ func (c *Core) everywhere() (marks []block.ExtentMarks) {
 // a range. The new replica then needs dirty bits there even if it has nothing to copy: the only
 // record of a trim may be on the disk that leaves.
 func (c *Core) mayDiffer(m *mend, set *copySet, off, end int64) bool {
-	return c.torn || !c.evening.over() || slices.ContainsFunc(set.copies, func(cp *Copy) bool {
+	return m.overtook || c.torn || !c.evening.over() || slices.ContainsFunc(set.copies, func(cp *Copy) bool {
 		return cp != m.joiner && cp != c.moving.from && !cp.tells(c.geometry, off, end)
 	})
 }

@@ -154,6 +154,7 @@ func (c *Core) move(op *Op, to opState) {
 	op.state = to
 	if l := c.list(op); l != nil {
 		l.push(op)
+		c.reorder = c.reorder || to == opQueued || to.parked()
 	}
 }
 
@@ -162,6 +163,10 @@ func (c *Core) list(op *Op) *opList {
 	switch op.state {
 	case opReady, opBlocked, opBirth, opSpace, opMending:
 		return &c.lists[op.state]
+	case opQueued:
+		if op.mend != nil {
+			return &c.lists[opQueued]
+		}
 	case opRunning:
 		if op.listed {
 			return &c.lists[opRunning]
