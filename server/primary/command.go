@@ -20,11 +20,12 @@ type command struct {
 
 // mapReads is the reading of the map: one at a time, numbered.
 type mapReads struct {
-	wanted  bool
-	running bool
-	held    bool // the next one waits for a retry
-	started uint64
-	askedAt time.Duration // of the last one
+	wanted    bool
+	running   bool
+	held      bool // the next one waits for a retry
+	started   uint64
+	confirmed uint64        // the last one that named this primary
+	askedAt   time.Duration // of the last one
 }
 
 func (r *mapReads) want() { r.wanted = true }

@@ -65,6 +65,9 @@ type Copy struct {
 	doubted bool
 	toSync  int // how many syncs a cut waits for
 
+	strandedFor int              // ticks for which it could neither serve nor be marked out
+	lastServed  block.Generation // in which it was last admitted, before this one
+
 	// As the metadata has it: recorded is set once a Takeover or CommitRuns names the disk.
 	recorded   bool
 	membership Membership

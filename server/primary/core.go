@@ -110,6 +110,7 @@ func NewCore(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	for _, mb := range m.Members {
 		cp := c.copyOn(mb.Disk)
 		cp.record(mb)
+		cp.lastServed = mb.Admitted
 	}
 	for _, r := range m.Runs {
 		c.commitRun(r)
@@ -197,6 +198,7 @@ func (c *Core) Tick(now time.Duration) {
 	if c.over != nil {
 		return
 	}
+	c.countStranded()
 	if c.tickSeq != c.sequence {
 		c.tickSeq, c.lastWrite = c.sequence, now
 	}

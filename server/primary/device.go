@@ -272,6 +272,7 @@ func (c *Core) Look(off, end int64) Stretch {
 		s.Unborn = !c.mayBeBorn(set) && c.alone()
 		s.Asked = !s.Unborn
 	case changing, !c.evening.over(): // it may be undone
+	case slices.ContainsFunc(c.runs.set(set).copies, (*Copy).stranded): // no lease will come
 	default:
 		if cp := c.source(c.runs.set(set), off, stop, nil); cp != nil {
 			if s.Asked = !c.unchanged(c.runs.set(set)); !s.Asked {

@@ -123,6 +123,15 @@ func (c *Core) beginEvening(of []*Copy, marks []block.ExtentMarks) {
 			e.order = append(e.order, m.Extent)
 		}
 	}
+	// Requests that waited for these members are reconciled first too, like those that arrive later.
+	for _, a := range c.attachments {
+		for _, cn := range a.conns {
+			for op := cn.firstOp; op != nil; op = op.nextConn {
+				c.evenFirst(op.Req.Offset, op.Req.Length)
+			}
+		}
+	}
+	c.overtake()
 }
 
 // evenFirst puts mends of what is not compared yet before a request that comes just now.

@@ -1,6 +1,7 @@
 package primary
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 
@@ -175,6 +176,10 @@ func (c *Core) targets(op *Op, set *copySet, off, end int64) (list []*Copy, ok b
 		switch {
 		case cp.takes(c.geometry, off, end):
 			list = append(list, cp)
+		case op.skips(cp):
+			if cp.state != copyLive { // else it has lost the extent, and has to resync
+				cp.even = 0 // it is reconciled when it returns
+			}
 		case cp.obeyed():
 			return nil, false
 		}
@@ -208,18 +213,27 @@ func (c *Core) several(set *copySet) bool {
 	return n > 1
 }
 
-// authority is the member whose content the others get: of those that can be read, one that was compared first, for of it a reader may have seen the most.
+// authority is the member whose content the others get. Of those that can be read it is the one
+// that clients may have read from: reconciled first, or else in service most recently.
 func (c *Core) authority(set *copySet, off, end int64, but []*Copy) *Copy {
 	var best *Copy
 	for _, cp := range set.copies {
 		if !cp.tells(c.geometry, off, end) || slices.Contains(but, cp) {
 			continue
 		}
-		if best == nil || cp.even < best.even || cp.even == best.even && cp.near && !best.near {
+		if best == nil {
+			best = cp
+		} else if order := cp.seniority(best); order > 0 || order == 0 && cp.near && !best.near {
 			best = cp
 		}
 	}
 	return best
+}
+
+// seniority is positive if clients may have read content from cp that o lacks, and negative in the
+// opposite case.
+func (cp *Copy) seniority(o *Copy) int {
+	return cmp.Or(cmp.Compare(o.even, cp.even), cmp.Compare(cp.lastServed, o.lastServed))
 }
 
 // Equalised answers Equalise. of is the copy that err comes from.
@@ -287,7 +301,7 @@ func (c *Core) keep(op *Op) {
 		if set >= firstSet {
 			for _, cp := range c.runs.set(set).copies {
 				switch {
-				case !cp.obeyed():
+				case !cp.obeyed(), !cp.syncable() && op.skips(cp):
 				case !cp.syncable():
 					c.move(op, opBlocked)
 					return

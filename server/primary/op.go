@@ -30,6 +30,7 @@ type Op struct {
 	old     *Copy          // partial: has the range as it was before; may be nil
 	window  window         // the part of the range to do next; a mutation is always done whole
 	bad     []*Copy        // could not read the window
+	arrival uint64         // how many map reads had begun when the request arrived
 	first   block.Sequence // running: of its first IO
 	epoch   uint64         // running, mending: in which it began
 	ticks   int            // running: how often the clock ticked meanwhile
@@ -127,6 +128,7 @@ func (c *Core) takeOp() *Op {
 func (c *Core) newOp(cn *Conn, r *block.Request) *Op {
 	op := c.takeOp()
 	op.Req, op.conn, op.window = r, cn, wholeRange(r.Offset, r.Offset+r.Length)
+	op.arrival = c.reads.started
 	if r.Op != block.OpWrite {
 		c.timed++
 	}
@@ -269,7 +271,7 @@ func (c *Core) stretch(off, end int64) (setIndex, int64) {
 func (c *Core) plan(op *Op, set *copySet, off, end int64) bool {
 	if !op.Req.Op.Mutates() {
 		cp := c.source(set, off, end, op.bad)
-		if cp == nil || !c.unchanged(set) {
+		if cp == nil || !c.mayRead(op, set) {
 			return false
 		}
 		op.add(cp, off, end)

@@ -111,7 +111,7 @@ func (c *Core) Promised(cp *Copy, err error) {
 
 // confirm takes note that nobody else had the grant when the map was asked for.
 func (c *Core) confirm() {
-	c.vouched = c.reads.askedAt + promised
+	c.vouched, c.reads.confirmed = c.reads.askedAt+promised, c.reads.started
 	c.wake(opBlocked)
 }
 

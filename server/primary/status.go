@@ -95,10 +95,14 @@ func (c *Core) diagnose() (problem, remedy string) {
 		return "The volume is not served here any more: " + c.over.Error() + ".", "Clients reconnect by themselves."
 	}
 	for _, cp := range c.copies {
-		if cp.counts() && cp.problem != "" {
-			return fmt.Sprintf("Disk %s is away (%s): requests to %d runs of it, and every flush, wait.", cp.Disk, cp.problem, cp.runs),
-				"Bring the disk back; requests go on by themselves."
+		if !cp.counts() || cp.problem == "" {
+			continue
 		}
+		problem = fmt.Sprintf("Disk %s is away (%s): writes to its %d extent groups wait, and so does every flush.", cp.Disk, cp.problem, cp.runs)
+		if ranges := c.unavailable(); ranges != "" {
+			problem += " Bytes " + ranges + " have no reachable in-sync replica; any other range can be read."
+		}
+		return problem, "Bring the disk back; requests go on by themselves."
 	}
 	for _, cp := range c.copies {
 		if n := len(cp.sealed.Lost); n > 0 && cp.counts() {

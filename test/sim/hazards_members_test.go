@@ -353,7 +353,8 @@ func onDifferentDisks(t *testing.T) (s *sim, n1 *device, a, b, c *disk) {
 }
 
 // TestH88TwoRunsOneDisk: run 0 is on A B, run 2 on B C. After a power cut of all C stays away, and then B dies.
-// B has the only copy of run 2, so it stays in, and being in is for all runs of a disk: run 0 waits for it, too.
+// B has the only copy of run 2, so it stays in, and being in is for all runs of a disk:
+// writes to run 0 wait for it too, but reads do not.
 func TestH88TwoRunsOneDisk(t *testing.T) {
 	s, n1, _, b, c := onDifferentDisks(t)
 	s.blackout()
@@ -362,12 +363,15 @@ func TestH88TwoRunsOneDisk(t *testing.T) {
 	s.do(n1, w0, w2)
 	b.host.server.kill()
 	s.run(block.PromiseTime) // until then its word holds that nobody else writes
-	r, w := n1.submit(read(0, blockSize)), n1.submit(write(2*runSize, blockSize))
-	s.waits(20*time.Second, r, w) // nobody knows whether b serves another primary
-	c.host.server.start()         // it lacks w2
-	s.waits(20*time.Second, r, w)
+	s.shows(n1, w0)
+	waiting := []*call{
+		n1.submit(write(0, blockSize)), n1.submit(read(2*runSize, blockSize)), n1.submit(write(2*runSize, blockSize)),
+	}
+	s.waits(20*time.Second, waiting...)
+	c.host.server.start() // it lacks w2
+	s.waits(20*time.Second, waiting...)
 	b.host.server.start()
-	s.done(r, w, n1.submit(write(0, blockSize)))
+	s.done(waiting...)
 	w0 = write(0, blockSize)
 	s.do(n1, w0)
 	s.shows(n1, w0)
