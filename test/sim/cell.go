@@ -45,6 +45,8 @@ type cell struct {
 	watch   []func(block.VolumeID)
 	seen    map[string]time.Duration // when each node was last heard
 
+	// layout, if set, names the disks of a new run in place of the real placement.
+	layout func(block.RunIndex) []string
 	// judge looks at each change of the state.
 	judge func(before, after *metadata.View) error
 	// fenced hears of each command of a primary that succeeded.
@@ -198,6 +200,13 @@ func (c *cell) read(kind string, id block.VolumeID, done func(primary.Map, error
 // place answers PlaceRuns.
 func (c *cell) place(node string, id block.VolumeID, runs []block.RunIndex, done func([]primary.Run, error)) {
 	c.choose("place", id, func(v *metadata.View, vol *metapb.Volume, nodes placement.Cell) ([]*metapb.Run, error) {
+		if c.layout != nil {
+			var placed []*metapb.Run
+			for _, r := range runs {
+				placed = append(placed, &metapb.Run{Index: uint32(r), Disks: c.layout(r)})
+			}
+			return placed, nil
+		}
 		return nodes.Place(placement.Request{
 			Volume: id, Policy: vol.Policy, Runs: runs, ExtentSize: v.Geometry().ExtentSize, Near: node, Members: v.Members(id),
 		})

@@ -1,0 +1,135 @@
+package cluster_test
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/cluster"
+)
+
+// A write waits for a full disk. Draining that disk's server finishes, and completes the write on
+// the connection that sent it.
+func TestDrainCompletesAWaitingWrite(t *testing.T) {
+	t.Parallel()
+	small := mount(t, "ext4", 160*mib)
+	r := threeRacks(t, "96MiB", []cluster.Options{{}, {}, {Disks: []string{small}}}, "--extent-size", "1MiB")
+	n1, n3 := r.servers[0], r.servers[2]
+	c := connect(t, n1, r.uris)
+	data := bytes.Repeat([]byte{7}, mib)
+	for off := int64(0); off < 96*mib; off += 16 * mib {
+		check(t, c.write(off, data))
+	}
+	check(t, c.flush())
+
+	stuff(t, small)
+	_, err := c.send(cmdWrite, 0, mib, len(data), data)
+	check(t, err)
+	eventually(t, time.Minute, "the write waits for space", func() bool { return waitsForSpace(t, n1) })
+
+	n4 := layout(t, cluster.Options{Node: "n4", Rack: "r4", Join: n1.MetadataAddress()})
+	ready(t, n4)
+	r.servers = append(r.servers, n4)
+	cli(t, n1, "node", "drain", "n3")
+	t.Logf("the drain took %v", r.only(t, n3))
+
+	check(t, c.SetDeadline(time.Now().Add(time.Minute)))
+	if _, err := c.receive(nil); err != nil {
+		t.Fatalf("the write that waited: %v", err)
+	}
+	checkFilled(t, c, 2*mib, data)
+	check(t, c.flush())
+	r.servers = slices.Delete(r.servers, 2, 3)
+	r.identical(t)
+}
+
+// The three servers of one extent group die. A new connection reads every group that has a replica
+// left, and the status names the ranges that have none.
+func TestDamageStaysLocal(t *testing.T) {
+	t.Parallel()
+	const groups, groupSize = 64, 1 << 30
+	servers := map[string]*cluster.Server{}
+	for i := range 9 {
+		o := cluster.Options{Node: fmt.Sprint("n", i+1), Rack: fmt.Sprint("r", i%3+1)}
+		if i > 0 {
+			o.Join = servers["n1"].MetadataAddress()
+		}
+		servers[o.Node] = layout(t, o)
+		ready(t, servers[o.Node])
+	}
+	n1 := servers["n1"]
+	u := volume(t, n1, "v", "64GiB", "--replicas", "3")
+	content := func(group int) []byte { return bytes.Repeat([]byte{byte(group + 1)}, 4096) }
+	c := connect(t, n1, u)
+	for group := range groups {
+		check(t, c.write(int64(group)*groupSize, content(group)))
+	}
+	check(t, c.flush())
+	check(t, c.disconnect())
+
+	var voters []string
+	eventually(t, 2*time.Minute, "there are five voters", func() bool {
+		voters = statusOf(t, n1).Voters
+		return len(voters) == 5
+	})
+	placed := nodesOfGroups(t, n1, u)
+	lost := slices.IndexFunc(placed, func(nodes []string) bool { return !allAmong(nodes, voters) })
+	if lost < 0 {
+		t.Fatalf("every extent group lies on voters alone: %v", placed)
+	}
+	dead := placed[lost]
+	for _, node := range dead {
+		servers[node].Kill()
+	}
+
+	survivor := servers[voters[slices.IndexFunc(voters, func(n string) bool { return !slices.Contains(dead, n) })]]
+	c = connect(t, survivor, u)
+	readable, got := 0, make([]byte, 4096)
+	for group, nodes := range placed {
+		if allAmong(nodes, dead) {
+			continue
+		}
+		check(t, c.SetDeadline(time.Now().Add(time.Minute)))
+		if err := c.read(int64(group)*groupSize, got); err != nil || !bytes.Equal(got, content(group)) {
+			t.Fatalf("extent group %d on %v, with %v dead: first byte %d, %v", group, nodes, dead, got[0], err)
+		}
+		readable++
+	}
+	t.Logf("%d of %d extent groups have a replica left, and were read", readable, groups)
+	if readable == 0 {
+		t.Fatal("the volume lies on one set of servers, so nothing was tested")
+	}
+	eventually(t, time.Minute, "the status names the lost ranges", func() bool {
+		return strings.Contains(cli(t, survivor, "status"), fmt.Sprintf("Bytes %d-", int64(lost)*groupSize))
+	})
+}
+
+// nodesOfGroups lists the servers of each allocated extent group, in order.
+func nodesOfGroups(t *testing.T, s *cluster.Server, u cluster.URIs) (placed [][]string) {
+	t.Helper()
+	service := api(t, s)
+	disks, err := service.ListDisks(t.Context(), &metapb.ListDisksRequest{})
+	check(t, err)
+	nodeOf := map[string]string{}
+	for _, d := range disks.Disks {
+		nodeOf[d.Id] = d.Node
+	}
+	m, err := service.ReadMap(t.Context(), &metapb.ReadMapRequest{VolumeId: u.VolumeID()})
+	check(t, err)
+	for _, run := range m.Runs {
+		var nodes []string
+		for _, disk := range run.Disks {
+			nodes = append(nodes, nodeOf[disk])
+		}
+		placed = append(placed, nodes)
+	}
+	return placed
+}
+
+func allAmong(nodes, set []string) bool {
+	return !slices.ContainsFunc(nodes, func(n string) bool { return !slices.Contains(set, n) })
+}
