@@ -30,10 +30,10 @@ func (s *Service) conditions(v *metadata.View, disks []*metapb.Disk) []*metapb.C
 // degradedNamed is how many degraded volumes a status names: when a rack is lost all may be.
 const degradedNamed = 20
 
-// degraded are the volumes that have disks which are out.
+// degraded are the volumes that have replicas which are out or unreachable.
 func (s *Service) degraded(v *metadata.View) (list []*metapb.Condition) {
 	more := 0
-	for vol := range v.Degraded() {
+	for vol := range s.degradedVolumes(v) {
 		if len(list) == degradedNamed {
 			more++
 			continue
@@ -81,7 +81,7 @@ func (s *Service) degradation(v *metadata.View, vol *metapb.Volume) []*metapb.Co
 		}
 	}
 	if out == nil {
-		return nil
+		return s.unreachableReplicas(v, vol, id)
 	}
 	if s.blocked(v, id) {
 		return []*metapb.Condition{condition(metapb.Condition_ERROR, "volume "+vol.GetName(),
