@@ -19,7 +19,8 @@ import (
 func (a *app) volumeCommand() *cobra.Command {
 	return group("volume", "Create, list, show, resize, move and delete volumes",
 		a.volumeCreateCommand(), a.volumeListCommand(), a.onVolume(a.volumeShowCommand()), a.onVolume(a.volumeResizeCommand()),
-		a.onVolume(a.volumeMoveCommand()), a.onVolume(a.volumeDeclareLostCommand()), a.onVolume(a.volumeDeleteCommand()))
+		a.onVolume(a.volumeMapCommand()), a.onVolume(a.volumeMoveCommand()),
+		a.onVolume(a.volumeDeclareLostCommand()), a.onVolume(a.volumeDeleteCommand()))
 }
 
 const sizeHelp = `Sizes are written as 10GiB or 10Gi (powers of 1024), 10G or 10GB (powers of

@@ -99,8 +99,8 @@ func (c *Core) diagnose() (problem, remedy string) {
 			continue
 		}
 		problem = fmt.Sprintf("Disk %s is away (%s): writes to its %d extent groups wait, and so does every flush.", cp.Disk, cp.problem, cp.runs)
-		if ranges := c.unavailable(); ranges != "" {
-			problem += " Bytes " + ranges + " have no reachable in-sync replica; any other range can be read."
+		if c.partlyUnavailable() {
+			problem += " Some ranges have no reachable in-sync replica; `gabion volume map` shows which can be read."
 		}
 		return problem, "Bring the disk back; requests go on by themselves."
 	}

@@ -1,10 +1,6 @@
 package primary
 
-import (
-	"fmt"
-	"slices"
-	"strings"
-)
+import "slices"
 
 // A member is stranded when it cannot serve and cannot be marked out either, because one of its
 // extent groups has no other in-sync replica in service. Writes to all of its groups wait for it.
@@ -48,34 +44,9 @@ func (c *Core) mayRead(op *Op, set *copySet) bool {
 // skips reports whether a repair goes on without a member. One that answers a request never does.
 func (op *Op) skips(cp *Copy) bool { return op.Req == nil && cp.stranded() }
 
-// maxListedRanges bounds the ranges in a status message.
-const maxListedRanges = 16
-
-// unavailable lists the byte ranges that have no reachable in-sync replica; empty: there are none.
-func (c *Core) unavailable() string {
-	lost := func(copies []*Copy) bool {
+// partlyUnavailable reports whether some extent group has no reachable in-sync replica.
+func (c *Core) partlyUnavailable() bool {
+	return c.runs.some(func(copies []*Copy) bool {
 		return !slices.ContainsFunc(copies, func(cp *Copy) bool { return cp.isMember() && cp.problem == "" })
-	}
-	if !c.runs.some(lost) {
-		return ""
-	}
-	var ranges []window
-	for run, set := range c.runs.all() {
-		off, end := int64(run)<<c.runShift, min(int64(run+1)<<c.runShift, c.info.Size)
-		switch last := len(ranges) - 1; {
-		case !lost(set.copies):
-		case last >= 0 && ranges[last].end == off:
-			ranges[last].end = end
-		default:
-			ranges = append(ranges, wholeRange(off, end))
-		}
-	}
-	var list []string
-	for _, r := range ranges[:min(len(ranges), maxListedRanges)] {
-		list = append(list, fmt.Sprintf("%d-%d", r.off, r.end-1))
-	}
-	if more := len(ranges) - len(list); more > 0 {
-		list = append(list, fmt.Sprintf("and %d more ranges", more))
-	}
-	return strings.Join(list, ", ")
+	})
 }

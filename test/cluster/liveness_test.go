@@ -2,13 +2,15 @@ package cluster_test
 
 import (
 	"bytes"
+	"encoding/json"
 	"fmt"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -48,9 +50,10 @@ func TestDrainCompletesAWaitingWrite(t *testing.T) {
 }
 
 // The three servers of one extent group die. A new connection reads every group that has a replica
-// left, and the status names the ranges that have none.
+// left, and `volume map` names the ranges that have none.
 func TestDamageStaysLocal(t *testing.T) {
 	t.Parallel()
+	need(t, "qemu-img")
 	const groups, groupSize = 64, 1 << 30
 	servers := map[string]*cluster.Server{}
 	for i := range 9 {
@@ -76,12 +79,12 @@ func TestDamageStaysLocal(t *testing.T) {
 		voters = statusOf(t, n1).Voters
 		return len(voters) == 5
 	})
-	placed := nodesOfGroups(t, n1, u)
-	lost := slices.IndexFunc(placed, func(nodes []string) bool { return !allAmong(nodes, voters) })
+	ranges := volumeMap(t, n1)
+	lost := slices.IndexFunc(ranges, func(r mapped) bool { return !allAmong(r.Nodes, voters) })
 	if lost < 0 {
-		t.Fatalf("every extent group lies on voters alone: %v", placed)
+		t.Fatalf("every extent group lies on voters alone: %v", ranges)
 	}
-	dead := placed[lost]
+	dead := ranges[lost].Nodes
 	for _, node := range dead {
 		servers[node].Kill()
 	}
@@ -89,45 +92,48 @@ func TestDamageStaysLocal(t *testing.T) {
 	survivor := servers[voters[slices.IndexFunc(voters, func(n string) bool { return !slices.Contains(dead, n) })]]
 	c = connect(t, survivor, u)
 	readable, got := 0, make([]byte, 4096)
-	for group, nodes := range placed {
-		if allAmong(nodes, dead) {
-			continue
+	for _, r := range ranges {
+		for off := r.Offset; off < r.Offset+r.Length && !allAmong(r.Nodes, dead); off += groupSize {
+			check(t, c.SetDeadline(time.Now().Add(time.Minute)))
+			if err := c.read(off, got); err != nil || !bytes.Equal(got, content(int(off/groupSize))) {
+				t.Fatalf("offset %d on %v, with %v dead: first byte %d, %v", off, r.Nodes, dead, got[0], err)
+			}
+			readable++
 		}
-		check(t, c.SetDeadline(time.Now().Add(time.Minute)))
-		if err := c.read(int64(group)*groupSize, got); err != nil || !bytes.Equal(got, content(group)) {
-			t.Fatalf("extent group %d on %v, with %v dead: first byte %d, %v", group, nodes, dead, got[0], err)
-		}
-		readable++
 	}
 	t.Logf("%d of %d extent groups have a replica left, and were read", readable, groups)
 	if readable == 0 {
 		t.Fatal("the volume lies on one set of servers, so nothing was tested")
 	}
-	eventually(t, time.Minute, "the status names the lost ranges", func() bool {
-		return strings.Contains(cli(t, survivor, "status"), fmt.Sprintf("Bytes %d-", int64(lost)*groupSize))
+	eventually(t, time.Minute, "the map tells the lost ranges from the readable ones", func() bool {
+		return !slices.ContainsFunc(volumeMap(t, survivor), func(r mapped) bool { return r.Readable == allAmong(r.Nodes, dead) })
 	})
+	eventually(t, time.Minute, "the status points to the map", func() bool {
+		return strings.Contains(cli(t, survivor, "status"), "gabion volume map")
+	})
+
+	// The manual's way to copy a range out.
+	r := ranges[slices.IndexFunc(ranges, func(r mapped) bool { return !allAmong(r.Nodes, dead) })]
+	part := filepath.Join(t.TempDir(), "part.raw")
+	system(t, "qemu-img", "convert", "--image-opts", "-O", "raw", fmt.Sprintf(
+		"driver=raw,offset=%d,size=4096,file.driver=nbd,file.host=%s,file.port=%d,file.export=%s",
+		r.Offset, survivor.Host(), survivor.Ports.NBD, u.Export()), part)
+	if got, err := os.ReadFile(part); err != nil || !bytes.Equal(got, content(int(r.Offset/groupSize))) {
+		t.Errorf("qemu-img copied other bytes from offset %d: %v", r.Offset, err)
+	}
 }
 
-// nodesOfGroups lists the servers of each allocated extent group, in order.
-func nodesOfGroups(t *testing.T, s *cluster.Server, u cluster.URIs) (placed [][]string) {
+// mapped is a line of `gabion volume map`.
+type mapped struct {
+	Offset, Length int64
+	Readable       bool
+	Nodes          []string
+}
+
+func volumeMap(t *testing.T, s *cluster.Server) (ranges []mapped) {
 	t.Helper()
-	service := api(t, s)
-	disks, err := service.ListDisks(t.Context(), &metapb.ListDisksRequest{})
-	check(t, err)
-	nodeOf := map[string]string{}
-	for _, d := range disks.Disks {
-		nodeOf[d.Id] = d.Node
-	}
-	m, err := service.ReadMap(t.Context(), &metapb.ReadMapRequest{VolumeId: u.VolumeID()})
-	check(t, err)
-	for _, run := range m.Runs {
-		var nodes []string
-		for _, disk := range run.Disks {
-			nodes = append(nodes, nodeOf[disk])
-		}
-		placed = append(placed, nodes)
-	}
-	return placed
+	check(t, json.Unmarshal([]byte(cli(t, s, "volume", "map", "v", "-o", "json")), &ranges))
+	return ranges
 }
 
 func allAmong(nodes, set []string) bool {
