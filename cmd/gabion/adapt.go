@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
@@ -125,6 +126,21 @@ func (m metadataOf) Fate(ctx context.Context, cluster block.ClusterID, id block.
 		return replica.Tombstone, nil
 	}
 	return replica.Unknown, nil
+}
+
+// localRegistry spares the leader a call for each live image in each pass of a disk's collector. A
+// stale Live only delays a deletion: the collector runs again when this server applies it.
+type localRegistry struct {
+	replica.Registry
+	view func() *metadata.View
+}
+
+// Fate implements replica.Registry.
+func (r localRegistry) Fate(ctx context.Context, cluster block.ClusterID, id block.VolumeID) (replica.Fate, error) {
+	if v := r.view(); v.Volume(id) != nil && v.Cluster().GetClusterId() == cluster.String() {
+		return replica.Live, nil
+	}
+	return r.Registry.Fate(ctx, cluster, id)
 }
 
 func choose(b bool, yes, no string) string {

@@ -47,9 +47,15 @@ func (s *server) diskMetrics() daemon.Samples {
 		metric("disk_online", "1: usable; 0: failed, see the log and `gabion disk list`.", "disk_id", "path").
 		metric("disk_trims_written_total", "Trims that wrote zeros, because the file system cannot make holes.", "disk_id", "path").
 		metric("disk_unknown_volumes", "Volumes on the disk that the metadata service does not know; they are left alone.", "disk_id", "path").
-		metric("disk_volume_bytes", "What a volume's copy takes on the disk.", "disk_id", "path", "volume_id")
+		metric("disk_images", "Replicas of volumes and snapshots on the disk.", "disk_id", "path").
+		metric("disk_image_bytes", "Space that all replicas take on the disk; shared blocks count for each.", "disk_id", "path").
+		metric("disk_volume_bytes", "Space that a replica takes on the disk, for the server's 10,000 largest.", "disk_id", "path", "volume_id")
 	return d.collector(func(emit emit) {
-		for _, r := range s.store.Reports() {
+		disks := s.store.Reports()
+		for _, i := range largestImages(disks, maxImageSeries) {
+			emit(d["disk_volume_bytes"], gauge, float64(i.bytes), i.disk.ID.String(), i.disk.Path, i.volume.String())
+		}
+		for _, r := range disks {
 			labels := []string{r.ID.String(), r.Path}
 			emit(d["disk_online"], gauge, truth(r.Online), labels...)
 			if r.Online {
@@ -57,9 +63,12 @@ func (s *server) diskMetrics() daemon.Samples {
 				emit(d["disk_available_bytes"], gauge, float64(r.Available), labels...)
 				emit(d["disk_trims_written_total"], counter, float64(r.TrimsWritten), labels...)
 				emit(d["disk_unknown_volumes"], gauge, float64(len(r.Unknown)), labels...)
-				for id, bytes := range r.Used {
-					emit(d["disk_volume_bytes"], gauge, float64(bytes), r.ID.String(), r.Path, id.String())
+				var total int64
+				for _, bytes := range r.Used {
+					total += bytes
 				}
+				emit(d["disk_images"], gauge, float64(len(r.Used)), labels...)
+				emit(d["disk_image_bytes"], gauge, float64(total), labels...)
 			}
 		}
 	})

@@ -445,11 +445,15 @@ func (s *Store) spaceLoop(ctx context.Context, sl *slot) {
 	}
 }
 
-// measureLoop keeps what each volume takes on the disk. Of many images that are not in the cache that may take long.
+// measureLoop keeps what each volume takes on the disk. A pass over many images takes long, so the
+// pause grows with it, up to a minute.
 func (s *Store) measureLoop(ctx context.Context, sl *slot) {
-	for sleep(ctx, measureEvery) {
+	const pausePerPass = 50
+	for pause := measureEvery; sleep(ctx, pause); {
 		if d := s.current(sl); d != nil {
+			began := time.Now()
 			used := d.Used()
+			pause = min(max(pausePerPass*time.Since(began), measureEvery), time.Minute)
 			s.mu.Lock()
 			sl.used = used
 			s.mu.Unlock()
