@@ -70,7 +70,8 @@ func (n *Node) Pilot(ctx context.Context, app Application) {
 func (n *Node) fly(ctx context.Context, app Application, term Leadership) {
 	t := n.config.Timing
 	p := &pilot{node: n, app: app}
-	auto := autopilot.New(n.raft, p, autopilot.WithPromoter(promoter{stable: t.Stable}), autopilot.WithLogger(newLogger(n.config.Log, "autopilot")),
+	votes := promoter{stable: t.Stable, members: func() []hraft.Server { return n.raft.GetConfiguration().Configuration().Servers }}
+	auto := autopilot.New(n.raft, p, autopilot.WithPromoter(votes), autopilot.WithLogger(newLogger(n.config.Log, "autopilot")),
 		autopilot.WithUpdateInterval(t.Survey), autopilot.WithReconcileInterval(t.Survey))
 	auto.Start(ctx)
 	defer func() { <-auto.Stop() }()

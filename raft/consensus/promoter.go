@@ -11,11 +11,29 @@ import (
 const metaRack = "rack"
 
 // promoter puts the electorate's choice in the library's words: at most one
-// step in a round, and the library looks at the servers anew before the next.
-type promoter struct{ stable time.Duration }
+// step in a round, and only from a survey that includes the previous step.
+type promoter struct {
+	stable  time.Duration
+	members func() []hraft.Server // of Raft's latest configuration
+}
+
+// current reports whether a survey has the present voters. The library surveys and decides on
+// separate timers, so two rounds could otherwise each demote one of the same four voters.
+func (p promoter) current(s *autopilot.State) bool {
+	for _, m := range p.members() {
+		seen := s.Servers[m.ID]
+		if votes := seen != nil && seen.HasVotingRights(); votes != (m.Suffrage == hraft.Voter) {
+			return false
+		}
+	}
+	return true
+}
 
 // CalculatePromotionsAndDemotions implements autopilot.Promoter.
 func (p promoter) CalculatePromotionsAndDemotions(_ *autopilot.Config, s *autopilot.State) (changes autopilot.RaftChanges) {
+	if !p.current(s) {
+		return changes
+	}
 	list, servers := p.electors(s, time.Now())
 	to := electorate(list, servers)
 	next, ok := nextStep(list, to)

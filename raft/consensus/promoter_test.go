@@ -1,0 +1,27 @@
+package consensus
+
+import (
+	"testing"
+
+	hraft "github.com/hashicorp/raft"
+	autopilot "github.com/hashicorp/raft-autopilot"
+)
+
+// A survey from before a demotion must not lead to another one, which could leave two voters.
+func TestOutdatedSurveyChangesNoVote(t *testing.T) {
+	survey := &autopilot.State{Servers: map[hraft.ServerID]*autopilot.ServerState{}}
+	var members []hraft.Server
+	for _, id := range []hraft.ServerID{"n1", "n2", "n3", "n4"} {
+		survey.Servers[id] = &autopilot.ServerState{State: autopilot.RaftVoter, Health: autopilot.ServerHealth{Healthy: true}}
+		members = append(members, hraft.Server{ID: id, Suffrage: hraft.Voter})
+	}
+	survey.Servers["n1"].State = autopilot.RaftLeader
+	p := promoter{members: func() []hraft.Server { return members }}
+	if got := p.CalculatePromotionsAndDemotions(nil, survey).Demotions; len(got) != 1 {
+		t.Fatalf("of four voters, %v are demoted", got)
+	}
+	members[1].Suffrage = hraft.Nonvoter
+	if got := p.CalculatePromotionsAndDemotions(nil, survey).Demotions; len(got) != 0 {
+		t.Errorf("of three voters, %v are demoted", got)
+	}
+}
