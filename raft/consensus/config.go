@@ -47,7 +47,7 @@ type Config struct {
 // Timing is raft's, for several voters. The only voter elects itself at once.
 type Timing struct {
 	Election time.Duration // without a leader for this long: stand for election; 500 ms
-	Lease    time.Duration // a leader without contact to a majority for this long steps down; half of Election
+	Lease    time.Duration // a leader without contact to a majority for this long steps down; as Election
 
 	Survey time.Duration // how often the leader asks the servers how they are, and changes one vote at most; 2 s
 	Stable time.Duration // well for so long: may vote; gone for so long: is dead; 10 s
@@ -72,7 +72,7 @@ func (c *Config) complete() error {
 	}
 	t, p := &c.Timing, &c.Policy
 	t.Election = cmp.Or(t.Election, 500*time.Millisecond)
-	t.Lease = cmp.Or(t.Lease, t.Election/2)
+	t.Lease = cmp.Or(t.Lease, t.Election)
 	t.Survey = cmp.Or(t.Survey, 2*time.Second)
 	t.Stable = cmp.Or(t.Stable, 10*time.Second)
 	p.Commands = cmp.Or(p.Commands, 8192)

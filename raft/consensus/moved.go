@@ -4,6 +4,7 @@ import (
 	"errors"
 	"io"
 	"sync"
+	"time"
 
 	hraft "github.com/hashicorp/raft"
 )
@@ -88,6 +89,7 @@ func (t *transport) send(id hraft.ServerID, target hraft.ServerAddress, call fun
 	if len(answer.ID) > 0 && hraft.ServerID(answer.ID) != id {
 		return errOther
 	}
+	t.answered.Store(id, time.Now())
 	return nil
 }
 

@@ -121,7 +121,7 @@ func (n *Node) start(c contents) error {
 			// raft cannot be shut down. Batches do what is needed here.
 			MaxRPCsInFlight: 1,
 		}),
-		hangs: func() bool { return n.logs.stalled(n.config.Timing.Election / 2) },
+		hangs: func() bool { return n.logs.stalled(hungAfter * n.config.Timing.Election) },
 		moved: &n.moved,
 	}
 	config := n.config.raft()

@@ -216,6 +216,21 @@ type transport struct {
 	*hraft.NetworkTransport
 	hangs func() bool
 	moved *moved
+
+	answered sync.Map // by hraft.ServerID: the time.Time of its last answer
+}
+
+// hungAfter is how many election timeouts one log write may take. A disk that is merely busy
+// takes more than one, and an election would only add to its load.
+const hungAfter = 4
+
+// LastAnswer is when a server last answered a Raft message of this one; zero: never. A leader
+// sends a heartbeat at least five times per election timeout.
+func (n *Node) LastAnswer(node string) time.Time {
+	if at, ok := n.trans.answered.Load(hraft.ServerID(node)); ok {
+		return at.(time.Time)
+	}
+	return time.Time{}
 }
 
 var errHangs = errors.New("withheld: the log disk hangs")

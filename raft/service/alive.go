@@ -39,11 +39,12 @@ func (s *Service) answersSince(ctx context.Context, v *metadata.View, node strin
 	asked := s.questions.DoChan(node, func() (any, error) {
 		ctx, cancel := context.WithTimeout(s.life, askLimit)
 		defer cancel()
-		began := s.config.Clock()
+		began, halfway := s.config.Clock(), time.Now().Add(askLimit/2)
 		err := ask(ctx, s.machine.View().Node(node))
 		switch {
 		case err == nil:
 			s.nodes.heard(s.machine.View(), node, nil)
+		case s.consensus.LastAnswer(node).After(halfway): // too busy for a new connection, but alive
 		case s.life.Err() == nil && s.nodes.missed(node, began):
 			s.log.Warn("a node's server does not answer: others serve its volumes until it is heard of", "node", node, "err", err)
 		}
