@@ -41,12 +41,10 @@ func (c copiesOf) Member(ctx context.Context, v primary.VolumeInfo, disk block.D
 	if address == "" {
 		return nil, fmt.Errorf("%w: no node is known to have disk %s", block.ErrUnavailable, disk)
 	}
-	ctx, cancel := context.WithTimeout(ctx, dialTime)
-	defer cancel()
 	d := description(v)
-	far, err := c.dialer.Dial(ctx, address, link.Hello{
+	far, err := c.dialer.DialWithin(ctx, address, link.Hello{
 		Cluster: c.cluster, Disk: disk, Volume: d.ID, Name: d.Name, Size: d.Size, Version: d.Version, Policy: d.Policy,
-	})
+	}, dialTime)
 	if err != nil {
 		return nil, fmt.Errorf("node %q: %w", node, err)
 	}

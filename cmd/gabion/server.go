@@ -121,6 +121,7 @@ type server struct {
 	registrar *registrar
 	manager   *primary.Manager
 	follower  *follower
+	locating  chan struct{} // bounds the concurrent calls of askPrimary
 	nbd       *nbd.Server
 }
 
@@ -171,6 +172,7 @@ func newServer(c serverConfig, logTo io.Writer) (*server, error) {
 	s := &server{
 		serverConfig: c, log: log, version: daemon.ReadVersion(version),
 		process: block.NewUUID(), boot: boot, fs: vfs.OS{}, machine: service.NewMachine(),
+		locating: make(chan struct{}, maxLocating),
 	}
 	if c.faults {
 		s.faults = &fault.Set{}

@@ -313,9 +313,7 @@ func (s *server) where(ctx context.Context, id block.VolumeID) (string, error) {
 	if s.manager.Serves(id) {
 		return "", nil
 	}
-	call, cancel := context.WithTimeout(ctx, whereTime)
-	defer cancel()
-	r, err := s.client.GetPrimary(call, &metapb.GetPrimaryRequest{VolumeId: id.String(), Node: s.node})
+	r, err := s.askPrimary(ctx, id)
 	node, address := r.GetPrimary().GetNode(), r.GetPrimary().GetNbdAddress()
 	if err != nil {
 		view := s.machine.View()
@@ -326,6 +324,28 @@ func (s *server) where(ctx context.Context, id block.VolumeID) (string, error) {
 		return "", nil
 	}
 	return address, nil
+}
+
+// maxLocating is how many clients at a time have the metadata service asked for their primary.
+const maxLocating = 8
+
+// askPrimary asks the metadata service which server is to serve a volume. Where an earlier grant
+// can stand in for the answer, whereTime includes the wait for a slot.
+func (s *server) askPrimary(ctx context.Context, id block.VolumeID) (*metapb.GetPrimaryResponse, error) {
+	if s.machine.View().Grant(id) != nil {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, whereTime)
+		defer cancel()
+	}
+	select {
+	case s.locating <- struct{}{}:
+		defer func() { <-s.locating }()
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+	ctx, cancel := context.WithTimeout(ctx, whereTime)
+	defer cancel()
+	return s.client.GetPrimary(ctx, &metapb.GetPrimaryRequest{VolumeId: id.String(), Node: s.node})
 }
 
 // stopNBD answers what is in flight and closes every connection.

@@ -66,22 +66,27 @@ func (v *volume) call(a Action) {
 	case HangUp:
 		a.Member.(Poster).Close()
 	case Place:
-		ctx, cancel := context.WithTimeout(v.ctx, metadataTimeout)
-		runs, err := v.m.cfg.Metadata.PlaceRuns(ctx, v.id, v.core.Generation(), a.Runs)
-		cancel()
+		runs, err := queued(v.ctx, v.m.queries, func(ctx context.Context) ([]Run, error) {
+			return v.m.cfg.Metadata.PlaceRuns(ctx, v.id, v.core.Generation(), a.Runs)
+		})
 		v.event(func(c *Core) { c.Placed(runs, err) })
 	case Replace:
 		v.replace(a)
 	case Send:
 		v.send(a)
 	case ReadMap:
-		ctx, cancel := context.WithTimeout(v.ctx, metadataTimeout)
-		m, err := v.m.cfg.Metadata.ReadMap(ctx, v.id)
-		cancel()
-		v.event(func(c *Core) { c.MapRead(m, err) })
+		v.readMap()
 	default:
 		panic(fmt.Sprintf("primary: no such action: %T", a))
 	}
+}
+
+func (v *volume) readMap() {
+	m, err := queued(v.ctx, v.m.queries, func(ctx context.Context) (Map, error) {
+		v.event((*Core).mapReadAdmitted)
+		return v.m.cfg.Metadata.ReadMap(ctx, v.id)
+	})
+	v.event(func(c *Core) { c.MapRead(m, err) })
 }
 
 func (v *volume) seal(a SealCopy) {
@@ -89,16 +94,12 @@ func (v *volume) seal(a SealCopy) {
 	var sealed block.Sealed
 	err := v.hit("primary.seal")
 	if err == nil {
-		ctx, cancel := context.WithTimeout(v.ctx, sealTimeout)
-		if member, err = v.m.cfg.Replicas.Member(ctx, a.Volume, a.Copy.Disk); err == nil {
-			if sealed, err = member.Seal(ctx, a.Seal); err == nil && a.Chosen {
-				err = v.complete(ctx, member, a, &sealed)
-			}
-			if err != nil {
-				hangUp(member)
-			}
-		}
-		cancel()
+		v.event(func(c *Core) { c.sealQueued(a.Copy, true) })
+		err = v.m.sealQueue(a.Copy.Disk).run(v.ctx, func() (err error) {
+			v.event(func(c *Core) { c.sealQueued(a.Copy, false) })
+			member, sealed, err = v.sealMember(a)
+			return err
+		})
 	}
 	v.event(func(c *Core) {
 		if a.Copy.Tag == nil {
@@ -106,6 +107,24 @@ func (v *volume) seal(a SealCopy) {
 		}
 		c.Sealed(a.Copy, member, sealed, err)
 	})
+}
+
+// sealMember reaches a replica and seals it.
+func (v *volume) sealMember(a SealCopy) (Member, block.Sealed, error) {
+	ctx, cancel := context.WithTimeout(v.ctx, sealTimeout)
+	defer cancel()
+	member, err := v.m.cfg.Replicas.Member(ctx, a.Volume, a.Copy.Disk)
+	if err != nil {
+		return nil, block.Sealed{}, err
+	}
+	sealed, err := member.Seal(ctx, a.Seal)
+	if err == nil && a.Chosen {
+		err = v.complete(ctx, member, a, &sealed)
+	}
+	if err != nil {
+		hangUp(member)
+	}
+	return member, sealed, err
 }
 
 // complete gives a copy that an operator chose zeros where it has nothing, and has it
@@ -182,9 +201,9 @@ func (v *volume) send(a Send) {
 		err = v.hit("primary.detach")
 	}
 	if err == nil {
-		ctx, cancel := context.WithTimeout(v.ctx, metadataTimeout)
-		version, err = v.m.cfg.Metadata.Propose(ctx, a.Fence, a.Command)
-		cancel()
+		version, err = queued(v.ctx, v.m.commands, func(ctx context.Context) (block.Version, error) {
+			return v.m.cfg.Metadata.Propose(ctx, a.Fence, a.Command)
+		})
 	}
 	if err == nil {
 		switch a.Command.(type) {

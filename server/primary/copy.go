@@ -43,6 +43,8 @@ type Copy struct {
 	near     bool          // reached without a network
 	even     int           // in, and compared with the others by this evening's number; 0: not in this generation
 	sealedAt int           // ticks, when the last seal began, or was answered
+	queued   bool          // its seal waits for admission
+	excused  int           // it is congested, and not late before this tick
 	fenced   bool          // sealed in this generation: no older one can use it
 	promise  time.Duration // until when it answers no seal of a newer one; 0: not promised
 	askedAt  time.Duration // the promise that is asked for counts from then

@@ -12,7 +12,19 @@ import (
 const (
 	lateTicks = 10 // 2 s: a mutation that another copy did in time
 	longTicks = 75 // 15 s: a sync that no other copy is still at, any other call
+
+	excusedTicks   = 5   // 1 s: how long a replica is not late after it was last congested
+	congestedTicks = 150 // 30 s: the limit for any operation or call on a congested replica
 )
+
+// Congested says, before a Tick, that a replica's disk or server is overloaded but makes progress.
+// Marking it out would only add a resync to its load.
+func (c *Core) Congested(cp *Copy) { cp.excused = c.ticks + excusedTicks }
+
+// excuses reports whether congestion explains that a replica has not answered for so many ticks.
+func (c *Core) excuses(cp *Copy, waited int) bool {
+	return c.ticks <= cp.excused && waited < congestedTicks
+}
 
 // leaveLate gives up the copies that hold up others. What a near one was asked for
 // cannot be taken back: there the whole volume is for another server (Status.Hung).
@@ -21,7 +33,7 @@ func (c *Core) leaveLate() {
 	c.hung = false
 	blame := func(cp *Copy) {
 		switch {
-		case cp == nil || slices.Contains(late, cp):
+		case slices.Contains(late, cp):
 		case cp.near:
 			c.hung = true
 		default:
@@ -30,14 +42,18 @@ func (c *Core) leaveLate() {
 	}
 	for op := c.lists[opRunning].head; op != nil; op = op.next {
 		if op.ticks++; op.ticks >= lateTicks {
-			op.slow(blame)
+			op.slow(func(cp *Copy) {
+				if cp != nil && !c.excuses(cp, op.ticks) {
+					blame(cp)
+				}
+			})
 		}
 	}
 	for _, cp := range c.copies {
 		if c.hangs(cp) {
 			blame(cp)
 		}
-		if cp.state == copySealing && c.ticks-cp.sealedAt >= longTicks { // the seal of one elsewhere has failed by then
+		if cp.state == copySealing && !cp.queued && c.ticks-cp.sealedAt >= longTicks { // the seal of one elsewhere has failed by then
 			c.hung = true
 		}
 	}
@@ -82,7 +98,7 @@ func (c *Core) hangs(cp *Copy) bool {
 		}
 		k.ticks++
 		others := k == &cp.sync && slices.ContainsFunc(c.copies, func(o *Copy) bool { return o != cp && o.sync.running && o.sync.ticks >= lateTicks })
-		long = long || k.ticks >= longTicks && !others
+		long = long || k.ticks >= longTicks && !others && !c.excuses(cp, k.ticks)
 	}
 	return long
 }

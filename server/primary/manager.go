@@ -37,10 +37,13 @@ type Manager struct {
 	checks chan struct{}  // limits how many maps of closed volumes are read at once
 	moves  chan struct{}  // limits how many runs are on their way to other disks at once
 
+	lookups, grants, queries, commands callQueue
+
 	pairs     sync.Map // of disks: chan struct{}, limits how many of their stretches are compared at once; a disk that hangs keeps its own
 	mu        sync.Mutex
 	closed    bool
 	volumes   map[block.VolumeID]*opening
+	seals     map[block.DiskID]*sealQueue
 	unsettled map[block.VolumeID]*look // not open, and to be looked at
 }
 
@@ -82,6 +85,9 @@ func New(cfg Config) (*Manager, error) {
 		cfg: cfg, log: cfg.Log,
 		events: make(chan Event, eventsKept), checks: make(chan struct{}, maxChecks), moves: make(chan struct{}, maxMoves),
 		volumes: make(map[block.VolumeID]*opening), unsettled: make(map[block.VolumeID]*look),
+		lookups: make(callQueue, maxLookups), grants: make(callQueue, maxGrants),
+		queries: make(callQueue, maxQueries), commands: make(callQueue, maxCommands),
+		seals: make(map[block.DiskID]*sealQueue),
 	}
 	if m.log == nil {
 		m.log = slog.New(slog.DiscardHandler)
@@ -139,7 +145,7 @@ func (m *Manager) Describe(ctx context.Context, exportName string) (block.Info, 
 	if err != nil {
 		return block.Info{}, err
 	}
-	mp, err := m.cfg.Metadata.ReadMap(ctx, n.volume)
+	mp, err := m.lookUp(ctx, n.volume)
 	if err != nil {
 		return block.Info{}, accessError(n.volume, err)
 	}
@@ -161,7 +167,7 @@ func (m *Manager) find(ctx context.Context, n name) (*volume, block.AttachmentID
 			return v, id, nil
 		}
 	}
-	mp, err := m.cfg.Metadata.ReadMap(ctx, n.volume)
+	mp, err := m.lookUp(ctx, n.volume)
 	if err != nil {
 		return nil, block.AttachmentID{}, accessError(n.volume, err)
 	}
@@ -258,7 +264,7 @@ func (m *Manager) grant(mp Map, o *opening) {
 	}
 	before := mp
 	if err == nil {
-		mp, err = m.cfg.Metadata.Grant(ctx, id)
+		mp, err = queued(ctx, m.grants, func(ctx context.Context) (Map, error) { return m.cfg.Metadata.Grant(ctx, id) })
 	}
 	if err == nil && mp.Node != m.cfg.Node { // the map is newer than the grant: its generation is another's
 		err = fmt.Errorf("%w: node %q was granted volume %s right after", block.ErrUnavailable, mp.Node, id)
@@ -464,6 +470,9 @@ func (m *Manager) runTicker() {
 		}
 		m.mu.Lock()
 		list := m.list()
+		for _, q := range m.seals {
+			q.tick()
+		}
 		if !m.closed {
 			for id, l := range m.unsettled {
 				if !l.busy {

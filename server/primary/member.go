@@ -109,6 +109,12 @@ type Poster interface {
 	Close()
 }
 
+// congestible is a Member that can tell overload from failure.
+type congestible interface {
+	// Congested reports whether its disk or server is working off a backlog. It does not block.
+	Congested() bool
+}
+
 // Replicas finds the copies on the disks that this server can reach.
 type Replicas interface {
 	// Member returns the volume's copy on a disk, without making anything.

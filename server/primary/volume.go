@@ -300,6 +300,11 @@ func (v *volume) do(a Action) {
 // tick tells the core the time, and of links that ended while nobody used them.
 func (v *volume) tick(now time.Duration) {
 	v.event(func(c *Core) {
+		for _, cp := range c.copies {
+			if m, ok := cp.Member.(congestible); ok && m.Congested() {
+				c.Congested(cp)
+			}
+		}
 		c.Tick(now)
 		for _, cp := range c.copies {
 			if p, far := cp.Member.(Poster); far {

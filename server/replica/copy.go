@@ -42,6 +42,9 @@ type Copy struct {
 // Disk is the disk the copy lies on.
 func (c *Copy) Disk() block.DiskID { return c.disk.ID() }
 
+// Congested reports whether the disk is working off a backlog; see image.Disk.Congested.
+func (c *Copy) Congested() bool { return c.disk.Congested() }
+
 // Seal raises the copy to a generation, durably, once everything admitted
 // before has finished and no promise to another primary is left, and makes the
 // image if the disk has none. Sealed.Generation below by.Admitted says that the disk was put back from the past,

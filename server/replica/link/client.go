@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -13,8 +14,8 @@ import (
 // reaches it: over one connection, sealed once. It satisfies the primary's
 // Member and Poster. Safe for concurrent use.
 //
-// While an answer is due it is expected to hear something every 1.5 s, if only
-// the answer to a ping, which no disk holds up. A connection that is silent, ends, or
+// While an answer is due it expects to hear from the server every 1.5 s, on any
+// connection, if only the answer to a ping, which no disk holds up. A connection that is silent, ends, or
 // brings what cannot be, is over for good: everything outstanding and
 // everything later fails with ErrUnavailable, whether it was done or not.
 type Client struct {
@@ -28,6 +29,8 @@ type Client struct {
 	in       input
 	answered []*op            // completed, not released
 	last     block.Completion // of them; nil: none
+
+	congested atomic.Bool // the last reply had flagCongested
 
 	out  output // of who has the role of sending
 	send func() // takes that role, as a value: starting it allocates nothing
@@ -87,9 +90,9 @@ func (l *opList) pop() *op {
 	return o
 }
 
-func newClient(d *Dialer, conn net.Conn, h Hello, version uint16) *Client {
+func newClient(d *Dialer, conn net.Conn, h Hello, version uint16, peer *atomic.Uint64) *Client {
 	c := &Client{dialer: d, conn: conn, disk: h.Disk, volume: h.Volume, version: version, running: 1}
-	c.in = input{conn: conn, pools: &d.pools, count: &d.received, wait: c.settle}
+	c.in = input{conn: conn, pools: &d.pools, count: &d.received, wait: c.settle, peer: peer}
 	c.out = output{pools: &d.pools, count: &d.sent}
 	c.send = c.sendAll
 	c.end.L = &c.mu

@@ -314,7 +314,7 @@ func (c *conn) sign() {
 		return
 	}
 	o := output{pools: &c.srv.pools, count: &c.srv.sent}
-	(&reply{}).put(o.grow(replySize), nil)
+	(&reply{flags: c.flags()}).put(o.grow(replySize), nil)
 	c.send(&o)
 	c.watchReader()
 }
@@ -326,7 +326,7 @@ func (c *conn) tryRead(j *job) bool {
 	p := c.out.grow(n)
 	done, err := c.copy.TryRead(j.generation, p[replySize:], j.offset)
 	if done && err == nil {
-		(&reply{cookie: j.cookie}).put(p, p[replySize:])
+		(&reply{flags: c.flags(), cookie: j.cookie}).put(p, p[replySize:])
 		return true
 	}
 	c.out.shrink(n)
@@ -343,7 +343,15 @@ func (c *conn) reply(cookie uint64, err error) {
 	c.room(n)
 	p := c.out.grow(n)
 	copy(p[replySize:], text)
-	(&reply{cookie: cookie, status: status}).put(p, p[replySize:])
+	(&reply{flags: c.flags(), cookie: cookie, status: status}).put(p, p[replySize:])
+}
+
+// flags are those of a reply that is sent now.
+func (c *conn) flags() uint16 {
+	if disk, ok := c.copy.(interface{ Congested() bool }); ok && disk.Congested() {
+		return flagCongested
+	}
+	return 0
 }
 
 // room makes room for n bytes more of replies.

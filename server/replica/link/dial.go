@@ -2,9 +2,11 @@ package link
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -18,6 +20,28 @@ type Dialer struct {
 	counters
 	pools   buffer.Pools
 	waiters sync.Pool
+	peers   sync.Map // by address: *atomic.Uint64, rises whenever that server is heard
+}
+
+func (d *Dialer) peer(addr string) *atomic.Uint64 {
+	p, _ := d.peers.LoadOrStore(addr, new(atomic.Uint64))
+	return p.(*atomic.Uint64)
+}
+
+// DialWithin is Dial that gives up on a silent server after timeout. If the server answered on
+// other connections meanwhile, it is only busy: DialWithin tries again with twice the timeout,
+// until ctx ends.
+func (d *Dialer) DialWithin(ctx context.Context, addr string, h Hello, timeout time.Duration) (*Client, error) {
+	for peer := d.peer(addr); ; timeout = min(2*timeout, handshakeTime) {
+		before := peer.Load()
+		attempt, cancel := context.WithTimeout(ctx, timeout)
+		c, err := d.Dial(attempt, addr, h)
+		cancel()
+		var late net.Error
+		if !errors.As(err, &late) || !late.Timeout() || peer.Load() == before || ctx.Err() != nil {
+			return c, err
+		}
+	}
 }
 
 // Dial connects to the server at addr (host:port) for one copy. It writes
@@ -28,11 +52,15 @@ func (d *Dialer) Dial(ctx context.Context, addr string, h Hello) (*Client, error
 	if err != nil {
 		return nil, fmt.Errorf("%w: disk %s: %w", block.ErrUnavailable, h.Disk, err)
 	}
-	return d.Connect(ctx, conn, h)
+	return d.connect(ctx, conn, h, d.peer(addr))
 }
 
 // Connect is Dial over a connection that stands. It is closed if there is no Client.
 func (d *Dialer) Connect(ctx context.Context, conn net.Conn, h Hello) (*Client, error) {
+	return d.connect(ctx, conn, h, new(atomic.Uint64))
+}
+
+func (d *Dialer) connect(ctx context.Context, conn net.Conn, h Hello, peer *atomic.Uint64) (*Client, error) {
 	var version uint16
 	conn, err := prepare(conn)
 	if err == nil {
@@ -46,7 +74,8 @@ func (d *Dialer) Connect(ctx context.Context, conn net.Conn, h Hello) (*Client, 
 		_ = conn.Close()
 		return nil, fmt.Errorf("connect to volume %s on disk %s at %s: %w", h.Volume, h.Disk, conn.RemoteAddr(), err)
 	}
-	return newClient(d, conn, h, version), nil
+	peer.Add(1)
+	return newClient(d, conn, h, version, peer), nil
 }
 
 // prepare sets the options of a TCP connection, and has it do its system calls cheaply; others stay as they are.

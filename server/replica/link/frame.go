@@ -83,9 +83,13 @@ type request struct {
 // reply is a reply's header.
 type reply struct {
 	status  uint16 // 0: done; else see errors.go, and the payload is its text
+	flags   uint16
 	payload int
 	cookie  uint64
 }
+
+// flagCongested in a reply says that the disk is working off a backlog.
+const flagCongested = 1
 
 func checksum(p []byte) uint32 { return crc32.Checksum(p, castagnoli) }
 
@@ -185,7 +189,7 @@ func digests(length int64) int { return int((length + block.DigestBlock - 1) / b
 func (r *reply) put(p []byte, payload []byte) {
 	_ = p[replySize-1]
 	le.PutUint16(p[0:], r.status)
-	le.PutUint16(p[2:], 0)
+	le.PutUint16(p[2:], r.flags)
 	le.PutUint32(p[4:], uint32(len(payload)))
 	le.PutUint64(p[8:], r.cookie)
 	le.PutUint32(p[16:], checksum(payload))
@@ -198,7 +202,7 @@ func decodeReply(p []byte) (r reply, sum uint32, err error) {
 	if le.Uint32(p[20:]) != checksum(p[:20]) {
 		return r, 0, errChecksum
 	}
-	r = reply{status: le.Uint16(p[0:]), payload: int(le.Uint32(p[4:])), cookie: le.Uint64(p[8:])}
+	r = reply{status: le.Uint16(p[0:]), flags: le.Uint16(p[2:]), payload: int(le.Uint32(p[4:])), cookie: le.Uint64(p[8:])}
 	if r.payload > block.MaxPayload || r.status != 0 && r.payload > maxText || r.cookie == 0 && r.payload > 0 {
 		return r, 0, fmt.Errorf("%w: a reply with %d bytes", block.ErrInvalid, r.payload)
 	}

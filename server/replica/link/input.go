@@ -25,6 +25,8 @@ type input struct {
 	wait func()
 	// heard is set whenever something was received.
 	heard atomic.Bool
+	// peer counts the reads of all connections to the same server; nil on the server's side.
+	peer *atomic.Uint64
 
 	// data is first, or buf's while more than that is under way: an idle connection holds no buf.
 	first [firstSize]byte
@@ -99,6 +101,9 @@ func (in *input) read(p []byte) (int, error) {
 	n, err := in.conn.Read(p)
 	if n > 0 {
 		in.heard.Store(true)
+		if in.peer != nil {
+			in.peer.Add(1)
+		}
 		in.count.Add(uint64(n))
 		return n, nil
 	}

@@ -37,6 +37,9 @@ func (c *Client) reply() error {
 		return err
 	}
 	c.in.skip(replySize)
+	if congested := r.flags&flagCongested != 0; congested != c.congested.Load() {
+		c.congested.Store(congested)
+	}
 	if r.cookie == 0 {
 		return nil // a sign of life
 	}

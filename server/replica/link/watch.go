@@ -7,20 +7,26 @@ const (
 	// maxSilence is how many ticks in a row may pass without a sign of life while an answer is due. Ticks are counted, and
 	// not the time, so that a process that was stopped does not take its own sleep for the silence of others.
 	maxSilence = 6
+	// maxStarved is how many ticks (30 s) one connection may be silent while the server answers on others.
+	maxStarved = 120
+	// starvedAfter is more ticks than a hung disk can keep a connection silent; see signTime.
+	starvedAfter = 4
 )
 
 // watch looks after a Client's connection while an answer is due. Its fields are guarded by the Client's mu.
 type watch struct {
-	timer    *time.Timer
-	watching bool // the timer is set
-	silence  int  // ticks
-	ping     bool // to be sent
+	timer       *time.Timer
+	watching    bool   // the timer is set
+	silence     int    // ticks without a sign of life on this connection
+	peerSilence int    // ticks without one on any connection to the server
+	peerReads   uint64 // input.peer at the last tick
+	ping        bool   // to be sent
 }
 
 // expect begins to watch, unless somebody does. Called with mu held.
 func (c *Client) expect() {
 	if !c.watching {
-		c.watching, c.silence = true, 0
+		c.watching, c.silence, c.peerSilence, c.peerReads = true, 0, 0, c.in.peer.Load()
 		c.in.heard.Store(false)
 		c.timer.Reset(tickTime)
 	}
@@ -33,7 +39,11 @@ func (c *Client) tick() {
 	if c.in.heard.Swap(false) {
 		c.silence = 0
 	}
-	silent := c.silence >= maxSilence
+	c.peerSilence++
+	if reads := c.in.peer.Load(); reads != c.peerReads {
+		c.peerSilence, c.peerReads = 0, reads
+	}
+	silent := c.peerSilence >= maxSilence || c.silence >= maxStarved
 	switch {
 	case c.broken != nil || silent:
 	case c.pending == 0:
@@ -48,4 +58,12 @@ func (c *Client) tick() {
 	if silent {
 		c.fail(errSilent)
 	}
+}
+
+// Congested reports whether late answers are explained by overload: the disk is working off a
+// backlog, or the server answers on other connections and has not got round to this one.
+func (c *Client) Congested() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.watching && (c.congested.Load() || c.silence >= starvedAfter && c.peerSilence < c.silence)
 }

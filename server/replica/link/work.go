@@ -359,7 +359,7 @@ func (c *conn) layOut(j *job) {
 		c.send(o)
 	}
 	p := o.grow(n)
-	(&reply{cookie: j.cookie, status: status}).put(p, data)
+	(&reply{flags: c.flags(), cookie: j.cookie, status: status}).put(p, data)
 	if copy(p[replySize:], data) < len(data) {
 		o.refer(data)
 	}

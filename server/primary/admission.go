@@ -1,0 +1,122 @@
+package primary
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Admission control. When many volumes need the metadata service or a disk at once, they queue
+// here, where waiting costs nothing and no timeout runs.
+
+const (
+	maxLookups  = 8  // map reads for connecting clients
+	maxGrants   = 8  // grants
+	maxQueries  = 8  // map reads and placements of open volumes
+	maxCommands = 16 // commands of open volumes
+	maxSeals    = 8  // per disk; the first seal creates the image
+)
+
+// callQueue bounds the concurrent metadata calls of one kind. Each kind has its own queue, so
+// that opens do not delay the command that marks a failed replica out.
+type callQueue chan struct{}
+
+// queued makes a metadata call when a slot is free. Its timeout starts then.
+func queued[T any](ctx context.Context, q callQueue, call func(context.Context) (T, error)) (result T, err error) {
+	select {
+	case q <- struct{}{}:
+		defer func() { <-q }()
+	case <-ctx.Done():
+		return result, fmt.Errorf("%w: earlier calls still wait for the metadata service: %w", block.ErrUnavailable, ctx.Err())
+	}
+	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
+	defer cancel()
+	return call(ctx)
+}
+
+// lookUp reads a volume's map for a connecting client.
+func (m *Manager) lookUp(ctx context.Context, id block.VolumeID) (Map, error) {
+	return queued(ctx, m.lookups, func(ctx context.Context) (Map, error) { return m.cfg.Metadata.ReadMap(ctx, id) })
+}
+
+// sealQueue bounds the concurrent seals on one disk while that disk makes progress. When it makes
+// none, the queue is bypassed until a seal succeeds: volumes must wait out a dead disk's timeout
+// together, not in turns.
+type sealQueue struct {
+	slots chan struct{}
+
+	mu      sync.Mutex
+	stalled int           // ticks with all slots taken, since the last success
+	bypass  chan struct{} // closed while stalled >= lateTicks
+}
+
+func (m *Manager) sealQueue(disk block.DiskID) *sealQueue {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	q := m.seals[disk]
+	if q == nil {
+		q = &sealQueue{slots: make(chan struct{}, maxSeals), bypass: make(chan struct{})}
+		m.seals[disk] = q
+	}
+	return q
+}
+
+// run calls seal when it is admitted.
+func (q *sealQueue) run(ctx context.Context, seal func() error) error {
+	q.mu.Lock()
+	bypass := q.bypass
+	q.mu.Unlock()
+	select {
+	case q.slots <- struct{}{}:
+		defer func() { <-q.slots }()
+	case <-bypass:
+	case <-ctx.Done():
+		return fmt.Errorf("%w: %w", block.ErrUnavailable, ctx.Err())
+	}
+	began := time.Now()
+	err := seal()
+	switch {
+	case err == nil:
+		q.progress()
+	case time.Since(began) > tickEvery: // a quick refusal does not hold up the queue
+		q.stall(lateTicks)
+	}
+	return err
+}
+
+func (q *sealQueue) tick() {
+	if len(q.slots) == cap(q.slots) {
+		q.stall(1)
+	}
+}
+
+func (q *sealQueue) stall(ticks int) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.stalled >= lateTicks {
+		return
+	}
+	if q.stalled += ticks; q.stalled >= lateTicks {
+		close(q.bypass)
+	}
+}
+
+func (q *sealQueue) progress() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.stalled >= lateTicks {
+		q.bypass = make(chan struct{})
+	}
+	q.stalled = 0
+}
+
+// sealQueued says that a replica's seal entered or left the queue. Time spent there is no sign
+// of a hung disk.
+func (c *Core) sealQueued(cp *Copy, queued bool) { cp.queued, cp.sealedAt = queued, c.ticks }
+
+// mapReadAdmitted says that ReadMap is sent only now. The confirmed grant counts from here:
+// otherwise it would expire in a long queue, every time.
+func (c *Core) mapReadAdmitted() { c.reads.askedAt = c.asked() }
