@@ -382,3 +382,19 @@ func TestReplayTakesLeader(t *testing.T) {
 		t.Error("there is a leader, and all has the same state")
 	}
 }
+
+// A log write that takes two election timeouts is slow, not hung: heartbeats go on.
+func TestSlowLogKeepsTheLeader(t *testing.T) {
+	c := newCluster(t)
+	if _, err := c.do(t.Context(), "a 1"); err != nil {
+		t.Fatal(err)
+	}
+	n := c.leader()
+	for timeouts, hung := range map[time.Duration]bool{2: false, 5: true} {
+		n.logs.writing.Store(time.Now().Add(-timeouts * n.config.Timing.Election).UnixNano())
+		if n.trans.hangs() != hung {
+			t.Errorf("heartbeats withheld after %d election timeouts: %v", timeouts, !hung)
+		}
+	}
+	n.logs.writing.Store(0)
+}

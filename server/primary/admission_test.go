@@ -1,0 +1,79 @@
+package primary
+
+import (
+	"context"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Seals take turns on a disk that works. On a dead or hung one they time out together.
+func TestSealQueue(t *testing.T) {
+	const turns = 20
+	for _, c := range []struct {
+		name       string
+		each, want time.Duration
+		err        error
+	}{
+		{"slow", time.Second, turns * time.Second, nil},
+		{"frozen", time.Second, 2 * time.Second, block.ErrUnavailable},
+		{"hung", sealTimeout, sealTimeout + lateTicks*tickEvery, block.ErrUnavailable},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				q := newRig(t, nil).m.sealQueue(block.DiskID{})
+				burst := func(each time.Duration, err error) time.Duration {
+					began := time.Now()
+					var seals sync.WaitGroup
+					for range turns * maxSeals {
+						seals.Go(func() { _ = q.run(t.Context(), func() error { time.Sleep(each); return err }) })
+					}
+					seals.Wait()
+					return time.Since(began)
+				}
+				if took := burst(c.each, c.err); took != c.want {
+					t.Errorf("the seals took %v, want %v", took, c.want)
+				}
+				burst(0, nil)
+				if took := burst(time.Second, nil); took != turns*time.Second {
+					t.Errorf("after the disk recovered, the seals took %v", took)
+				}
+			})
+		})
+	}
+}
+
+// congestedDisks are local disks that always report congestion.
+type congestedDisks struct{ *memDisks }
+
+type congestedMember struct{ *memMember }
+
+func (congestedMember) Congested() bool { return true }
+
+func (d congestedDisks) Member(ctx context.Context, v VolumeInfo, disk block.DiskID) (Member, error) {
+	m, err := d.memDisks.Member(ctx, v, disk)
+	if local, ok := m.(*memMember); ok {
+		m = congestedMember{local}
+	}
+	return m, err
+}
+
+func TestCongestedDiskIsNotHung(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newMembersRig(t)
+		r.m.cfg.Replicas = congestedDisks{r.disks}
+		c := r.open("/1/1")
+		c.must(c.write(0, block4k(1)))
+		defer r.disk.hang("")()
+		c.send(&block.Request{Op: block.OpWrite, Length: 4096, Data: block4k(2)})
+		if time.Sleep(29 * time.Second); r.m.Status()[0].Hung {
+			t.Error("hung after 29 s")
+		}
+		if time.Sleep(2 * time.Second); !r.m.Status()[0].Hung {
+			t.Error("not hung after 31 s")
+		}
+	})
+}

@@ -1,0 +1,96 @@
+package link
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// A silent connection lives for as long as its server is heard on others, up to 30 s.
+func TestBusyServerIsNotSilent(t *testing.T) {
+	for _, c := range []struct{ heard, ends time.Duration }{
+		{0, 1500 * time.Millisecond},
+		{10 * time.Second, 11500 * time.Millisecond},
+		{time.Minute, 30 * time.Second},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			near, far := net.Pipe()
+			go func() { _, _ = io.Copy(io.Discard, far) }()
+			peer := new(atomic.Uint64)
+			client := newClient(new(Dialer), near, hello, newestVersion, peer)
+			defer client.Close()
+			began := time.Now()
+			client.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, newPosted())
+			for ; client.Err() == nil; time.Sleep(10 * time.Millisecond) {
+				if waited := time.Since(began); waited < c.heard {
+					if peer.Add(1); waited > 1500*time.Millisecond && !client.Congested() {
+						t.Fatalf("not congested after %v", waited)
+					}
+				}
+			}
+			if took := time.Since(began); (took - c.ends).Abs() > tickTime {
+				t.Errorf("heard for %v: ended after %v, want %v", c.heard, took, c.ends)
+			}
+		})
+	}
+}
+
+type congestedCopy struct {
+	*memCopy
+	congested atomic.Bool
+}
+
+func (c *congestedCopy) Congested() bool { return c.congested.Load() }
+
+func TestRepliesTellOfCongestion(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := &congestedCopy{memCopy: newCopy()}
+		m.gate = make(chan struct{})
+		defer close(m.gate)
+		s := server(t, m.memCopy)
+		s.cfg.Open = func(context.Context, Hello) (Copy, error) { return m, nil }
+		c := pipe(t, s)
+		defer c.Close()
+		c.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, newPosted())
+		for _, want := range []bool{false, true, false} {
+			m.congested.Store(want)
+			if time.Sleep(3 * tickTime); c.Congested() != want {
+				t.Errorf("congested: %v", !want)
+			}
+		}
+	})
+}
+
+// A greeting that times out is repeated only if the server was heard meanwhile.
+func TestDialWithin(t *testing.T) {
+	m, d := newCopy(), new(Dialer)
+	s := server(t, m)
+	var hold atomic.Pointer[func()] // what the next greeting does instead of answering
+	s.cfg.Open = func(ctx context.Context, _ Hello) (Copy, error) {
+		if f := hold.Swap(nil); f != nil {
+			(*f)()
+			<-ctx.Done()
+		}
+		return m, nil
+	}
+	addr := listen(t, s)
+	other, err := d.Dial(t.Context(), addr, hello)
+	must(t, err)
+	defer other.Close()
+	silent, busy := func() {}, func() { _ = other.Promise(t.Context(), 1) }
+	hold.Store(&silent)
+	if _, err := d.DialWithin(t.Context(), addr, hello, time.Second); !errors.Is(err, block.ErrUnavailable) {
+		t.Fatalf("a silent server: %v", err)
+	}
+	hold.Store(&busy)
+	c, err := d.DialWithin(t.Context(), addr, hello, time.Second)
+	must(t, err)
+	c.Close()
+}
