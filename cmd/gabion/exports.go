@@ -95,11 +95,19 @@ func (e countedExports) Open(ctx context.Context, name string, s block.Stream) (
 	if err != nil {
 		return d, nil
 	}
-	return countedDevice{d, e.traffic.Of(block.VolumeID{UUID: id})}, nil
+	traffic, release := e.traffic.Use(block.VolumeID{UUID: id})
+	return countedDevice{d, traffic, release}, nil
 }
 
 // countedDevice is a Device and an nbd.Observer.
 type countedDevice struct {
 	block.Device
 	*daemon.Traffic
+	release func()
+}
+
+// Disconnect implements block.Device.
+func (d countedDevice) Disconnect() {
+	d.Device.Disconnect()
+	d.release()
 }

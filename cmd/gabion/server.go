@@ -152,6 +152,7 @@ func (s *server) steps() []daemon.Step {
 		daemon.Loop("disk watch", func(ctx context.Context) { _ = s.store.Run(ctx) }),
 		daemon.Loop("reports", func(ctx context.Context) { s.registrar.run(ctx) }),
 		daemon.Loop("metadata watch", func(ctx context.Context) { s.follower.run(ctx) }),
+		daemon.Loop("recheck", s.recheckRestartedDisks),
 		daemon.Loop("abdication", func(ctx context.Context) { s.abdicator().run(ctx) }),
 		{Name: "nbd", Start: s.startNBD, Stop: s.stopNBD},
 		{Name: "service of volumes", Stop: s.leave},

@@ -39,6 +39,10 @@ const opCount = int(block.OpCache) + 1
 type Traffic struct {
 	inFlight atomic.Int64
 	ops      [opCount]opTraffic
+
+	// Guarded by the table's mu.
+	users int
+	uses  uint64 // calls of Use so far
 }
 
 type opTraffic struct {
@@ -78,17 +82,52 @@ func bucketOf(d time.Duration) int {
 	return len(latencyBuckets)
 }
 
-// TrafficTable has a Traffic for every volume that was opened since the start,
+// TrafficTable has a Traffic for every volume that is in use or recently was,
 // and shows them as metrics. Safe for concurrent use.
 type TrafficTable struct {
 	mu      sync.Mutex
 	volumes map[block.VolumeID]*Traffic
 }
 
-// Of returns the volume's counters, always the same ones until Forget.
+// Of returns the volume's counters, the same ones until they are dropped.
 func (t *TrafficTable) Of(id block.VolumeID) *Traffic {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	return t.of(id)
+}
+
+// trafficLinger is how long counters outlive their last user, so that a scrape sees their final
+// values and a reconnect does not reset them.
+const trafficLinger = 45 * time.Second
+
+// Use is Of for one connection, which calls release when it ends. Counters that have had no user
+// for 45 s are dropped.
+func (t *TrafficTable) Use(id block.VolumeID) (v *Traffic, release func()) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	v = t.of(id)
+	v.users++
+	v.uses++
+	return v, sync.OnceFunc(func() { t.release(id, v) })
+}
+
+func (t *TrafficTable) release(id block.VolumeID, v *Traffic) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if v.users--; v.users > 0 {
+		return
+	}
+	uses := v.uses
+	time.AfterFunc(trafficLinger, func() {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		if t.volumes[id] == v && v.uses == uses {
+			delete(t.volumes, id)
+		}
+	})
+}
+
+func (t *TrafficTable) of(id block.VolumeID) *Traffic {
 	v := t.volumes[id]
 	if v == nil {
 		if t.volumes == nil {

@@ -4,6 +4,7 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -77,4 +78,21 @@ func TestRegistry(t *testing.T) {
 			t.Errorf("no metric %s", n)
 		}
 	}
+}
+
+func TestCountersOutliveTheirLastUser(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var table TrafficTable
+		first, release := table.Use(block.VolumeID{})
+		release()
+		time.Sleep(trafficLinger - time.Second)
+		second, release := table.Use(block.VolumeID{})
+		if time.Sleep(time.Hour); first != second || len(table.Volumes()) != 1 {
+			t.Error("counters in use were dropped")
+		}
+		release()
+		if time.Sleep(trafficLinger + time.Second); len(table.Volumes()) != 0 {
+			t.Error("unused counters were kept")
+		}
+	})
 }

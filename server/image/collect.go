@@ -69,7 +69,7 @@ func (d *Disk) Images() []block.VolumeID {
 	return ids
 }
 
-// Image opens a volume's image, once; later calls return the same.
+// Image opens a volume's image, once; later calls return the same until it is closed.
 // ErrNotFound: none here. ErrCorrupt, ErrFormat: it cannot be opened.
 func (d *Disk) Image(id block.VolumeID) (*Image, error) {
 	if err := d.enter(); err != nil {
@@ -87,9 +87,12 @@ func (d *Disk) Image(id block.VolumeID) (*Image, error) {
 // open is called with the holder's lock.
 func (h *holder) open(d *Disk, id block.VolumeID) (_ *Image, err error) {
 	if h.img == nil {
-		h.img, err = openImage(d, id)
+		if h.img, err = openImage(d, id); err != nil {
+			return nil, err
+		}
 	}
-	return h.img, err
+	h.img.idle = false
+	return h.img, nil
 }
 
 // Arriving lists, in order, the runs on the move in a volume's image, and the generation

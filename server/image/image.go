@@ -20,7 +20,7 @@ const (
 // runs while another operation runs on a block of its range.
 //
 // ErrIO from a mutating operation or Sync means that the disk's open instance
-// has ended. After Quarantine or Disk.Close everything returns ErrShutdown.
+// has ended. After Quarantine, CloseIfIdle or Disk.Close everything returns ErrShutdown.
 type Image struct {
 	disk  *Disk
 	id    block.VolumeID
@@ -32,6 +32,8 @@ type Image struct {
 	// no descriptor is closed, and its number reused, under a running operation.
 	gate   sync.RWMutex
 	closed bool
+
+	idle bool // not looked up since the last IdleImages; guarded by its holder's lock
 
 	size       atomic.Int64 // as index.header has it
 	generation atomic.Uint64

@@ -106,6 +106,9 @@ func (v *volume) seal(a SealCopy) {
 			a.Copy.Tag = newLane(v, a.Copy)
 		}
 		c.Sealed(a.Copy, member, sealed, err)
+		if local, ok := member.(abandoner); ok && a.Copy.state != copySealed { // the core did not take it
+			local.Abandon()
+		}
 	})
 }
 

@@ -155,7 +155,7 @@ func (c *Core) adoptLeaving(members []Membership) {
 	c.moving.due = false
 	for _, mb := range members {
 		cp := c.copyOn(mb.Disk)
-		cp.leaving = mb.Leaving
+		cp.leaving, cp.leftover = mb.Leaving, mb.Leftover
 		c.moving.due = c.moving.due || mb.Leaving && cp.runs > 0
 	}
 }

@@ -52,6 +52,7 @@ type Copy struct {
 	trouble  string        // why the last one did
 	kept     bool          // in and away, and the metadata service did not let it go; until the next retry
 	join     *join         // copyJoining, or about to be: how far it has come
+	leftover bool          // the map wants runs that have moved away removed from its disk
 	leaving  bool          // its runs are to be moved to other disks
 	// Of a run that is moved to this disk, the new copy is a guest until it is whole: a copy of its own, that joins like any, through
 	// the Member of its host, which goes on serving its runs.

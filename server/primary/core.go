@@ -59,6 +59,7 @@ type Core struct {
 	retryAt   time.Duration // when what is held up is tried again
 	holdSend  bool          // commands wait for that
 	lastWrite time.Duration // Tick at which a new mutation was last seen
+	usedAt    time.Duration // last Tick with an attachment or background work
 	tickSeq   block.Sequence
 	idle      struct { // since when no request was answered
 		requests int64
@@ -105,7 +106,7 @@ func NewCore(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	c := &Core{
 		geometry: g, runShift: bits.TrailingZeros64(uint64(g.RunSize())), generation: m.Generation,
 		info: m.Volume, wantedSize: max(m.Volume.WantedSize, m.Volume.Size),
-		heir: heir, only: m.Generation == 1 || heir && before.Orderly, began: now, clock: unknown, now: now, lastWrite: now, epoch: 1,
+		heir: heir, only: m.Generation == 1 || heir && before.Orderly, began: now, clock: unknown, now: now, lastWrite: now, usedAt: now, epoch: 1,
 	}
 	for _, mb := range m.Members {
 		cp := c.copyOn(mb.Disk)

@@ -25,7 +25,7 @@ type Config struct {
 	Fault    *fault.Set     // nil: none
 }
 
-// Manager opens volumes for clients and keeps them open. It satisfies
+// Manager opens volumes for clients and closes them when they are idle. It satisfies
 // nbd.Exports. Safe for concurrent use.
 type Manager struct {
 	cfg    Config
@@ -44,6 +44,8 @@ type Manager struct {
 	closed    bool
 	volumes   map[block.VolumeID]*opening
 	seals     map[block.DiskID]*sealQueue
+	dormant   map[block.VolumeID]dormancy
+	toRecheck []block.VolumeID
 	unsettled map[block.VolumeID]*look // not open, and to be looked at
 }
 
@@ -87,7 +89,7 @@ func New(cfg Config) (*Manager, error) {
 		volumes: make(map[block.VolumeID]*opening), unsettled: make(map[block.VolumeID]*look),
 		lookups: make(callQueue, maxLookups), grants: make(callQueue, maxGrants),
 		queries: make(callQueue, maxQueries), commands: make(callQueue, maxCommands),
-		seals: make(map[block.DiskID]*sealQueue),
+		seals: make(map[block.DiskID]*sealQueue), dormant: make(map[block.VolumeID]dormancy),
 	}
 	if m.log == nil {
 		m.log = slog.New(slog.DiscardHandler)
@@ -174,14 +176,13 @@ func (m *Manager) find(ctx context.Context, n name) (*volume, block.AttachmentID
 	if _, ok := mp.find(n.digest); !ok {
 		return nil, block.AttachmentID{}, errNoAccess
 	}
-	v, err := m.open(ctx, mp)
+	v, err := m.openWith(ctx, mp)
 	if errors.Is(err, block.ErrNotFound) { // the volume was there a moment ago, so it may be this node that is not known yet
 		err = fmt.Errorf("%w: %v", block.ErrUnavailable, err)
 	}
 	if err != nil {
 		return nil, block.AttachmentID{}, accessError(n.volume, err)
 	}
-	v.event(func(c *Core) { c.Learn(mp) })
 	id, ok := v.authorize(n.digest)
 	switch {
 	case ok:
@@ -283,6 +284,7 @@ func (m *Manager) grant(mp Map, o *opening) {
 		m.mu.Unlock()
 		return
 	}
+	delete(m.dormant, id)
 	o.v = newVolume(m, mp, before)
 	changed := o.changed
 	close(o.ready)
@@ -301,6 +303,9 @@ func (m *Manager) retire(v *volume, reason error) {
 	defer m.mu.Unlock()
 	if o := m.volumes[v.id]; o != nil && o.v == v && !m.closed {
 		delete(m.volumes, v.id)
+		if errors.Is(reason, errIdle) {
+			m.dormant[v.id] = closedIdle
+		}
 		m.log.Info("volume retired", "volume_id", v.id, "err", reason)
 		m.wg.Go(func() {
 			// No tick makes a late copy leave any more: what hangs behind a link ends with that, and clients are let go.
@@ -367,19 +372,14 @@ func (m *Manager) confirm(id block.VolumeID) error {
 	ctx, cancel := context.WithTimeout(m.ctx, metadataTimeout)
 	defer cancel()
 	mp, err := m.cfg.Metadata.ReadMap(ctx, id)
-	if errors.Is(err, block.ErrNotFound) {
-		return nil
-	}
-	if err != nil {
+	if err != nil && !errors.Is(err, block.ErrNotFound) {
 		return err
 	}
-	if mp.Node != m.cfg.Node || !mp.Waits() {
+	ours := err == nil && mp.Node == m.cfg.Node
+	if due := m.recheckDue(id, ours); !ours || !due && !mp.Waits() {
 		return nil
 	}
-	v, err := m.open(ctx, mp)
-	if err == nil {
-		v.event(func(c *Core) { c.Learn(mp) })
-	}
+	_, err = m.openWith(ctx, mp)
 	return err
 }
 
@@ -474,6 +474,7 @@ func (m *Manager) runTicker() {
 			q.tick()
 		}
 		if !m.closed {
+			m.recheckNext()
 			for id, l := range m.unsettled {
 				if !l.busy {
 					m.check(id)

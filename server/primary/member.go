@@ -115,6 +115,12 @@ type congestible interface {
 	Congested() bool
 }
 
+// abandoner is a Member on this server that holds resources until it is told otherwise.
+type abandoner interface {
+	// Abandon says that the primary will not use it again. It does not block.
+	Abandon()
+}
+
 // Replicas finds the copies on the disks that this server can reach.
 type Replicas interface {
 	// Member returns the volume's copy on a disk, without making anything.

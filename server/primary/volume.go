@@ -313,6 +313,7 @@ func (v *volume) tick(now time.Duration) {
 				}
 			}
 		}
+		c.CloseIfIdle()
 	})
 }
 
@@ -430,10 +431,13 @@ func (v *volume) await(ctx context.Context, call func() error) error {
 	}
 }
 
-// hangUp ends members that are reached over links.
+// hangUp ends the use of a member, so that its disk can close the image.
 func hangUp(m Member) {
-	if p, far := m.(Poster); far {
-		p.Close()
+	switch m := m.(type) {
+	case Poster:
+		m.Close()
+	case abandoner:
+		m.Abandon()
 	}
 }
 

@@ -14,6 +14,7 @@ import (
 type ticket struct {
 	generation block.Generation
 	img        *image.Image
+	abandoned  atomic.Bool // its primary will not use it again
 }
 
 // fence admits the operations of one ticket and can be closed and drained.

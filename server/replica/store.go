@@ -274,13 +274,17 @@ func (s *Store) Copy(desc image.Description, id block.DiskID) (*Copy, error) {
 	if sl.disk == nil || sl.disk.Err() != nil {
 		return nil, fmt.Errorf("%w: disk %s (%s) has failed: %v", block.ErrUnavailable, id, sl.path, sl.problem)
 	}
-	k := key{id, desc.ID}
+	seat := s.seat(key{id, desc.ID})
+	seat.copies++
+	return &Copy{store: s, seat: seat, slot: sl, disk: sl.disk, desc: desc, number: seat.copies}, nil
+}
+
+// seat finds or makes the seat of a volume on a disk; mu is held.
+func (s *Store) seat(k key) *seat {
 	if s.seats[k] == nil {
 		s.seats[k] = &seat{sealing: make(chan struct{}, 1), fence: fence{idle: make(chan struct{}, 1)}, promise: promise{over: make(chan struct{}, 1)}}
 	}
-	seat := s.seats[k]
-	seat.copies++
-	return &Copy{store: s, seat: seat, slot: sl, disk: sl.disk, desc: desc, number: seat.copies}, nil
+	return s.seats[k]
 }
 
 // CheckUnwritten refuses, with ErrPrecondition, a volume of which something was
@@ -349,6 +353,7 @@ func (s *Store) Run(ctx context.Context) error {
 		wg.Go(func() { s.collectLoop(ctx, sl) })
 		wg.Go(func() { s.spaceLoop(ctx, sl) })
 		wg.Go(func() { s.measureLoop(ctx, sl) })
+		wg.Go(func() { s.closeIdleLoop(ctx, sl) })
 	}
 	<-ctx.Done()
 	if !within(leaveLimit, &wg) {

@@ -78,6 +78,7 @@ func (v *volume) tick() {
 			}
 		}
 		c.Tick(v.now)
+		c.CloseIfIdle()
 	})
 }
 
@@ -427,6 +428,9 @@ func (v *volume) hangUp() {
 		for _, cp := range v.copies {
 			if p, ok := cp.Member.(primary.Poster); ok {
 				p.Close()
+			}
+			if cp.Member != nil {
+				memberOf(cp.Member).abandon()
 			}
 		}
 	})

@@ -90,6 +90,9 @@ func (c *conn) serve() {
 	c.close()
 	c.submit()
 	c.drain()
+	if cp, ok := c.copy.(interface{ Abandon() }); ok { // lets the disk close the image
+		cp.Abandon()
+	}
 	c.in.close()
 	c.out.reset()
 }

@@ -1,0 +1,42 @@
+package primary
+
+import (
+	"bytes"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/clock"
+)
+
+// A client connects after the core has decided to close, and before the manager has heard of that.
+func TestSessionMeetsClosingVolume(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t, nil)
+		c := r.open("")
+		c.must(c.write(0, block4k(1)))
+		c.d.Disconnect()
+		var attachments []Attachment
+		swap := func(m *Map) { attachments, m.Attachments = m.Attachments, attachments }
+		r.meta.edit(swap)
+		v := r.m.opened(r.meta.m.Volume.ID)
+		r.m.Changed(v.id)
+		for i := range time.Duration(3) { // notice the write, sync, clear the dirty bits
+			v.event(func(c *Core) { c.Tick(clock.Boot() + i*time.Minute) })
+			synctest.Wait()
+		}
+		v.mu.Lock()
+		v.core.CloseIfIdle()
+		over := v.core.Over()
+		v.core.Take(new(Output)) // the ticker holds the Retire action
+		v.mu.Unlock()
+		if !errors.Is(over, errIdle) {
+			t.Fatalf("the core did not close: %v", over)
+		}
+		r.meta.edit(swap)
+		if got, err := r.open("").read(0, 4096); err != nil || !bytes.Equal(got, block4k(1)) {
+			t.Errorf("read after reopening: %v", err)
+		}
+	})
+}
