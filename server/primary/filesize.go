@@ -33,6 +33,9 @@ func (c *Core) postponeGrowth(cp *Copy, err error) bool {
 	if !errors.Is(err, block.ErrTooLarge) || !cp.obeyed() || cp.asked <= c.info.Size {
 		return false
 	}
+	if cp.membership.Moved > 0 { // it may be about to delete the run in the way, and no event says when
+		c.reads.wanted, c.reads.held = true, true
+	}
 	c.wantedSize = c.info.Size
 	if c.cmd != nil {
 		if confirm, ok := c.cmd.cmd.(ConfirmSize); ok { // an earlier growth, which all replicas have done
