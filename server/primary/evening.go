@@ -73,7 +73,18 @@ func (c *Core) evenNow(members []*Copy) {
 	for _, cp := range members {
 		if cp.state == copyLive && cp.even == 0 {
 			cp.even = c.evening.number
+			c.reconcileLater(cp, members)
 			c.wake(opBlocked)
+		}
+	}
+}
+
+// reconcileLater makes sure that a member is compared with those that share extent groups with it
+// and take no part in its reconciliation now.
+func (c *Core) reconcileLater(cp *Copy, present []*Copy) {
+	for _, o := range c.copies {
+		if o.isMember() && !slices.Contains(present, o) && c.share(cp, o) {
+			o.even = 0
 		}
 	}
 }

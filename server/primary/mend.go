@@ -132,6 +132,10 @@ func (c *Core) planMend(op *Op) (work []Equalise, found obstacle) {
 			continue
 		}
 		set := c.runs.set(index)
+		if m.writeLost(set) {
+			found = noReadableSource
+			continue
+		}
 		targets, ok := c.targets(op, set, off, stop)
 		if !ok {
 			return nil, replicaMissing
@@ -158,6 +162,13 @@ func (c *Core) planMend(op *Op) (work []Equalise, found obstacle) {
 		}
 	}
 	return work, found
+}
+
+// writeLost reports whether all replicas that did the repair's write have been marked out since.
+func (m *mend) writeLost(set *copySet) bool {
+	return len(m.stale) > 0 && !slices.ContainsFunc(set.copies, func(cp *Copy) bool {
+		return cp.isMember() && !slices.Contains(m.stale, cp)
+	})
 }
 
 // targets are the replicas of a stretch that a repair makes equal to its source, which may be among
@@ -273,10 +284,26 @@ func (c *Core) Equalised(a Equalise, moved int64, of *Copy, err error) {
 		c.move(op, opReady)
 	case m.optional:
 		c.windowMended(op)
+	case op.Req == nil && op.window != m.whole():
+		c.splitOff(op)
+		c.windowMended(op)
 	default:
 		c.spaceShort(m.full.Disk)
 		c.move(op, opSpace)
 	}
+}
+
+// splitOff leaves a block that has to wait for space to a repair of its own, so that the rest of
+// the range can be released. The new repair goes ahead of the requests that wait for the block.
+func (c *Core) splitOff(op *Op) {
+	m, w := op.mend, op.window
+	part := &mend{off: w.off, length: w.end - w.off, old: m.old, stale: m.stale, evening: m.evening}
+	part.next(true)
+	if part.evening {
+		c.evening.running++
+	}
+	c.startMend(part)
+	c.overtake()
 }
 
 // reversible reports whether a target that has no room may be the source instead. No client was

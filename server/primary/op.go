@@ -249,9 +249,12 @@ func (c *Core) examine(op *Op) {
 	}
 }
 
-// hopeless reports whether a read failed on every copy that there is to read from, or may be in a moment.
+// hopeless reports whether an op's window was unreadable on every replica that is worth waiting
+// for. A stranded member is worth that only if the window cannot be divided.
 func (c *Core) hopeless(op *Op, set *copySet) bool {
-	return len(op.bad) > 0 && !slices.ContainsFunc(set.copies, func(cp *Copy) bool { return cp.obeyed() && !slices.Contains(op.bad, cp) })
+	return len(op.bad) > 0 && !slices.ContainsFunc(set.copies, func(cp *Copy) bool {
+		return cp.obeyed() && !slices.Contains(op.bad, cp) && !(cp.stranded() && c.divisible(op))
+	})
 }
 
 // stretch is the set of the run at off and how far, up to end, the runs have the same.

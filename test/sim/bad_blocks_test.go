@@ -3,6 +3,7 @@ package sim
 import (
 	"errors"
 	"testing"
+	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -70,4 +71,32 @@ func TestResyncAcrossBadBlocks(t *testing.T) {
 		s.joins(late)
 		s.same()
 	})
+}
+
+// The read does not wait for a third replica that is dead and cannot be marked out.
+func TestBadBlocksBesideAStrandedMember(t *testing.T) {
+	s, dev := scattered(t, 1) // extent group n is on servers n, n+1 and n+2
+	for i := 4; i >= 2; i-- {
+		s.on(i).host.server.kill()
+		s.run(5 * time.Second)
+	}
+	s.on(0).badBlocks, s.on(1).badBlocks = []int64{0}, []int64{3 * blockSize}
+	s.do(dev, read(0, 4*blockSize))
+}
+
+// One replica fails a write into a bad block, and the other dies before it has passed the write on.
+// Whenever that happens, the write is either refused or readable.
+func TestWriteIntoABadBlockLosesItsOnlyReplica(t *testing.T) {
+	for delay := time.Duration(0); delay < 3*time.Millisecond; delay += 100 * time.Microsecond {
+		s := start(t, 1, setup{copies: 2, timeout: never, direct: true})
+		dev := s.device("n1")
+		s.do(dev, write(0, 4*blockSize))
+		s.do(dev, flush())
+		s.on(0).badBlocks = []int64{2 * blockSize}
+		w := dev.submit(write(0, 2*blockSize+grain))
+		s.run(delay)
+		s.on(1).host.server.kill()
+		s.until("the write is answered", func() bool { return w.done })
+		s.do(dev, read(0, 2*blockSize)) // the write log judges the content
+	}
 }
