@@ -238,7 +238,9 @@ func TestVotersComeInPairs(t *testing.T) {
 			State:  state, Health: autopilot.ServerHealth{Healthy: true, StableSince: lately},
 		}
 	}
-	p := promoter{stable: 10 * time.Second}
+	p := promoter{stable: 10 * time.Second, members: func() []hraft.Server {
+		return []hraft.Server{{ID: "a", Suffrage: hraft.Voter}}
+	}}
 	if got := p.CalculatePromotionsAndDemotions(nil, s); len(got.Promotions) != 2 || len(got.Demotions) != 0 {
 		t.Errorf("three servers, one of them votes: %+v", got)
 	}
