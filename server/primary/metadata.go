@@ -74,16 +74,16 @@ type Map struct {
 }
 
 // Waits reports whether there is something that only a primary can bring to its end: a growth, a cut, a detach, runs that are
-// to be moved, what they left on a disk that is back, or a copy that was never made.
+// to be moved, what they left on a disk that is back, or a replica that is out.
 func (m *Map) Waits() bool {
 	return m.lacks() || m.Volume.WantedSize > m.Volume.Size || len(m.Cuts) > 0 || slices.ContainsFunc(m.Attachments, func(a Attachment) bool { return a.Revoking }) ||
 		slices.ContainsFunc(m.Members, func(mb Membership) bool { return mb.Leaving || mb.Leftover })
 }
 
-// lacks reports whether a copy is out of a volume that its primary never opened, as where a disk was away when the volume was made of another one.
-// A primary that did open it looks after that, whoever uses the volume.
+// lacks reports whether a replica that should hold data is out. Only an open volume is resynced,
+// and Opened does not show that it still is open: the primary's server may have restarted since.
 func (m *Map) lacks() bool {
-	return m.Generation > 0 && !m.Opened && slices.ContainsFunc(m.Members, func(mb Membership) bool {
+	return m.Generation > 0 && slices.ContainsFunc(m.Members, func(mb Membership) bool {
 		return !mb.In && slices.ContainsFunc(m.Runs, func(r Run) bool { return slices.Contains(r.Disks, mb.Disk) })
 	})
 }
