@@ -3,7 +3,7 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build demo test unit interop cluster sanity chart vm power kube sim soak fuzz bench check lint generate clean
+.PHONY: help setup build demo test unit interop cluster sanity chart compat vm power kube sim soak fuzz bench check lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
@@ -60,6 +60,10 @@ sanity: setup build ## csi-sanity, and the CSI field cases, against a real serve
 chart: build ## the Helm chart: what it renders and refuses, and that it founds one cluster
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C deploy -count=1 ./...
 
+compat: setup ## upgrades from each release, and its interfaces compared with today's; SCENARIO=name
+	$(GO) test -C test/compat ./internal/...
+	$(GO) test -C test/compat -count=1 -parallel 3 -timeout 30m -v -run '$(SCENARIO)'
+
 vm: setup ## scenarios on real kernels, in VMs: KERNEL=6.1 SCENARIO=name LONG=1
 	$(GO) run ./test/vm/run -kernel '$(KERNEL)' -scenario '$(SCENARIO)' $(if $(PARALLEL),-parallel $(PARALLEL)) $(if $(LONG),-long)
 	$(if $(SCENARIO),,@$(MAKE) --no-print-directory power)
@@ -90,6 +94,7 @@ check: setup lint ## lint, and generated files are up to date
 lint: ## golangci-lint with the import rules of the layers
 	$(TOOL) golangci-lint run ./...
 	$(GO) -C deploy tool -modfile=$(CURDIR)/.ci/tools/go.mod golangci-lint run ./...
+	$(GO) -C test/compat tool -modfile=$(CURDIR)/.ci/tools/go.mod golangci-lint run ./...
 	$(GO) -C test/kube tool -modfile=$(CURDIR)/.ci/tools/go.mod golangci-lint run ./...
 
 generate: setup ## rewrite the generated files

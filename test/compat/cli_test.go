@@ -1,0 +1,77 @@
+package compat
+
+import (
+	_ "embed"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/compat/internal/release"
+	"github.com/gabion-storage/gabion/test/compat/internal/surface"
+)
+
+//go:embed testdata/commands.txt
+var commandList string
+
+// cliVolatile lists what depends on the run, the build or the wording. Every other field must have
+// the value that the release printed. TestJSONTypes covers the fields that are skipped here.
+var cliVolatile = surface.Volatile{
+	Value: []string{
+		"id", "volume_id", "uri", "socket_uri", "other_uris", "created_at", "taken_at", "seen_at", "time",
+		"index", "applied_index", "term", "leader", "role", "generation", "opened", "available", "healthy",
+		"version", "go", "feature_level", "message", "endurance",
+	},
+	Presence: []string{"used", "conditions"},
+}
+
+func TestEveryCommandIsRun(t *testing.T) {
+	eachRelease(t, func(t *testing.T, released *build) {
+		for _, command := range released.probe.get(t).Root.Leaves() {
+			runs := func(line string) bool { return strings.HasPrefix(strings.TrimPrefix(line, "! ")+" ", command+" ") }
+			if !strings.HasPrefix(command, "completion ") && !slices.ContainsFunc(release.Entries(commandList), runs) {
+				t.Errorf("add `%s` to testdata/commands.txt", command)
+			}
+		}
+	})
+}
+
+// observeCLI runs testdata/commands.txt with the CLI of a build.
+func (c *testCluster) observeCLI(t *testing.T, b *build) surface.Surface {
+	db := c.create(t, "db", "--replicas", "3", "--rack", "r1")
+	conn := db.dial(t, c.servers[0])
+	check(t, errors.Join(conn.WriteDurable(make([]byte, blockSize), 0), conn.Close()))
+	db.waitInSync(t)
+	disks, err := c.api.ListDisks(bounded(t), &metapb.ListDisksRequest{})
+	check(t, err)
+	variables := strings.NewReplacer("$DISK", disks.GetDisks()[0].GetId(), "$DIR", tempDir(t))
+
+	s := surface.Surface{}
+	for _, entry := range release.Entries(commandList) {
+		line, mustFail := strings.CutPrefix(entry, "! ")
+		if c.released.lacks(t, line) {
+			continue
+		}
+		name := "`gabion " + line + "`"
+		out, err := c.cliOf(t, b).CLI(bounded(t), strings.Fields(variables.Replace(line))...)
+		s[name+" exit code"] = fmt.Sprint(cluster.ExitCode(err))
+		switch {
+		case mustFail && err == nil:
+			t.Errorf("%s succeeded", name)
+		case !mustFail && err != nil:
+			t.Error(err)
+		case strings.HasSuffix(line, " json"):
+			check(t, s.AddJSON(name, out, cliVolatile))
+		}
+	}
+	return s
+}
+
+// lacks reports whether a command line runs a command that was added after the build.
+func (b *build) lacks(t *testing.T, line string) bool {
+	runs := func(command string) bool { return strings.HasPrefix(line+" ", command+" ") }
+	return slices.ContainsFunc(current.probe.get(t).Root.Leaves(), runs) && !slices.ContainsFunc(b.probe.get(t).Root.Leaves(), runs)
+}

@@ -1,0 +1,65 @@
+package compat
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/gabion-storage/gabion/test/compat/internal/surface"
+)
+
+// The released CLI and CSI controller run against released servers, which gives the expected
+// results. Then the clients of both builds must get those results during and after an upgrade.
+func TestClients(t *testing.T) {
+	t.Parallel()
+	eachRelease(t, func(t *testing.T, released *build) {
+		words := parameterWords(t, released)
+		c := newCluster(t, released, "--default-replicas", "1") // so that access=rack is possible
+		parameters := c.startController(t, released).discoverParameters(t, words)
+		cli, csi, metrics := c.observeCLI(t, released), c.observeCSI(t, released, parameters), c.observeMetrics(t)
+		compareClients := func(servers string) {
+			for _, b := range []*build{released, current} {
+				t.Run(b.name+" CLI, "+servers, func(t *testing.T) {
+					compare(t, cli, c.observeCLI(t, b), "`gabion volume show db -o json` $.members[].state=in")
+				})
+				t.Run(b.name+" CSI, "+servers, func(t *testing.T) {
+					compare(t, csi, c.observeCSI(t, b, parameters), "StorageClass blockSize=512 $.block_size=512", "metric gabion_csi_calls_total")
+				})
+			}
+		}
+		c.upgrade(t, c.servers[0])
+		compareClients("mixed servers")
+		c.upgrade(t, c.servers[1])
+		c.upgrade(t, c.servers[2])
+		c.waitCurrentLevel(t)
+		compareClients("upgraded servers")
+		t.Run("metrics", func(t *testing.T) {
+			compare(t, metrics, c.observeMetrics(t), `metric gabion_volume_bytes_total{op="write"}`, "metric gabion_disk_volume_bytes")
+		})
+	})
+}
+
+// observeMetrics scrapes all servers while a client is connected: an idle volume need not have
+// any series.
+func (c *testCluster) observeMetrics(t *testing.T) surface.Surface {
+	v := c.create(t, "metrics", "--replicas", "3")
+	conn, data := v.dial(t, c.servers[0]), make([]byte, blockSize)
+	check(t, errors.Join(conn.WriteDurable(data, 0), conn.Zero(blockSize, blockSize, true), conn.Trim(blockSize, blockSize), conn.Flush()))
+	_, err := conn.ReadAt(data, 0)
+	check(t, err)
+	_, err = conn.BlockStatus(0, blockSize)
+	check(t, err)
+	eventually(t, func() error {
+		for _, place := range v.state(t).GetPlaces() {
+			if place.GetUsed() > 0 {
+				return nil
+			}
+		}
+		return errors.New("no server reports the volume's disk usage")
+	})
+	s := surface.Surface{}
+	for _, server := range c.servers {
+		check(t, s.AddScrape(scrape(t, server)))
+	}
+	check(t, errors.Join(conn.Close(), c.try(t, "detach", v.name), c.try(t, "volume", "delete", v.name)))
+	return s
+}

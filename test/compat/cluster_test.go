@@ -1,0 +1,154 @@
+package compat
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/gabion-storage/gabion/csi/mount/mounttest"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/cluster"
+)
+
+// testCluster is the servers n1, n2 and n3 in the racks r1, r2 and r3, created by a release.
+type testCluster struct {
+	released *build
+	servers  []*cluster.Server
+	api      *client.Client
+}
+
+func newCluster(t *testing.T, released *build, bootstrapFlags ...string) *testCluster {
+	mounttest.Need(t)
+	current.binary.get(t) // so that no compiler competes with the running cluster
+	c := &testCluster{released: released}
+	for i := 1; i <= 3; i++ {
+		o := cluster.Options{Binary: released.binary.get(t), Dir: tempDir(t), Node: fmt.Sprint("n", i), Rack: fmt.Sprint("r", i)}
+		o.Flags = []string{"--io-mode", "direct"} // as in the chart; buffered refuses local numbered sessions
+		if i == 1 {
+			o.Flags = append(o.Flags, bootstrapFlags...)
+		} else {
+			o.Join = c.servers[0].MetadataAddress()
+		}
+		s, err := cluster.Start(t.Context(), o)
+		check(t, err)
+		t.Cleanup(func() {
+			s.Kill()
+			logOnFailure(t, s.Node, s.Log())
+		})
+		c.servers = append(c.servers, s)
+	}
+	var err error
+	c.api, err = client.Dial(c.addresses())
+	check(t, err)
+	t.Cleanup(func() { c.api.Close() })
+	c.waitReady(t)
+	return c
+}
+
+// tempDir is shorter than t.TempDir: the path of a UNIX socket has at most 107 bytes.
+func tempDir(t *testing.T) string {
+	dir, err := os.MkdirTemp("", "")
+	check(t, err)
+	t.Cleanup(func() { os.RemoveAll(dir) })
+	return dir
+}
+
+func logOnFailure(t *testing.T, process, log string) {
+	if t.Failed() {
+		// The Raft library logs every attempt to reach a stopped server.
+		lines := slices.DeleteFunc(strings.Split(log, "\n"), func(line string) bool { return strings.Contains(line, `"component":"raft"`) })
+		t.Logf("end of the log of %s:\n%s", process, strings.Join(lines[max(0, len(lines)-20):], "\n"))
+	}
+}
+
+// bounded is the context of one call.
+func bounded(t *testing.T) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), timeout)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+func (c *testCluster) addresses() (all []string) {
+	for _, s := range c.servers {
+		all = append(all, s.MetadataAddress())
+	}
+	return all
+}
+
+// cliOf runs the CLI of a build against n1, whichever build n1 runs.
+func (c *testCluster) cliOf(t *testing.T, b *build) *cluster.Server {
+	return &cluster.Server{Options: cluster.Options{Binary: b.binary.get(t)}, Ports: c.servers[0].Ports}
+}
+
+// try runs a command of the released CLI.
+func (c *testCluster) try(t *testing.T, args ...string) error {
+	_, err := c.cliOf(t, c.released).CLI(bounded(t), args...)
+	return err
+}
+
+// waitReady waits for the manual's condition for stopping the next server, and for three voters.
+func (c *testCluster) waitReady(t *testing.T) {
+	t.Helper()
+	eventually(t, func() error {
+		status, err := c.api.GetStatus(bounded(t), &metapb.GetStatusRequest{})
+		if err == nil && len(status.GetVoters()) < len(c.servers) {
+			return fmt.Errorf("the voters are %v", status.GetVoters())
+		}
+		return err
+	})
+	for _, s := range c.servers {
+		eventually(t, func() error { return c.try(t, "node", "ready", s.Node) })
+	}
+}
+
+// upgrade follows the manual: SIGTERM, the new binary with the same flags, `gabion node ready`.
+func (c *testCluster) upgrade(t *testing.T, s *cluster.Server) {
+	t.Helper()
+	t.Log("upgrading", s.Node)
+	check(t, s.Stop())
+	c.startCurrent(t, s)
+	c.waitReady(t)
+}
+
+// startCurrent starts stopped servers from the current build, and waits until the cluster agrees.
+func (c *testCluster) startCurrent(t *testing.T, servers ...*cluster.Server) {
+	t.Helper()
+	for _, s := range servers {
+		s.Binary = current.binary.get(t)
+		check(t, s.Launch())
+	}
+	for _, s := range servers {
+		check(t, s.WaitReady(t.Context()))
+		eventually(t, func() error {
+			r, err := c.api.ListNodes(bounded(t), &metapb.ListNodesRequest{})
+			if err == nil && !slices.ContainsFunc(r.GetNodes(), func(n *metapb.Node) bool { return n.GetName() == s.Node && n.GetVersion() == current.name }) {
+				return fmt.Errorf("%s has not registered its new version", s.Node)
+			}
+			return err
+		})
+	}
+}
+
+// waitCurrentLevel waits until a fully upgraded cluster has enabled the newest features.
+func (c *testCluster) waitCurrentLevel(t *testing.T) {
+	t.Helper()
+	eventually(t, func() error {
+		status, err := c.api.GetStatus(bounded(t), &metapb.GetStatusRequest{})
+		if level := status.GetFeatureLevel(); err == nil && level != metadata.Level {
+			return fmt.Errorf("the feature level is %d, want %d", level, metadata.Level)
+		}
+		return err
+	})
+}
+
+func scrape(t *testing.T, s *cluster.Server) string {
+	t.Helper()
+	_, text, err := s.Get(bounded(t), "/metrics")
+	check(t, err)
+	return text
+}

@@ -1,0 +1,102 @@
+package compat
+
+// These tests compare what two builds declare. They start no server.
+
+import (
+	"go/types"
+	"os"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/descriptorpb"
+
+	"github.com/gabion-storage/gabion/test/compat/internal/goapi"
+	"github.com/gabion-storage/gabion/test/compat/internal/surface"
+)
+
+func TestFlags(t *testing.T) {
+	eachRelease(t, func(t *testing.T, released *build) {
+		compare(t, surface.Flags(released.probe.get(t).Root), surface.Flags(current.probe.get(t).Root),
+			"command gabion server --bootstrap", "command gabion volume ls -o=json")
+	})
+}
+
+func TestProto(t *testing.T) {
+	eachRelease(t, func(t *testing.T, released *build) {
+		describe := func(b *build) surface.Surface {
+			var set descriptorpb.FileDescriptorSet
+			check(t, proto.Unmarshal(b.probe.get(t).Descriptors, &set))
+			return surface.Proto(&set)
+		}
+		compare(t, describe(released), describe(current), "proto gabion.v1.Metadata/Watch", "proto gabion.v1.Command.put_consumer")
+	})
+}
+
+func TestGoAPI(t *testing.T) {
+	eachRelease(t, func(t *testing.T, released *build) {
+		describe := func(b *build) goapi.Module {
+			loaded := b.packages.get(t)
+			if len(loaded) == 0 {
+				t.Fatalf("%s has no packages", b.name)
+			}
+			m := goapi.Module{Path: module, MayGrow: func(o types.Object) bool {
+				return strings.HasSuffix(loaded[0].Fset.Position(o.Pos()).Filename, "_grpc.pb.go")
+			}}
+			for _, p := range loaded {
+				m.Packages = append(m.Packages, p.Types)
+			}
+			return m
+		}
+		breaks, err := goapi.Breaks(describe(released), describe(current))
+		check(t, err)
+		report(t, breaks)
+	})
+}
+
+func TestJSONTypes(t *testing.T) {
+	eachRelease(t, func(t *testing.T, released *build) {
+		describe := func(b *build) (shapes []surface.Shape) {
+			for _, p := range b.under(t, "cmd", "server/daemon") {
+				shapes = append(shapes, surface.Shapes(p.TypesInfo)...)
+			}
+			if len(shapes) == 0 {
+				t.Fatalf("%s has no JSON types", b.name)
+			}
+			return shapes
+		}
+		report(t, surface.ShapeBreaks(describe(released), describe(current)))
+	})
+}
+
+func TestDeclaredMetrics(t *testing.T) {
+	eachRelease(t, func(t *testing.T, released *build) {
+		describe := func(b *build) surface.Surface {
+			s := surface.Surface{}
+			for _, p := range b.packages.get(t) {
+				s.AddDeclaredMetrics(p.TypesInfo)
+			}
+			return s
+		}
+		compare(t, describe(released), describe(current), "metric gabion_device_health")
+	})
+}
+
+func TestChart(t *testing.T) {
+	eachRelease(t, func(t *testing.T, released *build) {
+		read := func(b *build, name string) string {
+			text, err := os.ReadFile(b.tree.Path("deploy/helm/gabion/" + name))
+			check(t, err)
+			return string(text)
+		}
+		defaults := func(b *build) surface.Surface {
+			s, err := surface.ChartDefaults(read(b, "values.yaml"))
+			check(t, err)
+			return s
+		}
+		compare(t, defaults(released), defaults(current), "chart default server.directory")
+		breaks, err := surface.SchemaBreaks(read(released, "values.schema.json"), read(current, "values.schema.json"))
+		check(t, err)
+		report(t, breaks)
+	})
+}

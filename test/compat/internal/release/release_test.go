@@ -1,0 +1,75 @@
+package release
+
+import (
+	"os"
+	"slices"
+	"strings"
+	"testing"
+)
+
+const hash = "0123456789abcdef0123456789abcdef01234567"
+
+func TestParseCommits(t *testing.T) {
+	if got, err := ParseCommits("# comment\n\n " + hash + "\r\n"); err != nil || !slices.Equal(got, []string{hash}) {
+		t.Errorf("got %q, %v", got, err)
+	}
+	for _, text := range []string{"", "# " + hash, hash[:7], "v1.0.0", hash + " comment"} {
+		if _, err := ParseCommits(text); err == nil {
+			t.Errorf("%q is accepted", text)
+		}
+	}
+}
+
+func FuzzParseCommits(f *testing.F) {
+	f.Add("# comment\n" + hash + "\n")
+	f.Fuzz(func(t *testing.T, text string) {
+		commits, err := ParseCommits(text)
+		if (err == nil) != (len(commits) > 0) {
+			t.Fatalf("got %q, %v", commits, err)
+		}
+		for _, c := range commits {
+			if len(c) != len(hash) || strings.Trim(c, hash) != "" {
+				t.Errorf("%q is accepted", c)
+			}
+		}
+	})
+}
+
+func TestExtract(t *testing.T) {
+	t.Setenv("GIT_CONFIG_GLOBAL", os.DevNull)
+	full, shallow := Tree(t.TempDir()), Tree(t.TempDir())
+	git := func(args ...string) string {
+		out, err := full.run("git", append([]string{"-c", "user.name=test", "-c", "user.email=test@example.org"}, args...)...)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return strings.TrimSpace(out)
+	}
+	git("init")
+	for _, content := range []string{"released", "current"} {
+		if err := os.WriteFile(full.Path("file"), []byte(content), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		git("add", "file")
+		git("commit", "-m", content)
+	}
+	released := git("rev-parse", "HEAD~")
+	git("clone", "--depth=1", "file://"+string(full), string(shallow))
+
+	tree, err := Extract(full, released, t.TempDir())
+	if content, _ := os.ReadFile(tree.Path("file")); err != nil || string(content) != "released" {
+		t.Errorf("got %q, %v", content, err)
+	}
+	for _, c := range []struct {
+		repository   Tree
+		commit, want string
+	}{
+		{shallow, released, "git fetch --unshallow"},
+		{full, hash, "not in this repository"},
+		{tree, released, "must be a git clone"},
+	} {
+		if _, err := Extract(c.repository, c.commit, t.TempDir()); err == nil || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("got %v, want %q", err, c.want)
+		}
+	}
+}

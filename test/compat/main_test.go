@@ -1,0 +1,173 @@
+package compat
+
+import (
+	_ "embed"
+	"encoding/json"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"golang.org/x/tools/go/packages"
+
+	"github.com/gabion-storage/gabion/csi/mount/mounttest"
+	"github.com/gabion-storage/gabion/test/compat/internal/release"
+	"github.com/gabion-storage/gabion/test/compat/internal/surface"
+)
+
+const (
+	module = "github.com/gabion-storage/gabion"
+	// timeout bounds every wait. It is far longer than needed, because the machine may be busy.
+	timeout = 90 * time.Second
+)
+
+var (
+	//go:embed releases.txt
+	releaseList string
+	//go:embed accepted.txt
+	acceptedList string
+
+	current  *build
+	releases []*build
+)
+
+// build is one version of Gabion. Each of its products is made when a test first needs it.
+type build struct {
+	name     string // also the version that the binary reports
+	tree     release.Tree
+	binary   lazy[string]
+	probe    lazy[probe]
+	packages lazy[[]*packages.Package]
+}
+
+// probe is the output of testdata/probe.go.
+type probe struct {
+	Root        surface.Command
+	Descriptors []byte
+}
+
+type lazy[T any] func() (T, error)
+
+func (l lazy[T]) get(t *testing.T) T {
+	t.Helper()
+	value, err := l()
+	check(t, err)
+	return value
+}
+
+func TestMain(m *testing.M) {
+	mounttest.MainOnXFS(func() int { // snapshots need reflinks
+		dir, err := os.MkdirTemp("", "gabion-compat-")
+		if err == nil {
+			defer os.RemoveAll(dir)
+			err = prepare(dir)
+		}
+		if err != nil {
+			fmt.Fprintln(os.Stderr, "compat:", err)
+			return 1
+		}
+		return m.Run()
+	})
+}
+
+func prepare(dir string) error {
+	root, err := filepath.Abs("../..")
+	if err != nil {
+		return err
+	}
+	current = newBuild("current", release.Tree(root), dir)
+	commits, err := release.ParseCommits(releaseList)
+	if err != nil {
+		return fmt.Errorf("releases.txt: %w", err)
+	}
+	for _, commit := range commits {
+		tree, err := release.Extract(current.tree, commit, filepath.Join(dir, commit))
+		if err != nil {
+			return err
+		}
+		releases = append(releases, newBuild(commit[:7], tree, dir))
+	}
+	return nil
+}
+
+func newBuild(name string, tree release.Tree, dir string) *build {
+	binary := filepath.Join(dir, "gabion-"+name)
+	b := &build{name: name, tree: tree}
+	b.binary = sync.OnceValues(func() (string, error) { return binary, tree.Build(binary, name) })
+	b.packages = sync.OnceValues(tree.Load)
+	b.probe = sync.OnceValues(func() (p probe, err error) {
+		if err := tree.BuildWith(binary+"-probe", current.tree.Path("test/compat/testdata/probe.go")); err != nil {
+			return p, err
+		}
+		cmd := exec.Command(binary+"-probe", "__complete", "--compat-probe", "")
+		cmd.Env, cmd.Stderr = []string{}, os.Stderr // the environment can change defaults
+		out, err := cmd.Output()
+		if err != nil {
+			return p, fmt.Errorf("probing %s: %w", name, err)
+		}
+		err = json.Unmarshal(out, &p)
+		return p, err
+	})
+	return b
+}
+
+// under returns the build's packages in or below the given directories.
+func (b *build) under(t *testing.T, dirs ...string) []*packages.Package {
+	return slices.DeleteFunc(slices.Clone(b.packages.get(t)), func(p *packages.Package) bool {
+		return !slices.ContainsFunc(dirs, func(dir string) bool { return strings.HasPrefix(p.PkgPath+"/", module+"/"+dir+"/") })
+	})
+}
+
+func eachRelease(t *testing.T, test func(t *testing.T, released *build)) {
+	for _, released := range releases {
+		t.Run(released.name, func(t *testing.T) { test(t, released) })
+	}
+}
+
+// report fails the test for each break that accepted.txt does not list.
+func report(t *testing.T, breaks []string) {
+	t.Helper()
+	for _, b := range breaks {
+		if slices.ContainsFunc(release.Entries(acceptedList), func(prefix string) bool { return strings.HasPrefix(b, prefix) }) {
+			t.Log("accepted:", b)
+		} else {
+			t.Error(b)
+		}
+	}
+}
+
+// compare reports the breaks between two surfaces. The released one must contain the examples, so
+// that an extraction that finds nothing cannot pass.
+func compare(t *testing.T, released, now surface.Surface, examples ...string) {
+	t.Helper()
+	for _, example := range examples {
+		if _, ok := released[example]; !ok {
+			t.Errorf("the check itself is broken: it did not find %q in the release", example)
+		}
+	}
+	t.Logf("%d released elements", len(released))
+	report(t, surface.Breaks(released, now))
+}
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// eventually polls until attempt succeeds.
+func eventually(t *testing.T, attempt func() error) {
+	t.Helper()
+	deadline, poll := time.Now().Add(timeout), time.Tick(50*time.Millisecond)
+	for err := attempt(); err != nil; err = attempt() {
+		if now := <-poll; now.After(deadline) {
+			t.Fatalf("after %v: %v", timeout, err)
+		}
+	}
+}

@@ -1,0 +1,205 @@
+package compat
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"regexp"
+	"slices"
+	"testing"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/cluster"
+)
+
+// populated is a cluster with data that the release wrote. n3 is stopped, and its replicas of the
+// replicated volumes that are writable are out.
+type populated struct {
+	*testCluster
+	random *rand.Rand
+
+	flush, through  *volume // by durability
+	snapshot, clone *volume
+	relayed         *volume
+	// idle and single are not written during the upgrade, so no write can hide lost data. single
+	// has one replica, so no resync can hide it either.
+	idle, single *volume
+	all          []*volume
+}
+
+func populate(t *testing.T, released *build) *populated {
+	p := &populated{random: seeded(t), testCluster: newCluster(t, released, "--extent-size", fmt.Sprint(extentSize))}
+	n1, n3 := p.servers[0], p.servers[2]
+	p.flush, p.through = p.create(t, "flush"), p.create(t, "through", "--durability", "write-through")
+	p.relayed, p.idle = p.create(t, "relayed"), p.create(t, "idle", "--block-size", "512")
+	p.single = p.create(t, "single", "--replicas", "1", "--access", "rack", "--rack", n3.Rack)
+	p.all = []*volume{p.flush, p.through, p.relayed, p.idle, p.single}
+	for _, v := range p.all {
+		v.write(t, n3, p.random, 2*groupSize)
+		v.waitInSync(t)
+	}
+	p.snapshot = p.flush.snapshot(t, "snapshot")
+	p.clone = p.snapshot.clone(t, "clone")
+	p.all = append(p.all, p.snapshot, p.clone)
+	p.forceRaftSnapshot(t)
+
+	// n3 misses overwrites and a new extent group. The last group stays unallocated.
+	check(t, n3.Stop())
+	for _, v := range []*volume{p.flush, p.through, p.relayed, p.idle, p.clone} {
+		v.write(t, n1, p.random, 3*groupSize)
+		p.requireOut(t, v)
+	}
+	p.all = append(p.all, p.idle.snapshot(t, "degraded-snapshot"))
+	return p
+}
+
+func (p *populated) requireOut(t *testing.T, v *volume) {
+	t.Helper()
+	if !slices.Contains(v.replicas(t, metapb.Member_OUT), p.servers[2]) {
+		t.Fatalf("the replica of %s on n3 is not out", v.name)
+	}
+}
+
+var hasRaftSnapshot = regexp.MustCompile(`(?m)^gabion_raft_snapshot_index [1-9]`)
+
+// forceRaftSnapshot fills the Raft log until every server has taken a snapshot of the metadata, so
+// that the new binary has to read both a snapshot and a log.
+func (p *populated) forceRaftSnapshot(t *testing.T) {
+	ctx := bounded(t)
+	for _, s := range p.servers {
+		for !hasRaftSnapshot.MatchString(scrape(t, s)) {
+			var calls errgroup.Group
+			calls.SetLimit(256)
+			for i := range 512 {
+				calls.Go(func() error {
+					// Only a command that changes something is logged.
+					_, err := p.api.RegisterConsumer(ctx, &metapb.Consumer{Name: "filler", Rack: fmt.Sprint("rack", i)})
+					return err
+				})
+			}
+			check(t, calls.Wait())
+		}
+	}
+}
+
+// One server at a time is upgraded under load. No request fails and no byte is wrong.
+func TestRollingUpgrade(t *testing.T) {
+	t.Parallel()
+	eachRelease(t, func(t *testing.T, released *build) {
+		p := populate(t, released)
+		n1, n2, n3 := p.servers[0], p.servers[1], p.servers[2]
+		loads := []*load{
+			p.flush.startLoad(t, p.flush.follow(t, n1, n2, n3), p.random),
+			p.through.startLoad(t, p.through.follow(t, n2, n3, n1), p.random),
+			p.clone.startLoad(t, p.clone.follow(t, n1, n3, n2), p.random),
+		}
+		progress := func() {
+			for _, l := range loads {
+				l.progress(t)
+			}
+		}
+		progress()
+		p.upgrade(t, n3) // released primaries resync new replicas
+		p.single.verify(t)
+		p.checkMixed(t, n1, n3)
+		progress()
+
+		p.resyncReleasedReplica(t, n2, n3)
+		for _, s := range []*cluster.Server{n1, n2} {
+			// The stopping server is a primary, also for a plain client of an upgraded server.
+			p.flush.move(t, s)
+			p.relayed.move(t, s)
+			plain := p.relayed.startLoad(t, p.relayed.dial(t, n3), p.random)
+			plain.progress(t)
+			p.upgrade(t, s)
+			plain.stop(t)
+			progress()
+			if s == n1 {
+				p.checkMixed(t, n2, n1)
+			}
+		}
+		p.waitCurrentLevel(t)
+		for _, l := range loads {
+			l.stop(t)
+		}
+		p.checkUpgraded(t)
+	})
+}
+
+// checkMixed relays both kinds of client from a released server to an upgraded primary and the
+// other way round. It hands the volume over in both directions, and has each primary take a
+// snapshot and allocate a new volume.
+func (p *populated) checkMixed(t *testing.T, old, upgraded *cluster.Server) {
+	v := p.relayed
+	for _, pair := range [][2]*cluster.Server{{old, upgraded}, {upgraded, old}} {
+		relay, primary := pair[0], pair[1]
+		t.Logf("%s relays to %s; %s is upgraded", relay.Node, primary.Node, upgraded.Node)
+		v.move(t, primary)
+		v.startLoad(t, v.follow(t, relay), p.random).stop(t)
+		plain := v.startLoad(t, v.dial(t, relay), p.random)
+		plain.progress(t)
+		if node := v.state(t).GetGrant().GetNode(); node != primary.Node {
+			t.Fatalf("%s did not relay to %s: the primary is now %q", relay.Node, primary.Node, node)
+		}
+		v.move(t, relay)
+		plain.progress(t)
+		v.move(t, primary)
+		plain.stop(t)
+		v.verifyAt(t, relay)
+
+		suffix := "-" + relay.Node + "-" + primary.Node
+		fresh := p.create(t, "volume"+suffix, "--rack", primary.Rack)
+		fresh.write(t, primary, p.random, volumeSize)
+		p.all = append(p.all, fresh, v.snapshot(t, "snapshot"+suffix))
+	}
+}
+
+// resyncReleasedReplica restarts a server without upgrading it, so that an upgraded primary has to
+// resync its replica.
+func (p *populated) resyncReleasedReplica(t *testing.T, old, upgraded *cluster.Server) {
+	t.Log("restarting", old.Node)
+	p.relayed.move(t, upgraded)
+	p.waitReady(t)
+	check(t, old.Stop())
+	p.relayed.write(t, upgraded, p.random, volumeSize)
+	check(t, old.Start(t.Context()))
+	p.waitReady(t)
+	p.relayed.verify(t)
+}
+
+// checkUpgraded restores the release's snapshot and verifies all data.
+func (p *populated) checkUpgraded(t *testing.T) {
+	restored := p.snapshot.clone(t, "restored")
+	restored.write(t, p.servers[0], p.random, volumeSize)
+	for _, v := range append(p.all, restored) {
+		v.verify(t)
+	}
+	t.Logf("verified every replica of %d volumes and snapshots", len(p.all)+1)
+}
+
+// The released servers are killed with unflushed writes, and all start again from the new binary.
+// No released server is left to repair what the new binary cannot read, and the replicas that are
+// out are resynced from the write-intent bitmaps that the release wrote.
+func TestUpgradeAfterCrash(t *testing.T) {
+	t.Parallel()
+	eachRelease(t, func(t *testing.T, released *build) {
+		p := populate(t, released)
+		n1, n2, n3 := p.servers[0], p.servers[1], p.servers[2]
+		data := make([]byte, groupSize)
+		w := p.flush.log.Write(groupSize/2, groupSize, false)
+		w.Fill(data)
+		_, err := p.flush.dial(t, n1).WriteAt(data, groupSize/2)
+		check(t, err)
+		w.Acked()
+		n1.Kill()
+		n2.Kill()
+
+		p.startCurrent(t, n1, n2)
+		p.idle.verifyAt(t, n1)
+		p.requireOut(t, p.idle)
+		p.upgrade(t, n3) // also resyncs the volumes that no client has opened since the crash
+		p.waitCurrentLevel(t)
+		p.checkUpgraded(t)
+	})
+}
