@@ -42,72 +42,87 @@ func (m *Manager) lookUp(ctx context.Context, id block.VolumeID) (Map, error) {
 	return queued(ctx, m.lookups, func(ctx context.Context) (Map, error) { return m.cfg.Metadata.ReadMap(ctx, id) })
 }
 
-// sealQueue bounds the concurrent seals on one disk while that disk makes progress. When it makes
-// none, the queue is bypassed until a seal succeeds: volumes must wait out a dead disk's timeout
-// together, not in turns.
-type sealQueue struct {
+// workQueue bounds concurrent work that depends on disks, while that work makes progress. When it
+// makes none, the queue is bypassed until something succeeds: volumes must wait out a dead disk's
+// timeout together, not in turns.
+type workQueue struct {
 	slots chan struct{}
+	limit int // of stalled
 
 	mu      sync.Mutex
 	stalled int           // ticks with all slots taken, since the last success
-	bypass  chan struct{} // closed while stalled >= lateTicks
+	bypass  chan struct{} // closed while stalled >= limit
 }
 
-func (m *Manager) sealQueue(disk block.DiskID) *sealQueue {
+func newWorkQueue(slots, stallTicks int) *workQueue {
+	return &workQueue{slots: make(chan struct{}, slots), limit: stallTicks, bypass: make(chan struct{})}
+}
+
+func (m *Manager) sealQueue(disk block.DiskID) *workQueue {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	q := m.seals[disk]
 	if q == nil {
-		q = &sealQueue{slots: make(chan struct{}, maxSeals), bypass: make(chan struct{})}
+		q = newWorkQueue(maxSeals, lateTicks) // longer than a seal waits for an older read lease
 		m.seals[disk] = q
 	}
 	return q
 }
 
-// run calls seal when it is admitted.
-func (q *sealQueue) run(ctx context.Context, seal func() error) error {
+// enter waits for admission or the end of ctx, and reports whether it took a slot.
+func (q *workQueue) enter(ctx context.Context) bool {
 	q.mu.Lock()
 	bypass := q.bypass
 	q.mu.Unlock()
 	select {
 	case q.slots <- struct{}{}:
-		defer func() { <-q.slots }()
+		return true
 	case <-bypass:
 	case <-ctx.Done():
-		return fmt.Errorf("%w: %w", block.ErrUnavailable, ctx.Err())
+	}
+	return false
+}
+
+// run makes a call when it is admitted.
+func (q *workQueue) run(ctx context.Context, call func() error) error {
+	if q.enter(ctx) {
+		defer func() { <-q.slots }()
+	}
+	if err := ctx.Err(); err != nil {
+		return fmt.Errorf("%w: %w", block.ErrUnavailable, err)
 	}
 	began := time.Now()
-	err := seal()
+	err := call()
 	switch {
 	case err == nil:
 		q.progress()
 	case time.Since(began) > tickEvery: // a quick refusal does not hold up the queue
-		q.stall(lateTicks)
+		q.stall(q.limit)
 	}
 	return err
 }
 
-func (q *sealQueue) tick() {
+func (q *workQueue) tick() {
 	if len(q.slots) == cap(q.slots) {
 		q.stall(1)
 	}
 }
 
-func (q *sealQueue) stall(ticks int) {
+func (q *workQueue) stall(ticks int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.stalled >= lateTicks {
+	if q.stalled >= q.limit {
 		return
 	}
-	if q.stalled += ticks; q.stalled >= lateTicks {
+	if q.stalled += ticks; q.stalled >= q.limit {
 		close(q.bypass)
 	}
 }
 
-func (q *sealQueue) progress() {
+func (q *workQueue) progress() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.stalled >= lateTicks {
+	if q.stalled >= q.limit {
 		q.bypass = make(chan struct{})
 	}
 	q.stalled = 0

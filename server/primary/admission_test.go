@@ -77,3 +77,30 @@ func TestCongestedDiskIsNotHung(t *testing.T) {
 		}
 	})
 }
+
+// The first request of a quiet volume waits for a slot, but only a second for volumes that are stuck.
+func TestWakeup(t *testing.T) {
+	for _, c := range []struct{ freed, want time.Duration }{
+		{2 * tickEvery, 2 * tickEvery},
+		{time.Hour, wakeStallTicks * tickEvery},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			r := newRig(t, nil)
+			client, slots := r.open(""), r.m.waking.slots
+			for range maxWaking {
+				slots <- struct{}{}
+			}
+			free := time.AfterFunc(c.freed, func() { <-slots })
+			began := time.Now()
+			for range 3 { // only the first waits
+				client.must(client.write(0, block4k(1)))
+			}
+			if took := time.Since(began); took != c.want {
+				t.Errorf("a slot is free after %v: the writes took %v, want %v", c.freed, took, c.want)
+			}
+			if !free.Stop() && len(slots) != maxWaking-1 {
+				t.Error("the volume kept its slot")
+			}
+		})
+	}
+}

@@ -22,6 +22,7 @@ type Core struct {
 	sequence    block.Sequence // of the newest mutation
 	over        error          // not nil: serves no more, and why
 	handover    handover       // for another server
+	paused      bool           // requests wait for admission; see wakeup.go
 	serving     bool           // the first takeover is done: sessions are answered
 	opened      bool           // a takeover was committed in this generation
 	attachments []*attachment  // in order of ID
@@ -176,6 +177,8 @@ func (c *Core) examineReady() {
 			c.move(op, opBlocked)
 		case c.over != nil || op.conn.state == connClosed:
 			c.finish(op, c.refusal())
+		case c.paused:
+			c.move(op, opBlocked)
 		default:
 			c.examine(op)
 		}

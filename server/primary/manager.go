@@ -38,12 +38,13 @@ type Manager struct {
 	moves  chan struct{}  // limits how many runs are on their way to other disks at once
 
 	lookups, grants, queries, commands callQueue
+	waking                             *workQueue
 
 	pairs     sync.Map // of disks: chan struct{}, limits how many of their stretches are compared at once; a disk that hangs keeps its own
 	mu        sync.Mutex
 	closed    bool
 	volumes   map[block.VolumeID]*opening
-	seals     map[block.DiskID]*sealQueue
+	seals     map[block.DiskID]*workQueue
 	dormant   map[block.VolumeID]dormancy
 	toRecheck []block.VolumeID
 	unsettled map[block.VolumeID]*look // not open, and to be looked at
@@ -89,7 +90,8 @@ func New(cfg Config) (*Manager, error) {
 		volumes: make(map[block.VolumeID]*opening), unsettled: make(map[block.VolumeID]*look),
 		lookups: make(callQueue, maxLookups), grants: make(callQueue, maxGrants),
 		queries: make(callQueue, maxQueries), commands: make(callQueue, maxCommands),
-		seals: make(map[block.DiskID]*sealQueue), dormant: make(map[block.VolumeID]dormancy),
+		waking: newWorkQueue(maxWaking, wakeStallTicks),
+		seals:  make(map[block.DiskID]*workQueue), dormant: make(map[block.VolumeID]dormancy),
 	}
 	if m.log == nil {
 		m.log = slog.New(slog.DiscardHandler)
@@ -470,6 +472,7 @@ func (m *Manager) runTicker() {
 		}
 		m.mu.Lock()
 		list := m.list()
+		m.waking.tick()
 		for _, q := range m.seals {
 			q.tick()
 		}

@@ -22,9 +22,10 @@ type volume struct {
 	scraps sync.Pool      // of *scratch
 	wg     sync.WaitGroup // every goroutine of this volume
 
-	mu   sync.Mutex
-	core *Core
-	idle chan struct{} // closed when the core is over and nothing runs; made by close
+	mu     sync.Mutex
+	core   *Core
+	wakeup wakeup
+	idle   chan struct{} // closed when the core is over and nothing runs; made by close
 	// settling is closed when the size that is being committed has its outcome; nil: none is.
 	settling chan struct{}
 	heard    chan struct{} // closed when a call was answered, since look waits for one; nil: it does not
@@ -117,7 +118,9 @@ func (v *volume) pump(s *scratch) {
 		if v.core.asksTime() {
 			v.core.Now(clock.Boot())
 		}
+		v.beginWakeup()
 		v.core.Take(&s.out)
+		v.endWakeup()
 		v.checkIdle()
 		v.mu.Unlock()
 		for _, a := range s.out.Actions {

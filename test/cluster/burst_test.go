@@ -113,7 +113,10 @@ func TestBurstIsOnlySlow(t *testing.T) {
 		{"open", (*volumeUser).connect},
 		{"read, first write, flush", func(v *volumeUser) error { return v.use(0) }},
 		{"read, write to allocated space, flush", func(v *volumeUser) error { return v.use(512 * mib) }},
-		{"verify", func(v *volumeUser) error { return errors.Join(v.verify(0), v.verify(512*mib), v.conn.disconnect()) }},
+		{"write, flush", func(v *volumeUser) error { return errors.Join(v.conn.write(256*mib, v.content()), v.conn.flush()) }},
+		{"verify", func(v *volumeUser) error {
+			return errors.Join(v.verify(0), v.verify(256*mib), v.verify(512*mib), v.conn.disconnect())
+		}},
 	} {
 		t.Logf("%s: %v for %d volumes", burst.name, forAll(t, all, len(all), burst.do), len(all))
 	}
