@@ -75,7 +75,7 @@ kube: setup build ## a real Kubernetes: its control plane and the sidecars on lo
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube -p 1 -count=1 -timeout 1h -v -run '$(SCENARIO)' ./...
 
 sim: ## the simulator: random schedules; SEED=n repeats one
-	$(GO) test -count=1 -timeout 30m ./test/sim -run '^TestRandom$$|^TestEveryStateIsMet$$' -seed $(SEED) -base $(BASE) -runs $(RUNS)
+	$(GO) test -count=1 -timeout 30m ./test/sim -run '^TestRandom$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)
 
 soak: setup build ## what needs hours or thousands of rounds
 	GABION_SOAK=1 GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 6h -v -p 1 $(PROCESSES)
