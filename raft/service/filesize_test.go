@@ -142,6 +142,8 @@ func TestFileSizeLimitsAllocatedData(t *testing.T) {
 // An older server would halt at the field, so it reaches the log only when all are upgraded.
 func TestFileSizeWaitsForFeatureLevel(t *testing.T) {
 	w, d := newWorld(t), disk(1, gib)
+	ctx, cancel := contextFor(t, defaultDeadline) // the client retries a refusal for the level
+	defer cancel()
 	for _, c := range []struct {
 		level    uint32
 		reported int64
@@ -149,7 +151,7 @@ func TestFileSizeWaitsForFeatureLevel(t *testing.T) {
 	}{{metadata.LevelCuts, ext4Limit, 0}, {metadata.LevelFileSizes, ext4Limit, ext4Limit}, {metadata.LevelFileSizes, 0, ext4Limit}} {
 		n := node("n1")
 		n.FeatureLevel = c.level
-		must(w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: n, Disks: []*metapb.Disk{d}, MaxFileSizes: map[string]int64{d.Id: c.reported}}))
+		must(w.RegisterNode(ctx, &metapb.RegisterNodeRequest{Node: n, Disks: []*metapb.Disk{d}, MaxFileSizes: map[string]int64{d.Id: c.reported}}))
 		index := w.index()
 		w.reportLimits([]*metapb.Disk{d}, c.reported)
 		if got := diskOf(w.service.machine.View(), d.Id).MaxFileSize; got != c.stored || w.index() != index {
