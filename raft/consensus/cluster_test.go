@@ -390,8 +390,8 @@ func TestSlowLogKeepsTheLeader(t *testing.T) {
 		t.Fatal(err)
 	}
 	n := c.leader()
-	for timeouts, hung := range map[time.Duration]bool{2: false, 5: true} {
-		n.logs.writing.Store(time.Now().Add(-timeouts * n.config.Timing.Election).UnixNano())
+	for timeouts, hung := range map[int]bool{2: false, 5: true} {
+		n.logs.writing.Store(time.Now().Add(-time.Duration(timeouts) * n.config.Timing.Election).UnixNano())
 		if n.trans.hangs() != hung {
 			t.Errorf("heartbeats withheld after %d election timeouts: %v", timeouts, !hung)
 		}

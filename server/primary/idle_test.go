@@ -22,8 +22,8 @@ func TestSessionMeetsClosingVolume(t *testing.T) {
 		r.meta.edit(swap)
 		v := r.m.opened(r.meta.m.Volume.ID)
 		r.m.Changed(v.id)
-		for i := range time.Duration(3) { // notice the write, sync, clear the dirty bits
-			v.event(func(c *Core) { c.Tick(clock.Boot() + i*time.Minute) })
+		for i := range 3 { // notice the write, sync, clear the dirty bits
+			v.event(func(c *Core) { c.Tick(clock.Boot() + time.Duration(i)*time.Minute) })
 			synctest.Wait()
 		}
 		v.mu.Lock()
