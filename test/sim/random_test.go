@@ -97,6 +97,7 @@ func randomRun(t *testing.T, seed uint64, copies int) *sim {
 		nodes: nodes, copies: copies, moves: *movesFlag, disks: 1 + r.IntN(4-copies), sockets: 1 + r.IntN(4), size: (1 + r.Int64N(5)) * runSize,
 		writeThrough: r.IntN(5) == 0, errorOnFull: r.IntN(5) == 0, direct: r.IntN(4) == 0,
 		timeout: 1500*time.Millisecond + time.Duration(r.Int64N(int64(2*time.Second))),
+		relayed: r.IntN(4) == 0 || *relayedFlag,
 	})
 	defer func() {
 		if p := recover(); p != nil {
