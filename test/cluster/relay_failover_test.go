@@ -66,6 +66,13 @@ func TestPlainClientOutlivesThePrimary(t *testing.T) {
 			check(t, primary.In.MendPorts(primary.Ports.NBD))
 		})
 	})
+	run("that cut lasts, and the volume is moved", func(t *testing.T, primary, other *cluster.Server) {
+		r.underPlainLoad(t, l, other, random, func() {
+			check(t, primary.In.CutPorts(primary.Ports.NBD))
+			cli(t, other, "volume", "move", "v")
+		})
+		check(t, primary.In.MendPorts(primary.Ports.NBD))
+	})
 	run("the cache epoch rises", r.losesUnflushedData)
 	run("detached during the outage", r.detachedDuringOutage)
 }
