@@ -6,9 +6,12 @@ import (
 	"io"
 	"net"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -93,4 +96,30 @@ func TestDialWithin(t *testing.T) {
 	c, err := d.DialWithin(t.Context(), addr, hello, time.Second)
 	must(t, err)
 	c.Close()
+}
+
+// A connection that loses its packets ends although its server is heard on others.
+func TestDeadPathIsNotABusyServer(t *testing.T) {
+	c := dial(t, newCopy())
+	raw, err := c.conn.(syscall.Conn).SyscallConn()
+	must(t, err)
+	dropAll := &unix.SockFprog{Len: 1, Filter: &unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K}}
+	must(t, raw.Control(func(fd uintptr) {
+		must(t, unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, dropAll))
+	}))
+	answer, heard := newPosted(), time.Tick(tickTime / 10)
+	c.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, answer)
+	for waiting := true; waiting; {
+		select {
+		case <-heard:
+			c.in.peer.Add(1)
+		case <-answer.wake:
+			waiting = false
+		}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.broken == nil || c.silence >= maxStarved {
+		t.Errorf("after %d silent ticks: %v", c.silence, c.broken)
+	}
 }

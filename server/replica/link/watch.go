@@ -1,6 +1,12 @@
 package link
 
-import "time"
+import (
+	"net"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
 
 const (
 	tickTime = 250 * time.Millisecond
@@ -43,7 +49,8 @@ func (c *Client) tick() {
 	if reads := c.in.peer.Load(); reads != c.peerReads {
 		c.peerSilence, c.peerReads = 0, reads
 	}
-	silent := c.peerSilence >= maxSilence || c.silence >= maxStarved
+	silent := c.peerSilence >= maxSilence || c.silence >= maxStarved ||
+		c.silence >= maxSilence && losesPackets(c.conn)
 	switch {
 	case c.broken != nil || silent:
 	case c.pending == 0:
@@ -58,6 +65,22 @@ func (c *Client) tick() {
 	if silent {
 		c.fail(errSilent)
 	}
+}
+
+// losesPackets reports whether the peer's kernel has left repeated retransmissions unacknowledged.
+// That tells a dead path from a busy server, whose kernel still acknowledges.
+func losesPackets(conn net.Conn) (loses bool) {
+	tcp, ok := conn.(syscall.Conn)
+	if !ok {
+		return false
+	}
+	if raw, err := tcp.SyscallConn(); err == nil {
+		_ = raw.Control(func(fd uintptr) { // a closed connection ends by itself
+			info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
+			loses = err == nil && info.Retransmits >= 2
+		})
+	}
+	return loses
 }
 
 // Congested reports whether late answers are explained by overload: the disk is working off a
