@@ -41,7 +41,7 @@ func (d *draft) sourceOf(c *metapb.CreateVolume) (*volume, error) {
 		err = sameAsSource(source, c)
 	}
 	if err == nil {
-		err = d.mayCut(source)
+		err = d.mayCut(source, d.at)
 	}
 	return source, err
 }
@@ -65,10 +65,13 @@ func sameAsSource(source *volume, c *metapb.CreateVolume) error {
 }
 
 // mayCut refuses a source with data on a disk that cannot share blocks between files.
-func (v *View) mayCut(source *volume) error {
+func (v *View) mayCut(source *volume, level uint32) error {
 	for _, m := range source.members {
 		if disk := v.diskOf(m); !isOut(m) && !disk.GetReflink() && source.lies(v.number(m.DiskId)) {
 			if disk.GetState() == metapb.Disk_FAILED { // it reports no features
+				if level >= LevelFileSizes && v.onWorkingDisks(source) { // the primary will mark it out
+					continue
+				}
 				return fmt.Errorf("%w: volume %q has data on disk %s, at %q, which has failed: repair the disk, or move its data with `gabion disk drain %s`",
 					block.ErrPrecondition, source.Name, disk.GetId(), disk.GetPath(), disk.GetId())
 			}
@@ -80,10 +83,25 @@ func (v *View) mayCut(source *volume) error {
 	return nil
 }
 
+// onWorkingDisks reports whether each extent group of a volume has an in-sync replica on a disk
+// that has not failed.
+func (v *View) onWorkingDisks(vol *volume) bool {
+	working := map[diskNumber]bool{}
+	for _, m := range vol.members {
+		working[v.number(m.DiskId)] = !isOut(m) && v.diskOf(m).GetState() != metapb.Disk_FAILED
+	}
+	for _, r := range entries(vol.runs) {
+		if r.among(working) == 0 {
+			return false
+		}
+	}
+	return true
+}
+
 // MayCut returns ErrPrecondition, with what to do, while a volume has data on a disk that cannot share blocks between files.
 func (v *View) MayCut(id block.VolumeID) error {
 	if vol, ok := v.volumes.Get(id); ok {
-		return v.mayCut(vol)
+		return v.mayCut(vol, v.Level())
 	}
 	return nil
 }

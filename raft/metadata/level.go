@@ -36,7 +36,8 @@ const (
 	LevelMoves = 7
 	// LevelCuts: volumes are made of others, snapshots among them.
 	LevelCuts = 8
-	// LevelFileSizes: disks record the largest file that their file system can hold.
+	// LevelFileSizes: disks record the largest file that their file system can hold. A failed disk
+	// prevents a snapshot only if it holds the last in-sync replica of an extent group.
 	LevelFileSizes = 9
 )
 

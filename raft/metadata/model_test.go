@@ -153,7 +153,7 @@ func (m *model) apply(c *metapb.Command) error {
 		}
 		return m.putDisks(k.PutDisks.Node, k.PutDisks.Disks, nil)
 	case *metapb.Command_CreateVolume:
-		return m.create(k.CreateVolume)
+		return m.create(k.CreateVolume, c.Level)
 	case *metapb.Command_ResizeVolume:
 		return m.resize(k.ResizeVolume)
 	case *metapb.Command_DeleteVolume:
@@ -278,7 +278,7 @@ func (m *model) putDisks(node string, disks []*metapb.Disk, moved []string) erro
 	return nil
 }
 
-func (m *model) create(c *metapb.CreateVolume) error {
+func (m *model) create(c *metapb.CreateVolume, level uint32) error {
 	oneRack := c.Policy.Access == metapb.Policy_SAME_RACK
 	for _, v := range m.volumes {
 		if v.name == c.Name {
@@ -293,7 +293,7 @@ func (m *model) create(c *metapb.CreateVolume) error {
 	}
 	size, source := c.Size, m.volumes[c.Source]
 	if c.Source != "" {
-		if err := m.mayCut(source, c); err != nil {
+		if err := m.mayCut(source, c, level); err != nil {
 			return err
 		}
 		size = cmp.Or(size, source.wanted)
@@ -330,7 +330,7 @@ func (m *model) create(c *metapb.CreateVolume) error {
 	return nil
 }
 
-func (m *model) mayCut(source *modelVolume, c *metapb.CreateVolume) error {
+func (m *model) mayCut(source *modelVolume, c *metapb.CreateVolume, level uint32) error {
 	switch {
 	case source == nil:
 		return block.ErrNotFound
@@ -340,8 +340,13 @@ func (m *model) mayCut(source *modelVolume, c *metapb.CreateVolume) error {
 		(c.Policy.Access == metapb.Policy_SAME_RACK) != source.oneRack, c.Rack != source.rack:
 		return block.ErrInvalid
 	}
-	for d := range source.members {
-		if source.uses(d) && !m.disks[d].reflink {
+	works := func(d string) bool { return source.members[d].in && m.disks[d].state != metapb.Disk_FAILED }
+	skipFailed := level >= 9
+	for _, disks := range source.runs {
+		skipFailed = skipFailed && slices.ContainsFunc(strings.Fields(disks), works)
+	}
+	for d, member := range source.members {
+		if member.in && source.uses(d) && !m.disks[d].reflink && (works(d) || !skipFailed) {
 			return block.ErrPrecondition
 		}
 	}

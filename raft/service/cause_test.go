@@ -98,3 +98,18 @@ func TestStatusNamesObstacleToRecovery(t *testing.T) {
 	w.beat(d...)
 	says(t, w.status(), "disk "+d[1].Id, "no reachable in-sync replica to copy from")
 }
+
+// No primary has marked the failed replica of a closed volume out. The snapshot must be recorded,
+// because that opens the volume.
+func TestSnapshotBesideAFailedDisk(t *testing.T) {
+	w, d := cellOf(t, 3)
+	w.serve(w.createCopies("v", 3).Id, "n1", d...).commit(d...)
+	d[2].State, d[2].Reflink = metapb.Disk_FAILED, false
+	w.beat(d...)
+	ctx, cancel := contextFor(t, 2*time.Second)
+	defer cancel()
+	_, err := w.CutVolume(ctx, snapshotOf("v", "s")) // it times out, since there is no real primary
+	if _, missing := w.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: "s"}}); missing != nil {
+		t.Errorf("the snapshot was not recorded: %v", err)
+	}
+}
