@@ -104,3 +104,25 @@ func TestWakeup(t *testing.T) {
 		})
 	}
 }
+
+// A volume whose first request has to wait for space does not keep other volumes waiting.
+func TestParkedRequestFreesItsSlot(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t, nil)
+		client := r.open("")
+		synctest.Wait()
+		r.meta.fail = func(call string) error {
+			if call == "place" {
+				return block.ErrNoSpace
+			}
+			return nil
+		}
+		v := r.m.opened(r.meta.m.Volume.ID)
+		v.event(func(c *Core) { c.info.WaitWhenFull = true })
+		client.send(&block.Request{Op: block.OpWrite, Length: 4096, Data: block4k(1)})
+		synctest.Wait()
+		if waiting, slots := r.m.Status()[0].Births, len(r.m.waking.slots); waiting != 1 || slots != 0 {
+			t.Errorf("%d requests wait and hold %d slots, want 1 and 0", waiting, slots)
+		}
+	})
+}

@@ -39,7 +39,7 @@ func (c *Core) CloseIfIdle() {
 // the volume open even without a connection: only this core knows which of its sessions are stale.
 func (c *Core) unused() bool {
 	return c.over == nil && c.handover == notBegun && c.serving && len(c.attachments) == 0 &&
-		c.cmd == nil && c.wantedSize == c.info.Size && c.equal() &&
+		c.cmd == nil && max(c.wantedSize, c.info.WantedSize) == c.info.Size && c.equal() &&
 		c.births.phase == birthIdle && c.moving.phase == moveIdle && !c.moving.due &&
 		c.cutting.phase == cutIdle && len(c.cutting.wanted) == 0 &&
 		!slices.ContainsFunc(c.copies, needsPrimary)

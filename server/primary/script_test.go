@@ -276,6 +276,9 @@ func (s *script) verb(verb string, args []string) {
 	case "equal": // whether the marks of what copies may differ in may go with the last sync
 		s.printf("%v", s.core.equal())
 		return
+	case "unused": // whether the volume may be closed
+		s.printf("%v", s.core.unused())
+		return
 	case "look": // [at=0]: where BLOCK_STATUS of 4 KiB is asked
 		s.core.Now(s.now)
 		at := number(args, "at", 0)

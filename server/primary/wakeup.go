@@ -1,6 +1,9 @@
 package primary
 
-import "time"
+import (
+	"slices"
+	"time"
+)
 
 // A volume that was quiet needs admission for its first request. Otherwise a request to each of a
 // thousand volumes makes several thousand goroutines runnable at once, and Raft's heartbeats wait
@@ -55,7 +58,7 @@ func (v *volume) admitted(held bool) {
 	v.wakeup, c.idle.since = wakeup{held, c.requests, c.ticks}, c.now
 }
 
-// endWakeup frees the slot at the first answer, or after 2 s: a request may be parked for good.
+// endWakeup frees the slot at the first answer, when the request is parked, or after 2 s.
 // mu is held.
 func (v *volume) endWakeup() {
 	c, w := v.core, &v.wakeup
@@ -64,9 +67,16 @@ func (v *volume) endWakeup() {
 		return
 	case c.requests != w.requests:
 		v.m.waking.progress()
-	case c.over == nil && c.ticks-w.ticks < lateTicks:
+	case c.over == nil && c.ticks-w.ticks < lateTicks && !c.stuck():
 		return
 	}
 	w.held = false
 	<-v.m.waking.slots
+}
+
+// stuck reports whether the volume's requests cause no work now, because they wait for space, for
+// the metadata service or for a replica that cannot be marked out.
+func (c *Core) stuck() bool {
+	return c.Running() == 0 && (c.count[opSpace] > 0 || c.births.held || c.reads.held ||
+		slices.ContainsFunc(c.copies, func(cp *Copy) bool { return cp.kept || cp.strandedFor > 0 }))
 }
