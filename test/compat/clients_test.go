@@ -13,6 +13,8 @@ func TestClients(t *testing.T) {
 	t.Parallel()
 	eachRelease(t, func(t *testing.T, released *build) {
 		words := parameterWords(t, released)
+		released.probe.get(t) // build both before the cluster runs
+		current.probe.get(t)
 		c := newCluster(t, released, "--default-replicas", "1") // so that access=rack is possible
 		parameters := c.startController(t, released).discoverParameters(t, words)
 		cli, csi, metrics := c.observeCLI(t, released), c.observeCSI(t, released, parameters), c.observeMetrics(t)

@@ -105,26 +105,44 @@ func TestRollingUpgrade(t *testing.T) {
 		p.checkMixed(t, n1, n3)
 		progress()
 
+		p.upgradePrimary(t, n1, n3)
+		// Restarting the last released server also ensures that an upgraded one leads Raft.
 		p.resyncReleasedReplica(t, n2, n3)
-		for _, s := range []*cluster.Server{n1, n2} {
-			// The stopping server is a primary, also for a plain client of an upgraded server.
-			p.flush.move(t, s)
-			p.relayed.move(t, s)
-			plain := p.relayed.startLoad(t, p.relayed.dial(t, n3), p.random)
-			plain.progress(t)
-			p.upgrade(t, s)
-			plain.stop(t)
-			progress()
-			if s == n1 {
-				p.checkMixed(t, n2, n1)
-			}
-		}
+		p.restartFollower(t, n1, n3)
+		p.checkMixed(t, n2, n1)
+		progress()
+
+		p.upgradePrimary(t, n2, n3)
 		p.waitCurrentLevel(t)
 		for _, l := range loads {
 			l.stop(t)
 		}
 		p.checkUpgraded(t)
 	})
+}
+
+// upgradePrimary upgrades a server while it is a primary, also for a plain client of relay.
+func (p *populated) upgradePrimary(t *testing.T, s, relay *cluster.Server) {
+	p.flush.move(t, s)
+	p.relayed.move(t, s)
+	plain := p.relayed.startLoad(t, p.relayed.dial(t, relay), p.random)
+	plain.progress(t)
+	p.waitReady(t)
+	p.upgrade(t, s)
+	plain.stop(t)
+}
+
+// restartFollower restarts the one of two upgraded servers that does not lead Raft. It then
+// registers with an upgraded leader, which must log nothing that a released voter cannot apply.
+func (p *populated) restartFollower(t *testing.T, a, b *cluster.Server) {
+	p.waitReady(t)
+	status, err := p.api.GetStatus(bounded(t), &metapb.GetStatusRequest{})
+	check(t, err)
+	t.Log("the Raft leader is", status.GetLeader())
+	if status.GetLeader() == a.Node {
+		a = b
+	}
+	p.upgrade(t, a)
 }
 
 // checkMixed relays both kinds of client from a released server to an upgraded primary and the

@@ -28,7 +28,7 @@ func FuzzParseCommits(f *testing.F) {
 			t.Fatalf("got %q, %v", commits, err)
 		}
 		for _, c := range commits {
-			if len(c) != len(hash) || strings.Trim(c, hash) != "" {
+			if len(c) != len(hash) || strings.Trim(c, "0123456789abcdef") != "" {
 				t.Errorf("%q is accepted", c)
 			}
 		}
