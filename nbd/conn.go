@@ -76,7 +76,7 @@ type conn struct {
 	inflight  int          // requests not recycled
 	dev       block.Device // nil: none is open
 	busy      int          // calls of dev under way, and requests that it has in hand
-	moving    bool         // dev serves no more: see move.go
+	moving    bool         // dev serves no more: see handover.go
 	again     bool         // so does the one that came after it
 	waiting   []*request   // for the next one
 	failover  failover     // see failover.go

@@ -10,7 +10,7 @@ import (
 )
 
 // A plain client's connection outlives the failure of its primary: see DESIGN.md, Failover. The
-// mover (move.go) reopens the volume and resends; this file decides when that is safe.
+// mover (handover.go) reopens the volume and resends; this file decides when that is safe.
 
 var errCannotResume = fmt.Errorf("%w: the primary failed, and the new one runs an older version that cannot take resent requests safely",
 	block.ErrUnsupported)

@@ -1,0 +1,221 @@
+package kernel_test
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/nbd/kernel"
+	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/fault"
+)
+
+// points are the steps at which a process can be killed: attach, move, detach.
+var points = map[string][]string{
+	"attach": {"kernel.dial", "kernel.connect", "kernel.connected"},
+	"move":   {"kernel.dial", "kernel.move", "kernel.moved"},
+	"detach": {"kernel.disconnect", "kernel.disconnected"},
+}
+
+// killAt runs a step of a manager until it is at a point, and leaves it there for
+// good, with the state as it is then. What it has open stays open, which the
+// machine's next process does not mind.
+func (r *rig) killAt(point string, step func(m *kernel.Manager)) {
+	r.t.Helper()
+	if err := r.faults.Arm(fault.Rule{Point: point, Hold: true, Count: 1}); err != nil {
+		r.t.Fatal(err)
+	}
+	m := r.manager()
+	go step(m)
+	eventually(r.t, "being at "+point, 10*time.Second, func() bool { return r.faults.Hits(point) > 0 })
+	time.Sleep(10 * time.Millisecond)
+	r.fork()
+	r.f.Orphan()
+}
+
+// B040, H76: killed at each step of an attach; a new process finds what is there. One device, or none.
+func TestB040KilledWhileAttaching(t *testing.T) {
+	for _, point := range points["attach"] {
+		for _, retry := range []bool{true, false} {
+			t.Run(point, func(t *testing.T) {
+				bubble(t, func(t *testing.T, r *rig) {
+					v := r.volume()
+					r.killAt(point, func(m *kernel.Manager) { _, _ = m.Attach(context.Background(), v.Volume, false) })
+					m, stop := r.run()
+					defer stop()
+					if retry {
+						d := r.attach(m, v)
+						if point == "kernel.connected" && r.one.Sessions() != 4 {
+							t.Errorf("%d connections: it was not taken as it was", r.one.Sessions())
+						}
+						if nodes, _ := r.f.Places(); len(nodes) != 1 || <-r.f.Start(d.Index) != nil {
+							t.Errorf("devices: %+v", nodes)
+						}
+					}
+					time.Sleep(10 * time.Second)
+					r.detach(m, v)
+					r.noResidue()
+				})
+			})
+		}
+	}
+}
+
+// H76: killed at each step of a move, under load.
+func TestH76KilledWhileMoving(t *testing.T) {
+	for _, point := range points["move"] {
+		t.Run(point, func(t *testing.T) {
+			bubble(t, func(t *testing.T, r *rig) {
+				m := r.manager()
+				v := r.volume()
+				d := r.attach(m, v)
+				_ = m.Close()
+				l := r.load(d.Index)
+				r.one.Kill()
+				r.one.Serve()
+				ctx, cancel := context.WithCancel(context.Background())
+				defer cancel()
+				r.killAt(point, func(m *kernel.Manager) { _ = m.Run(ctx) })
+				m, stop := r.run()
+				defer stop()
+				time.Sleep(5 * time.Second)
+				l.end(t, timer+slack)
+				if health(m, v) != "connected" || r.f.Established() != 4 {
+					t.Errorf("%s, %d connections", health(m, v), r.f.Established())
+				}
+				r.detach(m, v)
+				r.noResidue()
+			})
+		})
+	}
+}
+
+// H76: killed at each step of a detach; the next process finishes it, or takes the device up again.
+func TestH76KilledWhileDetaching(t *testing.T) {
+	for _, point := range points["detach"] {
+		for _, again := range []string{"detach", "attach", "nothing"} {
+			t.Run(point+", then "+again, func(t *testing.T) {
+				bubble(t, func(t *testing.T, r *rig) {
+					m := r.manager()
+					v := r.volume()
+					r.attach(m, v)
+					_ = m.Close()
+					r.killAt(point, func(m *kernel.Manager) { _ = m.Detach(context.Background(), v.Volume) })
+					m, stop := r.run()
+					defer stop()
+					switch again {
+					case "attach":
+						d := r.attach(m, v)
+						if err := <-r.f.Start(d.Index); err != nil {
+							t.Error(err)
+						}
+						time.Sleep(time.Minute)
+						r.detach(m, v)
+					case "detach":
+						r.detach(m, v)
+					default:
+						time.Sleep(10 * time.Second)
+					}
+					r.noResidue()
+				})
+			})
+		}
+	}
+}
+
+// H76: a detach got as far as its record and no farther, and the device is used again, or whether it is cannot be found
+// out: it is kept, and goes to a new server as any other.
+func TestH76UsedAgainAfterDetachWasCutOff(t *testing.T) {
+	for name, use := range map[string]func(r *rig, d kernel.Device) (leave func()){
+		"mounted":           func(r *rig, d kernel.Device) func() { return r.f.Mount(d.Index, "/mnt") },
+		"mounted elsewhere": func(r *rig, d kernel.Device) func() { return r.f.Mount(d.Index, "") },
+		"open":              func(r *rig, d kernel.Device) func() { return r.f.Open(d.Index, "process 42 (dd)") },
+		"not to be told": func(r *rig, _ kernel.Device) func() {
+			r.f.OpenHangs = true
+			return func() { r.f.OpenHangs = false }
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble(t, func(t *testing.T, r *rig) {
+				m := r.manager()
+				v := r.volume()
+				d := r.attach(m, v)
+				_ = m.Close()
+				r.killAt("kernel.disconnect", func(m *kernel.Manager) { _ = m.Detach(context.Background(), v.Volume) })
+				leave := use(r, d)
+				m, stop := r.run()
+				defer stop()
+				r.keeps(m, v, d)
+				leave()
+				r.detach(m, v)
+				r.noResidue()
+			})
+		})
+	}
+}
+
+// keeps checks that a device goes to a new server.
+func (r *rig) keeps(m *kernel.Manager, v *kerneltest.Volume, d kernel.Device) {
+	r.t.Helper()
+	time.Sleep(5 * time.Second)
+	r.one.Kill()
+	time.Sleep(time.Second)
+	r.one.Serve()
+	select {
+	case err := <-r.f.Start(d.Index):
+		if err != nil {
+			r.t.Errorf("a request: %v", err)
+		}
+	case <-time.After(10 * time.Second):
+		r.t.Fatalf("a request waits, ten seconds after the server's return; the device is %s", health(m, v))
+	}
+	eventually(r.t, "connected", time.Second, func() bool { return health(m, v) == "connected" })
+}
+
+// H76: the driver is not asked, or refuses: the device is what it was.
+func TestH76DetachFailsBeforeDisconnect(t *testing.T) {
+	for name, fail := range map[string]func(r *rig, m *kernel.Manager, v *kerneltest.Volume) error{
+		"an error": func(r *rig, m *kernel.Manager, v *kerneltest.Volume) error {
+			if err := r.faults.Arm(fault.Rule{Point: "kernel.disconnect", Error: "unavailable", Count: 1}); err != nil {
+				return err
+			}
+			return m.Detach(context.Background(), v.Volume)
+		},
+		"the driver is busy": func(r *rig, m *kernel.Manager, v *kerneltest.Volume) error {
+			other := r.volume()
+			release := r.f.Stick("connect")
+			ended := make(chan struct{})
+			go func() {
+				defer close(ended)
+				_, _ = m.Attach(context.Background(), other.Volume, false)
+				_ = m.Detach(context.Background(), other.Volume)
+			}()
+			time.Sleep(time.Second)
+			ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+			defer cancel()
+			err := m.Detach(ctx, v.Volume)
+			release()
+			<-ended
+			return err
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble(t, func(t *testing.T, r *rig) {
+				m, stop := r.run()
+				defer stop()
+				v := r.volume()
+				d := r.attach(m, v)
+				if err := fail(r, m, v); !errors.Is(err, block.ErrUnavailable) {
+					t.Errorf("Detach: %v", err)
+				}
+				unmount := r.f.Mount(d.Index, "/mnt")
+				r.keeps(m, v, d)
+				unmount()
+				r.detach(m, v)
+				r.noResidue()
+			})
+		})
+	}
+}
