@@ -58,7 +58,10 @@ func TestDegradedVolumeClosesAfterItsResync(t *testing.T) {
 	s.on(2).host.server.kill()
 	s.do(n1, write(X, blockSize))
 	s.release(n1)
-	s.run(2 * time.Minute)
+	generation := s.view().Grant(s.id).Generation
+	if s.run(2 * time.Minute); s.isClosed() || s.view().Grant(s.id).Generation != generation {
+		t.Fatal("it was closed with a replica out")
+	}
 	s.on(2).host.server.start()
 	s.joins(s.on(2))
 	s.closes()
