@@ -59,6 +59,36 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 	return out, nil
 }
 
+// ProposeRequest converts a primary's fenced command to its API request.
+func ProposeRequest(f primary.Fence, c primary.Command) *metapb.ProposeRequest {
+	req := &metapb.ProposeRequest{Fence: &metapb.Fence{
+		VolumeId: f.Volume.String(), Generation: uint64(f.Generation), Version: uint64(f.Version),
+	}}
+	switch c := c.(type) {
+	case primary.Takeover:
+		req.Command = &metapb.ProposeRequest_Takeover{Takeover: &metapb.Takeover{Members: MembersTo(c.Members), RaiseCacheEpoch: c.RaiseCacheEpoch}}
+	case primary.CommitRuns:
+		req.Command = &metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: RunsTo(c.Runs), Members: MembersTo(c.Members)}}
+	case primary.ConfirmSize:
+		req.Command = &metapb.ProposeRequest_ConfirmSize{ConfirmSize: &metapb.ConfirmSize{Size: c.Size}}
+	case primary.ConfirmDetach:
+		req.Command = &metapb.ProposeRequest_ConfirmDetach{ConfirmDetach: &metapb.ConfirmDetach{AttachmentId: c.Attachment.String()}}
+	case primary.Leave:
+		req.Command = &metapb.ProposeRequest_Leave{Leave: &metapb.Leave{DiskId: c.Disk.String(), Restarted: c.Restarted}}
+	case primary.Join:
+		req.Command = &metapb.ProposeRequest_Join{Join: &metapb.Join{Member: MemberTo(c.Member)}}
+	case primary.MoveRun:
+		req.Command = &metapb.ProposeRequest_MoveRun{MoveRun: MoveRunTo(c)}
+	case primary.TakeCut:
+		req.Command = &metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: c.Volume.String(), Generation: uint64(c.Generation), Age: int64(c.Age)}}
+	case primary.FinishCut:
+		req.Command = &metapb.ProposeRequest_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: c.Volume.String()}}
+	default:
+		panic(fmt.Sprintf("a primary's command of type %T has no form in the metadata API", c))
+	}
+	return req
+}
+
 // Runs are placements in a primary's words.
 func Runs(runs []*metapb.Run) ([]primary.Run, error) {
 	out := make([]primary.Run, 0, len(runs))

@@ -154,9 +154,12 @@ func (s *Service) Propose(ctx context.Context, in *metapb.ProposeRequest) (*meta
 	if err != nil {
 		return nil, err
 	}
-	f, err := s.fenced(v, in)
+	f, err := in.FencedCommand()
 	if err != nil {
 		return nil, err
+	}
+	if leave := f.GetLeave(); leave != nil {
+		leave.Least = s.least(v, f.GetFence().GetVolumeId(), leave)
 	}
 	r, index, err := s.commit(ctx, &metapb.Command{Kind: &metapb.Command_Fenced{Fenced: f}})
 	if err != nil {
@@ -167,36 +170,6 @@ func (s *Service) Propose(ctx context.Context, in *metapb.ProposeRequest) (*meta
 		return nil, err
 	}
 	return &metapb.ProposeResponse{Index: index, Version: vol.GetVersion()}, nil
-}
-
-// fenced is a primary's command as the log has it.
-func (s *Service) fenced(v *metadata.View, in *metapb.ProposeRequest) (*metapb.FencedCommand, error) {
-	f := &metapb.FencedCommand{Fence: in.GetFence()}
-	switch k := in.GetCommand().(type) {
-	case *metapb.ProposeRequest_Takeover:
-		f.Kind = &metapb.FencedCommand_Takeover{Takeover: k.Takeover}
-	case *metapb.ProposeRequest_CommitRuns:
-		f.Kind = &metapb.FencedCommand_CommitRuns{CommitRuns: k.CommitRuns}
-	case *metapb.ProposeRequest_ConfirmSize:
-		f.Kind = &metapb.FencedCommand_ConfirmSize{ConfirmSize: k.ConfirmSize}
-	case *metapb.ProposeRequest_ConfirmDetach:
-		f.Kind = &metapb.FencedCommand_ConfirmDetach{ConfirmDetach: k.ConfirmDetach}
-	case *metapb.ProposeRequest_Leave:
-		f.Kind = &metapb.FencedCommand_Leave{Leave: &metapb.Leave{
-			DiskId: k.Leave.GetDiskId(), Restarted: k.Leave.GetRestarted(), Least: s.least(v, in.GetFence().GetVolumeId(), k.Leave),
-		}}
-	case *metapb.ProposeRequest_Join:
-		f.Kind = &metapb.FencedCommand_Join{Join: k.Join}
-	case *metapb.ProposeRequest_MoveRun:
-		f.Kind = &metapb.FencedCommand_MoveRun{MoveRun: k.MoveRun}
-	case *metapb.ProposeRequest_TakeCut:
-		f.Kind = &metapb.FencedCommand_TakeCut{TakeCut: k.TakeCut}
-	case *metapb.ProposeRequest_FinishCut:
-		f.Kind = &metapb.FencedCommand_FinishCut{FinishCut: k.FinishCut}
-	default:
-		return nil, fmt.Errorf("%w: no command, or one that this server does not know", block.ErrInvalid)
-	}
-	return f, nil
 }
 
 // least is how many members must stay in when one leaves. A primary that is cut

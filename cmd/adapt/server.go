@@ -1,0 +1,134 @@
+package adapt
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/replica"
+)
+
+// Metadata is primary.Metadata and replica.Registry over the metadata API,
+// on behalf of one server process.
+type Metadata struct {
+	API     metapb.MetadataClient
+	Node    string
+	Process block.UUID
+}
+
+// Grant implements primary.Metadata.
+func (m Metadata) Grant(ctx context.Context, id block.VolumeID) (primary.Map, error) {
+	r, err := m.API.Grant(ctx, &metapb.GrantRequest{VolumeId: id.String(), Node: m.Node, Process: m.Process.String()})
+	if err != nil {
+		return primary.Map{}, err
+	}
+	return Map(r)
+}
+
+// ReadMap implements primary.Metadata.
+func (m Metadata) ReadMap(ctx context.Context, id block.VolumeID) (primary.Map, error) {
+	r, err := m.API.ReadMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String()})
+	if err != nil {
+		return primary.Map{}, err
+	}
+	return Map(r)
+}
+
+// PlaceRuns implements primary.Metadata.
+func (m Metadata) PlaceRuns(ctx context.Context, id block.VolumeID, g block.Generation, runs []block.RunIndex) ([]primary.Run, error) {
+	req := &metapb.PlaceRunsRequest{VolumeId: id.String(), Generation: uint64(g)}
+	for _, r := range runs {
+		req.Runs = append(req.Runs, uint32(r))
+	}
+	r, err := m.API.PlaceRuns(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	return Runs(r.Runs)
+}
+
+// ReplaceDisk implements primary.Metadata.
+func (m Metadata) ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Generation, run block.RunIndex) (primary.Run, error) {
+	r, err := m.API.ReplaceDisk(ctx, &metapb.ReplaceDiskRequest{VolumeId: id.String(), Generation: uint64(g), Run: uint32(run)})
+	if err != nil {
+		return primary.Run{}, err
+	}
+	runs, err := Runs([]*metapb.Run{r})
+	if err != nil {
+		return primary.Run{}, err
+	}
+	return runs[0], nil
+}
+
+// Propose implements primary.Metadata.
+func (m Metadata) Propose(ctx context.Context, f primary.Fence, c primary.Command) (block.Version, error) {
+	r, err := m.API.Propose(ctx, ProposeRequest(f, c))
+	if err != nil {
+		return 0, err
+	}
+	return block.Version(r.Version), nil
+}
+
+// ReportEvent implements primary.Metadata.
+func (m Metadata) ReportEvent(ctx context.Context, e primary.Event) error {
+	ev := &metapb.Event{Type: e.Type, VolumeId: e.Volume.String(), Node: m.Node, Message: TruncateText(e.Message)}
+	if !e.Disk.IsZero() {
+		ev.DiskId = e.Disk.String()
+	}
+	_, err := m.API.ReportEvent(ctx, &metapb.ReportEventRequest{Event: ev})
+	return err
+}
+
+// Standing implements replica.Registry.
+func (m Metadata) Standing(ctx context.Context, id block.VolumeID, disk block.DiskID) (g block.Generation, member bool, err error) {
+	mp, err := m.ReadMap(ctx, id)
+	return mp.Generation, slices.ContainsFunc(mp.Members, func(mb primary.Membership) bool { return mb.Disk == disk }), err
+}
+
+// Fate implements replica.Registry.
+func (m Metadata) Fate(ctx context.Context, cluster block.ClusterID, id block.VolumeID) (replica.Fate, error) {
+	r, err := m.API.LookupVolume(ctx, &metapb.LookupVolumeRequest{VolumeId: id.String()})
+	if err != nil {
+		return replica.Unknown, err
+	}
+	if r.ClusterId != cluster.String() {
+		return replica.Unknown, fmt.Errorf("%w: the metadata service is cluster %s, the disks belong to %s",
+			block.ErrPrecondition, r.ClusterId, cluster)
+	}
+	switch r.State {
+	case metapb.LookupVolumeResponse_LIVE:
+		return replica.Live, nil
+	case metapb.LookupVolumeResponse_TOMBSTONE:
+		return replica.Tombstone, nil
+	}
+	return replica.Unknown, nil
+}
+
+// LocalRegistry spares the leader a call for each live image in each pass of a disk's collector. A
+// stale Live only delays a deletion: the collector runs again when this server applies it.
+type LocalRegistry struct {
+	replica.Registry
+	View func() *metadata.View
+}
+
+// Fate implements replica.Registry.
+func (r LocalRegistry) Fate(ctx context.Context, cluster block.ClusterID, id block.VolumeID) (replica.Fate, error) {
+	if v := r.View(); v.Volume(id) != nil && v.Cluster().GetClusterId() == cluster.String() {
+		return replica.Live, nil
+	}
+	return r.Registry.Fate(ctx, cluster, id)
+}
+
+// maxText bounds free text that a server reports, in bytes.
+const maxText = 1024
+
+// TruncateText shortens free text to a length that the metadata service accepts, and drops invalid
+// UTF-8.
+func TruncateText(s string) string {
+	return strings.ToValidUTF8(s[:min(len(s), maxText)], "")
+}
