@@ -1,0 +1,259 @@
+package metapb
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// policyTable has one row for each field of Policy. The CLI, the CSI controller, the metadata
+// service and the state machine all read it.
+//
+// Stored Raft logs must replay identically, so a released row keeps its Values and its Change. A
+// new row is optional and has no default, because existing volumes lack the field, and setting the
+// field must require a feature level (raft/metadata/level.go).
+var policyTable = []PolicyParameter{
+	{
+		Name: "replicas", Flag: "replicas", Key: "replicas",
+		Values:      []string{"1", "2", "3"},
+		Change:      ChangeNever,
+		help:        "number of replicas, each on a different node; 0 uses the cluster's default",
+		defaultFunc: func(_ *Policy, c *InitCluster) string { return formatNumber(c.GetDefaultReplicas()) },
+		field:       numberField(func(p *Policy) *uint32 { return &p.Replicas }),
+	},
+	{
+		Name: "spread", Flag: "spread", Key: "spread",
+		Values:       []string{"rack", "node"},
+		Change:       ChangeNever,
+		help:         "failure domain to spread the replicas across",
+		defaultValue: "rack",
+		field:        enumField(func(p *Policy) *Policy_Spread { return &p.Spread }),
+	},
+	{
+		Name: "access", Flag: "access", Key: "access",
+		Values:       []string{"cluster", "rack"},
+		Change:       ChangeNever,
+		help:         "where the volume can be used: in the whole cluster, or in one rack",
+		defaultValue: "cluster",
+		field:        enumField(func(p *Policy) *Policy_Access { return &p.Access }),
+	},
+	{
+		Name: "durability", Flag: "durability", Key: "durability",
+		Values: []string{"flush", "write-through"},
+		Change: ChangeInClone,
+		help: "when a write is durable: after a flush, or when it is acknowledged\n" +
+			"(default write-through for one replica, otherwise flush)",
+		defaultFunc: defaultDurability,
+		field:       enumField(func(p *Policy) *Policy_Durability { return &p.Durability }),
+	},
+	{
+		Name: "on-full", Flag: "on-full", Key: "on-full",
+		Values:       []string{"wait", "error"},
+		Change:       ChangeInClone,
+		help:         "whether a write waits or fails when the disks are full",
+		defaultValue: "wait",
+		field:        enumField(func(p *Policy) *Policy_OnFull { return &p.OnFull }),
+	},
+	{
+		Name: "block size", Flag: "block-size", Key: "blockSize",
+		Values:       []string{"4096", "512"},
+		Change:       ChangeNever,
+		help:         "block size reported to clients, in bytes",
+		defaultValue: "4096",
+		field:        numberField(func(p *Policy) *uint32 { return &p.BlockSize }),
+	},
+	{
+		Name: "file system", Key: "csi.storage.k8s.io/fstype",
+		Values:   []string{"ext4", "xfs"},
+		Change:   ChangeInClone, // CSI is stricter: it refuses a clone if both name one and they differ
+		help:     "file system that the CSI node plugin formats the volume with",
+		optional: true,
+		field:    stringField(func(p *Policy) *string { return &p.FsType }),
+	},
+}
+
+func defaultDurability(p *Policy, _ *InitCluster) string {
+	if p.GetReplicas() == 1 { // no other replica holds the unflushed writes that a crash loses
+		return "write-through"
+	}
+	return "flush"
+}
+
+// PolicyParameter describes one field of Policy. Its methods take and return values as users spell
+// them; the empty string means unset.
+type PolicyParameter struct {
+	Name   string   // in messages
+	Flag   string   // of `gabion volume create`; empty if there is none
+	Key    string   // in a StorageClass
+	Values []string // the accepted values; for an enum, in the order of its numbers from 1
+	Change PolicyChange
+
+	help         string
+	defaultValue string
+	defaultFunc  func(*Policy, *InitCluster) string // sees the defaults of earlier rows
+	optional     bool                               // a stored volume may leave it unset
+	field        policyField
+}
+
+// PolicyChange says when a parameter can take another value. No parameter can change on an existing
+// volume.
+type PolicyChange int
+
+const (
+	// ChangeNever means that a clone keeps its source's value, because they share blocks on disk.
+	ChangeNever PolicyChange = iota
+	// ChangeInClone means that a clone may be created with another value than its source.
+	ChangeInClone
+)
+
+// PolicyParameters returns the rows of the policy table. Callers must not modify their Values.
+func PolicyParameters() []PolicyParameter { return slices.Clone(policyTable) }
+
+// Usage returns the parameter's help text, including its default.
+func (r PolicyParameter) Usage() string {
+	if r.defaultValue == "" {
+		return r.help
+	}
+	return fmt.Sprintf("%s (default %s)", r.help, r.defaultValue)
+}
+
+// Accepts reports whether value is valid for the parameter.
+func (r PolicyParameter) Accepts(value string) bool { return slices.Contains(r.Values, value) }
+
+// Choices lists the accepted values for a message, such as "1, 2 or 3".
+func (r PolicyParameter) Choices() string {
+	last := len(r.Values) - 1
+	if last == 0 {
+		return r.Values[0]
+	}
+	return strings.Join(r.Values[:last], ", ") + " or " + r.Values[last]
+}
+
+// Get returns the parameter's value in p. It is empty for an enum value from a newer release.
+func (r PolicyParameter) Get(p *Policy) string {
+	if !r.isSet(p) {
+		return ""
+	}
+	return r.field.get(p, r.Values)
+}
+
+// Set stores a value in p without validating it; check user input with Accepts first. A value that
+// the field cannot represent unsets the field.
+func (r PolicyParameter) Set(p *Policy, value string) { r.field.set(p, r.Values, value) }
+
+func (r PolicyParameter) isSet(p *Policy) bool { return p != nil && r.field.isSet(p) }
+
+// Text is Get for the parameter with the given flag. It panics if there is no such parameter.
+func (x *Policy) Text(flag string) string { return parameterOf(flag).Get(x) }
+
+// SetText is Set for the parameter with the given flag. It panics if there is no such parameter.
+func (x *Policy) SetText(flag, value string) { parameterOf(flag).Set(x, value) }
+
+func parameterOf(flag string) PolicyParameter {
+	for _, r := range policyTable {
+		if r.Flag == flag {
+			return r
+		}
+	}
+	panic(fmt.Sprintf("no policy parameter has the flag %q", flag))
+}
+
+// WithDefaults returns a copy of the policy, which may be nil, with defaults in its unset fields.
+func (x *Policy) WithDefaults(cluster *InitCluster) *Policy {
+	p := proto.CloneOf(cmp.Or(x, &Policy{}))
+	for _, r := range policyTable {
+		switch {
+		case r.isSet(p):
+		case r.defaultFunc != nil:
+			r.Set(p, r.defaultFunc(p, cluster))
+		default:
+			r.Set(p, r.defaultValue)
+		}
+	}
+	return p
+}
+
+// Validate returns ErrInvalid if a required parameter is unset or a value is not accepted. An enum
+// value from a newer release passes: the state machine's feature-level check refuses it.
+func (x *Policy) Validate() error {
+	for _, r := range policyTable {
+		if !r.optional && !r.isSet(x) {
+			return fmt.Errorf("%w: the policy's %s must be %s", block.ErrInvalid, r.Name, r.Choices())
+		}
+		if value := r.Get(x); value != "" && !r.Accepts(value) {
+			return fmt.Errorf("%w: the policy's %s must be %s, not %.20q", block.ErrInvalid, r.Name, r.Choices(), value)
+		}
+	}
+	return nil
+}
+
+// PolicyDifference is a parameter whose actual value is not the requested one. Either may be unset.
+type PolicyDifference struct {
+	PolicyParameter
+	Actual, Requested string
+}
+
+// Differences compares the policy with a requested one, in the order of the table.
+func (x *Policy) Differences(requested *Policy) (list []PolicyDifference) {
+	for _, r := range policyTable {
+		if d := (PolicyDifference{r, r.Get(x), r.Get(requested)}); d.Actual != d.Requested {
+			list = append(list, d)
+		}
+	}
+	return list
+}
+
+// CloneConflicts returns the Differences that a clone of a volume with this policy cannot have.
+func (x *Policy) CloneConflicts(clone *Policy) []PolicyDifference {
+	return slices.DeleteFunc(x.Differences(clone), func(d PolicyDifference) bool { return d.Change != ChangeNever })
+}
+
+// policyField converts one field of Policy to and from text. names are its row's Values.
+type policyField struct {
+	isSet func(p *Policy) bool
+	get   func(p *Policy, names []string) string
+	set   func(p *Policy, names []string, value string)
+}
+
+func enumField[E ~int32](in func(*Policy) *E) policyField {
+	return policyField{
+		isSet: func(p *Policy) bool { return *in(p) != 0 },
+		get: func(p *Policy, names []string) string {
+			if n := int(*in(p)); n >= 1 && n <= len(names) {
+				return names[n-1]
+			}
+			return ""
+		},
+		set: func(p *Policy, names []string, value string) { *in(p) = E(slices.Index(names, value) + 1) },
+	}
+}
+
+func numberField(in func(*Policy) *uint32) policyField {
+	return policyField{
+		isSet: func(p *Policy) bool { return *in(p) != 0 },
+		get:   func(p *Policy, _ []string) string { return formatNumber(*in(p)) },
+		set: func(p *Policy, _ []string, value string) {
+			n, err := strconv.ParseUint(value, 10, 32)
+			if err != nil {
+				n = 0
+			}
+			*in(p) = uint32(n)
+		},
+	}
+}
+
+func stringField(in func(*Policy) *string) policyField {
+	return policyField{
+		isSet: func(p *Policy) bool { return *in(p) != "" },
+		get:   func(p *Policy, _ []string) string { return *in(p) },
+		set:   func(p *Policy, _ []string, value string) { *in(p) = value },
+	}
+}
+
+func formatNumber(n uint32) string { return strconv.FormatUint(uint64(n), 10) }
