@@ -36,6 +36,8 @@ type request struct {
 
 // conn is one client connection. The reader goroutine owns it but for what mu guards.
 type conn struct {
+	acceptedAt time.Duration // by Server.now
+
 	srv    *Server
 	nc     net.Conn
 	raw    syscall.RawConn // of the handshake

@@ -96,6 +96,7 @@ type Server struct {
 	conns     map[*conn]struct{}
 	halfOpen  []*conn // oldest first, at most MaxHandshakes
 	started   bool    // the heartbeat runs
+	flooded   bool    // the half-open connections do not go on: new ones push them out at once
 	closing   bool
 	stop      chan struct{} // ends the heartbeat
 
@@ -165,12 +166,14 @@ func (s *Server) leave(ln net.Listener) {
 // ones push out the oldest: a stranger that says nothing must not keep out one
 // that does.
 func (s *Server) accepted(nc net.Conn) {
+	s.awaitHandshakeSlot()
 	c, err := newConn(s, nc)
 	if err != nil {
 		_ = nc.Close()
 		s.noisy(slog.LevelWarn, "connection not served", "remote", nc.RemoteAddr().String(), "err", err)
 		return
 	}
+	c.acceptedAt = s.now()
 	var oldest *conn
 	s.mu.Lock()
 	if len(s.halfOpen) >= s.cfg.MaxHandshakes || len(s.conns) >= s.cfg.MaxConnections && len(s.halfOpen) > 0 {
