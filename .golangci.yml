@@ -29,6 +29,7 @@ linters:
     - unused
     # shape
     - depguard
+    - forbidigo
     - funlen
     - misspell
     - nolintlint
@@ -39,6 +40,14 @@ linters:
   settings:
     errorlint:
       errorf: false # the sentinel of block is what is matched; its cause may be told as text
+    forbidigo: # applies to the primary's core only; see exclusions
+      forbid:
+        - pattern: '^time\.(Now|Since|Until|Sleep|After|AfterFunc|Tick|NewTimer|NewTicker)$'
+          msg: the core gets the time from its driver
+        - pattern: '^context\.(With.*|AfterFunc)$'
+          msg: the core makes no calls and starts no timers
+        - pattern: '^(fmt\.(Print|Scan).*|print|println)$'
+          msg: the core does no I/O
     funlen:
       lines: 70
       statements: -1
@@ -154,6 +163,23 @@ linters:
             - github.com/gabion-storage/gabion/server/fault
             - github.com/gabion-storage/gabion/server/primary
           deny: *module
+        # The core is pure: no sync, os, net, randomness or clock. A "$" excludes subpackages.
+        primary-core:
+          files: ["**/server/primary/internal/core/*.go", "!$test"]
+          list-mode: strict
+          allow:
+            - cmp
+            - context # for the signatures of Member and Metadata
+            - crypto/subtle
+            - errors
+            - fmt
+            - iter
+            - math$
+            - math/bits
+            - slices
+            - strings
+            - time # for Duration; forbidigo denies the clock and timers
+            - github.com/gabion-storage/gabion/server/block
         daemon:
           files: ["**/server/daemon/**", "!$test"]
           list-mode: lax
@@ -222,9 +248,11 @@ linters:
     generated: lax
     presets: [std-error-handling] # Close, Flush, Print: durability is asked of Sync
     rules:
+      - path-except: server/primary/internal/core/
+        linters: [forbidigo]
       - path: _test\.go$
         linters: [errcheck, errorlint]
-      # Waiting for somebody's end is not asking how it ended.
+      # A bare receive only waits for completion; it need not check the result.
       - linters: [errcheck]
         source: ^\s*<-
       # Scenarios read better in one piece: twice the limits.

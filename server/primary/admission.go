@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
 // Admission control. When many volumes need the metadata service or a disk at once, they queue
@@ -63,7 +64,7 @@ func (m *Manager) sealQueue(disk block.DiskID) *workQueue {
 	defer m.mu.Unlock()
 	q := m.seals[disk]
 	if q == nil {
-		q = newWorkQueue(maxSeals, lateTicks) // longer than a seal waits for an older read lease
+		q = newWorkQueue(maxSeals, core.LateTicks) // longer than a seal waits for an older read lease
 		m.seals[disk] = q
 	}
 	return q
@@ -96,7 +97,7 @@ func (q *workQueue) run(ctx context.Context, call func() error) error {
 	switch {
 	case err == nil:
 		q.progress()
-	case time.Since(began) > tickEvery: // a quick refusal does not hold up the queue
+	case time.Since(began) > core.TickEvery: // a quick refusal does not hold up the queue
 		q.stall(q.limit)
 	}
 	return err
@@ -127,11 +128,3 @@ func (q *workQueue) progress() {
 	}
 	q.stalled = 0
 }
-
-// sealQueued says that a replica's seal entered or left the queue. Time spent there is no sign
-// of a hung disk.
-func (c *Core) sealQueued(cp *Copy, queued bool) { cp.queued, cp.sealedAt = queued, c.ticks }
-
-// mapReadAdmitted says that ReadMap is sent only now. The confirmed grant counts from here:
-// otherwise it would expire in a long queue, every time.
-func (c *Core) mapReadAdmitted() { c.reads.askedAt = c.asked() }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
 // Seals take turns on a disk that works. On a dead or hung one they time out together.
@@ -20,7 +21,7 @@ func TestSealQueue(t *testing.T) {
 	}{
 		{"slow", time.Second, turns * time.Second, nil},
 		{"frozen", time.Second, 2 * time.Second, block.ErrUnavailable},
-		{"hung", sealTimeout, sealTimeout + lateTicks*tickEvery, block.ErrUnavailable},
+		{"hung", sealTimeout, sealTimeout + core.LateTicks*core.TickEvery, block.ErrUnavailable},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -81,8 +82,8 @@ func TestCongestedDiskIsNotHung(t *testing.T) {
 // The first request of a quiet volume waits for a slot, but only a second for volumes that are stuck.
 func TestWakeup(t *testing.T) {
 	for _, c := range []struct{ freed, want time.Duration }{
-		{2 * tickEvery, 2 * tickEvery},
-		{time.Hour, wakeStallTicks * tickEvery},
+		{2 * core.TickEvery, 2 * core.TickEvery},
+		{time.Hour, wakeStallTicks * core.TickEvery},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			r := newRig(t, nil)
@@ -117,8 +118,9 @@ func TestParkedRequestFreesItsSlot(t *testing.T) {
 			}
 			return nil
 		}
-		v := r.m.opened(r.meta.m.Volume.ID)
-		v.event(func(c *Core) { c.info.WaitWhenFull = true })
+		r.meta.edit(func(m *Map) { m.Volume.WaitWhenFull = true })
+		r.m.Changed(r.meta.m.Volume.ID)
+		synctest.Wait()
 		client.send(&block.Request{Op: block.OpWrite, Length: 4096, Data: block4k(1)})
 		synctest.Wait()
 		if waiting, slots := r.m.Status()[0].Births, len(r.m.waking.slots); waiting != 1 || slots != 0 {

@@ -83,7 +83,7 @@ func (v *volume) call(a Action) {
 
 func (v *volume) readMap() {
 	m, err := queued(v.ctx, v.m.queries, func(ctx context.Context) (Map, error) {
-		v.event((*Core).mapReadAdmitted)
+		v.event((*Core).MapReadAdmitted)
 		return v.m.cfg.Metadata.ReadMap(ctx, v.id)
 	})
 	v.event(func(c *Core) { c.MapRead(m, err) })
@@ -94,9 +94,9 @@ func (v *volume) seal(a SealCopy) {
 	var sealed block.Sealed
 	err := v.hit("primary.seal")
 	if err == nil {
-		v.event(func(c *Core) { c.sealQueued(a.Copy, true) })
+		v.event(func(c *Core) { c.SealQueued(a.Copy, true) })
 		err = v.m.sealQueue(a.Copy.Disk).run(v.ctx, func() (err error) {
-			v.event(func(c *Core) { c.sealQueued(a.Copy, false) })
+			v.event(func(c *Core) { c.SealQueued(a.Copy, false) })
 			member, sealed, err = v.sealMember(a)
 			return err
 		})
@@ -106,7 +106,7 @@ func (v *volume) seal(a SealCopy) {
 			a.Copy.Tag = newLane(v, a.Copy)
 		}
 		c.Sealed(a.Copy, member, sealed, err)
-		if local, ok := member.(abandoner); ok && a.Copy.state != copySealed { // the core did not take it
+		if local, ok := member.(abandoner); ok && !a.Copy.IsSealed() { // the core did not take it
 			local.Abandon()
 		}
 	})

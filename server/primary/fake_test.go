@@ -12,6 +12,7 @@ import (
 	"syscall"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
 // memMember is a copy in memory: always ready unless slow, failing by order.
@@ -620,7 +621,7 @@ func (s *memMetadata) ReplaceDisk(_ context.Context, _ block.VolumeID, _ block.G
 func (s *memMetadata) Propose(_ context.Context, f Fence, c Command) (block.Version, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	call := fmt.Sprintf("%T", c)[len("primary."):]
+	call := fmt.Sprintf("%T", c)[len("core."):]
 	if err := s.failed(call); err != nil {
 		return 0, err
 	}
@@ -641,7 +642,7 @@ func (s *memMetadata) Propose(_ context.Context, f Fence, c Command) (block.Vers
 	case Leave:
 		i := slices.IndexFunc(s.m.Members, func(m Membership) bool { return m.Disk == c.Disk })
 		s.m.Members[i].In = false
-		s.events = append(s.events, Event{Type: memberLeft, Disk: c.Disk})
+		s.events = append(s.events, Event{Type: core.EventMemberLeft, Disk: c.Disk})
 	case Join:
 		i := slices.IndexFunc(s.m.Members, func(m Membership) bool { return m.Disk == c.Member.Disk })
 		s.m.Members[i] = c.Member

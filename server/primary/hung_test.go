@@ -10,6 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/clock"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
 // hang has one kind of call to the disk wait, or with "" each that may, until the returned function is called.
@@ -42,7 +43,7 @@ func (r *rig) left() (disks []block.DiskID) {
 	r.meta.mu.Lock()
 	defer r.meta.mu.Unlock()
 	for _, e := range r.meta.events {
-		if e.Type == memberLeft {
+		if e.Type == core.EventMemberLeft {
 			disks = append(disks, e.Disk)
 		}
 	}
@@ -54,12 +55,12 @@ func (r *rig) left() (disks []block.DiskID) {
 func TestHungComparisonHoldsUpItsRunsOnly(t *testing.T) {
 	r := newRig(t, nil)
 	run := r.disk.geometry.RunSize()
-	r.written(0, evenAhead, append(r.addFar(2, run), r.disk)...)
+	r.written(0, core.ReconcileAhead, append(r.addFar(2, run), r.disk)...)
 	r.written(1, 1, r.addFar(3, 2*run)...)
 	defer r.disk.hang("Digest")()
 	c := r.open("/1/1")
 	eventually(t, "the wait for the hung disk", func() (all bool) {
-		r.disk.set(func() { all = r.disk.waiting == 2*evenAhead })
+		r.disk.set(func() { all = r.disk.waiting == 2*core.ReconcileAhead })
 		return all
 	})
 	_, err := c.read(run, 4096)
@@ -128,7 +129,7 @@ func TestFrozenFileSystemDoesNotStopTheClock(t *testing.T) {
 	thaw, ticked := make(chan struct{}), make(chan struct{})
 	r.disk.set(func() { r.disk.full, r.disk.frozen = false, thaw })
 	go func() {
-		r.m.opened(r.meta.m.Volume.ID).tick(clock.Boot() + retryEvery)
+		r.m.opened(r.meta.m.Volume.ID).tick(clock.Boot() + core.RetryEvery)
 		close(ticked)
 	}()
 	select {
@@ -159,7 +160,7 @@ func TestHungDiskIsForAnotherServer(t *testing.T) {
 			c.must(c.write(0, block4k(1)))
 			defer r.disk.hang("")()
 			c.send(&block.Request{Op: block.OpWrite, Length: 4096, Data: block4k(2)})
-			hung(t, r, (lateTicks+1)*tickEvery)
+			hung(t, r, (core.LateTicks+1)*core.TickEvery)
 		})
 	})
 	t.Run("seal", func(t *testing.T) {
@@ -171,7 +172,7 @@ func TestHungDiskIsForAnotherServer(t *testing.T) {
 			if _, err := r.tryOpen("/1/1"); err == nil {
 				t.Error("it was opened")
 			}
-			hung(t, r, longTicks*tickEvery)
+			hung(t, r, core.LongTicks*core.TickEvery)
 		})
 	})
 }

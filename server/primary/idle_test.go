@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/clock"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
 // A client connects after the core has decided to close, and before the manager has heard of that.
@@ -31,7 +32,7 @@ func TestSessionMeetsClosingVolume(t *testing.T) {
 		over := v.core.Over()
 		v.core.Take(new(Output)) // the ticker holds the Retire action
 		v.mu.Unlock()
-		if !errors.Is(over, errIdle) {
+		if !errors.Is(over, core.ErrIdle) {
 			t.Fatalf("the core did not close: %v", over)
 		}
 		r.meta.edit(swap)

@@ -28,8 +28,8 @@ type lane struct {
 
 func newLane(v *volume, cp *Copy) *lane {
 	l := &lane{v: v, cp: cp, posted: new(postings)}
-	if cp.host != nil {
-		l.posted = cp.host.Tag.(*lane).posted
+	if host := cp.Host(); host != nil {
+		l.posted = host.Tag.(*lane).posted
 	}
 	l.work, l.sync = l.runWorker, l.runSync
 	return l

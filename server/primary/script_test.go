@@ -274,10 +274,10 @@ func (s *script) verb(verb string, args []string) {
 	case "stop":
 		s.core.Stop()
 	case "equal": // whether the marks of what copies may differ in may go with the last sync
-		s.printf("%v", s.core.equal())
+		s.printf("%v", s.core.ReplicasEqual())
 		return
 	case "unused": // whether the volume may be closed
-		s.printf("%v", s.core.unused())
+		s.printf("%v", s.core.Unused())
 		return
 	case "look": // [at=0]: where BLOCK_STATUS of 4 KiB is asked
 		s.core.Now(s.now)
@@ -518,7 +518,7 @@ func kind(a Action) string {
 	case Place:
 		return "place"
 	case Send:
-		return strings.TrimPrefix(fmt.Sprintf("%T", a.Command), "primary.")
+		return strings.TrimPrefix(fmt.Sprintf("%T", a.Command), "core.")
 	case ReadMap:
 		return "read"
 	}

@@ -2,8 +2,6 @@ package primary
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"sync"
 	"time"
 
@@ -115,7 +113,7 @@ func (v *volume) pump(s *scratch) {
 		}
 		clear(s.finished)
 		s.finished = s.finished[:0]
-		if v.core.asksTime() {
+		if v.core.NeedsTime() {
 			v.core.Now(clock.Boot())
 		}
 		v.beginWakeup()
@@ -141,115 +139,6 @@ func (v *volume) pump(s *scratch) {
 		v.mu.Lock()
 	}
 }
-
-// run does a request as far as that does not block, and hands off the rest.
-func (v *volume) run(op *Op, s *scratch) {
-	if r := op.Req; r.Op == block.OpRead {
-		if op.resumed() || r.Stream.TryReadBuffer(r) {
-			v.read(op, s)
-		} else {
-			op.conn.Tag.(*device).later(op)
-		}
-		return
-	}
-	if s.apart || v.m.cfg.Fault != nil {
-		v.spawn(func(s *scratch) {
-			if err := v.hit("primary.write"); err != nil {
-				fail(op, err, s)
-				return
-			}
-			v.write(op, s)
-		})
-		return
-	}
-	v.write(op, s)
-}
-
-// read fills the buffer of a read.
-func (v *volume) read(op *Op, s *scratch) {
-	r := op.Req
-	for i := range op.IOs {
-		io := &op.IOs[i]
-		io.Data = r.Data[io.Offset-r.Offset:][:io.Length]
-	}
-	for i, left := 0, op.post(); left > 0; i++ { // an IO handed off may be the last: op is not ours after that
-		io := &op.IOs[i]
-		if io.far {
-			continue
-		}
-		left--
-		done := true
-		if io.Copy == nil {
-			clear(io.Data)
-		} else {
-			done, io.Err = io.Member.TryRead(io.Generation, io.Data, io.Offset)
-		}
-		if done || io.Err != nil {
-			s.finished = append(s.finished, io)
-		} else if !s.post(io) {
-			io.Copy.Tag.(*lane).put(io)
-		}
-	}
-}
-
-// write reserves space for all of an operation before it begins with any of it.
-func (v *volume) write(op *Op, s *scratch) {
-	n := len(op.IOs)
-	for i := range n {
-		io := &op.IOs[i]
-		if err := io.Member.Reserve(&io.IO); err != nil {
-			for j := range i {
-				op.IOs[j].Member.Release(&op.IOs[j].IO)
-			}
-			failOne(op, i, err, s)
-			return
-		}
-	}
-	for i, left := 0, op.post(); left > 0; i++ {
-		io := &op.IOs[i]
-		if io.far {
-			continue
-		}
-		left--
-		var done bool
-		done, io.Err = io.Member.TryWrite(&io.IO)
-		switch {
-		case done || io.Err != nil:
-			s.finished = append(s.finished, io)
-		case s.post(io), s.inline.put(io):
-		default:
-			io.Copy.Tag.(*lane).put(io)
-		}
-	}
-}
-
-// post sends an op's IOs that go to copies behind links, and returns how many
-// there are beside. With none the op is not the caller's any more.
-func (op *Op) post() (left int) {
-	for i := range op.IOs {
-		if !op.IOs[i].far {
-			left++
-		}
-	}
-	far := len(op.IOs) - left
-	for i := 0; far > 0; i++ {
-		if io := &op.IOs[i]; io.far {
-			far--
-			io.Copy.Tag.(*lane).post(io)
-		}
-	}
-	return left
-}
-
-// failOne finishes an op of which nothing was done because of its i-th IO.
-func failOne(op *Op, i int, err error, s *scratch) {
-	op.IOs[i].Err, op.Undone = err, true
-	for k := range op.IOs {
-		s.finished = append(s.finished, &op.IOs[k])
-	}
-}
-
-func fail(op *Op, err error, s *scratch) { failOne(op, 0, err, s) }
 
 // spawn runs f on a goroutine of its own and reports what it finished.
 func (v *volume) spawn(f func(s *scratch)) {
@@ -303,13 +192,13 @@ func (v *volume) do(a Action) {
 // tick tells the core the time, and of links that ended while nobody used them.
 func (v *volume) tick(now time.Duration) {
 	v.event(func(c *Core) {
-		for _, cp := range c.copies {
+		for _, cp := range c.Copies() {
 			if m, ok := cp.Member.(congestible); ok && m.Congested() {
 				c.Congested(cp)
 			}
 		}
 		c.Tick(now)
-		for _, cp := range c.copies {
+		for _, cp := range c.Copies() {
 			if p, far := cp.Member.(Poster); far {
 				if err := p.Err(); err != nil {
 					c.LinkLost(cp, err)
@@ -322,173 +211,14 @@ func (v *volume) tick(now time.Duration) {
 
 func (v *volume) hit(point string) error { return v.m.cfg.Fault.Hit(point, v.name) }
 
-// checkIdle lets close go on; mu is held.
-func (v *volume) checkIdle() {
-	if v.idle != nil && v.core.Running() == 0 {
-		select {
-		case <-v.idle:
-		default:
-			close(v.idle)
-		}
-	}
+// congestible is a Member that can tell overload from failure.
+type congestible interface {
+	// Congested reports whether its disk or server is working off a backlog. It does not block.
+	Congested() bool
 }
 
-// close ends the volume in order: nothing new, what runs finishes, every
-// member is synced, calls end, goroutines are joined. With ctx over it returns
-// without having waited for the rest.
-func (v *volume) close(ctx context.Context) error {
-	defer v.moveOver()
-	if err := v.drain(ctx, (*Core).Stop); err != nil {
-		v.cancel()
-		v.hangUpAll()
-		return err
-	}
-	err := v.syncAll(ctx)
-	v.cancel()
-	v.hangUpAll()
-	joined := make(chan struct{})
-	go func() {
-		v.wg.Wait()
-		close(joined)
-	}()
-	select {
-	case <-joined:
-		return err
-	case <-ctx.Done():
-		return fmt.Errorf("%w: volume %s: a call did not end", block.ErrUnavailable, v.name)
-	}
-}
-
-// drain ends what the core begins, and waits for what runs.
-func (v *volume) drain(ctx context.Context, end func(*Core)) error {
-	var idle chan struct{}
-	v.event(func(c *Core) {
-		if v.idle == nil {
-			v.idle = make(chan struct{})
-		}
-		idle = v.idle
-		end(c)
-	})
-	select {
-	case <-idle:
-		return nil
-	case <-ctx.Done():
-		return fmt.Errorf("%w: volume %s: requests are still in flight", block.ErrUnavailable, v.name)
-	}
-}
-
-// syncAll makes what was acknowledged durable; a deposed volume leaves that to
-// whoever serves. Nothing is written after it, so that where every copy was
-// synced no mark is needed: a reboot that follows an orderly stop costs nothing.
-// Members behind links may be stopping as well: those that miss this say so by their marks.
-func (v *volume) syncAll(ctx context.Context) error {
-	v.mu.Lock()
-	g, upto, equal := v.core.Generation(), v.core.sequence, v.core.equal()
-	var live []*Copy
-	whole := true // every run is on a copy that is synced now
-	for _, cp := range v.core.copies {
-		if cp.flushed() && cp.syncable() { // also one that may have been taken in
-			live = append(live, cp)
-			equal = equal && cp.state == copyLive
-		} else {
-			whole = whole && (!cp.counts() || v.core.elsewhere(cp, isComplete))
-			equal = equal && cp.runs == 0
-		}
-	}
-	v.mu.Unlock()
-	errs := make([]error, len(live))
-	var calls sync.WaitGroup
-	for i, cp := range live {
-		calls.Go(func() { errs[i] = v.await(ctx, func() error { return cp.Member.Sync(ctx, g) }) })
-	}
-	calls.Wait()
-	durable := whole && errors.Join(errs...) == nil
-	v.mu.Lock()
-	v.durable = durable
-	v.mu.Unlock()
-	for i, cp := range live {
-		switch err := errs[i]; {
-		case err == nil:
-			calls.Go(func() { // a mark too many is harmless
-				_ = v.await(ctx, func() error { return cp.Member.ClearMarks(ctx, g, upto, equal && durable) })
-			})
-		case cp.near && !errors.Is(err, block.ErrStale):
-			errs[i] = fmt.Errorf("volume %s: last sync of disk %s: %w", v.name, cp.Disk, err)
-		default:
-			errs[i] = nil
-		}
-	}
-	calls.Wait()
-	return errors.Join(errs...)
-}
-
-// await makes a call on a member, and does not wait for a disk that hangs when ctx is over.
-func (v *volume) await(ctx context.Context, call func() error) error {
-	done := make(chan error, 1)
-	v.wg.Go(func() { done <- call() })
-	select {
-	case err := <-done:
-		return err
-	case <-ctx.Done():
-		return fmt.Errorf("%w: it did not end in time", block.ErrUnavailable)
-	}
-}
-
-// hangUp ends the use of a member, so that its disk can close the image.
-func hangUp(m Member) {
-	switch m := m.(type) {
-	case Poster:
-		m.Close()
-	case abandoner:
-		m.Abandon()
-	}
-}
-
-// hangUpAll ends the links of a volume that serves no more.
-func (v *volume) hangUpAll() {
-	v.mu.Lock()
-	var members []Member
-	for _, cp := range v.core.copies {
-		members = append(members, cp.Member)
-	}
-	v.mu.Unlock()
-	for _, m := range members {
-		hangUp(m)
-	}
-}
-
-// settleTime bounds how long a new connection waits for a size that is being committed.
-const settleTime = time.Second
-
-// settle says that a size is being committed, until the returned function is called.
-func (v *volume) settle() (settled func()) {
-	ch := make(chan struct{})
-	v.mu.Lock()
-	v.settling = ch
-	v.mu.Unlock()
-	return func() {
-		v.mu.Lock()
-		v.settling = nil
-		v.mu.Unlock()
-		close(ch)
-	}
-}
-
-// awaitSize waits for a size that is being committed: whoever asked for the growth is
-// answered when the state machine has it, which is a moment before this server hears of it,
-// and expects to find it by a new connection. Without the metadata service connections go on.
-func (v *volume) awaitSize(ctx context.Context) {
-	v.mu.Lock()
-	ch := v.settling
-	v.mu.Unlock()
-	if ch == nil {
-		return
-	}
-	t := time.NewTimer(settleTime)
-	defer t.Stop()
-	select {
-	case <-ch:
-	case <-t.C:
-	case <-ctx.Done():
-	}
+// abandoner is a Member on this server that holds resources until it is told otherwise.
+type abandoner interface {
+	// Abandon says that the primary will not use it again. It does not block.
+	Abandon()
 }

@@ -211,7 +211,7 @@ func TestSecondOpenSeesData(t *testing.T) {
 
 // retireForTest ends a volume as a deposition would.
 func (m *Manager) retireForTest(v *volume) {
-	v.event(func(c *Core) { c.depose(errors.New("test")) })
+	v.event(func(c *Core) { c.Learn(Map{Generation: c.Generation() + 1}) })
 }
 
 func TestRefusals(t *testing.T) {

@@ -1,0 +1,167 @@
+package primary
+
+import (
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
+)
+
+// These names are defined, and documented in full, in internal/core.
+
+// The state machine and its view of requests, connections and replicas.
+type (
+	// Core is the state machine of one volume under one grant.
+	Core = core.Core
+	// Output is the work that a Core hands to its driver.
+	Output = core.Output
+	// Op is one request or repair inside a Core.
+	Op = core.Op
+	// IO is one contiguous part of a request on one replica.
+	IO = core.IO
+	// Conn is one client connection.
+	Conn = core.Conn
+	// Copy is the primary's state for one replica.
+	Copy = core.Copy
+	// Stretch is a range with a single answer to BLOCK_STATUS.
+	Stretch = core.Stretch
+)
+
+// The interfaces that a primary depends on.
+type (
+	// Member is the I/O interface of one replica.
+	Member = core.Member
+	// Poster is a Member on another server.
+	Poster = core.Poster
+	// Replicas finds the Member for a disk.
+	Replicas = core.Replicas
+	// Metadata is the primary's view of the metadata service.
+	Metadata = core.Metadata
+)
+
+// Metadata records.
+type (
+	// Map is all metadata of one volume.
+	Map = core.Map
+	// VolumeInfo is a volume's identity, size and policy.
+	VolumeInfo = core.VolumeInfo
+	// Run is the placement of one extent group.
+	Run = core.Run
+	// Membership is the metadata record of one replica.
+	Membership = core.Membership
+	// PendingCut is a snapshot or clone that is still to be created.
+	PendingCut = core.PendingCut
+	// Attachment is one consumer's right to connect.
+	Attachment = core.Attachment
+	// Event is an entry for the cluster's event history.
+	Event = core.Event
+)
+
+// Metadata commands.
+type (
+	// Fence holds the generation and version that a command expects.
+	Fence = core.Fence
+	// Command is one of the commands below.
+	Command = core.Command
+	// Takeover records which replicas are in sync after a seal.
+	Takeover = core.Takeover
+	// CommitRuns commits the allocation of extent groups.
+	CommitRuns = core.CommitRuns
+	// Leave marks a replica out.
+	Leave = core.Leave
+	// Join marks a resynced replica in.
+	Join = core.Join
+	// MoveRun commits the migration of an extent group.
+	MoveRun = core.MoveRun
+	// TakeCut records the point in time of a snapshot or clone.
+	TakeCut = core.TakeCut
+	// FinishCut makes a snapshot or clone usable.
+	FinishCut = core.FinishCut
+	// ConfirmSize completes a growth.
+	ConfirmSize = core.ConfirmSize
+	// ConfirmDetach completes a detach.
+	ConfirmDetach = core.ConfirmDetach
+)
+
+// Actions that a Core asks of its driver.
+type (
+	// Action is one of the actions below.
+	Action = core.Action
+	// SealCopy seals a replica, which fences older primaries.
+	SealCopy = core.SealCopy
+	// AskPromise requests a read lease.
+	AskPromise = core.AskPromise
+	// EndPromise releases a read lease.
+	EndPromise = core.EndPromise
+	// SyncCopy makes a replica's writes durable.
+	SyncCopy = core.SyncCopy
+	// BirthRuns allocates extent groups on a replica.
+	BirthRuns = core.BirthRuns
+	// GrowCopy extends a replica's image.
+	GrowCopy = core.GrowCopy
+	// ClearMarks clears a replica's dirty bits.
+	ClearMarks = core.ClearMarks
+	// RestoreRuns recreates a replica's missing extents before a resync.
+	RestoreRuns = core.RestoreRuns
+	// ArriveRun allocates the target of a migration.
+	ArriveRun = core.ArriveRun
+	// SettleRuns cleans up a disk after migrations.
+	SettleRuns = core.SettleRuns
+	// CutCopy starts a snapshot or clone on a replica.
+	CutCopy = core.CutCopy
+	// FinishCopy completes a snapshot or clone on a replica.
+	FinishCopy = core.FinishCopy
+	// EndCut aborts a snapshot or clone on a replica.
+	EndCut = core.EndCut
+	// ReadMarks reads the dirty bits of several replicas.
+	ReadMarks = core.ReadMarks
+	// Equalise repairs a range of one replica from another.
+	Equalise = core.Equalise
+	// HangUp closes the link to a remote replica.
+	HangUp = core.HangUp
+	// Place asks where to allocate extent groups.
+	Place = core.Place
+	// Replace asks where to migrate an extent group.
+	Replace = core.Replace
+	// MoveOver reports the end of a migration.
+	MoveOver = core.MoveOver
+	// Send proposes a Command.
+	Send = core.Send
+	// ReadMap reads the volume's Map.
+	ReadMap = core.ReadMap
+	// CloseConn closes a client connection.
+	CloseConn = core.CloseConn
+	// Answer delivers the result of Core.Connect.
+	Answer = core.Answer
+	// Report publishes an Event.
+	Report = core.Report
+	// Retire reports that the Core has ended.
+	Retire = core.Retire
+)
+
+// Status.
+type (
+	// VolumeStatus describes one open volume.
+	VolumeStatus = core.VolumeStatus
+	// MemberStatus describes one replica.
+	MemberStatus = core.MemberStatus
+	// MemberState is a replica's state as operators see it.
+	MemberState = core.MemberState
+)
+
+// The states of a replica.
+const (
+	MemberIn      = core.MemberIn      // in sync and serving
+	MemberAway    = core.MemberAway    // in sync but not serving; requests wait for it
+	MemberJoining = core.MemberJoining // marked out and resyncing
+	MemberOut     = core.MemberOut     // marked out and not resyncing
+)
+
+// MaxRunsPerBirth is the largest number of extent groups in one allocation.
+const MaxRunsPerBirth = core.MaxRunsPerBirth
+
+// NewCore returns the state machine for a new grant. m is the map that came with the grant, before
+// is the map read before the grant was requested, and now is the time on the clock of Core.Tick.
+func NewCore(g block.Geometry, m Map, now time.Duration, before Map) *Core {
+	return core.New(g, m, now, before)
+}

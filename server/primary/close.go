@@ -1,0 +1,135 @@
+package primary
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
+)
+
+// checkIdle lets close go on; mu is held.
+func (v *volume) checkIdle() {
+	if v.idle != nil && v.core.Running() == 0 {
+		select {
+		case <-v.idle:
+		default:
+			close(v.idle)
+		}
+	}
+}
+
+// close ends the volume in order: nothing new, what runs finishes, every
+// member is synced, calls end, goroutines are joined. With ctx over it returns
+// without having waited for the rest.
+func (v *volume) close(ctx context.Context) error {
+	defer v.moveOver()
+	if err := v.drain(ctx, (*Core).Stop); err != nil {
+		v.cancel()
+		v.hangUpAll()
+		return err
+	}
+	err := v.syncAll(ctx)
+	v.cancel()
+	v.hangUpAll()
+	joined := make(chan struct{})
+	go func() {
+		v.wg.Wait()
+		close(joined)
+	}()
+	select {
+	case <-joined:
+		return err
+	case <-ctx.Done():
+		return fmt.Errorf("%w: volume %s: a call did not end", block.ErrUnavailable, v.name)
+	}
+}
+
+// drain ends what the core begins, and waits for what runs.
+func (v *volume) drain(ctx context.Context, end func(*Core)) error {
+	var idle chan struct{}
+	v.event(func(c *Core) {
+		if v.idle == nil {
+			v.idle = make(chan struct{})
+		}
+		idle = v.idle
+		end(c)
+	})
+	select {
+	case <-idle:
+		return nil
+	case <-ctx.Done():
+		return fmt.Errorf("%w: volume %s: requests are still in flight", block.ErrUnavailable, v.name)
+	}
+}
+
+// syncAll makes what was acknowledged durable; a deposed volume leaves that to
+// whoever serves. Nothing is written after it, so that where every copy was
+// synced no mark is needed: a reboot that follows an orderly stop costs nothing.
+// Members behind links may be stopping as well: those that miss this say so by their marks.
+func (v *volume) syncAll(ctx context.Context) error {
+	v.mu.Lock()
+	g, plan := v.core.Generation(), core.PlanFinalSync(v.core)
+	v.mu.Unlock()
+	errs := make([]error, len(plan.Copies))
+	var calls sync.WaitGroup
+	for i, cp := range plan.Copies {
+		calls.Go(func() { errs[i] = v.await(ctx, func() error { return cp.Member.Sync(ctx, g) }) })
+	}
+	calls.Wait()
+	durable := plan.Complete && errors.Join(errs...) == nil
+	v.mu.Lock()
+	v.durable = durable
+	v.mu.Unlock()
+	for i, cp := range plan.Copies {
+		switch err := errs[i]; {
+		case err == nil:
+			calls.Go(func() { // a mark too many is harmless
+				_ = v.await(ctx, func() error { return cp.Member.ClearMarks(ctx, g, plan.Upto, plan.Equal && durable) })
+			})
+		case cp.Local() && !errors.Is(err, block.ErrStale):
+			errs[i] = fmt.Errorf("volume %s: last sync of disk %s: %w", v.name, cp.Disk, err)
+		default:
+			errs[i] = nil
+		}
+	}
+	calls.Wait()
+	return errors.Join(errs...)
+}
+
+// await makes a call on a member, and does not wait for a disk that hangs when ctx is over.
+func (v *volume) await(ctx context.Context, call func() error) error {
+	done := make(chan error, 1)
+	v.wg.Go(func() { done <- call() })
+	select {
+	case err := <-done:
+		return err
+	case <-ctx.Done():
+		return fmt.Errorf("%w: it did not end in time", block.ErrUnavailable)
+	}
+}
+
+// hangUp ends the use of a member, so that its disk can close the image.
+func hangUp(m Member) {
+	switch m := m.(type) {
+	case Poster:
+		m.Close()
+	case abandoner:
+		m.Abandon()
+	}
+}
+
+// hangUpAll ends the links of a volume that serves no more.
+func (v *volume) hangUpAll() {
+	v.mu.Lock()
+	var members []Member
+	for _, cp := range v.core.Copies() {
+		members = append(members, cp.Member)
+	}
+	v.mu.Unlock()
+	for _, m := range members {
+		hangUp(m)
+	}
+}

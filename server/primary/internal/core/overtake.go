@@ -1,0 +1,54 @@
+package core
+
+// An op that is parked keeps its range for as long as a disk stays full or unreachable. The resync
+// or the move that would end its wait needs that range too, so repairs overtake parked ops.
+// Requests never overtake each other. See "Parked requests" in DESIGN.md.
+
+// parked reports whether ops of this state wait for something that may never happen.
+func (s opState) parked() bool { return s == opBlocked || s == opBirth || s == opSpace }
+
+// settleLock lets repairs overtake if one has been queued, or an op has been parked.
+func (c *Core) settleLock() {
+	if c.reorder && c.count[opBlocked]+c.count[opBirth]+c.count[opSpace] > 0 {
+		c.overtake()
+	}
+	c.reorder = false
+}
+
+// overtake puts each queued repair ahead of the ops in its range that are not in flight.
+func (c *Core) overtake() {
+	var next *Op
+	for op := c.lists[opQueued].head; op != nil; op = next {
+		next = op.next
+		granted := c.locks.promote(op, func(other *Op) bool {
+			if other.active() {
+				return false
+			}
+			op.mend.overtook = true
+			other.overtaken()
+			return true
+		})
+		if granted {
+			c.move(op, opReady)
+		}
+	}
+}
+
+// active reports whether an op uses its range now. A repair that is about to counts as well, or two
+// repairs would overtake each other without end.
+func (op *Op) active() bool {
+	switch op.state {
+	case opRunning, opSyncing, opMending:
+		return true
+	}
+	return op.state == opReady && op.mend != nil && op.lock.blockers == 0
+}
+
+// overtaken turns a repair that was to complete a write back into that write. The repair ahead of
+// it may spread the old content, so the write has to be done again before it is acknowledged.
+func (op *Op) overtaken() {
+	if op.mend != nil && op.Req != nil && op.mend.err == nil {
+		op.mend, op.bad, op.partial = nil, nil, true
+		op.window = wholeRange(op.Req.Offset, op.Req.Offset+op.Req.Length)
+	}
+}

@@ -1,0 +1,102 @@
+package primary
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// A run leaves the disk that BLOCK_STATUS is just asking, and is removed there.
+func TestStatusOfARunThatMoves(t *testing.T) {
+	r := newRig(t, nil)
+	to := r.addFar(1, 2*rigSize)[0]
+	c := r.open("/1/1")
+	c.must(c.write(0, bytes.Repeat([]byte{1}, 64<<10)))
+	r.disk.asked = func() {
+		r.disk.asked = nil
+		r.meta.edit(func(m *Map) {
+			m.Members[0].Leaving = true
+			r.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{to.disk} }
+		})
+		r.m.Changed(r.meta.m.Volume.ID)
+		eventually(t, "the disk has forgotten the run", func() (gone bool) {
+			r.disk.set(func() { gone = !r.disk.born[0] })
+			return gone
+		})
+	}
+	got, err := c.d.Status(nil, 0, 64<<10, 64)
+	c.must(err)
+	if want := []block.Status{{Length: 64 << 10}}; !slices.Equal(got, want) {
+		t.Errorf("%+v, want %+v", got, want)
+	}
+}
+
+// The only copy's move is committed, and nobody here knows, when the volume is handed over: what it has by then is durable there, too.
+func TestMoveAndHandOver(t *testing.T) {
+	r := newRig(t, nil)
+	to := r.addFar(1, 2*rigSize)[0]
+	c := r.open("/1/1")
+	c.must(c.write(0, block4k(1)))
+	r.meta.edit(func(m *Map) {
+		m.Members[0].Leaving = true
+		r.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{to.disk} }
+		r.meta.lose = func(call string) error {
+			if call == "MoveRun" {
+				r.meta.fail = func(string) error { return block.ErrUnavailable }
+				return block.ErrUnknown
+			}
+			return nil
+		}
+	})
+	r.m.Changed(r.meta.m.Volume.ID)
+	eventually(t, "the run has moved", func() bool {
+		return r.read(func(m *Map) bool { return m.Runs[0].Disks[0] == to.disk })
+	})
+	c.must(c.write(0, block4k(2)))
+	before := 0
+	to.set(func() { before = to.syncs })
+	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+	defer cancel()
+	_ = r.m.HandOver(ctx, r.meta.m.Volume.ID, func(context.Context, bool) error { return nil })
+	to.set(func() {
+		if to.syncs == before && string(to.data[:4096]) == string(block4k(2)) && c.s.moved.Load() > 0 {
+			t.Error("what was acknowledged was never synced on the only disk that the run is on now")
+		}
+	})
+}
+
+// A volume is closed in haste while it asks for another place for a run.
+func TestMoveOfAClosedVolume(t *testing.T) {
+	r := newRig(t, nil)
+	to := r.addFar(1, 2*rigSize)[0]
+	c := r.open("/1/1")
+	c.must(c.write(0, block4k(1)))
+	asked, answer := make(chan struct{}), make(chan struct{})
+	r.meta.edit(func(m *Map) {
+		m.Members[0].Leaving = true
+		r.meta.place = func(block.RunIndex) []block.DiskID {
+			close(asked)
+			<-answer
+			return []block.DiskID{to.disk}
+		}
+	})
+	v := r.m.opened(r.meta.m.Volume.ID)
+	r.m.Changed(v.id)
+	<-asked
+	release := r.disk.hang("Write")
+	c.send(&block.Request{Op: block.OpWrite, Length: 4096, Data: block4k(2)})
+	eventually(t, "the write", func() bool { v.mu.Lock(); defer v.mu.Unlock(); return v.core.Running() > 0 })
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
+	defer cancel()
+	if err := v.close(ctx); !errors.Is(err, block.ErrUnavailable) {
+		t.Fatal(err)
+	}
+	close(answer)
+	release()
+	eventually(t, "the place for moves is free again", func() bool { return len(r.m.moves) == 0 })
+}

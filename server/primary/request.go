@@ -1,0 +1,112 @@
+package primary
+
+import "github.com/gabion-storage/gabion/server/block"
+
+// run does a request as far as that does not block, and hands off the rest.
+func (v *volume) run(op *Op, s *scratch) {
+	if r := op.Req; r.Op == block.OpRead {
+		if op.Resumed() || r.Stream.TryReadBuffer(r) {
+			v.read(op, s)
+		} else {
+			op.Conn().Tag.(*device).later(op)
+		}
+		return
+	}
+	if s.apart || v.m.cfg.Fault != nil {
+		v.spawn(func(s *scratch) {
+			if err := v.hit("primary.write"); err != nil {
+				fail(op, err, s)
+				return
+			}
+			v.write(op, s)
+		})
+		return
+	}
+	v.write(op, s)
+}
+
+// read fills the buffer of a read.
+func (v *volume) read(op *Op, s *scratch) {
+	r := op.Req
+	for i := range op.IOs {
+		io := &op.IOs[i]
+		io.Data = r.Data[io.Offset-r.Offset:][:io.Length]
+	}
+	for i, left := 0, postRemote(op); left > 0; i++ { // an IO handed off may be the last: op is not ours after that
+		io := &op.IOs[i]
+		if io.Remote() {
+			continue
+		}
+		left--
+		done := true
+		if io.Copy == nil {
+			clear(io.Data)
+		} else {
+			done, io.Err = io.Member.TryRead(io.Generation, io.Data, io.Offset)
+		}
+		if done || io.Err != nil {
+			s.finished = append(s.finished, io)
+		} else if !s.post(io) {
+			io.Copy.Tag.(*lane).put(io)
+		}
+	}
+}
+
+// write reserves space for all of an operation before it begins with any of it.
+func (v *volume) write(op *Op, s *scratch) {
+	n := len(op.IOs)
+	for i := range n {
+		io := &op.IOs[i]
+		if err := io.Member.Reserve(&io.IO); err != nil {
+			for j := range i {
+				op.IOs[j].Member.Release(&op.IOs[j].IO)
+			}
+			failOne(op, i, err, s)
+			return
+		}
+	}
+	for i, left := 0, postRemote(op); left > 0; i++ {
+		io := &op.IOs[i]
+		if io.Remote() {
+			continue
+		}
+		left--
+		var done bool
+		done, io.Err = io.Member.TryWrite(&io.IO)
+		switch {
+		case done || io.Err != nil:
+			s.finished = append(s.finished, io)
+		case s.post(io), s.inline.put(io):
+		default:
+			io.Copy.Tag.(*lane).put(io)
+		}
+	}
+}
+
+// post sends an op's IOs that go to copies behind links, and returns how many
+// there are beside. With none the op is not the caller's any more.
+func postRemote(op *Op) (left int) {
+	for i := range op.IOs {
+		if !op.IOs[i].Remote() {
+			left++
+		}
+	}
+	far := len(op.IOs) - left
+	for i := 0; far > 0; i++ {
+		if io := &op.IOs[i]; io.Remote() {
+			far--
+			io.Copy.Tag.(*lane).post(io)
+		}
+	}
+	return left
+}
+
+// failOne finishes an op of which nothing was done because of its i-th IO.
+func failOne(op *Op, i int, err error, s *scratch) {
+	op.IOs[i].Err, op.Undone = err, true
+	for k := range op.IOs {
+		s.finished = append(s.finished, &op.IOs[k])
+	}
+}
+
+func fail(op *Op, err error, s *scratch) { failOne(op, 0, err, s) }
