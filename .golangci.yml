@@ -199,8 +199,16 @@ linters:
             - github.com/gabion-storage/gabion/server/socket
             - github.com/gabion-storage/gabion/nbd
           deny: *module
+        csi-controller:
+          files: ["**/csi/controller/**"]
+          list-mode: lax
+          allow:
+            - github.com/gabion-storage/gabion/server/block
+            - github.com/gabion-storage/gabion/csi
+            - github.com/gabion-storage/gabion/raft/metapb # for the policy table
+          deny: *module
         csi:
-          files: ["**/csi/**"]
+          files: ["**/csi/**", "!**/csi/controller/**"]
           list-mode: lax
           allow:
             - github.com/gabion-storage/gabion/server/block
