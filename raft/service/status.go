@@ -90,7 +90,7 @@ func (s *Service) GetCapacity(ctx context.Context, in *metapb.GetCapacityRequest
 		return nil, err
 	}
 	if in.GetPolicy() != nil {
-		p := fill(in.GetPolicy(), v.Cluster())
+		p := in.GetPolicy().WithDefaults(v.Cluster())
 		if err := metadata.ValidatePolicy(p); err != nil {
 			return nil, err
 		}
