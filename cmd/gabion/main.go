@@ -11,6 +11,8 @@ import (
 	"runtime"
 	"syscall"
 
+	"github.com/gabion-storage/gabion/cmd/internal/cli"
+	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/server/daemon"
 )
 
@@ -24,8 +26,8 @@ func init() { runtime.LockOSThread() }
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // a second signal ends the process at once
-	a := newApp(os.Stdout, os.Stderr)
-	a.stayAwake = daemon.StayAwake
-	a.harden, a.hardenRunner = daemon.Harden, daemon.HardenRunner
-	os.Exit(a.run(ctx, os.Args[1:]))
+	os.Exit(cli.Run(ctx, cli.Config{
+		Version: version, Stdout: os.Stdout, Stderr: os.Stderr,
+		Tuning: process.Tuning{StayAwake: daemon.StayAwake, Harden: daemon.Harden, HardenRunner: daemon.HardenRunner},
+	}, os.Args[1:]))
 }

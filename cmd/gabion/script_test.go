@@ -15,6 +15,7 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
+	"github.com/gabion-storage/gabion/cmd/internal/demo"
 	"github.com/gabion-storage/gabion/server/daemon"
 )
 
@@ -39,7 +40,7 @@ func TestScript(t *testing.T) {
 		RequireExplicitExec: true,
 		Deadline:            time.Now().Add(2 * time.Minute), // a server that should have been refused would run for ever
 		Setup: func(e *testscript.Env) error {
-			s := &scripted{servers: map[string]*process{}}
+			s := &scripted{servers: map[string]*serverProcess{}}
 			var err error
 			if s.ports, err = daemon.FreePorts(10); err != nil {
 				return err
@@ -61,10 +62,10 @@ func TestScript(t *testing.T) {
 // scripted is what one script has running.
 type scripted struct {
 	ports   []int // five for its servers, five for those elsewhere
-	servers map[string]*process
+	servers map[string]*serverProcess
 }
 
-type process struct {
+type serverProcess struct {
 	*exec.Cmd
 	ended chan error // capacity 1
 }
@@ -81,7 +82,7 @@ func (s *scripted) killAll() {
 }
 
 // take is a server that the script still has; a taken one is the caller's to wait for.
-func (s *scripted) take(ts *testscript.TestScript, name string) *process {
+func (s *scripted) take(ts *testscript.TestScript, name string) *serverProcess {
 	p := s.servers[name]
 	if p == nil {
 		ts.Fatalf("no server %s runs", name)
@@ -102,11 +103,11 @@ func fails(ts *testscript.TestScript, neg bool, args []string) {
 }
 
 func refused(ts *testscript.TestScript, neg bool, args []string) {
-	fails(ts, neg, append([]string{args[0], "gabion", "server"}, append(args[1:], portFlags(of(ts).ports[:5])...)...))
+	fails(ts, neg, append([]string{args[0], "gabion", "server"}, append(args[1:], demo.PortFlags(of(ts).ports[:5])...)...))
 }
 
 func elsewhere(ts *testscript.TestScript, neg bool, args []string) {
-	fails(ts, neg, append([]string{args[0], "gabion", "server"}, append(args[1:], portFlags(of(ts).ports[5:])...)...))
+	fails(ts, neg, append([]string{args[0], "gabion", "server"}, append(args[1:], demo.PortFlags(of(ts).ports[5:])...)...))
 }
 
 func startServer(ts *testscript.TestScript, neg bool, args []string) {
@@ -120,12 +121,12 @@ func startServer(ts *testscript.TestScript, neg bool, args []string) {
 	self, err := os.Executable()
 	ts.Check(err)
 	cmd := exec.Command(self)
-	cmd.Args = append([]string{"gabion", "server", "--node", name, "--rack", "r1"}, append(args[1:], portFlags(s.ports[:5])...)...)
+	cmd.Args = append([]string{"gabion", "server", "--node", name, "--rack", "r1"}, append(args[1:], demo.PortFlags(s.ports[:5])...)...)
 	cmd.Env = append(os.Environ(), "GORACE=atexit_sleep_ms=0")
 	cmd.Dir, cmd.Stdout, cmd.Stderr = ts.MkAbs("."), log, log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	ts.Check(cmd.Start())
-	p := &process{cmd, make(chan error, 1)}
+	p := &serverProcess{cmd, make(chan error, 1)}
 	go func() { p.ended <- cmd.Wait() }()
 	s.servers[name] = p
 	url := fmt.Sprintf("http://127.0.0.1:%d/readyz", s.ports[4])

@@ -1,0 +1,100 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+
+	"github.com/gabion-storage/gabion/cmd/internal/plugin"
+	"github.com/gabion-storage/gabion/nbd/kernel"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// deviceView is a volume's device as -o json shows it.
+type deviceView struct {
+	Volume   volumeView `json:"volume"`
+	Node     string     `json:"node"`
+	Device   string     `json:"device"`
+	Size     int64      `json:"size"`
+	ReadOnly bool       `json:"read_only"`
+}
+
+// attachDevice attaches a volume to this machine and makes it a device. If there
+// is no device in the end the attachment stays: it may be another call's, whose
+// device works.
+func (a *app) attachDevice(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse, d *plugin.Devices, readOnly bool) error {
+	if err := d.Claim(c); err != nil {
+		return err
+	}
+	defer d.Close()
+	r, err := c.Attach(ctx, &metapb.AttachRequest{Volume: byID(found), Node: d.Node, ReadOnly: readOnly, Device: true})
+	if err != nil {
+		return err
+	}
+	id, err := metapb.ParseVolumeID("volume id", r.GetVolume().GetId())
+	if err != nil {
+		return err
+	}
+	device, err := d.Manager.Attach(ctx, id, readOnly)
+	if err != nil {
+		fmt.Fprintf(a.err, "gabion: the volume stays attached to %s: attach it again, or detach it\n", d.Node)
+		return err
+	}
+	if watched, err := d.Watched(false); err == nil && !watched {
+		fmt.Fprintln(a.err, "gabion: nothing here connects the device again when its server restarts: run `gabion attachd`")
+	}
+	view := deviceView{viewVolume(r.GetVolume()), d.Node, device.Path, device.Size, device.ReadOnly}
+	return a.print(view, func(t *table) { t.row(view.Device) })
+}
+
+// detachDevice ends a volume's device if this machine has one. ErrInUse: it is
+// mounted or held, and stays.
+func (a *app) detachDevice(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse, d *plugin.Devices) error {
+	id, err := metapb.ParseVolumeID("volume id", found.GetVolume().GetId())
+	if err != nil {
+		return err
+	}
+	name, err := plugin.RecordedNode(d.State)
+	if err == nil && name != "" && name != d.Node {
+		return nil // another consumer than this machine
+	}
+	if here, err := a.devicesOf(id); err != nil || len(here) == 0 {
+		return err
+	}
+	if err := d.Open(c); err != nil {
+		if name == "" && errors.Is(err, block.ErrPrecondition) {
+			return nil // a container sees its host's devices, and has none itself
+		}
+		return err
+	}
+	defer d.Close()
+	return d.Manager.Detach(ctx, id)
+}
+
+// devicesOf are the paths of a volume's devices on this machine, by their
+// attachments' ids. It asks the kernel only, and needs no rights.
+func (a *app) devicesOf(id block.VolumeID) (map[string]string, error) {
+	k := a.machine.Kernel
+	if k == nil {
+		k = kernel.NewLinux()
+	}
+	places, err := k.Places()
+	if err != nil {
+		return nil, err
+	}
+	paths := make(map[string]string)
+	for _, p := range places {
+		if i, ours := kernel.ParseBackend(p.Backend); ours && i.Volume == id {
+			paths[i.Attachment.String()] = fmt.Sprintf("/dev/nbd%d", p.Index)
+		}
+	}
+	return paths, nil
+}
+
+// devicesAt are this machine's for a command that a person waits for: what fails is its error, and no line in a log.
+func (a *app) devicesAt(state, node string) *plugin.Devices {
+	return &plugin.Devices{State: state, Node: node, Log: slog.New(slog.DiscardHandler), Machine: a.machine}
+}

@@ -1,0 +1,142 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// badFlag says what a flag takes where the standard library only says that it could not read the value.
+func badFlag(_ *cobra.Command, err error) error {
+	var bad *pflag.InvalidValueError
+	if !errors.As(err, &bad) {
+		return err
+	}
+	takes := ""
+	switch bad.GetFlag().Value.Type() {
+	case "bool":
+		takes = "true or false"
+	case "duration":
+		takes = "a time with its unit, such as 90s or 5m"
+	case "int", "uint32", "uint64":
+		takes = "a whole number, and not negative"
+	default:
+		return err // a type of ours
+	}
+	return fmt.Errorf("invalid argument %.60q for \"--%s\" flag: it is %s", bad.GetValue(), bad.GetFlag().Name, takes)
+}
+
+// choice is a flag that takes one of a few words.
+type choice struct {
+	value   *string
+	allowed []string
+}
+
+// newChoice sets *value to the first word, which is the default.
+func newChoice(value *string, allowed ...string) *choice {
+	*value = allowed[0]
+	return &choice{value, allowed}
+}
+
+// newOptionalChoice leaves *value empty until one of the words is given.
+func newOptionalChoice(value *string, allowed ...string) *choice { return &choice{value, allowed} }
+
+func (c *choice) String() string { return *c.value }
+
+func (c *choice) Type() string { return strings.Join(c.allowed, "|") }
+
+func (c *choice) Set(s string) error {
+	if !slices.Contains(c.allowed, s) {
+		return fmt.Errorf("it is %s", strings.Join(c.allowed, " or "))
+	}
+	*c.value = s
+	return nil
+}
+
+// sizeFlag is a number of bytes as people write it.
+type sizeFlag struct{ size *int64 }
+
+func (f sizeFlag) Type() string { return "SIZE" }
+
+func (f sizeFlag) String() string {
+	if *f.size == 0 {
+		return ""
+	}
+	return block.FormatSize(*f.size)
+}
+
+func (f sizeFlag) Set(s string) error {
+	n, err := parseSize(s)
+	if err == nil {
+		*f.size = n
+	}
+	return err
+}
+
+// volumeSizeFlag is a size that a volume can have.
+type volumeSizeFlag struct{ sizeFlag }
+
+// Set rounds a size that was written with a unit up to what volumes are made
+// of, so that 500M is one; a number of bytes is meant exactly.
+func (f volumeSizeFlag) Set(s string) error {
+	n, err := parseSize(s)
+	if err != nil {
+		return err
+	}
+	if _, exact := parseBytes(s); !exact && n > 0 && n <= block.MaxVolumeSize {
+		n = (n + block.SizeQuantum - 1) / block.SizeQuantum * block.SizeQuantum
+	}
+	if err := block.ValidateSize(n); err != nil {
+		return errors.New(strings.TrimPrefix(strings.TrimPrefix(err.Error(), block.ErrInvalid.Error()+": "), block.ErrTooLarge.Error()+": "))
+	}
+	*f.size = n
+	return nil
+}
+
+// The least is what requests wait should a server end while its device grows.
+const (
+	defaultOutageLimit = 24 * time.Hour
+	minOutageLimit     = 10 * time.Second
+)
+
+// addOutageLimitFlag adds the flag that says how long devices outlive their servers.
+func addOutageLimitFlag(f *pflag.FlagSet, limit *time.Duration) {
+	*limit = defaultOutageLimit
+	f.Var(outageFlag{limit}, "outage-limit", "how long requests of a device wait while no server is connected, before they fail with\n"+
+		"an I/O error; of devices made from now on")
+}
+
+type outageFlag struct{ limit *time.Duration }
+
+func (f outageFlag) Type() string { return "DURATION" }
+
+func (f outageFlag) String() string { return f.limit.String() }
+
+func (f outageFlag) Set(s string) error {
+	d, err := time.ParseDuration(s)
+	if err != nil || d < minOutageLimit || d%time.Second != 0 {
+		return fmt.Errorf("it is whole seconds, %v or more, such as 90s or 24h", minOutageLimit)
+	}
+	*f.limit = d
+	return nil
+}
+
+func addProcessFlags(f *pflag.FlagSet, c *process.Options) {
+	f.Var(newChoice(&c.LogLevel, "info", "debug", "warn", "error"), "log-level", "what to log")
+	f.Var(newChoice(&c.LogFormat, "auto", "text", "json"), "log-format", "how to log; auto: text on a terminal, else JSON")
+	f.DurationVar(&c.Grace, "grace", 10*time.Second, "how long an orderly stop may take")
+}
+
+func addKubeFlags(f *pflag.FlagSet, k *process.Kube) {
+	f.StringVar(&k.RackLabel, "rack-label", "", "`KEY` of the label of the Kubernetes node that names the rack, such as\n"+
+		"topology.kubernetes.io/zone; read at start, in place of --rack")
+	f.StringVar(&k.ConfigFile, "kubeconfig", "", "`FILE` that says how to reach the Kubernetes API (default the pod's ServiceAccount)")
+}

@@ -1,0 +1,127 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func (a *app) nodeCommand() *cobra.Command {
+	return group("node", "List, drain and remove the servers of the cluster", a.nodeReadyCommand(), a.nodeDrainCommand(), a.nodeRemoveCommand(), &cobra.Command{
+		Use: "list", Aliases: []string{"ls"}, Short: "List nodes by name", Args: cobra.NoArgs,
+		RunE: a.action(func(ctx context.Context, _ []string) error {
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				r, err := c.ListNodes(ctx, &metapb.ListNodesRequest{})
+				if err != nil {
+					return err
+				}
+				disks, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
+				if err != nil {
+					return err
+				}
+				views := viewAll(viewNode, r.GetNodes())
+				for i := range views {
+					views[i].addDrainState(disks.GetDisks())
+				}
+				return a.print(views, func(t *table) {
+					t.row("NAME", "RACK", "STATE", "ROLE", "SEEN", "OUTDATED", "NBD", "SOCKET", "VERSION", "LEAVING", "LEFT")
+					for _, n := range views {
+						leaving, left := drainColumns(n.Drained, n.Lost, n.Left)
+						t.row(n.Name, n.Rack, upOrDown(n.Up), n.Role, age(n.SeenAt), strconv.FormatInt(n.Outdated, 10), n.NBDAddress, n.NBDSocket, n.Version, leaving, left)
+					}
+				})
+			})
+		}),
+	})
+}
+
+func (a *app) nodeReadyCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "ready NAME", Short: "Fail unless a node is up and has all writes",
+		Long: `Fail unless the server of a node is up and the copies on its disks have all
+writes. Only then is it time to stop the next server, so this is for scripts that
+upgrade one after the other, and for the probes of Kubernetes.`,
+		Args: nodeArgument,
+		RunE: a.action(func(ctx context.Context, args []string) error {
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				n, err := findNode(ctx, c, args[0])
+				switch {
+				case err != nil:
+					return err
+				case !n.GetUp():
+					return fmt.Errorf("%w: node %q is down", block.ErrUnavailable, n.GetName())
+				case n.GetOutdated() > 0:
+					return fmt.Errorf("%w: node %q lacks newer writes of %d copies; %s", block.ErrUnavailable, n.GetName(), n.GetOutdated(), resyncOutlook(ctx, c, n.GetName()))
+				}
+				return a.print(viewNode(n), func(t *table) { t.line("node " + n.GetName() + " is ready") })
+			})
+		}),
+	}
+}
+
+// resyncOutlook says whether waiting will bring the outdated replicas of a node in sync.
+func resyncOutlook(ctx context.Context, c metapb.MetadataClient, node string) string {
+	r, _ := c.ListDisks(ctx, &metapb.ListDisksRequest{}) // without an answer the general advice applies
+	for _, d := range r.GetDisks() {
+		if d.GetNode() == node && d.GetState() != metapb.Disk_ONLINE {
+			return fmt.Sprintf("its disk at %s is in state %q, which can keep them from resyncing: see `gabion status`", d.GetPath(), diskStates[d.GetState()])
+		}
+	}
+	return "they resync automatically while an in-sync replica is reachable: `gabion status` shows progress and obstacles"
+}
+
+func findNode(ctx context.Context, c *client.Client, name string) (*metapb.Node, error) {
+	r, err := c.ListNodes(ctx, &metapb.ListNodesRequest{})
+	if err != nil {
+		return nil, err
+	}
+	for _, n := range r.GetNodes() {
+		if n.GetName() == name {
+			return n, nil
+		}
+	}
+	return nil, fmt.Errorf("%w: no node is called %.60q: see `gabion node list`", block.ErrNotFound, name)
+}
+
+func (a *app) nodeRemoveCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "remove NAME", Aliases: []string{"rm"}, Short: "Take out a node that will not come back",
+		Long: `Take a node that will not come back out of the cluster. Its server must be down,
+which counts after ten seconds of silence, and its disks must hold no part of a
+volume: ` + "`gabion node drain`" + ` moves what they hold, also while it is down. If it had a vote in the metadata service, another server gets one.
+Afterwards its name is free: a server with another data directory can have it.`,
+		Args: nodeArgument,
+		RunE: a.action(func(ctx context.Context, args []string) error {
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				n, err := findNode(ctx, c, args[0])
+				if err != nil {
+					return err
+				}
+				if _, err := c.RemoveNode(ctx, &metapb.RemoveNodeRequest{Name: args[0]}); err != nil {
+					return err
+				}
+				return a.print(viewNode(n), func(t *table) { t.line("node " + args[0] + " is removed") })
+			})
+		}),
+	}
+}
+
+func nodeArgument(cmd *cobra.Command, args []string) error {
+	if len(args) != 1 {
+		return fmt.Errorf("name one node: %s NAME", cmd.CommandPath())
+	}
+	return nil
+}
+
+func upOrDown(up bool) string {
+	if up {
+		return "up"
+	}
+	return "down"
+}

@@ -1,0 +1,232 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	csispec "github.com/container-storage-interface/spec/lib/go/csi"
+	"github.com/spf13/pflag"
+	"go.uber.org/goleak"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/gabion-storage/gabion/cmd/internal/demo"
+	"github.com/gabion-storage/gabion/cmd/internal/plugin"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/daemon"
+)
+
+// plugged is a plugin inside the test process.
+type plugged struct {
+	*plugin.Plugin
+	log  logBuffer
+	end  context.CancelFunc
+	done chan error
+	conn *grpc.ClientConn
+}
+
+// plugIn runs a plugin until unplug; it is ready when plugIn returns.
+func plugIn(t *testing.T, c plugin.Config, servers string) *plugged {
+	t.Helper()
+	p := runPlugin(t, c, servers)
+	var err error
+	if p.conn, err = grpc.NewClient(p.Endpoint, grpc.WithTransportCredentials(insecure.NewCredentials())); err != nil {
+		t.Fatal(err)
+	}
+	return p
+}
+
+// runPlugin runs a plugin, or attachd, until its end is called.
+func runPlugin(t *testing.T, c plugin.Config, servers string) *plugged {
+	t.Helper()
+	p := &plugged{done: make(chan error, 1)}
+	if err := c.Complete(servers); err != nil {
+		t.Fatal(err)
+	}
+	var err error
+	if p.Plugin, err = plugin.New(c, &p.log); err != nil {
+		t.Fatal(err)
+	}
+	ctx, end := context.WithCancel(t.Context())
+	p.end = end
+	p.WaitFor("it was not started")
+	go func() { p.done <- p.Run(ctx) }()
+	for p.Readiness() != nil {
+		select {
+		case err := <-p.done:
+			t.Fatalf("the plugin ended: %v\n%s", err, p.log.String())
+		case <-time.After(time.Millisecond):
+		}
+	}
+	return p
+}
+
+func (p *plugged) unplug(t *testing.T) {
+	t.Helper()
+	_ = p.conn.Close()
+	p.end()
+	if err := <-p.done; err != nil {
+		t.Errorf("the plugin's end: %v\n%s", err, p.log.String())
+	}
+	if _, err := os.Lstat(strings.TrimPrefix(p.Endpoint, "unix://")); !errors.Is(err, os.ErrNotExist) {
+		t.Errorf("the socket is left behind: %v", err)
+	}
+}
+
+// pluginFlags are the flags' defaults and what args change.
+func pluginFlags(t *testing.T, args ...string) (c plugin.Config) {
+	t.Helper()
+	f := pflag.NewFlagSet("csi", pflag.ContinueOnError)
+	addPluginFlags(f, &c)
+	addCSIKubeFlags(f, &c)
+	f.StringVar(&c.Mode, "mode", "", "")
+	f.StringVar(&c.Endpoint, "endpoint", "", "")
+	if err := f.Parse(args); err != nil {
+		t.Fatal(err)
+	}
+	return c
+}
+
+// The controller starts beside a server that is not there yet, serves, ends in order, and leaves nothing behind.
+func TestCSIController(t *testing.T) {
+	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
+	defer http.DefaultClient.CloseIdleConnections()
+	dir := t.TempDir()
+	if err := os.Mkdir(filepath.Join(dir, "disk"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	ports, err := daemon.FreePorts(len(demo.PortNames) + 1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	socket := filepath.Join(dir, "new", "csi.sock")
+	flags := []string{"--mode=controller", "--endpoint=unix://" + socket, "--node=n1", fmt.Sprintf("--http=127.0.0.1:%d", ports[len(demo.PortNames)])}
+	p := plugIn(t, pluginFlags(t, flags...), fmt.Sprintf("127.0.0.1:%d", ports[0]))
+	probe := func() bool {
+		r, err := csispec.NewIdentityClient(p.conn).Probe(t.Context(), &csispec.ProbeRequest{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return r.GetReady().GetValue()
+	}
+	if probe() {
+		t.Error("ready without a metadata service")
+	}
+	if mode := stat(t, socket).Mode().Perm(); mode != 0o600 {
+		t.Errorf("the socket has mode %v", mode)
+	}
+	if mode := stat(t, filepath.Dir(socket)).Mode().Perm(); mode != 0o700 {
+		t.Errorf("its directory has mode %v", mode)
+	}
+	if second, err := plugin.New(p.Config, &p.log); err != nil {
+		t.Error(err)
+	} else if err := second.Run(t.Context()); !errors.Is(err, block.ErrInUse) {
+		t.Errorf("a second plugin: %v", err)
+	}
+
+	r := start(t, dir, ports)
+	if !probe() {
+		t.Errorf("not ready\n%s", p.log.String())
+	}
+	controller := csispec.NewControllerClient(p.conn)
+	made, err := controller.CreateVolume(t.Context(), &csispec.CreateVolumeRequest{
+		Name: "pvc-1", Parameters: map[string]string{"durability": "flush"},
+		VolumeCapabilities: []*csispec.VolumeCapability{{
+			AccessType: &csispec.VolumeCapability_Mount{Mount: &csispec.VolumeCapability_MountVolume{}},
+			AccessMode: &csispec.VolumeCapability_AccessMode{Mode: csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER},
+		}},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if out := r.gabion(t, "volume", "list"); !strings.Contains(out, made.GetVolume().GetVolumeId()) {
+		t.Errorf("not in the cell: %s", out)
+	}
+	answer, err := http.Get("http://" + p.HTTPAddress + "/metrics")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_ = answer.Body.Close()
+	if _, err := controller.DeleteVolume(t.Context(), &csispec.DeleteVolumeRequest{VolumeId: made.GetVolume().GetVolumeId()}); err != nil {
+		t.Error(err)
+	}
+	if log := p.log.String(); !strings.Contains(log, `"method":"CreateVolume","name":"pvc-1"`) || !strings.Contains(log, "ready again") {
+		t.Errorf("the log:\n%s", log)
+	}
+	r.stop(t)
+	p.unplug(t)
+}
+
+func stat(t *testing.T, path string) os.FileInfo {
+	t.Helper()
+	i, err := os.Stat(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return i
+}
+
+// A node plugin on a machine that cannot have devices says so before it serves.
+func TestCSINodeRefusesAMachineWithoutDevices(t *testing.T) {
+	if _, err := os.Stat("/sys/module/nbd"); err == nil {
+		t.Skip("this machine can have devices")
+	}
+	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
+	dir := t.TempDir()
+	c := pluginFlags(t, "--mode=node", "--endpoint=unix://"+filepath.Join(dir, "csi.sock"), "--node=n1", "--state="+filepath.Join(dir, "state"))
+	if err := c.Complete("127.0.0.1:1"); err != nil {
+		t.Fatal(err)
+	}
+	var log logBuffer
+	p, err := plugin.New(c, &log)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := p.Run(t.Context()); err == nil || !strings.Contains(err.Error(), "kernel devices") {
+		t.Errorf("got %v", err)
+	}
+	if _, err := os.Lstat(filepath.Join(dir, "csi.sock")); !errors.Is(err, os.ErrNotExist) {
+		t.Errorf("the socket is left behind: %v", err)
+	}
+}
+
+func TestPluginUsage(t *testing.T) {
+	good := []string{"--mode=controller", "--endpoint=unix:///tmp/csi.sock", "--node=n1"}
+	for _, c := range []struct {
+		args []string
+		says string
+	}{
+		{nil, ""},
+		{[]string{"--endpoint="}, "add --endpoint unix:///PATH"},
+		{[]string{"--endpoint=tcp://1.2.3.4:5"}, "absolute path of a socket"},
+		{[]string{"--node=a b"}, "--node"},
+		{[]string{"--rack="}, "--rack"},
+		{[]string{"--grace=0s"}, "--grace"},
+		{[]string{"--http=7481"}, "127.0.0.1:7481"},
+		{[]string{"--http=127.0.0.1:x"}, "127.0.0.1:7481"},
+		{[]string{"--http=:7481"}, "127.0.0.1:7481"},
+		{[]string{"--http=0.0.0.0:7481"}, "--insecure"},
+		{[]string{"--http=0.0.0.0:7481", "--insecure"}, ""},
+		{[]string{"--mode=", "--endpoint="}, ""}, // attachd
+		{[]string{"--kubelet-registration-socket=/r/s.sock"}, "--mode node"},
+		{[]string{"--rack-label=zone"}, "--mode node"},
+		{[]string{"--mode=node", "--kubelet-registration-socket=s.sock"}, "plugins_registry"},
+		{[]string{"--mode=node", "--kubelet-registration-socket=/r/s.sock", "--rack-label=zone"}, ""},
+		{[]string{"--mode=node", "--fence-dead-nodes"}, "--mode controller"},
+		{[]string{"--fence-dead-nodes", "--fence-grace=0s"}, "--fence-grace"},
+		{[]string{"--fence-dead-nodes"}, ""},
+	} {
+		config := pluginFlags(t, append(good, c.args...)...)
+		err := config.Complete("127.0.0.1:7400")
+		if (err == nil) != (c.says == "") || err != nil && !strings.Contains(err.Error(), c.says) {
+			t.Errorf("%v: %v", c.args, err)
+		}
+	}
+}

@@ -1,0 +1,99 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func (a *app) snapshotCommand() *cobra.Command {
+	return group("snapshot", "Create, list and delete snapshots of volumes",
+		a.snapshotCreateCommand(), a.snapshotListCommand(), a.snapshotDeleteCommand())
+}
+
+func (a *app) snapshotCreateCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "create VOLUME SNAPSHOT", Short: "Keep what a volume has in it now, also while it is in use",
+		Long: `Keep what a volume has in it now, also while it is in use: all that was
+acknowledged, as after a power cut. It takes space only for what is written to the
+volume later. Creating it again succeeds and changes nothing.
+
+To go back, make a volume of it: gabion volume create NAME --from SNAPSHOT`,
+		Example:           "  gabion snapshot create db before-upgrade",
+		ValidArgsFunction: a.completeVolume,
+		Args: func(cmd *cobra.Command, args []string) error {
+			if len(args) != 2 {
+				return fmt.Errorf("name the volume and the snapshot: %s VOLUME SNAPSHOT", cmd.CommandPath())
+			}
+			return nil
+		},
+		RunE: a.action(func(ctx context.Context, args []string) error {
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				source, err := a.source(ctx, c, args[0])
+				if err != nil {
+					return err
+				}
+				v, err := c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: source, Volume: &metapb.CreateVolumeRequest{Name: args[1]}, Snapshot: true})
+				if err != nil {
+					return err
+				}
+				return a.printVolume(v, label(v)+" is ready")
+			})
+		}),
+	}
+}
+
+func (a *app) snapshotListCommand() *cobra.Command {
+	var volume string
+	cmd := &cobra.Command{
+		Use: "list", Aliases: []string{"ls"}, Short: "List snapshots by name", Args: cobra.NoArgs,
+		Long: `List snapshots by name. USED is what all copies of a snapshot take on disks, as of
+some seconds ago; what it shares with its volume counts for both.`,
+		RunE: a.action(func(ctx context.Context, _ []string) error {
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				in := &metapb.ListVolumesRequest{Snapshots: true}
+				if volume != "" {
+					found, err := a.findVolume(ctx, c, volume)
+					if err != nil {
+						return err
+					}
+					in.SourceId = found.GetVolume().GetId()
+				}
+				snapshots, err := process.ListVolumes(ctx, c, in)
+				if err != nil {
+					return err
+				}
+				// A server of before knows none, and lists its volumes.
+				snapshots = slices.DeleteFunc(snapshots, func(v *metapb.Volume) bool { return !v.GetSnapshot() })
+				views := viewAll(viewVolume, snapshots)
+				return a.print(views, func(t *table) {
+					t.row("NAME", "VOLUME", "SIZE", "USED", "AGE", "ID")
+					for _, v := range views {
+						taken := age(v.Source.TakenAt)
+						if v.Source.Pending {
+							taken = "pending"
+						}
+						t.row(process.Quote(v.Name), process.Quote(v.Source.VolumeName), block.FormatSize(v.Size), block.FormatSize(v.Used), taken, v.ID)
+					}
+				})
+			})
+		}),
+	}
+	cmd.Flags().StringVar(&volume, "volume", "", "only those of this `VOLUME`, by name or id")
+	return cmd
+}
+
+func (a *app) snapshotDeleteCommand() *cobra.Command {
+	cmd := a.withVolumeArg(a.deleteCommand(true))
+	cmd.ValidArgsFunction = func(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
+		return a.complete(cmd, args, &metapb.ListVolumesRequest{Snapshots: true})
+	}
+	return cmd
+}

@@ -1,0 +1,121 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+type statusView struct {
+	ClusterID       string          `json:"cluster_id"`
+	Healthy         bool            `json:"healthy"`
+	Conditions      []conditionView `json:"conditions"`
+	Leader          string          `json:"leader"`
+	Term            uint64          `json:"term"`
+	AppliedIndex    uint64          `json:"applied_index"`
+	Voters          []string        `json:"voters"`
+	FeatureLevel    uint32          `json:"feature_level"`
+	ExtentSize      int64           `json:"extent_size"`
+	Endurance       string          `json:"endurance"` // which losses the metadata service survives
+	Nodes           int64           `json:"nodes"`
+	WithoutDisks    int64           `json:"nodes_without_disks"`
+	NodesUp         int64           `json:"nodes_up"`
+	Disks           int64           `json:"disks"`
+	DisksOnline     int64           `json:"disks_online"`
+	Volumes         int64           `json:"volumes"`
+	Snapshots       int64           `json:"snapshots"` // not among the volumes
+	Attachments     int64           `json:"attachments"`
+	Capacity        int64           `json:"capacity"`
+	Used            int64           `json:"used"`
+	ProvisionedSize int64           `json:"provisioned"`
+}
+
+func (a *app) statusCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "status", Short: "Say how the cluster is, and what to do about it", Args: cobra.NoArgs,
+		RunE: a.action(func(ctx context.Context, _ []string) error {
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				s, err := readStatus(ctx, c)
+				if err != nil {
+					return err
+				}
+				return a.print(s, func(t *table) { showStatus(t, s) })
+			})
+		}),
+	}
+}
+
+func readStatus(ctx context.Context, c *client.Client) (statusView, error) {
+	r, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
+	if err != nil {
+		return statusView{}, err
+	}
+	s := statusView{
+		ClusterID: r.GetClusterId(), Healthy: len(r.GetConditions()) == 0, Conditions: viewAll(viewCondition, r.GetConditions()),
+		Leader: r.GetLeader(), Term: r.GetTerm(), AppliedIndex: r.GetAppliedIndex(), Voters: append([]string{}, r.GetVoters()...),
+		Endurance: r.GetEndurance(), WithoutDisks: r.GetNodesWithoutDisks(),
+		FeatureLevel: r.GetFeatureLevel(), ExtentSize: r.GetExtentSize(),
+		Nodes: r.GetNodes(), NodesUp: r.GetNodesUp(), Disks: r.GetDisks(), DisksOnline: r.GetDisksOnline(),
+		Volumes: r.GetVolumes(), Snapshots: r.GetSnapshots(), Attachments: r.GetAttachments(),
+		Capacity: r.GetCapacity(), Used: r.GetUsed(), ProvisionedSize: r.GetProvisioned(),
+	}
+	return s, nil
+}
+
+func showStatus(t *table, s statusView) {
+	switch len(s.Conditions) {
+	case 0:
+		t.line("All is well.")
+	case 1:
+		t.line("One thing needs attention:")
+	default:
+		t.line(fmt.Sprintf("%d things need attention:", len(s.Conditions)))
+	}
+	for _, c := range s.Conditions {
+		t.line(fmt.Sprintf("  %s: %s: %s %s", strings.ToUpper(c.Severity), conditionObject(c.Object), withPeriod(c.Problem), withPeriod(c.Remedy)))
+	}
+	t.line("")
+	t.row("cluster", s.ClusterID)
+	t.row("leader", fmt.Sprintf("%s (term %d, applied %d)", cmp.Or(s.Leader, "none"), s.Term, s.AppliedIndex))
+	t.row("voters", strings.Join(s.Voters, ", "))
+	if s.Endurance != "" {
+		t.row("metadata", s.Endurance)
+	}
+	nodes := fmt.Sprintf("%d of %d up", s.NodesUp, s.Nodes)
+	if s.WithoutDisks > 0 {
+		nodes += fmt.Sprintf(", %d without disks", s.WithoutDisks)
+	}
+	t.row("nodes", nodes)
+	t.row("disks", fmt.Sprintf("%d of %d online", s.DisksOnline, s.Disks))
+	t.row("space", fmt.Sprintf("%s free of %s", block.FormatSize(s.Capacity-s.Used), block.FormatSize(s.Capacity)))
+	t.row("volumes", fmt.Sprintf("%d of %s in all, %d attached", s.Volumes, block.FormatSize(s.ProvisionedSize), s.Attachments))
+	if s.Snapshots > 0 {
+		t.row("snapshots", strconv.FormatInt(s.Snapshots, 10))
+	}
+}
+
+// conditionObject is what a condition is about, such as "volume NAME".
+func conditionObject(s string) string {
+	kind, name, named := strings.Cut(s, " ")
+	if !named {
+		return s
+	}
+	return kind + " " + process.Quote(name)
+}
+
+// withPeriod makes a sentence of s.
+func withPeriod(s string) string {
+	if s == "" || strings.HasSuffix(s, ".") {
+		return s
+	}
+	return s + "."
+}

@@ -1,0 +1,241 @@
+package cli
+
+import (
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// The objects as -o json shows them; see app.print for the rules.
+type (
+	volumeView struct {
+		ID         string      `json:"id"`
+		Name       string      `json:"name"`
+		Size       int64       `json:"size"`
+		WantedSize int64       `json:"wanted_size,omitempty"` // while it grows
+		Used       int64       `json:"used,omitempty"`        // bytes that all copies take on disks; list and show say it
+		Replicas   uint32      `json:"replicas"`
+		Spread     string      `json:"spread"`
+		Access     string      `json:"access"`
+		Durability string      `json:"durability"`
+		OnFull     string      `json:"on_full"`
+		BlockSize  uint32      `json:"block_size"`
+		Rack       string      `json:"rack,omitempty"`   // access rack: of all copies; else where the first should lie
+		Format     string      `json:"format,omitempty"` // what consumers said of the file system on it: started, done
+		Version    uint64      `json:"version"`
+		CacheEpoch uint64      `json:"cache_epoch"`
+		CreatedAt  time.Time   `json:"created_at,omitzero"`
+		Snapshot   bool        `json:"snapshot,omitempty"` // nobody writes to it
+		Source     *sourceView `json:"source,omitempty"`
+	}
+	// sourceView is the volume that another one was made of, as it was then.
+	sourceView struct {
+		VolumeID   string    `json:"volume_id"`
+		VolumeName string    `json:"volume_name"`
+		TakenAt    time.Time `json:"taken_at,omitzero"` // what was acknowledged then is in it
+		Pending    bool      `json:"pending,omitempty"` // it cannot be used yet
+	}
+	volumeDetails struct {
+		volumeView
+		BornExtents int64            `json:"born_extents"`
+		Attachments []attachmentView `json:"attachments"`
+		Primary     *primaryView     `json:"primary,omitempty"`
+		Members     []memberView     `json:"members"`
+		Conditions  []conditionView  `json:"conditions"`
+	}
+	// movedView names the primary where volumeDetails does.
+	movedView struct {
+		volumeView
+		Primary struct {
+			Node string `json:"node"`
+		} `json:"primary"`
+	}
+	attachmentView struct {
+		ID        string    `json:"id"`
+		Node      string    `json:"node"`
+		ReadOnly  bool      `json:"read_only"`
+		Detaching bool      `json:"detaching,omitempty"`
+		CreatedAt time.Time `json:"created_at,omitzero"`
+	}
+	primaryView struct {
+		Node       string `json:"node"`
+		Generation uint64 `json:"generation"`
+		Opened     bool   `json:"opened"`
+	}
+	memberView struct {
+		DiskID string `json:"disk_id"`
+		Node   string `json:"node,omitempty"` // absent: no server has the disk
+		Rack   string `json:"rack,omitempty"`
+		State  string `json:"state"`          // in: it counts; out: it misses newer writes
+		Away   bool   `json:"away,omitempty"` // its server is down, or it failed
+		Used   int64  `json:"used"`           // bytes that the copy takes there
+		// Generation of the volume's primary that it was complete under last.
+		Generation uint64    `json:"generation"`
+		LeftAt     time.Time `json:"left_at,omitzero"`  // if it is out, and that is remembered
+		Leaving    bool      `json:"leaving,omitempty"` // what is there moves to other disks
+		Runs       int64     `json:"runs"`              // parts of the volume that lie there
+	}
+	nodeView struct {
+		Name            string    `json:"name"`
+		Rack            string    `json:"rack"`
+		Up              bool      `json:"up"`
+		Role            string    `json:"role,omitempty"` // in the metadata service
+		SeenAt          time.Time `json:"seen_at,omitzero"`
+		MetadataAddress string    `json:"metadata_address"`
+		RaftAddress     string    `json:"raft_address"`
+		ReplicaAddress  string    `json:"replica_address"`
+		NBDAddress      string    `json:"nbd_address"`
+		NBDSocket       string    `json:"nbd_socket,omitempty"`
+		FeatureLevel    uint32    `json:"feature_level"`
+		Version         string    `json:"version"`
+		Outdated        int64     `json:"outdated"` // copies on its disks that miss newer writes
+		Drained         bool      `json:"drained"`  // a disk of it is
+		Lost            bool      `json:"lost"`     // or was away for too long
+		Left            int64     `json:"left"`     // parts of volumes that are still to be moved off its disks
+	}
+	diskView struct {
+		ID        string `json:"id"`
+		Node      string `json:"node"`
+		Path      string `json:"path"`
+		State     string `json:"state"`
+		Problem   string `json:"problem,omitempty"`
+		Capacity  int64  `json:"capacity"`
+		Available int64  `json:"available"`
+		IOMode    string `json:"io_mode"`
+		Reflink   bool   `json:"reflink"`
+		Drained   bool   `json:"drained"` // what is on it moves to other disks: an operator said so
+		Lost      bool   `json:"lost"`    // or it was away for too long
+		Left      int64  `json:"left"`    // parts of volumes that are still to be moved off it
+
+		MaxFileSize int64 `json:"max_file_size,omitempty"` // bytes; absent: unknown
+	}
+	eventView struct {
+		Index      uint64    `json:"index"`
+		Ordinal    uint32    `json:"ordinal,omitempty"`
+		Time       time.Time `json:"time"`
+		Type       string    `json:"type"`
+		VolumeID   string    `json:"volume_id,omitempty"`
+		VolumeName string    `json:"volume_name,omitempty"`
+		Node       string    `json:"node,omitempty"`
+		DiskID     string    `json:"disk_id,omitempty"`
+		Message    string    `json:"message"`
+	}
+	conditionView struct {
+		Severity string `json:"severity"`
+		Object   string `json:"object"`
+		Problem  string `json:"problem"`
+		Remedy   string `json:"remedy"`
+	}
+)
+
+// The words of the policy, as flags take them and views show them.
+var (
+	spreads      = words[metapb.Policy_Spread]{metapb.Policy_RACK: "rack", metapb.Policy_NODE: "node"}
+	accesses     = words[metapb.Policy_Access]{metapb.Policy_CLUSTER: "cluster", metapb.Policy_SAME_RACK: "rack"}
+	durabilities = words[metapb.Policy_Durability]{metapb.Policy_FLUSH: "flush", metapb.Policy_WRITE_THROUGH: "write-through"}
+	onFulls      = words[metapb.Policy_OnFull]{metapb.Policy_WAIT: "wait", metapb.Policy_ERROR: "error"}
+	diskStates   = words[metapb.Disk_State]{metapb.Disk_ONLINE: "online", metapb.Disk_FAILED: "failed", metapb.Disk_FULL: "full"}
+	memberStates = words[metapb.Member_State]{metapb.Member_IN: "in", metapb.Member_OUT: "out"}
+	formats      = words[metapb.Volume_Format]{metapb.Volume_STARTED: "started", metapb.Volume_DONE: "done"}
+	roles        = words[metapb.Node_Role]{metapb.Node_LEADER: "leader", metapb.Node_VOTER: "voter", metapb.Node_LEARNER: "learner"}
+	severities   = words[metapb.Condition_Severity]{metapb.Condition_WARNING: "warning", metapb.Condition_ERROR: "error"}
+)
+
+type words[E comparable] map[E]string
+
+// value is the enum of a word; the absent word is the unspecified value.
+func (w words[E]) value(word string) (e E) {
+	for k, v := range w {
+		if v == word {
+			return k
+		}
+	}
+	return e
+}
+
+func viewVolume(v *metapb.Volume) volumeView {
+	p := v.GetPolicy()
+	view := volumeView{
+		ID: v.GetId(), Name: v.GetName(), Size: v.GetSize(), Used: v.GetUsed(),
+		Replicas: p.GetReplicas(), Spread: spreads[p.GetSpread()], Access: accesses[p.GetAccess()],
+		Durability: durabilities[p.GetDurability()], OnFull: onFulls[p.GetOnFull()], BlockSize: p.GetBlockSize(),
+		Rack: v.GetRack(), Format: formats[v.GetFormat()],
+		Version: v.GetVersion(), CacheEpoch: v.GetCacheEpoch(), CreatedAt: unixTime(v.GetCreatedAt()),
+	}
+	if v.GetWantedSize() > v.GetSize() {
+		view.WantedSize = v.GetWantedSize()
+	}
+	view.Snapshot = v.GetSnapshot()
+	if s := v.GetSource(); s != nil {
+		view.Source = &sourceView{s.GetVolumeId(), s.GetVolumeName(), unixTime(s.GetTakenAt()), s.GetPending()}
+	}
+	return view
+}
+
+// when is the moment that a volume has of another.
+func (m *sourceView) when() string {
+	if m.Pending {
+		return "being made"
+	}
+	return "as of " + m.TakenAt.Local().Format(time.DateTime)
+}
+
+func viewDetails(r *metapb.GetVolumeResponse) volumeDetails {
+	d := volumeDetails{
+		volumeView: viewVolume(r.GetVolume()), BornExtents: r.GetBornExtents(),
+		Attachments: []attachmentView{}, Members: []memberView{}, Conditions: viewAll(viewCondition, r.GetConditions()),
+	}
+	for _, t := range r.GetAttachments() {
+		d.Attachments = append(d.Attachments, attachmentView{t.GetId(), t.GetNode(), t.GetReadOnly(), t.GetRevoking(), unixTime(t.GetCreatedAt())})
+	}
+	if g := r.GetGrant(); g.GetNode() != "" {
+		d.Primary = &primaryView{g.GetNode(), g.GetGeneration(), g.GetOpened()}
+	}
+	for i, m := range r.GetMembers() {
+		view := memberView{DiskID: m.GetDiskId(), State: memberStates[m.GetState()], Generation: m.GetAdmittedGeneration()}
+		if at := r.GetPlaces(); i < len(at) { // a server of before tells no places
+			view.Node, view.Rack, view.Away, view.LeftAt = at[i].GetNode(), at[i].GetRack(), at[i].GetAway(), unixTime(at[i].GetLeftAt())
+			view.Used, view.Leaving, view.Runs = at[i].GetUsed(), m.GetLeaving(), at[i].GetRuns()
+			d.Used += view.Used
+		}
+		d.Members = append(d.Members, view)
+	}
+	return d
+}
+
+func viewCondition(c *metapb.Condition) conditionView {
+	return conditionView{severities[c.GetSeverity()], c.GetObject(), c.GetProblem(), c.GetRemedy()}
+}
+
+func viewNode(n *metapb.Node) nodeView {
+	return nodeView{
+		Name: n.GetName(), Rack: n.GetRack(), Up: n.GetUp(), Role: roles[n.GetRole()], SeenAt: unixTime(n.GetSeenAt()),
+		MetadataAddress: n.GetMetadataAddress(), RaftAddress: n.GetRaftAddress(), ReplicaAddress: n.GetReplicaAddress(),
+		NBDAddress: n.GetNbdAddress(), NBDSocket: n.GetNbdSocket(), FeatureLevel: n.GetFeatureLevel(), Version: n.GetVersion(),
+		Outdated: n.GetOutdated(),
+	}
+}
+
+func viewDisk(d *metapb.Disk) diskView {
+	return diskView{
+		ID: d.GetId(), Node: d.GetNode(), Path: d.GetPath(), State: diskStates[d.GetState()], Problem: d.GetProblem(),
+		Capacity: d.GetCapacity(), Available: d.GetAvailable(), IOMode: d.GetIoMode(), Reflink: d.GetReflink(),
+		Drained: d.GetDrained(), Lost: d.GetLost(), Left: d.GetRuns(), MaxFileSize: d.GetMaxFileSize(),
+	}
+}
+
+func viewEvent(e *metapb.Event) eventView {
+	return eventView{
+		Index: e.GetIndex(), Ordinal: e.GetOrdinal(), Time: unixTime(e.GetTime()), Type: e.GetType(),
+		VolumeID: e.GetVolumeId(), VolumeName: e.GetVolumeName(), Node: e.GetNode(), DiskID: e.GetDiskId(), Message: e.GetMessage(),
+	}
+}
+
+// viewAll is never null in JSON.
+func viewAll[P, V any](view func(P) V, list []P) []V {
+	views := make([]V, len(list))
+	for i, p := range list {
+		views[i] = view(p)
+	}
+	return views
+}

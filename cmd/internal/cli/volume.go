@@ -1,0 +1,329 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func (a *app) volumeCommand() *cobra.Command {
+	return group("volume", "Create, list, show, resize, move and delete volumes",
+		a.volumeCreateCommand(), a.volumeListCommand(), a.withVolumeArg(a.volumeShowCommand()), a.withVolumeArg(a.volumeResizeCommand()),
+		a.withVolumeArg(a.volumeMapCommand()), a.withVolumeArg(a.volumeMoveCommand()),
+		a.withVolumeArg(a.volumeDeclareLostCommand()), a.withVolumeArg(a.volumeDeleteCommand()))
+}
+
+const sizeHelp = `Sizes are written as 10GiB or 10Gi (powers of 1024), 10G or 10GB (powers of
+1000), or as a number of bytes. Volumes are made of 4096-byte blocks: a size
+with a unit is rounded up to one, a number of bytes must be a multiple.`
+
+func (a *app) volumeCreateCommand() *cobra.Command {
+	var size int64
+	var replicas, blockSize uint32
+	var spread, access, durability, onFull, grain string
+	var racks []string
+	var from string
+	cmd := &cobra.Command{
+		Use:   "create NAME --size SIZE",
+		Short: "Create a volume; it uses no space until it is written",
+		Long: "Create a volume; it uses no space until it is written. Creating it again with the\n" +
+			"same size and policy succeeds and changes nothing.\n\n" +
+			"With --from it begins with what another volume, or a snapshot, has in it, and shares\n" +
+			"the space of that until either is written. What is not said is as there; --size may\n" +
+			"be larger.\n\n" + sizeHelp,
+		Example: "  gabion volume create db --size 10GiB --replicas 1\n  gabion volume create restored --from before-upgrade",
+		Args:    oneVolume,
+		RunE: a.action(func(ctx context.Context, args []string) error {
+			if size == 0 && from == "" {
+				return process.Usagef("a volume needs a size: add --size, for example --size 10GiB")
+			}
+			if replicas > placement.MaxReplicas {
+				return process.Usagef("--replicas %d: it is 1, 2 or 3", replicas)
+			}
+			if _, err := fmt.Sscan(grain, &blockSize); grain != "" && err != nil {
+				return err
+			}
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				source, err := a.source(ctx, c, from)
+				if err != nil {
+					return err
+				}
+				in := &metapb.CreateVolumeRequest{Name: args[0], Size: size, Racks: racks, Policy: &metapb.Policy{
+					Replicas: replicas, Spread: spreads.value(spread), Access: accesses.value(access),
+					Durability: durabilities.value(durability), OnFull: onFulls.value(onFull), BlockSize: blockSize,
+				}}
+				var v *metapb.Volume
+				if source == nil {
+					v, err = c.CreateVolume(ctx, in)
+				} else {
+					v, err = c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: source, Volume: in})
+				}
+				if err != nil {
+					return err
+				}
+				return a.printVolume(v, label(v)+" is ready")
+			})
+		}),
+	}
+	f := cmd.Flags()
+	f.Var(volumeSizeFlag{sizeFlag{&size}}, "size", "size of the volume, such as 10GiB")
+	f.StringVar(&from, "from", "", "`VOLUME` or snapshot, by name or id, whose content it begins with")
+	f.Uint32Var(&replicas, "replicas", 0, "copies on distinct nodes; 0: the cluster's default")
+	f.Var(newOptionalChoice(&spread, "rack", "node"), "spread", "what the copies are kept apart by (default rack)")
+	f.Var(newOptionalChoice(&access, "cluster", "rack"), "access", "where it is reachable from (default cluster)")
+	f.StringSliceVar(&racks, "rack", nil, "`RACK[,...]` to be reachable from, the preferred first: with --access rack one of them has all\n"+
+		"copies, else the first copy should lie in one (default any)")
+	f.Var(newOptionalChoice(&durability, "flush", "write-through"), "durability", "when a write is durable: after a flush, or when it is acknowledged\n(default write-through for one replica, else flush)")
+	f.Var(newOptionalChoice(&onFull, "wait", "error"), "on-full", "what a write meets on full disks: it waits, or fails (default wait)")
+	f.Var(newOptionalChoice(&grain, "4096", "512"), "block-size", "block size that clients are told (default 4096)")
+	return cmd
+}
+
+func (a *app) volumeListCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "list", Aliases: []string{"ls"}, Short: "List volumes by name", Args: cobra.NoArgs,
+		Long: "List volumes by name. USED is what all copies of a volume take on disks, as of some seconds ago.",
+		RunE: a.action(func(ctx context.Context, _ []string) error {
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				volumes, err := process.ListVolumes(ctx, c, &metapb.ListVolumesRequest{})
+				if err != nil {
+					return err
+				}
+				views := viewAll(viewVolume, volumes)
+				return a.print(views, func(t *table) {
+					t.row("NAME", "SIZE", "USED", "REPLICAS", "SPREAD", "ACCESS", "DURABILITY", "AGE", "ID")
+					for _, v := range views {
+						t.row(process.Quote(v.Name), block.FormatSize(v.Size), block.FormatSize(v.Used), fmt.Sprint(v.Replicas), v.Spread, v.Access, v.Durability, age(v.CreatedAt), v.ID)
+					}
+				})
+			})
+		}),
+	}
+}
+
+func (a *app) volumeShowCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "show NAME", Short: "Show one volume, by name or id",
+		RunE: a.action(func(ctx context.Context, args []string) error {
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				r, err := a.findVolume(ctx, c, args[0])
+				if err != nil {
+					return err
+				}
+				d := viewDetails(r)
+				return a.print(d, func(t *table) { showVolume(t, d) })
+			})
+		}),
+	}
+}
+
+func showVolume(t *table, d volumeDetails) {
+	size := fmt.Sprintf("%s (%d bytes)", block.FormatSize(d.Size), d.Size)
+	if d.WantedSize > 0 {
+		size += ", growing to " + block.FormatSize(d.WantedSize)
+	}
+	primary := "none yet: it has never been opened"
+	if p := d.Primary; p != nil {
+		primary = fmt.Sprintf("%s, generation %d", p.Node, p.Generation)
+		if !p.Opened {
+			primary += ", not open yet"
+		}
+	}
+	var attached []string
+	for _, t := range d.Attachments {
+		line := t.Node
+		if t.ReadOnly {
+			line += " (read-only)"
+		}
+		if t.Detaching {
+			line += " (being detached)"
+		}
+		attached = append(attached, line)
+	}
+	t.row("name", process.Quote(d.Name))
+	t.row("id", d.ID)
+	if s := d.Source; s != nil {
+		t.row(choose(d.Snapshot, "snapshot of", "made of"), process.Quote(s.VolumeName)+", "+s.when())
+	}
+	t.row("size", size)
+	t.row("policy", fmt.Sprintf("%d replica(s), spread %s, access %s, durability %s, on-full %s, block size %d",
+		d.Replicas, d.Spread, d.Access, d.Durability, d.OnFull, d.BlockSize))
+	if d.Rack != "" {
+		t.row("rack", d.Rack)
+	}
+	if d.Format != "" {
+		t.row("formatting", d.Format)
+	}
+	t.row("attached to", strings.Join(attached, ", "))
+	t.row("primary", primary)
+	t.row("born extents", fmt.Sprint(d.BornExtents))
+	t.row("version", fmt.Sprintf("%d, cache epoch %d", d.Version, d.CacheEpoch))
+	for _, m := range d.Members {
+		where := ""
+		if m.Node != "" {
+			where = fmt.Sprintf(", disk of node %s in rack %s", m.Node, m.Rack)
+		}
+		if m.Away {
+			where += ", away"
+		}
+		if m.Used > 0 {
+			where += ", " + block.FormatSize(m.Used) + " used"
+		}
+		if m.Leaving {
+			where += fmt.Sprintf(", %d parts to be moved to other disks", m.Runs)
+		}
+		t.row("member", m.DiskID+" "+m.State+where)
+	}
+	for _, c := range d.Conditions {
+		t.row(c.Severity, c.Problem+" "+c.Remedy)
+	}
+}
+
+func (a *app) volumeResizeCommand() *cobra.Command {
+	var size int64
+	cmd := &cobra.Command{
+		Use:     "resize NAME --size SIZE",
+		Short:   "Grow a volume, also while it is in use",
+		Long:    "Grow a volume, also while it is in use. A volume cannot shrink.\n\n" + sizeHelp,
+		Example: "  gabion volume resize db --size 20GiB",
+		RunE: a.action(func(ctx context.Context, args []string) error {
+			if size == 0 {
+				return process.Usagef("say how large: add --size, for example --size 20GiB")
+			}
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				found, err := a.findVolume(ctx, c, args[0])
+				if err != nil {
+					return err
+				}
+				v, err := c.ResizeVolume(ctx, &metapb.ResizeVolumeRequest{Volume: byID(found), Size: size})
+				if err != nil {
+					return err
+				}
+				return a.printVolume(v, label(v)+" has its new size")
+			})
+		}),
+	}
+	cmd.Flags().Var(volumeSizeFlag{sizeFlag{&size}}, "size", "new size of the volume, such as 20GiB")
+	return cmd
+}
+
+func (a *app) volumeMoveCommand() *cobra.Command {
+	var to string
+	cmd := &cobra.Command{
+		Use:   "move NAME",
+		Short: "Have another server serve a volume, also while it is in use",
+		Long: `Have another server serve a volume, also while it is in use: its consumer meets a
+short pause. The server must have a complete copy. No data is moved.`,
+		Example: "  gabion volume move db --to n2",
+		RunE: a.action(func(ctx context.Context, args []string) error {
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				found, err := a.findVolume(ctx, c, args[0])
+				if err != nil {
+					return err
+				}
+				r, err := c.MoveVolume(ctx, &metapb.MoveVolumeRequest{Volume: byID(found), Node: to})
+				if err != nil {
+					return err
+				}
+				v := movedView{volumeView: viewVolume(found.GetVolume())}
+				v.Primary.Node = r.GetNode()
+				return a.print(v, func(t *table) { t.line(label(found.GetVolume()) + " is served by node " + r.GetNode()) })
+			})
+		}),
+	}
+	cmd.Flags().StringVar(&to, "to", "", "`NODE` that is to serve it (default the best one)")
+	return cmd
+}
+
+func (a *app) volumeDeleteCommand() *cobra.Command { return a.deleteCommand(false) }
+
+// deleteCommand is for volumes or for snapshots: who means one never deletes the other.
+func (a *app) deleteCommand(snapshots bool) *cobra.Command {
+	kind, other := "volume", "snapshot"
+	if snapshots {
+		kind, other = other, kind
+	}
+	var ifExists bool
+	cmd := &cobra.Command{
+		Use: "delete NAME", Aliases: []string{"rm"}, Short: fmt.Sprintf("Delete a %s and its data, by name or id", kind),
+		Long: fmt.Sprintf("Delete a %s and its data, by name or id. Refused while it is attached.\nThere is no way back.", kind),
+		RunE: a.action(func(ctx context.Context, args []string) error {
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				found, err := a.findVolume(ctx, c, args[0])
+				if ifExists && errors.Is(err, block.ErrNotFound) {
+					return a.print(nil, func(*table) {})
+				}
+				if err != nil {
+					return err
+				}
+				if found.GetVolume().GetSnapshot() != snapshots {
+					return fmt.Errorf("%w: %s is a %s: delete it with `gabion %s delete`", block.ErrPrecondition, process.Quote(found.GetVolume().GetName()), other, other)
+				}
+				if _, err = c.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: byID(found)}); err != nil {
+					return err
+				}
+				return a.printVolume(found.GetVolume(), label(found.GetVolume())+" is deleted")
+			})
+		}),
+	}
+	cmd.Flags().BoolVar(&ifExists, "if-exists", false, fmt.Sprintf("succeed if there is no such %s; the JSON is null then", kind))
+	return cmd
+}
+
+// source is the volume that a new one is to be made of, nil if none was typed.
+func (a *app) source(ctx context.Context, c *client.Client, text string) (*metapb.VolumeRef, error) {
+	if text == "" {
+		return nil, nil
+	}
+	found, err := a.findVolume(ctx, c, text)
+	if errors.Is(err, block.ErrNotFound) { // what was made of it may be there, which the service knows
+		return &metapb.VolumeRef{Name: text}, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	return byID(found), nil
+}
+
+// printVolume shows v after a change, to a person as a sentence.
+func (a *app) printVolume(v *metapb.Volume, sentence string) error {
+	return a.print(viewVolume(v), func(t *table) { t.line(sentence) })
+}
+
+// label is how a sentence names a volume.
+func label(v *metapb.Volume) string {
+	return fmt.Sprintf("%s %s (%s)", choose(v.GetSnapshot(), "snapshot", "volume"), process.Quote(v.GetName()), block.FormatSize(max(v.GetSize(), v.GetWantedSize())))
+}
+
+// completeVolume offers the names of volumes to the shell.
+func (a *app) completeVolume(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
+	return a.complete(cmd, args, &metapb.ListVolumesRequest{})
+}
+
+func (a *app) complete(cmd *cobra.Command, args []string, in *metapb.ListVolumesRequest) ([]string, cobra.ShellCompDirective) {
+	var names []string
+	if len(args) == 0 {
+		a.timeout = time.Second                                                             // somebody waits at a prompt
+		_ = a.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error { // no server, no offers
+			volumes, err := process.ListVolumes(ctx, c, in)
+			for _, v := range volumes {
+				if name := v.GetName(); !strings.ContainsFunc(name, unicode.IsControl) { // shells take lines
+					names = append(names, name)
+				}
+			}
+			return err
+		})
+	}
+	return names, cobra.ShellCompDirectiveNoFileComp
+}

@@ -1,0 +1,26 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// A volume shows where its members are; a server of before tells no places.
+func TestShowMembers(t *testing.T) {
+	r := &metapb.GetVolumeResponse{
+		Members: []*metapb.Member{{DiskId: "d1", State: metapb.Member_IN}, {DiskId: "d2", State: metapb.Member_OUT}, {DiskId: "d3", State: metapb.Member_IN}},
+		Places:  []*metapb.Place{{Node: "n1", Rack: "r1", Used: 3 << 20}, {Node: "n2", Rack: "r2"}},
+	}
+	var out strings.Builder
+	a := app{out: &out}
+	if err := a.print(viewDetails(r), func(t *table) { showVolume(t, viewDetails(r)) }); err != nil {
+		t.Fatal(err)
+	}
+	for _, want := range []string{"d1 in, disk of node n1 in rack r1, 3MiB used\n", "d2 out, disk of node n2 in rack r2\n", "d3 in\n"} {
+		if !strings.Contains(out.String(), want) {
+			t.Errorf("%q is not in:\n%s", want, out.String())
+		}
+	}
+}

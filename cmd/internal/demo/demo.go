@@ -1,0 +1,294 @@
+package demo
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/url"
+	"os"
+	"runtime"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	nbd "github.com/gabion-storage/gabion/nbd/client"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// tour is one run of the demo.
+type tour struct {
+	servers string
+	timeout time.Duration
+	screen  *screen
+	cluster cluster // each has a copy of the volume
+	keep    bool
+
+	volume *metapb.Volume
+	uri    string
+	disk   *nbd.Client
+	size   int64 // of the pattern, in bytes
+	seed   uint64
+	round  uint64 // of the pattern that the volume has
+}
+
+const (
+	tourName = "tour"
+	tourSize = 1 << 30
+	tourGrow = 2 << 30
+	chunk    = 1 << 20
+	streams  = 8
+
+	tourServers = 3
+)
+
+// Config holds the options of `gabion demo`.
+type Config struct {
+	Out     io.Writer
+	Bytes   int64         // how much to write and verify
+	Keep    bool          // leave the cluster running
+	Timeout time.Duration // for each metadata call; 0: none
+}
+
+// Run runs the demo. It starts the servers by executing the running binary.
+func Run(ctx context.Context, config Config) (err error) {
+	amount, keep := config.Bytes, config.Keep
+	if !keep {
+		runtime.LockOSThread() // the servers die with the thread that started them
+	}
+	if amount < 8*chunk || amount > tourSize {
+		return process.Usagef("--write %s: it is at least 8MiB and at most 1GiB", block.FormatSize(amount))
+	}
+	dir, err := os.MkdirTemp("", "gabion-demo-")
+	if err != nil {
+		return err
+	}
+	t := &tour{timeout: config.Timeout, screen: newScreen(config.Out), keep: keep, seed: uint64(time.Now().UnixNano())}
+	defer func() {
+		if keep && err == nil {
+			return
+		}
+		for _, c := range t.cluster {
+			err = errors.Join(err, c.kill()) // nothing to do after an orderly end
+		}
+		err = errors.Join(err, os.RemoveAll(dir))
+	}()
+	if t.cluster, err = newCluster(dir, tourServers, keep); err != nil {
+		return err
+	}
+	t.servers = t.cluster.metadata()
+	if t.size, err = patternSize(dir, amount, tourServers); err != nil {
+		return err
+	}
+	t.screen.say("Gabion in half a minute: three servers, as in three racks, in %s\n", dir)
+	for _, step := range t.steps() {
+		if err := t.screen.step(step.name, func() (string, error) { return step.do(ctx) }); err != nil {
+			return err
+		}
+	}
+	if keep {
+		t.printNextSteps(dir)
+	}
+	return nil
+}
+
+func (t *tour) withClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
+	return process.WithClient(ctx, t.servers, t.timeout, f)
+}
+
+type tourStep struct {
+	name string
+	do   func(context.Context) (string, error)
+}
+
+func (t *tour) steps() []tourStep {
+	amount, primary, spare := block.FormatSize(t.size), t.cluster.primary(), t.cluster.secondary()
+	all := []tourStep{
+		{"gabion server --bootstrap", t.bootstrap},
+		{"gabion server --join, twice", t.join},
+		{"gabion volume create " + tourName + " --size 1GiB --rack " + primary.rack, t.create},
+		{"gabion attach " + tourName, t.attach},
+		{"write " + amount, t.write},
+		{"verify " + amount, t.verify},
+		{"gabion volume resize " + tourName + " --size 2GiB", t.grow},
+		{"gabion status", t.status},
+		{"kill -9 " + spare.name + ", which has a copy, under writes", func(context.Context) (string, error) { return t.killUnderLoad(spare) }},
+		{"gabion server --node " + spare.name + ", again", func(ctx context.Context) (string, error) { return t.resync(ctx, spare) }},
+		{"verify the copy on " + spare.name, t.verifyReplica},
+		{"kill -9 " + primary.name + ", which serves, under writes", func(context.Context) (string, error) { return t.killUnderLoad(primary) }},
+		{"verify " + amount + " through another server", t.verify},
+		{"gabion server --node " + primary.name + ", again", func(ctx context.Context) (string, error) { return t.resync(ctx, primary) }},
+	}
+	if t.keep {
+		return all
+	}
+	return append(all,
+		tourStep{"gabion detach " + tourName, t.detach},
+		tourStep{"gabion volume delete " + tourName, t.remove},
+		tourStep{"SIGTERM to the servers", t.stop},
+	)
+}
+
+func (t *tour) bootstrap(ctx context.Context) (string, error) {
+	return fmt.Sprintf("%s, with a disk, in rack %s", t.cluster[0].name, t.cluster[0].rack), t.cluster[0].start(ctx)
+}
+
+func (t *tour) join(ctx context.Context) (string, error) {
+	var joined []string
+	for _, c := range t.cluster[1:] {
+		if err := c.start(ctx); err != nil {
+			return "", err
+		}
+		joined = append(joined, fmt.Sprintf("%s in rack %s", c.name, c.rack))
+	}
+	return strings.Join(joined, ", "), nil
+}
+
+// create asks for the rack of the server that is to serve the volume.
+func (t *tour) create(ctx context.Context) (string, error) {
+	err := t.withClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
+		t.volume, err = c.CreateVolume(ctx, &metapb.CreateVolumeRequest{
+			Name: tourName, Size: tourSize, Racks: []string{t.cluster.primary().rack}, Policy: &metapb.Policy{Replicas: uint32(len(t.cluster))},
+		})
+		return err
+	})
+	return "three copies; thin: they use nothing yet", err
+}
+
+func (t *tour) attach(ctx context.Context) (string, error) {
+	err := t.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+		r, err := c.Attach(ctx, &metapb.AttachRequest{Volume: &metapb.VolumeRef{Id: t.volume.GetId()}, Node: tourName})
+		if err != nil {
+			return err
+		}
+		if len(r.GetEndpoints()) == 0 {
+			return fmt.Errorf("%w: no server can serve volume %s now", block.ErrUnavailable, tourName)
+		}
+		t.uri = process.SocketURI(r, r.GetEndpoints()[0])
+		return nil
+	})
+	if err != nil {
+		return "", err
+	}
+	return "over a UNIX socket", t.connect(ctx)
+}
+
+// connect opens the volume by way of any server, the one that the URI names first.
+func (t *tour) connect(ctx context.Context) error {
+	target, err := nbd.ParseURI(t.uri)
+	if err != nil {
+		return err
+	}
+	all := []nbd.Target{target}
+	for _, c := range t.cluster {
+		if c.socket() != target.Address {
+			all = append(all, nbd.Target{Network: "unix", Address: c.socket(), Export: target.Export})
+		}
+	}
+	t.disk, err = nbd.Follow(ctx, all, nbd.Config{Patience: time.Minute})
+	return err
+}
+
+func (t *tour) write(ctx context.Context) (string, error) {
+	p := t.screen.progress("writing", t.size)
+	err := chunks(ctx, t.size, func(off int64, buf []byte) error {
+		t.pattern(buf, off, t.round)
+		if err := t.writeAt(buf, off); err != nil {
+			return err
+		}
+		p.add(chunk)
+		return nil
+	})
+	if err == nil {
+		err = t.disk.Flush()
+	}
+	return p.done() + ", flushed", err
+}
+
+func (t *tour) verify(ctx context.Context) (string, error) {
+	p := t.screen.progress("verifying", t.size)
+	err := chunks(ctx, t.size, func(off int64, buf []byte) error {
+		if err := t.readAt(buf, off); err != nil {
+			return err
+		}
+		p.add(chunk)
+		return t.compare(buf, off, t.round)
+	})
+	return p.done(), err
+}
+
+func (t *tour) writeAt(p []byte, off int64) error { _, err := t.disk.WriteAt(p, off); return err }
+
+func (t *tour) readAt(p []byte, off int64) error { _, err := t.disk.ReadAt(p, off); return err }
+
+func (t *tour) grow(ctx context.Context) (string, error) {
+	err := t.withClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
+		t.volume, err = c.ResizeVolume(ctx, &metapb.ResizeVolumeRequest{Volume: &metapb.VolumeRef{Id: t.volume.GetId()}, Size: tourGrow})
+		return err
+	})
+	return "while it is connected", err
+}
+
+func (t *tour) status(ctx context.Context) (string, error) {
+	var s *metapb.GetStatusResponse
+	err := t.withClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
+		s, err = c.GetStatus(ctx, &metapb.GetStatusRequest{})
+		return err
+	})
+	if err != nil {
+		return "", err
+	}
+	health := "all is well"
+	if len(s.Conditions) > 0 {
+		health = s.Conditions[0].Problem
+	}
+	return fmt.Sprintf("%s; %d of %d servers up", health, s.NodesUp, s.Nodes), nil
+}
+
+func (t *tour) detach(ctx context.Context) (string, error) {
+	err := t.disk.Close()
+	return "its URI opens nothing any more", errors.Join(err, t.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+		_, err := c.Detach(ctx, &metapb.DetachRequest{Volume: &metapb.VolumeRef{Id: t.volume.GetId()}, Node: tourName})
+		return err
+	}))
+}
+
+func (t *tour) remove(ctx context.Context) (string, error) {
+	return "its space is free again", t.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+		_, err := c.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Id: t.volume.GetId()}})
+		return err
+	})
+}
+
+func (t *tour) stop(context.Context) (string, error) {
+	for _, c := range slices.Backward(t.cluster) {
+		if err := c.stop(); err != nil {
+			return "", err
+		}
+	}
+	return "ended in order", nil
+}
+
+// printNextSteps says how to go on with what was kept.
+func (t *tour) printNextSteps(dir string) {
+	u, err := url.Parse(t.uri)
+	if err != nil {
+		return
+	}
+	t.screen.say(`
+The servers keep running (processes %[1]s, directory %[2]s). Try:
+
+  export GABION_SERVER=%[3]s
+  gabion status
+  URI='%[4]s'
+  nbdinfo "$URI"
+  qemu-img info "$URI"
+  nbdcopy --progress "$URI" %[2]s/copy.img
+  sudo nbd-client -unix %[5]s -N %[6]s /dev/nbd0
+
+End them with: kill %[1]s; rm -r %[2]s`,
+		t.cluster.pids(), dir, t.servers, t.uri, t.cluster.primary().socket(), u.Path[1:])
+}

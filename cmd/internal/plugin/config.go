@@ -1,0 +1,118 @@
+package plugin
+
+import (
+	"fmt"
+	"net"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/daemon"
+)
+
+// Mode is which services an endpoint has.
+type Mode string
+
+const (
+	ModeController Mode = "controller"
+	ModeNode       Mode = "node"
+	ModeAll        Mode = "all"
+)
+
+func (m Mode) controller() bool { return m == ModeController || m == ModeAll }
+
+func (m Mode) node() bool { return m == ModeNode || m == ModeAll }
+
+// Config is what `gabion csi` and `gabion attachd` were told.
+type Config struct {
+	process.Options
+	Mode     string // a csiMode; "" for attachd, which keeps devices and serves nothing
+	Endpoint string
+	socket   string // path of the endpoint; "": none
+
+	State       string // directory, absolute
+	servers     []string
+	OutageLimit time.Duration // that devices outlive
+
+	HTTPAddress    string // HOST:PORT; "": none
+	httpHost       string // of http
+	httpPort       int
+	Insecure       bool
+	Harden         bool
+	FaultInjection bool // may be injected over --http
+
+	Kube               process.Kube
+	RegistrationSocket string // at which the kubelet finds the driver, absolute; "": another registers it
+	Fence              bool   // dead nodes
+	FenceGrace         time.Duration
+
+	Machine Machine
+}
+
+// Complete fills in defaults and checks what can be checked without touching
+// anything. Its errors are of usage.
+func (c *Config) Complete(servers string) (err error) {
+	if c.Mode != "" {
+		if c.Endpoint == "" {
+			return process.Usagef("the driver needs a socket: add --endpoint unix:///PATH")
+		}
+		if c.socket, err = driver.ParseEndpoint(c.Endpoint); err != nil {
+			return process.Usagef("--endpoint: %w", err)
+		}
+	}
+	if err := c.Options.Complete(); err != nil {
+		return err
+	}
+	if c.State, err = filepath.Abs(c.State); err != nil {
+		return err
+	}
+	if err := process.CheckPath("--state", c.State); err != nil {
+		return err
+	}
+	if err := process.CheckServers("--server", servers); err != nil {
+		return err
+	}
+	c.servers = strings.Split(servers, ",")
+	if err := c.completeKube(); err != nil {
+		return err
+	}
+	return c.completeHTTP()
+}
+
+func (c *Config) completeKube() error {
+	node := Mode(c.Mode).node()
+	switch {
+	case c.RegistrationSocket != "" && !node:
+		return process.Usagef("--kubelet-registration-socket: the kubelet uses node plugins only: add it to --mode node")
+	case c.RegistrationSocket != "" && !filepath.IsAbs(c.RegistrationSocket):
+		return process.Usagef("--kubelet-registration-socket %.120q: it is the absolute path of a socket, such as /var/lib/kubelet/plugins_registry/%s-reg.sock", c.RegistrationSocket, driver.Name)
+	case c.Kube.RackLabel != "" && !node:
+		return process.Usagef("--rack-label: only a node has a rack: add it to --mode node")
+	case c.Fence && !Mode(c.Mode).controller():
+		return process.Usagef("--fence-dead-nodes: the controller does it: add it to --mode controller")
+	case c.Fence && c.FenceGrace <= 0:
+		return process.Usagef("--fence-grace %v: it must be positive; a node that lost its network for a moment needs some 10s", c.FenceGrace)
+	}
+	return nil
+}
+
+func (c *Config) completeHTTP() error {
+	if c.HTTPAddress == "" {
+		return nil
+	}
+	host, port, err := net.SplitHostPort(c.HTTPAddress)
+	number, portErr := strconv.ParseUint(port, 10, 16)
+	if err != nil || portErr != nil || host == "" {
+		return process.Usagef("--http %.60q: it is HOST:PORT, such as 127.0.0.1:7481", c.HTTPAddress)
+	}
+	c.httpHost, c.httpPort = host, int(number)
+	if !daemon.IsLoopback(host) && !c.Insecure {
+		return fmt.Errorf("%w: --http %s lets other machines in, without encryption or authentication: listen on 127.0.0.1, or accept that with --insecure",
+			block.ErrPrecondition, c.HTTPAddress)
+	}
+	return nil
+}

@@ -1,0 +1,49 @@
+package plugin
+
+import (
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc/codes"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/nbd/kernel"
+	"github.com/gabion-storage/gabion/server/daemon"
+)
+
+// callMetrics count the calls of an orchestrator.
+type callMetrics struct {
+	total *prometheus.CounterVec
+	took  *prometheus.HistogramVec
+}
+
+func newCallMetrics(r prometheus.Registerer) *callMetrics {
+	m := &callMetrics{
+		total: prometheus.NewCounterVec(prometheus.CounterOpts{Name: "gabion_csi_calls_total", Help: "CSI calls answered."}, []string{"method", "code"}),
+		took: prometheus.NewHistogramVec(prometheus.HistogramOpts{
+			Name: "gabion_csi_call_seconds", Help: "How long CSI calls took.", Buckets: []float64{.005, .02, .1, .5, 2, 10, 60},
+		}, []string{"method"}),
+	}
+	r.MustRegister(m.total, m.took)
+	return m
+}
+
+// observe implements driver.Config.Observe. Methods are the specification's and codes gRPC's: their number is bounded.
+func (m *callMetrics) observe(method string, code codes.Code, took time.Duration) {
+	m.total.WithLabelValues(method, code.String()).Inc()
+	m.took.WithLabelValues(method).Observe(took.Seconds())
+}
+
+// metrics are the devices' health.
+func (d *Devices) metrics() daemon.Samples {
+	s := process.Descs{}.Metric("device_health", "0: connected; 1: requests wait for a server; 2: refused for good; 3: ended and still held open.", "volume_id", "device")
+	return s.Collector(func(emit process.Emit) {
+		list, err := d.Manager.Devices()
+		if err != nil {
+			return
+		}
+		for _, x := range list {
+			emit(s["device_health"], process.Gauge, float64(x.Condition.Health-kernel.Connected), x.Volume.String(), x.Path)
+		}
+	})
+}

@@ -1,0 +1,114 @@
+package plugin
+
+import (
+	"context"
+	"log/slog"
+	"path/filepath"
+	"time"
+
+	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/csi/kubelet"
+	"github.com/gabion-storage/gabion/csi/mount"
+	"github.com/gabion-storage/gabion/csi/node"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// nodeService is the CSI Node service over this machine.
+func (p *Plugin) nodeService() *node.Service {
+	return node.New(node.Config{
+		Name: p.Node, Rack: p.Rack,
+		Attacher: adapt.Devices{Manager: p.Devices.Manager},
+		Volumes:  adapt.Node{API: p.client, Name: p.Node},
+		Mounter:  mount.NewLinux(),
+		StateDir: filepath.Join(p.State, "csi"),
+		Log:      p.log,
+	})
+}
+
+// findRack waits for the label of the Node object that names this node's rack.
+func (p *Plugin) findRack(ctx context.Context) (err error) {
+	r := process.RackFinder{
+		Kube: p.Kube, Node: p.Node, CacheFile: filepath.Join(p.State, "rack"), ChangeAdvice: rackChangeAdvice, WaitFor: p.WaitFor, Log: p.log,
+	}
+	p.Rack, err = r.Find(ctx)
+	return err
+}
+
+// registerWithKubelet lets the kubelet find the driver.
+func (p *Plugin) registerWithKubelet(context.Context) error {
+	l, err := listenForRoot(p.RegistrationSocket, "--kubelet-registration-socket")
+	if err != nil {
+		return err
+	}
+	p.registration = kubelet.New(p.socket, p.Node, p.log)
+	p.serving.Go(func() {
+		if err := p.registration.Serve(l); err != nil {
+			p.group.Fail(err)
+		}
+	})
+	return nil
+}
+
+// unregisterFromKubelet ends the registration: the kubelet calls a driver no more whose socket there has gone.
+func (p *Plugin) unregisterFromKubelet(context.Context) error {
+	p.registration.Stop()
+	return nil
+}
+
+// announcer makes a node known as one that volumes can be published to.
+type announcer struct {
+	api      metapb.MetadataClient
+	consumer *metapb.Consumer
+	log      *slog.Logger
+	every    time.Duration
+}
+
+func (p *Plugin) announcer() *announcer {
+	return &announcer{
+		api: p.client, log: p.log, every: announceEvery,
+		consumer: &metapb.Consumer{Name: p.Node, Rack: p.Rack, MaxVolumes: node.MaxVolumes},
+	}
+}
+
+// announceEvery is how often a node says again that it is there: a cell that was
+// restored from before its first word learns of it.
+const announceEvery = time.Minute
+
+// run announces until ctx ends. What is refused is said, and tried again as
+// seldom as what is accepted: an operator, or an upgrade, changes it.
+func (a *announcer) run(ctx context.Context) {
+	told := ""
+	for ctx.Err() == nil {
+		err := process.Retry(ctx, func() error {
+			err := a.once(ctx)
+			if told == "" && process.Transient(err) && ctx.Err() == nil {
+				told = err.Error()
+				a.log.Warn("the metadata service does not take this node's registration; it is tried again", "node", a.consumer.GetName(), "err", err)
+			}
+			return err
+		})
+		switch {
+		case ctx.Err() != nil:
+		case err == nil && told != "":
+			a.log.Info("the metadata service knows this node again", "node", a.consumer.GetName())
+			told = ""
+		case err != nil && told != err.Error():
+			told = err.Error()
+			a.log.Error("the metadata service refuses this node's registration", "node", a.consumer.GetName(), "err", err)
+		}
+		process.Sleep(ctx, a.every)
+	}
+}
+
+func (a *announcer) once(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, process.CallTimeout)
+	defer cancel()
+	_, err := a.api.RegisterConsumer(ctx, a.consumer)
+	return err
+}
+
+// rackChangeAdvice is the advice logged when the rack of a node has changed.
+const rackChangeAdvice = "if the kubelet refuses the driver, remove the label " + driver.TopologyRack + " from the Node object; " +
+	"volumes with access: rack stay in their rack, so pods that use them must run there"

@@ -1,0 +1,68 @@
+package plugin
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// registry is a metadata service that knows consumers, and answers from a list of errors.
+type consumerRegistry struct {
+	metapb.MetadataClient
+	mu      sync.Mutex
+	answers []error
+	heard   []*metapb.Consumer
+}
+
+func (r *consumerRegistry) RegisterConsumer(_ context.Context, in *metapb.Consumer, _ ...grpc.CallOption) (*metapb.RegisterConsumerResponse, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.heard = append(r.heard, in)
+	if len(r.answers) == 0 {
+		return &metapb.RegisterConsumerResponse{}, nil
+	}
+	err := r.answers[0]
+	r.answers = r.answers[1:]
+	return &metapb.RegisterConsumerResponse{}, err
+}
+
+// A node says who it is until it is heard, again and again after that, and tells its log of changes only.
+func TestAnnouncer(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := &consumerRegistry{answers: []error{
+			block.ErrUnavailable, block.ErrUnknown, nil, fmt.Errorf("%w: no such level", block.ErrPrecondition), fmt.Errorf("%w: no such level", block.ErrPrecondition),
+		}}
+		var log strings.Builder
+		p, err := New(Config{Options: process.Options{Node: "n1", Rack: "r1", LogLevel: "info", LogFormat: "text"}}, &log)
+		if err != nil {
+			t.Fatal(err)
+		}
+		a := p.announcer()
+		a.api = r
+		ctx, cancel := context.WithCancel(t.Context())
+		done := make(chan struct{})
+		go func() { defer close(done); a.run(ctx) }()
+		time.Sleep(4*announceEvery + 10*time.Second)
+		cancel()
+		<-done
+		if len(r.heard) != 7 || r.heard[0].GetName() != "n1" || r.heard[0].GetRack() != "r1" || r.heard[0].GetMaxVolumes() != 250 {
+			t.Errorf("heard %d: %v", len(r.heard), r.heard[0])
+		}
+		text := log.String()
+		for says, times := range map[string]int{"does not take": 1, "knows this node again": 2, "refuses": 1} {
+			if strings.Count(text, says) != times {
+				t.Errorf("%q not %d times:\n%s", says, times, text)
+			}
+		}
+	})
+}

@@ -1,0 +1,315 @@
+package plugin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/csi/controller"
+	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/csi/fence"
+	"github.com/gabion-storage/gabion/csi/kube"
+	"github.com/gabion-storage/gabion/csi/kubelet"
+	"github.com/gabion-storage/gabion/csi/node"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/daemon"
+	"github.com/gabion-storage/gabion/server/fault"
+)
+
+// Plugin is one process that stands between an orchestrator, or a person, and
+// the cell. Its parts are set by the steps that start them, in their order.
+type Plugin struct {
+	Config
+	process.Gate
+	log     *slog.Logger
+	version daemon.Version
+	group   *daemon.Group
+
+	listener     net.Listener // of the endpoint
+	httpListener net.Listener // of --http
+	serving      sync.WaitGroup
+	registry     *prometheus.Registry
+	calls        *callMetrics
+	faultSet     *fault.Set // nil: no injection
+	http         *daemon.HTTP
+
+	client  *client.Client
+	Devices *Devices      // nil in a controller
+	stager  *node.Service // nil without a node service
+	driver  *driver.Server
+
+	registration *kubelet.Registration // nil: another registers the driver
+	kubeAPI      *kube.Client          // nil: dead nodes are not fenced
+}
+
+// steps is the whole of a plugin in the order in which it starts; it stops in the reverse order.
+func (p *Plugin) steps() []daemon.Step {
+	steps := []daemon.Step{
+		// Another plugin at the same socket is found before anything is touched. Who connects already waits.
+		{Name: "endpoint", Start: p.listen, Stop: p.closeListeners},
+		{Name: "http", Start: p.startHTTP, Stop: p.stopHTTP},
+		{Name: "metadata client", Start: p.dial, Stop: func(context.Context) error { return p.client.Close() }},
+	}
+	mode := Mode(p.Mode)
+	if mode != ModeController {
+		p.Devices = &Devices{State: p.State, Node: p.Node, OutageLimit: p.OutageLimit, Log: p.log, faults: p.faultSet, Machine: p.Machine}
+		steps = append(steps,
+			// What this machine lacks is said now and not at the first pod.
+			daemon.Step{Name: "kernel devices", Start: p.openDevices, Stop: func(context.Context) error { return p.Devices.Close() }},
+			// From here on devices of before are taken care of, whoever asks or does not ask.
+			daemon.Loop("device watch", p.watchDevices),
+			daemon.Loop("primary watch", p.watchPrimaries),
+		)
+	}
+	if p.Kube.RackLabel != "" {
+		// Devices are taken care of meanwhile.
+		steps = append(steps, daemon.Step{Name: "rack", Start: p.findRack})
+	}
+	if mode.node() {
+		// The node is known before a volume can be published to it; an absent metadata service holds up nothing else.
+		steps = append(steps, daemon.Loop("registration", func(ctx context.Context) { p.announcer().run(ctx) }))
+	}
+	if p.socket != "" {
+		steps = append(steps, daemon.Step{Name: "csi", Start: p.startCSI, Stop: p.stopCSI})
+	}
+	if p.Fence {
+		steps = append(steps,
+			daemon.Step{Name: "kubernetes", Start: p.dialKube, Stop: func(context.Context) error { return p.kubeAPI.Close() }},
+			daemon.Loop("fencing", func(ctx context.Context) { p.fencer().Run(ctx) }))
+	}
+	if p.RegistrationSocket != "" {
+		// As soon as the kubelet sees the socket it calls the driver.
+		steps = append(steps, daemon.Step{Name: "kubelet registration", Start: p.registerWithKubelet, Stop: p.unregisterFromKubelet})
+	}
+	return append(steps, daemon.Step{Name: "readiness", Start: p.ready, Stop: p.Stopping})
+}
+
+func (p *Plugin) Run(ctx context.Context) error {
+	p.log.Info("starting", "mode", p.Mode, "node", p.Node, "rack", p.Rack, "version", p.version.Version, "endpoint", p.Endpoint)
+	if err := p.group.Run(ctx); err != nil {
+		p.log.Error("ended", "err", err)
+		return err
+	}
+	p.log.Info("ended in order")
+	return nil
+}
+
+func (p *Plugin) listen(context.Context) (err error) {
+	defer func() {
+		if err != nil {
+			err = errors.Join(err, p.closeListeners(context.Background()))
+		}
+	}()
+	if p.httpHost != "" {
+		if p.httpListener, err = daemon.ListenTCP(p.httpHost, p.httpPort, "--http"); err != nil {
+			return err
+		}
+	}
+	if p.socket == "" {
+		return nil
+	}
+	// Whoever reaches the socket can mount and delete.
+	p.listener, err = listenForRoot(p.socket, "--endpoint")
+	return err
+}
+
+// listenForRoot binds a socket that nobody but root reaches, in a directory that is made if it is missing.
+func listenForRoot(path, flag string) (net.Listener, error) {
+	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+		return nil, fmt.Errorf("%w: the directory of %s: %w", block.ErrUnavailable, flag, err)
+	}
+	l, err := daemon.ListenUnix(path, flag)
+	if err != nil {
+		return nil, err
+	}
+	if err := os.Chmod(path, 0o600); err != nil {
+		return nil, errors.Join(fmt.Errorf("%w: %s: %w", block.ErrUnavailable, flag, err), l.Close())
+	}
+	return l, nil
+}
+
+func (p *Plugin) closeListeners(context.Context) error {
+	return process.CloseAll(p.listener, p.httpListener)
+}
+
+func (p *Plugin) startHTTP(context.Context) error {
+	p.WaitFor("it is starting")
+	p.registry = daemon.NewRegistry(p.version)
+	p.calls = newCallMetrics(p.registry)
+	if p.httpListener == nil {
+		return nil
+	}
+	p.http = daemon.NewHTTP(daemon.HTTPConfig{Metrics: p.registry, Ready: p.Readiness, Faults: p.faultSet, Log: p.log})
+	p.http.Start(p.httpListener, p.group.Fail)
+	return nil
+}
+
+func (p *Plugin) stopHTTP(ctx context.Context) error {
+	if p.http == nil {
+		return nil
+	}
+	return p.http.Stop(ctx)
+}
+
+func (p *Plugin) dial(context.Context) (err error) {
+	p.client, err = client.Dial(p.servers)
+	return err
+}
+
+func (p *Plugin) openDevices(context.Context) error {
+	if err := p.Devices.Claim(p.client); err != nil {
+		return err
+	}
+	p.registry.MustRegister(p.Devices.metrics())
+	if _, err := p.Devices.Watched(true); err != nil {
+		return errors.Join(err, p.Devices.Close())
+	}
+	return nil
+}
+
+// watchDevices ends the plugin if devices cannot be watched: the next one may.
+func (p *Plugin) watchDevices(ctx context.Context) {
+	if err := p.Devices.Manager.Run(ctx); err != nil && ctx.Err() == nil {
+		p.group.Fail(err)
+	}
+}
+
+// watchPrimaries tells the devices when another server has taken their volume over. What it misses they find out by themselves.
+func (p *Plugin) watchPrimaries(ctx context.Context) {
+	for ctx.Err() == nil {
+		err := process.Watch(ctx, p.client, 0, func(e *metapb.Event) error {
+			if id, err := block.ParseUUID(e.GetVolumeId()); err == nil && e.GetType() == metadata.PrimaryOpened {
+				p.Devices.Manager.Moved(block.VolumeID{UUID: id})
+			}
+			return nil
+		})
+		if ctx.Err() == nil && !errors.Is(err, metapb.ErrIndexGone) {
+			p.log.Warn("following the metadata service", "err", err)
+			process.Sleep(ctx, process.MaxRetryDelay)
+		}
+	}
+}
+
+func (p *Plugin) dialKube(context.Context) (err error) {
+	if p.kubeAPI, err = kube.Connect(p.Kube.ConfigFile); err != nil {
+		return fmt.Errorf("--fence-dead-nodes: %w", err)
+	}
+	return nil
+}
+
+func (p *Plugin) fencer() *fence.Fencer {
+	return fence.New(fence.Config{API: p.kubeAPI, Storage: adapt.Fence{API: p.client}, Grace: p.FenceGrace, Log: p.log})
+}
+
+func (p *Plugin) startCSI(context.Context) error {
+	config := driver.Config{Version: p.version.Version, Ready: p.Probe, Observe: p.calls.observe, Log: p.log}
+	if Mode(p.Mode).controller() {
+		config.Controller = controller.New(adapt.Volumes{API: p.client})
+	}
+	if Mode(p.Mode).node() {
+		p.stager = p.nodeService()
+		config.Node = p.stager
+	}
+	p.driver = driver.New(config)
+	p.serving.Go(func() {
+		if err := p.driver.Serve(p.listener); err != nil {
+			p.group.Fail(err)
+		}
+	})
+	return nil
+}
+
+func (p *Plugin) stopCSI(ctx context.Context) error {
+	p.driver.Stop(ctx)
+	p.serving.Wait()
+	if p.stager != nil {
+		return p.stager.Close(ctx) // what a caller gave up on may still be at work
+	}
+	return nil
+}
+
+// metadataProbeTimeout is how long the metadata service may take for a Probe.
+const metadataProbeTimeout = 3 * time.Second
+
+// Probe is what a Probe finds. A controller is nothing without the metadata
+// service. A node plugin is: it keeps devices alive meanwhile, and whoever
+// restarts it for the metadata's absence only makes the return take longer.
+func (p *Plugin) Probe(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, metadataProbeTimeout)
+	defer cancel()
+	if Mode(p.Mode).controller() {
+		if _, err := p.client.GetStatus(ctx, &metapb.GetStatusRequest{}); err != nil {
+			return err
+		}
+	}
+	if p.Devices != nil {
+		_, err := p.Devices.check.await(probeCheckTimeout)
+		return err
+	}
+	return nil
+}
+
+func (p *Plugin) Readiness() error {
+	if err := p.Gate.Readiness(); err != nil || p.registration == nil {
+		return err
+	}
+	return p.registration.Problem()
+}
+
+func (p *Plugin) ready(context.Context) error {
+	p.Open()
+	attrs := []any{"node", p.Node}
+	if p.listener != nil {
+		attrs = append(attrs, "endpoint", p.Endpoint)
+	}
+	if p.httpListener != nil {
+		attrs = append(attrs, "http", p.httpListener.Addr().String())
+	}
+	p.log.Info("ready", attrs...)
+	return nil
+}
+
+// Run tunes the process and runs a plugin until ctx ends. The config must be complete.
+func Run(ctx context.Context, c Config, logTo io.Writer) error {
+	var missing []error
+	if c.Harden && Mode(c.Mode) != ModeController && c.Tuning.HardenRunner != nil {
+		missing = c.Tuning.HardenRunner()
+	}
+	p, err := New(c, logTo)
+	if err != nil {
+		return err
+	}
+	if len(missing) > 0 {
+		p.log.Warn("not prepared for memory to be short: devices may then not be connected again", "err", process.JoinErrors(missing))
+	}
+	return p.Run(ctx)
+}
+
+// New returns a plugin that has not started yet. The config must be complete.
+func New(c Config, logTo io.Writer) (*Plugin, error) {
+	log, err := c.Logger(logTo)
+	if err != nil {
+		return nil, err
+	}
+	p := &Plugin{Config: c, log: log, version: daemon.ReadVersion(c.Version)}
+	if c.FaultInjection {
+		p.faultSet = &fault.Set{}
+		p.log.Warn("faults can be injected over --http")
+	}
+	p.group = daemon.NewGroup(p.log, c.Grace, p.steps()...)
+	return p, nil
+}

@@ -1,0 +1,101 @@
+package process
+
+import (
+	"cmp"
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// ExportPath returns the path of an attachment's NBD URIs. It contains the secret token.
+func ExportPath(r *metapb.AttachResponse) string {
+	return "/" + r.GetVolume().GetId() + "/" + base64.RawURLEncoding.EncodeToString(r.GetAttachment().GetToken())
+}
+
+// SocketURI returns the NBD URI of an attachment on the UNIX socket of a server.
+func SocketURI(r *metapb.AttachResponse, e *metapb.Endpoint) string {
+	return "nbd+unix://" + ExportPath(r) + "?" + url.Values{"socket": {e.GetNbdSocket()}}.Encode()
+}
+
+// connectTimeout is how long a server that starts may take to listen.
+const connectTimeout = 2 * time.Second
+
+// WithClient runs f with a client of the comma-separated metadata servers. A timeout of 0 is none.
+func WithClient(ctx context.Context, servers string, timeout time.Duration, f func(context.Context, *client.Client) error) error {
+	if timeout > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, timeout)
+		defer cancel()
+	}
+	if err := CheckServers("--server", servers); err != nil {
+		return err
+	}
+	addresses := strings.Split(servers, ",")
+	c, err := client.Dial(addresses)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	if err := awaitListener(ctx, addresses, new(net.Dialer).DialContext); err != nil {
+		return err
+	}
+	return f(ctx, c)
+}
+
+// awaitListener spares a person the whole --timeout when the address is wrong or
+// nothing runs there: the client itself would wait for a server to come. It tries all
+// addresses at once, so that one that drops packets does not hide the others.
+func awaitListener(ctx context.Context, addresses []string, dial func(ctx context.Context, network, address string) (net.Conn, error)) error {
+	contact, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+	errs := make([]error, len(addresses))
+	var dials sync.WaitGroup
+	for i, address := range addresses {
+		dials.Go(func() {
+			for errs[i] == nil || contact.Err() == nil {
+				c, err := dial(contact, "tcp", strings.TrimSpace(address))
+				if err == nil {
+					errs[i] = c.Close()
+					cancel()
+					return
+				}
+				errs[i] = cmp.Or(errs[i], err) // the last error is only the deadline
+				Sleep(contact, 50*time.Millisecond)
+			}
+		})
+	}
+	dials.Wait()
+	switch {
+	case slices.Contains(errs, nil):
+		return nil
+	case errors.Is(ctx.Err(), context.Canceled):
+		return ctx.Err()
+	}
+	return fmt.Errorf("%w: no metadata server listens at %s: start `gabion server`, or name one with --server or GABION_SERVER (%v)",
+		block.ErrUnavailable, strings.Join(addresses, ", "), errs[0])
+}
+
+// ListVolumes reads all pages of what a request asks for.
+func ListVolumes(ctx context.Context, c metapb.MetadataClient, in *metapb.ListVolumesRequest) (all []*metapb.Volume, err error) {
+	for {
+		page, err := c.ListVolumes(ctx, in)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, page.GetVolumes()...)
+		if in.StartingToken = page.GetNextToken(); in.StartingToken == "" {
+			return all, nil
+		}
+	}
+}

@@ -1,0 +1,49 @@
+package process
+
+import (
+	"io"
+	"log/slog"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/daemon"
+)
+
+// Options is where a process runs, how it logs, and how it ends.
+type Options struct {
+	Node, Rack          string
+	LogLevel, LogFormat string
+	Grace               time.Duration
+	Version             string // empty: taken from the build information
+	Tuning              Tuning
+}
+
+// Tuning holds the functions of package daemon that change the whole process and may re-execute
+// it. A nil function is skipped, so that tests can run several programs in one process.
+type Tuning struct {
+	StayAwake            func() error
+	Harden, HardenRunner func() []error
+}
+
+func (c *Options) Complete() (err error) {
+	if c.Node, err = NodeName(c.Node); err != nil {
+		return err
+	}
+	if err := checkName("--node", c.Node, 253); err != nil {
+		return err
+	}
+	if err := checkName("--rack", c.Rack, 128); err != nil {
+		return err
+	}
+	if c.Grace <= 0 {
+		return Usagef("--grace %v: it must be positive", c.Grace)
+	}
+	return nil
+}
+
+func (c *Options) Logger(to io.Writer) (*slog.Logger, error) {
+	var level slog.Level
+	if err := level.UnmarshalText([]byte(c.LogLevel)); err != nil {
+		return nil, err
+	}
+	return daemon.NewLogger(to, c.LogFormat == "text" || c.LogFormat == "auto" && IsTerminal(to), level), nil
+}

@@ -1,0 +1,49 @@
+package process
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"strconv"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+)
+
+// ErrUsage marks an error in what was typed: exit code 2.
+var ErrUsage = errors.New("usage")
+
+func Usagef(format string, args ...any) error {
+	return fmt.Errorf("%w: %w", ErrUsage, fmt.Errorf(format, args...))
+}
+
+// CheckServers refuses a list that cannot be one of metadata servers.
+func CheckServers(flag, list string) error {
+	for address := range strings.SplitSeq(list, ",") {
+		_, port, err := net.SplitHostPort(strings.TrimSpace(address))
+		if n, notPort := strconv.ParseUint(port, 10, 16); err != nil || notPort != nil || n == 0 {
+			return Usagef("%s %.60q: it is HOST:PORT of a server's metadata API, such as 10.0.0.1:7400, or several with commas between them", flag, list)
+		}
+	}
+	return nil
+}
+
+// MaxText is the longest text, in bytes, that the metadata service accepts in a report.
+const MaxText = 1024
+
+// CheckPath refuses a path that cannot be told to the metadata service.
+func CheckPath(flag, path string) error {
+	if len(path) > MaxText || !utf8.ValidString(path) {
+		return Usagef("%s %.60q: a path has at most %d bytes, in UTF-8", flag, path, MaxText)
+	}
+	return nil
+}
+
+// checkName keeps what people will read in tables and sentences readable.
+func checkName(flag, name string, limit int) error {
+	bad := func(r rune) bool { return unicode.IsSpace(r) || !unicode.IsPrint(r) || r == ',' }
+	if name == "" || len(name) > limit || !utf8.ValidString(name) || strings.ContainsFunc(name, bad) {
+		return Usagef("%s %.60q: a name has 1 to %d bytes of printable characters without spaces and commas", flag, name, limit)
+	}
+	return nil
+}

@@ -1,0 +1,183 @@
+package storagenode
+
+import (
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/daemon"
+	"github.com/gabion-storage/gabion/server/image"
+)
+
+// Config is what `gabion server` was told.
+type Config struct {
+	process.Options
+	Kube     process.Kube
+	KubeNode string   // this machine's name in Kubernetes
+	Data     string   // absolute
+	Disks    []string // absolute
+
+	Listen    string // host to bind
+	Advertise string // host that others are told
+	Ports     Ports
+	NBDSocket string // absolute, empty: none
+
+	Bootstrap bool
+	Join      string
+
+	ExtentSize        int64
+	DefaultReplicas   uint32
+	RebuildAfter      time.Duration // 0: never
+	IOMode            string
+	Harden            bool
+	AllowLocalDevices bool // of this host may use volumes on buffered disks
+	Insecure          bool
+	FaultInjection    bool
+}
+
+// Ports has the ports in the order in which they are checked; 0 takes a free one.
+type Ports struct{ Metadata, Raft, Replica, NBD, HTTP int }
+
+const noSocket = "none"
+
+// Complete fills in defaults and checks what can be checked without touching
+// anything. Its errors are of usage.
+func (c *Config) Complete() error {
+	if err := c.Options.Complete(); err != nil {
+		return err
+	}
+	if c.KubeNode == "" {
+		c.KubeNode = c.Node
+	}
+	if c.Bootstrap && c.Join != "" {
+		return process.Usagef("--bootstrap founds a cluster and --join enters one: give one of them")
+	}
+	if c.Data == "" {
+		return process.Usagef("the server needs a directory for its state: add --data DIR")
+	}
+	if len(c.Disks) == 0 && c.Join == "" {
+		return process.Usagef("the server needs a disk: add --disk DIR, or let it enter a cluster without any by --join")
+	}
+	if err := (block.Geometry{ExtentSize: c.ExtentSize}).Validate(); err != nil {
+		return process.Usagef("--extent-size: %w", err)
+	}
+	if c.DefaultReplicas < 1 || c.DefaultReplicas > 3 {
+		return process.Usagef("--default-replicas %d: it is 1, 2 or 3", c.DefaultReplicas)
+	}
+	if c.RebuildAfter < 0 {
+		return process.Usagef("--rebuild-after %v: it is positive, or 0 for never", c.RebuildAfter)
+	}
+	if err := c.completePaths(); err != nil {
+		return err
+	}
+	if err := c.completeAddresses(); err != nil {
+		return err
+	}
+	return c.checkJoinFlags()
+}
+
+// checkJoinFlags checks what a server of several needs.
+func (c *Config) checkJoinFlags() error {
+	if c.Join == "" {
+		return nil
+	}
+	if err := process.CheckServers("--join", c.Join); err != nil {
+		return err
+	}
+	if c.Ports.Raft == 0 {
+		return process.Usagef("--raft-port 0: servers of one cluster must find each other where they were before: choose a port")
+	}
+	return nil
+}
+
+func (c *Config) completePaths() (err error) {
+	if c.Data, err = filepath.Abs(c.Data); err != nil {
+		return err
+	}
+	seen := map[string]bool{}
+	for i, d := range c.Disks {
+		if d == "" {
+			return process.Usagef("--disk has an empty name in it")
+		}
+		if d, err = filepath.Abs(d); err != nil {
+			return err
+		}
+		if c.Disks[i] = d; seen[d] {
+			return process.Usagef("--disk names %s twice", d)
+		}
+		if err := process.CheckPath("--disk", d); err != nil {
+			return err
+		}
+		seen[d] = true
+		if within(c.Data, d) {
+			return process.Usagef("--data %s lies on --disk %s: give the state a directory of its own", c.Data, d)
+		}
+	}
+	switch c.NBDSocket {
+	case "":
+		c.NBDSocket = filepath.Join(c.Data, "nbd.sock")
+	case noSocket:
+		c.NBDSocket = ""
+	default:
+		if c.NBDSocket, err = filepath.Abs(c.NBDSocket); err != nil {
+			return err
+		}
+	}
+	return process.CheckPath("--nbd-socket", c.NBDSocket)
+}
+
+// within reports whether path is dir or below it.
+func within(path, dir string) bool {
+	rel, err := filepath.Rel(dir, path)
+	return err == nil && rel != ".." && !strings.HasPrefix(rel, ".."+string(os.PathSeparator))
+}
+
+func (c *Config) completeAddresses() error {
+	ip := net.ParseIP(c.Listen)
+	if ip == nil && c.Listen != "localhost" {
+		return process.Usagef("--listen %.60q: it is an IP address of this machine, such as 127.0.0.1", c.Listen)
+	}
+	if !daemon.IsLoopback(c.Listen) && !c.Insecure {
+		return fmt.Errorf("%w: --listen %s lets other machines in, without encryption or authentication: listen on 127.0.0.1, or accept that with --insecure", block.ErrPrecondition, c.Listen)
+	}
+	if c.Advertise == "" {
+		c.Advertise = c.Listen
+		if ip != nil && ip.IsUnspecified() {
+			name, err := os.Hostname()
+			if err != nil {
+				return fmt.Errorf("%w: this host's name: %w: add --advertise HOST", block.ErrUnavailable, err)
+			}
+			c.Advertise = name
+		}
+	}
+	for flag, port := range map[string]int{
+		"--metadata-port": c.Ports.Metadata, "--raft-port": c.Ports.Raft, "--replica-port": c.Ports.Replica,
+		"--nbd-port": c.Ports.NBD, "--http-port": c.Ports.HTTP,
+	} {
+		if port < 0 || port > 65535 {
+			return process.Usagef("%s %d: a port is a number up to 65535; 0 takes a free one", flag, port)
+		}
+	}
+	return nil
+}
+
+// advertised is how others reach what listens on l.
+func (c *Config) advertised(l net.Listener) string {
+	return net.JoinHostPort(c.Advertise, strconv.Itoa(l.Addr().(*net.TCPAddr).Port))
+}
+
+// ImageMode is --io-mode as the disks know it.
+func (c *Config) ImageMode() image.Mode {
+	for _, m := range []image.Mode{image.Direct, image.Buffered} {
+		if m.String() == c.IOMode {
+			return m
+		}
+	}
+	return image.Auto
+}

@@ -1,0 +1,100 @@
+package storagenode
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"time"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// follower tells what changes in the metadata to those on this node who must know.
+type follower struct {
+	client  metapb.MetadataClient
+	changed func(block.VolumeID)
+	deleted func(block.VolumeID)
+	tracked func() []block.VolumeID            // what this node keeps in memory
+	granted func(disk string) []block.VolumeID // of the volumes with that disk, those that this node is to serve
+	log     *slog.Logger
+}
+
+// run follows until ctx ends. What may have been missed is asked anew.
+func (f *follower) run(ctx context.Context) {
+	for ctx.Err() == nil {
+		var from uint64
+		err := process.Retry(ctx, func() (err error) {
+			from, err = f.rescan(ctx)
+			return err
+		})
+		if err == nil {
+			err = process.Watch(ctx, f.client, from, f.event)
+		}
+		if ctx.Err() == nil && !errors.Is(err, metapb.ErrIndexGone) {
+			f.log.Error("following the metadata service", "err", err)
+			process.Sleep(ctx, process.MaxRetryDelay)
+		}
+	}
+}
+
+// rescan reports every volume as changed, those that were deleted meanwhile as
+// that, and returns an index from before it looked.
+func (f *follower) rescan(ctx context.Context) (uint64, error) {
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	s, err := f.client.GetStatus(ctx, &metapb.GetStatusRequest{})
+	if err != nil {
+		return 0, err
+	}
+	volumes, err := process.ListVolumes(ctx, f.client, &metapb.ListVolumesRequest{})
+	if err != nil {
+		return 0, err
+	}
+	snapshots, err := process.ListVolumes(ctx, f.client, &metapb.ListVolumesRequest{Snapshots: true})
+	if err != nil {
+		return 0, err
+	}
+	volumes = append(volumes, snapshots...)
+	live := make(map[string]bool, len(volumes))
+	for _, v := range volumes {
+		live[v.GetId()] = true
+		f.notify(f.changed, v.GetId())
+	}
+	for _, id := range f.tracked() {
+		if live[id.String()] {
+			continue
+		}
+		v, err := f.client.LookupVolume(ctx, &metapb.LookupVolumeRequest{VolumeId: id.String()})
+		if err != nil {
+			return 0, err
+		}
+		if v.GetState() == metapb.LookupVolumeResponse_TOMBSTONE {
+			f.changed(id)
+			f.deleted(id)
+		}
+	}
+	return s.GetAppliedIndex(), nil
+}
+
+func (f *follower) event(e *metapb.Event) error {
+	f.notify(f.changed, e.GetVolumeId())
+	if e.GetVolumeId() == "" && e.GetDiskId() != "" && e.GetType() != metadata.DiskFull { // it leaves, or is back: volumes may have to be opened for that
+		for _, id := range f.granted(e.GetDiskId()) {
+			f.changed(id)
+		}
+	}
+	if e.GetType() == "VolumeDeleted" {
+		f.notify(f.deleted, e.GetVolumeId())
+	}
+	return nil
+}
+
+// notify calls who for a volume; an event may concern none.
+func (f *follower) notify(who func(block.VolumeID), id string) {
+	if u, err := block.ParseUUID(id); err == nil {
+		who(block.VolumeID{UUID: u})
+	}
+}

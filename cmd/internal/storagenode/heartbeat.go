@@ -1,0 +1,140 @@
+package storagenode
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/replica"
+)
+
+// heartbeatInterval is the interval between heartbeats.
+const heartbeatInterval = 2 * time.Second
+
+// maxDiskTexts bounds the paths of a server's disks, and their problems, in bytes: so a heartbeat
+// with the most disks and conditions still has room for usage.
+const maxDiskTexts = 128 << 10
+
+// registrar tells the metadata service of this node and its disks.
+type registrar struct {
+	client     metapb.MetadataClient
+	node       *metapb.Node
+	cluster    block.ClusterID
+	disks      func() []replica.Report
+	conditions func() []*metapb.Condition // called by run only
+	log        *slog.Logger
+	changed    chan struct{} // capacity 1: report now
+	usage      usageReport   // used by run only
+}
+
+// reportNow makes the next report come at once. It does not block.
+func (r *registrar) reportNow() {
+	select {
+	case r.changed <- struct{}{}:
+	default:
+	}
+}
+
+// register announces this process until it is accepted or refused.
+func (r *registrar) register(ctx context.Context) error {
+	return process.Retry(ctx, func() error {
+		call, cancel := context.WithTimeout(ctx, process.CallTimeout)
+		defer cancel()
+		err := r.announce(call)
+		if process.Transient(err) && ctx.Err() == nil {
+			r.log.Warn("the metadata service does not take this node's registration; it is tried again", "node", r.node.GetName(), "err", err)
+		}
+		return err
+	})
+}
+
+func (r *registrar) announce(ctx context.Context) error {
+	disks := r.disks()
+	paths := 0
+	for _, d := range disks {
+		paths += len(d.Path)
+	}
+	if paths > maxDiskTexts {
+		return fmt.Errorf("%w: the paths of --disk have %d bytes in total; at most %d are allowed", block.ErrTooLarge, paths, maxDiskTexts)
+	}
+	in := &metapb.RegisterNodeRequest{Node: r.node, ClusterId: r.cluster.String()}
+	in.Disks, in.MaxFileSizes = describeDisks(disks)
+	_, err := r.client.RegisterNode(ctx, in)
+	return err
+}
+
+// describeDisks returns every disk that has an identity (one that was never opened has none), and
+// the known file size limits by disk id.
+func describeDisks(disks []replica.Report) (list []*metapb.Disk, maxFileSizes map[string]int64) {
+	maxFileSizes = map[string]int64{}
+	for _, d := range disks {
+		if d.ID.IsZero() {
+			continue
+		}
+		d.Problem = d.Problem[:min(len(d.Problem), maxDiskTexts/len(disks))]
+		list = append(list, diskTo(d))
+		if d.MaxFileSize > 0 {
+			maxFileSizes[d.ID.String()] = d.MaxFileSize
+		}
+	}
+	return list, maxFileSizes
+}
+
+// run reports until ctx ends.
+func (r *registrar) run(ctx context.Context) {
+	tick := time.NewTicker(heartbeatInterval)
+	defer tick.Stop()
+	told := true
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+		case <-r.changed:
+		}
+		err := r.send(ctx)
+		if err != nil && told && ctx.Err() == nil {
+			r.log.Warn("the metadata service does not take this node's reports", "node", r.node.GetName(), "err", err)
+		}
+		told = err == nil // one line when it starts to fail, not one for each report
+	}
+}
+
+func (r *registrar) send(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, process.CallTimeout)
+	defer cancel()
+	disks := r.disks()
+	in := &metapb.ReportDisksRequest{Node: r.node.GetName(), Process: r.node.GetProcess(), Conditions: r.conditions()}
+	in.Disks, in.MaxFileSizes = describeDisks(disks)
+	r.usage.addTo(in, disks)
+	out, err := r.client.ReportDisks(ctx, in)
+	if err == nil && r.usage.answered(out.GetUsageVersion()) {
+		r.reportNow()
+	}
+	if errors.Is(err, block.ErrNotFound) { // a metadata service restored from before, or a predecessor's registration came late
+		err = r.announce(ctx)
+	}
+	return err
+}
+
+// diskTo leaves the node for the leader to fill in.
+func diskTo(r replica.Report) *metapb.Disk {
+	d := &metapb.Disk{
+		Id: r.ID.String(), Path: r.Path, Capacity: r.Capacity, Available: r.Available,
+		State: metapb.Disk_FAILED, Problem: truncate(r.Problem), IoMode: r.Mode, Reflink: r.Reflink,
+	}
+	if r.Online {
+		d.State = metapb.Disk_ONLINE
+		if r.Full {
+			d.State = metapb.Disk_FULL
+		}
+		d.Incarnation = adapt.IncarnationTo(r.Incarnation)
+	}
+	return d
+}

@@ -1,0 +1,149 @@
+package storagenode
+
+import (
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/server/daemon"
+	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/replica/link"
+)
+
+func boolValue(b bool) float64 {
+	if b {
+		return 1
+	}
+	return 0
+}
+
+func (s *Server) diskMetrics() daemon.Samples {
+	d := process.Descs{}.
+		Metric("disk_capacity_bytes", "What the disk can hold, less the reserve.", "disk_id", "path").
+		Metric("disk_available_bytes", "What the disk can take now, less the reserve.", "disk_id", "path").
+		Metric("disk_online", "1: usable; 0: failed, see the log and `gabion disk list`.", "disk_id", "path").
+		Metric("disk_trims_written_total", "Trims that wrote zeros, because the file system cannot make holes.", "disk_id", "path").
+		Metric("disk_unknown_volumes", "Volumes on the disk that the metadata service does not know; they are left alone.", "disk_id", "path").
+		Metric("disk_images", "Replicas of volumes and snapshots on the disk.", "disk_id", "path").
+		Metric("disk_image_bytes", "Space that all replicas take on the disk; shared blocks count for each.", "disk_id", "path").
+		Metric("disk_volume_bytes", "Space that a replica takes on the disk, for the server's 10,000 largest.", "disk_id", "path", "volume_id")
+	return d.Collector(func(emit process.Emit) {
+		disks := s.store.Reports()
+		for _, i := range largestImages(disks, maxImageSeries) {
+			emit(d["disk_volume_bytes"], process.Gauge, float64(i.bytes), i.disk.ID.String(), i.disk.Path, i.volume.String())
+		}
+		for _, r := range disks {
+			labels := []string{r.ID.String(), r.Path}
+			emit(d["disk_online"], process.Gauge, boolValue(r.Online), labels...)
+			if r.Online {
+				emit(d["disk_capacity_bytes"], process.Gauge, float64(r.Capacity), labels...)
+				emit(d["disk_available_bytes"], process.Gauge, float64(r.Available), labels...)
+				emit(d["disk_trims_written_total"], process.Counter, float64(r.TrimsWritten), labels...)
+				emit(d["disk_unknown_volumes"], process.Gauge, float64(len(r.Unknown)), labels...)
+				var total int64
+				for _, bytes := range r.Used {
+					total += bytes
+				}
+				emit(d["disk_images"], process.Gauge, float64(len(r.Used)), labels...)
+				emit(d["disk_image_bytes"], process.Gauge, float64(total), labels...)
+			}
+		}
+	})
+}
+
+func (s *Server) raftMetrics() daemon.Samples {
+	d := process.Descs{}.
+		Metric("raft_leader", "1 if this server leads the metadata service.").
+		Metric("raft_term", "The current term.").
+		Metric("raft_last_index", "Newest entry in the log.").
+		Metric("raft_commit_index", "Newest entry that is committed.").
+		Metric("raft_applied_index", "Newest entry that the state machine has applied.").
+		Metric("raft_snapshot_index", "Newest entry that a snapshot covers.").
+		Metric("raft_log_bytes", "Log segments on disk.").
+		Metric("raft_stable_bytes", "Term, vote and segment records on disk.").
+		Metric("raft_snapshot_bytes", "Snapshots on disk.")
+	return d.Collector(func(emit process.Emit) {
+		st := s.consensus.Stats()
+		for name, value := range map[string]float64{
+			"raft_leader": boolValue(st.Leads), "raft_term": float64(st.Term), "raft_last_index": float64(st.LastIndex),
+			"raft_commit_index": float64(st.CommitIndex), "raft_applied_index": float64(st.AppliedIndex),
+			"raft_snapshot_index": float64(st.SnapshotIndex), "raft_log_bytes": float64(st.LogBytes),
+			"raft_stable_bytes": float64(st.StableBytes), "raft_snapshot_bytes": float64(st.SnapshotBytes),
+		} {
+			emit(d[name], process.Gauge, value)
+		}
+	})
+}
+
+func (s *Server) volumeMetrics() daemon.Samples {
+	d := process.Descs{}.
+		Metric("volume_info", "1, with the volume's name in a label.", "volume_id", "volume").
+		Metric("volume_size_bytes", "The size that is served.", "volume_id").
+		Metric("volume_generation", "The primary's grant.", "volume_id").
+		Metric("volume_cache_epoch", "Rises when acknowledged, unflushed data may be gone.", "volume_id").
+		Metric("volume_sessions", "Open connections.", "volume_id").
+		Metric("volume_problem", "1 if something is wrong; `gabion status` says what.", "volume_id").
+		Metric("volume_requests", "Requests taken and not answered, by what they wait for: the disks (running), a conflicting request (queued), "+
+			"a disk that is away (blocked), their range's first placement (birth), free space (space), a sync (syncing).", "volume_id", "state").
+		Metric("volume_members", "Disks with a copy, by state: in (counts), away (waited for), joining (catches up), out (cannot be reached).", "volume_id", "state").
+		Metric("volume_catchup_bytes", "What copies that catch up are still to be compared in.", "volume_id").
+		Metric("volume_copied_bytes_total", "What was given to copies that lacked it.", "volume_id")
+	return d.Collector(func(emit process.Emit) {
+		for _, v := range s.manager.Status() {
+			id := v.ID.String()
+			emit(d["volume_info"], process.Gauge, 1, id, v.Name)
+			emit(d["volume_size_bytes"], process.Gauge, float64(v.Size), id)
+			emit(d["volume_generation"], process.Gauge, float64(v.Generation), id)
+			emit(d["volume_cache_epoch"], process.Gauge, float64(v.CacheEpoch), id)
+			emit(d["volume_sessions"], process.Gauge, float64(v.Sessions), id)
+			emit(d["volume_problem"], process.Gauge, boolValue(v.Problem != ""), id)
+			for state, n := range map[string]int{
+				"running": v.InFlight, "queued": v.Queued, "blocked": v.Blocked, "birth": v.Births, "space": v.Space, "syncing": v.Syncing,
+			} {
+				emit(d["volume_requests"], process.Gauge, float64(n), id, state)
+			}
+			states, left := map[primary.MemberState]int{primary.MemberIn: 0, primary.MemberAway: 0, primary.MemberJoining: 0, primary.MemberOut: 0}, int64(0)
+			for _, m := range v.Members {
+				states[m.State]++
+				left += m.Left
+			}
+			for state, n := range states {
+				emit(d["volume_members"], process.Gauge, float64(n), id, string(state))
+			}
+			emit(d["volume_catchup_bytes"], process.Gauge, float64(left), id)
+			emit(d["volume_copied_bytes_total"], process.Counter, float64(v.Copied), id)
+		}
+	})
+}
+
+func (s *Server) linkMetrics() daemon.Samples {
+	d := process.Descs{}.
+		Metric("replica_connections", "Open connections to copies: from primaries on other nodes (served), and to disks of other nodes (used).", "side").
+		Metric("replica_requests_total", "Operations on copies over links.", "side").
+		Metric("replica_received_bytes_total", "Bytes received over links.", "side").
+		Metric("replica_sent_bytes_total", "Bytes sent over links.", "side")
+	return d.Collector(func(emit process.Emit) {
+		for side, st := range map[string]link.Stats{"served": s.replicaServer.Stats(), "used": s.dialer.Stats()} {
+			emit(d["replica_connections"], process.Gauge, float64(st.Connections), side)
+			emit(d["replica_requests_total"], process.Counter, float64(st.Requests), side)
+			emit(d["replica_received_bytes_total"], process.Counter, float64(st.Received), side)
+			emit(d["replica_sent_bytes_total"], process.Counter, float64(st.Sent), side)
+		}
+	})
+}
+
+func (s *Server) nbdMetrics() daemon.Samples {
+	d := process.Descs{}.
+		Metric("nbd_connections", "Open connections, with those in handshake.").
+		Metric("nbd_handshakes", "Connections that have not named an export yet.").
+		Metric("nbd_payload_bytes", "Write payloads in flight beyond the connections' own shares.").
+		Metric("nbd_reply_bytes", "Read data in flight beyond the connections' own shares.").
+		Metric("nbd_stalls_total", "Times the process or host was stopped for so long that all connections were closed.").
+		Metric("nbd_silenced_lines_total", "Log lines held back because too many came.")
+	return d.Collector(func(emit process.Emit) {
+		st := s.nbd.Stats()
+		emit(d["nbd_connections"], process.Gauge, float64(st.Connections))
+		emit(d["nbd_handshakes"], process.Gauge, float64(st.HalfOpen))
+		emit(d["nbd_payload_bytes"], process.Gauge, float64(st.PayloadBytes))
+		emit(d["nbd_reply_bytes"], process.Gauge, float64(st.ReplyBytes))
+		emit(d["nbd_stalls_total"], process.Counter, float64(st.Stalls))
+		emit(d["nbd_silenced_lines_total"], process.Counter, float64(st.SilencedLines))
+	})
+}

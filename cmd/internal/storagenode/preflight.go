@@ -1,0 +1,97 @@
+package storagenode
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+
+	"github.com/gabion-storage/gabion/raft/consensus"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image"
+)
+
+// checkData says early what a new server needs, and learns what one that joins
+// must know. It keeps an empty --data beside a disk of some cluster from founding
+// another one (H70).
+func (s *Server) checkData(ctx context.Context) (err error) {
+	if s.origin, s.cluster, err = consensus.OriginOf(s.raftDir()); err != nil {
+		return fmt.Errorf("--data %s: %w", s.Data, err)
+	}
+	s.warnShared()
+	switch {
+	case s.joining():
+		if err := s.discoverCluster(ctx); err != nil {
+			return err
+		}
+	case s.origin == consensus.Founded && s.Join != "":
+		return s.checkJoin(ctx, s.cluster)
+	case s.origin != consensus.Blank:
+		return nil
+	case !s.Bootstrap:
+		return fmt.Errorf("%w: --data %s is empty: found a cluster with --bootstrap, enter one with --join, or name the directory that this server had before",
+			block.ErrPrecondition, s.Data)
+	}
+	return s.checkDisks()
+}
+
+// checkDisks looks at the disks of a server that is new: they are blank, or of the cluster that it enters.
+func (s *Server) checkDisks() error {
+	for _, path := range s.Disks {
+		if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) {
+			return fmt.Errorf("%w: --disk %s: there is no such directory: mount the disk's file system there, or create it", block.ErrNotFound, path)
+		}
+		id, err := image.Probe(s.fs, path)
+		switch {
+		case err == nil && s.joining() && id.Cluster == s.cluster:
+		case err == nil && s.joining():
+			return fmt.Errorf("%w: disk %s belongs to cluster %s, and --join %s is cluster %s: name another disk",
+				block.ErrPrecondition, path, id.Cluster, s.Join, s.cluster)
+		case err == nil:
+			return fmt.Errorf("%w: disk %s belongs to cluster %s, but --data %s is empty: "+
+				"a new cluster would know nothing of its volumes. Name the --data directory of that cluster (restore it if it is lost), or another disk",
+				block.ErrPrecondition, path, id.Cluster, s.Data)
+		case !errors.Is(err, block.ErrNotFound):
+			return fmt.Errorf("disk %s: %w", path, err)
+		}
+	}
+	return nil
+}
+
+func (s *Server) raftDir() string { return filepath.Join(s.Data, "raft") }
+
+// warnShared says which disks have no file system of their own: fine to try
+// things out, but then one is full when the other is, and a mount that is
+// missing at the first start looks just like this.
+func (s *Server) warnShared() {
+	seen := map[uint64]string{}
+	for _, path := range append([]string{s.Data}, s.Disks...) {
+		var st syscall.Stat_t
+		if syscall.Stat(path, &st) != nil {
+			continue // whoever opens it says why
+		}
+		if other, shared := seen[st.Dev]; shared {
+			s.log.Warn("a disk has no file system of its own", "path", path, "shared_with", other)
+		}
+		seen[st.Dev] = path
+	}
+}
+
+// requireUsableDisk lets a server with a dead disk serve its others, and keeps one
+// that has lost all from looking alive. One that was given none serves no volume.
+func (s *Server) requireUsableDisk() error {
+	if len(s.Disks) == 0 {
+		return nil
+	}
+	var problems []string
+	for _, r := range s.store.Reports() {
+		if r.Online {
+			return nil
+		}
+		problems = append(problems, r.Problem)
+	}
+	return fmt.Errorf("%w: no disk can be used: %s", block.ErrUnavailable, strings.Join(problems, "; "))
+}

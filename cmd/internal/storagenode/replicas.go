@@ -1,0 +1,99 @@
+package storagenode
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"strconv"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image"
+	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/replica"
+	"github.com/gabion-storage/gabion/server/replica/link"
+)
+
+// replicaConnector is primary.Replicas over the disks of this node, and over links to those of others.
+type replicaConnector struct {
+	node    string
+	cluster block.ClusterID
+	store   *replica.Store
+	dialer  *link.Dialer
+	view    func() *metadata.View // of this server: it knows where disks are also without the others
+}
+
+// dialTimeout bounds how long a node that says nothing holds up the opening of a volume.
+const dialTimeout = time.Second
+
+func (c replicaConnector) Member(ctx context.Context, v primary.VolumeInfo, disk block.DiskID) (primary.Member, error) {
+	cp, err := c.store.Copy(description(v), disk)
+	if err == nil {
+		return cp, nil
+	}
+	view := c.view()
+	node := view.Disk(disk).GetNode()
+	if node == c.node {
+		return nil, err
+	}
+	address := view.Node(node).GetReplicaAddress()
+	if address == "" {
+		return nil, fmt.Errorf("%w: no node is known to have disk %s", block.ErrUnavailable, disk)
+	}
+	d := description(v)
+	far, err := c.dialer.DialWithin(ctx, address, link.Hello{
+		Cluster: c.cluster, Disk: disk, Volume: d.ID, Name: d.Name, Size: d.Size, Version: d.Version, Policy: d.Policy,
+	}, dialTimeout)
+	if err != nil {
+		return nil, fmt.Errorf("node %q: %w", node, err)
+	}
+	return far, nil
+}
+
+// description is what is kept beside an image for who reads it without Gabion.
+func description(v primary.VolumeInfo) image.Description {
+	durability, onFull := "flush", "error"
+	if v.WriteThrough {
+		durability = "write-through"
+	}
+	if v.WaitWhenFull {
+		onFull = "wait"
+	}
+	return image.Description{
+		ID: v.ID, Name: v.Name, Size: v.Size, Version: v.Version,
+		Policy: map[string]string{
+			"replicas":    strconv.Itoa(v.Replicas),
+			"block-size":  strconv.FormatInt(v.BlockSize, 10),
+			"durability":  durability,
+			"on-full":     onFull,
+			"cache-epoch": strconv.FormatUint(uint64(v.CacheEpoch), 10),
+		},
+	}
+}
+
+func (c replicaConnector) CheckUnwritten(ctx context.Context, id block.VolumeID, members []primary.Membership) error {
+	except := make([]block.DiskID, 0, len(members))
+	for _, m := range members {
+		except = append(except, m.Disk)
+	}
+	checked := make(chan error, 1)
+	go func() { checked <- c.store.CheckUnwritten(id, except) }() // a disk may hang
+	select {
+	case err := <-checked:
+		return err
+	case <-ctx.Done():
+		return fmt.Errorf("%w: looking for volume %s on the disks here: %w", block.ErrUnavailable, id, ctx.Err())
+	}
+}
+
+// localReplicaOpener finds a copy that another node's primary asks for.
+func localReplicaOpener(store *replica.Store) func(context.Context, link.Hello) (link.Copy, error) {
+	return func(_ context.Context, h link.Hello) (link.Copy, error) {
+		cp, err := store.Copy(image.Description{ID: h.Volume, Name: h.Name, Size: h.Size, Version: h.Version, Policy: maps.Clone(h.Policy)}, h.Disk)
+		if err != nil {
+			return nil, err
+		}
+		return cp, nil
+	}
+}

@@ -1,0 +1,64 @@
+package storagenode
+
+import (
+	"context"
+	"log/slog"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary"
+)
+
+// resigned counts how often a volume was given up.
+type resigned struct {
+	metapb.MetadataClient
+	volumes map[string]int
+}
+
+func (r resigned) Resign(_ context.Context, in *metapb.ResignRequest, _ ...grpc.CallOption) (*metapb.ResignResponse, error) {
+	r.volumes[in.GetVolumeId()]++
+	return &metapb.ResignResponse{Node: "n2"}, nil
+}
+
+// H41: a server that reaches no other copy of a volume gives it up, or whose disk hangs, and only then:
+// not while one answers or catches up, nor while nothing waits or there is no other.
+func TestH41PrimaryIsTheSickOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		status := func(id byte, blocked int, elsewhere ...primary.MemberState) primary.VolumeStatus {
+			s := primary.VolumeStatus{ID: block.VolumeID{UUID: block.UUID{id}}, Blocked: blocked}
+			for _, state := range elsewhere {
+				s.Members = append(s.Members, primary.MemberStatus{State: state})
+			}
+			return s
+		}
+		sick, passes := status(1, 3, primary.MemberAway, primary.MemberOut), status(2, 3, primary.MemberAway)
+		hung, alone := status(7, 0, primary.MemberIn), status(8, 0)
+		hung.Hung, alone.Hung = true, true
+		began, given := time.Now(), resigned{volumes: map[string]int{}}
+		a := &resigner{
+			node: "n1", client: given, log: slog.New(slog.DiscardHandler),
+			remoteReplicas: func(v primary.VolumeStatus) []primary.MemberStatus { return v.Members },
+			volumes: func() []primary.VolumeStatus {
+				all := []primary.VolumeStatus{
+					sick, status(3, 3, primary.MemberAway, primary.MemberIn), status(4, 3, primary.MemberAway, primary.MemberJoining), status(5, 0, primary.MemberAway), status(6, 3),
+					hung, alone,
+				}
+				if time.Since(began)%isolationTimeout < isolationTimeout/2 {
+					all = append(all, passes)
+				}
+				return all
+			},
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), hungDiskTimeout+isolationTimeout/2)
+		defer cancel()
+		a.run(ctx)
+		if v := given.volumes; v[sick.ID.String()] != 3 || v[hung.ID.String()] != 1 || len(v) != 2 {
+			t.Errorf("given up: %v; %s was to be three times, and %s once", v, sick.ID, hung.ID)
+		}
+	})
+}

@@ -1,0 +1,177 @@
+package storagenode
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"strings"
+	"sync"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/nbd"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/consensus"
+	"github.com/gabion-storage/gabion/raft/service"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/daemon"
+	"github.com/gabion-storage/gabion/server/fault"
+	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/replica"
+	"github.com/gabion-storage/gabion/server/replica/link"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// Run tunes the process and runs a server until ctx ends. The config must be complete.
+func Run(ctx context.Context, c Config, logTo io.Writer) error {
+	var slow error
+	if c.Tuning.StayAwake != nil {
+		slow = c.Tuning.StayAwake()
+	}
+	var missing []error
+	if c.Harden && c.Tuning.Harden != nil {
+		missing = c.Tuning.Harden()
+	}
+	s, err := New(c, logTo)
+	if err != nil {
+		return err
+	}
+	if slow != nil {
+		s.log.Warn("writes take a fourth more of the processor than they could", "err", slow)
+	}
+	if len(missing) > 0 {
+		s.log.Warn("not prepared for memory to be short: do not attach volumes as devices of this host", "err", process.JoinErrors(missing))
+	}
+	return s.Run(ctx)
+}
+
+// Server is one server process. Its parts are set by the steps that start them,
+// in the order of steps, and used by later ones only.
+type Server struct {
+	Config
+	process.Gate
+	log     *slog.Logger
+	version daemon.Version
+	process block.UUID // of this run
+	boot    block.UUID // of the kernel
+	fs      vfs.FS
+	Faults  *fault.Set // nil: no injection
+	group   *daemon.Group
+
+	unlock    func() error
+	listeners listeners
+	serving   sync.WaitGroup // goroutines that serve a listener
+	registry  *prometheus.Registry
+	traffic   daemon.TrafficTable
+	http      *daemon.HTTP
+
+	origin    consensus.Origin // of the data directory, at the start
+	machine   *service.Machine
+	consensus *consensus.Node
+	cluster   block.ClusterID
+	service   *service.Service
+	client    *client.Client // of this server's own service
+	geometry  block.Geometry
+
+	store         *replica.Store
+	replicaServer *link.Server // its copies, to primaries elsewhere
+	dialer        link.Dialer  // to copies elsewhere
+	registrar     *registrar
+	manager       *primary.Manager
+	follower      *follower
+	locating      chan struct{} // bounds the concurrent calls of askPrimary
+	nbd           *nbd.Server
+}
+
+// steps is the whole of a server in the order in which it starts; it stops in
+// the reverse order. What refuses comes before what writes.
+func (s *Server) steps() []daemon.Step {
+	return []daemon.Step{
+		// From here on nobody else is this node: a second server beside a stopped first gets no further (H39).
+		{Name: "data directory", Start: s.lockData, Stop: s.unlockData},
+		// A port in use is found before anything is written. Who connects already waits.
+		{Name: "listeners", Start: s.listen, Stop: s.closeListeners},
+		// Health answers while the rest starts, and while it drains.
+		{Name: "http", Start: s.startHTTP, Stop: s.stopHTTP},
+		{Name: "data check", Start: s.checkData},
+		{Name: "rack", Start: s.findRack},
+		// Who joins is registered before it listens for Raft: see join.go.
+		{Name: "entry", Start: s.joinCluster},
+		{Name: "consensus", Start: s.startConsensus, Stop: s.stopConsensus},
+		daemon.Loop("consensus watch", func(ctx context.Context) { s.watchConsensus(ctx) }),
+		{Name: "metadata service", Start: s.startService, Stop: s.stopService},
+		{Name: "disks", Start: s.openDisks, Stop: s.closeDisks},
+		// Others' volumes go on while this server's are being closed.
+		{Name: "replica service", Start: s.startReplicaServer, Stop: s.stopReplicaServer},
+		// Grants go to registered nodes only, and births to registered disks.
+		{Name: "registration", Start: func(ctx context.Context) error { return s.registrar.register(ctx) }},
+		// Closing a volume needs the metadata (a detach under way) and the disks (the last sync).
+		{Name: "volumes", Start: s.startVolumes, Stop: s.stopVolumes},
+		daemon.Loop("disk watch", func(ctx context.Context) { _ = s.store.Run(ctx) }),
+		daemon.Loop("reports", func(ctx context.Context) { s.registrar.run(ctx) }),
+		daemon.Loop("metadata watch", func(ctx context.Context) { s.follower.run(ctx) }),
+		daemon.Loop("recheck", s.recheckRestartedDisks),
+		daemon.Loop("abdication", func(ctx context.Context) { s.resigner().run(ctx) }),
+		{Name: "nbd", Start: s.startNBD, Stop: s.stopNBD},
+		{Name: "service of volumes", Stop: s.handOverAll},
+		// Whoever asks is sent elsewhere before connections are closed.
+		{Name: "readiness", Start: s.ready, Stop: s.Stopping},
+	}
+}
+
+// New returns a server that has not started yet. The config must be complete.
+func New(c Config, logTo io.Writer) (*Server, error) {
+	log, err := c.Logger(logTo)
+	if err != nil {
+		return nil, err
+	}
+	boot, err := bootID()
+	if err != nil {
+		return nil, err
+	}
+	s := &Server{
+		Config: c, log: log, version: daemon.ReadVersion(c.Version),
+		process: block.NewUUID(), boot: boot, fs: vfs.OS{}, machine: service.NewMachine(),
+		locating: make(chan struct{}, maxLocating),
+	}
+	if c.FaultInjection {
+		s.Faults = &fault.Set{}
+	}
+	s.group = daemon.NewGroup(s.log, c.Grace, s.steps()...)
+	return s, nil
+}
+
+// bootID tells one run of the kernel from another.
+func bootID() (block.UUID, error) {
+	const path = "/proc/sys/kernel/random/boot_id"
+	b, err := os.ReadFile(path)
+	if err != nil {
+		return block.UUID{}, fmt.Errorf("%w: the kernel's boot id: %w: is /proc mounted?", block.ErrUnavailable, err)
+	}
+	id, err := block.ParseUUID(strings.TrimSpace(string(b)))
+	if err != nil {
+		return block.UUID{}, fmt.Errorf("%s: %w", path, err)
+	}
+	return id, nil
+}
+
+// Run serves until ctx ends or something fails.
+func (s *Server) Run(ctx context.Context) error {
+	s.log.Info("starting", "node", s.Node, "version", s.version.Version, "process", s.process.String(), "data", s.Data, "disks", len(s.Disks))
+	if s.Insecure {
+		s.log.Warn("insecure: whoever reaches these ports can read and change everything", "listen", s.Listen)
+	}
+	if s.Faults != nil {
+		s.log.Warn("faults can be injected over the HTTP port")
+	}
+	err := s.group.Run(ctx)
+	if err != nil {
+		s.log.Error("ended", "node", s.Node, "err", err)
+		return err
+	}
+	s.log.Info("ended in order", "node", s.Node)
+	return nil
+}

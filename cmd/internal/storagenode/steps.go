@@ -1,0 +1,339 @@
+package storagenode
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"net"
+	"os"
+	"path/filepath"
+	"runtime/debug"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/nbd"
+	"github.com/gabion-storage/gabion/nbd/relay"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/consensus"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/service"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/daemon"
+	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/replica"
+	"github.com/gabion-storage/gabion/server/replica/link"
+)
+
+// The steps of a server, in the order of server.steps.
+
+func (s *Server) lockData(context.Context) (err error) {
+	if err := os.MkdirAll(s.Data, 0o700); err != nil {
+		return fmt.Errorf("%w: --data %s: %w", block.ErrUnavailable, s.Data, err)
+	}
+	s.unlock, err = daemon.LockDir(s.Data)
+	return err
+}
+
+func (s *Server) unlockData(context.Context) error { return s.unlock() }
+
+// listeners are bound early and served late.
+type listeners struct{ metadata, replica, nbd, http, socket net.Listener }
+
+func (s *Server) listen(context.Context) (err error) {
+	defer func() {
+		if err != nil {
+			_ = s.closeListeners(context.Background())
+		}
+	}()
+	for _, l := range []struct {
+		to   *net.Listener
+		port int
+		flag string
+	}{
+		{&s.listeners.metadata, s.Ports.Metadata, "--metadata-port"},
+		{&s.listeners.replica, s.Ports.Replica, "--replica-port"},
+		{&s.listeners.nbd, s.Ports.NBD, "--nbd-port"},
+		{&s.listeners.http, s.Ports.HTTP, "--http-port"},
+	} {
+		if *l.to, err = daemon.ListenTCP(s.Listen, l.port, l.flag); err != nil {
+			return err
+		}
+	}
+	// Consensus binds its own port; this is only to say what is wrong with it in time.
+	raft, err := daemon.ListenTCP(s.Listen, s.Ports.Raft, "--raft-port")
+	if err != nil {
+		return err
+	}
+	if err := raft.Close(); err != nil || s.NBDSocket == "" {
+		return err
+	}
+	s.listeners.socket, err = daemon.ListenUnix(s.NBDSocket, "--nbd-socket")
+	return err
+}
+
+func (s *Server) closeListeners(context.Context) error {
+	l := s.listeners
+	return process.CloseAll(l.metadata, l.replica, l.nbd, l.http, l.socket)
+}
+
+func (s *Server) startHTTP(context.Context) error {
+	s.WaitFor("it is starting")
+	s.registry = daemon.NewRegistry(s.version)
+	s.http = daemon.NewHTTP(daemon.HTTPConfig{Metrics: s.registry, Ready: s.Readiness, Faults: s.Faults, Log: s.log})
+	s.http.Start(s.listeners.http, s.group.Fail)
+	return nil
+}
+
+func (s *Server) stopHTTP(ctx context.Context) error { return s.http.Stop(ctx) }
+
+func (s *Server) startConsensus(context.Context) (err error) {
+	config := consensus.Config{
+		Dir: s.raftDir(), Node: s.Node, Bootstrap: s.Bootstrap,
+		Listen:    net.JoinHostPort(s.Listen, strconv.Itoa(s.Ports.Raft)),
+		Advertise: net.JoinHostPort(s.Advertise, strconv.Itoa(s.Ports.Raft)),
+		Machine:   s.machine, Log: s.log,
+	}
+	if s.Ports.Raft == 0 {
+		config.Advertise = ""
+	}
+	if s.origin == consensus.Blank && !s.joining() {
+		config.Cluster = block.ClusterID{UUID: block.NewUUID()}
+	}
+	if s.consensus, err = consensus.Open(config); err != nil {
+		return err
+	}
+	s.cluster = s.consensus.Cluster()
+	s.registry.MustRegister(s.raftMetrics())
+	return nil
+}
+
+func (s *Server) stopConsensus(context.Context) error { return s.consensus.Close() }
+
+// watchConsensus ends the server when it cannot apply what was committed: it
+// would answer from a state that is not the cluster's.
+func (s *Server) watchConsensus(ctx context.Context) {
+	select {
+	case <-s.consensus.Failed():
+		s.group.Fail(s.consensus.Err())
+	case <-ctx.Done():
+	}
+}
+
+func (s *Server) startService(ctx context.Context) (err error) {
+	s.service = service.New(service.Config{
+		Consensus: s.consensus, Machine: s.machine, Process: s.process.String(), Log: s.log, Faults: s.Faults,
+		ExtentSize: s.ExtentSize, DefaultReplicas: s.DefaultReplicas, HandOver: s.handOverOnRequest, RebuildAfter: s.RebuildAfter,
+	})
+	s.serving.Go(func() {
+		if err := s.service.Serve(s.listeners.metadata); err != nil {
+			s.group.Fail(err)
+		}
+	})
+	own := s.listeners.metadata.Addr().(*net.TCPAddr)
+	if own.IP.IsUnspecified() {
+		own = &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: own.Port}
+	}
+	if s.client, err = client.Dial([]string{own.String()}); err != nil {
+		return errors.Join(err, s.stopService(ctx))
+	}
+	if err := s.awaitCluster(ctx); err != nil {
+		return errors.Join(err, s.stopService(ctx))
+	}
+	s.geometry = s.machine.View().Geometry()
+	return nil
+}
+
+// leaderWarningDelay is how long no leader is nothing that a person must know.
+const leaderWarningDelay = 10 * time.Second
+
+// awaitCluster returns when the metadata service has a leader and the cluster its parameters.
+func (s *Server) awaitCluster(ctx context.Context) error {
+	waits := "no leader of the metadata service has reached it at " + s.consensus.Address() + " yet"
+	s.WaitFor(waits)
+	late := time.AfterFunc(leaderWarningDelay, func() {
+		s.log.Warn(waits + ": a majority of the voters must run, and reach it there; see --listen, --advertise and the firewall")
+	})
+	defer late.Stop()
+	return process.Retry(ctx, func() error {
+		call, cancel := context.WithTimeout(ctx, process.ContactTimeout)
+		defer cancel()
+		_, err := s.client.ListNodes(call, &metapb.ListNodesRequest{}) // linearizable, and refused before the cluster has its parameters
+		if process.Transient(err) && ctx.Err() == nil {
+			if refusal := s.exchangeAddresses(ctx); refusal != nil {
+				return refusal
+			}
+			if refusal := s.rejoin(ctx); refusal != nil && !process.Transient(refusal) {
+				return refusal
+			}
+		}
+		return err
+	})
+}
+
+func (s *Server) stopService(ctx context.Context) error {
+	var err error
+	if s.client != nil {
+		err = s.client.Close()
+	}
+	s.service.Stop(ctx)
+	s.serving.Wait()
+	return err
+}
+
+func (s *Server) openDisks(context.Context) (err error) {
+	s.WaitFor("its disks are being opened")
+	s.store, err = replica.Open(replica.Config{
+		FS: s.fs, Paths: s.Disks, StateDir: s.Data, Cluster: s.cluster, Geometry: s.geometry,
+		Mode: s.ImageMode(), Boot: s.boot, Process: s.process, Registry: localRegistry{s.metadata(), s.machine.View}, Log: s.log, Fault: s.Faults,
+		Changed: func(id block.DiskID) {
+			s.registrar.reportNow()
+			s.replicaServer.DiskChanged(id)
+			s.manager.DiskChanged(id)
+		},
+		Space: func() { s.registrar.reportNow(); s.manager.SpaceChanged() },
+	})
+	if err != nil {
+		return err
+	}
+	if err := s.requireUsableDisk(); err != nil {
+		return errors.Join(err, s.store.Close())
+	}
+	s.registry.MustRegister(s.diskMetrics())
+	s.registrar = &registrar{
+		client: s.client, node: s.describe(s.consensus.Address(), s.consensus.Directory()), cluster: s.cluster, disks: s.store.Reports, log: s.log, changed: make(chan struct{}, 1),
+	}
+	s.WaitFor("the metadata service has not registered it yet")
+	return nil
+}
+
+func (s *Server) closeDisks(context.Context) error { return s.store.Close() }
+
+// describe is this node as others see it, with the address of its Raft port and the identity of its directory.
+func (s *Server) describe(raft string, directory block.UUID) *metapb.Node {
+	return &metapb.Node{
+		Name: s.Node, Rack: s.Rack, Process: s.process.String(), Version: s.version.Version, FeatureLevel: metadata.Level,
+		MetadataAddress: s.advertised(s.listeners.metadata), RaftAddress: raft, Directory: directory.String(),
+		ReplicaAddress: s.advertised(s.listeners.replica),
+		NbdAddress:     s.advertised(s.listeners.nbd), NbdSocket: s.NBDSocket,
+	}
+}
+
+// metadata is the metadata service in the words of this server's disks and volumes.
+func (s *Server) metadata() metadataOf {
+	return metadataOf{api: s.client, node: s.Node, process: s.process}
+}
+
+// startReplicaServer lets primaries on other nodes have the copies on the disks here.
+func (s *Server) startReplicaServer(context.Context) error {
+	s.replicaServer = link.New(link.Config{Cluster: s.cluster, Open: localReplicaOpener(s.store), Log: s.log, Fault: s.Faults})
+	s.serving.Go(func() {
+		if err := s.replicaServer.Serve(context.Background(), s.listeners.replica); err != nil {
+			s.group.Fail(err)
+		}
+	})
+	return nil
+}
+
+func (s *Server) stopReplicaServer(ctx context.Context) error { return s.replicaServer.Shutdown(ctx) }
+
+func (s *Server) replicas() replicaConnector {
+	return replicaConnector{node: s.Node, cluster: s.cluster, store: s.store, dialer: &s.dialer, view: s.machine.View}
+}
+
+func (s *Server) startVolumes(context.Context) (err error) {
+	s.WaitFor("its volumes are being opened")
+	s.manager, err = primary.New(primary.Config{
+		Metadata: s.metadata(), Replicas: s.replicas(), Geometry: s.geometry, Node: s.Node, Log: s.log, Fault: s.Faults,
+	})
+	if err != nil {
+		return err
+	}
+	s.registry.MustRegister(s.volumeMetrics(), s.linkMetrics(), &s.traffic)
+	s.registrar.conditions = (&conditionTracker{disks: s.store.Reports, volumes: s.manager.Status}).current
+	s.follower = &follower{
+		client: s.client, changed: s.manager.Changed, tracked: s.trackedVolumes, log: s.log,
+		granted: func(disk string) []block.VolumeID { return s.machine.View().Granted(s.Node, disk) },
+		deleted: func(id block.VolumeID) { s.traffic.Forget(id); s.store.Collect() },
+	}
+	return nil
+}
+
+func (s *Server) resigner() *resigner {
+	return &resigner{client: s.client, volumes: s.manager.Status, remoteReplicas: s.remoteReplicas, log: s.log, node: s.Node}
+}
+
+// remoteReplicas are the copies of a volume on other nodes.
+func (s *Server) remoteReplicas(v primary.VolumeStatus) []primary.MemberStatus {
+	view := s.machine.View()
+	return slices.DeleteFunc(v.Members, func(m primary.MemberStatus) bool { return view.Disk(m.Disk).GetNode() == s.Node })
+}
+
+// trackedVolumes are the volumes that are open here, or were and have counters.
+func (s *Server) trackedVolumes() []block.VolumeID {
+	ids := s.traffic.Volumes()
+	for _, v := range s.manager.Status() {
+		ids = append(ids, v.ID)
+	}
+	return ids
+}
+
+func (s *Server) stopVolumes(ctx context.Context) error { return s.manager.Close(ctx) }
+
+func (s *Server) startNBD(context.Context) (err error) {
+	var exports nbd.Exports = s.manager
+	if !s.AllowLocalDevices {
+		exports = localDeviceGuard{exports, s.store.Reports}
+	}
+	exports = countedExports{relay.New(exports, s.primaryAddress), &s.traffic}
+	config := nbd.Config{Exports: exports, Log: s.log, Fault: s.Faults}
+	if limit := debug.SetMemoryLimit(-1); limit < math.MaxInt64 { // GOMEMLIMIT: requests get half of it
+		config.ServerBytes = min(max(limit/2, 4*block.MaxPayload), 512<<20)
+	}
+	if s.nbd, err = nbd.New(config); err != nil {
+		return err
+	}
+	s.registry.MustRegister(s.nbdMetrics())
+	for _, l := range []net.Listener{s.listeners.nbd, s.listeners.socket} {
+		if l == nil {
+			continue
+		}
+		s.serving.Go(func() {
+			if err := s.nbd.Serve(context.Background(), l); err != nil {
+				s.group.Fail(err)
+			}
+		})
+	}
+	return nil
+}
+
+// stopNBD answers what is in flight and closes every connection.
+func (s *Server) stopNBD(ctx context.Context) error {
+	s.Faults.Clear("") // whoever a fault holds would never drain
+	return s.nbd.Shutdown(ctx)
+}
+
+func (s *Server) ready(context.Context) error {
+	s.Open()
+	s.log.Info("ready", "node", s.Node, "cluster_id", s.cluster.String(), "metadata", s.listeners.metadata.Addr().String(),
+		"nbd", s.listeners.nbd.Addr().String(), "socket", s.NBDSocket, "http", s.listeners.http.Addr().String())
+	return nil
+}
+
+// findRack waits for the label of the Node object that names this server's rack.
+func (s *Server) findRack(ctx context.Context) (err error) {
+	if s.Kube.RackLabel == "" {
+		return nil
+	}
+	r := process.RackFinder{
+		Kube: s.Kube, Node: s.KubeNode, CacheFile: filepath.Join(s.Data, "rack"), ChangeAdvice: rackChangeAdvice, WaitFor: s.WaitFor, Log: s.log,
+	}
+	s.Rack, err = r.Find(ctx)
+	return err
+}
+
+// rackChangeAdvice is the advice logged when the rack of a server has changed.
+const rackChangeAdvice = "its copies count for the new rack now; `gabion volume show` says where the copies of a volume lie"
