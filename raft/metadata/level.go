@@ -11,52 +11,51 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Level is the highest feature level this binary can apply. A proposer uses
-// View.Level: a level above 1 starts only when all nodes have announced it.
+// Level is the highest feature level that this binary can apply. Proposers use View.Level instead,
+// because a level above 1 takes effect only when all nodes have announced it.
 const Level = LevelFileSizes
 
-// The levels, each with what it added.
+// The feature levels, each with what it added.
 const (
 	levelFirst = 1
-	// SetFormat, PutConsumer, racks and file systems of volumes; several nodes may hold a volume
-	// that all of them only read; a consumer takes a limited number of volumes.
+	// levelConsumers adds SetFormat, PutConsumer, the rack and file system of a volume, read-only
+	// attachments to several nodes, and the limit of volumes per consumer.
 	levelConsumers = 2
-	// LevelTerms: attachments know on which terms they were given: see Attachment.foreign and alone.
-	// Names of volumes may have tabs and line ends.
+	// LevelTerms adds Attachment.foreign and Attachment.alone, and allows tabs and line ends in
+	// volume names.
 	LevelTerms = 3
-	// LevelServers: several servers to a cell. Nodes can be removed, and have a data directory that is theirs.
+	// LevelServers adds clusters of several servers: node removal and data directory ids.
 	LevelServers = 4
-	// LevelCopies: primaries reach the disks of other nodes. Members leave and join one by one, and runs are born
-	// while some of their disks are away.
+	// LevelCopies adds replication across nodes. Replicas are marked out and in individually, and a
+	// run can be allocated while some of its disks are unreachable.
 	LevelCopies = 5
-	// LevelLosses: an operator can say which copies count when no complete one is left. Grants say why another node serves,
-	// and attachments whether they are devices. A volume that is being detached can be deleted.
+	// LevelLosses adds DeclareLost, the reason for a grant, Attachment.device, and the deletion of
+	// a volume that is being detached.
 	LevelLosses = 6
-	// LevelMoves: disks leave, and runs move to others. A node is removed though disks of it are members, if no run is on them.
+	// LevelMoves adds draining and rebuilding. A node can be removed while its disks are members,
+	// provided that they hold no run.
 	LevelMoves = 7
-	// LevelCuts: volumes are made of others, snapshots among them.
+	// LevelCuts adds snapshots and clones.
 	LevelCuts = 8
-	// LevelFileSizes: disks record the largest file that their file system can hold. A failed disk
-	// prevents a snapshot only if it holds the last in-sync replica of an extent group.
+	// LevelFileSizes adds the largest file that a disk can hold, and rewords event messages. A
+	// failed disk prevents a snapshot only if it holds the last in-sync replica of an extent group.
 	LevelFileSizes = 9
 )
 
-// ErrNewer says that a command or a snapshot comes from a newer feature level.
-// It wraps block.ErrFormat. Nothing was applied, nothing may be skipped: whoever
-// hosts the state machine halts and says so.
+// ErrNewer reports a command or a snapshot of a newer feature level. It wraps block.ErrFormat.
+// Nothing was applied and the entry must not be skipped, so the server has to halt.
 var ErrNewer = fmt.Errorf("%w: from a newer release", block.ErrFormat)
 
-// Validate returns ErrNewer for a command that Apply could not apply wholly: of
-// a higher level, of no known kind, or with a field or enum value that this
-// binary does not know. A proposer calls it first, so that nothing that would
-// halt every voter reaches the log.
+// Validate returns ErrNewer for a command that Apply could not apply in full: one of a higher
+// level, of an unknown kind, or with an unknown field or enum value. Proposers call it first, so
+// that a command which would halt every voter never reaches the log.
 func Validate(c *metapb.Command) error {
 	if c.GetLevel() > Level {
 		return fmt.Errorf("%w: the command needs feature level %d, this binary has %d: upgrade this server",
 			ErrNewer, c.GetLevel(), Level)
 	}
 	if name := unknownIn(c.ProtoReflect()); name != "" {
-		return fmt.Errorf("%w: the command has something unknown in %s: upgrade this server", ErrNewer, name)
+		return fmt.Errorf("%w: the command has an unknown field or value in %s: upgrade this server", ErrNewer, name)
 	}
 	if c.GetKind() == nil {
 		return fmt.Errorf("%w: the command is of an unknown kind: upgrade this server", ErrNewer)
@@ -67,38 +66,61 @@ func Validate(c *metapb.Command) error {
 	return nil
 }
 
-// needs is the lowest level at which a command can be applied wholly. At a lower
-// one an older voter would halt at it.
-func needs(c *metapb.Command) uint32 {
-	if slices.ContainsFunc(disksIn(c), func(d *metapb.Disk) bool { return d.GetMaxFileSize() != 0 }) {
-		return LevelFileSizes
-	}
-	if v, f := c.GetCreateVolume(), c.GetFenced(); v.GetSource() != "" || v.GetSnapshot() || f.GetTakeCut() != nil || f.GetFinishCut() != nil || c.GetDeleteVolume().GetVersion() != 0 {
-		return LevelCuts
-	}
-	if c.GetMarkDisks() != nil || c.GetFenced().GetMoveRun() != nil || tellsOfMoves(c) {
-		return LevelMoves
-	}
-	if c.GetAttachVolume().GetAttachment().GetDevice() || c.GetDeclareLost() != nil || c.GetGrantPrimary().GetWhy() != "" || c.GetGrantPrimary().GetResigned() > 0 {
-		return LevelLosses
-	}
-	if f := c.GetFenced(); f.GetLeave() != nil || f.GetJoin() != nil || slices.ContainsFunc(f.GetCommitRuns().GetMembers(), isOut) {
-		return LevelCopies
-	}
-	if n := c.GetPutNode().GetNode(); c.GetRemoveNode() != nil || n.GetDirectory() != "" || n.GetRole() != metapb.Node_ROLE_UNSPECIFIED {
-		return LevelServers
-	}
-	if a := c.GetAttachVolume().GetAttachment(); a.GetForeign() || a.GetAlone() || strings.ContainsAny(c.GetCreateVolume().GetName(), space) {
-		return LevelTerms
-	}
-	if c.GetSetFormat() != nil || c.GetPutConsumer() != nil || c.GetCreateVolume().GetRack() != "" || c.GetCreateVolume().GetPolicy().GetFsType() != "" {
-		return levelConsumers
-	}
-	return 0
+// feature describes the commands and fields that a level added. An older voter would halt at a
+// command that uses them.
+type feature struct {
+	level       uint32
+	description string
+	usedBy      func(*metapb.Command) bool
 }
 
-// tellsOfMoves reports whether a command says what is not its proposer's to say. It is ignored, but an older voter would halt at it.
-func tellsOfMoves(c *metapb.Command) bool {
+// features is in ascending order of level.
+var features = []feature{
+	{levelConsumers, "CSI consumers, racks and formatting", func(c *metapb.Command) bool {
+		v := c.GetCreateVolume()
+		return c.GetSetFormat() != nil || c.GetPutConsumer() != nil || v.GetRack() != "" || v.GetPolicy().GetFsType() != ""
+	}},
+	{LevelTerms, "attachment options, tabs and line ends in names", func(c *metapb.Command) bool {
+		a := c.GetAttachVolume().GetAttachment()
+		return a.GetForeign() || a.GetAlone() || strings.ContainsAny(c.GetCreateVolume().GetName(), space)
+	}},
+	{LevelServers, "several servers", func(c *metapb.Command) bool {
+		n := c.GetPutNode().GetNode()
+		return c.GetRemoveNode() != nil || n.GetDirectory() != "" || n.GetRole() != metapb.Node_ROLE_UNSPECIFIED
+	}},
+	{LevelCopies, "replication", func(c *metapb.Command) bool {
+		f := c.GetFenced()
+		return f.GetLeave() != nil || f.GetJoin() != nil || slices.ContainsFunc(f.GetCommitRuns().GetMembers(), isOut)
+	}},
+	{LevelLosses, "declared losses, handovers and device attachments", func(c *metapb.Command) bool {
+		g := c.GetGrantPrimary()
+		return c.GetDeclareLost() != nil || g.GetWhy() != "" || g.GetResigned() > 0 || c.GetAttachVolume().GetAttachment().GetDevice()
+	}},
+	{LevelMoves, "draining and rebuilding", func(c *metapb.Command) bool {
+		return c.GetMarkDisks() != nil || c.GetFenced().GetMoveRun() != nil || setsMigrationFields(c)
+	}},
+	{LevelCuts, "snapshots and clones", func(c *metapb.Command) bool {
+		v, f := c.GetCreateVolume(), c.GetFenced()
+		return v.GetSource() != "" || v.GetSnapshot() || f.GetTakeCut() != nil || f.GetFinishCut() != nil || c.GetDeleteVolume().GetVersion() != 0
+	}},
+	{LevelFileSizes, "file size limits", func(c *metapb.Command) bool {
+		return slices.ContainsFunc(disksIn(c), func(d *metapb.Disk) bool { return d.GetMaxFileSize() != 0 })
+	}},
+}
+
+// needs returns the newest feature that a command uses, or the zero feature if it uses none.
+func needs(c *metapb.Command) feature {
+	for _, f := range slices.Backward(features) {
+		if f.usedBy(c) {
+			return f
+		}
+	}
+	return feature{}
+}
+
+// setsMigrationFields reports whether a command sets fields that only the metadata service derives.
+// Apply ignores them, but an older voter would halt at them.
+func setsMigrationFields(c *metapb.Command) bool {
 	f := c.GetFenced()
 	members := slices.Concat(f.GetTakeover().GetMembers(), f.GetCommitRuns().GetMembers(), []*metapb.Member{f.GetJoin().GetMember()})
 	return slices.ContainsFunc(members, func(m *metapb.Member) bool { return m.GetMovedGeneration() > 0 || m.GetLeaving() || m.GetLeftover() }) ||
@@ -113,9 +135,9 @@ func isOut(m *metapb.Member) bool { return m.GetState() == metapb.Member_OUT }
 
 // checkLevel refuses a command that claims a lower level than it needs.
 func checkLevel(c *metapb.Command) error {
-	if n := needs(c); c.GetLevel() < n {
-		return fmt.Errorf("%w: this needs feature level %d, and the cluster is at %d: upgrade the servers that `gabion node list -o json` shows at a lower feature level",
-			block.ErrUnavailable, n, c.GetLevel())
+	if f := needs(c); c.GetLevel() < f.level {
+		return fmt.Errorf("%w: this needs feature level %d (%s), but the cluster is at %d: upgrade the servers that `gabion node list -o json` shows at a lower feature level",
+			block.ErrUnavailable, f.level, f.description, c.GetLevel())
 	}
 	return nil
 }
