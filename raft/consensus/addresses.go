@@ -76,7 +76,7 @@ func (n *Node) Whereabouts() map[string]string {
 // each other's addresses, another one may answer there, or this node itself: what
 // that says does not count, or it would vote twice.
 
-var errOther = errors.New("another member is at its address")
+var errOther = errors.New("another member answered at its address")
 
 func (t *transport) send(id hraft.ServerID, target hraft.ServerAddress, call func(hraft.ServerAddress) error, answer *hraft.RPCHeader) error {
 	at := t.moved.now(id, target)

@@ -22,7 +22,7 @@ const acceptance = 10 * time.Second
 // it may be. If ctx ends while the outcome is open, that is ErrUnknown too.
 func (n *Node) Apply(ctx context.Context, command []byte) (response any, index uint64, err error) {
 	if len(command) > MaxCommand {
-		return nil, 0, fmt.Errorf("%w: a command of %d bytes; the limit is %d", block.ErrTooLarge, len(command), MaxCommand)
+		return nil, 0, fmt.Errorf("%w: the command has %d bytes; the limit is %d", block.ErrTooLarge, len(command), MaxCommand)
 	}
 	if err := n.enter(ctx); err != nil {
 		return nil, 0, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
@@ -31,7 +31,7 @@ func (n *Node) Apply(ctx context.Context, command []byte) (response any, index u
 	select {
 	case err = <-n.await(future):
 	case <-ctx.Done():
-		return nil, 0, fmt.Errorf("%w: the command was accepted, then: %w", block.ErrUnknown, ctx.Err())
+		return nil, 0, fmt.Errorf("%w: the command was submitted and may still be committed: %w", block.ErrUnknown, ctx.Err())
 	}
 	if err != nil {
 		return nil, 0, outcome(err)
@@ -94,7 +94,7 @@ func (n *Node) Read(ctx context.Context) (index uint64, err error) {
 	case n.raft.CurrentTerm() != term: // lost and won back: others may have committed in between
 		return 0, fmt.Errorf("%w: leadership changed", block.ErrUnavailable)
 	case !n.fsm.applied.wait(ctx, index, n.failed):
-		return 0, fmt.Errorf("%w: not applied up to %d yet", block.ErrUnavailable, index)
+		return 0, fmt.Errorf("%w: the log is not applied up to index %d yet", block.ErrUnavailable, index)
 	}
 	return index, nil
 }

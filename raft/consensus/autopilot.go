@@ -114,7 +114,7 @@ func (p *pilot) admit(ctx context.Context) {
 			continue
 		}
 		if err := p.node.Admit(ctx, s.Name, s.Address); err != nil && ctx.Err() == nil {
-			p.node.log.Warn("a registered server is not a member yet; it is tried again", "node", s.Name, "address", s.Address, "err", err)
+			p.node.log.Warn("cannot add a registered server to the raft configuration; will retry", "node", s.Name, "address", s.Address, "err", err)
 		}
 	}
 }

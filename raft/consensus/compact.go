@@ -42,7 +42,7 @@ func (n *Node) compact() {
 			continue
 		}
 		if err := n.Snapshot(context.Background()); err != nil {
-			n.log.Warn("metadata snapshot failed; the log stays longer until one succeeds", "err", err)
+			n.log.Warn("metadata snapshot failed; the log cannot be compacted until one succeeds", "err", err)
 			if !n.pause(p.Check) {
 				return
 			}

@@ -121,7 +121,7 @@ func identify(c *Config) (identity, error) {
 	case err != nil:
 		return identity{}, err
 	case id.Node != c.Node:
-		return identity{}, fmt.Errorf("%w: the data directory %s belongs to node %q, not %q; a node keeps its name and its directory",
+		return identity{}, fmt.Errorf("%w: the data directory %s belongs to node %q, not %q; start the server under its original name, or use another directory",
 			block.ErrPrecondition, c.Dir, id.Node, c.Node)
 	case !c.Cluster.IsZero() && id.Cluster != c.Cluster && !c.Bootstrap:
 		return identity{}, fmt.Errorf("%w: the data directory %s belongs to cluster %s, not %s", block.ErrPrecondition, c.Dir, id.Cluster, c.Cluster)
@@ -150,7 +150,7 @@ func readIdentity(path string) (identity, error) {
 
 func create(c *Config, path string) (identity, error) {
 	if c.Cluster.IsZero() {
-		return identity{}, fmt.Errorf("%w: the data directory %s is empty: start with --bootstrap to found a cluster, or with --join to enter one",
+		return identity{}, fmt.Errorf("%w: the data directory %s is empty: start with --bootstrap to create a cluster, or with --join to join one",
 			block.ErrPrecondition, c.Dir)
 	}
 	for _, name := range []string{"log", "snapshots"} {

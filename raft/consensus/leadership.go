@@ -102,7 +102,7 @@ func (n *Node) establish() {
 		if err == nil && n.raft.CurrentTerm() == term {
 			n.fsm.applied.advance(index)
 			n.leadership.set(Leadership{Leads: true, Term: term})
-			n.log.Info("leads the metadata service", "term", term, "index", index)
+			n.log.Info("became the metadata leader", "term", term, "index", index)
 			n.correctAddress()
 			return
 		}
@@ -136,7 +136,7 @@ func (n *Node) correctAddress() {
 	ctx, cancel := context.WithTimeout(context.Background(), acceptance)
 	defer cancel()
 	if err := n.Admit(ctx, n.config.Node, n.Address()); err != nil {
-		n.log.Warn("own raft address not recorded", "err", err)
+		n.log.Warn("cannot record this server's raft address", "err", err)
 	}
 }
 

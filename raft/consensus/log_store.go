@@ -214,7 +214,7 @@ func (s *logStore) insist(write func() error) error {
 			return nil
 		}
 		if !warned {
-			s.log.Error("raft cannot write its term or vote; it waits until it can: free space on the metadata disk", "err", err)
+			s.log.Error("raft cannot write its term or vote and keeps retrying: free space on the metadata disk", "err", err)
 			warned = true
 		}
 		time.Sleep(time.Second)

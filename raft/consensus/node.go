@@ -178,7 +178,7 @@ func (n *Node) found(c contents, config *hraft.Config, trans *transport) error {
 			err = n.logs.StoreLog(&hraft.Log{Index: 1, Term: 1, Type: hraft.LogConfiguration, Data: hraft.EncodeConfiguration(first)})
 		}
 		if err != nil {
-			return fmt.Errorf("found the cluster: %w", err)
+			return fmt.Errorf("bootstrap the cluster: %w", err)
 		}
 	}
 	return n.identity.advance(n.config.Dir, stageReady)
@@ -191,7 +191,7 @@ func (n *Node) settle() {
 		return
 	}
 	if err := n.identity.advance(n.config.Dir, stageJoined); err != nil {
-		n.log.Warn("that this node has joined was not recorded; it is tried again", "err", err)
+		n.log.Warn("cannot record that this node has joined; will retry", "err", err)
 	}
 }
 

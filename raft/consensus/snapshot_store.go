@@ -171,7 +171,7 @@ func (s *snapshotStore) open(id string) (_ *snapshotReader, err error) {
 	}
 	r := &snapshotReader{f: f, id: id}
 	if err := r.readHead(); err != nil || r.meta.Index != index {
-		return nil, errors.Join(fmt.Errorf("%w: snapshot %s: its head is damaged", block.ErrCorrupt, id), err, f.Close())
+		return nil, errors.Join(fmt.Errorf("%w: snapshot %s: its header is damaged", block.ErrCorrupt, id), err, f.Close())
 	}
 	r.SectionReader = io.NewSectionReader(f, r.begin, r.size)
 	return r, nil
@@ -195,7 +195,7 @@ func (r *snapshotReader) readHead() error {
 		return err
 	}
 	if castagnoli(append(fixed, rest[:n]...)) != binary.LittleEndian.Uint32(rest[n:]) {
-		return errors.New("checksum of the head")
+		return errors.New("header checksum mismatch")
 	}
 	r.begin = int64(len(fixed) + len(rest))
 	r.size = info.Size() - r.begin - int64(snapshotTrailer)

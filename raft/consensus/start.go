@@ -77,8 +77,8 @@ func inspect(snapshots *snapshotStore, logs *logStore, log *slog.Logger) (conten
 
 // remedy is for a directory that lacks what it had. An older one, beside other servers, has
 // forgotten what it acknowledged, as an empty one has.
-const remedy = "if this is the cluster's only server restore the directory from a backup; else no backup may take its place: " +
-	"start the server with an empty one, under another name"
+const remedy = "if this is the cluster's only server, restore the directory from a backup; otherwise do not use a backup: " +
+	"start the server with an empty directory, under another name"
 
 func hole(from, to uint64) error {
 	return fmt.Errorf("%w: the metadata log has no entries %d to %d and no snapshot covers them: %s", block.ErrCorrupt, from, to, remedy)
@@ -118,7 +118,7 @@ func (c *contents) read(logs *logStore, index uint64) error {
 		return fmt.Errorf("%w: metadata log entry %d: %w", block.ErrCorrupt, index, err)
 	}
 	if l.Index != index {
-		return fmt.Errorf("%w: metadata log entry %d says it is %d", block.ErrCorrupt, index, l.Index)
+		return fmt.Errorf("%w: metadata log entry %d has index %d", block.ErrCorrupt, index, l.Index)
 	}
 	switch l.Type {
 	case hraft.LogConfiguration:

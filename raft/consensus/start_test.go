@@ -47,7 +47,7 @@ func TestDamagedSnapshotIsRefusedEachTime(t *testing.T) {
 	defer func() { _ = logs.close() }()
 	for start := range 3 {
 		// Beside other servers a backup could elect a leader that lacks what was acknowledged since.
-		if _, err := inspect(snapshots, logs, log); !errors.Is(err, block.ErrCorrupt) || !strings.Contains(err.Error(), "only server restore") {
+		if _, err := inspect(snapshots, logs, log); !errors.Is(err, block.ErrCorrupt) || !strings.Contains(err.Error(), "only server, restore") {
 			t.Fatalf("start %d: %v", start, err)
 		}
 	}

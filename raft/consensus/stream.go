@@ -92,7 +92,7 @@ func (s *stream) accept() {
 			return
 		}
 		if err != nil { // out of descriptors, most likely
-			s.warn("the raft port cannot accept", "err", err)
+			s.warn("cannot accept a connection on the raft port", "err", err)
 			select {
 			case <-time.After(100 * time.Millisecond):
 				continue
@@ -233,7 +233,7 @@ func (n *Node) LastAnswer(node string) time.Time {
 	return time.Time{}
 }
 
-var errHangs = errors.New("withheld: the log disk hangs")
+var errHangs = errors.New("not sent: a write to the raft log is stalled")
 
 // AppendEntries implements hraft.Transport.
 func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest, resp *hraft.AppendEntriesResponse) error {

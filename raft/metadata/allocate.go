@@ -13,7 +13,7 @@ import (
 // that are in, at least one; the others get them when they come back.
 func (d *draft) commitRuns(v *volume, c *metapb.CommitRuns) error {
 	if len(c.Runs) > maxRuns {
-		return fmt.Errorf("%w: %d runs of volume %q in one command; at most %d are allowed", block.ErrTooLarge, len(c.Runs), v.Name, maxRuns)
+		return fmt.Errorf("%w: %d extent groups of volume %q in one command; at most %d are allowed", block.ErrTooLarge, len(c.Runs), v.Name, maxRuns)
 	}
 	named := make(map[string]*metapb.Member, len(c.Members))
 	for _, m := range c.Members {
@@ -31,7 +31,7 @@ func (d *draft) commitRuns(v *volume, c *metapb.CommitRuns) error {
 	last := block.RunIndex(d.Geometry().Runs(v.WantedSize) - 1)
 	for _, run := range c.Runs {
 		if block.RunIndex(run.Index) > last {
-			return fmt.Errorf("%w: volume %q has no run %d, the last is %d", block.ErrInvalid, v.Name, run.Index, last)
+			return fmt.Errorf("%w: volume %q has no extent group %d, the last is %d", block.ErrInvalid, v.Name, run.Index, last)
 		}
 		if err := d.commitRun(v, run, named); err != nil {
 			return err
@@ -50,7 +50,7 @@ func (d *draft) commitRun(v *volume, run *metapb.Run, named map[string]*metapb.M
 		if born == r {
 			return nil
 		}
-		return fmt.Errorf("%w: run %d of volume %q was born on %v, not on %v",
+		return fmt.Errorf("%w: extent group %d of volume %q is already allocated on %v, not on %v",
 			block.ErrStale, index, v.Name, d.run(index, born).Disks, run.Disks)
 	}
 	taken := false
@@ -58,13 +58,13 @@ func (d *draft) commitRun(v *volume, run *metapb.Run, named map[string]*metapb.M
 		m := d.memberAtBirth(v, id, r[i], named[id])
 		now := admittedNow(v, m)
 		if !now && (!isOut(m) || d.at < LevelCopies) { // who is in has all that was born on its disk
-			return fmt.Errorf("%w: disk %s of volume %q is not admitted in generation %d: place the run on another",
+			return fmt.Errorf("%w: disk %s of volume %q is not admitted in generation %d: place the extent group on another disk",
 				block.ErrPrecondition, id, v.Name, v.grant.Generation)
 		}
 		taken = taken || now
 	}
 	if !taken {
-		return fmt.Errorf("%w: all disks of run %d are out of volume %q: place it on others", block.ErrPrecondition, index, v.Name)
+		return fmt.Errorf("%w: all disks of extent group %d are marked out of volume %q: place it on other disks", block.ErrPrecondition, index, v.Name)
 	}
 	v.runs = v.runs.Set(index, r)
 	return nil
@@ -76,7 +76,7 @@ func (d *draft) commitRun(v *volume, run *metapb.Run, named map[string]*metapb.M
 func (d *draft) replicas(v *volume, run *metapb.Run) (replicas, error) {
 	var r replicas
 	if len(run.Disks) != int(v.Policy.Replicas) {
-		return r, fmt.Errorf("%w: run %d of volume %q is on %d disks, its policy says %d",
+		return r, fmt.Errorf("%w: extent group %d of volume %q is on %d disks, but its policy requires %d",
 			block.ErrInvalid, run.Index, v.Name, len(run.Disks), v.Policy.Replicas)
 	}
 	nodes := make([]string, 0, len(r))
@@ -87,11 +87,11 @@ func (d *draft) replicas(v *volume, run *metapb.Run) (replicas, error) {
 		}
 		disk, ok := d.disks.Get(id)
 		if !ok || disk.Node == "" {
-			return r, fmt.Errorf("%w: run %d of volume %q is on disk %s, which no node has", block.ErrPrecondition, run.Index, v.Name, id)
+			return r, fmt.Errorf("%w: extent group %d of volume %q is on disk %s, which belongs to no node", block.ErrPrecondition, run.Index, v.Name, id)
 		}
 		for _, n := range nodes {
 			if n == disk.Node {
-				return r, fmt.Errorf("%w: run %d of volume %q has two replicas on node %q", block.ErrInvalid, run.Index, v.Name, n)
+				return r, fmt.Errorf("%w: extent group %d of volume %q has two replicas on node %q", block.ErrInvalid, run.Index, v.Name, n)
 			}
 		}
 		nodes = append(nodes, disk.Node)

@@ -15,7 +15,7 @@ import (
 
 func (d *draft) attachVolume(c *metapb.AttachVolume) (*metapb.Attachment, error) {
 	if c.Attachment == nil {
-		return nil, fmt.Errorf("%w: no attachment to make", block.ErrInvalid)
+		return nil, fmt.Errorf("%w: the command has no attachment", block.ErrInvalid)
 	}
 	a := proto.CloneOf(c.Attachment)
 	if err := checkAttachment(a); err != nil {
@@ -29,7 +29,7 @@ func (d *draft) attachVolume(c *metapb.AttachVolume) (*metapb.Attachment, error)
 		return nil, err
 	}
 	if v.Snapshot && !a.ReadOnly {
-		return nil, fmt.Errorf("%w: %q is a snapshot, which nobody writes to: attach it read-only, or make a volume of it", block.ErrReadOnly, v.Name)
+		return nil, fmt.Errorf("%w: %q is a snapshot and cannot be written: attach it read-only, or restore it to a new volume", block.ErrReadOnly, v.Name)
 	}
 	if has := v.attachedTo(a.Node); has != nil {
 		return d.attachAgain(v, has, a, c.Version)
@@ -60,7 +60,7 @@ func (d *draft) attachVolume(c *metapb.AttachVolume) (*metapb.Attachment, error)
 func (d *draft) endFormatting(v *volume, a *metapb.Attachment) {
 	if a.Foreign && !a.ReadOnly && v.Format == metapb.Volume_STARTED {
 		v.Format = metapb.Volume_DONE
-		d.emitVolume(FormatDone, v, a.Node, "formatting of volume %q had begun and is not repeated: node %q may write anything", v.Name, a.Node)
+		d.emitVolume(FormatDone, v, a.Node, "the interrupted formatting of volume %q will not be repeated, because node %q may now write data to it", v.Name, a.Node)
 	}
 }
 
@@ -122,10 +122,10 @@ func (d *draft) mayShare(v *volume, want *metapb.Attachment) error {
 		case has.Revoking:
 			return beingDetached(v, has)
 		case read && (has.Alone || want.Alone):
-			return fmt.Errorf("%w: volume %q is attached to node %q read-only, and one of the two nodes is to have it alone: detach it there first",
+			return fmt.Errorf("%w: volume %q is attached to node %q read-only, and one of the two attachments is exclusive: detach it there first",
 				block.ErrInUse, v.Name, has.Node)
 		case has.ReadOnly || want.ReadOnly:
-			return fmt.Errorf("%w: volume %q is attached to node %q %s: detach it there first, or let all nodes only read it",
+			return fmt.Errorf("%w: volume %q is attached to node %q %s: detach it there first, or attach it read-only on all nodes",
 				block.ErrInUse, v.Name, has.Node, access(has))
 		default:
 			return fmt.Errorf("%w: volume %q is attached to node %q: detach it there first", block.ErrInUse, v.Name, has.Node)
@@ -142,7 +142,7 @@ func beingDetached(v *volume, a *metapb.Attachment) error {
 func (d *draft) mayTakeMore(node string) error {
 	most := maxVolumes(d.Consumer(node))
 	if d.at >= levelConsumers && int64(d.Load(node)) >= most {
-		return fmt.Errorf("%w: node %q takes %d volumes at a time and has them all: detach one there first, or use another node",
+		return fmt.Errorf("%w: node %q has reached its limit of %d attached volumes: detach one there first, or use another node",
 			block.ErrNoSpace, node, most)
 	}
 	return nil
@@ -182,7 +182,7 @@ func checkAttachment(a *metapb.Attachment) error {
 		return err
 	}
 	if n := len(a.Token); n < minToken || n > maxToken {
-		return fmt.Errorf("%w: the token of attachment %s has %d bytes; it takes %d to %d", block.ErrInvalid, a.Id, n, minToken, maxToken)
+		return fmt.Errorf("%w: the token of attachment %s has %d bytes; it must have %d to %d", block.ErrInvalid, a.Id, n, minToken, maxToken)
 	}
 	return nil
 }
@@ -222,7 +222,7 @@ func (d *draft) detachVolume(c *metapb.DetachVolume) (*metapb.Attachment, error)
 	next.attachments = slices.Clone(v.attachments)
 	next.attachments[i] = a
 	d.store(next)
-	d.emitVolume(DetachRequested, next, a.Node, "volume %q is to be detached from node %q", v.Name, a.Node)
+	d.emitVolume(DetachRequested, next, a.Node, "volume %q is being detached from node %q", v.Name, a.Node)
 	return a, nil
 }
 

@@ -16,7 +16,7 @@ func (d *draft) initCluster(c *metapb.InitCluster) error {
 		if proto.Equal(d.cluster, c) {
 			return nil
 		}
-		return fmt.Errorf("%w: this is cluster %s with extents of %d bytes, %d default replicas and overcommit %d already",
+		return fmt.Errorf("%w: cluster %s is already initialised, with extents of %d bytes, %d default replicas and overcommit %d",
 			block.ErrExists, d.cluster.ClusterId, d.cluster.ExtentSize, d.cluster.DefaultReplicas, d.cluster.Overcommit)
 	}
 	if _, err := parseID("cluster", c.ClusterId); err != nil {
@@ -82,8 +82,8 @@ func CheckDirectory(n *metapb.Node, directory string) error {
 	if n.GetDirectory() == "" || n.GetDirectory() == directory {
 		return nil
 	}
-	return fmt.Errorf("%w: node %q is registered with another data directory: start its server with that one, give this one another name, "+
-		"or, if that one is lost for good, `gabion node remove %s` first", block.ErrInUse, n.GetName(), n.GetName())
+	return fmt.Errorf("%w: node %q is registered with another data directory: start the server with that directory, or under another name; "+
+		"if the directory is permanently lost, run `gabion node remove %s` first", block.ErrInUse, n.GetName(), n.GetName())
 }
 
 func checkNode(n *metapb.Node) error {
@@ -138,10 +138,10 @@ func checkDisk(d *metapb.Disk) error {
 	case d.State == metapb.Disk_STATE_UNSPECIFIED:
 		return fmt.Errorf("%w: disk %s of node %q has no state", block.ErrInvalid, d.Id, d.Node)
 	case d.Capacity < 0 || d.Available < 0 || d.Available > d.Capacity:
-		return fmt.Errorf("%w: disk %s of node %q says %d of %d bytes are available",
+		return fmt.Errorf("%w: disk %s of node %q reports %d of %d bytes available",
 			block.ErrInvalid, d.Id, d.Node, d.Available, d.Capacity)
 	case d.MaxFileSize < 0:
-		return fmt.Errorf("%w: disk %s of node %q says its largest file has %d bytes", block.ErrInvalid, d.Id, d.Node, d.MaxFileSize)
+		return fmt.Errorf("%w: disk %s of node %q reports a maximum file size of %d bytes", block.ErrInvalid, d.Id, d.Node, d.MaxFileSize)
 	}
 	if d.Incarnation != nil {
 		if err := checkIncarnation(d.Incarnation); err != nil {
@@ -158,8 +158,8 @@ func (d *draft) storeDisk(id block.DiskID, next *metapb.Disk, moved bool) error 
 	old, known := d.disks.Get(id)
 	KeepMarks(old.Disk, next)
 	if known && old.Node != next.Node && old.Node != "" && !moved {
-		return fmt.Errorf("%w: disk %s at %q of node %q is at %q of node %q already: is one a copy of the other? "+
-			"stop that node's server and wait until it counts as down (10 s), or remove the disk from it first",
+		return fmt.Errorf("%w: disk %s at %q of node %q is already registered at %q of node %q, so one may be a copy of the other: "+
+			"if the disk was moved, stop the old node's server and wait until it counts as down (10 s), or restart that server without the disk",
 			block.ErrInUse, id, next.Path, next.Node, old.Path, old.Node)
 	}
 	if known && proto.Equal(old.Disk, next) {
@@ -175,7 +175,7 @@ func (d *draft) storeDisk(id block.DiskID, next *metapb.Disk, moved bool) error 
 		d.emitDisk(next)
 	}
 	if known && old.Lost && !next.Lost && next.State == metapb.Disk_FULL { // whoever looks after what is left over there waits for that
-		d.emit(&metapb.Event{Type: DiskOnline, Node: next.Node, DiskId: next.Id}, "disk %s at %q of node %q is there again", next.Id, next.Path, next.Node)
+		d.emit(&metapb.Event{Type: DiskOnline, Node: next.Node, DiskId: next.Id}, "disk %s at %q of node %q is reachable again", next.Id, next.Path, next.Node)
 	}
 	return nil
 }

@@ -28,7 +28,7 @@ func (d *draft) putConsumer(c *metapb.PutConsumer) error {
 		return nil
 	}
 	d.consumers = d.consumers.Set(next.Name, next)
-	d.emit(&metapb.Event{Type: ConsumerRegistered, Node: next.Name}, "volumes can be published to node %q of rack %q, %d at a time",
+	d.emit(&metapb.Event{Type: ConsumerRegistered, Node: next.Name}, "node %q of rack %q registered as a consumer, with a limit of %d attached volumes",
 		next.Name, next.Rack, maxVolumes(next))
 	return nil
 }
@@ -81,9 +81,9 @@ func (d *draft) setFormat(c *metapb.SetFormat) (*metapb.Volume, error) {
 	next.Format = c.Format
 	node := v.attachments[v.attachment(c.AttachmentId)].Node
 	if c.Format == metapb.Volume_STARTED {
-		d.emitVolume(FormatStarted, next, node, "node %q formats volume %q", node, v.Name)
+		d.emitVolume(FormatStarted, next, node, "node %q started formatting volume %q", node, v.Name)
 	} else {
-		d.emitVolume(FormatDone, next, node, "volume %q has a file system, says node %q", v.Name, node)
+		d.emitVolume(FormatDone, next, node, "volume %q has a file system, as reported by node %q", v.Name, node)
 	}
 	return d.store(next), nil
 }
@@ -106,12 +106,12 @@ func (v *volume) checkBlank(attachment string) error {
 	a := v.attachments[v.attachment(attachment)]
 	switch {
 	case v.Format == metapb.Volume_DONE:
-		return fmt.Errorf("%w: volume %q must not be formatted: it was before, and may hold data", block.ErrPrecondition, v.Name)
+		return fmt.Errorf("%w: volume %q must not be formatted: it was formatted before and may hold data", block.ErrPrecondition, v.Name)
 	case a.Foreign:
-		return fmt.Errorf("%w: volume %q must not be formatted: it was also attached to node %q for somebody who may write anything to it: detach it there first",
+		return fmt.Errorf("%w: volume %q must not be formatted: it is also attached to node %q outside CSI, so it may hold data: detach it there first",
 			block.ErrPrecondition, v.Name, a.Node)
 	case v.Format == metapb.Volume_NONE && v.runs.Len() > 0:
-		return fmt.Errorf("%w: volume %q must not be formatted: parts of it are in use, and nobody recorded that they come from formatting",
+		return fmt.Errorf("%w: volume %q must not be formatted: it holds data that does not come from a recorded formatting",
 			block.ErrPrecondition, v.Name)
 	}
 	return nil

@@ -23,7 +23,7 @@ func (d *draft) declareLost(c *metapb.DeclareLost) (*metapb.Volume, error) {
 		return nil, err
 	}
 	if c.Version != v.Version {
-		return nil, fmt.Errorf("%w: volume %q is at version %d, not %d: look at its copies again", block.ErrStale, v.Name, v.Version, c.Version)
+		return nil, fmt.Errorf("%w: volume %q is at version %d, not %d: check its replicas again, then retry", block.ErrStale, v.Name, v.Version, c.Version)
 	}
 	server, err := d.checkChoice(v, c.Disks)
 	if err != nil {
@@ -41,7 +41,7 @@ func (d *draft) declareLost(c *metapb.DeclareLost) (*metapb.Volume, error) {
 	}
 	next.CacheEpoch++
 	next.grant = &metapb.Grant{Generation: v.grant.GetGeneration() + 1, Node: server.Name, Process: server.Process}
-	d.emitVolume(LossDeclared, next, server.Name, "an operator gave up what volume %q had beyond the copies on disks %s: older sessions are refused, cache epoch %d",
+	d.emitVolume(LossDeclared, next, server.Name, "an operator declared data loss on volume %q and kept only the replicas on disks %s: older sessions are refused, cache epoch %d",
 		v.Name, strings.Join(c.Disks, ", "), next.CacheEpoch)
 	return d.store(next), nil
 }
@@ -56,28 +56,28 @@ func (d *draft) checkChoice(v *volume, disks []string) (server *metapb.Node, err
 			return nil, noMember(v, disk)
 		}
 		if m.AdmittedGeneration == 0 || isOut(m) && m.Incarnation == nil && v.Source != nil {
-			return nil, fmt.Errorf("%w: disk %s never had a complete copy of volume %q", block.ErrPrecondition, disk, v.Name)
+			return nil, fmt.Errorf("%w: disk %s never had an in-sync replica of volume %q", block.ErrPrecondition, disk, v.Name)
 		}
 		n := d.number(disk)
 		node := d.Node(d.Disk(d.numbered[n-1]).GetNode())
 		if node == nil {
-			return nil, fmt.Errorf("%w: no server has disk %s", block.ErrPrecondition, disk)
+			return nil, fmt.Errorf("%w: disk %s belongs to no node: start a server with it, or choose another replica", block.ErrPrecondition, disk)
 		}
 		if chosen[n] = true; server == nil {
 			server = node
 		}
 	}
 	if server == nil {
-		return nil, fmt.Errorf("%w: no disk was chosen whose copy of volume %q is to count", block.ErrInvalid, v.Name)
+		return nil, fmt.Errorf("%w: no replica of volume %q was chosen to be kept", block.ErrInvalid, v.Name)
 	}
 	in := d.disksIn(v)
 	for index, r := range entries(v.runs) {
 		switch n := r.among(chosen); {
 		case n == 0:
-			return nil, fmt.Errorf("%w: run %d of volume %q is on none of the chosen disks: choose one of %s, too",
-				block.ErrPrecondition, index, v.Name, strings.Join(d.run(index, r).Disks, ", "))
+			return nil, fmt.Errorf("%w: extent group %d of volume %q is on none of the chosen disks: also choose %s",
+				block.ErrPrecondition, index, v.Name, strings.Join(d.run(index, r).Disks, " or "))
 		case n > 1 && slices.ContainsFunc(r[:], func(n diskNumber) bool { return chosen[n] && !in[n] }):
-			return nil, fmt.Errorf("%w: run %d of volume %q is on %d of the chosen disks, which may differ: choose one of them",
+			return nil, fmt.Errorf("%w: extent group %d of volume %q is on %d of the chosen disks, which may differ: choose one of them",
 				block.ErrPrecondition, index, v.Name, n)
 		}
 	}

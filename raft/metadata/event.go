@@ -90,7 +90,7 @@ func (v *View) own() *View {
 func (d *draft) emit(e *metapb.Event, format string, args ...any) {
 	e.Index, e.Time, e.Ordinal = d.index, d.time, uint32(len(d.emitted))
 	if format != "" {
-		e.Message = fmt.Sprintf(format, args...)
+		e.Message = fmt.Sprintf(d.wording(format), args...)
 	}
 	d.emitted = append(d.emitted, e)
 	d.events = d.events.with(e)
@@ -115,7 +115,7 @@ func (d *draft) recordEvent(c *metapb.RecordEvent) error {
 	}
 	for _, s := range []string{e.VolumeId, e.VolumeName, e.Node, e.DiskId} {
 		if len(s) > maxNodeName {
-			return fmt.Errorf("%w: event %s names something longer than %d bytes", block.ErrInvalid, e.Type, maxNodeName)
+			return fmt.Errorf("%w: event %s has an id or a name longer than %d bytes", block.ErrInvalid, e.Type, maxNodeName)
 		}
 	}
 	if id, err := parseVolume(e.VolumeId); err == nil && e.VolumeName == "" {

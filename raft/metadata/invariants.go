@@ -66,10 +66,10 @@ func checkDisks(v *View) error {
 			return broken("disk %s has a file size limit at level %d", id, v.level)
 		}
 		if d.Runs != 0 || (d.Drained || d.Lost) && v.level < LevelMoves {
-			return broken("disk %s is drained %t, lost %t, with %d runs told, at level %d", id, d.Drained, d.Lost, d.Runs, v.level)
+			return broken("disk %s has drained %t, lost %t and a stored run count of %d at level %d", id, d.Drained, d.Lost, d.Runs, v.level)
 		}
 		if v.Node(d.Node) == nil && (d.Node != "" || d.State != metapb.Disk_FAILED) {
-			return broken("disk %s is on node %q, which is not there", id, d.Node)
+			return broken("disk %s is on node %q, which is not registered", id, d.Node)
 		}
 	}
 	return nil
@@ -85,7 +85,7 @@ func checkVolumes(v *View) error {
 			return broken("volume %s is not the one called %q", id, vol.Name)
 		}
 		if _, dead := v.Tombstone(id); dead {
-			return broken("volume %q lives under the deleted id %s", vol.Name, id)
+			return broken("volume %q uses the deleted id %s", vol.Name, id)
 		}
 		for _, check := range []func(*View, *volume) error{checkVolume, checkCuts, checkAttachments, checkMembers, checkRuns} {
 			if err := check(v, vol); err != nil {
@@ -99,9 +99,9 @@ func checkVolumes(v *View) error {
 	}
 	switch {
 	case sums.demand != v.demand || !sameTree(sums.pinned, v.pinned):
-		return broken("promised is %v and not %v", v.Promises(), sums.Promises())
+		return broken("the provisioned total is %v, but the volumes add up to %v", v.Promises(), sums.Promises())
 	case sums.attachments != v.attachments || !sameTree(sums.loads, v.loads):
-		return broken("attachments are %d and not %d, or not of these nodes", v.attachments, sums.attachments)
+		return broken("the attachment count is %d, but the volumes have %d, or the counts per node differ", v.attachments, sums.attachments)
 	}
 	return nil
 }
@@ -130,7 +130,7 @@ func checkVolume(v *View, vol *volume) error {
 	case v.level < levelConsumers && (vol.Format != metapb.Volume_NONE || vol.Rack != ""):
 		return broken("volume %q has format %s and rack %q at level %d", vol.Name, vol.Format, vol.Rack, v.level)
 	case v.level < LevelTerms && strings.ContainsAny(vol.Name, space):
-		return broken("volume %q has its name at level %d", vol.Name, v.level)
+		return broken("the name of volume %q is not allowed at level %d", vol.Name, v.level)
 	case vol.Size > vol.WantedSize:
 		return broken("volume %q has %d bytes and wants only %d", vol.Name, vol.Size, vol.WantedSize)
 	case vol.Version == 0 || vol.CacheEpoch == 0:
@@ -147,7 +147,7 @@ func checkVolume(v *View, vol *volume) error {
 // checkCuts looks at a volume that is made of another, and at those that are to be made of it.
 func checkCuts(v *View, vol *volume) error {
 	if (vol.Source != nil || vol.Snapshot || len(vol.Cuts) > 0) && v.level < LevelCuts {
-		return broken("volume %q is made of another, or others of it, at level %d", vol.Name, v.level)
+		return broken("volume %q is a clone or has clones at level %d", vol.Name, v.level)
 	}
 	if vol.Snapshot && (vol.Source == nil || vol.Size != vol.WantedSize) {
 		return broken("snapshot %q has no source, or grows", vol.Name)
@@ -156,7 +156,7 @@ func checkCuts(v *View, vol *volume) error {
 		id, err := parseVolume(text)
 		made, ok := v.volumes.Get(id)
 		if err != nil || !ok || !made.pending() || made.Source.VolumeId != vol.Id || slices.Contains(vol.Cuts[:i], text) {
-			return broken("volume %s is not to be made of volume %q, or twice", text, vol.Name)
+			return broken("volume %s is not a pending clone of volume %q, or is listed twice", text, vol.Name)
 		}
 	}
 	if !vol.pending() {
@@ -166,9 +166,9 @@ func checkCuts(v *View, vol *volume) error {
 	source, ok := v.volumes.Get(id)
 	switch {
 	case err != nil || !ok || source.pending() || !slices.Contains(source.Cuts, vol.Id):
-		return broken("volume %q is to be made of volume %q, which does not know", vol.Name, vol.Source.VolumeName)
+		return broken("volume %q is a pending clone of volume %q, which does not list it", vol.Name, vol.Source.VolumeName)
 	case vol.grant.GetOpened(), len(vol.attachments) > 0, len(vol.Cuts) > 0, vol.Size < source.WantedSize:
-		return broken("volume %q is still to be made, and is used, or smaller than volume %q", vol.Name, source.Name)
+		return broken("volume %q is pending, but is in use or smaller than its source %q", vol.Name, source.Name)
 	}
 	return nil
 }
@@ -184,9 +184,9 @@ func checkAttachments(v *View, vol *volume) error {
 		case len(vol.attachments) > 1 && (!a.ReadOnly || v.level < levelConsumers):
 			return broken("volume %q has %d attachments, and node %q writes", vol.Name, len(vol.attachments), a.Node)
 		case slices.ContainsFunc(vol.attachments[:i], func(o *metapb.Attachment) bool { return o.Id == a.Id }):
-			return broken("attachment %s of volume %q is there twice", a.Id, vol.Name)
+			return broken("attachment %s of volume %q is listed twice", a.Id, vol.Name)
 		case a.Alone && (v.level < LevelTerms || len(vol.attachments) > 1):
-			return broken("attachment %s of volume %q is alone at level %d beside %d", a.Id, vol.Name, v.level, len(vol.attachments)-1)
+			return broken("attachment %s of volume %q is exclusive at level %d with %d other attachments", a.Id, vol.Name, v.level, len(vol.attachments)-1)
 		case a.Foreign && (v.level < LevelTerms || !a.ReadOnly && vol.Format == metapb.Volume_STARTED):
 			return broken("attachment %s of volume %q is foreign at level %d and format %s", a.Id, vol.Name, v.level, vol.Format)
 		case a.Device && v.level < LevelLosses:
@@ -198,7 +198,7 @@ func checkAttachments(v *View, vol *volume) error {
 		case !digestMatches(a):
 			return broken("attachment %s has a digest of another token", a.Id)
 		case a.Revoking && vol.unserved():
-			return broken("attachment %s is being revoked by no primary", a.Id)
+			return broken("attachment %s is being revoked, but the volume has no primary", a.Id)
 		}
 	}
 	return nil
@@ -214,7 +214,7 @@ func checkMembers(v *View, vol *volume) error {
 		case i > 0 && vol.members[i-1].DiskId >= m.DiskId:
 			return broken("the members of volume %q are not in order at %s", vol.Name, id)
 		case v.Disk(id) == nil:
-			return broken("member %s of volume %q is no disk", id, vol.Name)
+			return broken("member %s of volume %q is not a registered disk", id, vol.Name)
 		case m.State != metapb.Member_IN && m.State != metapb.Member_OUT:
 			return broken("member %s of volume %q is %s", id, vol.Name, m.State)
 		case m.Chosen && (m.State != metapb.Member_IN || v.level < LevelLosses):
@@ -249,12 +249,12 @@ func checkRuns(v *View, vol *volume) error {
 		for i, n := range r[:r.count()] {
 			in, known := members[n]
 			if !known || slices.Contains(r[:i], n) {
-				return broken("run %d of volume %q lies on %d, which is no member or there twice", index, vol.Name, n)
+				return broken("run %d of volume %q is on disk number %d, which is not a member or is listed twice", index, vol.Name, n)
 			}
 			someIn = someIn || in
 		}
 		if !someIn {
-			return broken("run %d of volume %q has no member that is in", index, vol.Name)
+			return broken("run %d of volume %q has no in-sync replica", index, vol.Name)
 		}
 	}
 	return nil
@@ -358,7 +358,7 @@ func checkVolumeTransition(old, now *volume) error {
 		return broken("volume %q became %q or got another policy or rack", old.Name, now.Name)
 	case now.Snapshot != old.Snapshot, now.GetSource().GetVolumeId() != old.GetSource().GetVolumeId(), now.pending() && !old.pending(),
 		!old.pending() && now.GetSource().GetTakenAt() != old.GetSource().GetTakenAt():
-		return broken("volume %q was made of %v, and then of %v", old.Name, old.Source, now.Source)
+		return broken("the source of volume %q changed from %v to %v", old.Name, old.Source, now.Source)
 	case now.Format < old.Format, now.Format != old.Format && now.Format == metapb.Volume_STARTED && old.runs.Len() > 0:
 		return broken("the format of volume %q went from %s to %s with %d runs", old.Name, old.Format, now.Format, old.runs.Len())
 	case now.Version < old.Version, now.CacheEpoch < old.CacheEpoch, now.Size < old.Size, now.WantedSize < old.WantedSize,
@@ -371,14 +371,14 @@ func checkVolumeTransition(old, now *volume) error {
 	}
 	for _, a := range old.attachments {
 		if i := now.attachment(a.Id); i >= 0 && (a.Foreign && !now.attachments[i].Foreign || a.Alone && !now.attachments[i].Alone) {
-			return broken("attachment %s of volume %q is no more foreign or alone", a.Id, old.Name)
+			return broken("attachment %s of volume %q lost its foreign or alone flag", a.Id, old.Name)
 		}
 	}
 	for _, m := range old.members {
 		next := now.member(m.DiskId)
 		switch {
 		case next == nil:
-			return broken("disk %s is no member of volume %q any more", m.DiskId, old.Name)
+			return broken("disk %s is no longer a member of volume %q", m.DiskId, old.Name)
 		case next.AdmittedGeneration < m.AdmittedGeneration,
 			m.State == metapb.Member_OUT && next.State == metapb.Member_IN && next.AdmittedGeneration != now.grant.GetGeneration() && !declared(old, now):
 			return broken("member %s of volume %q went from %s, admitted in %d, to %s in %d",
@@ -402,7 +402,7 @@ func checkMoves(to *View, old, now *volume) error {
 		}
 		place := was.difference(is)
 		if moves++; !born || moves > 1 || now.Version == old.Version || place < 0 || was[place] == 0 || is[place] == 0 {
-			return broken("run %d of volume %q is unborn again, or more than one disk changed", index, old.Name)
+			return broken("run %d of volume %q is no longer allocated, or more than one disk changed", index, old.Name)
 		}
 		left, took := now.member(to.numbered[was[place]-1].String()), now.member(to.numbered[is[place]-1].String())
 		if left.GetMovedGeneration() != now.grant.GetGeneration() || took == nil || !now.grant.Opened || !admittedNow(now, took) {
@@ -450,7 +450,7 @@ func checkBirths(from, to *View) error {
 			for _, n := range r[:r.count()] {
 				node := to.Disk(to.numbered[n-1]).Node
 				if node == "" || nodes[node] {
-					return broken("run %d of volume %q was born on node %q twice", index, vol.Name, node)
+					return broken("run %d of volume %q was allocated on node %q twice", index, vol.Name, node)
 				}
 				nodes[node] = true
 			}

@@ -27,9 +27,9 @@ func (d *draft) leave(v *volume, c *metapb.Leave) error {
 	if err := d.checkWithout(v, m.DiskId, max(int(c.Least), 1)); err != nil {
 		return err
 	}
-	why := "it does not answer"
+	why := "the disk is unreachable"
 	if c.Restarted {
-		why = "it started anew"
+		why = "the disk was reopened and may have lost unflushed writes"
 	}
 	d.emitMember(MemberLeft, v, m, why)
 	return nil
@@ -44,8 +44,8 @@ func (d *draft) checkWithout(v *volume, disk string, least int) error {
 			continue
 		}
 		if left := r.among(in); left < least {
-			return fmt.Errorf("%w: disk %s stays in volume %q: run %d would be left with %d of the %d complete copies it needs: "+
-				"start the servers of its disks, %s", block.ErrPrecondition, disk, v.Name, index, left, least, strings.Join(d.run(index, r).Disks, ", "))
+			return fmt.Errorf("%w: disk %s cannot be marked out of volume %q: extent group %d would have %d of the %d in-sync replicas it needs: "+
+				"start the servers of disks %s", block.ErrPrecondition, disk, v.Name, index, left, least, strings.Join(d.run(index, r).Disks, ", "))
 		}
 	}
 	return nil
@@ -66,7 +66,7 @@ func (d *draft) join(v *volume, m *metapb.Member) error {
 	case proto.Equal(old, record(m, 0)):
 		return nil
 	case old.State == metapb.Member_IN && !proto.Equal(old.Incarnation, m.Incarnation):
-		return fmt.Errorf("%w: member %s of volume %q is in as another incarnation: it must leave first, or be taken over",
+		return fmt.Errorf("%w: member %s of volume %q is in sync under another incarnation: it must be marked out first, or admitted by a takeover",
 			block.ErrPrecondition, m.DiskId, v.Name)
 	}
 	if err := checkAdmission(v, m); err != nil {
@@ -74,9 +74,9 @@ func (d *draft) join(v *volume, m *metapb.Member) error {
 	}
 	v.setMember(record(m, 0))
 	if old.State == metapb.Member_OUT {
-		why := "it is complete again"
+		why := "the replica is in sync again"
 		if d.at >= LevelMoves && !v.lies(d.number(m.DiskId)) {
-			why = "nothing is left there of what moved away"
+			why = "the leftover data of migrated extent groups was deleted"
 		}
 		d.emitMember(MemberJoined, v, m, why)
 	}
@@ -84,17 +84,17 @@ func (d *draft) join(v *volume, m *metapb.Member) error {
 }
 
 func noMember(v *volume, disk string) error {
-	return fmt.Errorf("%w: disk %.80q is no member of volume %q", block.ErrInvalid, disk, v.Name)
+	return fmt.Errorf("%w: disk %.80q is not a member of volume %q", block.ErrInvalid, disk, v.Name)
 }
 
 // emitMember records that a member went out or came in, and why.
 func (d *draft) emitMember(kind string, v *volume, m *metapb.Member, why string) {
-	node, went := d.Disk(d.numbered[d.number(m.DiskId)-1]).GetNode(), "left"
+	node, went := d.Disk(d.numbered[d.number(m.DiskId)-1]).GetNode(), "was marked out of"
 	if kind == MemberJoined {
-		went = "joined"
+		went = "was marked in for"
 	}
 	d.emit(&metapb.Event{Type: kind, VolumeId: v.Id, VolumeName: v.Name, Node: node, DiskId: m.DiskId},
-		"disk %s of node %q %s volume %q: %s", m.DiskId, node, went, v.Name, why)
+		"disk %s of node %q %s volume %q: %s", m.DiskId, node, d.wording(went), v.Name, d.wording(why))
 }
 
 // search is where the member of a disk is, or would be.
@@ -125,7 +125,7 @@ func sortMembers(v *volume, members []*metapb.Member) error {
 	slices.SortFunc(members, func(a, b *metapb.Member) int { return strings.Compare(a.DiskId, b.DiskId) })
 	for i := range members[:max(len(members)-1, 0)] {
 		if members[i].DiskId == members[i+1].DiskId {
-			return fmt.Errorf("%w: member %s of volume %q is there twice", block.ErrInvalid, members[i].DiskId, v.Name)
+			return fmt.Errorf("%w: member %s of volume %q is listed twice", block.ErrInvalid, members[i].DiskId, v.Name)
 		}
 	}
 	return nil
@@ -137,7 +137,7 @@ func (d *draft) checkInMembers(v *volume) error {
 	in := d.disksIn(v)
 	for index, r := range entries(v.runs) {
 		if r.among(in) == 0 {
-			return fmt.Errorf("%w: run %d of volume %q would lose its last member", block.ErrPrecondition, index, v.Name)
+			return fmt.Errorf("%w: extent group %d of volume %q would lose its last in-sync replica", block.ErrPrecondition, index, v.Name)
 		}
 	}
 	return nil

@@ -24,22 +24,22 @@ func (d *draft) markDisks(c *metapb.MarkDisks) error {
 		}
 		old, ok := d.disks.Get(id)
 		if !ok {
-			return fmt.Errorf("%w: no disk %s", block.ErrNotFound, id)
+			return fmt.Errorf("%w: disk %s is not registered", block.ErrNotFound, id)
 		}
 		next := proto.CloneOf(old.Disk)
 		var kind, what string
 		switch c.Mark {
 		case metapb.MarkDisks_DRAINED:
 			next.Drained = true
-			kind, what = DiskDrained, "is drained: what is on it moves to other disks"
+			kind, what = DiskDrained, "started draining: do not remove it until its data has moved to other disks"
 		case metapb.MarkDisks_KEPT:
 			next.Drained = false
-			kind, what = DiskKept, "is drained no more"
+			kind, what = DiskKept, "is back in service: its drain was cancelled"
 		case metapb.MarkDisks_LOST:
 			next.Lost = true
-			kind, what = DiskLost, "was away for too long: what is on it is copied to other disks"
+			kind, what = DiskLost, "was unavailable for longer than --rebuild-after: its replicas will be rebuilt on other disks"
 		default:
-			return fmt.Errorf("%w: disk %s is to be marked as %s", block.ErrInvalid, id, c.Mark)
+			return fmt.Errorf("%w: disk %s cannot be marked as %s", block.ErrInvalid, id, c.Mark)
 		}
 		if proto.Equal(old.Disk, next) {
 			continue
@@ -49,7 +49,7 @@ func (d *draft) markDisks(c *metapb.MarkDisks) error {
 		if next.Node != "" {
 			where += fmt.Sprintf(" of node %q", next.Node)
 		}
-		d.emit(&metapb.Event{Type: kind, Node: next.Node, DiskId: next.Id}, "%s %s", where, what)
+		d.emit(&metapb.Event{Type: kind, Node: next.Node, DiskId: next.Id}, "%s %s", where, d.wording(what))
 	}
 	return nil
 }
@@ -68,7 +68,7 @@ func (d *draft) moveRun(v *volume, c *metapb.MoveRun) error {
 	index := block.RunIndex(c.GetRun().GetIndex())
 	was, born := v.runs.Get(index)
 	if !born {
-		return fmt.Errorf("%w: run %d of volume %q was never born, so it cannot move", block.ErrPrecondition, index, v.Name)
+		return fmt.Errorf("%w: extent group %d of volume %q is not allocated, so it cannot move", block.ErrPrecondition, index, v.Name)
 	}
 	next, err := d.numbers(v, c.Run)
 	if err != nil || next == was {
@@ -76,11 +76,11 @@ func (d *draft) moveRun(v *volume, c *metapb.MoveRun) error {
 	}
 	place := was.difference(next)
 	if place < 0 {
-		return fmt.Errorf("%w: run %d of volume %q is on %v, and moves to %v: one disk changes at a time",
+		return fmt.Errorf("%w: extent group %d of volume %q cannot move from %v to %v: only one disk may change at a time",
 			block.ErrInvalid, index, v.Name, d.run(index, was).Disks, c.Run.Disks)
 	}
 	if err := d.mayTake(v, was, next, place, c.Members); err != nil {
-		return fmt.Errorf("run %d of volume %q: %w", index, v.Name, err)
+		return fmt.Errorf("extent group %d of volume %q: %w", index, v.Name, err)
 	}
 	v.runs = v.runs.Set(index, next)
 	left := proto.CloneOf(v.member(d.numbered[was[place]-1].String()))
@@ -88,7 +88,7 @@ func (d *draft) moveRun(v *volume, c *metapb.MoveRun) error {
 	v.setMember(left)
 	if !v.lies(was[place]) {
 		d.emit(&metapb.Event{Type: CopyMoved, VolumeId: v.Id, VolumeName: v.Name, Node: d.diskOf(left).GetNode(), DiskId: left.DiskId},
-			"all that volume %q had on disk %s of node %q is on other disks", v.Name, left.DiskId, d.diskOf(left).GetNode())
+			"all data of volume %q has moved from disk %s of node %q to other disks", v.Name, left.DiskId, d.diskOf(left).GetNode())
 	}
 	return nil
 }
@@ -96,7 +96,7 @@ func (d *draft) moveRun(v *volume, c *metapb.MoveRun) error {
 // numbers translates the disks of a run.
 func (d *draft) numbers(v *volume, run *metapb.Run) (r replicas, err error) {
 	if len(run.GetDisks()) != int(v.Policy.Replicas) {
-		return r, fmt.Errorf("%w: run %d of volume %q is to be on %d disks, its policy says %d",
+		return r, fmt.Errorf("%w: extent group %d of volume %q would be on %d disks, but its policy requires %d",
 			block.ErrInvalid, run.GetIndex(), v.Name, len(run.GetDisks()), v.Policy.Replicas)
 	}
 	for i, text := range run.Disks {
@@ -106,7 +106,7 @@ func (d *draft) numbers(v *volume, run *metapb.Run) (r replicas, err error) {
 		}
 		disk, ok := d.disks.Get(id)
 		if !ok {
-			return r, fmt.Errorf("%w: run %d of volume %q is on disk %s, which is not registered", block.ErrNotFound, run.Index, v.Name, id)
+			return r, fmt.Errorf("%w: extent group %d of volume %q is on disk %s, which is not registered", block.ErrNotFound, run.Index, v.Name, id)
 		}
 		r[i] = disk.number
 	}
@@ -135,11 +135,11 @@ func (d *draft) mayTake(v *volume, was, next replicas, place int, sealed []*meta
 	id := d.numbered[next[place]-1]
 	node := d.Disk(id).Node
 	if node == "" {
-		return fmt.Errorf("%w: no node has disk %s", block.ErrPrecondition, id)
+		return fmt.Errorf("%w: disk %s belongs to no node", block.ErrPrecondition, id)
 	}
 	for i, n := range was[:was.count()] {
 		if i != place && d.Disk(d.numbered[n-1]).Node == node {
-			return fmt.Errorf("%w: with disk %s it would have two copies on node %q", block.ErrInvalid, id, node)
+			return fmt.Errorf("%w: with disk %s it would have two replicas on node %q", block.ErrInvalid, id, node)
 		}
 	}
 	m := v.member(id.String())

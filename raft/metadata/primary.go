@@ -112,12 +112,12 @@ func (d *draft) takeover(v *volume, c *metapb.Takeover) error {
 	for _, m := range old {
 		now := v.member(m.DiskId)
 		if now == nil {
-			return fmt.Errorf("%w: the takeover of volume %q leaves out member %s", block.ErrInvalid, v.Name, m.DiskId)
+			return fmt.Errorf("%w: the takeover of volume %q omits member %s", block.ErrInvalid, v.Name, m.DiskId)
 		}
 		if m.State == metapb.Member_IN && now.State == metapb.Member_OUT {
 			leaves = true
 			if d.at >= LevelCopies { // voters of before make no such event
-				d.emitMember(MemberLeft, v, now, "the takeover did not find it, or not as it was")
+				d.emitMember(MemberLeft, v, now, "when the primary opened the volume, the replica was unreachable or may have lost writes")
 			}
 		}
 	}
@@ -153,12 +153,12 @@ func (d *draft) admit(v *volume, m *metapb.Member) (*metapb.Member, error) {
 	switch now := m.AdmittedGeneration == v.grant.Generation; {
 	case m.State == metapb.Member_IN && now:
 		if old.GetState() == metapb.Member_OUT && v.lies(d.number(m.DiskId)) {
-			return nil, fmt.Errorf("%w: member %s of volume %q is out: what it missed must be repaired before it is admitted",
+			return nil, fmt.Errorf("%w: member %s of volume %q is marked out: it must resync before it is admitted",
 				block.ErrPrecondition, id, v.Name)
 		}
 		return next, checkAdmission(v, m)
 	case old == nil:
-		return nil, fmt.Errorf("%w: disk %s is no member of volume %q and not admitted in generation %d",
+		return nil, fmt.Errorf("%w: disk %s is not a member of volume %q and not admitted in generation %d",
 			block.ErrInvalid, id, v.Name, v.grant.Generation)
 	case m.State == metapb.Member_IN && (old.State != metapb.Member_IN || m.AdmittedGeneration != old.AdmittedGeneration):
 		return nil, fmt.Errorf("%w: member %s of volume %q is neither admitted in generation %d nor as recorded (%s, admitted in %d)",
@@ -186,7 +186,7 @@ func (d *draft) confirmSize(v *volume, size int64) error {
 		return fmt.Errorf("volume %q: %w", v.Name, err)
 	}
 	if size < v.Size || size > v.WantedSize {
-		return fmt.Errorf("%w: volume %q cannot be confirmed at %d bytes: it has %d and is to have %d",
+		return fmt.Errorf("%w: volume %q cannot be confirmed at %d bytes: its size is %d and the requested size is %d",
 			block.ErrInvalid, v.Name, size, v.Size, v.WantedSize)
 	}
 	if size > v.Size {
@@ -202,7 +202,7 @@ func (d *draft) confirmDetach(v *volume, id string) error {
 		return nil
 	}
 	if !v.attachments[i].Revoking {
-		return fmt.Errorf("%w: nobody asked to detach volume %q from node %q", block.ErrPrecondition, v.Name, v.attachments[i].Node)
+		return fmt.Errorf("%w: no detach of volume %q from node %q was requested", block.ErrPrecondition, v.Name, v.attachments[i].Node)
 	}
 	d.detach(v, i)
 	return nil

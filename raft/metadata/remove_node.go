@@ -22,7 +22,7 @@ func (d *draft) removeNode(c *metapb.RemoveNode) error {
 		return nil
 	}
 	if held := d.heldBy(c.Name, d.at < LevelMoves); len(held) > 0 {
-		return fmt.Errorf("%w: disks of node %q hold parts of %s: `gabion node drain %s` moves them to other disks, also while its server is down",
+		return fmt.Errorf("%w: disks of node %q hold data of %s: move it with `gabion node drain %s`, which also works while the node is down",
 			block.ErrInUse, c.Name, someOf(held), c.Name)
 	}
 	d.nodes = d.nodes.Delete(c.Name)

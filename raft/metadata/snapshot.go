@@ -167,7 +167,7 @@ func (e *encoder) tail() {
 func Decode(r io.Reader) (*View, error) {
 	var header [headerSize]byte
 	if _, err := io.ReadFull(r, header[:]); err != nil {
-		return nil, corrupt("its header is cut short: %v", err)
+		return nil, corrupt("its header is truncated: %v", err)
 	}
 	if string(header[:len(snapshotMagic)]) != snapshotMagic {
 		return nil, corrupt("it does not begin with %q", snapshotMagic)
@@ -214,10 +214,10 @@ func (d *decoder) all() error {
 		}
 		if tail := record.GetTail(); tail != nil {
 			if tail.Records != d.records || !bytes.Equal(tail.Digest, before) {
-				return corrupt("its records are not the ones its tail was written for")
+				return corrupt("its records do not match the count and digest in its tail")
 			}
 			if _, err := d.r.ReadByte(); !errors.Is(err, io.EOF) {
-				return corrupt("something follows its tail")
+				return corrupt("it has data after its tail")
 			}
 			return nil
 		}
@@ -247,7 +247,7 @@ func (d *decoder) next() (*metapb.SnapshotRecord, error) {
 		return nil, corrupt("record %d: %v", d.records, err)
 	}
 	if name := unknownIn(record.ProtoReflect()); name != "" {
-		return nil, corrupt("record %d has something unknown in %s", d.records, name)
+		return nil, corrupt("record %d has an unknown field or value in %s", d.records, name)
 	}
 	return record, nil
 }

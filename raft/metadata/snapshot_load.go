@@ -54,7 +54,7 @@ func (l *loader) add(record *metapb.SnapshotRecord) error {
 		return l.enter(stageHead)
 	case *metapb.SnapshotRecord_Node:
 		if l.v.Node(k.Node.Name) != nil {
-			return corrupt("node %q is there twice", k.Node.Name)
+			return corrupt("node %q is listed twice", k.Node.Name)
 		}
 		l.v.nodes = l.v.nodes.Set(k.Node.Name, k.Node)
 		return l.enter(stageNodes)
@@ -70,7 +70,7 @@ func (l *loader) add(record *metapb.SnapshotRecord) error {
 			return corrupt("%v", err)
 		}
 		if _, ok := l.v.Tombstone(id); ok {
-			return corrupt("tombstone %s is there twice", id)
+			return corrupt("tombstone %s is listed twice", id)
 		}
 		l.v.tombstones = l.v.tombstones.Set(id, k.Tombstone.Index)
 		return l.enter(stageTombstones)
@@ -79,7 +79,7 @@ func (l *loader) add(record *metapb.SnapshotRecord) error {
 		return l.enter(stageEvents)
 	case *metapb.SnapshotRecord_Consumer:
 		if l.v.Consumer(k.Consumer.Name) != nil {
-			return corrupt("consumer %q is there twice", k.Consumer.Name)
+			return corrupt("consumer %q is listed twice", k.Consumer.Name)
 		}
 		l.v.consumers = l.v.consumers.Set(k.Consumer.Name, k.Consumer)
 		return l.enter(stageConsumers)
@@ -102,7 +102,7 @@ func (l *loader) addDisk(d *metapb.Disk) error {
 		return corrupt("%v", err)
 	}
 	if _, ok := l.disks.Get(id); ok {
-		return corrupt("disk %s is there twice", id)
+		return corrupt("disk %s is listed twice", id)
 	}
 	l.v.numbered = append(l.v.numbered, id)
 	l.disks.Set(id, disk{Disk: d, number: diskNumber(len(l.v.numbered))})
@@ -117,7 +117,7 @@ func (l *loader) addVolume(r *metapb.SnapshotVolume) error {
 	}
 	v := &volume{id: id, Volume: r.Volume, grant: r.Grant, members: r.Members, attachments: r.Attachments}
 	if _, ok := l.volumes.Get(id); ok {
-		return corrupt("volume %s is there twice", id)
+		return corrupt("volume %s is listed twice", id)
 	}
 	if _, ok := l.names.Get(v.Name); ok {
 		return corrupt("two volumes are called %q", v.Name)
@@ -143,7 +143,7 @@ func (l *loader) addVolume(r *metapb.SnapshotVolume) error {
 
 func (l *loader) addRuns(r *metapb.SnapshotRuns) error {
 	if l.current == nil || l.stage != stageVolumes {
-		return corrupt("it has runs of no volume")
+		return corrupt("it has runs that belong to no volume")
 	}
 	if len(r.Index) == 0 || len(r.Disk)%len(r.Index) != 0 || len(r.Disk)/len(r.Index) > len(replicas{}) {
 		return corrupt("volume %q has %d runs on %d disks in one record", l.current.Name, len(r.Index), len(r.Disk))

@@ -108,8 +108,8 @@ func (c Cell) CheckCreate(promised Promises, p *metapb.Policy, rack string, size
 func (c Cell) CheckGrowth(promised Promises, p *metapb.Policy, rack string, size int64) error {
 	replicas := int(p.GetReplicas())
 	if left := c.room(promised).left(replicas, rack); size > left {
-		return fmt.Errorf("%w: %s asked for with replicas %d, but at most %s more may be promised%s: "+
-			"add disks, delete volumes or ask for less", block.ErrNoSpace, block.FormatSize(size), replicas, block.FormatSize(left), inRack(rack))
+		return fmt.Errorf("%w: %s requested with replicas %d, but at most %s more can be provisioned%s: "+
+			"add disks, delete volumes or request a smaller size", block.ErrNoSpace, block.FormatSize(size), replicas, block.FormatSize(left), inRack(rack))
 	}
 	return nil
 }

@@ -272,17 +272,17 @@ func TestRefusals(t *testing.T) {
 		says string
 	}{
 		{"too few nodes", one.feasible(policy(3), ""), block.ErrPrecondition,
-			"3 replicas on distinct nodes were asked for, 1 node has a usable disk: add nodes or use --replicas 1"},
+			"3 replicas on distinct nodes were requested, but only 1 node has a usable disk: add nodes or use --replicas 1"},
 		{"too few nodes to place", place(one, policy(3)), block.ErrPrecondition, "add nodes or use --replicas 1"},
-		{"no disk", failed.feasible(policy(1), ""), block.ErrPrecondition, "1 replica was asked for, no node has a usable disk: start a server with --disk"},
+		{"no disk", failed.feasible(policy(1), ""), block.ErrPrecondition, "1 replica was requested, but no node has a usable disk: start a server with --disk"},
 		{"full", full.feasible(policy(2), ""), block.ErrNoSpace, "1 node has a disk that is not full: add disks or delete data"},
-		{"full to place", place(full, policy(2)), block.ErrNoSpace, "1 node has a disk with room: add disks or delete data"},
+		{"full to place", place(full, policy(2)), block.ErrNoSpace, "1 node has a disk with free space: add disks or delete data"},
 		{"down", down.feasible(policy(2), ""), nil, ""},
 		{"one of two down to place", place(down, policy(2)), nil, ""},
 		{"two of three down to place", place(two, policy(3)), block.ErrUnavailable, "1 of 3 nodes with disks can be reached: start the others or add nodes"},
 		{"rack", full.feasible(inRack, ""), block.ErrPrecondition, "in any one rack: add nodes or use --replicas 1 or --access cluster"},
 		{"rack to place", place(full, inRack), block.ErrPrecondition, `in rack "r1"`},
-		{"no room", one.CheckCreate(Promises{}, policy(1), "", 2<<30), block.ErrNoSpace, "at most 1GiB more may be promised: add disks"},
+		{"no room", one.CheckCreate(Promises{}, policy(1), "", 2<<30), block.ErrNoSpace, "at most 1GiB more can be provisioned: add disks"},
 		{"replicas", place(one, policy(0)), block.ErrInvalid, "replicas must be 1 to 3"},
 	} {
 		t.Run(c.name, func(t *testing.T) {

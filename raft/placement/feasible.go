@@ -27,7 +27,7 @@ func (c Cell) feasible(p *metapb.Policy, rack string) error {
 	case all.usable < want:
 		return tooFewNodes(p, "", all.usable, block.ErrPrecondition)
 	case all.online < want:
-		return fmt.Errorf("%w: %s asked for, %s a disk that is not full%s: add disks or delete data",
+		return fmt.Errorf("%w: %s requested, but %s a disk that is not full%s: add disks or delete data",
 			block.ErrNoSpace, asked(p), have(all.online), inRack(rack))
 	}
 	return nil
@@ -93,12 +93,12 @@ func (p *placer) shortage(c Cell) error {
 	case registered < want:
 		return tooFewNodes(policy, p.rack, registered, block.ErrPrecondition)
 	case len(p.up) < least:
-		return fmt.Errorf("%w: %s asked for, %d of %d nodes with disks%s can be reached: start the others or add nodes",
+		return fmt.Errorf("%w: %s requested, but %d of %d nodes with disks%s can be reached: start the others or add nodes",
 			block.ErrUnavailable, asked(policy), len(p.up), registered, inRack(p.rack))
 	case now < least:
 		all = now
 	}
-	return fmt.Errorf("%w: %s asked for, %s a disk with room%s: add disks or delete data",
+	return fmt.Errorf("%w: %s requested, but %s a disk with free space%s: add disks or delete data",
 		block.ErrNoSpace, asked(policy), have(all), inRack(p.rack))
 }
 
@@ -124,7 +124,7 @@ func tooFewNodes(p *metapb.Policy, rack string, nodes int, sentinel error) error
 			where = " in any one rack"
 		}
 	}
-	return fmt.Errorf("%w: %s asked for, %s a usable disk%s: %s", sentinel, asked(p), have(nodes), where, remedy)
+	return fmt.Errorf("%w: %s requested, but %s a usable disk%s: %s", sentinel, asked(p), have(nodes), where, remedy)
 }
 
 func asked(p *metapb.Policy) string {
@@ -139,9 +139,9 @@ func have(nodes int) string {
 	case 0:
 		return "no node has"
 	case 1:
-		return "1 node has"
+		return "only 1 node has"
 	}
-	return fmt.Sprintf("%d nodes have", nodes)
+	return fmt.Sprintf("only %d nodes have", nodes)
 }
 
 func inRack(rack string) string {

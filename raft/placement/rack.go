@@ -71,7 +71,7 @@ func refused(wish []string, refusals []error) error {
 		}
 		why = append(why, strings.TrimPrefix(err.Error(), block.ErrNoSpace.Error()+": "))
 	}
-	return fmt.Errorf("%w: none of the %d racks asked for can take the volume: %s", block.ErrNoSpace, len(wish), strings.Join(why, "; "))
+	return fmt.Errorf("%w: none of the %d requested racks can hold the volume: %s", block.ErrNoSpace, len(wish), strings.Join(why, "; "))
 }
 
 // ready is how many nodes of each rack could take a copy now.

@@ -107,13 +107,13 @@ func (c Cell) noPlace(rack string, fits func(node, rack string) bool, apart bool
 			full = append(full, n.Name)
 		}
 	}
-	where, giveUp := " on a node that has no other copy"+inRack(rack), ""
+	where, giveUp := " on a node without another replica"+inRack(rack), ""
 	if apart {
-		where, giveUp = " in a rack that has no other copy", "; `gabion node drain` gives up nodes that will not come back"
+		where, giveUp = " in a rack without another replica", "; run `gabion node drain` for nodes that will not return"
 	}
 	switch {
 	case len(full) > 0:
-		return fmt.Errorf("%w: no disk%s has room: add disks to node %s, or delete data", block.ErrNoSpace, where, someNodes(full))
+		return fmt.Errorf("%w: no disk%s has enough free space: add disks to node %s, or delete data", block.ErrNoSpace, where, someNodes(full))
 	case len(down) > 0:
 		return fmt.Errorf("%w: no disk%s can be reached: start node %s, or add one%s", block.ErrNoSpace, where, someNodes(down), giveUp)
 	}

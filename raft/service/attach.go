@@ -57,7 +57,7 @@ func (s *Service) Attach(ctx context.Context, in *metapb.AttachRequest) (*metapb
 			return nil, err
 		}
 	}
-	return nil, fmt.Errorf("%w: volume %q changes all the time: try again", block.ErrUnavailable, vol.GetName())
+	return nil, fmt.Errorf("%w: volume %q kept changing during the attach: try again", block.ErrUnavailable, vol.GetName())
 }
 
 func (s *Service) attached(ctx context.Context, id block.VolumeID, r metadata.Result) (*metapb.AttachResponse, error) {
@@ -68,7 +68,7 @@ func (s *Service) attached(ctx context.Context, id block.VolumeID, r metadata.Re
 	v := s.machine.View()
 	vol := v.Volume(id)
 	if vol == nil {
-		return nil, fmt.Errorf("%w: volume %s was deleted meanwhile", block.ErrNotFound, id)
+		return nil, fmt.Errorf("%w: volume %s was deleted during the attach", block.ErrNotFound, id)
 	}
 	return &metapb.AttachResponse{Volume: vol, Attachment: a, Endpoints: s.endpoints(ctx, v, id, ""), ClusterId: v.Cluster().GetClusterId()}, nil
 }
@@ -159,7 +159,7 @@ func (s *Service) detach(ctx context.Context, id block.VolumeID, name string, li
 	}
 	v, err := s.confirmed(wait, id, func(v *metadata.View) bool { return left(v) == nil })
 	if err != nil {
-		return s.unconfirmed(v, id, fmt.Sprintf("volume %q is to be detached from node %s", name, strings.Join(left(v), ", ")), err)
+		return s.unconfirmed(v, id, fmt.Sprintf("volume %q is being detached from node %s", name, strings.Join(left(v), ", ")), err)
 	}
 	return nil
 }
@@ -210,7 +210,7 @@ func (s *Service) settle(ctx context.Context, id block.VolumeID) error {
 		select {
 		case <-over:
 		case <-wait.Done():
-			return fmt.Errorf("%w: an attach of volume %s is on its way through the metadata log: try again", block.ErrUnavailable, id)
+			return fmt.Errorf("%w: an attach of volume %s is still being committed: try again", block.ErrUnavailable, id)
 		}
 	}
 	return nil
@@ -245,6 +245,6 @@ func (s *Service) applyAttach(ctx context.Context, a *metapb.Attachment, command
 	case <-done:
 		return out.r, out.index, out.err
 	case <-ctx.Done():
-		return r, 0, fmt.Errorf("%w: the command was accepted, then: %w", block.ErrUnknown, ctx.Err())
+		return r, 0, fmt.Errorf("%w: the command was submitted and may still be committed: %w", block.ErrUnknown, ctx.Err())
 	}
 }

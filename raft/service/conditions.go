@@ -42,7 +42,7 @@ func (s *Service) degraded(v *metadata.View) (list []*metapb.Condition) {
 	}
 	if more > 0 {
 		list = append(list, condition(metapb.Condition_WARNING, "cluster",
-			fmt.Sprintf("%s degraded, too.", moreVolumes(more)), "See to those that are named: the reasons are mostly the same."))
+			fmt.Sprintf("%s degraded.", moreVolumes(more)), "Resolve the listed volumes first: the others usually have the same cause."))
 	}
 	return list
 }
@@ -67,7 +67,7 @@ func (s *Service) degradation(v *metadata.View, vol *metapb.Volume) []*metapb.Co
 			continue
 		}
 		node := diskOf(v, m.GetDiskId()).GetNode()
-		where := fmt.Sprintf("disk %s of node %s", m.GetDiskId(), node)
+		where := "disk " + m.GetDiskId()
 		if node == "" {
 			where = fmt.Sprintf("disk %s, which no server has", m.GetDiskId())
 		}
@@ -85,17 +85,17 @@ func (s *Service) degradation(v *metadata.View, vol *metapb.Volume) []*metapb.Co
 	}
 	if s.blocked(v, id) {
 		return []*metapb.Condition{condition(metapb.Condition_ERROR, "volume "+vol.GetName(),
-			fmt.Sprintf("No complete copy of all of it is there, so requests wait. Newer writes are missing on %s.", strings.Join(out, " and ")),
-			fmt.Sprintf("Start the servers of its other disks: what waits goes on by itself. If none will ever come back, `gabion volume declare-lost %s` shows what is left, and what it costs to go on with that.", vol.GetId()))}
+			fmt.Sprintf("I/O is blocked: part of the volume has no reachable in-sync replica. Newer writes are missing on %s.", strings.Join(out, " and ")),
+			fmt.Sprintf("Start the servers of its other disks; I/O then resumes automatically. If none will return, `gabion volume declare-lost %s` shows the remaining replicas and the data that would be lost.", vol.GetId()))}
 	}
-	remedy := fmt.Sprintf("What it misses is copied by itself; if this lasts, look at the log of its primary, node %s.", v.Grant(id).GetNode())
+	remedy := fmt.Sprintf("The replica resyncs automatically. If this persists, check the log of the primary, node %s.", v.Grant(id).GetNode())
 	switch {
 	case obstacle != "":
 		remedy = obstacle
 	case moves:
-		remedy = "What is there is copied to other disks by itself."
+		remedy = "No action is required: the replica is being rebuilt on other disks."
 	case gone != nil:
-		remedy = fmt.Sprintf("Start `gabion server` with %s; what it misses is copied by itself.", strings.Join(gone, " and "))
+		remedy = fmt.Sprintf("Start `gabion server` with %s; the replica then resyncs automatically.", strings.Join(gone, " and "))
 	}
 	return []*metapb.Condition{condition(metapb.Condition_WARNING, "volume "+vol.GetName(),
 		fmt.Sprintf("It is degraded: newer writes are missing on %s.", strings.Join(out, " and ")), remedy)}
@@ -126,26 +126,26 @@ func (s *Service) nodeConditions(v *metadata.View) (list []*metapb.Condition) {
 	}
 	for _, n := range s.nodes.all(v) {
 		if !n.GetUp() {
-			remedy := "Start `gabion server` on it, or look at its log and network."
+			remedy := "Start `gabion server` on it, or check its log and network."
 			if !holds[n.GetName()] {
-				remedy = fmt.Sprintf("Start `gabion server` on it. If it will not come back, `gabion node remove %s` takes it out: no volume has anything there.", n.GetName())
+				remedy = fmt.Sprintf("Start `gabion server` on it. It holds no volume data, so if it will not return, run `gabion node remove %s`.", n.GetName())
 			}
 			list = append(list, condition(metapb.Condition_ERROR, "node "+n.GetName(),
-				"The node is down: its server has not been heard of for "+s.silence(n.GetName())+".", remedy))
+				"The node is down: it has sent no heartbeat for "+s.silence(n.GetName())+".", remedy))
 		}
 	}
 	switch want := int(v.Cluster().GetDefaultReplicas()); {
 	case len(serving) > 0 && mayHave(v, &metapb.Policy{Replicas: uint32(want)}) != nil:
 		list = append(list, condition(metapb.Condition_WARNING, "cluster",
-			fmt.Sprintf("New volumes get %d replicas by default, and some servers are of a release that keeps one.", want),
+			fmt.Sprintf("New volumes get %d replicas by default, but some servers run a release that supports only one.", want),
 			"Upgrade them, or create volumes with --replicas 1."))
 	case len(serving) == 0:
 		list = append(list, condition(metapb.Condition_ERROR, "cluster",
 			"No disk is registered, so no volume can be created.", "Start a server with --disk DIR."))
 	case len(serving) < want:
 		list = append(list, condition(metapb.Condition_WARNING, "cluster",
-			fmt.Sprintf("New volumes get %d replicas by default, and %s disks.", want, nodesHave(len(serving))),
-			fmt.Sprintf("Create volumes with --replicas %d, or add nodes; the default is set once, by --default-replicas beside --bootstrap.", len(serving))))
+			fmt.Sprintf("New volumes get %d replicas by default, but only %s disks.", want, nodesHave(len(serving))),
+			fmt.Sprintf("Create volumes with --replicas %d, or add nodes; the default is set once, by --default-replicas with --bootstrap.", len(serving))))
 	}
 	return list
 }
@@ -161,7 +161,7 @@ func nodesHave(n int) string {
 func (s *Service) silence(node string) string {
 	at, _ := s.nodes.lastSeen(node)
 	if at.IsZero() {
-		return "as long as this leader leads"
+		return "the whole term of the current leader"
 	}
 	return s.config.Clock().Sub(at).Round(time.Second).String()
 }
@@ -169,24 +169,20 @@ func (s *Service) silence(node string) string {
 func diskConditions(disks []*metapb.Disk) (list []*metapb.Condition) {
 	for _, d := range disks {
 		object := "disk " + d.GetId()
-		where := fmt.Sprintf("%s on node %s", d.GetPath(), d.GetNode())
-		if d.GetNode() == "" {
-			where = d.GetPath()
-		}
 		switch d.GetState() {
 		case metapb.Disk_FAILED:
 			list = append(list, condition(metapb.Condition_ERROR, object,
-				fmt.Sprintf("The disk at %s failed: %s.", where, cmp.Or(d.GetProblem(), "no reason was given")),
-				"See the kernel's log and the mount; the server takes the disk back when it is well."))
+				fmt.Sprintf("Disk %s failed: %s.", d.GetId(), cmp.Or(d.GetProblem(), "no reason was given")),
+				"Check the kernel log and the mount. The server reopens the disk automatically once it works."))
 		case metapb.Disk_FULL:
 			list = append(list, condition(metapb.Condition_ERROR, object,
-				fmt.Sprintf("The disk at %s is full.", where),
-				"Delete or trim volumes, or make the file system larger; writes that wait go on by themselves."))
+				fmt.Sprintf("Disk %s is full.", d.GetId()),
+				"Delete or trim volumes, or grow the file system. Blocked writes then resume automatically."))
 		case metapb.Disk_ONLINE:
 			if left := d.GetAvailable(); left < d.GetCapacity()/10 {
 				list = append(list, condition(metapb.Condition_WARNING, object,
-					fmt.Sprintf("The disk at %s has %s left of %s.", where, block.FormatSize(left), block.FormatSize(d.GetCapacity())),
-					"Delete or trim volumes, or make the file system larger, before writes wait for space."))
+					fmt.Sprintf("Disk %s is nearly full: %s of %s is free.", d.GetId(), block.FormatSize(left), block.FormatSize(d.GetCapacity())),
+					"Delete or trim volumes, or grow the file system, before writes run out of space."))
 			}
 		}
 	}
@@ -200,14 +196,14 @@ func (s *Service) volumeConditions(v *metadata.View, vol *metapb.Volume, id bloc
 	}
 	object, grant, waits := "volume "+vol.GetName(), v.Grant(id), false
 	if node := grant.GetNode(); node != "" && !s.nodes.up(node) {
-		problem := fmt.Sprintf("Its primary, node %s, is down: the node has not been heard of for %s", node, s.silence(node))
+		problem := fmt.Sprintf("Its primary, node %s, is down: it has sent no heartbeat for %s", node, s.silence(node))
 		next, err := s.next(v, id, "", s.nodes.up)
 		if waits = err != nil; waits {
-			list = append(list, condition(metapb.Condition_ERROR, object, problem+", and reads and writes wait.",
-				"Start `gabion server` on that node, or look at its log and network; what waits goes on by itself."))
+			list = append(list, condition(metapb.Condition_ERROR, object, problem+". I/O is blocked.",
+				"Start `gabion server` on that node, or check its log and network. I/O resumes automatically when it returns."))
 		} else {
 			list = append(list, condition(metapb.Condition_WARNING, object, problem+".",
-				fmt.Sprintf("Node %s, or another one, takes its place as soon as somebody uses the volume.", next.GetName())))
+				fmt.Sprintf("Node %s or another node takes over as soon as a client uses the volume.", next.GetName())))
 		}
 	}
 	list = append(list, s.memberConditions(v, id, grant.GetNode())...)
@@ -217,7 +213,7 @@ func (s *Service) volumeConditions(v *metadata.View, vol *metapb.Volume, id bloc
 	for _, a := range v.Attachments(id) {
 		if a.GetRevoking() {
 			list = append(list, condition(metapb.Condition_WARNING, object,
-				fmt.Sprintf("It is being detached from node %s: node %s has not confirmed yet that nothing of it is under way.", a.GetNode(), grant.GetNode()),
+				fmt.Sprintf("It is being detached from node %s: the primary, node %s, has not yet confirmed that the attachment's I/O has stopped.", a.GetNode(), grant.GetNode()),
 				confirmation(waits)))
 		}
 	}
@@ -226,7 +222,7 @@ func (s *Service) volumeConditions(v *metadata.View, vol *metapb.Volume, id bloc
 			fmt.Sprintf("It cannot grow to %s, and is served at its present size.", block.FormatSize(vol.GetWantedSize())), fmt.Sprintf("It is %v.", err)))
 	} else if vol.GetWantedSize() > vol.GetSize() {
 		list = append(list, condition(metapb.Condition_WARNING, object,
-			fmt.Sprintf("It is to grow to %s, and node %s has not confirmed that yet.", block.FormatSize(vol.GetWantedSize()), grant.GetNode()), confirmation(waits)))
+			fmt.Sprintf("It is growing to %s: the primary, node %s, has not yet confirmed the new size.", block.FormatSize(vol.GetWantedSize()), grant.GetNode()), confirmation(waits)))
 	}
 	return list
 }
@@ -234,9 +230,9 @@ func (s *Service) volumeConditions(v *metadata.View, vol *metapb.Volume, id bloc
 // confirmation is what to do about one that is missing.
 func confirmation(down bool) string {
 	if down {
-		return "It is done when that node is back."
+		return "The operation completes when the primary is back."
 	}
-	return "This takes a moment; if it lasts, look at that node's log."
+	return "This normally takes a moment. If it persists, check the primary's log."
 }
 
 // memberConditions are what is wrong with the disks that hold a volume, and
@@ -251,8 +247,8 @@ func (s *Service) memberConditions(v *metadata.View, id block.VolumeID, primary 
 		list = append(list, diskConditions(disks[i:i+1])...)
 		if node := disks[i].GetNode(); node != "" && node != primary && !s.nodes.up(node) {
 			list = append(list, condition(metapb.Condition_ERROR, "node "+node,
-				fmt.Sprintf("The node is down, and disk %s, which holds data of the volume, with it.", m.GetDiskId()),
-				"Start `gabion server` on it, or look at its log and network."))
+				fmt.Sprintf("The node is down, so the volume's replica on disk %s is unreachable.", m.GetDiskId()),
+				"Start `gabion server` on it, or check its log and network."))
 		}
 	}
 	return list

@@ -34,7 +34,7 @@ func (s *Service) GetConsumer(ctx context.Context, in *metapb.GetConsumerRequest
 	}
 	c := v.Consumer(in.GetName())
 	if c == nil {
-		return nil, fmt.Errorf("%w: no node %q has registered to use volumes: is its plugin running, and with this name as --node?", block.ErrNotFound, in.GetName())
+		return nil, fmt.Errorf("%w: no node %q has registered to use volumes: check that its CSI node plugin runs with this name as --node", block.ErrNotFound, in.GetName())
 	}
 	c = proto.CloneOf(c)
 	c.MaxVolumes = uint32(v.MaxVolumes(c.GetName()))

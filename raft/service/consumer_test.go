@@ -259,7 +259,7 @@ func TestB065AttachLimit(t *testing.T) {
 	entries := w.index()
 	for range 5 {
 		_, err := w.Attach(t.Context(), &metapb.AttachRequest{Volume: byName("v3"), Node: "k1"})
-		if code(err) != codes.ResourceExhausted || !strings.Contains(err.Error(), `node "k1" takes 3 volumes`) {
+		if code(err) != codes.ResourceExhausted || !strings.Contains(err.Error(), `node "k1" limit of 3 attached volumes`) {
 			t.Errorf("one too many: %v", err)
 		}
 		w.attach("v1", "k1")
@@ -327,13 +327,13 @@ func TestVolumeConditions(t *testing.T) {
 	short(func(ctx contextT) error {
 		return second(w.ResizeVolume(ctx, &metapb.ResizeVolumeRequest{Volume: byName("v"), Size: 2 * gib}))
 	})
-	expect("v", "is to grow to 2GiB, and node n1")
+	expect("v", "is growing to 2GiB: the primary, node n1")
 	short(func(ctx contextT) error {
 		return second(w.Detach(ctx, &metapb.DetachRequest{Volume: byName("v"), Node: "k1"}))
 	})
-	expect("v", "being detached from node k1", "is to grow")
+	expect("v", "being detached from node k1", "is growing")
 	w.clock.pass(time.Minute)
-	expect("v", "primary, node n1, is down", "being detached", "is to grow")
+	expect("v", "primary, node n1, is down", "being detached", "is growing")
 	w.register("n1", d)
-	expect("v", "being detached", "is to grow")
+	expect("v", "being detached", "is growing")
 }

@@ -27,21 +27,21 @@ func (s *Service) DeclareLost(ctx context.Context, in *metapb.DeclareLostRequest
 	copies := v.Copies(id)
 	for _, disk := range in.GetDisks() {
 		if !slices.ContainsFunc(copies, func(m *metapb.Member) bool { return m.GetDiskId() == disk }) {
-			return nil, fmt.Errorf("%w: disk %.80q has nothing of volume %q", block.ErrInvalid, disk, vol.GetName())
+			return nil, fmt.Errorf("%w: disk %.80q holds no replica of volume %q", block.ErrInvalid, disk, vol.GetName())
 		}
 		if diskOf(v, disk) != nil && !there(disk) {
-			return nil, fmt.Errorf("%w: disk %s, whose copy of volume %q is to count, failed, or its server does not answer", block.ErrPrecondition, disk, vol.GetName())
+			return nil, fmt.Errorf("%w: disk %s has failed or is unreachable, so its replica of volume %q cannot be kept: bring it back, or choose another replica", block.ErrPrecondition, disk, vol.GetName())
 		}
 	}
 	lost := false
 	for run, disks := range completeCopies(v, id, there) {
 		lost = lost || len(disks) == 0
 		if len(disks) > 0 && !slices.ContainsFunc(disks, func(d string) bool { return slices.Contains(in.GetDisks(), d) }) && len(in.GetDisks()) > 0 {
-			return nil, fmt.Errorf("%w: disk %s has a complete copy of run %d of volume %q, and answers: it must count", block.ErrPrecondition, disks[0], run, vol.GetName())
+			return nil, fmt.Errorf("%w: disk %s has a reachable in-sync replica of extent group %d of volume %q: include it in the replicas to keep", block.ErrPrecondition, disks[0], run, vol.GetName())
 		}
 	}
 	if !lost {
-		return nil, fmt.Errorf("%w: volume %q has a complete copy that answers: nothing of it is lost", block.ErrPrecondition, vol.GetName())
+		return nil, fmt.Errorf("%w: every part of volume %q has a reachable in-sync replica: no data is lost", block.ErrPrecondition, vol.GetName())
 	}
 	r, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeclareLost{DeclareLost: &metapb.DeclareLost{
 		VolumeId: id.String(), Version: in.GetVersion(), Disks: in.GetDisks(),

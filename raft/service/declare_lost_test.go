@@ -29,16 +29,16 @@ func TestH38WhatMayBeDeclaredLost(t *testing.T) {
 			t.Errorf("%v does not say %q", err, says)
 		}
 	}
-	refused("it must count", declare(d[2]))
-	refused("nothing of it is lost", declare(d[0]))
+	refused("include it in the replicas to keep", declare(d[2]))
+	refused("no data is lost", declare(d[0]))
 	w.clock.pass(time.Minute)
 	w.beat(d[1], d[2])
-	refused("it must count", declare(d[2])) // the primary is gone, and another complete copy is there
+	refused("include it in the replicas to keep", declare(d[2])) // the primary is gone, and another complete copy is there
 	w.clock.pass(time.Minute)
-	refused("does not answer", declare(d[2]))
+	refused("is unreachable", declare(d[2]))
 	w.beat(d[2])
 	shown := w.volume("v")
-	if c := shown.Conditions; !strings.Contains(c[len(c)-1].Problem, "No complete copy") || !strings.Contains(c[len(c)-1].Remedy, "declare-lost "+v.Id) {
+	if c := shown.Conditions; !strings.Contains(c[len(c)-1].Problem, "no reachable in-sync replica") || !strings.Contains(c[len(c)-1].Remedy, "declare-lost "+v.Id) {
 		t.Errorf("conditions %v", c)
 	}
 	if at := shown.Places[2]; at.Away || at.LeftAt == 0 || !shown.Places[0].Away || shown.Places[0].LeftAt != 0 {

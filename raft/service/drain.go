@@ -44,7 +44,7 @@ func toDrain(v *metadata.View, in *metapb.DrainRequest) (ids []string, err error
 	node, disk := in.GetNode(), in.GetDisk()
 	switch {
 	case (node == "") == (disk == ""):
-		return nil, fmt.Errorf("%w: name a node or a disk, one of them", block.ErrInvalid)
+		return nil, fmt.Errorf("%w: specify either a node or a disk", block.ErrInvalid)
 	case disk != "" && diskOf(v, disk) == nil:
 		return nil, fmt.Errorf("%w: there is no disk %.80q: see `gabion disk list`", block.ErrNotFound, disk)
 	case disk != "":
@@ -74,8 +74,8 @@ func mayDrain(v *metadata.View, disks []string) error {
 				where = fmt.Sprintf(" in rack %q", rack)
 			}
 			if n := left.Equipped(rack); n < int(vol.GetPolicy().GetReplicas()) {
-				return fmt.Errorf("%w: volume %q has %s on different nodes%s, and %s disks without what is to be drained: add a node with a disk%s first",
-					block.ErrPrecondition, vol.GetName(), copiesText(int(vol.GetPolicy().GetReplicas())), where, onlyNodesHave(n), where)
+				return fmt.Errorf("%w: volume %q needs %s with a usable disk%s (one per replica), but this drain would leave %d: add a node with a disk%s first",
+					block.ErrPrecondition, vol.GetName(), count(int(vol.GetPolicy().GetReplicas()), "node"), where, n, where)
 			}
 			size := fileSizeFor(v, lastRunOn(v, id, disk).GetIndex(), vol.GetWantedSize())
 			if left.CheckFileSize(vol.GetPolicy(), rack, size) != nil {
@@ -85,20 +85,6 @@ func mayDrain(v *metadata.View, disks []string) error {
 		}
 	}
 	return nil
-}
-
-func copiesText(n int) string {
-	if n == 1 {
-		return "1 copy"
-	}
-	return fmt.Sprintf("%d copies", n)
-}
-
-func onlyNodesHave(n int) string {
-	if n == 0 {
-		return "no node has"
-	}
-	return "only " + nodesHave(n)
 }
 
 // leavingConditions say how far disks are that leave, and what is in their way.
@@ -116,7 +102,7 @@ func (s *Service) leavingConditions(v *metadata.View, disks []*metapb.Disk) (lis
 	}
 	if more > 0 {
 		list = append(list, condition(metapb.Condition_WARNING, "cluster",
-			fmt.Sprintf("Disks that leave beside those that are named: %d.", more), "See `gabion disk list`: the reasons are mostly the same."))
+			fmt.Sprintf("This list omits %s.", count(more, "more draining or lost disk")), "See `gabion disk list`."))
 	}
 	return list
 }
@@ -125,15 +111,14 @@ func (s *Service) leavingConditions(v *metadata.View, disks []*metapb.Disk) (lis
 const leavingNamed = 20
 
 func (s *Service) leavingCondition(c placement.Cell, v *metadata.View, d *metapb.Disk, left metadata.Content) *metapb.Condition {
-	object, what := "disk "+d.GetId(), "The disk at "+d.GetPath()
-	if d.GetNode() != "" {
-		what += " on node " + d.GetNode()
-	}
-	what += " " + whyLeaves(d)
+	object, what := "disk "+d.GetId(), "Disk "+d.GetId()+" "+whyLeaves(d, left.Runs == 0)
 	if left.Runs == 0 {
-		return condition(metapb.Condition_WARNING, object, what+", and nothing is on it any more: it can be removed.", removal(d))
+		return condition(metapb.Condition_WARNING, object, what+" and holds no volume data: it can be removed.", removal(d))
 	}
-	remedy := "They are moved to other disks by themselves."
+	remedy := "The data moves to other disks automatically."
+	if d.GetDrained() {
+		remedy += " Do not remove the disk yet."
+	}
 	for _, id := range left.Volumes[:min(len(left.Volumes), hindrancesSought)] {
 		if in := s.hindrance(c, v, id, d.GetId()); in != "" {
 			remedy = in
@@ -141,22 +126,27 @@ func (s *Service) leavingCondition(c placement.Cell, v *metadata.View, d *metapb
 		}
 	}
 	return condition(metapb.Condition_WARNING, object,
-		fmt.Sprintf("%s, and %s of %s are still on it.", what, count(int(left.Runs), "part"), count(len(left.Volumes), "volume")), remedy)
+		fmt.Sprintf("%s and still holds %s of %s.", what, count(int(left.Runs), "extent group"), count(len(left.Volumes), "volume")), remedy)
 }
 
 // hindrancesSought is for how many volumes of a disk is looked what is in their way: it mostly is the same for all.
 const hindrancesSought = 3
 
-func whyLeaves(d *metapb.Disk) string {
-	if d.GetDrained() {
+// whyLeaves describes a leaving disk. It says "drained" only of an empty one, because an operator
+// may pull the disk on reading that.
+func whyLeaves(d *metapb.Disk, empty bool) string {
+	switch {
+	case d.GetDrained() && empty:
 		return "is drained"
+	case d.GetDrained():
+		return "is draining"
 	}
-	return "was away for too long"
+	return "has been unavailable for longer than --rebuild-after"
 }
 
 // removal is what to do with a disk of a node that is empty.
 func removal(d *metapb.Disk) string {
-	remedy := fmt.Sprintf("Start the server of node %s without it, or, if no other disk of that node is needed, stop the server and take it out with `gabion node remove %s`.", d.GetNode(), d.GetNode())
+	remedy := fmt.Sprintf("Restart the server of node %s without it. If the node's other disks are not needed either, stop the server and run `gabion node remove %s`.", d.GetNode(), d.GetNode())
 	if d.GetDrained() {
 		remedy += fmt.Sprintf(" To use it again: `gabion disk drain %s --undo`.", d.GetId())
 	}
@@ -168,7 +158,7 @@ func removal(d *metapb.Disk) string {
 func (s *Service) hindrance(c placement.Cell, v *metadata.View, id block.VolumeID, disk string) string {
 	name := v.Volume(id).GetName()
 	if s.blocked(v, id) {
-		return fmt.Sprintf("Volume %s waits: part of it has no reachable in-sync replica to copy from. "+
+		return fmt.Sprintf("Volume %s cannot move: part of it has no reachable in-sync replica to copy from. "+
 			"Bring one back; if none will return, see `gabion volume declare-lost %s`, or delete the volume.", name, id)
 	}
 	for run := range v.Runs(id) {
@@ -177,7 +167,7 @@ func (s *Service) hindrance(c placement.Cell, v *metadata.View, id block.VolumeI
 		}
 		for _, r := range []*metapb.Run{run, lastRunOn(v, id, disk)} {
 			if _, err := replaceDisk(c, v, id, r); err != nil {
-				return fmt.Sprintf("Volume %s waits: %s.", name, strings.TrimPrefix(err.Error(), block.ErrNoSpace.Error()+": "))
+				return fmt.Sprintf("Volume %s cannot move: %s.", name, strings.TrimPrefix(err.Error(), block.ErrNoSpace.Error()+": "))
 			}
 		}
 		break
@@ -194,10 +184,10 @@ func (s *Service) moving(v *metadata.View, vol *metapb.Volume, id block.VolumeID
 		d := diskOf(v, m.GetDiskId())
 		remedy := s.hindrance(s.nodes.cell(v), v, id, d.GetId())
 		if remedy == "" {
-			remedy = "That happens by itself."
+			remedy = "The data moves automatically."
 		}
 		list = append(list, condition(metapb.Condition_WARNING, "volume "+vol.GetName(),
-			fmt.Sprintf("Disk %s %s: what the volume has there is to be moved to other disks.", d.GetId(), whyLeaves(d)), remedy))
+			fmt.Sprintf("Disk %s %s: the volume's data on it must move to other disks.", d.GetId(), whyLeaves(d, false)), remedy))
 	}
 	return list
 }

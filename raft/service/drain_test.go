@@ -74,19 +74,19 @@ func TestDrain(t *testing.T) {
 	if w.index() != before {
 		t.Error("a disk that is drained makes an entry with each report")
 	}
-	says(t, w.status(), "disk "+d[2].Id, "/disk3 on node n3 is drained", "1 part of 1 volume", "moved to other disks by themselves")
+	says(t, w.status(), "disk "+d[2].Id, "n3:/disk3 (d0030000) is draining", "1 extent group of 1 volume", "Do not remove the disk yet")
 	shown := w.volume("v")
 	if !shown.Members[2].Leaving || shown.Places[2].Runs != 1 {
 		t.Errorf("members %v, places %v", shown.Members, shown.Places)
 	}
-	says(t, shown.Conditions, "volume v", "is drained", "That happens by itself")
+	says(t, shown.Conditions, "volume v", "n3:/disk3 (d0030000) is draining", "moves automatically")
 
 	d[3].State, d[3].Available = metapb.Disk_FULL, 0
 	w.beat(d[3])
 	if _, err := p.replace(0); !errors.Is(err, block.ErrNoSpace) || !strings.Contains(err.Error(), "add disks to node n4") {
 		t.Fatalf("there is no place: %v", err)
 	}
-	says(t, w.status(), "disk "+d[2].Id, "Volume v waits: no disk in a rack", "add disks to node n4")
+	says(t, w.status(), "disk "+d[2].Id, "Volume v cannot move: no disk in a rack", "add disks to node n4")
 	d[3].State, d[3].Available = metapb.Disk_ONLINE, d[3].Capacity
 	w.beat(d[3])
 	if disks, err := p.replace(0); err != nil || !slices.Equal(disks, []string{d[0].Id, d[1].Id, d[3].Id}) {
@@ -95,7 +95,7 @@ func TestDrain(t *testing.T) {
 	if disks, err := p.replace(0); err != nil || disks[2] != d[3].Id {
 		t.Errorf("what does not leave moved to %v, %v", disks, err)
 	}
-	says(t, w.status(), "disk "+d[2].Id, "nothing is on it any more: it can be removed", "`gabion node remove n3`", "--undo")
+	says(t, w.status(), "disk "+d[2].Id, "is drained and holds no volume data: it can be removed", "`gabion node remove n3`", "--undo")
 	if m := w.volume("v").Members; len(m) != 3 || m[2].DiskId != d[3].Id {
 		t.Errorf("a disk without data is shown as a copy: %v", m)
 	}
@@ -105,7 +105,7 @@ func TestDrain(t *testing.T) {
 
 	w.clock.pass(time.Minute)
 	w.beat(d[0], d[1], d[3])
-	says(t, w.status(), "node n3", "`gabion node remove n3` takes it out")
+	says(t, w.status(), "node n3", "run `gabion node remove n3`")
 	if _, err := w.RemoveNode(t.Context(), &metapb.RemoveNodeRequest{Name: "n3"}); err != nil {
 		t.Fatal(err)
 	}
@@ -128,11 +128,11 @@ func TestDrainRefused(t *testing.T) {
 		want error
 		says string
 	}{
-		{&metapb.DrainRequest{}, block.ErrInvalid, "name a node or a disk"},
-		{&metapb.DrainRequest{Node: "n1", Disk: d[0].Id}, block.ErrInvalid, "one of them"},
+		{&metapb.DrainRequest{}, block.ErrInvalid, "either a node or a disk"},
+		{&metapb.DrainRequest{Node: "n1", Disk: d[0].Id}, block.ErrInvalid, "either a node or a disk"},
 		{&metapb.DrainRequest{Node: "n9"}, block.ErrNotFound, "gabion node list"},
 		{&metapb.DrainRequest{Disk: "nonsense"}, block.ErrNotFound, "gabion disk list"},
-		{&metapb.DrainRequest{Node: "n2"}, block.ErrPrecondition, `volume "v" has 3 copies on different nodes, and only 2 nodes have disks without what is to be drained: add a node`},
+		{&metapb.DrainRequest{Node: "n2"}, block.ErrPrecondition, `volume "v" needs 3 nodes with a usable disk (one per replica), but this drain would leave 2: add a node`},
 		{&metapb.DrainRequest{Disk: d[1].Id}, block.ErrPrecondition, "add a node with a disk first"},
 	} {
 		if _, err := w.Drain(t.Context(), c.in); !errors.Is(err, c.want) || !strings.Contains(err.Error(), c.says) {

@@ -21,11 +21,11 @@ func endurance(electors []consensus.Elector) (sentence string, wrong *metapb.Con
 		voters += fmt.Sprintf(", %s down", strings.Join(down, " and "))
 	}
 	if l.Servers <= 0 && len(down) == 0 { // one voter, or two on the way to three
-		return voters + "; survives the loss of no server" + more(len(electors)), nil
+		return voters + "; cannot survive the loss of a server" + more(len(electors)), nil
 	}
 	switch {
 	case l.Servers <= 0:
-		const problem, remedy = "survives the loss of no further server", "start the server of %s, or another one with --join, which takes its place"
+		const problem, remedy = "cannot survive the loss of another server", "start the server of %s, or a replacement with --join"
 		return fmt.Sprintf("%s; %s: "+remedy, voters, problem, strings.Join(down, " and ")),
 			condition(metapb.Condition_WARNING, "metadata", fmt.Sprintf("It has %s, and %s.", voters, problem), capital(fmt.Sprintf(remedy, strings.Join(down, " and ")))+".")
 	case len(l.Fatal) == 0:
@@ -34,8 +34,8 @@ func endurance(electors []consensus.Elector) (sentence string, wrong *metapb.Con
 		}
 		return fmt.Sprintf("%s; survives the loss of any %s, or of any one rack", voters, servers(l.Servers)), nil
 	}
-	problem := fmt.Sprintf("survives the loss of any %s, and not of rack %s", servers(l.Servers), strings.Join(l.Fatal, ", nor of rack "))
-	const remedy = "start a server in another rack, with --join, and without --disk if it has none"
+	problem := fmt.Sprintf("survives the loss of any %s, but not of rack %s", servers(l.Servers), strings.Join(l.Fatal, " or rack "))
+	const remedy = "start a server in another rack with --join (--disk is optional)"
 	if rackCount(electors) > 1 { // else nobody told racks apart
 		wrong = condition(metapb.Condition_WARNING, "metadata", fmt.Sprintf("It has %s, and %s.", voters, problem), capital(remedy)+".")
 	}
@@ -44,14 +44,14 @@ func endurance(electors []consensus.Elector) (sentence string, wrong *metapb.Con
 
 // more is what so many servers need so that one may be lost.
 func more(servers int) string {
-	const how = ", with --join, and without --disk if "
+	const how = " with --join (--disk is optional)"
 	switch servers {
 	case 1:
-		return ": start two more in other racks" + how + "they have none"
+		return ": start two more in other racks" + how
 	case 2:
-		return ": start one more in another rack" + how + "it has none"
+		return ": start one more in another rack" + how
 	}
-	return " yet: others get a vote when they have been up for a while"
+	return " yet: the other servers become voters once they have been healthy for a while"
 }
 
 func downVoters(electors []consensus.Elector) (names []string) {

@@ -112,7 +112,7 @@ func TestFileSizeLimitsDrain(t *testing.T) {
 	}
 	d[2].State, d[2].Available = metapb.Disk_FULL, 0
 	w.beat(d[2])
-	says(t, w.status(), "disk "+d[0].Id, "Volume v waits", "17TiB")
+	says(t, w.status(), "disk "+d[0].Id, "Volume v cannot move", "17TiB")
 }
 
 // Allocated data stays on its disks when the volume grows or is cloned, whatever other disks can hold.

@@ -85,7 +85,7 @@ func (s *Service) whileLeads(ctx context.Context, leader string, cancel context.
 	for {
 		_, changed := s.consensus.Leadership()
 		if now, _ := s.consensus.Leader(); now != leader {
-			cancel(fmt.Errorf("%w: node %s lost the lead of the metadata service before it answered", block.ErrUnknown, leader))
+			cancel(fmt.Errorf("%w: node %s lost leadership of the metadata service before it answered", block.ErrUnknown, leader))
 			return
 		}
 		select {
@@ -153,7 +153,7 @@ func replyOf(method string) (protoreflect.ProtoMessage, error) {
 	}
 	m, ok := d.(protoreflect.MethodDescriptor)
 	if !ok {
-		return nil, fmt.Errorf("%w: %s is no method", metapb.ErrInternal, method)
+		return nil, fmt.Errorf("%w: %s is not a method", metapb.ErrInternal, method)
 	}
 	t, err := protoregistry.GlobalTypes.FindMessageByName(m.Output().FullName())
 	if err != nil {

@@ -67,9 +67,9 @@ func (s *Service) whyMoved(v *metadata.View, id block.VolumeID, node string) str
 	case !s.nodes.up(holder):
 		return fmt.Sprintf("node %q does not answer", holder)
 	case s.consumes(v, id)[holder]:
-		return fmt.Sprintf("node %q uses it itself", holder)
+		return fmt.Sprintf("node %q has it attached as a device and uses buffered I/O", holder)
 	default:
-		return fmt.Sprintf("node %q did not answer, and has only just returned", holder)
+		return fmt.Sprintf("node %q was unreachable and has only just returned", holder)
 	}
 }
 
@@ -84,7 +84,7 @@ func (s *Service) mayServe(ctx context.Context, v *metadata.View, vol *metapb.Vo
 			return err
 		}
 	} else if has[node] == noCopy && node != holder {
-		return fmt.Errorf("%w: node %q has no copy of volume %q; connect to node %s", block.ErrPrecondition, node, vol.GetName(), names(has.atLeast(behind)))
+		return fmt.Errorf("%w: node %q has no replica of volume %q; connect to node %s", block.ErrPrecondition, node, vol.GetName(), names(has.atLeast(behind)))
 	}
 	if node == holder {
 		return nil
@@ -95,7 +95,7 @@ func (s *Service) mayServe(ctx context.Context, v *metadata.View, vol *metapb.Vo
 	}
 	if has[node] == behind {
 		if better := slices.DeleteFunc(has.atLeast(complete), func(n string) bool { return !s.answers(ctx, v, n) }); len(better) > 0 {
-			return fmt.Errorf("%w: the copy of volume %q on node %q misses newer writes; connect to node %s",
+			return fmt.Errorf("%w: the replica of volume %q on node %q is out of sync; connect to node %s",
 				block.ErrPrecondition, vol.GetName(), node, names(better))
 		}
 	}
@@ -108,10 +108,10 @@ func mayBegin(v *metadata.View, vol *metapb.Volume, node string) error {
 	switch {
 	case n == nil: // the state machine says so
 	case !mayLie(vol, n):
-		return fmt.Errorf("%w: volume %q lies in rack %q, and node %q is in rack %q; connect to a node of its rack",
+		return fmt.Errorf("%w: volume %q is restricted to rack %q, but node %q is in rack %q; connect to a node in the volume's rack",
 			block.ErrPrecondition, vol.GetName(), vol.GetRack(), node, n.GetRack())
 	case !nodesWithDisks(v)[node]:
-		return fmt.Errorf("%w: node %q has no disk; connect to one that has", block.ErrPrecondition, node)
+		return fmt.Errorf("%w: node %q has no disk; connect to a node with disks", block.ErrPrecondition, node)
 	}
 	return nil
 }

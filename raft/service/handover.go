@@ -17,7 +17,7 @@ const maxWhy = 200
 // client comes: so no leader has to remember who gave the volume up.
 func (s *Service) Resign(ctx context.Context, in *metapb.ResignRequest) (*metapb.ResignResponse, error) {
 	if len(in.GetWhy()) > maxWhy {
-		return nil, fmt.Errorf("%w: the reason has %d bytes; it takes at most %d", block.ErrInvalid, len(in.GetWhy()), maxWhy)
+		return nil, fmt.Errorf("%w: the reason has %d bytes; at most %d are allowed", block.ErrInvalid, len(in.GetWhy()), maxWhy)
 	}
 	v, _, id, err := s.granted(ctx, in.GetVolumeId(), in.GetGeneration())
 	if err != nil {
@@ -29,7 +29,7 @@ func (s *Service) Resign(ctx context.Context, in *metapb.ResignRequest) (*metapb
 	}
 	why := in.GetWhy()
 	if why == "" {
-		why = fmt.Sprintf("node %q gave it up", v.Grant(id).GetNode())
+		why = fmt.Sprintf("node %q handed it over", v.Grant(id).GetNode())
 	}
 	c := grantTo(next, id, why)
 	if in.GetOrderly() {
@@ -59,10 +59,10 @@ func (s *Service) next(v *metadata.View, id block.VolumeID, to string, there fun
 		}
 	}
 	if to != "" {
-		return nil, fmt.Errorf("%w: node %q cannot serve volume %q now: it does not answer, or has no complete copy; complete are those of %v",
+		return nil, fmt.Errorf("%w: node %q cannot serve volume %q now: it is unreachable or has no in-sync replica; in-sync replicas are on nodes %v",
 			block.ErrPrecondition, to, v.Volume(id).GetName(), has.atLeast(complete))
 	}
-	return nil, fmt.Errorf("%w: no other node with a complete copy of volume %q answers", block.ErrPrecondition, v.Volume(id).GetName())
+	return nil, fmt.Errorf("%w: no other node with an in-sync replica of volume %q is reachable", block.ErrPrecondition, v.Volume(id).GetName())
 }
 
 // MoveVolume implements the API. The server that serves is asked to hand over; one
@@ -97,7 +97,7 @@ func (s *Service) MoveVolume(ctx context.Context, in *metapb.MoveVolumeRequest) 
 	if now := s.machine.View().Grant(id).GetNode(); now != holder {
 		return &metapb.MoveVolumeResponse{Node: now}, nil
 	}
-	return nil, fmt.Errorf("%w: node %q took volume %q again: a client asked for it meanwhile; try again", block.ErrUnavailable, holder, vol.GetName())
+	return nil, fmt.Errorf("%w: node %q reopened volume %q for a client during the handover: try again", block.ErrUnavailable, holder, vol.GetName())
 }
 
 func (s *Service) askToHandOver(ctx context.Context, n *metapb.Node, in *metapb.HandOverRequest) error {

@@ -39,7 +39,11 @@ func (s *Service) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo
 		if p := recover(); p != nil {
 			err = s.panicked(info.FullMethod, p)
 		}
-		err = metapb.ToStatus(err)
+		v := s.machine.View()
+		if r, ok := reply.(conditionsReply); ok {
+			nameDisksInReply(v, r)
+		}
+		err = nameDisksInStatus(v, metapb.ToStatus(err))
 	}()
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
@@ -76,5 +80,5 @@ func (s *Service) stream(srv any, stream grpc.ServerStream, info *grpc.StreamSer
 // hold a token.
 func (s *Service) panicked(method string, p any) error {
 	s.log.Error("panic in a metadata call", "method", method, "panic", fmt.Sprint(p), "stack", string(debug.Stack()))
-	return fmt.Errorf("%w: in %s; the server's log has the rest", metapb.ErrInternal, method)
+	return fmt.Errorf("%w: in %s; see the server's log for details", metapb.ErrInternal, method)
 }

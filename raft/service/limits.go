@@ -111,7 +111,7 @@ func checkGrowth(v *metadata.View, vol *metapb.Volume) error {
 // checkSize refuses a volume that could not be filled to its wanted size.
 func checkSize(v *metadata.View, vol *metapb.Volume) error {
 	if limit := maxMappedSize(v); vol.GetWantedSize() > limit {
-		return fmt.Errorf("%w: %s asked for, and with this cluster's --extent-size of %s the largest volume is %s",
+		return fmt.Errorf("%w: %s requested, but with this cluster's --extent-size of %s the largest volume is %s",
 			block.ErrTooLarge, block.FormatSize(vol.GetWantedSize()), block.FormatSize(v.Cluster().GetExtentSize()), block.FormatSize(limit))
 	}
 	return checkFileSize(v, vol)

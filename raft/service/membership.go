@@ -90,7 +90,7 @@ func (s *Service) mayLocate(ctx context.Context, in *metapb.LocateRequest) error
 		return err
 	}
 	if err != nil {
-		s.log.Debug("the leader was not told where a server is", "node", in.GetNode(), "leader", leader, "err", err)
+		s.log.Debug("cannot forward a server's address to the leader", "node", in.GetNode(), "leader", leader, "err", err)
 	}
 	return nil
 }
@@ -146,7 +146,7 @@ func (s *Service) RemoveNode(ctx context.Context, in *metapb.RemoveNodeRequest) 
 		return nil, fmt.Errorf("%w: the leader of the metadata service is new, and does not know yet whether node %q is up: try again in %v",
 			block.ErrPrecondition, in.GetName(), s.nodes.downAfter)
 	default:
-		return nil, fmt.Errorf("%w: node %q is up, or was %v ago: stop its server first; it counts as down when it was not heard of for %v",
+		return nil, fmt.Errorf("%w: node %q is up (last heartbeat %v ago): stop its server first; it counts as down after %v without a heartbeat",
 			block.ErrPrecondition, in.GetName(), s.config.Clock().Sub(at).Round(time.Second), s.nodes.downAfter)
 	}
 	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_RemoveNode{RemoveNode: &metapb.RemoveNode{Name: in.GetName()}}})

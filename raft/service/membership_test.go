@@ -248,7 +248,7 @@ func TestCopyOfRunningServer(t *testing.T) {
 		}
 		return errors.Join(located, registered)
 	}
-	if err := start(); !errors.Is(err, block.ErrInUse) || !strings.Contains(err.Error(), "copy of its machine") {
+	if err := start(); !errors.Is(err, block.ErrInUse) || !strings.Contains(err.Error(), "machine is a clone") {
 		t.Errorf("while the server runs: %v", err)
 	}
 	n2.stop(t)
@@ -272,7 +272,7 @@ func TestWrongJoins(t *testing.T) {
 	}{
 		"the name of another directory": {func(r *metapb.RegisterNodeRequest) { r.Node = another.describe() }, block.ErrInUse, "another data directory"},
 		"another cluster":               {func(r *metapb.RegisterNodeRequest) { r.ClusterId = block.NewUUID().String() }, block.ErrPrecondition, "--join of its own cluster"},
-		"the address of another server": {func(r *metapb.RegisterNodeRequest) { r.Node.Name = "n3" }, block.ErrInUse, "is that of node \"n2\""},
+		"the address of another server": {func(r *metapb.RegisterNodeRequest) { r.Node.Name = "n3" }, block.ErrInUse, "is in use by node \"n2\""},
 		"an older binary": {func(r *metapb.RegisterNodeRequest) {
 			r.Node.Name, r.Node.RaftAddress, r.Node.FeatureLevel = "n4", "127.0.0.1:1", metadata.Level-1
 		}, block.ErrFormat, "start a newer binary"},

@@ -261,7 +261,7 @@ func (s *Service) RegisterNode(ctx context.Context, in *metapb.RegisterNodeReque
 	}
 	name := in.GetNode().GetName()
 	if has, says := v.Cluster().GetClusterId(), in.GetClusterId(); says != "" && has != says {
-		return nil, fmt.Errorf("%w: the server of node %q, or a disk of it, belongs to cluster %s, and this is cluster %s: "+
+		return nil, fmt.Errorf("%w: the server of node %q, or one of its disks, belongs to cluster %s, but this is cluster %s: "+
 			"start it with --join of its own cluster, or with an empty --data and empty disks", block.ErrPrecondition, name, says, has)
 	}
 	if err := s.mayRegister(ctx, v, in.GetNode()); err != nil {
@@ -273,7 +273,7 @@ func (s *Service) RegisterNode(ctx context.Context, in *metapb.RegisterNodeReque
 	s.nodes.heard(s.machine.View(), name, in.GetDisks())
 	if address := in.GetNode().GetRaftAddress(); address != "" {
 		if err := s.consensus.Admit(ctx, name, address); err != nil {
-			return nil, fmt.Errorf("node %q is registered, and not a member of the metadata service yet: %w", name, err)
+			return nil, fmt.Errorf("node %q is registered, but not a member of the metadata service yet: %w", name, err)
 		}
 	}
 	return &metapb.RegisterNodeResponse{ClusterId: v.Cluster().GetClusterId(), ExtentSize: v.Cluster().GetExtentSize()}, nil
@@ -288,14 +288,14 @@ func (s *Service) mayRegister(ctx context.Context, v *metadata.View, n *metapb.N
 		}
 	}
 	if v.Node(n.GetName()) == nil && n.GetFeatureLevel() < v.Level() {
-		return fmt.Errorf("%w: node %q has feature level %d, and the cluster is at %d: start a newer binary", block.ErrFormat, n.GetName(), n.GetFeatureLevel(), v.Level())
+		return fmt.Errorf("%w: node %q has feature level %d, but the cluster is at %d: start a newer binary", block.ErrFormat, n.GetName(), n.GetFeatureLevel(), v.Level())
 	}
 	if voters, _ := s.consensus.Members(); v.Node(n.GetName()) == nil && n.GetName() != s.consensus.Name() && slices.Contains(voters, n.GetName()) {
-		return fmt.Errorf("%w: the server that was removed under the name %q still has its vote, which takes some seconds: try again", block.ErrUnavailable, n.GetName())
+		return fmt.Errorf("%w: the removed server named %q is still a Raft voter: try again in a few seconds", block.ErrUnavailable, n.GetName())
 	}
 	for _, other := range v.Nodes() {
 		if a := n.GetRaftAddress(); a != "" && a == other.GetRaftAddress() && other.GetName() != n.GetName() && s.stays(ctx, other) {
-			return fmt.Errorf("%w: the Raft address %s of node %q is that of node %q: give one of them another, or, if that node is gone for good, `gabion node remove %s` first",
+			return fmt.Errorf("%w: the Raft address %s of node %q is in use by node %q: choose another address or, if that node is permanently gone, run `gabion node remove %s` first",
 				block.ErrInUse, a, n.GetName(), other.GetName(), other.GetName())
 		}
 	}

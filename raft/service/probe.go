@@ -46,7 +46,7 @@ func (s *Service) answersSince(ctx context.Context, v *metadata.View, node strin
 			s.nodes.heard(s.machine.View(), node, nil)
 		case s.consensus.LastAnswer(node).After(halfway): // too busy for a new connection, but alive
 		case s.life.Err() == nil && s.nodes.missed(node, began):
-			s.log.Warn("a node's server does not answer: others serve its volumes until it is heard of", "node", node, "err", err)
+			s.log.Warn("node did not answer a probe; other nodes may take over its volumes", "node", node, "err", err)
 		}
 		return nil, nil
 	})
@@ -61,7 +61,7 @@ func (s *Service) answersSince(ctx context.Context, v *metadata.View, node strin
 func ask(ctx context.Context, n *metapb.Node) error {
 	process, err := processAt(ctx, n)
 	if err == nil && process != "" && process != n.GetProcess() {
-		err = fmt.Errorf("%w: its server was started anew, and is not registered yet", block.ErrUnavailable)
+		err = fmt.Errorf("%w: its server has restarted and is not registered yet", block.ErrUnavailable)
 	}
 	return err
 }
@@ -89,6 +89,6 @@ func (s *Service) checkCopy(ctx context.Context, n *metapb.Node, process string)
 	if runs, err := processAt(ctx, n); err != nil || runs == "" || runs != n.GetProcess() {
 		return nil
 	}
-	return fmt.Errorf("%w: another server of node %q runs at %s: is this one on a copy of its machine? Give it another name, an empty --data and empty disks",
+	return fmt.Errorf("%w: another server of node %q runs at %s: if this machine is a clone of that one, give this server another name, an empty --data and empty disks",
 		block.ErrInUse, n.GetName(), n.GetMetadataAddress())
 }

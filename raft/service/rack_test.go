@@ -89,7 +89,7 @@ func TestB064Racks(t *testing.T) {
 		t.Errorf("endpoints %v", e)
 	}
 	_, err := w.Grant(t.Context(), &metapb.GrantRequest{VolumeId: a.Volume.Id, Node: "n1", Process: proc})
-	if !errors.Is(err, block.ErrPrecondition) || !strings.Contains(err.Error(), `lies in rack "r2"`) {
+	if !errors.Is(err, block.ErrPrecondition) || !strings.Contains(err.Error(), `is restricted to rack "r2"`) {
 		t.Errorf("a primary of another rack: %v", err)
 	}
 	p := w.serve(a.Volume.Id, "n3", disk(3, 50*gib))

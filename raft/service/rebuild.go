@@ -92,10 +92,10 @@ func (c *caretaker) miss(ctx context.Context, v *metadata.View, term uint64, pas
 	if len(lost) == 0 {
 		return
 	}
-	c.log.Warn("disks were away for too long: what is on them is copied to others", "disks", len(lost), "disk_id", lost[0], "limit", c.config.RebuildAfter)
+	c.log.Warn("disks were unavailable for too long; rebuilding their replicas on other disks", "disks", len(lost), "disk_id", lost[0], "limit", c.config.RebuildAfter)
 	_, err := c.propose(ctx, &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: &metapb.MarkDisks{Disks: lost, Mark: metapb.MarkDisks_LOST}}})
 	if err != nil {
-		c.log.Warn("disks that were away for too long could not be marked: it is tried again", "err", err)
+		c.log.Warn("cannot mark unavailable disks as lost; will retry", "err", err)
 	}
 }
 
@@ -129,10 +129,10 @@ func (c *caretaker) entrust(ctx context.Context, v *metadata.View) {
 		tried, c.behind = tried+1, id
 		next, err := c.next(v, id, "", c.nodes.up)
 		if err == nil {
-			err = c.grant(ctx, grantTo(next, id, fmt.Sprintf("its data moves to other disks, and node %q does not answer", holder)))
+			err = c.grant(ctx, grantTo(next, id, fmt.Sprintf("its data must move to other disks and node %q does not answer", holder)))
 		}
 		if err != nil {
-			c.log.Debug("nobody can move a volume's data for a primary that is not there", "volume_id", id, "node", holder, "err", err)
+			c.log.Debug("no node can replace the unreachable primary to move the volume's data", "volume_id", id, "node", holder, "err", err)
 		}
 	}
 	c.behind = block.VolumeID{}

@@ -55,7 +55,7 @@ func TestLostDisks(t *testing.T) {
 		t.Errorf("lost: %t, the one that failed %t, one without data %t", w.lost(d[0]), w.lost(d[1]), w.lost(d[3]))
 	}
 	status := w.status()
-	says(t, status, "disk "+d[2].Id, "/disk3 on node n3 was away for too long, and 1 part of 1 volume")
+	says(t, status, "disk "+d[2].Id, "n3:/disk3 (d0030000) has been unavailable for longer than --rebuild-after and still holds 1 extent group of 1 volume")
 	if slices.ContainsFunc(status, func(c *metapb.Condition) bool { return c.Object == "disk "+d[3].Id }) {
 		t.Errorf("an empty disk of a node that is down is named: %v", status)
 	}

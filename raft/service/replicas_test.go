@@ -75,7 +75,7 @@ func TestH51H97WhoMayLeave(t *testing.T) {
 	refused := func(when string) {
 		t.Helper()
 		err := p.leave(d[1], false)
-		if !errors.Is(err, block.ErrPrecondition) || !strings.Contains(err.Error(), "left with 1 of the 2 complete copies") || !strings.Contains(err.Error(), "start the servers") {
+		if !errors.Is(err, block.ErrPrecondition) || !strings.Contains(err.Error(), "would have 1 of the 2 in-sync replicas") || !strings.Contains(err.Error(), "start the servers") {
 			t.Fatalf("%s: %v", when, err)
 		}
 	}
@@ -201,7 +201,7 @@ func TestWhoServesCopies(t *testing.T) {
 	w.clock.pass(time.Minute)
 	w.beat(d[0], d[2], d[3])
 	endpoints("n1", "n3", "n2")
-	grant("n3", block.ErrPrecondition, `misses newer writes; connect to node "n1"`)
+	grant("n3", block.ErrPrecondition, `is out of sync; connect to node "n1"`)
 	grant("n1", nil, "")
 	w.clock.pass(time.Minute)
 	w.beat(d[2], d[3])
@@ -235,7 +235,7 @@ func TestDegradedVolumes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	expect(status.Conditions, degradedNamed+1, "newer writes are missing on disk "+d[1].Id+" of node n2", "copied by itself", "primary, node n1")
+	expect(status.Conditions, degradedNamed+1, "newer writes are missing on disk n2:/disk2 (d0020000)", "resyncs automatically", "primary, node n1")
 	if last := status.Conditions[len(status.Conditions)-1]; !strings.HasPrefix(last.Problem, "2 more volumes are degraded") {
 		t.Errorf("the last says %v", last)
 	}
@@ -251,7 +251,7 @@ func TestDegradedVolumes(t *testing.T) {
 	w.clock.pass(time.Minute)
 	w.beat(d[0])
 	g := w.volume("v00")
-	expect(g.Conditions, 1, "Start `gabion server` with disk "+d[1].Id+" of node n2")
+	expect(g.Conditions, 1, "Start `gabion server` with disk n2:/disk2 (d0020000)")
 	if len(g.Places) != 2 || g.Places[1].Node != "n2" || g.Places[1].Rack != "r2" || g.Places[1].Path != "/disk2" {
 		t.Errorf("places %v", g.Places)
 	}

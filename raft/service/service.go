@@ -227,7 +227,7 @@ func (s *Service) apply(ctx context.Context, command []byte) (r metadata.Result,
 	}
 	r, ok := response.(metadata.Result)
 	if !ok {
-		return r, 0, fmt.Errorf("%w: the machine answered %T", metapb.ErrInternal, response)
+		return r, 0, fmt.Errorf("%w: the state machine returned %T", metapb.ErrInternal, response)
 	}
 	return r, index, r.Err
 }

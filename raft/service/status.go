@@ -61,8 +61,8 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 	switch {
 	case err != nil: // who is up is the leader's to know
 		out.Conditions = append(out.Conditions, condition(metapb.Condition_ERROR, "metadata",
-			fmt.Sprintf("No leader confirms this answer, which may be old (%v).", err),
-			"See that a majority of the voters run, reach each other and can write; running volumes go on meanwhile."))
+			fmt.Sprintf("No leader confirms this status, so it may be out of date (%v).", err),
+			"Check that a majority of the voters are running, can reach each other and can write to --data. Open volumes keep serving I/O meanwhile."))
 		out.Conditions = append(out.Conditions, diskConditions(disks)...)
 	case v.Cluster() != nil:
 		out.Conditions = s.conditions(v, disks)
@@ -101,7 +101,7 @@ func (s *Service) GetCapacity(ctx context.Context, in *metapb.GetCapacityRequest
 	}
 	replicas := cmp.Or(in.GetReplicas(), v.Cluster().GetDefaultReplicas())
 	if replicas > placement.MaxReplicas {
-		return nil, fmt.Errorf("%w: replicas is %d; it takes 1 to %d, or 0 for the cluster's default", block.ErrInvalid, replicas, placement.MaxReplicas)
+		return nil, fmt.Errorf("%w: replicas is %d; it must be 1 to %d, or 0 for the cluster's default", block.ErrInvalid, replicas, placement.MaxReplicas)
 	}
 	if mayHave(v, &metapb.Policy{Replicas: replicas}) != nil {
 		return &metapb.GetCapacityResponse{}, nil

@@ -80,5 +80,5 @@ func (s *Service) outage(v *metadata.View, d *metapb.Disk) string {
 }
 
 func diskName(d *metapb.Disk) string {
-	return fmt.Sprintf("disk %s at %q of node %q", d.GetId(), d.GetPath(), d.GetNode())
+	return "disk " + metadata.DiskName(d)
 }

@@ -30,12 +30,12 @@ func (s *Service) Watch(in *metapb.WatchRequest, stream grpc.ServerStreamingServ
 		events, kept := v.Events(after)
 		switch {
 		case !kept && after == began:
-			return fmt.Errorf("%w: events after index %d are not kept any more: read anew, then watch", metapb.ErrIndexGone, after)
+			return fmt.Errorf("%w: events after index %d are no longer kept: read the current state, then watch again", metapb.ErrIndexGone, after)
 		case !kept:
-			return fmt.Errorf("%w: events after index %d were dropped before they could be sent: read anew, then watch", metapb.ErrSlowWatcher, after)
+			return fmt.Errorf("%w: events after index %d were dropped before they could be sent: read the current state, then watch again", metapb.ErrSlowWatcher, after)
 		}
 		for _, e := range events {
-			if err := stream.Send(e); err != nil {
+			if err := stream.Send(nameDisksInEvent(v, e)); err != nil {
 				return err
 			}
 			after = e.GetIndex()
@@ -48,7 +48,7 @@ func (s *Service) Watch(in *metapb.WatchRequest, stream grpc.ServerStreamingServ
 		case <-stream.Context().Done():
 			return stream.Context().Err()
 		case <-s.life.Done():
-			return fmt.Errorf("%w: this metadata server stops: watch at another", block.ErrShutdown)
+			return fmt.Errorf("%w: this metadata server is stopping: watch on another server", block.ErrShutdown)
 		}
 		v, changed = s.machine.watch()
 	}

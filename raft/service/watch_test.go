@@ -219,7 +219,7 @@ func TestStatus(t *testing.T) {
 	wants("No disk is registered")
 	d := disk(1, 100*gib)
 	w.register("n1", d)
-	wants("3 replicas by default, and 1 node has disks", "--replicas 1")
+	wants("3 replicas by default, but only 1 node has disks", "--replicas 1")
 	_, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "v", Size: gib, Policy: &metapb.Policy{Replicas: 1}})
 	if err != nil {
 		t.Fatal(err)
@@ -248,14 +248,14 @@ func TestStatus(t *testing.T) {
 	if _, err := w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: []*metapb.Disk{d}}); err != nil {
 		t.Fatal(err)
 	}
-	wants("The disk at /disk1 on node n1 failed: fsync: input/output error.")
+	wants("Disk n1:/disk1 (d0010000) failed: fsync: input/output error.")
 	d.State = metapb.Disk_FULL
 	if _, err := w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: []*metapb.Disk{d}}); err != nil {
 		t.Fatal(err)
 	}
 	wants("is full")
 	w.clock.pass(time.Minute)
-	wants("node n1: The node is down: its server has not been heard of for 1m0s.")
+	wants("node n1: The node is down: it has sent no heartbeat for 1m0s.")
 	s, text := status()
 	if strings.Contains(text, "volume v") {
 		t.Errorf("what a node said that is down now:\n%s", text)
