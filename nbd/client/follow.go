@@ -9,6 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
+
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -96,7 +98,8 @@ func (f *follower) run(ctx context.Context, s *session) {
 
 // connect opens a session at the first server that takes it.
 func (f *follower) connect(ctx context.Context) (*session, error) {
-	began, pause := time.Now(), pauseFirst
+	began := time.Now()
+	delays := backoff.ExponentialBackOff{InitialInterval: pauseFirst, Multiplier: 2, MaxInterval: pauseLast}
 	for {
 		for range f.targets {
 			s, err := f.try(ctx)
@@ -114,10 +117,9 @@ func (f *follower) connect(ctx context.Context) (*session, error) {
 			}
 		}
 		select {
-		case <-time.After(pause):
+		case <-time.After(delays.NextBackOff()):
 		case <-ctx.Done():
 		}
-		pause = min(2*pause, pauseLast)
 	}
 }
 

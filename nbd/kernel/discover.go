@@ -7,6 +7,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
+
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -212,9 +214,14 @@ const lostReason = "the servers lost data that was acknowledged and not flushed"
 type inquiry struct {
 	m      *Manager
 	id     block.VolumeID
-	answer chan answer   // of the question under way; nil: none
-	next   time.Time     // no question before
-	pause  time.Duration // the last one
+	answer chan answer // of the question under way; nil: none
+	next   time.Time   // no question before
+	delays backoff.ExponentialBackOff
+}
+
+func newInquiry(m *Manager, id block.VolumeID) *inquiry {
+	delays := backoff.ExponentialBackOff{InitialInterval: inquiryPauseFirst, Multiplier: 2, MaxInterval: inquiryPauseLast}
+	return &inquiry{m: m, id: id, delays: delays}
 }
 
 type answer struct {
@@ -267,8 +274,7 @@ func (q *inquiry) get(ctx context.Context, patience time.Duration) (Attachment, 
 	select {
 	case a := <-q.answer:
 		q.answer = nil
-		q.pause = min(max(2*q.pause, inquiryPauseFirst), inquiryPauseLast)
-		q.next = time.Now().Add(q.pause)
+		q.next = time.Now().Add(q.delays.NextBackOff())
 		return a.Attachment, a.err
 	case <-t.C:
 	case <-ctx.Done():

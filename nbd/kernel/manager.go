@@ -12,6 +12,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
+
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
 )
@@ -252,7 +254,7 @@ func (m *Manager) mend(ctx context.Context, r *record, ask bool) error {
 // deadline interrupts may show no cause, so the previous error is reported with it.
 func insist(ctx context.Context, step func() error) error {
 	var previous error
-	for b := (backoff{}); ; {
+	for delays := retryDelays(); ; {
 		err := step()
 		transient := errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrCorrupt)
 		switch {
@@ -260,7 +262,7 @@ func insist(ctx context.Context, step func() error) error {
 			return err
 		case ctx.Err() != nil && previous != nil:
 			return fmt.Errorf("%w; the attempt before: %v", err, previous)
-		case !transient || b.wait(ctx) != nil:
+		case !transient || pause(ctx, delays.NextBackOff()) != nil:
 			return err
 		}
 		previous = err
@@ -272,14 +274,9 @@ const (
 	backoffLast  = 500 * time.Millisecond
 )
 
-// backoff is the time between tries.
-type backoff struct{ next time.Duration }
-
-func (b *backoff) wait(ctx context.Context) error {
-	b.next = max(b.next, backoffFirst)
-	d := b.next
-	b.next = min(b.next*3/2, backoffLast)
-	return pause(ctx, d)
+// retryDelays returns the delays between attempts at a device operation.
+func retryDelays() *backoff.ExponentialBackOff {
+	return &backoff.ExponentialBackOff{InitialInterval: backoffFirst, Multiplier: 1.5, MaxInterval: backoffLast}
 }
 
 // device is a device of ours as it is now.

@@ -28,20 +28,20 @@ type keeper struct {
 func (k *keeper) inquiry(d found) *inquiry {
 	q := k.inquiries[d.Backend]
 	if q == nil {
-		q = &inquiry{m: k.w.m, id: k.id}
+		q = newInquiry(k.w.m, k.id)
 		k.inquiries[d.Backend] = q
 	}
 	return q
 }
 
 func (k *keeper) run(ctx context.Context) {
-	for b := (backoff{}); ctx.Err() == nil; {
+	for delays := retryDelays(); ctx.Err() == nil; {
 		err := k.turn(ctx)
 		if err == nil {
 			return
 		}
 		k.tell(ctx, err)
-		_ = b.wait(ctx)
+		_ = pause(ctx, delays.NextBackOff())
 	}
 }
 
@@ -266,7 +266,7 @@ func (k *keeper) judge(ctx context.Context, d found, failure error) error {
 		return k.bury(ctx, d)
 	}
 	if !errors.Is(failure, errSilent) {
-		k.inquiry(d).pause = 0 // the volume may be elsewhere the next moment; a silent server may just be waiting for space
+		k.inquiry(d).delays.Reset() // the volume may be elsewhere the next moment; a silent server may just be waiting for space
 	}
 	ask := k.inquiry(d).glance
 	if errors.Is(failure, errNoAccess) || d.rec.Token == "" { // metadata knows why

@@ -15,8 +15,9 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/backoff"
+	grpcbackoff "google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials/insecure"
@@ -81,7 +82,7 @@ func DialOptions() []grpc.DialOption {
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessage)),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 3 * time.Second}),
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second},
+			Backoff:           grpcbackoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second},
 			MinConnectTimeout: 2 * time.Second,
 		}),
 	}
@@ -157,7 +158,7 @@ func (l *list) Invoke(ctx context.Context, method string, args, reply any, opts 
 		}
 	}
 	kind := kindOf(method)
-	var pause time.Duration
+	delays := backoff.ExponentialBackOff{InitialInterval: firstPause, Multiplier: 2, MaxInterval: lastPause}
 	var failed failures
 	for {
 		s, at := l.pick()
@@ -173,7 +174,8 @@ func (l *list) Invoke(ctx context.Context, method string, args, reply any, opts 
 		if at != len(l.servers)-1 && ctx.Err() == nil {
 			continue // the whole list before a pause
 		}
-		pause = min(max(2*pause, firstPause), lastPause)
+		// The library's jitter would exceed lastPause; this jitter only shortens the delay.
+		pause := delays.NextBackOff()
 		if !sleep(ctx, pause/2+rand.N(pause/2)) {
 			return failed.cause(err)
 		}

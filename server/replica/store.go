@@ -11,6 +11,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
+
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
 	"github.com/gabion-storage/gabion/server/image"
@@ -368,20 +370,19 @@ func (s *Store) watch(ctx context.Context, sl *slot) {
 	if sl.late != nil && <-sl.late == nil {
 		s.announce(sl)
 	}
-	pause := reopenFirst
+	delays := backoff.ExponentialBackOff{InitialInterval: reopenFirst, Multiplier: 2, MaxInterval: reopenLongest}
 	for ctx.Err() == nil {
 		if d := s.current(sl); d != nil {
 			opened := time.Now()
 			s.guard(ctx, sl, d)
 			if time.Since(opened) >= soundAfter {
-				pause = reopenFirst
+				delays.Reset()
 			}
 			continue
 		}
-		if !sleep(ctx, pause) {
+		if !sleep(ctx, delays.NextBackOff()) {
 			return
 		}
-		pause = min(2*pause, reopenLongest)
 		if s.openSlot(sl) == nil {
 			s.announce(sl)
 		}

@@ -107,7 +107,7 @@ func TestDeadPathIsNotABusyServer(t *testing.T) {
 	must(t, raw.Control(func(fd uintptr) {
 		must(t, unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, dropAll))
 	}))
-	answer, heard := newPosted(), time.Tick(tickTime / 10)
+	answer, heard := newPosted(), time.Tick(tickTime/10)
 	c.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, answer)
 	for waiting := true; waiting; {
 		select {
