@@ -22,7 +22,7 @@ const (
 	refusedUnknown = protocol.NEGOTIATION_TYPE_REPLY_ERR_UNKNOWN
 	refusedUnsup   = protocol.NEGOTIATION_TYPE_REPLY_ERR_UNSUPPORTED
 
-	never  = "; this device must not connect again: attach the volume anew"
+	never  = "; this device must not reconnect: detach the volume and attach it again"
 	verify = "; check the name and the token with `gabion attach`"
 	later  = "; try again later"
 )

@@ -23,7 +23,7 @@ func checkName(name []byte) error {
 	case len(name) > wire.MaxString:
 		return fmt.Errorf("an export name of %d bytes; at most %d are allowed: %w", len(name), wire.MaxString, block.ErrTooLarge)
 	case !validText(name):
-		return fmt.Errorf("an export name is UTF-8 without NUL: %w", block.ErrInvalid)
+		return fmt.Errorf("an export name must be UTF-8 without NUL: %w", block.ErrInvalid)
 	}
 	return nil
 }
@@ -61,7 +61,7 @@ func (n *negotiation) goOrInfo(id uint32, data []byte) (bool, error) {
 		}
 	}
 	if !ok {
-		return false, n.refuse(id, wire.RepErrInvalid, "the lengths inside the option do not add up")
+		return false, n.refuse(id, wire.RepErrInvalid, "the option's length fields are inconsistent")
 	}
 	if err := checkName(name); err != nil {
 		return false, n.refuseErr(id, err)

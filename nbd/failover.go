@@ -12,7 +12,7 @@ import (
 // A plain client's connection outlives the failure of its primary: see DESIGN.md, Failover. The
 // mover (handover.go) reopens the volume and resends; this file decides when that is safe.
 
-var errCannotResume = fmt.Errorf("%w: the primary failed, and the new one runs an older version that cannot take resent requests safely",
+var errCannotResume = fmt.Errorf("%w: the primary failed, and the new one runs an older version that cannot accept resent requests safely",
 	block.ErrUnsupported)
 
 // failover is a connection's state across primaries, guarded by its mu.

@@ -18,7 +18,7 @@ import (
 // A connection outlives its Device when the volume moves to another server: see
 // DESIGN.md, Moving.
 
-var errChanged = fmt.Errorf("nbd: the export is not what the client was told: %w", block.ErrPrecondition)
+var errChanged = fmt.Errorf("nbd: the reopened export differs from the one negotiated with the client: %w", block.ErrPrecondition)
 
 // use is the Device, for one call that used ends; it waits while the export
 // moves. nil: the connection ends.
@@ -123,7 +123,7 @@ func (c *conn) move() {
 		}
 		moved = c.resume(dev)
 	}
-	c.srv.cfg.Log.Debug("connection moved with its volume", "volume_id", c.volume, "took", c.srv.now()-began, "err", c.why())
+	c.srv.cfg.Log.Debug("connection followed its volume to the new primary", "volume_id", c.volume, "took", c.srv.now()-began, "err", c.why())
 }
 
 // leave gives the Device back when it has nothing in hand any more.

@@ -22,7 +22,7 @@ const (
 
 var (
 	errAborted   = errors.New("nbd: the client ended the handshake")
-	errHandshake = errors.New("nbd: the client does not speak the handshake")
+	errHandshake = errors.New("nbd: the client sent an invalid handshake")
 )
 
 // negotiation is the state of one handshake.
@@ -117,9 +117,9 @@ func (n *negotiation) option() (open bool, err error) {
 	case relaywire.OptNoResend:
 		err = n.noResend(id, data)
 	case wire.OptStartTLS:
-		err = n.refuse(id, protocol.NEGOTIATION_TYPE_REPLY_ERR_UNSUPPORTED, "this server does not offer TLS yet")
+		err = n.refuse(id, protocol.NEGOTIATION_TYPE_REPLY_ERR_UNSUPPORTED, "this server does not support TLS")
 	default:
-		err = n.refuse(id, protocol.NEGOTIATION_TYPE_REPLY_ERR_UNSUPPORTED, fmt.Sprintf("option %d is not known", id))
+		err = n.refuse(id, protocol.NEGOTIATION_TYPE_REPLY_ERR_UNSUPPORTED, fmt.Sprintf("unknown option %d", id))
 	}
 	return false, err
 }
@@ -132,16 +132,16 @@ func (n *negotiation) optionData(id, length uint32) (data []byte, ok bool, err e
 		data = n.data[:length]
 		return data, true, n.receive(data)
 	case length > maxSkip:
-		text := fmt.Sprintf("%d bytes of option data; at most %d are read", length, maxOption)
+		text := fmt.Sprintf("%d bytes of option data; at most %d are allowed", length, maxOption)
 		return nil, false, errors.Join(n.refuse(id, wire.RepErrTooBig, text), fmt.Errorf("%w: %s", errHandshake, text))
 	}
 	if err := n.skip(int(length)); err != nil {
 		return nil, false, err
 	}
 	if slices.Contains(known(), id) {
-		return nil, false, n.refuse(id, wire.RepErrTooBig, fmt.Sprintf("%d bytes of option data; at most %d are read", length, maxOption))
+		return nil, false, n.refuse(id, wire.RepErrTooBig, fmt.Sprintf("%d bytes of option data; at most %d are allowed", length, maxOption))
 	}
-	return nil, false, n.refuse(id, protocol.NEGOTIATION_TYPE_REPLY_ERR_UNSUPPORTED, fmt.Sprintf("option %d is not known", id))
+	return nil, false, n.refuse(id, protocol.NEGOTIATION_TYPE_REPLY_ERR_UNSUPPORTED, fmt.Sprintf("unknown option %d", id))
 }
 
 // known is the options that are served.

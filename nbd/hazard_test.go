@@ -148,7 +148,7 @@ func TestH02BytesParsedLateByAHeldUpReader(t *testing.T) {
 			if got := content(s.volume, 0); got != 2 {
 				t.Errorf("x=%d, want 2", got)
 			}
-			eventually(t, "the reason in the log", func() bool { return strings.Contains(s.log.String(), "held up") })
+			eventually(t, "the reason in the log", func() bool { return strings.Contains(s.log.String(), "reading stalled") })
 		})
 	}
 }

@@ -12,8 +12,8 @@ const (
 )
 
 var (
-	errStalled = errors.New("nbd: the process was stopped for more than a second; what was received before is not executed")
-	errHeldUp  = errors.New("nbd: reading was held up for more than a second; what was received meanwhile is not executed")
+	errStalled = errors.New("nbd: the process was stopped for more than a second; requests received before the pause are discarded")
+	errHeldUp  = errors.New("nbd: reading stalled for more than a second; requests received during the stall are discarded")
 )
 
 // age is how long ago what a reader has not parsed may have come.
@@ -70,7 +70,7 @@ func (s *Server) beatOnce() {
 	}
 	number := s.stall.Add(1)
 	s.beat.Store(int64(now))
-	s.cfg.Log.Warn("the process was stopped; all connections are closed and their clients send again", "length", gap)
+	s.cfg.Log.Warn("the process was stopped; closing all connections so that clients resend their requests", "length", gap)
 	for _, c := range s.snapshot() {
 		if c.born < number {
 			c.abort(errStalled)

@@ -35,7 +35,7 @@ func (n *negotiation) metaContext(id uint32, data []byte) error {
 	}
 	name, queries, ok := metaData(data)
 	if !ok {
-		return n.refuse(id, wire.RepErrInvalid, "the lengths inside the option do not add up")
+		return n.refuse(id, wire.RepErrInvalid, "the option's length fields are inconsistent")
 	}
 	if err := checkName(name); err != nil {
 		return n.refuseErr(id, err)

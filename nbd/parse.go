@@ -158,7 +158,7 @@ func opOf(command uint16) block.Op {
 	case wire.CmdWriteZeroes:
 		return block.OpZero
 	}
-	panic(fmt.Sprintf("nbd: command %d passed the check", command))
+	panic(fmt.Sprintf("nbd: unknown command %d passed validation", command))
 }
 
 // check judges a request completely. It returns a bare sentinel, so that refusing allocates nothing.

@@ -24,7 +24,7 @@ const (
 
 var (
 	errDisconnect = errors.New("nbd: the client disconnected")
-	errMagic      = errors.New("nbd: the client sent something that is not a request")
+	errMagic      = errors.New("nbd: the client sent a malformed request")
 	errFault      = errors.New("nbd: a fault was injected into the replies")
 	errTakenOver  = errors.New("nbd: another goroutine reads this connection now")
 )

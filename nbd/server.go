@@ -170,7 +170,7 @@ func (s *Server) accepted(nc net.Conn) {
 	c, err := newConn(s, nc)
 	if err != nil {
 		_ = nc.Close()
-		s.noisy(slog.LevelWarn, "connection not served", "remote", nc.RemoteAddr().String(), "err", err)
+		s.noisy(slog.LevelWarn, "cannot serve a connection", "remote", nc.RemoteAddr().String(), "err", err)
 		return
 	}
 	c.acceptedAt = s.now()
@@ -191,7 +191,7 @@ func (s *Server) accepted(nc net.Conn) {
 	}
 	if full {
 		c.closeSocket()
-		s.noisy(slog.LevelWarn, "connection refused: as many are open as may be", "limit", s.cfg.MaxConnections)
+		s.noisy(slog.LevelWarn, "connection refused: the connection limit is reached", "limit", s.cfg.MaxConnections)
 	}
 }
 
@@ -309,5 +309,5 @@ func (s *Server) noisy(level slog.Level, msg string, args ...any) {
 // The reasons for which a server itself ends a connection.
 var (
 	errShutdown  = fmt.Errorf("nbd: %w", block.ErrShutdown)
-	errPushedOut = errors.New("nbd: half-open for longer than all others while too many are")
+	errPushedOut = errors.New("nbd: too many unfinished handshakes; closing the oldest")
 )

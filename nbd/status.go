@@ -112,7 +112,7 @@ func (c *conn) describe(r *request, found []block.Status) error {
 	}
 	emit()
 	if n == 4 {
-		return fmt.Errorf("nbd: the device describes nothing of %d bytes at %d: %w", r.Length, r.Offset, block.ErrIO)
+		return fmt.Errorf("nbd: the device returned no block status for %d bytes at %d: %w", r.Length, r.Offset, block.ErrIO)
 	}
 	r.Data = p[:n]
 	return nil

@@ -64,7 +64,7 @@ type Sample struct {
 
 func (s Sample) warning() string {
 	if s.Foreign > 0.05 || s.Stolen > 0.02 {
-		return fmt.Sprintf("  NOISY: others used %.0f %% of the cores, %.0f %% were stolen", 100*s.Foreign, 100*s.Stolen)
+		return fmt.Sprintf("  NOISY: other processes used %.0f %% of the cores, steal time was %.0f %%", 100*s.Foreign, 100*s.Stolen)
 	}
 	return ""
 }
@@ -156,7 +156,7 @@ type fioDirection struct {
 // sample is the report of a job of one direction with group_reporting.
 func (r *fioReport) sample() (Sample, error) {
 	if len(r.Jobs) != 1 {
-		return Sample{}, fmt.Errorf("fio reports %d groups; a job file has one job and group_reporting", len(r.Jobs))
+		return Sample{}, fmt.Errorf("fio reports %d groups; a job file must have one job and group_reporting", len(r.Jobs))
 	}
 	j := r.Jobs[0]
 	d := j.Read

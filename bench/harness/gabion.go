@@ -102,10 +102,10 @@ func (g *gabion) whole() error {
 	for line := range strings.Lines(metrics) {
 		if strings.HasPrefix(line, "gabion_volume_members{") && strings.Contains(line, `state="in"`) {
 			if _, n, _ := strings.Cut(strings.TrimSpace(line), "} "); n != fmt.Sprint(g.copies) {
-				return fmt.Errorf("%s: the volume ended with %s copies of %d", g.name, n, g.copies)
+				return fmt.Errorf("%s: the volume finished with %s of %d replicas in sync", g.name, n, g.copies)
 			}
 			return nil
 		}
 	}
-	return fmt.Errorf("%s: the volume is not open any more", g.name)
+	return fmt.Errorf("%s: the volume is no longer open", g.name)
 }

@@ -38,11 +38,11 @@ func main() {
 	var c config
 	flag.StringVar(&c.binary, "binary", "bin/gabion", "the gabion `file` to measure")
 	flag.StringVar(&c.jobs, "jobs", "", "comma-separated `names` of jobs; default: all")
-	flag.StringVar(&c.before, "before", "", "a gabion `file` from before a change, as the peer of that name")
-	flag.IntVar(&c.copies, "copies", 1, "copies of the volume; with several each is on a server and, in memory, a disk of its own, which takes root")
+	flag.StringVar(&c.before, "before", "", "an older gabion `file` to compare with, as the peer named before")
+	flag.IntVar(&c.copies, "copies", 1, "replicas of the volume; with more than one, each gets its own server and in-memory disk, which requires root")
 	flag.StringVar(&c.mode, "io-mode", "auto", "`mode` of the servers' disks: direct, buffered or auto")
-	flag.StringVar(&c.peers, "peers", "", "comma-separated `names`; ratios are of the first to each of the others; default: gabion, before if\n"+
-		"there is one, and nbdkit or, beside several copies, one-copy")
+	flag.StringVar(&c.peers, "peers", "", "comma-separated `names`; ratios compare the first with each of the others; default: gabion, "+
+		"before if\n-before is set, and nbdkit (or one-copy, with several replicas)")
 	flag.StringVar(&c.dir, "dir", "", "`directory` for volumes and sockets; default: a temporary one")
 	flag.StringVar(&c.jobsDir, "fio", "bench/fio", "`directory` of the job files")
 	flag.IntVar(&c.rounds, "rounds", 5, "rounds per job")

@@ -38,7 +38,7 @@ func newPeers(c config) ([]Peer, error) {
 			g.copies = 1
 		case "before":
 			if g.binary = c.before; g.binary == "" {
-				return nil, errors.New("peer before: -before names no file")
+				return nil, errors.New("the peer named before requires -before FILE")
 			}
 		case "nbdkit":
 			peers = append(peers, &nbdkit{})
@@ -49,7 +49,7 @@ func newPeers(c config) ([]Peer, error) {
 		peers = append(peers, g)
 	}
 	if len(peers) == 0 {
-		return nil, errors.New("-peers names no peer")
+		return nil, errors.New("-peers must name at least one peer")
 	}
 	return peers, nil
 }

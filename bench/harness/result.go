@@ -115,7 +115,7 @@ func (r Result) print(w io.Writer) {
 	for _, p := range r.Peers {
 		fmt.Fprintf(w, "%s: %s\n", p.Name, p.Version)
 	}
-	fmt.Fprintf(w, "medians; UNIX sockets, a filled volume of %d MiB, copies %d, I/O mode %s, rounds of %.0f s in turns\n\n",
+	fmt.Fprintf(w, "medians; UNIX sockets, a filled volume of %d MiB, replicas %d, I/O mode %s, alternating rounds of %.0f s\n\n",
 		r.Size>>20, r.Copies, r.Mode, r.Seconds)
 	r.printFigures(w)
 	if r.Copies == 3 {

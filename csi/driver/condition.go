@@ -28,7 +28,7 @@ func SetCondition(m proto.Message, abnormal bool, message string) {
 		c = protowire.AppendVarint(c, 1)
 	}
 	c = protowire.AppendTag(c, messageField, protowire.BytesType)
-	c = protowire.AppendString(c, cmp.Or(message, "nothing is wrong"))
+	c = protowire.AppendString(c, cmp.Or(message, "the volume is healthy"))
 	r := m.ProtoReflect()
 	unknown := protowire.AppendTag(r.GetUnknown(), conditionField, protowire.BytesType)
 	r.SetUnknown(protowire.AppendBytes(unknown, c))

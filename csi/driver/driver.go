@@ -103,7 +103,7 @@ func ParseEndpoint(endpoint string) (string, error) {
 		p, ok = strings.CutPrefix(endpoint, "unix:")
 	}
 	if !ok || !path.IsAbs(p) || path.Clean(p) != p || p == "/" || strings.ContainsRune(p, 0) {
-		return "", fmt.Errorf("%w: endpoint %.120q: it is unix:// and the absolute path of a socket, such as unix:///csi/csi.sock", block.ErrInvalid, endpoint)
+		return "", fmt.Errorf("%w: endpoint %.120q: expected unix:// and the absolute path of a socket, such as unix:///csi/csi.sock", block.ErrInvalid, endpoint)
 	}
 	return p, nil
 }

@@ -16,7 +16,7 @@ import (
 
 // ErrPending is for a call that would have to wait for an earlier one about the
 // same volume. The caller repeats it; it never stays once the other has ended.
-var ErrPending = errors.New("another call is under way")
+var ErrPending = errors.New("another call is in progress")
 
 // The table. Where an error wraps several sentinels the first row that matches
 // decides, so what restricts the caller's conclusions most comes first: to a

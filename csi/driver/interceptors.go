@@ -31,7 +31,7 @@ type calls struct {
 }
 
 // errPanic is what became of a call that panicked: no sentinel, so INTERNAL.
-var errPanic = errors.New("internal error: the driver's log has the rest")
+var errPanic = errors.New("internal error: see the driver's log for details")
 
 func (c *calls) report(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	begin := time.Now()
@@ -119,7 +119,7 @@ func (c *calls) turn(ctx context.Context, req any, info *grpc.UnaryServerInfo, n
 	}
 	done, err := c.turns.take(ctx, key)
 	if err != nil {
-		return nil, fmt.Errorf("%w for %s: it is repeated later", err, object(req))
+		return nil, fmt.Errorf("%w for %s: retry later", err, object(req))
 	}
 	defer done()
 	return next(ctx, req)

@@ -74,10 +74,11 @@ func (s sight) died() (step, string) {
 	case s.node.Ready().Status != kube.Unknown || s.silent < s.grace || len(ours) == 0:
 		return rest, ""
 	case s.widespread:
-		return wait, "Kubernetes hears nothing of more than half of its nodes. That is hardly their failure, so none is fenced: look at the control plane and its network."
+		return wait, "Kubernetes has lost contact with more than half of its nodes. The nodes are unlikely to be the " +
+			"cause, so none is fenced: check the control plane and its network."
 	case len(others) > 0:
-		return wait, fmt.Sprintf("The node is not fenced, because it also has volumes that Gabion cannot shut it out of: %s. "+
-			"Make sure that the machine is off, then: kubectl taint node %s %s=%s:%s", some(others), s.node.Metadata.Name, Taint.Key, Taint.Value, Taint.Effect)
+		return wait, fmt.Sprintf("The node is not fenced, because it also has volumes that Gabion cannot revoke: %s. Make sure "+
+			"that the machine is off, then run: kubectl taint node %s %s=%s:%s", some(others), s.node.Metadata.Name, Taint.Key, Taint.Value, Taint.Effect)
 	}
 	return mark, ""
 }
@@ -90,7 +91,8 @@ func (s sight) returned() (step, string) {
 	left = append(left, s.attached...)
 	slices.Sort(left)
 	if left = slices.Compact(left); len(left) > 0 {
-		return wait, fmt.Sprintf("The node is back, and stays out of service while it has volumes of before: %s. If this lasts, delete the pods on it that use them.", some(left))
+		return wait, fmt.Sprintf("The node is back, but stays out of service while it has volumes from before it was fenced: %s. "+
+			"If this persists, delete the pods on it that use them.", some(left))
 	}
 	return release, ""
 }

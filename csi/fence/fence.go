@@ -27,7 +27,7 @@ type Storage interface {
 
 // ErrStranded is an attachment whose end is committed, so that no other node gets
 // the volume, and that no server can confirm, since none can serve the volume now.
-var ErrStranded = errors.New("nobody can serve the volume now")
+var ErrStranded = errors.New("no server can serve the volume now")
 
 // Attachment is a node's right to a volume.
 type Attachment struct {
@@ -103,7 +103,7 @@ func (f *Fencer) poll(ctx context.Context) time.Duration {
 	if err != nil {
 		if ctx.Err() == nil && err.Error() != f.failure {
 			f.failure = err.Error()
-			f.Log.Warn("dead nodes are not fenced meanwhile", "err", err)
+			f.Log.Warn("fencing check failed; dead nodes are not fenced until it succeeds", "err", err)
 		}
 		return pause
 	}
@@ -198,7 +198,7 @@ func (f *Fencer) see(ctx context.Context, s sight) error {
 		if err := f.API.Amend(ctx, n, n.Spec.Taints, Annotation, revoking); err != nil {
 			return err
 		}
-		f.say(ctx, n, kube.Warning, "Fencing", fmt.Sprintf("Kubernetes has heard nothing of the node since %s: its volumes are taken from it.", n.Ready().LastTransitionTime))
+		f.say(ctx, n, kube.Warning, "Fencing", fmt.Sprintf("Kubernetes has had no contact with the node since %s: revoking its volume attachments.", n.Ready().LastTransitionTime))
 	case shutOut:
 		return f.shutOut(ctx, n)
 	case forget:
@@ -207,7 +207,7 @@ func (f *Fencer) see(ctx context.Context, s sight) error {
 		if err := f.API.Amend(ctx, n, slices.DeleteFunc(slices.Clone(n.Spec.Taints), isTaint), Annotation, ""); err != nil {
 			return err
 		}
-		f.say(ctx, n, kube.Normal, "FenceLifted", "The node is back and has no volume of before: it takes pods again.")
+		f.say(ctx, n, kube.Normal, "FenceLifted", "The node is back and has released its old volumes: it accepts pods again.")
 	}
 	return nil
 }
@@ -224,7 +224,7 @@ func (f *Fencer) shutOut(ctx context.Context, n kube.Node) error {
 		return err
 	}
 	if next, _ := decide(sight{node: now}); next != shutOut || now.Metadata.UID != n.Metadata.UID {
-		return fmt.Errorf("%w: the fence of node %q is not what it was", block.ErrStale, n.Metadata.Name)
+		return fmt.Errorf("%w: the fencing state of node %q changed concurrently", block.ErrStale, n.Metadata.Name)
 	}
 	stranded, err := f.revoke(ctx, list)
 	if err != nil {
@@ -233,9 +233,10 @@ func (f *Fencer) shutOut(ctx context.Context, n kube.Node) error {
 	if err := f.API.Amend(ctx, now, append(slices.Clone(now.Spec.Taints), Taint), Annotation, outOfService); err != nil {
 		return err
 	}
-	what := fmt.Sprintf("The node cannot write to the volumes that it had any more (%d): its pods are started elsewhere. It takes pods again when it is back and clean.", len(list))
+	what := fmt.Sprintf("The node can no longer write to its volumes (%d), so its pods can start on other nodes. It "+
+		"accepts pods again when it is back and has released those volumes.", len(list))
 	if len(stranded) > 0 {
-		what += fmt.Sprintf(" Nobody can serve %s now, so pods that need that wait: `gabion status` says what to start.", some(stranded))
+		what += fmt.Sprintf(" No server can serve %s now, so the affected pods wait: run `gabion status` to see which server to start.", some(stranded))
 	}
 	f.say(ctx, n, kube.Warning, "Fenced", what)
 	return nil
@@ -246,7 +247,7 @@ func (f *Fencer) attachments(ctx context.Context, n kube.Node) ([]Attachment, er
 	defer cancel()
 	list, err := f.Storage.Attachments(ctx, n.Metadata.Name)
 	if err != nil {
-		return nil, fmt.Errorf("the volumes of node %q: %w", n.Metadata.Name, err)
+		return nil, fmt.Errorf("listing the volumes of node %q: %w", n.Metadata.Name, err)
 	}
 	return list, nil
 }
@@ -275,7 +276,7 @@ func (f *Fencer) revoke(ctx context.Context, list []Attachment) (stranded []stri
 		}
 	}
 	if len(failed) > 0 {
-		return nil, fmt.Errorf("%w: the node is not shut out yet, and its pods wait: %s", block.ErrUnavailable, some(failed))
+		return nil, fmt.Errorf("%w: the node is not fenced yet, and its pods wait: %s", block.ErrUnavailable, some(failed))
 	}
 	return stranded, nil
 }
@@ -291,6 +292,6 @@ func (f *Fencer) say(ctx context.Context, n kube.Node, kind, reason, message str
 	}
 	f.Log.Info(message, "node", n.Metadata.Name, "reason", reason)
 	if err := f.API.Tell(ctx, n, driver.Name, kind, reason, n.Ready().LastTransitionTime, message); err != nil {
-		f.Log.Warn("an event could not be made", "node", n.Metadata.Name, "reason", reason, "err", err)
+		f.Log.Warn("cannot create a Kubernetes event", "node", n.Metadata.Name, "reason", reason, "err", err)
 	}
 }

@@ -228,7 +228,7 @@ func TestStrandedVolume(t *testing.T) {
 	c.die(f)
 	c.look(f)
 	c.want(outOfService, true)
-	if !strings.Contains(c.events(), "Nobody can serve volume "+a.Volume.String()) {
+	if !strings.Contains(c.events(), "No server can serve volume "+a.Volume.String()) {
 		t.Errorf("not said:\n%s", c.events())
 	}
 	c.put("n1", kube.True)

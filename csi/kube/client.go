@@ -73,7 +73,7 @@ func (c *Client) do(ctx context.Context, r request, out any) error {
 		return nil
 	}
 	if err := json.Unmarshal(body, out); err != nil {
-		return fmt.Errorf("%w: the Kubernetes API at %s does not speak JSON as expected: %w", block.ErrCorrupt, c.base.Host, err)
+		return fmt.Errorf("%w: the Kubernetes API at %s did not return the expected JSON: %w", block.ErrCorrupt, c.base.Host, err)
 	}
 	return nil
 }
@@ -90,7 +90,7 @@ func (c *Client) build(ctx context.Context, r request) (*http.Request, error) {
 	if r.body != nil {
 		b, err := json.Marshal(r.body)
 		if err != nil {
-			return nil, fmt.Errorf("%w: for the Kubernetes API: %w", block.ErrInvalid, err)
+			return nil, fmt.Errorf("%w: preparing a Kubernetes API request: %w", block.ErrInvalid, err)
 		}
 		body = bytes.NewReader(b)
 	}
@@ -101,7 +101,7 @@ func (c *Client) build(ctx context.Context, r request) (*http.Request, error) {
 	to.RawQuery = r.query.Encode()
 	in, err := http.NewRequestWithContext(ctx, r.method, to.String(), body)
 	if err != nil {
-		return nil, fmt.Errorf("%w: for the Kubernetes API: %w", block.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: preparing a Kubernetes API request: %w", block.ErrInvalid, err)
 	}
 	token, err := c.token()
 	if err != nil {
@@ -137,5 +137,5 @@ func refusal(code int, body []byte) error {
 	case code >= 400 && code < 500 && code != http.StatusTooManyRequests && code != http.StatusRequestTimeout:
 		sentinel = block.ErrInvalid
 	}
-	return fmt.Errorf("%w: the Kubernetes API says %d: %.500s", sentinel, code, strings.TrimSpace(status.Message))
+	return fmt.Errorf("%w: the Kubernetes API returned %d: %.500s", sentinel, code, strings.TrimSpace(status.Message))
 }

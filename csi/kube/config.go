@@ -29,7 +29,7 @@ func Connect(kubeconfig string) (*Client, error) {
 
 func inPod(dir, host, port string) (*Client, error) {
 	if host == "" || port == "" {
-		return nil, fmt.Errorf("%w: this process is not in a pod of Kubernetes: name the API server with --kubeconfig FILE", block.ErrPrecondition)
+		return nil, fmt.Errorf("%w: this process is not in a Kubernetes pod: specify the API server with --kubeconfig FILE", block.ErrPrecondition)
 	}
 	ca, err := os.ReadFile(filepath.Join(dir, "ca.crt"))
 	if err != nil {
@@ -54,7 +54,7 @@ type access struct {
 func (a access) client() (*Client, error) {
 	base, ok := serverURL(a.server)
 	if !ok {
-		return nil, fmt.Errorf("%w: the Kubernetes API server %.200q: it is a URL such as https://10.0.0.1:6443", block.ErrInvalid, a.server)
+		return nil, fmt.Errorf("%w: the Kubernetes API server %.200q: expected a URL such as https://10.0.0.1:6443", block.ErrInvalid, a.server)
 	}
 	config := &tls.Config{MinVersion: tls.VersionTLS12, ServerName: a.serverName, InsecureSkipVerify: a.skipVerify}
 	if len(a.ca) > 0 {

@@ -140,7 +140,7 @@ func (l loader) load(text []byte) (access, error) {
 			continue
 		}
 		if u.User.Exec != nil || u.User.Provider != nil || u.User.Username != "" {
-			return a, u.Name.fault(block.ErrUnsupported, "the user logs in by a helper program or a password: use one with a token or a certificate")
+			return a, u.Name.fault(block.ErrUnsupported, "the user authenticates with a helper program or a password, which is not supported: use a token or a certificate")
 		}
 		if err := l.user(&a, u.User); err != nil {
 			return a, err

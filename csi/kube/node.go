@@ -122,11 +122,11 @@ func (c *Client) Label(ctx context.Context, node, key string) (string, error) {
 	n, err := c.Node(ctx, node)
 	switch {
 	case errors.Is(err, block.ErrNotFound):
-		return "", fmt.Errorf("%w: Kubernetes has no node %q: is --node its name there? `kubectl get nodes` has them", block.ErrNotFound, node)
+		return "", fmt.Errorf("%w: Kubernetes has no node %q: --node must be a name that `kubectl get nodes` lists", block.ErrNotFound, node)
 	case err != nil:
 		return "", fmt.Errorf("label %s of node %q: %w", key, node, err)
 	case n.Metadata.Labels[key] == "":
-		return "", fmt.Errorf("%w: node %q has no label %s, which says what rack it is in: kubectl label node %s %s=RACK", block.ErrPrecondition, node, key, node, key)
+		return "", fmt.Errorf("%w: node %q has no label %s to name its rack: run kubectl label node %s %s=RACK", block.ErrPrecondition, node, key, node, key)
 	}
 	return n.Metadata.Labels[key], nil
 }

@@ -37,7 +37,7 @@ type Registration struct {
 func New(endpoint, node string, log *slog.Logger) *Registration {
 	r := &Registration{
 		endpoint: endpoint, node: node, log: log, grpc: grpc.NewServer(grpc.WaitForHandlers(true)),
-		problem: "the kubelet has not asked for the driver yet: does it watch the directory of --kubelet-registration-socket?",
+		problem: "the kubelet has not asked for the driver yet: check that it watches the directory of --kubelet-registration-socket",
 	}
 	registerapi.RegisterRegistrationServer(r.grpc, r)
 	return r
@@ -74,7 +74,7 @@ func (r *Registration) GetInfo(context.Context, *registerapi.InfoRequest) (*regi
 func (r *Registration) NotifyRegistrationStatus(_ context.Context, in *registerapi.RegistrationStatus) (*registerapi.RegistrationStatusResponse, error) {
 	problem := ""
 	if !in.GetPluginRegistered() {
-		problem = fmt.Sprintf("the kubelet does not take the driver at %s: %.1000s%s", r.endpoint, in.GetError(), r.remedy(in.GetError()))
+		problem = fmt.Sprintf("the kubelet rejected the driver at %s: %.1000s%s", r.endpoint, in.GetError(), r.remedy(in.GetError()))
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -92,7 +92,7 @@ func (r *Registration) NotifyRegistrationStatus(_ context.Context, in *registera
 func (r *Registration) remedy(refusal string) string {
 	switch {
 	case strings.Contains(refusal, "topology value collision"): // the kubelet keeps the label of before
-		return fmt.Sprintf(": the node is in another rack than before: kubectl label node %s %s-", r.node, driver.TopologyRack)
+		return fmt.Sprintf(": the node's rack has changed; remove the old label: kubectl label node %s %s-", r.node, driver.TopologyRack)
 	case strings.Contains(refusal, "connection") || strings.Contains(refusal, "no such file"):
 		return ": the path of --endpoint must be the same inside the container and outside"
 	}

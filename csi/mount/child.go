@@ -97,7 +97,7 @@ func apart(t task) (Content, error) {
 	}
 	var a answer
 	if err := json.Unmarshal(said.Bytes(), &a); o.code != 0 || err != nil {
-		return Content{}, fmt.Errorf("%w: the process that was to %s ended with exit code %d: %s", block.ErrUnavailable, t.Do, o.code, o.text)
+		return Content{}, fmt.Errorf("%w: the child process for %q exited with code %d: %s", block.ErrUnavailable, t.Do, o.code, o.text)
 	}
 	return a.Content, a.err()
 }

@@ -55,7 +55,7 @@ func formatXFS(blank bool, size int64, mkfs func(string, ...string) error) error
 	args := []string{"-q", "-f"}
 	switch {
 	case size < xfsLeast:
-		return fmt.Errorf("%w: XFS takes %d MiB or more, and the device has %d: use ext4, or a larger volume", block.ErrPrecondition, xfsLeast>>20, size>>20)
+		return fmt.Errorf("%w: XFS needs at least %d MiB, and the device has %d MiB: use ext4, or a larger volume", block.ErrPrecondition, xfsLeast>>20, size>>20)
 	case size >= xfsLargeLog:
 		args = append(args, "-l", xfsLog)
 	}
@@ -102,10 +102,10 @@ func (l *Linux) Check(device string, t FS) error {
 	case o.code&^corrected == 0:
 		return nil
 	case o.code&left != 0:
-		return fmt.Errorf("%w: %s has faults that cannot be repaired without a person: attach the volume elsewhere and run e2fsck: %s",
+		return fmt.Errorf("%w: %s has errors that need manual repair: attach the volume elsewhere and run e2fsck: %s",
 			block.ErrCorrupt, device, o.text)
 	case o.code&refused != 0:
-		return fmt.Errorf("%w: e2fsck could not work on %s: %s", block.ErrIO, device, o.text)
+		return fmt.Errorf("%w: e2fsck could not check %s: %s", block.ErrIO, device, o.text)
 	}
 	return fmt.Errorf("%w: e2fsck %s: %s (exit code %d)", block.ErrIO, device, o.text, o.code)
 }

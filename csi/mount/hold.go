@@ -32,7 +32,7 @@ func (l *Linux) Hold(device string) (release func(), err error) {
 	var a answer
 	if err := json.NewDecoder(out).Decode(&a); err != nil {
 		release()
-		return nil, fmt.Errorf("%w: the process that was to hold %s has ended: %w", block.ErrUnavailable, device, err)
+		return nil, fmt.Errorf("%w: the child process that holds %s open has exited: %w", block.ErrUnavailable, device, err)
 	}
 	if err := a.err(); err != nil {
 		release()

@@ -68,7 +68,7 @@ func open(f FileSystem) (int, error) {
 func openWith(f FileSystem, list []parameter) (int, error) {
 	ctx, err := unix.Fsopen(string(f.Type), unix.FSOPEN_CLOEXEC)
 	if errors.Is(err, unix.ENODEV) {
-		return 0, fmt.Errorf("%w: this kernel has no %s: modprobe %s", block.ErrUnsupported, f.Type, f.Type)
+		return 0, fmt.Errorf("%w: this kernel has no %s support: run modprobe %s", block.ErrUnsupported, f.Type, f.Type)
 	}
 	if err != nil {
 		return 0, fmt.Errorf("%w: fsopen %s: %w", block.ErrIO, f.Type, err)
@@ -84,7 +84,7 @@ func openWith(f FileSystem, list []parameter) (int, error) {
 			err = unix.FsconfigSetString(ctx, p.key, p.value)
 		}
 		if err != nil {
-			return 0, fmt.Errorf("%w: mount option %s: this kernel's %s does not take it: %w%s", block.ErrInvalid, p.key, f.Type, err, said(ctx))
+			return 0, fmt.Errorf("%w: mount option %s: this kernel's %s rejects it: %w%s", block.ErrInvalid, p.key, f.Type, err, said(ctx))
 		}
 	}
 	if err := unix.FsconfigCreate(ctx); err != nil {
@@ -163,7 +163,7 @@ func said(ctx int) string {
 	if len(all) == 0 {
 		return ""
 	}
-	return "; the kernel says: " + oneLine(strings.Join(all, "; "))
+	return "; kernel message: " + oneLine(strings.Join(all, "; "))
 }
 
 // move shows a mount at a path, whose last part is not followed if it is a link.
@@ -194,7 +194,7 @@ func retract(point string) {
 func (l *Linux) BindFS(source, target string, n Number, readOnly bool) error {
 	return bind(source, target, readOnly, func(st *unix.Stat_t) error {
 		if got := number(st.Dev); got != n {
-			return fmt.Errorf("%w: what is at %s is of device %s, not %s", block.ErrPrecondition, source, got, n)
+			return fmt.Errorf("%w: the mount at %s belongs to device %s, not %s", block.ErrPrecondition, source, got, n)
 		}
 		return nil
 	})
@@ -205,7 +205,7 @@ func (l *Linux) BindFS(source, target string, n Number, readOnly bool) error {
 func (l *Linux) BindNode(source, target string, n Number, readOnly bool) error {
 	return bind(source, target, readOnly, func(st *unix.Stat_t) error {
 		if got := number(st.Rdev); st.Mode&unix.S_IFMT != unix.S_IFBLK || got != n {
-			return fmt.Errorf("%w: %s is not the node of device %s", block.ErrPrecondition, source, n)
+			return fmt.Errorf("%w: %s is not the device node of %s", block.ErrPrecondition, source, n)
 		}
 		return nil
 	})
@@ -260,7 +260,7 @@ func unmount(point string) error {
 	case errors.Is(err, unix.EINVAL), errors.Is(err, unix.ENOENT):
 		return nil // not a mount; who must know looks into the table
 	case errors.Is(err, unix.EBUSY):
-		return fmt.Errorf("%w: %s is busy: a process has files open there or works in it", block.ErrInUse, point)
+		return fmt.Errorf("%w: %s is busy: a process has open files or its working directory there", block.ErrInUse, point)
 	default:
 		return fmt.Errorf("%w: unmount %s: %w", block.ErrIO, point, err)
 	}

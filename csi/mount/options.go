@@ -99,7 +99,7 @@ func known(t FS) map[string]takes {
 func ParseOptions(t FS, flags []string) (Options, error) {
 	var o Options
 	if t != Ext4 && t != XFS {
-		return o, fmt.Errorf("%w: file system %.40q: it is %s or %s", block.ErrInvalid, t, Ext4, XFS)
+		return o, fmt.Errorf("%w: file system %.40q: expected %s or %s", block.ErrInvalid, t, Ext4, XFS)
 	}
 	attrs, params := attributes(), known(t)
 	for i, flag := range flags {
@@ -124,7 +124,7 @@ func because(err error, t FS, params map[string]takes) string {
 		return text
 	}
 	names := slices.Sorted(maps.Keys(params))
-	return fmt.Sprintf("is not an option of %s that can be used here. These can, besides ro, noatime, nodiratime, strictatime, nosuid, nodev and noexec: %s",
+	return fmt.Sprintf("is not a supported %s option. Supported, besides ro, noatime, nodiratime, strictatime, nosuid, nodev and noexec: %s",
 		t, strings.Join(names, ", "))
 }
 
@@ -157,7 +157,7 @@ func (o *Options) add(word string, attrs map[string]uint64, params map[string]ta
 	case takes.pattern != nil && !hasValue && !takes.also, hasValue && !takes.pattern.MatchString(value):
 		return errOption("takes " + takes.what)
 	case slices.ContainsFunc(o.parameters, func(p parameter) bool { return p.key == key }):
-		return errOption("is there twice")
+		return errOption("is given twice")
 	}
 	o.parameters = append(o.parameters, parameter{key: key, value: strings.Trim(value, `"`), isFlag: !hasValue})
 	o.text = append(o.text, word)

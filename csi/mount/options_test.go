@@ -24,7 +24,7 @@ func TestOptions(t *testing.T) {
 			want: []string{`context="system_u:object_r:container_file_t:s0:c1,c2"`, "discard"}},
 		{fs: "ext4", flags: []string{"init_itable", "data=journal"}, want: []string{"init_itable", "data=journal"}},
 		{fs: "xfs", flags: []string{"ro", "logbsize=256k", "nouuid"}, want: []string{"ro", "logbsize=256k", "nouuid"}},
-		{fs: "ext4", flags: []string{"nosuchopt"}, err: "mount flag 1, \"nosuchopt\", is not an option of ext4"},
+		{fs: "ext4", flags: []string{"nosuchopt"}, err: "mount flag 1, \"nosuchopt\", is not a supported ext4 option"},
 		{fs: "ext4", flags: []string{"noatime", "logbsize=256k"}, err: "mount flag 2"},
 		{fs: "ext4", flags: []string{"errors=panic"}, err: "takes remount-ro or continue"},
 		{fs: "ext4", flags: []string{"commit=five"}, err: "takes a number"},

@@ -63,7 +63,7 @@ func kind(info fs.FileInfo) string {
 	case mode.IsDir():
 		return "a directory"
 	case mode.IsRegular():
-		return "a file with content"
+		return "a non-empty file"
 	case mode&fs.ModeSymlink != 0:
 		return "a symbolic link"
 	case mode&fs.ModeDevice != 0:
@@ -77,7 +77,7 @@ func kind(info fs.FileInfo) string {
 func (l *Linux) Remove(path string) error {
 	info, err := os.Lstat(path)
 	if err == nil && info.Mode().IsRegular() && info.Size() != 0 {
-		return fmt.Errorf("%w: %s has content and is not mounted: it stays", block.ErrPrecondition, path)
+		return fmt.Errorf("%w: %s has content and is not mounted, so it was not removed", block.ErrPrecondition, path)
 	}
 	if err == nil {
 		err = os.Remove(path)
@@ -86,7 +86,7 @@ func (l *Linux) Remove(path string) error {
 	case err == nil, errors.Is(err, fs.ErrNotExist), errors.Is(err, unix.ENOTDIR):
 		return nil
 	case errors.Is(err, unix.ENOTEMPTY):
-		return fmt.Errorf("%w: %s is not mounted and not empty: it stays", block.ErrPrecondition, path)
+		return fmt.Errorf("%w: %s is not mounted and not empty, so it was not removed", block.ErrPrecondition, path)
 	case errors.Is(err, unix.EBUSY):
 		return fmt.Errorf("%w: %s is mounted", block.ErrInUse, path)
 	}

@@ -72,7 +72,7 @@ func probe(device string) (Content, error) {
 	}
 	defer f.Close()
 	if err := readEnds(f); err != nil {
-		return Content{}, fmt.Errorf("%w: device %s cannot be read, so what it holds is not known and nothing was changed: %w", block.ErrIO, device, err)
+		return Content{}, fmt.Errorf("%w: device %s cannot be read, so its content is unknown and nothing was changed: %w", block.ErrIO, device, err)
 	}
 	o, err := run("blkid", "-p", "-o", "export", device)
 	switch {
@@ -92,7 +92,7 @@ func claim(device string) (*os.File, error) {
 	f, err := os.OpenFile(device, os.O_RDONLY|unix.O_EXCL|unix.O_CLOEXEC, 0)
 	switch {
 	case errors.Is(err, unix.EBUSY):
-		return nil, fmt.Errorf("%w: device %s is mounted, or a program works on it: it is tried again", block.ErrInUse, device)
+		return nil, fmt.Errorf("%w: device %s is mounted or in use by another program: retry later", block.ErrInUse, device)
 	case err != nil:
 		return nil, fmt.Errorf("%w: device %s: %w", block.ErrIO, device, err)
 	}
@@ -106,7 +106,7 @@ func readEnds(f *os.File) error {
 		return err
 	}
 	if size == 0 {
-		return errors.New("it has no size")
+		return errors.New("its size is zero")
 	}
 	buf := make([]byte, min(head, size))
 	if _, err := f.ReadAt(buf, 0); err != nil {
@@ -134,5 +134,5 @@ func contentType(pairs string) string {
 	case fields["PTTYPE"] != "":
 		return "partition table " + fields["PTTYPE"]
 	}
-	return "something that blkid does not name"
+	return "a signature that blkid does not identify"
 }

@@ -146,7 +146,7 @@ func (l *Linux) Resolve(path string) (string, error) {
 	}
 	path = filepath.Clean(path)
 	if path == "/" {
-		return "", fmt.Errorf("%w: path /: nothing is mounted there", block.ErrInvalid)
+		return "", fmt.Errorf("%w: path /: a volume cannot be mounted there", block.ErrInvalid)
 	}
 	parent, err := filepath.EvalSymlinks(filepath.Dir(path))
 	switch {

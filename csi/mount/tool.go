@@ -56,7 +56,7 @@ func complete(cmd *exec.Cmd) (outcome, error) {
 	case errors.As(err, &exit) && exit.Exited():
 		o.code = exit.ExitCode()
 	case errors.As(err, &exit):
-		return o, fmt.Errorf("%w: %s did not end by itself (%s): it is tried again", block.ErrUnavailable, tool, exit)
+		return o, fmt.Errorf("%w: %s was terminated (%s): retry the call", block.ErrUnavailable, tool, exit)
 	default:
 		return o, fmt.Errorf("%w: %s: %w", block.ErrUnavailable, tool, err)
 	}

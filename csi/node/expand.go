@@ -87,7 +87,7 @@ func (s *Service) expand(f *flight, r expandRequest) error {
 	// Only what the kernel shows counts. The server has grown before, or this fails and is repeated.
 	if r.required == 0 || dev.Size < r.required {
 		if dev, err = s.cfg.Attacher.Resize(f.ctx, r.id, r.required); err != nil {
-			return fmt.Errorf("volume %s: its device does not grow: %w", r.id, err)
+			return fmt.Errorf("volume %s: cannot grow its device: %w", r.id, err)
 		}
 	}
 	b, err := s.cfg.Mounter.Inspect(dev.Path)
@@ -95,9 +95,9 @@ func (s *Service) expand(f *flight, r expandRequest) error {
 	case err != nil:
 		return err
 	case dev.Volume != r.id || b.Number != now.device.Number || dev.Number != now.device.Number:
-		return fmt.Errorf("%w: %s is not the device of volume %s any more", block.ErrCorrupt, dev.Path, r.id)
+		return fmt.Errorf("%w: %s is no longer the device of volume %s", block.ErrCorrupt, dev.Path, r.id)
 	case b.Size < r.required:
-		return fmt.Errorf("%w: volume %s: the kernel shows %d bytes, not %d yet", block.ErrUnavailable, r.id, b.Size, r.required)
+		return fmt.Errorf("%w: volume %s: the kernel still reports %d bytes, expected %d", block.ErrUnavailable, r.id, b.Size, r.required)
 	case r.limit > 0 && b.Size > r.limit:
 		return fmt.Errorf("%w: volume %s has %d bytes already, more than the limit of %d", block.ErrTooLarge, r.id, b.Size, r.limit)
 	case isNode:

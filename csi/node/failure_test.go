@@ -417,7 +417,7 @@ func TestH74LateStage(t *testing.T) {
 	late := s
 	late.context = map[string]string{driver.AttachmentKey: r.vols.Get(s.id).Attachment.String()}
 	r.vols.Attach(s.id, nil)
-	r.refused(r.stage(late), block.ErrPrecondition, "anew")
+	r.refused(r.stage(late), block.ErrPrecondition, "reattached")
 	r.clean(s)
 	r.must(r.stage(s))
 	r.refused(r.publish(late, r.target("t")), block.ErrPrecondition)
@@ -665,7 +665,7 @@ func TestB086SilentFileSystems(t *testing.T) {
 		}
 		for _, s := range silent { // other calls for them go on
 			r.must(r.publish(s, r.target("t"+s.id.String())))
-			if abnormal, message := r.condition(s, s.staging); !abnormal || !contains(message, "does not answer") {
+			if abnormal, message := r.condition(s, s.staging); !abnormal || !contains(message, "is not responding") {
 				t.Fatal(message)
 			}
 		}

@@ -67,13 +67,13 @@ func (s *Service) prepare(ctx context.Context, v Volume, r stageRequest, p plan,
 		return s.cfg.Mounter.Check(m.Device, p.fs)
 	}
 	if p.resume && s.cfg.Mounter.Try(m) == nil {
-		s.cfg.Log.Info("an earlier mkfs had come to its end", "volume_id", r.id, "device", m.Device, "fs", string(p.fs))
+		s.cfg.Log.Info("an earlier mkfs had already completed", "volume_id", r.id, "device", m.Device, "fs", string(p.fs))
 		return s.setFormat(ctx, r, v, FormatDone)
 	}
 	if err := s.setFormat(ctx, r, v, FormatStarted); err != nil {
 		return err
 	}
-	s.cfg.Log.Info("a blank volume is formatted", "volume_id", r.id, "device", m.Device, "fs", string(p.fs))
+	s.cfg.Log.Info("formatting a blank volume", "volume_id", r.id, "device", m.Device, "fs", string(p.fs))
 	if err := s.cfg.Mounter.Format(mount.Format{Device: m.Device, Type: p.fs, Blank: p.blank}); err != nil {
 		return err
 	}
@@ -87,7 +87,7 @@ func (s *Service) setFormat(ctx context.Context, r stageRequest, v Volume, to Fo
 	ctx, cancel := context.WithTimeout(ctx, metadataPatience)
 	defer cancel()
 	if err := s.cfg.Volumes.SetFormat(ctx, r.id, v.Attachment, to); err != nil {
-		return fmt.Errorf("the format state is not recorded: %w", err)
+		return fmt.Errorf("cannot record the format state: %w", err)
 	}
 	return nil
 }

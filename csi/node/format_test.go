@@ -15,7 +15,7 @@ func TestB069OnlyProvenBlankIsFormatted(t *testing.T) {
 		formats = "formats"
 		mounts  = "mounts"
 	)
-	foreign := []string{"crypto_LUKS", "LVM2_member", "swap", "btrfs", "partition table gpt", "several signatures", "ext3", "something that blkid does not name"}
+	foreign := []string{"crypto_LUKS", "LVM2_member", "swap", "btrfs", "partition table gpt", "several signatures", "ext3", "a signature that blkid does not identify"}
 	tests := []struct {
 		name     string
 		format   node.FormatState

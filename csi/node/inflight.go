@@ -58,7 +58,7 @@ func (fs *flights) do(ctx context.Context, volume, call, key string, work func(*
 		select {
 		case <-f.done:
 		case <-ctx.Done():
-			return fmt.Errorf("%w: %s of volume %s has not ended yet: it is repeated later", driver.ErrPending, f.call, volume)
+			return fmt.Errorf("%w: %s of volume %s has not finished yet: retry later", driver.ErrPending, f.call, volume)
 		}
 	}
 }
@@ -68,7 +68,7 @@ func (fs *flights) enter(volume, call, key string, work func(*flight) error) (*f
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
 	if fs.closed {
-		return nil, false, fmt.Errorf("%w: the node plugin ends: it is repeated later", block.ErrShutdown)
+		return nil, false, fmt.Errorf("%w: the node plugin is stopping: retry later", block.ErrShutdown)
 	}
 	f := fs.now[volume]
 	if f == nil {
@@ -87,7 +87,7 @@ func (fs *flights) enter(volume, call, key string, work func(*flight) error) (*f
 func (f *flight) run(work func(*flight) error) {
 	defer func() {
 		if p := recover(); p != nil { // of one call, not of the plugin
-			f.err = fmt.Errorf("%s of volume %s panicked: the plugin's log has the rest", f.call, f.volume)
+			f.err = fmt.Errorf("%s of volume %s panicked: see the plugin's log for details", f.call, f.volume)
 			f.all.log.Error("a call panicked", "call", f.call, "volume_id", f.volume, "panic", fmt.Sprint(p), "stack", string(debug.Stack()))
 		}
 		f.cancel()
@@ -96,7 +96,7 @@ func (f *flight) run(work func(*flight) error) {
 		alone := f.callers == 0
 		f.all.mu.Unlock()
 		if alone { // nobody else tells
-			f.all.log.Info("a call ended after its callers had left", "call", f.call, "volume_id", f.volume, "err", f.err)
+			f.all.log.Info("a call finished after its callers stopped waiting", "call", f.call, "volume_id", f.volume, "err", f.err)
 		}
 		close(f.done)
 	}()
@@ -119,9 +119,9 @@ func (f *flight) wait(ctx context.Context) error {
 	f.callers--
 	if f.callers == 0 && !f.committed {
 		f.give()
-		return fmt.Errorf("%w: %s of volume %s was given up", ctx.Err(), f.call, f.volume)
+		return fmt.Errorf("%w: %s of volume %s was abandoned", ctx.Err(), f.call, f.volume)
 	}
-	return fmt.Errorf("%w: %s of volume %s goes on: repeat the call", ctx.Err(), f.call, f.volume)
+	return fmt.Errorf("%w: %s of volume %s is still running: retry the call", ctx.Err(), f.call, f.volume)
 }
 
 // give gives the flight up; with all.mu held.
@@ -136,7 +136,7 @@ func (f *flight) commit() error {
 	f.all.mu.Lock()
 	defer f.all.mu.Unlock()
 	if f.given {
-		return fmt.Errorf("%w: %s of volume %s was given up", context.Canceled, f.call, f.volume)
+		return fmt.Errorf("%w: %s of volume %s was abandoned", context.Canceled, f.call, f.volume)
 	}
 	f.committed = true
 	return nil
@@ -164,7 +164,7 @@ func (fs *flights) close(ctx context.Context) error {
 	}
 	if len(late) > 0 {
 		slices.Sort(late)
-		return fmt.Errorf("%w: still under way, and found by the next plugin: %s", block.ErrUnavailable, strings.Join(late, ", "))
+		return fmt.Errorf("%w: calls still in progress, left for the next plugin process: %s", block.ErrUnavailable, strings.Join(late, ", "))
 	}
 	return nil
 }

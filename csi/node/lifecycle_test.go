@@ -348,7 +348,7 @@ func TestB082OrphansCountAsNothing(t *testing.T) {
 	r.must(r.publish(s, r.target("t")))
 	r.must(r.unpublish(s, r.target("t")))
 	r.must(r.unstage(s))
-	if !contains(r.log.String(), "a mount is left of a device that has gone", r.target("orphan")) {
+	if !contains(r.log.String(), "found a stale mount of a removed device", r.target("orphan")) {
 		t.Fatal("the orphan is not told")
 	}
 	r.must(r.unpublish(gone, r.target("orphan")))

@@ -32,7 +32,8 @@ func decide(v Volume, found string, asked mount.FS, readOnly bool) (plan, error)
 		return plan{}, fmt.Errorf("%w: it holds %s, which is neither ext4 nor XFS and is never overwritten: use the volume as raw block, or another volume",
 			block.ErrPrecondition, found)
 	case isFS && never:
-		return plan{}, fmt.Errorf("%w: it holds %s, and the metadata service says that nothing was ever written to the volume: it is not this volume's device",
+		return plan{}, fmt.Errorf("%w: it holds %s, but the metadata service reports that nothing was ever written to the volume: "+
+			"this is not the volume's device",
 			block.ErrCorrupt, found)
 	case readOnly && (never || v.Format == FormatStarted):
 		return plan{}, fmt.Errorf("%w: it has no file system yet and is attached read-only: publish it for writing first", block.ErrPrecondition)
@@ -41,14 +42,15 @@ func decide(v Volume, found string, asked mount.FS, readOnly bool) (plan, error)
 	case never:
 		return plan{fs: fs, format: true, blank: true}, nil
 	case isFS && asked != "" && found != string(asked):
-		return plan{}, fmt.Errorf("%w: it holds %s, and %s is asked for: ask for %s, or for no type", block.ErrPrecondition, found, asked, found)
+		return plan{}, fmt.Errorf("%w: it holds %s, but %s was requested: request %s, or leave the type empty", block.ErrPrecondition, found, asked, found)
 	case isFS:
 		return plan{fs: mount.FS(found)}, nil
 	case v.Format == FormatDone:
-		return plan{}, fmt.Errorf("%w: a file system was made on it, or others may have written to it, and its signature is gone: nothing was changed; "+
-			"attach the volume elsewhere and repair it (e2fsck -b, xfs_repair), or format it there if nothing on it is needed",
+		return plan{}, fmt.Errorf("%w: it was formatted or may have been written to outside CSI, but has no file system signature:"+
+			" nothing was changed; attach the volume elsewhere and repair it (e2fsck -b, xfs_repair), or "+
+			"format it there if its data is not needed",
 			block.ErrCorrupt)
 	}
-	return plan{}, fmt.Errorf("%w: it holds data and no file system that is known: it is never overwritten; use the volume as raw block, or another volume",
+	return plan{}, fmt.Errorf("%w: it holds data but no recognised file system, and is never overwritten: use the volume as raw block, or another volume",
 		block.ErrPrecondition)
 }

@@ -117,7 +117,7 @@ func (s *Service) published(f *flight, now facts, r publishRequest) (bool, error
 	case e.Orphaned():
 		return false, s.clear(f, r.target)
 	case r.raw && !isNode, !r.raw && (!isFS || e.Root != "/"):
-		return false, fmt.Errorf("%w: %s has a mount of something else (%s, device %s): unpublish it first", block.ErrPrecondition, r.target, e.Type, e.Number)
+		return false, fmt.Errorf("%w: %s already has a different mount (%s, device %s): unpublish it first", block.ErrPrecondition, r.target, e.Type, e.Number)
 	case e.ReadOnly != r.readOnly:
 		return false, fmt.Errorf("%w: volume %s is published at %s, read-only: %t", block.ErrExists, r.id, r.target, e.ReadOnly)
 	}

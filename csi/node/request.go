@@ -138,7 +138,7 @@ func (s *Service) parsePublish(in *csispec.NodePublishVolumeRequest) (r publishR
 	r.alone = in.GetVolumeCapability().GetAccessMode().GetMode() == csispec.VolumeCapability_AccessMode_SINGLE_NODE_SINGLE_WRITER
 	r.target, err = s.existing(in.GetTargetPath(), "target path")
 	if err == nil && (r.target == r.point || strings.HasPrefix(r.target, r.point+"/")) {
-		err = fmt.Errorf("%w: target path %s lies in the staging target path", block.ErrInvalid, r.target)
+		err = fmt.Errorf("%w: target path %s is inside the staging target path", block.ErrInvalid, r.target)
 	}
 	return r, err
 }
@@ -155,7 +155,7 @@ func parseCapability(c *csispec.VolumeCapability, wished string) (a access, err 
 	case csispec.VolumeCapability_AccessMode_SINGLE_NODE_READER_ONLY, csispec.VolumeCapability_AccessMode_MULTI_NODE_READER_ONLY:
 		a.readOnly = true
 	default:
-		return a, fmt.Errorf("%w: access mode %s: a volume is written to on one node only", block.ErrInvalid, mode)
+		return a, fmt.Errorf("%w: access mode %s: only one node can write to a volume", block.ErrInvalid, mode)
 	}
 	switch {
 	case c.GetBlock() != nil:
@@ -164,7 +164,7 @@ func parseCapability(c *csispec.VolumeCapability, wished string) (a access, err 
 	case c.GetMount() == nil:
 		return a, missing("access type of the volume capability")
 	case c.GetMount().GetVolumeMountGroup() != "":
-		return a, fmt.Errorf("%w: volume mount group: this driver does not announce it", block.ErrInvalid)
+		return a, fmt.Errorf("%w: volume mount group: this driver does not support it", block.ErrInvalid)
 	}
 	a.fs, a.flags = mount.FS(strings.ToLower(cmp.Or(c.GetMount().GetFsType(), wished))), c.GetMount().GetMountFlags()
 	o, err := a.options(a.fs)
@@ -188,7 +188,7 @@ func parseContext(c map[string]string) (block.AttachmentID, error) {
 	}
 	u, err := block.ParseUUID(text)
 	if err != nil {
-		return block.AttachmentID{}, fmt.Errorf("%w: %s in the publish context is no attachment's id", block.ErrInvalid, driver.AttachmentKey)
+		return block.AttachmentID{}, fmt.Errorf("%w: %s in the publish context is not a valid attachment id", block.ErrInvalid, driver.AttachmentKey)
 	}
 	return block.AttachmentID{UUID: u}, nil
 }

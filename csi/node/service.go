@@ -193,7 +193,7 @@ func (s *Service) look(ctx context.Context, id block.VolumeID) (facts, error) {
 		}
 	}
 	if f.attached && f.device.Volume != id {
-		return facts{}, fmt.Errorf("%w: %s is of volume %s, not %s", block.ErrCorrupt, f.device.Path, f.device.Volume, id)
+		return facts{}, fmt.Errorf("%w: %s belongs to volume %s, not %s", block.ErrCorrupt, f.device.Path, f.device.Volume, id)
 	}
 	if f.table, err = s.cfg.Mounter.Table(); err != nil {
 		return facts{}, err
@@ -207,7 +207,7 @@ func (s *Service) look(ctx context.Context, id block.VolumeID) (facts, error) {
 func (s *Service) report(f facts) {
 	for _, e := range f.table {
 		if f.attached && e.Source == f.device.Path && e.Number != f.device.Number || f.attached && e.Node == f.device.Number && e.Orphaned() {
-			s.cfg.Log.Warn("a mount is left of a device that has gone", "volume_id", f.device.Volume, "device", f.device.Path, "mount", e.Point, "number", e.Number.String())
+			s.cfg.Log.Warn("found a stale mount of a removed device", "volume_id", f.device.Volume, "device", f.device.Path, "mount", e.Point, "number", e.Number.String())
 		}
 	}
 }

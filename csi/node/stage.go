@@ -58,7 +58,7 @@ func (s *Service) show(f *flight, dev Device, v Volume, r stageRequest, undo *un
 }
 
 // restage is what to do about what only unstaging ends.
-const restage = "unstage it first, which Kubernetes does when no pod on this node uses it: delete those that do"
+const restage = "unstage it first by deleting the pods on this node that use it"
 
 // staged reports whether the volume is staged just as asked. An error: it is
 // in a way that only unstaging ends, because somebody uses it. What is left over
@@ -80,7 +80,7 @@ func (s *Service) staged(f *flight, now facts, r stageRequest) (bool, error) {
 	earlier, failed := !r.attachment.IsZero() && r.attachment != d.Attachment, d.Condition.State == Failed
 	switch {
 	case !now.attached, mounted && (fs.Number != d.Number || fs.Node != mount.Number{}), bound && (node.Node != d.Number || node.Orphaned()):
-		return false, unstage("there is still a mount of another or an earlier device")
+		return false, unstage("a different or earlier device is still mounted")
 	case (earlier || failed) && len(now.users(r.point, r.marker())) == 0:
 		return false, nil // attach lets it go
 	case earlier:
@@ -120,9 +120,9 @@ func (s *Service) usable(f *flight, now facts, r stageRequest, fs mount.Entry) (
 		return err == nil, err
 	}
 	if users := now.users(r.point); len(users) > 0 {
-		return false, fmt.Errorf("%w; it is in use at %s: end what uses it", err, users[0].Point)
+		return false, fmt.Errorf("%w; it is in use at %s: stop the processes that use it", err, users[0].Point)
 	}
-	s.cfg.Log.Warn("a staged file system is mounted anew", "volume_id", r.id, "device", now.device.Path, "err", err)
+	s.cfg.Log.Warn("remounting a staged file system", "volume_id", r.id, "device", now.device.Path, "err", err)
 	return false, s.clear(f, r.point)
 }
 
@@ -144,7 +144,7 @@ func (s *Service) takesWrites(ctx context.Context, d Device, fs mount.Entry) err
 		}
 		why = err.Error()
 	}
-	return fmt.Errorf("%w: the file system at %s has stopped taking changes after an error (%s)", block.ErrPrecondition, fs.Point, why)
+	return fmt.Errorf("%w: the file system at %s stopped accepting writes after an error (%s)", block.ErrPrecondition, fs.Point, why)
 }
 
 // clear unmounts whatever is mounted at a path.
@@ -165,7 +165,7 @@ func (s *Service) clear(f *flight, point string) error {
 			return err
 		}
 	}
-	return fmt.Errorf("%w: %s stays mounted", block.ErrInUse, point)
+	return fmt.Errorf("%w: %s is still mounted", block.ErrInUse, point)
 }
 
 // describe asks what is attached. What the caller means must be what there is:
@@ -178,7 +178,7 @@ func (s *Service) describe(ctx context.Context, r stageRequest) (Volume, error) 
 		return v, fmt.Errorf("volume %s: %w", r.id, err)
 	}
 	if !r.attachment.IsZero() && r.attachment != v.Attachment {
-		return v, fmt.Errorf("%w: volume %s is attached anew since this call was made: repeat it with the new publish context", block.ErrPrecondition, r.id)
+		return v, fmt.Errorf("%w: volume %s was reattached after this call was made: retry with the new publish context", block.ErrPrecondition, r.id)
 	}
 	return v, nil
 }
@@ -188,7 +188,7 @@ func (s *Service) describe(ctx context.Context, r stageRequest) (Volume, error) 
 func (s *Service) attach(f *flight, now facts, r stageRequest, v Volume) (Device, error) {
 	d := now.device
 	if now.attached && (d.Attachment != v.Attachment || d.ReadOnly != r.readOnly || d.Condition.State == Failed) {
-		s.cfg.Log.Info("a device is left over and goes first", "volume_id", r.id, "device", d.Path)
+		s.cfg.Log.Info("detaching a leftover device first", "volume_id", r.id, "device", d.Path)
 		if err := s.hide(f, r); err != nil {
 			return Device{}, err
 		}
@@ -224,7 +224,7 @@ func (s *Service) hold(ctx context.Context, dev Device, v Volume, r stageRequest
 	switch {
 	case err != nil && !isNotFound(err):
 	case err != nil || now.Number != dev.Number || now.Condition.State == Failed:
-		err = fmt.Errorf("%w: the device has ended meanwhile", block.ErrUnavailable)
+		err = fmt.Errorf("%w: the device was disconnected during the call", block.ErrUnavailable)
 	default:
 		err = s.compare(now, v, r)
 	}
@@ -243,15 +243,15 @@ func (s *Service) compare(d Device, v Volume, r stageRequest) error {
 	case err != nil:
 		return err
 	case d.Volume != r.id, d.Attachment != v.Attachment:
-		return fmt.Errorf("%w: the device is of volume %s, attachment %s", block.ErrCorrupt, d.Volume, d.Attachment)
+		return fmt.Errorf("%w: the device belongs to volume %s, attachment %s", block.ErrCorrupt, d.Volume, d.Attachment)
 	case b.Number != d.Number:
-		return fmt.Errorf("%w: the node is of device %s, not %s", block.ErrCorrupt, b.Number, d.Number)
+		return fmt.Errorf("%w: the device node refers to device %s, not %s", block.ErrCorrupt, b.Number, d.Number)
 	case b.Size != d.Size || b.Size == 0:
-		return fmt.Errorf("%w: the kernel shows %d bytes, not %d", block.ErrUnavailable, b.Size, d.Size)
+		return fmt.Errorf("%w: the kernel reports %d bytes, expected %d", block.ErrUnavailable, b.Size, d.Size)
 	case b.Size > v.Size:
-		return fmt.Errorf("%w: the device has %d bytes, the volume %d: it changes, or is another", block.ErrUnavailable, b.Size, v.Size)
+		return fmt.Errorf("%w: the device has %d bytes, but the volume has %d: it is being resized, or is the wrong device", block.ErrUnavailable, b.Size, v.Size)
 	case b.ReadOnly != r.readOnly || d.ReadOnly != r.readOnly:
-		return fmt.Errorf("%w: the device is read-only: %t, wanted: %t", block.ErrUnavailable, b.ReadOnly, r.readOnly)
+		return fmt.Errorf("%w: the device's read-only flag is %t, expected %t", block.ErrUnavailable, b.ReadOnly, r.readOnly)
 	}
 	return nil
 }
@@ -269,13 +269,13 @@ func (u *undo) add(step func() error) { u.steps = append(u.steps, step) }
 func (u *undo) run() {
 	for _, step := range slices.Backward(u.steps) {
 		if err := step(); err != nil {
-			u.s.cfg.Log.Warn("a failed stage is not undone; the next call finds what is left", "volume_id", u.id, "err", err)
+			u.s.cfg.Log.Warn("cannot roll back a failed stage; the next call cleans up", "volume_id", u.id, "err", err)
 			return
 		}
 	}
 	// The caller may have left: to detach is not his errand.
 	if err := u.s.detach(context.Background(), u.id); err != nil {
-		u.s.cfg.Log.Warn("the device of a failed stage stays; the next call finds it", "volume_id", u.id, "err", err)
+		u.s.cfg.Log.Warn("cannot detach the device of a failed stage; the next call cleans up", "volume_id", u.id, "err", err)
 	}
 	u.s.forget(u.id)
 }

@@ -43,7 +43,7 @@ func (s *Service) remember(id block.VolumeID, staging string, options []string) 
 		err = os.Rename(path+".new", path)
 	}
 	if err != nil {
-		s.cfg.Log.Warn("mount options are not remembered: a stage with others will not be refused", "volume_id", id, "err", err)
+		s.cfg.Log.Warn("cannot save the mount options; staging again with different options will not be rejected", "volume_id", id, "err", err)
 		s.forget(id) // none is better than an older one
 	}
 }
@@ -67,7 +67,7 @@ func (s *Service) forget(id block.VolumeID) {
 	}
 	for _, p := range []string{s.memoryPath(id), s.memoryPath(id) + ".new"} {
 		if err := os.Remove(p); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			s.cfg.Log.Warn("remembered mount options stay", "volume_id", id, "err", err)
+			s.cfg.Log.Warn("cannot remove the saved mount options", "volume_id", id, "err", err)
 		}
 	}
 }

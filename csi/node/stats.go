@@ -92,7 +92,7 @@ func (s *Service) locate(ctx context.Context, volume, path string) (facts, mount
 	}
 	e, mounted := now.find(s.resolvable(path))
 	if !mounted {
-		return facts{}, mount.Entry{}, fmt.Errorf("%w: volume %s is not at %s", block.ErrNotFound, id, path)
+		return facts{}, mount.Entry{}, fmt.Errorf("%w: volume %s is not mounted at %s", block.ErrNotFound, id, path)
 	}
 	return now, e, nil
 }
@@ -118,7 +118,7 @@ func health(d Device, e mount.Entry) (list []trouble) {
 	}
 	if e.Point != "" && e.Node == (mount.Number{}) && e.SuperReadOnly && !d.ReadOnly {
 		list = append(list, trouble{csispec.VolumeHealthErrorType_INACCESSIBLE, "FileSystemReadOnly",
-			"the file system has turned read-only after an error: the pods that use it are to be ended, so that it is checked and mounted anew"})
+			"the file system became read-only after an error: delete the pods that use it, so that it is checked and remounted"})
 	}
 	if e.Unreplayed {
 		list = append(list, trouble{csispec.VolumeHealthErrorType_DEGRADED, "JournalNotReplayed", unreplayed})
@@ -127,7 +127,7 @@ func health(d Device, e mount.Entry) (list []trouble) {
 }
 
 // unreplayed is what a read-only mount of a volume means whose writer has not unmounted it.
-const unreplayed = "the file system's journal was not replayed, so what was written last may be missing: attach the volume for writing once"
+const unreplayed = "the file system's journal was not replayed, so the latest writes may be missing: attach the volume for writing once"
 
 // usage asks the file system, and says what is wrong if it does not answer.
 func (s *Service) usage(ctx context.Context, volume string, e mount.Entry) ([]*csispec.VolumeUsage, []trouble) {
@@ -140,7 +140,7 @@ func (s *Service) usage(ctx context.Context, volume string, e mount.Entry) ([]*c
 	u, err := s.asking.usage(ctx, volume, e.Point)
 	switch {
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
-		return nil, []trouble{{csispec.VolumeHealthErrorType_INACCESSIBLE, "FileSystemSilent", "the file system does not answer"}}
+		return nil, []trouble{{csispec.VolumeHealthErrorType_INACCESSIBLE, "FileSystemSilent", "the file system is not responding"}}
 	case err != nil:
 		return nil, []trouble{{csispec.VolumeHealthErrorType_INACCESSIBLE, "FileSystemFailed", err.Error()}}
 	}
@@ -150,7 +150,8 @@ func (s *Service) usage(ctx context.Context, volume string, e mount.Entry) ([]*c
 	}
 	if u.Errors > 0 {
 		return out, []trouble{{csispec.VolumeHealthErrorType_DEGRADED, "FileSystemErrors", fmt.Sprintf(
-			"the file system has met errors, %d since it was checked, and may take no changes any more: the pods that use it are to be ended, so that it is checked and mounted anew",
+			"the file system has recorded errors (%d since its last check) and may reject writes: delete the"+
+				" pods that use it, so that it is checked and remounted",
 			u.Errors)}}
 	}
 	return out, nil

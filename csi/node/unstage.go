@@ -37,7 +37,7 @@ func (s *Service) unstage(f *flight, r pathRequest) error {
 		return nil
 	}
 	if err := s.detach(f.ctx, r.id); err != nil {
-		return fmt.Errorf("volume %s: its device stays: %w", r.id, err)
+		return fmt.Errorf("volume %s: cannot detach its device: %w", r.id, err)
 	}
 	s.forget(r.id)
 	if now.attached {
@@ -85,14 +85,14 @@ func (s *Service) letGo(ctx context.Context, id block.VolumeID) (ended bool) {
 	if err != nil || d.Condition.State != Waiting {
 		return isNotFound(err) || err == nil && d.Condition.State == Failed
 	}
-	s.cfg.Log.Warn("a device is ended under a file system that has stopped after an error, because no server answers", "volume_id", id, "device", d.Path)
+	s.cfg.Log.Warn("failing a device: its file system stopped after an error and no server answers", "volume_id", id, "device", d.Path)
 	ctx, cancel := context.WithTimeout(ctx, detachPatience)
 	defer cancel()
 	err = s.cfg.Attacher.Fail(ctx, id, "its file system had stopped after an error, and it was unstaged while no server answered")
 	if err == nil || errors.Is(err, block.ErrInUse) { // by the mount, until it is gone
 		return true
 	}
-	s.cfg.Log.Warn("it is not ended", "volume_id", id, "device", d.Path, "err", err)
+	s.cfg.Log.Warn("cannot fail the device", "volume_id", id, "device", d.Path, "err", err)
 	return false
 }
 

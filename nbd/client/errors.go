@@ -12,7 +12,7 @@ import (
 )
 
 // ErrProtocol: the server broke the protocol.
-var ErrProtocol = errors.New("the server broke the NBD protocol")
+var ErrProtocol = errors.New("the server violated the NBD protocol")
 
 // RefusedError is a server's refusal of an option. It unwraps to a block
 // sentinel; ErrCacheLost stands for a Gabion server's permanent refusal of a

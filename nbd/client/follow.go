@@ -44,7 +44,7 @@ const (
 // only for the first connection, with block.ErrShutdown.
 func Follow(ctx context.Context, targets []Target, cfg Config) (*Client, error) {
 	if len(targets) == 0 {
-		return nil, fmt.Errorf("nbd: %w: no server to follow", block.ErrInvalid)
+		return nil, fmt.Errorf("nbd: %w: no server address given", block.ErrInvalid)
 	}
 	f := &follower{targets: targets, cfg: cfg.withDefaults(followTimeout), ended: make(chan struct{})}
 	f.changed.L = &f.mu
@@ -113,7 +113,7 @@ func (f *follower) connect(ctx context.Context) (*session, error) {
 			case errors.As(err, &refused) && !errors.Is(refused, block.ErrUnavailable):
 				return nil, err
 			case f.cfg.Patience > 0 && time.Since(began) > f.cfg.Patience:
-				return nil, fmt.Errorf("nbd: %w: no server took the export within %v, the last one: %w", block.ErrUnavailable, f.cfg.Patience, err)
+				return nil, fmt.Errorf("nbd: %w: no server opened the export within %v; last error: %w", block.ErrUnavailable, f.cfg.Patience, err)
 			}
 		}
 		select {
@@ -132,7 +132,7 @@ func (f *follower) try(ctx context.Context) (*session, error) {
 	s, err := openSession(ctx, t, f.cfg, true)
 	if err == nil && f.lanes != nil && len(s.links) != len(f.lanes) {
 		s.Abort()
-		err = fmt.Errorf("nbd: %s: %w: it does not allow as many connections as the one before", t, ErrProtocol)
+		err = fmt.Errorf("nbd: %s: %w: it allows fewer connections than the previous server", t, ErrProtocol)
 	}
 	return s, err
 }

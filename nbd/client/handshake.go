@@ -112,7 +112,7 @@ func (h *handshake) run(structured bool) (Export, error) {
 		return Export{}, err
 	}
 	if !told {
-		return Export{}, fmt.Errorf("%w: it did not tell the export's size", ErrProtocol)
+		return Export{}, fmt.Errorf("%w: it did not send the export's size", ErrProtocol)
 	}
 	return h.export, h.check()
 }
@@ -124,11 +124,11 @@ func (h *handshake) greet() error {
 	}
 	if binary.BigEndian.Uint64(p[:]) != protocol.NEGOTIATION_MAGIC_OLDSTYLE ||
 		binary.BigEndian.Uint64(p[8:]) != protocol.NEGOTIATION_MAGIC_OPTION {
-		return fmt.Errorf("%w: it does not greet like an NBD server (or in the old style)", ErrProtocol)
+		return fmt.Errorf("%w: it did not send a newstyle NBD greeting", ErrProtocol)
 	}
 	flags := binary.BigEndian.Uint16(p[16:])
 	if flags&protocol.NEGOTIATION_HANDSHAKE_FLAG_FIXED_NEWSTYLE == 0 {
-		return fmt.Errorf("%w: it does not speak fixed newstyle", block.ErrUnsupported)
+		return fmt.Errorf("%w: it does not support fixed newstyle negotiation", block.ErrUnsupported)
 	}
 	answer := wire.ClientFixed | uint32(flags&wire.FlagNoZeroes)
 	return h.send(binary.BigEndian.AppendUint32(nil, answer))
@@ -216,7 +216,7 @@ func (h *handshake) info(kind uint32, data []byte) (isExport bool, err error) {
 			return false, fmt.Errorf("%w: %v", ErrProtocol, err)
 		}
 	case info == protocol.NEGOTIATION_TYPE_INFO_EXPORT, info == protocol.NEGOTIATION_TYPE_INFO_BLOCKSIZE:
-		return false, fmt.Errorf("%w: information %d of %d bytes", ErrProtocol, info, len(data))
+		return false, fmt.Errorf("%w: information type %d has an invalid length of %d bytes", ErrProtocol, info, len(data))
 	}
 	return false, nil
 }
@@ -227,7 +227,7 @@ func (h *handshake) check() error {
 	power := func(n int64) bool { return n > 0 && bits.OnesCount64(uint64(n)) == 1 }
 	switch {
 	case !power(e.MinBlock) || e.MinBlock > 1<<16 || !power(e.PreferredBlock) || e.PreferredBlock < e.MinBlock || e.MaxPayload < e.MinBlock:
-		return fmt.Errorf("%w: block sizes %d, %d and %d", ErrProtocol, e.MinBlock, e.PreferredBlock, e.MaxPayload)
+		return fmt.Errorf("%w: invalid block sizes %d, %d and %d", ErrProtocol, e.MinBlock, e.PreferredBlock, e.MaxPayload)
 	case e.Size == 0:
 		return fmt.Errorf("%w: the export is empty", ErrProtocol)
 	case e.Size%e.MinBlock != 0:
@@ -269,7 +269,7 @@ func (h *handshake) reply(id uint32) (kind uint32, data []byte, err error) {
 	}
 	be := binary.BigEndian
 	if be.Uint64(p[:]) != protocol.NEGOTIATION_MAGIC_REPLY || be.Uint32(p[8:]) != id {
-		return 0, nil, fmt.Errorf("%w: a reply that belongs to no option", ErrProtocol)
+		return 0, nil, fmt.Errorf("%w: a reply does not match the option that was sent", ErrProtocol)
 	}
 	kind = be.Uint32(p[12:])
 	length := be.Uint32(p[16:])

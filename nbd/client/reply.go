@@ -25,7 +25,7 @@ func (l *link) read() error {
 		case magic == wire.MagicStructured && l.export.Structured:
 			err = l.chunk()
 		default:
-			err = fmt.Errorf("%w: a reply begins with %#x", ErrProtocol, magic)
+			err = fmt.Errorf("%w: invalid reply magic %#x", ErrProtocol, magic)
 		}
 		if err != nil {
 			return err
@@ -40,7 +40,7 @@ func (l *link) find(cookie uint64) (uint32, *slot, error) {
 	defer l.mu.Unlock()
 	i := uint32(cookie)
 	if uint64(i) >= uint64(len(l.slots)) || l.slots[i].call == nil || l.slots[i].cookie != cookie {
-		return 0, nil, fmt.Errorf("%w: a reply to no request, or a second one (cookie %#x)", ErrProtocol, cookie)
+		return 0, nil, fmt.Errorf("%w: an unsolicited or duplicate reply (cookie %#x)", ErrProtocol, cookie)
 	}
 	return i, &l.slots[i], nil
 }
@@ -103,7 +103,7 @@ func (l *link) chunk() error {
 	}
 	failed := s.failed
 	if failed == nil && (s.call.Op == block.OpRead && s.got != s.call.Length || s.call.isQuery && len(s.call.status) == 0) {
-		return fmt.Errorf("%w: the reply to a %s ends early", ErrProtocol, s.call.name())
+		return fmt.Errorf("%w: the reply to a %s is incomplete", ErrProtocol, s.call.name())
 	}
 	l.done(i, failed)
 	return nil
@@ -136,7 +136,7 @@ func (l *link) part(s *slot, length int64) ([]byte, error) {
 	}
 	at := binary.BigEndian.Uint64(p[:]) - uint64(s.call.Offset)
 	if length > s.call.Length || at > uint64(s.call.Length-length) || s.got+length > s.call.Length {
-		return nil, fmt.Errorf("%w: data outside of the read it answers", ErrProtocol)
+		return nil, fmt.Errorf("%w: read data outside the requested range", ErrProtocol)
 	}
 	return s.call.Data[at : at+uint64(length)], nil
 }

@@ -26,7 +26,7 @@ func openSession(ctx context.Context, t Target, cfg Config, follows bool) (*sess
 		nc, export, err := open(ctx, t, !cfg.Simple, follows)
 		if err == nil && i > 0 && export != s.export {
 			_ = nc.Close()
-			err = fmt.Errorf("nbd: %s: %w: it describes one export in two ways", t, ErrProtocol)
+			err = fmt.Errorf("nbd: %s: %w: its connections describe the export differently", t, ErrProtocol)
 		}
 		if err != nil {
 			s.Abort()

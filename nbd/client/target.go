@@ -29,7 +29,7 @@ type Target struct {
 func ParseURI(uri string) (Target, error) {
 	u, err := url.Parse(uri)
 	if err != nil { // its text is the URI
-		return Target{}, fmt.Errorf("%w: not a URI; nbd://host:port/export or nbd+unix:///export?socket=path is wanted", block.ErrInvalid)
+		return Target{}, fmt.Errorf("%w: not a URI; expected nbd://host:port/export or nbd+unix:///export?socket=path", block.ErrInvalid)
 	}
 	export := strings.TrimPrefix(u.Path, "/")
 	switch u.Scheme {
@@ -45,7 +45,7 @@ func ParseURI(uri string) (Target, error) {
 	case "nbd+unix":
 		socket := u.Query().Get("socket")
 		if socket == "" || u.Host != "" {
-			return Target{}, fmt.Errorf("%w: an nbd+unix URI has no host and ?socket=path", block.ErrInvalid)
+			return Target{}, fmt.Errorf("%w: an nbd+unix URI must have ?socket=path and no host", block.ErrInvalid)
 		}
 		return Target{Network: "unix", Address: socket, Export: export}, nil
 	case "nbds", "nbds+unix":

@@ -50,7 +50,7 @@ func TestAttachTimeoutKeepsTheCause(t *testing.T) {
 			time.AfterFunc(100*time.Millisecond, r.one.Stop)
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
-			if _, err := m.Attach(ctx, v.Volume, false); !strings.Contains(fmt.Sprint(err), "the server says the volume has") {
+			if _, err := m.Attach(ctx, v.Volume, false); !strings.Contains(fmt.Sprint(err), "the server reports a volume size of") {
 				t.Errorf("%v: %v", addresses, err)
 			}
 		})

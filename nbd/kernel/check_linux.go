@@ -21,7 +21,7 @@ func (l *Linux) Check() (advice []string, err error) {
 	c, _, err := openFamily()
 	if err != nil {
 		if _, absent := os.Stat(filepath.Join(l.sys, "module/nbd")); absent == nil && errors.Is(err, block.ErrPrecondition) {
-			err = fmt.Errorf("%w: the nbd driver is loaded and does not answer here: run in the host's network namespace (hostNetwork: true)", block.ErrPrecondition)
+			err = fmt.Errorf("%w: the nbd driver is loaded but unreachable: run in the host's network namespace (hostNetwork: true)", block.ErrPrecondition)
 		}
 		return nil, err
 	}
@@ -33,7 +33,7 @@ func (l *Linux) Check() (advice []string, err error) {
 		return nil, err
 	}
 	if _, err := os.Stat(l.dev); err != nil {
-		return nil, fmt.Errorf("%w: no %s: mount the host's", block.ErrPrecondition, l.dev)
+		return nil, fmt.Errorf("%w: %s is missing: mount it from the host", block.ErrPrecondition, l.dev)
 	}
 	return append(l.moduleAdvice(), versionAdvice(uname())...), nil
 }
@@ -44,7 +44,7 @@ func checkBackends(release, _ string) error {
 	var major, minor int
 	n, _ := fmt.Sscanf(release, "%d.%d", &major, &minor)
 	if n == 2 && slices.Compare([]int{major, minor}, []int{5, 14}) < 0 {
-		return fmt.Errorf("%w: kernel %s does not keep backend identifiers (Linux 5.14 and later do): devices could not be told apart",
+		return fmt.Errorf("%w: kernel %s lacks NBD backend identifiers, which are needed to identify devices: use Linux 5.14 or later",
 			block.ErrPrecondition, release)
 	}
 	return nil
@@ -67,15 +67,15 @@ func (l *Linux) checkDestroy() error {
 		return err
 	}
 	if i, err := l.Socket(s.ID()); err != nil {
-		return fmt.Errorf("%w: this kernel does not show its sockets: load tcp_diag (modprobe tcp_diag): %w", block.ErrPrecondition, err)
+		return fmt.Errorf("%w: this kernel cannot list sockets: load tcp_diag (modprobe tcp_diag): %w", block.ErrPrecondition, err)
 	} else if !i.Established {
-		return fmt.Errorf("%w: this kernel shows a new connection as ended", block.ErrPrecondition)
+		return fmt.Errorf("%w: this kernel reports a new connection as closed", block.ErrPrecondition)
 	}
 	if err := l.Destroy(s.ID()); err != nil {
 		return err
 	}
 	if i, err := l.Socket(s.ID()); err == nil && i.Established {
-		return fmt.Errorf("%w: this kernel does not end sockets that it is told to end", block.ErrPrecondition)
+		return fmt.Errorf("%w: this kernel does not close sockets on SOCK_DESTROY", block.ErrPrecondition)
 	}
 	return nil
 }
@@ -86,8 +86,8 @@ func (l *Linux) moduleAdvice() []string {
 	var advice []string
 	for _, name := range []string{"nbds_max", "max_part"} {
 		if v := d.text(name); v != "" && v != "0" {
-			advice = append(advice, fmt.Sprintf("the nbd module has %s=%s: load it with nbds_max=0 max_part=0 "+
-				"(options nbd nbds_max=0 max_part=0 in /etc/modprobe.d), or devices may be busy or hang while partitions are looked for", name, v))
+			advice = append(advice, fmt.Sprintf("the nbd module has %s=%s: load it with nbds_max=0 max_part=0 (options nbd nbds_max=0 max_part=0"+
+				" in /etc/modprobe.d), or devices may be busy or hang during partition scans", name, v))
 		}
 	}
 	return advice
@@ -111,11 +111,11 @@ func versionAdvice(release, version string) []string {
 		return nil
 	}
 	if slices.Compare(v[:], []int{6, 1, 0}) < 0 {
-		return []string{fmt.Sprintf("kernel %s is older than any that Gabion was tried on: use 6.1.162, 6.12.63 or a later one", release)}
+		return []string{fmt.Sprintf("kernel %s is older than any that Gabion was tested on: use 6.1.162, 6.12.63 or later", release)}
 	}
 	for _, f := range floors {
 		if v[0] == f[0] && v[1] == f[1] && v[2] < f[2] {
-			return []string{fmt.Sprintf("kernel %d.%d.%d has known faults in its nbd driver: use %d.%d.%d or later", v[0], v[1], v[2], f[0], f[1], f[2])}
+			return []string{fmt.Sprintf("kernel %d.%d.%d has known bugs in its nbd driver: use %d.%d.%d or later", v[0], v[1], v[2], f[0], f[1], f[2])}
 		}
 	}
 	return nil

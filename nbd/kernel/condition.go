@@ -87,13 +87,13 @@ func (m *Manager) condition(n Node, r *record) Condition {
 		case r != nil && r.Index == n.Index && r.Phase == phaseEnding && r.Refused != "":
 			now.Health, now.Reason = Refused, r.Refused
 		case r != nil && (r.Index != n.Index || r.Phase == phaseEnding):
-			now.Health, now.Reason = Zombie, "it was detached and is still open somewhere"
+			now.Health, now.Reason = Zombie, "it was detached but is still open"
 		case r == nil:
-			now.Reason = "its state is lost: its connections cannot be told"
+			now.Reason = "its state file is lost, so its connections cannot be identified"
 		case r.Phase != phaseMoving && m.alive(r):
 			now.Health = Connected
 		default:
-			now.Reason = "its connections have ended"
+			now.Reason = "its connections are closed"
 		}
 		if now.Health == Waiting && k.trouble != "" {
 			now.Reason = k.trouble

@@ -48,7 +48,7 @@ func (m *Manager) connect(ctx context.Context, r *record, readOnly bool) error {
 		return m.undo(ctx, r, err)
 	}
 	if err := m.cfg.Kernel.Tune(r.Index); err != nil {
-		m.cfg.Log.Warn("a device keeps small requests", "volume_id", r.Volume, "device", r.path(), "err", err)
+		m.cfg.Log.Warn("cannot raise the device's maximum request size", "volume_id", r.Volume, "device", r.path(), "err", err)
 	}
 	m.conditions.with(r.Backend(), func(k *memory) { *k = memory{made: time.Now(), phase: r.Phase, settled: true} })
 	m.deaths.touch(r.Index) // the watch sees that there is another, and feels whether its server is silent
@@ -76,7 +76,7 @@ func (m *Manager) take(ctx context.Context, r *record, s *session, flags uint16)
 			return fmt.Errorf("%w: connecting: %w", block.ErrUnavailable, err)
 		}
 	}
-	return fmt.Errorf("%w: no nbd device is free, the last one tried: %v", block.ErrUnavailable, refusal)
+	return fmt.Errorf("%w: no nbd device is free; last error: %v", block.ErrUnavailable, refusal)
 }
 
 // takePatiently connects at an index that had no device. The driver makes the
@@ -161,10 +161,10 @@ func (m *Manager) verify(r *record) error {
 	case err != nil:
 		return err
 	case n.Backend != r.Backend() || n.Size != r.Size || n.BlockSize != r.BlockSize:
-		return fmt.Errorf("%w: %s has %d bytes in blocks of %d for %q; made were %d, %d and %q", block.ErrCorrupt,
+		return fmt.Errorf("%w: %s has size %d, block size %d and backend %q; expected %d, %d and %q", block.ErrCorrupt,
 			r.path(), n.Size, n.BlockSize, n.Backend, r.Size, r.BlockSize, r.Backend())
 	case !m.alive(r):
-		return fmt.Errorf("%w: the connections of %s ended at once", block.ErrUnavailable, r.path())
+		return fmt.Errorf("%w: the connections of %s closed immediately", block.ErrUnavailable, r.path())
 	}
 	return nil
 }
@@ -176,7 +176,7 @@ func (m *Manager) undo(ctx context.Context, r *record, failure error) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), endPatience)
 	defer cancel()
 	if err := errors.Join(m.disconnect(ctx, r), m.awaitGone(ctx, r)); err != nil {
-		return fmt.Errorf("%w: %s may still be there: %v; it was to be ended because of: %v", block.ErrUnknown, r.path(), err, failure)
+		return fmt.Errorf("%w: %s may still be connected: %v; it was being removed because of: %v", block.ErrUnknown, r.path(), err, failure)
 	}
 	return errors.Join(failure, m.state.remove(r.Identity))
 }

@@ -67,7 +67,7 @@ func (d *deaths) feed(ctx context.Context, m *Manager, ready func()) {
 		})
 		if err != nil && ctx.Err() == nil && !told {
 			told = true
-			m.cfg.Log.Warn("no events from the nbd driver; devices are looked at each two seconds", "err", err)
+			m.cfg.Log.Warn("cannot receive events from the nbd driver; polling devices every two seconds", "err", err)
 		}
 		_ = pause(ctx, watchAgain)
 	}

@@ -108,9 +108,9 @@ func (m *Manager) fail(ctx context.Context, d found, reason string) error {
 	r.Phase, r.Refused = phaseEnding, reason
 	m.write(r)
 	if !d.zombie {
-		m.cfg.Log.Error("a device is ended for good", "volume_id", r.Volume, "device", r.path(), "reason", reason)
+		m.cfg.Log.Error("failing a device permanently", "volume_id", r.Volume, "device", r.path(), "reason", reason)
 		if err := m.endSockets(ctx, r); err != nil {
-			m.cfg.Log.Warn("its connections are not all ended", "volume_id", r.Volume, "device", r.path(), "err", err)
+			m.cfg.Log.Warn("cannot close all connections of the failed device", "volume_id", r.Volume, "device", r.path(), "err", err)
 		}
 		if err := m.disconnect(ctx, r); err != nil {
 			return err
@@ -129,7 +129,7 @@ func (m *Manager) fail(ctx context.Context, d found, reason string) error {
 func (m *Manager) disconnect(ctx context.Context, r *record) error {
 	if !m.quiet(r) {
 		if err := m.destroy(r.Sockets); err != nil {
-			m.cfg.Log.Warn("connections cannot be ended", "volume_id", r.Volume, "device", r.path(), "err", err)
+			m.cfg.Log.Warn("cannot close the device's connections", "volume_id", r.Volume, "device", r.path(), "err", err)
 		}
 	}
 	return m.calls.do(ctx, call{

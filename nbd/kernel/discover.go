@@ -69,7 +69,7 @@ func (m *Manager) settle(ctx context.Context, id block.VolumeID) error {
 
 // probe asks the driver whether a device is connected. ErrNotFound: it is not.
 func (m *Manager) probe(ctx context.Context, index int, backend string) error {
-	return m.calls.do(ctx, call{name: "asking for " + devicePath(index), do: func() error {
+	return m.calls.do(ctx, call{name: "probing " + devicePath(index), do: func() error {
 		return m.cfg.Kernel.Reconfigure(index, backend, Change{})
 	}})
 }
@@ -79,7 +79,7 @@ func (m *Manager) probe(ctx context.Context, index int, backend string) error {
 func (m *Manager) recognise(ctx context.Context, p Place, i Identity) (found, error) {
 	n, err := m.cfg.Kernel.Node(p.Index)
 	if err == nil && n.Place != p {
-		err = fmt.Errorf("%w: %s is another's now", block.ErrNotFound, devicePath(p.Index))
+		err = fmt.Errorf("%w: %s has been reused for another device", block.ErrNotFound, devicePath(p.Index))
 	}
 	d := found{Node: n}
 	if err != nil {
@@ -90,7 +90,7 @@ func (m *Manager) recognise(ctx context.Context, p Place, i Identity) (found, er
 		return d, err
 	}
 	if err != nil {
-		m.cfg.Log.Warn("a device's state is not readable and is made anew", "volume_id", i.Volume, "device", devicePath(n.Index), "err", err)
+		m.cfg.Log.Warn("cannot read a device's state file; rebuilding it", "volume_id", i.Volume, "device", devicePath(n.Index), "err", err)
 	}
 	if r != nil && r.Index == n.Index {
 		d.rec, r.Size = r, n.Size
@@ -166,9 +166,10 @@ func (r *record) foreign(a Attachment, err error) error {
 	case r.Cluster.IsZero() || a.Cluster == r.Cluster || a.Cluster.IsZero() && err == nil:
 		return nil
 	case a.Cluster.IsZero():
-		return fmt.Errorf("%w: the metadata service does not say that it is cluster %s, to which %s belongs: %v", block.ErrUnavailable, r.Cluster, r.path(), err)
+		return fmt.Errorf("%w: the metadata service has not confirmed that it is cluster %s, to which %s belongs: %v", block.ErrUnavailable, r.Cluster, r.path(), err)
 	}
-	return fmt.Errorf("%w: %s belongs to cluster %s, and the metadata service is of %s: name the right servers, or give the device up if its cell is no more",
+	return fmt.Errorf("%w: %s belongs to cluster %s, but the metadata service to cluster %s: correct the server "+
+		"addresses, or run `gabion detach --give-up` if the device's cluster no longer exists",
 		block.ErrPrecondition, r.path(), r.Cluster, a.Cluster)
 }
 
@@ -240,7 +241,7 @@ const (
 var errNoAnswer = fmt.Errorf("%w: the metadata service has not answered yet", block.ErrUnavailable)
 
 // errAsked: metadata has answered a moment ago, and said nothing that helps.
-var errAsked = fmt.Errorf("%w: the metadata service was asked a moment ago", block.ErrUnavailable)
+var errAsked = fmt.Errorf("%w: waiting before the next query to the metadata service", block.ErrUnavailable)
 
 // glance is get for who can go on without the answer: it waits, a little, only for a question that it asks itself.
 func (q *inquiry) glance(ctx context.Context) (Attachment, error) {

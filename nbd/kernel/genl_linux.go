@@ -73,7 +73,7 @@ func (l *Linux) Connect(c Connect) error {
 // Reconfigure implements Kernel.
 func (l *Linux) Reconfigure(index int, backend string, c Change) error {
 	if c.Size > 0 && len(c.Sockets) > 0 {
-		panic("kernel: a size and sockets in one call would wait for each other")
+		panic("kernel: changing the size and the sockets in one call would deadlock")
 	}
 	err := withFDs(c.Sockets, nil, func(fds []int) error {
 		return execute(cmdReconfigure, func(e *netlink.AttributeEncoder) {

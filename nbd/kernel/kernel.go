@@ -121,7 +121,7 @@ func (u Users) String() string {
 	case len(u.Openers) > 0:
 		return fmt.Sprintf("held open by %s", u.Openers[0])
 	}
-	return "used by nobody that can be seen"
+	return "not used by any visible process or mount"
 }
 
 // SocketID names a TCP socket of this machine. The cookie tells it from a later

@@ -39,12 +39,12 @@ func (m *Manager) answers(ctx context.Context, r *record, ask bool, patience tim
 		heard := progress(before, now)
 		switch {
 		case !established(now):
-			return fmt.Errorf("%w: the connections of %s have ended", block.ErrUnavailable, r.path())
+			return fmt.Errorf("%w: the connections of %s are closed", block.ErrUnavailable, r.path())
 		case h.deaf(now) || m.conditions.silent(r):
 			if err := m.endSockets(ctx, r); err != nil {
 				return err
 			}
-			return fmt.Errorf("%w: %s was silent; its connections are replaced", errSilent, r.path())
+			return fmt.Errorf("%w: %s was not responding; its connections are being replaced", errSilent, r.path())
 		case ask && heard >= min(n.Queues, len(now)), !ask && (n.InFlight == 0 || heard > 0):
 			return nil
 		case poked == nil && (n.InFlight == 0 || heard > 0): // what is never answered must not become more and more

@@ -69,7 +69,8 @@ func New(cfg Config) (*Manager, error) {
 	cfg.Timeout = cmp.Or(cfg.Timeout, defaultTimeout)
 	cfg.DeadTimeout = cmp.Or(cfg.DeadTimeout, defaultDeadTimeout)
 	if cfg.Connections < 1 || cfg.Timeout < time.Second || cfg.DeadTimeout < cfg.Timeout {
-		return nil, fmt.Errorf("%w: %d connections, a timeout of %v and of %v without any: at least 1, 1s and the former are wanted",
+		return nil, fmt.Errorf("%w: %d connections, request timeout %v, outage limit %v: need at least 1 connection, a timeout "+
+			"of at least 1s, and a limit no shorter than the timeout",
 			block.ErrInvalid, cfg.Connections, cfg.Timeout, cfg.DeadTimeout)
 	}
 	if cfg.Log == nil {
@@ -105,7 +106,7 @@ func (m *Manager) Close() error {
 	case <-idle:
 		return nil
 	case <-t.C:
-		return fmt.Errorf("%w: the nbd driver still holds a call", block.ErrUnavailable)
+		return fmt.Errorf("%w: a call into the nbd driver has not returned", block.ErrUnavailable)
 	}
 }
 
@@ -143,7 +144,7 @@ func (m *Manager) attach(ctx context.Context, i Identity, a Attachment, readOnly
 	for _, d := range all {
 		switch {
 		case d.rec.Attachment == i.Attachment && d.rec.Epoch > i.Epoch:
-			return nil, fmt.Errorf("%w: metadata says less than %s of cache epoch %d proves", block.ErrUnavailable, d.rec.path(), d.rec.Epoch)
+			return nil, fmt.Errorf("%w: the metadata service's answer is outdated: %s already has cache epoch %d", block.ErrUnavailable, d.rec.path(), d.rec.Epoch)
 		case d.rec.Identity != i || d.rec.Refused != "" && !d.zombie:
 			if err := m.supersede(ctx, d, a); err != nil {
 				return nil, err
@@ -158,7 +159,7 @@ func (m *Manager) attach(ctx context.Context, i Identity, a Attachment, readOnly
 		return m.attachNew(ctx, i, a, readOnly)
 	}
 	if mine.ReadOnly != (readOnly || a.ReadOnly) {
-		return nil, fmt.Errorf("%w: %s is there with read-only %v", block.ErrExists, mine.rec.path(), mine.ReadOnly)
+		return nil, fmt.Errorf("%w: %s is already attached with read-only set to %v", block.ErrExists, mine.rec.path(), mine.ReadOnly)
 	}
 	mine.rec.learn(a)
 	if mine.lost || mine.rec.Phase == phaseConnecting || mine.rec.Phase == phaseEnding {
@@ -261,7 +262,7 @@ func insist(ctx context.Context, step func() error) error {
 		case err == nil, errors.Is(err, errOutdated):
 			return err
 		case ctx.Err() != nil && previous != nil:
-			return fmt.Errorf("%w; the attempt before: %v", err, previous)
+			return fmt.Errorf("%w; previous attempt: %v", err, previous)
 		case !transient || pause(ctx, delays.NextBackOff()) != nil:
 			return err
 		}
@@ -287,7 +288,7 @@ func (m *Manager) device(index int) (Device, error) {
 	}
 	i, ours := ParseBackend(n.Backend)
 	if !ours || !n.Configured {
-		return Device{}, fmt.Errorf("%w: %s is not a device of Gabion's", block.ErrNotFound, devicePath(index))
+		return Device{}, fmt.Errorf("%w: %s is not a Gabion device", block.ErrNotFound, devicePath(index))
 	}
 	r, err := m.state.load(i)
 	if err != nil && !errors.Is(err, block.ErrCorrupt) {
@@ -414,7 +415,7 @@ func (m *Manager) Resize(ctx context.Context, id block.VolumeID, size int64) (De
 		return now, err
 	}
 	if now.Condition.Health == Refused || now.Condition.Health == Zombie {
-		return Device{}, fmt.Errorf("%w: %s of volume %s has ended and cannot grow: %s", block.ErrPrecondition, now.Path, id, now.Condition.Reason)
+		return Device{}, fmt.Errorf("%w: %s of volume %s has failed and cannot grow: %s", block.ErrPrecondition, now.Path, id, now.Condition.Reason)
 	}
 	if now.Condition.Health != Connected { // who mends it is not to be disturbed
 		return Device{}, fmt.Errorf("%w: resizing %s of volume %s: %s", block.ErrUnavailable, now.Path, id, now.Condition.Reason)
@@ -453,7 +454,7 @@ func (m *Manager) usable(ctx context.Context, id block.VolumeID) (found, error) 
 func (m *Manager) grow(ctx context.Context, d found, size int64) error {
 	r := d.rec
 	if !m.alive(r) { // metadata may hang with it
-		return fmt.Errorf("%w: %s has no server now", block.ErrUnavailable, r.path())
+		return fmt.Errorf("%w: %s is not connected to a server", block.ErrUnavailable, r.path())
 	}
 	if err := m.answers(ctx, r, true, answerTime); err != nil {
 		return err
@@ -466,7 +467,7 @@ func (m *Manager) grow(ctx context.Context, d found, size int64) error {
 		return fmt.Errorf("%w: %s", block.ErrPrecondition, reason)
 	}
 	if a.Size < size {
-		return fmt.Errorf("%w: %d bytes are served until now, %d are wanted", block.ErrUnavailable, a.Size, size)
+		return fmt.Errorf("%w: the server still exports %d bytes, expected %d", block.ErrUnavailable, a.Size, size)
 	}
 	if err := block.ValidateSize(a.Size); err != nil || a.Size <= d.Size {
 		return err

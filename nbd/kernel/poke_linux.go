@@ -130,7 +130,7 @@ func askPage(fd int, size int64) (int64, error) {
 		}
 		return off, unix.Fadvise(fd, off, pokeSize, unix.FADV_WILLNEED)
 	}
-	return 0, fmt.Errorf("%w: all pages are in use", block.ErrUnsupported)
+	return 0, fmt.Errorf("%w: no uncached page is available for a probe read", block.ErrUnsupported)
 }
 
 // cached reads a byte if that needs no I/O; EAGAIN if it does.

@@ -43,13 +43,13 @@ func (m *Manager) move(ctx context.Context, r *record) error {
 	// What the kernel did not take has ended with our own reference.
 	r.Sockets = s.ids()
 	if !m.alive(r) {
-		return fmt.Errorf("%w: the driver did not take all sockets, or they ended at once", block.ErrUnavailable)
+		return fmt.Errorf("%w: the driver did not accept all sockets, or they closed immediately", block.ErrUnavailable)
 	}
 	r.Phase, r.Server, r.Hasty = phaseConnected, s.server, false
 	m.write(r)
 	m.conditions.moved(r)
 	m.deaths.touch(r.Index)
-	m.cfg.Log.Info("connected anew", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "session", r.Session)
+	m.cfg.Log.Info("device reconnected", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "session", r.Session)
 	return nil
 }
 
@@ -103,7 +103,7 @@ func (m *Manager) endSockets(ctx context.Context, r *record) error {
 				break
 			}
 			if err := pause(ctx, goneLook); err != nil {
-				return fmt.Errorf("%w: a socket of %s cannot be ended: %w", block.ErrUnavailable, r.path(), err)
+				return fmt.Errorf("%w: cannot close a socket of %s: %w", block.ErrUnavailable, r.path(), err)
 			}
 		}
 	}
@@ -143,9 +143,9 @@ func (m *Manager) destroy(ids []SocketID) error {
 func (m *Manager) destroyer(r *record) func() {
 	ids := slices.Clone(r.Sockets)
 	return func() {
-		m.cfg.Log.Warn("the nbd driver hangs; its device's connections are ended", "volume_id", r.Volume, "device", r.path())
+		m.cfg.Log.Warn("a call into the nbd driver hangs; closing the device's connections", "volume_id", r.Volume, "device", r.path())
 		if err := m.destroy(ids); err != nil {
-			m.cfg.Log.Error("connections cannot be ended", "volume_id", r.Volume, "device", r.path(), "err", err)
+			m.cfg.Log.Error("cannot close the device's connections", "volume_id", r.Volume, "device", r.path(), "err", err)
 		}
 	}
 }
@@ -159,6 +159,6 @@ func (m *Manager) alive(r *record) bool {
 // that goes on without a record is better than one that stands still.
 func (m *Manager) write(r *record) {
 	if err := m.state.save(r); err != nil {
-		m.cfg.Log.Error("a device's state cannot be kept", "volume_id", r.Volume, "device", r.path(), "err", err)
+		m.cfg.Log.Error("cannot save a device's state", "volume_id", r.Volume, "device", r.path(), "err", err)
 	}
 }

@@ -36,7 +36,7 @@ func (m *Manager) resize(ctx context.Context, r *record, size int64) error {
 	}
 	n, err := m.cfg.Kernel.Node(r.Index)
 	if err == nil && n.Size != size {
-		err = fmt.Errorf("%w: %s has %d bytes after it was given %d", block.ErrUnavailable, r.path(), n.Size, size)
+		err = fmt.Errorf("%w: %s has %d bytes after a resize to %d", block.ErrUnavailable, r.path(), n.Size, size)
 	}
 	if err != nil {
 		return err

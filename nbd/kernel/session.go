@@ -72,7 +72,7 @@ func (m *Manager) openSession(ctx context.Context, r *record) (*session, error) 
 // errNoAccess is a server's word that it knows no such attachment, or that what was
 // not flushed in its cache epoch is lost. Anybody may listen at the address: only
 // metadata can say that it is so.
-var errNoAccess = fmt.Errorf("%w: the server grants no access", block.ErrUnavailable)
+var errNoAccess = fmt.Errorf("%w: the server denied access", block.ErrUnavailable)
 
 func denied(err error) bool {
 	return errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrCacheLost)
@@ -154,17 +154,17 @@ func (r *record) suits(told []client.Export) error {
 	e := told[0]
 	switch {
 	case slices.ContainsFunc(told, func(o client.Export) bool { return o != e }):
-		return fmt.Errorf("%w: the server describes volume %s in several ways", block.ErrCorrupt, r.Volume)
+		return fmt.Errorf("%w: the server's connections describe volume %s differently", block.ErrCorrupt, r.Volume)
 	case e.Flags&neededFlags != neededFlags:
 		return fmt.Errorf("%w: the export's flags %#x lack some of %#x (flush, FUA, multi-conn)", block.ErrUnsupported, e.Flags, neededFlags)
 	case e.MinBlock > r.BlockSize || e.Size%r.BlockSize != 0:
-		return fmt.Errorf("%w: an export of %d bytes in blocks of %d cannot be a device with blocks of %d", block.ErrCorrupt, e.Size, e.MinBlock, r.BlockSize)
+		return fmt.Errorf("%w: an export of %d bytes with block size %d cannot back a device with block size %d", block.ErrCorrupt, e.Size, e.MinBlock, r.BlockSize)
 	case r.Phase == phaseConnecting && e.Size != r.Size:
-		return fmt.Errorf("%w: the server says the volume has %d bytes, the metadata service says %d", block.ErrCorrupt, e.Size, r.Size)
+		return fmt.Errorf("%w: the server reports a volume size of %d bytes, but the metadata service reports %d", block.ErrCorrupt, e.Size, r.Size)
 	case e.Size < r.Size:
-		return fmt.Errorf("%w: the server says the volume has %d bytes, the device has %d", block.ErrCorrupt, e.Size, r.Size)
+		return fmt.Errorf("%w: the server reports a volume size of %d bytes, but the device has %d", block.ErrCorrupt, e.Size, r.Size)
 	case r.Flags != 0 && (e.Flags^r.Flags)&knownFlags != 0:
-		return fmt.Errorf("%w: the export's flags are %#x, the device was made with %#x", block.ErrUnsupported, e.Flags, r.Flags)
+		return fmt.Errorf("%w: the export's flags are %#x, but the device was created with %#x", block.ErrUnsupported, e.Flags, r.Flags)
 	}
 	return nil
 }

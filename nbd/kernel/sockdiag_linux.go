@@ -67,14 +67,14 @@ func (d *sockDiag) execute(kind netlink.HeaderType, flags netlink.HeaderFlags, i
 func (l *Linux) Socket(id SocketID) (SocketInfo, error) {
 	reply, err := l.diag.execute(unix.SOCK_DIAG_BY_FAMILY, 0, id)
 	if err != nil {
-		return SocketInfo{}, fmt.Errorf("looking for a socket: %w", refused(err))
+		return SocketInfo{}, fmt.Errorf("looking up a socket: %w", refused(err))
 	}
 	for _, m := range reply {
 		if len(m.Data) >= diagReplySize {
 			return diagReply(m.Data)
 		}
 	}
-	return SocketInfo{}, fmt.Errorf("%w: the kernel gave no answer about a socket", block.ErrUnavailable)
+	return SocketInfo{}, fmt.Errorf("%w: the kernel did not answer a socket query", block.ErrUnavailable)
 }
 
 // Destroy implements Kernel.
@@ -84,10 +84,10 @@ func (l *Linux) Destroy(id SocketID) error {
 		return nil
 	}
 	if errors.Is(err, unix.EOPNOTSUPP) {
-		return fmt.Errorf("%w: this kernel cannot end a socket that another holds: it was built without CONFIG_INET_DIAG_DESTROY", block.ErrPrecondition)
+		return fmt.Errorf("%w: this kernel cannot close a device's sockets: it was built without CONFIG_INET_DIAG_DESTROY", block.ErrPrecondition)
 	}
 	if err != nil {
-		return fmt.Errorf("ending a socket: %w", refused(err))
+		return fmt.Errorf("closing a socket: %w", refused(err))
 	}
 	return nil
 }
@@ -119,7 +119,7 @@ func diagReply(p []byte) (SocketInfo, error) {
 	}
 	d, err := netlink.NewAttributeDecoder(p[diagReplySize:])
 	if err != nil {
-		return info, fmt.Errorf("%w: the kernel's answer about a socket: %w", block.ErrUnavailable, err)
+		return info, fmt.Errorf("%w: parsing the kernel's reply to a socket query: %w", block.ErrUnavailable, err)
 	}
 	for d.Next() {
 		const received = unsafe.Offsetof(unix.TCPInfo{}.Bytes_received)

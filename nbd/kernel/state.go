@@ -72,7 +72,7 @@ func (s state) save(r *record) error {
 		err = replace(s.path(r.Identity), p)
 	}
 	if err != nil {
-		return fmt.Errorf("%w: keeping the state of volume %s: %w", block.ErrUnavailable, r.Volume, err)
+		return fmt.Errorf("%w: saving the state of volume %s: %w", block.ErrUnavailable, r.Volume, err)
 	}
 	return nil
 }
@@ -115,7 +115,7 @@ func (s state) load(i Identity) (*record, error) {
 		err = json.Unmarshal(p, r)
 	}
 	if err == nil && (r.Version != recordVersion || r.Identity != i || r.Connections < 1) {
-		err = errors.New("it is of another version or device")
+		err = errors.New("the file has another version or belongs to another device")
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: the state of volume %s: %w", block.ErrCorrupt, i.Volume, err)

@@ -55,7 +55,7 @@ func (k *keeper) tell(ctx context.Context, err error) {
 		return
 	}
 	k.told, k.toldAt = err.Error(), time.Now()
-	k.w.m.cfg.Log.Warn("a device waits", "volume_id", k.id, "err", err)
+	k.w.m.cfg.Log.Warn("device is waiting; retrying", "volume_id", k.id, "err", err)
 }
 
 // turn looks at the volume's devices once and does what is due. nil: nothing is left to do.
@@ -172,7 +172,7 @@ func (k *keeper) finish(ctx context.Context, d found) error {
 	if err := m.adopt(ctx, d); err != nil {
 		return err
 	}
-	m.cfg.Log.Warn("a detach that was cut off is not finished", "volume_id", k.id, "device", d.rec.path(), "err", used)
+	m.cfg.Log.Warn("cannot finish an interrupted detach", "volume_id", k.id, "device", d.rec.path(), "err", used)
 	return nil
 }
 
@@ -182,8 +182,8 @@ func (k *keeper) claim(ctx context.Context, d found) error {
 	a, err := k.inquiry(d).get(ctx, inquiryTimeout)
 	if errors.Is(err, block.ErrNotFound) {
 		k.looked(d)
-		k.w.m.cfg.Log.Warn("a device is left alone: there is no record of it, and the metadata service does not know its attachment",
-			"volume_id", k.id, "device", d.rec.path(), "remedy", "`gabion detach --give-up "+d.rec.path()+"` ends it")
+		k.w.m.cfg.Log.Warn("ignoring a device: it has no state file, and the metadata service does not know its attachment",
+			"volume_id", k.id, "device", d.rec.path(), "remedy", "`gabion detach --give-up "+d.rec.path()+"` removes it")
 		return nil
 	}
 	if err != nil {
@@ -218,7 +218,7 @@ func (k *keeper) look(ctx context.Context, d found, well bool) error {
 		return k.refuse(ctx, d, reason)
 	}
 	if errors.Is(err, block.ErrPrecondition) {
-		m.cfg.Log.Warn("what the metadata service says of a device is not believed", "volume_id", k.id, "device", d.rec.path(), "err", err)
+		m.cfg.Log.Warn("ignoring the metadata service's answer about a device", "volume_id", k.id, "device", d.rec.path(), "err", err)
 	}
 	if err != nil || len(a.Addresses) == 0 { // the device works: nothing to do about it
 		return nil
@@ -241,7 +241,7 @@ func (k *keeper) look(ctx context.Context, d found, well bool) error {
 func (k *keeper) moveToPrimary(ctx context.Context, r *record) error {
 	m := k.w.m
 	if err := m.cfg.Dialer.Reach(ctx, r.Addresses[0]); err != nil {
-		m.cfg.Log.Warn("a device does not move to its volume's primary", "volume_id", r.Volume, "device", r.path(), "err", err)
+		m.cfg.Log.Warn("cannot reconnect a device to its volume's primary", "volume_id", r.Volume, "device", r.path(), "err", err)
 		return nil
 	}
 	if !m.lull(ctx, r.Index) {

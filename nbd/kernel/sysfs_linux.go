@@ -74,7 +74,7 @@ func (l *Linux) Node(index int) (Node, error) {
 		return Node{}, fmt.Errorf("%w: nbd%d", block.ErrNotFound, index)
 	}
 	if _, err := fmt.Sscanf(numbers, "%d:%d", &n.Major, &n.Minor); err != nil {
-		return Node{}, fmt.Errorf("%w: nbd%d has the number %q", block.ErrUnavailable, index, numbers)
+		return Node{}, fmt.Errorf("%w: nbd%d has the invalid device number %q", block.ErrUnavailable, index, numbers)
 	}
 	return n, nil
 }
@@ -106,7 +106,7 @@ func (l *Linux) Tune(index int) error {
 		return nil
 	}
 	if err := os.WriteFile(filepath.Join(d.path, "queue/max_sectors_kb"), strconv.AppendInt(nil, kib, 10), 0); err != nil {
-		return fmt.Errorf("nbd%d: raising the size of its requests: %w", index, refused(err))
+		return fmt.Errorf("nbd%d: raising the maximum request size: %w", index, refused(err))
 	}
 	return nil
 }

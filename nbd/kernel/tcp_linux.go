@@ -94,7 +94,7 @@ func (s *tcpSocket) awaitGreeting() error {
 		err = s.SetReadDeadline(time.Time{})
 	}
 	if err != nil {
-		return fmt.Errorf("%w: the server at %v accepts and does not greet", block.ErrUnavailable, s.RemoteAddr())
+		return fmt.Errorf("%w: the server at %v accepted the connection but sent no greeting", block.ErrUnavailable, s.RemoteAddr())
 	}
 	return nil
 }

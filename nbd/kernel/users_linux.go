@@ -35,7 +35,7 @@ func (l *Linux) Users(index int) (Users, error) {
 	}
 	d := l.device(index)
 	if u.Holders = d.list("holders"); d.err != nil {
-		return Users{}, fmt.Errorf("%w: what is built upon nbd%d: %w", block.ErrUnavailable, index, d.err)
+		return Users{}, fmt.Errorf("%w: listing the holders of nbd%d: %w", block.ErrUnavailable, index, d.err)
 	}
 	u.Openers = l.openers(n)
 	return u, nil
@@ -142,11 +142,11 @@ func (l *Linux) writeBack(ctx context.Context, index int) error {
 	select {
 	case err := <-done:
 		if err != nil {
-			err = fmt.Errorf("%w: blockdev (util-linux) cannot write back what is cached of nbd%d: %w", block.ErrUnavailable, index, err)
+			err = fmt.Errorf("%w: blockdev (util-linux) cannot write back the page cache of nbd%d: %w", block.ErrUnavailable, index, err)
 		}
 		return err
 	case <-ctx.Done():
-		return fmt.Errorf("%w: what is cached of nbd%d is still being written: %w", block.ErrUnavailable, index, ctx.Err())
+		return fmt.Errorf("%w: the page cache of nbd%d is still being written: %w", block.ErrUnavailable, index, ctx.Err())
 	}
 }
 
@@ -171,7 +171,7 @@ func (l *Linux) open(ctx context.Context, index int, flags int) (int, error) {
 	select {
 	case r := <-done:
 		if errors.Is(r.err, unix.ENOENT) || errors.Is(r.err, unix.ENXIO) {
-			r.err = fmt.Errorf("%w: no usable %s/%s%d: this process needs the host's devices", block.ErrPrecondition, l.dev, devicePrefix, index)
+			r.err = fmt.Errorf("%w: no usable %s/%s%d: this process needs the host's /dev", block.ErrPrecondition, l.dev, devicePrefix, index)
 		}
 		return r.fd, r.err
 	case <-ctx.Done():

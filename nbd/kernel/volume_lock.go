@@ -58,7 +58,7 @@ func (ls *lanes) enter(ctx context.Context, id block.VolumeID, yields bool) (_ c
 	case l.turn <- struct{}{}:
 	case <-ctx.Done():
 		forget()
-		return nil, nil, fmt.Errorf("%w: another call works on volume %s: %w", block.ErrUnavailable, id, ctx.Err())
+		return nil, nil, fmt.Errorf("%w: another call is working on volume %s: %w", block.ErrUnavailable, id, ctx.Err())
 	}
 	unlock, err := lockByte(ctx, filepath.Join(ls.dir, "lock"), id)
 	if err != nil {
@@ -115,7 +115,7 @@ func lockByte(ctx context.Context, path string, id block.VolumeID) (unlock func(
 		}
 		if err := pause(ctx, lockLook); err != nil {
 			_ = f.Close()
-			return nil, fmt.Errorf("%w: another process works on volume %s: %w", block.ErrUnavailable, id, err)
+			return nil, fmt.Errorf("%w: another process is working on volume %s: %w", block.ErrUnavailable, id, err)
 		}
 	}
 }

@@ -38,7 +38,7 @@ func (m *Manager) Run(ctx context.Context) error {
 		}
 		err := scan(ctx)
 		if err != nil {
-			m.cfg.Log.Error("devices cannot be listed", "err", err)
+			m.cfg.Log.Error("cannot list devices", "err", err)
 		}
 		select {
 		case <-more:

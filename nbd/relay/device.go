@@ -58,7 +58,7 @@ type query struct {
 	done  chan struct{}
 }
 
-var errOver = fmt.Errorf("%w: the connection to the volume's server ended", block.ErrShutdown)
+var errOver = fmt.Errorf("%w: the connection to the primary closed", block.ErrShutdown)
 
 // newDevice takes over a connection after its handshake. replaced reports whether the volume has
 // another primary by now.
@@ -93,7 +93,7 @@ func (d *device) run() {
 	case d.resumable && !errors.Is(err, client.ErrProtocol):
 		d.stream.Close(fmt.Errorf("%w: the connection to the primary at %s: %w", block.ErrUnavailable, d.conn.RemoteAddr(), err))
 	default:
-		d.stream.Close(fmt.Errorf("the connection to the volume's server: %w", err))
+		d.stream.Close(fmt.Errorf("the connection to the primary: %w", err))
 	}
 	d.out.Lock() // who sends reads what belongs to requests
 	d.over = rest

@@ -160,11 +160,11 @@ func (o *opening) relay(ctx context.Context, address string) (*device, error) {
 // explain is what a client is told when an export was not opened at another server.
 func explain(ctx context.Context, address string, err error) error {
 	if ctx.Err() != nil {
-		return fmt.Errorf("%w: the volume's server at %s did not answer in time", block.ErrUnavailable, address)
+		return fmt.Errorf("%w: the primary at %s did not answer in time", block.ErrUnavailable, address)
 	}
 	refused := (*client.RefusedError)(nil)
 	if errors.As(err, &refused) && refused.Code == protocol.NEGOTIATION_TYPE_REPLY_ERR_UNSUPPORTED {
-		return fmt.Errorf("%w: the volume is served at %s, by an older version that takes no session from another server: connect there",
+		return fmt.Errorf("%w: the volume is served at %s, by an older version that does not accept relayed sessions: connect there directly",
 			block.ErrPrecondition, address)
 	}
 	return err

@@ -67,7 +67,7 @@ func (a *replies) reply() error {
 	r := a.d.take(cookie)
 	switch {
 	case r == nil:
-		return fmt.Errorf("%w: a reply to no request (cookie %#x)", client.ErrProtocol, cookie)
+		return fmt.Errorf("%w: an unsolicited reply (cookie %#x)", client.ErrProtocol, cookie)
 	case magic == protocol.TRANSMISSION_MAGIC_REPLY:
 		r.Err = client.ErrnoError(second)
 	case magic == wire.MagicStructured:
@@ -75,7 +75,7 @@ func (a *replies) reply() error {
 		err = a.chunk(r, uint16(second>>16), uint16(second))
 		a.partial = false
 	default:
-		err = fmt.Errorf("%w: a reply begins with %#x", client.ErrProtocol, magic)
+		err = fmt.Errorf("%w: invalid reply magic %#x", client.ErrProtocol, magic)
 	}
 	if err != nil {
 		r.Err = errOver

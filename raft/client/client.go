@@ -154,7 +154,7 @@ const (
 func (l *list) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
 	if m, ok := args.(proto.Message); ok {
 		if _, err := proto.Marshal(m); err != nil { // gRPC's word for it would be that of a server that broke
-			return fmt.Errorf("%w: the request cannot be written down: %w", block.ErrInvalid, err)
+			return fmt.Errorf("%w: cannot encode the request: %w", block.ErrInvalid, err)
 		}
 	}
 	kind := kindOf(method)

@@ -37,5 +37,5 @@ func startAnew() error {
 	if err == nil {
 		err = syscall.Exec(self, os.Args, os.Environ())
 	}
-	return fmt.Errorf("starting anew: %w", err)
+	return fmt.Errorf("re-executing the process: %w", err)
 }

@@ -43,7 +43,7 @@ func (d *duration) UnmarshalText(b []byte) error {
 func faultHandler(faults *fault.Set, log *slog.Logger) http.Handler {
 	if faults == nil {
 		return http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-			http.Error(w, "this server injects no faults: start it with --fault-injection", http.StatusForbidden)
+			http.Error(w, "fault injection is disabled: start the server with --fault-injection", http.StatusForbidden)
 		})
 	}
 	mux := http.NewServeMux()

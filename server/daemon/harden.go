@@ -41,9 +41,9 @@ type precaution struct {
 }
 
 var (
-	ioFlusher  = precaution{"its threads may wait for write-back through itself", flushIO}
-	lastKilled = precaution{"the kernel may kill it before others", surviveOOM}
-	inMemory   = precaution{"parts of it may have to be read from disk again", stayInMemory}
+	ioFlusher  = precaution{"its threads may deadlock on write-back to its own volumes", flushIO}
+	lastKilled = precaution{"the OOM killer may choose it before other processes", surviveOOM}
+	inMemory   = precaution{"its pages may be evicted under memory pressure", stayInMemory}
 )
 
 func take(all ...precaution) (missing []error) {
@@ -66,7 +66,7 @@ func flushIO() error {
 	case is == 1:
 		return os.Unsetenv(hardened)
 	case again: // never in a circle
-		return errors.New("the kernel did not keep it over a new start")
+		return errors.New("the kernel did not preserve the setting across exec")
 	}
 	if err := unix.Prctl(unix.PR_SET_IO_FLUSHER, 1, 0, 0, 0); err != nil {
 		return needs("CAP_SYS_RESOURCE", err)

@@ -137,10 +137,10 @@ func TestHarden(t *testing.T) {
 			t.Errorf("%s: flags %#x, %v", path, flags, err)
 		}
 	}
-	if got := strings.TrimSpace(read(t, proc+"/oom_score_adj")); has("kill it before") != (got == "-1000") {
+	if got := strings.TrimSpace(read(t, proc+"/oom_score_adj")); has("OOM killer") != (got == "-1000") {
 		t.Errorf("oom_score_adj %s", got)
 	}
-	if locked := kib(t, proc, "VmLck:"); has("read from disk") != (locked > 0) {
+	if locked := kib(t, proc, "VmLck:"); has("evicted") != (locked > 0) {
 		t.Errorf("%d KiB are locked", locked)
 	}
 	_, kept, _ := strings.Cut(said, "kept ")

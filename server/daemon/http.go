@@ -91,7 +91,7 @@ func localOnly(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		host, _, err := net.SplitHostPort(r.RemoteAddr)
 		if err != nil || !IsLoopback(host) {
-			http.Error(w, r.URL.Path+" is served to this machine only: ask it through its loopback address", http.StatusForbidden)
+			http.Error(w, r.URL.Path+" is served to this machine only: connect through the loopback address", http.StatusForbidden)
 			return
 		}
 		next.ServeHTTP(w, r)

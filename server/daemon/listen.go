@@ -24,11 +24,11 @@ func ListenTCP(host string, port int, flag string) (net.Listener, error) {
 	case err == nil:
 		return l, nil
 	case errors.Is(err, syscall.EADDRINUSE):
-		return nil, fmt.Errorf("%w: %s: address already in use by another process: end that, or choose another port with %s", block.ErrInUse, address, flag)
+		return nil, fmt.Errorf("%w: %s: address already in use by another process: stop it, or choose another port with %s", block.ErrInUse, address, flag)
 	case errors.Is(err, syscall.EADDRNOTAVAIL):
 		return nil, fmt.Errorf("%w: %s is not an address of this machine: correct --listen", block.ErrInvalid, host)
 	case errors.Is(err, syscall.EACCES):
-		return nil, fmt.Errorf("%w: may not listen on %s: choose a port above 1023 with %s", block.ErrPermission, address, flag)
+		return nil, fmt.Errorf("%w: not permitted to listen on %s: choose a port above 1023 with %s", block.ErrPermission, address, flag)
 	}
 	return nil, fmt.Errorf("%w: listening on %s (%s): %v", block.ErrUnavailable, address, flag, err)
 }
@@ -54,7 +54,7 @@ const maxSocketPath = 107
 // and binding happen under a lock on the directory.
 func ListenUnix(path, flag string) (net.Listener, error) {
 	if len(path) > maxSocketPath {
-		return nil, fmt.Errorf("%w: socket path %s has %d bytes, the system takes %d: choose a shorter one with %s",
+		return nil, fmt.Errorf("%w: socket path %s has %d bytes, and the limit is %d: choose a shorter one with %s",
 			block.ErrInvalid, path, len(path), maxSocketPath, flag)
 	}
 	unlock, err := lockDirectory(filepath.Dir(path), flag)
@@ -83,7 +83,7 @@ func removeDeadSocket(path, flag string) error {
 		return nil
 	}
 	if err != nil {
-		return fmt.Errorf("%w: looking at socket path %s: %v", block.ErrUnavailable, path, err)
+		return fmt.Errorf("%w: checking socket path %s: %v", block.ErrUnavailable, path, err)
 	}
 	if found.Mode().Type() != os.ModeSocket {
 		return fmt.Errorf("%w: %s exists and is not a socket (%s): move it away, or choose another path with %s",
@@ -94,10 +94,10 @@ func removeDeadSocket(path, flag string) error {
 		_ = c.Close()
 	}
 	if !errors.Is(err, syscall.ECONNREFUSED) { // a full backlog (EAGAIN) is a living server too
-		return fmt.Errorf("%w: another server serves socket %s: end it, or choose another path with %s", block.ErrInUse, path, flag)
+		return fmt.Errorf("%w: another server is listening on socket %s: stop it, or choose another path with %s", block.ErrInUse, path, flag)
 	}
 	if err := os.Remove(path); err != nil {
-		return fmt.Errorf("%w: removing dead socket %s: %v", block.ErrUnavailable, path, err)
+		return fmt.Errorf("%w: removing stale socket %s: %v", block.ErrUnavailable, path, err)
 	}
 	return nil
 }
@@ -150,7 +150,7 @@ func FreePorts(n int) (ports []int, err error) {
 		port := first + rand.IntN(count)
 		err := holdPort(port)
 		if err != nil && try >= tries {
-			return nil, fmt.Errorf("%w: a free port: %w", block.ErrUnavailable, err)
+			return nil, fmt.Errorf("%w: finding a free port: %w", block.ErrUnavailable, err)
 		}
 		if err == nil {
 			ports = append(ports, port)

@@ -28,7 +28,7 @@ func LockDir(dir string) (unlock func() error, err error) {
 		if !errors.Is(err, syscall.EWOULDBLOCK) {
 			return nil, fmt.Errorf("%w: locking %s: %w", block.ErrUnavailable, dir, err)
 		}
-		return nil, fmt.Errorf("%w: another server (process %s) uses %s: end it, or choose another directory",
+		return nil, fmt.Errorf("%w: another server (process %s) uses %s: stop it, or choose another directory",
 			block.ErrInUse, strings.TrimSpace(string(holder[:n])), dir)
 	}
 	if err := f.Truncate(0); err == nil {

@@ -19,7 +19,7 @@ func NewRegistry(v Version) *prometheus.Registry {
 	r := prometheus.NewRegistry()
 	build := prometheus.NewGauge(prometheus.GaugeOpts{
 		Name:        "gabion_build_info",
-		Help:        "1, with what was built in the labels.",
+		Help:        "Always 1; the labels identify the build.",
 		ConstLabels: prometheus.Labels{"version": v.Version, "commit": v.Commit, "go": v.Go},
 	})
 	build.Set(1)
@@ -154,10 +154,10 @@ func (t *TrafficTable) Forget(id block.VolumeID) {
 }
 
 var (
-	bytesDesc    = prometheus.NewDesc("gabion_volume_bytes_total", "Bytes of requests answered without an error.", []string{"volume_id", "op"}, nil)
-	errorsDesc   = prometheus.NewDesc("gabion_volume_errors_total", "Requests answered with an error, or dropped when their connection ended.", []string{"volume_id", "op"}, nil)
+	bytesDesc    = prometheus.NewDesc("gabion_volume_bytes_total", "Bytes in requests that completed successfully.", []string{"volume_id", "op"}, nil)
+	errorsDesc   = prometheus.NewDesc("gabion_volume_errors_total", "Requests that failed, or were dropped when their connection closed.", []string{"volume_id", "op"}, nil)
 	latencyDesc  = prometheus.NewDesc("gabion_volume_request_seconds", "Time from parsing a request to its reply; the count is the number of requests.", []string{"volume_id", "op"}, nil)
-	inFlightDesc = prometheus.NewDesc("gabion_volume_in_flight", "Requests taken and not answered yet.", []string{"volume_id"}, nil)
+	inFlightDesc = prometheus.NewDesc("gabion_volume_in_flight", "Requests received and not yet answered.", []string{"volume_id"}, nil)
 )
 
 // Describe implements prometheus.Collector.

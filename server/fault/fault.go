@@ -60,7 +60,7 @@ func (s *Set) Arm(r Rule) error {
 		return fmt.Errorf("%w: no fault point %.60q; the points are %v", block.ErrInvalid, r.Point, Points)
 	}
 	if _, ok := kinds[r.Error]; !ok {
-		return fmt.Errorf("%w: a fault's error is io, nospace or unavailable, not %.60q", block.ErrInvalid, r.Error)
+		return fmt.Errorf("%w: a fault's error must be io, nospace or unavailable, not %.60q", block.ErrInvalid, r.Error)
 	}
 	if r.Count < 0 || r.Delay < 0 {
 		return fmt.Errorf("%w: a fault's count and delay cannot be negative", block.ErrInvalid)

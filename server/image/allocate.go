@@ -19,7 +19,7 @@ func (i *Image) Birth(g block.Generation, runs []block.RunIndex) error {
 	}
 	defer i.leave()
 	if err := i.birth(g, runs); err != nil {
-		return fmt.Errorf("birth in volume %s at generation %d: %w", i.name, g, err)
+		return fmt.Errorf("allocate extents of volume %s at generation %d: %w", i.name, g, err)
 	}
 	return nil
 }
@@ -56,7 +56,7 @@ func (i *Image) extents(runs []block.RunIndex) ([]block.ExtentIndex, error) {
 	list := make([]block.ExtentIndex, 0, len(runs)*block.ExtentsPerRun)
 	for _, r := range runs {
 		if int64(r) >= limit {
-			return nil, fmt.Errorf("%w: run %d of a volume with %d", block.ErrInvalid, r, limit)
+			return nil, fmt.Errorf("%w: extent group %d is out of range; the volume has %d", block.ErrInvalid, r, limit)
 		}
 		for n := range block.ExtentIndex(block.ExtentsPerRun) {
 			list = append(list, r.First()+n)
@@ -82,7 +82,7 @@ func (i *Image) unborn(g block.Generation, runs []block.RunIndex) ([]block.Exten
 		x.mu.Unlock()
 		switch {
 		case r.flags&arriving != 0:
-			return nil, fmt.Errorf("%w: extent %d is on the move from or to disk %s; that must be settled first", block.ErrPrecondition, e, i.disk.name)
+			return nil, fmt.Errorf("%w: extent %d is migrating from or to disk %s; the migration must finish first", block.ErrPrecondition, e, i.disk.name)
 		case r.damaged || r.flags == written:
 			return nil, fmt.Errorf("%w: extent %d is lost; it may have had data", block.ErrPrecondition, e)
 		case r.flags&present == 0:
@@ -90,7 +90,7 @@ func (i *Image) unborn(g block.Generation, runs []block.RunIndex) ([]block.Exten
 		case r.born == g:
 			// This very birth, done before; there may be writes since.
 		case r.flags&written != 0 || r.born > g:
-			return nil, fmt.Errorf("%w: extent %d was born at generation %d and written since", block.ErrPrecondition, e, r.born)
+			return nil, fmt.Errorf("%w: extent %d was allocated at generation %d and has been written since", block.ErrPrecondition, e, r.born)
 		default:
 			list = append(list, e) // an older birth that was never committed
 		}

@@ -81,7 +81,7 @@ func (i *Image) Cut(c block.Cut) error {
 	defer i.leave()
 	i.endCuts(errAnother)
 	if err := i.cut(c); err != nil {
-		return fmt.Errorf("cut volume %s into %s: %w", i.name, c.Volume, err)
+		return fmt.Errorf("clone volume %s into %s: %w", i.name, c.Volume, err)
 	}
 	return nil
 }
@@ -120,7 +120,7 @@ func (i *Image) checkCut(c block.Cut) error {
 	runs := i.index.geometry.Runs(size)
 	if c.Volume.IsZero() || c.Volume == i.id || c.Generation == 0 || c.Size < size ||
 		slices.ContainsFunc(c.Runs, func(r block.RunIndex) bool { return int64(r) >= runs }) {
-		return fmt.Errorf("%w: %d bytes at generation %d, and %d runs, of a volume of %d bytes", block.ErrInvalid, c.Size, c.Generation, len(c.Runs), size)
+		return fmt.Errorf("%w: a clone of %d bytes at generation %d with %d extent groups, from a volume of %d bytes", block.ErrInvalid, c.Size, c.Generation, len(c.Runs), size)
 	}
 	return nil
 }
@@ -147,7 +147,7 @@ func (i *Image) takeMoment(c *cut) error {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if c.limit = i.size.Load(); c.Size < c.limit {
-		return fmt.Errorf("%w: %d bytes of a volume that has grown to %d", block.ErrInvalid, c.Size, c.limit)
+		return fmt.Errorf("%w: the clone has %d bytes, but its source has grown to %d", block.ErrInvalid, c.Size, c.limit)
 	}
 	for _, r := range c.Runs {
 		for e := r.First(); e < r.First()+block.ExtentsPerRun; e++ {
@@ -161,7 +161,7 @@ func (i *Image) takeMoment(c *cut) error {
 			}
 			if record := x.record(e); record != nil {
 				if record.busy > 0 {
-					return fmt.Errorf("%w: a write is running on extent %d", block.ErrUnavailable, e)
+					return fmt.Errorf("%w: a write is in progress on extent %d", block.ErrUnavailable, e)
 				}
 				g.behind[n] = record.behind
 			}
@@ -204,7 +204,7 @@ func (i *Image) clone(c *cut, e block.ExtentIndex, region int) {
 	}
 	off := int64(e)*x.geometry.ExtentSize + int64(region)*x.geometry.RegionSize()
 	if err := c.img.CloneRange(i.img, off, min(x.geometry.RegionSize(), c.limit-off)); err != nil {
-		i.disk.log.Error("a cut is given up", "disk_id", i.disk.name, "volume_id", i.name, "new_volume_id", c.Volume.String(), "err", err)
+		i.disk.log.Error("snapshot or clone attempt abandoned", "disk_id", i.disk.name, "volume_id", i.name, "new_volume_id", c.Volume.String(), "err", err)
 		i.endCut(c, fmt.Errorf("disk %s: %w", i.disk.name, err))
 		return
 	}
@@ -244,7 +244,7 @@ func (i *Image) Finish(volume block.VolumeID) func(context.Context) error {
 		}
 		defer i.leave()
 		if err := i.finishCut(ctx, c); err != nil {
-			return fmt.Errorf("finish the cut of volume %s into %s: %w", i.name, volume, err)
+			return fmt.Errorf("finish cloning volume %s into %s: %w", i.name, volume, err)
 		}
 		return nil
 	}
@@ -254,7 +254,7 @@ func (i *Image) finishCut(ctx context.Context, c *cut) error {
 	i.removeCuts()
 	switch {
 	case c == nil:
-		return fmt.Errorf("%w: none is under way", block.ErrStale)
+		return fmt.Errorf("%w: no clone is in progress", block.ErrStale)
 	case i.cutOver(c) == nil:
 		if err := i.cloneRest(ctx, c, c.extents); err != nil {
 			return err
@@ -274,10 +274,10 @@ func (i *Image) finishCut(ctx context.Context, c *cut) error {
 	return nil
 }
 
-var errAnother = fmt.Errorf("%w: another cut has begun", block.ErrStale)
+var errAnother = fmt.Errorf("%w: another clone attempt has started", block.ErrStale)
 
 // errWhole is how a cut ends well.
-var errWhole = errors.New("the new volume is whole")
+var errWhole = errors.New("the new volume is complete")
 
 // cutInto is the last cut of this image into a volume, if it is known.
 func (i *Image) cutInto(volume block.VolumeID) *cut {
@@ -429,7 +429,7 @@ func (c *cut) writeIndex(f vfs.File, g block.Geometry) error {
 // EndCut gives up a cut into a volume, if it is not whole. It does not wait; RemoveCuts removes what is left.
 func (i *Image) EndCut(volume block.VolumeID) {
 	if c := i.cutInto(volume); c != nil {
-		i.endCut(c, fmt.Errorf("%w: it was given up", block.ErrStale))
+		i.endCut(c, fmt.Errorf("%w: the clone attempt was abandoned", block.ErrStale))
 	}
 }
 
@@ -514,7 +514,8 @@ func (d *Disk) adoptCut(c *cut, may func() error, done func()) error {
 	if h.exists.Load() {
 		before, err := h.open(d, c.Volume)
 		if err == nil && before.Sealed() {
-			return fmt.Errorf("%w: disk %s has the volume already, and it was used: the metadata service must have been restored from an older backup; restore a newer one",
+			return fmt.Errorf("%w: disk %s already has a used replica of the volume: the metadata service must have been "+
+				"restored from an older backup; restore a newer one",
 				block.ErrPrecondition, d.name)
 		}
 		if err == nil && before.Generation() >= c.Generation {

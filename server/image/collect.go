@@ -229,7 +229,7 @@ func (d *Disk) Quarantined() []block.VolumeID {
 	defer d.leave()
 	list, err := d.quarantined("")
 	if err != nil {
-		d.log.Warn("quarantine cannot be listed", "disk_id", d.name, "err", err)
+		d.log.Warn("cannot list the quarantine directory", "disk_id", d.name, "err", err)
 	}
 	var ids []block.VolumeID
 	for _, name := range list {

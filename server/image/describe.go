@@ -50,7 +50,7 @@ func decodeIdentity(p []byte) (Identity, error) {
 	}
 	id := Identity{Disk: j.Disk, Cluster: j.Cluster, Format: j.Format, Geometry: block.Geometry{ExtentSize: j.ExtentSize}}
 	if err := id.Geometry.Validate(); err != nil || id.Disk.IsZero() || id.Cluster.IsZero() {
-		return Identity{}, fmt.Errorf("%w: an identity is missing or the extent size is impossible", block.ErrCorrupt)
+		return Identity{}, fmt.Errorf("%w: an id is missing or the extent size is invalid", block.ErrCorrupt)
 	}
 	return id, nil
 }
@@ -115,7 +115,7 @@ func decodeJSON(p []byte, wantType string, v any) error {
 		return fmt.Errorf("%w: not written by Gabion (type %.40q, not %q)", block.ErrFormat, head.Type, wantType)
 	}
 	if head.Format != jsonFormat {
-		return fmt.Errorf("%w: format %d, this server knows %d; use a newer server", block.ErrFormat, head.Format, jsonFormat)
+		return fmt.Errorf("%w: format %d, but this server supports %d; use a newer server", block.ErrFormat, head.Format, jsonFormat)
 	}
 	d := json.NewDecoder(bytes.NewReader(p))
 	d.DisallowUnknownFields()

@@ -22,7 +22,7 @@ func (i *Image) Digest(seed uint64, off, length int64, sums []uint64) error {
 		return err
 	}
 	if off%grain != 0 || length%grain != 0 || int64(len(sums)) != (length+block.DigestBlock-1)/block.DigestBlock {
-		return i.errorAt("digest", off, length, fmt.Errorf("%w: off the grid of %d bytes, or %d sums", block.ErrInvalid, grain, len(sums)))
+		return i.errorAt("digest", off, length, fmt.Errorf("%w: the range is not aligned to %d bytes, or does not match %d checksums", block.ErrInvalid, grain, len(sums)))
 	}
 	buf := i.disk.digests.get()
 	defer i.disk.digests.put(buf)

@@ -85,7 +85,7 @@ func (i *Image) readBlock(p []byte, off int64) error {
 	case errors.Is(err, io.EOF):
 		return io.ErrUnexpectedEOF // sizes are whole blocks
 	case errors.Is(err, block.ErrIO):
-		return fmt.Errorf("%w: a part of a block that cannot be read: %v", block.ErrCorrupt, err)
+		return fmt.Errorf("%w: partial access to a block that cannot be read: %v", block.ErrCorrupt, err)
 	}
 	return err
 }

@@ -166,7 +166,7 @@ func checkBlank(dir vfs.Dir, path string) error {
 	for _, e := range list {
 		switch e.Name {
 		case diskFile:
-			return fmt.Errorf("disk %s: %w: it is a disk already", path, block.ErrExists)
+			return fmt.Errorf("disk %s: %w: it is already formatted as a Gabion disk", path, block.ErrExists)
 		case "lost+found", diskFile + vfs.NewSuffix:
 			continue
 		case volumesDir, quarantineDir:
@@ -178,7 +178,7 @@ func checkBlank(dir vfs.Dir, path string) error {
 				}
 			}
 		}
-		return fmt.Errorf("disk %s: %w: the directory is not empty, it has %.80q; empty it or name another",
+		return fmt.Errorf("disk %s: %w: the directory is not empty (it contains %.80q); empty it or choose another",
 			path, block.ErrPrecondition, e.Name)
 	}
 	return nil
@@ -267,7 +267,7 @@ func (d *Disk) identify(c Config) (err error) {
 			d.name, d.path, block.ErrPrecondition, d.identity.Cluster, c.Cluster)
 	}
 	if d.identity.Geometry != c.Geometry {
-		return fmt.Errorf("disk %s at %s: %w: it was made for extents of %d bytes, the cluster has %d",
+		return fmt.Errorf("disk %s at %s: %w: it was formatted for extents of %d bytes, but the cluster uses %d",
 			d.name, d.path, block.ErrPrecondition, d.identity.Geometry.ExtentSize, c.Geometry.ExtentSize)
 	}
 	if d.where, err = d.dir.Identity(); err != nil {
@@ -297,7 +297,7 @@ func (d *Disk) list() error {
 				return err
 			}
 		} else {
-			d.log.Warn("unknown file among the volumes is left alone", "disk_id", d.name, "name", e.Name)
+			d.log.Warn("ignoring an unknown file in the volumes directory", "disk_id", d.name, "name", e.Name)
 		}
 	}
 	return nil

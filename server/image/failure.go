@@ -50,10 +50,10 @@ func (d *Disk) fail(cause error) error {
 				"disk_id", d.name, "err", err)
 		}
 		// The cause as text: whoever asks what this error is must find ErrIO and not, say, ErrNoSpace of a sync.
-		d.err = fmt.Errorf("disk %s: %w: its open instance has ended: %v", d.name, block.ErrIO, cause)
+		d.err = fmt.Errorf("disk %s: %w: it failed and must be reopened: %v", d.name, block.ErrIO, cause)
 		d.dead.Store(true)
 		close(d.failed)
-		d.log.Error("disk failed; its volumes leave until it is opened anew", "disk_id", d.name, "err", cause)
+		d.log.Error("disk failed; its replicas are unavailable until it is reopened", "disk_id", d.name, "err", cause)
 	})
 	return d.Err()
 }
@@ -62,7 +62,7 @@ func (d *Disk) fail(cause error) error {
 // claim that nothing was lost.
 func (d *Disk) doubt(cause error) {
 	if d.readErrors.Add(1) == 1 {
-		d.log.Error("a read failed; after a restart this disk counts as rebooted", "disk_id", d.name, "err", cause)
+		d.log.Error("a read failed; after a restart this disk is treated as if the machine had rebooted", "disk_id", d.name, "err", cause)
 	}
 	if err := d.instance.end(); err != nil {
 		d.log.Error("the instance file could not be removed; remove it before this server is restarted",
@@ -97,7 +97,7 @@ func (d *Disk) compare() error {
 		return err
 	}
 	if where != d.where {
-		return fmt.Errorf("%s leads to another directory or mount than when it was opened", d.path)
+		return fmt.Errorf("%s resolves to a different directory or mount than when it was opened", d.path)
 	}
 	info, err := dir.Stat(diskFile)
 	if err != nil {

@@ -70,7 +70,7 @@ func decodeHeader(p []byte) (header, error) {
 		return header{}, fmt.Errorf("%w: no valid header", block.ErrCorrupt)
 	}
 	if v := le.Uint32(p[8:]); v != idxVersion {
-		return header{}, fmt.Errorf("%w: index version %d, this server knows %d; use a newer server", block.ErrFormat, v, idxVersion)
+		return header{}, fmt.Errorf("%w: index version %d, but this server supports %d; use a newer server", block.ErrFormat, v, idxVersion)
 	}
 	h := header{
 		extentSize: int64(le.Uint64(p[12:])),

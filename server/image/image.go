@@ -206,7 +206,7 @@ func (i *Image) openIndex() error {
 		return fmt.Errorf("%s: %w", indexFile, err)
 	}
 	if damage > 0 {
-		i.disk.log.Error("records are damaged: extents are lost on this disk", "disk_id", i.disk.name, "volume_id", i.name, "extents", damage)
+		i.disk.log.Error("index records are damaged: extents are lost on this disk", "disk_id", i.disk.name, "volume_id", i.name, "extents", damage)
 	}
 	i.size.Store(h.size)
 	i.generation.Store(uint64(h.generation))
@@ -225,7 +225,7 @@ func (i *Image) readDescription(dir vfs.Dir) {
 	}
 	i.descOK = err == nil && i.desc.ID == i.id
 	if !i.descOK {
-		i.disk.log.Warn("volume.json is missing or damaged; it will be written anew", "disk_id", i.disk.name, "volume_id", i.name, "err", err)
+		i.disk.log.Warn("volume.json is missing or damaged; it will be rewritten", "disk_id", i.disk.name, "volume_id", i.name, "err", err)
 	}
 }
 
@@ -300,7 +300,7 @@ func (i *Image) SetDescription(d Description) error {
 
 func (i *Image) describe(d Description) error {
 	if d.ID != i.id {
-		return fmt.Errorf("describe volume %s: %w: the description is of %s", i.name, block.ErrInvalid, d.ID)
+		return fmt.Errorf("describe volume %s: %w: the description belongs to volume %s", i.name, block.ErrInvalid, d.ID)
 	}
 	i.descMu.Lock()
 	defer i.descMu.Unlock()
@@ -356,7 +356,7 @@ func (i *Image) Seal(g, admitted block.Generation) error {
 	if g < h.generation {
 		return fmt.Errorf("seal volume %s at generation %d: %w: disk %s has seen %d", i.name, g, block.ErrStale, i.disk.name, h.generation)
 	}
-	i.endCuts(fmt.Errorf("%w: the volume was sealed anew", block.ErrStale))
+	i.endCuts(fmt.Errorf("%w: the volume was sealed again", block.ErrStale))
 	if g == h.generation {
 		return nil
 	}
@@ -445,7 +445,7 @@ func (i *Image) extend(size, need int64) error {
 			return nil
 		}
 		if err = i.img.Truncate(size); errors.Is(err, block.ErrTooLarge) {
-			return fmt.Errorf("%w; the file system of disk %s limits files, XFS does not", err, i.disk.name)
+			return fmt.Errorf("%w; the file system of disk %s limits the file size: use XFS", err, i.disk.name)
 		}
 	}
 	if err != nil {
@@ -513,7 +513,7 @@ func (i *Image) ClearMarks(upto block.Sequence, kinds Marks) error {
 	}
 	defer i.leave()
 	if err := i.index.clear(upto, kinds); err != nil {
-		return fmt.Errorf("clear marks of volume %s: %w", i.name, err)
+		return fmt.Errorf("clear dirty bits of volume %s: %w", i.name, err)
 	}
 	return nil
 }

@@ -63,7 +63,7 @@ func (i *Image) read(p []byte, off int64) error {
 	case err == nil:
 		return nil
 	case errors.Is(err, io.EOF):
-		return i.errorAt("read", off, length, fmt.Errorf("%w: head.img ends before it", block.ErrCorrupt))
+		return i.errorAt("read", off, length, fmt.Errorf("%w: head.img is too short", block.ErrCorrupt))
 	}
 	return i.readFailed(off, length, err)
 }
@@ -163,7 +163,7 @@ func (i *Image) prepare(w *block.IO) error {
 		case err != nil:
 			return err
 		case state == missing:
-			return fmt.Errorf("%w: extent %d has no record on disk %s; it must be born first", block.ErrPrecondition, e, i.disk.name)
+			return fmt.Errorf("%w: extent %d has no record on disk %s; it must be allocated first", block.ErrPrecondition, e, i.disk.name)
 		case state == owed:
 			i.give(e, x.geometry.Regions(e, w.Offset, w.Length))
 		case state == unloaded:

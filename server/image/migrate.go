@@ -21,7 +21,7 @@ func (i *Image) Arrive(g block.Generation, runs []block.RunIndex) error {
 	i.moves.Lock()
 	defer i.moves.Unlock()
 	if err := i.arrive(g, runs); err != nil {
-		return fmt.Errorf("arrival in volume %s at generation %d: %w", i.name, g, err)
+		return fmt.Errorf("receive extent groups of volume %s at generation %d: %w", i.name, g, err)
 	}
 	return nil
 }
@@ -57,7 +57,7 @@ func (i *Image) Settle(g block.Generation, here, gone []block.RunIndex) error {
 		err = i.remove(g, gone, true)
 	}
 	if err != nil {
-		return fmt.Errorf("settle runs of volume %s at generation %d: %w", i.name, g, err)
+		return fmt.Errorf("finish migrating extent groups of volume %s at generation %d: %w", i.name, g, err)
 	}
 	return nil
 }
@@ -72,7 +72,7 @@ func (i *Image) keep(g block.Generation, here, gone []block.RunIndex) error {
 	}
 	leaving := setOf(gone)
 	if n := slices.IndexFunc(here, func(r block.RunIndex) bool { return leaving[r] }); n >= 0 {
-		return fmt.Errorf("%w: run %d is to be here and gone", block.ErrInvalid, here[n])
+		return fmt.Errorf("%w: extent group %d is listed both to keep and to remove", block.ErrInvalid, here[n])
 	}
 	extents, err := i.extents(here)
 	if err != nil {
@@ -146,7 +146,7 @@ func (i *Image) giveUp(g block.Generation, runs []block.RunIndex, settled bool) 
 		r := *x.record(e)
 		x.mu.Unlock()
 		if !settled && r.flags&(present|written|arriving) == present|written {
-			return nil, fmt.Errorf("%w: extent %d was written on disk %s and is not on the move", block.ErrPrecondition, e, i.disk.name)
+			return nil, fmt.Errorf("%w: extent %d was written on disk %s and is not migrating", block.ErrPrecondition, e, i.disk.name)
 		}
 		if r.flags != 0 || r.damaged {
 			left = append(left, e)

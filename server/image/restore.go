@@ -23,7 +23,7 @@ func (i *Image) Restore(g block.Generation, runs []block.RunIndex) error {
 	i.moves.Lock()
 	defer i.moves.Unlock()
 	if err := i.restore(g, runs); err != nil {
-		return fmt.Errorf("restore runs of volume %s at generation %d: %w", i.name, g, err)
+		return fmt.Errorf("restore extent groups of volume %s at generation %d: %w", i.name, g, err)
 	}
 	return nil
 }

@@ -55,7 +55,7 @@ func (s *Store) collectAll(ctx context.Context, sl *slot) {
 		case ctx.Err() != nil:
 			return
 		case err != nil:
-			s.cfg.Log.Debug("collection waits for the metadata service", "err", err)
+			s.cfg.Log.Debug("garbage collection is waiting for the metadata service", "err", err)
 			return
 		case fate == Unknown:
 			unknown = append(unknown, id)
@@ -67,7 +67,7 @@ func (s *Store) collectAll(ctx context.Context, sl *slot) {
 			err = s.removeStranded(ctx, d, id)
 		}
 		if err != nil && ctx.Err() == nil {
-			s.cfg.Log.Warn("cannot remove files that nobody needs yet", "volume_id", id.String(), "disk_id", d.ID().String(), "err", err)
+			s.cfg.Log.Warn("cannot remove unused files; will retry", "volume_id", id.String(), "disk_id", d.ID().String(), "err", err)
 		}
 	}
 	s.noteUnknown(sl, unknown)
@@ -127,7 +127,7 @@ func (s *Store) removeStranded(ctx context.Context, d *image.Disk, id block.Volu
 		return nil
 	}
 	if err == nil {
-		s.cfg.Log.Info("removed what a move left that was not finished", "volume_id", id.String(), "disk_id", d.ID().String(), "runs", len(runs))
+		s.cfg.Log.Info("removed the files of an unfinished migration", "volume_id", id.String(), "disk_id", d.ID().String(), "runs", len(runs))
 	}
 	return err
 }
@@ -155,7 +155,7 @@ func (s *Store) noteUnknown(sl *slot, unknown []block.VolumeID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(unknown) > 0 && !slices.Equal(sl.unknown, unknown) {
-		s.cfg.Log.Error("volumes on a disk are unknown to the metadata service; they are left alone",
+		s.cfg.Log.Error("ignoring volumes on a disk that are unknown to the metadata service",
 			"disk_id", sl.id.String(), "path", sl.path, "volumes", len(unknown), "first", unknown[0].String())
 	}
 	sl.unknown = unknown

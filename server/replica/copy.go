@@ -62,7 +62,7 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 	select {
 	case c.seat.sealing <- struct{}{}:
 	case <-ctx.Done():
-		return block.Sealed{}, c.wrap("seal", fmt.Errorf("%w: an earlier seal has not ended: %w", block.ErrUnavailable, ctx.Err()))
+		return block.Sealed{}, c.wrap("seal", fmt.Errorf("%w: an earlier seal has not finished: %w", block.ErrUnavailable, ctx.Err()))
 	}
 	defer func() { <-c.seat.sealing }()
 	if err := c.seat.shut(ctx, g, c.number); err != nil {
@@ -119,7 +119,8 @@ func compare(img *image.Image, born []block.RunIndex, moved block.Generation) ([
 	if err != nil || len(strangers) == 0 {
 		return unsettled, err
 	}
-	return nil, fmt.Errorf("%w: %d written extents here, the first is %d, are unknown to the metadata service, which must have been restored from an older backup; restore a newer one",
+	return nil, fmt.Errorf("%w: %d written extents on this disk (first: %d) are unknown to the metadata service, which must"+
+		" have been restored from an older backup; restore a newer one",
 		block.ErrPrecondition, len(strangers), strangers[0])
 }
 
@@ -131,7 +132,7 @@ func (c *Copy) describe(img *image.Image) {
 		return
 	}
 	if err := img.SetDescription(c.desc); err != nil {
-		c.store.cfg.Log.Warn("volume.json cannot be written", "volume_id", c.desc.ID.String(), "disk_id", c.disk.ID().String(), "err", err)
+		c.store.cfg.Log.Warn("cannot write volume.json", "volume_id", c.desc.ID.String(), "disk_id", c.disk.ID().String(), "err", err)
 	}
 }
 
@@ -374,7 +375,7 @@ func (c *Copy) rangeError(err error) error {
 func (c *Copy) Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error) {
 	t := c.ticket.Load()
 	if t == nil {
-		return dst, c.wrap("status", fmt.Errorf("%w: this copy was never sealed", block.ErrUnavailable))
+		return dst, c.wrap("status", fmt.Errorf("%w: this replica was never sealed", block.ErrUnavailable))
 	}
 	return t.img.Status(dst, off, length, limit)
 }

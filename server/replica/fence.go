@@ -44,9 +44,9 @@ func (f *fence) enter(t *ticket, g block.Generation) error {
 // operation belongs to an earlier seal of its own, which tries again.
 func (f *fence) refusal(g block.Generation) error {
 	if asked := block.Generation(f.asked.Load()); g != asked {
-		return fmt.Errorf("%w: an operation of generation %d reached a copy at generation %d", block.ErrStale, g, asked)
+		return fmt.Errorf("%w: an operation of generation %d reached a replica at generation %d", block.ErrStale, g, asked)
 	}
-	return fmt.Errorf("%w: the copy was sealed anew at generation %d", block.ErrUnavailable, g)
+	return fmt.Errorf("%w: the replica was sealed again at generation %d", block.ErrUnavailable, g)
 }
 
 func (f *fence) exit() {
@@ -65,11 +65,11 @@ func (f *fence) exit() {
 // attempt up. On any other error it stays closed and operations may still be running.
 func (f *fence) shut(ctx context.Context, g block.Generation, number uint64) error {
 	if t := f.admits.Load(); t != nil && g < t.generation {
-		return fmt.Errorf("%w: the copy is open at generation %d, not %d", block.ErrStale, t.generation, g)
+		return fmt.Errorf("%w: the replica is open at generation %d, not %d", block.ErrStale, t.generation, g)
 	}
 	switch asked := block.Generation(f.asked.Load()); {
 	case g == asked && number < f.by:
-		return fmt.Errorf("%w: a newer attempt has sealed the copy at generation %d", block.ErrUnavailable, g)
+		return fmt.Errorf("%w: a newer attempt has sealed the replica at generation %d", block.ErrUnavailable, g)
 	case g >= asked:
 		f.asked.Store(uint64(g))
 		f.by = number

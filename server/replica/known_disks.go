@@ -32,7 +32,8 @@ func (s *Store) readKnown() (map[string]block.DiskID, error) {
 		err = json.Unmarshal(b, &known)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w; it says which disk belongs at which path: restore it, or remove it after checking that every disk is mounted",
+		return nil, fmt.Errorf("%s: %w; this file records which disk belongs at which path: restore it, or remove it after "+
+			"checking that every disk is mounted",
 			filepath.Join(s.cfg.StateDir, knownFile), err)
 	}
 	return known, nil

@@ -71,7 +71,7 @@ func (c *Copy) outwait(ctx context.Context, sealed block.Generation, by block.Se
 	p.recall(sealed, c.store.started+block.PromiseTime)
 	for left := p.left(by, clk.Now()); left > 0; left = p.left(by, clk.Now()) {
 		if err := clk.Wait(ctx, left, p.over); err != nil {
-			return fmt.Errorf("%w: the copy is promised to another primary for %v: %w", block.ErrUnavailable, left, err)
+			return fmt.Errorf("%w: another primary holds a read lease on the replica for %v: %w", block.ErrUnavailable, left, err)
 		}
 	}
 	return nil

@@ -136,7 +136,7 @@ func Open(cfg Config) (*Store, error) {
 	return s, nil
 }
 
-var errHangs = fmt.Errorf("%w: it hangs; it will be used when it answers", block.ErrUnavailable)
+var errHangs = fmt.Errorf("%w: the disk is not responding; it will be used when it responds", block.ErrUnavailable)
 
 // openAll returns what needs the operator.
 func (s *Store) openAll() error {
@@ -210,7 +210,8 @@ func (s *Store) openDisk(sl *slot) (*image.Disk, error) {
 	id, err := image.Probe(s.cfg.FS, sl.path)
 	switch {
 	case errors.Is(err, block.ErrNotFound) && !sl.id.IsZero():
-		return nil, fmt.Errorf("disk %s: %w: disk %s was here and there is nothing now; mount its file system there (it is then picked up by itself), or remove its line from %s if it is gone for good",
+		return nil, fmt.Errorf("disk %s: %w: expected disk %s here, but found no disk; mount its file system there (the server "+
+			"then opens it automatically), or remove its line from %s if it is permanently lost",
 			sl.path, block.ErrUnavailable, sl.id, filepath.Join(s.cfg.StateDir, knownFile))
 	case errors.Is(err, block.ErrNotFound):
 		id, err = image.Init(s.cfg.FS, sl.path, s.cfg.Cluster, s.cfg.Geometry)
@@ -219,7 +220,7 @@ func (s *Store) openDisk(sl *slot) (*image.Disk, error) {
 		return nil, fmt.Errorf("disk %s: %w", sl.path, err)
 	}
 	if other := s.claim(sl, id.Disk); other != "" {
-		return nil, fmt.Errorf("disk %s: %w: %s is disk %s too; name each disk once, and never copy one onto another",
+		return nil, fmt.Errorf("disk %s: %w: %s is also disk %s; name each disk once, and never copy one onto another",
 			sl.path, block.ErrInUse, other, id.Disk)
 	}
 	reserve, err := s.reserve(sl.path)
@@ -359,7 +360,7 @@ func (s *Store) Run(ctx context.Context) error {
 	}
 	<-ctx.Done()
 	if !within(leaveLimit, &wg) {
-		s.cfg.Log.Warn("a disk hangs; its watch is left behind")
+		s.cfg.Log.Warn("a disk is not responding; stopping without waiting for it")
 	}
 	return nil
 }
@@ -392,7 +393,7 @@ func (s *Store) watch(ctx context.Context, sl *slot) {
 // announce tells of a disk that was opened after the start.
 func (s *Store) announce(sl *slot) {
 	if err := s.remember(); err != nil {
-		s.cfg.Log.Error("which disk is where cannot be recorded", "path", sl.path, "err", err)
+		s.cfg.Log.Error("cannot record the disks' paths", "path", sl.path, "err", err)
 	}
 	s.cfg.Changed(sl.id)
 }
@@ -419,13 +420,13 @@ func (s *Store) guard(ctx context.Context, sl *slot, d *image.Disk) {
 // retire closes an instance that has ended.
 func (s *Store) retire(sl *slot, d *image.Disk) {
 	err := d.Err()
-	s.cfg.Log.Error("disk failed; it will be opened again", "disk_id", d.ID().String(), "path", sl.path, "err", err)
+	s.cfg.Log.Error("disk failed; it will be reopened", "disk_id", d.ID().String(), "path", sl.path, "err", err)
 	s.mu.Lock()
 	sl.disk, sl.claimed, sl.problem, sl.ended = nil, block.DiskID{}, err, true
 	s.mu.Unlock()
 	s.cfg.Changed(sl.id)
 	if err := d.Close(); err != nil {
-		s.cfg.Log.Debug("closing a failed disk", "path", sl.path, "err", err)
+		s.cfg.Log.Debug("cannot close a failed disk", "path", sl.path, "err", err)
 	}
 }
 

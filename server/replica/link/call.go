@@ -79,7 +79,7 @@ func (c *Client) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) 
 // ErrUnsupported: the server knows no promises, and keeps none.
 func (c *Client) Promise(ctx context.Context, g block.Generation) error {
 	if c.version < promiseVersion {
-		return fmt.Errorf("%w: the server of disk %s is older than promises", block.ErrUnsupported, c.disk)
+		return fmt.Errorf("%w: the server of disk %s is too old for read leases: upgrade it", block.ErrUnsupported, c.disk)
 	}
 	_, err := c.do(ctx, request{op: opPromise, generation: g}, nil)
 	return err
@@ -117,7 +117,7 @@ func (c *Client) Settle(ctx context.Context, g block.Generation, here, gone []bl
 
 func (c *Client) move(ctx context.Context, r request, runs []block.RunIndex) error {
 	if c.version < moveVersion {
-		return fmt.Errorf("%w: the server of disk %s is older than moves of runs", block.ErrUnsupported, c.disk)
+		return fmt.Errorf("%w: the server of disk %s is too old to migrate extent groups: upgrade it", block.ErrUnsupported, c.disk)
 	}
 	r.payload = 4 * len(runs)
 	_, err := c.do(ctx, r, putRuns(runs))
@@ -164,7 +164,7 @@ func (c *Client) EndCut(g block.Generation, volume block.VolumeID) {
 
 func (c *Client) knowsCuts() error {
 	if c.version < cutVersion {
-		return fmt.Errorf("%w: the server of disk %s is older than snapshots and clones", block.ErrUnsupported, c.disk)
+		return fmt.Errorf("%w: the server of disk %s is too old for snapshots and clones: upgrade it", block.ErrUnsupported, c.disk)
 	}
 	return nil
 }
@@ -203,7 +203,7 @@ func (c *Client) Marks(ctx context.Context, g block.Generation) ([]block.ExtentM
 // Digest fills sums with the XXH64 of each DigestBlock of [off, off+length), at most 1 GiB; the last may be short.
 func (c *Client) Digest(ctx context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error {
 	if n := digests(length); n != len(sums) {
-		return fmt.Errorf("%w: room for %d sums of %d", block.ErrInvalid, len(sums), n)
+		return fmt.Errorf("%w: the buffer holds %d of %d checksums", block.ErrInvalid, len(sums), n)
 	}
 	answer, err := c.do(ctx, request{op: opDigest, generation: g, number: seed, offset: off, length: length}, nil)
 	if err != nil {

@@ -8,7 +8,7 @@ import (
 
 // The payloads other than data: arrays of fixed records; see DESIGN.md.
 
-var errPayload = fmt.Errorf("link: %w: a payload that makes no sense", block.ErrCorrupt)
+var errPayload = fmt.Errorf("link: %w: malformed payload", block.ErrCorrupt)
 
 func putRuns(runs []block.RunIndex) []byte {
 	p := make([]byte, 0, 4*len(runs))

@@ -84,7 +84,7 @@ func (c *conn) serve() {
 		err = c.request()
 	}
 	if c.copy != nil && (errors.Is(err, block.ErrInvalid) || errors.Is(err, block.ErrCorrupt)) {
-		c.srv.cfg.Log.Warn("a primary's connection is closed for what came over it",
+		c.srv.cfg.Log.Warn("closing a primary's connection after a protocol error",
 			"volume_id", c.volume, "disk_id", c.disk, "remote", c.nc.RemoteAddr().String(), "err", err)
 	}
 	c.close()
@@ -231,7 +231,7 @@ func (c *conn) prepare(j *job) error {
 		return err
 	case opSeal:
 		if c.sealed {
-			return fmt.Errorf("%w: a connection seals once; dial again", block.ErrPrecondition)
+			return fmt.Errorf("%w: a connection can seal only once; reconnect", block.ErrPrecondition)
 		}
 		c.sealed = true
 	}

@@ -78,8 +78,8 @@ func (e *remoteError) Error() string { return e.text }
 func (e *remoteError) Unwrap() error { return e.sentinel }
 
 var (
-	errChecksum = fmt.Errorf("link: %w: a frame's checksum is wrong", block.ErrCorrupt)
+	errChecksum = fmt.Errorf("link: %w: frame checksum mismatch", block.ErrCorrupt)
 	errClosed   = errors.New("closed")
-	errEnded    = errors.New("it ended the connection")
-	errSilent   = errors.New("nothing was heard from it while an answer was due")
+	errEnded    = errors.New("the peer closed the connection")
+	errSilent   = errors.New("timed out waiting for the peer's reply")
 )

@@ -64,7 +64,7 @@ func receive(conn io.Reader) (g greeting, err error) {
 	}
 	n := le.Uint32(p[16:])
 	if string(p[:8]) != magic || n > maxHello {
-		return g, fmt.Errorf("%w: what came is not the replica protocol", block.ErrFormat)
+		return g, fmt.Errorf("%w: the peer does not speak the replica protocol", block.ErrFormat)
 	}
 	p = append(p, make([]byte, n)...)
 	if _, err := io.ReadFull(conn, p[helloSize:]); err != nil {
@@ -97,7 +97,7 @@ func greet(conn net.Conn, h Hello) (version uint16, err error) {
 	case answer.status != 0:
 		return 0, errorOf(answer.status, answer.payload)
 	case answer.newest > newestVersion || answer.newest < oldestVersion:
-		return 0, fmt.Errorf("%w: it chose version %d", block.ErrFormat, answer.newest)
+		return 0, fmt.Errorf("%w: the peer chose unsupported version %d", block.ErrFormat, answer.newest)
 	}
 	return answer.newest, nil
 }
@@ -110,7 +110,7 @@ func welcome(conn io.Reader) (h Hello, version uint16, err error) {
 		return h, version, err
 	}
 	if g.oldest > newestVersion || g.newest < oldestVersion {
-		return h, version, fmt.Errorf("%w: a client that speaks versions %d to %d of the replica protocol, this server %d to %d; upgrade in smaller steps",
+		return h, version, fmt.Errorf("%w: the client supports versions %d to %d of the replica protocol, and this server %d to %d; upgrade in smaller steps",
 			block.ErrUnsupported, g.oldest, g.newest, oldestVersion, newestVersion)
 	}
 	if err := json.Unmarshal(g.payload, &h); err != nil {

@@ -71,7 +71,7 @@ func (c *Client) find(cookie uint64) (o *op, err error) {
 		o = c.ops[i]
 	}
 	if o == nil || o.cookie != cookie || !o.sent || o.replied {
-		return nil, fmt.Errorf("%w: an answer to nothing", block.ErrInvalid)
+		return nil, fmt.Errorf("%w: unsolicited reply", block.ErrInvalid)
 	}
 	o.replied = true
 	return o, nil
@@ -90,7 +90,7 @@ func (c *Client) decide(o *op, outcome error) bool {
 // outcome reads what follows a reply's header. err ends the connection.
 func (c *Client) outcome(o *op, r reply, want uint32) (outcome, err error) {
 	if r.status == 0 && (r.payload > o.maxAnswer() || o.op == opRead && r.payload != len(o.data)) {
-		return nil, fmt.Errorf("%w: an answer of %d bytes to request %d of %d", block.ErrInvalid, r.payload, o.op, o.length)
+		return nil, fmt.Errorf("%w: a reply of %d bytes to a request of type %d and length %d", block.ErrInvalid, r.payload, o.op, o.length)
 	}
 	p := o.data // of a read
 	if r.status != 0 || o.op != opRead {

@@ -65,7 +65,7 @@ func (c *conn) admit(r *request) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.requests == maxRequests || c.bytes+r.weight() > maxBytes {
-		return fmt.Errorf("%w: the client exceeds its window", block.ErrInvalid)
+		return fmt.Errorf("%w: the client exceeded its flow-control window", block.ErrInvalid)
 	}
 	c.requests++
 	c.bytes += r.weight()
@@ -276,7 +276,7 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 		answer = putSums(sums)
 	}
 	if err == nil && len(answer) > j.maxAnswer() {
-		err = fmt.Errorf("%w: an answer of %d bytes", block.ErrTooLarge, len(answer))
+		err = fmt.Errorf("%w: a reply of %d bytes", block.ErrTooLarge, len(answer))
 	}
 	return answer, err
 }
