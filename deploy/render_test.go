@@ -209,18 +209,18 @@ func TestRefusals(t *testing.T) {
 		"replicas: 5":                                                   "'replicas' not allowed",
 		"server: {replica: 5}":                                          "'replica' not allowed",
 		"server: {replicas: 0}":                                         "/server/replicas",
-		"server: {replicas: 2}":                                         "copies of a volume lie on as many servers",
-		"server: {enabled: false}":                                      "name those there are",
+		"server: {replicas: 2}":                                         "replicas of a volume need as many servers",
+		"server: {enabled: false}":                                      "list the existing servers",
 		"server: {directory: var}":                                      "/server/directory",
 		"server: {extraArgs: [join]}":                                   "/server/extraArgs/0",
 		"servers: [10.0.0.1]":                                           "/servers/0",
-		"insecure: false":                                               "there is no TLS yet",
+		"insecure: false":                                               "TLS is not implemented",
 		"node: {outageLimit: 1 day}":                                    "/node/outageLimit",
 		"networkPolicy: {nodeCIDRs: [all]}":                             "/networkPolicy/nodeCIDRs/0",
 		"storageClasses: {x: {replicas: 2}}":                            "'replicas' not allowed",
 		"storageClasses: {x: {parameters: {replicas: 2}}}":              "/storageClasses/x/parameters/replicas",
 		"snapshots: {deletionPolicy: Keep}":                             "/snapshots/deletionPolicy",
-		"storageClasses: {gabion: {default: true}, x: {default: true}}": "only one is the default, not gabion and x",
+		"storageClasses: {gabion: {default: true}, x: {default: true}}": "only one can be the default, not gabion and x",
 	} {
 		if _, _, err := deploy.Render(values); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, not %q", values, err, want)
@@ -261,8 +261,8 @@ func TestNotes(t *testing.T) {
 	for values, want := range map[string]string{
 		"":                                "--insecure",
 		"server: {directory: /srv/g}":     "/srv/g/disks/NAME",
-		"networkPolicy: {enabled: false}": "No NetworkPolicy keeps anybody away",
-		"networkPolicy: {nodeCIDRs: []}":  "lets everybody in",
+		"networkPolicy: {enabled: false}": "No NetworkPolicy restricts access",
+		"networkPolicy: {nodeCIDRs: []}":  "admits every source",
 		"server: {hostNetwork: true}":     "only the nodes' firewall",
 	} {
 		_, notes, err := deploy.Render(values)

@@ -125,11 +125,11 @@ func (p *pod) cluster(t *testing.T) string {
 // from the others.
 func TestOneCluster(t *testing.T) {
 	all := set(t, 3)
-	founds := "The cluster is founded when all servers are there"
+	founds := "The cluster is bootstrapped when all servers are running"
 	all[0].start(t, "n0", all)
 	all[0].says(t, founds)
 	all[1].start(t, "n1", all)
-	all[0].says(t, "Not yet: "+all[2].address)
+	all[0].says(t, "Waiting for: "+all[2].address)
 	all[2].start(t, "n2", all)
 	for _, p := range all {
 		p.says(t, `"ready"`)

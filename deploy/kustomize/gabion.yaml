@@ -1,6 +1,7 @@
 # Written by `make generate` from the Helm chart with its default values.
 ---
-# Where the metadata service is found. Who runs keeps what it read at its start: any server leads to the others.
+# Addresses of the metadata service. Pods read them only at start-up, which is enough because any
+# server leads to the others.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -45,7 +46,7 @@ spec:
         kubernetes.io/os: linux
       affinity:
         podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution: # they do not fail together
+          preferredDuringSchedulingIgnoredDuringExecution: # avoid a shared point of failure
             - weight: 100
               podAffinityTerm:
                 topologyKey: "kubernetes.io/hostname"
@@ -64,7 +65,7 @@ spec:
                     app.kubernetes.io/component: controller
       securityContext:
         runAsNonRoot: true
-        runAsUser: 65532 # all containers: the driver's socket is its user's alone
+        runAsUser: 65532 # for all containers: only its owner can use the driver's socket
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: driver
@@ -104,7 +105,7 @@ spec:
             - --leader-election
             - --http-endpoint=:8080
             - --retry-interval-max=1m
-            - --strict-topology # claims of one pod all get the rack that was chosen for it
+            - --strict-topology # all claims of a pod get the rack chosen for that pod
             - --enable-capacity
             - --capacity-ownerref-level=2
           env:
@@ -115,7 +116,7 @@ spec:
           imagePullPolicy: IfNotPresent
           ports:
             - {containerPort: 8080}
-          livenessProbe: # fails when a leader cannot renew its lease and does not end
+          livenessProbe: # fails if a leader cannot renew its lease but keeps running
             httpGet: {path: /healthz/leader-election, port: 8080}
             timeoutSeconds: 5
           securityContext:
@@ -138,7 +139,7 @@ spec:
           imagePullPolicy: IfNotPresent
           ports:
             - {containerPort: 8081}
-          livenessProbe: # fails when a leader cannot renew its lease and does not end
+          livenessProbe: # fails if a leader cannot renew its lease but keeps running
             httpGet: {path: /healthz/leader-election, port: 8081}
             timeoutSeconds: 5
           securityContext:
@@ -158,11 +159,11 @@ spec:
             - --leader-election
             - --http-endpoint=:8082
             - --retry-interval-max=1m
-            - --handle-volume-inuse-error=false # volumes grow in use; it need not watch all pods
+            - --handle-volume-inuse-error=false # expansion is online; no need to watch pods
           imagePullPolicy: IfNotPresent
           ports:
             - {containerPort: 8082}
-          livenessProbe: # fails when a leader cannot renew its lease and does not end
+          livenessProbe: # fails if a leader cannot renew its lease but keeps running
             httpGet: {path: /healthz/leader-election, port: 8082}
             timeoutSeconds: 5
           securityContext:
@@ -190,7 +191,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/version: "0.1.0"
 ---
-# What the pinned sidecars do with what this driver has: no secrets or attribute classes.
+# Only the permissions that the pinned sidecars need for this driver: no secrets or attribute
+# classes.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -236,7 +238,8 @@ metadata:
 rules:
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
   - {apiGroups: [storage.k8s.io], resources: [csistoragecapacities], verbs: [get, list, watch, create, update, patch, delete]}
-  # The Deployment owns the capacities, so that they go with it: the provisioner finds it from its pod.
+  # The Deployment owns the capacity objects, so that they are deleted with it. The provisioner
+  # finds the Deployment through its own pod.
   - {apiGroups: [""], resources: [pods], verbs: [get]}
   - {apiGroups: [apps], resources: [replicasets], verbs: [get]}
 ---
@@ -266,11 +269,11 @@ metadata:
 spec:
   attachRequired: true
   podInfoOnMount: false
-  storageCapacity: true # the scheduler passes over racks without room
+  storageCapacity: true # the scheduler skips racks without capacity
   fsGroupPolicy: File
   volumeLifecycleModes: [Persistent]
 ---
-# Servers ask nobody who he is, so this says who reaches them.
+# Servers do not authenticate clients, so this policy restricts which clients reach them.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -323,7 +326,7 @@ spec:
       app.kubernetes.io/component: controller
   policyTypes: [Ingress]
 ---
-# docs/host-requirements.md says why it needs what it has of its node.
+# docs/host-requirements.md explains the privileges and host paths that the plugin needs.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -359,7 +362,7 @@ spec:
       nodeSelector:
         kubernetes.io/os: linux
       tolerations:
-        # Without it a node that is back never gets rid of its old volumes, which the taint waits for.
+        # The plugin must run on a fenced node: the taint stays until it releases the old volumes.
         - {key: node.kubernetes.io/out-of-service, operator: Exists, effect: NoExecute}
         - operator: Exists
       initContainers:
@@ -394,7 +397,7 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet: {path: /readyz, host: 127.0.0.1, port: 7481}
-            periodSeconds: 2 # an upgrade waits for it on each node
+            periodSeconds: 2 # an upgrade waits for this probe on each node
             timeoutSeconds: 5
           securityContext:
             privileged: true
@@ -404,7 +407,7 @@ spec:
               cpu: 10m
               memory: 64Mi
           volumeMounts:
-            # Mounts made here are the pods', and the sockets have the path by which the kubelet knows them.
+            # Mounts must propagate to pods, and socket paths must match the kubelet's.
             - {name: kubelet, mountPath: "/var/lib/kubelet", mountPropagation: Bidirectional}
             - {name: dev, mountPath: /dev}
             - {name: sys, mountPath: /sys}
@@ -417,7 +420,7 @@ spec:
           hostPath: {path: /dev}
         - name: sys
           hostPath: {path: /sys}
-        - name: state # what is known of devices; a reboot, which ends them, empties it
+        - name: state # device state; a reboot clears it together with the devices
           hostPath: {path: /run/gabion, type: DirectoryOrCreate}
         - name: utab # tells the node's systemd that these mounts need the network
           hostPath: {path: /run/mount, type: DirectoryOrCreate}
@@ -435,7 +438,8 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/version: "0.1.0"
 ---
-# Servers and node plugins read their own Node, whose label names their rack. RBAC cannot say "their own".
+# Servers and node plugins read the rack label of their own Node. RBAC cannot limit them to that
+# Node.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -462,7 +466,8 @@ subjects:
   - {kind: ServiceAccount, name: gabion-server, namespace: gabion}
   - {kind: ServiceAccount, name: gabion-node, namespace: gabion}
 ---
-# One server at a time is evicted, and none while the copies on another are not complete (see the readiness probe).
+# Evict one server at a time, and none while another has replicas that are not in sync (see the
+# readiness probe).
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -481,7 +486,7 @@ spec:
       app.kubernetes.io/instance: gabion
       app.kubernetes.io/component: server
 ---
-# Gives the servers names. Who asks decides himself which of them is well.
+# Gives the servers DNS names, ready or not: clients choose a healthy server themselves.
 apiVersion: v1
 kind: Service
 metadata:
@@ -515,8 +520,9 @@ metadata:
     app.kubernetes.io/component: server
     app.kubernetes.io/version: "0.1.0"
 ---
-# One server on each node that nodeSelector selects. A server is its node's and not its pod's: it has the node's name, and finds
-# its state and its disks there. So it does not matter which pod comes back on which node, and no volume binds them.
+# One server runs on each node that nodeSelector matches. A server takes its name, state and disks
+# from the node, not from the pod. Any pod can therefore restart on any of these nodes, and no
+# persistent volume binds them.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -530,10 +536,10 @@ metadata:
 spec:
   serviceName: gabion-server
   replicas: 3
-  podManagementPolicy: Parallel # a cluster that was off starts when a majority is there, whichever that is
+  podManagementPolicy: Parallel # after a full shutdown, any quorum can restart the cluster
   updateStrategy:
-    type: RollingUpdate # the next server when this one is ready, with all copies complete
-  minReadySeconds: 15 # until then it is known whether a copy lacks something
+    type: RollingUpdate # proceeds when the updated server is ready, with all replicas in sync
+  minReadySeconds: 15 # long enough to detect a replica that missed writes
   selector:
     matchLabels:
       app.kubernetes.io/name: gabion
@@ -562,7 +568,7 @@ spec:
                   app.kubernetes.io/instance: gabion
                   app.kubernetes.io/component: server
       tolerations:
-        # Nowhere else is this server's data: it stays, and goes on as soon as its node does.
+        # The server's data is on this node, so the pod stays and resumes when the node recovers.
         - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute}
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute}
         - {key: node.kubernetes.io/out-of-service, operator: Exists, effect: NoExecute}
@@ -574,20 +580,22 @@ spec:
             - bash
             - -euc
             - |
-              # Starts the server of a pod, with the flags that it is given. Its state is in DIRECTORY/data, and each directory in DIRECTORY/disks is a disk.
+              # Starts a pod's server with the given flags. Its state is in DIRECTORY/data, and each directory in
+              # DIRECTORY/disks is a disk.
               #
-              # One that was here before simply starts. A new one enters the cluster, but for the first of all: that one founds it, if all others are new,
-              # too, and say so. Silence may be a fault of the network, and a second cluster would know nothing of the first one's volumes.
+              # A server with existing state restarts, and a new server joins the cluster. Only pod 0 bootstraps a
+              # cluster, and only when every other server reports that it is new too. Silence is not enough: it
+              # may be a network fault, and a second cluster would not know the first one's volumes.
 
-              trap exit TERM # the first process of a container ignores it otherwise
+              trap exit TERM # PID 1 of a container ignores SIGTERM otherwise
               shopt -s nullglob
 
-              # new asks whether a server waits for a cluster that it can enter.
+              # new succeeds if the given server is new and waiting for a cluster to join.
               new() {
               	{ printf 'GET /readyz HTTP/1.0\r\n\r\n' >&3 && grep -q 'no server of --join has answered yet' <&3; } 3<>"/dev/tcp/$1/7480"
               }
 
-              # others names the other servers that are not new, or not there.
+              # others lists the other servers that are unreachable or not new.
               others() {
               	for member in $MEMBERS; do
               		[[ $member == "$POD_NAME".* ]] || new "$member" 2>/dev/null || echo "$member"
@@ -606,7 +614,7 @@ spec:
               		fi
               		missing=$(others)
               		[[ $missing ]] || exec gabion server --bootstrap "$@"
-              		echo "The cluster is founded when all servers are there, and new. Not yet:" $missing >&2
+              		echo "The cluster is bootstrapped when all servers are running and new. Waiting for:" $missing >&2
               		sleep 2
               	done
               fi
@@ -630,7 +638,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: DIRECTORY
               value: "/var/lib/gabion"
-            # Whom a new server asks, and one whose cluster has moved to other addresses at once.
+            # Used to join, and to find the cluster again if all its addresses changed at once.
             - name: SERVERS
               valueFrom: {configMapKeyRef: {name: gabion-addresses, key: servers}}
             - name: MEMBERS
@@ -641,7 +649,7 @@ spec:
             - {name: replica, containerPort: 7402}
             - {name: nbd, containerPort: 10809}
             - {name: http, containerPort: 7480}
-          startupProbe: # one that enters may wait for the cluster, one that restarts for a majority
+          startupProbe: # a joining server may wait for the cluster, a restarting one for a quorum
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2
             timeoutSeconds: 2
@@ -651,26 +659,26 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # A server is ready when the copies on its node are complete. While they are not, the disruption budget keeps the other
-          # servers, and what it says here is seen in `kubectl describe`.
+          # A server is ready when the replicas on its node are in sync. Until then the disruption
+          # budget protects the other servers, and `kubectl describe` shows the probe's output.
           readinessProbe:
             exec: {command: [sh, -c, 'exec gabion --timeout 5s node ready "$NODE_NAME"']}
             periodSeconds: 10
             timeoutSeconds: 7
           securityContext:
-            runAsUser: 0 # who owns what the node has mounted
+            runAsUser: 0 # root owns the node's disk mounts
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-              add: [IPC_LOCK, SYS_RESOURCE] # to go on when the node's memory is short
+              add: [IPC_LOCK, SYS_RESOURCE] # to keep serving under memory pressure
             seccompProfile: {type: RuntimeDefault}
           resources:
             requests:
               cpu: 250m
               memory: 512Mi
           volumeMounts:
-            # A disk that is mounted later, or again, appears.
+            # Makes disks visible that the node mounts or remounts later.
             - {name: gabion, mountPath: "/var/lib/gabion", mountPropagation: HostToContainer}
       volumes:
         - name: gabion

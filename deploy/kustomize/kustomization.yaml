@@ -1,5 +1,5 @@
-# The chart without Helm: kubectl apply -k deploy/kustomize. An overlay of your own changes what it likes; with the number of servers
-# it changes the ConfigMap gabion-addresses, too.
+# Installs the chart without Helm: kubectl apply -k deploy/kustomize. Customise it with an overlay.
+# An overlay that changes the number of servers must also change the ConfigMap gabion-addresses.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [namespace.yaml, gabion.yaml]

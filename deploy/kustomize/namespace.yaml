@@ -3,4 +3,4 @@ kind: Namespace
 metadata:
   name: gabion
   labels:
-    pod-security.kubernetes.io/enforce: privileged # the node plugin mounts, servers use the nodes' disks
+    pod-security.kubernetes.io/enforce: privileged # the node plugin mounts; servers use host disks

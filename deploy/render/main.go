@@ -29,7 +29,7 @@ func run(dir string, args []string) error {
 	var values []byte
 	switch {
 	case len(args) > 1, len(args) == 1 && dir != "":
-		return fmt.Errorf("%q is too much: one file of values, or -kustomize DIR", args[len(args)-1])
+		return fmt.Errorf("unexpected arguments %q: pass one values file, or -kustomize DIR", args[len(args)-1])
 	case len(args) == 1:
 		var err error
 		if values, err = os.ReadFile(args[0]); err != nil {

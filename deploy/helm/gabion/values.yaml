@@ -1,75 +1,86 @@
-# Every value there is, with its default. values.schema.json refuses what is not here.
+# All values, with their defaults. values.schema.json rejects any other key.
 
-# One image runs everything; the Dockerfile of the sources builds it: docker build --target node.
+# All components use one image. Build it from the sources with: docker build --target node .
 image:
   repository: ghcr.io/gabion-storage/gabion-node
   tag: "" # default: the chart's appVersion
-  pullPolicy: IfNotPresent # of the sidecars, too
-imagePullSecrets: [] # of {name: NAME}
+  pullPolicy: IfNotPresent # also applies to the sidecars
+imagePullSecrets: [] # a list of {name: NAME}
 
-# There is no TLS yet: servers run with --insecure. They encrypt nothing and ask nobody who he is, so whoever reaches their
-# metadata port can read, change and delete every volume; networkPolicy says who does. Certificates will be named here.
-insecure: true # false is refused until then
+# TLS is not implemented, so servers run with --insecure: no encryption and no authentication. Any
+# client that reaches the metadata port can read, change and delete every volume. Restrict access
+# with networkPolicy.
+insecure: true # false is rejected
 
 networkPolicy:
-  enabled: true # needs a network plugin that enforces policies; it has no power over pods in the host's network
-  # From where nodes reach the servers: the node plugin runs in the host's network, which no policy can name otherwise. []: from
-  # everywhere, so that every pod can, too. Name your nodes' addresses; docs/kubernetes.md says what else some network plugins need.
+  enabled: true # needs a network plugin that enforces policies; does not cover hostNetwork pods
+  # The address ranges of your nodes. The node plugin uses the host network, so a policy can select
+  # it only by address. [] admits every source, including every pod. Some network plugins need
+  # further ranges: see docs/kubernetes.md.
   nodeCIDRs: []
-  # Who may read metrics, as the peers of a NetworkPolicy: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
+  # NetworkPolicy peers that may scrape metrics, for example:
+  # [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
   metricsFrom: []
 
-# The label of a Node that names its rack: what fails together. Copies and votes are spread over racks. "": all are one rack.
-# It is read when a server or a node plugin starts, which waits for it.
+# The Node label that names a node's rack (failure domain). Replicas and Raft voters are spread over
+# racks. "" puts all nodes in one rack. Servers and node plugins read the label at start-up, and
+# wait until it is set.
 rackLabel: topology.kubernetes.io/zone
 
-# Addresses (HOST:PORT) of the metadata service. []: the pods of this chart, by their names in the cluster's DNS. Name them if
-# servers run elsewhere, or, with server.hostNetwork, so that no fail-over ever needs the DNS.
+# Addresses (HOST:PORT) of the metadata service. [] uses the DNS names of this chart's server pods.
+# Set them if the servers run elsewhere, or, with server.hostNetwork, to make failover independent
+# of DNS.
 servers: []
 
 listen: 0.0.0.0 # "::" in an IPv6 cluster
 
 server:
-  enabled: true # false: use the servers that `servers` names
-  # Exactly as many as there are nodes that nodeSelector selects: one runs on each, and on a node without one the data lies idle.
-  # A cluster that survives the loss of one has three or more.
+  enabled: true # false: use the external servers listed in `servers`
+  # The number of servers. It must equal the number of nodes that nodeSelector matches: one server
+  # runs on each, and the data on a node without a server is unavailable. Surviving the loss of one
+  # server takes at least three.
   replicas: 3
   nodeSelector: {gabion.dev/server: "true"}
-  # A directory of each such node. The server keeps its own state in data/, and each directory in disks/ is a disk: an XFS of its
-  # own that the node mounts there, under any name. They may differ from node to node, and one without any only votes.
+  # A host directory on each server node. The server keeps its state in data/. Each directory in
+  # disks/ is a disk: a separate XFS file system that the node mounts there, under any name. Nodes
+  # may have different disks; a server without disks stores only metadata.
   directory: /var/lib/gabion
-  # Copies of a volume that names no number: 1, 2 or 3. It is fixed when the cluster is founded.
+  # Replicas of a volume that specifies no count: 1, 2 or 3. Fixed when the cluster is bootstrapped.
   defaultReplicas: 3
-  # direct, buffered or auto. With buffered and auto, pods that use volumes must run on other nodes: the node's memory could
-  # wait for itself. In the pod network a server cannot tell, and does not refuse them.
+  # direct, buffered or auto. With buffered or auto, pods that use volumes must not run on server
+  # nodes, because write-back can deadlock under memory pressure. A server in the pod network cannot
+  # detect such clients, and does not reject them.
   ioMode: direct
-  # true: the node's own network. A little faster, with addresses that stay; no NetworkPolicy protects it, only the node's firewall.
+  # true uses the host network, which is slightly faster and has stable addresses. NetworkPolicy
+  # then does not protect the servers; only the node's firewall does.
   hostNetwork: false
-  # How long an orderly stop may take, in seconds. For two thirds of it a server waits for other copies of its volumes that catch up.
+  # Time limit for a graceful shutdown, in seconds. A server waits up to two thirds of it for other
+  # replicas of its volumes to finish their resync.
   terminationGracePeriodSeconds: 300
   priorityClassName: system-cluster-critical
   resources:
     requests: {cpu: 250m, memory: 512Mi}
-  tolerations: [] # beside those that keep it on a node that is not ready
+  tolerations: [] # added to the built-in ones, which keep a server on a node that is not ready
   extraArgs: []
 
-# Makes volumes, attaches them and lets them grow: the driver with the sidecars of Kubernetes.
+# The CSI controller with the Kubernetes sidecars: creates, attaches and expands volumes.
 controller:
   enabled: true
-  replicas: 2 # one works, the others stand by
+  replicas: 2 # one is active, the others stand by
   priorityClassName: system-cluster-critical
   nodeSelector: {}
   tolerations: []
   resources:
     requests: {cpu: 10m, memory: 64Mi}
   extraArgs: []
-  # Kubernetes does not move a pod from a node that died: it might be alive. With this the driver does, once the storage has
-  # shut the node out: it taints it out-of-service, and takes the taint away when the node is back and clean.
+  # Kubernetes does not move pods off an unreachable node, because they might still be running. With
+  # fencing, the driver revokes the node's attachments and then taints it out-of-service, so that
+  # its pods move. It removes the taint when the node is back and has released its old volumes.
   fenceDeadNodes:
     enabled: false
-    grace: 15s # how long Kubernetes hears nothing of a node before
+    grace: 15s # how long a node must be unreachable before it is fenced
 
-# The releases that Gabion is tested with.
+# The sidecar versions that Gabion is tested with.
 sidecars:
   provisioner: {image: "registry.k8s.io/sig-storage/csi-provisioner:v5.3.0"}
   attacher: {image: "registry.k8s.io/sig-storage/csi-attacher:v4.12.0"}
@@ -78,37 +89,38 @@ sidecars:
   resources:
     requests: {cpu: 10m, memory: 32Mi}
 
-# Makes volumes devices of the nodes and mounts them.
+# The CSI node plugin: attaches volumes as block devices and mounts them.
 node:
   enabled: true
   kubeletDir: /var/lib/kubelet
-  loadModules: true # nbd and tcp_diag; false: the nodes do it, see docs/host-requirements.md
-  outageLimit: 24h # how long a pod's requests wait while no server answers, before they fail
-  httpPort: 7481 # on the node's loopback: health and metrics
-  maxUnavailable: 10% # at once, in an update; pods run on without it
+  loadModules: true # load nbd and tcp_diag; if false, see docs/host-requirements.md
+  outageLimit: 24h # how long a pod's I/O waits for a server before it fails
+  httpPort: 7481 # health and metrics, on the node's loopback address
+  maxUnavailable: 10% # during an update; pods keep their volumes while the plugin restarts
   nodeSelector: {}
   tolerations: [{operator: Exists}]
   resources:
     requests: {cpu: 10m, memory: 64Mi}
   extraArgs: []
 
-# By name. A class cannot be changed, only deleted and made anew; null leaves one out. docs/kubernetes.md has the parameters.
-# Beside them a class takes default, reclaimPolicy (Delete), volumeBindingMode (WaitForFirstConsumer) and allowedTopologies.
+# StorageClasses by name; null omits one. A class is immutable: to change it, delete and recreate
+# it. Besides parameters (see docs/kubernetes.md) and mountOptions, a class accepts default,
+# reclaimPolicy (Delete), volumeBindingMode (WaitForFirstConsumer) and allowedTopologies.
 storageClasses:
-  gabion: # as many copies as the cluster gives, in distinct racks, usable everywhere
-    default: false # whether claims without a class get it
-    mountOptions: [discard] # what pods delete is free for others
-  gabion-rack: # all copies in the pod's rack, which the volume never leaves
+  gabion: # the cluster's default replica count, in distinct racks; usable from every node
+    default: false # whether claims without a class use this one
+    mountOptions: [discard] # deleting files frees space in the cluster
+  gabion-rack: # all replicas in the pod's rack; usable only in that rack
     parameters: {access: rack}
     mountOptions: [discard]
-  gabion-single: # one copy: as safe as its disk
+  gabion-single: # one replica: the data is lost if its disk fails
     parameters: {replicas: "1"}
     mountOptions: [discard]
 
-# VolumeSnapshots. The cluster has to have their kinds (snapshot.storage.k8s.io) and its snapshot-controller; docs/kubernetes.md says
-# how it gets them. Volumes can be cloned without.
+# VolumeSnapshot support. It requires the snapshot.storage.k8s.io CRDs and the snapshot-controller;
+# docs/kubernetes.md shows how to install them. Cloning a volume needs neither.
 snapshots:
   enabled: false
-  # The VolumeSnapshotClass. Each snapshot of a Gabion volume that names none gets it.
+  # The name of the VolumeSnapshotClass, which is the default class for Gabion volumes.
   className: gabion
-  deletionPolicy: Delete # or Retain: the snapshot stays when its VolumeSnapshot is deleted
+  deletionPolicy: Delete # or Retain, to keep the snapshot when its VolumeSnapshot is deleted

@@ -1,17 +1,19 @@
-# Starts the server of a pod, with the flags that it is given. Its state is in DIRECTORY/data, and each directory in DIRECTORY/disks is a disk.
+# Starts a pod's server with the given flags. Its state is in DIRECTORY/data, and each directory in
+# DIRECTORY/disks is a disk.
 #
-# One that was here before simply starts. A new one enters the cluster, but for the first of all: that one founds it, if all others are new,
-# too, and say so. Silence may be a fault of the network, and a second cluster would know nothing of the first one's volumes.
+# A server with existing state restarts, and a new server joins the cluster. Only pod 0 bootstraps a
+# cluster, and only when every other server reports that it is new too. Silence is not enough: it
+# may be a network fault, and a second cluster would not know the first one's volumes.
 
-trap exit TERM # the first process of a container ignores it otherwise
+trap exit TERM # PID 1 of a container ignores SIGTERM otherwise
 shopt -s nullglob
 
-# new asks whether a server waits for a cluster that it can enter.
+# new succeeds if the given server is new and waiting for a cluster to join.
 new() {
 	{ printf 'GET /readyz HTTP/1.0\r\n\r\n' >&3 && grep -q 'no server of --join has answered yet' <&3; } 3<>"/dev/tcp/$1/7480"
 }
 
-# others names the other servers that are not new, or not there.
+# others lists the other servers that are unreachable or not new.
 others() {
 	for member in $MEMBERS; do
 		[[ $member == "$POD_NAME".* ]] || new "$member" 2>/dev/null || echo "$member"
@@ -30,7 +32,7 @@ if [[ $POD_NAME == *-0 && ! -e $DIRECTORY/data/raft/identity.json ]]; then
 		fi
 		missing=$(others)
 		[[ $missing ]] || exec gabion server --bootstrap "$@"
-		echo "The cluster is founded when all servers are there, and new. Not yet:" $missing >&2
+		echo "The cluster is bootstrapped when all servers are running and new. Waiting for:" $missing >&2
 		sleep 2
 	done
 fi

@@ -1,4 +1,4 @@
-{{/* What all names begin with: the release's name, with the chart's if that is not in it. */}}
+{{/* The prefix of all names: the release name, plus the chart name unless it contains that. */}}
 {{- define "gabion.name" -}}
 {{- if contains .Chart.Name .Release.Name }}{{ .Release.Name }}{{ else }}{{ .Release.Name }}-{{ .Chart.Name }}{{ end -}}
 {{- end }}
@@ -18,18 +18,18 @@ app.kubernetes.io/managed-by: {{ .root.Release.Service }}
 helm.sh/chart: {{ .root.Chart.Name }}-{{ .root.Chart.Version }}
 {{- end }}
 
-{{/* What the pods of all components begin their container with. */}}
+{{/* Container fields that all components share. */}}
 {{- define "gabion.image" -}}
 image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- end }}
 
-{{/* The nodes of a component, by its values. */}}
+{{/* The node selector of a component, given its values. */}}
 {{- define "gabion.nodeSelector" -}}
 {{- toYaml (merge (dict "kubernetes.io/os" "linux") (default dict .nodeSelector)) }}
 {{- end }}
 
-{{/* Names of the servers' pods in the cluster's DNS, as a list in JSON. */}}
+{{/* DNS names of the server pods, as a JSON list. */}}
 {{- define "gabion.members" -}}
 {{- $name := printf "%s-server" (include "gabion.name" .) }}
 {{- $list := list }}
@@ -42,15 +42,15 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- end }}
 
 {{/*
-An environment variable from the ConfigMap of addresses: (dict "root" $ "name" NAME "key" KEY). They are not in the pods' templates, because
-whoever adds a server does not want all others to restart.
+An environment variable from the addresses ConfigMap: (dict "root" $ "name" NAME "key" KEY).
+The addresses are not in the pod templates, so that adding a server does not restart the others.
 */}}
 {{- define "gabion.address" -}}
 - name: {{ .name }}
   valueFrom: {configMapKeyRef: {name: {{ include "gabion.name" .root }}-addresses, key: {{ .key }}}}
 {{- end }}
 
-{{/* A container that needs no right at all. */}}
+{{/* The security context of an unprivileged container. */}}
 {{- define "gabion.unprivileged" -}}
 securityContext:
   allowPrivilegeEscalation: false
@@ -58,12 +58,12 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{/* What all sidecars have: (dict "root" $ "port" N). */}}
+{{/* Container fields that all sidecars share: (dict "root" $ "port" N). */}}
 {{- define "gabion.sidecar" -}}
 imagePullPolicy: {{ .root.Values.image.pullPolicy }}
 ports:
   - {containerPort: {{ .port }}}
-livenessProbe: # fails when a leader cannot renew its lease and does not end
+livenessProbe: # fails if a leader cannot renew its lease but keeps running
   httpGet: {path: /healthz/leader-election, port: {{ .port }}}
   timeoutSeconds: 5
 {{ include "gabion.unprivileged" . }}

@@ -1,4 +1,5 @@
-# Where the metadata service is found. Who runs keeps what it read at its start: any server leads to the others.
+# Addresses of the metadata service. Pods read them only at start-up, which is enough because any
+# server leads to the others.
 apiVersion: v1
 kind: ConfigMap
 metadata:

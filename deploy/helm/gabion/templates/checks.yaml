@@ -1,13 +1,13 @@
-{{- /* Values that a schema would refuse without saying why. No object comes of this. */}}
+{{- /* Checks that need a clearer message than the schema can give. Renders no object. */}}
 {{- $v := .Values }}
 {{- if not $v.insecure }}
-{{- fail "insecure: there is no TLS yet, so false cannot be had: accept that, and close the servers' ports to strangers (networkPolicy)" }}
+{{- fail "insecure: TLS is not implemented, so this value must be true: restrict access to the servers' ports with networkPolicy" }}
 {{- end }}
 {{- if and (not $v.server.enabled) (not $v.servers) }}
-{{- fail "servers: the chart runs no servers (server.enabled), so name those there are, as HOST:PORT of their metadata port" }}
+{{- fail "servers: server.enabled is false, so list the existing servers, as HOST:PORT of their metadata port" }}
 {{- end }}
 {{- if and $v.server.enabled (gt (int $v.server.defaultReplicas) (int $v.server.replicas)) }}
-{{- fail (printf "server.defaultReplicas: %v copies of a volume lie on as many servers, and server.replicas is %v: have more servers, or fewer copies" $v.server.defaultReplicas $v.server.replicas) }}
+{{- fail (printf "server.defaultReplicas: %v replicas of a volume need as many servers, but server.replicas is %v: add servers, or lower server.defaultReplicas" $v.server.defaultReplicas $v.server.replicas) }}
 {{- end }}
 {{- $default := list }}
 {{- range $name, $class := $v.storageClasses }}
@@ -16,5 +16,5 @@
 {{- end }}
 {{- end }}
 {{- if gt (len $default) 1 }}
-{{- fail (printf "storageClasses: only one is the default, not %s" (join " and " $default)) }}
+{{- fail (printf "storageClasses: only one can be the default, not %s" (join " and " $default)) }}
 {{- end }}

@@ -7,6 +7,6 @@ metadata:
 spec:
   attachRequired: true
   podInfoOnMount: false
-  storageCapacity: true # the scheduler passes over racks without room
+  storageCapacity: true # the scheduler skips racks without capacity
   fsGroupPolicy: File
   volumeLifecycleModes: [Persistent]

@@ -3,7 +3,7 @@
 {{- $p := .Values.networkPolicy }}
 {{- if .Values.server.enabled }}
 {{- $id := dict "root" $ "component" "server" }}
-# Servers ask nobody who he is, so this says who reaches them.
+# Servers do not authenticate clients, so this policy restricts which clients reach them.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,7 +1,8 @@
 {{- if and .Values.rackLabel (or .Values.server.enabled .Values.node.enabled) }}
 {{- $name := printf "%s-rack-reader" (include "gabion.name" .) }}
 {{- $id := dict "root" $ "component" "rack-reader" }}
-# Servers and node plugins read their own Node, whose label names their rack. RBAC cannot say "their own".
+# Servers and node plugins read the rack label of their own Node. RBAC cannot limit them to that
+# Node.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

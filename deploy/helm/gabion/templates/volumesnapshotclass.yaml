@@ -6,7 +6,7 @@ metadata:
   labels:
     {{- include "gabion.labels" (dict "root" $ "component" "snapshot-class") | nindent 4 }}
   annotations:
-    snapshot.storage.kubernetes.io/is-default-class: "true" # of this driver's volumes only
+    snapshot.storage.kubernetes.io/is-default-class: "true" # for this driver's volumes only
 driver: csi.gabion.dev
 deletionPolicy: {{ .Values.snapshots.deletionPolicy }}
 {{- end }}

@@ -29,7 +29,7 @@ spec:
         {{- include "gabion.nodeSelector" $c | nindent 8 }}
       affinity:
         podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution: # they do not fail together
+          preferredDuringSchedulingIgnoredDuringExecution: # avoid a shared point of failure
             {{- range compact (list "kubernetes.io/hostname" .Values.rackLabel) }}
             - weight: 100
               podAffinityTerm:
@@ -44,7 +44,7 @@ spec:
       {{- end }}
       securityContext:
         runAsNonRoot: true
-        runAsUser: 65532 # all containers: the driver's socket is its user's alone
+        runAsUser: 65532 # for all containers: only its owner can use the driver's socket
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: driver
@@ -77,7 +77,7 @@ spec:
             {{- toYaml $c.resources | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
-        {{- /* Each waits a minute at most before it tries again: users wait for it when what was missing is back. */}}
+        {{- /* Retry delays are capped at a minute, so that operations resume soon after an outage. */}}
         - name: provisioner
           image: {{ .Values.sidecars.provisioner.image }}
           args:
@@ -85,7 +85,7 @@ spec:
             - --leader-election
             - --http-endpoint=:8080
             - --retry-interval-max=1m
-            - --strict-topology # claims of one pod all get the rack that was chosen for it
+            - --strict-topology # all claims of a pod get the rack chosen for that pod
             - --enable-capacity
             - --capacity-ownerref-level=2
           env:
@@ -109,7 +109,7 @@ spec:
             - --leader-election
             - --http-endpoint=:8082
             - --retry-interval-max=1m
-            - --handle-volume-inuse-error=false # volumes grow in use; it need not watch all pods
+            - --handle-volume-inuse-error=false # expansion is online; no need to watch pods
           {{- include "gabion.sidecar" (dict "root" $ "port" 8082) | nindent 10 }}
         {{- if .Values.snapshots.enabled }}
         - name: snapshotter

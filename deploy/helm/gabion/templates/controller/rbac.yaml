@@ -9,7 +9,8 @@ metadata:
   labels:
     {{- include "gabion.labels" $id | nindent 4 }}
 ---
-# What the pinned sidecars do with what this driver has: no secrets or attribute classes.
+# Only the permissions that the pinned sidecars need for this driver: no secrets or attribute
+# classes.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -26,7 +27,7 @@ rules:
   - {apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [get, list, watch, patch]}
   - {apiGroups: [storage.k8s.io], resources: [volumeattachments/status], verbs: [patch]}
   {{- if .Values.snapshots.enabled }}
-  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get]} # of which a claim is to be made
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get]} # a claim's data source
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses], verbs: [list, watch]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, patch]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch]}
@@ -55,7 +56,8 @@ metadata:
 rules:
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
   - {apiGroups: [storage.k8s.io], resources: [csistoragecapacities], verbs: [get, list, watch, create, update, patch, delete]}
-  # The Deployment owns the capacities, so that they go with it: the provisioner finds it from its pod.
+  # The Deployment owns the capacity objects, so that they are deleted with it. The provisioner
+  # finds the Deployment through its own pod.
   - {apiGroups: [""], resources: [pods], verbs: [get]}
   - {apiGroups: [apps], resources: [replicasets], verbs: [get]}
 ---

@@ -2,7 +2,7 @@
 {{- $id := dict "root" $ "component" "node" }}
 {{- $name := printf "%s-node" (include "gabion.name" .) }}
 {{- $n := .Values.node }}
-# docs/host-requirements.md says why it needs what it has of its node.
+# docs/host-requirements.md explains the privileges and host paths that the plugin needs.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -35,7 +35,7 @@ spec:
       nodeSelector:
         {{- include "gabion.nodeSelector" $n | nindent 8 }}
       tolerations:
-        # Without it a node that is back never gets rid of its old volumes, which the taint waits for.
+        # The plugin must run on a fenced node: the taint stays until it releases the old volumes.
         - {key: node.kubernetes.io/out-of-service, operator: Exists, effect: NoExecute}
         {{- with $n.tolerations }}
         {{- toYaml . | nindent 8 }}
@@ -76,7 +76,7 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet: {path: /readyz, host: 127.0.0.1, port: {{ $n.httpPort }}}
-            periodSeconds: 2 # an upgrade waits for it on each node
+            periodSeconds: 2 # an upgrade waits for this probe on each node
             timeoutSeconds: 5
           securityContext:
             privileged: true
@@ -84,7 +84,7 @@ spec:
           resources:
             {{- toYaml $n.resources | nindent 12 }}
           volumeMounts:
-            # Mounts made here are the pods', and the sockets have the path by which the kubelet knows them.
+            # Mounts must propagate to pods, and socket paths must match the kubelet's.
             - {name: kubelet, mountPath: {{ $n.kubeletDir | quote }}, mountPropagation: Bidirectional}
             - {name: dev, mountPath: /dev}
             - {name: sys, mountPath: /sys}
@@ -97,7 +97,7 @@ spec:
           hostPath: {path: /dev}
         - name: sys
           hostPath: {path: /sys}
-        - name: state # what is known of devices; a reboot, which ends them, empties it
+        - name: state # device state; a reboot clears it together with the devices
           hostPath: {path: /run/gabion, type: DirectoryOrCreate}
         - name: utab # tells the node's systemd that these mounts need the network
           hostPath: {path: /run/mount, type: DirectoryOrCreate}

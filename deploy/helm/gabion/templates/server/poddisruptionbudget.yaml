@@ -1,6 +1,7 @@
 {{- if .Values.server.enabled }}
 {{- $id := dict "root" $ "component" "server" }}
-# One server at a time is evicted, and none while the copies on another are not complete (see the readiness probe).
+# Evict one server at a time, and none while another has replicas that are not in sync (see the
+# readiness probe).
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,7 +1,7 @@
 {{- if .Values.server.enabled }}
 {{- $id := dict "root" $ "component" "server" }}
 {{- $name := printf "%s-server" (include "gabion.name" .) }}
-# Gives the servers names. Who asks decides himself which of them is well.
+# Gives the servers DNS names, ready or not: clients choose a healthy server themselves.
 apiVersion: v1
 kind: Service
 metadata:

@@ -2,8 +2,9 @@
 {{- $id := dict "root" $ "component" "server" }}
 {{- $name := printf "%s-server" (include "gabion.name" .) }}
 {{- $s := .Values.server }}
-# One server on each node that nodeSelector selects. A server is its node's and not its pod's: it has the node's name, and finds
-# its state and its disks there. So it does not matter which pod comes back on which node, and no volume binds them.
+# One server runs on each node that nodeSelector matches. A server takes its name, state and disks
+# from the node, not from the pod. Any pod can therefore restart on any of these nodes, and no
+# persistent volume binds them.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -14,10 +15,10 @@ metadata:
 spec:
   serviceName: {{ $name }}
   replicas: {{ $s.replicas }}
-  podManagementPolicy: Parallel # a cluster that was off starts when a majority is there, whichever that is
+  podManagementPolicy: Parallel # after a full shutdown, any quorum can restart the cluster
   updateStrategy:
-    type: RollingUpdate # the next server when this one is ready, with all copies complete
-  minReadySeconds: 15 # until then it is known whether a copy lacks something
+    type: RollingUpdate # proceeds when the updated server is ready, with all replicas in sync
+  minReadySeconds: 15 # long enough to detect a replica that missed writes
   selector:
     matchLabels:
       {{- include "gabion.selector" $id | nindent 6 }}
@@ -47,7 +48,7 @@ spec:
                 matchLabels:
                   {{- include "gabion.selector" $id | nindent 18 }}
       tolerations:
-        # Nowhere else is this server's data: it stays, and goes on as soon as its node does.
+        # The server's data is on this node, so the pod stays and resumes when the node recovers.
         - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute}
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute}
         - {key: node.kubernetes.io/out-of-service, operator: Exists, effect: NoExecute}
@@ -86,7 +87,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: DIRECTORY
               value: {{ $s.directory | quote }}
-            # Whom a new server asks, and one whose cluster has moved to other addresses at once.
+            # Used to join, and to find the cluster again if all its addresses changed at once.
             {{- include "gabion.address" (dict "root" $ "name" "SERVERS" "key" "servers") | nindent 12 }}
             {{- include "gabion.address" (dict "root" $ "name" "MEMBERS" "key" "members") | nindent 12 }}
           ports:
@@ -95,7 +96,7 @@ spec:
             - {name: replica, containerPort: 7402}
             - {name: nbd, containerPort: 10809}
             - {name: http, containerPort: 7480}
-          startupProbe: # one that enters may wait for the cluster, one that restarts for a majority
+          startupProbe: # a joining server may wait for the cluster, a restarting one for a quorum
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2
             timeoutSeconds: 2
@@ -105,24 +106,24 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # A server is ready when the copies on its node are complete. While they are not, the disruption budget keeps the other
-          # servers, and what it says here is seen in `kubectl describe`.
+          # A server is ready when the replicas on its node are in sync. Until then the disruption
+          # budget protects the other servers, and `kubectl describe` shows the probe's output.
           readinessProbe:
             exec: {command: [sh, -c, 'exec gabion --timeout 5s node ready "$NODE_NAME"']}
             periodSeconds: 10
             timeoutSeconds: 7
           securityContext:
-            runAsUser: 0 # who owns what the node has mounted
+            runAsUser: 0 # root owns the node's disk mounts
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-              add: [IPC_LOCK, SYS_RESOURCE] # to go on when the node's memory is short
+              add: [IPC_LOCK, SYS_RESOURCE] # to keep serving under memory pressure
             seccompProfile: {type: RuntimeDefault}
           resources:
             {{- toYaml $s.resources | nindent 12 }}
           volumeMounts:
-            # A disk that is mounted later, or again, appears.
+            # Makes disks visible that the node mounts or remounts later.
             - {name: gabion, mountPath: {{ $s.directory | quote }}, mountPropagation: HostToContainer}
       volumes:
         - name: gabion
