@@ -5,6 +5,8 @@ import (
 	"errors"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
+
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -23,7 +25,8 @@ const (
 
 // Retry calls f until it succeeds, is refused for good, or ctx ends.
 func Retry(ctx context.Context, f func() error) error {
-	for pause := minRetryDelay; ; pause = min(2*pause, MaxRetryDelay) {
+	delays := backoff.ExponentialBackOff{InitialInterval: minRetryDelay, Multiplier: 2, MaxInterval: MaxRetryDelay}
+	for {
 		err := f()
 		if !Transient(err) {
 			return err
@@ -31,7 +34,7 @@ func Retry(ctx context.Context, f func() error) error {
 		select {
 		case <-ctx.Done():
 			return errors.Join(err, context.Cause(ctx))
-		case <-time.After(pause):
+		case <-time.After(delays.NextBackOff()):
 		}
 	}
 }
