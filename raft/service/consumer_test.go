@@ -259,7 +259,7 @@ func TestB065AttachLimit(t *testing.T) {
 	entries := w.index()
 	for range 5 {
 		_, err := w.Attach(t.Context(), &metapb.AttachRequest{Volume: byName("v3"), Node: "k1"})
-		if code(err) != codes.ResourceExhausted || !strings.Contains(err.Error(), `node "k1" limit of 3 attached volumes`) {
+		if code(err) != codes.ResourceExhausted || !strings.Contains(err.Error(), `node "k1" has reached its limit of 3 attached volumes`) {
 			t.Errorf("one too many: %v", err)
 		}
 		w.attach("v1", "k1")

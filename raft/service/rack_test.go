@@ -64,7 +64,7 @@ func TestB064Racks(t *testing.T) {
 		"a repeat that another rack would not satisfy": {"one", sameRack(1), []string{"r2"}, codes.AlreadyExists, "rack r1 instead of r2"},
 		"a repeat with another access":                 {"one", nil, []string{"r1"}, codes.AlreadyExists, "access"},
 		"a rack with too few nodes":                    {"x", sameRack(2), []string{"r1"}, codes.ResourceExhausted, `1 node has a usable disk in rack "r1"`},
-		"no rack that can":                             {"x", sameRack(3), []string{"r1", "r2"}, codes.ResourceExhausted, "none of the 2 racks"},
+		"no rack that can":                             {"x", sameRack(3), []string{"r1", "r2"}, codes.ResourceExhausted, "none of the 2 requested racks"},
 		"a rack without disks":                         {"x", sameRack(1), []string{"compute"}, codes.ResourceExhausted, `in rack "compute"`},
 		"a rack of nobody":                             {"x", nil, []string{"moon"}, codes.ResourceExhausted, `no node and no consumer is in rack "moon"`},
 		"racks of nobody":                              {"x", sameRack(1), []string{"moon", "mars"}, codes.ResourceExhausted, `"moon" the first`},

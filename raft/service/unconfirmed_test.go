@@ -24,12 +24,12 @@ func TestTimeoutNamesCause(t *testing.T) {
 	blames(`node "n1" has not confirmed`, "is up and reports no problem")
 	d[1].State, d[1].Available = metapb.Disk_FULL, 0
 	w.beat(d[1])
-	blames(`"/disk2" of node "n2" is full`)
+	blames(`n2:/disk2 (d0020000) is full`)
 	must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Conditions: []*metapb.Condition{{Object: "volume v", Problem: "A disk hangs."}}}))
 	blames("A disk hangs.")
 	d[1].State = metapb.Disk_FAILED
 	w.beat(d[1])
-	blames(`"/disk2" of node "n2" has failed`)
+	blames(`n2:/disk2 (d0020000) has failed`)
 	w.clock.pass(time.Minute)
 	blames("that node is down")
 	w.beat(d[0])
