@@ -48,7 +48,7 @@ func (m *Manager) lookUp(ctx context.Context, id block.VolumeID) (Map, error) {
 // timeout together, not in turns.
 type workQueue struct {
 	slots chan struct{}
-	limit int // of stalled
+	limit int // value of stalled at which the bypass opens
 
 	mu      sync.Mutex
 	stalled int           // ticks with all slots taken, since the last success
@@ -64,7 +64,8 @@ func (m *Manager) sealQueue(disk block.DiskID) *workQueue {
 	defer m.mu.Unlock()
 	q := m.seals[disk]
 	if q == nil {
-		q = newWorkQueue(maxSeals, core.LateTicks) // longer than a seal waits for an older read lease
+		// The stall limit is longer than a seal waits for an older read lease.
+		q = newWorkQueue(maxSeals, core.LateTicks)
 		m.seals[disk] = q
 	}
 	return q

@@ -8,12 +8,12 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Status implements block.Device. It waits for promises, as a read does, but not for copies, nor in the range lock: what is
-// blocked, or being changed, is called data.
+// Status implements block.Device. Like a read it waits for leases, but it waits neither for
+// replicas nor in the range lock. It reports blocked ranges, and ranges being written, as data.
 func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error) {
 	first := len(dst)
 	for length > 0 && len(dst)-first < limit {
-		p := d.v.look(off, off+length)
+		p := d.v.locate(off, off+length)
 		from := len(dst)
 		switch {
 		case p.Unborn:
@@ -22,7 +22,7 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 			dst = append(dst, block.Status{Length: p.Length})
 		default:
 			more, err := p.Member.Status(dst, off, p.Length, limit-(len(dst)-first))
-			if err != nil { // the disk's instance has ended, or fails here: a read finds out
+			if err != nil { // report data; a read will discover the failure
 				more = append(dst[:from], block.Status{Length: p.Length})
 			}
 			dst = more
@@ -35,8 +35,8 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 			return dst[:first], fmt.Errorf("%w: a status of %d bytes covers %d", block.ErrIO, p.Length, covered)
 		}
 		if p.Member != nil {
-			steady := d.v.steady(off, covered, p.Member) // by now
-			dst, covered = shorten(dst, covered-steady), steady
+			stable := d.v.stable(off, covered, p.Member) // a write may have started meanwhile
+			dst, covered = shorten(dst, covered-stable), stable
 			if covered == 0 {
 				continue
 			}
@@ -51,14 +51,14 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 	return dst, nil
 }
 
-// steady is how much of [off, off+length), from off on, nobody is changing and is still on a member: what left it may be removed there.
-func (v *volume) steady(off, length int64, on Member) int64 {
+// stable calls Core.Stable under the lock.
+func (v *volume) stable(off, length int64, on Member) int64 {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	return v.core.Stable(off, length, on)
 }
 
-// shorten takes the last excess bytes from what dst describes.
+// shorten removes excess bytes from the end of the range that dst describes.
 func shorten(dst []block.Status, excess int64) []block.Status {
 	for excess > 0 {
 		last := &dst[len(dst)-1]
@@ -74,37 +74,37 @@ func shorten(dst []block.Status, excess int64) []block.Status {
 
 func sameKind(a, b block.Status) bool { return a.Hole == b.Hole && a.Zero == b.Zero }
 
-// look waits, for a moment, until it is known that no other primary may know better.
-func (v *volume) look(off, end int64) (p Stretch) {
-	t := time.NewTimer(settleTime)
+// locate calls Core.Look, and waits briefly if a lease must be obtained first.
+func (v *volume) locate(off, end int64) (p Stretch) {
+	t := time.NewTimer(briefWait)
 	defer t.Stop()
 	for {
-		var heard chan struct{}
+		var callDone chan struct{}
 		v.event(func(c *Core) {
 			if p = c.Look(off, end); p.Asked {
-				if v.heard == nil {
-					v.heard = make(chan struct{})
+				if v.callDone == nil {
+					v.callDone = make(chan struct{})
 				}
-				heard = v.heard
+				callDone = v.callDone
 			}
 		})
-		if heard == nil {
+		if callDone == nil {
 			return p
 		}
 		select {
-		case <-heard:
+		case <-callDone:
 		case <-t.C:
 			return p
 		}
 	}
 }
 
-// hear lets look go on: a call to a copy or to the metadata service was answered.
-func (v *volume) hear() {
+// notifyCallDone wakes locate after a call to a replica or to the metadata service has returned.
+func (v *volume) notifyCallDone() {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.heard != nil {
-		close(v.heard)
-		v.heard = nil
+	if v.callDone != nil {
+		close(v.callDone)
+		v.callDone = nil
 	}
 }

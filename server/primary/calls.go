@@ -8,7 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// What a core asks of copies and of the metadata service, each call on a goroutine of its own.
+// This file executes a core's calls to replicas and to the metadata service, each on its own
+// goroutine.
 
 // call makes the call that an action asks for, and reports its outcome.
 func (v *volume) call(a Action) {
@@ -54,15 +55,15 @@ func (v *volume) call(a Action) {
 		}
 		v.event(func(c *Core) { c.Settled(a, err) })
 	case CutCopy:
-		v.cutCopy(a)
+		v.startClone(a)
 	case FinishCopy:
-		v.finishCopy(a)
+		v.finishClone(a)
 	case ReadMarks:
-		marks, of, err := v.marks(a)
-		v.event(func(c *Core) { c.Marked(a, marks, of, err) })
+		dirtyBits, of, err := v.readDirtyBits(a)
+		v.event(func(c *Core) { c.Marked(a, dirtyBits, of, err) })
 	case Equalise:
-		moved, of, err := v.equalise(a)
-		v.event(func(c *Core) { c.Equalised(a, moved, of, err) })
+		copied, of, err := v.repair(a)
+		v.event(func(c *Core) { c.Equalised(a, copied, of, err) })
 	case HangUp:
 		a.Member.(Poster).Close()
 	case Place:
@@ -106,13 +107,13 @@ func (v *volume) seal(a SealCopy) {
 			a.Copy.Tag = newLane(v, a.Copy)
 		}
 		c.Sealed(a.Copy, member, sealed, err)
-		if local, ok := member.(abandoner); ok && !a.Copy.IsSealed() { // the core did not take it
+		if local, ok := member.(abandoner); ok && !a.Copy.IsSealed() { // the core rejected the seal
 			local.Abandon()
 		}
 	})
 }
 
-// sealMember reaches a replica and seals it.
+// sealMember connects to a replica and seals it.
 func (v *volume) sealMember(a SealCopy) (Member, block.Sealed, error) {
 	ctx, cancel := context.WithTimeout(v.ctx, sealTimeout)
 	defer cancel()
@@ -122,7 +123,7 @@ func (v *volume) sealMember(a SealCopy) (Member, block.Sealed, error) {
 	}
 	sealed, err := member.Seal(ctx, a.Seal)
 	if err == nil && a.Chosen {
-		err = v.complete(ctx, member, a, &sealed)
+		err = v.restoreChosen(ctx, member, a, &sealed)
 	}
 	if err != nil {
 		hangUp(member)
@@ -130,16 +131,16 @@ func (v *volume) sealMember(a SealCopy) (Member, block.Sealed, error) {
 	return member, sealed, err
 }
 
-// complete gives a copy that an operator chose zeros where it has nothing, and has it
-// count though its disk was put back from the past: there is no better one.
-func (v *volume) complete(ctx context.Context, member Member, a SealCopy, s *block.Sealed) error {
+// restoreChosen makes a replica usable that an operator chose because no better one exists. It
+// fills missing extents with zeros, and accepts a rolled-back disk.
+func (v *volume) restoreChosen(ctx context.Context, member Member, a SealCopy, s *block.Sealed) error {
 	g := v.core.Generation()
 	if len(s.Lost) == 0 && s.Generation >= a.Seal.Admitted {
 		return nil
 	}
 	var err error
 	gone := slices.DeleteFunc(slices.Clone(s.Unsettled), func(r block.RunIndex) bool { return slices.Contains(a.Seal.Born, r) })
-	if len(gone) > 0 { // Restore ends what explains them
+	if len(gone) > 0 { // first, because Restore erases the evidence that explains them
 		err = member.Settle(ctx, g, nil, gone)
 	}
 	if err == nil {
@@ -149,7 +150,7 @@ func (v *volume) complete(ctx context.Context, member Member, a SealCopy, s *blo
 	return err
 }
 
-func (v *volume) cutCopy(a CutCopy) {
+func (v *volume) startClone(a CutCopy) {
 	err := v.hit("primary.cut")
 	if err == nil {
 		ctx, cancel := context.WithTimeout(v.ctx, sealTimeout)
@@ -159,7 +160,7 @@ func (v *volume) cutCopy(a CutCopy) {
 	v.event(func(c *Core) { c.Cut(a, err) })
 }
 
-func (v *volume) finishCopy(a FinishCopy) {
+func (v *volume) finishClone(a FinishCopy) {
 	err := v.hit("primary.finish-cut")
 	if err == nil {
 		err = a.Member.FinishCut(v.ctx, v.core.Generation(), a.Volume)
@@ -167,36 +168,36 @@ func (v *volume) finishCopy(a FinishCopy) {
 	v.event(func(c *Core) { c.CopyFinished(a, err) })
 }
 
-// replace asks for another place for a run, as soon as few enough others are on their way.
+// replace requests a new placement for a run once a migration slot is free.
 func (v *volume) replace(a Replace) {
 	select {
-	case v.m.moves <- struct{}{}:
-	case <-v.ctx.Done(): // the core is over
+	case v.m.migrations <- struct{}{}:
+	case <-v.ctx.Done(): // the core has ended
 		return
 	}
 	ctx, cancel := context.WithTimeout(v.ctx, metadataTimeout)
 	run, err := v.m.cfg.Metadata.ReplaceDisk(ctx, v.id, v.core.Generation(), a.Run)
 	cancel()
 	v.event(func(c *Core) {
-		v.moving = true
+		v.migrating = true
 		c.Replaced(run, err)
 	})
 }
 
-// moveOver lets others move their runs.
-func (v *volume) moveOver() {
+// endMigration frees the volume's migration slot, if it holds one.
+func (v *volume) endMigration() {
 	v.mu.Lock()
-	was := v.moving
-	v.moving = false
+	was := v.migrating
+	v.migrating = false
 	v.mu.Unlock()
 	if was {
-		<-v.m.moves
+		<-v.m.migrations
 	}
 }
 
 func (v *volume) send(a Send) {
 	if _, growth := a.Command.(ConfirmSize); growth {
-		defer v.settle()()
+		defer v.beginResize()()
 	}
 	var err error
 	var version block.Version

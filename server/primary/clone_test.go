@@ -11,8 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Clients write a number to one block and then to another; a cut has all that was acknowledged
-// before it was asked for, nothing whose predecessor it lacks, and the same on every copy.
+// Clients write a number to one block and then to another. A clone has every write acknowledged
+// before it was requested, no write without its predecessor, and the same content on every replica.
 func TestH56CutUnderLoad(t *testing.T) {
 	r := newMembersRig(t)
 	const clients, cuts = 4, 30
@@ -37,7 +37,7 @@ func TestH56CutUnderLoad(t *testing.T) {
 			}
 		})
 	}
-	for k := range clients { // else the first cut is of nothing, and no disk has a part in it
+	for k := range clients { // otherwise the first clone is empty and involves no disk
 		eventually(t, "client writes", func() bool { return acknowledged[k].Load() > 0 })
 	}
 	for i := range cuts {

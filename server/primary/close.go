@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
-// checkIdle lets close go on; mu is held.
+// checkIdle wakes drain if no request is running; mu is held.
 func (v *volume) checkIdle() {
 	if v.idle != nil && v.core.Running() == 0 {
 		select {
@@ -21,11 +21,10 @@ func (v *volume) checkIdle() {
 	}
 }
 
-// close ends the volume in order: nothing new, what runs finishes, every
-// member is synced, calls end, goroutines are joined. With ctx over it returns
-// without having waited for the rest.
+// close shuts the volume down cleanly. It drains requests, syncs every replica, cancels calls and
+// waits for its goroutines. If ctx ends first, it returns without waiting for the rest.
 func (v *volume) close(ctx context.Context) error {
-	defer v.moveOver()
+	defer v.endMigration()
 	if err := v.drain(ctx, (*Core).Stop); err != nil {
 		v.cancel()
 		v.hangUpAll()
@@ -47,7 +46,7 @@ func (v *volume) close(ctx context.Context) error {
 	}
 }
 
-// drain ends what the core begins, and waits for what runs.
+// drain calls end to keep the core from starting requests, and waits for those in flight.
 func (v *volume) drain(ctx context.Context, end func(*Core)) error {
 	var idle chan struct{}
 	v.event(func(c *Core) {
@@ -65,10 +64,9 @@ func (v *volume) drain(ctx context.Context, end func(*Core)) error {
 	}
 }
 
-// syncAll makes what was acknowledged durable; a deposed volume leaves that to
-// whoever serves. Nothing is written after it, so that where every copy was
-// synced no mark is needed: a reboot that follows an orderly stop costs nothing.
-// Members behind links may be stopping as well: those that miss this say so by their marks.
+// syncAll makes acknowledged writes durable; a deposed primary leaves that to its successor. No
+// write follows, so it also clears the dirty bits, and a reboot after a clean stop needs no
+// recovery. Remote replicas may be stopping too. One that misses the sync keeps its dirty bits.
 func (v *volume) syncAll(ctx context.Context) error {
 	v.mu.Lock()
 	g, plan := v.core.Generation(), core.PlanFinalSync(v.core)
@@ -86,7 +84,7 @@ func (v *volume) syncAll(ctx context.Context) error {
 	for i, cp := range plan.Copies {
 		switch err := errs[i]; {
 		case err == nil:
-			calls.Go(func() { // a mark too many is harmless
+			calls.Go(func() { // a failure only leaves extra dirty bits
 				_ = v.await(ctx, func() error { return cp.Member.ClearMarks(ctx, g, plan.Upto, plan.Equal && durable) })
 			})
 		case cp.Local() && !errors.Is(err, block.ErrStale):
@@ -99,7 +97,7 @@ func (v *volume) syncAll(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// await makes a call on a member, and does not wait for a disk that hangs when ctx is over.
+// await calls a replica, but returns when ctx ends even if the disk hangs.
 func (v *volume) await(ctx context.Context, call func() error) error {
 	done := make(chan error, 1)
 	v.wg.Go(func() { done <- call() })
@@ -121,7 +119,7 @@ func hangUp(m Member) {
 	}
 }
 
-// hangUpAll ends the links of a volume that serves no more.
+// hangUpAll releases all replicas of a volume that has ended.
 func (v *volume) hangUpAll() {
 	v.mu.Lock()
 	var members []Member

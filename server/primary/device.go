@@ -9,20 +9,20 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
-// device is a volume as one stream uses it; it satisfies block.Device.
+// device is one stream's handle on a volume. It implements block.Device.
 type device struct {
 	v      *volume
 	stream block.Stream
-	conn   Conn       // the core's
-	answer chan error // capacity 1: of Connect
+	conn   Conn       // owned by the core
+	answer chan error // the result of Connect; capacity 1
 
-	// Requests submitted and not handed back; Disconnect waits for 0. closing
-	// is set before it looks, and whoever reaches 0 looks at closing afterwards.
+	// pending counts uncompleted requests. Disconnect sets closing before it reads pending, and
+	// complete reads closing after it reaches 0, so no wakeup is lost.
 	pending atomic.Int64
 	closing atomic.Bool
 	zero    chan struct{} // capacity 1
 
-	// Reads that have to wait for their buffers: one goroutine of this stream does, in order.
+	// Reads that wait for their buffers. One goroutine per stream serves them in order.
 	mu        sync.Mutex
 	reads     []*Op
 	buffering bool
@@ -50,7 +50,7 @@ func (d *device) Info() block.Info {
 func (d *device) Submit(batch []*block.Request) {
 	d.pending.Add(int64(len(batch)))
 	v := d.v
-	s := v.scraps.Get().(*scratch)
+	s := v.scratchPool.Get().(*scratch)
 	s.inline.begin(d.stream)
 	v.mu.Lock()
 	for _, r := range batch {
@@ -59,7 +59,7 @@ func (d *device) Submit(batch []*block.Request) {
 	}
 	v.pump(s)
 	s.inline.begin(nil)
-	v.scraps.Put(s)
+	v.scratchPool.Put(s)
 }
 
 // complete hands a request back to its stream.
@@ -84,9 +84,9 @@ func (d *device) Disconnect() {
 	}
 }
 
-// later has a started read done by the stream's own goroutine: a client that
-// does not take its data holds up nobody else.
-func (d *device) later(op *Op) {
+// deferRead passes a started read to the stream's buffer goroutine, so that a client that does not
+// consume its replies delays only itself.
+func (d *device) deferRead(op *Op) {
 	d.mu.Lock()
 	d.reads = append(d.reads, op)
 	start := !d.buffering
@@ -102,13 +102,13 @@ func (d *device) later(op *Op) {
 
 func (d *device) runBuffer() {
 	defer d.v.wg.Done()
-	s := d.v.scraps.Get().(*scratch)
+	s := d.v.scratchPool.Get().(*scratch)
 	for {
 		d.mu.Lock()
 		if len(d.reads) == 0 {
 			d.buffering = false
 			d.mu.Unlock()
-			d.v.scraps.Put(s)
+			d.v.scratchPool.Put(s)
 			return
 		}
 		op := d.reads[0]

@@ -1,8 +1,8 @@
-// Package primary serves a volume: it orders the requests of all connections,
-// hands them to the copies (members), decides when an answer may be given, and
-// takes over, gives birth, grows and detaches under the volume's grant.
+// Package primary serves volumes. It orders the requests of all connections, sends them to the
+// replicas, and decides when to acknowledge them. Under a volume's grant it also performs takeover,
+// allocation, resync, migration, snapshots, growth and detach.
 //
-// Core is the whole of that as one pure state machine per open volume; volume
-// drives it with goroutines, members and metadata; Manager finds and opens
-// volumes by export name. See DESIGN.md.
+// The decisions are made by Core, one pure state machine per open volume, which lives in
+// internal/core. This package is its driver: it supplies goroutines, time and I/O. Manager finds
+// and opens volumes by export name. See DESIGN.md.
 package primary

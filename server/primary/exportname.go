@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// maxName bounds an export name, in bytes: two numbers, an id and the longest token.
+// maxName bounds an export name, in bytes. It fits two numbers, an id and the longest token.
 const maxName = 256
 
 // name is a parsed export name. It holds the token's digest, never the token.
@@ -53,7 +53,7 @@ func parseName(s string) (name, error) {
 	return n, nil
 }
 
-// parseNumber takes a positive decimal number without sign or leading zeros.
+// parseNumber accepts a positive decimal number without a sign or leading zeros.
 func parseNumber(s string) (uint64, bool) {
 	n, err := strconv.ParseUint(s, 10, 64)
 	return n, err == nil && n > 0 && s[0] != '0' && s[0] != '+'

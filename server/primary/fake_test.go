@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
-// memMember is a copy in memory: always ready unless slow, failing by order.
+// memMember is an in-memory replica. It never blocks unless slow is set, and fails on request.
 type memMember struct {
 	disk        block.DiskID
 	geometry    block.Geometry
@@ -24,9 +24,9 @@ type memMember struct {
 	mu        sync.Mutex
 	data      []byte
 	born      map[block.RunIndex]bool
-	moving    map[block.RunIndex]bool // born by Arrive, and not settled
+	moving    map[block.RunIndex]bool // allocated by Arrive and not yet settled
 	sealed    block.Generation
-	content   block.Generation // below sealed: from the past, and not restored
+	content   block.Generation // below sealed if rolled back and not yet restored
 	size      int64
 	unflushed bool
 	behind    map[block.ExtentIndex]uint64
@@ -39,7 +39,7 @@ type memMember struct {
 	cutData  []byte    // the beginning of its content
 	cutWhole bool      // FinishCut was asked for
 
-	posts     bool          // writes are posted, and answered before whoever did that goes on
+	posts     bool          // writes are posted, and complete before TryPost returns
 	submitted bool          // since then
 	slow      bool          // nothing is done in line
 	gate      chan struct{} // not nil: Write, Read, Sync and Digest wait for it
@@ -53,7 +53,7 @@ type memMember struct {
 	available bool
 	far       bool   // behind a link
 	tickets   int    // given out by seals over links
-	exact     bool   // a seal tells which births are missing
+	exact     bool   // a seal reports missing allocations
 	asked     func() // not nil: called before each Status
 }
 
@@ -115,7 +115,7 @@ func (m *memMember) Seal(_ context.Context, by block.Seal) (block.Sealed, error)
 	return block.Sealed{Incarnation: m.incarnation, Generation: before, Unflushed: m.unflushed, Lost: m.lost, Unsettled: m.unsettled(by)}, nil
 }
 
-// unsettled are the runs that were on the move when somebody died. Called with mu held.
+// unsettled lists the runs of interrupted migrations; mu is held.
 func (m *memMember) unsettled(by block.Seal) (runs []block.RunIndex) {
 	for _, r := range slices.Sorted(maps.Keys(m.born)) {
 		if m.moving[r] || by.Moved > 0 && !slices.Contains(by.Born, r) {
@@ -190,7 +190,7 @@ func (m *memMember) remove(r block.RunIndex) {
 	}
 }
 
-// Cut keeps the beginning of what there is.
+// Cut saves the start of the replica's content.
 func (m *memMember) Cut(_ context.Context, g block.Generation, cut block.Cut) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -376,7 +376,7 @@ func (m *memMember) Restore(_ context.Context, g block.Generation, runs []block.
 	return m.stale(g)
 }
 
-// mark notes that a range was written since all copies were equal.
+// mark sets the dirty bits of a range.
 func (m *memMember) mark(off, length int64) {
 	if m.behind == nil {
 		m.behind = make(map[block.ExtentIndex]uint64)

@@ -5,34 +5,35 @@ import (
 	"time"
 )
 
-// settleTime bounds how long a new connection waits for a size that is being committed.
-const settleTime = time.Second
+// briefWait bounds the waits of a new connection for a pending ConfirmSize, and of BLOCK_STATUS for
+// a lease.
+const briefWait = time.Second
 
-// settle says that a size is being committed, until the returned function is called.
-func (v *volume) settle() (settled func()) {
+// beginResize marks a ConfirmSize as pending until the returned function is called.
+func (v *volume) beginResize() (end func()) {
 	ch := make(chan struct{})
 	v.mu.Lock()
-	v.settling = ch
+	v.resizing = ch
 	v.mu.Unlock()
 	return func() {
 		v.mu.Lock()
-		v.settling = nil
+		v.resizing = nil
 		v.mu.Unlock()
 		close(ch)
 	}
 }
 
-// awaitSize waits for a size that is being committed: whoever asked for the growth is
-// answered when the state machine has it, which is a moment before this server hears of it,
-// and expects to find it by a new connection. Without the metadata service connections go on.
+// awaitSize waits for a pending ConfirmSize. A resize call returns when the command is applied,
+// slightly before this server learns of it, and its caller expects a new connection to see the new
+// size. The wait is bounded, so connections succeed without the metadata service.
 func (v *volume) awaitSize(ctx context.Context) {
 	v.mu.Lock()
-	ch := v.settling
+	ch := v.resizing
 	v.mu.Unlock()
 	if ch == nil {
 		return
 	}
-	t := time.NewTimer(settleTime)
+	t := time.NewTimer(briefWait)
 	defer t.Stop()
 	select {
 	case <-ch:

@@ -8,7 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
-// Serves reports whether a volume is open here, to stay as far as is known.
+// Serves reports whether a volume is open on this server and is not being closed or handed over.
 func (m *Manager) Serves(id block.VolumeID) bool {
 	v := m.opened(id)
 	if v == nil {
@@ -19,16 +19,16 @@ func (m *Manager) Serves(id block.VolumeID) bool {
 	return v.core.Active()
 }
 
-// HandOver ends the service of a volume here, in order, so that another server can
-// take it at once. Nothing is begun any more, what runs is finished, every member is
-// synced, and its marks are cleared. Then resign tells the cell, and whether nobody
-// reads by this grant or an older one any more, as far as is known here; until it has
-// returned the volume is not opened here again. Sessions stay: what they asked for
-// meanwhile, and all that they ask for later, is completed with block.ErrMoved.
-// A volume that is not open here is only resigned.
+// HandOver stops serving a volume cleanly, so that another server can take it at once. It finishes
+// the requests in flight, syncs every replica and clears its dirty bits. Then it calls resign to
+// give up the grant; orderly means that no primary can still read under this or an older grant. The
+// volume is not reopened here until resign returns.
 //
-// An error says what could not be done in order before ctx was over, or what
-// resign said. The volume is not served here any more all the same.
+// Sessions stay open, and their waiting and future requests complete with block.ErrMoved. A volume
+// that is not open here is only resigned.
+//
+// The error comes from resign, or names the step that failed or did not finish before ctx ended.
+// This server stops serving the volume even then.
 func (m *Manager) HandOver(ctx context.Context, id block.VolumeID, resign func(ctx context.Context, orderly bool) error) error {
 	o, err := m.hold(ctx, id)
 	if err != nil {
@@ -43,16 +43,16 @@ func (m *Manager) HandOver(ctx context.Context, id block.VolumeID, resign func(c
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	close(o.given)
-	o.given = nil
+	close(o.handedOver)
+	o.handedOver = nil
 	if m.volumes[id] == o && !m.closed {
 		delete(m.volumes, id)
-		m.check(id) // something may have to be confirmed that came meanwhile
+		m.check(id) // work for the primary may have arrived meanwhile
 	}
 	return err
 }
 
-// hold is the place of a volume among the open ones, so that nobody else opens it or hands it over.
+// hold reserves a volume's entry, which excludes concurrent opens and handovers.
 func (m *Manager) hold(ctx context.Context, id block.VolumeID) (*opening, error) {
 	for {
 		o, busy := m.claim(id)
@@ -70,8 +70,9 @@ func (m *Manager) hold(ctx context.Context, id block.VolumeID) (*opening, error)
 	}
 }
 
-// claim is hold, or what has to end first; neither if the server is stopping. Two
-// hand-overs at once would each take the links that the other one closed for syncs that failed.
+// claim is one attempt of hold. It returns the entry, or a channel to wait on, or neither if the
+// server is stopping. Concurrent handovers would close each other's links and mistake that for
+// failed syncs.
 func (m *Manager) claim(id block.VolumeID) (o *opening, busy <-chan struct{}) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -85,17 +86,17 @@ func (m *Manager) claim(id block.VolumeID) (o *opening, busy <-chan struct{}) {
 		m.volumes[id] = o
 	case o.v == nil && o.err == nil:
 		return nil, o.ready
-	case o.given != nil:
-		return nil, o.given
+	case o.handedOver != nil:
+		return nil, o.handedOver
 	}
-	o.given = make(chan struct{})
+	o.handedOver = make(chan struct{})
 	return o, nil
 }
 
-// handOver ends a volume as close does, and gives back what was not begun. If there was no error
-// it says whether older primaries read nothing any more, either.
+// handOver closes the volume and returns the requests that have not started. On success, orderly
+// reports whether no previous primary can still serve reads.
 func (v *volume) handOver(ctx context.Context) (orderly bool, err error) {
-	_ = v.drain(ctx, (*Core).HandOver) // then close cannot wait for it either, and says so
+	_ = v.drain(ctx, (*Core).HandOver) // on a timeout, close fails too and reports it
 	err = v.close(ctx)
 	var follow []block.Stream
 	v.event(func(c *Core) { follow, orderly = c.GiveBack(err == nil && v.durable), c.OnlyReader() })

@@ -74,7 +74,7 @@ func TestH40HandOver(t *testing.T) {
 		}
 		stream.d.Disconnect()
 	}
-	// Whoever is asked next takes it; here, for once.
+	// The next server that is asked takes the volume; in this test, the same one.
 	next := r.open("/1/1")
 	got, err := next.read(0, 4096)
 	next.must(err)
@@ -136,7 +136,7 @@ func TestH40LastSyncHangs(t *testing.T) {
 	close(gate)
 }
 
-// A volume that is not open here is only given up; one that nobody knows as well.
+// A volume that is closed or unknown is only resigned.
 func TestHandOverOfAClosedVolume(t *testing.T) {
 	r := newRig(t, nil)
 	told := 0
@@ -183,8 +183,8 @@ func TestHandOversAtOnce(t *testing.T) {
 	c.d.Disconnect()
 }
 
-// H21: a plain client's volume is handed over while the only copy is away, and with it what was never flushed. The client does
-// not follow: nobody could tell it later what was lost.
+// H21: a plain client's volume is handed over while its only replica, with unflushed writes, is
+// unreachable. The client is disconnected, because it could not be told of a later loss.
 func TestH21HandOverWithoutACopy(t *testing.T) {
 	r := newRig(t, nil)
 	c := r.open("")

@@ -23,7 +23,7 @@ func (m *memMember) hang(call string) (release func()) {
 	}
 }
 
-// written gives the volume a run from before it is opened, with copies that may differ in the first extents.
+// written allocates a run before the volume opens. Its replicas may differ in the first extents.
 func (r *rig) written(run block.RunIndex, extents int64, copies ...*memMember) {
 	g := r.disk.geometry
 	r.meta.edit(func(m *Map) {
@@ -38,7 +38,7 @@ func (r *rig) written(run block.RunIndex, extents int64, copies ...*memMember) {
 	})
 }
 
-// left is who left the volume, as the metadata service tells.
+// left lists the replicas that the metadata service has marked out.
 func (r *rig) left() (disks []block.DiskID) {
 	r.meta.mu.Lock()
 	defer r.meta.mu.Unlock()

@@ -17,8 +17,8 @@ const (
 	recheckStarted
 )
 
-// openWith is the open volume that mp describes, after it has learnt mp. If the volume closed for
-// idleness just before that, it is opened again.
+// openWith opens the volume that mp describes and passes mp to its core. If the volume has just
+// closed as idle, it is opened again.
 func (m *Manager) openWith(ctx context.Context, mp Map) (*volume, error) {
 	for {
 		v, err := m.open(ctx, mp)
@@ -36,9 +36,9 @@ func (m *Manager) openWith(ctx context.Context, mp Map) (*volume, error) {
 	}
 }
 
-// Recheck opens those of the volumes again that this manager closed as idle, a few at a time. Call
-// it when a disk of theirs has restarted: it may have lost replicas, which only a seal finds out.
-// Returns at once.
+// Recheck reopens, a few at a time, those of the volumes that this manager closed as idle. Call it
+// when one of their disks has restarted: it may have lost replicas, which only a seal detects. It
+// does not block.
 func (m *Manager) Recheck(ids []block.VolumeID) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -7,38 +7,38 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A write that may have to wait for the page cache is done in line all the
-// same: the copy takes less than handing it over, all the more while the payload
-// is in this processor's cache, and writers of one file would only queue for
-// its lock. The longest are handed over, and so is everything once a Submit has
-// written for inlineTime, since a disk that is behind is better waited for by many.
+// A write that may wait for the page cache still runs on the submitting goroutine. Copying costs
+// less than a handoff, especially while the payload is in this CPU's cache, and concurrent writers
+// would only queue for the file's lock. Writes above inlineSize go to workers. So do all writes
+// after a Submit has spent inlineTime, because a slow disk benefits from concurrency.
 const (
 	inlineTime = 4 * time.Millisecond
 	inlineSize = 1 << 20
 )
 
-// inline is the writes that a goroutine in Submit does itself though they may wait. It begins with them when all else
-// of its batch is reported or in other hands, and if it is held up, handOff takes the others away: nothing waits for a
-// disk but what is on it.
+// inline holds the writes that the goroutine in Submit executes itself although they may block. It
+// starts them after the rest of its batch is reported or handed off. If it stalls, handOff takes
+// over the remaining writes, so a slow disk delays only its own requests.
 type inline struct {
-	// Of the goroutine: whose Submit it is in (nil: in none, and everything that may wait is handed over), whether that
-	// stream was asked to let it wait, and until when it does.
+	// These fields belong to the goroutine: the stream that called Submit, whether that stream was
+	// asked for permission to block, and when the permission ends. Outside Submit, stream is nil
+	// and all writes that may block go to workers.
 	stream block.Stream
 	asked  bool
 	until  time.Time
 
-	handOff func() // for the stream; made once, so that asking allocates nothing
+	handOff func() // passed to Stream.Blocking; bound once to avoid allocation
 
-	mu   sync.Mutex // handOff comes from another goroutine, and perhaps late
-	todo []*IO      // todo[next:] is not begun
+	mu   sync.Mutex // handOff runs on another goroutine, possibly late
+	todo []*IO      // todo[next:] has not started
 	next int
-	done []*IO // not reported
+	done []*IO // completed but not yet reported
 }
 
 // begin is called at the start of a Submit, and with nil at its end.
 func (l *inline) begin(s block.Stream) { l.stream, l.asked, l.until = s, false, time.Time{} }
 
-// put keeps a write for later, unless it can't be done in line.
+// put queues a write for doInline, or returns false if it is not eligible.
 func (l *inline) put(io *IO) bool {
 	if l.stream == nil || io.Op != block.OpWrite || io.Length > inlineSize {
 		return false
@@ -49,7 +49,7 @@ func (l *inline) put(io *IO) bool {
 	return true
 }
 
-// take is the next write, or nil.
+// take returns the next write, or nil.
 func (l *inline) take() *IO {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -84,7 +84,7 @@ func (l *inline) did(io *IO) {
 	l.done = append(l.done, io)
 }
 
-// report moves what is done to finished.
+// report moves the completed writes to finished.
 func (l *inline) report(finished []*IO) []*IO {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -94,7 +94,8 @@ func (l *inline) report(finished []*IO) []*IO {
 	return finished
 }
 
-// doInline begins what was posted, and does the writes that were kept, as long as it may wait. It hands the others over.
+// doInline submits the posted IOs and executes the queued writes while it is allowed to block. It
+// passes the rest to workers.
 func (v *volume) doInline(s *scratch) {
 	l := &s.inline
 	if s.posted != nil {
@@ -114,13 +115,13 @@ func (v *volume) doInline(s *scratch) {
 	s.finished = l.report(s.finished)
 }
 
-// handOff gives to others what a goroutine that is held up has not begun, and reports what it has done.
+// handOff passes a stalled goroutine's unstarted writes to workers and reports its completed ones.
 func (v *volume) handOff(l *inline) {
 	for io := l.take(); io != nil; io = l.take() {
 		io.Copy.Tag.(*lane).put(io)
 	}
-	s := v.scraps.Get().(*scratch)
+	s := v.scratchPool.Get().(*scratch)
 	s.finished = l.report(s.finished)
 	v.finish(s)
-	v.scraps.Put(s)
+	v.scratchPool.Put(s)
 }

@@ -6,24 +6,24 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// maxLaneWorkers bounds the goroutines that may block on one copy of one
-// volume, and with them what a hung disk can tie up.
+// maxLaneWorkers bounds the goroutines that may block on one replica, and so the resources that a
+// hung disk can tie up.
 const maxLaneWorkers = 32
 
-// lane does the blocking work of one copy: what could not be done in line, by
-// workers that come with the work and go without it, and its syncs.
+// lane runs the blocking I/O and the syncs of one replica. Its workers start on demand and exit
+// when the queue is empty.
 type lane struct {
 	v    *volume
 	cp   *Copy
-	work func() // the worker, as a value: starting it allocates nothing
-	sync func() // likewise
+	work func() // runWorker, bound once so that starting it does not allocate
+	sync func() // runSync, likewise
 
 	mu      sync.Mutex
-	queue   []*IO // from head on
+	queue   []*IO // pending from index head
 	head    int
 	workers int
 
-	posted *postings // a guest's are its host's: who settles a member's answers does that once for all
+	posted *postings // shared by guest and host, since a Member settles each batch only once
 }
 
 func newLane(v *volume, cp *Copy) *lane {
@@ -35,10 +35,10 @@ func newLane(v *volume, cp *Copy) *lane {
 	return l
 }
 
-// put hands an IO over. Where writes can never be done in line all of them come this way.
+// put queues an IO for a worker. On a disk without non-blocking writes, all writes take this path.
 func (l *lane) put(io *IO) {
 	l.mu.Lock()
-	if l.head > maxLaneWorkers && l.head > len(l.queue)/2 { // a queue that never empties does not grow for ever
+	if l.head > maxLaneWorkers && l.head > len(l.queue)/2 { // compact a queue that never empties
 		n := copy(l.queue, l.queue[l.head:])
 		clear(l.queue[n:])
 		l.queue, l.head = l.queue[:n], 0
@@ -55,7 +55,7 @@ func (l *lane) put(io *IO) {
 	}
 }
 
-// take is the next IO, or nil: then the worker is not counted any more.
+// take returns the next IO. If it returns nil, the worker must exit.
 func (l *lane) take() *IO {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -72,7 +72,7 @@ func (l *lane) take() *IO {
 
 func (l *lane) runWorker() {
 	defer l.v.wg.Done()
-	s := l.v.scraps.Get().(*scratch)
+	s := l.v.scratchPool.Get().(*scratch)
 	for io := l.take(); io != nil; io = l.take() {
 		if io.Op == block.OpRead {
 			io.Err = io.Member.Read(io.Generation, io.Data, io.Offset)
@@ -82,7 +82,7 @@ func (l *lane) runWorker() {
 		s.finished = append(s.finished, io)
 		l.v.finish(s)
 	}
-	l.v.scraps.Put(s)
+	l.v.scratchPool.Put(s)
 }
 
 func (l *lane) runSync() {
@@ -92,9 +92,9 @@ func (l *lane) runSync() {
 	if err == nil {
 		err = l.cp.Member.Sync(v.ctx, v.core.Generation())
 	}
-	s := v.scraps.Get().(*scratch)
+	s := v.scratchPool.Get().(*scratch)
 	v.mu.Lock()
 	v.core.Synced(l.cp, err)
 	v.pump(s)
-	v.scraps.Put(s)
+	v.scratchPool.Put(s)
 }

@@ -102,7 +102,7 @@ func TestMembersComeAndGoOverLinks(t *testing.T) {
 	})
 }
 
-// TestCloseOverLinks closes a volume at any moment: while links break, copies join and regions are compared.
+// TestCloseOverLinks closes a volume at random moments while links break and replicas resync.
 func TestCloseOverLinks(t *testing.T) {
 	rounds := 0
 	seeds(t, 10, func(t *testing.T, rnd *rand.Rand) {

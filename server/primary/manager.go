@@ -15,73 +15,75 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
-// Config is what a Manager is made of. Metadata, Replicas, Geometry and Node are required.
+// Config configures a Manager. Metadata, Replicas, Geometry and Node are required.
 type Config struct {
 	Metadata Metadata
 	Replicas Replicas
 	Geometry block.Geometry // the cluster's
-	Node     string         // of this server, as grants name it
-	Log      *slog.Logger   // nil: silent
-	Fault    *fault.Set     // nil: none
+	Node     string         // this server's name in grants
+	Log      *slog.Logger   // nil disables logging
+	Fault    *fault.Set     // nil disables fault injection
 }
 
 // Manager opens volumes for clients and closes them when they are idle. It satisfies
 // nbd.Exports. Safe for concurrent use.
 type Manager struct {
-	cfg    Config
-	log    *slog.Logger
-	ctx    context.Context // ends what Close does not wait for
-	cancel context.CancelFunc
-	wg     sync.WaitGroup // every goroutine of the manager's own
-	events chan Event     // to the reporter; what does not fit is only logged
-	checks chan struct{}  // limits how many maps of closed volumes are read at once
-	moves  chan struct{}  // limits how many runs are on their way to other disks at once
+	cfg        Config
+	log        *slog.Logger
+	ctx        context.Context // cancelled by Close to end background work
+	cancel     context.CancelFunc
+	wg         sync.WaitGroup // the manager's own goroutines
+	events     chan Event     // queue for the reporter; events that overflow are only logged
+	checks     chan struct{}  // limits how many maps of closed volumes are read at once
+	migrations chan struct{}  // limits concurrent migrations
 
 	lookups, grants, queries, commands callQueue
 	waking                             *workQueue
 
-	pairs     sync.Map // of disks: chan struct{}, limits how many of their stretches are compared at once; a disk that hangs keeps its own
+	// pairs maps two disks to a chan struct{} that limits their concurrent repair steps, so that a
+	// hung disk blocks only its own repairs.
+	pairs     sync.Map
 	mu        sync.Mutex
 	closed    bool
 	volumes   map[block.VolumeID]*opening
 	seals     map[block.DiskID]*workQueue
 	dormant   map[block.VolumeID]dormancy
 	toRecheck []block.VolumeID
-	unsettled map[block.VolumeID]*look // not open, and to be looked at
+	toCheck   map[block.VolumeID]*workCheck // closed volumes that may have pending work
 }
 
-// look is the question whether a volume that is not open has something to confirm.
-type look struct {
-	busy  bool // somebody asks
-	again bool // it changed meanwhile
+// workCheck tracks the check of a closed volume for pending work.
+type workCheck struct {
+	busy  bool // a check is running
+	again bool // the volume changed during the check
 }
 
-// opening is a volume that is open, or on its way to being so.
+// opening is a volume that is open or being opened.
 type opening struct {
-	ready   chan struct{} // closed when v or err is set
-	v       *volume
-	err     error
-	changed bool          // Changed came before it was ready
-	given   chan struct{} // closed when its hand-over is over; nil: none is under way
+	ready      chan struct{} // closed when v or err is set
+	v          *volume
+	err        error
+	changed    bool          // Changed was called before it was ready
+	handedOver chan struct{} // closed when its handover ends; nil if none is running
 }
 
 const (
-	maxChecks   = 8
-	maxMoves    = 2
-	maxCompared = 8
-	eventsKept  = 256
-	openTimeout = 30 * time.Second
+	maxChecks      = 8
+	maxMigrations  = 2
+	maxRepairSteps = 8
+	eventsKept     = 256
+	openTimeout    = 30 * time.Second
 )
 
-// New returns a manager without volumes. Close ends it.
+// New returns a manager with no open volumes. The caller must Close it.
 func New(cfg Config) (*Manager, error) {
 	if err := cfg.Geometry.Validate(); err != nil {
 		return nil, err
 	}
 	m := &Manager{
 		cfg: cfg, log: cfg.Log,
-		events: make(chan Event, eventsKept), checks: make(chan struct{}, maxChecks), moves: make(chan struct{}, maxMoves),
-		volumes: make(map[block.VolumeID]*opening), unsettled: make(map[block.VolumeID]*look),
+		events: make(chan Event, eventsKept), checks: make(chan struct{}, maxChecks), migrations: make(chan struct{}, maxMigrations),
+		volumes: make(map[block.VolumeID]*opening), toCheck: make(map[block.VolumeID]*workCheck),
 		lookups: make(callQueue, maxLookups), grants: make(callQueue, maxGrants),
 		queries: make(callQueue, maxQueries), commands: make(callQueue, maxCommands),
 		waking: newWorkQueue(maxWaking, wakeStallTicks),
@@ -96,7 +98,7 @@ func New(cfg Config) (*Manager, error) {
 	return m, nil
 }
 
-// retire forgets a volume that serves no more and closes it.
+// retire removes a volume whose core has ended, and closes it.
 func (m *Manager) retire(v *volume, reason error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -107,22 +109,22 @@ func (m *Manager) retire(v *volume, reason error) {
 		}
 		m.log.Info("volume retired", "volume_id", v.id, "err", reason)
 		m.wg.Go(func() {
-			// No tick makes a late copy leave any more: what hangs behind a link ends with that, and clients are let go.
+			// Ticks no longer time out replicas. This timeout closes hung links instead, which
+			// releases the clients.
 			ctx, cancel := context.WithTimeout(m.ctx, core.LateTicks*core.TickEvery)
 			defer cancel()
 			if err := v.close(ctx); err != nil {
 				m.log.Warn("volume closed badly", "volume_id", v.id, "err", err)
 			}
 		})
-		m.check(v.id) // an intent may be left to whoever serves next
+		m.check(v.id) // pending work may require reopening it
 	}
 }
 
-// Changed says that something about a volume was changed in the metadata (an
-// attachment, a wanted size, its deletion). If the volume is open here it reads
-// its map again; if it is not, but granted to this node and with something to
-// confirm, it is opened. Returns at once. Call it for every volume at start,
-// and for every event that the watch brings.
+// Changed reports a change to a volume's metadata, such as an attachment, a resize or its deletion.
+// An open volume rereads its map. A closed volume is opened if it is granted to this node and has
+// pending work. Call Changed for every volume at startup and for every watch event. It does not
+// block.
 func (m *Manager) Changed(id block.VolumeID) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -141,13 +143,13 @@ func (m *Manager) Changed(id block.VolumeID) {
 	m.check(id)
 }
 
-// check looks, on its own goroutine, whether a volume that is not open has
-// something to confirm; mu is held. What fails is looked at again by the ticker.
+// check starts a goroutine that checks a closed volume for pending work; mu is held. The ticker
+// retries failed checks.
 func (m *Manager) check(id block.VolumeID) {
-	l := m.unsettled[id]
+	l := m.toCheck[id]
 	if l == nil {
-		l = new(look)
-		m.unsettled[id] = l
+		l = new(workCheck)
+		m.toCheck[id] = l
 	}
 	if l.busy {
 		l.again = true
@@ -157,17 +159,17 @@ func (m *Manager) check(id block.VolumeID) {
 	m.wg.Go(func() {
 		m.checks <- struct{}{}
 		defer func() { <-m.checks }()
-		err := m.confirm(id)
+		err := m.openIfNeeded(id)
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		if l.busy = false; err == nil && !l.again {
-			delete(m.unsettled, id)
+			delete(m.toCheck, id)
 		}
 	})
 }
 
-// confirm opens a volume of this node if something waits for its primary.
-func (m *Manager) confirm(id block.VolumeID) error {
+// openIfNeeded opens a volume that is granted to this node if it has work for its primary.
+func (m *Manager) openIfNeeded(id block.VolumeID) error {
 	ctx, cancel := context.WithTimeout(m.ctx, metadataTimeout)
 	defer cancel()
 	mp, err := m.cfg.Metadata.ReadMap(ctx, id)
@@ -182,15 +184,15 @@ func (m *Manager) confirm(id block.VolumeID) error {
 	return err
 }
 
-// SpaceChanged says that a disk may have room again. Returns at once.
-func (m *Manager) SpaceChanged() { m.all((*Core).SpaceChanged) }
+// SpaceChanged reports that a disk may have free space again. It does not block.
+func (m *Manager) SpaceChanged() { m.broadcast((*Core).SpaceChanged) }
 
-// DiskChanged says that a disk failed or was opened (again). Returns at once.
-func (m *Manager) DiskChanged(disk block.DiskID) { m.all(func(c *Core) { c.DiskChanged(disk) }) }
+// DiskChanged reports that a disk failed or was opened. It does not block.
+func (m *Manager) DiskChanged(disk block.DiskID) { m.broadcast(func(c *Core) { c.DiskChanged(disk) }) }
 
-// all feeds an event to every open volume, on a goroutine of its own: what
-// comes of it may be work.
-func (m *Manager) all(f func(*Core)) {
+// broadcast delivers an event to every open volume. It uses a new goroutine, because the event may
+// start I/O.
+func (m *Manager) broadcast(f func(*Core)) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.closed {
@@ -204,7 +206,7 @@ func (m *Manager) all(f func(*Core)) {
 	})
 }
 
-// list is every open volume, in order of id; mu is held.
+// list returns all open volumes in order of id; mu is held.
 func (m *Manager) list() []*volume {
 	var list []*volume
 	for _, o := range m.volumes {
@@ -216,7 +218,7 @@ func (m *Manager) list() []*volume {
 	return list
 }
 
-// Status is a snapshot of every open volume, in order of id.
+// Status returns the status of all open volumes in order of id.
 func (m *Manager) Status() []VolumeStatus {
 	m.mu.Lock()
 	list := m.list()
@@ -230,9 +232,8 @@ func (m *Manager) Status() []VolumeStatus {
 	return all
 }
 
-// Close refuses new sessions, closes those that are open, waits for what is in
-// flight, syncs every member and joins all goroutines, or returns an error when
-// ctx is over first.
+// Close rejects new sessions, closes open ones, waits for requests in flight, syncs every replica
+// and waits for all goroutines. It returns an error if ctx ends first.
 func (m *Manager) Close(ctx context.Context) error {
 	m.mu.Lock()
 	m.closed = true
@@ -275,7 +276,7 @@ func (m *Manager) runTicker() {
 		}
 		if !m.closed {
 			m.recheckNext()
-			for id, l := range m.unsettled {
+			for id, l := range m.toCheck {
 				if !l.busy {
 					m.check(id)
 				}
@@ -288,7 +289,8 @@ func (m *Manager) runTicker() {
 	}
 }
 
-// report logs an event and queues it for the cell's history, which has those of members already: from the commands by which they left and joined.
+// report logs an event and queues it for the cluster's event history. Membership events are only
+// logged, because their commands already add them to the history.
 func (m *Manager) report(e Event) {
 	m.log.Info(e.Message, "event", e.Type, "volume_id", e.Volume, "disk_id", e.Disk)
 	if e.Type == core.EventMemberLeft || e.Type == core.EventMemberJoined {

@@ -95,7 +95,7 @@ func TestB019StalledReaderHoldsUpItself(t *testing.T) {
 	gate := make(chan struct{})
 	r.disk.set(func() { r.disk.gate = gate })
 	b.send(&block.Request{Op: block.OpWrite, Length: 1 << 20, Data: make([]byte, 1<<20)})
-	for i := range int64(64) { // they wait for b's write, and are started by whoever finishes it
+	for i := range int64(64) { // they wait for b's write, and start on the goroutine that finishes it
 		a.send(&block.Request{Op: block.OpRead, Offset: i * 4096, Length: 4096})
 	}
 	r.disk.set(func() { r.disk.gate = nil })
@@ -133,7 +133,7 @@ func TestReportedBeforeItWaits(t *testing.T) {
 	c.must(c.wait().Err)
 }
 
-// TestPostedAndAnsweredAtOnce: an IO may be answered, and used again, before whoever posted it goes on. Its disk is told to begin all the same.
+// A posted IO may complete and be reused before TryPost returns. Its disk must still get a Submit.
 func TestPostedAndAnsweredAtOnce(t *testing.T) {
 	r := newRig(t, nil)
 	c := r.open("")
@@ -307,7 +307,7 @@ func TestNothingToConfirmOpensNothing(t *testing.T) {
 			eventually(t, "the look", func() bool {
 				r.m.mu.Lock()
 				defer r.m.mu.Unlock()
-				return len(r.m.unsettled) == 0
+				return len(r.m.toCheck) == 0
 			})
 			if r.meta.grants != 0 {
 				t.Error("opened")

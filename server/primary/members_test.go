@@ -13,7 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// newMembersRig is a rig whose volume has three copies, two of them behind links.
+// newMembersRig returns a rig whose volume has three replicas, two of them remote.
 func newMembersRig(t testing.TB) *rig {
 	r := newRig(t, func(m *Map) { m.Volume.Replicas = 3 })
 	r.addFar(2, 2*rigSize)

@@ -36,7 +36,8 @@ func TestStatusOfARunThatMoves(t *testing.T) {
 	}
 }
 
-// The only copy's move is committed, and nobody here knows, when the volume is handed over: what it has by then is durable there, too.
+// The volume is handed over while the migration of its only replica is committed but in doubt. The
+// final sync must include the new disk.
 func TestMoveAndHandOver(t *testing.T) {
 	r := newRig(t, nil)
 	to := r.addFar(1, 2*rigSize)[0]
@@ -98,5 +99,5 @@ func TestMoveOfAClosedVolume(t *testing.T) {
 	}
 	close(answer)
 	release()
-	eventually(t, "the place for moves is free again", func() bool { return len(r.m.moves) == 0 })
+	eventually(t, "the place for moves is free again", func() bool { return len(r.m.migrations) == 0 })
 }

@@ -10,19 +10,20 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
-// errNoAccess is the one answer to an unknown volume, an unknown token and a revoked one.
+// errNoAccess is the same for an unknown volume, an unknown token and a revoked token.
 var errNoAccess = fmt.Errorf("%w: no such volume, or the token is wrong or was revoked", block.ErrPermission)
 
-// Open resolves an export name `<volume id>/<token>[/<cache epoch>/<session>]`
-// for a stream, opening the volume first if need be. It waits until older
-// sessions of the attachment are closed and drained. The stream's requests go
-// to the returned Device, and its Disconnect must be called in the end. The
-// token is written in base64 (URL alphabet, no padding).
+// Open connects a stream to the export `<volume id>/<token>[/<cache epoch>/<session>]`, opening the
+// volume if necessary. The token is in unpadded URL-safe base64. Open waits until older sessions of
+// the attachment are closed and drained. The caller submits requests to the returned Device and
+// must finally call its Disconnect. The errors are:
 //
-// ErrPermission: no such volume, or the token is wrong or revoked (one answer
-// for all three). ErrInvalid: not a name. ErrCacheLost: permanent. ErrStale: a
-// newer session exists. ErrInUse: a plain client while a numbered session is
-// open. ErrUnavailable: try again.
+//   - ErrPermission: the volume does not exist, or the token is wrong or revoked.
+//   - ErrInvalid: the name is malformed.
+//   - ErrCacheLost: the cache epoch has ended. This is permanent.
+//   - ErrStale: a newer session exists.
+//   - ErrInUse: a plain client connected while a numbered session is open.
+//   - ErrUnavailable: try again.
 func (m *Manager) Open(ctx context.Context, exportName string, s block.Stream) (block.Device, error) {
 	n, err := parseName(exportName)
 	if err != nil {
@@ -44,7 +45,8 @@ func (m *Manager) Open(ctx context.Context, exportName string, s block.Stream) (
 	if errors.Is(err, block.ErrNotFound) { // deleted meanwhile
 		return nil, errNoAccess
 	}
-	if n.session == 0 && errors.Is(err, block.ErrStale) { // the volume has another primary: nothing is wrong with the name
+	// For a plain client, ErrStale only means that the volume has another primary.
+	if n.session == 0 && errors.Is(err, block.ErrStale) {
 		err = fmt.Errorf("%w: %v", block.ErrUnavailable, err)
 	}
 	if err != nil {
@@ -54,7 +56,7 @@ func (m *Manager) Open(ctx context.Context, exportName string, s block.Stream) (
 	return d, nil
 }
 
-// Describe checks the name as Open does and tells what it would, without a session.
+// Describe checks an export name like Open and returns its properties without opening a session.
 func (m *Manager) Describe(ctx context.Context, exportName string) (block.Info, error) {
 	n, err := parseName(exportName)
 	if err != nil {
@@ -74,8 +76,8 @@ func (m *Manager) Describe(ctx context.Context, exportName string) (block.Info, 
 	return core.DeviceInfo(&mp.Volume, a.ReadOnly, n.session), nil
 }
 
-// find is the open volume of a name whose token is right. Before it refuses it
-// reads the map once: the attachment may be newer than what is known here.
+// find checks a name's token and returns the open volume. It reads the map before rejecting a
+// token, because the attachment may be newer than the core's state.
 func (m *Manager) find(ctx context.Context, n name) (*volume, block.AttachmentID, error) {
 	if v := m.opened(n.volume); v != nil {
 		if id, ok := v.authorize(n.digest); ok {
@@ -90,7 +92,8 @@ func (m *Manager) find(ctx context.Context, n name) (*volume, block.AttachmentID
 		return nil, block.AttachmentID{}, errNoAccess
 	}
 	v, err := m.openWith(ctx, mp)
-	if errors.Is(err, block.ErrNotFound) { // the volume was there a moment ago, so it may be this node that is not known yet
+	// The volume just existed, so this node may not be registered yet.
+	if errors.Is(err, block.ErrNotFound) {
 		err = fmt.Errorf("%w: %v", block.ErrUnavailable, err)
 	}
 	if err != nil {
@@ -100,13 +103,13 @@ func (m *Manager) find(ctx context.Context, n name) (*volume, block.AttachmentID
 	switch {
 	case ok:
 		return v, id, nil
-	case v.over(): // it never learnt of this attachment; the next one will
+	case v.over(): // it ended before it learnt of the attachment; its successor will know it
 		return nil, block.AttachmentID{}, fmt.Errorf("%w: volume %s is being opened anew", block.ErrUnavailable, n.volume)
 	}
 	return nil, block.AttachmentID{}, errNoAccess
 }
 
-// find is the attachment whose token has this digest, unless it is being detached.
+// findAttachment returns the attachment whose token has this digest, unless it is being detached.
 func findAttachment(m *Map, digest [32]byte) (found Attachment, ok bool) {
 	for _, a := range m.Attachments {
 		if same := subtle.ConstantTimeCompare(a.TokenDigest[:], digest[:]); same == 1 && !a.Revoking {
@@ -116,7 +119,7 @@ func findAttachment(m *Map, digest [32]byte) (found Attachment, ok bool) {
 	return found, ok
 }
 
-// accessError is what a client is told when the metadata service did not help.
+// accessError converts a failed lookup or open into the error for the client.
 func accessError(id block.VolumeID, err error) error {
 	switch {
 	case errors.Is(err, block.ErrNotFound):
@@ -127,7 +130,7 @@ func accessError(id block.VolumeID, err error) error {
 	return fmt.Errorf("%w: volume %s cannot be opened now: %w", block.ErrUnavailable, id, err)
 }
 
-// opened is the volume if it is open.
+// opened returns the volume if it is open, or nil.
 func (m *Manager) opened(id block.VolumeID) *volume {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -143,7 +146,8 @@ func (m *Manager) opened(id block.VolumeID) *volume {
 	}
 }
 
-// open is the volume that mp is of, opened if need be: once, however many ask.
+// open returns the volume that mp describes, opening it if necessary. Concurrent callers share one
+// attempt.
 func (m *Manager) open(ctx context.Context, mp Map) (*volume, error) {
 	id := mp.Volume.ID
 	m.mu.Lock()
@@ -166,21 +170,21 @@ func (m *Manager) open(ctx context.Context, mp Map) (*volume, error) {
 	}
 }
 
-// grant makes this server the primary of the volume that mp is of. The volume is
-// ready with the grant: it answers sessions when it has taken over.
+// grant makes this server the primary of the volume that mp describes. The entry is ready after the
+// grant, but sessions are answered only after the takeover.
 func (m *Manager) grant(mp Map, o *opening) {
 	id := mp.Volume.ID
 	ctx, cancel := context.WithTimeout(m.ctx, openTimeout)
 	defer cancel()
 	err := m.cfg.Fault.Hit("primary.open", id.String())
-	if err == nil { // before the grant: what is refused again and again must not be a new generation each time
+	if err == nil { // check first, so that repeated failures do not each consume a generation
 		err = m.cfg.Replicas.CheckUnwritten(ctx, id, mp.Members)
 	}
 	before := mp
 	if err == nil {
 		mp, err = queued(ctx, m.grants, func(ctx context.Context) (Map, error) { return m.cfg.Metadata.Grant(ctx, id) })
 	}
-	if err == nil && mp.Node != m.cfg.Node { // the map is newer than the grant: its generation is another's
+	if err == nil && mp.Node != m.cfg.Node { // the map already shows a later grant
 		err = fmt.Errorf("%w: node %q was granted volume %s right after", block.ErrUnavailable, mp.Node, id)
 	}
 	m.mu.Lock()

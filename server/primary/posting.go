@@ -6,25 +6,26 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// postings is what a lane has under way with no goroutine waiting, and the answers that nobody has looked at.
+// postings holds a lane's free completion records, and the completed IOs not yet reported to the
+// core.
 type postings struct {
 	mu      sync.Mutex
 	free    *posting
 	arrived []*IO
 }
 
-// posting is one IO under way; it implements block.Completion. It is used again as soon as
-// its answer came, which may be before its Settle: that asks for the lane only.
+// posting is the block.Completion of one asynchronous IO. It can be reused right after Complete,
+// even before Settle, because Settle uses only the lane.
 type posting struct {
 	lane *lane // never changes
 	io   *IO
 	next *posting
 }
 
-// post sends an IO to a copy behind a link.
+// post sends an IO to a remote replica.
 func (l *lane) post(io *IO) { io.Member.(Poster).Post(&io.IO, l.posting(io)) }
 
-// tryPost begins an IO on a disk of this server that no goroutine has to wait for; false: nothing happened.
+// tryPost queues an asynchronous IO on a local disk. If it returns false, it has done nothing.
 func (l *lane) tryPost(io *IO) bool {
 	p := l.posting(io)
 	if io.Member.TryPost(&io.IO, p) {
@@ -50,7 +51,7 @@ func (l *lane) posting(io *IO) *posting {
 	return p
 }
 
-// put takes a posting back; mu is held.
+// put returns a posting to the free list; mu is held.
 func (q *postings) put(p *posting) { p.io, p.next, q.free = nil, q.free, p }
 
 // Complete implements block.Completion.
@@ -63,21 +64,21 @@ func (p *posting) Complete(err error) {
 	q.put(p)
 }
 
-// Settle implements block.Completion: one look at the core for all that has arrived.
+// Settle implements block.Completion. It reports all completed IOs to the core in one batch.
 func (p *posting) Settle() {
 	v, q := p.lane.v, p.lane.posted
-	s := v.scraps.Get().(*scratch)
+	s := v.scratchPool.Get().(*scratch)
 	q.mu.Lock()
 	s.finished = append(s.finished, q.arrived...)
 	clear(q.arrived)
 	q.arrived = q.arrived[:0]
 	q.mu.Unlock()
 	if len(s.finished) > 0 {
-		v.wg.Add(1) // close does not wait for it yet: that comes after the last report
+		v.wg.Add(1) // safe: close calls Wait only after the last IO is reported
 		v.finish(s)
 		v.wg.Done()
 	}
-	v.scraps.Put(s)
+	v.scratchPool.Put(s)
 }
 
 var _ block.Completion = (*posting)(nil)

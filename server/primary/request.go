@@ -2,17 +2,17 @@ package primary
 
 import "github.com/gabion-storage/gabion/server/block"
 
-// run does a request as far as that does not block, and hands off the rest.
+// run executes the non-blocking parts of a request and hands off the rest.
 func (v *volume) run(op *Op, s *scratch) {
 	if r := op.Req; r.Op == block.OpRead {
 		if op.Resumed() || r.Stream.TryReadBuffer(r) {
 			v.read(op, s)
 		} else {
-			op.Conn().Tag.(*device).later(op)
+			op.Conn().Tag.(*device).deferRead(op)
 		}
 		return
 	}
-	if s.apart || v.m.cfg.Fault != nil {
+	if s.noBlocking || v.m.cfg.Fault != nil {
 		v.spawn(func(s *scratch) {
 			if err := v.hit("primary.write"); err != nil {
 				fail(op, err, s)
@@ -32,7 +32,8 @@ func (v *volume) read(op *Op, s *scratch) {
 		io := &op.IOs[i]
 		io.Data = r.Data[io.Offset-r.Offset:][:io.Length]
 	}
-	for i, left := 0, postRemote(op); left > 0; i++ { // an IO handed off may be the last: op is not ours after that
+	// op may be reused as soon as its last IO is handed off.
+	for i, left := 0, postRemote(op); left > 0; i++ {
 		io := &op.IOs[i]
 		if io.Remote() {
 			continue
@@ -52,7 +53,7 @@ func (v *volume) read(op *Op, s *scratch) {
 	}
 }
 
-// write reserves space for all of an operation before it begins with any of it.
+// write reserves space for all IOs of a mutation and then starts them.
 func (v *volume) write(op *Op, s *scratch) {
 	n := len(op.IOs)
 	for i := range n {
@@ -83,25 +84,25 @@ func (v *volume) write(op *Op, s *scratch) {
 	}
 }
 
-// post sends an op's IOs that go to copies behind links, and returns how many
-// there are beside. With none the op is not the caller's any more.
+// postRemote sends an op's remote IOs and returns the number of other IOs. If that is 0, the caller
+// must not access the op again.
 func postRemote(op *Op) (left int) {
 	for i := range op.IOs {
 		if !op.IOs[i].Remote() {
 			left++
 		}
 	}
-	far := len(op.IOs) - left
-	for i := 0; far > 0; i++ {
+	remote := len(op.IOs) - left
+	for i := 0; remote > 0; i++ {
 		if io := &op.IOs[i]; io.Remote() {
-			far--
+			remote--
 			io.Copy.Tag.(*lane).post(io)
 		}
 	}
 	return left
 }
 
-// failOne finishes an op of which nothing was done because of its i-th IO.
+// failOne finishes an op that was not executed because its i-th IO failed to start.
 func failOne(op *Op, i int, err error, s *scratch) {
 	op.IOs[i].Err, op.Undone = err, true
 	for k := range op.IOs {

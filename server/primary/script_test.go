@@ -190,11 +190,11 @@ func (s *script) verb(verb string, args []string) {
 	case "disk": // A [boot=N] [process=N] [instance=N] [unflushed[=false]] [lost=N] [away[=false]] [far]
 		s.disk(args[0], args[1:])
 		return
-	case "place": // A,B+C: where births go
+	case "place": // A,B+C: where runs are allocated
 		disks := strings.Split(args[0], ",")
 		s.meta.place = func(r block.RunIndex) []block.DiskID { return disksOf(disks[int(r)%len(disks)]) }
 		return
-	case "mark": // A extent:region,...: written since all copies were equal
+	case "mark": // A extent:region,...: sets dirty bits
 		s.mark(args)
 		return
 	case "fail": // call error...: what the next calls of this kind are answered without being done; "lose": done, but
@@ -215,7 +215,7 @@ func (s *script) verb(verb string, args []string) {
 			s.t.Fatal(err)
 		}
 		s.core = NewCore(block.Geometry{ExtentSize: scriptExtent}, m, s.now, before)
-	case "usurp": // somebody else gets the grant
+	case "usurp": // another server gets the grant
 		if _, err := s.meta.Grant(context.Background(), s.meta.m.Volume.ID); err != nil {
 			s.t.Fatal(err)
 		}
@@ -238,7 +238,7 @@ func (s *script) verb(verb string, args []string) {
 		s.attach(verb, byte(number(args, "id", 1)))
 	case "resize":
 		s.meta.edit(func(m *Map) { m.Volume.WantedSize = number(args, "to", 0) })
-	case "cut": // volume: it is to be made of this one; "uncut": it was deleted
+	case "cut": // volume: requests a clone; "uncut" deletes it
 		s.meta.edit(func(m *Map) {
 			m.Cuts = append(m.Cuts, PendingCut{Volume: block.VolumeID{UUID: id(args[0][0])}, Name: args[0], Size: m.Volume.Size})
 		})
@@ -273,7 +273,7 @@ func (s *script) verb(verb string, args []string) {
 		s.core.GiveBack(!has(args, "unsynced"))
 	case "stop":
 		s.core.Stop()
-	case "equal": // whether the marks of what copies may differ in may go with the last sync
+	case "equal": // whether the final sync may clear the "behind" bits
 		s.printf("%v", s.core.ReplicasEqual())
 		return
 	case "unused": // whether the volume may be closed
@@ -647,7 +647,7 @@ func (s *script) answer(a Action) {
 	}
 }
 
-// marks reads what disks say is marked: "marks A 0:3" in a script.
+// marks reads the dirty bits that a script set with "mark A 0:3".
 func (s *script) marks(a ReadMarks) {
 	err := s.next("fail marks")
 	var all []block.ExtentMarks
@@ -655,7 +655,7 @@ func (s *script) marks(a ReadMarks) {
 	for _, cp := range a.Of {
 		names += " " + diskName(cp.Disk)
 		list, _ := s.member(diskName(cp.Disk)).Marks(context.Background(), s.core.Generation())
-		all = unite(all, list)
+		all = mergeDirtyBits(all, list)
 	}
 	s.printf("marks of%s: %v %s", names, all, errorName(err))
 	s.core.Marked(a, all, a.Of[0], err)

@@ -9,45 +9,47 @@ import (
 	"github.com/gabion-storage/gabion/server/clock"
 )
 
-// volume drives one Core: it holds the lock around it, runs what it starts and
-// carries out its actions. Nothing under mu blocks.
+// volume drives one Core. It owns the core's lock and executes its requests and actions. No code
+// blocks while it holds mu.
 type volume struct {
-	m      *Manager
-	id     block.VolumeID
-	name   string // the id as text, for fault points
-	ctx    context.Context
-	cancel context.CancelFunc
-	scraps sync.Pool      // of *scratch
-	wg     sync.WaitGroup // every goroutine of this volume
+	m           *Manager
+	id          block.VolumeID
+	name        string // the id as text, for fault points
+	ctx         context.Context
+	cancel      context.CancelFunc
+	scratchPool sync.Pool      // of *scratch
+	wg          sync.WaitGroup // every goroutine of this volume
 
 	mu     sync.Mutex
 	core   *Core
 	wakeup wakeup
-	idle   chan struct{} // closed when the core is over and nothing runs; made by close
-	// settling is closed when the size that is being committed has its outcome; nil: none is.
-	settling chan struct{}
-	heard    chan struct{} // closed when a call was answered, since look waits for one; nil: it does not
-	moving   bool          // it has one of the manager's places for moves
-	durable  bool          // what was acknowledged is, on every copy in service: set by close
+	idle   chan struct{} // created by drain; closed when no request is running
+	// resizing is closed when the pending ConfirmSize returns. It is nil if none is pending.
+	resizing  chan struct{}
+	callDone  chan struct{} // closed when a call returns; nil unless locate is waiting
+	migrating bool          // the volume holds one of the manager's migration slots
+	durable   bool          // set by close if all acknowledged writes were synced
 }
 
 const (
-	sealTimeout     = 10 * time.Second // a seal that cannot drain by then: unreachable
+	sealTimeout     = 10 * time.Second // a replica that takes longer counts as unreachable
 	metadataTimeout = 10 * time.Second // after that the outcome is unknown
 )
 
-// scratch is what one goroutine needs to pump; reused, so that nothing is allocated per request.
+// scratch is one goroutine's working memory for pump. It is pooled, so that requests allocate
+// nothing.
 type scratch struct {
-	out      Output
-	finished []*IO
-	inline   inline
-	posted   Member // has something that was posted and not submitted; nil: none
-	apart    bool   // its goroutine is needed elsewhere: a frozen file system must not hold it up
+	out        Output
+	finished   []*IO
+	inline     inline
+	posted     Member // the Member with IOs that await Submit, or nil
+	noBlocking bool   // writes need their own goroutines, since a frozen file system blocks them
 }
 
-// post begins an IO on a disk of this server, at the latest with submit, while no goroutine waits. False: nothing happened.
+// post queues an asynchronous IO on a local disk, to start no later than submit. If it returns
+// false, it has done nothing.
 func (s *scratch) post(io *IO) bool {
-	m := io.Member // once it is posted the IO is not ours
+	m := io.Member // io must not be accessed after it is posted
 	if !io.Copy.Tag.(*lane).tryPost(io) {
 		return false
 	}
@@ -58,7 +60,7 @@ func (s *scratch) post(io *IO) bool {
 	return true
 }
 
-// submit begins what was posted. With wait it may wait for the disk.
+// submit starts the posted IOs. It may wait for the disk only if wait is set.
 func (s *scratch) submit(wait bool) {
 	if m := s.posted; m != nil {
 		s.posted = nil
@@ -66,11 +68,11 @@ func (s *scratch) submit(wait bool) {
 	}
 }
 
-// newVolume is a volume that does nothing yet: the first event lets it begin.
+// newVolume returns a volume that starts working at its first event.
 func newVolume(m *Manager, mp, before Map) *volume {
 	v := &volume{m: m, id: mp.Volume.ID, name: mp.Volume.ID.String(), core: NewCore(m.cfg.Geometry, mp, clock.Boot(), before)}
 	v.ctx, v.cancel = context.WithCancel(context.Background())
-	v.scraps.New = func() any {
+	v.scratchPool.New = func() any {
 		s := new(scratch)
 		s.inline.handOff = func() { v.handOff(&s.inline) }
 		return s
@@ -85,27 +87,29 @@ func (v *volume) authorize(digest [32]byte) (block.AttachmentID, bool) {
 	return v.core.Authorize(digest)
 }
 
-// over reports whether the volume is not served here any more.
+// over reports whether the volume's core has ended.
 func (v *volume) over() bool {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	return v.core.Over() != nil
 }
 
-// event feeds the core and does what comes of it. Writes that begin with that have goroutines of their own.
+// event calls f on the core under its lock and executes the resulting work. Writes that this starts
+// run on their own goroutines.
 func (v *volume) event(f func(*Core)) {
-	s := v.scraps.Get().(*scratch)
-	s.apart = true
+	s := v.scratchPool.Get().(*scratch)
+	s.noBlocking = true
 	v.mu.Lock()
 	v.core.Now(clock.Boot())
 	f(v.core)
 	v.pump(s)
-	s.apart = false
-	v.scraps.Put(s)
+	s.noBlocking = false
+	v.scratchPool.Put(s)
 }
 
-// pump is called with mu held, after events, and returns without it. It reports
-// s.finished, does what the core wants, and so on, until the rest is in other hands. It never waits for a client, and for a disk only in doInline.
+// pump reports s.finished to the core and executes the core's output, repeatedly, until all
+// remaining work is asynchronous. It is called with mu held and releases it. It never waits for a
+// client, and waits for a disk only in doInline.
 func (v *volume) pump(s *scratch) {
 	for {
 		for _, io := range s.finished {
@@ -140,13 +144,13 @@ func (v *volume) pump(s *scratch) {
 	}
 }
 
-// spawn runs f on a goroutine of its own and reports what it finished.
+// spawn runs f on a new goroutine and reports the IOs that it finished.
 func (v *volume) spawn(f func(s *scratch)) {
 	v.wg.Go(func() {
-		s := v.scraps.Get().(*scratch)
+		s := v.scratchPool.Get().(*scratch)
 		f(s)
 		v.finish(s)
-		v.scraps.Put(s)
+		v.scratchPool.Put(s)
 	})
 }
 
@@ -160,7 +164,7 @@ func (v *volume) finish(s *scratch) {
 	v.pump(s)
 }
 
-// do carries out an action on a goroutine of its own, or at once if it cannot block.
+// do executes an action: directly if it cannot block, and otherwise on a new goroutine.
 func (v *volume) do(a Action) {
 	switch a := a.(type) {
 	case SyncCopy:
@@ -180,16 +184,16 @@ func (v *volume) do(a Action) {
 	case Retire:
 		v.m.retire(v, a.Reason)
 	case MoveOver:
-		v.moveOver()
+		v.endMigration()
 	default:
 		v.wg.Go(func() {
 			v.call(a)
-			v.hear()
+			v.notifyCallDone()
 		})
 	}
 }
 
-// tick tells the core the time, and of links that ended while nobody used them.
+// tick reports the time, congested replicas and closed links to the core.
 func (v *volume) tick(now time.Duration) {
 	v.event(func(c *Core) {
 		for _, cp := range c.Copies() {
@@ -199,7 +203,7 @@ func (v *volume) tick(now time.Duration) {
 		}
 		c.Tick(now)
 		for _, cp := range c.Copies() {
-			if p, far := cp.Member.(Poster); far {
+			if p, remote := cp.Member.(Poster); remote {
 				if err := p.Err(); err != nil {
 					c.LinkLost(cp, err)
 				}

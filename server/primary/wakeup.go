@@ -14,7 +14,7 @@ const (
 // wakeup is a volume's slot in the manager's queue. The volume's mu guards it.
 type wakeup struct {
 	held     bool
-	requests int64 // Core.requests and Core.ticks when the slot was taken
+	requests int64 // Core.Requests and Core.Ticks when the slot was taken
 	ticks    int
 }
 

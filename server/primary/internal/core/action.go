@@ -2,93 +2,93 @@ package core
 
 import "github.com/gabion-storage/gabion/server/block"
 
-// Action is something a Core wants done; the comment names the event that
-// answers it. An action on a copy or a metadata call is answered exactly once,
-// also when the core is over.
+// Action is work that a Core asks of its driver. Each action's comment names the Core method that
+// takes its result, if it has one. The driver calls that method exactly once, even after the core
+// has ended.
 type Action interface{ action() }
 
-// SealCopy finds the copy's Member and seals it. Sealed.
+// SealCopy finds a replica's Member and seals it. The result goes to Sealed.
 type SealCopy struct {
 	Copy   *Copy
 	Volume VolumeInfo
 	Seal   block.Seal
-	Chosen bool // nobody has what the copy lacks: it gets zeros there
+	Chosen bool // an operator chose this replica: fill its missing extents with zeros
 }
 
-// AskPromise calls the member's Promise. Promised.
+// AskPromise requests a read lease with Member.Promise. The result goes to Promised.
 type AskPromise struct{ Copy *Copy }
 
-// EndPromise calls the member's EndPromise. No event.
+// EndPromise releases a read lease with Member.EndPromise.
 type EndPromise struct{ Member Member }
 
-// SyncCopy calls the member's Sync. Synced.
+// SyncCopy calls Member.Sync. The result goes to Synced.
 type SyncCopy struct{ Copy *Copy }
 
-// BirthRuns calls the member's Birth. Born.
+// BirthRuns allocates runs with Member.Birth. The result goes to Born.
 type BirthRuns struct {
 	Copy *Copy
 	Runs []block.RunIndex
 }
 
-// GrowCopy calls the member's Grow. Grown.
+// GrowCopy calls Member.Grow. The result goes to Grown.
 type GrowCopy struct {
 	Copy *Copy
 	Size int64
 }
 
-// ClearMarks calls the member's ClearMarks. Cleared.
+// ClearMarks clears dirty bits with Member.ClearMarks. The result goes to Cleared.
 type ClearMarks struct {
 	Copy  *Copy
 	Upto  block.Sequence
 	Equal bool
 }
 
-// RestoreRuns calls the member's Restore. Restored.
+// RestoreRuns recreates missing extents with Member.Restore. The result goes to Restored.
 type RestoreRuns struct {
 	Copy *Copy
 	Runs []block.RunIndex
 }
 
-// ArriveRun calls the member's Arrive. Arrived.
+// ArriveRun allocates a migration's target with Member.Arrive. The result goes to Arrived.
 type ArriveRun struct {
 	Copy *Copy
 	Run  block.RunIndex
 }
 
-// SettleRuns calls the member's Settle. Settled.
+// SettleRuns cleans up after migrations with Member.Settle. The result goes to Settled.
 type SettleRuns struct {
 	Copy       *Copy
 	Here, Gone []block.RunIndex
 }
 
-// CutCopy calls the member's Cut. Cut.
+// CutCopy starts a snapshot or clone with Member.Cut. The result goes to Cut.
 type CutCopy struct {
 	Copy   *Copy
 	Member Member
 	Cut    block.Cut
 }
 
-// FinishCopy calls the member's FinishCut. CopyFinished.
+// FinishCopy completes a clone with Member.FinishCut. The result goes to CopyFinished.
 type FinishCopy struct {
 	Copy   *Copy
 	Member Member
 	Volume block.VolumeID
 }
 
-// EndCut calls the member's EndCut. No event.
+// EndCut aborts a clone with Member.EndCut.
 type EndCut struct {
 	Member Member
 	Volume block.VolumeID
 }
 
-// ReadMarks reads and unites the marks of copies. Marked.
+// ReadMarks reads the union of several replicas' dirty bits. The result goes to Marked.
 type ReadMarks struct {
-	For *Copy // that joins; nil: for an evening
+	For *Copy // the replica that resyncs; nil for a reconciliation
 	Of  []*Copy
 }
 
-// Equalise compares a range of From and To, and gives To what differs, as
-// operations with the given sequence. Equalised.
+// Equalise repairs a range: it compares From and To, and writes the blocks that differ to To with
+// the given sequence number. The result goes to Equalised.
 type Equalise struct {
 	Op             *Op
 	Offset, Length int64
@@ -97,43 +97,44 @@ type Equalise struct {
 	All            bool // write the blocks that are equal too, which sets their dirty bits on To
 }
 
-// HangUp ends a member that is not used any more, and with it what it was asked for. No event.
+// HangUp closes the link to a remote replica, which fails its outstanding calls.
 type HangUp struct{ Member Member }
 
-// Place calls PlaceRuns. Placed.
+// Place calls Metadata.PlaceRuns. The result goes to Placed.
 type Place struct{ Runs []block.RunIndex }
 
-// Replace calls ReplaceDisk, when no others are moving too much. Replaced.
+// Replace calls Metadata.ReplaceDisk once a migration slot is free. The result goes to Replaced.
 type Replace struct{ Run block.RunIndex }
 
-// MoveOver says that what Replace began has ended. No event.
+// MoveOver frees the migration slot that Replace took.
 type MoveOver struct{}
 
-// Send proposes a command. Proposed.
+// Send proposes a metadata command. The result goes to Proposed.
 type Send struct {
 	Fence   Fence
 	Command Command
 }
 
-// ReadMap reads the map. MapRead.
+// ReadMap calls Metadata.ReadMap. The result goes to MapRead.
 type ReadMap struct{}
 
-// CloseConn asks the stream to end; the core takes nothing from it any more. Disconnect, in time.
+// CloseConn asks a stream to close. The core accepts no more requests from it, and expects a call
+// of Disconnect eventually.
 type CloseConn struct {
 	Conn   *Conn
 	Reason error
 }
 
-// Answer tells whoever called Connect how it ended. No event.
+// Answer delivers the result of Connect.
 type Answer struct {
 	Conn *Conn
 	Err  error
 }
 
-// Report is for the log and the cell's history. No event.
+// Report publishes an event to the log and to the cluster's event history.
 type Report struct{ Event Event }
 
-// Retire says that this core serves no more and never will. No event.
+// Retire announces that the core has ended for good.
 type Retire struct{ Reason error }
 
 func (SealCopy) action()    {}

@@ -8,18 +8,18 @@ import (
 // quietBeforeWake is how long a volume must be quiet before its next request needs admission.
 const quietBeforeWake = time.Second
 
-// wakesUp reports whether a client's request is about to end a quiet time.
+// WakesUp reports whether a client's request is about to end a quiet time.
 func (c *Core) WakesUp() bool {
 	op := c.lists[opReady].head
 	return c.requests == c.idle.requests && c.now-c.idle.since >= quietBeforeWake &&
-		op != nil && op.mend == nil && !c.paused && c.over == nil
+		op != nil && op.repair == nil && !c.paused && c.over == nil
 }
 
-// stuck reports whether the volume's requests cause no work now, because they wait for space, for
+// Stuck reports whether the volume's requests cause no work now, because they wait for space, for
 // the metadata service or for a replica that cannot be marked out.
 func (c *Core) Stuck() bool {
-	return c.Running() == 0 && (c.count[opSpace] > 0 || c.births.held || c.reads.held ||
-		slices.ContainsFunc(c.copies, func(cp *Copy) bool { return cp.kept || cp.strandedFor > 0 }))
+	return c.Running() == 0 && (c.count[opSpace] > 0 || c.allocation.deferred || c.reads.deferred ||
+		slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.leaveRefused || cp.strandedFor > 0 }))
 }
 
 // Pause blocks requests that have not started, until Resume.
@@ -40,10 +40,10 @@ func (c *Core) Requests() int64 { return c.requests }
 // Ticks returns the number of calls of Tick so far.
 func (c *Core) Ticks() int { return c.ticks }
 
-// sealQueued says that a replica's seal entered or left the queue. Time spent there is no sign
-// of a hung disk.
+// SealQueued says that a replica's seal entered or left the queue. Time spent there is no sign of a
+// hung disk.
 func (c *Core) SealQueued(cp *Copy, queued bool) { cp.queued, cp.sealedAt = queued, c.ticks }
 
-// mapReadAdmitted says that ReadMap is sent only now. The confirmed grant counts from here:
+// MapReadAdmitted says that ReadMap is sent only now. The confirmed grant counts from here:
 // otherwise it would expire in a long queue, every time.
-func (c *Core) MapReadAdmitted() { c.reads.askedAt = c.asked() }
+func (c *Core) MapReadAdmitted() { c.reads.askedAt = c.leaseStart() }

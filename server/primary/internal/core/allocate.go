@@ -8,74 +8,74 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// births turns wanted runs into born ones, one batch at a time: place, seal
-// the disks that are new, birth on every disk, commit.
-type births struct {
-	wanted []block.RunIndex // in order of demand, not in a batch yet
-	phase  birthPhase
-	batch  []block.RunIndex
-	placed []Run
-	copies []*Copy // of placed, each once
-	takers []*Copy // of them, those that get births now
-	left   int     // Births not answered
-	err    error   // of a Birth
-	held   bool    // the next batch waits for a retry
-	full   bool    // the last batch found no room
+// allocation is the state of run allocation. It handles one batch at a time: place the runs, seal
+// new disks, allocate on every disk, and commit.
+type allocation struct {
+	wanted       []block.RunIndex // in order of demand, not in a batch yet
+	phase        allocPhase
+	batch        []block.RunIndex
+	placed       []Run
+	replicas     []*Copy // the distinct replicas in placed
+	participants []*Copy // those of them that allocate now
+	left         int     // outstanding BirthRuns
+	err          error   // from a failed BirthRuns
+	deferred     bool    // the next batch waits for a retry
+	full         bool    // the last batch found no room
 
-	singly        int  // so many of the next batches have one run each; see birthsTooLarge
-	limitReported bool // the FileSizeLimit event
+	singly        int  // number of upcoming batches with one run each; see allocationTooLarge
+	limitReported bool // the FileSizeLimit event was sent
 }
 
-var errMissedBirth = errors.New("a run was born on it while it was coming back")
+var errMissedAllocation = errors.New("a run was born on it while it was coming back")
 
-// without reports whether runs are being born that a copy will hold, and it gets no birth of this batch.
-func (b *births) without(cp *Copy) bool {
-	return b.phase >= birthRunning && slices.Contains(b.copies, cp) && !slices.Contains(b.takers, cp)
+// without reports whether the current batch places runs on a replica without allocating them there.
+func (b *allocation) without(cp *Copy) bool {
+	return b.phase >= allocRunning && slices.Contains(b.replicas, cp) && !slices.Contains(b.participants, cp)
 }
 
-type birthPhase uint8
+type allocPhase uint8
 
 const (
-	birthIdle     birthPhase = iota
-	birthPlacing             // Place is under way
-	birthSealing             // copies are sealed
-	birthRunning             // BirthRuns are under way
-	birthDurable             // to be committed
-	birthProposed            // CommitRuns is under way, or in doubt
+	allocIdle     allocPhase = iota
+	allocPlacing             // Place is under way
+	allocSealing             // new replicas are being sealed
+	allocRunning             // BirthRuns are under way
+	allocDurable             // to be committed
+	allocProposed            // CommitRuns is under way, or in doubt
 )
 
-// wantBirths asks for the unborn runs of [off, end).
-func (c *Core) wantBirths(off, end int64) {
+// wantAllocation requests the allocation of the unallocated runs in [off, end).
+func (c *Core) wantAllocation(off, end int64) {
 	for run := block.RunIndex(off >> c.runShift); run <= block.RunIndex((end-1)>>c.runShift); run++ {
-		if c.runs.at(run) == unborn {
+		if c.runs.at(run) == unallocated {
 			c.runs.put(run, wanted)
-			c.births.wanted = append(c.births.wanted, run)
+			c.allocation.wanted = append(c.allocation.wanted, run)
 		}
 	}
 }
 
-func (c *Core) settleBirths() {
-	b := &c.births
+func (c *Core) settleAllocation() {
+	b := &c.allocation
 	switch b.phase {
-	case birthIdle:
-		if len(b.wanted) > 0 && !b.held && c.opened && c.mayBear() {
+	case allocIdle:
+		if len(b.wanted) > 0 && !b.deferred && c.opened && c.mayAllocate() {
 			n := min(len(b.wanted), MaxRunsPerBirth)
 			if b.singly > 0 {
 				n, b.singly = 1, b.singly-1
 			}
 			b.batch = append(b.batch[:0], b.wanted[:n]...)
 			b.wanted = slices.Delete(b.wanted, 0, n)
-			b.phase = birthPlacing
+			b.phase = allocPlacing
 			c.act(Place{Runs: slices.Clone(b.batch)})
 		}
-	case birthSealing:
-		c.startBirths()
+	case allocSealing:
+		c.startAllocation()
 	}
 }
 
-// Placed answers Place.
+// Placed takes the result of Place.
 func (c *Core) Placed(runs []Run, err error) {
-	b := &c.births
+	b := &c.allocation
 	if c.over != nil {
 		return
 	}
@@ -86,24 +86,24 @@ func (c *Core) Placed(runs []Run, err error) {
 		c.reads.want()
 	}
 	if err != nil {
-		c.birthsFailed(err)
+		c.allocationFailed(err)
 		return
 	}
-	b.placed, b.copies = runs, b.copies[:0]
+	b.placed, b.replicas = runs, b.replicas[:0]
 	for _, r := range runs {
 		for _, d := range r.Disks {
-			if cp := c.copyOn(d); !slices.Contains(b.copies, cp) {
+			if cp := c.replicaOn(d); !slices.Contains(b.replicas, cp) {
 				cp.wanted = true
-				cp.held = false
-				b.copies = append(b.copies, cp)
+				cp.deferred = false
+				b.replicas = append(b.replicas, cp)
 			}
 		}
 	}
-	b.phase = birthSealing
-	c.settleCopies()
+	b.phase = allocSealing
+	c.settleReplicas()
 }
 
-// checkPlacement makes sure that every run of the batch got disks, and nothing else did.
+// checkPlacement checks that exactly the runs of the batch were placed.
 func checkPlacement(batch []block.RunIndex, runs []Run) error {
 	if len(runs) != len(batch) {
 		return fmt.Errorf("%w: %d runs placed of %d", block.ErrInvalid, len(runs), len(batch))
@@ -116,72 +116,74 @@ func checkPlacement(batch []block.RunIndex, runs []Run) error {
 	return nil
 }
 
-// startBirths begins when it is known of every disk of the batch whether it can
-// take births. A copy that is out, or cannot be reached and is no member yet, gets
-// them when it comes; if too few are left the batch fails, and is placed anew.
-func (c *Core) startBirths() {
-	b := &c.births
-	var takers []*Copy
-	for _, cp := range b.copies {
+// startAllocation allocates the batch once the availability of all its disks is known. A replica
+// that is out, or new and unreachable, gets the runs when it resyncs. If too few replicas remain,
+// the batch fails and is placed again.
+func (c *Core) startAllocation() {
+	b := &c.allocation
+	var participants []*Copy
+	for _, cp := range b.replicas {
 		switch {
-		case cp.state == copyLive, cp.state == copyJoining, cp.state == copySealed && !cp.isMember():
-			takers = append(takers, cp)
-		case cp.pledged: // it may be a member already, or will be none: first the outcome of that
+		case cp.state == replicaLive, cp.state == replicaResyncing, cp.state == replicaSealed && !cp.inSync():
+			participants = append(participants, cp)
+		case cp.commitPending: // wait until it is known whether it is marked in
 			return
-		case cp.recorded && !cp.isMember(): // on its way back
-		case cp.state != copyAway || !cp.held || cp.isMember() && !cp.kept && c.elsewhere(cp, isComplete):
-			return // a seal, a takeover or its leaving comes first
-		case cp.isMember() || c.info.Replicas < 2:
-			c.birthsFailed(fmt.Errorf("%w: disk %s: %s", block.ErrUnavailable, cp.Disk, cp.problem))
+		case cp.recorded && !cp.inSync(): // marked out; its resync creates the runs
+		case cp.state != replicaUnreachable || !cp.deferred || cp.inSync() && !cp.leaveRefused &&
+			c.coveredElsewhere(cp, isComplete):
+			return // a seal, a Takeover or a Leave comes first
+		case cp.inSync() || c.info.Replicas < 2:
+			c.allocationFailed(fmt.Errorf("%w: disk %s: %s", block.ErrUnavailable, cp.Disk, cp.problem))
 			return
 		}
 	}
 	for _, r := range b.placed {
-		if n := count(takers, r); n < c.leastTakers(r) {
-			c.birthsFailed(fmt.Errorf("%w: %d of %d disks can be reached", block.ErrUnavailable, n, len(r.Disks)))
+		if n := count(participants, r); n < c.minParticipants(r) {
+			c.allocationFailed(fmt.Errorf("%w: %d of %d disks can be reached", block.ErrUnavailable, n, len(r.Disks)))
 			return
 		}
 	}
-	b.phase, b.left, b.err, b.takers = birthRunning, len(takers), nil, takers
-	for _, cp := range takers {
+	b.phase, b.left, b.err, b.participants = allocRunning, len(participants), nil, participants
+	for _, cp := range participants {
 		var runs []block.RunIndex
 		for _, r := range b.placed {
 			if slices.Contains(r.Disks, cp.Disk) {
 				runs = append(runs, r.Index)
 			}
 		}
-		cp.birth = call{running: true, life: cp.life}
+		cp.allocate = call{running: true, life: cp.life}
 		cp.busy++
 		c.act(BirthRuns{Copy: cp, Runs: runs})
 	}
 }
 
-// leastTakers is how many disks of a run must have it from the start: the policy's
-// minimum, unless the volume was let go on with fewer.
-func (c *Core) leastTakers(r Run) int {
+// minParticipants returns how many disks must allocate a run before it is committed: the policy's
+// minimum, or fewer if the metadata service has already allowed that by marking replicas out.
+func (c *Core) minParticipants(r Run) int {
 	n := 0
 	for _, d := range r.Disks {
-		if cp := c.copyOn(d); !cp.recorded || cp.isMember() {
+		if cp := c.replicaOn(d); !cp.recorded || cp.inSync() {
 			n++
 		}
 	}
-	return max(1, min(n, c.info.least()))
+	return max(1, min(n, c.info.minReplicas()))
 }
 
-// spare lets a batch go on without a copy that does not count yet, if enough are left.
-func (c *Core) spare(cp *Copy) bool {
-	b := &c.births
-	left := slices.DeleteFunc(slices.Clone(b.takers), func(o *Copy) bool { return o == cp })
-	if cp.obeyed() || slices.ContainsFunc(b.placed, func(r Run) bool { return count(left, r) < c.leastTakers(r) }) {
+// dropParticipant drops a failed replica from the batch, if it is not required and enough others
+// remain.
+func (c *Core) dropParticipant(cp *Copy) bool {
+	b := &c.allocation
+	left := slices.DeleteFunc(slices.Clone(b.participants), func(o *Copy) bool { return o == cp })
+	if cp.required() || slices.ContainsFunc(b.placed, func(r Run) bool { return count(left, r) < c.minParticipants(r) }) {
 		return false
 	}
-	b.takers = left
+	b.participants = left
 	return true
 }
 
-// count is how many of the copies hold a run.
-func count(copies []*Copy, r Run) (n int) {
-	for _, cp := range copies {
+// count returns how many of the replicas a run is placed on.
+func count(replicas []*Copy, r Run) (n int) {
+	for _, cp := range replicas {
 		if slices.Contains(r.Disks, cp.Disk) {
 			n++
 		}
@@ -189,13 +191,13 @@ func count(copies []*Copy, r Run) (n int) {
 	return n
 }
 
-// Born answers BirthRuns.
+// Born takes the result of BirthRuns.
 func (c *Core) Born(cp *Copy, err error) {
-	b := &c.births
+	b := &c.allocation
 	if errors.Is(err, block.ErrTooLarge) { // the replica stays in service
-		c.answered(cp, &cp.birth, "birth", nil)
+		c.answered(cp, &cp.allocate, "birth", nil)
 		b.err = err
-	} else if !c.answered(cp, &cp.birth, "birth", err) && !c.spare(cp) && b.err == nil {
+	} else if !c.answered(cp, &cp.allocate, "birth", err) && !c.dropParticipant(cp) && b.err == nil {
 		b.err = err
 		if err == nil {
 			b.err = fmt.Errorf("%w: disk %s went away", block.ErrUnavailable, cp.Disk)
@@ -205,20 +207,20 @@ func (c *Core) Born(cp *Copy, err error) {
 		return
 	}
 	if b.err != nil {
-		c.birthsFailed(b.err)
+		c.allocationFailed(b.err)
 		return
 	}
-	b.phase = birthDurable
+	b.phase = allocDurable
 }
 
-// commitBirths is the command that makes the batch's births count. It names
-// the disks that become members by it, as they were sealed, or out.
-func (c *Core) commitBirths() CommitRuns {
-	cmd := CommitRuns{Runs: c.births.placed}
-	for _, cp := range c.births.copies {
+// allocationCommand builds the command that commits the batch. Disks that are new to the volume are
+// marked in if they allocated the runs, and out otherwise.
+func (c *Core) allocationCommand() CommitRuns {
+	cmd := CommitRuns{Runs: c.allocation.placed}
+	for _, cp := range c.allocation.replicas {
 		switch {
 		case cp.recorded:
-		case slices.Contains(c.births.takers, cp):
+		case slices.Contains(c.allocation.participants, cp):
 			cmd.Members = append(cmd.Members,
 				Membership{Disk: cp.Disk, In: true, Incarnation: cp.sealed.Incarnation, Admitted: c.generation})
 		default:
@@ -228,67 +230,68 @@ func (c *Core) commitBirths() CommitRuns {
 	return cmd
 }
 
-// birthsCommitted applies what was committed and lets the requests go that waited for it.
-func (c *Core) birthsCommitted(cmd CommitRuns) {
+// allocationCommitted applies a committed CommitRuns and unblocks the requests that waited for it.
+func (c *Core) allocationCommitted(cmd CommitRuns) {
 	for _, m := range cmd.Members {
-		c.becomes(c.copyOn(m.Disk), m)
+		c.addReplica(c.replicaOn(m.Disk), m)
 	}
-	for _, cp := range c.births.copies {
-		if !slices.Contains(c.births.takers, cp) {
-			c.missed(cp)
+	for _, cp := range c.allocation.replicas {
+		if !slices.Contains(c.allocation.participants, cp) {
+			c.reseal(cp)
 		}
 	}
 	for _, r := range cmd.Runs {
 		c.commitRun(r)
 	}
-	c.births.phase, c.births.full, c.problem = birthIdle, false, ""
-	c.wake(opBirth)
+	c.allocation.phase, c.allocation.full, c.problem = allocIdle, false, ""
+	c.wake(opAllocating)
 }
 
-// becomes makes a disk a member of which nothing was acknowledged before: so there is nothing to sync.
-func (c *Core) becomes(cp *Copy, m Membership) {
+// addReplica records a disk that is new to the volume. It needs no initial sync, because it holds
+// no acknowledged data from earlier.
+func (c *Core) addReplica(cp *Copy, m Membership) {
 	cp.record(m)
-	if m.In && cp.state == copySealed && cp.sealed.Incarnation == m.Incarnation {
-		cp.even = c.evening.number
+	if m.In && cp.state == replicaSealed && cp.sealed.Incarnation == m.Incarnation {
+		cp.reconciled = c.reconciliation.number
 		c.live(cp)
 	}
 }
 
-// missed has a copy sealed anew that came after the births of a batch had begun:
-// only a seal after their commit tells it, and tells of it, what it lacks.
-func (c *Core) missed(cp *Copy) {
+// reseal forces another seal of a replica whose runs changed after its seal began. Only a seal
+// after the commit finds out which extents it lacks.
+func (c *Core) reseal(cp *Copy) {
 	switch cp.state {
-	case copySealing:
-		cp.missed = true
-	case copySealed, copyJoining:
-		c.lose(cp, errMissedBirth)
+	case replicaSealing:
+		cp.sealOutdated = true
+	case replicaSealed, replicaResyncing:
+		c.lose(cp, errMissedAllocation)
 	}
 }
 
 func (c *Core) commitRun(r Run) {
-	copies := make([]*Copy, len(r.Disks))
+	replicas := make([]*Copy, len(r.Disks))
 	for i, d := range r.Disks {
-		copies[i] = c.copyOn(d)
+		replicas[i] = c.replicaOn(d)
 	}
-	c.runs.put(r.Index, c.runs.setOf(copies))
+	c.runs.put(r.Index, c.runs.setOf(replicas))
 }
 
-// birthsFailed gives the batch back. By policy, requests that wait for it fail
-// when the reason is want of space; all others ask again at the next retry.
-func (c *Core) birthsFailed(err error) {
+// allocationFailed abandons the batch. Waiting requests fail if space is short and the on-full
+// policy says so. Otherwise they are retried.
+func (c *Core) allocationFailed(err error) {
 	if errors.Is(err, block.ErrTooLarge) {
-		c.birthsTooLarge(err)
+		c.allocationTooLarge(err)
 		return
 	}
-	b := &c.births
+	b := &c.allocation
 	full := errors.Is(err, block.ErrNoSpace)
-	b.held, b.full = true, full
+	b.deferred, b.full = true, full
 	if full && !c.info.WaitWhenFull {
 		c.returnBatch(err)
 	} else {
 		c.returnBatch(nil)
 	}
-	if c.count[opBirth] == 0 {
+	if c.count[opAllocating] == 0 {
 		return
 	}
 	c.problem = "space cannot be placed: " + err.Error()
@@ -300,25 +303,25 @@ func (c *Core) birthsFailed(err error) {
 // returnBatch ends a batch that allocated nothing. Requests that touch it fail with err, unless
 // that is nil; the others ask for their runs again, in the old order.
 func (c *Core) returnBatch(err error) {
-	b := &c.births
-	b.phase = birthIdle
+	b := &c.allocation
+	b.phase = allocIdle
 	for _, run := range b.batch {
-		c.runs.put(run, unborn)
+		c.runs.put(run, unallocated)
 	}
-	for _, cp := range b.copies {
+	for _, cp := range b.replicas {
 		cp.wanted = false
 	}
 	var next *Op
-	for op := c.lists[opBirth].head; op != nil; op = next {
+	for op := c.lists[opAllocating].head; op != nil; op = next {
 		next = op.next
 		if err != nil && c.touches(op, b.batch) {
 			c.finish(op, err)
 			continue
 		}
-		c.move(op, opReady)
+		c.setState(op, opReady)
 	}
 	c.examineReady()
-	if c.count[opBirth] == 0 {
+	if c.count[opAllocating] == 0 {
 		c.problem, b.full = "", false
 	}
 }

@@ -2,15 +2,15 @@ package core
 
 import "slices"
 
-// Stretch is a part of the address space with one answer to where it is.
+// Stretch is a range with a single answer to BLOCK_STATUS. Unborn means that it is unallocated.
 type Stretch struct {
 	Length int64
 	Unborn bool
-	Member Member // of one copy that serves it; nil: unborn, blocked, being changed, or not known
-	Asked  bool   // whether another primary knows better is being asked
+	Member Member // the replica to ask; nil if unallocated, blocked, being written or unknown
+	Asked  bool   // a lease was requested; call Look again when it arrives
 }
 
-// Look says where the beginning of [off, end) is, for BLOCK_STATUS.
+// Look describes the first stretch of [off, end) for BLOCK_STATUS.
 func (c *Core) Look(off, end int64) Stretch {
 	set, stop := c.stretch(off, end)
 	changing, stop := c.locks.changes(off, stop)
@@ -18,13 +18,13 @@ func (c *Core) Look(off, end int64) Stretch {
 	switch {
 	case c.over != nil:
 	case set < firstSet:
-		s.Unborn = !c.mayBeBorn(set) && c.alone()
+		s.Unborn = !c.mayBeAllocated(set) && c.solePrimary()
 		s.Asked = !s.Unborn
-	case changing, !c.evening.over(): // it may be undone
-	case slices.ContainsFunc(c.runs.set(set).copies, (*Copy).stranded): // no lease will come
+	case changing, !c.reconciliation.finished(): // the content may still be undone
+	case slices.ContainsFunc(c.runs.set(set).replicas, (*Copy).stranded): // no lease will come
 	default:
-		if cp := c.source(c.runs.set(set), off, stop, nil); cp != nil {
-			if s.Asked = !c.unchanged(c.runs.set(set)); !s.Asked {
+		if cp := c.readSource(c.runs.set(set), off, stop, nil); cp != nil {
+			if s.Asked = !c.leased(c.runs.set(set)); !s.Asked {
 				s.Member = cp.Member
 			}
 		}
@@ -37,7 +37,7 @@ func (c *Core) Look(off, end int64) Stretch {
 func (c *Core) Stable(off, length int64, on Member) int64 {
 	changing, stop := c.locks.changes(off, off+length)
 	set, stop := c.stretch(off, stop)
-	if changing || !slices.ContainsFunc(c.runs.set(set).copies, func(cp *Copy) bool { return cp.Member == on }) {
+	if changing || !slices.ContainsFunc(c.runs.set(set).replicas, func(cp *Copy) bool { return cp.Member == on }) {
 		return 0
 	}
 	return stop - off

@@ -2,35 +2,36 @@ package core
 
 import "slices"
 
-// begin notes when a request or a mend begins.
-func (c *Core) begin(op *Op) {
+// enterEpoch counts a starting request or repair in the current migration epoch.
+func (c *Core) enterEpoch(op *Op) {
 	op.epoch = c.epoch
 	c.begun[op.epoch%2]++
 }
 
-// passed reports whether all has ended that began up to an epoch: until then some of it may read or write where a run
-// was that has left the disk since, and would find nothing there.
-func (c *Core) passed(epoch uint64) bool {
-	if c.epoch == epoch && c.begun[(epoch+1)%2] == 0 { // nothing is left of the one before
+// epochDrained reports whether all ops that started in or before an epoch have finished. Until then
+// they may access a migrated run on its old disk, so the run must not be deleted there.
+func (c *Core) epochDrained(epoch uint64) bool {
+	if c.epoch == epoch && c.begun[(epoch+1)%2] == 0 { // the previous epoch has drained
 		c.epoch++
 	}
 	return c.epoch > epoch+1 || c.epoch == epoch+1 && c.begun[epoch%2] == 0
 }
 
-// settledAtOnce is how many runs one call is about: to remove them takes time, and who takes too long counts as gone.
-const settledAtOnce = 4
+// cleanupBatch bounds the runs in one SettleRuns. Deleting runs takes time, and a slow call would
+// time the replica out.
+const cleanupBatch = 4
 
-// startSettle tells a copy which of the runs that were on the move are its own.
-func (c *Core) startSettle(cp *Copy) {
-	if len(cp.unsettled) == 0 || cp.settle.running || cp.held || c.isMoving(cp) || !c.passed(cp.since) {
+// startCleanup tells a replica which migrated runs to keep and which to delete.
+func (c *Core) startCleanup(cp *Copy) {
+	if len(cp.unsettled) == 0 || cp.settle.running || cp.deferred || c.migrationPending(cp) || !c.epochDrained(cp.since) {
 		return
 	}
 	a := SettleRuns{Copy: cp}
 	slices.Sort(cp.unsettled)
 	all := slices.Compact(cp.unsettled)
-	n := min(len(all), settledAtOnce)
+	n := min(len(all), cleanupBatch)
 	for _, r := range all[:n] {
-		if set := c.runs.at(r); set >= firstSet && slices.Contains(c.runs.set(set).copies, cp) {
+		if set := c.runs.at(r); set >= firstSet && slices.Contains(c.runs.set(set).replicas, cp) {
 			a.Here = append(a.Here, r)
 		} else {
 			a.Gone = append(a.Gone, r)
@@ -42,17 +43,19 @@ func (c *Core) startSettle(cp *Copy) {
 	c.act(a)
 }
 
-// Settled answers SettleRuns.
+// Settled takes the result of SettleRuns.
 func (c *Core) Settled(a SettleRuns, err error) {
-	if cp := a.Copy; !c.answered(cp, &cp.settle, "settle", err) && cp.held { // for want of space, which passes
+	// If the disk is full, retry later.
+	if cp := a.Copy; !c.answered(cp, &cp.settle, "settle", err) && cp.deferred {
 		cp.unsettled = append(cp.unsettled, append(a.Here, a.Gone...)...)
 	}
 }
 
-// forgot reports whether the metadata service waits to hear that a member has nothing left of what was moved away.
-func (cp *Copy) forgot() bool {
-	return cp.isMember() && cp.membership.Moved > 0 && (cp.runs == 0 || !cp.leaving)
+// cleanupUnconfirmed reports whether the metadata service awaits confirmation that an in-sync
+// replica has deleted the runs that migrated off it.
+func (cp *Copy) cleanupUnconfirmed() bool {
+	return cp.inSync() && cp.membership.Moved > 0 && (cp.runs == 0 || !cp.leaving)
 }
 
-// settled reports whether a copy holds nothing of runs that were moved away from it.
-func (cp *Copy) settled() bool { return len(cp.unsettled) == 0 && !cp.settle.running }
+// cleanedUp reports whether a replica has no migration left to clean up.
+func (cp *Copy) cleanedUp() bool { return len(cp.unsettled) == 0 && !cp.settle.running }

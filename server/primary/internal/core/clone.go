@@ -9,270 +9,282 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// cut is how far another volume has come that is made of this one. There is one
-// at a time. If it ends early it is begun anew, and shows a later moment.
-type cut struct {
-	wanted []PendingCut // all that are to be made, in this order
-	phase  cutPhase
-	next   PendingCut    // the one that is made, with the generation that it is to have
-	parts  []part        // the copies that take part
-	at     time.Duration // the Tick before they were cut
-	as     block.Version // of this volume then
-	left   int           // calls not answered
-	err    error         // why this attempt is over, when these are
+// clone is the progress of a snapshot or clone of this volume. One runs at a time. A failed attempt
+// is restarted and then captures a later point in time.
+type clone struct {
+	wanted  []PendingCut // all pending clones, in order
+	phase   clonePhase
+	next    PendingCut    // the current clone, with this attempt's generation
+	parts   []part        // the participating replicas
+	at      time.Duration // the last Tick before the point in time
+	version block.Version // this volume's version at that point
+	left    int           // outstanding calls
+	err     error         // why the attempt fails once those calls return
 
-	since    int           // ticks, when it began to hold changes back
-	rest     time.Duration // nothing begins before this Tick
-	attempts int           // in a row, that failed
-	trouble  string        // why the last one did
+	since       int           // the tick at which mutations were paused
+	notBefore   time.Duration // earliest start of the next attempt
+	attempts    int           // consecutive failures
+	lastFailure string        // why the last attempt failed
 }
 
-type cutPhase uint8
+type clonePhase uint8
 
 const (
-	cutIdle      cutPhase = iota
-	cutSyncing            // the members are synced
-	cutHolding            // changes wait; those that run end
-	cutTaking             // CutCopy is under way to all members, and changes wait still
-	cutTaken              // TakeCut is to be committed, and nothing else before
-	cutFinishing          // FinishCopy is under way to all
-	cutFinished           // FinishCut is to be committed
+	cloneIdle      clonePhase = iota
+	cloneSyncing              // the replicas are being synced
+	clonePausing              // new mutations wait while running ones finish
+	cloneTaking               // CutCopy runs on all replicas; mutations still wait
+	cloneTaken                // TakeCut must be the next command
+	cloneFinishing            // FinishCopy runs on all replicas
+	cloneFinished             // FinishCut is to be committed
 )
 
-// part is a copy in the life in which it was cut.
+// part is a replica that takes part in a clone, with its life at that time.
 type part struct {
-	copy   *Copy
-	member Member
-	life   uint64
+	replica *Copy
+	member  Member
+	life    uint64
 }
 
 const (
-	cutTicks   = 5 // 1 s: how long changes wait at most, the first time
-	longestCut = 3 // by how many doublings that rises with further attempts
-	cutRest    = time.Second
-	cutSyncs   = 2 // of each member before it: what is not written back yet is what the first changes after it wait for
+	clonePauseTicks   = 5 // 1 s: the longest pause of mutations in the first attempt
+	maxPauseDoublings = 3 // how often further attempts double that limit
+	cloneBackoff      = time.Second
+	// Syncs per replica beforehand, so later writes need not wait for writeback.
+	cloneSyncs = 2
 )
 
-// holds reports whether changes have to wait: what they belong to, before the cut or after it, must be the same on all copies.
-func (k *cut) holds() bool { return (k.phase == cutHolding || k.phase == cutTaking) && k.err == nil }
+// pausesWrites reports whether mutations must wait. Each mutation must fall on the same side of the
+// point in time on all replicas.
+func (k *clone) pausesWrites() bool {
+	return (k.phase == clonePausing || k.phase == cloneTaking) && k.err == nil
+}
 
-func (k *cut) wants(volume block.VolumeID) bool {
+func (k *clone) wants(volume block.VolumeID) bool {
 	return slices.ContainsFunc(k.wanted, func(p PendingCut) bool { return p.Volume == volume })
 }
 
-// settleCut goes on with the cut, or begins the next.
-func (c *Core) settleCut() {
-	k := &c.cutting
-	if k.phase != cutIdle && k.err == nil {
-		if k.err = c.cutOver(); k.err != nil {
+// settleClone advances the current clone or starts the next.
+func (c *Core) settleClone() {
+	k := &c.cloning
+	if k.phase != cloneIdle && k.err == nil {
+		if k.err = c.cloneError(); k.err != nil {
 			c.wake(opBlocked)
 		}
 	}
 	if k.err != nil {
-		if k.phase == cutFinishing {
-			c.leaveCut() // which ends the calls
+		if k.phase == cloneFinishing {
+			c.abortClone() // this makes the calls return
 		}
 		if k.left == 0 {
-			c.cutFailed()
+			c.cloneFailed()
 		}
 		return
 	}
 	switch k.phase {
-	case cutIdle:
-		if k.trouble != "" && !k.wants(k.next.Volume) {
-			k.attempts, k.trouble = 0, ""
+	case cloneIdle:
+		if k.lastFailure != "" && !k.wants(k.next.Volume) {
+			k.attempts, k.lastFailure = 0, ""
 		}
-		if len(k.wanted) > 0 && c.now >= k.rest && c.cmd == nil && c.serving && c.handover == notBegun && c.allLive() {
-			k.next, k.phase = k.wanted[k.attempts%len(k.wanted)], cutSyncing // one that cannot be made holds up no other
+		if len(k.wanted) > 0 && c.now >= k.notBefore && c.cmd == nil && c.serving &&
+			c.handover == handoverNone && c.allLive() {
+			// Rotate, so that a failing clone does not block the others.
+			k.next, k.phase = k.wanted[k.attempts%len(k.wanted)], cloneSyncing
 			k.next.Generation++
-			for _, cp := range c.copies {
-				if cp.counts() {
-					if cp.toSync = cutSyncs; cp.sync.running { // it began before
+			for _, cp := range c.replicas {
+				if cp.holdsData() {
+					// A sync that has already started does not count.
+					if cp.toSync = cloneSyncs; cp.sync.running {
 						cp.toSync++
 					}
 				}
 			}
-			c.settleCopies()
-			c.settleCut()
+			c.settleReplicas()
+			c.settleClone()
 		}
-	case cutSyncing:
-		if c.cmd == nil && !slices.ContainsFunc(c.copies, func(cp *Copy) bool { return cp.toSync > 0 && cp.counts() }) {
-			k.phase, k.since = cutHolding, c.ticks
-			c.settleCut()
+	case cloneSyncing:
+		if c.cmd == nil && !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.toSync > 0 && cp.holdsData() }) {
+			k.phase, k.since = clonePausing, c.ticks
+			c.settleClone()
 		}
-	case cutHolding:
+	case clonePausing:
 		if c.mutating == 0 && c.cmd == nil {
-			c.takeCut()
+			c.takeClone()
 		}
-	case cutFinishing:
+	case cloneFinishing:
 		if k.left == 0 {
-			k.phase = cutFinished
+			k.phase = cloneFinished
 		}
 	}
 }
 
-// allLive reports whether every copy that acknowledged data is on serves.
+// allLive reports whether every replica that may hold acknowledged data is live.
 func (c *Core) allLive() bool {
-	return !slices.ContainsFunc(c.copies, func(cp *Copy) bool { return cp.counts() && cp.state != copyLive })
+	return !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.holdsData() && cp.state != replicaLive })
 }
 
-// cutOver is why a cut that is under way cannot be ended any more, or nil.
-func (c *Core) cutOver() error {
-	k := &c.cutting
-	gone := slices.IndexFunc(k.parts, func(p part) bool { return p.copy.life != p.life })
+// cloneError returns the reason why the current attempt cannot succeed, or nil.
+func (c *Core) cloneError() error {
+	k := &c.cloning
+	gone := slices.IndexFunc(k.parts, func(p part) bool { return p.replica.life != p.life })
 	switch {
-	case !k.wants(k.next.Volume) && k.phase < cutFinished: // else it may be done
+	case !k.wants(k.next.Volume) && k.phase < cloneFinished:
+		// In the last phase, a clone may instead be absent from the map because it is complete.
 		return errNotWanted
-	case c.handover != notBegun:
+	case c.handover != handoverNone:
 		return ErrHandedOver
-	case k.phase < cutFinished && gone >= 0:
-		return fmt.Errorf("%w: disk %s: %s", block.ErrUnavailable, k.parts[gone].copy.Disk, k.parts[gone].copy.problem)
-	case k.phase == cutTaken && c.cmd == nil && c.info.Version != k.as: // what is copied with it, such as how far formatting is, may be newer than the data
+	case k.phase < cloneFinished && gone >= 0:
+		return fmt.Errorf("%w: disk %s: %s", block.ErrUnavailable, k.parts[gone].replica.Disk, k.parts[gone].replica.problem)
+	case k.phase == cloneTaken && c.cmd == nil && c.info.Version != k.version:
+		// Cloned metadata, such as the formatting state, could be newer than the data.
 		return errChanged
-	case k.phase < cutTaking && !c.allLive():
+	case k.phase < cloneTaking && !c.allLive():
 		return fmt.Errorf("%w: a disk went away", block.ErrUnavailable)
-	case k.holds() && c.ticks-k.since >= cutTicks<<min(k.attempts, longestCut):
+	case k.pausesWrites() && c.ticks-k.since >= clonePauseTicks<<min(k.attempts, maxPauseDoublings):
 		return fmt.Errorf("%w: the writes before it, or the disks, took too long", block.ErrUnavailable)
 	}
 	return nil
 }
 
-// What ends an attempt, and is no trouble.
+// These errors end an attempt without counting as a failure.
 var (
 	errNotWanted = fmt.Errorf("%w: it was deleted", block.ErrNotFound)
 	errChanged   = fmt.Errorf("%w: the volume was changed meanwhile", block.ErrStale)
 )
 
-// takeCut has every member begin a copy of the new volume. Nothing changes any of them now.
-func (c *Core) takeCut() {
-	k := &c.cutting
-	k.phase, k.parts, k.at, k.as = cutTaking, k.parts[:0], c.now, c.info.Version
-	for _, cp := range c.copies {
-		if cp.counts() {
+// takeClone starts the clone on every in-sync replica. No mutation is in flight.
+func (c *Core) takeClone() {
+	k := &c.cloning
+	k.phase, k.parts, k.at, k.version = cloneTaking, k.parts[:0], c.now, c.info.Version
+	for _, cp := range c.replicas {
+		if cp.holdsData() {
 			k.parts = append(k.parts, part{cp, cp.Member, cp.life})
 			c.act(CutCopy{Copy: cp, Member: cp.Member, Cut: block.Cut{
-				Volume: k.next.Volume, Name: k.next.Name, Size: k.next.Size, Generation: k.next.Generation, Runs: c.runs.born(cp),
+				Volume: k.next.Volume, Name: k.next.Name, Size: k.next.Size, Generation: k.next.Generation, Runs: c.runs.allocatedOn(cp),
 			}})
 		}
 	}
 	if k.left = len(k.parts); k.left == 0 {
-		c.cutTaken()
+		c.cloneTaken()
 	}
 }
 
-// Cut answers CutCopy.
+// Cut takes the result of CutCopy.
 func (c *Core) Cut(a CutCopy, err error) {
-	if k := &c.cutting; c.partDone(a.Copy, err) && k.left == 0 && k.err == nil {
-		if k.err = c.cutOver(); k.err == nil {
-			c.cutTaken()
+	if k := &c.cloning; c.partDone(a.Copy, err) && k.left == 0 && k.err == nil {
+		if k.err = c.cloneError(); k.err == nil {
+			c.cloneTaken()
 		}
 	}
 }
 
-// cutTaken lets changes go on: they are none of the new volume's.
-func (c *Core) cutTaken() {
-	c.cutting.phase = cutTaken
+// cloneTaken resumes mutations, which no longer affect the new volume.
+func (c *Core) cloneTaken() {
+	c.cloning.phase = cloneTaken
 	c.wake(opBlocked)
 }
 
-// CopyFinished answers FinishCopy.
+// CopyFinished takes the result of FinishCopy.
 func (c *Core) CopyFinished(a FinishCopy, err error) { c.partDone(a.Copy, err) }
 
-// partDone takes note of a copy's answer, and reports whether it matters.
+// partDone records a replica's result. It returns false if the core has ended.
 func (c *Core) partDone(cp *Copy, err error) bool {
-	k := &c.cutting
+	k := &c.cloning
 	k.left--
 	switch {
 	case c.over != nil:
 		return false
-	case errors.Is(err, block.ErrStale) && k.phase == cutTaking:
+	case errors.Is(err, block.ErrStale) && k.phase == cloneTaking:
 		c.depose(err)
 		return false
 	case err != nil && k.err == nil:
 		k.err = fmt.Errorf("disk %s: %w", cp.Disk, err)
-		cp.doubted = true // perhaps its open instance has ended
-		c.wake(opBlocked) // whatever the others answer, and when
+		cp.diskChanged = true // perhaps its open instance has ended
+		c.wake(opBlocked)     // do not wait for the other replicas
 	}
 	return true
 }
 
-// cutCommand is the command that the cut waits for, if it does. Until TakeCut has its
-// outcome there is no other: runs and members have to be those that were cut.
-func (c *Core) cutCommand() (cmd Command, alone bool) {
-	k := &c.cutting
+// cloneCommand returns the command that the clone needs, if any, and whether all other commands
+// must wait. They wait until TakeCut is decided, so that it records the runs and replicas that were
+// cloned.
+func (c *Core) cloneCommand() (cmd Command, exclusive bool) {
+	k := &c.cloning
 	switch k.phase {
-	case cutTaken:
+	case cloneTaken:
 		return TakeCut{Volume: k.next.Volume, Generation: k.next.Generation}, true
-	case cutFinished:
+	case cloneFinished:
 		return FinishCut{Volume: k.next.Volume}, false
 	}
-	return nil, k.holds()
+	return nil, k.pausesWrites()
 }
 
-// cutCommitted goes on after TakeCut: each member makes its new copy whole, while this volume is used.
-func (c *Core) cutCommitted(cmd TakeCut) {
-	k := &c.cutting
+// cloneCommitted applies a committed TakeCut. Each replica now completes its clone while this
+// volume is in use.
+func (c *Core) cloneCommitted(cmd TakeCut) {
+	k := &c.cloning
 	k.wanted = slices.Clone(k.wanted)
 	for i := range k.wanted {
 		if k.wanted[i].Volume == cmd.Volume {
 			k.wanted[i].Generation = cmd.Generation
 		}
 	}
-	if k.phase != cutTaken { // it came too late for this attempt
+	if k.phase != cloneTaken { // the attempt has already failed
 		return
 	}
-	k.phase, k.left = cutFinishing, len(k.parts)
+	k.phase, k.left = cloneFinishing, len(k.parts)
 	for _, p := range k.parts {
-		c.act(FinishCopy{Copy: p.copy, Member: p.member, Volume: k.next.Volume})
+		c.act(FinishCopy{Copy: p.replica, Member: p.member, Volume: k.next.Volume})
 	}
 }
 
-// cutEnded is the end of a cut that was made.
-func (c *Core) cutEnded(cmd FinishCut) {
-	k := &c.cutting
+// cloneEnded applies a committed FinishCut.
+func (c *Core) cloneEnded(cmd FinishCut) {
+	k := &c.cloning
 	k.wanted = slices.DeleteFunc(slices.Clone(k.wanted), func(p PendingCut) bool { return p.Volume == cmd.Volume })
-	if k.phase == cutFinished {
-		k.phase, k.parts, k.attempts, k.trouble = cutIdle, nil, 0, ""
+	if k.phase == cloneFinished {
+		k.phase, k.parts, k.attempts, k.lastFailure = cloneIdle, nil, 0, ""
 	}
 }
 
-// cutFailed gives an attempt up. This volume goes on as if there had been none.
-func (c *Core) cutFailed() {
-	k := &c.cutting
-	c.leaveCut()
+// cloneFailed abandons an attempt. This volume is not affected.
+func (c *Core) cloneFailed() {
+	k := &c.cloning
+	c.abortClone()
 	switch {
 	case errors.Is(k.err, errChanged):
 	case errors.Is(k.err, errNotWanted):
-		k.attempts, k.trouble = 0, ""
+		k.attempts, k.lastFailure = 0, ""
 	default:
-		if k.trouble = k.err.Error(); k.attempts == 0 {
-			c.report("CutFailed", block.DiskID{}, "volume %q cannot be made of it: %s; it is tried again and again", k.next.Name, k.trouble)
+		if k.lastFailure = k.err.Error(); k.attempts == 0 {
+			c.report("CutFailed", block.DiskID{}, "volume %q cannot be made of it: %s; it is tried again and again", k.next.Name, k.lastFailure)
 		}
-		k.rest = c.now + cutRest<<min(k.attempts, longestRest)
+		k.notBefore = c.now + cloneBackoff<<min(k.attempts, maxBackoffDoublings)
 		k.attempts++
 	}
-	k.phase, k.err = cutIdle, nil
+	k.phase, k.err = cloneIdle, nil
 	c.wake(opBlocked)
 }
 
-// leaveCut lets the members forget the cut, so that changes cost what they did before.
-func (c *Core) leaveCut() {
-	k := &c.cutting
+// abortClone tells the replicas to abort the clone, so that writes stop paying for it.
+func (c *Core) abortClone() {
+	k := &c.cloning
 	for _, p := range k.parts {
-		if p.copy.life == p.life {
+		if p.replica.life == p.life {
 			c.act(EndCut{Member: p.member, Volume: k.next.Volume})
 		}
 	}
 	k.parts = nil
 }
 
-// cutRefused takes note of a refusal of what a cut had to be committed with: the new volume was deleted, most likely.
-func (c *Core) cutRefused(err error) bool {
+// cloneRefused handles a rejected command if it is a TakeCut or a FinishCut. The usual cause is
+// that the new volume was deleted.
+func (c *Core) cloneRefused(err error) bool {
 	switch c.cmd.cmd.(type) {
 	case TakeCut, FinishCut:
 		c.cmd = nil
-		if c.cutting.phase != cutIdle {
-			c.cutting.err = err
+		if c.cloning.phase != cloneIdle {
+			c.cloning.err = err
 		}
 		c.reads.want()
 		return true

@@ -10,29 +10,28 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// command is the one that is sent and whose outcome is not known.
+// command is a metadata command that was sent and whose outcome is not yet known.
 type command struct {
 	cmd     Command
-	version block.Version    // that it expects
-	epoch   block.CacheEpoch // Takeover: the volume's, once it is applied
-	doubt   bool             // the answer decided nothing: a map will
+	version block.Version    // the version that it expects
+	epoch   block.CacheEpoch // for a Takeover, the resulting cache epoch
+	doubt   bool             // the reply was inconclusive, so a map read must decide
 	after   uint64           // only a read with a higher number decides
 }
 
-// mapReads is the reading of the map: one at a time, numbered.
+// mapReads tracks reads of the map. They are numbered, and one runs at a time.
 type mapReads struct {
 	wanted    bool
 	running   bool
-	held      bool // the next one waits for a retry
+	deferred  bool // the next read waits for a retry
 	started   uint64
-	confirmed uint64        // the last one that named this primary
-	askedAt   time.Duration // of the last one
+	confirmed uint64        // the last read that named this primary
+	askedAt   time.Duration // when the last read was sent
 }
 
 func (r *mapReads) want() { r.wanted = true }
 
-// settleCommand sends the most urgent command that is due, or repeats the one
-// in doubt: two with the same expected version cannot both succeed.
+// settleCommand sends the most urgent command that is due, unless another is pending.
 func (c *Core) settleCommand() {
 	if c.cmd != nil || c.holdSend {
 		return
@@ -45,15 +44,15 @@ func (c *Core) settleCommand() {
 	c.send()
 }
 
-// due is the most urgent command, nil if there is none, and the cache epoch that it leads to.
+// due returns the most urgent command, or nil, and the cache epoch that results from it.
 func (c *Core) due() (Command, block.CacheEpoch) {
 	epoch := c.info.CacheEpoch
-	cut, alone := c.cutCommand()
-	if alone {
-		return cut, epoch
+	clone, exclusive := c.cloneCommand()
+	if exclusive {
+		return clone, epoch
 	}
 	if c.opened {
-		if l, ok := c.leaver(); ok {
+		if l, ok := c.leaveCommand(); ok {
 			return l, epoch
 		}
 	}
@@ -70,29 +69,29 @@ func (c *Core) due() (Command, block.CacheEpoch) {
 	if a := c.revoked(); a != nil && c.fencedAll() {
 		return ConfirmDetach{Attachment: a.id}, epoch
 	}
-	if c.births.phase == birthDurable {
-		c.births.phase = birthProposed
-		return c.commitBirths(), epoch
+	if c.allocation.phase == allocDurable {
+		c.allocation.phase = allocProposed
+		return c.allocationCommand(), epoch
 	}
-	if j := c.joiner(); j != nil {
+	if j := c.joinCommand(); j != nil {
 		return j, epoch
 	}
 	if c.grown() {
 		return ConfirmSize{Size: c.wantedSize}, epoch
 	}
-	return cut, epoch
+	return clone, epoch
 }
 
 func (c *Core) send() {
 	c.cmd.doubt = false
 	if t, ok := c.cmd.cmd.(TakeCut); ok {
-		t.Age = c.now + TickEvery - c.cutting.at
+		t.Age = c.now + TickEvery - c.cloning.at
 		c.cmd.cmd = t
 	}
 	c.act(Send{Fence: Fence{Volume: c.info.ID, Generation: c.generation, Version: c.cmd.version}, Command: c.cmd.cmd})
 }
 
-// Proposed answers Send.
+// Proposed takes the result of Send.
 func (c *Core) Proposed(v block.Version, err error) {
 	if c.over != nil {
 		return
@@ -104,7 +103,7 @@ func (c *Core) Proposed(v block.Version, err error) {
 	case !errors.Is(err, block.ErrInvalid) && !errors.Is(err, block.ErrPrecondition) && !errors.Is(err, block.ErrTooLarge):
 		c.cmd.doubt, c.cmd.after = true, c.reads.started
 		c.reads.want()
-	case c.mustKeep(), c.cutRefused(err):
+	case c.leaveRejected(), c.cloneRefused(err):
 	default:
 		name := strings.TrimPrefix(fmt.Sprintf("%T", c.cmd.cmd), "core.")
 		c.report("CommandRefused", block.DiskID{}, "the metadata service refused primary.%s: %v", name, err)
@@ -113,7 +112,7 @@ func (c *Core) Proposed(v block.Version, err error) {
 	}
 }
 
-// MapRead answers ReadMap.
+// MapRead takes the result of ReadMap.
 func (c *Core) MapRead(m Map, err error) {
 	c.reads.running = false
 	switch {
@@ -123,14 +122,14 @@ func (c *Core) MapRead(m Map, err error) {
 		c.end(fmt.Errorf("%w: the volume was deleted", block.ErrNotFound))
 		return
 	case err != nil:
-		c.reads.wanted, c.reads.held = true, true
+		c.reads.wanted, c.reads.deferred = true, true
 		return
 	case m.Generation > c.generation:
 		c.depose(fmt.Errorf("%w: generation %d was granted", block.ErrStale, m.Generation))
 		return
 	}
-	c.confirm()
-	if m.Volume.Version < c.info.Version { // read before what is known already
+	c.confirmGrant()
+	if m.Volume.Version < c.info.Version { // the map is older than the core's state
 		c.reads.want()
 		return
 	}
@@ -140,8 +139,8 @@ func (c *Core) MapRead(m Map, err error) {
 	}
 }
 
-// adopt takes over what others decide: attachments, wanted size, policy.
-// Placements, members and the cache epoch come from this core's own commands.
+// adopt applies the parts of a map that other components decide, such as attachments, wanted size
+// and policy. Placements, memberships and the cache epoch change only by this core's commands.
 func (c *Core) adopt(m Map) {
 	size, epoch := c.info.Size, c.info.CacheEpoch
 	c.info = m.Volume
@@ -149,30 +148,30 @@ func (c *Core) adopt(m Map) {
 	c.wantedSize = max(c.wantedSize, m.Volume.WantedSize)
 	c.adoptAttachments(m.Attachments)
 	c.adoptLeaving(m.Members)
-	c.cutting.wanted = m.Cuts
+	c.cloning.wanted = m.Cuts
 }
 
-// adoptLeaving takes note of whose runs are to be moved to other disks.
+// adoptLeaving records which replicas must migrate to other disks.
 func (c *Core) adoptLeaving(members []Membership) {
-	c.moving.due = false
+	c.migration.due = false
 	for _, mb := range members {
-		cp := c.copyOn(mb.Disk)
+		cp := c.replicaOn(mb.Disk)
 		cp.leaving, cp.leftover = mb.Leaving, mb.Leftover
-		c.moving.due = c.moving.due || mb.Leaving && cp.runs > 0
+		c.migration.due = c.migration.due || mb.Leaving && cp.runs > 0
 	}
 }
 
-// decide settles a command in doubt. At a higher version than it expects it
-// can never be applied any more, so what the map shows is what became of it.
-// At that version it may still be under way: it is sent again.
+// decide resolves a command in doubt. If the map's version is higher than expected, the command can
+// no longer be applied, so the map shows its outcome. Otherwise it may still be in transit and is
+// resent; two commands that expect the same version cannot both succeed.
 func (c *Core) decide(m Map) {
 	switch {
 	case m.Volume.Version == c.cmd.version:
 		if c.holdSend {
-			c.reads.wanted, c.reads.held = true, true
+			c.reads.wanted, c.reads.deferred = true, true
 			return
 		}
-		c.holdSend = true // at the pace of the retries
+		c.holdSend = true // at most one resend per retry interval
 		c.send()
 	case c.cmd.in(m):
 		c.applied()
@@ -219,10 +218,11 @@ func (k *command) in(m Map) bool {
 	panic(fmt.Sprintf("primary: unknown command %T", k.cmd))
 }
 
-// has reports whether a disk has that standing; what is told beside it does not matter.
+// has reports whether the map contains a membership, ignoring the fields about migration.
 func (m *Map) has(mb Membership) bool {
 	return slices.ContainsFunc(m.Members, func(x Membership) bool {
-		return x.Disk == mb.Disk && x.In == mb.In && x.Incarnation == mb.Incarnation && x.Admitted == mb.Admitted && x.Chosen == mb.Chosen
+		return x.Disk == mb.Disk && x.In == mb.In && x.Incarnation == mb.Incarnation &&
+			x.Admitted == mb.Admitted && x.Chosen == mb.Chosen
 	})
 }
 
@@ -232,7 +232,7 @@ func (m *Map) places(r Run) bool {
 	return ok && slices.Equal(m.Runs[i].Disks, r.Disks)
 }
 
-// applied carries out what the command in c.cmd decided.
+// applied updates the core after the pending command was committed.
 func (c *Core) applied() {
 	k := c.cmd
 	c.cmd, c.holdSend = nil, false
@@ -240,17 +240,17 @@ func (c *Core) applied() {
 	case Takeover:
 		c.takenOver(cmd, k.epoch)
 	case CommitRuns:
-		c.birthsCommitted(cmd)
+		c.allocationCommitted(cmd)
 	case Leave:
-		c.left(cmd.Disk)
+		c.markedOut(cmd.Disk)
 	case Join:
-		c.joined(cmd.Member)
+		c.markedIn(cmd.Member)
 	case MoveRun:
-		c.moved(cmd)
+		c.migrated(cmd)
 	case TakeCut:
-		c.cutCommitted(cmd)
+		c.cloneCommitted(cmd)
 	case FinishCut:
-		c.cutEnded(cmd)
+		c.cloneEnded(cmd)
 	case ConfirmSize:
 		c.info.Size = cmd.Size
 		c.report("VolumeResized", block.DiskID{}, "%d bytes are served", cmd.Size)
@@ -259,38 +259,38 @@ func (c *Core) applied() {
 	}
 }
 
-// superseded gives up a command that lost its version to another one. Whatever
-// made it due makes its like due at the new version; births are durable already.
+// superseded drops a command whose expected version was taken by another. Its cause persists, so it
+// is rebuilt at the new version. An allocation is already durable and is not repeated.
 func (c *Core) superseded() {
 	k := c.cmd
 	c.cmd, c.holdSend = nil, false
 	switch cmd := k.cmd.(type) {
 	case CommitRuns:
-		c.births.phase = birthDurable
+		c.allocation.phase = allocDurable
 	case Join:
-		c.unpledge(c.copyOn(cmd.Member.Disk))
+		c.clearCommitPending(c.replicaOn(cmd.Member.Disk))
 	case MoveRun:
-		c.unpledge(c.moving.to)
+		c.clearCommitPending(c.migration.to)
 	}
 }
 
-// refused gives up a command that the state machine will not have.
+// refused drops a command that the metadata service rejected.
 func (c *Core) refused(err error) {
 	k := c.cmd
 	c.cmd = nil
 	switch cmd := k.cmd.(type) {
 	case CommitRuns:
-		c.birthsFailed(err)
+		c.allocationFailed(err)
 	case Join:
-		cp := c.copyOn(cmd.Member.Disk)
-		if cp.isMember() { // what it has forgotten can be said at the next open
+		cp := c.replicaOn(cmd.Member.Disk)
+		if cp.inSync() { // the cleanup can be confirmed at the next open
 			cp.membership.Moved = 0
 			return
 		}
 		c.lose(cp, err)
-		c.unpledge(cp)
+		c.clearCommitPending(cp)
 	case MoveRun:
-		c.lose(c.moving.to, err)
-		c.unpledge(c.moving.to)
+		c.lose(c.migration.to, err)
+		c.clearCommitPending(c.migration.to)
 	}
 }

@@ -9,102 +9,102 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Core is one volume served under one grant, as a pure state machine: methods
-// are events, Take brings what is to be done. Not safe for concurrent use. See
-// DESIGN.md for its states and rules.
+// Core is the state machine of one volume under one grant. The driver reports events by calling its
+// methods, and collects the resulting work with Take. It is not safe for concurrent use.
 type Core struct {
 	geometry   block.Geometry
 	runShift   int
 	generation block.Generation
 
-	info        VolumeInfo     // Version: the newest known; CacheEpoch: the one served
+	info        VolumeInfo     // Version is the newest known; CacheEpoch is the one served
 	wantedSize  int64          // bytes, >= info.Size
 	sequence    block.Sequence // of the newest mutation
-	over        error          // not nil: serves no more, and why
-	handover    handover       // for another server
-	paused      bool           // requests wait for admission; see wakeup.go
-	serving     bool           // the first takeover is done: sessions are answered
+	over        error          // why the core has ended; nil while it is active
+	handover    handover       // progress of a handover to another server
+	paused      bool           // requests wait for admission; see admission.go
+	serving     bool           // the first takeover is done, so sessions are accepted
 	opened      bool           // a takeover was committed in this generation
 	attachments []*attachment  // in order of ID
 
-	copies []*Copy // in order of first mention; never removed
-	runs   runTable
-	locks  rangeLock
+	replicas []*Copy // in order of first mention; never removed
+	runs     runTable
+	locks    rangeLock
 
 	lists    [opStates]opList
 	count    [opStates]int
 	mutating int    // running mutations
-	epoch    uint64 // of moves, from 1 on; see passed
-	begun    [2]int // requests and mends under way, by whether their epoch is even or odd
-	free     *Op    // list through next
-	granted  []*Op  // scratch of release
+	epoch    uint64 // migration epoch, from 1; see epochDrained
+	begun    [2]int // requests and repairs in flight, by the parity of their epoch
+	free     *Op    // free list, linked through next
+	granted  []*Op  // scratch space for release
 	reorder  bool   // a repair may be queued behind a parked op
 
-	births  births
-	evening evening
-	moving  move
-	cutting cut
-	cmd     *command // sent, outcome not yet known
-	reads   mapReads
+	allocation     allocation
+	reconciliation reconciliation
+	migration      migration
+	cloning        clone
+	cmd            *command // sent, outcome not yet known
+	reads          mapReads
 
-	heir    bool          // whoever had the grant before this one cannot live any more
-	only    bool          // nobody reads by an older grant
-	began   time.Duration // the grant was made before that
-	clock   time.Duration // as Now told; unknown after the next Take
-	vouched time.Duration // until when the metadata service vouches that nobody else has the grant
-	timed   int           // requests not answered that may need the time
+	sameNode        bool          // the previous grant was this node's, so its primary has ended
+	noStaleReaders  bool          // no previous primary can still serve reads
+	began           time.Duration // a time after the grant was made
+	clock           time.Duration // set by Now; reset to unknown by Take
+	grantValidUntil time.Duration // until then, a map read serves as a read lease
+	timed           int           // unanswered requests that may need the current time
 
-	ticks     int           // how many
-	hung      bool          // as of the last one, a disk of this node does not do what it was asked for
+	ticks     int           // number of calls of Tick
+	hung      bool          // a local disk was unresponsive at the last Tick
 	now       time.Duration // of the last Tick
-	retryAt   time.Duration // when what is held up is tried again
-	holdSend  bool          // commands wait for that
+	retryAt   time.Duration // when deferred work is retried
+	holdSend  bool          // commands wait until retryAt
 	lastWrite time.Duration // Tick at which a new mutation was last seen
 	usedAt    time.Duration // last Tick with an attachment or background work
 	tickSeq   block.Sequence
-	idle      struct { // since when no request was answered
+	idle      struct { // when the count of answered requests last changed
 		requests int64
 		since    time.Duration
 	}
 	short   shortage
-	problem string // why births fail that somebody waits for
+	problem string // why an allocation that requests wait for is failing
 
 	requests int64 // answered
-	copied   int64 // bytes, by mends
-	torn     bool  // at the end something was left that some copies may have and others not
+	copied   int64 // bytes copied by repairs
+	diverged bool  // a repair was abandoned, so the replicas may differ
 	out      Output
 }
 
 const (
 	// TickEvery is the interval at which the driver calls Tick. Timeouts in ticks assume it.
 	TickEvery = 200 * time.Millisecond
-	// retryEvery is the pause before what failed for the moment is tried again.
+	// RetryEvery is the interval between retries after a transient failure.
 	RetryEvery = 500 * time.Millisecond
-	// quietBeforeClear is how long nothing was written before marks are cleared.
+	// quietBeforeClear is the time without writes after which dirty bits are cleared.
 	quietBeforeClear = 30 * time.Second
-	// quietBeforeTrim is how long nothing was asked before memory is given back.
-	quietBeforeTrim = 10 * time.Second
+	// quietBeforeFree is the time without requests after which cached memory is freed.
+	quietBeforeFree = 10 * time.Second
 )
 
-// Output is what a Core wants done. Start and Actions are in order of
-// decision, Done in order of completion.
+// Output is the work that a Core hands to its driver. Start and Actions are in order of decision,
+// Done in order of completion.
 type Output struct {
 	Start   []*Op            // requests to run
 	Done    []*block.Request // requests to complete, Err is set
 	Actions []Action
 }
 
-// NewCore is the core of a grant: m is the map that came with it, now the time, as Tick
-// tells it, and before the map that was read before the grant was asked for.
+// New returns the state machine for a new grant. m is the map that came with the grant, before is
+// the map read before the grant was requested, and now is the time on Tick's clock.
 func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
-	heir := m.inherits(before)
+	sameNode := m.inherits(before)
 	c := &Core{
 		geometry: g, runShift: bits.TrailingZeros64(uint64(g.RunSize())), generation: m.Generation,
 		info: m.Volume, wantedSize: max(m.Volume.WantedSize, m.Volume.Size),
-		heir: heir, only: m.Generation == 1 || heir && before.Orderly, began: now, clock: unknown, now: now, lastWrite: now, usedAt: now, epoch: 1,
+		sameNode: sameNode, noStaleReaders: m.Generation == 1 || sameNode &&
+			before.Orderly, began: now, clock: unknown, now: now, lastWrite: now, usedAt: now, epoch: 1,
 	}
 	for _, mb := range m.Members {
-		cp := c.copyOn(mb.Disk)
+		cp := c.replicaOn(mb.Disk)
 		cp.record(mb)
 		cp.lastServed = mb.Admitted
 	}
@@ -113,12 +113,12 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	}
 	c.adoptAttachments(m.Attachments)
 	c.adoptLeaving(m.Members)
-	c.cutting.wanted = m.Cuts
+	c.cloning.wanted = m.Cuts
 	return c
 }
 
-// Take settles what the events since the last Take led to and exchanges o's
-// emptied slices for what is to be done.
+// Take processes the consequences of all events since the last Take and stores the resulting work
+// in o. It keeps o's previous slices for reuse.
 func (c *Core) Take(o *Output) {
 	c.settle()
 	c.clock = unknown
@@ -128,28 +128,28 @@ func (c *Core) Take(o *Output) {
 	*o, c.out = c.out, Output{o.Start[:0], o.Done[:0], o.Actions[:0]}
 }
 
-// settle goes on with everything that an event may have let go.
+// settle advances every activity that an event may have unblocked.
 func (c *Core) settle() {
 	for again := true; again; again = c.lists[opReady].head != nil {
 		c.examineReady()
 		if c.over != nil {
 			return
 		}
-		c.settleCopies()
-		c.settleEvening()
-		c.settleJoins()
-		c.settleMove()
-		c.settleCut()
+		c.settleReplicas()
+		c.settleReconciliation()
+		c.settleResyncs()
+		c.settleMigration()
+		c.settleClone()
 		c.settleLock()
 	}
-	c.settleBirths()
+	c.settleAllocation()
 	c.settleSpace()
 	c.settleSessions()
 	c.settleCommand()
-	if c.reads.wanted && !c.reads.running && !c.reads.held {
+	if c.reads.wanted && !c.reads.running && !c.reads.deferred {
 		c.reads.running, c.reads.wanted = true, false
 		c.reads.started++
-		c.reads.askedAt = c.asked()
+		c.reads.askedAt = c.leaseStart()
 		c.act(ReadMap{})
 	}
 }
@@ -159,40 +159,40 @@ func (c *Core) examineReady() {
 		op := ready.head
 		switch {
 		case op.lock.held && op.lock.blockers > 0: // a repair overtook it while it was parked
-			c.move(op, opQueued)
-		case op.mend != nil && c.over != nil: // left to the next primary
-			c.torn = true
-			c.mended(op)
-		case c.cutting.holds() && (op.mend != nil || op.Req.Op.Mutates()) && c.over == nil:
-			c.move(op, opBlocked)
-		case op.mend != nil:
-			c.examineMend(op)
-		case c.handover == holdsBack && op.conn.state == connOpen:
-			c.move(op, opBlocked)
+			c.setState(op, opQueued)
+		case op.repair != nil && c.over != nil: // left to the next primary
+			c.diverged = true
+			c.repaired(op)
+		case c.cloning.pausesWrites() && (op.repair != nil || op.Req.Op.Mutates()) && c.over == nil:
+			c.setState(op, opBlocked)
+		case op.repair != nil:
+			c.examineRepair(op)
+		case c.handover == handoverDraining && op.conn.state == connOpen:
+			c.setState(op, opBlocked)
 		case c.over != nil || op.conn.state == connClosed:
 			c.finish(op, c.refusal())
 		case c.paused:
-			c.move(op, opBlocked)
+			c.setState(op, opBlocked)
 		default:
 			c.examine(op)
 		}
 	}
 }
 
-// wake lets every op of a state be examined again, in the order in which they came to wait.
+// wake schedules all ops in a state to be examined again, in the order in which they began to wait.
 func (c *Core) wake(s opState) {
 	for op := c.lists[s].head; op != nil; op = c.lists[s].head {
-		c.move(op, opReady)
+		c.setState(op, opReady)
 	}
 }
 
-// Tick tells the time, as Now does. Every retry and the clearing of marks hang on
-// it; several times a second is enough.
+// Tick sets the time, like Now, and drives retries, timeouts and the clearing of dirty bits. Call
+// it every 200 ms.
 func (c *Core) Tick(now time.Duration) {
 	c.now, c.clock = now, now
 	c.ticks++
-	c.trim()      // before anything is put out, which it would give back as well
-	c.leaveLate() // also at the end: what runs is waited for
+	c.freeIdleMemory() // first, because it discards pending output
+	c.checkTimeouts()  // also after the end, because the driver waits for requests in flight
 	if c.over != nil {
 		return
 	}
@@ -202,34 +202,34 @@ func (c *Core) Tick(now time.Duration) {
 	}
 	if now >= c.retryAt {
 		c.retryAt = now + RetryEvery
-		c.holdSend, c.reads.held, c.births.held = false, false, false
-		for _, cp := range c.copies {
-			cp.held, cp.kept = false, false
+		c.holdSend, c.reads.deferred, c.allocation.deferred = false, false, false
+		for _, cp := range c.replicas {
+			cp.deferred, cp.leaveRefused = false, false
 		}
 		c.wake(opSpace)
 	}
 	if now-c.lastWrite >= quietBeforeClear {
-		c.clearMarks()
+		c.clearDirtyBits()
 	}
 }
 
-// trim gives back what a burst left, once nothing was asked for a while, so
-// that an idle volume is small.
-func (c *Core) trim() {
+// freeIdleMemory frees the memory left by a burst of requests once the volume has been idle for a
+// while.
+func (c *Core) freeIdleMemory() {
 	if c.requests != c.idle.requests || c.locks.entries > 0 {
 		c.idle.requests, c.idle.since = c.requests, c.now
 		return
 	}
-	if c.free != nil && c.now-c.idle.since >= quietBeforeTrim {
+	if c.free != nil && c.now-c.idle.since >= quietBeforeFree {
 		c.free, c.granted, c.out = nil, nil, Output{}
 		c.locks = rangeLock{}
 	}
 }
 
-// Changed says that the map may have changed.
+// Changed reports that the volume's map may have changed.
 func (c *Core) Changed() { c.reads.want() }
 
-// Learn takes a map that somebody read for another reason.
+// Learn applies a map that the driver read for another reason.
 func (c *Core) Learn(m Map) {
 	switch {
 	case c.over != nil:
@@ -240,49 +240,50 @@ func (c *Core) Learn(m Map) {
 	}
 }
 
-// DiskChanged says that a disk failed or may be there again. A copy that is in
-// service is synced: if its open instance has ended, that says so.
+// DiskChanged reports that a disk failed or may be available again. A live replica on it is synced,
+// which reveals whether the disk's open instance has ended.
 func (c *Core) DiskChanged(disk block.DiskID) {
-	for _, cp := range c.copies {
+	for _, cp := range c.replicas {
 		if cp.Disk == disk {
-			cp.held, cp.doubted = false, true
+			cp.deferred, cp.diskChanged = false, true
 		}
 	}
-	c.births.held = false
+	c.allocation.deferred = false
 }
 
-// LinkLost says that a copy's connection is over, although nobody asked it for anything.
+// LinkLost reports that a replica's link has closed, even if no operation failed on it.
 func (c *Core) LinkLost(cp *Copy, err error) {
-	if c.over == nil && (cp.state == copyLive || cp.state == copyJoining) {
+	if c.over == nil && (cp.state == replicaLive || cp.state == replicaResyncing) {
 		c.lose(cp, err)
 	}
 }
 
-// equal reports whether all members have the same, but for what is in flight.
+// ReplicasEqual reports whether the in-sync replicas are known to be identical: no reconciliation,
+// repair or request is unfinished.
 func (c *Core) ReplicasEqual() bool {
-	return c.evening.over() && c.locks.entries == c.untouched() && !c.torn
+	return c.reconciliation.finished() && c.locks.entries == c.untouched() && !c.diverged
 }
 
-// Stop ends the core in an orderly way: nothing new is started, connections
-// are closed; what runs finishes and is answered. Running says when that is.
+// Stop ends the core cleanly. It starts nothing new and closes all connections. Requests in flight
+// finish and are answered; Running returns 0 when they have.
 func (c *Core) Stop() {
-	if c.handover == notBegun {
+	if c.handover == handoverNone {
 		c.end(ErrStopping)
 	} else {
 		c.end(ErrHandedOver)
 	}
 }
 
-// Generation is that of the grant; it never changes and may be read at any time.
+// Generation returns the grant's generation. It is constant, so it needs no lock.
 func (c *Core) Generation() block.Generation { return c.generation }
 
-// Running is how many requests are in flight, or wait for a sync.
+// Running returns the number of requests that are in flight or wait for a sync.
 func (c *Core) Running() int { return c.count[opRunning] + c.count[opSyncing] }
 
 // Copies returns all replicas, in order of first mention. The caller must not modify the slice.
-func (c *Core) Copies() []*Copy { return c.copies }
+func (c *Core) Copies() []*Copy { return c.replicas }
 
-// Over is why the core serves no more, or nil.
+// Over returns the reason why the core has ended, or nil if it has not.
 func (c *Core) Over() error { return c.over }
 
 func (c *Core) act(a Action) { c.out.Actions = append(c.out.Actions, a) }
@@ -291,8 +292,8 @@ func (c *Core) report(kind string, disk block.DiskID, format string, args ...any
 	c.act(Report{Event{Type: kind, Volume: c.info.ID, Disk: disk, Message: fmt.Sprintf(format, args...)}})
 }
 
-// depose ends a core whose generation is over: somebody else may be serving.
-// Its clients are let go at once, so that they send again elsewhere.
+// depose ends a core whose generation was superseded. Another primary may be serving, so clients
+// are disconnected at once and resend their requests there.
 func (c *Core) depose(cause error) {
 	if c.over == nil {
 		c.report("PrimaryDeposed", block.DiskID{}, "generation %d is over: %v", c.generation, cause)
@@ -300,27 +301,28 @@ func (c *Core) depose(cause error) {
 	c.end(fmt.Errorf("%w: the volume is served under a newer grant; connect again", block.ErrUnavailable))
 }
 
-// end closes everything that is not in flight. The first reason stays.
+// end stops the core and drops every request that is not in flight. The first reason is kept.
 func (c *Core) end(reason error) {
 	if c.over != nil {
 		return
 	}
 	c.over = reason
-	c.endPromises()
-	c.leaveCut()
-	for _, cp := range c.copies {
-		c.examineSyncing(cp) // no sync is counted any more
+	c.releaseLeases()
+	c.abortClone()
+	for _, cp := range c.replicas {
+		c.examineSyncing(cp) // the results of syncs are ignored from now on
 	}
 	for _, a := range c.attachments {
 		for _, cn := range slices.Clone(a.conns) {
-			if c.handover == notBegun || cn.running > 0 { // the others follow the volume
+			if c.handover == handoverNone || cn.running > 0 { // the others follow the volume
 				c.close(cn, reason)
 			}
 		}
 	}
-	if c.handover == notBegun { // else whoever hands over closes it
+	if c.handover == handoverNone { // in a handover, the driver closes the volume itself
 		c.act(Retire{Reason: reason})
 	}
 }
 
+// ErrStopping is the result of Over for a core that was stopped.
 var ErrStopping = fmt.Errorf("%w: the server is stopping", block.ErrShutdown)

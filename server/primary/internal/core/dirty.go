@@ -1,22 +1,23 @@
 package core
 
-// clearMarks lets copies forget marks once they are synced up to the last
-// mutation: that something is unflushed each for itself, that it may differ only
-// if all have everything.
-func (c *Core) clearMarks() {
+// clearDirtyBits clears dirty bits on replicas that are synced up to the last mutation. Each
+// replica's "unflushed" bits are cleared independently. The "behind" bits are cleared only if all
+// replicas are identical.
+func (c *Core) clearDirtyBits() {
 	if c.mutating > 0 {
 		return
 	}
 	equal := c.ReplicasEqual()
-	for _, cp := range c.copies {
-		if cp.counts() && cp.state == copyLive && !cp.quiet.reached(c.sequence) { // mends may have come after the last flush
+	for _, cp := range c.replicas {
+		// Repairs may have followed the last flush.
+		if cp.holdsData() && cp.state == replicaLive && !cp.quiet.reached(c.sequence) {
 			c.startSync(cp)
 		}
-		equal = equal && (!cp.recorded || cp.runs == 0 || cp.isMember() && cp.state == copyLive && cp.quiet.reached(c.sequence))
+		equal = equal && (!cp.recorded || cp.runs == 0 || cp.inSync() && cp.state == replicaLive && cp.quiet.reached(c.sequence))
 	}
-	for _, cp := range c.copies {
+	for _, cp := range c.replicas {
 		done := cp.cleared.reached(c.sequence) && (cp.clearedAll || !equal)
-		if cp.counts() && cp.state == copyLive && cp.quiet.reached(c.sequence) && !cp.clear.running && !done {
+		if cp.holdsData() && cp.state == replicaLive && cp.quiet.reached(c.sequence) && !cp.clear.running && !done {
 			cp.clear = call{running: true, life: cp.life, upto: c.sequence}
 			cp.clearedAll = equal
 			cp.busy++
@@ -25,7 +26,7 @@ func (c *Core) clearMarks() {
 	}
 }
 
-// Cleared answers ClearMarks.
+// Cleared takes the result of ClearMarks.
 func (c *Core) Cleared(cp *Copy, err error) {
 	if c.answered(cp, &cp.clear, "clear marks", err) {
 		cp.cleared = progress{cp.clear.upto, true}

@@ -10,11 +10,11 @@ import (
 // ErrTooLarge from a placement, an allocation or a growth means that an image file would pass the
 // largest file of its file system. The disk is healthy, and waiting does not help.
 
-// birthsTooLarge fails the requests that wait for a run beyond the limit with ErrNoSpace, whatever
-// the on-full policy. The error does not say which run of a batch is beyond it, so the runs of a
-// larger batch are first retried one at a time.
-func (c *Core) birthsTooLarge(err error) {
-	b := &c.births
+// allocationTooLarge fails the requests that wait for a run beyond the limit with ErrNoSpace,
+// whatever the on-full policy. The error does not say which run of a batch is beyond it, so the
+// runs of a larger batch are first retried one at a time.
+func (c *Core) allocationTooLarge(err error) {
+	b := &c.allocation
 	if len(b.batch) > 1 {
 		c.returnBatch(nil)
 		b.singly = len(b.wanted)
@@ -27,20 +27,23 @@ func (c *Core) birthsTooLarge(err error) {
 	c.returnBatch(fmt.Errorf("%w: %v", block.ErrNoSpace, err))
 }
 
-// postponeGrowth reports whether err says that an in-sync replica cannot grow to the wanted size. The
-// volume is then served at its present size, and the next map that is read starts another attempt.
+// postponeGrowth reports whether err says that an in-sync replica cannot grow to the wanted size.
+// The volume is then served at its present size, and the next map that is read starts another
+// attempt.
 func (c *Core) postponeGrowth(cp *Copy, err error) bool {
-	if !errors.Is(err, block.ErrTooLarge) || !cp.obeyed() || cp.asked <= c.info.Size {
+	if !errors.Is(err, block.ErrTooLarge) || !cp.required() || cp.requestedSize <= c.info.Size {
 		return false
 	}
-	if cp.membership.Moved > 0 { // it may be about to delete the run in the way, and no event says when
-		c.reads.wanted, c.reads.held = true, true
+	// Poll: the disk may be about to delete the run that is in the way, and no event says when.
+	if cp.membership.Moved > 0 {
+		c.reads.wanted, c.reads.deferred = true, true
 	}
 	c.wantedSize = c.info.Size
 	if c.cmd != nil {
-		if confirm, ok := c.cmd.cmd.(ConfirmSize); ok { // an earlier growth, which all replicas have done
+		// Keep the size of an earlier growth that all replicas have completed.
+		if confirm, ok := c.cmd.cmd.(ConfirmSize); ok {
 			c.wantedSize = confirm.Size
 		}
 	}
-	return cp.asked > c.wantedSize
+	return cp.requestedSize > c.wantedSize
 }

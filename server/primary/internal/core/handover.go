@@ -7,24 +7,25 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
+// ErrHandedOver is the result of Over for a core whose volume was handed over.
 var ErrHandedOver = fmt.Errorf("%w: the volume is handed over; open it anew", block.ErrUnavailable)
 
-// handover is how far a core is with handing its volume over.
+// handover is the progress of handing the volume over to another server.
 type handover uint8
 
 const (
-	notBegun  handover = iota
-	holdsBack          // begins nothing more; what comes waits
-	givenBack          // has given back what waited, and gives back what comes
+	handoverNone     handover = iota
+	handoverDraining          // requests that have not started wait
+	handoverDone              // waiting and new requests fail with ErrMoved
 )
 
-// HandOver begins nothing more: what runs is finished and answered, all else
-// waits for GiveBack. Stop comes in between, when nothing runs.
+// HandOver begins a handover. Requests in flight finish and are answered; all others wait for
+// GiveBack. The driver calls Stop in between, once Running is 0.
 func (c *Core) HandOver() {
 	if c.over != nil {
 		return
 	}
-	c.handover = holdsBack
+	c.handover = handoverDraining
 	for _, a := range c.attachments {
 		for _, cn := range slices.Clone(a.conns) {
 			if cn.state == connWaiting {
@@ -34,12 +35,11 @@ func (c *Core) HandOver() {
 	}
 }
 
-// GiveBack completes what waits, and what comes from now on, with block.ErrMoved.
-// Sessions stay: their streams, which are returned, follow the volume. But if it is not known that all
-// that was acknowledged is durable, plain clients lose their connection: they could
-// not be told later that it was lost.
+// GiveBack completes waiting and future requests with block.ErrMoved, and returns the streams that
+// should follow the volume to its next primary. Unless all acknowledged writes are known to be
+// durable, it disconnects plain clients instead, because they could not be told of a later loss.
 func (c *Core) GiveBack(durable bool) (follow []block.Stream) {
-	c.handover = givenBack
+	c.handover = handoverDone
 	for _, a := range c.attachments {
 		for _, cn := range slices.Clone(a.conns) {
 			if durable || cn.Number > 0 {
@@ -51,15 +51,15 @@ func (c *Core) GiveBack(durable bool) (follow []block.Stream) {
 	return follow
 }
 
-// untouched is how many ranges are only locked because a hand-over holds back who wants them.
+// untouched counts the range locks of requests that a handover has kept from starting.
 func (c *Core) untouched() (n int) {
-	if c.handover != holdsBack {
+	if c.handover != handoverDraining {
 		return 0
 	}
 	for _, a := range c.attachments {
 		for _, cn := range a.conns {
 			for op := cn.firstOp; op != nil; op = op.nextConn {
-				if op.lock.held && op.state != opRunning && op.state != opSyncing && op.mend == nil && !op.partial {
+				if op.lock.held && op.state != opRunning && op.state != opSyncing && op.repair == nil && !op.partial {
 					n++
 				}
 			}
@@ -68,13 +68,13 @@ func (c *Core) untouched() (n int) {
 	return n
 }
 
-// refusal is what requests are answered that were not begun and never will be.
+// refusal returns the error for requests that will never start.
 func (c *Core) refusal() error {
-	if c.handover == givenBack {
+	if c.handover == handoverDone {
 		return block.ErrMoved
 	}
 	return ErrConnClosed
 }
 
 // Active reports whether the core has neither ended nor begun a handover.
-func (c *Core) Active() bool { return c.over == nil && c.handover == notBegun }
+func (c *Core) Active() bool { return c.over == nil && c.handover == handoverNone }

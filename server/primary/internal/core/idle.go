@@ -12,6 +12,7 @@ import (
 // attach does not cost a grant.
 const idleBeforeClose = 5 * time.Second
 
+// ErrIdle is the result of Over for a core that CloseIfIdle retired.
 var ErrIdle = fmt.Errorf("%w: the volume was closed because it is idle", block.ErrUnavailable)
 
 // CloseIfIdle retires a core that has had nothing to do for a while. Call it after each Tick.
@@ -19,19 +20,19 @@ func (c *Core) CloseIfIdle() {
 	switch {
 	case !c.Unused():
 		c.usedAt = c.now
-	case c.now-c.usedAt >= idleBeforeClose && !c.reads.running && !slices.ContainsFunc(c.copies, c.dirty):
+	case c.now-c.usedAt >= idleBeforeClose && !c.reads.running && !slices.ContainsFunc(c.replicas, c.dirty):
 		c.end(ErrIdle)
 	}
 }
 
-// unused reports whether no client can connect and no background work is due. An attachment keeps
+// Unused reports whether no client can connect and no background work is due. An attachment keeps
 // the volume open even without a connection: only this core knows which of its sessions are stale.
 func (c *Core) Unused() bool {
-	return c.over == nil && c.handover == notBegun && c.serving && len(c.attachments) == 0 &&
+	return c.over == nil && c.handover == handoverNone && c.serving && len(c.attachments) == 0 &&
 		c.cmd == nil && max(c.wantedSize, c.info.WantedSize) == c.info.Size && c.ReplicasEqual() &&
-		c.births.phase == birthIdle && c.moving.phase == moveIdle && !c.moving.due &&
-		c.cutting.phase == cutIdle && len(c.cutting.wanted) == 0 &&
-		!slices.ContainsFunc(c.copies, needsPrimary)
+		c.allocation.phase == allocIdle && c.migration.phase == migrationIdle && !c.migration.due &&
+		c.cloning.phase == cloneIdle && len(c.cloning.wanted) == 0 &&
+		!slices.ContainsFunc(c.replicas, needsPrimary)
 }
 
 // needsPrimary reports whether a replica has to be resynced, moved or cleaned up. A former
@@ -40,16 +41,16 @@ func needsPrimary(cp *Copy) bool {
 	switch {
 	case cp.leftover && cp.membership.Moved > 0:
 		return true
-	case !cp.recorded || cp.runs == 0 && cp.state <= copySealing:
+	case !cp.recorded || cp.runs == 0 && cp.state <= replicaSealing:
 		return false
-	case cp.runs > 0 && (!cp.isMember() || !isComplete(cp)):
+	case cp.runs > 0 && (!cp.inSync() || !isComplete(cp)):
 		return true
 	}
-	return !cp.settled() || cp.membership.Moved > 0
+	return !cp.cleanedUp() || cp.membership.Moved > 0
 }
 
 // dirty reports whether a replica may still have dirty bits. Closing waits for them to be cleared,
 // or a later reboot would raise the cache epoch.
 func (c *Core) dirty(cp *Copy) bool {
-	return cp.counts() && (cp.busy > 0 || !cp.clearedAll || !cp.cleared.reached(c.sequence))
+	return cp.holdsData() && (cp.busy > 0 || !cp.clearedAll || !cp.cleared.reached(c.sequence))
 }

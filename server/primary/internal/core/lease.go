@@ -9,133 +9,138 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// inherits reports whether a grant went to the node that had the one before. Of a
-// node's processes only one can live, for it holds the lock of the node's state, and
-// that one has no other core of the volume that is not over: so nobody reads by the grant before.
+// inherits reports whether a grant went to the node that held the previous one. The previous
+// primary has then ended: a lock on the node's state admits only one process, and a process has
+// only one active core per volume.
 func (m *Map) inherits(before Map) bool {
 	return m.Node == before.Node && m.Generation == before.Generation+1
 }
 
 const (
-	// promised is how long a promise or a confirmed grant counts here, from before it was asked for.
-	promised = block.PromiseTime - block.PromiseMargin
-	// renewBelow is what is left of it when a read has it renewed.
-	renewBelow = promised / 2
-	// unknown is the time between two calls of Now: later than any promise.
+	// leaseDuration is how long the primary trusts a lease or a confirmed grant, counted from
+	// before it was requested.
+	leaseDuration = block.PromiseTime - block.PromiseMargin
+	// renewBelow is the remaining lease time below which a read triggers a renewal.
+	renewBelow = leaseDuration / 2
+	// unknown is the clock's value when Now has not been called. It is later than any expiry.
 	unknown = time.Duration(math.MaxInt64)
 )
 
-// Now tells the time until the next Take, on a clock that counts what the machine was
-// suspended. It is never older than the requests that came. Without it, nothing is
-// read before promises are renewed.
+// Now sets the time until the next Take. The clock must keep running while the machine is
+// suspended, and must be read after the submitted requests arrived. Without Now, all leases count
+// as expired.
 func (c *Core) Now(now time.Duration) { c.clock = now }
 
-// asksTime reports whether something may be decided that needs Now.
+// NeedsTime reports whether the next Take may check a lease, and so needs a call of Now first.
 func (c *Core) NeedsTime() bool {
-	return c.timed > 0 && c.count[opReady]+c.count[opQueued]+c.count[opBlocked]+c.count[opBirth]+c.count[opSpace] > 0
+	return c.timed > 0 && c.count[opReady]+c.count[opQueued]+c.count[opBlocked]+c.count[opAllocating]+c.count[opSpace] > 0
 }
 
-// asked is the time that a question is counted from.
-func (c *Core) asked() time.Duration {
+// leaseStart returns the time from which a lease requested now is counted.
+func (c *Core) leaseStart() time.Duration {
 	if c.clock == unknown {
 		return c.now
 	}
 	return c.clock
 }
 
-// holds reports whether a copy's promise lives, and has it renewed if that is due.
-func (c *Core) holds(cp *Copy) bool {
-	if cp.promise == unknown {
+// hasLease reports whether a replica's lease is valid, and renews it if that is due.
+func (c *Core) hasLease(cp *Copy) bool {
+	if cp.leaseUntil == unknown {
 		return true
 	}
-	left := cp.promise - c.clock
-	if left < renewBelow && cp.state >= copySealed && !cp.ask.running {
-		cp.ask, cp.askedAt = call{running: true, life: cp.life}, c.asked()
+	left := cp.leaseUntil - c.clock
+	if left < renewBelow && cp.state >= replicaSealed && !cp.lease.running {
+		cp.lease, cp.askedAt = call{running: true, life: cp.life}, c.leaseStart()
 		cp.busy++
 		c.act(AskPromise{Copy: cp})
 	}
 	return left > 0
 }
 
-// unchanged reports whether no other primary can have written to a run: for that it
-// has to seal one of the run's members.
-func (c *Core) unchanged(set *copySet) bool {
+// leased reports whether every required replica of a set has a valid lease. No other primary can
+// then have written to its runs, because it must first seal one of those replicas.
+func (c *Core) leased(set *replicaSet) bool {
 	ok := true
-	for _, cp := range set.copies {
-		ok = (!cp.obeyed() || c.holds(cp)) && ok
+	for _, cp := range set.replicas {
+		ok = (!cp.required() || c.hasLease(cp)) && ok
 	}
 	return ok
 }
 
-// alone reports whether no other primary can have given birth to a run, or grown
-// the volume. For that it has to seal a member; where there is none, or one cannot
-// be asked, the metadata service says who holds the grant.
-func (c *Core) alone() bool {
-	asked, held := !c.enlarging(), true
+// solePrimary reports whether no other primary can have allocated a run or grown the volume. That
+// requires sealing a replica, so leases from all replicas rule it out. If there is no replica, or
+// one is unreachable, the metadata service confirms the grant instead.
+func (c *Core) solePrimary() bool {
+	requestedSize, held := !c.addingReplicas(), true
 	members := false
-	for _, cp := range c.copies {
-		if cp.obeyed() {
-			members, asked, held = true, asked && cp.state >= copySealed, c.holds(cp) && held
+	for _, cp := range c.replicas {
+		if cp.required() {
+			members, requestedSize, held = true, requestedSize && cp.state >= replicaSealed, c.hasLease(cp) && held
 		}
 	}
-	if members && asked {
+	if members && requestedSize {
 		return held
 	}
-	left := c.vouched - c.clock
+	left := c.grantValidUntil - c.clock
 	if left < renewBelow && !c.reads.running {
 		c.reads.want()
 	}
 	return left > 0
 }
 
-// mayBeBorn reports whether an unborn run may be committed by now, and written by another primary.
-func (c *Core) mayBeBorn(set setIndex) bool { return set == wanted && c.births.phase == birthProposed }
-
-// enlarging reports whether disks that are no members yet may be so by now.
-func (c *Core) enlarging() bool {
-	return c.births.phase == birthProposed && slices.ContainsFunc(c.births.copies, func(cp *Copy) bool { return !cp.recorded })
+// mayBeAllocated reports whether a run's allocation may already be committed, so that another
+// primary may have written to it.
+func (c *Core) mayBeAllocated(set setIndex) bool {
+	return set == wanted && c.allocation.phase == allocProposed
 }
 
-// Promised answers AskPromise.
+// addingReplicas reports whether a pending CommitRuns may already have added disks to the volume.
+func (c *Core) addingReplicas() bool {
+	return c.allocation.phase == allocProposed &&
+		slices.ContainsFunc(c.allocation.replicas, func(cp *Copy) bool { return !cp.recorded })
+}
+
+// Promised takes the result of AskPromise.
 func (c *Core) Promised(cp *Copy, err error) {
-	until := cp.askedAt + promised
-	if errors.Is(err, block.ErrUnsupported) { // a server of before: its copies answer seals at any time, and are read as they were then
+	until := cp.askedAt + leaseDuration
+	if errors.Is(err, block.ErrUnsupported) { // an older server has no leases; read without one
 		err, until = nil, unknown
 	}
-	if !c.answered(cp, &cp.ask, "promise", err) {
+	if !c.answered(cp, &cp.lease, "promise", err) {
 		return
 	}
-	cp.promise = until
+	cp.leaseUntil = until
 	c.wake(opBlocked)
 }
 
-// confirm takes note that nobody else had the grant when the map was asked for.
-func (c *Core) confirm() {
-	c.vouched, c.reads.confirmed = c.reads.askedAt+promised, c.reads.started
+// confirmGrant records that this primary still held the grant when the map was requested.
+func (c *Core) confirmGrant() {
+	c.grantValidUntil, c.reads.confirmed = c.reads.askedAt+leaseDuration, c.reads.started
 	c.wake(opBlocked)
 }
 
-// endPromises lets others go on at once: nothing is read here any more.
-func (c *Core) endPromises() {
-	for _, cp := range c.copies {
-		if cp.promise > 0 && cp.promise != unknown {
-			cp.promise = 0
+// releaseLeases releases all read leases, so that the next primary need not wait for them.
+func (c *Core) releaseLeases() {
+	for _, cp := range c.replicas {
+		if cp.leaseUntil > 0 && cp.leaseUntil != unknown {
+			cp.leaseUntil = 0
 			c.act(EndPromise{Member: cp.Member})
 		}
 	}
 }
 
-// fenced reports whether no older primary can use a member any more.
+// fenced reports whether a replica is in sync and no older primary can use it.
 func (c *Core) fenced(cp *Copy) bool {
-	return cp.isMember() && (cp.fenced || c.generation == 1 || c.heir && cp.membership.Admitted+1 == c.generation)
+	return cp.inSync() && (cp.fenced || c.generation == 1 || c.sameNode && cp.membership.Admitted+1 == c.generation)
 }
 
-// dropParked closes the connections with requests that waited while an older primary may
-// have served runs of a member that is sealed only now: their clients may have sent them
-// there again, and newer ones after them.
+// dropParked closes connections with pending requests if cp is the first replica of some run to be
+// fenced. An older primary may have served that run until now. Clients may have resent the requests
+// there, followed by newer writes that must not be overwritten.
 func (c *Core) dropParked(cp *Copy) {
-	if !c.serving || !cp.isMember() || !c.runs.some(func(copies []*Copy) bool {
-		return slices.Contains(copies, cp) && !slices.ContainsFunc(copies, c.fenced)
+	if !c.serving || !cp.inSync() || !c.runs.some(func(replicas []*Copy) bool {
+		return slices.Contains(replicas, cp) && !slices.ContainsFunc(replicas, c.fenced)
 	}) {
 		return
 	}
@@ -148,19 +153,21 @@ func (c *Core) dropParked(cp *Copy) {
 	}
 }
 
-// fencedAll reports whether older primaries can write nothing at all.
+// fencedAll reports whether every run has a fenced replica, so that no older primary can complete a
+// write.
 func (c *Core) fencedAll() bool {
-	return !c.runs.some(func(copies []*Copy) bool { return !slices.ContainsFunc(copies, c.fenced) })
+	return !c.runs.some(func(replicas []*Copy) bool { return !slices.ContainsFunc(replicas, c.fenced) })
 }
 
-// OnlyReader reports whether no older primary takes its grant for confirmed any more.
-func (c *Core) OnlyReader() bool { return c.only || c.now >= c.began+block.PromiseTime }
+// OnlyReader reports whether every older primary's confirmation of its grant has expired.
+func (c *Core) OnlyReader() bool { return c.noStaleReaders || c.now >= c.began+block.PromiseTime }
 
-// mayBear reports whether runs may be born. What is unborn an older primary reads as
-// zeros, without a copy that could refuse: it has to have lost a member's promise, and its grant's confirmation.
-func (c *Core) mayBear() bool {
+// mayAllocate reports whether runs may be allocated. An older primary reads unallocated runs as
+// zeros without asking a replica, so it must first have lost both a replica's lease and the
+// confirmation of its grant.
+func (c *Core) mayAllocate() bool {
 	if !c.OnlyReader() {
 		return false
 	}
-	return !slices.ContainsFunc(c.copies, (*Copy).isMember) || slices.ContainsFunc(c.copies, c.fenced)
+	return !slices.ContainsFunc(c.replicas, (*Copy).inSync) || slices.ContainsFunc(c.replicas, c.fenced)
 }

@@ -2,22 +2,20 @@ package core
 
 import "github.com/gabion-storage/gabion/server/block"
 
-// rangeLock orders operations on overlapping ranges: each waits for every
-// conflicting one that came before it, so writes of a range are done in the
-// order of arrival and readers share. The grain is block.LockGrain.
+// rangeLock orders operations on overlapping ranges, at a granularity of block.LockGrain. Each
+// waits for all earlier conflicting ones, so writes run in order of arrival and reads share.
 //
-// Every entry knows how many earlier conflicting entries are left. An entry of
-// at most one region stands in the bucket of the region it starts in, so what
-// overlaps it stands in three buckets at most, or among the long ones. That
-// keeps both ends cheap: a handful in flight touch nearly empty buckets, and
-// thousands of scattered ones are not all looked at. The zero value is ready.
+// Every entry counts its remaining earlier conflicts. An entry no longer than a region is stored in
+// the bucket of the region where it starts, so its conflicts are in at most three buckets or in the
+// list of long entries. With few entries the buckets are nearly empty, and with thousands of
+// scattered ones only a fraction is scanned. The zero value is ready to use.
 type rangeLock struct {
 	buckets [lockBuckets][]span
 	long    []span // longer than a region
 	order   int64  // of the last arrival; it counts up
 	front   int64  // of the last promotion; it counts down
 	entries int
-	waiting int // entries with blockers; with none, a release looks at nobody
+	waiting int // entries with blockers; if 0, release scans nothing
 }
 
 const (
@@ -36,14 +34,14 @@ type span struct {
 type lockEntry struct {
 	first, last int64
 	order       int64
-	blockers    int // earlier conflicting entries that are still there
+	blockers    int // remaining earlier conflicting entries
 	bucket      int
 	index       int // in its bucket
 	exclusive   bool
 	held        bool // in the lock, waiting or not
 }
 
-// acquire gives op its place for [off, off+length), length > 0, and reports whether it need not wait.
+// acquire enqueues op for a non-empty range and reports whether the lock is granted at once.
 func (l *rangeLock) acquire(op *Op, off, length int64, exclusive bool) bool {
 	l.order++
 	e := &op.lock
@@ -59,8 +57,8 @@ func (l *rangeLock) acquire(op *Op, off, length int64, exclusive bool) bool {
 	return e.blockers == 0
 }
 
-// release takes op out, whether it held its range or waited for it, and
-// appends to granted who need not wait any more.
+// release removes op, whether it was granted or waiting, and appends the ops that this unblocks to
+// granted.
 func (l *rangeLock) release(op *Op, granted []*Op) []*Op {
 	e := &op.lock
 	l.remove(e)
@@ -98,7 +96,7 @@ func (l *rangeLock) promote(op *Op, yields func(*Op) bool) bool {
 			if o.blockers++; o.blockers == 1 {
 				l.waiting++
 			}
-		default: // it is ahead of all that it conflicts with, and stays so
+		default: // it is ahead of all its conflicts, and must stay ahead
 			l.front--
 			o.order = l.front
 		}
@@ -138,7 +136,7 @@ func (l *rangeLock) visit(e *lockEntry, f func(*lockEntry, *Op)) {
 	}
 }
 
-// changes reports whether somebody who changes it is in the lock for off, and how far up to end that is so, or is not.
+// changes reports whether an exclusive entry covers off, and how far, up to end, that answer holds.
 func (l *rangeLock) changes(off, end int64) (changing bool, stop int64) {
 	stop = end
 	l.visit(&lockEntry{first: off / block.LockGrain, last: (end - 1) / block.LockGrain}, func(o *lockEntry, _ *Op) {
@@ -155,7 +153,7 @@ func (l *rangeLock) changes(off, end int64) (changing bool, stop int64) {
 	return changing, stop
 }
 
-// bucketOf spreads regions, also those at a power of two apart.
+// bucketOf hashes a region, so that strides of a power of two spread over the buckets too.
 func bucketOf(region int64) int {
 	return int(uint64(region) * 0x9e3779b97f4a7c15 >> (64 - lockBucketBits))
 }

@@ -121,13 +121,13 @@ func TestRunTable(t *testing.T) {
 	rt.put(65535, sb)
 	rt.put(300, sab)
 	rt.put(301, wanted)
-	if rt.at(0) != sa || rt.at(1) != unborn || rt.at(1<<31) != unborn || rt.at(301) != wanted {
+	if rt.at(0) != sa || rt.at(1) != unallocated || rt.at(1<<31) != unallocated || rt.at(301) != wanted {
 		t.Fatal("entries")
 	}
-	if got := rt.born(a); !slices.Equal(got, []block.RunIndex{0, 300}) {
+	if got := rt.allocatedOn(a); !slices.Equal(got, []block.RunIndex{0, 300}) {
 		t.Fatal(got)
 	}
-	if got := rt.born(b); !slices.Equal(got, []block.RunIndex{300, 65535}) {
+	if got := rt.allocatedOn(b); !slices.Equal(got, []block.RunIndex{300, 65535}) {
 		t.Fatal(got)
 	}
 }

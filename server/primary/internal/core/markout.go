@@ -6,34 +6,34 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// leaver is a member that others can do without and that holds them up: it is
-// away, came back as another incarnation, or has lost extents. Out it misses nothing
-// that its marks and theirs do not tell, and joins again.
-func (c *Core) leaver() (cmd Leave, ok bool) {
-	for _, cp := range c.copies {
-		if !cp.isMember() || isComplete(cp) || cp.state == copyAdmitted || !c.elsewhere(cp, isComplete) {
+// leaveCommand returns the command that marks out a replica which blocks requests and whose runs
+// are all served by others. The replica is unreachable, has restarted or has lost extents. Dirty
+// bits record the writes that it misses until it resyncs.
+func (c *Core) leaveCommand() (cmd Leave, ok bool) {
+	for _, cp := range c.replicas {
+		if !cp.inSync() || isComplete(cp) || cp.state == replicaAdmitted || !c.coveredElsewhere(cp, isComplete) {
 			continue
 		}
-		restarted := cp.state == copySealed || cp.state == copyLive
-		if restarted || !cp.kept {
+		restarted := cp.state == replicaSealed || cp.state == replicaLive
+		if restarted || !cp.leaveRefused {
 			return Leave{Disk: cp.Disk, Restarted: restarted}, true
 		}
 	}
 	return Leave{}, false
 }
 
-// mustKeep takes note of a refusal to let a member go: the volume waits for it,
-// and asks again with the next retry. Other commands are not held up by that.
-func (c *Core) mustKeep() bool {
+// leaveRejected handles a rejected command if it is a Leave. Requests keep waiting for the replica,
+// and the Leave is sent again at the next retry. Other commands are not delayed.
+func (c *Core) leaveRejected() bool {
 	l, ok := c.cmd.cmd.(Leave)
 	if ok {
-		c.copyOn(l.Disk).kept, c.cmd = true, nil
+		c.replicaOn(l.Disk).leaveRefused, c.cmd = true, nil
 	}
 	return ok
 }
 
-// isLeaving reports whether a command that takes a member out may be under way.
-func (c *Core) isLeaving(cp *Copy) bool {
+// leavePending reports whether a Leave for the replica is pending.
+func (c *Core) leavePending(cp *Copy) bool {
 	if c.cmd == nil {
 		return false
 	}
@@ -41,20 +41,20 @@ func (c *Core) isLeaving(cp *Copy) bool {
 	return ok && l.Disk == cp.Disk
 }
 
-// left lets go who waited for a member.
-func (c *Core) left(disk block.DiskID) {
-	cp := c.copyOn(disk)
-	cp.membership.In, cp.even, cp.kept = false, 0, false
-	c.reportLeft(cp)
-	if cp.state == copyLive { // without the extents that it lost, which it is given as it joins
-		c.lose(cp, errLacks)
+// markedOut applies a committed Leave and unblocks the requests that waited for the replica.
+func (c *Core) markedOut(disk block.DiskID) {
+	cp := c.replicaOn(disk)
+	cp.membership.In, cp.reconciled, cp.leaveRefused = false, 0, false
+	c.reportMarkedOut(cp)
+	if cp.state == replicaLive { // it has lost extents, which a resync will restore
+		c.lose(cp, errLostExtents)
 	}
 	c.wake(opBlocked)
 }
 
-var errLacks = fmt.Errorf("%w: it has lost extents that others have", block.ErrUnavailable)
+var errLostExtents = fmt.Errorf("%w: it has lost extents that others have", block.ErrUnavailable)
 
-func (c *Core) reportLeft(cp *Copy) {
+func (c *Core) reportMarkedOut(cp *Copy) {
 	cp.reported = false
 	why := cp.problem
 	if why == "" {

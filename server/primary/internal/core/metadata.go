@@ -8,110 +8,123 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Metadata is what a primary asks of the metadata service, on behalf of the
-// server process it runs in.
+// Metadata is the metadata service as a primary uses it, on behalf of its server process. It is
+// safe for concurrent use. Its errors mean:
 //
-// Errors: ErrStale = refused by generation or version; ErrUnknown (and any
-// error not listed here) = may or may not be applied; ErrUnavailable = not
-// now; ErrNotFound = the volume was deleted or never was; ErrNoSpace (of
-// PlaceRuns) = no disk has room; ErrInvalid, ErrPrecondition = refused.
-// Safe for concurrent use.
+//   - ErrStale: rejected because of the generation or the version.
+//   - ErrInvalid, ErrPrecondition: rejected.
+//   - ErrUnavailable: try again later.
+//   - ErrNotFound: the volume does not exist.
+//   - ErrNoSpace, from PlaceRuns: no disk has room.
+//   - ErrUnknown, or any other error: the command may or may not be applied.
 type Metadata interface {
 	// Grant makes this server the primary under a new generation and returns
 	// the whole map at an index not below the grant's.
 	Grant(ctx context.Context, id block.VolumeID) (Map, error)
 	// ReadMap returns the whole map, linearizably.
 	ReadMap(ctx context.Context, id block.VolumeID) (Map, error)
-	// PlaceRuns chooses disks for unborn runs, at most MaxRunsPerBirth. Nothing is committed.
+	// PlaceRuns chooses disks for at most MaxRunsPerBirth unallocated runs. It commits nothing.
 	PlaceRuns(ctx context.Context, id block.VolumeID, g block.Generation, runs []block.RunIndex) ([]Run, error)
-	// ReplaceDisk chooses where a committed run should be instead: one of its disks that leave (Membership.Leaving) has
-	// another in its place. The run as it is: none leaves. ErrNoSpace, ErrUnavailable: there is no place now. Nothing is committed.
+	// ReplaceDisk returns a new placement for a committed run, in which one disk with
+	// Membership.Leaving is replaced. If there is no such disk, the placement is unchanged.
+	// ErrNoSpace and ErrUnavailable mean that no target is available now. It commits nothing.
 	ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Generation, run block.RunIndex) (Run, error)
-	// Propose commits one fenced command and returns the version it made.
+	// Propose commits one fenced command and returns the volume's new version.
 	Propose(ctx context.Context, f Fence, c Command) (block.Version, error)
-	// ReportEvent puts an operator-visible event into the cell's history.
+	// ReportEvent adds an event to the cluster's event history.
 	ReportEvent(ctx context.Context, e Event) error
 }
 
-// MaxRunsPerBirth bounds one batch of births.
+// MaxRunsPerBirth is the largest number of runs in one allocation.
 const MaxRunsPerBirth = 256
 
-// VolumeInfo is what the metadata service says of a volume itself.
+// VolumeInfo is a volume's identity, size and policy.
 type VolumeInfo struct {
 	ID         block.VolumeID
 	Name       string
-	Size       int64 // bytes, what is served
-	WantedSize int64 // bytes, at least Size; above it while a growth is to be done
-	// WriteThrough: acknowledged only when durable; else durable after FLUSH or FUA.
+	Size       int64 // bytes currently served
+	WantedSize int64 // bytes; exceeds Size while a growth is pending, else equals it
+	// WriteThrough means that a write is acknowledged only when it is durable. Otherwise it is
+	// durable after FLUSH or with FUA.
 	WriteThrough bool
-	// WaitWhenFull: a write waits for space; else it fails with ErrNoSpace.
+	// WaitWhenFull means that a write waits for space instead of failing with ErrNoSpace.
 	WaitWhenFull bool
-	BlockSize    int64 // bytes, 4096 or 512: what clients are told to prefer
+	BlockSize    int64 // preferred block size announced to clients: 4096 or 512 bytes
 	Replicas     int
 	Version      block.Version
 	CacheEpoch   block.CacheEpoch
 }
 
-// least is how many copies of new data there must be while others are away.
-func (v *VolumeInfo) least() int {
+// minReplicas returns how many replicas new data needs while the others are unreachable.
+func (v *VolumeInfo) minReplicas() int {
 	if v.Replicas >= 3 {
 		return 2
 	}
 	return 1
 }
 
-// Map is everything a primary needs to know of its volume.
+// Map is all the metadata that a primary needs about its volume.
 type Map struct {
 	Volume      VolumeInfo
-	Generation  block.Generation // of the current grant; 0: never granted
-	Node        string           // that holds the grant
-	Opened      bool             // a takeover was committed under it
-	Orderly     bool             // whoever had an older grant reads nothing any more
-	Runs        []Run            // committed ones, in order of Index
+	Generation  block.Generation // of the current grant; 0 if there was none
+	Node        string           // the holder of the grant
+	Opened      bool             // a takeover was committed under this grant
+	Orderly     bool             // no previous primary can still serve reads
+	Runs        []Run            // allocated runs, in order of Index
 	Members     []Membership     // in order of Disk
 	Attachments []Attachment     // in order of ID
-	Cuts        []PendingCut     // volumes to be made of this one, in this order
+	Cuts        []PendingCut     // snapshots and clones to create, in this order
 }
 
-// Waits reports whether there is something that only a primary can bring to its end: a growth, a cut, a detach, runs that are
-// to be moved, what they left on a disk that is back, or a replica that is out.
+// Waits reports whether the volume has work that only a primary can finish: a growth, a clone, a
+// detach, a migration, the cleanup of a disk that has returned, or a resync.
 func (m *Map) Waits() bool {
-	return m.lacks() || m.Volume.WantedSize > m.Volume.Size || len(m.Cuts) > 0 || slices.ContainsFunc(m.Attachments, func(a Attachment) bool { return a.Revoking }) ||
+	return m.needsResync() || m.Volume.WantedSize > m.Volume.Size || len(m.Cuts) > 0 ||
+		slices.ContainsFunc(m.Attachments, func(a Attachment) bool { return a.Revoking }) ||
 		slices.ContainsFunc(m.Members, func(mb Membership) bool { return mb.Leaving || mb.Leftover })
 }
 
-// lacks reports whether a replica that should hold data is out. Only an open volume is resynced,
-// and Opened does not show that it still is open: the primary's server may have restarted since.
-func (m *Map) lacks() bool {
+// needsResync reports whether a replica that should hold data is out. Only an open volume is
+// resynced, and Opened does not show that it still is open: the primary's server may have restarted
+// since.
+func (m *Map) needsResync() bool {
 	return m.Generation > 0 && slices.ContainsFunc(m.Members, func(mb Membership) bool {
 		return !mb.In && slices.ContainsFunc(m.Runs, func(r Run) bool { return slices.Contains(r.Disks, mb.Disk) })
 	})
 }
 
-// Run is a committed placement: the disks that hold a run.
+// Run is the placement of an extent group: 16 consecutive extents that are stored on the same
+// disks.
 type Run struct {
 	Index block.RunIndex
 	Disks []block.DiskID
 }
 
-// Membership is one disk's standing in the volume, the default for all its runs.
+// Membership is the metadata record of one replica. It applies to all of the volume's runs on that
+// disk. In means that the replica is in sync.
 type Membership struct {
 	Disk        block.DiskID
 	In          bool
-	Incarnation block.Incarnation // when last admitted
+	Incarnation block.Incarnation // of the disk when it was last admitted
 	Admitted    block.Generation  // in which it was last admitted
-	Chosen      bool              // by an operator since then, for want of a complete copy: what it lacks is zeros
-	Moved       block.Generation  // up to which runs were moved away from it and it was not seen to forget them; 0: none
-	Leaving     bool              // its runs are to be moved to other disks; told by the metadata service, ignored in commands
-	Leftover    bool              // Moved, and the disk is there; likewise
+	// Chosen means that an operator has since chosen the replica because no complete one is left.
+	// Its missing extents become zeros.
+	Chosen bool
+	// Moved is the last generation in which a run migrated off the disk, until its deletion there
+	// is confirmed. Otherwise it is 0.
+	Moved block.Generation
+	// Leaving means that the disk's runs must migrate to other disks. It is ignored in commands.
+	Leaving bool
+	// Leftover means that Moved is set and the disk is reachable. It is ignored in commands.
+	Leftover bool
 }
 
-// PendingCut is a volume that is to be made of this one.
+// PendingCut is a snapshot or clone that is still to be created from this volume.
 type PendingCut struct {
 	Volume     block.VolumeID
 	Name       string
 	Size       int64            // bytes, at least this volume's
-	Generation block.Generation // of the last attempt; 0: there was none
+	Generation block.Generation // of the last attempt; 0 if there was none
 }
 
 // Attachment is one consumer's right to connect.
@@ -119,69 +132,72 @@ type Attachment struct {
 	ID          block.AttachmentID
 	Node        string
 	ReadOnly    bool
-	Revoking    bool     // a detach was asked for
+	Revoking    bool     // a detach was requested
 	TokenDigest [32]byte // SHA-256
 }
 
-// Fence is what every command of a primary carries; it is refused with
-// ErrStale unless generation and version are the volume's current ones.
+// Fence accompanies every command of a primary. The command is rejected with ErrStale unless the
+// generation and the version are the volume's current ones.
 type Fence struct {
 	Volume     block.VolumeID
 	Generation block.Generation
 	Version    block.Version
 }
 
-// Command is a Takeover, CommitRuns, Leave, Join, MoveRun, TakeCut, FinishCut, ConfirmSize or ConfirmDetach.
+// Command is a Takeover, CommitRuns, Leave, Join, MoveRun, TakeCut, FinishCut, ConfirmSize or
+// ConfirmDetach.
 type Command interface{ command() }
 
-// Takeover records, as one command, who was admitted with which incarnation
-// and whether acknowledged data may be gone. It comes at every open, and
-// whenever a member returns as another incarnation.
+// Takeover atomically records which replicas are in sync, with which incarnations, and whether
+// acknowledged data may be lost. It is sent at every open, and whenever an in-sync replica returns
+// with a new incarnation.
 type Takeover struct {
 	Members         []Membership // all of them, in order of Disk
 	RaiseCacheEpoch bool
 }
 
-// CommitRuns commits births that are durable on every disk of each run that is in.
+// CommitRuns commits an allocation that is durable on every in-sync replica of each run.
 type CommitRuns struct {
 	Runs    []Run
-	Members []Membership // disks that become members by it: as they were sealed, or out if they could not be reached
+	Members []Membership // disks new to the volume: in as sealed, or out if unreachable
 }
 
-// Leave takes a member out that missed something, before that is acknowledged.
-// It is refused, with ErrPrecondition, where a run would keep fewer members than
-// the policy's minimum, unless the member's node is lost or the member itself
-// says that it restarted; and always where a run would lose its last one.
+// Leave marks a replica out before a write that it missed is acknowledged. It is rejected with
+// ErrPrecondition if a run would lose its last in-sync replica. It is also rejected if a run would
+// fall below the policy's minimum, unless the replica's node is lost or the replica itself reported
+// a restart.
 type Leave struct {
 	Disk      block.DiskID
 	Restarted bool
 }
 
-// Join takes a member in again that has everything, as it was sealed.
+// Join marks a resynced replica in, with the incarnation that its seal returned.
 type Join struct{ Member Membership }
 
-// MoveRun commits that a run is on another disk than before: that one has all of it, durably, and takes every write.
-// The disk that it left has Moved of this generation from then on, until a Join says that it has forgotten the run.
+// MoveRun commits a migration. The new disk holds the whole run durably and receives every write.
+// The old disk's Membership.Moved is set to this generation until a Join confirms that the run was
+// deleted there.
 type MoveRun struct {
-	Run     Run          // as it is from now on: all disks but one as before
-	Members []Membership // the new disk, as it was sealed, if it becomes a member by it; else none
+	Run     Run          // the new placement, which differs in one disk
+	Members []Membership // the target as sealed, if it is new to the volume
 }
 
-// TakeCut says that this volume was cut: what its runs hold is another volume's as well, as soon as that one's copies are whole.
-// The runs and members are those of the version that it expects; whoever cut changed none of them in between.
+// TakeCut records the point in time of a snapshot or clone. The new volume gets the runs and
+// replicas that this volume has at the expected version. The primary must not have changed them
+// since Member.Cut.
 type TakeCut struct {
 	Volume     block.VolumeID
-	Generation block.Generation // the other one's, as block.Cut has it
-	Age        time.Duration    // since the cut, when it is sent; never too little
+	Generation block.Generation // of the new volume, as in block.Cut
+	Age        time.Duration    // upper bound on the time between the cut and sending
 }
 
-// FinishCut says that the copies of that volume are whole and durable on every member that is in.
+// FinishCut records that a snapshot or clone is complete and durable on every in-sync replica.
 type FinishCut struct{ Volume block.VolumeID }
 
-// ConfirmSize says that all members have grown to Size bytes.
+// ConfirmSize records that all in-sync replicas have grown to Size bytes.
 type ConfirmSize struct{ Size int64 }
 
-// ConfirmDetach says that the attachment's sessions are closed and drained.
+// ConfirmDetach records that the attachment's sessions are closed and drained.
 type ConfirmDetach struct{ Attachment block.AttachmentID }
 
 func (Takeover) command()      {}
@@ -194,14 +210,15 @@ func (FinishCut) command()     {}
 func (ConfirmSize) command()   {}
 func (ConfirmDetach) command() {}
 
-// Event is one thing an operator may want to know.
+// Event is an entry for the cluster's event history.
 type Event struct {
 	Type    string // CamelCase, stable
 	Volume  block.VolumeID
-	Disk    block.DiskID // zero if it concerns none
+	Disk    block.DiskID // zero if no disk is concerned
 	Message string       // one sentence
 }
 
+// The types of the events for marking a replica out and in.
 const (
 	EventMemberLeft   = "MemberLeft"
 	EventMemberJoined = "MemberJoined"

@@ -8,68 +8,74 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// move is how far a run has come on its way from a disk that leaves to another
-// one. There is one at a time. Nothing of it is recorded before the run is whole
-// there: if it ends early the run is where it was, and the new disk forgets it.
-type move struct {
-	phase movePhase
-	run   Run   // as it is to be
-	was   Run   // as it is
-	from  *Copy // that it leaves
+// migration is the progress of moving one run off a drained or lost disk. One runs at a time. It is
+// recorded only when the new replica is complete: after an interruption the placement is unchanged,
+// and the target disk deletes its partial data.
+type migration struct {
+	phase migrationPhase
+	run   Run   // the new placement
+	was   Run   // the current placement
+	from  *Copy // the replica being replaced
 	to    *Copy // the guest on the new disk
 
-	due      bool          // a copy with runs leaves
-	rest     time.Duration // nothing begins before this Tick
-	attempts int           // in a row, that failed
-	trouble  string        // why the last one did
+	due         bool          // some replica has runs to migrate
+	notBefore   time.Duration // earliest start of the next attempt
+	attempts    int           // consecutive failures
+	lastFailure string        // why the last attempt failed
 }
 
-type movePhase uint8
+type migrationPhase uint8
 
 const (
-	moveIdle     movePhase = iota
-	movePlacing            // ReplaceDisk is under way
-	moveSealing            // the new disk is made ready
-	moveArriving           // Arrive is under way
-	moveCopying            // the guest joins, or is being taken in
+	migrationIdle       migrationPhase = iota
+	migrationPlacing                   // ReplaceDisk is under way
+	migrationSealing                   // the target disk is being sealed
+	migrationAllocating                // Arrive is under way
+	migrationCopying                   // the guest resyncs, or MoveRun is pending
 )
 
-// settleMove goes on with the move, or begins the next.
-func (c *Core) settleMove() {
-	m := &c.moving
+// settleMigration advances the current migration or starts the next.
+func (c *Core) settleMigration() {
+	m := &c.migration
 	switch m.phase {
-	case moveIdle:
-		// The reconciliation goes first, unless it may be waiting for the space that the move frees.
-		if m.due && c.serving && c.handover == notBegun && c.now >= m.rest && (c.evening.over() || c.short.on) {
-			c.startMove()
+	case migrationIdle:
+		// Reconciliation goes first, unless it may be waiting for the space that the migration
+		// frees.
+		if m.due && c.serving && c.handover == handoverNone && c.now >= m.notBefore &&
+			(c.reconciliation.finished() || c.short.on) {
+			c.startMigration()
 		}
-	case moveSealing:
-		c.receive()
-	case moveCopying:
-		if !m.to.pledged && !c.elsewhere(m.to, isComplete) { // others may move theirs meanwhile
+	case migrationSealing:
+		c.allocateTarget()
+	case migrationCopying:
+		// Without a source, give up and free the slot for other volumes.
+		if !m.to.commitPending && !c.coveredElsewhere(m.to, isComplete) {
 			c.lose(m.to, errNoSource)
 		}
-		if m.to.state == copyAway && !m.to.pledged { // else a command may have taken it in
-			c.moveFailed(m.to.problem)
+		// A lost guest fails the migration, unless MoveRun may be committed.
+		if m.to.state == replicaUnreachable && !m.to.commitPending {
+			c.migrationFailed(m.to.problem)
 		}
 	}
 }
 
-// startMove asks for another place for the run that has the fewest copies, of those that lie on a disk that leaves.
-func (c *Core) startMove() {
-	m := &c.moving
+// startMigration requests a new placement for the run with the fewest live replicas, among those
+// that must migrate.
+func (c *Core) startMigration() {
+	m := &c.migration
 	best, fewest := block.RunIndex(0), 0
 	for r, set := range c.runs.all() {
 		live := 0
-		for _, cp := range set.copies {
-			if cp.isMember() && isComplete(cp) {
+		for _, cp := range set.replicas {
+			if cp.inSync() && isComplete(cp) {
 				live++
 			}
 		}
-		if live == 0 || !slices.ContainsFunc(set.copies, func(cp *Copy) bool { return cp.leaving }) {
+		if live == 0 || !slices.ContainsFunc(set.replicas, func(cp *Copy) bool { return cp.leaving }) {
 			continue
 		}
-		next := m.attempts > 0 && r > m.was.Index // there may be a place for it, if there was none for the last one
+		// After a failure, try the next run: it may have a target.
+		next := m.attempts > 0 && r > m.was.Index
 		if next || fewest == 0 || live < fewest {
 			best, fewest = r, live
 		}
@@ -77,179 +83,185 @@ func (c *Core) startMove() {
 			break
 		}
 	}
-	if fewest == 0 { // the others must come back first
-		m.due = slices.ContainsFunc(c.copies, func(cp *Copy) bool { return cp.leaving && cp.runs > 0 })
-		m.rest = c.now + joinRest
+	if fewest == 0 { // no such run has a live source
+		m.due = slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.leaving && cp.runs > 0 })
+		m.notBefore = c.now + resyncBackoff
 		return
 	}
 	m.was = Run{Index: best}
-	for _, cp := range c.runs.set(c.runs.at(best)).copies {
+	for _, cp := range c.runs.set(c.runs.at(best)).replicas {
 		m.was.Disks = append(m.was.Disks, cp.Disk)
 	}
-	m.phase = movePlacing
+	m.phase = migrationPlacing
 	c.act(Replace{Run: best})
 }
 
-// Replaced answers Replace.
+// Replaced takes the result of Replace.
 func (c *Core) Replaced(run Run, err error) {
-	m := &c.moving
+	m := &c.migration
 	if c.over != nil {
 		c.act(MoveOver{})
 		return
 	}
 	if err != nil {
-		c.moveFailed(err.Error())
+		c.migrationFailed(err.Error())
 		return
 	}
-	if run.Index == m.was.Index && slices.Equal(run.Disks, m.was.Disks) { // nothing leaves any more
-		m.due, m.phase = false, moveIdle
+	// An unchanged placement means that the run no longer needs to migrate.
+	if run.Index == m.was.Index && slices.Equal(run.Disks, m.was.Disks) {
+		m.due, m.phase = false, migrationIdle
 		c.act(MoveOver{})
 		c.reads.want()
 		return
 	}
-	from, to := only(m.was.Disks, run.Disks), only(run.Disks, m.was.Disks)
+	from, to := difference(m.was.Disks, run.Disks), difference(run.Disks, m.was.Disks)
 	if run.Index != m.was.Index || len(run.Disks) != len(m.was.Disks) || len(from) != 1 || len(to) != 1 {
-		c.moveFailed(fmt.Sprintf("the placement of run %d is not one disk other than before", m.was.Index))
+		c.migrationFailed(fmt.Sprintf("the placement of run %d is not one disk other than before", m.was.Index))
 		return
 	}
-	host := c.copyOn(to[0])
-	host.held = false
+	host := c.replicaOn(to[0])
+	host.deferred = false
 	if host.guest == nil {
 		host.guest = &Copy{Disk: host.Disk, host: host, life: 1}
-		c.copies = append(c.copies, host.guest)
+		c.replicas = append(c.replicas, host.guest)
 	}
-	m.run, m.from, m.to, m.phase = run, c.copyOn(from[0]), host.guest, moveSealing
+	m.run, m.from, m.to, m.phase = run, c.replicaOn(from[0]), host.guest, migrationSealing
 }
 
-// only lists what is in a and not in b.
-func only(a, b []block.DiskID) []block.DiskID {
+// difference returns the disks that are in a but not in b.
+func difference(a, b []block.DiskID) []block.DiskID {
 	return slices.DeleteFunc(slices.Clone(a), func(d block.DiskID) bool { return slices.Contains(b, d) })
 }
 
-// receive has the run arrive as soon as the new disk can take it.
-func (c *Core) receive() {
-	to := c.moving.to
+// allocateTarget allocates the run on the target disk as soon as that disk is ready.
+func (c *Core) allocateTarget() {
+	to := c.migration.to
 	host := to.host
 	switch {
-	case host.state == copyAway && host.held:
-		c.moveFailed(host.problem)
-	case host.recorded && !host.isMember(): // it has to come back first
-		c.moveFailed(fmt.Sprintf("disk %s is out of the volume", host.Disk))
-	case host.state != copyLive && (host.state != copySealed || host.recorded), !host.settled(), to.busy > 0:
+	case host.state == replicaUnreachable && host.deferred:
+		c.migrationFailed(host.problem)
+	case host.recorded && !host.inSync(): // it must resync first
+		c.migrationFailed(fmt.Sprintf("disk %s is out of the volume", host.Disk))
+	case host.state != replicaLive && (host.state != replicaSealed || host.recorded), !host.cleanedUp(), to.busy > 0:
 	default:
-		to.Member, to.near, to.fenced, to.size, to.state = host.Member, host.near, true, host.size, copySealed
+		to.Member, to.local, to.fenced, to.size, to.state = host.Member, host.local, true, host.size, replicaSealed
 		to.sealed.Incarnation = host.sealed.Incarnation
-		to.birth = call{running: true, life: to.life}
+		to.allocate = call{running: true, life: to.life}
 		to.busy++
-		c.moving.phase = moveArriving
-		c.act(ArriveRun{Copy: to, Run: c.moving.run.Index})
+		c.migration.phase = migrationAllocating
+		c.act(ArriveRun{Copy: to, Run: c.migration.run.Index})
 	}
 }
 
-// Arrived answers ArriveRun. From now on the guest takes every write, and is given what was written before.
+// Arrived takes the result of ArriveRun. From now on the guest receives every write and resyncs the
+// older data.
 func (c *Core) Arrived(cp *Copy, err error) {
-	m := &c.moving
-	ok := c.answered(cp, &cp.birth, "arrive", err)
+	m := &c.migration
+	ok := c.answered(cp, &cp.allocate, "arrive", err)
 	if c.over != nil {
 		return
 	}
-	m.phase = moveCopying
+	m.phase = migrationCopying
 	if !ok {
-		if cp.state != copyAway { // want of space: there is another disk
+		if cp.state != replicaUnreachable { // the disk is full; another may be chosen
 			c.lose(cp, err)
 		}
 		return
 	}
-	copies := slices.Clone(c.runs.set(c.runs.at(m.was.Index)).copies)
-	c.runs.put(m.was.Index, c.runs.setOf(append(copies, cp)))
-	cp.join = new(join)
+	replicas := slices.Clone(c.runs.set(c.runs.at(m.was.Index)).replicas)
+	c.runs.put(m.was.Index, c.runs.setOf(append(replicas, cp)))
+	cp.resync = new(resync)
 	c.mirror(cp)
 }
 
-// everywhere are all regions of the run that is moved: what the new disk has of it is nothing, whatever its marks say.
-func (c *Core) everywhere() (marks []block.ExtentMarks) {
-	first := c.moving.run.Index.First()
+// allRegions returns every region of the migrating run. The target has none of its data, whatever
+// its dirty bits say.
+func (c *Core) allRegions() (dirtyBits []block.ExtentMarks) {
+	first := c.migration.run.Index.First()
 	for x := first; x < first+block.ExtentsPerRun && int64(x)*c.geometry.ExtentSize < c.info.Size; x++ {
-		marks = append(marks, block.ExtentMarks{Extent: x, Regions: ^uint64(0)})
+		dirtyBits = append(dirtyBits, block.ExtentMarks{Extent: x, Regions: ^uint64(0)})
 	}
-	return marks
+	return dirtyBits
 }
 
-// mayDiffer reports whether the replicas that a move leaves in place may differ from its source in
-// a range. The new replica then needs dirty bits there even if it has nothing to copy: the only
-// record of a trim may be on the disk that leaves.
-func (c *Core) mayDiffer(m *mend, set *copySet, off, end int64) bool {
-	return m.overtook || c.torn || !c.evening.over() || slices.ContainsFunc(set.copies, func(cp *Copy) bool {
-		return cp != m.joiner && cp != c.moving.from && !cp.tells(c.geometry, off, end)
-	})
+// mayDiffer reports whether the replicas that a migration leaves in place may differ from its
+// source in a range. The new replica then needs dirty bits there even if it has nothing to copy:
+// the only record of a trim may be on the disk being replaced.
+func (c *Core) mayDiffer(m *repair, set *replicaSet, off, end int64) bool {
+	return m.overtook || c.diverged || !c.reconciliation.finished() ||
+		slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
+			return cp != m.resyncing && cp != c.migration.from && !cp.readable(c.geometry, off, end)
+		})
 }
 
-// moveRun is the command that makes the guest's disk one of the run's.
-func (c *Core) moveRun() MoveRun {
-	cmd, host := MoveRun{Run: c.moving.run}, c.moving.to.host
+// migrationCommand builds the command that commits the migration.
+func (c *Core) migrationCommand() MoveRun {
+	cmd, host := MoveRun{Run: c.migration.run}, c.migration.to.host
 	if !host.recorded {
 		cmd.Members = []Membership{{Disk: host.Disk, In: true, Incarnation: host.sealed.Incarnation, Admitted: c.generation}}
 	}
 	return cmd
 }
 
-// moved is the end of a move: the guest's copy is its host's.
-func (c *Core) moved(cmd MoveRun) {
-	m := &c.moving
+// migrated applies a committed MoveRun: the host adopts the guest's run.
+func (c *Core) migrated(cmd MoveRun) {
+	m := &c.migration
 	to, from := m.to, m.from
 	host := to.host
 	for _, mb := range cmd.Members {
-		c.becomes(host, mb)
+		c.addReplica(host, mb)
 	}
 	c.commitRun(cmd.Run)
 	host.unsettled = append(host.unsettled, cmd.Run.Index)
-	if to.state == copyJoining {
-		to.adopted, to.heir = to.life, host.life
-	} else { // it went away while it was being taken in: what it is still asked for proves nothing, and only a seal from now on tells what it lacks
-		to.adopted, to.heir = to.life-1, host.life-1
-		c.missed(host)
+	if to.state == replicaResyncing {
+		to.adopted, to.hostLife = to.life, host.life
+	} else {
+		// The guest was lost while MoveRun was pending. Ignore its outstanding results; only a new
+		// seal shows which data it lacks.
+		to.adopted, to.hostLife = to.life-1, host.life-1
+		c.reseal(host)
 	}
 	from.membership.Moved = c.generation
-	if from.state >= copySealed {
+	if from.state >= replicaSealed {
 		from.unsettled, from.since = append(from.unsettled, cmd.Run.Index), c.epoch
 	} else {
-		c.missed(from) // its seal may be under way
+		c.reseal(from) // its seal may be under way
 	}
-	c.endMove()
-	m.attempts, m.trouble, m.rest = 0, "", c.now
+	c.endMigration()
+	m.attempts, m.lastFailure, m.notBefore = 0, "", c.now
 }
 
-// moveFailed leaves the run where it was.
-func (c *Core) moveFailed(why string) {
-	m := &c.moving
-	if m.phase == moveCopying {
+// migrationFailed abandons a migration and keeps the run's old placement.
+func (c *Core) migrationFailed(why string) {
+	m := &c.migration
+	if m.phase == migrationCopying {
 		c.commitRun(m.was)
-		if host := m.to.host; host.state >= copySealed {
+		if host := m.to.host; host.state >= replicaSealed {
 			host.unsettled = append(host.unsettled, m.was.Index)
 		}
 	}
-	c.endMove()
-	m.trouble, m.rest = why, c.now+joinRest<<min(m.attempts, longestRest)
+	c.endMigration()
+	m.lastFailure, m.notBefore = why, c.now+resyncBackoff<<min(m.attempts, maxBackoffDoublings)
 	m.attempts++
 }
 
-func (c *Core) endMove() {
-	m := &c.moving
+func (c *Core) endMigration() {
+	m := &c.migration
 	if to := m.to; to != nil {
-		to.state, to.join, to.pledged, to.promise = copyAway, nil, false, 0
+		to.state, to.resync, to.commitPending, to.leaseUntil = replicaUnreachable, nil, false, 0
 		to.life++
 		c.examineSyncing(to)
 	}
-	m.phase, m.from, m.to = moveIdle, nil, nil
+	m.phase, m.from, m.to = migrationIdle, nil, nil
 	c.act(MoveOver{})
 	c.wake(opBlocked)
 }
 
-// isMoving reports whether a command that gives a copy another run may be under way.
-func (c *Core) isMoving(cp *Copy) bool {
+// migrationPending reports whether a MoveRun that targets the replica is pending.
+func (c *Core) migrationPending(cp *Copy) bool {
 	if c.cmd == nil {
 		return false
 	}
 	_, ok := c.cmd.cmd.(MoveRun)
-	return ok && c.moving.to != nil && (cp == c.moving.to || cp == c.moving.to.host)
+	return ok && c.migration.to != nil && (cp == c.migration.to || cp == c.migration.to.host)
 }

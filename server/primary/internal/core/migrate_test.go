@@ -11,21 +11,21 @@ import (
 
 // handled is a core whose calls are answered at once, unless they are held.
 type handled struct {
-	t       *testing.T
-	c       *Core
-	now     time.Duration
-	version block.Version
-	hold    func(Action) bool
-	held    []Action
-	down    map[byte]bool
-	replace func() (Run, error)
-	place   []block.DiskID
-	ops     []*Op
-	done    []*block.Request
-	log     []string
-	far     byte
-	hungUp  bool
-	asked   block.RunIndex
+	t             *testing.T
+	c             *Core
+	now           time.Duration
+	version       block.Version
+	hold          func(Action) bool
+	held          []Action
+	down          map[byte]bool
+	replace       func() (Run, error)
+	place         []block.DiskID
+	ops           []*Op
+	done          []*block.Request
+	log           []string
+	remote        byte
+	hungUp        bool
+	requestedSize block.RunIndex
 }
 
 // remoteMember stands for a replica on another server. The core never calls a Member.
@@ -86,7 +86,7 @@ func (m *handled) answer(a Action) {
 	case SealCopy:
 		m.say("seal %d: %v", a.Copy.Disk.UUID[0], m.err(a.Copy))
 		var member Member
-		if a.Copy.Disk.UUID[0] == m.far {
+		if a.Copy.Disk.UUID[0] == m.remote {
 			member = remoteMember{}
 		}
 		c.Sealed(a.Copy, member, block.Sealed{Incarnation: present, Generation: a.Seal.Generation}, m.err(a.Copy))
@@ -128,7 +128,7 @@ func (m *handled) answer(a Action) {
 		}
 		c.Placed(runs, nil)
 	case Replace:
-		m.asked = a.Run
+		m.requestedSize = a.Run
 		c.Replaced(m.replace())
 	case Send:
 		m.say("%T", a.Command)
@@ -172,7 +172,7 @@ func (m *handled) open() *Conn {
 func TestMoveLosesTheNewDisk(t *testing.T) {
 	m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(3)}}, {1, []block.DiskID{numbered(4)}}}, 3, 4)
 	m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(4)}}, nil }
-	m.hold = func(a Action) bool { s, ok := a.(Send); _, move := s.Command.(MoveRun); return ok && move }
+	m.hold = func(a Action) bool { s, ok := a.(Send); _, migration := s.Command.(MoveRun); return ok && migration }
 	m.pump()
 	cn := m.open()
 	m.tick(20)
@@ -184,7 +184,7 @@ func TestMoveLosesTheNewDisk(t *testing.T) {
 	if len(m.ops) != 1 || len(m.ops[0].IOs) != 2 {
 		t.Fatal("the write does not go to both copies")
 	}
-	op, host := m.ops[0], m.c.copyOn(numbered(4))
+	op, host := m.ops[0], m.c.replicaOn(numbered(4))
 	m.c.LinkLost(host, block.ErrUnavailable)
 	m.pump()
 	m.log = nil
@@ -204,26 +204,26 @@ func TestMoveLosesTheNewDisk(t *testing.T) {
 	}
 }
 
-// A run is to be born on the disk that a move goes to, and that disk goes away while another one is sealed.
+// A run is placed on a migration's target disk, which fails while another disk is being sealed.
 func TestMoveAndBirthShareADiskThatFails(t *testing.T) {
 	m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
 	m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil }
 	m.place = []block.DiskID{numbered(1), numbered(4), numbered(5)}
 	m.hold = func(a Action) bool {
-		_, mend := a.(Equalise)
+		_, repair := a.(Equalise)
 		s, seal := a.(SealCopy)
-		return mend || seal && s.Copy.Disk == numbered(5)
+		return repair || seal && s.Copy.Disk == numbered(5)
 	}
 	m.pump()
 	cn := m.open()
 	m.tick(20)
-	host := m.c.copyOn(numbered(4))
-	if host.guest == nil || host.guest.state != copyJoining {
+	host := m.c.replicaOn(numbered(4))
+	if host.guest == nil || host.guest.state != replicaResyncing {
 		t.Fatal("no guest", m.log)
 	}
 	r := m.write(cn, m.c.geometry.RunSize())
 	m.down[4] = true
-	m.c.LinkLost(host.guest, block.ErrUnavailable) // as the driver's tick does for each copy
+	m.c.LinkLost(host.guest, block.ErrUnavailable) // as the driver's tick does for each replica
 	m.replace = func() (Run, error) { return Run{}, block.ErrNoSpace }
 	m.pump()
 	m.release()
@@ -234,15 +234,15 @@ func TestMoveAndBirthShareADiskThatFails(t *testing.T) {
 	}
 }
 
-// The new disk stands still, though its link lives: it holds up a write for as long as any other copy would.
+// The target disk hangs while its link stays up. It times out like any other replica.
 func TestMoveToADiskThatHangs(t *testing.T) {
 	m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}, {1, []block.DiskID{numbered(1), numbered(2), numbered(4)}}}, 1, 2, 3, 4)
-	m.far = 4
+	m.remote = 4
 	m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil }
 	m.hold = func(a Action) bool {
-		e, mend := a.(Equalise)
+		e, repair := a.(Equalise)
 		s, settle := a.(SettleRuns)
-		return mend && e.To.host != nil || settle && s.Copy.Disk == numbered(4)
+		return repair && e.To.host != nil || settle && s.Copy.Disk == numbered(4)
 	}
 	m.pump()
 	cn := m.open()
@@ -266,17 +266,17 @@ func TestMoveToADiskThatHangs(t *testing.T) {
 	}
 }
 
-// All members of a run go away while it is copied: others may move theirs meanwhile.
+// All replicas of a run fail during its migration, which must then free its slot.
 func TestMoveWithoutSources(t *testing.T) {
 	m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
 	m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil }
-	m.hold = func(a Action) bool { _, mend := a.(Equalise); return mend }
+	m.hold = func(a Action) bool { _, repair := a.(Equalise); return repair }
 	m.pump()
 	m.open()
 	m.tick(20)
 	for b := byte(1); b <= 3; b++ {
 		m.down[b] = true
-		m.c.LinkLost(m.c.copyOn(numbered(b)), block.ErrUnavailable)
+		m.c.LinkLost(m.c.replicaOn(numbered(b)), block.ErrUnavailable)
 	}
 	m.pump()
 	m.release()
@@ -290,15 +290,15 @@ func TestMoveWithoutSources(t *testing.T) {
 func TestMoveGoesOnWithOtherRuns(t *testing.T) {
 	m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}, {1, []block.DiskID{numbered(1), numbered(4), numbered(3)}}, {2, []block.DiskID{numbered(1), numbered(4), numbered(3)}}}, 1, 2, 3, 4)
 	m.replace = func() (Run, error) {
-		if m.asked == 0 {
+		if m.requestedSize == 0 {
 			return Run{}, block.ErrNoSpace
 		}
-		return Run{m.asked, []block.DiskID{numbered(1), numbered(4), numbered(2)}}, nil
+		return Run{m.requestedSize, []block.DiskID{numbered(1), numbered(4), numbered(2)}}, nil
 	}
 	m.pump()
 	m.open()
 	m.tick(3000)
-	if n := m.c.copyOn(numbered(3)).runs; n != 1 {
+	if n := m.c.replicaOn(numbered(3)).runs; n != 1 {
 		t.Errorf("ten minutes later %d runs are on the disk that leaves, and two of them could be elsewhere", n)
 	}
 }

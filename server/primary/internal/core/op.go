@@ -2,43 +2,43 @@ package core
 
 import "github.com/gabion-storage/gabion/server/block"
 
-// Op is one request in a core's hands. While it runs (from Take to the last
-// Finished) Req and IOs may be read without the driver's lock, IO.Err, Data and
-// Err written by whoever executes it; all the rest is the core's.
+// Op is one request or repair inside a core. While it runs, from Take to the last Finished, the
+// driver may read Req and IOs and write IO.Err, IO.Data and Err without its lock. All other fields
+// belong to the core.
 type Op struct {
 	Req *block.Request
-	// IOs are to be done all at once, in any order, each reported by Finished.
-	// A stretch without a Copy reads as zeros. A read that meets bad sectors is started
-	// several times, for one part after the other: Req.Data must be kept in between.
+	// IOs may run concurrently and in any order; the driver reports each with Finished. An IO
+	// without a Copy reads as zeros. A read that meets bad sectors is started several times, once
+	// for each part, so Req.Data must be kept in between.
 	IOs []IO
-	// Err is set before the first Finished if nothing of the request was done.
+	// Err is set before the first Finished if no part of the request was executed.
 	Err error
-	// Undone is set before the first Finished if a copy had no room and so none was written.
+	// Undone is set before the first Finished if no replica was written because one had no space.
 	Undone bool
 
-	conn    *Conn
-	lock    lockEntry
-	state   opState
-	pending int // running: IOs not answered; syncing: syncs not answered
-	durable bool
-	partial bool           // a mutation that some copies may have done and others not
-	loose   bool           // a mutation of a write-through volume that a copy may have done and not synced
-	old     *Copy          // partial: has the range as it was before; may be nil
-	window  window         // the part of the range to do next; a mutation is always done whole
-	bad     []*Copy        // could not read the window
-	arrival uint64         // how many map reads had begun when the request arrived
-	first   block.Sequence // running: of its first IO
-	epoch   uint64         // running, mending: in which it began
-	ticks   int            // running: how often the clock ticked meanwhile
-	listed  bool           // running: in the list of what may be late, or is a mutation
-	mend    *mend          // not nil: it makes copies equal; its request may be answered already (Req is nil then)
-	one     [1]IO          // room for IOs, as nearly all requests need it
+	conn     *Conn
+	lock     lockEntry
+	state    opState
+	pending  int // outstanding IOs while running, outstanding syncs while syncing
+	durable  bool
+	partial  bool           // a mutation that may have reached only some replicas
+	unsynced bool           // a write-through mutation that may be written but not synced
+	old      *Copy          // if partial, a replica that still has the old content, or nil
+	window   window         // the part of the range to do next; a mutation is always done whole
+	bad      []*Copy        // replicas that could not read the window
+	arrival  uint64         // how many map reads had begun when the request arrived
+	first    block.Sequence // sequence number of the first IO
+	epoch    uint64         // the migration epoch in which it started
+	ticks    int            // ticks since it started
+	listed   bool           // in the running list, because it is remote or a mutation
+	repair   *repair        // set for a repair; Req is nil if it has no request to answer
+	one      [1]IO          // backing array for IOs, enough for most requests
 
-	next, prev         *Op // of the list its state keeps it in; free list
-	nextConn, prevConn *Op // of its connection's
+	next, prev         *Op // links in its state's list, or in the free list
+	nextConn, prevConn *Op // links in its connection's list
 }
 
-// IO is one stretch of a request on one copy.
+// IO is one contiguous part of a request on one replica.
 type IO struct {
 	block.IO // a read has Offset and Length; Data is set by the driver
 	Copy     *Copy
@@ -46,24 +46,25 @@ type IO struct {
 	Err      error // the outcome
 
 	op       *Op
-	life     uint64 // of the copy when it was sent
-	far      bool   // the copy is behind a link
+	life     uint64 // Copy.life when the IO was sent
+	remote   bool   // the replica is on another server
 	answered bool
 }
 
-// bearer is the copy that answers for an IO, and its life when the IO was sent: a guest's host, if the guest's run was moved to it since.
-func (io *IO) bearer() (cp *Copy, life uint64) {
+// owner returns the replica responsible for an IO, and that replica's life when the IO was sent.
+// For a guest whose migration has since been committed, this is its host.
+func (io *IO) owner() (cp *Copy, life uint64) {
 	if cp = io.Copy; cp != nil && cp.host != nil && cp.adopted == io.life {
-		return cp.host, cp.heir
+		return cp.host, cp.hostLife
 	}
 	return cp, io.life
 }
 
-// Request is the request the IO is part of.
+// Request returns the op that the IO belongs to.
 func (io *IO) Request() *Op { return io.op }
 
 // Remote reports whether the IO goes to a replica on another server. Its Member is then a Poster.
-func (io *IO) Remote() bool { return io.far }
+func (io *IO) Remote() bool { return io.remote }
 
 // Conn returns the connection that submitted a running op.
 func (op *Op) Conn() *Conn { return op.conn }
@@ -71,15 +72,15 @@ func (op *Op) Conn() *Conn { return op.conn }
 type opState uint8
 
 const (
-	opFree    opState = iota
-	opQueued          // in the range lock, behind another
-	opReady           // to be examined by this event
-	opBlocked         // a copy it needs is not live
-	opBirth           // a run it writes is unborn
-	opSpace           // a copy had no room
-	opRunning         // in flight
-	opSyncing         // done on the copies, waits for syncs
-	opMending         // copies are made equal
+	opFree       opState = iota
+	opQueued             // waits in the range lock
+	opReady              // to be examined by the next Take
+	opBlocked            // waits for a replica, a lease or the end of a pause
+	opAllocating         // waits for the allocation of a run
+	opSpace              // waits for space on a replica
+	opRunning            // in flight
+	opSyncing            // written, waits for syncs
+	opRepairing          // a repair is in flight
 	opStates
 )
 
@@ -110,10 +111,10 @@ func (l *opList) remove(op *Op) {
 	op.next, op.prev = nil, nil
 }
 
-// maxKeptIOs bounds what a free Op keeps of a request over many stretches.
+// maxKeptIOs bounds the capacity of IOs that a free Op keeps.
 const maxKeptIOs = 16
 
-// takeOp is an unused Op.
+// takeOp returns an unused Op.
 func (c *Core) takeOp() *Op {
 	op := c.free
 	if op == nil {
@@ -123,7 +124,7 @@ func (c *Core) takeOp() *Op {
 		c.free = op.next
 		op.next = nil
 	}
-	c.count[opFree]++ // so that move can take it from there
+	c.count[opFree]++ // balances the decrement in setState
 	return op
 }
 
@@ -145,8 +146,8 @@ func (c *Core) newOp(cn *Conn, r *block.Request) *Op {
 	return op
 }
 
-// move changes an op's state and the list that goes with it.
-func (c *Core) move(op *Op, to opState) {
+// setState changes an op's state and moves it to that state's list.
+func (c *Core) setState(op *Op, to opState) {
 	if l := c.list(op); l != nil {
 		l.remove(op)
 	}
@@ -162,13 +163,13 @@ func (c *Core) move(op *Op, to opState) {
 	}
 }
 
-// list is the one that an op stands in, nil if none.
+// list returns the list that holds an op, or nil.
 func (c *Core) list(op *Op) *opList {
 	switch op.state {
-	case opReady, opBlocked, opBirth, opSpace, opMending:
+	case opReady, opBlocked, opAllocating, opSpace, opRepairing:
 		return &c.lists[op.state]
 	case opQueued:
-		if op.mend != nil {
+		if op.repair != nil {
 			return &c.lists[opQueued]
 		}
 	case opRunning:

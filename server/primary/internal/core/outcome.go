@@ -8,6 +8,7 @@ import (
 )
 
 var (
+	// ErrConnClosed answers the requests that a closing connection drops.
 	ErrConnClosed = fmt.Errorf("%w: the connection was closed", block.ErrShutdown)
 	errLateSeal   = fmt.Errorf("%w: a disk came back that another primary may have served; connect again", block.ErrUnavailable)
 	errUnreadable = fmt.Errorf("%w: no copy can be read there", block.ErrIO)
@@ -16,60 +17,60 @@ var (
 
 type outcome uint8
 
-// In order of weight: of several IOs the heaviest decides.
+// The outcomes are ordered by severity. The most severe outcome of an op's IOs decides.
 const (
 	outcomeOK outcome = iota
 	outcomeFailed
 	outcomeNoSpace
-	outcomeAgain // a copy was lost: what it answered proves nothing
+	outcomeAgain // the op must be retried, typically because a replica was lost
 )
 
-type judgement struct {
+type evaluation struct {
 	outcome outcome
 	err     error
-	copy    *Copy // that decided
+	replica *Copy // the replica that decided the outcome
 }
 
-// judge weighs the outcomes of an op's IOs, and takes note of what they say about the copies.
-func (c *Core) judge(op *Op) judgement {
+// evaluate combines the outcomes of an op's IOs, and takes failed replicas out of service.
+func (c *Core) evaluate(op *Op) evaluation {
 	if op.Err != nil {
-		return judgement{outcome: outcomeFailed, err: op.Err}
+		return evaluation{outcome: outcomeFailed, err: op.Err}
 	}
-	var worst judgement
+	var worst evaluation
 	for i := range op.IOs {
 		io := &op.IOs[i]
 		if io.Copy == nil {
 			continue
 		}
-		o := c.judgeIO(io)
+		o := c.evaluateIO(io)
 		if o > worst.outcome {
-			cp, _ := io.bearer()
-			worst = judgement{outcome: o, err: io.Err, copy: cp}
+			cp, _ := io.owner()
+			worst = evaluation{outcome: o, err: io.Err, replica: cp}
 		}
 	}
 	return worst
 }
 
-func (c *Core) judgeIO(io *IO) outcome {
+func (c *Core) evaluateIO(io *IO) outcome {
 	err, kind := io.Err, io.op.Req.Op
-	cp, life := io.bearer()
+	cp, life := io.owner()
 	switch {
 	case errors.Is(err, block.ErrStale):
 		c.depose(err)
 		return outcomeFailed
-	case life != cp.life: // ended since it was sent
+	case life != cp.life: // the replica was lost after the IO was sent
 		if kind == block.OpRead {
 			return outcomeAgain
 		}
-		return c.without(cp)
+		return c.missedOutcome(cp)
 	case err == nil:
 		return outcomeOK
 	case kind == block.OpRead && (errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrCorrupt)):
 		return c.unreadable(io)
-	case kind != block.OpRead && !cp.obeyed(): // it joins: that is over
+	case kind != block.OpRead && !cp.required(): // abort its resync
 		c.lose(cp, err)
 		return outcomeOK
-	case errors.Is(err, block.ErrCorrupt): // it was to write a part of a block that it cannot read
+	case errors.Is(err, block.ErrCorrupt): // a partial write to an unreadable block
 		return c.unreadable(io)
 	case errors.Is(err, block.ErrNoSpace):
 		return outcomeNoSpace
@@ -81,32 +82,32 @@ func (c *Core) judgeIO(io *IO) outcome {
 	}
 }
 
-// without is what an operation comes to that a copy did not do: nothing, if that
-// need not have it; else it is done again once the copy is back, or out.
-func (c *Core) without(cp *Copy) outcome {
-	if cp.obeyed() {
+// missedOutcome returns the outcome of a mutation that a replica missed. If the replica is
+// required, the mutation is retried once it has returned or is marked out.
+func (c *Core) missedOutcome(cp *Copy) outcome {
+	if cp.required() {
 		return outcomeAgain
 	}
 	return outcomeOK
 }
 
-// unreadable has a range that one copy cannot read read from another one, and
-// written anew. One that is away is waited for; with no other it is the client's error.
-// If it is a write, the others have done it, and the mend in its place does the rest.
+// unreadable handles a range that one replica cannot read. A read is retried on another replica,
+// waiting for one if necessary, and a repair rewrites the range. If there is no other replica, the
+// request fails. A write has succeeded on the other replicas and continues as a repair.
 func (c *Core) unreadable(io *IO) outcome {
 	op := io.op
-	cp, _ := io.bearer()
+	cp, _ := io.owner()
 	op.bad = append(op.bad, cp)
 	index, _ := c.stretch(io.Offset, io.Offset+io.Length)
 	set := c.runs.set(index)
-	if c.hopeless(op, set) && !c.divisible(op) {
+	if c.unreadableEverywhere(op, set) && !c.divisible(op) {
 		return outcomeFailed
 	}
 	if op.Req.Op.Mutates() {
 		return outcomeOK
 	}
-	if c.source(set, io.Offset, io.Offset+io.Length, op.bad) != nil {
-		c.startMend(&mend{off: io.Offset, length: io.Length, bad: []*Copy{cp}, optional: true})
+	if c.readSource(set, io.Offset, io.Offset+io.Length, op.bad) != nil {
+		c.startRepair(&repair{off: io.Offset, length: io.Length, bad: []*Copy{cp}, optional: true})
 	}
 	return outcomeAgain
 }
@@ -116,5 +117,5 @@ func (c *Core) divisible(op *Op) bool {
 	return op.Req.Op == block.OpRead && c.info.Replicas > 1 && op.window.blocks() > 1
 }
 
-// resumed reports whether a read has part of its data in its buffer already.
+// Resumed reports whether a read has part of its data in its buffer already.
 func (op *Op) Resumed() bool { return op.window.off > op.Req.Offset }

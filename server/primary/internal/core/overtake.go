@@ -1,15 +1,15 @@
 package core
 
-// An op that is parked keeps its range for as long as a disk stays full or unreachable. The resync
-// or the move that would end its wait needs that range too, so repairs overtake parked ops.
-// Requests never overtake each other. See "Parked requests" in DESIGN.md.
+// A parked op keeps its range for as long as a disk stays full or unreachable. The resync or
+// migration that would end its wait needs that range too, so repairs overtake parked ops. Requests
+// never overtake each other. See "Parked requests" in server/primary/DESIGN.md.
 
 // parked reports whether ops of this state wait for something that may never happen.
-func (s opState) parked() bool { return s == opBlocked || s == opBirth || s == opSpace }
+func (s opState) parked() bool { return s == opBlocked || s == opAllocating || s == opSpace }
 
 // settleLock lets repairs overtake if one has been queued, or an op has been parked.
 func (c *Core) settleLock() {
-	if c.reorder && c.count[opBlocked]+c.count[opBirth]+c.count[opSpace] > 0 {
+	if c.reorder && c.count[opBlocked]+c.count[opAllocating]+c.count[opSpace] > 0 {
 		c.overtake()
 	}
 	c.reorder = false
@@ -24,12 +24,12 @@ func (c *Core) overtake() {
 			if other.active() {
 				return false
 			}
-			op.mend.overtook = true
+			op.repair.overtook = true
 			other.overtaken()
 			return true
 		})
 		if granted {
-			c.move(op, opReady)
+			c.setState(op, opReady)
 		}
 	}
 }
@@ -38,17 +38,17 @@ func (c *Core) overtake() {
 // repairs would overtake each other without end.
 func (op *Op) active() bool {
 	switch op.state {
-	case opRunning, opSyncing, opMending:
+	case opRunning, opSyncing, opRepairing:
 		return true
 	}
-	return op.state == opReady && op.mend != nil && op.lock.blockers == 0
+	return op.state == opReady && op.repair != nil && op.lock.blockers == 0
 }
 
 // overtaken turns a repair that was to complete a write back into that write. The repair ahead of
 // it may spread the old content, so the write has to be done again before it is acknowledged.
 func (op *Op) overtaken() {
-	if op.mend != nil && op.Req != nil && op.mend.err == nil {
-		op.mend, op.bad, op.partial = nil, nil, true
+	if op.repair != nil && op.Req != nil && op.repair.err == nil {
+		op.repair, op.bad, op.partial = nil, nil, true
 		op.window = wholeRange(op.Req.Offset, op.Req.Offset+op.Req.Length)
 	}
 }

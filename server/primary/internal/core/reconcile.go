@@ -7,183 +7,186 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// evening makes members equal that are in and were not compared in this
-// generation: writes that nobody acknowledged may have reached some of them only.
-// What they may differ in is marked on one of them. A region is compared before
-// any request touches it, the others as fast as evenAhead allows.
-type evening struct {
-	number  int                          // of the last one, from 1 on
-	due     bool                         // a member came that was not compared
-	reading bool                         // marks are being read
-	regions map[block.ExtentIndex]uint64 // marked, no mend has begun
-	order   []block.ExtentIndex          // of them, from next on
+// reconciliation repairs differences that unacknowledged writes left between in-sync replicas. Each
+// replica is reconciled after a takeover. Every region that may differ is dirty on at least one
+// replica. It is repaired before a request touches it, or else in the background.
+type reconciliation struct {
+	number  int                          // of the latest reconciliation, from 1
+	due     bool                         // a replica needs reconciliation
+	reading bool                         // dirty bits are being read
+	regions map[block.ExtentIndex]uint64 // dirty regions whose repair has not started
+	order   []block.ExtentIndex          // the keys of regions, starting at next
 	next    int
-	running int // mends
+	running int // repairs in progress
 }
 
-const ReconcileAhead = 4 // mends at a time that no request waits for
+const ReconcileAhead = 4 // limit on concurrent background repairs
 
-func (e *evening) over() bool { return !e.reading && len(e.regions) == 0 && e.running == 0 }
+func (e *reconciliation) finished() bool { return !e.reading && len(e.regions) == 0 && e.running == 0 }
 
-// settleEvening reads the marks once every member that has to be compared is
-// there, lets the volume serve when it is known what is to be compared, and begins mends.
-func (c *Core) settleEvening() {
-	e := &c.evening
+// settleReconciliation reads the dirty bits once no replica is still being admitted. It then lets
+// the volume serve, and starts background repairs.
+func (c *Core) settleReconciliation() {
+	e := &c.reconciliation
 	if !c.opened || e.reading {
 		return
 	}
 	if (e.due || !c.serving) && !c.admitting() {
-		all, odd := c.unevened()
-		if odd && len(all) > 1 {
+		all, needed := c.toReconcile()
+		if needed && len(all) > 1 {
 			e.reading = true
-			c.readMarks(nil, all)
+			c.readDirtyBits(nil, all)
 			return
 		}
-		c.evenNow(all)
+		c.markReconciled(all)
 		e.due, c.serving = false, true
 	}
-	for c.handover == notBegun && e.next < len(e.order) && e.running < ReconcileAhead { // else the next server goes on
+	// After a handover, the next primary continues.
+	for c.handover == handoverNone && e.next < len(e.order) && e.running < ReconcileAhead {
 		x := e.order[e.next]
 		if left := e.regions[x]; left == 0 {
 			e.next++
 		} else {
-			c.even(x, c.together(left))
+			c.reconcileRegions(x, c.regionBatch(left))
 		}
 	}
 }
 
-// unevened lists the live members that share runs with others; odd: some were not compared yet.
-func (c *Core) unevened() (all []*Copy, odd bool) {
-	for _, cp := range c.copies {
+// toReconcile lists the live in-sync replicas that share runs with others, and reports whether any
+// of them is not yet reconciled.
+func (c *Core) toReconcile() (all []*Copy, needed bool) {
+	for _, cp := range c.replicas {
 		switch {
-		case !cp.isMember() || cp.state != copyLive:
+		case !cp.inSync() || cp.state != replicaLive:
 		case c.shares(cp):
 			all = append(all, cp)
-			odd = odd || cp.even == 0
-		case cp.even == 0:
-			c.evenNow([]*Copy{cp})
+			needed = needed || cp.reconciled == 0
+		case cp.reconciled == 0:
+			c.markReconciled([]*Copy{cp})
 		}
 	}
-	return all, odd
+	return all, needed
 }
 
-// evenNow lets members be read: it is known where they may differ, and that is compared first.
-func (c *Core) evenNow(members []*Copy) {
-	c.evening.number = max(c.evening.number, 1)
+// markReconciled makes replicas readable. The regions where they may differ are known, and are
+// repaired before they are read.
+func (c *Core) markReconciled(members []*Copy) {
+	c.reconciliation.number = max(c.reconciliation.number, 1)
 	for _, cp := range members {
-		if cp.state == copyLive && cp.even == 0 {
-			cp.even = c.evening.number
+		if cp.state == replicaLive && cp.reconciled == 0 {
+			cp.reconciled = c.reconciliation.number
 			c.reconcileLater(cp, members)
 			c.wake(opBlocked)
 		}
 	}
 }
 
-// reconcileLater makes sure that a member is compared with those that share extent groups with it
-// and take no part in its reconciliation now.
+// reconcileLater schedules the reconciliation of replicas that share runs with cp but are absent
+// from the current one.
 func (c *Core) reconcileLater(cp *Copy, present []*Copy) {
-	for _, o := range c.copies {
-		if o.isMember() && !slices.Contains(present, o) && c.share(cp, o) {
-			o.even = 0
+	for _, o := range c.replicas {
+		if o.inSync() && !slices.Contains(present, o) && c.share(cp, o) {
+			o.reconciled = 0
 		}
 	}
 }
 
-func (c *Core) readMarks(joiner *Copy, of []*Copy) {
+func (c *Core) readDirtyBits(resyncing *Copy, of []*Copy) {
 	for _, cp := range of {
 		cp.busy++
 	}
-	c.act(ReadMarks{For: joiner, Of: of})
+	c.act(ReadMarks{For: resyncing, Of: of})
 }
 
-// Marked answers ReadMarks: marks are united, in order of extent. of is the copy that err comes from.
-func (c *Core) Marked(a ReadMarks, marks []block.ExtentMarks, of *Copy, err error) {
+// Marked takes the result of ReadMarks: the union of the dirty bits in order of extent, or an error
+// and the replica that caused it.
+func (c *Core) Marked(a ReadMarks, dirtyBits []block.ExtentMarks, of *Copy, err error) {
 	for _, cp := range a.Of {
 		cp.busy--
 	}
 	if a.For == nil {
-		c.evening.reading = false
+		c.reconciliation.reading = false
 	}
 	switch {
 	case c.over != nil:
-		c.torn = true // nobody evens what they say
+		c.diverged = true // these regions will not be repaired here
 	case err != nil:
-		c.answerLost(of, err)
-		if j := a.For; j != nil && j.state == copyJoining {
-			j.join.phase = joinSettling // and again
+		c.callFailed(of, err)
+		if j := a.For; j != nil && j.state == replicaResyncing {
+			j.resync.phase = resyncDraining // read them again
 		}
 	case a.For != nil:
-		c.joinMarked(a.For, marks)
+		c.resyncRegions(a.For, dirtyBits)
 	default:
-		c.beginEvening(a.Of, marks)
+		c.beginReconciliation(a.Of, dirtyBits)
 	}
 }
 
-func (c *Core) beginEvening(of []*Copy, marks []block.ExtentMarks) {
-	e := &c.evening
+func (c *Core) beginReconciliation(of []*Copy, dirtyBits []block.ExtentMarks) {
+	e := &c.reconciliation
 	e.number++
-	c.evenNow(of)
+	c.markReconciled(of)
 	if e.regions == nil {
 		e.regions = make(map[block.ExtentIndex]uint64)
 	}
 	e.order = slices.Delete(e.order, 0, e.next)
 	e.next = 0
-	for _, m := range marks {
+	for _, m := range dirtyBits {
 		if m.Regions != 0 {
 			e.regions[m.Extent] |= m.Regions
 			e.order = append(e.order, m.Extent)
 		}
 	}
-	// Requests that waited for these members are reconciled first too, like those that arrive later.
+	// As for new requests, the ranges of requests that are already waiting are repaired first.
 	for _, a := range c.attachments {
 		for _, cn := range a.conns {
 			for op := cn.firstOp; op != nil; op = op.nextConn {
-				c.evenFirst(op.Req.Offset, op.Req.Length)
+				c.reconcileFirst(op.Req.Offset, op.Req.Length)
 			}
 		}
 	}
 	c.overtake()
 }
 
-// evenFirst puts mends of what is not compared yet before a request that comes just now.
-func (c *Core) evenFirst(off, length int64) {
+// reconcileFirst starts the outstanding repairs in a range, ahead of a request to it.
+func (c *Core) reconcileFirst(off, length int64) {
 	if length <= 0 {
 		return
 	}
 	g := c.geometry
 	for x := g.Extent(off); x <= g.Extent(off+length-1); x++ {
-		if left := c.evening.regions[x] & g.Regions(x, off, length); left != 0 {
-			c.even(x, left)
+		if left := c.reconciliation.regions[x] & g.Regions(x, off, length); left != 0 {
+			c.reconcileRegions(x, left)
 		}
 	}
 }
 
-// even starts a mend for each of the regions.
-func (c *Core) even(x block.ExtentIndex, regions uint64) {
-	e := &c.evening
+// reconcileRegions starts repairs for the given regions of an extent.
+func (c *Core) reconcileRegions(x block.ExtentIndex, regions uint64) {
+	e := &c.reconciliation
 	if e.regions[x] &^= regions; e.regions[x] == 0 {
 		delete(e.regions, x)
 	}
 	for regions != 0 {
-		some := c.together(regions)
+		some := c.regionBatch(regions)
 		regions &^= some
-		if off, length := c.span(x, some); length > 0 {
+		if off, length := c.regionRange(x, some); length > 0 {
 			e.running++
-			c.startMend(&mend{off: off, length: length, evening: true})
+			c.startRepair(&repair{off: off, length: length, reconciliation: true})
 		}
 	}
 }
 
-// together is the first of some regions, and of those that follow it in a row as many as one mend compares in one step.
-func (c *Core) together(regions uint64) uint64 {
+// regionBatch returns the first consecutive regions of a bitmap, as many as fit in one repair step.
+func (c *Core) regionBatch(regions uint64) uint64 {
 	first := bits.TrailingZeros64(regions)
 	row := bits.TrailingZeros64(^(regions >> first)) // 64 if all are set
 	row = min(row, int(max(1, RepairStep/c.geometry.RegionSize())))
 	return regions & (^uint64(0) >> (64 - row) << first)
 }
 
-// span is where regions in a row lie, as far as the volume goes.
-func (c *Core) span(x block.ExtentIndex, regions uint64) (off, length int64) {
+// regionRange returns the byte range of consecutive regions, clipped to the volume's size.
+func (c *Core) regionRange(x block.ExtentIndex, regions uint64) (off, length int64) {
 	size := c.geometry.RegionSize()
 	off = int64(x)*c.geometry.ExtentSize + int64(bits.TrailingZeros64(regions))*size
 	return off, min(int64(bits.OnesCount64(regions))*size, c.info.Size-off)

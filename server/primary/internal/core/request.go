@@ -6,31 +6,32 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Submit takes a request of an open connection; the Answer came first.
+// Submit accepts a request from a connection that has received its Answer.
 func (c *Core) Submit(cn *Conn, r *block.Request) {
-	if len(c.evening.regions) > 0 && cn.state == connOpen && r.Op != block.OpFlush {
-		c.evenFirst(r.Offset, r.Length)
+	if len(c.reconciliation.regions) > 0 && cn.state == connOpen && r.Op != block.OpFlush {
+		c.reconcileFirst(r.Offset, r.Length)
 	}
 	op := c.newOp(cn, r)
 	switch {
 	case cn.state != connOpen:
 		c.finish(op, c.refusal())
-	case r.Offset < 0 || r.Length < 0 || r.Offset > c.info.Size-r.Length: // the stream should have refused it
+	case r.Offset < 0 || r.Length < 0 || r.Offset > c.info.Size-r.Length:
+		// The stream should have refused it.
 		c.finish(op, block.ErrInvalid)
 	case cn.readOnly && r.Op.Mutates():
 		c.finish(op, block.ErrReadOnly)
 	case r.Op == block.OpFlush:
-		c.move(op, opReady)
+		c.setState(op, opReady)
 	case r.Op == block.OpCache || r.Length == 0:
 		c.finish(op, nil)
 	case c.locks.acquire(op, r.Offset, r.Length, r.Op.Mutates()):
-		c.move(op, opReady)
+		c.setState(op, opReady)
 	default:
-		c.move(op, opQueued)
+		c.setState(op, opQueued)
 	}
 }
 
-// examine decides what an op that holds its range waits for, or starts it.
+// examine starts an op that holds its range lock, or decides what it must wait for.
 func (c *Core) examine(op *Op) {
 	if op.Req.Op == block.OpFlush {
 		c.flush(op)
@@ -38,22 +39,22 @@ func (c *Core) examine(op *Op) {
 	}
 	r := op.Req
 	op.IOs = op.IOs[:0]
-	births := r.Op == block.OpWrite || r.Op == block.OpZero && r.NoHole
-	needBirth, blocked, unreadable := false, false, false
+	allocates := r.Op == block.OpWrite || r.Op == block.OpZero && r.NoHole
+	needAllocation, blocked, unreadable := false, false, false
 	for off, end := op.window.off, op.window.end; off < end; {
 		set, stop := c.stretch(off, end)
 		switch {
 		case set >= firstSet:
 			if !c.plan(op, c.runs.set(set), off, stop) {
 				blocked = true
-				unreadable = unreadable || c.hopeless(op, c.runs.set(set))
+				unreadable = unreadable || c.unreadableEverywhere(op, c.runs.set(set))
 			}
-		case births:
-			c.wantBirths(off, stop)
-			needBirth = true
-		case c.mayBeBorn(set):
-			needBirth = true
-		case !c.alone():
+		case allocates:
+			c.wantAllocation(off, stop)
+			needAllocation = true
+		case c.mayBeAllocated(set):
+			needAllocation = true
+		case !c.solePrimary():
 			blocked = true
 		case r.Op == block.OpRead:
 			op.IOs = append(op.IOs, IO{IO: block.IO{Op: block.OpRead, Offset: off, Length: stop - off}, op: op})
@@ -67,26 +68,27 @@ func (c *Core) examine(op *Op) {
 		c.examine(op)
 	case unreadable:
 		c.finish(op, errUnreadable)
-	case needBirth:
-		c.move(op, opBirth)
+	case needAllocation:
+		c.setState(op, opAllocating)
 	case blocked:
-		c.move(op, opBlocked)
-	case len(op.IOs) == 0: // a trim of what was never written
+		c.setState(op, opBlocked)
+	case len(op.IOs) == 0: // a trim of an unallocated range
 		c.finish(op, nil)
 	default:
 		c.start(op)
 	}
 }
 
-// hopeless reports whether an op's window was unreadable on every replica that is worth waiting
-// for. A stranded member is worth that only if the window cannot be divided.
-func (c *Core) hopeless(op *Op, set *copySet) bool {
-	return len(op.bad) > 0 && !slices.ContainsFunc(set.copies, func(cp *Copy) bool {
-		return cp.obeyed() && !slices.Contains(op.bad, cp) && !(cp.stranded() && c.divisible(op))
+// unreadableEverywhere reports whether an op's window was unreadable on every replica that is worth
+// waiting for. A stranded replica is worth it only if the window cannot be divided.
+func (c *Core) unreadableEverywhere(op *Op, set *replicaSet) bool {
+	return len(op.bad) > 0 && !slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
+		return cp.required() && !slices.Contains(op.bad, cp) && !(cp.stranded() && c.divisible(op))
 	})
 }
 
-// stretch is the set of the run at off and how far, up to end, the runs have the same.
+// stretch returns the replica set of the run at off, and how far, up to end, the following runs
+// have the same set.
 func (c *Core) stretch(off, end int64) (setIndex, int64) {
 	run := block.RunIndex(off >> c.runShift)
 	set := c.runs.at(run)
@@ -98,11 +100,11 @@ func (c *Core) stretch(off, end int64) (setIndex, int64) {
 	return set, min(stop, end)
 }
 
-// plan adds an op's stretch to its IOs, or reports that it is blocked: a
-// mutation needs all members that are in, a read the nearest of them.
-func (c *Core) plan(op *Op, set *copySet, off, end int64) bool {
+// plan appends the IOs for one stretch to an op, or returns false if the op is blocked. A mutation
+// needs all in-sync replicas; a read needs one.
+func (c *Core) plan(op *Op, set *replicaSet, off, end int64) bool {
 	if !op.Req.Op.Mutates() {
-		cp := c.source(set, off, end, op.bad)
+		cp := c.readSource(set, off, end, op.bad)
 		if cp == nil || !c.mayRead(op, set) {
 			return false
 		}
@@ -110,12 +112,12 @@ func (c *Core) plan(op *Op, set *copySet, off, end int64) bool {
 		return true
 	}
 	found := false
-	for _, cp := range set.copies {
+	for _, cp := range set.replicas {
 		switch {
-		case cp.takes(c.geometry, off, end):
+		case cp.writable(c.geometry, off, end):
 			op.add(cp, off, end)
-			found = found || cp.obeyed()
-		case cp.obeyed():
+			found = found || cp.required()
+		case cp.required():
 			return false
 		}
 	}
@@ -131,27 +133,28 @@ func (op *Op) add(cp *Copy, off, end int64) {
 	op.IOs = append(op.IOs, io)
 }
 
-// source is the copy to read [off, off+length) from, but for those given; nil: there is none now.
-func (c *Core) source(set *copySet, off, end int64, but []*Copy) *Copy {
-	if !c.evening.over() { // what is read must be what the others get
-		return c.authority(set, off, end, but)
+// readSource returns the replica to read [off, end) from, preferring a local one and excluding
+// those in but. It returns nil if none is available.
+func (c *Core) readSource(set *replicaSet, off, end int64, but []*Copy) *Copy {
+	if !c.reconciliation.finished() { // read the content that the other replicas will receive
+		return c.repairSource(set, off, end, but)
 	}
-	var far *Copy
-	for _, cp := range set.copies {
+	var remote *Copy
+	for _, cp := range set.replicas {
 		switch {
-		case !cp.tells(c.geometry, off, end) || slices.Contains(but, cp):
-		case cp.near:
+		case !cp.readable(c.geometry, off, end) || slices.Contains(but, cp):
+		case cp.local:
 			return cp
-		case far == nil:
-			far = cp
+		case remote == nil:
+			remote = cp
 		}
 	}
-	return far
+	return remote
 }
 
-// start numbers an op's IOs, one sequence number per stretch, and hands it out.
+// start assigns one sequence number per stretch and hands the op to the driver.
 func (c *Core) start(op *Op) {
-	mutates, far := op.Req.Op.Mutates(), false
+	mutates, remote := op.Req.Op.Mutates(), false
 	for i := range op.IOs {
 		io := &op.IOs[i]
 		io.Generation, io.Err, io.answered = c.generation, nil, false
@@ -162,23 +165,23 @@ func (c *Core) start(op *Op) {
 			io.Sequence = c.sequence
 		}
 		if cp := io.Copy; cp != nil {
-			io.Member, io.life, io.far = cp.Member, cp.life, !cp.near
-			far = far || io.far
+			io.Member, io.life, io.remote = cp.Member, cp.life, !cp.local
+			remote = remote || io.remote
 			cp.busy++
 		}
 	}
 	op.pending, op.Err, op.Undone = len(op.IOs), nil, false
-	op.first, op.ticks, op.listed = op.IOs[0].Sequence, 0, mutates || far
+	op.first, op.ticks, op.listed = op.IOs[0].Sequence, 0, mutates || remote
 	op.conn.running++
 	if mutates {
 		c.mutating++
 	}
-	c.begin(op)
-	c.move(op, opRunning)
+	c.enterEpoch(op)
+	c.setState(op, opRunning)
 	c.out.Start = append(c.out.Start, op)
 }
 
-// Finished reports one IO, with its Err set.
+// Finished reports the completion of one IO, whose Err is set.
 func (c *Core) Finished(io *IO) {
 	op := io.op
 	io.answered = true
@@ -190,7 +193,7 @@ func (c *Core) Finished(io *IO) {
 	}
 }
 
-// returned decides what becomes of an op when all its IOs are answered.
+// returned decides an op's next state after all its IOs have completed.
 func (c *Core) returned(op *Op) {
 	cn := op.conn
 	c.begun[op.epoch%2]--
@@ -198,28 +201,28 @@ func (c *Core) returned(op *Op) {
 	if op.Req.Op.Mutates() {
 		c.mutating--
 	}
-	o := c.judge(op)
-	if op.Undone && o.outcome == outcomeOK { // for a copy that need not have it
+	o := c.evaluate(op)
+	if op.Undone && o.outcome == outcomeOK { // the replica that refused is not required
 		o.outcome = outcomeAgain
 	}
-	if op.Req.Op.Mutates() && !op.Undone { // else it is as partial as it was
+	if op.Req.Op.Mutates() && !op.Undone { // otherwise partial keeps its value
 		op.partial, op.old = (o.outcome != outcomeOK || len(op.bad) > 0) && op.Err == nil && len(op.IOs) > 1, nil
 		if o.outcome == outcomeNoSpace {
-			op.old = o.copy
+			op.old = o.replica
 		}
-		if o.outcome > outcomeFailed { // it may be done anew
+		if o.outcome > outcomeFailed { // it may be retried
 			op.bad = nil
 		}
-		op.loose = c.info.WriteThrough && op.Err == nil
+		op.unsynced = c.info.WriteThrough && op.Err == nil
 	}
 	switch {
 	case c.over != nil || cn.state == connClosed && o.outcome != outcomeOK:
 		c.finish(op, ErrConnClosed)
 	case o.outcome == outcomeAgain:
-		c.move(op, opReady) // it will find itself blocked
+		c.setState(op, opReady) // examine will block it
 	case o.outcome == outcomeNoSpace && c.info.WaitWhenFull:
-		c.spaceShort(o.copy.Disk)
-		c.move(op, opSpace)
+		c.spaceShort(o.replica.Disk)
+		c.setState(op, opSpace)
 	case o.outcome != outcomeOK:
 		c.finish(op, o.err)
 	case op.durable && cn.state == connClosed:
@@ -228,29 +231,29 @@ func (c *Core) returned(op *Op) {
 		c.awaitSyncs(op)
 	case op.window.advance():
 		op.bad = nil
-		c.move(op, opReady)
+		c.setState(op, opReady)
 	default:
 		c.finish(op, nil)
 	}
 	c.drained(cn)
 }
 
-// finish answers an op, whatever state it is in but running. What only some copies
-// may have done, or have not synced, is made one and durable before the range is let go.
+// finish answers an op in any state except running. A mutation that is partial or unsynced first
+// becomes a repair, so that the replicas agree before its range is unlocked.
 func (c *Core) finish(op *Op, err error) {
 	switch {
-	case op.mend != nil: // goes on by itself
+	case op.repair != nil: // the repair continues without its request
 		c.answer(op, err)
-	case (op.partial || op.loose) && c.over == nil:
-		c.mendPartial(op, err)
+	case (op.partial || op.unsynced) && c.over == nil:
+		c.repairPartial(op, err)
 	default:
-		c.torn = c.torn || op.partial
+		c.diverged = c.diverged || op.partial
 		c.answer(op, err)
 		c.drop(op)
 	}
 }
 
-// answer hands an op's request back.
+// answer completes an op's request.
 func (c *Core) answer(op *Op, err error) {
 	r, cn := op.Req, op.conn
 	if r.Op != block.OpWrite {
@@ -274,18 +277,18 @@ func (c *Core) answer(op *Op, err error) {
 	op.Req, op.conn = nil, nil
 }
 
-// drop lets an op's range go, and the op itself.
+// drop unlocks an op's range and frees the op.
 func (c *Core) drop(op *Op) {
-	c.move(op, opFree)
+	c.setState(op, opFree)
 	c.count[opFree]--
 	if op.lock.held {
 		c.release(op)
 	}
-	clear(op.IOs[:cap(op.IOs)]) // let go of members and payloads
+	clear(op.IOs[:cap(op.IOs)]) // drop references to members and payloads
 	if cap(op.IOs) > maxKeptIOs {
 		op.IOs = op.one[:0]
 	}
-	op.mend, op.old, op.bad, op.partial, op.loose, op.durable = nil, nil, nil, false, false, false
+	op.repair, op.old, op.bad, op.partial, op.unsynced, op.durable = nil, nil, nil, false, false, false
 	op.next, c.free = c.free, op
 }
 
@@ -293,7 +296,7 @@ func (c *Core) release(op *Op) {
 	c.granted = c.locks.release(op, c.granted[:0])
 	for _, g := range c.granted {
 		if g.state == opQueued {
-			c.move(g, opReady)
+			c.setState(g, opReady)
 		}
 	}
 }

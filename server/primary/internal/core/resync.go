@@ -10,84 +10,85 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// join is how far a copy that is out has come on its way in. Nothing of it is
-// recorded: if it ends early the copy is out as before, and what it lacks is still marked.
-type join struct {
-	phase joinPhase
-	after block.Sequence      // mutations up to here were not sent to it
-	marks []block.ExtentMarks // to compare, from next on
-	next  int
-	// Mends, regions in all and compared, bytes that had to be given to it.
+// resync is the progress of a replica that is catching up. It is not persisted: after an
+// interruption the replica is still out, and dirty bits still cover the data that it lacks.
+type resync struct {
+	phase     resyncPhase
+	after     block.Sequence      // the last mutation that was not sent to it
+	dirtyBits []block.ExtentMarks // regions to compare, starting at next
+	next      int
+	// Repairs in progress, regions in total, regions started, and bytes copied.
 	running, total, done int
-	moved                int64
+	copied               int64
 }
 
-type joinPhase uint8
+type resyncPhase uint8
 
 const (
-	joinRestoring joinPhase = iota // its marks are made to tell what it lacks
-	joinSettling                   // older mutations end
-	joinReading                    // marks are read
-	joinComparing
-	joinSyncing // everything is there: its last sync
-	joinDone    // to be taken in
+	resyncRestoring resyncPhase = iota // missing extents are recreated as dirty
+	resyncDraining                     // older mutations are finishing
+	resyncReading                      // dirty bits are being read
+	resyncComparing
+	resyncSyncing // all data is copied; the final sync runs
+	resyncDone    // ready to be marked in
 )
 
-const joinAhead = 4 // mends at a time
+const resyncAhead = 4 // concurrent repairs
 
 var (
 	errNoSource    = errors.New("what it lacks cannot be read from any member")
 	errOtherSource = errors.New("the member that it was compared with restarted")
 )
 
-// The pause after an attempt that failed grows, since each compares anew.
+// The delay after a failed attempt grows, because each attempt compares all dirty regions again.
 const (
-	joinRest    = time.Second
-	longestRest = 5 // times doubled
+	resyncBackoff       = time.Second
+	maxBackoffDoublings = 5 // limit on the doublings of a delay
 )
 
-// joinFailed notes why an attempt ended, and when the next may begin.
-func (c *Core) joinFailed(cp *Copy, err error) {
-	if errors.Is(err, errMissedBirth) {
+// resyncFailed records why an attempt failed and when the next may start.
+func (c *Core) resyncFailed(cp *Copy, err error) {
+	if errors.Is(err, errMissedAllocation) {
 		return
 	}
-	cp.rest, cp.trouble = c.now+joinRest<<min(cp.attempts, longestRest), err.Error()
+	cp.notBefore, cp.lastFailure = c.now+resyncBackoff<<min(cp.attempts, maxBackoffDoublings), err.Error()
 	cp.attempts++
 }
 
-// sources are the members that share runs with a copy; ok if each of its runs is on one that serves.
+// sources lists the live in-sync replicas that share runs with cp. ok reports whether they cover
+// all of its runs.
 func (c *Core) sources(cp *Copy) (list []*Copy, ok bool) {
-	for _, o := range c.copies {
-		if o != cp && o.isMember() && o.state == copyLive && c.share(cp, o) {
+	for _, o := range c.replicas {
+		if o != cp && o.inSync() && o.state == replicaLive && c.share(cp, o) {
 			list = append(list, o)
 		}
 	}
-	return list, c.elsewhere(cp, isComplete)
+	return list, c.coveredElsewhere(cp, isComplete)
 }
 
 func (c *Core) share(a, b *Copy) bool {
-	return c.runs.some(func(copies []*Copy) bool { return slices.Contains(copies, a) && slices.Contains(copies, b) })
+	return c.runs.some(func(replicas []*Copy) bool { return slices.Contains(replicas, a) && slices.Contains(replicas, b) })
 }
 
-// startJoin begins when there is somebody to join.
-func (c *Core) startJoin(cp *Copy) {
-	if !c.elsewhere(cp, isComplete) || !c.serving || cp.join != nil {
+// startResync starts a resync if every run of the replica has a source.
+func (c *Core) startResync(cp *Copy) {
+	if !c.coveredElsewhere(cp, isComplete) || !c.serving || cp.resync != nil {
 		return
 	}
-	cp.join = new(join)
-	if len(cp.sealed.Lost) == 0 && !cp.suspect() {
+	cp.resync = new(resync)
+	if len(cp.sealed.Lost) == 0 && !cp.rolledBack() {
 		c.mirror(cp)
 		return
 	}
-	cp.birth = call{running: true, life: cp.life}
+	cp.allocate = call{running: true, life: cp.life}
 	cp.busy++
-	c.act(RestoreRuns{Copy: cp, Runs: c.unmarked(cp)})
+	c.act(RestoreRuns{Copy: cp, Runs: c.runsToRestore(cp)})
 }
 
-// unmarked are the runs of which a copy's marks do not tell what it lacks.
-func (c *Core) unmarked(cp *Copy) (runs []block.RunIndex) {
-	if cp.suspect() {
-		return c.runs.born(cp)
+// runsToRestore lists the runs in which a replica lacks data that dirty bits do not cover.
+func (c *Core) runsToRestore(cp *Copy) (runs []block.RunIndex) {
+	if cp.rolledBack() {
+		return c.runs.allocatedOn(cp)
 	}
 	for _, x := range cp.sealed.Lost {
 		if n := len(runs); n == 0 || runs[n-1] != x.RunOf() {
@@ -97,50 +98,50 @@ func (c *Core) unmarked(cp *Copy) (runs []block.RunIndex) {
 	return runs
 }
 
-// Restored answers RestoreRuns.
+// Restored takes the result of RestoreRuns.
 func (c *Core) Restored(cp *Copy, err error) {
-	if c.answered(cp, &cp.birth, "restore", err) {
+	if c.answered(cp, &cp.allocate, "restore", err) {
 		cp.sealed.Lost = nil
 		c.mirror(cp)
-	} else if cp.join != nil { // want of space passes
+	} else if cp.resync != nil { // the disk is full; retry later
 		c.lose(cp, fmt.Errorf("restore: %w", err))
 	}
 }
 
-// mirror lets the copy have every mutation that begins from now on.
+// mirror makes the replica receive every mutation that starts from now on.
 func (c *Core) mirror(cp *Copy) {
-	cp.state = copyJoining
-	cp.join.phase, cp.join.after = joinSettling, c.sequence
+	cp.state = replicaResyncing
+	cp.resync.phase, cp.resync.after = resyncDraining, c.sequence
 }
 
-// settleJoins moves each joining copy on.
-func (c *Core) settleJoins() {
-	for _, cp := range c.copies {
-		if cp.state != copyJoining {
+// settleResyncs advances every resync.
+func (c *Core) settleResyncs() {
+	for _, cp := range c.replicas {
+		if cp.state != replicaResyncing {
 			continue
 		}
-		j := cp.join
+		j := cp.resync
 		switch j.phase {
-		case joinSettling:
-			// The marks of a write may be made only just before it lands.
+		case resyncDraining:
+			// Wait for older writes, which may set their dirty bits only just before they land.
 			of, ok := c.sources(cp)
-			if !ok || c.runsSince(j.after) {
+			if !ok || c.mutatingUpTo(j.after) {
 				break
 			}
-			if j.phase = joinReading; cp.host != nil {
-				c.joinMarked(cp, c.everywhere())
+			if j.phase = resyncReading; cp.host != nil {
+				c.resyncRegions(cp, c.allRegions())
 			} else {
-				c.readMarks(cp, append(of, cp))
+				c.readDirtyBits(cp, append(of, cp))
 			}
-		case joinComparing:
+		case resyncComparing:
 			c.compareAhead(cp)
 		}
 	}
 }
 
-// runsSince reports whether a mutation up to a sequence number is not done.
-func (c *Core) runsSince(upto block.Sequence) bool {
-	for _, s := range []opState{opRunning, opMending} {
+// mutatingUpTo reports whether a mutation with a sequence number up to upto is in flight.
+func (c *Core) mutatingUpTo(upto block.Sequence) bool {
+	for _, s := range []opState{opRunning, opRepairing} {
 		op := c.lists[s].head
 		for op != nil && op.first == 0 { // a read
 			op = op.next
@@ -152,116 +153,121 @@ func (c *Core) runsSince(upto block.Sequence) bool {
 	return false
 }
 
-// joinMarked takes what is to be compared.
-func (c *Core) joinMarked(cp *Copy, marks []block.ExtentMarks) {
-	j := cp.join
-	if cp.state != copyJoining || j.phase != joinReading {
+// resyncRegions sets the regions that a resync must compare.
+func (c *Core) resyncRegions(cp *Copy, dirtyBits []block.ExtentMarks) {
+	j := cp.resync
+	if cp.state != replicaResyncing || j.phase != resyncReading {
 		return
 	}
-	j.phase = joinComparing
-	j.marks = slices.DeleteFunc(marks, func(m block.ExtentMarks) bool {
+	j.phase = resyncComparing
+	j.dirtyBits = slices.DeleteFunc(dirtyBits, func(m block.ExtentMarks) bool {
 		set := c.runs.at(m.Extent.RunOf())
-		return set < firstSet || !slices.Contains(c.runs.set(set).copies, cp)
+		return set < firstSet || !slices.Contains(c.runs.set(set).replicas, cp)
 	})
-	for _, m := range j.marks {
+	for _, m := range j.dirtyBits {
 		j.total += bits.OnesCount64(m.Regions)
 	}
 }
 
-// compareAhead keeps some mends under way, and ends with the sync from which on the copy is obeyed.
+// compareAhead keeps up to resyncAhead repairs running. After the last one it starts the final
+// sync, and from then on every acknowledgement requires the replica.
 func (c *Core) compareAhead(cp *Copy) {
-	j := cp.join
-	for j.next < len(j.marks) && j.running < joinAhead {
-		m := &j.marks[j.next]
+	j := cp.resync
+	for j.next < len(j.dirtyBits) && j.running < resyncAhead {
+		m := &j.dirtyBits[j.next]
 		if m.Regions == 0 {
 			j.next++
 			continue
 		}
-		some := c.together(m.Regions)
+		some := c.regionBatch(m.Regions)
 		m.Regions &^= some
 		j.done += bits.OnesCount64(some)
-		off, length := c.span(m.Extent, some)
+		off, length := c.regionRange(m.Extent, some)
 		if length <= 0 {
 			continue
 		}
 		j.running++
-		c.startMend(&mend{off: off, length: length, joiner: cp, life: cp.life})
+		c.startRepair(&repair{off: off, length: length, resyncing: cp, life: cp.life})
 	}
-	if j.next == len(j.marks) && j.running == 0 && cp.size >= c.wantedSize { // who is obeyed must have room for every write
-		j.phase, cp.pledged = joinSyncing, true
+	// A required replica must be large enough for every write.
+	if j.next == len(j.dirtyBits) && j.running == 0 && cp.size >= c.wantedSize {
+		j.phase, cp.commitPending = resyncSyncing, true
 		c.startSync(cp)
 	}
 }
 
-func (j *join) compared(moved int64) {
+func (j *resync) compared(copied int64) {
 	j.running--
-	j.moved += moved
+	j.copied += copied
 }
 
-func (c *Core) joinSynced(cp *Copy) {
-	if cp.join.phase == joinSyncing {
-		cp.join.phase = joinDone
+func (c *Core) resyncSynced(cp *Copy) {
+	if cp.resync.phase == resyncSyncing {
+		cp.resync.phase = resyncDone
 	}
 }
 
-// joiner is the command that takes in a copy that has everything, or says of a member that it has nothing left of what was moved away.
-func (c *Core) joiner() Command {
-	for _, cp := range c.copies {
-		whole := cp.state == copyJoining && cp.join.phase == joinDone && cp.size >= c.wantedSize && !c.births.without(cp)
+// joinCommand returns the command that marks a resynced replica in, commits a migration, or
+// confirms that a replica has deleted the runs that migrated off it. It returns nil if none is due.
+func (c *Core) joinCommand() Command {
+	for _, cp := range c.replicas {
+		whole := cp.state == replicaResyncing && cp.resync.phase == resyncDone && cp.size >= c.wantedSize &&
+			!c.allocation.without(cp)
 		switch {
 		case whole && cp.host != nil:
-			return c.moveRun()
-		case (whole || cp.state == copyLive && cp.forgot()) && cp.settled():
+			return c.migrationCommand()
+		case (whole || cp.state == replicaLive && cp.cleanupUnconfirmed()) && cp.cleanedUp():
 			return Join{Membership{Disk: cp.Disk, In: true, Incarnation: cp.sealed.Incarnation, Admitted: c.generation}}
 		}
 	}
 	return nil
 }
 
-// isJoining reports whether a command that takes a copy in may be under way.
-func (c *Core) isJoining(cp *Copy) bool {
+// joinPending reports whether a command that marks the replica in is pending.
+func (c *Core) joinPending(cp *Copy) bool {
 	if c.cmd == nil {
 		return false
 	}
 	if cp.host != nil {
-		return c.isMoving(cp)
+		return c.migrationPending(cp)
 	}
 	j, ok := c.cmd.cmd.(Join)
 	return ok && j.Member.Disk == cp.Disk
 }
 
-// joinAnew ends the attempts that went by what a member had before it came back as another incarnation.
-func (c *Core) joinAnew(source *Copy) {
-	for _, cp := range c.copies {
-		if cp.join != nil && c.share(cp, source) {
+// restartResyncs aborts the resyncs that relied on a source which has since restarted.
+func (c *Core) restartResyncs(source *Copy) {
+	for _, cp := range c.replicas {
+		if cp.resync != nil && c.share(cp, source) {
 			c.lose(cp, errOtherSource)
 		}
 	}
 }
 
-// unpledge lets go who waited for a copy that went away while it was being taken in, and is out.
-func (c *Core) unpledge(cp *Copy) {
-	if cp.state != copyJoining {
-		cp.pledged = false
+// clearCommitPending unblocks the requests that waited for a replica which was lost while its Join
+// or MoveRun was pending, now that the command has failed.
+func (c *Core) clearCommitPending(cp *Copy) {
+	if cp.state != replicaResyncing {
+		cp.commitPending = false
 		c.wake(opBlocked)
 	}
 }
 
-// joined makes a copy a member that is in. It may have gone away since.
-func (c *Core) joined(m Membership) {
-	cp := c.copyOn(m.Disk)
-	was := cp.isMember()
-	if cp.record(m); was { // it has forgotten what was moved away
-		cp.pledged = false
+// markedIn applies a committed Join. The replica may have become unreachable meanwhile.
+func (c *Core) markedIn(m Membership) {
+	cp := c.replicaOn(m.Disk)
+	was := cp.inSync()
+	if cp.record(m); was { // the Join only confirmed a cleanup
+		cp.commitPending = false
 		return
 	}
-	moved := int64(0)
-	if cp.join != nil {
-		moved = cp.join.moved
+	copied := int64(0)
+	if cp.resync != nil {
+		copied = cp.resync.copied
 	}
-	cp.join, cp.pledged, cp.even, cp.attempts, cp.trouble = nil, false, c.evening.number, 0, ""
-	if cp.state == copyJoining {
-		c.report(EventMemberJoined, cp.Disk, "the copy on this disk counts again; %d bytes were copied", moved)
+	cp.resync, cp.commitPending, cp.reconciled, cp.attempts, cp.lastFailure = nil, false, c.reconciliation.number, 0, ""
+	if cp.state == replicaResyncing {
+		c.report(EventMemberJoined, cp.Disk, "the copy on this disk counts again; %d bytes were copied", copied)
 		c.live(cp)
 	}
 }

@@ -7,36 +7,36 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// runTable says where each run of a volume is. A 64 TiB volume without data
-// costs a slice header: pages exist where runs were born or are wanted.
+// runTable maps each run to its replicas. Pages exist only where runs are allocated or wanted, so
+// an empty 64 TiB volume costs one slice header.
 type runTable struct {
 	pages []*[runPage]setIndex
-	sets  []copySet           // sets[i] is setIndex i+firstSet
-	known map[string]setIndex // by the disks' ids, one after the other; looked up, never iterated
+	sets  []replicaSet        // sets[i] is setIndex i+firstSet
+	known map[string]setIndex // keyed by concatenated disk ids; never iterated
 }
 
 const runPage = 256
 
-// setIndex is what a run's entry says.
+// setIndex is a run's entry in the table.
 type setIndex uint32
 
 const (
-	unborn   setIndex = iota // reads as zeros
-	wanted                   // as unborn, and a birth was asked for
-	firstSet                 // from here on: born on that set of copies
+	unallocated setIndex = iota // reads as zeros
+	wanted                      // unallocated, but allocation was requested
+	firstSet                    // this and higher values: allocated on that replica set
 )
 
-// copySet is the copies that hold some runs, in the order of the placement; a guest comes last.
-type copySet struct {
-	copies []*Copy
-	runs   int // how many
+// replicaSet lists the replicas of some runs in order of placement. A guest comes last.
+type replicaSet struct {
+	replicas []*Copy
+	runs     int // number of runs with this set
 }
 
 func (t *runTable) at(r block.RunIndex) setIndex {
 	if p := int(r / runPage); p < len(t.pages) && t.pages[p] != nil {
 		return t.pages[p][r%runPage]
 	}
-	return unborn
+	return unallocated
 }
 
 func (t *runTable) put(r block.RunIndex, s setIndex) {
@@ -52,21 +52,21 @@ func (t *runTable) put(r block.RunIndex, s setIndex) {
 	t.pages[p][r%runPage] = s
 }
 
-// count takes note that a set, and each of its copies, has n runs more.
+// count adds n to the run counts of a set and of its replicas.
 func (t *runTable) count(s setIndex, n int) {
 	if s < firstSet {
 		return
 	}
 	set := t.set(s)
 	set.runs += n
-	for _, cp := range set.copies {
+	for _, cp := range set.replicas {
 		cp.runs += n
 	}
 }
 
-// all are the committed runs, in order, each with its set.
-func (t *runTable) all() iter.Seq2[block.RunIndex, *copySet] {
-	return func(yield func(block.RunIndex, *copySet) bool) {
+// all yields the committed runs in order, each with its replica set.
+func (t *runTable) all() iter.Seq2[block.RunIndex, *replicaSet] {
+	return func(yield func(block.RunIndex, *replicaSet) bool) {
 		for p, page := range t.pages {
 			if page == nil {
 				continue
@@ -80,17 +80,17 @@ func (t *runTable) all() iter.Seq2[block.RunIndex, *copySet] {
 	}
 }
 
-// some reports whether ok holds of the copies of any run.
-func (t *runTable) some(ok func(copies []*Copy) bool) bool {
-	return slices.ContainsFunc(t.sets, func(s copySet) bool { return s.runs > 0 && ok(s.copies) })
+// some reports whether ok is true for the replicas of any run.
+func (t *runTable) some(ok func(replicas []*Copy) bool) bool {
+	return slices.ContainsFunc(t.sets, func(s replicaSet) bool { return s.runs > 0 && ok(s.replicas) })
 }
 
-func (t *runTable) set(s setIndex) *copySet { return &t.sets[s-firstSet] }
+func (t *runTable) set(s setIndex) *replicaSet { return &t.sets[s-firstSet] }
 
-// setOf is the set of these copies, made if need be.
-func (t *runTable) setOf(copies []*Copy) setIndex {
+// setOf returns the index of a replica set, which it creates if necessary.
+func (t *runTable) setOf(replicas []*Copy) setIndex {
 	var key []byte
-	for _, c := range copies {
+	for _, c := range replicas {
 		key = append(key, c.Disk.UUID[:]...)
 	}
 	if s, ok := t.known[string(key)]; ok {
@@ -99,16 +99,16 @@ func (t *runTable) setOf(copies []*Copy) setIndex {
 	if t.known == nil {
 		t.known = make(map[string]setIndex)
 	}
-	t.sets = append(t.sets, copySet{copies: slices.Clone(copies)})
+	t.sets = append(t.sets, replicaSet{replicas: slices.Clone(replicas)})
 	s := firstSet + setIndex(len(t.sets)-1)
 	t.known[string(key)] = s
 	return s
 }
 
-// born lists the committed runs of which cp holds a copy, in order.
-func (t *runTable) born(cp *Copy) (runs []block.RunIndex) {
+// allocatedOn lists the committed runs that a replica holds, in order.
+func (t *runTable) allocatedOn(cp *Copy) (runs []block.RunIndex) {
 	for r, set := range t.all() {
-		if slices.Contains(set.copies, cp) {
+		if slices.Contains(set.replicas, cp) {
 			runs = append(runs, r)
 		}
 	}

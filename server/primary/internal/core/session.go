@@ -16,13 +16,13 @@ type Conn struct {
 	Epoch      block.CacheEpoch    // numbered sessions
 	Number     block.SessionNumber // 0: plain
 	Attempt    block.Attempt       // plain connections whose requests a server may resend
-	Tag        any                 // the driver's own
+	Tag        any                 // reserved for the driver
 
 	state           connState
 	answeredIn      block.CacheEpoch // 0 until it is answered
 	readOnly        bool
-	silent          bool // the stream needs no telling: it said so itself
-	running         int  // of its requests: in flight
+	silent          bool // closing needs no notification of the stream
+	running         int  // requests in flight
 	firstOp, lastOp *Op
 	in              *attachment // nil once it is forgotten
 }
@@ -32,7 +32,7 @@ type connState uint8
 const (
 	connWaiting connState = iota // for its Answer
 	connOpen
-	connClosed // and, while it is listed, not drained
+	connClosed // stays in its attachment's list until it is drained
 )
 
 // attachment is one consumer's right to connect, with its connections.
@@ -48,9 +48,9 @@ type attachment struct {
 	conns    []*Conn // in order of Connect; closed ones until they are drained
 }
 
-// session names one of an attachment's; its connections share its fate. Each
-// cache epoch has a device of its own, which counts from 1. The zero session is
-// that of all plain clients, older than any.
+// session identifies a group of an attachment's connections that are superseded together. Each
+// cache epoch has its own device, which numbers sessions from 1. All plain clients share the zero
+// session, which is older than any other.
 type session struct {
 	epoch  block.CacheEpoch
 	number block.SessionNumber
@@ -67,8 +67,8 @@ func (s session) before(o session) bool {
 	return s.epoch < o.epoch || s.epoch == o.epoch && s.number < o.number
 }
 
-// Authorize finds the attachment whose token has this SHA-256 digest. How long
-// it takes does not depend on the digest.
+// Authorize finds the attachment whose token has this SHA-256 digest. Its running time does not
+// depend on the digest.
 func (c *Core) Authorize(digest [32]byte) (block.AttachmentID, bool) {
 	var id block.AttachmentID
 	found := 0
@@ -80,8 +80,8 @@ func (c *Core) Authorize(digest [32]byte) (block.AttachmentID, bool) {
 	return id, found == 1
 }
 
-// Connect asks for a place in a session; Answer follows. A newer session, or a newer attempt of a
-// stream, ends older ones at once and is answered when they are drained.
+// Connect adds a connection to a session; an Answer action follows. A newer session, or a newer
+// attempt of a stream, closes older ones at once and is answered when they are drained.
 func (c *Core) Connect(cn *Conn) {
 	if err := c.admit(cn); err != nil {
 		cn.state = connClosed
@@ -102,13 +102,13 @@ func (c *Core) Connect(cn *Conn) {
 	a.conns = append(a.conns, cn)
 }
 
-// admit decides whether a connection may wait for its place.
+// admit returns the reason for rejecting a new connection, or nil.
 func (c *Core) admit(cn *Conn) error {
 	a := c.attachment(cn.Attachment)
 	switch {
 	case c.over != nil:
 		return c.over
-	case c.handover != notBegun:
+	case c.handover != handoverNone:
 		return ErrHandedOver
 	case a == nil || a.revoked:
 		return fmt.Errorf("%w: the attachment was revoked", block.ErrPermission)
@@ -128,16 +128,15 @@ func (c *Core) admit(cn *Conn) error {
 	return nil
 }
 
-// Disconnect says that a connection has ended, or that nobody waits for its
-// Answer any more. What of it is not in flight is dropped.
+// Disconnect reports that a connection has ended, or that its caller no longer waits for the
+// Answer. Its requests that are not in flight are dropped.
 func (c *Core) Disconnect(cn *Conn) {
 	cn.silent = true
 	c.close(cn, ErrConnClosed)
 }
 
-// close takes nothing from a connection any more: it drops, in order, all that
-// is not in flight, and tells the stream. Once what is in flight is answered
-// the connection is forgotten.
+// close stops accepting requests from a connection, drops those that are not in flight, in order,
+// and notifies the stream. The connection is removed when the rest have been answered.
 func (c *Core) close(cn *Conn, reason error) {
 	was := cn.state
 	if was == connClosed {
@@ -161,7 +160,7 @@ func (c *Core) close(cn *Conn, reason error) {
 	c.drained(cn)
 }
 
-// drained forgets a closed connection of which nothing is in flight.
+// drained removes a connection if it is closed and has no request in flight.
 func (c *Core) drained(cn *Conn) {
 	a := cn.in
 	if a == nil || cn.state != connClosed || cn.running > 0 {
@@ -176,8 +175,8 @@ func (c *Core) drained(cn *Conn) {
 	}
 }
 
-// settleSessions answers who need not wait any more: the volume serves, and
-// nothing of another session, or of an older attempt of the same stream, is in flight.
+// settleSessions answers waiting connections once the volume is serving and no request of another
+// session, or of an older attempt of the same stream, is in flight.
 func (c *Core) settleSessions() {
 	if !c.serving {
 		return
@@ -188,7 +187,7 @@ func (c *Core) settleSessions() {
 				continue
 			}
 			others := slices.ContainsFunc(a.conns, cn.waitsFor)
-			if !others && c.alone() { // what a primary says that was succeeded may be old: the size
+			if !others && c.solePrimary() { // a stale primary could announce an old size
 				cn.state, cn.answeredIn = connOpen, c.info.CacheEpoch
 				c.act(Answer{Conn: cn})
 			}
@@ -220,6 +219,7 @@ func (c *Core) raiseEpoch() {
 	}
 }
 
+// CacheLost returns the error for a client of an earlier cache epoch.
 func CacheLost(old, served block.CacheEpoch) error {
 	return fmt.Errorf("%w: cache epoch %d is over, %d is served; the device must be made anew", block.ErrCacheLost, old, served)
 }
@@ -233,7 +233,8 @@ func (c *Core) attachment(id block.AttachmentID) *attachment {
 	return nil
 }
 
-// adoptAttachments takes the map's list. Who is revoked, or not in it any more, loses its connections.
+// adoptAttachments applies the map's attachments, and closes the connections of those that are
+// revoked or absent.
 func (c *Core) adoptAttachments(list []Attachment) {
 	for _, m := range list {
 		a := c.attachment(m.ID)
@@ -265,7 +266,7 @@ func (c *Core) revoke(a *attachment) {
 	}
 }
 
-// revoked is an attachment whose end is to be confirmed: closed, drained, and not yet gone.
+// revoked returns an attachment that is revoked and drained and awaits ConfirmDetach, or nil.
 func (c *Core) revoked() *attachment {
 	for _, a := range c.attachments {
 		if a.revoked && !a.gone && len(a.conns) == 0 {
@@ -279,19 +280,20 @@ func (c *Core) forget(id block.AttachmentID) {
 	c.attachments = slices.DeleteFunc(c.attachments, func(a *attachment) bool { return a.id == id })
 }
 
-// Info is what a connection's client is told. How far a volume that moved has
-// grown is for the next server to say: until then no request is too far out.
+// Info returns the export's properties for a connection. After a handover it reports the maximum
+// size, because only the next primary knows how far the volume has grown.
 func (c *Core) Info(cn *Conn) block.Info {
 	i := DeviceInfo(&c.info, cn.readOnly, cn.Number)
 	if cn.Attempt.Number > 0 {
 		i.Served = block.Served{CacheEpoch: cn.answeredIn, Generation: c.generation}
 	}
-	if c.handover == givenBack {
+	if c.handover == handoverDone {
 		i.Size = block.MaxVolumeSize
 	}
 	return i
 }
 
+// DeviceInfo returns the properties that a volume announces to a session.
 func DeviceInfo(v *VolumeInfo, readOnly bool, n block.SessionNumber) block.Info {
 	return block.Info{
 		Size: v.Size, MinBlock: 512, PreferredBlock: v.BlockSize,

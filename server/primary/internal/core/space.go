@@ -6,17 +6,17 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// shortage is a time in which requests were refused for want of space.
+// shortage is a period in which requests were refused for lack of space.
 type shortage struct {
 	on          bool
-	told        bool
-	disk        block.DiskID  // that refused first; zero: placement
-	first, last time.Duration // Ticks of the refusals
+	announced   bool
+	disk        block.DiskID  // the first disk that refused; zero if placement did
+	first, last time.Duration // times of the first and last refusal
 }
 
-// SpaceChanged says that a disk may have room again.
+// SpaceChanged reports that a disk may have free space again.
 func (c *Core) SpaceChanged() {
-	c.births.held = false
+	c.allocation.deferred = false
 	c.wake(opSpace)
 }
 
@@ -28,31 +28,31 @@ func (c *Core) spaceShort(disk block.DiskID) {
 	c.short.last = c.now
 }
 
-// settleSpace tells of a shortage when it lasts, and of the end of one that was
-// told: after a while without a refusal, as none waits while all are tried again.
+// settleSpace reports a shortage once it has lasted a while, and later its end. The end requires a
+// period without refusals, because no request is waiting while all are being retried.
 func (c *Core) settleSpace() {
 	s := &c.short
 	if !s.on {
 		return
 	}
-	waiting := c.waitForSpace() > 0
+	waiting := c.waitingForSpace() > 0
 	switch {
-	case waiting && !s.told && c.now-s.first >= RetryEvery:
-		s.told = true
+	case waiting && !s.announced && c.now-s.first >= RetryEvery:
+		s.announced = true
 		c.report("VolumeWaitsForSpace", s.disk, "writes wait for space; free some or add a disk, and they go on by themselves")
 	case !waiting && c.now-s.last > 2*RetryEvery:
-		if s.told {
+		if s.announced {
 			c.report("VolumeResumed", block.DiskID{}, "no write waits for space any more")
 		}
 		*s = shortage{}
 	}
 }
 
-// waitForSpace is how many requests do.
-func (c *Core) waitForSpace() int {
+// waitingForSpace returns the number of requests that wait for space.
+func (c *Core) waitingForSpace() int {
 	n := c.count[opSpace]
-	if c.births.full {
-		n += c.count[opBirth]
+	if c.allocation.full {
+		n += c.count[opAllocating]
 	}
 	return n
 }

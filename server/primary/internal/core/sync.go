@@ -6,79 +6,80 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// flush starts a FLUSH, or finds it blocked. It covers what was acknowledged
-// before it came, on every connection: that is on the copies, and the syncs
-// it waits for start only now.
+// flush starts a FLUSH or blocks it. It covers all writes acknowledged before it arrived, on any
+// connection: they are already on the replicas, and the syncs that it waits for start later.
 func (c *Core) flush(op *Op) {
-	if c.enlarging() { // a disk may have to be synced that is not known to be a member
-		c.move(op, opBirth)
+	if c.addingReplicas() { // a new replica may be committed already, and would need a sync
+		c.setState(op, opAllocating)
 		return
 	}
-	for _, cp := range c.copies {
-		if cp.flushed() && !cp.syncable() {
-			c.move(op, opBlocked)
+	for _, cp := range c.replicas {
+		if cp.needsFlush() && !cp.syncable() {
+			c.setState(op, opBlocked)
 			return
 		}
 	}
-	c.move(op, opSyncing)
+	c.setState(op, opSyncing)
 	op.pending = 0
-	for _, cp := range c.copies {
-		if cp.flushed() {
+	for _, cp := range c.replicas {
+		if cp.needsFlush() {
 			cp.syncFor(op)
 		}
 	}
 	switch {
 	case op.pending > 0:
-	case c.alone():
+	case c.solePrimary():
 		c.finish(op, nil)
-	default: // no copy could say that this primary was succeeded
-		c.move(op, opBlocked)
+	default: // there is no replica whose sync would reveal a newer primary
+		c.setState(op, opBlocked)
 	}
 }
 
-// awaitSyncs lets a durable mutation wait for the next sync of each copy it went to.
+// awaitSyncs makes a durable mutation wait for the next sync of each replica that it was written
+// to.
 func (c *Core) awaitSyncs(op *Op) {
-	c.move(op, opSyncing)
+	c.setState(op, opSyncing)
 	op.pending = 0
 	for i := range op.IOs {
-		if cp, _ := op.IOs[i].bearer(); cp.obeyed() { // else what it lacks is compared, and synced, before it counts
+		// A replica that is not yet required is synced before it is marked in.
+		if cp, _ := op.IOs[i].owner(); cp.required() {
 			cp.syncFor(op)
 		}
 	}
 }
 
-// syncFor lets an op wait for the copy's next sync, too.
+// syncFor adds an op to the waiters for the replica's next sync.
 func (cp *Copy) syncFor(op *Op) {
 	if n := len(cp.nextSync); n > 0 && cp.nextSync[n-1] == op {
-		return // for an earlier stretch
+		return // already added for an earlier stretch
 	}
 	cp.nextSync = append(cp.nextSync, op)
 	op.pending++
 }
 
-// synced goes on with an op whose syncs are all done.
+// synced finishes an op whose syncs have all completed.
 func (c *Core) synced(op *Op) {
-	op.loose = false
-	if op.mend != nil {
-		c.mended(op)
+	op.unsynced = false
+	if op.repair != nil {
+		c.repaired(op)
 	} else {
 		c.finish(op, nil)
 	}
 }
 
-// startSync makes the waiting list the running one, unless a sync runs already.
+// startSync starts a sync for the ops in nextSync, unless one is already running.
 func (c *Core) startSync(cp *Copy) {
 	if cp.sync.running {
 		return
 	}
-	cp.doubted = false
+	cp.diskChanged = false
 	cp.syncing, cp.nextSync = cp.nextSync, cp.syncing[:0]
 	cp.sync = call{running: true, life: cp.life, upto: c.sequence, covers: c.mutating == 0}
 	cp.busy++
 	c.act(SyncCopy{Copy: cp})
 }
 
-// Synced answers SyncCopy.
+// Synced takes the result of SyncCopy.
 func (c *Core) Synced(cp *Copy, err error) {
 	if !c.answered(cp, &cp.sync, "sync", err) {
 		return
@@ -95,23 +96,23 @@ func (c *Core) Synced(cp *Copy, err error) {
 	}
 	cp.syncing = cp.syncing[:0]
 	switch {
-	case cp.state == copyAdmitted:
+	case cp.state == replicaAdmitted:
 		c.live(cp)
-	case cp.join != nil:
-		c.joinSynced(cp)
+	case cp.resync != nil:
+		c.resyncSynced(cp)
 	}
 }
 
-// examineSyncing has whatever waits for a copy's syncs examined again.
+// examineSyncing schedules all ops that wait for a replica's syncs to be examined again.
 func (c *Core) examineSyncing(cp *Copy) {
 	for len(cp.syncing)+len(cp.nextSync) > 0 {
-		c.move(append(cp.syncing, cp.nextSync...)[0], opReady)
+		c.setState(append(cp.syncing, cp.nextSync...)[0], opReady)
 	}
 }
 
-// unsync takes an op out of the lists of all copies.
+// unsync removes an op from the sync waiters of all replicas.
 func (c *Core) unsync(op *Op) {
-	for _, cp := range c.copies {
+	for _, cp := range c.replicas {
 		for _, list := range []*[]*Op{&cp.syncing, &cp.nextSync} {
 			if i := slices.Index(*list, op); i >= 0 {
 				*list = slices.Delete(*list, i, i+1)
@@ -125,19 +126,20 @@ type FinalSync struct {
 	Copies   []*Copy        // the replicas to sync
 	Upto     block.Sequence // the last mutation
 	Complete bool           // every run is on one of Copies
-	Equal    bool           // all replicas are in sync, so all dirty bits may be cleared after the syncs
+	// Equal means that all replicas are in sync, so all dirty bits may be cleared afterwards.
+	Equal bool
 }
 
 // PlanFinalSync returns the final sync of a stopped core. It is a function because a method would
 // expose FinalSync through the public alias of Core.
 func PlanFinalSync(c *Core) FinalSync {
 	s := FinalSync{Upto: c.sequence, Complete: true, Equal: c.ReplicasEqual()}
-	for _, cp := range c.copies {
-		if cp.flushed() && cp.syncable() { // includes a replica whose Join may be committed
+	for _, cp := range c.replicas {
+		if cp.needsFlush() && cp.syncable() { // includes a replica whose Join may be committed
 			s.Copies = append(s.Copies, cp)
-			s.Equal = s.Equal && cp.state == copyLive
+			s.Equal = s.Equal && cp.state == replicaLive
 		} else {
-			s.Complete = s.Complete && (!cp.counts() || c.elsewhere(cp, isComplete))
+			s.Complete = s.Complete && (!cp.holdsData() || c.coveredElsewhere(cp, isComplete))
 			s.Equal = s.Equal && cp.runs == 0
 		}
 	}

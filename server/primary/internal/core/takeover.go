@@ -7,70 +7,71 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// patience is how many ticks an open waits for members that are away, if only
-// they may have what the others lost.
-const patience = 25
+// takeoverWaitTicks is how long a takeover waits for unreachable replicas that alone may have data
+// which the others lost: 5 s.
+const takeoverWaitTicks = 25
 
-// whole reports whether a sealed member has all that was acknowledged, or seen by a reader.
-func (c *Core) whole(cp *Copy) bool {
-	return cp.state == copySealed && len(cp.sealed.Lost) == 0 && !cp.suspect() && !c.mayLack(cp)
+// intact reports whether a sealed replica has all data that was acknowledged or read.
+func (c *Core) intact(cp *Copy) bool {
+	return cp.state == replicaSealed && len(cp.sealed.Lost) == 0 && !cp.rolledBack() && !c.mayLack(cp)
 }
 
-// elsewhere reports whether each run on a member is also on another one of which
-// ok holds. A member without runs holds nothing that others must have.
-func (c *Core) elsewhere(cp *Copy, ok func(*Copy) bool) bool {
-	return !c.runs.some(func(copies []*Copy) bool {
-		return slices.Contains(copies, cp) && !slices.ContainsFunc(copies, func(o *Copy) bool { return o != cp && o.isMember() && ok(o) })
+// coveredElsewhere reports whether every run of cp is also on another in-sync replica that
+// satisfies ok. It is true for a replica without runs.
+func (c *Core) coveredElsewhere(cp *Copy, ok func(*Copy) bool) bool {
+	return !c.runs.some(func(replicas []*Copy) bool {
+		return slices.Contains(replicas, cp) &&
+			!slices.ContainsFunc(replicas, func(o *Copy) bool { return o != cp && o.inSync() && ok(o) })
 	})
 }
 
-// takeover records who is in from now on, as one command: whoever lacks what
-// others have goes out; so does who is away, if others can do without. Where no
-// member has everything, the cache epoch rises: then it does not matter which of
-// several contents the evening makes the one.
+// takeover builds the Takeover command. It marks out replicas that lack data which others have, and
+// unreachable ones that are not needed. If a run has no intact replica, it raises the cache epoch;
+// the reconciliation may then choose any replica's content.
 func (c *Core) takeover() Takeover {
 	cmd := Takeover{Members: c.memberList()}
-	for _, cp := range c.copies {
-		if cp.state == copySealed && cp.isMember() && !cp.suspect() && c.mayHaveLost(cp) && !c.elsewhere(cp, c.has) {
+	for _, cp := range c.replicas {
+		if cp.state == replicaSealed && cp.inSync() && !cp.rolledBack() && c.mayHaveLost(cp) &&
+			!c.coveredElsewhere(cp, c.upToDate) {
 			cmd.RaiseCacheEpoch = true
 		}
 	}
 	return cmd
 }
 
-// has reports whether a member is, or is about to be, in service with all that was acknowledged.
-func (c *Core) has(cp *Copy) bool {
-	return (cp.state == copyLive || cp.state == copyAdmitted) && len(cp.sealed.Lost) == 0 || c.whole(cp)
+// upToDate reports whether a replica has all acknowledged data and is live or about to be.
+func (c *Core) upToDate(cp *Copy) bool {
+	return (cp.state == replicaLive || cp.state == replicaAdmitted) && len(cp.sealed.Lost) == 0 || c.intact(cp)
 }
 
-// goes reports whether a member is to go out by a takeover: because others have
-// more than it, or, at an open, because it is away and they are not.
-func (c *Core) goes(cp *Copy) bool {
+// shouldMarkOut reports whether a takeover marks a replica out: because others have more data or,
+// when the volume opens, because only others are reachable.
+func (c *Core) shouldMarkOut(cp *Copy) bool {
 	switch {
-	case c.whole(cp):
+	case c.intact(cp):
 		return false
 	case c.opened:
-		return cp.state == copySealed && c.elsewhere(cp, c.has)
-	case c.elsewhere(cp, c.whole):
+		return cp.state == replicaSealed && c.coveredElsewhere(cp, c.upToDate)
+	case c.coveredElsewhere(cp, c.intact):
 		return true
 	}
-	sealed := func(o *Copy) bool { return o.state == copySealed && !o.suspect() && len(o.sealed.Lost) == 0 }
-	return !sealed(cp) && c.elsewhere(cp, sealed)
+	sealed := func(o *Copy) bool { return o.state == replicaSealed && !o.rolledBack() && len(o.sealed.Lost) == 0 }
+	return !sealed(cp) && c.coveredElsewhere(cp, sealed)
 }
 
-// memberList is every member in order of Disk, as a takeover now would record them.
+// memberList returns all memberships as a takeover would record them now, in order of Disk.
 func (c *Core) memberList() []Membership {
 	var list []Membership
-	for _, cp := range c.copies {
+	for _, cp := range c.replicas {
 		if !cp.recorded {
 			continue
 		}
 		m := cp.membership
 		switch {
 		case !m.In:
-		case c.goes(cp):
+		case c.shouldMarkOut(cp):
 			m.In = false
-		case cp.state == copySealed && !cp.suspect():
+		case cp.state == replicaSealed && !cp.rolledBack():
 			m = Membership{Disk: cp.Disk, In: true, Incarnation: cp.sealed.Incarnation, Admitted: c.generation, Moved: m.Moved}
 		}
 		list = append(list, m)
@@ -79,35 +80,37 @@ func (c *Core) memberList() []Membership {
 	return list
 }
 
-// takeoverDue reports whether members wait to be admitted. The first takeover
-// waits until every member has answered its seal, or failed to.
+// takeoverDue reports whether sealed replicas wait to be admitted. The first takeover waits until
+// the seal of every in-sync replica has succeeded or failed.
 func (c *Core) takeoverDue() bool {
 	due := !c.opened
-	for _, cp := range c.copies {
+	for _, cp := range c.replicas {
 		switch {
-		case !cp.isMember():
-		case cp.state == copySealed && !cp.suspect():
-			if c.mayHaveLost(cp) && c.hopes(cp) && c.ticks-cp.sealedAt < patience {
+		case !cp.inSync():
+		case cp.state == replicaSealed && !cp.rolledBack():
+			if c.mayHaveLost(cp) && c.needsUnreachable(cp) && c.ticks-cp.sealedAt < takeoverWaitTicks {
 				return false
 			}
 			due = true
-		case !c.opened && cp.state != copySealed && cp.problem == "": // it has not failed yet
+		case !c.opened && cp.state != replicaSealed && cp.problem == "": // it has not failed yet
 			return false
 		}
 	}
 	return due
 }
 
-// hopes reports whether what a member may have lost could only be on one that is away.
-func (c *Core) hopes(cp *Copy) bool {
-	return c.runs.some(func(copies []*Copy) bool {
-		return slices.Contains(copies, cp) && !slices.ContainsFunc(copies, func(o *Copy) bool { return o.isMember() && c.has(o) }) &&
-			slices.ContainsFunc(copies, func(o *Copy) bool { return o.isMember() && o.state <= copySealing })
+// needsUnreachable reports whether data that cp may have lost could survive only on an unreachable
+// replica.
+func (c *Core) needsUnreachable(cp *Copy) bool {
+	return c.runs.some(func(replicas []*Copy) bool {
+		return slices.Contains(replicas, cp) &&
+			!slices.ContainsFunc(replicas, func(o *Copy) bool { return o.inSync() && c.upToDate(o) }) &&
+			slices.ContainsFunc(replicas, func(o *Copy) bool { return o.inSync() && o.state <= replicaSealing })
 	})
 }
 
-// takenOver admits the members that are still as the takeover names them. If
-// the cache epoch rose, older sessions end first.
+// takenOver applies a committed Takeover. It admits the replicas that have not restarted since. If
+// the cache epoch rose, it first closes the older sessions.
 func (c *Core) takenOver(cmd Takeover, epoch block.CacheEpoch) {
 	c.opened = true
 	if epoch > c.info.CacheEpoch {
@@ -116,56 +119,55 @@ func (c *Core) takenOver(cmd Takeover, epoch block.CacheEpoch) {
 		c.raiseEpoch()
 	}
 	for _, m := range cmd.Members {
-		cp := c.copyOn(m.Disk)
-		left := cp.isMember() && !m.In
+		cp := c.replicaOn(m.Disk)
+		left := cp.inSync() && !m.In
 		cp.record(m)
 		switch {
 		case left:
-			c.reportLeft(cp)
-		case m.In && cp.state == copySealed && cp.sealed.Incarnation == m.Incarnation && m.Admitted == c.generation:
-			cp.state, c.evening.due = copyAdmitted, true
-			c.compareAnew(cp)
-			c.joinAnew(cp)
-		case m.In && cp.state == copySealed && cp.suspect():
-			c.fromThePast(cp)
+			c.reportMarkedOut(cp)
+		case m.In && cp.state == replicaSealed && cp.sealed.Incarnation == m.Incarnation && m.Admitted == c.generation:
+			cp.state, c.reconciliation.due = replicaAdmitted, true
+			c.reconcileAgain(cp)
+			c.restartResyncs(cp)
+		case m.In && cp.state == replicaSealed && cp.rolledBack():
+			c.rejectRolledBack(cp)
 		}
 	}
 	c.wake(opBlocked)
 }
 
-// compareAnew has an admitted copy compared with the others, and with those that are away when they come back as they were:
-// they may have what it has lost.
-func (c *Core) compareAnew(cp *Copy) {
-	cp.even = 0
-	for _, o := range c.copies {
-		if o.isMember() && o.state < copyAdmitted && c.share(o, cp) {
-			o.even = 0
+// reconcileAgain schedules the reconciliation of an admitted replica, and of unreachable replicas
+// that share runs with it. They may return with data that it has lost.
+func (c *Core) reconcileAgain(cp *Copy) {
+	cp.reconciled = 0
+	for _, o := range c.replicas {
+		if o.inSync() && o.state < replicaAdmitted && c.share(o, cp) {
+			o.reconciled = 0
 		}
 	}
 }
 
-// shares reports whether another member holds runs that this one holds.
+// shares reports whether another in-sync replica holds any run of cp.
 func (c *Core) shares(cp *Copy) bool {
-	return slices.ContainsFunc(c.copies, func(o *Copy) bool { return o != cp && o.isMember() && c.share(cp, o) })
+	return slices.ContainsFunc(c.replicas, func(o *Copy) bool { return o != cp && o.inSync() && c.share(cp, o) })
 }
 
-// fromThePast leaves a member aside whose disk does not know the generation it was
-// admitted in, and whose runs no other member has.
-func (c *Core) fromThePast(cp *Copy) {
-	cp.state = copyAway
-	c.letGo(cp.Member)
+// rejectRolledBack keeps a rolled-back replica out of service when no other replica can resync it.
+func (c *Core) rejectRolledBack(cp *Copy) {
+	cp.state = replicaUnreachable
+	c.closeLink(cp.Member)
 	c.unreachable(cp, fmt.Errorf("%w: the disk was put back from an older copy of itself: its data is of generation %d, and it was admitted in %d",
 		block.ErrPrecondition, cp.sealed.Generation, cp.membership.Admitted))
 }
 
-// mayLack reports whether a sealed copy may have lost what it had: the disk's host
-// or its open instance ended since it was admitted, and it does not know all it
-// holds to be flushed. A copy without committed runs never had any.
+// mayLack reports whether a sealed replica may have lost data: its host or open instance has
+// restarted since it was admitted, and it has unflushed or lost extents. A replica without
+// committed runs has no data to lose.
 func (c *Core) mayLack(cp *Copy) bool {
 	return cp.runs > 0 && cp.sealed.Incarnation.Since(cp.membership.Incarnation) == block.Rebooted &&
 		(cp.sealed.Unflushed || len(cp.sealed.Lost) > 0)
 }
 
-// mayHaveLost reports whether something that a client was told may be among that.
-// With write-through nobody hears of what is not synced, and what is undone stays so.
+// mayHaveLost reports whether that loss may include data that was acknowledged or read. On a
+// write-through volume, clients observe only synced data.
 func (c *Core) mayHaveLost(cp *Copy) bool { return !c.info.WriteThrough && c.mayLack(cp) }

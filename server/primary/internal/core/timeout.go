@@ -7,14 +7,14 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// How many ticks a copy behind a link may take. Ticks, since a core that is held up
-// itself blames nobody; a link that is silent ends by itself.
+// Timeouts for replicas. They count ticks instead of time, so a primary that was itself stalled
+// does not blame its replicas. A silent link has its own timeout.
 const (
-	LateTicks = 10 // 2 s: a mutation that another copy did in time
-	LongTicks = 75 // 15 s: a sync that no other copy is still at, any other call
+	LateTicks = 10 // 2 s: a remote read, or a mutation that another replica completed
+	LongTicks = 75 // 15 s: a sync, unless others are slow too, or any other call
 
-	excusedTicks   = 5   // 1 s: how long a replica is not late after it was last congested
-	congestedTicks = 150 // 30 s: the limit for any operation or call on a congested replica
+	excusedTicks   = 5   // 1 s: grace period after congestion
+	congestedTicks = 150 // 30 s: any operation on a congested replica
 )
 
 // Congested says, before a Tick, that a replica's disk or server is overloaded but makes progress.
@@ -26,15 +26,15 @@ func (c *Core) excuses(cp *Copy, waited int) bool {
 	return c.ticks <= cp.excused && waited < congestedTicks
 }
 
-// leaveLate gives up the copies that hold up others. What a near one was asked for
-// cannot be taken back: there the whole volume is for another server (Status.Hung).
-func (c *Core) leaveLate() {
+// checkTimeouts disconnects remote replicas that have timed out. I/O to a local disk cannot be
+// cancelled, so a local timeout sets VolumeStatus.Hung, which asks for another primary.
+func (c *Core) checkTimeouts() {
 	var late []*Copy
 	c.hung = false
 	blame := func(cp *Copy) {
 		switch {
 		case slices.Contains(late, cp):
-		case cp.near:
+		case cp.local:
 			c.hung = true
 		default:
 			late = append(late, cp)
@@ -49,16 +49,17 @@ func (c *Core) leaveLate() {
 			})
 		}
 	}
-	for _, cp := range c.copies {
+	for _, cp := range c.replicas {
 		if c.hangs(cp) {
 			blame(cp)
 		}
-		if cp.state == copySealing && !cp.queued && c.ticks-cp.sealedAt >= LongTicks { // the seal of one elsewhere has failed by then
+		// Such a seal is local: a remote one would have failed by now.
+		if cp.state == replicaSealing && !cp.queued && c.ticks-cp.sealedAt >= LongTicks {
 			c.hung = true
 		}
 	}
 	for _, cp := range late {
-		if cp.host != nil { // only with its host's link ends what it was asked for
+		if cp.host != nil { // only closing the host's link cancels a guest's calls
 			cp = cp.host
 		}
 		c.lose(cp, errLate)
@@ -67,18 +68,20 @@ func (c *Core) leaveLate() {
 
 var errLate = fmt.Errorf("%w: it does not answer what others do", block.ErrUnavailable)
 
-// slow names the copies that an op still waits for though another one has done the same.
+// slow calls blame for each replica with an outstanding read, or with an outstanding mutation that
+// another replica has completed.
 func (op *Op) slow(blame func(*Copy)) {
 	for i := range op.IOs {
 		io := &op.IOs[i]
 		if !io.answered && (io.Op == block.OpRead || op.doneAt(io.Offset)) {
-			cp, _ := io.bearer()
+			cp, _ := io.owner()
 			blame(cp)
 		}
 	}
 }
 
-// doneAt reports whether a copy has done the stretch at off. Of the others the driver may just set what came of it.
+// doneAt reports whether any replica has completed the stretch at off. It must not read Err of an
+// unanswered IO, which the driver may be writing.
 func (op *Op) doneAt(off int64) bool {
 	for i := range op.IOs {
 		if io := &op.IOs[i]; io.answered && io.Err == nil && io.Offset == off {
@@ -88,16 +91,17 @@ func (op *Op) doneAt(off int64) bool {
 	return false
 }
 
-// hangs counts the ticks of a copy's calls, and reports whether one takes too long. A slow sync is no death while others are slow too (H20).
+// hangs ages a replica's calls by one tick and reports whether one has timed out. A slow sync is
+// not a failure while another replica's sync is slow too.
 func (c *Core) hangs(cp *Copy) bool {
 	long := false
-	for _, k := range []*call{&cp.birth, &cp.grow, &cp.clear, &cp.ask, &cp.settle, &cp.sync} {
+	for _, k := range []*call{&cp.allocate, &cp.grow, &cp.clear, &cp.lease, &cp.settle, &cp.sync} {
 		if !k.running {
 			k.ticks = 0
 			continue
 		}
 		k.ticks++
-		others := k == &cp.sync && slices.ContainsFunc(c.copies, func(o *Copy) bool { return o != cp && o.sync.running && o.sync.ticks >= LateTicks })
+		others := k == &cp.sync && slices.ContainsFunc(c.replicas, func(o *Copy) bool { return o != cp && o.sync.running && o.sync.ticks >= LateTicks })
 		long = long || k.ticks >= LongTicks && !others && !c.excuses(cp, k.ticks)
 	}
 	return long
