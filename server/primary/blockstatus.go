@@ -32,7 +32,7 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 			covered += s.Length
 		}
 		if covered <= 0 || covered > p.Length {
-			return dst[:first], fmt.Errorf("%w: a status of %d bytes covers %d", block.ErrIO, p.Length, covered)
+			return dst[:first], fmt.Errorf("%w: a block status query for %d bytes returned %d bytes", block.ErrIO, p.Length, covered)
 		}
 		if p.Member != nil {
 			stable := d.v.stable(off, covered, p.Member) // a write may have started meanwhile

@@ -42,7 +42,7 @@ func (v *volume) close(ctx context.Context) error {
 	case <-joined:
 		return err
 	case <-ctx.Done():
-		return fmt.Errorf("%w: volume %s: a call did not end", block.ErrUnavailable, v.name)
+		return fmt.Errorf("%w: volume %s: timed out waiting for calls to replicas or the metadata service", block.ErrUnavailable, v.name)
 	}
 }
 
@@ -88,7 +88,7 @@ func (v *volume) syncAll(ctx context.Context) error {
 				_ = v.await(ctx, func() error { return cp.Member.ClearMarks(ctx, g, plan.Upto, plan.Equal && durable) })
 			})
 		case cp.Local() && !errors.Is(err, block.ErrStale):
-			errs[i] = fmt.Errorf("volume %s: last sync of disk %s: %w", v.name, cp.Disk, err)
+			errs[i] = fmt.Errorf("volume %s: final sync of disk %s: %w", v.name, cp.Disk, err)
 		default:
 			errs[i] = nil
 		}
@@ -105,7 +105,7 @@ func (v *volume) await(ctx context.Context, call func() error) error {
 	case err := <-done:
 		return err
 	case <-ctx.Done():
-		return fmt.Errorf("%w: it did not end in time", block.ErrUnavailable)
+		return fmt.Errorf("%w: the replica timed out", block.ErrUnavailable)
 	}
 }
 

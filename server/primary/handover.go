@@ -65,7 +65,7 @@ func (m *Manager) hold(ctx context.Context, id block.VolumeID) (*opening, error)
 		select {
 		case <-busy:
 		case <-ctx.Done():
-			return nil, fmt.Errorf("%w: volume %s is still being opened, or handed over", block.ErrUnavailable, id)
+			return nil, fmt.Errorf("%w: volume %s is still being opened or handed over", block.ErrUnavailable, id)
 		}
 	}
 }

@@ -114,7 +114,7 @@ func (m *Manager) retire(v *volume, reason error) {
 			ctx, cancel := context.WithTimeout(m.ctx, core.LateTicks*core.TickEvery)
 			defer cancel()
 			if err := v.close(ctx); err != nil {
-				m.log.Warn("volume closed badly", "volume_id", v.id, "err", err)
+				m.log.Warn("volume did not close cleanly", "volume_id", v.id, "err", err)
 			}
 		})
 		m.check(v.id) // pending work may require reopening it
@@ -254,7 +254,7 @@ func (m *Manager) Close(ctx context.Context) error {
 	select {
 	case <-joined:
 	case <-ctx.Done():
-		errs[len(list)] = fmt.Errorf("%w: a call of the primary did not end", block.ErrUnavailable)
+		errs[len(list)] = fmt.Errorf("%w: timed out waiting for the primary's background work", block.ErrUnavailable)
 	}
 	return errors.Join(errs...)
 }

@@ -104,7 +104,7 @@ func (m *Manager) find(ctx context.Context, n name) (*volume, block.AttachmentID
 	case ok:
 		return v, id, nil
 	case v.over(): // it ended before it learnt of the attachment; its successor will know it
-		return nil, block.AttachmentID{}, fmt.Errorf("%w: volume %s is being opened anew", block.ErrUnavailable, n.volume)
+		return nil, block.AttachmentID{}, fmt.Errorf("%w: volume %s is being reopened; retry", block.ErrUnavailable, n.volume)
 	}
 	return nil, block.AttachmentID{}, errNoAccess
 }
@@ -185,7 +185,7 @@ func (m *Manager) grant(mp Map, o *opening) {
 		mp, err = queued(ctx, m.grants, func(ctx context.Context) (Map, error) { return m.cfg.Metadata.Grant(ctx, id) })
 	}
 	if err == nil && mp.Node != m.cfg.Node { // the map already shows a later grant
-		err = fmt.Errorf("%w: node %q was granted volume %s right after", block.ErrUnavailable, mp.Node, id)
+		err = fmt.Errorf("%w: node %q became the primary of volume %s while it was being opened here", block.ErrUnavailable, mp.Node, id)
 	}
 	m.mu.Lock()
 	if err == nil && m.closed {

@@ -26,7 +26,7 @@ type allocation struct {
 	limitReported bool // the FileSizeLimit event was sent
 }
 
-var errMissedAllocation = errors.New("a run was born on it while it was coming back")
+var errMissedAllocation = errors.New("an extent group was allocated while the replica was reconnecting")
 
 // without reports whether the current batch places runs on a replica without allocating them there.
 func (b *allocation) without(cp *Copy) bool {
@@ -106,7 +106,7 @@ func (c *Core) Placed(runs []Run, err error) {
 // checkPlacement checks that exactly the runs of the batch were placed.
 func checkPlacement(batch []block.RunIndex, runs []Run) error {
 	if len(runs) != len(batch) {
-		return fmt.Errorf("%w: %d runs placed of %d", block.ErrInvalid, len(runs), len(batch))
+		return fmt.Errorf("%w: the placement covers %d of %d extent groups", block.ErrInvalid, len(runs), len(batch))
 	}
 	for _, r := range runs {
 		if !slices.Contains(batch, r.Index) || len(r.Disks) == 0 {
@@ -139,7 +139,7 @@ func (c *Core) startAllocation() {
 	}
 	for _, r := range b.placed {
 		if n := count(participants, r); n < c.minParticipants(r) {
-			c.allocationFailed(fmt.Errorf("%w: %d of %d disks can be reached", block.ErrUnavailable, n, len(r.Disks)))
+			c.allocationFailed(fmt.Errorf("%w: only %d of %d disks are reachable", block.ErrUnavailable, n, len(r.Disks)))
 			return
 		}
 	}
@@ -195,12 +195,12 @@ func count(replicas []*Copy, r Run) (n int) {
 func (c *Core) Born(cp *Copy, err error) {
 	b := &c.allocation
 	if errors.Is(err, block.ErrTooLarge) { // the replica stays in service
-		c.answered(cp, &cp.allocate, "birth", nil)
+		c.answered(cp, &cp.allocate, "allocate", nil)
 		b.err = err
-	} else if !c.answered(cp, &cp.allocate, "birth", err) && !c.dropParticipant(cp) && b.err == nil {
+	} else if !c.answered(cp, &cp.allocate, "allocate", err) && !c.dropParticipant(cp) && b.err == nil {
 		b.err = err
 		if err == nil {
-			b.err = fmt.Errorf("%w: disk %s went away", block.ErrUnavailable, cp.Disk)
+			b.err = fmt.Errorf("%w: disk %s became unreachable", block.ErrUnavailable, cp.Disk)
 		}
 	}
 	if b.left--; b.left > 0 || c.over != nil {
@@ -294,7 +294,7 @@ func (c *Core) allocationFailed(err error) {
 	if c.count[opAllocating] == 0 {
 		return
 	}
-	c.problem = "space cannot be placed: " + err.Error()
+	c.problem = "allocation failed: " + err.Error()
 	if full && c.info.WaitWhenFull {
 		c.spaceShort(block.DiskID{})
 	}

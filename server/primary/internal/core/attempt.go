@@ -21,7 +21,7 @@ func (c *Core) admitAttempt(a *attachment, cn *Conn) error {
 	switch {
 	case last.Generation > c.generation || last.CacheEpoch > c.info.CacheEpoch:
 		c.reads.want()
-		return fmt.Errorf("%w: the client was served in generation %d and cache epoch %d, which are not known here",
+		return fmt.Errorf("%w: the client was served in generation %d and cache epoch %d, which this primary has not reached; retry",
 			block.ErrUnavailable, last.Generation, last.CacheEpoch)
 	case !last.IsZero() && last.CacheEpoch < c.info.CacheEpoch:
 		return CacheLost(last.CacheEpoch, c.info.CacheEpoch)
@@ -37,7 +37,7 @@ func (c *Core) admitAttempt(a *attachment, cn *Conn) error {
 func (c *Core) closeOlderAttempts(a *attachment, cn *Conn) {
 	for _, o := range slices.Clone(a.conns) {
 		if cn.sameStream(o) {
-			c.close(o, fmt.Errorf("%w: attempt %d was opened", block.ErrStale, cn.Attempt.Number))
+			c.close(o, fmt.Errorf("%w: superseded by attempt %d", block.ErrStale, cn.Attempt.Number))
 		}
 	}
 }

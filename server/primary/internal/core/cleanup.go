@@ -46,7 +46,7 @@ func (c *Core) startCleanup(cp *Copy) {
 // Settled takes the result of SettleRuns.
 func (c *Core) Settled(a SettleRuns, err error) {
 	// If the disk is full, retry later.
-	if cp := a.Copy; !c.answered(cp, &cp.settle, "settle", err) && cp.deferred {
+	if cp := a.Copy; !c.answered(cp, &cp.settle, "clean up after migration", err) && cp.deferred {
 		cp.unsettled = append(cp.unsettled, append(a.Here, a.Gone...)...)
 	}
 }

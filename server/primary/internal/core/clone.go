@@ -139,17 +139,17 @@ func (c *Core) cloneError() error {
 		// Cloned metadata, such as the formatting state, could be newer than the data.
 		return errChanged
 	case k.phase < cloneTaking && !c.allLive():
-		return fmt.Errorf("%w: a disk went away", block.ErrUnavailable)
+		return fmt.Errorf("%w: a replica became unreachable", block.ErrUnavailable)
 	case k.pausesWrites() && c.ticks-k.since >= clonePauseTicks<<min(k.attempts, maxPauseDoublings):
-		return fmt.Errorf("%w: the writes before it, or the disks, took too long", block.ErrUnavailable)
+		return fmt.Errorf("%w: timed out waiting for writes in flight or for the disks", block.ErrUnavailable)
 	}
 	return nil
 }
 
 // These errors end an attempt without counting as a failure.
 var (
-	errNotWanted = fmt.Errorf("%w: it was deleted", block.ErrNotFound)
-	errChanged   = fmt.Errorf("%w: the volume was changed meanwhile", block.ErrStale)
+	errNotWanted = fmt.Errorf("%w: the snapshot or clone was deleted", block.ErrNotFound)
+	errChanged   = fmt.Errorf("%w: the source volume's metadata changed", block.ErrStale)
 )
 
 // takeClone starts the clone on every in-sync replica. No mutation is in flight.
@@ -257,7 +257,7 @@ func (c *Core) cloneFailed() {
 		k.attempts, k.lastFailure = 0, ""
 	default:
 		if k.lastFailure = k.err.Error(); k.attempts == 0 {
-			c.report("CutFailed", block.DiskID{}, "volume %q cannot be made of it: %s; it is tried again and again", k.next.Name, k.lastFailure)
+			c.report("CutFailed", block.DiskID{}, "cannot create snapshot or clone %q: %s; retrying automatically", k.next.Name, k.lastFailure)
 		}
 		k.notBefore = c.now + cloneBackoff<<min(k.attempts, maxBackoffDoublings)
 		k.attempts++

@@ -106,7 +106,7 @@ func (c *Core) Proposed(v block.Version, err error) {
 	case c.leaveRejected(), c.cloneRefused(err):
 	default:
 		name := strings.TrimPrefix(fmt.Sprintf("%T", c.cmd.cmd), "core.")
-		c.report("CommandRefused", block.DiskID{}, "the metadata service refused primary.%s: %v", name, err)
+		c.report("CommandRefused", block.DiskID{}, "the metadata service rejected the %s command: %v", name, err)
 		c.holdSend = true
 		c.refused(err)
 	}
@@ -253,7 +253,7 @@ func (c *Core) applied() {
 		c.cloneEnded(cmd)
 	case ConfirmSize:
 		c.info.Size = cmd.Size
-		c.report("VolumeResized", block.DiskID{}, "%d bytes are served", cmd.Size)
+		c.report("VolumeResized", block.DiskID{}, "the volume has grown to %d bytes", cmd.Size)
 	case ConfirmDetach:
 		c.forget(cmd.Attachment)
 	}

@@ -296,9 +296,9 @@ func (c *Core) report(kind string, disk block.DiskID, format string, args ...any
 // are disconnected at once and resend their requests there.
 func (c *Core) depose(cause error) {
 	if c.over == nil {
-		c.report("PrimaryDeposed", block.DiskID{}, "generation %d is over: %v", c.generation, cause)
+		c.report("PrimaryDeposed", block.DiskID{}, "the primary of generation %d was replaced and has stopped serving: %v", c.generation, cause)
 	}
-	c.end(fmt.Errorf("%w: the volume is served under a newer grant; connect again", block.ErrUnavailable))
+	c.end(fmt.Errorf("%w: the volume has a newer primary; reconnect", block.ErrUnavailable))
 }
 
 // end stops the core and drops every request that is not in flight. The first reason is kept.

@@ -28,7 +28,7 @@ func (c *Core) clearDirtyBits() {
 
 // Cleared takes the result of ClearMarks.
 func (c *Core) Cleared(cp *Copy, err error) {
-	if c.answered(cp, &cp.clear, "clear marks", err) {
+	if c.answered(cp, &cp.clear, "clear dirty bits", err) {
 		cp.cleared = progress{cp.clear.upto, true}
 	}
 }

@@ -8,7 +8,7 @@ import (
 )
 
 // ErrHandedOver is the result of Over for a core whose volume was handed over.
-var ErrHandedOver = fmt.Errorf("%w: the volume is handed over; open it anew", block.ErrUnavailable)
+var ErrHandedOver = fmt.Errorf("%w: the volume is being handed over to another server; reconnect", block.ErrUnavailable)
 
 // handover is the progress of handing the volume over to another server.
 type handover uint8

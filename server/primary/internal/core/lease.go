@@ -107,7 +107,7 @@ func (c *Core) Promised(cp *Copy, err error) {
 	if errors.Is(err, block.ErrUnsupported) { // an older server has no leases; read without one
 		err, until = nil, unknown
 	}
-	if !c.answered(cp, &cp.lease, "promise", err) {
+	if !c.answered(cp, &cp.lease, "read lease", err) {
 		return
 	}
 	cp.leaseUntil = until

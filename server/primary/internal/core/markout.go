@@ -52,13 +52,13 @@ func (c *Core) markedOut(disk block.DiskID) {
 	c.wake(opBlocked)
 }
 
-var errLostExtents = fmt.Errorf("%w: it has lost extents that others have", block.ErrUnavailable)
+var errLostExtents = fmt.Errorf("%w: the replica has lost extents and needs a resync", block.ErrUnavailable)
 
 func (c *Core) reportMarkedOut(cp *Copy) {
 	cp.reported = false
 	why := cp.problem
 	if why == "" {
-		why = "it restarted"
+		why = "its server or disk restarted"
 	}
-	c.report(EventMemberLeft, cp.Disk, "the copy on this disk does not count until it has caught up: %s", why)
+	c.report(EventMemberLeft, cp.Disk, "the replica on disk %s is marked out until it has resynced: %s", cp.Disk, why)
 }

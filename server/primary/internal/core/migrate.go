@@ -116,7 +116,7 @@ func (c *Core) Replaced(run Run, err error) {
 	}
 	from, to := difference(m.was.Disks, run.Disks), difference(run.Disks, m.was.Disks)
 	if run.Index != m.was.Index || len(run.Disks) != len(m.was.Disks) || len(from) != 1 || len(to) != 1 {
-		c.migrationFailed(fmt.Sprintf("the placement of run %d is not one disk other than before", m.was.Index))
+		c.migrationFailed(fmt.Sprintf("the new placement of extent group %d does not replace exactly one disk", m.was.Index))
 		return
 	}
 	host := c.replicaOn(to[0])
@@ -141,7 +141,7 @@ func (c *Core) allocateTarget() {
 	case host.state == replicaUnreachable && host.deferred:
 		c.migrationFailed(host.problem)
 	case host.recorded && !host.inSync(): // it must resync first
-		c.migrationFailed(fmt.Sprintf("disk %s is out of the volume", host.Disk))
+		c.migrationFailed(fmt.Sprintf("the replica on target disk %s is marked out and must resync first", host.Disk))
 	case host.state != replicaLive && (host.state != replicaSealed || host.recorded), !host.cleanedUp(), to.busy > 0:
 	default:
 		to.Member, to.local, to.fenced, to.size, to.state = host.Member, host.local, true, host.size, replicaSealed
@@ -157,7 +157,7 @@ func (c *Core) allocateTarget() {
 // older data.
 func (c *Core) Arrived(cp *Copy, err error) {
 	m := &c.migration
-	ok := c.answered(cp, &cp.allocate, "arrive", err)
+	ok := c.answered(cp, &cp.allocate, "allocate migration target", err)
 	if c.over != nil {
 		return
 	}

@@ -10,8 +10,8 @@ import (
 var (
 	// ErrConnClosed answers the requests that a closing connection drops.
 	ErrConnClosed = fmt.Errorf("%w: the connection was closed", block.ErrShutdown)
-	errLateSeal   = fmt.Errorf("%w: a disk came back that another primary may have served; connect again", block.ErrUnavailable)
-	errUnreadable = fmt.Errorf("%w: no copy can be read there", block.ErrIO)
+	errLateSeal   = fmt.Errorf("%w: a replica has returned that an older primary may have written to; reconnect", block.ErrUnavailable)
+	errUnreadable = fmt.Errorf("%w: the range is unreadable on every replica", block.ErrIO)
 	errNoMembers  = fmt.Errorf("%w: the placement names no disk", block.ErrInvalid)
 )
 

@@ -260,13 +260,13 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 		c.closeLink(member)
 	case err == nil && s.Incarnation == cp.failed:
 		c.closeLink(member)
-		c.unreachable(cp, fmt.Errorf("%w: the open instance that failed still answers", block.ErrIO))
+		c.unreachable(cp, fmt.Errorf("%w: the disk has not been reopened since it failed", block.ErrIO))
 	case c.postponeGrowth(cp, err): // sealed again at once, at the present size
 	case err != nil:
 		c.unreachable(cp, err)
 	case slices.ContainsFunc(s.Unsettled, func(r block.RunIndex) bool { return c.runs.at(r) < firstSet }):
 		c.closeLink(member)
-		c.unreachable(cp, fmt.Errorf("%w: it has runs that the metadata service does not know, which must have been restored from an older backup", block.ErrPrecondition))
+		c.unreachable(cp, fmt.Errorf("%w: the disk holds extent groups that are missing from the metadata; the metadata was probably restored from an older backup", block.ErrPrecondition))
 	case cp.sealOutdated: // the seal listed outdated runs; repeat it
 		c.closeLink(member)
 	default:
@@ -277,8 +277,8 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 		cp.size, cp.problem, cp.unsettled, cp.since = cp.requestedSize, "", s.Unsettled, 0
 		cp.quiet, cp.cleared = progress{}, progress{}
 		if cp.inSync() && len(s.Lost) > 0 {
-			c.report("ExtentsLost", cp.Disk, "%d extents, the first is %d, have no good record on this disk; requests to them wait",
-				len(s.Lost), s.Lost[0])
+			c.report("ExtentsLost", cp.Disk, "disk %s has no valid record for %s, starting at extent %d; requests to that data are blocked",
+				cp.Disk, plural(len(s.Lost), "extent"), s.Lost[0])
 		}
 	}
 }
@@ -338,7 +338,8 @@ func (c *Core) reportUnreachable(cp *Copy) {
 		return
 	}
 	cp.reported = true
-	c.report("VolumeBlocked", cp.Disk, "requests to %d runs wait for this disk: %s", cp.runs, cp.problem)
+	c.report("VolumeBlocked", cp.Disk, "requests to %s are waiting for disk %s: %s",
+		plural(cp.runs, "extent group"), cp.Disk, cp.problem)
 }
 
 func (c *Core) live(cp *Copy) {
@@ -346,7 +347,7 @@ func (c *Core) live(cp *Copy) {
 	c.reconciliation.due = c.reconciliation.due || cp.reconciled == 0
 	if cp.reported {
 		cp.reported = false
-		c.report("VolumeResumed", cp.Disk, "the disk is back in service")
+		c.report("VolumeResumed", cp.Disk, "disk %s is back in service", cp.Disk)
 	}
 	c.wake(opBlocked)
 }

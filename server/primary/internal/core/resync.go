@@ -36,8 +36,8 @@ const (
 const resyncAhead = 4 // concurrent repairs
 
 var (
-	errNoSource    = errors.New("what it lacks cannot be read from any member")
-	errOtherSource = errors.New("the member that it was compared with restarted")
+	errNoSource    = errors.New("no in-sync replica can supply the missing data")
+	errOtherSource = errors.New("the source replica restarted")
 )
 
 // The delay after a failed attempt grows, because each attempt compares all dirty regions again.
@@ -267,7 +267,7 @@ func (c *Core) markedIn(m Membership) {
 	}
 	cp.resync, cp.commitPending, cp.reconciled, cp.attempts, cp.lastFailure = nil, false, c.reconciliation.number, 0, ""
 	if cp.state == replicaResyncing {
-		c.report(EventMemberJoined, cp.Disk, "the copy on this disk counts again; %d bytes were copied", copied)
+		c.report(EventMemberJoined, cp.Disk, "the replica on disk %s is in sync again; %d bytes were copied", cp.Disk, copied)
 		c.live(cp)
 	}
 }

@@ -93,7 +93,7 @@ func (c *Core) Connect(cn *Conn) {
 		a.newest = cn.session()
 		for _, o := range slices.Clone(a.conns) {
 			if o.session().before(a.newest) {
-				c.close(o, fmt.Errorf("%w: session %d was opened", block.ErrStale, cn.Number))
+				c.close(o, fmt.Errorf("%w: superseded by session %d", block.ErrStale, cn.Number))
 			}
 		}
 	}
@@ -121,7 +121,7 @@ func (c *Core) admit(cn *Conn) error {
 		return CacheLost(cn.Epoch, c.info.CacheEpoch)
 	case cn.Epoch > c.info.CacheEpoch:
 		c.reads.want()
-		return fmt.Errorf("%w: cache epoch %d is not known here", block.ErrUnavailable, cn.Epoch)
+		return fmt.Errorf("%w: cache epoch %d is newer than this primary's; retry", block.ErrUnavailable, cn.Epoch)
 	case cn.session().before(a.newest):
 		return fmt.Errorf("%w: session %d is older than session %d", block.ErrStale, cn.Number, a.newest.number)
 	}
@@ -221,7 +221,7 @@ func (c *Core) raiseEpoch() {
 
 // CacheLost returns the error for a client of an earlier cache epoch.
 func CacheLost(old, served block.CacheEpoch) error {
-	return fmt.Errorf("%w: cache epoch %d is over, %d is served; the device must be made anew", block.ErrCacheLost, old, served)
+	return fmt.Errorf("%w: the cache epoch rose from %d to %d; detach the device and attach it again", block.ErrCacheLost, old, served)
 }
 
 func (c *Core) attachment(id block.AttachmentID) *attachment {

@@ -39,10 +39,10 @@ func (c *Core) settleSpace() {
 	switch {
 	case waiting && !s.announced && c.now-s.first >= RetryEvery:
 		s.announced = true
-		c.report("VolumeWaitsForSpace", s.disk, "writes wait for space; free some or add a disk, and they go on by themselves")
+		c.report("VolumeWaitsForSpace", s.disk, "writes wait for space; free some or add a disk, and they resume automatically")
 	case !waiting && c.now-s.last > 2*RetryEvery:
 		if s.announced {
-			c.report("VolumeResumed", block.DiskID{}, "no write waits for space any more")
+			c.report("VolumeResumed", block.DiskID{}, "writes are no longer blocked by a lack of space")
 		}
 		*s = shortage{}
 	}

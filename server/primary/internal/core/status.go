@@ -93,21 +93,22 @@ func (c *Core) memberStatus(cp *Copy) MemberStatus {
 // diagnose describes the most severe problem that blocks clients.
 func (c *Core) diagnose() (problem, remedy string) {
 	if c.over != nil {
-		return "The volume is not served here any more: " + c.over.Error() + ".", "Clients reconnect by themselves."
+		return "This server no longer serves the volume: " + c.over.Error() + ".", "Clients reconnect automatically."
 	}
 	for _, cp := range c.replicas {
 		if !cp.holdsData() || cp.problem == "" {
 			continue
 		}
-		problem = fmt.Sprintf("Disk %s is away (%s): writes to its %d extent groups wait, and so does every flush.", cp.Disk, cp.problem, cp.runs)
+		problem = fmt.Sprintf("Disk %s is unreachable (%s): all flushes and the writes to its %s are blocked.",
+			cp.Disk, cp.problem, plural(cp.runs, "extent group"))
 		if c.partlyUnavailable() {
 			problem += " Some ranges have no reachable in-sync replica; `gabion volume map` shows which can be read."
 		}
-		return problem, "Bring the disk back; requests go on by themselves."
+		return problem, "Bring the disk back online; requests resume automatically."
 	}
 	for _, cp := range c.replicas {
 		if n := len(cp.sealed.Lost); n > 0 && cp.holdsData() {
-			return fmt.Sprintf("%d extents on disk %s have no good record: requests to them wait.", n, cp.Disk),
+			return fmt.Sprintf("Disk %s has no valid record for %s: requests to that data are blocked.", cp.Disk, plural(n, "extent")),
 				"Restore the volume from a backup, or detach it."
 		}
 	}
@@ -115,11 +116,11 @@ func (c *Core) diagnose() (problem, remedy string) {
 	case c.short.announced || c.short.on && c.waitingForSpace() > 0:
 		// A reported shortage stays visible during retries.
 		return "Writes wait for space.",
-			"Delete or trim something, or add a disk; the writes go on by themselves."
+			"Delete or trim data, or add a disk; the writes resume automatically."
 	case c.problem != "":
-		return "New " + c.problem + ".", "It is tried again twice a second."
+		return "Writes to unallocated ranges are blocked: " + c.problem + ".", "Fix the cause; allocation is retried twice a second."
 	case !c.serving:
-		return "The volume is being opened.", "Wait; it takes as long as its disks and the metadata service take to answer."
+		return "The volume is being opened.", "If this persists, check its disks and the metadata service."
 	}
 	return "", ""
 }
@@ -132,19 +133,31 @@ func (c *Core) degraded() (problem, remedy string) {
 			continue
 		}
 		if m := c.memberStatus(cp); m.State == MemberJoining {
-			return fmt.Sprintf("The copy on disk %s catches up: %d MiB are left to compare.", cp.Disk, (m.Left+1<<20-1)>>20), "Wait."
+			return fmt.Sprintf("The replica on disk %s is resyncing: %d MiB left to compare.", cp.Disk, (m.Left+1<<20-1)>>20),
+				"No action is required."
 		}
 		if cp.lastFailure != "" {
-			return fmt.Sprintf("The copy on disk %s does not count, and could not catch up: %s.", cp.Disk, cp.lastFailure), "It is tried again and again; mend what it says."
+			return fmt.Sprintf("The replica on disk %s is marked out, and its resync failed: %s.", cp.Disk, cp.lastFailure),
+				"Fix the cause; the resync is retried automatically."
 		}
-		return fmt.Sprintf("The copy on disk %s does not count, and the disk cannot be reached: %s.", cp.Disk, cp.problem),
-			"Bring the disk back; it catches up by itself."
+		return fmt.Sprintf("The replica on disk %s is marked out, and the disk is unreachable: %s.", cp.Disk, cp.problem),
+			"Bring the disk back online; the replica resyncs automatically."
 	}
 	if m := &c.migration; m.due && m.lastFailure != "" {
-		return fmt.Sprintf("What is on a disk that leaves cannot be moved to another one: %s.", m.lastFailure), "It is tried again and again; mend what it says."
+		return fmt.Sprintf("A replica on a draining or lost disk cannot be rebuilt on another disk: %s.", m.lastFailure),
+			"Fix the cause; the rebuild is retried automatically."
 	}
 	if k := &c.cloning; k.lastFailure != "" {
-		return fmt.Sprintf("Volume %q cannot be made of it: %s.", k.next.Name, k.lastFailure), "It is tried again and again; mend what it says, or delete the new volume."
+		return fmt.Sprintf("Snapshot or clone %q cannot be created: %s.", k.next.Name, k.lastFailure),
+			"It is retried automatically; fix the cause, or delete the snapshot or clone."
 	}
 	return "", ""
+}
+
+// plural formats a count with its noun.
+func plural(n int, noun string) string {
+	if n != 1 {
+		noun += "s"
+	}
+	return fmt.Sprintf("%d %s", n, noun)
 }

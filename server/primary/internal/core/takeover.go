@@ -115,7 +115,7 @@ func (c *Core) takenOver(cmd Takeover, epoch block.CacheEpoch) {
 	c.opened = true
 	if epoch > c.info.CacheEpoch {
 		c.info.CacheEpoch = epoch
-		c.report("CacheEpochRaised", block.DiskID{}, "acknowledged data that was never flushed may be lost; clients of before are refused")
+		c.report("CacheEpochRaised", block.DiskID{}, "acknowledged writes that were never flushed may be lost; existing clients must attach again")
 		c.raiseEpoch()
 	}
 	for _, m := range cmd.Members {
@@ -156,7 +156,7 @@ func (c *Core) shares(cp *Copy) bool {
 func (c *Core) rejectRolledBack(cp *Copy) {
 	cp.state = replicaUnreachable
 	c.closeLink(cp.Member)
-	c.unreachable(cp, fmt.Errorf("%w: the disk was put back from an older copy of itself: its data is of generation %d, and it was admitted in %d",
+	c.unreachable(cp, fmt.Errorf("%w: the disk was rolled back to an older state: its data is from generation %d, but it was last admitted in generation %d",
 		block.ErrPrecondition, cp.sealed.Generation, cp.membership.Admitted))
 }
 

@@ -66,7 +66,7 @@ func (c *Core) checkTimeouts() {
 	}
 }
 
-var errLate = fmt.Errorf("%w: it does not answer what others do", block.ErrUnavailable)
+var errLate = fmt.Errorf("%w: the replica timed out", block.ErrUnavailable)
 
 // slow calls blame for each replica with an outstanding read, or with an outstanding mutation that
 // another replica has completed.
