@@ -8,32 +8,12 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/gabion-storage/gabion/csi/controller"
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
 )
-
-// Every word of a policy has its pair: one that the API learns fails here.
-func TestEveryWordHasAPair(t *testing.T) {
-	all := func(names map[int32]string, back func(n int32) int32) {
-		for n, name := range names {
-			if back(n) != n {
-				t.Errorf("%s becomes %s", name, names[back(n)])
-			}
-		}
-	}
-	all(metapb.Policy_Spread_name, func(n int32) int32 { return int32(spreads.to(spreads.from(metapb.Policy_Spread(n)))) })
-	all(metapb.Policy_Access_name, func(n int32) int32 { return int32(accesses.to(accesses.from(metapb.Policy_Access(n)))) })
-	all(metapb.Policy_Durability_name, func(n int32) int32 { return int32(durabilities.to(durabilities.from(metapb.Policy_Durability(n)))) })
-	all(metapb.Policy_OnFull_name, func(n int32) int32 { return int32(onFulls.to(onFulls.from(metapb.Policy_OnFull(n)))) })
-	p := controller.Policy{Replicas: 2, Spread: controller.SpreadNode, Access: controller.AccessRack, Durability: controller.Flush, OnFull: controller.OnFullError, BlockSize: 512, FSType: "xfs"}
-	if got := policyFrom(policyTo(p)); got != p {
-		t.Errorf("%v becomes %v", p, got)
-	}
-}
 
 // What a newer service may say of a format is never taken for blank.
 func TestFormats(t *testing.T) {

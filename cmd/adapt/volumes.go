@@ -21,7 +21,7 @@ var _ controller.VolumeService = Volumes{}
 func (v Volumes) CreateVolume(ctx context.Context, w controller.Wish) (controller.Volume, error) {
 	in := &metapb.CreateVolumeRequest{Name: w.Name, Size: w.Size, Racks: w.Racks}
 	if !w.Snapshot { // which has no policy to ask for
-		in.Policy = policyTo(w.Policy)
+		in.Policy = w.Policy.Proto()
 	}
 	var r *metapb.Volume
 	var err error
@@ -131,7 +131,7 @@ func (v Volumes) Consumer(ctx context.Context, name string) error {
 
 // Capacity implements controller.VolumeService.
 func (v Volumes) Capacity(ctx context.Context, p controller.Policy, rack string) (controller.Capacity, error) {
-	r, err := v.API.GetCapacity(ctx, &metapb.GetCapacityRequest{Rack: rack, Replicas: p.Replicas, Policy: policyTo(p)})
+	r, err := v.API.GetCapacity(ctx, &metapb.GetCapacityRequest{Rack: rack, Replicas: p.Replicas, Policy: p.Proto()})
 	if err != nil {
 		return controller.Capacity{}, err
 	}
@@ -145,7 +145,7 @@ func volumeFrom(v *metapb.Volume) (controller.Volume, error) {
 	if err != nil {
 		return controller.Volume{}, fmt.Errorf("%w: the metadata service's answer: %w", block.ErrCorrupt, err)
 	}
-	out := controller.Volume{ID: id, Name: v.GetName(), Size: v.GetWantedSize(), Policy: policyFrom(v.GetPolicy()), Rack: v.GetRack(), Snapshot: v.GetSnapshot()}
+	out := controller.Volume{ID: id, Name: v.GetName(), Size: v.GetWantedSize(), Policy: controller.PolicyFromProto(v.GetPolicy()), Rack: v.GetRack(), Snapshot: v.GetSnapshot()}
 	if s := v.GetSource(); s != nil {
 		out.Source = controller.Source{TakenAt: time.Unix(0, s.GetTakenAt()), Pending: s.GetPending()}
 		if out.Source.Volume, err = metapb.ParseVolumeID("source", s.GetVolumeId()); err != nil {
@@ -179,50 +179,4 @@ func troubleFrom(c *metapb.Condition) controller.Trouble {
 		t.Severe, t.Reason = true, "NotServed"
 	}
 	return t
-}
-
-// The words of a policy on both sides.
-var (
-	spreads      = words[controller.Spread, metapb.Policy_Spread]{{controller.SpreadRack, metapb.Policy_RACK}, {controller.SpreadNode, metapb.Policy_NODE}}
-	accesses     = words[controller.Access, metapb.Policy_Access]{{controller.AccessCell, metapb.Policy_CLUSTER}, {controller.AccessRack, metapb.Policy_SAME_RACK}}
-	durabilities = words[controller.Durability, metapb.Policy_Durability]{{controller.Flush, metapb.Policy_FLUSH}, {controller.WriteThrough, metapb.Policy_WRITE_THROUGH}}
-	onFulls      = words[controller.OnFull, metapb.Policy_OnFull]{{controller.OnFullWait, metapb.Policy_WAIT}, {controller.OnFullError, metapb.Policy_ERROR}}
-)
-
-// words pairs what both sides call the same; what is in no pair is the zero value of the other side.
-type words[A, B comparable] []struct {
-	ours   A
-	theirs B
-}
-
-func (w words[A, B]) to(a A) (b B) {
-	for _, pair := range w {
-		if pair.ours == a {
-			return pair.theirs
-		}
-	}
-	return b
-}
-
-func (w words[A, B]) from(b B) (a A) {
-	for _, pair := range w {
-		if pair.theirs == b {
-			return pair.ours
-		}
-	}
-	return a
-}
-
-func policyTo(p controller.Policy) *metapb.Policy {
-	return &metapb.Policy{
-		Replicas: p.Replicas, Spread: spreads.to(p.Spread), Access: accesses.to(p.Access),
-		Durability: durabilities.to(p.Durability), OnFull: onFulls.to(p.OnFull), BlockSize: p.BlockSize, FsType: p.FSType,
-	}
-}
-
-func policyFrom(p *metapb.Policy) controller.Policy {
-	return controller.Policy{
-		Replicas: p.GetReplicas(), Spread: spreads.from(p.GetSpread()), Access: accesses.from(p.GetAccess()),
-		Durability: durabilities.from(p.GetDurability()), OnFull: onFulls.from(p.GetOnFull()), BlockSize: p.GetBlockSize(), FSType: p.GetFsType(),
-	}
 }

@@ -172,9 +172,9 @@ func TestParameters(t *testing.T) {
 	}{
 		{nil, parameters{}, ""},
 		{map[string]string{"replicas": "2", "spread": "node", "access": "rack", "durability": "write-through", "on-full": "error", "blockSize": "512", driver.FSTypeKey: "xfs"},
-			parameters{Policy{2, SpreadNode, AccessRack, WriteThrough, OnFullError, 512, ""}, "xfs"}, ""},
+			parameters{Policy{Replicas: 2, Spread: SpreadNode, Access: AccessRack, Durability: WriteThrough, OnFull: OnFullError, BlockSize: 512}, "xfs"}, ""},
 		{map[string]string{"replicas": "3", "spread": "rack", "access": "cluster", "durability": "flush", "on-full": "wait", "blockSize": "4096", driver.FSTypeKey: "ext4"},
-			parameters{Policy{3, SpreadRack, AccessCell, Flush, OnFullWait, 4096, ""}, "ext4"}, ""},
+			parameters{Policy{Replicas: 3, Spread: SpreadRack, Access: AccessCell, Durability: Flush, OnFull: OnFullWait, BlockSize: 4096}, "ext4"}, ""},
 		{map[string]string{"csi.storage.k8s.io/pvc/name": "x", "csi.storage.k8s.io/pvc/namespace": "y", "csi.storage.k8s.io/pv/name": "z"}, parameters{}, ""},
 		{map[string]string{"csi.storage.k8s.io/pvc/names": "x"}, parameters{}, "is unknown; there are access, blockSize,"},
 		{map[string]string{"Replicas": "1"}, parameters{}, `"Replicas" is unknown`},

@@ -41,37 +41,6 @@ type VolumeService interface {
 	Capacity(ctx context.Context, p Policy, rack string) (Capacity, error)
 }
 
-// Policy is how a volume is kept. The zero value of a field leaves it to the cell.
-type Policy struct {
-	Replicas   uint32 // 1 to 3
-	Spread     Spread
-	Access     Access
-	Durability Durability
-	OnFull     OnFull
-	BlockSize  uint32 // 512 or 4096
-	FSType     string // what it is to be formatted with; "": nothing was said. Only told apart, by CreateVolume
-}
-
-// The words of a policy; "" is the cell's default.
-type (
-	Spread     string
-	Access     string
-	Durability string
-	OnFull     string
-)
-
-// What they take.
-const (
-	SpreadRack   Spread     = "rack"
-	SpreadNode   Spread     = "node"
-	AccessCell   Access     = "cluster"
-	AccessRack   Access     = "rack"
-	Flush        Durability = "flush"
-	WriteThrough Durability = "write-through"
-	OnFullWait   OnFull     = "wait"
-	OnFullError  OnFull     = "error"
-)
-
 // Wish is a volume to be made.
 type Wish struct {
 	Name   string

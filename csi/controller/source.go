@@ -50,9 +50,7 @@ func sourceOf(s *csispec.VolumeContentSource) (k kind, id string, err error) {
 
 // fits says what a volume cannot have that shares its blocks with another one: they lie on the same disks.
 func (w Wish) fits(k kind, from Volume) error {
-	kept := w.Policy
-	kept.Durability, kept.OnFull = "", "" // nothing on a disk depends on them
-	if d := kept.differs(from.Policy); d != "" {
+	if d := describeUnmet(from.Policy.Proto().CloneConflicts(w.Policy.Proto())); d != "" {
 		return fmt.Errorf("%w: of %s %q, %s, and what is made of it has the same: use a StorageClass that says so, or nothing", block.ErrInvalid, k, from.Name, d)
 	}
 	if fs := from.Policy.FSType; fs != "" && w.Policy.FSType != "" && fs != w.Policy.FSType {

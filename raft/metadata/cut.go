@@ -55,8 +55,7 @@ func sameAsSource(source *volume, c *metapb.CreateVolume) error {
 		return fmt.Errorf("%w: a snapshot of volume %q is as large as that, %d bytes, not %d", block.ErrInvalid, source.Name, source.WantedSize, size)
 	}
 	var differs differences
-	differs.place(source.Policy, c.Policy)
-	differs.add("block size", source.Policy.BlockSize, c.Policy.BlockSize)
+	differs.addPolicy(source.Policy.CloneConflicts(c.Policy))
 	differs.add("rack", cmp.Or(source.Rack, "any"), cmp.Or(c.Rack, "any"))
 	if differs == nil {
 		return nil
@@ -277,17 +276,16 @@ func (v *View) Snapshots() (n int) {
 // differences are what a volume has and was not asked for, as people read it.
 type differences []string
 
-func (d *differences) add(what string, has, asked any) {
-	if has != asked {
-		*d = append(*d, fmt.Sprintf("%s %v instead of %v", what, has, asked))
+func (d *differences) add(name, actual, requested string) {
+	if actual != requested {
+		*d = append(*d, fmt.Sprintf("%s %s instead of %s", name, actual, requested))
 	}
 }
 
-// place compares what of a policy decides where copies lie.
-func (d *differences) place(has, asked *metapb.Policy) {
-	d.add("replicas", has.Replicas, asked.Replicas)
-	d.add("spread", has.Spread, asked.Spread)
-	d.add("access", has.Access, asked.Access)
+func (d *differences) addPolicy(list []metapb.PolicyDifference) {
+	for _, p := range list {
+		d.add(p.Name, cmp.Or(p.Actual, "any"), cmp.Or(p.Requested, "any"))
+	}
 }
 
 func (d differences) String() string { return strings.Join(d, ", ") }

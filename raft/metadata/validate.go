@@ -6,7 +6,6 @@ import (
 	"unicode/utf8"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -53,29 +52,8 @@ func control(r rune) bool { return r < 0x20 || r >= 0x7f && r <= 0x9f }
 // space are the control characters that a volume's name may have since LevelTerms.
 const space = "\t\n\r"
 
-// ValidatePolicy returns ErrInvalid, naming the field and what it takes, unless every field of the policy is filled in.
-func ValidatePolicy(p *metapb.Policy) error {
-	var field, takes string
-	switch {
-	case p.GetReplicas() < 1 || p.GetReplicas() > placement.MaxReplicas:
-		field, takes = fmt.Sprintf("replicas %d", p.GetReplicas()), fmt.Sprintf("1 to %d", placement.MaxReplicas)
-	case p.GetSpread() == metapb.Policy_SPREAD_UNSPECIFIED:
-		field, takes = "spread", "rack or node"
-	case p.GetAccess() == metapb.Policy_ACCESS_UNSPECIFIED:
-		field, takes = "access", "cluster or rack"
-	case p.GetDurability() == metapb.Policy_DURABILITY_UNSPECIFIED:
-		field, takes = "durability", "flush or write-through"
-	case p.GetOnFull() == metapb.Policy_ON_FULL_UNSPECIFIED:
-		field, takes = "on-full", "wait or error"
-	case p.GetBlockSize() != 512 && p.GetBlockSize() != 4096:
-		field, takes = fmt.Sprintf("block size %d", p.GetBlockSize()), "512 or 4096"
-	case p.GetFsType() != "" && p.GetFsType() != "ext4" && p.GetFsType() != "xfs":
-		field, takes = fmt.Sprintf("file system %.20q", p.GetFsType()), "ext4, xfs or empty"
-	default:
-		return nil
-	}
-	return fmt.Errorf("%w: the policy's %s must be %s", block.ErrInvalid, field, takes)
-}
+// ValidatePolicy returns ErrInvalid unless a volume can be stored with the policy.
+func ValidatePolicy(p *metapb.Policy) error { return p.Validate() }
 
 func checkText(what string, texts ...string) error {
 	for _, s := range texts {

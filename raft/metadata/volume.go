@@ -107,18 +107,13 @@ func (d *draft) promise(v *metapb.Volume, bytes int64) {
 // rack lies is no difference.
 func sameVolume(v *metapb.Volume, c *metapb.CreateVolume) error {
 	var differs differences
-	has, asked := v.Policy, c.Policy
 	differs.add("kind", kindOf(v), kindOf(&metapb.Volume{Snapshot: c.Snapshot}))
 	differs.add("source", cmp.Or(v.GetSource().GetVolumeId(), "none"), cmp.Or(c.Source, "none"))
 	if c.Size != 0 || c.Source == "" {
-		differs.add("size", v.WantedSize, c.Size)
+		differs.add("size", fmt.Sprint(v.WantedSize), fmt.Sprint(c.Size))
 	}
-	differs.place(has, asked)
-	differs.add("durability", has.Durability, asked.Durability)
-	differs.add("on-full", has.OnFull, asked.OnFull)
-	differs.add("block size", has.BlockSize, asked.BlockSize)
-	differs.add("file system", cmp.Or(has.FsType, "any"), cmp.Or(asked.FsType, "any"))
-	if c.Rack != "" && has.Access == metapb.Policy_SAME_RACK {
+	differs.addPolicy(v.Policy.Differences(c.Policy))
+	if c.Rack != "" && v.Policy.Access == metapb.Policy_SAME_RACK {
 		differs.add("rack", v.Rack, c.Rack)
 	}
 	if differs == nil {

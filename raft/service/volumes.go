@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"encoding/base64"
 	"errors"
@@ -25,7 +24,7 @@ func (s *Service) CreateVolume(ctx context.Context, in *metapb.CreateVolumeReque
 		return nil, err
 	}
 	c := &metapb.CreateVolume{
-		Id: block.NewUUID().String(), Name: in.GetName(), Size: in.GetSize(), Policy: fill(in.GetPolicy(), v.Cluster()),
+		Id: block.NewUUID().String(), Name: in.GetName(), Size: in.GetSize(), Policy: in.GetPolicy().WithDefaults(v.Cluster()),
 	}
 	if err := mayHave(v, c.Policy); err != nil && v.VolumeByName(c.Name) == nil { // else it differs from what is there, or is it
 		return nil, fmt.Errorf("volume %q: %w", c.Name, err)
@@ -126,24 +125,7 @@ func value[T proto.Message](r metadata.Result) (T, error) {
 	return v, nil
 }
 
-// fill takes defaults for what a policy leaves open.
-func fill(p *metapb.Policy, cluster *metapb.InitCluster) *metapb.Policy {
-	q := &metapb.Policy{}
-	if p != nil {
-		q = proto.CloneOf(p)
-	}
-	q.Replicas = cmp.Or(q.Replicas, cluster.GetDefaultReplicas())
-	q.Spread = cmp.Or(q.Spread, metapb.Policy_RACK)
-	q.Access = cmp.Or(q.Access, metapb.Policy_CLUSTER)
-	q.OnFull = cmp.Or(q.OnFull, metapb.Policy_WAIT)
-	q.BlockSize = cmp.Or(q.BlockSize, 4096)
-	durability := metapb.Policy_FLUSH
-	if q.Replicas == 1 { // nothing else has what one disk loses
-		durability = metapb.Policy_WRITE_THROUGH
-	}
-	q.Durability = cmp.Or(q.Durability, durability)
-	return q
-}
+func fill(p *metapb.Policy, c *metapb.InitCluster) *metapb.Policy { return p.WithDefaults(c) }
 
 // GetVolume implements the API. It waits for attaches on their way through the
 // log: what it does not show as attached will not be, unless somebody attaches

@@ -1,0 +1,81 @@
+package controller
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// Policy is how a volume is kept. The zero value of a field leaves it to the cell.
+type Policy struct {
+	Replicas   uint32 // 1 to 3
+	Spread     Spread
+	Access     Access
+	Durability Durability
+	OnFull     OnFull
+	BlockSize  uint32 // 512 or 4096
+	FSType     string // what it is to be formatted with; "": nothing was said. Only told apart, by CreateVolume
+}
+
+// The words of a policy; "" is the cell's default.
+type (
+	Spread     string
+	Access     string
+	Durability string
+	OnFull     string
+)
+
+// What they take.
+const (
+	SpreadRack   Spread     = "rack"
+	SpreadNode   Spread     = "node"
+	AccessCell   Access     = "cluster"
+	AccessRack   Access     = "rack"
+	Flush        Durability = "flush"
+	WriteThrough Durability = "write-through"
+	OnFullWait   OnFull     = "wait"
+	OnFullError  OnFull     = "error"
+)
+
+// Proto converts the policy to the form that the policy table and the metadata API use.
+func (p Policy) Proto() *metapb.Policy {
+	out := &metapb.Policy{Replicas: p.Replicas, BlockSize: p.BlockSize, FsType: p.FSType}
+	out.SetText("spread", string(p.Spread))
+	out.SetText("access", string(p.Access))
+	out.SetText("durability", string(p.Durability))
+	out.SetText("on-full", string(p.OnFull))
+	return out
+}
+
+// PolicyFromProto is the inverse of Policy.Proto.
+func PolicyFromProto(p *metapb.Policy) Policy {
+	return Policy{
+		Replicas:   p.GetReplicas(),
+		Spread:     Spread(p.Text("spread")),
+		Access:     Access(p.Text("access")),
+		Durability: Durability(p.Text("durability")),
+		OnFull:     OnFull(p.Text("on-full")),
+		BlockSize:  p.GetBlockSize(),
+		FSType:     p.GetFsType(),
+	}
+}
+
+// differs describes the parameters that p requests and actual does not have, or returns "". It
+// ignores the file system, which a volume capability may also name.
+func (p Policy) differs(actual Policy) string {
+	p.FSType = ""
+	return describeUnmet(actual.Proto().Differences(p.Proto()))
+}
+
+// describeUnmet formats differences with their StorageClass keys, skipping the parameters that the
+// request leaves unset.
+func describeUnmet(differences []metapb.PolicyDifference) string {
+	var list []string
+	for _, d := range differences {
+		if d.Requested != "" {
+			list = append(list, fmt.Sprintf("%s is %s, not %s", d.Key, d.Actual, d.Requested))
+		}
+	}
+	return strings.Join(list, ", ")
+}
