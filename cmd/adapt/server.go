@@ -97,7 +97,7 @@ func (m Metadata) Fate(ctx context.Context, cluster block.ClusterID, id block.Vo
 		return replica.Unknown, err
 	}
 	if r.ClusterId != cluster.String() {
-		return replica.Unknown, fmt.Errorf("%w: the metadata service is cluster %s, the disks belong to %s",
+		return replica.Unknown, fmt.Errorf("%w: the metadata service belongs to cluster %s, but the disks belong to %s",
 			block.ErrPrecondition, r.ClusterId, cluster)
 	}
 	switch r.State {

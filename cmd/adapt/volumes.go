@@ -143,13 +143,13 @@ func byID(id block.VolumeID) *metapb.VolumeRef { return &metapb.VolumeRef{Id: id
 func volumeFrom(v *metapb.Volume) (controller.Volume, error) {
 	id, err := metapb.ParseVolumeID("volume id", v.GetId())
 	if err != nil {
-		return controller.Volume{}, fmt.Errorf("%w: the metadata service's answer: %w", block.ErrCorrupt, err)
+		return controller.Volume{}, fmt.Errorf("%w: invalid response from the metadata service: %w", block.ErrCorrupt, err)
 	}
 	out := controller.Volume{ID: id, Name: v.GetName(), Size: v.GetWantedSize(), Policy: controller.PolicyFromProto(v.GetPolicy()), Rack: v.GetRack(), Snapshot: v.GetSnapshot()}
 	if s := v.GetSource(); s != nil {
 		out.Source = controller.Source{TakenAt: time.Unix(0, s.GetTakenAt()), Pending: s.GetPending()}
 		if out.Source.Volume, err = metapb.ParseVolumeID("source", s.GetVolumeId()); err != nil {
-			return controller.Volume{}, fmt.Errorf("%w: the metadata service's answer: %w", block.ErrCorrupt, err)
+			return controller.Volume{}, fmt.Errorf("%w: invalid response from the metadata service: %w", block.ErrCorrupt, err)
 		}
 	}
 	return out, nil
@@ -158,7 +158,7 @@ func volumeFrom(v *metapb.Volume) (controller.Volume, error) {
 func attachmentID(a *metapb.Attachment) (block.AttachmentID, error) {
 	id, err := block.ParseUUID(a.GetId())
 	if err != nil {
-		return block.AttachmentID{}, fmt.Errorf("%w: the metadata service's answer: attachment: %w", block.ErrCorrupt, err)
+		return block.AttachmentID{}, fmt.Errorf("%w: invalid response from the metadata service: attachment: %w", block.ErrCorrupt, err)
 	}
 	return block.AttachmentID{UUID: id}, nil
 }

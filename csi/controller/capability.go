@@ -40,13 +40,13 @@ func supported(c *csispec.VolumeCapability) (mode, error) {
 	case *csispec.VolumeCapability_Block:
 	case *csispec.VolumeCapability_Mount:
 		if fs := access.Mount.GetFsType(); fs != "" && fsTypes[fs] == 0 {
-			return mode{}, fmt.Errorf("%w: file system %.40q: volumes are formatted with ext4 or xfs", block.ErrInvalid, fs)
+			return mode{}, fmt.Errorf("%w: file system %.40q is not supported: use ext4 or xfs", block.ErrInvalid, fs)
 		}
 		if access.Mount.GetVolumeMountGroup() != "" {
 			return mode{}, fmt.Errorf("%w: a mount group is not supported: ext4 and xfs are mounted without one", block.ErrInvalid)
 		}
 	default:
-		return mode{}, fmt.Errorf("%w: a volume capability has no access type: it is block or mount", block.ErrInvalid)
+		return mode{}, fmt.Errorf("%w: a volume capability has no access type: specify block or mount", block.ErrInvalid)
 	}
 	wanted := c.GetAccessMode().GetMode()
 	m, ok := modes[wanted]
@@ -54,7 +54,7 @@ func supported(c *csispec.VolumeCapability) (mode, error) {
 	case ok:
 		return m, nil
 	case wanted == csispec.VolumeCapability_AccessMode_MULTI_NODE_SINGLE_WRITER, wanted == csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER:
-		return mode{}, fmt.Errorf("%w: access mode %s: a volume is written from one node at a time (ReadWriteOnce, ReadWriteOncePod) or read from several (ReadOnlyMany)",
+		return mode{}, fmt.Errorf("%w: access mode %s is not supported: a volume can be written from one node at a time (ReadWriteOnce, ReadWriteOncePod) or read from several (ReadOnlyMany)",
 			block.ErrInvalid, wanted)
 	}
 	return mode{}, fmt.Errorf("%w: access mode %s is unknown to this driver", block.ErrInvalid, wanted)

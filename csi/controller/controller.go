@@ -87,7 +87,7 @@ func parseID(k kind, s string) (block.VolumeID, error) {
 	}
 	u, err := block.ParseUUID(s)
 	if err != nil {
-		return block.VolumeID{}, fmt.Errorf("%w: there is no %s %.80q: its handle is an id, as `gabion volume list` shows them", block.ErrNotFound, k, s)
+		return block.VolumeID{}, fmt.Errorf("%w: there is no %s %.80q: the handle must be an id, as shown by `gabion volume list`", block.ErrNotFound, k, s)
 	}
 	return block.VolumeID{UUID: u}, nil
 }

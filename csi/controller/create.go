@@ -36,7 +36,7 @@ func wishOf(in *csispec.CreateVolumeRequest) (w Wish, s span, p parameters, err 
 	case in.GetName() == "":
 		return w, s, p, fmt.Errorf("%w: the request names no volume: name is empty", block.ErrInvalid)
 	case len(in.GetMutableParameters()) > 0:
-		return w, s, p, fmt.Errorf("%w: this version has no mutable parameters: do without a VolumeAttributesClass", block.ErrInvalid)
+		return w, s, p, fmt.Errorf("%w: this version has no mutable parameters: remove the VolumeAttributesClass from the claim", block.ErrInvalid)
 	}
 	if err := allSupported(in.GetVolumeCapabilities()); err != nil {
 		return w, s, p, err
@@ -109,7 +109,7 @@ func (c *Controller) ControllerExpandVolume(ctx context.Context, in *csispec.Con
 	}
 	size := max(v.Size, roundUp(sizes.required))
 	if !sizes.has(size) {
-		return nil, outOfRange("volume %q has %s and would get %s; the limit is %s, and volumes do not shrink", v.Name, block.FormatSize(v.Size), block.FormatSize(size), block.FormatSize(sizes.limit))
+		return nil, outOfRange("volume %q has %s and would have %s, which exceeds the requested limit of %s; volumes do not shrink", v.Name, block.FormatSize(v.Size), block.FormatSize(size), block.FormatSize(sizes.limit))
 	}
 	if v, err = c.volumes.ResizeVolume(ctx, v.ID, size); err != nil { // also if it has that size already: it may not be served yet
 		return nil, err

@@ -30,7 +30,7 @@ func (c *Controller) ListVolumes(ctx context.Context, in *csispec.ListVolumesReq
 
 func (c *Controller) page(ctx context.Context, limit int32, q Query) (Page, error) {
 	if limit < 0 {
-		return Page{}, fmt.Errorf("%w: max_entries is %d; it takes 0 (the driver's choice) or more", block.ErrInvalid, limit)
+		return Page{}, fmt.Errorf("%w: max_entries is %d; it must be positive, or 0 for the default page size", block.ErrInvalid, limit)
 	}
 	q.Limit = int(limit)
 	return c.volumes.ListVolumes(ctx, q)

@@ -48,10 +48,10 @@ func parse(given map[string]string) (parameters, error) {
 		}
 		k, ok := known[key]
 		if !ok {
-			return parameters{}, fmt.Errorf("%w: parameter %.80q is unknown; there are %s", block.ErrInvalid, key, strings.Join(slices.Sorted(maps.Keys(known)), ", "))
+			return parameters{}, fmt.Errorf("%w: parameter %.80q is unknown; the valid parameters are %s", block.ErrInvalid, key, strings.Join(slices.Sorted(maps.Keys(known)), ", "))
 		}
 		if !k.Accepts(value) {
-			return parameters{}, fmt.Errorf("%w: parameter %q is %.80q; it takes %s", block.ErrInvalid, key, value, k.Choices())
+			return parameters{}, fmt.Errorf("%w: parameter %q is %.80q; it must be %s", block.ErrInvalid, key, value, k.Choices())
 		}
 		k.Set(policy, value)
 	}

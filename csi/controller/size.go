@@ -58,7 +58,7 @@ func (s span) pick(minimum int64) (int64, error) {
 	}
 	size = roundUp(size)
 	if !s.has(size) {
-		return 0, outOfRange("at most %d bytes are wanted, and the next size that a volume can have is %d: at least %d, in steps of %d",
+		return 0, outOfRange("the requested limit is %d bytes, but the next valid size is %d (at least %d, in steps of %d): raise the limit",
 			s.limit, size, minimum, block.SizeQuantum)
 	}
 	return size, nil

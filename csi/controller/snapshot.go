@@ -25,7 +25,7 @@ func (c *Controller) CreateSnapshot(ctx context.Context, in *csispec.CreateSnaps
 	}
 	for _, key := range slices.Sorted(maps.Keys(in.GetParameters())) {
 		if !slices.Contains(snapshotMetadataKeys, key) {
-			return nil, fmt.Errorf("%w: parameter %.80q is unknown: snapshots have none, remove it from the VolumeSnapshotClass", block.ErrInvalid, key)
+			return nil, fmt.Errorf("%w: parameter %.80q is unknown: snapshots have no parameters; remove it from the VolumeSnapshotClass", block.ErrInvalid, key)
 		}
 	}
 	id, err := parseID(volume, in.GetSourceVolumeId())

@@ -32,7 +32,7 @@ func (c *Controller) copied(ctx context.Context, w Wish, s span, source *csispec
 		w.Size = from.Size
 	}
 	if w.Size < from.Size || !s.has(w.Size) {
-		return w, outOfRange("%s %q has %s: what is made of it has that or more, so ask for as much", k, from.Name, block.FormatSize(from.Size))
+		return w, outOfRange("%s %q has %s, and a clone cannot be smaller: request at least that size", k, from.Name, block.FormatSize(from.Size))
 	}
 	return w, w.fits(k, from)
 }
@@ -51,13 +51,13 @@ func sourceOf(s *csispec.VolumeContentSource) (k kind, id string, err error) {
 // fits says what a volume cannot have that shares its blocks with another one: they lie on the same disks.
 func (w Wish) fits(k kind, from Volume) error {
 	if d := describeUnmet(from.Policy.Proto().CloneConflicts(w.Policy.Proto())); d != "" {
-		return fmt.Errorf("%w: of %s %q, %s, and what is made of it has the same: use a StorageClass that says so, or nothing", block.ErrInvalid, k, from.Name, d)
+		return fmt.Errorf("%w: a clone must match %s %q, where %s: use a StorageClass that sets the same values or omits them", block.ErrInvalid, k, from.Name, d)
 	}
 	if fs := from.Policy.FSType; fs != "" && w.Policy.FSType != "" && fs != w.Policy.FSType {
-		return fmt.Errorf("%w: %s %q has the file system %s, not %s, and so has what is made of it", block.ErrInvalid, k, from.Name, fs, w.Policy.FSType)
+		return fmt.Errorf("%w: %s %q has the file system %s, not %s, and a clone keeps it: request the same file system", block.ErrInvalid, k, from.Name, fs, w.Policy.FSType)
 	}
 	if from.Policy.Access == AccessRack && len(w.Racks) > 0 && !slices.Contains(w.Racks, from.Rack) {
-		return fmt.Errorf("%w: %s %q lies in rack %s (access: rack), and so does what is made of it: it cannot be used in %q", block.ErrNoSpace, k, from.Name, from.Rack, w.Racks)
+		return fmt.Errorf("%w: %s %q and its clones are confined to rack %s (access: rack) and cannot be used in %q: schedule the pod in the source's rack", block.ErrNoSpace, k, from.Name, from.Rack, w.Racks)
 	}
 	return nil
 }

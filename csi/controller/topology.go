@@ -30,8 +30,8 @@ func racksOf(r *csispec.TopologyRequirement, access Access) ([]string, error) {
 		return nil, fmt.Errorf("%w: the topology segment %s is empty", block.ErrInvalid, driver.TopologyRack)
 	}
 	if len(racks) == 0 && access == AccessRack && len(r.GetRequisite())+len(r.GetPreferred()) > 0 {
-		return nil, fmt.Errorf("%w: the volume is to lie in one rack (access: rack), but no topology that is asked for names %s: "+
-			"does the node plugin run on those nodes?", block.ErrNoSpace, driver.TopologyRack)
+		return nil, fmt.Errorf("%w: the volume must be in one rack (access: rack), but no requested topology has the key %s: "+
+			"check that the node plugin is running on those nodes", block.ErrNoSpace, driver.TopologyRack)
 	}
 	return racks, nil
 }

@@ -20,7 +20,7 @@ func (v *volume) pending() bool { return v.GetSource().GetPending() }
 // finished refuses a volume that is being made of another one.
 func (v *volume) finished() error {
 	if v.pending() {
-		return fmt.Errorf("%w: volume %q is being made of volume %q: try again when that is done", block.ErrUnavailable, v.Name, v.Source.VolumeName)
+		return fmt.Errorf("%w: volume %q is still being created from volume %q: try again when it is ready", block.ErrUnavailable, v.Name, v.Source.VolumeName)
 	}
 	return nil
 }
@@ -29,7 +29,7 @@ func (v *volume) finished() error {
 func (d *draft) sourceOf(c *metapb.CreateVolume) (*volume, error) {
 	if c.Source == "" {
 		if c.Snapshot {
-			return nil, fmt.Errorf("%w: a snapshot is of a volume, and none was named", block.ErrInvalid)
+			return nil, fmt.Errorf("%w: a snapshot needs a source volume", block.ErrInvalid)
 		}
 		return nil, nil
 	}
@@ -50,9 +50,9 @@ func (d *draft) sourceOf(c *metapb.CreateVolume) (*volume, error) {
 func sameAsSource(source *volume, c *metapb.CreateVolume) error {
 	switch size := cmp.Or(c.Size, source.WantedSize); {
 	case size < source.WantedSize:
-		return fmt.Errorf("%w: it is to have %d bytes, and volume %q, which it is made of, has %d", block.ErrInvalid, size, source.Name, source.WantedSize)
+		return fmt.Errorf("%w: %d bytes were requested, but source volume %q has %d: request at least that size", block.ErrInvalid, size, source.Name, source.WantedSize)
 	case c.Snapshot && size != source.WantedSize:
-		return fmt.Errorf("%w: a snapshot of volume %q is as large as that, %d bytes, not %d", block.ErrInvalid, source.Name, source.WantedSize, size)
+		return fmt.Errorf("%w: a snapshot must have the size of its source, volume %q: %d bytes, not %d", block.ErrInvalid, source.Name, source.WantedSize, size)
 	}
 	var differs differences
 	differs.addPolicy(source.Policy.CloneConflicts(c.Policy))
@@ -60,7 +60,7 @@ func sameAsSource(source *volume, c *metapb.CreateVolume) error {
 	if differs == nil {
 		return nil
 	}
-	return fmt.Errorf("%w: its copies lie where those of volume %q do, so it has %s", block.ErrInvalid, source.Name, differs)
+	return fmt.Errorf("%w: a clone shares the disks of its source, volume %q, so it must have %s", block.ErrInvalid, source.Name, differs)
 }
 
 // mayCut refuses a source with data on a disk that cannot share blocks between files.
@@ -75,7 +75,7 @@ func (v *View) mayCut(source *volume, level uint32) error {
 					block.ErrPrecondition, source.Name, disk.GetId(), disk.GetPath(), disk.GetId())
 			}
 			return fmt.Errorf("%w: volume %q has data on disk %s, at %q of node %q, whose file system cannot share blocks between files: "+
-				"XFS with reflink can; `gabion disk drain %s` moves what is there to other disks",
+				"snapshots and clones need XFS with reflink; `gabion disk drain %s` moves the data to other disks",
 				block.ErrPrecondition, source.Name, disk.GetId(), disk.GetPath(), disk.GetNode(), disk.GetId())
 		}
 	}
@@ -136,10 +136,10 @@ func (d *draft) takeCut(v *volume, c *metapb.TakeCut) error {
 		return err
 	}
 	if made == nil || !made.pending() {
-		return fmt.Errorf("%w: volume %s is not being made of volume %q any more", block.ErrPrecondition, c.VolumeId, v.Name)
+		return fmt.Errorf("%w: volume %s is no longer being created from volume %q", block.ErrPrecondition, c.VolumeId, v.Name)
 	}
 	if now := made.grant.GetGeneration(); c.Generation <= now {
-		return fmt.Errorf("%w: volume %q was cut in generation %d already, and not in %d", block.ErrPrecondition, made.Name, now, c.Generation)
+		return fmt.Errorf("%w: volume %q was already cloned in generation %d: a new attempt needs a higher generation, not %d", block.ErrPrecondition, made.Name, now, c.Generation)
 	}
 	next := made.changed()
 	next.Version = max(next.Version, c.Generation+1)
@@ -180,7 +180,7 @@ func (d *draft) cutOf(v *volume, text string) (*volume, error) {
 	}
 	made, ok := d.volumes.Get(id)
 	if !ok || made.GetSource().GetVolumeId() != v.Id {
-		return nil, fmt.Errorf("%w: volume %s is not made of volume %q", block.ErrPrecondition, id, v.Name) // not ErrNotFound: that would be the fence's volume
+		return nil, fmt.Errorf("%w: volume %s is not a clone of volume %q", block.ErrPrecondition, id, v.Name) // not ErrNotFound: that would be the fence's volume
 	}
 	return made, nil
 }
@@ -191,12 +191,12 @@ func (d *draft) finishCut(v *volume, c *metapb.FinishCut) error {
 		return err
 	}
 	if made.unserved() {
-		return fmt.Errorf("%w: volume %q was not cut yet", block.ErrPrecondition, made.Name)
+		return fmt.Errorf("%w: cloning has not started for volume %q", block.ErrPrecondition, made.Name)
 	}
 	for _, m := range made.members {
 		disk := d.diskOf(m)
 		if m.State == metapb.Member_IN && (disk.GetNode() == "" || placement.Leaves(disk) && !v.lies(d.number(m.DiskId))) { // an operator may take it for empty
-			return fmt.Errorf("%w: volume %q was cut on disk %s, which volume %q has left since: it is to be cut anew", block.ErrPrecondition, made.Name, m.DiskId, v.Name)
+			return fmt.Errorf("%w: volume %q was cloned on disk %s, which volume %q has since left: the primary must clone it again", block.ErrPrecondition, made.Name, m.DiskId, v.Name)
 		}
 	}
 	next := made.changed()
@@ -237,7 +237,7 @@ func (d *draft) checkCuts(v *volume, sentinel error) error {
 	if len(names) == 1 {
 		are = "is"
 	}
-	return fmt.Errorf("%w: %s %s being made of volume %q: try again when that is done", sentinel, someOf(names), are, v.Name)
+	return fmt.Errorf("%w: %s %s still being created from volume %q: try again when that has finished", sentinel, someOf(names), are, v.Name)
 }
 
 // cutsOf are the volumes that are to be made of one, the oldest first.

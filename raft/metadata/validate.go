@@ -42,7 +42,7 @@ func checkName(what, name string, limit int, banned func(rune) bool) error {
 	case !utf8.ValidString(name):
 		return fmt.Errorf("%w: the %s %q is not valid UTF-8", block.ErrInvalid, what, name)
 	case strings.ContainsFunc(name, banned):
-		return fmt.Errorf("%w: the %s %q has a control character", block.ErrInvalid, what, name)
+		return fmt.Errorf("%w: the %s %q contains a control character", block.ErrInvalid, what, name)
 	}
 	return nil
 }

@@ -35,10 +35,10 @@ func (d *draft) createVolume(c *metapb.CreateVolume) (*metapb.Volume, error) {
 		return old, sameVolume(old, c)
 	}
 	if old := d.Volume(id); old != nil {
-		return nil, fmt.Errorf("%w: volume id %s is that of volume %q", block.ErrExists, id, old.Name)
+		return nil, fmt.Errorf("%w: volume id %s belongs to volume %q", block.ErrExists, id, old.Name)
 	}
 	if at, ok := d.Tombstone(id); ok {
-		return nil, fmt.Errorf("%w: volume id %s was used and deleted at index %d", block.ErrExists, id, at)
+		return nil, fmt.Errorf("%w: volume id %s belonged to a volume that was deleted at index %d", block.ErrExists, id, at)
 	}
 	source, err := d.sourceOf(c)
 	if err != nil {
@@ -119,7 +119,7 @@ func sameVolume(v *metapb.Volume, c *metapb.CreateVolume) error {
 	if differs == nil {
 		return nil
 	}
-	return fmt.Errorf("%w: volume %q is there with %s", block.ErrExists, v.Name, differs)
+	return fmt.Errorf("%w: volume %q has %s: use another name, or request the same settings", block.ErrExists, v.Name, differs)
 }
 
 func (d *draft) resizeVolume(c *metapb.ResizeVolume) (*metapb.Volume, error) {
@@ -134,14 +134,14 @@ func (d *draft) resizeVolume(c *metapb.ResizeVolume) (*metapb.Volume, error) {
 		return nil, fmt.Errorf("volume %q: %w", v.Name, err)
 	}
 	if c.Size < v.WantedSize {
-		return nil, fmt.Errorf("%w: shrinking is refused: volume %q has %d bytes, %d were asked for",
+		return nil, fmt.Errorf("%w: shrinking is not supported: volume %q has %d bytes, and %d were requested",
 			block.ErrInvalid, v.Name, v.WantedSize, c.Size)
 	}
 	if c.Size == v.WantedSize {
 		return v.Volume, nil
 	}
 	if v.Snapshot {
-		return nil, fmt.Errorf("%w: snapshot %q does not grow: make a larger volume of it", block.ErrReadOnly, v.Name)
+		return nil, fmt.Errorf("%w: snapshot %q cannot be resized: create a larger volume from it", block.ErrReadOnly, v.Name)
 	}
 	if err := d.checkCuts(v, block.ErrUnavailable); err != nil { // they would be smaller than their source
 		return nil, err

@@ -30,7 +30,7 @@ func (x *ProposeRequest) FencedCommand() (*FencedCommand, error) {
 	case *ProposeRequest_FinishCut:
 		f.Kind = &FencedCommand_FinishCut{FinishCut: k.FinishCut}
 	default:
-		return nil, fmt.Errorf("%w: no command, or one that this server does not know", block.ErrInvalid)
+		return nil, fmt.Errorf("%w: the request has no command, or one that this server does not support", block.ErrInvalid)
 	}
 	return f, nil
 }

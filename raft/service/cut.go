@@ -49,10 +49,10 @@ func (s *Service) CutVolume(ctx context.Context, in *metapb.CutVolumeRequest) (*
 // cutOf is the command for a volume with a source, with all that the request leaves open.
 func cutOf(v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.CreateVolume, error) {
 	if in.GetSource() == nil {
-		return nil, fmt.Errorf("%w: the volume that it is to be made of was not named", block.ErrInvalid)
+		return nil, fmt.Errorf("%w: the request names no source volume", block.ErrInvalid)
 	}
 	if in.GetSnapshot() && (in.GetVolume().GetSize() != 0 || in.GetVolume().GetPolicy() != nil) {
-		return nil, fmt.Errorf("%w: a snapshot has the size and the policy of its volume, and takes no other", block.ErrInvalid)
+		return nil, fmt.Errorf("%w: a snapshot inherits the size and policy of its source: omit both", block.ErrInvalid)
 	}
 	like, id, err := sourceOf(v, in)
 	if err != nil {
@@ -67,7 +67,7 @@ func cutOf(v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.CreateVolume,
 		return nil, err
 	}
 	if policy.GetAccess() == metapb.Policy_SAME_RACK && len(wish) > 0 && !slices.Contains(wish, rack) {
-		return nil, fmt.Errorf("%w: it is to be reachable from %s, and all copies of volume %q lie in rack %q", block.ErrNoSpace, rackNames(wish), like.GetName(), rack)
+		return nil, fmt.Errorf("%w: the clone cannot be used in rack %s, because all replicas of volume %q are in rack %q: request that rack", block.ErrNoSpace, rackNames(wish, " or "), like.GetName(), rack)
 	}
 	return &metapb.CreateVolume{
 		Id: block.NewUUID().String(), Name: in.GetVolume().GetName(), Size: in.GetVolume().GetSize(), Policy: policy, Rack: rack, Source: id, Snapshot: in.GetSnapshot(),
@@ -113,16 +113,16 @@ func (s *Service) made(ctx context.Context, vol *metapb.Volume) (*metapb.Volume,
 		if why := refusal(v); why != nil { // who is refused asks no more, and deletes nothing
 			_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: vol.GetId(), Version: v.Volume(id).GetVersion()}}})
 			if err != nil {
-				return nil, fmt.Errorf("%w: volume %q is still to be made: %v", block.ErrUnavailable, vol.GetName(), why)
+				return nil, fmt.Errorf("%w: volume %q is not ready yet: %v", block.ErrUnavailable, vol.GetName(), why)
 			}
 			return nil, fmt.Errorf("volume %q: %w", vol.GetName(), why)
 		}
-		return nil, s.unconfirmed(v, source, fmt.Sprintf("volume %q is being made of volume %q", vol.GetName(), vol.GetSource().GetVolumeName()), err)
+		return nil, s.unconfirmed(v, source, fmt.Sprintf("volume %q is being created from volume %q", vol.GetName(), vol.GetSource().GetVolumeName()), err)
 	}
 	if now := v.Volume(id); now != nil {
 		return now, nil
 	}
-	return nil, fmt.Errorf("%w: volume %q was deleted before it was made: try again", block.ErrUnavailable, vol.GetName())
+	return nil, fmt.Errorf("%w: volume %q was deleted before it was ready: try again", block.ErrUnavailable, vol.GetName())
 }
 
 // hasFailedReplica reports whether an in-sync replica of a volume is on a disk that has failed.
@@ -144,7 +144,7 @@ func (s *Service) slowCuts(v *metadata.View) (list []*metapb.Condition) {
 	}
 	if more > 0 {
 		list = append(list, condition(metapb.Condition_WARNING, "cluster",
-			fmt.Sprintf("%s being made for long, too.", moreVolumes(more)), "See to those that are named: the reasons are mostly the same."))
+			fmt.Sprintf("%s also taking a long time to create.", moreVolumes(more)), "Check the listed volumes first: the cause is usually the same."))
 	}
 	return list
 }
@@ -157,14 +157,14 @@ func (s *Service) slowCut(v *metadata.View, vol *metapb.Volume) []*metapb.Condit
 		return nil
 	}
 	node, name := v.Grant(source).GetNode(), vol.GetSource().GetVolumeName()
-	remedy := fmt.Sprintf("If it lasts, `gabion events` and the log of node %s, which serves that, say why.", node)
+	remedy := fmt.Sprintf("If this persists, check `gabion events` and the log of node %s, the source's primary.", node)
 	if why := v.MayCut(source); why != nil {
 		remedy = strings.TrimPrefix(why.Error(), block.ErrPrecondition.Error()+": ") + "."
 	} else if !s.nodes.up(node) {
-		remedy = fmt.Sprintf("Node %s, which serves that, is down; another one takes its place when somebody asks for the new volume again, if it can.", node)
+		remedy = fmt.Sprintf("Node %s, the source's primary, is down. Repeat the create request so that another node takes over, if one can.", node)
 	}
 	return []*metapb.Condition{condition(metapb.Condition_WARNING, "volume "+vol.GetName(),
-		fmt.Sprintf("It cannot be used yet: it is being made of volume %s, for %s now.", name, age.Round(time.Second)), remedy)}
+		fmt.Sprintf("The volume is not ready: it is still being created from volume %s after %s.", name, age.Round(time.Second)), remedy)}
 }
 
 // asked are the volumes that somebody asked for since the caretaker looked last.
@@ -208,10 +208,10 @@ func (c *caretaker) forsake(ctx context.Context, v *metadata.View, passed time.D
 		if unasked[id] < unaskedKept {
 			continue
 		}
-		c.log.Warn("a volume that was being made is deleted: nobody asked for it any more", "volume_id", id, "limit", unaskedKept)
+		c.log.Warn("deleting an unfinished snapshot or clone that is no longer requested", "volume_id", id, "limit", unaskedKept)
 		_, err := c.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: id, Version: vol.GetVersion()}}})
 		if err != nil { // it may have been finished in this moment
-			c.log.Warn("a volume that nobody asked for was not deleted: it is looked at again", "volume_id", id, "err", err)
+			c.log.Warn("cannot delete an abandoned snapshot or clone; will check it again", "volume_id", id, "err", err)
 		}
 	}
 	c.unasked = unasked

@@ -71,7 +71,7 @@ const maxRuns = 256
 // PlaceRuns implements the API. A run that is born already is answered as it is.
 func (s *Service) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest) (*metapb.PlaceRunsResponse, error) {
 	if n := len(in.GetRuns()); n == 0 || n > maxRuns {
-		return nil, fmt.Errorf("%w: %d runs; one call takes 1 to %d", block.ErrInvalid, n, maxRuns)
+		return nil, fmt.Errorf("%w: %d extent groups were requested; one call can place 1 to %d", block.ErrInvalid, n, maxRuns)
 	}
 	v, vol, id, err := s.granted(ctx, in.GetVolumeId(), in.GetGeneration())
 	if err != nil {
@@ -80,7 +80,7 @@ func (s *Service) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest) (*
 	out, q := &metapb.PlaceRunsResponse{}, placing(v, id, v.Cluster().GetExtentSize())
 	for _, r := range in.GetRuns() {
 		if int64(r) >= v.Geometry().Runs(vol.GetWantedSize()) {
-			return nil, fmt.Errorf("%w: volume %q of %d bytes has no run %d", block.ErrInvalid, vol.GetName(), vol.GetWantedSize(), r)
+			return nil, fmt.Errorf("%w: volume %q of %d bytes has no extent group %d", block.ErrInvalid, vol.GetName(), vol.GetWantedSize(), r)
 		}
 		if born := v.Run(id, block.RunIndex(r)); born != nil {
 			out.Runs = append(out.Runs, born)
@@ -116,7 +116,7 @@ func (s *Service) ReplaceDisk(ctx context.Context, in *metapb.ReplaceDiskRequest
 	}
 	run := v.Run(id, block.RunIndex(in.GetRun()))
 	if run == nil {
-		return nil, fmt.Errorf("%w: run %d of volume %q was never born", block.ErrPrecondition, in.GetRun(), vol.GetName())
+		return nil, fmt.Errorf("%w: extent group %d of volume %q is not allocated", block.ErrPrecondition, in.GetRun(), vol.GetName())
 	}
 	next, err := replaceDisk(s.nodes.cell(v), v, id, run)
 	if err != nil {

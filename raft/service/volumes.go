@@ -6,6 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -58,7 +60,7 @@ func (s *Service) CreateVolume(ctx context.Context, in *metapb.CreateVolumeReque
 // mayHave refuses a policy that not all primaries of the cell can keep.
 func mayHave(v *metadata.View, p *metapb.Policy) error {
 	if n := p.GetReplicas(); localOnly(v) && n > 1 && n <= placement.MaxReplicas && len(v.Nodes()) > 0 {
-		return fmt.Errorf("%w: %d replicas were asked for, and some servers keep one: upgrade those that `gabion node list -o json` shows "+
+		return fmt.Errorf("%w: %d replicas were requested, but older servers support only one: upgrade the servers that `gabion node list -o json` shows "+
 			"at a lower feature level than %d, or use --replicas 1", block.ErrPrecondition, n, metadata.LevelCopies)
 	}
 	return nil
@@ -70,7 +72,7 @@ const maxRacks = 1024
 // racksOf is a wish without repetitions.
 func racksOf(racks []string) ([]string, error) {
 	if len(racks) > maxRacks {
-		return nil, fmt.Errorf("%w: %d racks; at most %d can be asked for", block.ErrTooLarge, len(racks), maxRacks)
+		return nil, fmt.Errorf("%w: %d racks were requested; at most %d are allowed", block.ErrTooLarge, len(racks), maxRacks)
 	}
 	var wish []string
 	for _, rack := range racks {
@@ -103,17 +105,52 @@ func (s *Service) rackFor(v *metadata.View, c *metapb.CreateVolume, wish []strin
 		return "", nil
 	}
 	if len(wish) > 0 && !slices.ContainsFunc(wish, v.KnowsRack) {
-		return "", fmt.Errorf("%w: no node and no consumer is in %s: ask for a rack of the cluster", block.ErrNoSpace, rackNames(wish))
+		return "", &unknownRackError{requested: wish, known: knownRacks(v)}
 	}
 	cell := placement.Cell{Nodes: s.nodes.all(v), Disks: v.Disks(), Overcommit: v.Cluster().GetOvercommit()}
 	return cell.PickRack(v.Promises(), c.GetPolicy(), c.GetSize(), wish)
 }
 
-func rackNames(wish []string) string {
-	if len(wish) == 1 {
-		return fmt.Sprintf("rack %q", wish[0])
+// unknownRackError reports that none of the requested racks exists. It wraps block.ErrNoSpace,
+// because CSI expects RESOURCE_EXHAUSTED for a topology that cannot be satisfied, but it omits that
+// error's text: no disk is full.
+type unknownRackError struct{ requested, known []string }
+
+func (e *unknownRackError) Error() string {
+	known := "no node has registered a rack yet"
+	if len(e.known) > 0 {
+		known = "the cluster's racks are " + rackNames(e.known, ", ")
 	}
-	return fmt.Sprintf("any of the %d racks asked for, %q the first", len(wish), wish[0])
+	return fmt.Sprintf("no such rack %s: %s", rackNames(e.requested, " or "), known)
+}
+
+func (*unknownRackError) Unwrap() error { return block.ErrNoSpace }
+
+// knownRacks returns the sorted racks of all storage nodes and consumers.
+func knownRacks(v *metadata.View) (racks []string) {
+	for _, n := range v.Nodes() {
+		racks = append(racks, n.GetRack())
+	}
+	for _, c := range v.Consumers() {
+		racks = append(racks, c.GetRack())
+	}
+	slices.Sort(racks)
+	return slices.DeleteFunc(slices.Compact(racks), func(rack string) bool { return rack == "" })
+}
+
+// maxNamedRacks bounds a list of racks in a message.
+const maxNamedRacks = 16
+
+func rackNames(racks []string, separator string) string {
+	var quoted []string
+	for _, rack := range racks[:min(len(racks), maxNamedRacks)] {
+		quoted = append(quoted, strconv.Quote(rack))
+	}
+	text := strings.Join(quoted, separator)
+	if more := len(racks) - len(quoted); more > 0 {
+		text += fmt.Sprintf(" (and %d more)", more)
+	}
+	return text
 }
 
 // value is a command's result as the type that the command has.
@@ -124,8 +161,6 @@ func value[T proto.Message](r metadata.Result) (T, error) {
 	}
 	return v, nil
 }
-
-func fill(p *metapb.Policy, c *metapb.InitCluster) *metapb.Policy { return p.WithDefaults(c) }
 
 // GetVolume implements the API. It waits for attaches on their way through the
 // log: what it does not show as attached will not be, unless somebody attaches
@@ -177,7 +212,7 @@ func shown(list []*metapb.Attachment) []*metapb.Attachment {
 func find(v *metadata.View, ref *metapb.VolumeRef) (*metapb.Volume, block.VolumeID, error) {
 	switch {
 	case (ref.GetId() == "") == (ref.GetName() == ""):
-		return nil, block.VolumeID{}, fmt.Errorf("%w: a volume is named by its id or its name, one of them", block.ErrInvalid)
+		return nil, block.VolumeID{}, fmt.Errorf("%w: specify either the volume's id or its name", block.ErrInvalid)
 	case ref.GetId() != "":
 		return findID(v, ref.GetId())
 	}
@@ -212,7 +247,7 @@ const (
 // ListVolumes implements the API.
 func (s *Service) ListVolumes(ctx context.Context, in *metapb.ListVolumesRequest) (*metapb.ListVolumesResponse, error) {
 	if in.GetMaxEntries() < 0 {
-		return nil, fmt.Errorf("%w: max_entries is %d; it takes 0 (the server's choice) or more", block.ErrInvalid, in.GetMaxEntries())
+		return nil, fmt.Errorf("%w: max_entries is %d; it must be positive, or 0 for the default page size", block.ErrInvalid, in.GetMaxEntries())
 	}
 	after, err := parseToken(in.GetStartingToken())
 	if err != nil {
@@ -270,7 +305,7 @@ func parseToken(token string) (metadata.Position, error) {
 	}
 	b, err := base64.RawURLEncoding.Strict().DecodeString(token)
 	if err != nil || len(b) <= len(block.UUID{}) || metadata.ValidateName(string(b[len(block.UUID{}):])) != nil {
-		return metadata.Position{}, fmt.Errorf("%w: starting_token %.40q was not given out by this service: start from the first page", metapb.ErrPageToken, token)
+		return metadata.Position{}, fmt.Errorf("%w: starting_token %.40q was not issued by this service: start from the first page", metapb.ErrPageToken, token)
 	}
 	return metadata.Position{ID: block.VolumeID{UUID: block.UUID(b[:16])}, Name: string(b[16:])}, nil
 }
@@ -297,7 +332,7 @@ func (s *Service) ResizeVolume(ctx context.Context, in *metapb.ResizeVolumeReque
 	defer cancel()
 	v, err = s.confirmed(wait, id, func(v *metadata.View) bool { return v.Volume(id) == nil || v.Volume(id).GetSize() >= in.GetSize() })
 	if err != nil {
-		return nil, s.unconfirmed(v, id, fmt.Sprintf("volume %q is to grow to %d bytes", vol.GetName(), in.GetSize()), err)
+		return nil, s.unconfirmed(v, id, fmt.Sprintf("volume %q is being resized to %d bytes", vol.GetName(), in.GetSize()), err)
 	}
 	if vol, _, err = findID(v, id.String()); err != nil {
 		return nil, err
@@ -334,7 +369,7 @@ func (s *Service) replace(ctx context.Context, v *metadata.View, id block.Volume
 		err = s.grant(ctx, grantTo(next, id, fmt.Sprintf("node %q does not answer", holder)))
 	}
 	if err != nil {
-		s.log.Debug("nobody can take the place of a primary that does not answer", "volume_id", id, "node", holder, "err", err)
+		s.log.Debug("cannot replace an unreachable primary", "volume_id", id, "node", holder, "err", err)
 	}
 }
 

@@ -347,6 +347,14 @@ func TestB064Topology(t *testing.T) {
 	}
 }
 
+func TestUnknownRack(t *testing.T) {
+	r := newRig(t)
+	_, err := r.tryCreate(t.Context(), wish("db", mib, func(in *csispec.CreateVolumeRequest) {
+		in.AccessibilityRequirements = &csispec.TopologyRequirement{Requisite: racks("nope")}
+	}))
+	want(t, "unknown rack", err, codes.ResourceExhausted, `volume "db": no such rack "nope": the cluster's racks are "r1"`)
+}
+
 func (r *rig) capacity(in *csispec.GetCapacityRequest) *csispec.GetCapacityResponse {
 	r.t.Helper()
 	c, err := r.controller.GetCapacity(r.t.Context(), in)
