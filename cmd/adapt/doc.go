@@ -1,4 +1,4 @@
-// Package adapt lets the CSI services and the kernel's devices ask the metadata
-// service in their own words: it is where the halves meet, for the binary and
-// for the tests that run the services in their own process.
+// Package adapt connects packages that must not import each other. It implements the interfaces of
+// the primary, the replica store, the CSI services and the kernel device manager, mostly on top of
+// the metadata API. The binary, the simulator and in-process tests all use it.
 package adapt

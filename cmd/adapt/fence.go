@@ -14,7 +14,8 @@ type Fence struct{ API metapb.MetadataClient }
 
 var _ fence.Storage = Fence{}
 
-// Attachments implements fence.Storage. A node that is unknown here has another name than in Kubernetes, and its attachments are not found by that.
+// Attachments implements fence.Storage. An unknown node is an error instead of an empty list: it
+// may be registered under another name than in Kubernetes, and have attachments under that name.
 func (f Fence) Attachments(ctx context.Context, node string) (list []fence.Attachment, err error) {
 	if _, err := f.API.GetConsumer(ctx, &metapb.GetConsumerRequest{Name: node}); err != nil {
 		return nil, err
@@ -29,7 +30,7 @@ func (f Fence) Attachments(ctx context.Context, node string) (list []fence.Attac
 	return list, nil
 }
 
-// attachments are those of a node in all pages of what a request asks for.
+// attachments collects a node's attachments from all pages of a listing.
 func (f Fence) attachments(ctx context.Context, node string, in *metapb.ListVolumesRequest) (list []fence.Attachment, err error) {
 	for {
 		page, err := f.API.ListVolumes(ctx, in)

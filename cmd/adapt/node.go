@@ -23,8 +23,8 @@ var (
 	_ kernel.Metadata = Node{}
 )
 
-// Describe implements node.Volumes. It is one read, so that what it says of the
-// format and of births is of one moment.
+// Describe implements node.Volumes. It makes a single read, so the format state and the allocation
+// state are consistent with each other.
 func (n Node) Describe(ctx context.Context, id block.VolumeID) (node.Volume, error) {
 	r, err := n.API.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: byID(id)})
 	if err != nil {
@@ -34,7 +34,7 @@ func (n Node) Describe(ctx context.Context, id block.VolumeID) (node.Volume, err
 		if a.GetNode() != n.Name {
 			continue
 		}
-		if a.GetRevoking() { // nothing new is built on it, and it is listed until its volume's primary knows
+		if a.GetRevoking() { // listed until the primary confirms the detach, but not usable
 			return node.Volume{}, fmt.Errorf("%w: volume %s is being detached from node %s", block.ErrUnavailable, id, n.Name)
 		}
 		aid, err := attachmentID(a)
@@ -46,10 +46,10 @@ func (n Node) Describe(ctx context.Context, id block.VolumeID) (node.Volume, err
 	return node.Volume{}, fmt.Errorf("%w: volume %s is not attached to node %s", block.ErrNotFound, id, n.Name)
 }
 
-// formatFrom takes what a newer version may say for a volume that is in use: never to be formatted.
+// formatFrom treats a state from a newer release as done, so that the volume is never formatted.
 func formatFrom(f metapb.Volume_Format) node.FormatState {
 	switch f {
-	case metapb.Volume_FORMAT_UNSPECIFIED, metapb.Volume_NONE: // a volume of before the field has none
+	case metapb.Volume_FORMAT_UNSPECIFIED, metapb.Volume_NONE: // older volumes lack the field
 		return node.FormatNone
 	case metapb.Volume_STARTED:
 		return node.FormatStarted
@@ -73,8 +73,8 @@ func (n Node) SetFormat(ctx context.Context, id block.VolumeID, a block.Attachme
 	return err
 }
 
-// Attachment implements kernel.Metadata. The service has ErrNotFound for one that
-// is being detached: it opens nothing any more and never will, so its device may end.
+// Attachment implements kernel.Metadata. The service returns ErrNotFound for an attachment that is
+// being revoked: it can never open another session, so its device may be removed.
 func (n Node) Attachment(ctx context.Context, id block.VolumeID) (kernel.Attachment, error) {
 	r, err := n.API.GetAttachment(ctx, &metapb.GetAttachmentRequest{Volume: byID(id), Node: n.Name})
 	if err != nil {
@@ -96,7 +96,7 @@ func (n Node) Attachment(ctx context.Context, id block.VolumeID) (kernel.Attachm
 	return out, err
 }
 
-// clusterID is zero for what a service of before does not say.
+// clusterID returns zero if an older server sent no id.
 func clusterID(text string) block.ClusterID {
 	id, err := block.ParseUUID(text)
 	if err != nil {

@@ -8,7 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-// Map is a volume's map in a primary's words.
+// Map converts a volume map to the primary's type.
 func Map(m *metapb.VolumeMap) (primary.Map, error) {
 	v, p := m.GetVolume(), m.GetVolume().GetPolicy()
 	id, err := metapb.ParseVolumeID("volume.id", v.GetId())
@@ -89,7 +89,7 @@ func ProposeRequest(f primary.Fence, c primary.Command) *metapb.ProposeRequest {
 	return req
 }
 
-// Runs are placements in a primary's words.
+// Runs converts extent group placements to the primary's type.
 func Runs(runs []*metapb.Run) ([]primary.Run, error) {
 	out := make([]primary.Run, 0, len(runs))
 	for _, r := range runs {
@@ -123,7 +123,7 @@ func runTo(r primary.Run) *metapb.Run {
 	return out
 }
 
-// MoveRunTo is a command in the metadata service's words.
+// MoveRunTo converts a MoveRun command to its protobuf form.
 func MoveRunTo(c primary.MoveRun) *metapb.MoveRun {
 	return &metapb.MoveRun{Run: runTo(c.Run), Members: MembersTo(c.Members)}
 }
@@ -141,7 +141,7 @@ func memberFrom(m *metapb.Member) (primary.Membership, error) {
 	}, err
 }
 
-// MembersTo are members in the metadata service's words.
+// MembersTo converts replica records to their protobuf form.
 func MembersTo(members []primary.Membership) []*metapb.Member {
 	out := make([]*metapb.Member, 0, len(members))
 	for _, m := range members {
@@ -150,7 +150,7 @@ func MembersTo(members []primary.Membership) []*metapb.Member {
 	return out
 }
 
-// MemberTo is a member in the metadata service's words, without what only that says.
+// MemberTo converts a replica record, omitting the fields that only the metadata service sets.
 func MemberTo(m primary.Membership) *metapb.Member {
 	state := metapb.Member_OUT
 	if m.In {
@@ -162,7 +162,7 @@ func MemberTo(m primary.Membership) *metapb.Member {
 	}
 }
 
-// IncarnationTo is nil for a disk that was never sealed.
+// IncarnationTo converts an incarnation. It returns nil for a disk that was never sealed.
 func IncarnationTo(i block.Incarnation) *metapb.Incarnation {
 	if i == (block.Incarnation{}) {
 		return nil

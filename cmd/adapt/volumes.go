@@ -20,7 +20,7 @@ var _ controller.VolumeService = Volumes{}
 // CreateVolume implements controller.VolumeService.
 func (v Volumes) CreateVolume(ctx context.Context, w controller.Wish) (controller.Volume, error) {
 	in := &metapb.CreateVolumeRequest{Name: w.Name, Size: w.Size, Racks: w.Racks}
-	if !w.Snapshot { // which has no policy to ask for
+	if !w.Snapshot { // a snapshot inherits its policy
 		in.Policy = w.Policy.Proto()
 	}
 	var r *metapb.Volume
@@ -59,7 +59,8 @@ func (v Volumes) get(ctx context.Context, ref *metapb.VolumeRef) (controller.Vol
 	return out, err
 }
 
-// ListVolumes implements controller.VolumeService. What is wrong is asked once for all.
+// ListVolumes implements controller.VolumeService. One status call provides the conditions of all
+// volumes in the page.
 func (v Volumes) ListVolumes(ctx context.Context, q controller.Query) (controller.Page, error) {
 	in := &metapb.ListVolumesRequest{MaxEntries: int32(min(q.Limit, math.MaxInt32)), StartingToken: q.Token, Snapshots: q.Snapshots}
 	if !q.Source.IsZero() {
@@ -108,7 +109,7 @@ func (v Volumes) DeleteVolume(ctx context.Context, id block.VolumeID) error {
 	return err
 }
 
-// Attach implements controller.VolumeService. The token stays behind.
+// Attach implements controller.VolumeService. It does not pass the token on to the controller.
 func (v Volumes) Attach(ctx context.Context, id block.VolumeID, node string, t controller.Terms) (block.AttachmentID, error) {
 	r, err := v.API.Attach(ctx, &metapb.AttachRequest{Volume: byID(id), Node: node, ReadOnly: t.ReadOnly, Alone: t.Alone, RecordsFormat: true})
 	if err != nil {
@@ -163,7 +164,7 @@ func attachmentID(a *metapb.Attachment) (block.AttachmentID, error) {
 	return block.AttachmentID{UUID: id}, nil
 }
 
-// nodesOf are those that have the volume; one whose detach is under way still has.
+// nodesOf returns the nodes that the volume is attached to, including those still detaching.
 func nodesOf(list []*metapb.Attachment, volume string) (nodes []string) {
 	for _, a := range list {
 		if a.GetVolumeId() == volume {

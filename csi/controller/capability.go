@@ -15,8 +15,8 @@ type mode struct {
 	reads  bool // no node writes
 }
 
-// modes are the access modes that there are, for mounted and for raw volumes
-// alike. Storage lets one node write, so several writing nodes are not among them.
+// modes are the supported access modes, for mounted and raw volumes alike. Only one node may write
+// to a volume, so multi-node writer modes are absent.
 var modes = map[csispec.VolumeCapability_AccessMode_Mode]mode{
 	csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER:        {single: true},
 	csispec.VolumeCapability_AccessMode_SINGLE_NODE_SINGLE_WRITER: {single: true},
@@ -25,13 +25,13 @@ var modes = map[csispec.VolumeCapability_AccessMode_Mode]mode{
 	csispec.VolumeCapability_AccessMode_MULTI_NODE_READER_ONLY:    {reads: true},
 }
 
-// fsTypes are the file systems that volumes are formatted with, and how small one may be.
+// fsTypes maps each supported file system to its minimum volume size.
 var fsTypes = map[string]int64{"ext4": minExt4, "xfs": minXFS}
 
 const defaultFSType = "ext4"
 
-// supported returns the mode of a capability, or ErrInvalid, saying what is
-// not had and what is. Create, Publish and Validate all ask it and nothing else.
+// supported returns the mode of a capability, or ErrInvalid with the supported alternatives.
+// Create, Publish and Validate all use it, so they agree.
 func supported(c *csispec.VolumeCapability) (mode, error) {
 	if c == nil {
 		return mode{}, fmt.Errorf("%w: the request has no volume capability", block.ErrInvalid)
@@ -60,7 +60,7 @@ func supported(c *csispec.VolumeCapability) (mode, error) {
 	return mode{}, fmt.Errorf("%w: access mode %s is unknown to this driver", block.ErrInvalid, wanted)
 }
 
-// allSupported is supported for a list that must have something in it.
+// allSupported checks that the list is not empty and that each capability is supported.
 func allSupported(list []*csispec.VolumeCapability) error {
 	if len(list) == 0 {
 		return fmt.Errorf("%w: the request names no volume capability", block.ErrInvalid)
@@ -73,7 +73,8 @@ func allSupported(list []*csispec.VolumeCapability) error {
 	return nil
 }
 
-// minimum is the smallest volume that has all these capabilities, with fsType where one names none.
+// minimum returns the smallest volume size that satisfies all capabilities. fsType applies to those
+// that name no file system.
 func minimum(list []*csispec.VolumeCapability, fsType string) int64 {
 	size := int64(minRaw)
 	for _, c := range list {

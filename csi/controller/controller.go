@@ -19,7 +19,7 @@ type Controller struct {
 // New returns a controller over a service.
 func New(volumes VolumeService) *Controller { return &Controller{volumes: volumes} }
 
-// capabilities are what is announced, and what is there.
+// capabilities lists the advertised features, all of which are implemented.
 var capabilities = []csispec.ControllerServiceCapability_RPC_Type{
 	csispec.ControllerServiceCapability_RPC_CREATE_DELETE_VOLUME,
 	csispec.ControllerServiceCapability_RPC_PUBLISH_UNPUBLISH_VOLUME,
@@ -49,7 +49,7 @@ func (c *Controller) ControllerGetCapabilities(context.Context, *csispec.Control
 	return out, nil
 }
 
-// kind is what an id of a request is expected to belong to.
+// kind is the type of object that an id in a request must refer to.
 type kind string
 
 const (
@@ -57,7 +57,7 @@ const (
 	snapshot kind = "snapshot"
 )
 
-// find returns the volume, or the snapshot, of an id. One is never taken for the other.
+// find returns the volume or snapshot with the id, or ErrNotFound if it is of the other kind.
 func (c *Controller) find(ctx context.Context, k kind, id string) (Volume, error) {
 	parsed, err := parseID(k, id)
 	if err != nil {
@@ -80,7 +80,7 @@ func kindOf(v Volume) kind {
 	return volume
 }
 
-// parseID is an id out of a request. What cannot be an id is that of nothing.
+// parseID parses an id from a request. A malformed id names no object, so it gives ErrNotFound.
 func parseID(k kind, s string) (block.VolumeID, error) {
 	if s == "" {
 		return block.VolumeID{}, fmt.Errorf("%w: the request names no %s: its id is empty", block.ErrInvalid, k)

@@ -30,7 +30,7 @@ func (c *Controller) CreateVolume(ctx context.Context, in *csispec.CreateVolumeR
 	return &csispec.CreateVolumeResponse{Volume: out}, nil
 }
 
-// wishOf checks a request as far as that is possible without asking anybody.
+// wishOf parses and validates a request without calling the metadata service.
 func wishOf(in *csispec.CreateVolumeRequest) (w Wish, s span, p parameters, err error) {
 	switch {
 	case in.GetName() == "":
@@ -59,9 +59,9 @@ func wishOf(in *csispec.CreateVolumeRequest) (w Wish, s span, p parameters, err 
 	return w, s, p, err
 }
 
-// create makes the volume. One that is there with another size within the range,
-// because it has grown or was asked for by another range, is asked for again with
-// its own: whether all else agrees, the service says.
+// create creates the volume. An existing volume may have another size within the requested range,
+// after a resize or a request with another range. In that case create retries with the existing
+// size, so that the service compares the other settings.
 func (c *Controller) create(ctx context.Context, w Wish, s span) (Volume, error) {
 	v, err := c.volumes.CreateVolume(ctx, w)
 	if !errors.Is(err, block.ErrExists) {
@@ -75,7 +75,7 @@ func (c *Controller) create(ctx context.Context, w Wish, s span) (Volume, error)
 	return c.volumes.CreateVolume(ctx, w)
 }
 
-// DeleteVolume implements the Controller service. What is not there is deleted.
+// DeleteVolume implements the Controller service. It succeeds if the volume does not exist.
 func (c *Controller) DeleteVolume(ctx context.Context, in *csispec.DeleteVolumeRequest) (*csispec.DeleteVolumeResponse, error) {
 	v, err := c.find(ctx, volume, in.GetVolumeId())
 	if err == nil {
@@ -87,9 +87,9 @@ func (c *Controller) DeleteVolume(ctx context.Context, in *csispec.DeleteVolumeR
 	return &csispec.DeleteVolumeResponse{}, nil
 }
 
-// ControllerExpandVolume implements the Controller service. A volume that is
-// large enough stays as it is. The node always has its part: the device must
-// see the new size, also of a raw volume.
+// ControllerExpandVolume implements the Controller service. It leaves a volume that is large enough
+// unchanged. Node expansion is always required, because even a raw volume's device must learn the
+// new size.
 func (c *Controller) ControllerExpandVolume(ctx context.Context, in *csispec.ControllerExpandVolumeRequest) (*csispec.ControllerExpandVolumeResponse, error) {
 	if in.GetCapacityRange() == nil {
 		return nil, fmt.Errorf("%w: the request has no capacity range", block.ErrInvalid)
@@ -111,7 +111,8 @@ func (c *Controller) ControllerExpandVolume(ctx context.Context, in *csispec.Con
 	if !sizes.has(size) {
 		return nil, outOfRange("volume %q has %s and would have %s, which exceeds the requested limit of %s; volumes do not shrink", v.Name, block.FormatSize(v.Size), block.FormatSize(size), block.FormatSize(sizes.limit))
 	}
-	if v, err = c.volumes.ResizeVolume(ctx, v.ID, size); err != nil { // also if it has that size already: it may not be served yet
+	// Resize even if the size is unchanged: the primary may not have confirmed it yet.
+	if v, err = c.volumes.ResizeVolume(ctx, v.ID, size); err != nil {
 		return nil, err
 	}
 	return &csispec.ControllerExpandVolumeResponse{CapacityBytes: v.Size, NodeExpansionRequired: true}, nil

@@ -1,4 +1,4 @@
-// Package controller is the CSI Controller service over a small VolumeService,
-// which speaks of volumes and racks and knows no gRPC. It holds no state: every
-// call may come twice, at once, late, or at another process of this driver.
+// Package controller implements the CSI Controller service on top of VolumeService, a small
+// interface without gRPC types. It is stateless: any call may be repeated, concurrent, delayed, or
+// sent to another instance of the driver.
 package controller

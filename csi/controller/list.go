@@ -51,7 +51,7 @@ func (c *Controller) ControllerGetVolume(ctx context.Context, in *csispec.Contro
 	return &csispec.ControllerGetVolumeResponse{Volume: describe(v), Status: status}, nil
 }
 
-// setCondition says in one sentence what health says in a list.
+// setCondition reports all of a volume's problems in one message.
 func setCondition(status proto.Message, v Volume) {
 	var all []string
 	for _, t := range v.Trouble {
@@ -69,9 +69,8 @@ func (c *Controller) ControllerGetVolumeHealth(ctx context.Context, in *csispec.
 	return &csispec.ControllerGetVolumeHealthResponse{VolumeHealth: health(v)}, nil
 }
 
-// ControllerListVolumeHealth implements the Controller service. A page may have
-// fewer entries than it could, or none: it is a page of volumes of which those
-// are told that something is wrong with.
+// ControllerListVolumeHealth implements the Controller service. It filters a page of volumes down
+// to the unhealthy ones, so a page may be short or empty.
 func (c *Controller) ControllerListVolumeHealth(ctx context.Context, in *csispec.ControllerListVolumeHealthRequest) (*csispec.ControllerListVolumeHealthResponse, error) {
 	out := &csispec.ControllerListVolumeHealthResponse{}
 	for token := in.GetStartingToken(); ; token = out.NextToken {
@@ -85,13 +84,13 @@ func (c *Controller) ControllerListVolumeHealth(ctx context.Context, in *csispec
 			}
 		}
 		out.NextToken = page.Next
-		if page.Next == "" || in.GetMaxEntries() > 0 { // without a limit the answer is all of them
+		if page.Next == "" || in.GetMaxEntries() > 0 { // without a limit, read all pages
 			return out, nil
 		}
 	}
 }
 
-// health is what is wrong with a volume, each (status, reason) once, as the specification wants it.
+// health lists a volume's problems with one entry per status and reason, as CSI requires.
 func health(v Volume) *csispec.VolumeHealth {
 	out := &csispec.VolumeHealth{VolumeId: v.ID.String()}
 	seen := map[string]*csispec.VolumeHealth_VolumeHealthEntry{}
@@ -111,20 +110,22 @@ func health(v Volume) *csispec.VolumeHealth {
 	return out
 }
 
-// GetCapacity implements the Controller service: what volumes with these
-// parameters can still take, of a rack if the topology names one.
+// GetCapacity implements the Controller service. It returns the space left for volumes with these
+// parameters, in the topology's rack if it names one.
 func (c *Controller) GetCapacity(ctx context.Context, in *csispec.GetCapacityRequest) (*csispec.GetCapacityResponse, error) {
 	p, err := parse(in.GetParameters())
 	if err != nil {
 		return nil, err
 	}
 	if len(in.GetVolumeCapabilities()) > 0 && allSupported(in.GetVolumeCapabilities()) != nil {
-		return &csispec.GetCapacityResponse{MaximumVolumeSize: wrapperspb.Int64(0)}, nil // nothing can be made for them
+		// No volume can have these capabilities.
+		return &csispec.GetCapacityResponse{MaximumVolumeSize: wrapperspb.Int64(0)}, nil
 	}
 	segments := in.GetAccessibleTopology().GetSegments()
 	rack, named := segments[driver.TopologyRack]
 	var capacity Capacity
-	if named || len(segments) == 0 || p.policy.Access != AccessRack { // else a place without a rack, for volumes that must lie in one
+	// A topology without a rack has no capacity for volumes that are confined to one.
+	if named || len(segments) == 0 || p.policy.Access != AccessRack {
 		if capacity, err = c.volumes.Capacity(ctx, p.policy, rack); err != nil {
 			return nil, err
 		}

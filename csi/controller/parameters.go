@@ -14,13 +14,13 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// parameters are a StorageClass's.
+// parameters are the parsed parameters of a StorageClass.
 type parameters struct {
 	policy Policy
-	fsType string // "": not named
+	fsType string // empty if unspecified
 }
 
-// A provisioner that was told to adds who the volume is for. Nobody asks here.
+// metadataKeys are added by external-provisioner's --extra-create-metadata, and ignored.
 var metadataKeys = []string{"csi.storage.k8s.io/pvc/name", "csi.storage.k8s.io/pvc/namespace", "csi.storage.k8s.io/pv/name"}
 
 // known indexes the policy table by StorageClass key.
@@ -32,10 +32,10 @@ var known = func() map[string]metapb.PolicyParameter {
 	return byKey
 }()
 
-// later are parameters that will be there; until then nobody shall believe to have them.
-var later = []string{"iops", "throughput"}
+// reserved parameters are not implemented. They are rejected so that users do not rely on them.
+var reserved = []string{"iops", "throughput"}
 
-// parse reads parameters strictly: a word that means nothing would be believed to mean something.
+// parse rejects unknown keys and values, because ignoring one would hide a typing mistake.
 func parse(given map[string]string) (parameters, error) {
 	policy := &metapb.Policy{}
 	for _, key := range slices.Sorted(maps.Keys(given)) {
@@ -43,7 +43,7 @@ func parse(given map[string]string) (parameters, error) {
 		if slices.Contains(metadataKeys, key) {
 			continue
 		}
-		if slices.Contains(later, key) {
+		if slices.Contains(reserved, key) {
 			return parameters{}, fmt.Errorf("%w: parameter %q is not supported by this version: remove it from the StorageClass", block.ErrInvalid, key)
 		}
 		k, ok := known[key]
@@ -60,7 +60,7 @@ func parse(given map[string]string) (parameters, error) {
 	return parameters{policy: PolicyFromProto(policy), fsType: fsType}, nil
 }
 
-// agree returns ErrInvalid if a capability names another file system than the parameters do.
+// agree returns ErrInvalid if a capability and the parameters name different file systems.
 func (p parameters) agree(list []*csispec.VolumeCapability) error {
 	for _, c := range list {
 		if fs := c.GetMount().GetFsType(); fs != "" && p.fsType != "" && fs != p.fsType {
@@ -70,7 +70,7 @@ func (p parameters) agree(list []*csispec.VolumeCapability) error {
 	return nil
 }
 
-// formats is the file system that capabilities and parameters name; "" for a raw volume.
+// formats returns the file system that the capabilities or parameters name; "" for a raw volume.
 func (p parameters) formats(list []*csispec.VolumeCapability) string {
 	for _, c := range list {
 		if m := c.GetMount(); m != nil {
@@ -80,7 +80,7 @@ func (p parameters) formats(list []*csispec.VolumeCapability) string {
 	return ""
 }
 
-// context is what a node needs to know of a volume besides what the metadata service tells it.
+// context returns the volume context: settings that a node does not get from the metadata service.
 func (p parameters) context() map[string]string {
 	if p.fsType == "" {
 		return nil

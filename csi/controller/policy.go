@@ -7,7 +7,8 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// Policy is how a volume is kept. The zero value of a field leaves it to the cell.
+// Policy holds a volume's StorageClass parameters; a zero field selects the cluster's default. The
+// table in raft/metapb/policy.go defines their spellings, values and defaults.
 type Policy struct {
 	Replicas   uint32 // 1 to 3
 	Spread     Spread
@@ -15,10 +16,10 @@ type Policy struct {
 	Durability Durability
 	OnFull     OnFull
 	BlockSize  uint32 // 512 or 4096
-	FSType     string // what it is to be formatted with; "": nothing was said. Only told apart, by CreateVolume
+	FSType     string // empty if unspecified; the service only compares it in a repeated create
 }
 
-// The words of a policy; "" is the cell's default.
+// Types of the enumerated parameters; "" selects the default.
 type (
 	Spread     string
 	Access     string
@@ -26,7 +27,7 @@ type (
 	OnFull     string
 )
 
-// What they take.
+// Values of the enumerated parameters. AccessCell means the whole cluster.
 const (
 	SpreadRack   Spread     = "rack"
 	SpreadNode   Spread     = "node"

@@ -11,8 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// ControllerPublishVolume implements the Controller service: it gives the node
-// the right to the volume, which storage itself enforces.
+// ControllerPublishVolume implements the Controller service. It grants the node access to the
+// volume, which the storage servers enforce.
 func (c *Controller) ControllerPublishVolume(ctx context.Context, in *csispec.ControllerPublishVolumeRequest) (*csispec.ControllerPublishVolumeResponse, error) {
 	if in.GetNodeId() == "" {
 		return nil, fmt.Errorf("%w: the request names no node: node_id is empty", block.ErrInvalid)
@@ -21,7 +21,7 @@ func (c *Controller) ControllerPublishVolume(ctx context.Context, in *csispec.Co
 	if err != nil {
 		return nil, err
 	}
-	v, err := c.find(ctx, volume, in.GetVolumeId()) // last: what is missing is said before what is not there
+	v, err := c.find(ctx, volume, in.GetVolumeId()) // last: ErrInvalid takes precedence
 	if err != nil {
 		return nil, err
 	}
@@ -35,9 +35,9 @@ func (c *Controller) ControllerPublishVolume(ctx context.Context, in *csispec.Co
 	return &csispec.ControllerPublishVolumeResponse{PublishContext: map[string]string{driver.AttachmentKey: attachment.String()}}, nil
 }
 
-// ControllerUnpublishVolume implements the Controller service. It answers when
-// nothing of the node can reach the volume any more. A volume, a node or a pair
-// that is not there is unpublished. No node means all of them.
+// ControllerUnpublishVolume implements the Controller service. It returns once no I/O from the node
+// can reach the volume, and succeeds if the volume, node or attachment does not exist. An empty
+// node id means all nodes.
 func (c *Controller) ControllerUnpublishVolume(ctx context.Context, in *csispec.ControllerUnpublishVolumeRequest) (*csispec.ControllerUnpublishVolumeResponse, error) {
 	id, err := parseID(volume, in.GetVolumeId())
 	if err == nil {
@@ -66,7 +66,7 @@ func (c *Controller) ValidateVolumeCapabilities(ctx context.Context, in *csispec
 	}}, nil
 }
 
-// valid says why a volume is not what the request describes.
+// valid returns an error if the volume does not match the request.
 func valid(v Volume, in *csispec.ValidateVolumeCapabilitiesRequest) error {
 	if err := allSupported(in.GetVolumeCapabilities()); err != nil {
 		return err

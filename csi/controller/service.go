@@ -7,86 +7,89 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// VolumeService is what the controller asks of the metadata service. Errors
-// wrap a sentinel of block; their text is a full sentence. Safe for concurrent
-// use; every call ends with its context at the latest.
+// VolumeService is the controller's interface to the metadata service. Errors wrap a sentinel of
+// package block and have a complete message. Implementations are safe for concurrent use, and every
+// call returns when its context ends.
 type VolumeService interface {
-	// CreateVolume is idempotent by name: ErrExists, naming what differs, if a volume of
-	// that name has another size, policy or source, or lies in none of the racks. ErrNoSpace:
-	// not now, perhaps in other racks. ErrTooLarge, ErrInvalid, ErrPrecondition: never like this.
-	// One with a source is returned when it can be used; a repeated call waits for the same one,
-	// and finds it also when the source is gone since.
+	// CreateVolume is idempotent by name. It returns ErrExists, naming the differences, if a volume
+	// with that name has another size, policy or source, or is in none of the racks. After
+	// ErrNoSpace the request may succeed later or in other racks; after ErrTooLarge, ErrInvalid or
+	// ErrPrecondition it must change. A snapshot or clone is returned once it is ready. A repeated
+	// call waits for the same volume, even if the source has been deleted.
 	CreateVolume(ctx context.Context, w Wish) (Volume, error)
-	// VolumeByName and VolumeByID: ErrNotFound.
+	// VolumeByName and VolumeByID return ErrNotFound if the volume does not exist.
 	VolumeByName(ctx context.Context, name string) (Volume, error)
 	VolumeByID(ctx context.Context, id block.VolumeID) (Volume, error)
-	// ListVolumes returns one page. ErrStale: the token is none of this service's.
+	// ListVolumes returns one page, or ErrStale if this service did not issue the token.
 	ListVolumes(ctx context.Context, q Query) (Page, error)
 	// ResizeVolume returns when the new size is served, or would be by the next open.
 	ResizeVolume(ctx context.Context, id block.VolumeID, size int64) (Volume, error)
-	// DeleteVolume: an absent volume is deleted. ErrInUse names who has it, or what is being made of it.
+	// DeleteVolume succeeds if the volume does not exist. ErrInUse names the attached nodes or the
+	// pending clones.
 	DeleteVolume(ctx context.Context, id block.VolumeID) error
 
-	// Attach is idempotent by (volume, node). ErrExists: this node has it in the other
-	// mode; ErrInUse names the node that has it; ErrNoSpace: the node takes no more.
-	// Of calls that contradict each other one succeeds, however close they come.
+	// Attach is idempotent by volume and node. It returns ErrExists if the node is attached in the
+	// other mode, ErrInUse if another node is attached, naming it, and ErrNoSpace if the node is at
+	// its volume limit. Of conflicting concurrent calls, exactly one succeeds.
 	Attach(ctx context.Context, id block.VolumeID, node string, t Terms) (block.AttachmentID, error)
-	// Detach returns when nothing of the node can reach the volume any more. node ""
-	// means all of them. What is not there is detached.
+	// Detach returns once no I/O from the node can reach the volume. An empty node means all nodes.
+	// It succeeds if there is no such attachment.
 	Detach(ctx context.Context, id block.VolumeID, node string) error
-	// Consumer: ErrNotFound if no node of that name ever made itself known.
+	// Consumer returns ErrNotFound if no node has registered under the name.
 	Consumer(ctx context.Context, name string) error
 
-	// Capacity is what volumes of the policy can still take, in a rack or, with "", in the cell.
+	// Capacity returns the space left for volumes with the policy, in a rack or, if rack is empty,
+	// in the cluster.
 	Capacity(ctx context.Context, p Policy, rack string) (Capacity, error)
 }
 
-// Wish is a volume to be made.
+// Wish is a request to create a volume.
 type Wish struct {
 	Name   string
 	Size   int64 // bytes
 	Policy Policy
-	// Racks the volume must be reachable from, the preferred first; none: no wish.
+	// Racks lists the racks to reach the volume from, in order of preference; empty means any.
 	Racks []string
-	// Source is the volume, or snapshot, whose content it gets; zero: none. What Size and Policy leave open is the source's.
+	// Source is the volume or snapshot to clone, or zero. A clone inherits Size and the fields of
+	// Policy that are unset.
 	Source   block.VolumeID
-	Snapshot bool // nobody is to write to it; of a source, and without size and policy
+	Snapshot bool // read-only; requires Source, and takes no Size or Policy
 }
 
-// Volume is one as it is.
+// Volume describes an existing volume or snapshot.
 type Volume struct {
 	ID      block.VolumeID
 	Name    string
-	Size    int64 // bytes that were asked for last: served, or on the way to be
+	Size    int64 // last requested size in bytes; a resize may be in progress
 	Policy  Policy
-	Rack    string   // with AccessRack: the only one it is reachable from
-	Nodes   []string // it is attached to
+	Rack    string   // with AccessRack, the only rack that can use the volume
+	Nodes   []string // attached nodes
 	Trouble []Trouble
 
 	Snapshot bool
-	Source   Source // zero: it was made empty
+	Source   Source // zero if the volume was created empty
 }
 
-// Source is what a volume was made of.
+// Source describes the origin of a snapshot or clone.
 type Source struct {
-	Volume  block.VolumeID // or snapshot; it may be gone
-	TakenAt time.Time      // the moment whose content it is; settled when it is no longer pending
-	Pending bool           // nobody can use it yet
+	Volume  block.VolumeID // a volume or snapshot, possibly deleted
+	TakenAt time.Time      // point in time of the content; final once Pending is false
+	Pending bool           // not ready for use yet
 }
 
 // Query selects volumes.
 type Query struct {
-	Limit     int            // of a page; 0: the service's choice
-	Token     string         // Next of the page before; "": the first one
-	Snapshots bool           // these, and no others; else none of them
-	Source    block.VolumeID // only what was made of this volume; zero: all
+	Limit     int            // page size; 0 selects the default
+	Token     string         // Next from the previous page; empty for the first page
+	Snapshots bool           // list snapshots instead of volumes
+	Source    block.VolumeID // if set, list only the snapshots or clones of this volume
 }
 
-// Trouble is one thing that is wrong with a volume now.
+// Trouble is a current problem of a volume.
 type Trouble struct {
-	Severe  bool   // it does not serve; else it serves, but not as it should
+	Severe  bool   // the volume is unavailable, not just degraded
 	Reason  string // CamelCase
-	Message string // what is wrong and what to do
+	Message string // problem and remedy
 }
 
 // Page is part of a list; Next is "" for the last.
@@ -95,14 +98,14 @@ type Page struct {
 	Next    string
 }
 
-// Terms are what a node gets a volume for.
+// Terms are the conditions of an attachment.
 type Terms struct {
 	ReadOnly bool
-	Alone    bool // no other node may have it meanwhile, though all only read
+	Alone    bool // exclusive, even against other readers
 }
 
-// Capacity is in bytes of volumes, whatever their copies take.
+// Capacity is measured in bytes of volume size, before replication.
 type Capacity struct {
 	Available int64
-	Largest   int64 // volume that is accepted now
+	Largest   int64 // size of the largest volume that can be created now
 }

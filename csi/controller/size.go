@@ -10,16 +10,15 @@ import (
 
 // Sizes in bytes, multiples of block.SizeQuantum.
 const (
-	// defaultSize is that of a volume for which nobody names one.
+	// defaultSize applies when a request names no size.
 	defaultSize = 10 << 30
-	// The smallest volumes: what mkfs makes a file system on.
+	// Minimum volume sizes. For file systems, they are sizes that mkfs accepts.
 	minRaw  = 1 << 20
 	minExt4 = 16 << 20
 	minXFS  = 300 << 20
 )
 
-// rangeError is a size that cannot be had. It stands for block.ErrTooLarge,
-// beyond a limit, and says which.
+// rangeError reports an unsatisfiable size. It wraps block.ErrTooLarge without using its text.
 type rangeError string
 
 func (e rangeError) Error() string { return string(e) }
@@ -27,7 +26,7 @@ func (rangeError) Unwrap() error   { return block.ErrTooLarge }
 
 func outOfRange(format string, args ...any) error { return rangeError(fmt.Sprintf(format, args...)) }
 
-// span is a capacity range that was checked; limit 0 is none.
+// span is a validated capacity range; a limit of 0 means none.
 type span struct{ required, limit int64 }
 
 func spanOf(r *csispec.CapacityRange) (span, error) {
@@ -43,10 +42,10 @@ func spanOf(r *csispec.CapacityRange) (span, error) {
 	return s, nil
 }
 
-// has reports whether a volume of size bytes is what the range asks for.
+// has reports whether size is within the range.
 func (s span) has(size int64) bool { return size >= s.required && (s.limit == 0 || size <= s.limit) }
 
-// pick is the size of a new volume that is not below minimum.
+// pick chooses the size of a new volume: within the range, and at least minimum.
 func (s span) pick(minimum int64) (int64, error) {
 	size := max(s.required, minimum)
 	if s.required == 0 {
@@ -64,7 +63,7 @@ func (s span) pick(minimum int64) (int64, error) {
 	return size, nil
 }
 
-// roundUp rounds a size of at most block.MaxVolumeSize up to one that a volume can have.
+// roundUp rounds n, at most block.MaxVolumeSize, up to a valid volume size.
 func roundUp(n int64) int64 {
 	return (n + block.SizeQuantum - 1) / block.SizeQuantum * block.SizeQuantum
 }

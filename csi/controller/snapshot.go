@@ -13,12 +13,13 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A snapshotter that was told to adds who the snapshot is for. Nobody asks here.
+// snapshotMetadataKeys are added by external-snapshotter's --extra-create-metadata, and ignored.
 var snapshotMetadataKeys = []string{
 	"csi.storage.k8s.io/volumesnapshot/name", "csi.storage.k8s.io/volumesnapshot/namespace", "csi.storage.k8s.io/volumesnapshotcontent/name",
 }
 
-// CreateSnapshot implements the Controller service. It is idempotent by name, also when the source is gone since, and answers when the snapshot can be used.
+// CreateSnapshot implements the Controller service. It returns once the snapshot is ready, and is
+// idempotent by name even after the source is deleted.
 func (c *Controller) CreateSnapshot(ctx context.Context, in *csispec.CreateSnapshotRequest) (*csispec.CreateSnapshotResponse, error) {
 	if in.GetName() == "" {
 		return nil, fmt.Errorf("%w: the request names no snapshot: name is empty", block.ErrInvalid)
@@ -46,7 +47,7 @@ func (c *Controller) CreateSnapshot(ctx context.Context, in *csispec.CreateSnaps
 	return &csispec.CreateSnapshotResponse{Snapshot: describeSnapshot(v)}, nil
 }
 
-// DeleteSnapshot implements the Controller service. What is not there is deleted.
+// DeleteSnapshot implements the Controller service. It succeeds if the snapshot does not exist.
 func (c *Controller) DeleteSnapshot(ctx context.Context, in *csispec.DeleteSnapshotRequest) (*csispec.DeleteSnapshotResponse, error) {
 	v, err := c.find(ctx, snapshot, in.GetSnapshotId())
 	if err == nil {
@@ -58,8 +59,8 @@ func (c *Controller) DeleteSnapshot(ctx context.Context, in *csispec.DeleteSnaps
 	return &csispec.DeleteSnapshotResponse{}, nil
 }
 
-// ListSnapshots implements the Controller service. A snapshot that cannot be used yet is not listed, because the moment that it
-// is of can still change; so a page may have fewer entries than it could, or none.
+// ListSnapshots implements the Controller service. It omits pending snapshots, whose creation time
+// can still change, so a page may be short or empty.
 func (c *Controller) ListSnapshots(ctx context.Context, in *csispec.ListSnapshotsRequest) (*csispec.ListSnapshotsResponse, error) {
 	page, err := c.snapshots(ctx, in)
 	if err != nil && !errors.Is(err, block.ErrNotFound) {
@@ -74,7 +75,7 @@ func (c *Controller) ListSnapshots(ctx context.Context, in *csispec.ListSnapshot
 	return out, nil
 }
 
-// snapshots is what a request selects. ErrNotFound: nothing, because there is none with such an id.
+// snapshots returns the page that a request selects, or ErrNotFound if it names an unknown id.
 func (c *Controller) snapshots(ctx context.Context, in *csispec.ListSnapshotsRequest) (Page, error) {
 	q := Query{Token: in.GetStartingToken(), Snapshots: true}
 	if in.GetSourceVolumeId() != "" {

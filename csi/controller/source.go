@@ -11,8 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// copied is a wish for a volume whose content is that of a snapshot or of another volume. If there is one of that name, its
-// source is not looked at, which may be gone: whether all agrees, the service says.
+// copied adds a content source to a request and validates it. If a volume with the name exists, the
+// source may have been deleted, so the comparison is left to the service.
 func (c *Controller) copied(ctx context.Context, w Wish, s span, source *csispec.VolumeContentSource) (Wish, error) {
 	k, id, err := sourceOf(source)
 	if err != nil {
@@ -37,7 +37,7 @@ func (c *Controller) copied(ctx context.Context, w Wish, s span, source *csispec
 	return w, w.fits(k, from)
 }
 
-// sourceOf is what a content source names.
+// sourceOf returns the kind and id of a content source.
 func sourceOf(s *csispec.VolumeContentSource) (k kind, id string, err error) {
 	switch t := s.GetType().(type) {
 	case *csispec.VolumeContentSource_Snapshot:
@@ -48,7 +48,7 @@ func sourceOf(s *csispec.VolumeContentSource) (k kind, id string, err error) {
 	return "", "", fmt.Errorf("%w: volume_content_source names neither a snapshot nor a volume", block.ErrInvalid)
 }
 
-// fits says what a volume cannot have that shares its blocks with another one: they lie on the same disks.
+// fits checks that the requested clone can share its source's blocks, which are on the same disks.
 func (w Wish) fits(k kind, from Volume) error {
 	if d := describeUnmet(from.Policy.Proto().CloneConflicts(w.Policy.Proto())); d != "" {
 		return fmt.Errorf("%w: a clone must match %s %q, where %s: use a StorageClass that sets the same values or omits them", block.ErrInvalid, k, from.Name, d)

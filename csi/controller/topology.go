@@ -10,10 +10,9 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// racksOf are the racks that a volume must be reachable from, the preferred
-// first. A term that does not name the rack, as of a node that runs another
-// version or has another set of keys, says nothing about racks and is passed
-// over; if none names one, any rack will do, unless the volume is to be pinned to one.
+// racksOf returns the racks that a volume must be reachable from, in order of preference. It skips
+// terms without the rack key, which come from nodes with another version or key set. If no term
+// names a rack, any rack is acceptable, unless the volume must be confined to one.
 func racksOf(r *csispec.TopologyRequirement, access Access) ([]string, error) {
 	requisite, preferred := segments(r.GetRequisite()), segments(r.GetPreferred())
 	var racks []string
@@ -45,7 +44,7 @@ func segments(terms []*csispec.Topology) (racks []string) {
 	return racks
 }
 
-// topologyOf is where a volume can be reached from; none: everywhere.
+// topologyOf returns the topology that can reach a volume; nil means everywhere.
 func topologyOf(v Volume) []*csispec.Topology {
 	if v.Policy.Access != AccessRack || v.Rack == "" {
 		return nil

@@ -14,10 +14,11 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// pending reports whether a volume is being made of another one. Until that is done nobody uses or serves it.
+// pending reports whether a volume is an unfinished clone, which cannot be attached or served. In
+// this file, "clone" includes snapshots, and identifiers call the cloning operation a cut.
 func (v *volume) pending() bool { return v.GetSource().GetPending() }
 
-// finished refuses a volume that is being made of another one.
+// finished returns ErrUnavailable for a pending clone.
 func (v *volume) finished() error {
 	if v.pending() {
 		return fmt.Errorf("%w: volume %q is still being created from volume %q: try again when it is ready", block.ErrUnavailable, v.Name, v.Source.VolumeName)
@@ -25,7 +26,8 @@ func (v *volume) finished() error {
 	return nil
 }
 
-// sourceOf finds what a new volume is to be made of, if it can be; nil if it begins empty.
+// sourceOf returns the source of a new volume and checks that it can be cloned. It returns nil for
+// a volume that starts empty.
 func (d *draft) sourceOf(c *metapb.CreateVolume) (*volume, error) {
 	if c.Source == "" {
 		if c.Snapshot {
@@ -46,7 +48,7 @@ func (d *draft) sourceOf(c *metapb.CreateVolume) (*volume, error) {
 	return source, err
 }
 
-// sameAsSource refuses a size and a policy that a volume with the source's copies cannot have.
+// sameAsSource checks that a clone's size, policy and rack let it share its source's disks.
 func sameAsSource(source *volume, c *metapb.CreateVolume) error {
 	switch size := cmp.Or(c.Size, source.WantedSize); {
 	case size < source.WantedSize:
@@ -97,7 +99,8 @@ func (v *View) onWorkingDisks(vol *volume) bool {
 	return true
 }
 
-// MayCut returns ErrPrecondition, with what to do, while a volume has data on a disk that cannot share blocks between files.
+// MayCut returns ErrPrecondition, with a remedy, while a volume has data on a disk that cannot
+// share blocks between files.
 func (v *View) MayCut(id block.VolumeID) error {
 	if vol, ok := v.volumes.Get(id); ok {
 		return v.mayCut(vol, v.Level())
@@ -105,7 +108,8 @@ func (v *View) MayCut(id block.VolumeID) error {
 	return nil
 }
 
-// cut asks the source's primary to make a volume, which is stored already. A source without one has nothing to copy.
+// cut asks the source's primary to clone it into v, which is already stored. A source that never
+// had a primary has no data, so its clone is ready at once.
 func (d *draft) cut(source, v *volume) {
 	if source.unserved() {
 		d.settleCut(source, v)
@@ -117,7 +121,7 @@ func (d *draft) cut(source, v *volume) {
 	d.emitVolume(CutRequested, next, next.grant.Node, "volume %q is to be made of volume %q", v.Name, next.Name)
 }
 
-// settleCut ends the making of a volume of which there is nothing to copy.
+// settleCut completes a clone whose source has no data.
 func (d *draft) settleCut(source, v *volume) {
 	next := v.changed()
 	next.Source.Pending, next.Source.TakenAt, next.Format = false, d.time, source.Format
@@ -129,7 +133,7 @@ func (d *draft) emitReady(v *volume) {
 	d.emitVolume(VolumeReady, v, v.grant.GetNode(), "volume %q can be used: it was made of volume %q", v.Name, v.Source.VolumeName)
 }
 
-// takeCut gives another volume what this one has, on the disks that this one has it on.
+// takeCut gives a pending clone the current extent groups and replicas of its source v.
 func (d *draft) takeCut(v *volume, c *metapb.TakeCut) error {
 	made, err := d.cutOf(v, c.VolumeId)
 	if err != nil {
@@ -151,7 +155,7 @@ func (d *draft) takeCut(v *volume, c *metapb.TakeCut) error {
 			next.members = append(next.members, cutMember(m, c.Generation))
 		}
 	}
-	for _, m := range made.members { // what an earlier attempt left there is to be forgotten
+	for _, m := range made.members { // data from an earlier attempt must be discarded
 		if now := next.member(m.DiskId); now == nil || isOut(now) {
 			next.setMember(&metapb.Member{DiskId: m.DiskId, State: metapb.Member_OUT, AdmittedGeneration: c.Generation, MovedGeneration: c.Generation})
 		}
@@ -160,7 +164,8 @@ func (d *draft) takeCut(v *volume, c *metapb.TakeCut) error {
 	return nil
 }
 
-// cutMember is a member of the source as a member of the new volume. Where it is out nothing is made, so nothing was ever complete.
+// cutMember derives a clone's replica from the source's replica on the same disk. A replica that is
+// marked out is not cloned, so it gets no incarnation: it was never in sync.
 func cutMember(m *metapb.Member, generation uint64) *metapb.Member {
 	next := &metapb.Member{DiskId: m.DiskId, State: m.State, AdmittedGeneration: generation}
 	if !isOut(m) {
@@ -169,7 +174,7 @@ func cutMember(m *metapb.Member, generation uint64) *metapb.Member {
 	return next
 }
 
-// cutOf is the volume of an id, which must be made of v; nil: it was deleted.
+// cutOf returns the clone of v with the given id, or nil if it was deleted.
 func (d *draft) cutOf(v *volume, text string) (*volume, error) {
 	id, err := parseVolume(text)
 	if err != nil {
@@ -180,7 +185,8 @@ func (d *draft) cutOf(v *volume, text string) (*volume, error) {
 	}
 	made, ok := d.volumes.Get(id)
 	if !ok || made.GetSource().GetVolumeId() != v.Id {
-		return nil, fmt.Errorf("%w: volume %s is not a clone of volume %q", block.ErrPrecondition, id, v.Name) // not ErrNotFound: that would be the fence's volume
+		// The primary would take ErrNotFound to mean that its own volume is gone.
+		return nil, fmt.Errorf("%w: volume %s is not a clone of volume %q", block.ErrPrecondition, id, v.Name)
 	}
 	return made, nil
 }
@@ -195,7 +201,8 @@ func (d *draft) finishCut(v *volume, c *metapb.FinishCut) error {
 	}
 	for _, m := range made.members {
 		disk := d.diskOf(m)
-		if m.State == metapb.Member_IN && (disk.GetNode() == "" || placement.Leaves(disk) && !v.lies(d.number(m.DiskId))) { // an operator may take it for empty
+		// An operator may consider a disk empty once the source has left it.
+		if m.State == metapb.Member_IN && (disk.GetNode() == "" || placement.Leaves(disk) && !v.lies(d.number(m.DiskId))) {
 			return fmt.Errorf("%w: volume %q was cloned on disk %s, which volume %q has since left: the primary must clone it again", block.ErrPrecondition, made.Name, m.DiskId, v.Name)
 		}
 	}
@@ -207,13 +214,13 @@ func (d *draft) finishCut(v *volume, c *metapb.FinishCut) error {
 	return nil
 }
 
-// dropCut tells the source of a volume that is deleted before it was made.
+// dropCut removes a pending clone that is being deleted from its source's list.
 func (d *draft) dropCut(v *volume) {
 	if !v.pending() {
 		return
 	}
 	id, _ := parseVolume(v.Source.VolumeId)
-	source, _ := d.volumes.Get(id) // which cannot be deleted before
+	source, _ := d.volumes.Get(id) // a source cannot be deleted while a clone is pending
 	next := source.changed()
 	next.Cuts = without(next.Cuts, v.Id)
 	d.store(next)
@@ -224,7 +231,7 @@ func without(ids []string, id string) []string {
 	return slices.DeleteFunc(slices.Clone(ids), func(other string) bool { return other == id })
 }
 
-// checkCuts refuses, with a sentinel, what cannot be done to a volume while others are made of it.
+// checkCuts returns an error that wraps sentinel if the volume has pending clones.
 func (d *draft) checkCuts(v *volume, sentinel error) error {
 	if len(v.Cuts) == 0 {
 		return nil
@@ -240,7 +247,7 @@ func (d *draft) checkCuts(v *volume, sentinel error) error {
 	return fmt.Errorf("%w: %s %s still being created from volume %q: try again when that has finished", sentinel, someOf(names), are, v.Name)
 }
 
-// cutsOf are the volumes that are to be made of one, the oldest first.
+// cutsOf yields a volume's pending clones, oldest first.
 func (v *View) cutsOf(vol *volume) iter.Seq[*volume] {
 	return func(yield func(*volume) bool) {
 		for _, text := range vol.Cuts {
@@ -252,7 +259,7 @@ func (v *View) cutsOf(vol *volume) iter.Seq[*volume] {
 	}
 }
 
-// Pending are the volumes that are being made of another, in order of their ids. It looks at all volumes.
+// Pending yields all unfinished snapshots and clones in id order. It scans every volume.
 func (v *View) Pending() iter.Seq[*metapb.Volume] {
 	return func(yield func(*metapb.Volume) bool) {
 		for vol := range values(v.volumes) {
@@ -263,7 +270,7 @@ func (v *View) Pending() iter.Seq[*metapb.Volume] {
 	}
 }
 
-// Snapshots is how many volumes are snapshots. It looks at all volumes.
+// Snapshots counts the snapshots. It scans every volume.
 func (v *View) Snapshots() (n int) {
 	for vol := range values(v.volumes) {
 		if vol.Snapshot {
@@ -273,7 +280,7 @@ func (v *View) Snapshots() (n int) {
 	return n
 }
 
-// differences are what a volume has and was not asked for, as people read it.
+// differences lists how a volume differs from a request, for an error message.
 type differences []string
 
 func (d *differences) add(name, actual, requested string) {

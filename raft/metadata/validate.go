@@ -9,7 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Bounds of what a command may carry, so that a state stays encodable.
+// Limits on the contents of a command, which keep the state encodable.
 const (
 	maxName     = 128  // bytes of a volume's or a rack's name
 	maxNodeName = 253  // bytes of a node's name: a DNS name
@@ -20,17 +20,17 @@ const (
 	maxRuns     = 256  // in one command
 )
 
-// ValidateName returns ErrInvalid unless a volume can have the name: valid
-// UTF-8 of 1 to 128 bytes without control characters other than tabs and line
-// ends, just as CSI has it. Names are compared byte by byte, never normalised.
+// ValidateName returns ErrInvalid unless name is a valid volume name. As in CSI, that is 1 to 128
+// bytes of UTF-8 without control characters other than tabs and line endings. Names are compared
+// byte by byte and never normalised.
 func ValidateName(name string) error {
 	return checkName("volume name", name, maxName, func(r rune) bool { return control(r) && !strings.ContainsRune(space, r) })
 }
 
-// ValidateNodeName returns ErrInvalid unless a node or a consumer can have the name.
+// ValidateNodeName returns ErrInvalid unless name is valid for a node or a consumer.
 func ValidateNodeName(name string) error { return checkName("node name", name, maxNodeName, control) }
 
-// ValidateRack returns ErrInvalid unless a rack can have the name.
+// ValidateRack returns ErrInvalid unless name is valid for a rack.
 func ValidateRack(name string) error { return checkName("rack name", name, maxName, control) }
 
 func checkName(what, name string, limit int, banned func(rune) bool) error {
@@ -49,7 +49,7 @@ func checkName(what, name string, limit int, banned func(rune) bool) error {
 
 func control(r rune) bool { return r < 0x20 || r >= 0x7f && r <= 0x9f }
 
-// space are the control characters that a volume's name may have since LevelTerms.
+// space lists the control characters allowed in a volume name since LevelTerms.
 const space = "\t\n\r"
 
 // ValidatePolicy returns ErrInvalid unless a volume can be stored with the policy.
@@ -86,8 +86,8 @@ func parseID(what, s string) (block.UUID, error) {
 	return u, nil
 }
 
-// checkIncarnation refuses an incarnation that leaves open which run of which
-// server opened the disk: one that no reader could compare.
+// checkIncarnation requires valid boot, process and instance ids. Without all three, an incarnation
+// cannot be compared with another.
 func checkIncarnation(i *metapb.Incarnation) error {
 	for _, part := range []struct{ what, id string }{{"boot", i.Boot}, {"process", i.Process}, {"instance", i.Instance}} {
 		if _, err := parseID("incarnation's "+part.what, part.id); err != nil {

@@ -67,7 +67,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume) (*metapb.Volume, error) {
 	return d.Volume(id), nil
 }
 
-// kindOf is what people call a volume.
+// kindOf returns "volume" or "snapshot", for messages.
 func kindOf(v *metapb.Volume) string {
 	if v.GetSnapshot() {
 		return "snapshot"
@@ -75,7 +75,7 @@ func kindOf(v *metapb.Volume) string {
 	return "volume"
 }
 
-// pinnedTo is the rack that all copies of a volume must lie in, if there is one.
+// pinnedTo returns the rack that must hold all replicas of a volume, or "" if there is none.
 func pinnedTo(p *metapb.Policy, rack string) string {
 	if p.GetAccess() == metapb.Policy_SAME_RACK {
 		return rack
@@ -83,7 +83,8 @@ func pinnedTo(p *metapb.Policy, rack string) string {
 	return ""
 }
 
-// promise counts bytes more (or less) of a volume's wanted size. Nothing was promised to a snapshot: nobody writes to it.
+// promise adds bytes, which may be negative, to the provisioned space. Snapshots are read-only and
+// do not count.
 func (d *draft) promise(v *metapb.Volume, bytes int64) {
 	if v.Snapshot {
 		return
@@ -102,9 +103,8 @@ func (d *draft) promise(v *metapb.Volume, bytes int64) {
 	}
 }
 
-// sameVolume returns ErrExists, naming each difference, unless a volume is what
-// a create of its name asks for. Where a volume that is reachable from every
-// rack lies is no difference.
+// sameVolume returns ErrExists, naming each difference, unless an existing volume matches a create
+// command with its name. The rack is compared only if the volume is confined to one.
 func sameVolume(v *metapb.Volume, c *metapb.CreateVolume) error {
 	var differs differences
 	differs.add("kind", kindOf(v), kindOf(&metapb.Volume{Snapshot: c.Snapshot}))
@@ -143,7 +143,8 @@ func (d *draft) resizeVolume(c *metapb.ResizeVolume) (*metapb.Volume, error) {
 	if v.Snapshot {
 		return nil, fmt.Errorf("%w: snapshot %q cannot be resized: create a larger volume from it", block.ErrReadOnly, v.Name)
 	}
-	if err := d.checkCuts(v, block.ErrUnavailable); err != nil { // they would be smaller than their source
+	// A pending clone would end up smaller than its source.
+	if err := d.checkCuts(v, block.ErrUnavailable); err != nil {
 		return nil, err
 	}
 	more := c.Size - v.WantedSize
@@ -172,7 +173,9 @@ func (d *draft) deleteVolume(c *metapb.DeleteVolume) error {
 		return nil
 	}
 	held := v.attachments
-	if d.at >= LevelLosses { // who is being shut out holds nothing up: a copy that could confirm it may be lost
+	// Attachments being revoked do not block deletion: the replica needed to confirm the detach may
+	// be lost.
+	if d.at >= LevelLosses {
 		held = slices.DeleteFunc(slices.Clone(held), (*metapb.Attachment).GetRevoking)
 	}
 	if len(held) > 0 {
@@ -195,7 +198,7 @@ func (d *draft) deleteVolume(c *metapb.DeleteVolume) error {
 	return nil
 }
 
-// find returns a live volume by the text of its id.
+// find parses an id and returns its live volume.
 func (d *draft) find(text string) (*volume, error) {
 	id, err := parseVolume(text)
 	if err != nil {
@@ -220,7 +223,7 @@ func (v *volume) changed() *volume {
 	return &next
 }
 
-// store puts a changed volume back.
+// store saves a changed volume in the draft.
 func (d *draft) store(v *volume) *metapb.Volume {
 	d.volumes = d.volumes.Set(v.id, v)
 	return v.Volume

@@ -1,4 +1,4 @@
-// Package metapb is the wire of the metadata service: the objects, the log's
-// commands, the gRPC API, and the one table between shared errors and gRPC
-// codes (errors.go).
+// Package metapb defines the wire format of the metadata service: its objects, Raft commands and
+// gRPC API. It also holds the volume policy table (policy.go) and the mapping between sentinel
+// errors and gRPC codes (errors.go).
 package metapb

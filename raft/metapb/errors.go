@@ -12,22 +12,20 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// errorDomain marks the ErrorInfo detail of every error that the service
-// itself answered. A status without it was made on the way (a connection that
-// broke, a proxy), so nothing is known about what the service did.
+// errorDomain marks the ErrorInfo detail of every error that the service itself returns. A status
+// without it comes from the transport or a proxy, and says nothing about what the service did.
 const errorDomain = "gabion"
 
-// What only this API can answer, beside the sentinels of block.
+// Errors specific to this API, in addition to the sentinels of package block.
 var (
 	ErrPageToken   = errors.New("invalid page token")    // ask for the first page again
-	ErrIndexGone   = errors.New("index no longer kept")  // read anew, then watch
+	ErrIndexGone   = errors.New("index no longer kept")  // read the state again, then watch
 	ErrSlowWatcher = errors.New("watcher fell behind")   // resume after the last index received
-	ErrInternal    = errors.New("internal server error") // a defect; the server's log has the rest
+	ErrInternal    = errors.New("internal server error") // a bug; see the server's log
 )
 
-// The table. Reasons are stable names on the wire. Where an error wraps
-// several sentinels the first row that matches decides, so what restricts the
-// caller's conclusions most comes first.
+// table maps sentinels to gRPC codes. Reasons are stable names on the wire. The first matching row
+// wins, so the sentinels that let the caller assume the least come first.
 var table = []struct {
 	sentinel error
 	code     codes.Code
@@ -58,7 +56,7 @@ var table = []struct {
 	{ErrInternal, codes.Internal, "INTERNAL"},
 }
 
-// What a status without our detail most likely means.
+// foreign gives the most likely meaning of a status that lacks the service's detail.
 var foreign = map[codes.Code]error{
 	codes.Canceled:           context.Canceled,
 	codes.InvalidArgument:    block.ErrInvalid,
@@ -76,8 +74,8 @@ var foreign = map[codes.Code]error{
 	codes.Unauthenticated:    block.ErrPermission,
 }
 
-// ToStatus is err as the service answers it. nil stays nil, a status stays as
-// it is, and an error that wraps no sentinel is an internal one.
+// ToStatus converts err to the gRPC status that the service returns. It passes nil and statuses
+// through, and treats an error that wraps no sentinel as internal.
 func ToStatus(err error) error {
 	if err == nil {
 		return nil
@@ -102,8 +100,8 @@ func ToStatus(err error) error {
 	return s.Err()
 }
 
-// FromStatus turns what a client call returned back into an error that wraps
-// the sentinel the service meant and says only the service's sentence.
+// FromStatus converts a gRPC status back to an error that wraps the original sentinel and has the
+// service's message as its text.
 func FromStatus(err error) error {
 	if err == nil {
 		return nil
@@ -137,7 +135,7 @@ type Error struct {
 	details  map[string]string
 }
 
-// Error is the service's own sentence.
+// Error returns the service's message.
 func (e *Error) Error() string {
 	if e.message == "" {
 		return e.code.String()
@@ -145,28 +143,29 @@ func (e *Error) Error() string {
 	return e.message
 }
 
-// Unwrap is the sentinel, or nil if the status names none.
+// Unwrap returns the sentinel, or nil if the status names none.
 func (e *Error) Unwrap() error { return e.sentinel }
 
-// Code is the gRPC code, for those who must pass it on.
+// Code returns the gRPC code.
 func (e *Error) Code() codes.Code { return e.code }
 
 // Answered reports whether the service itself answered. If not, the call may
 // or may not have reached it.
 func (e *Error) Answered() bool { return e.answered }
 
-// Detail is a machine-readable fact of the answer ("tombstone": the id), or "".
+// Detail returns a machine-readable detail, such as the volume id under "tombstone", or "".
 func (e *Error) Detail(key string) string { return e.details[key] }
 
 // Details of errors.
 const (
 	// DetailCluster is the id of the cluster that answers.
 	DetailCluster = "cluster"
-	// DetailStranded is the node without which nobody can serve a volume, and so confirm what was asked for.
+	// DetailStranded names a node that is down and is the only one that could serve the volume and
+	// confirm the request.
 	DetailStranded = "stranded"
 )
 
-// WithDetail attaches one fact to an error, for ToStatus to carry.
+// WithDetail attaches a key and value to an error. ToStatus sends them to the client.
 func WithDetail(err error, key, value string) error { return &detailed{err, key, value} }
 
 type detailed struct {
@@ -176,7 +175,7 @@ type detailed struct {
 
 func (d *detailed) Unwrap() error { return d.error }
 
-// details are all facts that were attached to err.
+// details returns all details attached to err.
 func details(err error) map[string]string {
 	all := map[string]string{}
 	for d := (*detailed)(nil); errors.As(err, &d); err = d.error {

@@ -1,5 +1,5 @@
-// The metadata API: what the CLI, the CSI driver and the storage nodes ask of
-// a cell. Any server answers; followers forward to the leader.
+// The metadata API, used by the CLI, the CSI driver and the storage nodes. Any server accepts
+// calls; followers forward them to the leader.
 //
 // Sizes are bytes, times are Unix nanoseconds chosen by the leader, ids are
 // UUIDs in their canonical text form.
@@ -81,8 +81,8 @@ type LookupVolumeResponse_State int32
 const (
 	LookupVolumeResponse_STATE_UNSPECIFIED LookupVolumeResponse_State = 0
 	LookupVolumeResponse_LIVE              LookupVolumeResponse_State = 1
-	LookupVolumeResponse_TOMBSTONE         LookupVolumeResponse_State = 2 // deleted, for ever
-	LookupVolumeResponse_UNKNOWN           LookupVolumeResponse_State = 3 // never heard of: proves nothing
+	LookupVolumeResponse_TOMBSTONE         LookupVolumeResponse_State = 2 // deleted permanently
+	LookupVolumeResponse_UNKNOWN           LookupVolumeResponse_State = 3 // no record of the id; this does not prove deletion
 )
 
 // Enum value maps for LookupVolumeResponse_State.
@@ -133,8 +133,9 @@ type CreateVolumeRequest struct {
 	Name   string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Size   int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
 	Policy *Policy                `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"` // replicas 0: the cluster's default
-	// Racks that the volume must be reachable from, the preferred first; empty: no wish. With access SAME_RACK one of them
-	// becomes the volume's rack; else the first one that can take a copy is where the first copy should lie.
+	// Racks that the volume must be reachable from, in order of preference; empty: any. With access
+	// SAME_RACK, one of them holds all replicas. Otherwise the first that can hold a replica is
+	// preferred for the first replica.
 	Racks         []string `protobuf:"bytes,4,rep,name=racks,proto3" json:"racks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -200,12 +201,12 @@ func (x *CreateVolumeRequest) GetRacks() []string {
 
 type CutVolumeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What the new volume has in it: all that was acknowledged of this volume, or snapshot, at one moment between call and answer.
-	// Both are independent from then on.
+	// The volume or snapshot to clone. The new volume contains every write acknowledged up to one
+	// moment during the call, and is independent of its source from then on.
 	Source *VolumeRef `protobuf:"bytes,1,opt,name=source,proto3" json:"source,omitempty"`
-	// Size 0 is the source's; a policy's fields that are left open are the source's, too.
+	// A size of 0 and unset policy fields are inherited from the source.
 	Volume        *CreateVolumeRequest `protobuf:"bytes,2,opt,name=volume,proto3" json:"volume,omitempty"`
-	Snapshot      bool                 `protobuf:"varint,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // nobody writes to it; without size and policy
+	Snapshot      bool                 `protobuf:"varint,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // create a read-only snapshot; size and policy must be unset
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -365,8 +366,8 @@ type GetVolumeResponse struct {
 	Grant         *Grant                 `protobuf:"bytes,3,opt,name=grant,proto3" json:"grant,omitempty"`
 	BornExtents   int64                  `protobuf:"varint,4,opt,name=born_extents,json=bornExtents,proto3" json:"born_extents,omitempty"`
 	Members       []*Member              `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"`
-	Conditions    []*Condition           `protobuf:"bytes,6,rep,name=conditions,proto3" json:"conditions,omitempty"` // what is wrong with the volume now
-	Places        []*Place               `protobuf:"bytes,7,rep,name=places,proto3" json:"places,omitempty"`         // of the members, in their order
+	Conditions    []*Condition           `protobuf:"bytes,6,rep,name=conditions,proto3" json:"conditions,omitempty"` // the volume's current problems
+	Places        []*Place               `protobuf:"bytes,7,rep,name=places,proto3" json:"places,omitempty"`         // one for each entry of members, in the same order
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -450,16 +451,16 @@ func (x *GetVolumeResponse) GetPlaces() []*Place {
 	return nil
 }
 
-// Where a disk is; all empty: no node has it.
+// The location of a replica's disk. All fields are empty if no node has the disk.
 type Place struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Rack          string                 `protobuf:"bytes,2,opt,name=rack,proto3" json:"rack,omitempty"`
 	Path          string                 `protobuf:"bytes,3,opt,name=path,proto3" json:"path,omitempty"`
 	Away          bool                   `protobuf:"varint,4,opt,name=away,proto3" json:"away,omitempty"`                   // the node is down, or the disk failed
-	LeftAt        int64                  `protobuf:"varint,5,opt,name=left_at,json=leftAt,proto3" json:"left_at,omitempty"` // when it was taken out of the volume last, if it is out and that is remembered
-	Used          int64                  `protobuf:"varint,6,opt,name=used,proto3" json:"used,omitempty"`                   // bytes that the copy takes there, as the node said lately
-	Runs          int64                  `protobuf:"varint,7,opt,name=runs,proto3" json:"runs,omitempty"`                   // of the volume that lie there
+	LeftAt        int64                  `protobuf:"varint,5,opt,name=left_at,json=leftAt,proto3" json:"left_at,omitempty"` // when the replica was marked out, if it is out and the time is known
+	Used          int64                  `protobuf:"varint,6,opt,name=used,proto3" json:"used,omitempty"`                   // bytes that the replica uses, as last reported by the node
+	Runs          int64                  `protobuf:"varint,7,opt,name=runs,proto3" json:"runs,omitempty"`                   // number of the volume's extent groups on the disk
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -548,8 +549,8 @@ type ListVolumesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	MaxEntries    int32                  `protobuf:"varint,1,opt,name=max_entries,json=maxEntries,proto3" json:"max_entries,omitempty"` // 0: the server's choice
 	StartingToken string                 `protobuf:"bytes,2,opt,name=starting_token,json=startingToken,proto3" json:"starting_token,omitempty"`
-	Snapshots     bool                   `protobuf:"varint,3,opt,name=snapshots,proto3" json:"snapshots,omitempty"`              // these, and no others; else none of them
-	SourceId      string                 `protobuf:"bytes,4,opt,name=source_id,json=sourceId,proto3" json:"source_id,omitempty"` // only what was made of this volume; empty: all
+	Snapshots     bool                   `protobuf:"varint,3,opt,name=snapshots,proto3" json:"snapshots,omitempty"`              // list snapshots instead of volumes
+	SourceId      string                 `protobuf:"bytes,4,opt,name=source_id,json=sourceId,proto3" json:"source_id,omitempty"` // if set, list only the snapshots or clones of this volume
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -807,7 +808,7 @@ func (*DeleteVolumeResponse) Descriptor() ([]byte, []int) {
 type MoveVolumeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Volume        *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
-	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"` // empty: the best other one
+	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"` // empty: the best other node
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -903,7 +904,7 @@ func (x *MoveVolumeResponse) GetNode() string {
 type DeclareLostRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Volume        *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
-	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"` // of the volume, at which its copies were looked at; ABORTED if it is another now
+	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"` // version of the volume that was inspected; ABORTED if it has changed
 	Disks         []string               `protobuf:"bytes,3,rep,name=disks,proto3" json:"disks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -965,11 +966,12 @@ type AttachRequest struct {
 	Volume   *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
 	Node     string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"` // the consumer
 	ReadOnly bool                   `protobuf:"varint,3,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
-	// Whoever uses the attachment formats the volume by SetFormat or not at all, and says DONE before anybody else writes to
-	// it. Without this promise a volume that is attached to be written to may hold anything: formatting that was begun is over.
+	// The consumer promises to record any formatting with SetFormat, and to report DONE before other
+	// writers use the volume. Without this promise a writable attachment may store anything, so
+	// unfinished formatting counts as done.
 	RecordsFormat bool `protobuf:"varint,4,opt,name=records_format,json=recordsFormat,proto3" json:"records_format,omitempty"`
-	Alone         bool `protobuf:"varint,5,opt,name=alone,proto3" json:"alone,omitempty"`   // refused while another node has the volume, and refuses others, also if all only read
-	Device        bool `protobuf:"varint,6,opt,name=device,proto3" json:"device,omitempty"` // the node's kernel will use it; with records_format it does anyway
+	Alone         bool `protobuf:"varint,5,opt,name=alone,proto3" json:"alone,omitempty"`   // exclusive, even against other readers
+	Device        bool `protobuf:"varint,6,opt,name=device,proto3" json:"device,omitempty"` // a kernel device will use it; implied by records_format
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1050,8 +1052,8 @@ type AttachResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Volume        *Volume                `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
 	Attachment    *Attachment            `protobuf:"bytes,2,opt,name=attachment,proto3" json:"attachment,omitempty"`                // with its token
-	Endpoints     []*Endpoint            `protobuf:"bytes,3,rep,name=endpoints,proto3" json:"endpoints,omitempty"`                  // where to connect, the node that is to serve first
-	ClusterId     string                 `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // empty: a server of before
+	Endpoints     []*Endpoint            `protobuf:"bytes,3,rep,name=endpoints,proto3" json:"endpoints,omitempty"`                  // where to connect; the intended primary comes first
+	ClusterId     string                 `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // empty from an older server
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1119,7 +1121,7 @@ type Endpoint struct {
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	NbdAddress    string                 `protobuf:"bytes,2,opt,name=nbd_address,json=nbdAddress,proto3" json:"nbd_address,omitempty"` // host:port
 	NbdSocket     string                 `protobuf:"bytes,3,opt,name=nbd_socket,json=nbdSocket,proto3" json:"nbd_socket,omitempty"`    // path on that host, may be empty
-	Away          bool                   `protobuf:"varint,4,opt,name=away,proto3" json:"away,omitempty"`                              // it was not heard of lately, or did not answer
+	Away          bool                   `protobuf:"varint,4,opt,name=away,proto3" json:"away,omitempty"`                              // unreachable: no recent heartbeat, or no answer to a probe
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1183,10 +1185,11 @@ func (x *Endpoint) GetAway() bool {
 }
 
 type DetachRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Volume        *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
-	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`                                     // empty: all nodes
-	AttachmentId  string                 `protobuf:"bytes,3,opt,name=attachment_id,json=attachmentId,proto3" json:"attachment_id,omitempty"` // if set, only this attachment: a repeat cannot meet a newer one
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Volume *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
+	Node   string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"` // empty: all nodes
+	// If set, detach only this attachment, so that a retry cannot end a newer one.
+	AttachmentId  string `protobuf:"bytes,3,opt,name=attachment_id,json=attachmentId,proto3" json:"attachment_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1331,10 +1334,12 @@ func (x *GetAttachmentRequest) GetNode() string {
 }
 
 type SetFormatRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Volume        *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
-	AttachmentId  string                 `protobuf:"bytes,2,opt,name=attachment_id,json=attachmentId,proto3" json:"attachment_id,omitempty"`
-	Format        Volume_Format          `protobuf:"varint,3,opt,name=format,proto3,enum=gabion.v1.Volume_Format" json:"format,omitempty"` // STARTED: refused unless NONE with nothing born, or STARTED, and if the attachment is foreign; DONE: from any
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Volume       *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
+	AttachmentId string                 `protobuf:"bytes,2,opt,name=attachment_id,json=attachmentId,proto3" json:"attachment_id,omitempty"`
+	// STARTED is allowed from STARTED, or from NONE with no extent allocated, and never for a foreign
+	// attachment. DONE is allowed from any state.
+	Format        Volume_Format `protobuf:"varint,3,opt,name=format,proto3,enum=gabion.v1.Volume_Format" json:"format,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1867,12 +1872,12 @@ type GetStatusResponse struct {
 	Voters            []string               `protobuf:"bytes,12,rep,name=voters,proto3" json:"voters,omitempty"`
 	FeatureLevel      uint32                 `protobuf:"varint,13,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	Nodes             int64                  `protobuf:"varint,14,opt,name=nodes,proto3" json:"nodes,omitempty"`
-	NodesUp           int64                  `protobuf:"varint,15,opt,name=nodes_up,json=nodesUp,proto3" json:"nodes_up,omitempty"` // heard of lately
+	NodesUp           int64                  `protobuf:"varint,15,opt,name=nodes_up,json=nodesUp,proto3" json:"nodes_up,omitempty"` // nodes with a recent heartbeat
 	Disks             int64                  `protobuf:"varint,16,opt,name=disks,proto3" json:"disks,omitempty"`
 	DisksOnline       int64                  `protobuf:"varint,17,opt,name=disks_online,json=disksOnline,proto3" json:"disks_online,omitempty"`
-	Endurance         string                 `protobuf:"bytes,18,opt,name=endurance,proto3" json:"endurance,omitempty"` // which losses the metadata service survives, and which not: one sentence
+	Endurance         string                 `protobuf:"bytes,18,opt,name=endurance,proto3" json:"endurance,omitempty"` // the fault tolerance of the metadata service, in one sentence
 	NodesWithoutDisks int64                  `protobuf:"varint,19,opt,name=nodes_without_disks,json=nodesWithoutDisks,proto3" json:"nodes_without_disks,omitempty"`
-	Snapshots         int64                  `protobuf:"varint,20,opt,name=snapshots,proto3" json:"snapshots,omitempty"` // not among the volumes
+	Snapshots         int64                  `protobuf:"varint,20,opt,name=snapshots,proto3" json:"snapshots,omitempty"` // not counted in volumes
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -2047,7 +2052,7 @@ func (x *GetStatusResponse) GetSnapshots() int64 {
 	return 0
 }
 
-// What is wrong, and what to do, each one sentence.
+// A problem and its remedy, one sentence each.
 type Condition struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Severity      Condition_Severity     `protobuf:"varint,1,opt,name=severity,proto3,enum=gabion.v1.Condition_Severity" json:"severity,omitempty"`
@@ -2117,10 +2122,12 @@ func (x *Condition) GetRemedy() string {
 }
 
 type GetCapacityRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Rack          string                 `protobuf:"bytes,1,opt,name=rack,proto3" json:"rack,omitempty"`          // that the volume is to be reachable from; empty: the cell. Without a policy: where all copies are to lie
-	Replicas      uint32                 `protobuf:"varint,2,opt,name=replicas,proto3" json:"replicas,omitempty"` // 0: the cluster's default
-	Policy        *Policy                `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`      // if set, in place of replicas: the policy that the volume is to have
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The rack that the volume must be reachable from; empty: the whole cluster. Without a policy,
+	// the rack that must hold all replicas.
+	Rack          string  `protobuf:"bytes,1,opt,name=rack,proto3" json:"rack,omitempty"`
+	Replicas      uint32  `protobuf:"varint,2,opt,name=replicas,proto3" json:"replicas,omitempty"` // 0: the cluster's default
+	Policy        *Policy `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`      // the volume's policy; if set, it overrides replicas
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2230,7 +2237,7 @@ func (x *GetCapacityResponse) GetMaximumVolumeSize() int64 {
 
 type WatchRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	AfterIndex    uint64                 `protobuf:"varint,1,opt,name=after_index,json=afterIndex,proto3" json:"after_index,omitempty"` // 0: only what comes; else everything with a higher index
+	AfterIndex    uint64                 `protobuf:"varint,1,opt,name=after_index,json=afterIndex,proto3" json:"after_index,omitempty"` // send events with a higher index; 0: only new events
 	History       bool                   `protobuf:"varint,2,opt,name=history,proto3" json:"history,omitempty"`                         // with after_index 0: from the oldest kept event
 	Follow        bool                   `protobuf:"varint,3,opt,name=follow,proto3" json:"follow,omitempty"`                           // false: end after the newest event
 	unknownFields protoimpl.UnknownFields
@@ -2292,7 +2299,7 @@ type RegisterNodeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          *Node                  `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Disks         []*Disk                `protobuf:"bytes,2,rep,name=disks,proto3" json:"disks,omitempty"`
-	ClusterId     string                 `protobuf:"bytes,3,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`                                                                                       // that its data directory, or its disks, belong to; empty: not known yet
+	ClusterId     string                 `protobuf:"bytes,3,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`                                                                                       // cluster of the data directory or the disks; empty: not known yet
 	MaxFileSizes  map[string]int64       `protobuf:"bytes,4,rep,name=max_file_sizes,json=maxFileSizes,proto3" json:"max_file_sizes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // Disk.max_file_size by disk id
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2412,13 +2419,13 @@ type ReportDisksRequest struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Node         string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Disks        []*Disk                `protobuf:"bytes,2,rep,name=disks,proto3" json:"disks,omitempty"`
-	Conditions   []*Condition           `protobuf:"bytes,3,rep,name=conditions,proto3" json:"conditions,omitempty"` // what else is wrong there now; takes the place of what the node said before
-	Process      string                 `protobuf:"bytes,4,opt,name=process,proto3" json:"process,omitempty"`       // that reports; NOT_FOUND unless it is the registered one. Empty: not checked
+	Conditions   []*Condition           `protobuf:"bytes,3,rep,name=conditions,proto3" json:"conditions,omitempty"` // the node's other problems; replaces its previous list
+	Process      string                 `protobuf:"bytes,4,opt,name=process,proto3" json:"process,omitempty"`       // the reporting process; NOT_FOUND unless registered. Empty: not checked
 	Contents     []*DiskContent         `protobuf:"bytes,5,rep,name=contents,proto3" json:"contents,omitempty"`
 	MaxFileSizes map[string]int64       `protobuf:"bytes,6,rep,name=max_file_sizes,json=maxFileSizes,proto3" json:"max_file_sizes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // Disk.max_file_size by disk id
-	// With usage_base 0, contents replace the usage of the disks they name. Otherwise they are changes
-	// to the usage of that version (0 bytes removes an entry), and a leader with another version
-	// ignores them.
+	// With usage_base 0, contents replace the usage of the disks they name. Otherwise they are
+	// changes to the usage of that version (0 bytes removes an entry), and a leader with another
+	// version ignores them.
 	UsageBase     uint64 `protobuf:"varint,7,opt,name=usage_base,json=usageBase,proto3" json:"usage_base,omitempty"`
 	UsageVersion  uint64 `protobuf:"varint,8,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"` // of the node's usage once contents are applied
 	unknownFields protoimpl.UnknownFields
@@ -2511,7 +2518,7 @@ func (x *ReportDisksRequest) GetUsageVersion() uint64 {
 	return 0
 }
 
-// What the copies on a disk take there.
+// The space used by the replicas on a disk.
 type DiskContent struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
@@ -2566,7 +2573,7 @@ func (x *DiskContent) GetUsed() map[string]int64 {
 
 type ReportDisksResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	UsageVersion  uint64                 `protobuf:"varint,1,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"` // that the leader has now; 0: none, or an older leader
+	UsageVersion  uint64                 `protobuf:"varint,1,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"` // the leader's current version; 0: none, or an older leader
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2691,7 +2698,7 @@ func (*ReportEventResponse) Descriptor() ([]byte, []int) {
 type GetPrimaryRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
-	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"` // that asks, and is to serve rather than its equals; empty: no wish
+	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"` // the calling node, preferred among equal candidates; may be empty
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2847,10 +2854,10 @@ func (x *GrantRequest) GetProcess() string {
 type ResignRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
-	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"` // that the caller serves in
-	To            string                 `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`                  // node that is to serve next; empty: the best one
-	Why           string                 `protobuf:"bytes,4,opt,name=why,proto3" json:"why,omitempty"`                // for the event, as it follows "because"; at most 200 bytes
-	Orderly       bool                   `protobuf:"varint,5,opt,name=orderly,proto3" json:"orderly,omitempty"`       // the caller, and whoever served before it, reads nothing any more
+	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"` // the caller's generation
+	To            string                 `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`                  // the next primary; empty: the best candidate
+	Why           string                 `protobuf:"bytes,4,opt,name=why,proto3" json:"why,omitempty"`                // reason, shown after "because" in the event; at most 200 bytes
+	Orderly       bool                   `protobuf:"varint,5,opt,name=orderly,proto3" json:"orderly,omitempty"`       // neither the caller nor an earlier primary can still serve reads
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3208,7 +3215,7 @@ type VolumeMap struct {
 	Runs          []*Run                 `protobuf:"bytes,4,rep,name=runs,proto3" json:"runs,omitempty"`
 	Members       []*Member              `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"`
 	Attachments   []*Attachment          `protobuf:"bytes,6,rep,name=attachments,proto3" json:"attachments,omitempty"` // with token digests
-	Cuts          []*Cut                 `protobuf:"bytes,7,rep,name=cuts,proto3" json:"cuts,omitempty"`               // to be made, in this order
+	Cuts          []*Cut                 `protobuf:"bytes,7,rep,name=cuts,proto3" json:"cuts,omitempty"`               // pending snapshots and clones, in the order to create them
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3292,7 +3299,7 @@ func (x *VolumeMap) GetCuts() []*Cut {
 	return nil
 }
 
-// A volume that is to be made of another.
+// A pending snapshot or clone.
 type Cut struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Volume        *Volume                `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
@@ -3674,7 +3681,7 @@ type ProposeRequest_ConfirmDetach struct {
 }
 
 type ProposeRequest_Leave struct {
-	Leave *Leave `protobuf:"bytes,6,opt,name=leave,proto3,oneof"` // least is the leader's to say
+	Leave *Leave `protobuf:"bytes,6,opt,name=leave,proto3,oneof"` // the leader sets least
 }
 
 type ProposeRequest_Join struct {
@@ -3809,10 +3816,10 @@ func (x *GetProgressRequest) GetNode() string {
 
 type GetProgressResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	LastContact   int64                  `protobuf:"varint,1,opt,name=last_contact,json=lastContact,proto3" json:"last_contact,omitempty"` // nanoseconds since it heard the leader; negative: never
+	LastContact   int64                  `protobuf:"varint,1,opt,name=last_contact,json=lastContact,proto3" json:"last_contact,omitempty"` // nanoseconds since the last contact with the leader; negative: never
 	LastTerm      uint64                 `protobuf:"varint,2,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
 	LastIndex     uint64                 `protobuf:"varint,3,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
-	Process       string                 `protobuf:"bytes,4,opt,name=process,proto3" json:"process,omitempty"` // that answers; empty: a server of before
+	Process       string                 `protobuf:"bytes,4,opt,name=process,proto3" json:"process,omitempty"` // the responding process; empty from an older server
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3880,8 +3887,8 @@ type LocateRequest struct {
 	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
 	RaftAddress   string                 `protobuf:"bytes,3,opt,name=raft_address,json=raftAddress,proto3" json:"raft_address,omitempty"`
-	Directory     string                 `protobuf:"bytes,4,opt,name=directory,proto3" json:"directory,omitempty"` // the server's, as it registers; empty: a server of before
-	Process       string                 `protobuf:"bytes,5,opt,name=process,proto3" json:"process,omitempty"`     // likewise
+	Directory     string                 `protobuf:"bytes,4,opt,name=directory,proto3" json:"directory,omitempty"` // the caller's Node.directory; empty from an older server
+	Process       string                 `protobuf:"bytes,5,opt,name=process,proto3" json:"process,omitempty"`     // the caller's Node.process; empty from an older server
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3952,8 +3959,9 @@ func (x *LocateRequest) GetProcess() string {
 }
 
 type LocateResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	RaftAddresses map[string]string      `protobuf:"bytes,1,rep,name=raft_addresses,json=raftAddresses,proto3" json:"raft_addresses,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by node: of the one that answers, and of those that told it
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// By node name: the responding server, and the servers that have called it.
+	RaftAddresses map[string]string `protobuf:"bytes,1,rep,name=raft_addresses,json=raftAddresses,proto3" json:"raft_addresses,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -1,5 +1,5 @@
-// The metadata API: what the CLI, the CSI driver and the storage nodes ask of
-// a cell. Any server answers; followers forward to the leader.
+// The metadata API, used by the CLI, the CSI driver and the storage nodes. Any server accepts
+// calls; followers forward them to the leader.
 //
 // Sizes are bytes, times are Unix nanoseconds chosen by the leader, ids are
 // UUIDs in their canonical text form.
@@ -66,85 +66,95 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type MetadataClient interface {
-	// Volumes. Create is idempotent by name: the same name with the same size
-	// and policy returns the volume, anything else is ALREADY_EXISTS.
+	// CreateVolume is idempotent by name. It returns an existing volume with the same size and
+	// policy, and ALREADY_EXISTS if they differ.
 	CreateVolume(ctx context.Context, in *CreateVolumeRequest, opts ...grpc.CallOption) (*Volume, error)
-	// CutVolume makes a volume of another one, a snapshot or a clone. It is idempotent like Create, and answers when the volume can be
-	// used; until then a repeated call waits for the same one. FAILED_PRECONDITION: a disk of the source cannot share blocks between files.
+	// CutVolume creates a snapshot or clone and returns when it is ready. It is idempotent like
+	// CreateVolume: a repeated call waits for the same volume. FAILED_PRECONDITION: a disk of the
+	// source cannot share blocks between files.
 	CutVolume(ctx context.Context, in *CutVolumeRequest, opts ...grpc.CallOption) (*Volume, error)
 	GetVolume(ctx context.Context, in *GetVolumeRequest, opts ...grpc.CallOption) (*GetVolumeResponse, error)
 	ListVolumes(ctx context.Context, in *ListVolumesRequest, opts ...grpc.CallOption) (*ListVolumesResponse, error)
-	// Resize answers when the new size is served, or would be by the next open.
+	// ResizeVolume returns when the new size is served, or would be by the next open.
 	ResizeVolume(ctx context.Context, in *ResizeVolumeRequest, opts ...grpc.CallOption) (*Volume, error)
-	// Delete of an absent volume succeeds. Refused while attached.
+	// DeleteVolume succeeds if the volume does not exist, and is refused while it is attached.
 	DeleteVolume(ctx context.Context, in *DeleteVolumeRequest, opts ...grpc.CallOption) (*DeleteVolumeResponse, error)
-	// MoveVolume has another node serve a volume. It answers when that has the grant.
+	// MoveVolume makes another node the primary. It returns when that node has the grant.
 	MoveVolume(ctx context.Context, in *MoveVolumeRequest, opts ...grpc.CallOption) (*MoveVolumeResponse, error)
-	// DeclareLost gives up what is on no copy that comes back: of each part of the volume the copies on these disks count from now on.
-	// Refused while a complete copy of every part answers, and unless the chosen ones do.
+	// DeclareLost makes the replicas on the given disks authoritative, giving up data that only other
+	// replicas hold. It is refused if every extent group has a reachable in-sync replica, or if a
+	// chosen replica is unreachable.
 	DeclareLost(ctx context.Context, in *DeclareLostRequest, opts ...grpc.CallOption) (*Volume, error)
-	// Attach gives one consumer the right to connect; idempotent by (volume, node). Refused while another node has the volume,
-	// unless all only read it and none is to be alone, and when the node has all the volumes it takes (RESOURCE_EXHAUSTED).
+	// Attach allows one consumer to connect, and is idempotent by volume and node. It is refused
+	// while another node is attached, unless all attachments are read-only and none is exclusive.
+	// RESOURCE_EXHAUSTED: the node is at its volume limit.
 	Attach(ctx context.Context, in *AttachRequest, opts ...grpc.CallOption) (*AttachResponse, error)
-	// Detach answers only when the primary has closed and drained the
-	// attachment's sessions, so that nothing of them can reach a disk any more.
+	// Detach returns only when the primary has closed and drained the attachment's sessions, so that
+	// none of their requests can reach a disk.
 	Detach(ctx context.Context, in *DetachRequest, opts ...grpc.CallOption) (*DetachResponse, error)
-	// GetAttachment returns an attachment with its token, and where to connect; it makes none. NOT_FOUND: the volume is not attached to the node;
-	// the error has the detail "cluster", as the answer has: devices are ended on this word, and another cell's is not theirs.
+	// GetAttachment returns an existing attachment with its token and endpoints. NOT_FOUND: the
+	// volume is not attached to the node. That error has the detail "cluster", because a node removes
+	// a device only on an answer from the device's own cluster.
 	GetAttachment(ctx context.Context, in *GetAttachmentRequest, opts ...grpc.CallOption) (*AttachResponse, error)
-	// SetFormat records how far the formatting of a volume has come, on behalf of an attachment that must be current.
+	// SetFormat records formatting progress on behalf of a current attachment.
 	SetFormat(ctx context.Context, in *SetFormatRequest, opts ...grpc.CallOption) (*Volume, error)
-	// RegisterConsumer makes a node known as one that volumes can be published to. Repeated at every start; changes only what differs.
+	// RegisterConsumer registers a node that volumes can be published to. Nodes call it at every
+	// start; it stores only changes.
 	RegisterConsumer(ctx context.Context, in *Consumer, opts ...grpc.CallOption) (*RegisterConsumerResponse, error)
-	// GetConsumer: NOT_FOUND if the name was never registered. max_volumes is filled in.
+	// GetConsumer returns a consumer with max_volumes set, or NOT_FOUND if it never registered.
 	GetConsumer(ctx context.Context, in *GetConsumerRequest, opts ...grpc.CallOption) (*Consumer, error)
 	ListNodes(ctx context.Context, in *ListNodesRequest, opts ...grpc.CallOption) (*ListNodesResponse, error)
 	ListDisks(ctx context.Context, in *ListDisksRequest, opts ...grpc.CallOption) (*ListDisksResponse, error)
-	// RemoveNode takes a node that is down out of the cell. Refused while it is up, and while a disk of it holds a part of a
-	// volume. A node that is absent is removed.
+	// RemoveNode removes a node from the cluster. It is refused while the node is up or its disks
+	// hold volume data, and succeeds if the node does not exist.
 	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error)
-	// Drain has everything on a disk, or on all disks of a node, moved to others, or ends that. It answers at once, with the disks;
-	// how far they are is told by ListDisks and GetStatus. Refused while too few other nodes have disks.
+	// Drain starts or cancels moving all data off a disk or a node. It returns the affected disks at
+	// once; ListDisks and GetStatus report progress. It is refused if too few other nodes have disks.
 	Drain(ctx context.Context, in *DrainRequest, opts ...grpc.CallOption) (*DrainResponse, error)
 	GetStatus(ctx context.Context, in *GetStatusRequest, opts ...grpc.CallOption) (*GetStatusResponse, error)
-	// GetCapacity: the largest volume that CreateVolume accepts now, and the room in all, per rack or for the cell.
+	// GetCapacity returns the largest size that CreateVolume accepts now and the total space left,
+	// for a rack or the cluster.
 	GetCapacity(ctx context.Context, in *GetCapacityRequest, opts ...grpc.CallOption) (*GetCapacityResponse, error)
-	// Watch streams events from an index on, in order, none missed.
-	// OUT_OF_RANGE: the index is older than what is kept: read anew, then watch.
+	// Watch streams events after an index, in order and without gaps. OUT_OF_RANGE: the index is
+	// older than the retained history; read the state again, then watch.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Event], error)
 	// RegisterNode announces a server process and its disks; repeated at every start and change.
 	RegisterNode(ctx context.Context, in *RegisterNodeRequest, opts ...grpc.CallOption) (*RegisterNodeResponse, error)
-	// ReportDisks refreshes use and state. Only changes that matter reach the log.
+	// ReportDisks updates disk usage and state. Only significant changes reach the log.
 	ReportDisks(ctx context.Context, in *ReportDisksRequest, opts ...grpc.CallOption) (*ReportDisksResponse, error)
-	// ReportEvent puts an operator-visible event into the cell's history; rate-limited.
+	// ReportEvent adds an event to the cluster's history. It is rate-limited.
 	ReportEvent(ctx context.Context, in *ReportEventRequest, opts ...grpc.CallOption) (*ReportEventResponse, error)
-	// GetPrimary says which node is to serve a volume now: its primary if that answers, else the best other one. UNAVAILABLE: none can.
+	// GetPrimary returns the node that should serve a volume: its primary if reachable, otherwise the
+	// best successor. UNAVAILABLE: no node can serve it.
 	GetPrimary(ctx context.Context, in *GetPrimaryRequest, opts ...grpc.CallOption) (*GetPrimaryResponse, error)
 	// Grant makes the node the volume's primary under a new generation and
 	// returns the whole map at an index not below it.
 	Grant(ctx context.Context, in *GrantRequest, opts ...grpc.CallOption) (*VolumeMap, error)
-	// Resign gives a volume up that the caller's node serves: the grant goes to another node with a complete copy, which is answered.
-	// FAILED_PRECONDITION: there is none that is up, and the node serves on. ABORTED: it had lost the grant already.
+	// Resign passes the caller's grant to another node with an in-sync replica, and returns that
+	// node. FAILED_PRECONDITION: no such node is up, so the caller keeps serving. ABORTED: the caller
+	// had already lost the grant.
 	Resign(ctx context.Context, in *ResignRequest, opts ...grpc.CallOption) (*ResignResponse, error)
-	// HandOver has a server finish what it does for a volume, and resign. The server that is asked answers for itself.
+	// HandOver makes a server finish its requests for a volume and resign. It is not forwarded.
 	HandOver(ctx context.Context, in *HandOverRequest, opts ...grpc.CallOption) (*HandOverResponse, error)
 	// ReadMap returns the whole map, linearizably.
 	ReadMap(ctx context.Context, in *ReadMapRequest, opts ...grpc.CallOption) (*VolumeMap, error)
-	// LookupVolume says, linearizably, what became of an id: the only proof on
-	// which a disk deletes files, and only for its own cluster.
+	// LookupVolume returns the state of a volume id, linearizably. A disk deletes files only on this
+	// answer, and only if it comes from the disk's own cluster.
 	LookupVolume(ctx context.Context, in *LookupVolumeRequest, opts ...grpc.CallOption) (*LookupVolumeResponse, error)
-	// PlaceRuns chooses disks for unborn runs from current use. Nothing is committed.
+	// PlaceRuns chooses disks for unallocated extent groups by current usage. It commits nothing.
 	PlaceRuns(ctx context.Context, in *PlaceRunsRequest, opts ...grpc.CallOption) (*PlaceRunsResponse, error)
-	// ReplaceDisk chooses where a run should be instead of on one of its disks that leave; the run as it is: none does. RESOURCE_EXHAUSTED:
-	// there is no place now, and what would make one. Nothing is committed.
+	// ReplaceDisk chooses a replacement for one drained or lost disk of an extent group, or returns
+	// the group unchanged if it has none. It commits nothing. RESOURCE_EXHAUSTED: no disk qualifies
+	// now; the message gives the remedy.
 	ReplaceDisk(ctx context.Context, in *ReplaceDiskRequest, opts ...grpc.CallOption) (*Run, error)
 	// Propose commits one fenced command of a primary and returns its outcome.
 	// Deadline or leadership lost: the outcome is unknown (ABORTED with reason UNKNOWN_OUTCOME).
 	Propose(ctx context.Context, in *ProposeRequest, opts ...grpc.CallOption) (*ProposeResponse, error)
-	// GetProgress is what the leader asks each server: how far its log is. The server that is asked answers for itself.
+	// GetProgress tells the leader how far a server's log has advanced. It is not forwarded.
 	GetProgress(ctx context.Context, in *GetProgressRequest, opts ...grpc.CallOption) (*GetProgressResponse, error)
-	// Locate tells a server where the caller's is, and is told where others are: when all have moved the addresses in the log lead
-	// nowhere, and there is no leader to correct them. The server that is asked answers for itself. IN_USE if the node has another server.
+	// Locate exchanges Raft addresses between servers. When all addresses change at once, those in
+	// the log are stale and no leader can be elected to correct them. It is not forwarded. IN_USE:
+	// another server runs under the node's name.
 	Locate(ctx context.Context, in *LocateRequest, opts ...grpc.CallOption) (*LocateResponse, error)
 }
 
@@ -519,85 +529,95 @@ func (c *metadataClient) Locate(ctx context.Context, in *LocateRequest, opts ...
 // All implementations must embed UnimplementedMetadataServer
 // for forward compatibility.
 type MetadataServer interface {
-	// Volumes. Create is idempotent by name: the same name with the same size
-	// and policy returns the volume, anything else is ALREADY_EXISTS.
+	// CreateVolume is idempotent by name. It returns an existing volume with the same size and
+	// policy, and ALREADY_EXISTS if they differ.
 	CreateVolume(context.Context, *CreateVolumeRequest) (*Volume, error)
-	// CutVolume makes a volume of another one, a snapshot or a clone. It is idempotent like Create, and answers when the volume can be
-	// used; until then a repeated call waits for the same one. FAILED_PRECONDITION: a disk of the source cannot share blocks between files.
+	// CutVolume creates a snapshot or clone and returns when it is ready. It is idempotent like
+	// CreateVolume: a repeated call waits for the same volume. FAILED_PRECONDITION: a disk of the
+	// source cannot share blocks between files.
 	CutVolume(context.Context, *CutVolumeRequest) (*Volume, error)
 	GetVolume(context.Context, *GetVolumeRequest) (*GetVolumeResponse, error)
 	ListVolumes(context.Context, *ListVolumesRequest) (*ListVolumesResponse, error)
-	// Resize answers when the new size is served, or would be by the next open.
+	// ResizeVolume returns when the new size is served, or would be by the next open.
 	ResizeVolume(context.Context, *ResizeVolumeRequest) (*Volume, error)
-	// Delete of an absent volume succeeds. Refused while attached.
+	// DeleteVolume succeeds if the volume does not exist, and is refused while it is attached.
 	DeleteVolume(context.Context, *DeleteVolumeRequest) (*DeleteVolumeResponse, error)
-	// MoveVolume has another node serve a volume. It answers when that has the grant.
+	// MoveVolume makes another node the primary. It returns when that node has the grant.
 	MoveVolume(context.Context, *MoveVolumeRequest) (*MoveVolumeResponse, error)
-	// DeclareLost gives up what is on no copy that comes back: of each part of the volume the copies on these disks count from now on.
-	// Refused while a complete copy of every part answers, and unless the chosen ones do.
+	// DeclareLost makes the replicas on the given disks authoritative, giving up data that only other
+	// replicas hold. It is refused if every extent group has a reachable in-sync replica, or if a
+	// chosen replica is unreachable.
 	DeclareLost(context.Context, *DeclareLostRequest) (*Volume, error)
-	// Attach gives one consumer the right to connect; idempotent by (volume, node). Refused while another node has the volume,
-	// unless all only read it and none is to be alone, and when the node has all the volumes it takes (RESOURCE_EXHAUSTED).
+	// Attach allows one consumer to connect, and is idempotent by volume and node. It is refused
+	// while another node is attached, unless all attachments are read-only and none is exclusive.
+	// RESOURCE_EXHAUSTED: the node is at its volume limit.
 	Attach(context.Context, *AttachRequest) (*AttachResponse, error)
-	// Detach answers only when the primary has closed and drained the
-	// attachment's sessions, so that nothing of them can reach a disk any more.
+	// Detach returns only when the primary has closed and drained the attachment's sessions, so that
+	// none of their requests can reach a disk.
 	Detach(context.Context, *DetachRequest) (*DetachResponse, error)
-	// GetAttachment returns an attachment with its token, and where to connect; it makes none. NOT_FOUND: the volume is not attached to the node;
-	// the error has the detail "cluster", as the answer has: devices are ended on this word, and another cell's is not theirs.
+	// GetAttachment returns an existing attachment with its token and endpoints. NOT_FOUND: the
+	// volume is not attached to the node. That error has the detail "cluster", because a node removes
+	// a device only on an answer from the device's own cluster.
 	GetAttachment(context.Context, *GetAttachmentRequest) (*AttachResponse, error)
-	// SetFormat records how far the formatting of a volume has come, on behalf of an attachment that must be current.
+	// SetFormat records formatting progress on behalf of a current attachment.
 	SetFormat(context.Context, *SetFormatRequest) (*Volume, error)
-	// RegisterConsumer makes a node known as one that volumes can be published to. Repeated at every start; changes only what differs.
+	// RegisterConsumer registers a node that volumes can be published to. Nodes call it at every
+	// start; it stores only changes.
 	RegisterConsumer(context.Context, *Consumer) (*RegisterConsumerResponse, error)
-	// GetConsumer: NOT_FOUND if the name was never registered. max_volumes is filled in.
+	// GetConsumer returns a consumer with max_volumes set, or NOT_FOUND if it never registered.
 	GetConsumer(context.Context, *GetConsumerRequest) (*Consumer, error)
 	ListNodes(context.Context, *ListNodesRequest) (*ListNodesResponse, error)
 	ListDisks(context.Context, *ListDisksRequest) (*ListDisksResponse, error)
-	// RemoveNode takes a node that is down out of the cell. Refused while it is up, and while a disk of it holds a part of a
-	// volume. A node that is absent is removed.
+	// RemoveNode removes a node from the cluster. It is refused while the node is up or its disks
+	// hold volume data, and succeeds if the node does not exist.
 	RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error)
-	// Drain has everything on a disk, or on all disks of a node, moved to others, or ends that. It answers at once, with the disks;
-	// how far they are is told by ListDisks and GetStatus. Refused while too few other nodes have disks.
+	// Drain starts or cancels moving all data off a disk or a node. It returns the affected disks at
+	// once; ListDisks and GetStatus report progress. It is refused if too few other nodes have disks.
 	Drain(context.Context, *DrainRequest) (*DrainResponse, error)
 	GetStatus(context.Context, *GetStatusRequest) (*GetStatusResponse, error)
-	// GetCapacity: the largest volume that CreateVolume accepts now, and the room in all, per rack or for the cell.
+	// GetCapacity returns the largest size that CreateVolume accepts now and the total space left,
+	// for a rack or the cluster.
 	GetCapacity(context.Context, *GetCapacityRequest) (*GetCapacityResponse, error)
-	// Watch streams events from an index on, in order, none missed.
-	// OUT_OF_RANGE: the index is older than what is kept: read anew, then watch.
+	// Watch streams events after an index, in order and without gaps. OUT_OF_RANGE: the index is
+	// older than the retained history; read the state again, then watch.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[Event]) error
 	// RegisterNode announces a server process and its disks; repeated at every start and change.
 	RegisterNode(context.Context, *RegisterNodeRequest) (*RegisterNodeResponse, error)
-	// ReportDisks refreshes use and state. Only changes that matter reach the log.
+	// ReportDisks updates disk usage and state. Only significant changes reach the log.
 	ReportDisks(context.Context, *ReportDisksRequest) (*ReportDisksResponse, error)
-	// ReportEvent puts an operator-visible event into the cell's history; rate-limited.
+	// ReportEvent adds an event to the cluster's history. It is rate-limited.
 	ReportEvent(context.Context, *ReportEventRequest) (*ReportEventResponse, error)
-	// GetPrimary says which node is to serve a volume now: its primary if that answers, else the best other one. UNAVAILABLE: none can.
+	// GetPrimary returns the node that should serve a volume: its primary if reachable, otherwise the
+	// best successor. UNAVAILABLE: no node can serve it.
 	GetPrimary(context.Context, *GetPrimaryRequest) (*GetPrimaryResponse, error)
 	// Grant makes the node the volume's primary under a new generation and
 	// returns the whole map at an index not below it.
 	Grant(context.Context, *GrantRequest) (*VolumeMap, error)
-	// Resign gives a volume up that the caller's node serves: the grant goes to another node with a complete copy, which is answered.
-	// FAILED_PRECONDITION: there is none that is up, and the node serves on. ABORTED: it had lost the grant already.
+	// Resign passes the caller's grant to another node with an in-sync replica, and returns that
+	// node. FAILED_PRECONDITION: no such node is up, so the caller keeps serving. ABORTED: the caller
+	// had already lost the grant.
 	Resign(context.Context, *ResignRequest) (*ResignResponse, error)
-	// HandOver has a server finish what it does for a volume, and resign. The server that is asked answers for itself.
+	// HandOver makes a server finish its requests for a volume and resign. It is not forwarded.
 	HandOver(context.Context, *HandOverRequest) (*HandOverResponse, error)
 	// ReadMap returns the whole map, linearizably.
 	ReadMap(context.Context, *ReadMapRequest) (*VolumeMap, error)
-	// LookupVolume says, linearizably, what became of an id: the only proof on
-	// which a disk deletes files, and only for its own cluster.
+	// LookupVolume returns the state of a volume id, linearizably. A disk deletes files only on this
+	// answer, and only if it comes from the disk's own cluster.
 	LookupVolume(context.Context, *LookupVolumeRequest) (*LookupVolumeResponse, error)
-	// PlaceRuns chooses disks for unborn runs from current use. Nothing is committed.
+	// PlaceRuns chooses disks for unallocated extent groups by current usage. It commits nothing.
 	PlaceRuns(context.Context, *PlaceRunsRequest) (*PlaceRunsResponse, error)
-	// ReplaceDisk chooses where a run should be instead of on one of its disks that leave; the run as it is: none does. RESOURCE_EXHAUSTED:
-	// there is no place now, and what would make one. Nothing is committed.
+	// ReplaceDisk chooses a replacement for one drained or lost disk of an extent group, or returns
+	// the group unchanged if it has none. It commits nothing. RESOURCE_EXHAUSTED: no disk qualifies
+	// now; the message gives the remedy.
 	ReplaceDisk(context.Context, *ReplaceDiskRequest) (*Run, error)
 	// Propose commits one fenced command of a primary and returns its outcome.
 	// Deadline or leadership lost: the outcome is unknown (ABORTED with reason UNKNOWN_OUTCOME).
 	Propose(context.Context, *ProposeRequest) (*ProposeResponse, error)
-	// GetProgress is what the leader asks each server: how far its log is. The server that is asked answers for itself.
+	// GetProgress tells the leader how far a server's log has advanced. It is not forwarded.
 	GetProgress(context.Context, *GetProgressRequest) (*GetProgressResponse, error)
-	// Locate tells a server where the caller's is, and is told where others are: when all have moved the addresses in the log lead
-	// nowhere, and there is no leader to correct them. The server that is asked answers for itself. IN_USE if the node has another server.
+	// Locate exchanges Raft addresses between servers. When all addresses change at once, those in
+	// the log are stale and no leader can be elected to correct them. It is not forwarded. IN_USE:
+	// another server runs under the node's name.
 	Locate(context.Context, *LocateRequest) (*LocateResponse, error)
 	mustEmbedUnimplementedMetadataServer()
 }

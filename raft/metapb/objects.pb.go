@@ -219,7 +219,8 @@ func (Policy_OnFull) EnumDescriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{0, 3}
 }
 
-// What the consumers said of the file system on it. Only STARTED, and NONE while no extent was ever born, allow formatting.
+// Formatting progress, as reported by consumers. Formatting is allowed only in STARTED, or in
+// NONE while no extent has been allocated.
 type Volume_Format int32
 
 const (
@@ -425,6 +426,7 @@ func (Disk_State) EnumDescriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{10, 0}
 }
 
+// Every field has a row in the table in policy.go.
 type Policy struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Replicas   uint32                 `protobuf:"varint,1,opt,name=replicas,proto3" json:"replicas,omitempty"`
@@ -433,7 +435,8 @@ type Policy struct {
 	Durability Policy_Durability      `protobuf:"varint,4,opt,name=durability,proto3,enum=gabion.v1.Policy_Durability" json:"durability,omitempty"`
 	OnFull     Policy_OnFull          `protobuf:"varint,5,opt,name=on_full,json=onFull,proto3,enum=gabion.v1.Policy_OnFull" json:"on_full,omitempty"`
 	BlockSize  uint32                 `protobuf:"varint,6,opt,name=block_size,json=blockSize,proto3" json:"block_size,omitempty"` // 4096 or 512
-	// What consumers format it with: ext4, xfs, or empty: whatever they like. Kept so that a repeated create can be told apart.
+	// The file system that consumers create: ext4, xfs, or empty for any. It is stored so that a
+	// repeated create can be compared.
 	FsType        string `protobuf:"bytes,7,opt,name=fs_type,json=fsType,proto3" json:"fs_type,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -519,21 +522,23 @@ func (x *Policy) GetFsType() string {
 }
 
 type Volume struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Size          int64                  `protobuf:"varint,3,opt,name=size,proto3" json:"size,omitempty"`                               // what is served
-	WantedSize    int64                  `protobuf:"varint,4,opt,name=wanted_size,json=wantedSize,proto3" json:"wanted_size,omitempty"` // what was asked for: >= size; equal when the growth is done
-	Policy        *Policy                `protobuf:"bytes,5,opt,name=policy,proto3" json:"policy,omitempty"`                            // every field filled in
-	Version       uint64                 `protobuf:"varint,6,opt,name=version,proto3" json:"version,omitempty"`
-	CacheEpoch    uint64                 `protobuf:"varint,7,opt,name=cache_epoch,json=cacheEpoch,proto3" json:"cache_epoch,omitempty"`
-	CreatedAt     int64                  `protobuf:"varint,8,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	Rack          string                 `protobuf:"bytes,9,opt,name=rack,proto3" json:"rack,omitempty"` // for access SAME_RACK: of all copies; else of the first copy, where it can be. Empty: no wish
-	Format        Volume_Format          `protobuf:"varint,10,opt,name=format,proto3,enum=gabion.v1.Volume_Format" json:"format,omitempty"`
-	Used          int64                  `protobuf:"varint,11,opt,name=used,proto3" json:"used,omitempty"`         // bytes that its copies take on all disks; told by the leader to who lists volumes, not replicated
-	Source        *Source                `protobuf:"bytes,12,opt,name=source,proto3" json:"source,omitempty"`      // absent: it was made empty. Since level 8, as the next two
-	Snapshot      bool                   `protobuf:"varint,13,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // nobody writes to it, and it does not grow
-	Cuts          []string               `protobuf:"bytes,14,rep,name=cuts,proto3" json:"cuts,omitempty"`          // volumes that are being made of it, the oldest first
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Id         string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Name       string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Size       int64                  `protobuf:"varint,3,opt,name=size,proto3" json:"size,omitempty"`                               // size being served
+	WantedSize int64                  `protobuf:"varint,4,opt,name=wanted_size,json=wantedSize,proto3" json:"wanted_size,omitempty"` // requested size; greater than size while a resize is in progress
+	Policy     *Policy                `protobuf:"bytes,5,opt,name=policy,proto3" json:"policy,omitempty"`                            // with defaults applied
+	Version    uint64                 `protobuf:"varint,6,opt,name=version,proto3" json:"version,omitempty"`
+	CacheEpoch uint64                 `protobuf:"varint,7,opt,name=cache_epoch,json=cacheEpoch,proto3" json:"cache_epoch,omitempty"`
+	CreatedAt  int64                  `protobuf:"varint,8,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	// With access SAME_RACK, the rack of all replicas; otherwise the preferred rack of the first
+	// replica. Empty: no preference.
+	Rack          string        `protobuf:"bytes,9,opt,name=rack,proto3" json:"rack,omitempty"`
+	Format        Volume_Format `protobuf:"varint,10,opt,name=format,proto3,enum=gabion.v1.Volume_Format" json:"format,omitempty"`
+	Used          int64         `protobuf:"varint,11,opt,name=used,proto3" json:"used,omitempty"`         // bytes used by all replicas; set by the leader in listings, not replicated
+	Source        *Source       `protobuf:"bytes,12,opt,name=source,proto3" json:"source,omitempty"`      // absent if created empty. Since level 8, like the next two fields
+	Snapshot      bool          `protobuf:"varint,13,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // read-only and not resizable
+	Cuts          []string      `protobuf:"bytes,14,rep,name=cuts,proto3" json:"cuts,omitempty"`          // ids of its pending snapshots and clones, oldest first
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -666,13 +671,13 @@ func (x *Volume) GetCuts() []string {
 	return nil
 }
 
-// What a volume was made of: another one, as that was at one moment.
+// The origin of a snapshot or clone: another volume at one point in time.
 type Source struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
-	VolumeName    string                 `protobuf:"bytes,2,opt,name=volume_name,json=volumeName,proto3" json:"volume_name,omitempty"` // when it was asked for
-	TakenAt       int64                  `protobuf:"varint,3,opt,name=taken_at,json=takenAt,proto3" json:"taken_at,omitempty"`         // that moment; 0: it is still to come
-	Pending       bool                   `protobuf:"varint,4,opt,name=pending,proto3" json:"pending,omitempty"`                        // copies are not whole yet, and nobody can use the volume
+	VolumeName    string                 `protobuf:"bytes,2,opt,name=volume_name,json=volumeName,proto3" json:"volume_name,omitempty"` // at the time of the request
+	TakenAt       int64                  `protobuf:"varint,3,opt,name=taken_at,json=takenAt,proto3" json:"taken_at,omitempty"`         // the point in time; 0: not taken yet
+	Pending       bool                   `protobuf:"varint,4,opt,name=pending,proto3" json:"pending,omitempty"`                        // the replicas are incomplete, so the volume cannot be used yet
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -742,13 +747,14 @@ type Attachment struct {
 	Node        string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
 	ReadOnly    bool                   `protobuf:"varint,4,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
 	Token       []byte                 `protobuf:"bytes,5,opt,name=token,proto3" json:"token,omitempty"`        // a secret; only in the answer to Attach and in the log
-	Revoking    bool                   `protobuf:"varint,6,opt,name=revoking,proto3" json:"revoking,omitempty"` // detach asked for, the primary has not confirmed yet
+	Revoking    bool                   `protobuf:"varint,6,opt,name=revoking,proto3" json:"revoking,omitempty"` // a detach was requested, and the primary has not confirmed it yet
 	CreatedAt   int64                  `protobuf:"varint,7,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	TokenDigest []byte                 `protobuf:"bytes,8,opt,name=token_digest,json=tokenDigest,proto3" json:"token_digest,omitempty"` // SHA-256 of the token
-	// Somebody who has the token may write what SetFormat knows nothing of: under this attachment nothing is formatted.
+	// The token's holder may write without calling SetFormat, so formatting is not allowed under this
+	// attachment.
 	Foreign       bool `protobuf:"varint,9,opt,name=foreign,proto3" json:"foreign,omitempty"`
-	Alone         bool `protobuf:"varint,10,opt,name=alone,proto3" json:"alone,omitempty"`   // no other node may have the volume beside this one, though all only read
-	Device        bool `protobuf:"varint,11,opt,name=device,proto3" json:"device,omitempty"` // the node's kernel uses it, and not only a program there
+	Alone         bool `protobuf:"varint,10,opt,name=alone,proto3" json:"alone,omitempty"`   // exclusive, even against other readers
+	Device        bool `protobuf:"varint,11,opt,name=device,proto3" json:"device,omitempty"` // used by a kernel device, not only by a user-space client
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -865,7 +871,7 @@ type Consumer struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Rack          string                 `protobuf:"bytes,2,opt,name=rack,proto3" json:"rack,omitempty"`
-	MaxVolumes    uint32                 `protobuf:"varint,3,opt,name=max_volumes,json=maxVolumes,proto3" json:"max_volumes,omitempty"` // attachments it takes at one time; 0: the service's default
+	MaxVolumes    uint32                 `protobuf:"varint,3,opt,name=max_volumes,json=maxVolumes,proto3" json:"max_volumes,omitempty"` // limit on simultaneous attachments; 0: the service's default
 	RegisteredAt  int64                  `protobuf:"varint,4,opt,name=registered_at,json=registeredAt,proto3" json:"registered_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -931,12 +937,14 @@ func (x *Consumer) GetRegisteredAt() int64 {
 
 // A volume's current primary.
 type Grant struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Generation    uint64                 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
-	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
-	Process       string                 `protobuf:"bytes,3,opt,name=process,proto3" json:"process,omitempty"`  // of the server that asked
-	Opened        bool                   `protobuf:"varint,4,opt,name=opened,proto3" json:"opened,omitempty"`   // its takeover was committed
-	Orderly       bool                   `protobuf:"varint,5,opt,name=orderly,proto3" json:"orderly,omitempty"` // the one before was given up in order, and nobody reads by an older one any more. Since level 6.
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Generation uint64                 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
+	Node       string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
+	Process    string                 `protobuf:"bytes,3,opt,name=process,proto3" json:"process,omitempty"` // id of the server process that requested the grant
+	Opened     bool                   `protobuf:"varint,4,opt,name=opened,proto3" json:"opened,omitempty"`  // its takeover was committed
+	// The previous primary handed over in order, and no earlier primary can still serve reads. Since
+	// level 6.
+	Orderly       bool `protobuf:"varint,5,opt,name=orderly,proto3" json:"orderly,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1006,6 +1014,7 @@ func (x *Grant) GetOrderly() bool {
 	return false
 }
 
+// An extent group: 16 consecutive extents that are placed on the same disks.
 type Run struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Index         uint32                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
@@ -1118,19 +1127,22 @@ func (x *Incarnation) GetInstance() string {
 	return ""
 }
 
-// One disk's standing in a volume; the default for all its runs.
+// The state of a volume's replica on one disk. It applies to all extent groups on that disk.
 type Member struct {
 	state              protoimpl.MessageState `protogen:"open.v1"`
 	DiskId             string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
 	State              Member_State           `protobuf:"varint,2,opt,name=state,proto3,enum=gabion.v1.Member_State" json:"state,omitempty"`
-	Incarnation        *Incarnation           `protobuf:"bytes,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`                                          // when last admitted; absent: never was
+	Incarnation        *Incarnation           `protobuf:"bytes,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`                                          // at its last admission; absent if never admitted
 	AdmittedGeneration uint64                 `protobuf:"varint,4,opt,name=admitted_generation,json=admittedGeneration,proto3" json:"admitted_generation,omitempty"` // 0: never
-	Chosen             bool                   `protobuf:"varint,5,opt,name=chosen,proto3" json:"chosen,omitempty"`                                                   // by an operator, and not admitted since: what the disk lacks of the volume is zeros
-	// In which a run was moved away from the disk last, and no Join has said since that it forgot what it had of such runs. 0: it has nothing left over. Since level 7.
+	// Chosen by an operator in DeclareLost and not admitted since. Data that the disk lacks reads as
+	// zeros.
+	Chosen bool `protobuf:"varint,5,opt,name=chosen,proto3" json:"chosen,omitempty"`
+	// The generation in which an extent group last moved off the disk, until a Join confirms that the
+	// disk has discarded the leftover data. 0: no leftover data. Since level 7.
 	MovedGeneration uint64 `protobuf:"varint,6,opt,name=moved_generation,json=movedGeneration,proto3" json:"moved_generation,omitempty"`
-	// Told with maps and volumes, never stored.
-	Leaving       bool `protobuf:"varint,7,opt,name=leaving,proto3" json:"leaving,omitempty"`   // the disk is drained or lost and has runs of the volume, which are to be moved
-	Leftover      bool `protobuf:"varint,8,opt,name=leftover,proto3" json:"leftover,omitempty"` // the disk is there, and may have something left over: the primary should see to that
+	// The next two fields are computed for responses and never stored.
+	Leaving       bool `protobuf:"varint,7,opt,name=leaving,proto3" json:"leaving,omitempty"`   // the disk is drained or lost, and still has extent groups to move
+	Leftover      bool `protobuf:"varint,8,opt,name=leftover,proto3" json:"leftover,omitempty"` // the disk is reachable and may hold data for the primary to discard
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1233,12 +1245,13 @@ type Node struct {
 	Process         string                 `protobuf:"bytes,8,opt,name=process,proto3" json:"process,omitempty"`
 	FeatureLevel    uint32                 `protobuf:"varint,9,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	SeenAt          int64                  `protobuf:"varint,10,opt,name=seen_at,json=seenAt,proto3" json:"seen_at,omitempty"` // kept by the leader, not replicated
-	Version         string                 `protobuf:"bytes,11,opt,name=version,proto3" json:"version,omitempty"`              // of the binary, for people
+	Version         string                 `protobuf:"bytes,11,opt,name=version,proto3" json:"version,omitempty"`              // of the binary; informational
 	Up              bool                   `protobuf:"varint,12,opt,name=up,proto3" json:"up,omitempty"`                       // kept by the leader, not replicated
-	// Which data directory the server keeps its part of the log in: what is not that one has forgotten what it acknowledged. Since level 4.
+	// Identifies the data directory that holds the server's Raft log. A server with another directory
+	// has lost the entries it acknowledged. Since level 4.
 	Directory     string    `protobuf:"bytes,13,opt,name=directory,proto3" json:"directory,omitempty"`
-	Role          Node_Role `protobuf:"varint,14,opt,name=role,proto3,enum=gabion.v1.Node_Role" json:"role,omitempty"` // in the metadata service; told by the leader, not replicated
-	Outdated      int64     `protobuf:"varint,15,opt,name=outdated,proto3" json:"outdated,omitempty"`                  // copies on its disks that miss newer writes; told by the leader, not replicated
+	Role          Node_Role `protobuf:"varint,14,opt,name=role,proto3,enum=gabion.v1.Node_Role" json:"role,omitempty"` // Raft role; set by the leader, not replicated
+	Outdated      int64     `protobuf:"varint,15,opt,name=outdated,proto3" json:"outdated,omitempty"`                  // number of out-of-sync replicas; set by the leader, not replicated
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1390,10 +1403,12 @@ type Disk struct {
 	IoMode      string                 `protobuf:"bytes,8,opt,name=io_mode,json=ioMode,proto3" json:"io_mode,omitempty"` // "direct" or "buffered"
 	Reflink     bool                   `protobuf:"varint,9,opt,name=reflink,proto3" json:"reflink,omitempty"`
 	Incarnation *Incarnation           `protobuf:"bytes,10,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	// The disk leaves: its runs are to be moved to other disks, and it gets no others. A node's reports carry neither. Since level 7.
-	Drained bool  `protobuf:"varint,11,opt,name=drained,proto3" json:"drained,omitempty"` // an operator said so
-	Lost    bool  `protobuf:"varint,12,opt,name=lost,proto3" json:"lost,omitempty"`       // the leader missed it for too long; ends when it is there again
-	Runs    int64 `protobuf:"varint,13,opt,name=runs,proto3" json:"runs,omitempty"`       // that lie on it, if it leaves; told by the leader, not replicated
+	// A drained or lost disk gets no new extent groups, and its existing ones move to other disks.
+	// Nodes report neither field. Since level 7.
+	Drained bool `protobuf:"varint,11,opt,name=drained,proto3" json:"drained,omitempty"` // an operator requested a drain
+	Lost    bool `protobuf:"varint,12,opt,name=lost,proto3" json:"lost,omitempty"`       // unreachable for too long; cleared when the disk returns
+	// Extent groups left on a drained or lost disk; set by the leader, not replicated.
+	Runs int64 `protobuf:"varint,13,opt,name=runs,proto3" json:"runs,omitempty"`
 	// The largest image file that its file system can hold, at most 64 TiB; 0: unknown. Nodes send it
 	// in max_file_sizes, because an older leader refuses a Disk with this field. Since level 9.
 	MaxFileSize   int64 `protobuf:"varint,14,opt,name=max_file_size,json=maxFileSize,proto3" json:"max_file_size,omitempty"`
@@ -1529,7 +1544,7 @@ func (x *Disk) GetMaxFileSize() int64 {
 	return 0
 }
 
-// One thing that happened, kept for people and for watchers.
+// An entry in the cluster's history, for operators and watchers.
 type Event struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"` // of the command
@@ -1638,7 +1653,7 @@ func (x *Event) GetOrdinal() uint32 {
 	return 0
 }
 
-// What every command of a primary carries; refused unless all three hold.
+// Accompanies every command of a primary. The command is refused unless all three fields match.
 type Fence struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
@@ -1699,10 +1714,10 @@ func (x *Fence) GetVersion() uint64 {
 	return 0
 }
 
-// The one command of a takeover.
+// Commits a new primary's takeover of a volume.
 type Takeover struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
-	Members         []*Member              `protobuf:"bytes,1,rep,name=members,proto3" json:"members,omitempty"` // all of them, as admitted now
+	Members         []*Member              `protobuf:"bytes,1,rep,name=members,proto3" json:"members,omitempty"` // all replicas, as admitted now
 	RaiseCacheEpoch bool                   `protobuf:"varint,2,opt,name=raise_cache_epoch,json=raiseCacheEpoch,proto3" json:"raise_cache_epoch,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -1752,11 +1767,15 @@ func (x *Takeover) GetRaiseCacheEpoch() bool {
 	return false
 }
 
-// Births that are durable on every disk of each run that is in, at least one. Those that are out get them when they come back.
+// Records extent groups whose allocation is durable on all their in-sync replicas, of which there
+// is at least one. Replicas that are marked out receive them when they resync.
 type CommitRuns struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Runs          []*Run                 `protobuf:"bytes,1,rep,name=runs,proto3" json:"runs,omitempty"`       // none: a no-op that settles what earlier commands at this version came to
-	Members       []*Member              `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"` // disks that were not members yet: in as sealed now, or (since level 5) out, never sealed
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// If empty, the command is a no-op that settles the outcome of earlier commands at this version.
+	Runs []*Run `protobuf:"bytes,1,rep,name=runs,proto3" json:"runs,omitempty"`
+	// Replicas on new disks: either marked in and just sealed, or (since level 5) marked out and
+	// never sealed.
+	Members       []*Member `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1805,12 +1824,13 @@ func (x *CommitRuns) GetMembers() []*Member {
 	return nil
 }
 
-// A member goes out, for all runs on its disk. Since level 5.
+// Marks a replica out, for all extent groups on its disk. Since level 5.
 type Leave struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	DiskId    string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
-	Restarted bool                   `protobuf:"varint,2,opt,name=restarted,proto3" json:"restarted,omitempty"` // it said itself that it is another incarnation than the one that was admitted
-	// How many members must stay in for each of these runs; 0 is taken for 1. Only the leader can tell, so it fills this in, whatever the primary says.
+	Restarted bool                   `protobuf:"varint,2,opt,name=restarted,proto3" json:"restarted,omitempty"` // the replica itself reported another incarnation than the admitted one
+	// How many replicas of each of those extent groups must stay in sync; 0 means 1. Only the leader
+	// can decide this, so it overwrites the primary's value.
 	Least         uint32 `protobuf:"varint,3,opt,name=least,proto3" json:"least,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1867,7 +1887,7 @@ func (x *Leave) GetLeast() uint32 {
 	return 0
 }
 
-// A member that was out is complete again: in, admitted in the fence's generation. Since level 5.
+// Marks a resynced replica in, admitted in the fence's generation. Since level 5.
 type Join struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Member        *Member                `protobuf:"bytes,1,opt,name=member,proto3" json:"member,omitempty"`
@@ -1912,11 +1932,11 @@ func (x *Join) GetMember() *Member {
 	return nil
 }
 
-// A run is on another disk than before, which has all of it, durably. Since level 7.
+// Moves an extent group to another disk, which already holds all of it durably. Since level 7.
 type MoveRun struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Run           *Run                   `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`         // as it is from now on: all disks but one as before, in the same order
-	Members       []*Member              `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"` // the new disk as sealed now, if it had no run of the volume
+	Run           *Run                   `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`         // the new placement: one disk replaced, the order unchanged
+	Members       []*Member              `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"` // the newly sealed replica, if the disk had no extent group yet
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1965,12 +1985,13 @@ func (x *MoveRun) GetMembers() []*Member {
 	return nil
 }
 
-// The fence's volume was cut: what it has at this version, on its disks, is another volume's as well, once its copies are whole. Since level 8.
+// Starts a snapshot or clone: it gets the extent groups and disks that the fence's volume has at
+// this version. Its replicas are still incomplete. Since level 8.
 type TakeCut struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"` // of the other one, which is pending
-	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`            // its own from now on; above that of every earlier attempt
-	Age           int64                  `protobuf:"varint,3,opt,name=age,proto3" json:"age,omitempty"`                          // since the cut, in nanoseconds, when this was sent
+	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"` // the pending clone
+	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`            // the clone's new generation, above that of every earlier attempt
+	Age           int64                  `protobuf:"varint,3,opt,name=age,proto3" json:"age,omitempty"`                          // nanoseconds from the clone's point in time to sending this command
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2026,7 +2047,7 @@ func (x *TakeCut) GetAge() int64 {
 	return 0
 }
 
-// The copies of that volume are whole and durable on every disk that is in. Since level 8.
+// Records that a clone is complete and durable on all its in-sync replicas. Since level 8.
 type FinishCut struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`

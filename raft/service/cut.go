@@ -17,11 +17,12 @@ import (
 )
 
 const (
-	slowAfter   = 5 * time.Second // the making of a volume takes longer than it should
-	unaskedKept = time.Hour       // a volume that is being made, after somebody asked for it last
+	slowAfter   = 5 * time.Second // until a pending clone is reported in the status
+	unaskedKept = time.Hour       // from the last request for a pending clone to its deletion
 )
 
-// CutVolume implements the API: the intent is committed, then the source's primary is waited for. Who asks again, by name, waits for the same one.
+// CutVolume implements the API. It commits the snapshot or clone as pending, then waits for the
+// source's primary to complete it. A repeated call with the same name waits for the same volume.
 func (s *Service) CutVolume(ctx context.Context, in *metapb.CutVolumeRequest) (*metapb.Volume, error) {
 	v, err := s.cluster(ctx)
 	if err != nil {
@@ -46,7 +47,7 @@ func (s *Service) CutVolume(ctx context.Context, in *metapb.CutVolumeRequest) (*
 	return s.made(ctx, vol)
 }
 
-// cutOf is the command for a volume with a source, with all that the request leaves open.
+// cutOf builds the command that creates a snapshot or clone. Unset fields come from the source.
 func cutOf(v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.CreateVolume, error) {
 	if in.GetSource() == nil {
 		return nil, fmt.Errorf("%w: the request names no source volume", block.ErrInvalid)
@@ -62,20 +63,20 @@ func cutOf(v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.CreateVolume,
 	if in.GetVolume().GetPolicy() != nil {
 		proto.Merge(policy, in.GetVolume().GetPolicy())
 	}
-	wish, err := racksOf(in.GetVolume().GetRacks())
+	requested, err := racksOf(in.GetVolume().GetRacks())
 	if err != nil {
 		return nil, err
 	}
-	if policy.GetAccess() == metapb.Policy_SAME_RACK && len(wish) > 0 && !slices.Contains(wish, rack) {
-		return nil, fmt.Errorf("%w: the clone cannot be used in rack %s, because all replicas of volume %q are in rack %q: request that rack", block.ErrNoSpace, rackNames(wish, " or "), like.GetName(), rack)
+	if policy.GetAccess() == metapb.Policy_SAME_RACK && len(requested) > 0 && !slices.Contains(requested, rack) {
+		return nil, fmt.Errorf("%w: the clone cannot be used in rack %s, because all replicas of volume %q are in rack %q: request that rack", block.ErrNoSpace, rackNames(requested, " or "), like.GetName(), rack)
 	}
 	return &metapb.CreateVolume{
 		Id: block.NewUUID().String(), Name: in.GetVolume().GetName(), Size: in.GetVolume().GetSize(), Policy: policy, Rack: rack, Source: id, Snapshot: in.GetSnapshot(),
 	}, nil
 }
 
-// sourceOf finds the source, and a volume with its policy: the source itself, or, when that
-// was deleted since, what was made of it under the name that is asked for.
+// sourceOf returns the source's id and the volume to inherit the policy from. That is the source
+// itself or, if it has been deleted, its existing clone with the requested name.
 func sourceOf(v *metadata.View, in *metapb.CutVolumeRequest) (like *metapb.Volume, id string, err error) {
 	like, _, err = find(v, in.GetSource())
 	if !isNotFound(err) {
@@ -88,8 +89,8 @@ func sourceOf(v *metadata.View, in *metapb.CutVolumeRequest) (like *metapb.Volum
 	return nil, "", err
 }
 
-// made waits until a volume can be used. If the source's primary is not there another node does it.
-// It gives up at once when the source gets data on a healthy disk that cannot make the new volume.
+// made waits until a clone is ready, replacing the source's primary if it is unreachable. It gives
+// up at once if the source gains data on a healthy disk that cannot hold the clone.
 func (s *Service) made(ctx context.Context, vol *metapb.Volume) (*metapb.Volume, error) {
 	id, err := metapb.ParseVolumeID("volume id", vol.GetId())
 	if err != nil {
@@ -110,7 +111,7 @@ func (s *Service) made(ctx context.Context, vol *metapb.Volume) (*metapb.Volume,
 	})
 	s.asked.add(vol.GetId())
 	if v.Volume(id).GetSource().GetPending() {
-		if why := refusal(v); why != nil { // who is refused asks no more, and deletes nothing
+		if why := refusal(v); why != nil { // a refused caller will neither retry nor clean up
 			_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: vol.GetId(), Version: v.Volume(id).GetVersion()}}})
 			if err != nil {
 				return nil, fmt.Errorf("%w: volume %q is not ready yet: %v", block.ErrUnavailable, vol.GetName(), why)
@@ -132,7 +133,7 @@ func hasFailedReplica(v *metadata.View, id block.VolumeID) bool {
 	})
 }
 
-// slowCuts are the volumes that are being made for long.
+// slowCuts returns conditions for the clones that have been pending for too long.
 func (s *Service) slowCuts(v *metadata.View) (list []*metapb.Condition) {
 	more := 0
 	for vol := range v.Pending() {
@@ -149,7 +150,7 @@ func (s *Service) slowCuts(v *metadata.View) (list []*metapb.Condition) {
 	return list
 }
 
-// slowCut says why a volume cannot be used yet, if that lasts.
+// slowCut explains why a clone is still pending after slowAfter.
 func (s *Service) slowCut(v *metadata.View, vol *metapb.Volume) []*metapb.Condition {
 	age := s.config.Clock().Sub(time.Unix(0, vol.GetCreatedAt()))
 	source, err := metapb.ParseVolumeID("source", vol.GetSource().GetVolumeId())
@@ -167,7 +168,7 @@ func (s *Service) slowCut(v *metadata.View, vol *metapb.Volume) []*metapb.Condit
 		fmt.Sprintf("The volume is not ready: it is still being created from volume %s after %s.", name, age.Round(time.Second)), remedy)}
 }
 
-// asked are the volumes that somebody asked for since the caretaker looked last.
+// asked records the pending clones that clients have requested since the last maintenance pass.
 type asked struct {
 	mu  sync.Mutex
 	ids map[string]bool
@@ -190,9 +191,9 @@ func (a *asked) take() map[string]bool {
 	return ids
 }
 
-// forsake deletes volumes that are being made and that nobody asks for any more: who did got
-// no answer, so nobody would know of them (B152). One that is old when it is first seen may come from a backup of
-// before it was made and used: that is for an operator to delete.
+// forsake deletes pending clones that no client has requested for unaskedKept. Their callers never
+// received an id, so the clones would leak. A clone that is already old when first seen is left to
+// the operator: the metadata may come from a backup taken before the clone was completed and used.
 func (c *caretaker) forsake(ctx context.Context, v *metadata.View, passed time.Duration) {
 	asked, unasked := c.asked.take(), map[string]time.Duration{}
 	for vol := range v.Pending() {
@@ -210,7 +211,7 @@ func (c *caretaker) forsake(ctx context.Context, v *metadata.View, passed time.D
 		}
 		c.log.Warn("deleting an unfinished snapshot or clone that is no longer requested", "volume_id", id, "limit", unaskedKept)
 		_, err := c.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: id, Version: vol.GetVersion()}}})
-		if err != nil { // it may have been finished in this moment
+		if err != nil { // it may have just completed
 			c.log.Warn("cannot delete an abandoned snapshot or clone; will check it again", "volume_id", id, "err", err)
 		}
 	}

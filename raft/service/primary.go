@@ -52,7 +52,7 @@ func (s *Service) LookupVolume(ctx context.Context, in *metapb.LookupVolumeReque
 	return out, nil
 }
 
-// granted finds the volume that a primary speaks of, if the grant is still its own.
+// granted returns a primary's volume, or ErrStale if g is no longer the current generation.
 func (s *Service) granted(ctx context.Context, volume string, g uint64) (v *metadata.View, vol *metapb.Volume, id block.VolumeID, err error) {
 	if v, err = s.cluster(ctx); err != nil {
 		return nil, nil, id, err
@@ -68,7 +68,7 @@ func (s *Service) granted(ctx context.Context, volume string, g uint64) (v *meta
 
 const maxRuns = 256
 
-// PlaceRuns implements the API. A run that is born already is answered as it is.
+// PlaceRuns implements the API. An extent group that is already allocated keeps its placement.
 func (s *Service) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest) (*metapb.PlaceRunsResponse, error) {
 	if n := len(in.GetRuns()); n == 0 || n > maxRuns {
 		return nil, fmt.Errorf("%w: %d extent groups were requested; one call can place 1 to %d", block.ErrInvalid, n, maxRuns)
@@ -82,8 +82,8 @@ func (s *Service) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest) (*
 		if int64(r) >= v.Geometry().Runs(vol.GetWantedSize()) {
 			return nil, fmt.Errorf("%w: volume %q of %d bytes has no extent group %d", block.ErrInvalid, vol.GetName(), vol.GetWantedSize(), r)
 		}
-		if born := v.Run(id, block.RunIndex(r)); born != nil {
-			out.Runs = append(out.Runs, born)
+		if allocated := v.Run(id, block.RunIndex(r)); allocated != nil {
+			out.Runs = append(out.Runs, allocated)
 			continue
 		}
 		q.Runs = append(q.Runs, block.RunIndex(r))
@@ -99,7 +99,7 @@ func (s *Service) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest) (*
 	return out, nil
 }
 
-// placing is a question of where data of a volume is to be, on disks that have room for so many bytes.
+// placing builds a placement request for disks that each have room for the given bytes.
 func placing(v *metadata.View, id block.VolumeID, bytes int64) placement.Request {
 	grant := v.Grant(id)
 	return placement.Request{
@@ -125,7 +125,8 @@ func (s *Service) ReplaceDisk(ctx context.Context, in *metapb.ReplaceDiskRequest
 	return next, nil
 }
 
-// replaceDisk is a run with one disk that leaves replaced by another, which has room for all of it.
+// replaceDisk returns an extent group's placement with one drained or lost disk replaced by a disk
+// that has room for the whole group.
 func replaceDisk(c placement.Cell, v *metadata.View, id block.VolumeID, run *metapb.Run) (*metapb.Run, error) {
 	whole := v.Cluster().GetExtentSize() * block.ExtentsPerRun
 	left := v.Volume(id).GetWantedSize() - int64(run.GetIndex())*whole // the last one may be short
@@ -134,7 +135,7 @@ func replaceDisk(c placement.Cell, v *metadata.View, id block.VolumeID, run *met
 	return withinMemberLimit(c, q.Members).ReplaceDisk(q, run)
 }
 
-// placesFor is the part of the cell that a primary on a node can reach.
+// placesFor returns the part of the cluster that a primary on the node can reach.
 func (s *Service) placesFor(v *metadata.View, node string) placement.Cell {
 	cell := s.nodes.cell(v)
 	if localOnly(v) {
@@ -143,9 +144,8 @@ func (s *Service) placesFor(v *metadata.View, node string) placement.Cell {
 	return cell
 }
 
-// localOnly reports whether servers of before LevelCopies are in the cell. Those
-// reach the disks of their own node only, so until they are upgraded volumes
-// have one copy, on the primary's node.
+// localOnly reports whether the cluster has servers below LevelCopies. They reach only their own
+// disks, so until they are upgraded every volume has one replica, on its primary's node.
 func localOnly(v *metadata.View) bool { return v.Level() < metadata.LevelCopies }
 
 // Propose implements the API.
@@ -172,15 +172,15 @@ func (s *Service) Propose(ctx context.Context, in *metapb.ProposeRequest) (*meta
 	return &metapb.ProposeResponse{Index: index, Version: vol.GetVersion()}, nil
 }
 
-// least is how many members must stay in when one leaves. A primary that is cut
-// off takes everybody else for dead, so its word alone does not go below what the
-// policy wants: the member must say itself that it started anew, or be lost to
-// this leader, too, as of now.
+// least returns how many replicas must stay in sync when one is marked out. To a partitioned
+// primary every other node looks dead, so its report alone cannot go below the policy's minimum.
+// That takes either the replica's own report that it restarted, or this leader being unable to
+// reach it too.
 func (s *Service) least(v *metadata.View, volume string, c *metapb.Leave) uint32 {
 	leadership, _ := s.consensus.Leadership()
 	if c.GetRestarted() || leadership.Leads && s.nodes.lost(v, c.GetDiskId(), leadership.Term) {
 		return 1
 	}
-	vol, _, _ := findID(v, volume) // one that is absent is the state machine's to refuse
+	vol, _, _ := findID(v, volume) // the state machine refuses a missing volume
 	return uint32(placement.MinReplicas(int(vol.GetPolicy().GetReplicas())))
 }

@@ -18,8 +18,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// CreateVolume implements the API. A name that is there already with the same
-// size, policy and source is that volume.
+// CreateVolume implements the API. If a volume exists with the same name, size, policy and source,
+// it returns that volume.
 func (s *Service) CreateVolume(ctx context.Context, in *metapb.CreateVolumeRequest) (*metapb.Volume, error) {
 	v, err := s.cluster(ctx)
 	if err != nil {
@@ -28,10 +28,11 @@ func (s *Service) CreateVolume(ctx context.Context, in *metapb.CreateVolumeReque
 	c := &metapb.CreateVolume{
 		Id: block.NewUUID().String(), Name: in.GetName(), Size: in.GetSize(), Policy: in.GetPolicy().WithDefaults(v.Cluster()),
 	}
-	if err := mayHave(v, c.Policy); err != nil && v.VolumeByName(c.Name) == nil { // else it differs from what is there, or is it
+	// If the name exists, the state machine compares the volume with the request instead.
+	if err := mayHave(v, c.Policy); err != nil && v.VolumeByName(c.Name) == nil {
 		return nil, fmt.Errorf("volume %q: %w", c.Name, err)
 	}
-	wish, err := racksOf(in.GetRacks())
+	requested, err := racksOf(in.GetRacks())
 	if err != nil {
 		return nil, err
 	}
@@ -39,15 +40,16 @@ func (s *Service) CreateVolume(ctx context.Context, in *metapb.CreateVolumeReque
 		return nil, err
 	}
 	for {
-		if c.Rack, err = s.rackFor(v, c, wish); err != nil {
+		if c.Rack, err = s.rackFor(v, c, requested); err != nil {
 			return nil, fmt.Errorf("volume %q: %w", c.Name, err)
 		}
 		r, index, err := s.commit(ctx, &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
 		if err == nil {
 			return value[*metapb.Volume](r)
 		}
-		// Refused by what came between the choice of the rack and the log, or the look ahead: another rack
-		// may do. Each round means that somebody else's command went through, so this comes to an end.
+		// Another command may have been applied after the rack was chosen, making the pre-check or
+		// the state machine refuse this one. Choose again. The loop ends because every retry
+		// follows another caller's progress.
 		met := errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrExists)
 		chosen := v.Index()
 		v = s.machine.View()
@@ -57,7 +59,7 @@ func (s *Service) CreateVolume(ctx context.Context, in *metapb.CreateVolumeReque
 	}
 }
 
-// mayHave refuses a policy that not all primaries of the cell can keep.
+// mayHave refuses a policy that some servers in the cluster cannot serve.
 func mayHave(v *metadata.View, p *metapb.Policy) error {
 	if n := p.GetReplicas(); localOnly(v) && n > 1 && n <= placement.MaxReplicas && len(v.Nodes()) > 0 {
 		return fmt.Errorf("%w: %d replicas were requested, but older servers support only one: upgrade the servers that `gabion node list -o json` shows "+
@@ -66,49 +68,49 @@ func mayHave(v *metadata.View, p *metapb.Policy) error {
 	return nil
 }
 
-// maxRacks bounds a wish.
+// maxRacks limits the racks in one request.
 const maxRacks = 1024
 
-// racksOf is a wish without repetitions.
+// racksOf validates the requested racks and removes duplicates.
 func racksOf(racks []string) ([]string, error) {
 	if len(racks) > maxRacks {
 		return nil, fmt.Errorf("%w: %d racks were requested; at most %d are allowed", block.ErrTooLarge, len(racks), maxRacks)
 	}
-	var wish []string
+	var requested []string
 	for _, rack := range racks {
 		if err := metadata.ValidateRack(rack); err != nil {
 			return nil, err
 		}
-		if !slices.Contains(wish, rack) {
-			wish = append(wish, rack)
+		if !slices.Contains(requested, rack) {
+			requested = append(requested, rack)
 		}
 	}
-	return wish, nil
+	return requested, nil
 }
 
-// rackFor chooses the rack of a volume that is to be created, empty for none.
-// What is wrong with the rest of the command is left to the state machine.
-func (s *Service) rackFor(v *metadata.View, c *metapb.CreateVolume, wish []string) (string, error) {
+// rackFor chooses the rack of a new volume, or "" for none. It leaves other errors in the command
+// for the state machine to report.
+func (s *Service) rackFor(v *metadata.View, c *metapb.CreateVolume, requested []string) (string, error) {
 	if metadata.ValidatePolicy(c.GetPolicy()) != nil || block.ValidateSize(c.GetSize()) != nil {
 		return "", nil
 	}
 	oneRack := c.GetPolicy().GetAccess() == metapb.Policy_SAME_RACK
 	old := v.VolumeByName(c.GetName())
 	switch {
-	case old != nil && oneRack && len(wish) > 0 && !slices.Contains(wish, old.GetRack()):
-		return wish[0], nil // refused, naming both
+	case old != nil && oneRack && len(requested) > 0 && !slices.Contains(requested, old.GetRack()):
+		return requested[0], nil // the state machine refuses this and names both racks
 	case old != nil:
 		return old.GetRack(), nil
-	case v.Level() < 2 && len(wish) > 0 && oneRack:
-		return wish[0], nil // refused until all servers know of racks
+	case v.Level() < 2 && len(requested) > 0 && oneRack:
+		return requested[0], nil // refused until all servers support racks
 	case v.Level() < 2:
 		return "", nil
 	}
-	if len(wish) > 0 && !slices.ContainsFunc(wish, v.KnowsRack) {
-		return "", &unknownRackError{requested: wish, known: knownRacks(v)}
+	if len(requested) > 0 && !slices.ContainsFunc(requested, v.KnowsRack) {
+		return "", &unknownRackError{requested: requested, known: knownRacks(v)}
 	}
 	cell := placement.Cell{Nodes: s.nodes.all(v), Disks: v.Disks(), Overcommit: v.Cluster().GetOvercommit()}
-	return cell.PickRack(v.Promises(), c.GetPolicy(), c.GetSize(), wish)
+	return cell.PickRack(v.Promises(), c.GetPolicy(), c.GetSize(), requested)
 }
 
 // unknownRackError reports that none of the requested racks exists. It wraps block.ErrNoSpace,
@@ -153,7 +155,7 @@ func rackNames(racks []string, separator string) string {
 	return text
 }
 
-// value is a command's result as the type that the command has.
+// value returns a command's result as type T.
 func value[T proto.Message](r metadata.Result) (T, error) {
 	v, ok := r.Value.(T)
 	if !ok {
@@ -162,9 +164,9 @@ func value[T proto.Message](r metadata.Result) (T, error) {
 	return v, nil
 }
 
-// GetVolume implements the API. It waits for attaches on their way through the
-// log: what it does not show as attached will not be, unless somebody attaches
-// anew. Clients detach what they found by it, and conclude from nothing found.
+// GetVolume implements the API. It waits for attach commands that are still in the log, so an
+// attachment missing from the response can only appear through a new Attach call. Clients rely on
+// this when they detach the attachments they find.
 func (s *Service) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
 	v, err := s.cluster(ctx)
 	if err != nil {
@@ -199,7 +201,7 @@ func (s *Service) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) (*
 	return out, nil
 }
 
-// shown are attachments without their tokens.
+// shown returns the attachments without their tokens.
 func shown(list []*metapb.Attachment) []*metapb.Attachment {
 	var out []*metapb.Attachment
 	for _, a := range list {
@@ -224,7 +226,7 @@ func find(v *metadata.View, ref *metapb.VolumeRef) (*metapb.Volume, block.Volume
 	return vol, id, err
 }
 
-// findID resolves an id. The error of a deleted one has the detail "tombstone".
+// findID resolves an id. For a deleted volume, the error has the detail "tombstone".
 func findID(v *metadata.View, text string) (*metapb.Volume, block.VolumeID, error) {
 	id, err := metapb.ParseVolumeID("volume id", text)
 	if err != nil {
@@ -267,7 +269,7 @@ func (s *Service) ListVolumes(ctx context.Context, in *metapb.ListVolumesRequest
 	return s.listPage(v, page, limit)
 }
 
-// listPage answers with the first of the volumes: at most limit, and about maxPageBytes.
+// listPage returns the first volumes, up to limit entries or about maxPageBytes.
 func (s *Service) listPage(v *metadata.View, volumes []*metapb.Volume, limit int) (*metapb.ListVolumesResponse, error) {
 	out, size := &metapb.ListVolumesResponse{}, 0
 	for i, vol := range volumes {
@@ -291,8 +293,8 @@ func (s *Service) listPage(v *metadata.View, volumes []*metapb.Volume, limit int
 	return out, nil
 }
 
-// A page token is the id and the name of the last volume seen, so that it
-// stays right whatever comes and goes.
+// A page token holds the id and name of the last volume returned, so it stays valid when volumes
+// are created or deleted.
 
 func newPageToken(last *metapb.Volume) (string, error) {
 	id, err := block.ParseUUID(last.GetId())
@@ -310,8 +312,8 @@ func parseToken(token string) (metadata.Position, error) {
 	return metadata.Position{ID: block.VolumeID{UUID: block.UUID(b[:16])}, Name: string(b[16:])}, nil
 }
 
-// ResizeVolume implements the API: the intent is committed, then the primary's
-// confirmation is waited for.
+// ResizeVolume implements the API. It commits the requested size, then waits for the primary to
+// confirm it.
 func (s *Service) ResizeVolume(ctx context.Context, in *metapb.ResizeVolumeRequest) (*metapb.Volume, error) {
 	v, err := s.cluster(ctx)
 	if err != nil {
@@ -325,7 +327,7 @@ func (s *Service) ResizeVolume(ctx context.Context, in *metapb.ResizeVolumeReque
 	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_ResizeVolume{ResizeVolume: c}}); err != nil {
 		return nil, err
 	}
-	if err := checkLastRun(v, id, in.GetSize()); err != nil { // a growth that was accepted earlier
+	if err := checkLastRun(v, id, in.GetSize()); err != nil { // for a resize accepted earlier
 		return nil, fmt.Errorf("volume %q: %w", vol.GetName(), err)
 	}
 	wait, cancel := s.pending(ctx)
@@ -340,16 +342,16 @@ func (s *Service) ResizeVolume(ctx context.Context, in *metapb.ResizeVolumeReque
 	return vol, nil
 }
 
-// confirmPatience is how long a primary may take to confirm before it is asked whether it is there.
-const confirmPatience = time.Second
+// confirmTimeout is how long the leader waits for a confirmation before it probes the primary.
+const confirmTimeout = time.Second
 
-// confirmed waits for a state that the primary of a volume brings about. If that is
-// not there, another node gets the grant and does it: after its seal nothing that was
-// asked of the one before reaches a disk any more (H72).
+// confirmed waits until the volume's primary has made ok true. If the primary is unreachable,
+// another node gets the grant and does the work. That is safe because, once the new primary has
+// sealed the replicas, no request to the old one can reach a disk.
 func (s *Service) confirmed(ctx context.Context, id block.VolumeID, ok func(*metadata.View) bool) (*metadata.View, error) {
 	for {
-		patience, cancel := context.WithTimeout(ctx, confirmPatience)
-		v, err := s.machine.until(patience, ok)
+		attempt, cancel := context.WithTimeout(ctx, confirmTimeout)
+		v, err := s.machine.until(attempt, ok)
 		cancel()
 		if err == nil || ctx.Err() != nil || !s.leads() { // the caller asks the next leader
 			return v, err
@@ -358,7 +360,7 @@ func (s *Service) confirmed(ctx context.Context, id block.VolumeID, ok func(*met
 	}
 }
 
-// replace has another node serve a volume whose primary is not there, if one can.
+// replace grants a volume to another node if its primary is unreachable and a successor exists.
 func (s *Service) replace(ctx context.Context, v *metadata.View, id block.VolumeID) {
 	holder := v.Grant(id).GetNode()
 	if holder == "" || v.Volume(id) == nil || s.answers(ctx, v, holder) {
@@ -373,7 +375,7 @@ func (s *Service) replace(ctx context.Context, v *metadata.View, id block.Volume
 	}
 }
 
-// DeleteVolume implements the API. An absent volume is deleted.
+// DeleteVolume implements the API. Deleting a volume that does not exist succeeds.
 func (s *Service) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeRequest) (*metapb.DeleteVolumeResponse, error) {
 	v, err := s.cluster(ctx)
 	if err != nil {
@@ -390,7 +392,7 @@ func (s *Service) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeReque
 	return &metapb.DeleteVolumeResponse{}, nil
 }
 
-// resolve is find where an absent volume is no error: the id is zero then.
+// resolve is like find, but returns a zero id and no error for a volume that does not exist.
 func resolve(v *metadata.View, ref *metapb.VolumeRef) (block.VolumeID, error) {
 	vol, id, err := find(v, ref)
 	if vol == nil && isNotFound(err) {
