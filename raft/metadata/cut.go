@@ -21,7 +21,7 @@ func (v *volume) pending() bool { return v.GetSource().GetPending() }
 // finished returns ErrUnavailable for a pending clone.
 func (v *volume) finished() error {
 	if v.pending() {
-		return fmt.Errorf("%w: volume %q is still being created from volume %q: try again when it is ready", block.ErrUnavailable, v.Name, v.Source.VolumeName)
+		return fmt.Errorf("%w: volume %q is still being created from volume %q: try again when that has finished", block.ErrUnavailable, v.Name, v.Source.VolumeName)
 	}
 	return nil
 }
