@@ -79,7 +79,7 @@ func (p *bytePool) try(c claim) bool {
 	return true
 }
 
-// next is who can have what he waits for, or nil. Called with mu held.
+// next returns a waiter whose request can be granted, or nil. Called with mu held.
 func (p *bytePool) next() *share {
 	for _, c := range p.waiting {
 		if !p.aside(c) {
@@ -103,7 +103,7 @@ func (p *bytePool) put(n int64) {
 	p.wake()
 }
 
-// leave takes s out of the line. Whoever stood behind it needs a wake.
+// leave removes s from the queue. The caller must wake the waiters behind it.
 func (p *bytePool) leave(s *share) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -222,7 +222,7 @@ func (s *share) grant() {
 	}
 }
 
-// close fails everybody who waits, now and later.
+// close fails all current and future waiters.
 func (s *share) close() {
 	s.mu.Lock()
 	s.closed = true

@@ -49,7 +49,7 @@ type conn struct {
 	// Set by the handshake.
 	relayed    bool     // another server passes the session on
 	client     net.Addr // of its client, if that is not on the other server's host
-	export     string   // to be opened anew; it holds a token
+	export     string   // kept for reopening; contains a token
 	observer   Observer // of the first Device, or nil
 	size       int64    // what the Device last said
 	info       block.Info
@@ -59,7 +59,7 @@ type conn struct {
 
 	payloads, replies share
 
-	reader reader // of whoever has the role of reading
+	reader reader // owned by the goroutine with the reader role
 	sender sender
 	status statusQueue
 
@@ -74,7 +74,7 @@ type conn struct {
 	ended     chan struct{}
 	dead      bool         // no reply is sent any more
 	gathering bool         // Submit runs, or reader.unsent: the reader will send what finishes meanwhile
-	sending   bool         // somebody has the role of sending
+	sending   bool         // a goroutine has the sender role
 	inflight  int          // requests not recycled
 	dev       block.Device // nil: none is open
 	busy      int          // calls of dev under way, and requests that it has in hand
@@ -174,7 +174,7 @@ func (c *conn) relink() {
 	}
 }
 
-// closeSocket closes both descriptors of the socket. Nobody may be using the link.
+// closeSocket closes both descriptors of the socket. The link must not be in use.
 func (c *conn) closeSocket() {
 	_ = c.nc.Close()
 	_ = c.link.Close()
@@ -199,9 +199,9 @@ func (c *conn) handshaking() bool {
 	return c.slot == 0
 }
 
-// stop begins the end of the connection: whoever reads, or waits for bytes or
-// requests, is woken and finds the reason. The first reason stays. It does not
-// wait, and our FIN does not leave before Disconnect has returned.
+// stop starts closing the connection, and wakes the goroutines that read or wait for bytes or
+// requests. The first reason is kept. It does not block, and no FIN is sent before Disconnect has
+// returned.
 func (c *conn) stop(reason error, dead bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -361,7 +361,7 @@ func (c *conn) complete(r *request) {
 			return
 		}
 	}
-	short := r.Op != block.OpRead || r.Length <= maxSmall // else sending takes long enough to hold up whoever it is
+	short := r.Op != block.OpRead || r.Length <= maxSmall // a longer reply would delay the completing goroutine
 	c.queue(r)
 	if short && c.inflight == 1 && !c.gathering { // the client waits for nothing else, and a reply is sooner sent than the writer woken
 		c.trySend(c.srv.now())
@@ -390,9 +390,9 @@ func (c *conn) queue(r *request) {
 	c.last = r
 }
 
-// wakeWriter gives the role of sending to the writer, if there is something to
-// send, and nobody sends or will. Called with mu held: the channel has room, because
-// only who gives the role away sends on it.
+// wakeWriter gives the sender role to the writer if replies are queued and no other goroutine will
+// send them. Called with mu held. The channel has room, because only the goroutine that assigns the
+// role sends on it.
 func (c *conn) wakeWriter() {
 	if c.first != nil && !c.sending && !c.gathering {
 		c.sending = true
@@ -454,5 +454,5 @@ func (c *conn) recycle(r *request) {
 		c.srv.requests.Put(r)
 	}
 	c.inflight--
-	c.room.Broadcast() // free when nobody waits
+	c.room.Broadcast() // cheap without waiters
 }

@@ -1,5 +1,4 @@
-// Package nbd serves block devices over the NBD protocol: fixed newstyle
-// handshake, and a transmission phase that reads, executes and answers
-// requests in batches. What is spoken, who runs, what is bounded and when a
-// connection is closed stands in DESIGN.md.
+// Package nbd serves block devices over the NBD protocol: a fixed newstyle handshake, then a
+// transmission phase that reads, executes and answers requests in batches. DESIGN.md describes the
+// protocol support, goroutines, resource limits and reasons for closing a connection.
 package nbd

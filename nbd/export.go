@@ -17,7 +17,7 @@ import (
 
 // The options that name an export: EXPORT_NAME, GO and INFO.
 
-// checkName refuses what cannot be an export name, before anybody is asked about it.
+// checkName rejects a malformed export name before it reaches Exports.
 func checkName(name []byte) error {
 	switch {
 	case len(name) > wire.MaxString:

@@ -8,10 +8,9 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Exports is what a server offers. Its methods are called from many
-// connections at once, and never before a complete, well-formed name was
-// received. Errors wrap block sentinels; their text is shown to the client, so
-// it says what is wrong and what helps, and never contains a token.
+// Exports resolves export names to devices. Many connections call it concurrently, always with a
+// complete, well-formed name. Errors wrap block sentinels. The client sees their text, so it must
+// name the cause and remedy, and must never contain a token.
 type Exports interface {
 	// Open resolves an export name (OPT_GO, OPT_EXPORT_NAME) for a stream. It may block until older sessions are
 	// drained; ctx ends when the client leaves, with the server, or after Config.OpenTimeout. The stream may be
@@ -21,11 +20,12 @@ type Exports interface {
 	Describe(ctx context.Context, name string) (block.Info, error)
 }
 
-// Client is what else Open is told of a stream's other end: the stream implements it.
+// Client describes a stream's peer. The stream passed to Open implements it.
 type Client interface {
-	// RemoteAddr is where the client connected from, if need be to another server; of a UNIX socket it says nothing.
+	// RemoteAddr returns the original client's address, also for a relayed session. It is
+	// meaningless for a UNIX socket.
 	RemoteAddr() net.Addr
-	// Relayed reports whether another server passes the session on. It is not passed on again.
+	// Relayed reports whether another server relays the session. A session is relayed at most once.
 	Relayed() bool
 }
 

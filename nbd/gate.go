@@ -9,11 +9,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// link is a connection's socket for the transmission phase, outside of the runtime's poller.
+// link is a connection's socket in the transmission phase, removed from the runtime's poller.
 //
-// The poller is told of all that happens to a socket that it has, whether somebody waits or not: each piece that a
-// client sends, and each that it takes, wakes a thread, at the client's cost, which then finds nothing to do. A link is
-// watched through gates instead, which are open only while somebody waits.
+// The poller receives every event on its sockets, even if no goroutine waits. Each segment that a
+// client sends or reads then wakes an idle thread, at the client's cost. A link is instead watched
+// through gates, which are open only while a goroutine waits.
 type link struct {
 	fd      int
 	in, out gate
@@ -39,7 +39,7 @@ func (l *link) SetReadDeadline(t time.Time) error { return l.in.file.SetReadDead
 // SetWriteDeadline ends what waits for the gate out at t; zero: never.
 func (l *link) SetWriteDeadline(t time.Time) error { return l.out.file.SetReadDeadline(t) }
 
-// Close closes the socket. Nobody may be using it.
+// Close closes the socket, which must not be in use.
 func (l *link) Close() error {
 	err := errors.Join(l.in.close(), l.out.close())
 	if l.fd >= 0 {

@@ -247,7 +247,7 @@ func (c *conn) discard(n int64) error {
 type where bool
 
 const (
-	between where = true  // every request in the buffer is untouched or in the batch: anybody can read on
+	between where = true  // every buffered request is untouched or in the batch: another goroutine can resume
 	within  where = false // a request is parsed in part
 )
 

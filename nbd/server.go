@@ -31,7 +31,7 @@ type Config struct {
 
 	HandshakeTimeout time.Duration // of the client's part of a handshake, default 10 s
 	OpenTimeout      time.Duration // of one call of Exports, default 30 s
-	MoveTimeout      time.Duration // of opening an export anew that moved, default 10 s
+	MoveTimeout      time.Duration // for reopening an export after a handover; default 10 s
 	FailoverTimeout  time.Duration // replaces MoveTimeout for a resumable stream, default 10 min
 	StallTimeout     time.Duration // without a byte of a waiting reply being taken, and of sending the rest of a request, default 60 s
 

@@ -43,7 +43,7 @@ func setSendBuffer(raw syscall.RawConn, option int) error {
 	return err
 }
 
-// waitingBytes is how much the socket has received and nobody has read.
+// waitingBytes returns the number of unread bytes in the socket's receive buffer.
 func waitingBytes(fd int) int {
 	n, _ := unix.IoctlGetInt(fd, unix.TIOCINQ)
 	return n

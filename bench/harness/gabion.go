@@ -12,7 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// gabion is a cell with one volume, each copy of which has a server, a disk and a rack of its own.
+// gabion is a cluster with one volume. Each replica has its own server, disk and rack.
 type gabion struct {
 	name, binary, mode string
 	copies             int
@@ -76,7 +76,7 @@ func (g *gabion) mount(ctx context.Context, dir string, size int64) (string, err
 	return dir, nil
 }
 
-// Stop also checks that what was measured had all its copies to the end.
+// Stop also checks that all replicas stayed in sync until the end of the measurement.
 func (g *gabion) Stop() error {
 	var errs []error
 	if len(g.servers) == g.copies {

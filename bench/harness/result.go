@@ -64,7 +64,7 @@ var goals = []goal{
 	{"write-128k", "iops", false, 1},
 }
 
-// cellGoals are of the figures of three copies, by the mode of their disks.
+// cellGoals are the goals for three replicas, by I/O mode.
 var cellGoals = map[string][]goal{
 	"direct": {
 		{"randwrite-4k-depth32", "iops", false, 17_000},
@@ -159,7 +159,7 @@ func (r Result) printRatios(w io.Writer, a, b string) {
 	_ = t.Flush()
 }
 
-// printCellGoals says how the goals of three copies stand.
+// printCellGoals compares the results for three replicas with their goals.
 func (r Result) printCellGoals(w io.Writer) {
 	_, _ = fmt.Fprintln(w)
 	for _, j := range r.Jobs {

@@ -96,7 +96,8 @@ func (s *Server) Stop(ctx context.Context) {
 	}
 }
 
-// ParseEndpoint returns the path of an endpoint such as unix:///csi/csi.sock. Nothing else is taken: the endpoint asks nobody who he is.
+// ParseEndpoint returns the path of an endpoint such as unix:///csi/csi.sock. It accepts no other
+// scheme, because the endpoint does not authenticate callers.
 func ParseEndpoint(endpoint string) (string, error) {
 	p, ok := strings.CutPrefix(endpoint, "unix://")
 	if !ok {

@@ -16,11 +16,11 @@ const (
 // turns gives each key to one call at a time.
 type turns struct {
 	mu    sync.Mutex
-	lines map[string]*line // of the keys that somebody has or waits for
+	lines map[string]*line // for keys that a call holds or waits for
 }
 
 type line struct {
-	taken  chan struct{} // full while somebody has the turn
+	taken  chan struct{} // full while a call holds the key
 	inLine int
 }
 

@@ -1,6 +1,6 @@
-// Package fence lets the pods of a dead node go on elsewhere: it has the storage
-// service shut the node out, and then tells Kubernetes that the node is out of
-// service. DESIGN.md has the states, and why no two nodes ever write.
+// Package fence lets the pods of a dead node restart elsewhere. It revokes the node's attachments,
+// then taints the node out-of-service. DESIGN.md describes the states and why two nodes never write
+// to one volume.
 //
-// Goroutines: Run is one; it waits for those that see to single nodes.
+// Run starts goroutines for individual nodes and waits for them.
 package fence

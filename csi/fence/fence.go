@@ -252,7 +252,7 @@ func (f *Fencer) attachments(ctx context.Context, n kube.Node) ([]Attachment, er
 	return list, nil
 }
 
-// revoke ends attachments. It returns the volumes that nobody can serve.
+// revoke revokes attachments, and returns the volumes that no server can serve.
 func (f *Fencer) revoke(ctx context.Context, list []Attachment) (stranded []string, err error) {
 	results := make([]error, len(list))
 	var all errgroup.Group

@@ -18,8 +18,8 @@ import (
 // accountDir is where a pod finds what its ServiceAccount may do with.
 const accountDir = "/var/run/secrets/kubernetes.io/serviceaccount"
 
-// Connect returns a client by a kubeconfig file, or with "" by the ServiceAccount
-// of the pod that this process runs in. It asks nobody yet.
+// Connect returns a client configured from a kubeconfig file or, given "", from the pod's
+// ServiceAccount. It sends no request.
 func Connect(kubeconfig string) (*Client, error) {
 	if kubeconfig != "" {
 		return fromFile(kubeconfig)

@@ -1,6 +1,6 @@
-// Package kube asks the Kubernetes API for the little that the driver needs of
-// it: nodes, their taints, and events about them. It is plain HTTP and JSON: client-go
-// would more than double the binary, which also runs where there is no Kubernetes.
+// Package kube is a minimal Kubernetes API client for nodes, their taints and their events. It uses
+// plain HTTP and JSON, because client-go would more than double the size of a binary that also runs
+// outside Kubernetes.
 //
-// It has no goroutines beyond those of net/http, which end with Close.
+// Its only goroutines are those of net/http, which Close stops.
 package kube

@@ -1,6 +1,5 @@
-// Package kubelet makes the driver known to the kubelet of its machine, which
-// finds drivers by the sockets in its directory plugins_registry. It does what the
-// upstream node-driver-registrar does, whose sidecar is not needed then.
+// Package kubelet registers the driver with the local kubelet, which discovers drivers through
+// sockets in its plugins_registry directory. It replaces the node-driver-registrar sidecar.
 //
-// Goroutines: Serve has those of its gRPC server; Stop waits for them.
+// Its only goroutines are those of Serve's gRPC server. Stop waits for them.
 package kubelet

@@ -91,7 +91,7 @@ func (r *Registration) NotifyRegistrationStatus(_ context.Context, in *registera
 // remedy says what to do about the refusals that have a known cause.
 func (r *Registration) remedy(refusal string) string {
 	switch {
-	case strings.Contains(refusal, "topology value collision"): // the kubelet keeps the label of before
+	case strings.Contains(refusal, "topology value collision"): // the kubelet keeps the old label
 		return fmt.Sprintf(": the node's rack has changed; remove the old label: kubectl label node %s %s-", r.node, driver.TopologyRack)
 	case strings.Contains(refusal, "connection") || strings.Contains(refusal, "no such file"):
 		return ": the path of --endpoint must be the same inside the container and outside"

@@ -1,28 +1,25 @@
-// Package mount is what the node plugin does to a Linux host: it reads the
-// mount table, says what is on a block device, makes, checks, grows, mounts and
-// unmounts file systems, and binds them to a pod's directory.
+// Package mount implements the node plugin's operations on a Linux host. It reads the mount table,
+// probes block devices, and creates, checks, grows, mounts, binds and unmounts file systems.
 //
-// It decides nothing. Whether a device may be formatted is not for it to say,
-// and nothing it finds, or fails to find, on a device proves that it is blank.
+// It contains no policy. The caller decides whether a device may be formatted, and no probe result
+// proves that a device is blank.
 //
 // # The mount table
 //
-// A mount is known by its id, its device number and its root; never by the name
-// of a device, which the kernel reuses. What is mounted at a path is told by
-// the table alone: no path of a mounted file system is looked up, because one
-// whose device is gone answers every look with an error, or never. Paths are
-// compared after the symbolic links of the parent directory are resolved.
+// A mount is identified by its id, device number and root, never by a device name, which the kernel
+// reuses. Only the table determines the mount at a path. Paths in a mounted file system are never
+// looked up, because look-ups fail or hang once its device is gone. Paths are compared after
+// resolving symbolic links in the parent directory.
 //
-// # How things are mounted
+// # Mounting
 //
-//	file system  fsopen, fsmount, move_mount; then mount(8) with --fake, which mounts nothing and
-//	             notes _netdev in /run/mount/utab, by which systemd knows that the network
-//	             must outlive the mount
-//	             read-only: if the journal would have to be replayed, once more with norecovery
-//	trial        fsopen, fsmount: mounted where nobody can see it, and gone when let go
-//	bind         open_tree, fstat, mount_setattr, move_mount: what is bound is compared with the
-//	             device that was meant, and made read-only, before it shows anywhere
-//	unmount      umount2 without MNT_DETACH or MNT_FORCE: busy is an error, never hidden
+//   - A file system is mounted with fsopen, fsmount and move_mount. Then mount(8) with --fake
+//     records _netdev in /run/mount/utab, which tells systemd that the network must outlive the
+//     mount. A read-only mount that would need a journal replay is retried with norecovery.
+//   - A trial mount uses only fsopen and fsmount. It is invisible, and disappears when closed.
+//   - A bind mount uses open_tree, fstat, mount_setattr and move_mount, so its device is verified
+//     and the read-only flag applied before it becomes visible.
+//   - An unmount uses umount2 without MNT_DETACH or MNT_FORCE, so a busy mount is always an error.
 //
 // # Read-only views
 //
@@ -35,47 +32,43 @@
 // without a state file and without opening a device. The mount table reports a bound view as a
 // mount of the underlying device's node.
 //
-// # Children
+// # Child processes
 //
-// Whoever waits in the kernel for a device that does not answer cannot be killed,
-// and what he has open stays open: of a plugin, its socket and its locks, without
-// which the next one cannot begin. So whatever reads, writes or syncs a device is
-// done by a child (child.go): the program itself, started anew as gabion-mount, in
-// a process group of its own and with none of the plugin's files. It is sent
-// SIGKILL when the plugin dies, so that no mount shows that nobody waits for. An
-// unmount is complete in the table before it begins to wait; until it ends the
-// device is claimed, and so is neither formatted, mounted nor given up.
+// A process that waits in the kernel for an unresponsive device cannot be killed, and its files
+// stay open. For the plugin these include the socket and locks that its successor needs. A child
+// process (child.go) therefore performs every read, write and sync of a device. It is the same
+// binary, executed as gabion-mount in its own process group and without the plugin's files. It gets
+// SIGKILL when the plugin dies, so that no mount appears after its caller is gone. An unmount
+// leaves the table before it starts to wait. Until it finishes the device stays claimed, and cannot
+// be formatted, mounted or detached.
 //
-// A child also holds a device while several tools and a mount work on it, one after
-// the other (Hold). It ends when the plugin lets go or is no more: its standard input
-// ends then.
+// A child also holds a device open across a sequence of tools and a mount (Hold). It exits when its
+// standard input closes, that is, when the plugin releases the device or dies.
 //
-// What is asked of a mounted file system's memory (Usage), and mounts of what is
-// mounted already, touch no device and need no child.
+// Queries answered from a file system's memory (Usage) and bind mounts do no device I/O and need no
+// child.
 //
 // # Options of mkfs
 //
-// A volume is thin: an extent costs space from its first write on, so metadata
-// is packed together and what reads as zeros is not written. On a volume of
-// which no extent was ever born (Blank), ext4 is told that the device is zeroed;
-// else the tables are zeroed in the background after the first mount.
+// Volumes are thin: an extent uses space from its first write, so metadata is packed together and
+// zeros are not written. If no extent was ever allocated (Blank), ext4 is told that the device is
+// zeroed. Otherwise it zeroes its tables in the background after the first mount.
 //
 //	ext4  -b 4096 -m 0 -E packed_meta_blocks=1,lazy_itable_init=1,lazy_journal_init=1, and
 //	      Blank: nodiscard,assume_storage_prezeroed=1; else discard
 //	xfs   from 512 GiB on: -l size=256m; Blank: -K; else the device is discarded
 //
-// Of a 64 TiB volume, 32 extents of 64 MiB are born by mkfs.ext4 and 72 by
-// mkfs.xfs (without packed_meta_blocks: 32,797).
+// On a 64 TiB volume, mkfs.ext4 allocates 32 extents of 64 MiB (32,797 without packed_meta_blocks)
+// and mkfs.xfs allocates 72.
 //
 // # Tools
 //
-// mkfs, fsck and the tools that grow a file system are never killed: their
-// calls take no context and return when the tool ends. They run in a process
-// group of their own, so that they outlive the plugin. Two of them never work on
-// one device at a time, whoever started them: each claims it (O_EXCL), as a
-// mount does.
+// mkfs, fsck and the resize tools are never killed: their calls take no context and return when the
+// tool exits. They run in their own process group, so that they outlive the plugin. Each claims the
+// device with O_EXCL, as a mount does, so two never run on it at once, even if different processes
+// started them.
 //
-// Their output is quoted in errors, cut to a line. Mount options are checked
-// against a table of known ones with typed values (options.go), so that no
-// option can carry a secret or a second option.
+// Errors quote their output, truncated to one line. Mount options are checked against a table of
+// known options with typed values (options.go), so that an option cannot carry a secret or a second
+// option.
 package mount

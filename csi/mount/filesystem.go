@@ -148,8 +148,8 @@ func writable(point string) error {
 	return nil // it has its reasons: it is full, or its root is immutable
 }
 
-// ErrShutDown, which comes with block.ErrIO: an error has shut the file system
-// down, and nothing can be written or read there until it is mounted anew.
+// ErrShutDown accompanies block.ErrIO when an error has shut the file system down. All I/O fails
+// until it is remounted.
 var ErrShutDown = errors.New("the file system was shut down by an error")
 
 // Usage asks a mounted file system how full it is. It may wait for ever.

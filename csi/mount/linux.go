@@ -22,7 +22,7 @@ type Linux struct{}
 // NewLinux returns the host.
 func NewLinux() *Linux { return &Linux{} }
 
-// Try mounts a file system where nobody can see it and lets it go again.
+// Try mounts and unmounts a file system without making it visible at any path.
 func (l *Linux) Try(f FileSystem) error {
 	_, err := apart(mountTask(doTry, f, ""))
 	return err

@@ -61,10 +61,9 @@ func attributes() map[string]uint64 {
 	}
 }
 
-// known are the options of a file system. Left out on purpose: what opens
-// other devices or files (logdev, journal_path), stops the node (errors=panic),
-// gives up promises about flushed data (nobarrier), is the driver's own
-// decision (noload, norecovery, remount, bind), or is gone.
+// known lists the accepted options of each file system. It deliberately omits options that open
+// other devices or files (logdev, journal_path), halt the node (errors=panic), weaken durability
+// (nobarrier), are the driver's decision (noload, norecovery, remount, bind), or are obsolete.
 func known(t FS) map[string]takes {
 	flag, number, size, label, words := kinds()
 	list := map[string]takes{

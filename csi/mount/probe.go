@@ -99,7 +99,8 @@ func claim(device string) (*os.File, error) {
 	return f, nil
 }
 
-// readEnds reads where signatures are. A device that cannot be read, or ends early, holds nobody knows what.
+// readEnds reads the areas that hold signatures. After a failed or short read, the device's content
+// is unknown.
 func readEnds(f *os.File) error {
 	size, err := f.Seek(0, io.SeekEnd)
 	if err != nil {

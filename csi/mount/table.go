@@ -21,7 +21,7 @@ type Entry struct {
 	Root          string // path within the file system
 	Point         string
 	Type          string // of the file system
-	Source        string // what somebody called the device: told to people, never compared
+	Source        string // the device name given at mount time; displayed, never compared
 	ReadOnly      bool   // of this mount
 	SuperReadOnly bool   // of the file system as a whole, also after an error
 	StopsOnError  bool   // ext4: takes no changes any more after its first error, which not all kernels show as SuperReadOnly

@@ -32,7 +32,8 @@ type outcome struct {
 // end by itself.
 func run(tool string, args ...string) (outcome, error) { return complete(exec.Command(tool, args...)) }
 
-// complete is run for a command. What it says is its standard error, and its output unless somebody else takes that.
+// complete is run for a prepared command. It captures standard error, and standard output unless
+// the caller redirected it.
 func complete(cmd *exec.Cmd) (outcome, error) {
 	out := &tail{limit: 4096}
 	cmd.Stderr = out

@@ -43,7 +43,7 @@ type FileSystem struct {
 type Format struct {
 	Device string
 	Type   FS
-	Blank  bool // no extent of the volume was ever born: everything reads as zeros
+	Blank  bool // no extent was ever allocated, so the volume reads as zeros
 }
 
 // Usage is how full a file system is, in bytes and inodes.

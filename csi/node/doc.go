@@ -1,5 +1,4 @@
-// Package node is the CSI Node service. It keeps nothing that matters: what is
-// staged and published is read from the kernel and from the mount table at the
-// beginning of every call, and a call finishes or undoes what an earlier one,
-// killed at whatever step, left behind. See DESIGN.md.
+// Package node implements the CSI Node service. It keeps no authoritative state: each call reads
+// the staged and published volumes from the kernel and the mount table, and completes or rolls back
+// the work of an earlier call that was killed at any step. See DESIGN.md.
 package node

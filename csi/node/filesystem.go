@@ -94,7 +94,7 @@ func (s *Service) setFormat(ctx context.Context, r stageRequest, v Volume, to Fo
 
 // showNode shows the device itself in the staging path.
 func (s *Service) showNode(f *flight, dev Device, v Volume, r stageRequest, undo *undo) error {
-	// Whoever gets the device may write what no mkfs of ours may follow.
+	// The pod may write data to the raw device, so a later stage must never run mkfs.
 	if v.Format == FormatStarted && !r.readOnly {
 		if err := s.setFormat(f.ctx, r, v, FormatDone); err != nil {
 			return err
@@ -110,7 +110,7 @@ func (s *Service) showNode(f *flight, dev Device, v Volume, r stageRequest, undo
 	if _, err = s.cfg.Mounter.MakeFile(r.marker()); err != nil {
 		return err
 	}
-	undo.add(func() error { return s.cfg.Mounter.Remove(r.marker()) }) // whoever made it
+	undo.add(func() error { return s.cfg.Mounter.Remove(r.marker()) }) // even if it existed before
 	undo.add(func() error { return s.clear(f, r.marker()) })
 	return s.cfg.Mounter.BindNode(dev.Path, r.marker(), dev.Number, r.readOnly)
 }

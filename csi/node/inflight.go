@@ -37,7 +37,7 @@ type flight struct {
 
 	// Under flights.mu.
 	callers   int
-	committed bool // it goes to its end, whoever waits
+	committed bool // runs to completion even if no caller waits
 	given     bool // up
 }
 
@@ -95,7 +95,7 @@ func (f *flight) run(work func(*flight) error) {
 		delete(f.all.now, f.volume)
 		alone := f.callers == 0
 		f.all.mu.Unlock()
-		if alone { // nobody else tells
+		if alone { // no caller is left to report the outcome
 			f.all.log.Info("a call finished after its callers stopped waiting", "call", f.call, "volume_id", f.volume, "err", f.err)
 		}
 		close(f.done)

@@ -7,14 +7,14 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// defaultFS is what a blank volume becomes if nobody says what.
+// defaultFS is the file system for a blank volume if the request names none.
 const defaultFS = mount.Ext4
 
 // plan is what is done to a device before its file system is mounted.
 type plan struct {
 	fs     mount.FS
 	format bool // make it
-	blank  bool // with format: no extent was ever born
+	blank  bool // with format: no extent was ever allocated
 	resume bool // with format: what is there may be what an earlier mkfs finished; if it can be mounted it is taken
 }
 

@@ -19,7 +19,8 @@ const (
 	// MaxVolumes is how many volumes a node takes: a constant, whatever is in use.
 	// It is far below the number of devices that the kernel's nbd can make.
 	MaxVolumes = 250
-	// metadataPatience bounds a question to the metadata service once nobody can give up the call any more.
+	// metadataPatience is the timeout of a metadata query in a call that can no longer be
+	// cancelled.
 	metadataPatience = 30 * time.Second
 	// detachPatience bounds the detaching of a device, also while a failed stage is undone.
 	detachPatience = time.Minute
@@ -130,7 +131,8 @@ func (s *Service) NodeExpandVolume(ctx context.Context, in *csispec.NodeExpandVo
 	if err != nil {
 		return nil, err
 	}
-	// The size is an answer to whoever asks, not only to those who wait for the flight's outcome: it is read afterwards.
+	// Every caller needs the size, not only those that wait for this flight, so it is read
+	// afterwards.
 	if err := s.turn(ctx, "expand", in, func(f *flight) error { return s.expand(f, r) }); err != nil {
 		return nil, err
 	}
@@ -180,8 +182,8 @@ type facts struct {
 	table    mount.Table
 }
 
-// look reads the facts about a volume. A device that says it is another's is
-// nobody's to use. The zero id has no device.
+// look reads a volume's state on this host. It rejects a device that identifies itself as another
+// volume's. The zero id has no device.
 func (s *Service) look(ctx context.Context, id block.VolumeID) (facts, error) {
 	var f facts
 	var err error

@@ -41,8 +41,8 @@ func (s *Service) stage(f *flight, r stageRequest) error {
 
 // show is the part of stage that has a device.
 func (s *Service) show(f *flight, dev Device, v Volume, r stageRequest, undo *undo) error {
-	// From here on the call is not given up: a device that does not answer holds
-	// up whoever opens or reads it, and mkfs or fsck that are begun are ended.
+	// The call cannot be cancelled from here on: opening or reading an unresponsive device blocks,
+	// and mkfs and fsck must run to completion.
 	if err := f.commit(); err != nil {
 		return err
 	}
@@ -60,10 +60,9 @@ func (s *Service) show(f *flight, dev Device, v Volume, r stageRequest, undo *un
 // restage is what to do about what only unstaging ends.
 const restage = "unstage it first by deleting the pods on this node that use it"
 
-// staged reports whether the volume is staged just as asked. An error: it is
-// in a way that only unstaging ends, because somebody uses it. What is left over
-// and used by nobody is as good as nothing: a kubelet that was restarted between
-// unpublish and unstage never unstages.
+// staged reports whether the volume is staged exactly as requested. It returns an error if the
+// volume is staged differently and in use. Unused leftovers count as not staged, because a kubelet
+// that restarts between unpublish and unstage never unstages.
 func (s *Service) staged(f *flight, now facts, r stageRequest) (bool, error) {
 	fs, mounted := now.table.At(r.point)
 	node, bound := now.table.At(r.marker())
@@ -112,8 +111,8 @@ func unusedElsewhere(now facts, r stageRequest) error {
 	return nil
 }
 
-// usable reports whether a staged file system does. One that has turned
-// read-only after an error, and that nobody uses, is let go to be checked and mounted anew.
+// usable reports whether a staged file system works. If it became read-only after an error and is
+// unused, it is released to be checked and remounted.
 func (s *Service) usable(f *flight, now facts, r stageRequest, fs mount.Entry) (bool, error) {
 	err := s.takesWrites(f.ctx, now.device, fs)
 	if !errors.Is(err, block.ErrPrecondition) { // it does, or has not said so before the call was given up
@@ -183,8 +182,8 @@ func (s *Service) describe(ctx context.Context, r stageRequest) (Volume, error) 
 	return v, nil
 }
 
-// attach returns the volume's device. One that an earlier attachment or mode
-// left behind, and that nobody uses, goes first, with what is still staged of it.
+// attach returns the volume's device. It first removes an unused device of an earlier attachment or
+// access mode, together with its staging mounts.
 func (s *Service) attach(f *flight, now facts, r stageRequest, v Volume) (Device, error) {
 	d := now.device
 	if now.attached && (d.Attachment != v.Attachment || d.ReadOnly != r.readOnly || d.Condition.State == Failed) {
@@ -195,7 +194,7 @@ func (s *Service) attach(f *flight, now facts, r stageRequest, v Volume) (Device
 		err := s.detach(f.ctx, r.id)
 		if err != nil && (d.Condition.State != Failed || !errors.Is(err, block.ErrInUse)) {
 			return Device{}, err
-		} // one that has failed harms nobody while somebody still has it open: another is made beside it
+		} // a failed device that is still open is harmless: a new one is created beside it
 	}
 	return s.cfg.Attacher.Attach(f.ctx, r.id, r.readOnly)
 }
@@ -212,9 +211,9 @@ func (s *Service) detach(ctx context.Context, id block.VolumeID) error {
 	return s.cfg.Attacher.Detach(ctx, id)
 }
 
-// hold keeps a device open until it shows, and makes sure then that it is the
-// volume's. It may end at any moment, and the number of one that nobody has open is
-// the next device's, which would be formatted or shown in its place.
+// hold keeps a device open until it is mounted, and verifies that it is the volume's. The device
+// may be disconnected at any time. Unless it is open, the next device reuses its number and would
+// be formatted or mounted in its place.
 func (s *Service) hold(ctx context.Context, dev Device, v Volume, r stageRequest) (release func(), err error) {
 	release, err = s.cfg.Mounter.Hold(dev.Path)
 	if err != nil {
@@ -273,7 +272,7 @@ func (u *undo) run() {
 			return
 		}
 	}
-	// The caller may have left: to detach is not his errand.
+	// The rollback must finish even if the caller has cancelled.
 	if err := u.s.detach(context.Background(), u.id); err != nil {
 		u.s.cfg.Log.Warn("cannot detach the device of a failed stage; the next call cleans up", "volume_id", u.id, "err", err)
 	}

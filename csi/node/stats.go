@@ -157,10 +157,9 @@ func (s *Service) usage(ctx context.Context, volume string, e mount.Entry) ([]*c
 	return out, nil
 }
 
-// asking asks file systems, each question at most once at a time at a path: one
-// that never answers parks one thread for each, however often it is asked, and
-// nobody who gives up. An answer of one path says nothing of another: something
-// else may have been mounted there.
+// asking runs file system queries, at most one of each kind per path at a time. An unresponsive
+// file system thus blocks one thread per kind, however often it is queried, and callers can time
+// out. Paths do not share results, because they may have different mounts.
 type asking struct {
 	host Mounter
 	now  singleflight.Group // by question, volume and path

@@ -1,13 +1,10 @@
-// Package client is a pipelined NBD client in user space: for copies, the CLI
-// and tests. Dial opens an export at one server; Follow stays with one that
-// several servers lead to, whichever of them fails. The package trusts a server's
-// numbers no further than it checked them: a reply that cannot be right ends its
-// connection with ErrProtocol, and a server that falls silent with
+// Package client is a pipelined user-space NBD client for copying data, the CLI and tests. Dial
+// opens an export on one server; Follow fails over between several. Replies are validated: an
+// invalid one closes the connection with ErrProtocol, and an unresponsive server causes
 // os.ErrDeadlineExceeded.
 //
-// Errors of requests wrap the block sentinel of the errno: EPERM
-// block.ErrPermission, EIO block.ErrIO, EINVAL block.ErrInvalid, ENOSPC
-// block.ErrNoSpace, ENOTSUP block.ErrUnsupported, ESHUTDOWN block.ErrShutdown.
-// A request whose connection ended unanswered wraps block.ErrUnavailable: it
-// may or may not have been executed.
+// A request's error wraps the sentinel for its errno: EPERM block.ErrPermission, EIO block.ErrIO,
+// EINVAL block.ErrInvalid, ENOSPC block.ErrNoSpace, ENOTSUP block.ErrUnsupported, ESHUTDOWN
+// block.ErrShutdown. If the connection closes before the reply, the error wraps
+// block.ErrUnavailable, and the request may or may not have been executed.
 package client

@@ -75,7 +75,7 @@ func (l *link) run() {
 	}
 }
 
-// errLost: a call's connection ended, and nobody knows whether it was executed.
+// errLost means that a call's connection closed, and the call may or may not have been executed.
 var errLost = fmt.Errorf("%w: the connection ended", block.ErrUnavailable)
 
 // lost is the error of a call that will get no reply. Called with mu held.

@@ -16,8 +16,9 @@ type Target struct {
 	Address string // host:port, or the socket's path
 	Export  string // the export's name; what follows its first "/" is a secret
 
-	// Relayed: a server passes on a session of one of its clients. The other one serves it or refuses it, and passes it
-	// on to nobody. Client is the IP address of the client's host; empty: that of who connects.
+	// Relayed is set when a server forwards a client's session. The receiver serves or rejects it,
+	// and never relays it again. Client is the IP address of the client's host; empty means the
+	// connection's own address.
 	Relayed bool
 	Client  string
 	// Attempt, if not zero, asks for a relayed session that can be resumed; see Export.Served.

@@ -27,7 +27,7 @@ type memory struct {
 	taken    uint64    // from all sockets, when they were last looked at
 	progress time.Time // when that last changed, or nothing was in flight
 	hearing  hearing
-	silent   bool // too long ago, or the driver is deaf
+	silent   bool // too long ago, or the driver's receiver has stalled
 }
 
 // with lets f change what is known of a device. f must not block.

@@ -56,7 +56,7 @@ func (m *Manager) connect(ctx context.Context, r *record, readOnly bool) error {
 	return nil
 }
 
-// take connects the session's sockets at the lowest index that nobody has.
+// take connects the session's sockets at the lowest free index.
 func (m *Manager) take(ctx context.Context, r *record, s *session, flags uint16) error {
 	var refusal error
 	for tries, from := 0, 0; tries < maxTries; tries++ {
@@ -79,9 +79,9 @@ func (m *Manager) take(ctx context.Context, r *record, s *session, flags uint16)
 	return fmt.Errorf("%w: no nbd device is free; last error: %v", block.ErrUnavailable, refusal)
 }
 
-// takePatiently connects at an index that had no device. The driver makes the
-// device first, and a device manager that looks at what is new may have it open
-// just then, which refuses the call: given up, a device would stay that nobody uses.
+// takePatiently connects at an index that had no device, with retries. The driver creates the
+// device first, and rejects the call if a device manager such as udev has just opened it. Without a
+// retry an unused device would remain.
 func (m *Manager) takePatiently(ctx context.Context, r *record, s *session, flags uint16) error {
 	for end := time.Now().Add(openPatience); ; {
 		err := m.takeAt(ctx, r, s, flags)
@@ -169,9 +169,9 @@ func (m *Manager) verify(r *record) error {
 	return nil
 }
 
-// undo ends a device that was just made, and that nobody has been told of, if it is
-// there still, and returns the failure for which it is ended. One that may be there
-// after all is not for a second try, which would make another: the next call finds it.
+// undo removes a new device that no caller has seen, and returns the failure that caused the
+// rollback. If the device may still exist, the error is not retryable, because a retry would create
+// a second device. The next call finds it.
 func (m *Manager) undo(ctx context.Context, r *record, failure error) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), endPatience)
 	defer cancel()

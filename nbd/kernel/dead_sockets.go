@@ -125,7 +125,7 @@ func (d *deaths) wait(ctx context.Context, index, n int) {
 	}
 }
 
-// reset begins to count anew, for a device that is given new sockets.
+// reset restarts the count for a device that gets new sockets.
 func (d *deaths) reset(index int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

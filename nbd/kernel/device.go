@@ -60,9 +60,9 @@ const (
 	Connected Health = iota + 1
 	// Waiting: requests wait, without error, until a server takes the device's session.
 	Waiting
-	// Refused: permanent. All requests fail; it is to be unmounted and made anew.
+	// Refused: the device has failed permanently, and must be unmounted and recreated.
 	Refused
-	// Zombie: it was ended and somebody still has it open.
+	// Zombie: the device is disconnected but still open.
 	Zombie
 )
 

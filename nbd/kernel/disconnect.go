@@ -16,8 +16,8 @@ const (
 	claimLook   = 100 * time.Millisecond // all processes are looked at each time
 )
 
-// end gives a device up that nobody uses. ErrInUse: somebody does; nothing was
-// done, unless it says that the device is a zombie.
+// end disconnects an unused device. ErrInUse means that it is in use and unchanged, unless the
+// error says that it is a zombie.
 func (m *Manager) end(ctx context.Context, d found) error {
 	r := d.rec
 	if d.zombie {
@@ -70,10 +70,9 @@ func (m *Manager) endClaimed(ctx context.Context, r *record, release func()) err
 	return m.state.remove(r.Identity)
 }
 
-// claim makes sure that nobody uses a device, that nobody begins to, and that nothing is left to be written. What is
-// claimed keeps its number, even if another program ends it meanwhile. Without
-// that proof nothing is ended: a device that cannot be opened in time may be
-// mounted where this process does not see it.
+// claim ensures that a device is unused, stays unused, and has no dirty pages. A claimed device
+// keeps its number even if another program disconnects it. Disconnecting requires a claim, because
+// a device that cannot be opened in time may be mounted in another namespace.
 func (m *Manager) claim(ctx context.Context, r *record) (release func(), err error) {
 	patience, cancel := context.WithTimeout(ctx, endPatience)
 	defer cancel()

@@ -48,9 +48,9 @@ func (m *Manager) find(ctx context.Context, id block.VolumeID) ([]found, error) 
 	return all, nil
 }
 
-// settle returns when no CONNECT of the volume is under way any more. Whoever made
-// it may have left, or have been killed, and the driver makes the device all the
-// same. It does one thing at a time: when it answers a probe, it has.
+// settle waits until no CONNECT for the volume is in progress. The driver creates the device even
+// if the caller has timed out or was killed. It handles one call at a time, so a reply to a probe
+// proves that earlier calls have finished.
 func (m *Manager) settle(ctx context.Context, id block.VolumeID) error {
 	kept, err := m.state.of(id)
 	if err != nil {
@@ -141,8 +141,8 @@ func (m *Manager) adopt(ctx context.Context, d found) error {
 	return nil
 }
 
-// attachment asks metadata. A service of another cell than that of the volume's
-// devices knows nothing of them: its answer is an error, and no verdict.
+// attachment queries the metadata service. An answer from a cluster other than the devices' own is
+// returned as an error, because it proves nothing about them.
 func (m *Manager) attachment(ctx context.Context, id block.VolumeID) (Attachment, error) {
 	a, err := m.cfg.Metadata.Attachment(ctx, id)
 	if err != nil && !errors.Is(err, block.ErrNotFound) {
@@ -160,7 +160,7 @@ func (m *Manager) attachment(ctx context.Context, id block.VolumeID) (Attachment
 	return a, err
 }
 
-// foreign is an error if an answer of metadata is not of the record's cell.
+// foreign returns an error if a metadata answer does not come from the record's cluster.
 func (r *record) foreign(a Attachment, err error) error {
 	switch {
 	case r.Cluster.IsZero() || a.Cluster == r.Cluster || a.Cluster.IsZero() && err == nil:

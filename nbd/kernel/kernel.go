@@ -16,55 +16,53 @@ import (
 // it, those of other programs too. Watch, when it begins, and Check ask there
 // too, and hang with them. Nothing else here may hang for long.
 type Kernel interface {
-	// Connect makes a device of sockets. ErrInUse: the index is taken, or is
-	// just being given up; another one may be tried with the same sockets.
-	// ErrPrecondition, before anything is made: this kernel keeps no backends, by
-	// which devices are told apart.
+	// Connect creates a device from sockets. ErrInUse: the index is in use or being released; the
+	// same sockets may be tried with another. ErrPrecondition: the kernel lacks backend
+	// identifiers, and nothing was created.
 	Connect(Connect) error
-	// Reconfigure changes a connected device. Without a change it is a probe.
-	// ErrNotFound: no device of this backend is connected at the index: it is
-	// unused, a zombie, or another's. Success says nothing of what was done:
-	// sockets that the kernel does not need are closed without a word.
+	// Reconfigure changes a connected device; an empty Change only probes it. ErrNotFound: the
+	// index is unused, a zombie, or has another backend. Success does not prove an effect: the
+	// kernel silently closes sockets that it does not need.
 	Reconfigure(index int, backend string, c Change) error
-	// Disconnect ends a device: what it has not answered gets EIO, and it is gone
-	// when nobody has it open any more. A device that is unused is disconnected.
+	// Disconnect fails a device's pending requests with EIO. The device disappears on its last
+	// close. An unused device counts as disconnected.
 	Disconnect(index int) error
-	// Watch calls dead with the index of a device each time one of its sockets
-	// dies, and with -1 when such a word may have been missed. It returns when
-	// ctx ends or the words cannot be had.
+	// Watch calls dead with a device's index each time one of its sockets dies, and with -1 when an
+	// event may have been missed. It returns when ctx ends or events cannot be received.
 	Watch(ctx context.Context, dead func(index int)) error
 
 	// Places lists the nbd devices there are, used or not, by index. It is cheap, however many there are.
 	Places() ([]Place, error)
-	// Node is all about one of them. ErrNotFound: there is none of this index, for sure;
-	// one that cannot be read is ErrUnavailable.
+	// Node returns the details of one device. ErrNotFound: the index definitely does not exist.
+	// ErrUnavailable: it cannot be read.
 	Node(index int) (Node, error)
 	// InFlight counts the requests of a device that are not answered, 0 if there is no device. It is quick.
 	InFlight(index int) int
 	// Users says who else uses a device, as far as that can be seen; see Users.
 	Users(index int) (Users, error)
-	// Claim opens a device exclusively, so that nobody can mount it or build
-	// upon it, and has what is cached of it written. ErrInUse: somebody did, perhaps
-	// in another mount namespace. ErrUnavailable: it is not all written yet.
+	// Claim opens a device exclusively, which prevents mounts and stacked devices, and writes back
+	// its page cache. ErrInUse: it is mounted or held, possibly in another mount namespace.
+	// ErrUnavailable: write-back has not finished.
 	Claim(ctx context.Context, index int) (release func(), err error)
 	// Tune raises the queue limits of a device that was just connected. It is not essential.
 	Tune(index int) error
-	// Poke asks a device for pages of [0, size) that are not cached, one from each
-	// of its queues, so that each of its sockets carries a request, and returns when
-	// they are there or ctx ends. A page that its server cannot read is never there.
+	// Poke reads one uncached page in [0, size) through each of the device's queues, so that every
+	// socket carries a request. It returns when all pages have arrived or ctx ends. A page that the
+	// server cannot read never arrives.
 	Poke(ctx context.Context, index int, size int64) error
 
-	// Socket tells how a socket is. ErrNotFound: it is no more.
+	// Socket returns a socket's state. ErrNotFound: it no longer exists.
 	Socket(SocketID) (SocketInfo, error)
-	// Destroy ends a socket at once, whoever holds it and whatever the peer does. Without such a socket it does nothing.
+	// Destroy closes a socket immediately, regardless of its holder and its peer. It does nothing
+	// if the socket does not exist.
 	Destroy(SocketID) error
 
-	// Check returns an error if something is missing without which no device
-	// can be had, and otherwise a sentence for each thing that ought to be different.
+	// Check returns an error if the host lacks a requirement for devices, and otherwise one warning
+	// for each setting that should be changed.
 	Check() (advice []string, err error)
 }
 
-// Connect is what a device is made of. Every field is set.
+// Connect holds the parameters of a new device. All fields are required.
 type Connect struct {
 	Index       int
 	Backend     string // its identity for all its life, < 200 bytes
@@ -76,8 +74,8 @@ type Connect struct {
 	Sockets     []Socket      // in the transmission phase; the kernel takes references of its own
 }
 
-// Change is what Reconfigure changes. Sockets and Size exclude each other: a new
-// size waits for the requests in flight, which wait for the new sockets.
+// Change holds the parameters of Reconfigure. Sockets and Size are mutually exclusive: a resize
+// waits for the requests in flight, which would wait for the new sockets.
 type Change struct {
 	Sockets     []Socket
 	Size        int64
@@ -91,7 +89,7 @@ type Place struct {
 	Configured bool   // connected, or a zombie: see Reconfigure
 }
 
-// Node is what sysfs shows of an nbd device.
+// Node holds the sysfs attributes of an nbd device.
 type Node struct {
 	Place
 	Size         int64 // bytes; stays while it is a zombie
@@ -105,7 +103,7 @@ type Node struct {
 // Users says who uses a device.
 type Users struct {
 	Mounts  []string // where a file system on it, or its device node, is mounted in this mount namespace
-	Holders []string // devices built upon it
+	Holders []string // devices stacked on it
 	Openers []string // processes that have it open, as far as /proc shows them
 }
 
@@ -132,11 +130,11 @@ type SocketID struct {
 	Cookie uint64         `json:"cookie"`
 }
 
-// SocketInfo is how a socket is.
+// SocketInfo is the state of a socket.
 type SocketInfo struct {
 	Established bool
-	Taken       uint64 // bytes that were received since it was opened, and taken by whoever has it
-	Untaken     uint32 // bytes that were received and wait to be taken
+	Taken       uint64 // bytes received and read since it was opened
+	Untaken     uint32 // bytes received and not yet read
 	Unsent      uint32 // bytes that wait in its send buffer, sent and not acknowledged ones included
 }
 

@@ -120,7 +120,7 @@ type hearing struct {
 	since []time.Time // taken was that, and something more was there
 }
 
-// deaf reports whether it has been so for deafTime.
+// deaf reports whether the driver's receiver has been stalled for deafTime.
 func (h *hearing) deaf(sockets []SocketInfo) (yes bool) {
 	if len(h.taken) != len(sockets) {
 		h.taken, h.since = make([]uint64, len(sockets)), make([]time.Time, len(sockets))

@@ -110,14 +110,14 @@ func (m *Manager) Close() error {
 	}
 }
 
-// Attach returns the volume's device, which it makes unless it is there. It is
-// of this node's attachment and its current cache epoch, connected, and its
-// server has answered a request. readOnly: the kernel refuses writes, whatever
-// the attachment allows. On an error nothing is left that a repeat does not find.
+// Attach returns the volume's device, creating it if needed. The device belongs to this node's
+// attachment and its current cache epoch, is connected, and has completed a request. With readOnly
+// the kernel rejects writes, even if the attachment allows them. After an error, a retry finds all
+// leftovers.
 //
-// Devices of other attachments and older epochs are ended first, used or not.
-// ErrPrecondition, if one of another attachment is still mounted then: what
-// wrote to it must be gone before the volume is used anew.
+// Devices of other attachments and older epochs are failed first, even if in use. If a device of
+// another attachment is still mounted, Attach returns ErrPrecondition: its writers must be gone
+// before the volume is used again.
 func (m *Manager) Attach(ctx context.Context, id block.VolumeID, readOnly bool) (Device, error) {
 	ctx, leave, err := m.lanes.enter(ctx, id, false)
 	if err != nil {
@@ -201,7 +201,7 @@ func (m *Manager) attachNew(ctx context.Context, i Identity, a Attachment, readO
 		r.Session = old.Session
 	}
 	return r, insist(ctx, func() error {
-		if r.Phase == phaseConnecting { // else it is there, and mended
+		if r.Phase == phaseConnecting { // otherwise it exists and is repaired
 			if err := m.connect(ctx, r, readOnly); err != nil {
 				r.Phase = phaseConnecting
 				return m.reconsider(ctx, r, err)
@@ -233,8 +233,8 @@ func (m *Manager) reconsider(ctx context.Context, r *record, failure error) erro
 	return failure
 }
 
-// mend makes a device work that is there: its sockets are alive, and its server
-// answers. ask: a request is made to see that; after a move one is made anyway.
+// mend ensures that an existing device has live sockets and a responsive server. If ask is set it
+// verifies this with a request, as it always does after a reconnect.
 func (m *Manager) mend(ctx context.Context, r *record, ask bool) error {
 	patience := answerTime
 	if !m.alive(r) {
@@ -328,8 +328,8 @@ func (m *Manager) devices(wanted func(Identity) bool) ([]Device, error) {
 	return all, nil
 }
 
-// Find returns the volume's device, the usable one if there are several.
-// ErrNotFound: it has none. It asks nobody but sysfs.
+// Find returns the volume's device, preferring a usable one, or ErrNotFound. It contacts no server
+// and reads the devices from sysfs.
 func (m *Manager) Find(id block.VolumeID) (Device, error) {
 	all, err := m.devices(func(i Identity) bool { return i.Volume == id })
 	if err != nil {
@@ -417,7 +417,7 @@ func (m *Manager) Resize(ctx context.Context, id block.VolumeID, size int64) (De
 	if now.Condition.Health == Refused || now.Condition.Health == Zombie {
 		return Device{}, fmt.Errorf("%w: %s of volume %s has failed and cannot grow: %s", block.ErrPrecondition, now.Path, id, now.Condition.Reason)
 	}
-	if now.Condition.Health != Connected { // who mends it is not to be disturbed
+	if now.Condition.Health != Connected { // do not interrupt a reconnect
 		return Device{}, fmt.Errorf("%w: resizing %s of volume %s: %s", block.ErrUnavailable, now.Path, id, now.Condition.Reason)
 	}
 	ctx, leave, err := m.lanes.enter(ctx, id, false)

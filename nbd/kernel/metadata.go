@@ -8,19 +8,18 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Metadata is what a Manager asks of the metadata service. It may be called from
-// any goroutine.
+// Metadata is a Manager's interface to the metadata service. It must be safe for concurrent use.
 type Metadata interface {
-	// Attachment is this node's attachment to a volume. It never makes one.
-	// ErrNotFound: the volume is not attached to this node, or is no more: a
-	// linearizable answer, on which devices are ended; with it comes the Cluster
-	// that says so. Any other error: not known now.
+	// Attachment returns this node's attachment to a volume, and never creates one. ErrNotFound
+	// means that the volume is deleted or not attached to this node. That answer must be
+	// linearizable, because it makes the Manager fail devices, and comes with the answering
+	// Cluster. After any other error the state is unknown.
 	Attachment(ctx context.Context, id block.VolumeID) (Attachment, error)
 }
 
 // Attachment is this node's right to use a volume, and where the volume is.
 type Attachment struct {
-	Cluster   block.ClusterID // zero: a service of before, which does not say
+	Cluster   block.ClusterID // zero: an older server, which does not report it
 	ID        block.AttachmentID
 	Token     Token
 	Epoch     block.CacheEpoch
@@ -30,8 +29,8 @@ type Attachment struct {
 	Addresses []string // host:port of servers, the primary's first
 }
 
-// Token is an attachment's secret, as it stands in an export name. It shows
-// itself nowhere.
+// Token is an attachment's secret, as used in an export name. It is redacted when printed or
+// logged.
 type Token string
 
 func (Token) String() string             { return "…" }

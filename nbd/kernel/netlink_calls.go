@@ -24,8 +24,8 @@ func newCalls() *calls { return &calls{turn: make(chan struct{}, 1)} }
 type call struct {
 	name    string
 	do      func() error
-	rescue  func() // what may free it when it hangs; nil: it can only wait for somebody else
-	abandon func() // run after a do for which nobody waited any more; may be nil
+	rescue  func() // may unblock a hanging call; nil: it can only be waiting for another call
+	abandon func() // runs after do if the caller stopped waiting; may be nil
 }
 
 // do waits for its turn and for the call's end. When ctx ends first, a call that
@@ -54,7 +54,7 @@ func (c *calls) do(ctx context.Context, call call) error {
 				call.abandon()
 			}
 		}
-		<-c.turn // only now, so that whoever has the next turn finds nothing of this one
+		<-c.turn // released last, so that the next call sees no leftovers of this one
 	})
 	select {
 	case err := <-done:

@@ -31,7 +31,7 @@ func (l *Linux) Poke(ctx context.Context, index int, size int64) error {
 	if err != nil {
 		return fmt.Errorf("opening nbd%d: %w", index, refused(err))
 	}
-	// Closing waits for the page if nobody else has the device open.
+	// The last close of the device waits for the page.
 	done := make(chan error, 1)
 	go func() {
 		defer unix.Close(fd)

@@ -30,7 +30,7 @@ func (m *Manager) move(ctx context.Context, r *record) error {
 	if err != nil {
 		return err
 	}
-	if lost { // nobody knows the old sockets, but their server closes them for a newer session
+	if lost { // the old sockets are unknown, but their server closes them for a newer session
 		m.deaths.wait(ctx, r.Index, r.Connections)
 	}
 	if err = m.handOver(ctx, r, s); errors.Is(err, block.ErrUnknown) {

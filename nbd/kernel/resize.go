@@ -8,8 +8,9 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// hastyDeadTimeout is how long the driver waits for new sockets should the server end during a size change:
-// nobody can hand it any then, and all devices of the machine wait with it.
+// hastyDeadTimeout is how long the driver waits for new sockets if the server fails during a
+// resize. It is short because no sockets can be handed over then, and the call blocks all devices
+// of the machine.
 const hastyDeadTimeout = 10 * time.Second
 
 // resize makes a device larger, which is well at this moment; see DESIGN.md for

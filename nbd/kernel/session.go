@@ -69,9 +69,9 @@ func (m *Manager) openSession(ctx context.Context, r *record) (*session, error) 
 	return nil, failure
 }
 
-// errNoAccess is a server's word that it knows no such attachment, or that what was
-// not flushed in its cache epoch is lost. Anybody may listen at the address: only
-// metadata can say that it is so.
+// errNoAccess means that a server reported an unknown attachment, or lost unflushed data in its
+// cache epoch. Any process could be listening at that address, so the metadata service must confirm
+// it.
 var errNoAccess = fmt.Errorf("%w: the server denied access", block.ErrUnavailable)
 
 func denied(err error) bool {
@@ -141,7 +141,7 @@ func (r *record) export() string {
 const (
 	flagHas   = uint16(1)
 	flagMulti = protocol.NEGOTIATION_REPLY_FLAGS_CAN_MULTI_CONN
-	// neededFlags make the device keep what it promises to a file system.
+	// neededFlags are required for the guarantees that a file system expects of the device.
 	neededFlags = flagHas | wire.TransFlush | wire.TransFUA | flagMulti
 	// knownFlags are those that the driver may see.
 	knownFlags = neededFlags | wire.TransReadOnly | wire.TransTrim | wire.TransWriteZeroes

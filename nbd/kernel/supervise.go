@@ -161,8 +161,8 @@ func (k *keeper) bury(ctx context.Context, d found) error {
 	return nil
 }
 
-// finish ends a device whose detach was cut off, if it can be shown that nobody
-// has begun to use it since. Any other one is kept: who wants it away asks again.
+// finish completes an interrupted detach if the device is provably still unused. Otherwise the
+// device is kept, and the caller must detach again.
 func (k *keeper) finish(ctx context.Context, d found) error {
 	m := k.w.m
 	release, used := m.claim(ctx, d.rec)

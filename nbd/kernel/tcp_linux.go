@@ -102,9 +102,8 @@ func (s *tcpSocket) awaitGreeting() error {
 // ID implements Socket.
 func (s *tcpSocket) ID() SocketID { return s.id }
 
-// settle makes the connection one that outlives silence: as long as nobody waits
-// for an answer it is the peer's end that ends it, and otherwise the driver's
-// own timer does.
+// settle configures the connection to survive silence. An idle connection closes only when the peer
+// is gone; with requests pending, the driver's own timeout applies.
 func (s *tcpSocket) settle() error {
 	slow := net.KeepAliveConfig{Enable: true, Idle: 30 * time.Second, Interval: 10 * time.Second, Count: 6}
 	if err := s.SetKeepAliveConfig(slow); err != nil {

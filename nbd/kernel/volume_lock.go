@@ -92,7 +92,7 @@ const lockLook = 20 * time.Millisecond
 // death. Two volumes may share a byte, which only makes them wait for each other.
 func lockByte(ctx context.Context, path string, id block.VolumeID) (unlock func(), err error) {
 	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o600)
-	if errors.Is(err, fs.ErrNotExist) { // somebody has cleaned up
+	if errors.Is(err, fs.ErrNotExist) { // the directory was removed
 		if err = os.MkdirAll(filepath.Dir(path), 0o700); err == nil {
 			f, err = os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o600)
 		}

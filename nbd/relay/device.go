@@ -19,14 +19,13 @@ import (
 
 const (
 	replyBuffer = 64 << 10               // bytes
-	growTime    = 500 * time.Millisecond // for the cell to tell a volume's size
+	growTime    = 500 * time.Millisecond // timeout for looking up a volume's size
 	maxStatus   = 1<<32 - 512            // bytes of one BLOCK_STATUS
 	closeTime   = 5 * time.Second        // for the other server to end a stream that is over here
 )
 
-// device is an export of another server as one stream of this one uses it. Its
-// connection is the stream's alone: so requests keep their order, and a client
-// that does not take its data holds up nobody else.
+// device is another server's export, as used by one local stream. Each stream has its own
+// connection, so requests keep their order and a slow client does not block others.
 type device struct {
 	stream block.Stream
 	conn   *net.TCPConn

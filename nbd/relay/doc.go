@@ -1,4 +1,4 @@
-// Package relay lets any server of a cell take a session for any volume: what
-// another server serves is opened there, as an NBD client, and requests and
-// replies are passed on. See "Relay" in the server's DESIGN.md.
+// Package relay lets any server of a cluster accept a session for any volume. If another server is
+// the primary, the relay connects to it as an NBD client and forwards requests and replies. See
+// "Relay" in nbd/DESIGN.md.
 package relay

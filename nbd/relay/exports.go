@@ -40,8 +40,8 @@ type Exports struct {
 // New returns here's exports with those of the servers that where names.
 func New(here nbd.Exports, where Where) *Exports { return &Exports{here, where} }
 
-// Open implements nbd.Exports. While nobody can serve the volume, because its
-// server just died and the next one has not taken over, it asks anew until ctx ends.
+// Open implements nbd.Exports. While the volume has no primary, as during a failover, it retries
+// until ctx ends.
 func (e *Exports) Open(ctx context.Context, name string, s block.Stream) (block.Device, error) {
 	id, err := block.ParseUUID(name[:min(len(name), 36)])
 	c, _ := s.(nbd.Client)
@@ -210,8 +210,9 @@ func (g greeting) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// dropLate ends a connection whose other side does not take what was sent. A device sends a request again when its
-// patience is over, and the old copy must not arrive after that, when the network is well again.
+// dropLate makes a connection fail if the peer does not accept sent data in time. A kernel device
+// resends a request after its timeout, and the original must not arrive later, when the network
+// recovers.
 func dropLate(conn *net.TCPConn) error {
 	raw, err := conn.SyscallConn()
 	if err != nil {

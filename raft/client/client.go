@@ -136,7 +136,7 @@ func (l *list) pick() (*server, int) {
 	return l.servers[l.current], l.current
 }
 
-// pass goes on to the next server, unless somebody else already has.
+// pass advances to the next server, unless another call already has.
 func (l *list) pass(from int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

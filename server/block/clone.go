@@ -1,11 +1,11 @@
 package block
 
-// Cut is a volume that is made of another one, as one disk's copy of that sees
-// it: what the runs hold at this moment is the new volume's as well.
+// Cut describes a snapshot or clone to one replica of its source volume: the new volume gets the
+// current contents of Runs. "Cut" is the API's name for the cloning mechanism behind both.
 type Cut struct {
-	Volume     VolumeID   // the new one
-	Name       string     // its
-	Size       int64      // bytes, at least the other's
-	Generation Generation // its first; above that of every earlier attempt to make it
-	Runs       []RunIndex // of the other one that are committed on this disk, in order
+	Volume     VolumeID   // the new volume
+	Name       string     // the new volume's name
+	Size       int64      // bytes, at least the source's size
+	Generation Generation // the new volume's first; above that of every earlier attempt
+	Runs       []RunIndex // the source's extent groups committed on this disk, sorted
 }

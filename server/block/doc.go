@@ -1,8 +1,19 @@
-// Package block is the vocabulary of the data plane: identities, positions,
-// numbers that only grow, requests, and the errors every layer shares. It
-// imports the standard library only and everything else imports it.
+// Package block defines the types that all layers of the data plane share: ids, positions,
+// monotonic counters, requests and errors. It imports only the standard library.
 //
-// Units: an offset, a size or a length is in bytes; an Index counts extents or
-// runs. Numbers that order things (Generation, Version, CacheEpoch,
-// SessionNumber, Sequence) start at 0, which means "none yet".
+// Offsets, sizes and lengths are in bytes; an Index counts extents or extent groups. The counters
+// (Generation, Version, CacheEpoch, SessionNumber, Sequence) start at 0, which means "none yet".
+//
+// # Names
+//
+// Some exported names, here and in the packages above, are frozen for compatibility and differ from
+// the terms of the documentation:
+//
+//   - Copy: a replica.
+//   - Run: an extent group, ExtentsPerRun consecutive extents that are placed together.
+//   - Born, Birth: allocated, allocation.
+//   - Marks: dirty bits, the write-intent bitmap of an extent.
+//   - Cut: a snapshot or clone.
+//   - Promise: a read lease.
+//   - Patience: a timeout.
 package block

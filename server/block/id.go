@@ -63,10 +63,9 @@ func (u *UUID) UnmarshalText(b []byte) error {
 	return err
 }
 
-// The identities. Each is a distinct, comparable type, so that one is never
-// passed where another is meant.
+// The id types. They are distinct and comparable, so that the compiler rejects a mix-up.
 type (
-	ClusterID    struct{ UUID } // a cell, chosen at bootstrap
+	ClusterID    struct{ UUID } // chosen at bootstrap
 	VolumeID     struct{ UUID } // a virtual disk; never reused
 	DiskID       struct{ UUID } // one directory on one local file system
 	AttachmentID struct{ UUID } // one consumer node's right to connect

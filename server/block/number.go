@@ -1,6 +1,6 @@
 package block
 
-// Numbers that only grow. 0 is "none yet".
+// Monotonic counters. 0 means "none yet".
 type (
 	// Generation numbers a volume's primary grants.
 	Generation uint64
@@ -14,23 +14,23 @@ type (
 	Sequence uint64
 )
 
-// Incarnation says which life of a disk answered. Two equal incarnations are
-// the same open of the same disk by the same process (continuous).
+// Incarnation identifies one period in which a disk is open. Equal incarnations mean that the same
+// process has kept the same disk open throughout.
 type Incarnation struct {
 	Boot     UUID // the kernel's boot id
-	Process  UUID // drawn by each server process at its start
-	Instance UUID // drawn at each disk open that cannot prove that nothing was lost since the last
+	Process  UUID // random for each server process
+	Instance UUID // regenerated when opening the disk cannot rule out lost writes
 }
 
-// Continuity is what an incarnation proves against the one last admitted.
+// Continuity says which data survived between the last admitted incarnation and the current one.
 type Continuity uint8
 
 const (
 	// Rebooted: acknowledged data that was never flushed may be gone.
 	Rebooted Continuity = iota
-	// Restarted: acknowledged data is intact, the tail is unknown.
+	// Restarted: acknowledged data is intact; the outcome of in-flight writes is unknown.
 	Restarted
-	// Continuous: unchanged, with a complete tail.
+	// Continuous: the disk stayed open, and no write was lost.
 	Continuous
 )
 

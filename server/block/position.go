@@ -4,42 +4,43 @@ import "fmt"
 
 // Fixed by the format; see server/image/DESIGN.md.
 const (
-	// ExtentsPerRun is how many consecutive extents one placement decision covers.
+	// ExtentsPerRun is the size of an extent group ("run"): consecutive extents placed together.
 	ExtentsPerRun = 16
-	// MarksPerExtent is how many mark bits a record has: one per MiB of a 64 MiB extent.
+	// MarksPerExtent is the number of dirty bits ("marks") per extent: one per MiB at 64 MiB.
 	MarksPerExtent = 64
-	// DefaultExtentSize is the extent size of a cluster that names none, in bytes.
+	// DefaultExtentSize is the extent size in bytes, unless another is chosen at bootstrap.
 	DefaultExtentSize = 64 << 20
-	// MinExtentSize lets tests cross many extents cheaply: one 4 KiB block per mark.
+	// MinExtentSize lets tests cross many extents cheaply: one 4 KiB block per dirty bit.
 	MinExtentSize = MarksPerExtent * 4096
-	// MaxExtentSize bounds what one record stands for.
+	// MaxExtentSize bounds the data that one index record covers.
 	MaxExtentSize = 1 << 30
 	// MaxVolumeSize is the largest volume, in bytes.
 	MaxVolumeSize = 64 << 40
-	// SizeQuantum is what every volume size is a multiple of, in bytes.
+	// SizeQuantum is the granularity of volume sizes, in bytes.
 	SizeQuantum = 4096
-	// LockGrain is the grain of the range lock and of credits, in bytes.
+	// LockGrain is the granularity of the range lock and of space credits, in bytes.
 	LockGrain = 4096
-	// DigestBlock is how much of a copy one sum stands for when copies are compared, in bytes.
+	// DigestBlock is the number of bytes that one checksum covers when replicas are compared.
 	DigestBlock = 64 << 10
 	// MaxPayload is the largest READ or WRITE, in bytes; TRIM and WRITE_ZEROES are bounded by 32 bits only.
 	MaxPayload = 32 << 20
 )
 
-// ExtentIndex numbers a volume's extents from 0; RunIndex its runs.
+// ExtentIndex numbers a volume's extents from 0, and RunIndex its extent groups.
 type (
 	ExtentIndex uint32
 	RunIndex    uint32
 )
 
-// ExtentMarks is the marked regions of one extent: bit i is the i-th of its MarksPerExtent regions.
+// ExtentMarks holds the dirty bits of one extent: bit i covers the i-th of its MarksPerExtent
+// regions.
 type ExtentMarks struct {
 	Extent  ExtentIndex
 	Regions uint64
 }
 
-// Geometry turns offsets into extents and runs. ExtentSize is a power of two
-// from MinExtentSize to MaxExtentSize, fixed when the cluster is created.
+// Geometry maps offsets to extents and extent groups. ExtentSize is a power of two from
+// MinExtentSize to MaxExtentSize, fixed at bootstrap.
 type Geometry struct{ ExtentSize int64 }
 
 // Validate returns ErrInvalid for a size that no cluster can have.
@@ -54,16 +55,17 @@ func (g Geometry) Validate() error {
 // Extent is the extent that holds the byte at off.
 func (g Geometry) Extent(off int64) ExtentIndex { return ExtentIndex(off / g.ExtentSize) }
 
-// Run is the run that holds the byte at off.
+// Run returns the extent group that holds the byte at off.
 func (g Geometry) Run(off int64) RunIndex { return RunIndex(off / g.RunSize()) }
 
-// RunSize is the address space of a run, in bytes.
+// RunSize returns the size of an extent group, in bytes.
 func (g Geometry) RunSize() int64 { return g.ExtentSize * ExtentsPerRun }
 
-// RegionSize is the address space of one mark, in bytes.
+// RegionSize returns the number of bytes that one dirty bit covers.
 func (g Geometry) RegionSize() int64 { return g.ExtentSize / MarksPerExtent }
 
-// Regions is the mask of the regions of extent x that [off, off+length) touches, which it must touch.
+// Regions returns the mask of the regions of extent x that [off, off+length) overlaps. The range
+// must overlap the extent.
 func (g Geometry) Regions(x ExtentIndex, off, length int64) uint64 {
 	start, size := int64(x)*g.ExtentSize, g.RegionSize()
 	first := max(off-start, 0) / size
@@ -74,13 +76,13 @@ func (g Geometry) Regions(x ExtentIndex, off, length int64) uint64 {
 // Extents is how many extents a volume of size bytes has, the last one perhaps partial.
 func (g Geometry) Extents(size int64) int64 { return (size + g.ExtentSize - 1) / g.ExtentSize }
 
-// Runs is how many runs a volume of size bytes has.
+// Runs returns the number of extent groups in a volume of size bytes.
 func (g Geometry) Runs(size int64) int64 { return (size + g.RunSize() - 1) / g.RunSize() }
 
-// RunOf is the run an extent belongs to.
+// RunOf returns the extent group that an extent belongs to.
 func (e ExtentIndex) RunOf() RunIndex { return RunIndex(e / ExtentsPerRun) }
 
-// First is the first extent of a run.
+// First returns the first extent of an extent group.
 func (r RunIndex) First() ExtentIndex { return ExtentIndex(r) * ExtentsPerRun }
 
 // ValidateSize returns ErrInvalid or ErrTooLarge unless size is one a volume can have.

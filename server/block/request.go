@@ -2,13 +2,13 @@ package block
 
 import "fmt"
 
-// Op is what a request asks for.
+// Op is a request's operation.
 type Op uint8
 
 const (
 	OpRead Op = iota + 1
 	OpWrite
-	OpTrim  // content becomes zeros, space is given back
+	OpTrim  // zeroes the range and frees its space
 	OpZero  // content becomes zeros; NoHole keeps the space allocated
 	OpFlush // everything acknowledged before is durable
 	OpCache // prefetch hint: nothing to do
@@ -44,13 +44,12 @@ type Stream interface {
 	// called without locks, after the request was started. It returns an error
 	// only if the stream is closed.
 	ReadBuffer(r *Request) error
-	// TryReadBuffer is ReadBuffer if that need not wait; false: nothing happened.
+	// TryReadBuffer is a non-blocking ReadBuffer. If it returns false, it had no effect.
 	TryReadBuffer(r *Request) bool
-	// Blocking says, at most once in a Submit, that the goroutine that is in it,
-	// having taken all of the batch, is about to wait for a disk. True: it may;
-	// if it is long, another goroutine first calls handOff, which must not wait
-	// and may come after the end of Submit, then reads on and calls Submit.
-	// False: nothing may be waited for here.
+	// Blocking asks whether the goroutine in Submit may wait for a disk. The Device calls it at
+	// most once per Submit, after accepting the whole batch, and must not wait if it returns false.
+	// If a permitted wait lasts long, another goroutine calls handOff, then resumes reading and
+	// calls Submit. handOff must not block, and may run after Submit has returned.
 	Blocking(handOff func()) bool
 	// Complete hands back a finished request: r.Err is set, or r.Data filled.
 	// It never blocks on the client. Each submitted request is completed
@@ -60,8 +59,8 @@ type Stream interface {
 	// Close asks the stream to end: it stops reading at once and calls
 	// Device.Disconnect. It does not wait. A Resumable stream may go on with another Device.
 	Close(reason error)
-	// Moved says that the volume was handed over, so that whatever is submitted
-	// comes back with ErrMoved. It may come late, and does not wait.
+	// Moved reports a handover of the volume: every further request completes with ErrMoved. The
+	// notification may be delayed. It does not block.
 	Moved()
 }
 
@@ -91,14 +90,14 @@ type Status struct {
 	Zero   bool  // reads as zeros
 }
 
-// Info is what a client is told when it opens a Device.
+// Info describes a Device to the client that opens it.
 type Info struct {
 	Size           int64 // bytes
-	MinBlock       int64 // bytes, 512: the smallest grain of a request
+	MinBlock       int64 // bytes, 512: the granularity of requests
 	PreferredBlock int64 // bytes, a power of two: 4096 or 512
 	ReadOnly       bool
 	MultiConn      bool // a flush on one connection covers all
-	Resends        bool // the client sends unanswered requests again elsewhere (the kernel): what Disconnect drops gets no reply
+	Resends        bool // the client (a kernel) resends, so requests that Disconnect drops get no reply
 
 	Served Served // the primary's answer to the stream's Attempt; zero if it checked none
 }
@@ -107,26 +106,26 @@ type Info struct {
 type Device interface {
 	// Info may change its Size (growth) from call to call.
 	Info() Info
-	// Submit takes the requests in order: each has its place in the range lock
-	// when Submit returns. The slice is not retained. It does in line what
-	// cannot block and hands off the rest; completions arrive through
-	// Stream.Complete, some of them before Submit returns. Not called again
-	// for the same stream before it returned or called Stream.Blocking, nor after Disconnect.
-	// When the volume moves, what was not begun and all that comes later is
-	// completed with ErrMoved, in any order, when the rest is finished
-	// and all that was acknowledged is durable.
+	// Submit accepts the requests in order: each is queued in the range lock when Submit returns.
+	// The slice is not retained. Work that cannot block runs inline and the rest is handed off.
+	// Completions arrive through Stream.Complete, some before Submit returns.
+	//
+	// A stream must not call Submit again until the previous call has returned or called
+	// Stream.Blocking, nor after Disconnect.
+	//
+	// In a handover, requests not yet started and all later ones complete with ErrMoved, in any
+	// order, once the started ones have finished and all acknowledged data is durable.
 	Submit(batch []*Request)
 	// Status appends descriptors of [off, off+length) to dst, at most limit of
 	// them, covering at least its beginning. Adjacent descriptors differ.
 	Status(dst []Status, off, length int64, limit int) ([]Status, error)
-	// Disconnect drops what was submitted and not yet handed to a replica
-	// (completing it with ErrShutdown) and returns when nothing of the stream
-	// is in flight any more and every request has been completed.
+	// Disconnect completes with ErrShutdown the requests not yet sent to a replica. It returns when
+	// the stream has no I/O in flight and all its requests are completed.
 	Disconnect()
 }
 
-// IO is one mutating operation as a primary hands it to a member: fenced,
-// numbered, already ordered by the range lock.
+// IO is a mutating operation that a primary sends to a replica. It carries the generation for
+// fencing and a sequence number, and the range lock has already ordered it.
 type IO struct {
 	Generation Generation
 	Sequence   Sequence
@@ -137,14 +136,14 @@ type IO struct {
 	Data       []byte // OpWrite: Length bytes
 }
 
-// Completion takes the outcome of a posted operation.
+// Completion receives the outcome of an asynchronous ("posted") operation.
 type Completion interface {
-	// Complete is called exactly once, from any goroutine, and does not block.
-	// The IO and its Data belong to whoever posted it again.
+	// Complete is called exactly once, from any goroutine, and must not block. Ownership of the IO
+	// and its Data returns to the submitter.
 	Complete(err error)
-	// Settle follows the last Complete of a batch, on the same goroutine: what
-	// came of all of them is acted on now. Those before it get no Settle of their own,
-	// unless whoever takes the operation says so. It may begin other operations, but does
-	// not wait for any: the same goroutine may have to complete them.
+	// Settle follows the last Complete of a batch, on the same goroutine, and processes the results
+	// of the whole batch. Earlier completions get no Settle of their own, unless the executor
+	// documents otherwise. Settle may start operations but must not wait for them, because the same
+	// goroutine may have to complete them.
 	Settle()
 }

@@ -2,38 +2,45 @@ package block
 
 import "time"
 
-// Seal is what a primary brings to a copy that it is about to use.
+// Seal is a primary's request to use a replica. Sealing durably raises the replica's generation,
+// which fences earlier primaries.
 type Seal struct {
-	Generation Generation // that it serves in
-	Admitted   Generation // in which the copy last became a member; 0: never
-	// Heir: whoever held the grant before this one cannot live any more, so no promise to it has to be kept.
+	Generation Generation // the primary's generation
+	Admitted   Generation // in which the replica was last marked in; 0: never
+	// Heir means that the previous primary is known to be dead, so the replica need not wait for
+	// its read lease to expire.
 	Heir bool
 	Size int64      // of the volume, bytes; a larger image is left as it is
-	Born []RunIndex // the committed runs placed on this disk
-	// Moved: up to that generation runs were moved away from this disk while it could not be told. 0: none were.
+	Born []RunIndex // the allocated, committed extent groups on this disk
+	// Moved is the last generation in which extent groups migrated off this disk while it could not
+	// be notified, or 0 if none did.
 	Moved Generation
-	// Renew: nobody needs what is there, so an image that is damaged as a whole is put aside, and another made.
+	// Renew means that the replica's data is not needed, so an image that is too damaged to open is
+	// quarantined and replaced.
 	Renew bool
 }
 
-// Sealed is what a copy says of itself when it was sealed.
+// Sealed is a replica's reply to a Seal.
 type Sealed struct {
 	Incarnation Incarnation
-	// Generation is what the copy's content was of before; 0: a new image. Below the one it was admitted in, the disk
-	// was put back from the past; each seal says so until Restore has made its marks tell what it lacks.
+	// Generation is the generation of the replica's content before the seal; 0 for a new image. A
+	// value below Seal.Admitted means that the disk was rolled back. Every seal reports this until
+	// Restore has set dirty bits for the data that the replica may lack.
 	Generation Generation
-	// Unflushed: some region is marked unflushed, so a reboot may have cost acknowledged data.
+	// Unflushed means that a region has its unflushed bit set, so a reboot may have lost
+	// acknowledged data.
 	Unflushed bool
-	// Lost: committed on this disk, but without a good record: damage, or births that the copy missed. In order.
+	// Lost lists, in order, the extents committed on this disk that have no valid record, because
+	// of damage or a missed allocation.
 	Lost []ExtentIndex
-	// Unsettled: runs of which something is here that Settle has to decide on: they were on the move from or to
-	// this disk when somebody died. Those not in Seal.Born are left over. In order.
+	// Unsettled lists, in order, the extent groups whose migration to or from this disk was
+	// interrupted. Settle must keep or remove them; those not in Seal.Born are leftovers.
 	Unsettled []RunIndex
 }
 
-// PromiseTime is how long a copy that promised so answers no seal of a higher
-// generation. The copy counts from when the question arrived, the primary from
-// before it was sent, and PromiseMargin less, for clocks that run differently.
+// PromiseTime is the length of a read lease ("promise"), during which the replica answers no seal
+// of a higher generation. The replica counts from the request's arrival. The primary counts from
+// before it sent the request, and subtracts PromiseMargin for clock drift.
 const (
 	PromiseTime   = time.Second
 	PromiseMargin = PromiseTime / 20

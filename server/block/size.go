@@ -2,8 +2,8 @@ package block
 
 import "fmt"
 
-// FormatSize writes n bytes with a binary unit and at most one decimal: 10GiB, 1.5TiB. It rounds towards zero, so that
-// what is left never looks like enough for what does not fit.
+// FormatSize formats n bytes with a binary unit and at most one decimal: 10GiB, 1.5TiB. It rounds
+// towards zero, so that free space never looks sufficient for a request that does not fit.
 func FormatSize(n int64) string {
 	unit, name := int64(1), "B"
 	for _, next := range []string{"KiB", "MiB", "GiB", "TiB", "PiB"} {

@@ -14,7 +14,7 @@ const (
 // Buffer is memory of one size class.
 type Buffer struct {
 	Data []byte // of a power of two of bytes
-	// Of whoever has the buffer, 0 at first: bytes handed out, and how many have some of them.
+	// For the buffer's owner, initially 0: the bytes handed out, and the references to them.
 	Used, Refs int
 }
 

@@ -11,11 +11,13 @@ import (
 // one line ("SCHED 0ms: …") every 24 days that the machine is up.
 const awake = "schedtrace=2147483647"
 
-// StayAwake has the thread by which Go's runtime monitors system calls look around every 10 ms. By default it falls asleep whenever the
-// process rests, and the next system call wakes it: for a server that rests between any two requests that is a fourth of what a write costs.
+// StayAwake makes the Go runtime's monitor thread poll every 10 ms. By default it sleeps whenever
+// the process is idle and the next system call wakes it, which is a quarter of a write's cost on a
+// server that idles between requests.
 //
-// A runtime reads the setting at its start only, so the process starts anew, once, with the same id, arguments and files. StayAwake then
-// does not return. Call it from the main thread, before anything is opened or started. An error means that all is as it was.
+// The runtime reads the setting only at start-up, so the process re-executes itself once, with the
+// same id, arguments and files. StayAwake then does not return. Call it from the main thread,
+// before opening or starting anything. After an error the process is unchanged.
 func StayAwake() error {
 	const name = "GODEBUG"
 	settings := os.Getenv(name)

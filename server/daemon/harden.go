@@ -9,24 +9,21 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// hardened marks the second start of a process that Harden started anew.
+// hardened marks a process that Harden has re-executed.
 const hardened = "GABION_HARDENED"
 
-// Harden prepares the process for the time when memory is short, in which a
-// consumer's kernel on the same host writes back to the very server that needs
-// memory for that. Every part is tried; the errors are sentences about those
-// that could not be had. It never fails the caller.
+// Harden prepares the process for memory pressure, under which the local kernel may write back
+// pages to a server that itself needs memory to accept them. It tries every measure and returns an
+// error for each that is unavailable. None is fatal.
 //
-//   - No thread waits for write-back of its own when it allocates
-//     (PR_SET_IO_FLUSHER, Linux 5.6, CAP_SYS_RESOURCE). Threads have that from the
-//     thread that started them, and a runtime has threads before main: so the
-//     process starts anew, once, with the same id, arguments and files. Harden
-//     then does not return. Call it from the main thread, before anything is
-//     opened or started; a signal that a dead parent is to send stays set.
-//   - The kernel kills every other process first (oom_score_adj, CAP_SYS_RESOURCE).
-//   - What is in memory stays there, as it comes to be used (mlockall with
-//     MCL_ONFAULT, Linux 4.4, CAP_IPC_LOCK or an unlimited RLIMIT_MEMLOCK): an idle
-//     process stays small.
+//   - Allocations do not wait for write-back through this process (PR_SET_IO_FLUSHER, Linux 5.6,
+//     CAP_SYS_RESOURCE). Threads inherit the flag, and the runtime starts threads before main, so
+//     the process re-executes itself once, with the same id, arguments and files. Harden then does
+//     not return. Call it from the main thread, before opening or starting anything. The
+//     parent-death signal is preserved.
+//   - The OOM killer chooses every other process first (oom_score_adj, CAP_SYS_RESOURCE).
+//   - Pages are locked on first use, so an idle process stays small (mlockall with MCL_ONFAULT,
+//     Linux 4.4, CAP_IPC_LOCK or an unlimited RLIMIT_MEMLOCK).
 func Harden() []error { return take(ioFlusher, lastKilled, inMemory) }
 
 // HardenRunner is Harden for a process that runs tools, which may need much

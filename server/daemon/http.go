@@ -86,7 +86,7 @@ func (h *HTTP) Stop(ctx context.Context) error {
 	return err
 }
 
-// localOnly refuses whoever is not on this machine: profiles show memory, and faults break things.
+// localOnly rejects remote clients, because profiles expose memory and faults disrupt service.
 func localOnly(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		host, _, err := net.SplitHostPort(r.RemoteAddr)

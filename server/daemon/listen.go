@@ -45,13 +45,12 @@ func IsLoopback(host string) bool {
 // maxSocketPath is what fits into sockaddr_un, less the closing zero.
 const maxSocketPath = 107
 
-// ListenUnix binds a UNIX socket at path, which is absolute. A dead socket there
-// is replaced; a socket somebody serves is ErrInUse; anything else at the path
-// is refused and left alone. flag is what an operator would change. Closing the listener removes the path only while
-// it is still this listener's.
+// ListenUnix binds a UNIX socket at an absolute path. It replaces a stale socket, returns ErrInUse
+// for a live one, and rejects any other file without touching it. Errors name flag as the remedy.
+// Closing the listener removes the path only if it is still this listener's socket.
 //
-// Two servers that start at once cannot both find the same dead socket: looking
-// and binding happen under a lock on the directory.
+// The check and the bind happen under a lock on the directory, so two servers that start together
+// cannot both replace the same stale socket.
 func ListenUnix(path, flag string) (net.Listener, error) {
 	if len(path) > maxSocketPath {
 		return nil, fmt.Errorf("%w: socket path %s has %d bytes, and the limit is %d: choose a shorter one with %s",
@@ -102,7 +101,7 @@ func removeDeadSocket(path, flag string) error {
 	return nil
 }
 
-// unixListener removes its path when closed, unless it became somebody else's.
+// unixListener removes its path when closed, unless another listener has replaced it.
 type unixListener struct {
 	*net.UnixListener
 	path string
@@ -119,7 +118,7 @@ func (l *unixListener) Close() error {
 func (l *unixListener) remove() {
 	unlock, err := lockDirectory(filepath.Dir(l.path), "")
 	if err != nil {
-		return // nobody can say whose it is; the next server finds it dead
+		return // the owner is unknown; the next server replaces a stale socket
 	}
 	defer unlock()
 	if now, err := os.Lstat(l.path); err == nil && os.SameFile(now, l.own) {
@@ -140,10 +139,9 @@ func lockDirectory(dir, flag string) (unlock func(), err error) {
 	return func() { _ = d.Close() }, nil
 }
 
-// FreePorts finds n ports of loopback that nobody uses, and holds them for this
-// process: no other call here or elsewhere returns them while it lives, and its
-// servers may come and go on them. They lie below those that the kernel gives to
-// connections, which would take them meanwhile. ErrUnavailable: there are not so many.
+// FreePorts reserves n unused loopback ports for the life of this process. No other call, in any
+// process, returns them, and servers may start and stop on them. They are below the ephemeral
+// range, where outgoing connections could take them. ErrUnavailable: too few are free.
 func FreePorts(n int) (ports []int, err error) {
 	const first, count, tries = 20000, 12000, 1000
 	for try := 0; len(ports) < n; try++ {
@@ -159,9 +157,9 @@ func FreePorts(n int) (ports []int, err error) {
 	return ports, nil
 }
 
-// holdPort binds a socket that never listens, until the process ends. Without
-// SO_REUSEADDR it can be bound only where nobody else is; with it, which counts
-// from then on, those that have it too may listen beside it. Go's listeners do.
+// holdPort binds a socket that never listens, until the process exits. Binding without SO_REUSEADDR
+// succeeds only on an unused port. Setting the option afterwards lets sockets that also have it,
+// such as Go's listeners, share the port.
 func holdPort(port int) error {
 	s, err := syscall.Socket(syscall.AF_INET, syscall.SOCK_STREAM|syscall.SOCK_CLOEXEC, 0)
 	if err != nil {

@@ -8,11 +8,10 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Birth makes every extent of the runs present, zero, born at g, which must
-// be the sealed generation; durable on return. Repeats are no-ops. An extent
-// that was written since it was born in an older generation is never touched:
-// ErrPrecondition. ErrStale: g is below the sealed generation. ErrNoSpace:
-// nothing can be relied on to be born.
+// Birth durably allocates every extent of the groups, zero-filled, at g, which must be the sealed
+// generation. It is idempotent. ErrPrecondition: an extent allocated in an older generation has
+// been written, and is left untouched. ErrStale: g is below the sealed generation. ErrNoSpace: no
+// extent can be assumed to be allocated.
 func (i *Image) Birth(g block.Generation, runs []block.RunIndex) error {
 	if err := i.enter(); err != nil {
 		return err
@@ -26,7 +25,8 @@ func (i *Image) Birth(g block.Generation, runs []block.RunIndex) error {
 
 func (i *Image) birth(g block.Generation, runs []block.RunIndex) error {
 	x := &i.index
-	// One birth or record write at a time: a repeat that races with the first finds its records.
+	// One allocation or record write at a time, so that a concurrent retry sees the first call's
+	// records.
 	x.turn.Lock()
 	defer x.turn.Unlock()
 	if err := i.sealedAt(g); err != nil {
@@ -50,7 +50,8 @@ func (i *Image) sealedAt(g block.Generation) error {
 	return nil
 }
 
-// extents of the runs, also those beyond the size: growth into a run needs no birth.
+// extents lists the groups' extents, also those beyond the volume's size, so that growing within a
+// group needs no allocation.
 func (i *Image) extents(runs []block.RunIndex) ([]block.ExtentIndex, error) {
 	limit := i.index.geometry.Runs(i.size.Load())
 	list := make([]block.ExtentIndex, 0, len(runs)*block.ExtentsPerRun)
@@ -65,7 +66,7 @@ func (i *Image) extents(runs []block.RunIndex) ([]block.ExtentIndex, error) {
 	return list, nil
 }
 
-// unborn is which extents a birth at g has to make, after it has refused what must not be touched.
+// unborn returns the extents to allocate at g, or an error if one of them must not be touched.
 func (i *Image) unborn(g block.Generation, runs []block.RunIndex) ([]block.ExtentIndex, error) {
 	extents, err := i.extents(runs)
 	if err != nil {
@@ -88,11 +89,11 @@ func (i *Image) unborn(g block.Generation, runs []block.RunIndex) ([]block.Exten
 		case r.flags&present == 0:
 			list = append(list, e)
 		case r.born == g:
-			// This very birth, done before; there may be writes since.
+			// A retry of this allocation; the extent may have been written since.
 		case r.flags&written != 0 || r.born > g:
 			return nil, fmt.Errorf("%w: extent %d was allocated at generation %d and has been written since", block.ErrPrecondition, e, r.born)
 		default:
-			list = append(list, e) // an older birth that was never committed
+			list = append(list, e) // an older allocation that was never committed
 		}
 	}
 	return list, nil
@@ -104,7 +105,7 @@ func (i *Image) bear(s slot, extents []block.ExtentIndex, runs int) error {
 	if len(extents) == 0 {
 		return nil
 	}
-	// The index grows by two pages for a group at most; on a full disk no birth is begun.
+	// The index grows by at most two pages per group. No allocation starts on a full disk.
 	space := int64(runs) * groupSize
 	enough := i.disk.space.take(space)
 	defer i.disk.space.give(space, true)

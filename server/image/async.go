@@ -7,7 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// posted is one operation that the disk does while nobody waits.
+// posted is an asynchronous disk operation.
 type posted struct {
 	img    *Image
 	io     *block.IO

@@ -71,9 +71,10 @@ func (c *cut) extents(yield func(block.ExtentIndex) bool) {
 	}
 }
 
-// Cut begins another volume on this disk, which has what the runs of c hold at this moment; FinishCut completes it. It
-// waits for no sync. From then on whoever changes a region clones it first. A cut of this image that is under way is given
-// up. ErrUnavailable: a write is running. ErrUnsupported: the file system has no reflink. ErrInvalid: c cannot be made of this volume.
+// Cut starts a snapshot or clone on this disk, with the current contents of c's extent groups;
+// FinishCut completes it. It waits for no sync. From then on a write clones its region first. It
+// aborts any clone of this image in progress. ErrUnavailable: a write is in progress.
+// ErrUnsupported: the file system has no reflink. ErrInvalid: c does not fit this volume.
 func (i *Image) Cut(c block.Cut) error {
 	if err := i.enter(); err != nil {
 		return err
@@ -433,7 +434,7 @@ func (i *Image) EndCut(volume block.VolumeID) {
 	}
 }
 
-// endCut ends a cut, unless it is over. Nobody has to clone for it any more.
+// endCut ends a clone that is in progress. Writes no longer clone regions for it.
 func (i *Image) endCut(c *cut, why error) {
 	i.index.mu.Lock()
 	defer i.index.mu.Unlock()

@@ -124,8 +124,8 @@ func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Gener
 	return runs, g, err
 }
 
-// CreateImage makes an empty image durable (no extent born, generation 0) and
-// opens it. An image that exists is returned as it is.
+// CreateImage durably creates and opens an empty image, with no extents and generation 0. An
+// existing image is returned unchanged.
 func (d *Disk) CreateImage(desc Description) (*Image, error) {
 	if err := block.ValidateSize(desc.Size); err != nil {
 		return nil, err
@@ -170,11 +170,11 @@ func (d *Disk) Quarantine(id block.VolumeID, reason string) error {
 // putAside is Quarantine, called with the holder's lock.
 func (d *Disk) putAside(h *holder, id block.VolumeID, reason string) error {
 	if h.img != nil {
-		_ = h.img.close(false) // deleted volumes need no sync, and others' unflushed data no promise
+		_ = h.img.close(false) // no sync: quarantined data has no durability guarantee
 		h.img = nil
 	}
 	if err := d.moveAway(id.String(), reason); err != nil {
-		if errors.Is(err, block.ErrNotFound) { // somebody else removed it
+		if errors.Is(err, block.ErrNotFound) { // already removed
 			h.exists.Store(false)
 		}
 		return fmt.Errorf("quarantine volume %s on disk %s: %w", id, d.name, d.judgeIO(err))
@@ -242,8 +242,8 @@ func (d *Disk) Quarantined() []block.VolumeID {
 	return slices.Compact(ids)
 }
 
-// Purge deletes everything of a volume that is in quarantine; nothing there is
-// a success. The caller holds the proof that nobody needs it.
+// Purge deletes a volume's quarantined files, if any. The caller must have proof that they are no
+// longer needed.
 func (d *Disk) Purge(id block.VolumeID) error {
 	if err := d.enter(); err != nil {
 		return err

@@ -18,7 +18,7 @@ const (
 	reasonFile = "reason.json"
 
 	jsonFormat = 1
-	jsonLimit  = 64 << 10 // bytes; nobody's file of ours is longer
+	jsonLimit  = 64 << 10 // bytes; Gabion writes no longer JSON file
 	diskType   = "gabion-disk"
 )
 

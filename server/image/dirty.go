@@ -109,7 +109,7 @@ func ahead(marked, need uint64) uint64 {
 	return (uint64(1)<<min(row, 63) - 1) << (top + 1)
 }
 
-// commit makes the wanted marks durable, together with everybody else's.
+// commit makes the requested dirty bits durable, in a group commit with other writers.
 func (x *index) commit() error { return x.commits.do(x.commitQueue) }
 
 func (x *index) commitQueue() error {

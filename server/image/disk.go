@@ -57,9 +57,9 @@ type Counters struct {
 	TrimsWritten uint64 // trims that wrote zeros because the file system cannot make holes
 }
 
-// Disk is one open instance of one disk. Safe for concurrent use. When an I/O
-// error ends the instance, Failed is closed and everything returns ErrIO; the
-// owner closes it and opens the disk anew, as another incarnation.
+// Disk is one open instance of a disk. It is safe for concurrent use. When an I/O error fails the
+// instance, Failed is closed and all operations return ErrIO. The owner then closes and reopens the
+// disk, which starts a new incarnation.
 type Disk struct {
 	fs       vfs.FS
 	path     string
@@ -257,7 +257,7 @@ func (d *Disk) identify(c Config) (err error) {
 	if err := d.dir.Lock(); err != nil {
 		return fmt.Errorf("disk %s at %s: %w", before.Disk, d.path, err)
 	}
-	// Again, now that nobody else can be making it.
+	// Read it again under the lock, when no other process can be creating it.
 	if d.identity, d.raw, err = readIdentity(d.dir, d.path); err != nil {
 		return err
 	}

@@ -1,9 +1,8 @@
-// Package image keeps one disk's copies of volumes: a sparse raw file per
-// volume, and beside it an index that says which extents are here and which
-// of their regions may differ from other copies. DESIGN.md gives every byte
-// and why every crash point is safe.
+// Package image stores the replicas on one disk. Each is a sparse raw file with an index, which
+// records the allocated extents and their dirty bits: the regions that may differ from other
+// replicas. DESIGN.md specifies the format and explains why every crash point is safe.
 //
-// A Disk is one open instance of one disk; an Image is one volume on it.
-// Neither knows about grants: who may write, and in which order, is decided
-// above, by a fence and a range lock of 4 KiB grain.
+// A Disk is one open instance of a disk, and an Image is one volume on it. Neither knows about
+// grants: the layers above admit and order writes, with a fence and a range lock of 4 KiB
+// granularity. Package block explains the names Birth, Cut, Marks and Run.
 package image

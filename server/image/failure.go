@@ -41,15 +41,16 @@ func (d *Disk) judgeIO(err error) error {
 	return err
 }
 
-// fail ends the instance. The proof of continuity goes first: nobody hears of
-// an error that a restart could forget.
+// fail ends the instance. It removes the proof of continuity first, so that no caller sees an error
+// that a restart could forget.
 func (d *Disk) fail(cause error) error {
 	d.failOnce.Do(func() {
 		if err := d.instance.end(); err != nil {
 			d.log.Error("the instance file could not be removed; remove it before this server is restarted",
 				"disk_id", d.name, "err", err)
 		}
-		// The cause as text: whoever asks what this error is must find ErrIO and not, say, ErrNoSpace of a sync.
+		// The cause is not wrapped: errors.Is must match ErrIO and not, for example, a sync's
+		// ErrNoSpace.
 		d.err = fmt.Errorf("disk %s: %w: it failed and must be reopened: %v", d.name, block.ErrIO, cause)
 		d.dead.Store(true)
 		close(d.failed)

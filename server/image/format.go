@@ -108,7 +108,7 @@ type slotFlags uint32
 
 const (
 	present  slotFlags = 1 << iota
-	written            // a mark was set since the birth: data may be there; without present: it was, and is lost
+	written            // dirtied since allocation, so it may hold data; without present: the data is lost
 	arriving           // the run is on the move here and counts for nothing until Settle; without present: what was there is being removed
 )
 
@@ -118,7 +118,7 @@ type slot struct {
 	extent    block.ExtentIndex
 	flags     slotFlags
 	born      block.Generation
-	behind    uint64 // bit r: region r may differ from other copies
+	behind    uint64 // bit r: region r may differ from other replicas
 	unflushed uint64 // bit r: region r may not survive a reboot
 }
 
@@ -183,7 +183,7 @@ func decodeRecord(a, b []byte, e block.ExtentIndex) (s slot, state slotState) {
 	case stateA == damaged && stateB == damaged:
 		return slot{extent: e}, damaged
 	case stateA != good && stateB != good, sa.counter == 1 && stateB == blank:
-		// A birth that was cut before it was ever confirmed, or nothing at all.
+		// Never allocated, or the allocation was interrupted before it was confirmed.
 		return slot{extent: e}, blank
 	case stateA == good && (stateB != good || sa.counter > sb.counter):
 		s = sa

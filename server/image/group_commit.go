@@ -2,9 +2,8 @@ package image
 
 import "sync/atomic"
 
-// turn is a lock that is held across I/O. It is a channel and not a mutex, so
-// that waiting for it is visible to testing/synctest: whoever has the turn may
-// be waiting for a clock.
+// turn is a lock that is held across I/O. It is a channel, not a mutex, so that testing/synctest
+// sees the waiters: the holder may be waiting for the fake clock.
 type turn chan struct{}
 
 func newTurn() turn { return make(turn, 1) }

@@ -15,12 +15,12 @@ const (
 	indexFile = "head.idx"
 )
 
-// Image is one volume's copy on a disk. Safe for concurrent use, but the
-// caller orders what touches the same 4 KiB block: no Write or Birth
-// runs while another operation runs on a block of its range.
+// Image is a volume's replica on one disk. It is safe for concurrent use, but the caller must order
+// operations on the same 4 KiB block: no Write or Birth may overlap another operation on a block of
+// its range.
 //
-// ErrIO from a mutating operation or Sync means that the disk's open instance
-// has ended. After Quarantine, CloseIfIdle or Disk.Close everything returns ErrShutdown.
+// ErrIO from a mutating operation or Sync means that the disk instance has failed. After
+// Quarantine, CloseIfIdle or Disk.Close, all operations return ErrShutdown.
 type Image struct {
 	disk  *Disk
 	id    block.VolumeID
@@ -45,7 +45,8 @@ type Image struct {
 	cuts []*cut // that have a directory, or are the last that was completed; guarded by index.mu
 
 	fileSize int64 // how long head.img durably is, at least; guarded by index.turn
-	// There may be holes that no sync covered, of a birth that failed, or that a kill interrupted. Guarded by index.turn.
+	// A failed or interrupted allocation may have punched holes that are not synced yet. Guarded by
+	// index.turn.
 	punched bool
 
 	descMu sync.Mutex
@@ -217,7 +218,7 @@ func (i *Image) openIndex() error {
 	return nil
 }
 
-// readDescription takes volume.json as it is; a damaged one harms nobody but its readers.
+// readDescription reads volume.json and tolerates damage, which affects only offline readers.
 func (i *Image) readDescription(dir vfs.Dir) {
 	p, err := vfs.ReadFile(dir, volumeFile, jsonLimit)
 	if err == nil {
@@ -229,8 +230,8 @@ func (i *Image) readDescription(dir vfs.Dir) {
 	}
 }
 
-// enter begins an operation; leave ends it. It never waits for a close, which waits for
-// what is posted: whoever begins something may be the one that completes that.
+// enter begins an operation and leave ends it. enter never waits for a close: a close waits for
+// asynchronous operations, which the calling goroutine may have to complete.
 func (i *Image) enter() error {
 	if i.gate.TryRLock() { // only close locks it
 		if !i.closed && !i.disk.dead.Load() {
@@ -252,7 +253,7 @@ func (i *Image) close(sync bool) (err error) {
 	i.endCuts(closed) // one that is being finished would keep us waiting
 	if sync {
 		if err = i.Sync(); errors.Is(err, block.ErrIO) {
-			err = nil // the instance has ended, and everybody was told
+			err = nil // the instance has failed, which was already reported
 		}
 	}
 	i.gate.Lock()
@@ -339,11 +340,10 @@ func (i *Image) Sealed() bool {
 	return x.header.counter > newCounter
 }
 
-// Seal raises the generation; durable on return. The same again is a no-op,
-// a lower one ErrStale. The caller has drained writes of older generations.
-// admitted: the generation in which this copy last became a member; if its content
-// is older, the disk was put back from the past, and Content stays until Restore.
-// A cut that is under way ends, whatever the generation, unless that is lower.
+// Seal durably raises the generation. An equal generation is a no-op and a lower one is ErrStale.
+// The caller must have drained writes of older generations. admitted is the generation in which
+// this replica was last marked in; older content means that the disk was rolled back, and Content
+// then stays unchanged until Restore. Any seal that is not stale aborts a clone in progress.
 func (i *Image) Seal(g, admitted block.Generation) error {
 	if err := i.enter(); err != nil {
 		return err
@@ -499,8 +499,8 @@ func setOf(runs []block.RunIndex) runSet {
 	return s
 }
 
-// Behind lists, in order, the present extents with regions that may differ from
-// other copies. Writes that run meanwhile may mark more.
+// Behind lists, in order, the present extents with regions that may differ from other replicas.
+// Concurrent writes may mark more.
 func (i *Image) Behind() []block.ExtentMarks { return i.index.behind() }
 
 // ClearMarks clears the marks of kinds in extents whose newest write has a

@@ -30,7 +30,7 @@ type index struct {
 	admit    *syncQueue        // the disk's
 	syncs    *atomic.Uint64    // counts syncs of the file
 
-	// turn is held by whoever writes to the file, across the I/O.
+	// turn is held across every write to the file.
 	turn   turn
 	header header // guarded by turn
 	// truncated are the extents whose records say present, but which lay behind the
@@ -103,7 +103,7 @@ func (x *index) resize(size int64) {
 	x.tree.Store(&tree)
 }
 
-// group is nil if nothing was ever born near e. Safe without a lock.
+// group returns nil if no extent of e's index group was ever allocated. It needs no lock.
 func (x *index) group(e block.ExtentIndex) *group {
 	tree := *x.tree.Load()
 	k := int(e / slotsPerPage)
@@ -270,8 +270,8 @@ func readUpTo(f vfs.File, p []byte, off int64) error {
 	return nil
 }
 
-// decodeGroup is the records that the pages of group k hold. What is damaged of
-// them is written anew: the next write may damage what is still good.
+// decodeGroup decodes the records in the pages of group k. Damaged slots are rewritten, because the
+// next write may damage the remaining good one.
 func (x *index) decodeGroup(pages []byte, k int64) (*records, error) {
 	live, tick := new(records), x.completed.Load()
 	for i := range live {
@@ -297,7 +297,7 @@ func (x *index) heal(live *records, page []byte, off int64) error {
 			continue
 		}
 		healed = true
-		if r.counter == 0 { // never born
+		if r.counter == 0 { // never allocated
 			clear(p)
 			continue
 		}
@@ -416,9 +416,8 @@ func (x *index) rewritten(slots []slot) {
 	}
 }
 
-// unbear makes those of the extents that were never written to as if they had not been
-// born either. Page B goes first: beside a page A that a power cut damaged the old
-// record would count as written. Called in turn.
+// unbear deallocates those of the extents that were never written. It clears page B first: if a
+// power cut damaged page A, an old record in B would count as written. Called with turn held.
 func (x *index) unbear(extents []block.ExtentIndex) error {
 	var slots []slot
 	for _, e := range extents {

@@ -7,12 +7,11 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Arrive makes every extent of runs that are moved here present, zero, and born at
-// g, which must be the sealed generation; durable on return. They can be written and
-// read like others, but count for nothing until Settle: any crash leaves them told
-// by Unsettled. What an earlier attempt left of them is given up, also what this one
-// was given, if it is repeated. ErrPrecondition: an extent was written here and is
-// not on the move; Settle comes first. Other errors as Birth.
+// Arrive durably allocates the extent groups as migration targets, zero-filled, at g, which must be
+// the sealed generation. They can be read and written, but do not belong to this disk until Settle;
+// after a crash Unsettled reports them. Arrive discards the data of any earlier call, including one
+// of the same attempt. ErrPrecondition: an extent was written here and is not migrating, so Settle
+// must run first. Other errors are those of Birth.
 func (i *Image) Arrive(g block.Generation, runs []block.RunIndex) error {
 	if err := i.enter(); err != nil {
 		return err
@@ -39,12 +38,11 @@ func (i *Image) arrive(g block.Generation, runs []block.RunIndex) error {
 	return i.bear(slot{flags: present | arriving, born: g}, extents, len(runs))
 }
 
-// Settle ends moves. The runs that are here are this disk's from now on, like born
-// ones. Of those that are gone nothing is left, as if they had never been born, and
-// their space is free. g must be the sealed generation; durable on return. Repeats are
-// no-ops; after a crash Unsettled still tells what is not done. No write to a run that
-// is gone may begin any more; those that run are waited for. ErrInvalid: a run is
-// to be both. ErrStale, ErrPrecondition: g is not the sealed generation.
+// Settle durably ends migrations. The extent groups in here become this disk's own. Those in gone
+// are deallocated and their space is freed. g must be the sealed generation, or the error is
+// ErrStale or ErrPrecondition. Settle is idempotent, and after a crash Unsettled reports the
+// remaining work. The caller must start no more writes to a group in gone; Settle waits for those
+// in progress. ErrInvalid: a group is in both lists.
 func (i *Image) Settle(g block.Generation, here, gone []block.RunIndex) error {
 	if err := i.enter(); err != nil {
 		return err
@@ -185,11 +183,11 @@ func (i *Image) free(e block.ExtentIndex) error {
 	return err
 }
 
-// Unsettled compares what is here with all runs that are committed on this disk. runs,
-// in order, are for Settle to decide on: they were on the move when somebody
-// died, or they were written here in a generation up to moved and then moved away.
-// strangers, in order, are all other extents that were written outside the committed
-// runs: a write comes after its run was committed, so whoever finds some knows less than this disk does.
+// Unsettled compares the image with the extent groups committed on this disk. Both results are
+// sorted. runs are the groups for Settle to decide: their migration was interrupted, or they were
+// written here in a generation up to moved and then migrated away. strangers are all other written
+// extents outside the committed groups. A group is committed before it is written, so strangers
+// prove that the caller's metadata is older than this disk.
 func (i *Image) Unsettled(committed []block.RunIndex, moved block.Generation) (runs []block.RunIndex, strangers []block.ExtentIndex, err error) {
 	if err := i.enter(); err != nil {
 		return nil, nil, err

@@ -7,14 +7,14 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Restore makes the extents of committed runs present that are not: births that
-// this copy missed, and records that are damaged or whose data head.img lost.
-// They are zero and marked behind everywhere, so that a comparison with another
-// copy covers them wholly; what is left of their data here is given up. Extents
-// that are present stay as they are. If the disk was put back from the past, runs are
-// all that are committed here: they are marked behind everywhere, and Content is g
-// from then on. g must be the sealed generation; durable on return. Repeats are
-// no-ops. Errors as Birth.
+// Restore durably allocates the missing extents of committed groups: missed allocations, damaged
+// records, and data that head.img lost. They are zero-filled and fully marked behind, so that a
+// resync compares all of them, and any remains of their data are discarded. Present extents are
+// unchanged.
+//
+// If the disk was rolled back, runs must list every group committed here. All are then fully marked
+// behind, and Content becomes g. g must be the sealed generation. Restore is idempotent and returns
+// the errors of Birth.
 func (i *Image) Restore(g block.Generation, runs []block.RunIndex) error {
 	if err := i.enter(); err != nil {
 		return err

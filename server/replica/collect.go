@@ -10,17 +10,17 @@ import (
 	"github.com/gabion-storage/gabion/server/image"
 )
 
-// Fate is what became of a volume, as a linearizable read says.
+// Fate is a volume's state according to a linearizable metadata read.
 type Fate uint8
 
 const (
-	Unknown   Fate = iota // never heard of: proves nothing
+	Unknown   Fate = iota // not in the metadata, which does not prove deletion
 	Live                  // it exists
-	Tombstone             // it was deleted, for ever
+	Tombstone             // it was permanently deleted
 )
 
-// Registry answers, linearizably, what became of a volume of the cluster.
-// ErrPrecondition: the registry is another cluster's.
+// Registry looks up the Fate of the cluster's volumes, linearizably. It returns ErrPrecondition if
+// it belongs to another cluster.
 type Registry interface {
 	Fate(ctx context.Context, cluster block.ClusterID, id block.VolumeID) (Fate, error)
 	// Standing is the generation last granted to a live volume, and whether a disk is recorded as its member, in or out.
@@ -97,7 +97,8 @@ func (s *Store) remove(ctx context.Context, d *image.Disk, id block.VolumeID) er
 	return nil
 }
 
-// removeReplaced deletes what was put aside of a live volume's damaged copy, once others and the new one have all of it.
+// removeReplaced deletes the quarantined image of a live volume once its replacement and the other
+// replicas are in sync.
 func (s *Store) removeReplaced(d *image.Disk, id block.VolumeID) error {
 	s.mu.Lock()
 	st := s.seats[key{d.ID(), id}]
@@ -108,9 +109,9 @@ func (s *Store) removeReplaced(d *image.Disk, id block.VolumeID) error {
 	return d.Purge(id)
 }
 
-// removeStranded deletes runs that were on the move to a disk which did not become a member by that, once their
-// primary was succeeded: nothing that it began is committed any more. Whoever seals the copy meanwhile is not
-// disturbed: the image then is of another generation, and refuses.
+// removeStranded deletes extent groups that were migrating to a disk which never became a member,
+// once their primary is superseded and can no longer commit the migration. A concurrent seal is
+// safe: the image then has another generation and rejects the removal.
 func (s *Store) removeStranded(ctx context.Context, d *image.Disk, id block.VolumeID) error {
 	runs, sealed, err := d.Arriving(id)
 	if err != nil || len(runs) == 0 {

@@ -7,12 +7,11 @@ import (
 	"github.com/gabion-storage/gabion/server/image"
 )
 
-// What a copy offers so that it can be compared with others and brought back.
+// This file has the operations that compare and resync a replica.
 
-// ClearMarks forgets, durably, marks that a completed Sync made redundant: in
-// extents not written after upto. Every copy may forget that way what was
-// unflushed. equal: no member of the volume is out and all were quiet and
-// synced, so what was behind is forgotten too.
+// ClearMarks durably clears the dirty bits that a completed Sync made redundant, in extents not
+// written after upto. The unflushed bits are always cleared. The behind bits are cleared only if
+// equal is set, which means that no replica is out and all were idle and synced.
 func (c *Copy) ClearMarks(_ context.Context, g block.Generation, upto block.Sequence, equal bool) error {
 	img, err := c.enter(g)
 	if err != nil {
@@ -27,7 +26,7 @@ func (c *Copy) ClearMarks(_ context.Context, g block.Generation, upto block.Sequ
 	return img.ClearMarks(upto, kinds)
 }
 
-// Marks lists, in order, the extents with regions marked behind.
+// Marks lists, in order, the extents whose dirty bits say that they may differ from other replicas.
 func (c *Copy) Marks(_ context.Context, g block.Generation) ([]block.ExtentMarks, error) {
 	img, err := c.enter(g)
 	if err != nil {
@@ -37,8 +36,8 @@ func (c *Copy) Marks(_ context.Context, g block.Generation) ([]block.ExtentMarks
 	return img.Behind(), nil
 }
 
-// Digest fills sums with a checksum of each block.DigestBlock bytes of a range
-// of committed runs; see image.Image.Digest. Errors as Read.
+// Digest fills sums with one checksum per block.DigestBlock bytes of a range in committed extent
+// groups; see image.Image.Digest. It returns the same errors as Read.
 func (c *Copy) Digest(_ context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error {
 	img, err := c.enter(g)
 	if err != nil {
@@ -49,10 +48,10 @@ func (c *Copy) Digest(_ context.Context, g block.Generation, seed uint64, off, l
 	return c.rangeError(err)
 }
 
-// Restore makes what this copy lacks of committed runs present, zero and marked
-// behind, durably; see image.Image.Restore. For a copy that is out: what it may
-// have had there is given up. On a disk that was put back from the past, runs are
-// all that are committed here; what is present of them is kept, and marked behind too.
+// Restore prepares a replica that is marked out for a resync. It durably allocates the missing
+// extents of the committed groups, zero-filled and marked behind, and discards any remains of their
+// data; see image.Image.Restore. For a disk that was rolled back, runs must list every group
+// committed here; their existing extents are kept and also marked behind.
 func (c *Copy) Restore(_ context.Context, g block.Generation, runs []block.RunIndex) error {
 	img, err := c.enter(g)
 	if err != nil {

@@ -12,51 +12,54 @@ import (
 	"github.com/gabion-storage/gabion/server/image"
 )
 
-// seat is a volume's place on a disk over all open instances of the disk: what
-// must survive an instance is its fence, and what it promised.
+// seat is the state of a replica that must survive reopening its disk: the fence and the read
+// lease.
 type seat struct {
 	fence
 	promise promise
-	sealing chan struct{} // has one place: one seal at a time, held across its I/O
-	equal   atomic.Bool   // since the last seal no member was out and all had the same: nobody needs what was put aside
-	copies  uint64        // made so far; under the store's mu
+	sealing chan struct{} // capacity 1: serializes seals, held across their I/O
+	equal   atomic.Bool   // all replicas were in sync since the last seal: quarantined data can go
+	copies  uint64        // number of Copy values created; guarded by the store's mu
 }
 
-// Copy is one volume on one open instance of one disk. Once the instance has
-// ended every operation fails with ErrIO, a read with ErrUnavailable; the Store
-// then hands out another Copy. Safe for concurrent use.
+// Copy is a handle to a replica: one volume on one open instance of one disk. After that instance
+// fails, reads return ErrUnavailable and other operations ErrIO, and the caller must get a new Copy
+// from the Store. It is safe for concurrent use.
 //
-// Of all Copies of a volume on a disk only the one that was sealed last can do
-// anything. An operation through an older one is refused: with ErrStale if its
-// generation is not that of the last seal, else with ErrUnavailable.
+// Only the most recently sealed Copy of a replica accepts operations. An older one returns ErrStale
+// if its generation differs from that of the last seal, and ErrUnavailable otherwise.
 type Copy struct {
 	store  *Store
 	seat   *seat
 	slot   *slot
 	disk   *image.Disk
 	desc   image.Description
-	number uint64                 // of the seat's copies: a primary has the next one made when it has given up the one before
+	number uint64                 // orders the seat's handles; a primary abandons one before it gets the next
 	ticket atomic.Pointer[ticket] // of its last Seal; nil: never sealed
 }
 
-// Disk is the disk the copy lies on.
+// Disk returns the disk that holds the replica.
 func (c *Copy) Disk() block.DiskID { return c.disk.ID() }
 
 // Congested reports whether the disk is working off a backlog; see image.Disk.Congested.
 func (c *Copy) Congested() bool { return c.disk.Congested() }
 
-// Seal raises the copy to a generation, durably, once everything admitted
-// before has finished and no promise to another primary is left, and makes the
-// image if the disk has none. Sealed.Generation below by.Admitted says that the disk was put back from the past,
-// at every seal until Restore has made the marks tell what it lacks.
+// Seal durably raises the replica's generation, after all admitted operations have finished and any
+// read lease of another primary has ended. It creates the image if there is none. A
+// Sealed.Generation below by.Admitted means that the disk was rolled back; every seal reports this
+// until Restore has set the dirty bits.
 //
-// What this Copy was asked for before and is still on its way may find the old
-// or the new seal: whoever cannot tell that nothing is seals another Copy.
+// Operations already issued on this Copy may run under either seal. A caller that cannot rule out
+// such operations must seal a new Copy.
 //
-// ErrStale: the disk has seen a higher generation. ErrPrecondition: something was written
-// here outside the committed runs that no move explains. ErrUnavailable: older operations did not
-// finish, or a promise was not over, before ctx ended, and the copy stays closed; or the
-// primary has sealed a newer Copy meanwhile, which goes on. ErrIO: the instance has ended.
+// Errors:
+//
+//   - ErrStale: the disk has seen a higher generation.
+//   - ErrPrecondition: the replica has data outside its committed extent groups that no migration
+//     explains.
+//   - ErrUnavailable: ctx ended before older operations or a lease did, and the fence stays closed;
+//     or the primary has since sealed a newer Copy, which remains usable.
+//   - ErrIO: the disk instance has failed.
 func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 	g := by.Generation
 	select {
@@ -77,7 +80,7 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 	var unsettled []block.RunIndex
 	if g >= img.Generation() { // else it is refused below, and nothing else matters
 		moved := by.Moved
-		if before < by.Admitted || !img.Sealed() { // since then, or since the cut, anything may have been moved away, and forgotten
+		if before < by.Admitted || !img.Sealed() { // since the rollback or the clone, any group may have migrated away
 			moved = max(moved, before)
 		}
 		if unsettled, err = compare(img, by.Born, moved); err != nil {
@@ -110,10 +113,9 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 	return s, nil
 }
 
-// compare refuses a map of the volume that lacks runs which were written here, and
-// were not moved away up to a generation: it comes from a metadata service that was
-// restored from before, and serving by it would show zeros in place of data (H70).
-// Else it lists the runs that are to be settled.
+// compare returns the extent groups to settle. It rejects a volume map that lacks groups which were
+// written here and did not migrate away up to the given generation. Such a map comes from metadata
+// restored from an old backup, and serving it would return zeros in place of data.
 func compare(img *image.Image, born []block.RunIndex, moved block.Generation) ([]block.RunIndex, error) {
 	unsettled, strangers, err := img.Unsettled(born, moved)
 	if err != nil || len(strangers) == 0 {
@@ -124,9 +126,8 @@ func compare(img *image.Image, born []block.RunIndex, moved block.Generation) ([
 		block.ErrPrecondition, len(strangers), strangers[0])
 }
 
-// describe brings volume.json up to date, if it is damaged or says something
-// else. Only readers without the metadata service need it: a full disk is no
-// reason to serve nothing. An I/O error ends the instance, as everywhere.
+// describe rewrites volume.json if it is damaged or outdated. Only offline readers need the file,
+// so a full disk does not prevent serving. An I/O error fails the disk instance, as usual.
 func (c *Copy) describe(img *image.Image) {
 	if d, ok := img.Description(); ok && d.Name == c.desc.Name && maps.Equal(d.Policy, c.desc.Policy) {
 		return
@@ -136,7 +137,7 @@ func (c *Copy) describe(img *image.Image) {
 	}
 }
 
-// open finds or makes the image. One that is damaged as a whole is in the way of another, if renew allows that.
+// open opens or creates the image. If renew is set, it quarantines and replaces a corrupt one.
 func (c *Copy) open(size int64, renew bool) (*image.Image, error) {
 	img, err := c.disk.Image(c.desc.ID)
 	if renew && errors.Is(err, block.ErrCorrupt) {
@@ -162,7 +163,7 @@ func (c *Copy) enter(g block.Generation) (*image.Image, error) {
 	return t.img, nil
 }
 
-// Birth makes the runs present and zero, durably; see image.Image.Birth.
+// Birth durably allocates the extent groups, zero-filled; see image.Image.Birth.
 func (c *Copy) Birth(_ context.Context, g block.Generation, runs []block.RunIndex) error {
 	img, err := c.enter(g)
 	if err != nil {
@@ -172,7 +173,8 @@ func (c *Copy) Birth(_ context.Context, g block.Generation, runs []block.RunInde
 	return c.noteSpace(img.Birth(g, runs))
 }
 
-// Arrive makes runs that are moved here present and zero, durably, and not yet this disk's; see image.Image.Arrive.
+// Arrive durably allocates zero-filled extent groups as the target of a migration. The disk does
+// not own them until Settle; see image.Image.Arrive.
 func (c *Copy) Arrive(_ context.Context, g block.Generation, runs []block.RunIndex) error {
 	img, err := c.enter(g)
 	if err != nil {
@@ -182,7 +184,7 @@ func (c *Copy) Arrive(_ context.Context, g block.Generation, runs []block.RunInd
 	return c.noteSpace(img.Arrive(g, runs))
 }
 
-// Settle says, durably, which runs are this disk's, and removes others; see image.Image.Settle.
+// Settle durably ends a migration by keeping or removing extent groups; see image.Image.Settle.
 func (c *Copy) Settle(_ context.Context, g block.Generation, here, gone []block.RunIndex) error {
 	img, err := c.enter(g)
 	if err != nil {
@@ -192,7 +194,8 @@ func (c *Copy) Settle(_ context.Context, g block.Generation, here, gone []block.
 	return c.noteSpace(img.Settle(g, here, gone))
 }
 
-// Cut begins another volume on this disk, which has what the runs of cut hold now; see image.Image.Cut.
+// Cut starts a snapshot or clone of the extent groups' current contents on this disk; see
+// image.Image.Cut.
 func (c *Copy) Cut(_ context.Context, g block.Generation, cut block.Cut) error {
 	img, err := c.enter(g)
 	if err != nil {
@@ -202,18 +205,19 @@ func (c *Copy) Cut(_ context.Context, g block.Generation, cut block.Cut) error {
 	return c.noteSpace(img.Cut(cut))
 }
 
-// FinishCut returns when the new volume is whole and durable; see image.Image.FinishCut. No seal waits for it: that ends the cut.
+// FinishCut returns when the clone is complete and durable; see image.Image.FinishCut. A seal
+// aborts the clone instead of waiting for it.
 func (c *Copy) FinishCut(ctx context.Context, g block.Generation, volume block.VolumeID) error {
 	img, err := c.enter(g)
 	if err != nil {
 		return err
 	}
-	finish := img.Finish(volume) // inside the fence: a later attempt is none of this primary's
+	finish := img.Finish(volume) // inside the fence, so as not to finish a later primary's attempt
 	c.seat.exit()
 	return c.noteSpace(finish(ctx))
 }
 
-// EndCut gives up what Cut began, if it is not whole. It does not wait.
+// EndCut aborts a clone unless it is complete. It does not block.
 func (c *Copy) EndCut(g block.Generation, volume block.VolumeID) {
 	img, err := c.enter(g)
 	if err != nil {
@@ -250,8 +254,8 @@ func (c *Copy) Reserve(io *block.IO) error {
 // Release gives back the credit of an io that will not be written. It comes after a Reserve that succeeded, so the image is there.
 func (c *Copy) Release(io *block.IO) { c.ticket.Load().img.Release(io) }
 
-// TryWrite is Write if that does not block. done false and no error: nothing
-// happened and the credit is still held. With an error it is given back.
+// TryWrite is a non-blocking Write. If done is false and there is no error, it had no effect and
+// the credit is still held. An error releases the credit.
 func (c *Copy) TryWrite(io *block.IO) (done bool, err error) {
 	img, err := c.enter(io.Generation)
 	if err != nil {
@@ -276,7 +280,7 @@ func (c *Copy) WriteCached(io *block.IO) (done bool, err error) {
 	return done, c.noteSpace(err)
 }
 
-// Write carries io out and gives its credit back in any case; see image.Image.Write.
+// Write executes io and always releases its credit; see image.Image.Write.
 func (c *Copy) Write(io *block.IO) error {
 	img, err := c.enter(io.Generation)
 	if err != nil {
@@ -288,16 +292,16 @@ func (c *Copy) Write(io *block.IO) error {
 	return c.noteSpace(err)
 }
 
-// Submit begins what was posted: see image.Image.
+// Submit starts the operations that TryPost queued; see image.Image.
 func (c *Copy) Submit(wait bool) { c.ticket.Load().img.Submit(wait) }
 
-// TryPost has the next Submit begin what Read or Write would do, if the disk can do it while no
-// goroutine waits. False: nothing happened, and a write's credit is still held. Else c is
-// completed and settled, once, from another goroutine or in Submit.
+// TryPost queues a read or write for the next Submit, if the disk can execute it asynchronously. If
+// it returns false it had no effect, and a write's credit is still held. Otherwise c is completed
+// and settled once, from another goroutine or in Submit.
 func (c *Copy) TryPost(io *block.IO, done block.Completion) bool {
 	img, err := c.enter(io.Generation)
 	if err != nil {
-		return false // Read and Write tell
+		return false // Read or Write will report the error
 	}
 	p := postings.Get().(*posted)
 	p.copy, p.read, p.done = c, io.Op == block.OpRead, done
@@ -309,7 +313,7 @@ func (c *Copy) TryPost(io *block.IO, done block.Completion) bool {
 	return false
 }
 
-// posted is an operation that was entered and is under way while nobody waits.
+// posted is an asynchronous operation that has passed the fence.
 type posted struct {
 	copy *Copy
 	read bool
@@ -362,8 +366,8 @@ func (c *Copy) Read(g block.Generation, p []byte, off int64) error {
 	return c.rangeError(err)
 }
 
-// rangeError tells a reader apart what lies in its range from what became of
-// the disk: with the instance gone, nothing was learnt about the range.
+// rangeError separates an error in the range from a failure of the whole disk, which says nothing
+// about the range.
 func (c *Copy) rangeError(err error) error {
 	if err == nil || c.disk.Err() == nil {
 		return err
@@ -390,8 +394,7 @@ func (c *Copy) Sync(_ context.Context, g block.Generation) error {
 	return img.Sync()
 }
 
-// noteSpace remembers that somebody was refused for space, so that the store
-// tells when there is room again.
+// noteSpace records an out-of-space error, so that the store signals when space is available.
 func (c *Copy) noteSpace(err error) error {
 	if err != nil && errors.Is(err, block.ErrNoSpace) {
 		c.slot.starved.Store(true)

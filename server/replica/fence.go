@@ -9,8 +9,8 @@ import (
 	"github.com/gabion-storage/gabion/server/image"
 )
 
-// ticket is what a seal gives the Copy that it sealed: the right to use the
-// copy until the next seal. It is compared by identity.
+// ticket is the right of a sealed Copy to use the replica until the next seal. Tickets are compared
+// by pointer.
 type ticket struct {
 	generation block.Generation
 	img        *image.Image
@@ -21,12 +21,13 @@ type ticket struct {
 // enter and exit are the hot path; shut and open are called by one seal at a time.
 type fence struct {
 	admits   atomic.Pointer[ticket] // nil: closed
-	inFlight atomic.Int64           // entered, or about to be turned away
+	inFlight atomic.Int64           // admitted, or about to be rejected
 	idle     chan struct{}          // capacity 1: a hint that inFlight reached 0
 
-	// asked is the highest generation that a seal came with, for whoever is turned away.
+	// asked is the highest generation that a seal requested. It selects the error for a rejected
+	// operation.
 	asked atomic.Uint64
-	by    uint64 // the number of the Copy that came with it last
+	by    uint64 // the number of the Copy that last requested that generation
 }
 
 // enter counts the operation first and compares afterwards, so that shut, which
@@ -40,8 +41,8 @@ func (f *fence) enter(t *ticket, g block.Generation) error {
 	return nil
 }
 
-// refusal tells a primary that was succeeded, which ends, from one whose
-// operation belongs to an earlier seal of its own, which tries again.
+// refusal distinguishes a superseded primary, which must stop, from a primary whose operation
+// belongs to its own earlier seal, which retries.
 func (f *fence) refusal(g block.Generation) error {
 	if asked := block.Generation(f.asked.Load()); g != asked {
 		return fmt.Errorf("%w: an operation of generation %d reached a replica at generation %d", block.ErrStale, g, asked)
@@ -58,11 +59,13 @@ func (f *fence) exit() {
 	}
 }
 
-// shut closes the fence for a seal at generation g through the Copy of a number, and
-// returns when nothing is in flight. It stays as it is for who comes late: ErrStale if it is
-// open at a higher generation, since a primary that was succeeded does not shut its successor
-// out; ErrUnavailable if a newer Copy was sealed at the same one, since its primary has given this
-// attempt up. On any other error it stays closed and operations may still be running.
+// shut closes the fence for a seal at generation g by the Copy with the given number, and waits for
+// operations in flight.
+//
+// A late seal leaves the fence unchanged. It gets ErrStale if the fence is open at a higher
+// generation, so that a superseded primary cannot fence its successor, and ErrUnavailable if a
+// newer Copy was sealed at the same generation, because the primary has abandoned this attempt.
+// After any other error the fence stays closed and operations may still be running.
 func (f *fence) shut(ctx context.Context, g block.Generation, number uint64) error {
 	if t := f.admits.Load(); t != nil && g < t.generation {
 		return fmt.Errorf("%w: the replica is open at generation %d, not %d", block.ErrStale, t.generation, g)
@@ -77,7 +80,7 @@ func (f *fence) shut(ctx context.Context, g block.Generation, number uint64) err
 	return f.drain(ctx)
 }
 
-// end closes the fence for good, as drain does; whoever comes is told that it was succeeded.
+// end drains the fence and closes it permanently. Later operations are rejected as superseded.
 func (f *fence) end(ctx context.Context) error {
 	f.asked.Store(0)
 	return f.drain(ctx)

@@ -39,7 +39,7 @@ func (s *Store) readKnown() (map[string]block.DiskID, error) {
 	return known, nil
 }
 
-// remember records what is open where, durably, if it is news.
+// remember durably records the paths of the open disks, if they have changed.
 func (s *Store) remember() error {
 	s.knownMu.Lock()
 	defer s.knownMu.Unlock()

@@ -10,24 +10,24 @@ import (
 	"github.com/gabion-storage/gabion/server/clock"
 )
 
-// promise is a copy's word to the primary that uses it: until then no seal of a
-// higher generation is answered. So its primary may read from any copy
-// without asking whether it was succeeded.
+// promise is a read lease that a replica grants to its primary. Until it expires the replica
+// answers no seal of a higher generation, so the primary can read without checking whether it was
+// superseded.
 type promise struct {
 	mu    sync.Mutex
-	to    block.Generation // 0: this process has given none, and does not know what the last one gave
+	to    block.Generation // 0: none granted by this process; the previous one's are unknown
 	until time.Duration    // on the store's clock
-	over  chan struct{}    // capacity 1: a hint that it was given back
+	over  chan struct{}    // capacity 1: a hint that the lease was released
 }
 
-// give promises anew. Whoever is admitted by the fence is the only one that it can be given to.
+// give grants or renews the lease. Only the primary that the fence admits can receive it.
 func (p *promise) give(to block.Generation, now time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.to, p.until = to, now+block.PromiseTime
 }
 
-// end takes back what was promised to a generation.
+// end releases the lease of a generation.
 func (p *promise) end(to block.Generation) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -41,7 +41,8 @@ func (p *promise) end(to block.Generation) {
 	}
 }
 
-// left is how long the promise still binds a copy that is to be sealed. One that does not is over for good.
+// left returns how long a seal must still wait for the lease. A lease that no longer delays the
+// seal ends permanently.
 func (p *promise) left(by block.Seal, now time.Duration) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -55,7 +56,7 @@ func (p *promise) left(by block.Seal, now time.Duration) time.Duration {
 	return p.until - now
 }
 
-// recall assumes, in a process that was just started, what the last one may have promised.
+// recall assumes, after a restart, that the previous process may have granted a lease.
 func (p *promise) recall(to block.Generation, until time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -64,8 +65,8 @@ func (p *promise) recall(to block.Generation, until time.Duration) {
 	}
 }
 
-// outwait returns when no promise binds the copy any more. sealed is the generation
-// that its image knows. The fence is closed, so no other promise is given meanwhile.
+// outwait waits until the replica's lease has ended. sealed is the generation in its image. The
+// fence is closed, so no new lease can be granted during the wait.
 func (c *Copy) outwait(ctx context.Context, sealed block.Generation, by block.Seal) error {
 	p, clk := &c.seat.promise, c.store.cfg.Clock
 	p.recall(sealed, c.store.started+block.PromiseTime)
@@ -77,7 +78,8 @@ func (c *Copy) outwait(ctx context.Context, sealed block.Generation, by block.Se
 	return nil
 }
 
-// Promise says that for block.PromiseTime no seal of a generation above g is answered. It does not block.
+// Promise grants a read lease: for block.PromiseTime the replica answers no seal of a generation
+// above g. It does not block.
 func (c *Copy) Promise(_ context.Context, g block.Generation) error {
 	if _, err := c.enter(g); err != nil {
 		return err
@@ -87,19 +89,19 @@ func (c *Copy) Promise(_ context.Context, g block.Generation) error {
 	return nil
 }
 
-// EndPromise gives the promise to generation g back. It does not need the copy
-// to be open for g: whoever was succeeded says that it reads no more. It does not block.
+// EndPromise releases the read lease of generation g. The replica need not be open for g, because a
+// superseded primary also uses it to report that it has stopped reading. It does not block.
 func (c *Copy) EndPromise(g block.Generation) { c.seat.promise.end(g) }
 
-// Clock is what a Store measures promises by.
+// Clock is the time source for read leases.
 type Clock interface {
 	// Now never goes back, and counts the time that the machine was suspended.
 	Now() time.Duration
-	// Wait returns nil after d, or when early says something, and an error when ctx ends first.
+	// Wait returns nil after d or on a signal from early, and an error if ctx ends first.
 	Wait(ctx context.Context, d time.Duration, early <-chan struct{}) error
 }
 
-// machine is the Clock of the machine.
+// machine is the system Clock.
 type machine struct{}
 
 func (machine) Now() time.Duration { return clock.Boot() }

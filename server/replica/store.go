@@ -21,17 +21,17 @@ import (
 
 const (
 	checkEvery    = 2 * time.Second        // identity and space of each disk
-	measureEvery  = 5 * time.Second        // what each volume takes there
-	starvedEvery  = 250 * time.Millisecond // space, while somebody waits for it
+	measureEvery  = 5 * time.Second        // space used by each volume
+	starvedEvery  = 250 * time.Millisecond // free space, while a write waits for it
 	collectEvery  = time.Minute
 	reopenFirst   = 100 * time.Millisecond
 	reopenLongest = 5 * time.Second
-	soundAfter    = time.Minute     // an instance that lived so long: the next failure is not the same trouble
-	openLimit     = 5 * time.Second // for all disks at the start; what opens later is taken then
-	leaveLimit    = time.Second     // for what Run does on disks, once it is to end
+	soundAfter    = time.Minute     // uptime after which a disk's reopen backoff resets
+	openLimit     = 5 * time.Second // wait for disks at start-up; slower ones are added later
+	leaveLimit    = time.Second     // wait for Run's disk operations at shutdown
 )
 
-// Config is what a Store is made of.
+// Config configures a Store.
 type Config struct {
 	FS       vfs.FS
 	Paths    []string // the disks' directories, as the operator named them
@@ -46,13 +46,13 @@ type Config struct {
 	Fault    *fault.Set
 	Clock    Clock // nil: the machine's
 
-	// Changed is called when a disk failed or came back; Space when there may be
-	// room again after somebody was refused. From the goroutine of Run; must not block.
+	// Changed is called when a disk fails or recovers, and Space when space may be available after
+	// an out-of-space error. Run calls both; they must not block.
 	Changed func(block.DiskID)
 	Space   func()
 }
 
-// Report is one disk as the metadata service is told of it.
+// Report is the state of one disk, as sent to the metadata service.
 type Report struct {
 	ID                  block.DiskID // zero: the disk never could be opened
 	Path                string
@@ -71,7 +71,7 @@ type Report struct {
 // Store is the disks of a node. Safe for concurrent use.
 type Store struct {
 	cfg     Config
-	started time.Duration // on the clock: what was promised before is not known
+	started time.Duration // on the clock; leases granted earlier are unknown
 
 	mu    sync.Mutex
 	slots []*slot // in order of path
@@ -86,12 +86,12 @@ type key struct {
 	volume block.VolumeID
 }
 
-// slot is a path and what is open there.
+// slot is a configured path and the disk that is open there.
 type slot struct {
 	path    string
-	late    chan error    // how the first open ends, if Open did not wait for that, else nil; for watch
+	late    chan error    // result of the first open, for watch; nil if Open waited for it
 	collect chan struct{} // capacity 1: look for deleted volumes now
-	starved atomic.Bool   // somebody was refused for space here
+	starved atomic.Bool   // an operation failed for lack of space
 
 	// Guarded by Store.mu.
 	id      block.DiskID
@@ -104,12 +104,12 @@ type slot struct {
 	unknown []block.VolumeID
 }
 
-// Open opens all disks, side by side. A blank directory becomes a disk of the
-// cluster, unless this server knew one at that path before. A disk that fails
-// for a reason that can pass (I/O error, missing mount) is reported and tried
-// again by Run; so is one that hangs, which Run waits for. One that needs the
-// operator (another cluster's, a newer format, in use, not blank, a disk named
-// twice) is an error.
+// Open opens all disks concurrently. It formats an empty directory as a disk of the cluster, unless
+// this server has recorded a disk at that path.
+//
+// A disk with a transient failure (I/O error, missing mount) is reported, and Run retries it. A
+// disk that hangs is reported, and Run waits for it. A problem that needs the operator is an error:
+// another cluster's disk, a newer format, a disk in use or named twice, or a non-empty directory.
 func Open(cfg Config) (*Store, error) {
 	if err := cfg.Geometry.Validate(); err != nil {
 		return nil, err
@@ -138,7 +138,7 @@ func Open(cfg Config) (*Store, error) {
 
 var errHangs = fmt.Errorf("%w: the disk is not responding; it will be used when it responds", block.ErrUnavailable)
 
-// openAll returns what needs the operator.
+// openAll opens the disks and returns the errors that need the operator.
 func (s *Store) openAll() error {
 	var wg sync.WaitGroup
 	for _, sl := range s.slots {
@@ -162,7 +162,7 @@ func (s *Store) openAll() error {
 	return errors.Join(errs...)
 }
 
-// within waits for what uses disks, each of which may hang for ever; false: something has not ended.
+// within waits for goroutines that may hang on a disk forever. It returns false on timeout.
 func within(limit time.Duration, wg *sync.WaitGroup) bool {
 	ended := make(chan struct{})
 	go func() { wg.Wait(); close(ended) }()
@@ -179,7 +179,7 @@ func transient(err error) bool {
 	return errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrUnavailable)
 }
 
-// openSlot opens what lies at the slot's path and makes it the slot's instance.
+// openSlot opens the disk at the slot's path as the slot's current instance.
 func (s *Store) openSlot(sl *slot) error {
 	d, err := s.openDisk(sl)
 	var u image.Usage
@@ -251,8 +251,8 @@ func (s *Store) claim(sl *slot, id block.DiskID) string {
 	return ""
 }
 
-// reserve keeps 2 % of a disk, at most 1 GiB, for records, renames and what
-// frees space: those must work on a full disk.
+// reserve keeps 2 % of a disk, at most 1 GiB, for index records, renames and operations that free
+// space, all of which must work on a full disk.
 func (s *Store) reserve(path string) (int64, error) {
 	dir, err := s.cfg.FS.OpenDir(path)
 	if err != nil {
@@ -263,9 +263,9 @@ func (s *Store) reserve(path string) (int64, error) {
 	return min(sp.Capacity/50, 1<<30), err
 }
 
-// Copy returns a volume's copy on a disk, bound to the disk's current open
-// instance. Nothing is made before it is sealed. ErrUnavailable: the disk is
-// not here, or failed.
+// Copy returns a handle to a volume's replica, bound to the disk's current open instance. No file
+// is created until it is sealed. ErrUnavailable means that the disk is not on this node or has
+// failed.
 func (s *Store) Copy(desc image.Description, id block.DiskID) (*Copy, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -290,18 +290,17 @@ func (s *Store) seat(k key) *seat {
 	return s.seats[k]
 }
 
-// CheckUnwritten refuses, with ErrPrecondition, a volume of which something was
-// written on a disk here other than those given, its members: a metadata service
-// that does not know of that was restored from before (H70). What was only on the move there
-// when its primary died counts for nothing. ErrCorrupt: an image cannot be read. A disk that is not usable now is not asked; one that hangs is
-// waited for, since what it holds cannot be known.
+// CheckUnwritten returns ErrPrecondition if the volume has written data on a local disk that is not
+// among the given members, which means that the metadata was restored from an old backup. Leftovers
+// of an interrupted migration do not count. It returns ErrCorrupt for an unreadable image. It skips
+// failed disks, but waits for a hanging disk, whose contents are unknown.
 func (s *Store) CheckUnwritten(id block.VolumeID, members []block.DiskID) error {
 	for _, d := range s.online() {
 		if slices.Contains(members, d.ID()) {
 			continue
 		}
 		img, err := d.Image(id)
-		if err == nil && img.Sealed() { // else a cut left it that was made again, on other disks
+		if err == nil && img.Sealed() { // an unsealed image is left from a clone that was retried elsewhere
 			_, err = compare(img, nil, 0)
 		}
 		if err != nil && !errors.Is(err, block.ErrNotFound) && !transient(err) {
@@ -346,9 +345,9 @@ func (s *Store) Collect() {
 	}
 }
 
-// Run watches the disks, opens failed ones again and collects what is proven
-// gone, until ctx ends. A disk that hangs holds up only what is done for itself,
-// and that is left behind in the end: there are volumes to be closed on the others.
+// Run monitors the disks, reopens failed ones and collects garbage until ctx ends. A hanging disk
+// blocks only its own goroutines. Run abandons those at shutdown, so that volumes on the other
+// disks can still be closed.
 func (s *Store) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	for _, sl := range s.slots {
@@ -365,8 +364,8 @@ func (s *Store) Run(ctx context.Context) error {
 	return nil
 }
 
-// watch keeps one disk open. One that opens well and fails as soon as it is used
-// is opened at a growing pace too: each time its volumes are taken over.
+// watch keeps one disk open. The backoff also applies to a disk that opens but fails on first use,
+// because every reopening causes a takeover of its volumes.
 func (s *Store) watch(ctx context.Context, sl *slot) {
 	if sl.late != nil && <-sl.late == nil {
 		s.announce(sl)
@@ -390,7 +389,7 @@ func (s *Store) watch(ctx context.Context, sl *slot) {
 	}
 }
 
-// announce tells of a disk that was opened after the start.
+// announce reports a disk that was opened after start-up.
 func (s *Store) announce(sl *slot) {
 	if err := s.remember(); err != nil {
 		s.cfg.Log.Error("cannot record the disks' paths", "path", sl.path, "err", err)
@@ -438,8 +437,8 @@ func (s *Store) refresh(sl *slot, d *image.Disk) {
 	}
 }
 
-// spaceLoop tells whoever was refused when there is room on the disk. It looks
-// often, but only while somebody waits, and asks at least once after a refusal.
+// spaceLoop signals when the disk has free space again. It polls often, but only after an
+// out-of-space error, and at least once after each.
 func (s *Store) spaceLoop(ctx context.Context, sl *slot) {
 	for sleep(ctx, starvedEvery) {
 		d := s.current(sl)
@@ -452,8 +451,8 @@ func (s *Store) spaceLoop(ctx context.Context, sl *slot) {
 	}
 }
 
-// measureLoop keeps what each volume takes on the disk. A pass over many images takes long, so the
-// pause grows with it, up to a minute.
+// measureLoop tracks the space that each volume uses on the disk. The interval grows with the
+// duration of a pass, up to a minute.
 func (s *Store) measureLoop(ctx context.Context, sl *slot) {
 	const pausePerPass = 50
 	for pause := measureEvery; sleep(ctx, pause); {

@@ -35,11 +35,11 @@ func Prepare(conn *net.TCPConn) error {
 	}))
 }
 
-// connectTime is how long another server of the cell may take to accept a connection. Its kernel does that at once, however busy
-// the server is, and would be asked again only after a second.
+// connectTime is the timeout for connecting to another server. The peer's kernel accepts
+// immediately however busy the server is, and a lost SYN is resent only after a second.
 const connectTime = 300 * time.Millisecond
 
-// Dial connects to a server of the cell. An error means that its machine is not there, or that nobody listens.
+// Dial connects to another server. An error means that it is unreachable or not listening.
 func Dial(ctx context.Context, address string) (net.Conn, error) {
 	d := net.Dialer{Timeout: connectTime}
 	return d.DialContext(ctx, "tcp", address)
@@ -61,7 +61,7 @@ func Accept(ctx context.Context, ln net.Listener, log *slog.Logger, handle func(
 		case ctx.Err() != nil || errors.Is(err, net.ErrClosed):
 			return nil
 		case errors.Is(err, unix.EMFILE), errors.Is(err, unix.ENFILE), errors.Is(err, unix.ENOBUFS), errors.Is(err, unix.ENOMEM):
-			// Waiting costs the new client a moment, giving up would cost everybody the server.
+			// Waiting delays one new client, whereas returning would stop the server for all.
 			log.Warn("cannot accept a connection; raise the limit of open files", "err", err)
 			select {
 			case <-time.After(retryAfter):

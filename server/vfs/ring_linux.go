@@ -38,7 +38,7 @@ type queue struct {
 
 	// Guarded by the ring's mu.
 	posted     []*iocb
-	submitting bool // somebody does, or will
+	submitting bool // a goroutine is submitting, or is about to
 }
 
 func newQueue(r *ring) *queue {
@@ -87,7 +87,7 @@ func (r *ring) open() {
 		return
 	}
 	r.wake, r.slots = os.NewFile(uintptr(fd), "eventfd"), make([]slot, ringSize)
-	err = r.wake.SetReadDeadline(time.Time{}) // refused if the runtime cannot poll it: then nobody would hear of completions
+	err = r.wake.SetReadDeadline(time.Time{}) // fails if the runtime cannot poll it, which would lose completions
 	if err == nil {
 		if _, _, errno := unix.Syscall(unix.SYS_IO_SETUP, ringSize, uintptr(unsafe.Pointer(&r.ctx)), 0); errno != 0 {
 			err = errno

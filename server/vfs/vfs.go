@@ -79,8 +79,8 @@ type File interface {
 	// all of p was done, or with ErrWouldBlock, when ReadAt or WriteAt is still to be called and finds out why. Until then p is in use.
 	PostRead(p []byte, off int64, c block.Completion) bool
 	PostWrite(p []byte, off int64, c block.Completion) bool
-	// Submit begins what was posted. Whoever posts calls it after the last of a batch. With wait it may wait for the device, and
-	// does so for an operation that is alone; else it does not.
+	// Submit starts the posted operations; call it after the last Post of a batch. Only if wait is
+	// set may it block on the device, which it does for a lone operation.
 	Submit(wait bool)
 	// Datasync makes written data durable, and the size as far as that data needs it. After an error the
 	// data may be gone although a later call succeeds: never retry.

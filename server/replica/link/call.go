@@ -9,7 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// waiter is the Completion of somebody who waits.
+// waiter is the Completion of a synchronous call.
 type waiter struct {
 	done chan struct{} // capacity 1
 	err  error
@@ -45,16 +45,16 @@ func (c *Client) do(ctx context.Context, r request, data []byte) ([]byte, error)
 	select {
 	case <-w.done:
 		return c.dialer.outcome(w)
-	case <-ctx.Done(): // the late answer goes to w, which is nobody's
+	case <-ctx.Done(): // a late reply goes to w, which is abandoned
 		return nil, fmt.Errorf("%w: volume %s on disk %s: %w", block.ErrUnavailable, c.volume, c.disk, ctx.Err())
 	}
 }
 
-// Disk is the disk the copy lies on.
+// Disk returns the disk that holds the replica.
 func (c *Client) Disk() block.DiskID { return c.disk }
 
-// Seal seals the copy; once in the life of a Client. One that was given up because ctx ended ends the connection too:
-// nobody could say what the copy was opened for.
+// Seal seals the replica, and may be called once per Client. If ctx ends first the connection is
+// closed, because the replica's generation is then unknown.
 func (c *Client) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 	r := request{op: opSeal, generation: by.Generation, number: uint64(by.Admitted), length: by.Size, payload: 4 * len(by.Born)}
 	if c.version >= moveVersion {
@@ -75,8 +75,8 @@ func (c *Client) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) 
 	return s, err
 }
 
-// Promise has the copy answer no seal of a generation above g for block.PromiseTime from when the question arrived.
-// ErrUnsupported: the server knows no promises, and keeps none.
+// Promise requests a read lease: for block.PromiseTime from the request's arrival, the replica
+// answers no seal of a generation above g. ErrUnsupported: the server is too old for leases.
 func (c *Client) Promise(ctx context.Context, g block.Generation) error {
 	if c.version < promiseVersion {
 		return fmt.Errorf("%w: the server of disk %s is too old for read leases: upgrade it", block.ErrUnsupported, c.disk)
@@ -85,14 +85,15 @@ func (c *Client) Promise(ctx context.Context, g block.Generation) error {
 	return err
 }
 
-// EndPromise gives the promise to generation g back, before anything that is asked for later is done. It does not wait.
+// EndPromise releases the read lease of generation g, ahead of any later request. It does not
+// block.
 func (c *Client) EndPromise(g block.Generation) {
 	if c.version >= promiseVersion {
 		c.post(request{op: opEndPromise, generation: g}, nil, &waiter{done: make(chan struct{}, 1)})
 	}
 }
 
-// Birth makes the runs present and zero, durably.
+// Birth durably allocates the extent groups, zero-filled.
 func (c *Client) Birth(ctx context.Context, g block.Generation, runs []block.RunIndex) error {
 	_, err := c.do(ctx, request{op: opBirth, generation: g, payload: 4 * len(runs)}, putRuns(runs))
 	return err

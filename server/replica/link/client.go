@@ -10,14 +10,12 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Client is one disk's copy of a volume on another node, as its primary
-// reaches it: over one connection, sealed once. It satisfies the primary's
-// Member and Poster. Safe for concurrent use.
+// Client is a primary's handle to a replica on another node: one connection, sealed once. It
+// satisfies the primary's Member and Poster, and is safe for concurrent use.
 //
-// While an answer is due it expects to hear from the server every 1.5 s, on any
-// connection, if only the answer to a ping, which no disk holds up. A connection that is silent, ends, or
-// brings what cannot be, is over for good: everything outstanding and
-// everything later fails with ErrUnavailable, whether it was done or not.
+// While a reply is due, the server must send a frame on some connection every 1.5 s. A ping reply
+// counts, and never waits for a disk. After a timeout, a close or a protocol error, all pending and
+// later operations fail with ErrUnavailable, whether or not they were executed.
 type Client struct {
 	dialer  *Dialer
 	conn    net.Conn
@@ -38,7 +36,7 @@ type Client struct {
 	mu      sync.Mutex
 	end     sync.Cond // broadcast when a goroutine ends
 	running int       // goroutines
-	sending bool      // somebody has the role of sending
+	sending bool      // a goroutine has the sender role
 	broken  error     // why the connection is over
 
 	ops      []*op  // by the low half of their cookies

@@ -97,7 +97,7 @@ func (c *conn) serve() {
 	c.out.reset()
 }
 
-// handshake finds the copy that the client wants.
+// handshake finds the replica that the client requests.
 func (c *conn) handshake() error {
 	if err := c.nc.SetDeadline(time.Now().Add(handshakeTime)); err != nil {
 		return err
@@ -113,7 +113,7 @@ func (c *conn) handshake() error {
 	return c.nc.SetDeadline(time.Time{})
 }
 
-// open finds the copy, and says in which version to answer.
+// open finds the replica and chooses the protocol version.
 func (c *conn) open() (version uint16, err error) {
 	h, version, err := welcome(c.nc)
 	if err != nil {

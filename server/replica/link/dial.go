@@ -14,8 +14,8 @@ import (
 	"github.com/gabion-storage/gabion/server/socket"
 )
 
-// Dialer connects to copies on other nodes. The zero value is ready; its
-// Clients share memory and counters. Safe for concurrent use; not to be copied.
+// Dialer connects to replicas on other nodes. The zero value is ready to use, and its Clients share
+// memory and counters. It is safe for concurrent use and must not be copied.
 type Dialer struct {
 	counters
 	pools   buffer.Pools
@@ -44,9 +44,9 @@ func (d *Dialer) DialWithin(ctx context.Context, addr string, h Hello, timeout t
 	}
 }
 
-// Dial connects to the server at addr (host:port) for one copy. It writes
-// nothing on the disk. ErrUnavailable: nobody answers there, or the disk is
-// not usable now; any other error is the server's refusal.
+// Dial connects to the server at addr (host:port) for one replica, without writing to its disk.
+// ErrUnavailable: the server is unreachable or the disk is not usable. Any other error is a
+// rejection by the server.
 func (d *Dialer) Dial(ctx context.Context, addr string, h Hello) (*Client, error) {
 	conn, err := socket.Dial(ctx, addr)
 	if err != nil {

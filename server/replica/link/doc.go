@@ -1,5 +1,4 @@
-// Package link carries a copy to a primary on another node: Server offers the
-// copies on this node's disks, a Client is one of them as the primary reaches
-// it. The protocol, who runs, what is bounded and when a connection is over
-// stands in DESIGN.md.
+// Package link is the protocol between a primary and a replica on another node. Server exposes this
+// node's replicas, and a Client is the primary's connection to one of them. DESIGN.md describes the
+// frames, goroutines, resource limits and reasons for closing a connection.
 package link

@@ -9,8 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Hello names the copy that a connection is for, and says what is needed to
-// make its image if the disk has none.
+// Hello identifies a connection's replica, with the details needed to create a missing image.
 type Hello struct {
 	Cluster block.ClusterID   `json:"cluster"`
 	Disk    block.DiskID      `json:"disk"`
@@ -32,7 +31,7 @@ const (
 	newestVersion = 4
 	oldestVersion = 1
 
-	promiseVersion = 2 // from here on copies give promises, and seals wait for them
+	promiseVersion = 2 // adds read leases, which seals wait for
 	moveVersion    = 3 // from here on runs are moved to other disks, and seals tell what that left
 	cutVersion     = 4 // from here on volumes are made of others
 )
@@ -56,7 +55,7 @@ func (g greeting) send(conn net.Conn) error {
 	return err
 }
 
-// receive reads exactly one greeting. ErrFormat: somebody else's protocol.
+// receive reads exactly one greeting. ErrFormat: the peer speaks another protocol.
 func receive(conn io.Reader) (g greeting, err error) {
 	p := make([]byte, helloSize)
 	if _, err := io.ReadFull(conn, p); err != nil {
@@ -102,7 +101,8 @@ func greet(conn net.Conn, h Hello) (version uint16, err error) {
 	return answer.newest, nil
 }
 
-// welcome reads a client's greeting and says which copy it wants, and the newest version that both sides speak.
+// welcome reads a client's greeting, and returns the requested replica and the newest common
+// version.
 func welcome(conn io.Reader) (h Hello, version uint16, err error) {
 	g, err := receive(conn)
 	version = min(newestVersion, max(g.newest, oldestVersion))

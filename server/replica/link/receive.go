@@ -130,7 +130,7 @@ func (c *Client) settle() {
 	}
 }
 
-// bury completes what is outstanding, once nobody sends any more: the connection is over.
+// bury fails the pending operations of a closed connection, once the sender has stopped.
 func (c *Client) bury() {
 	c.mu.Lock()
 	for c.sending {

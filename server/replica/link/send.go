@@ -21,7 +21,8 @@ func (c *Client) fits(o *op) bool {
 	return c.requests < maxRequests && c.bytes+o.weight() <= maxBytes
 }
 
-// wakeSender gives the role of sending to a new goroutine if there is something to send and nobody has it. Called with mu held.
+// wakeSender starts a sender goroutine if frames are queued and none is running. Called with mu
+// held.
 func (c *Client) wakeSender() {
 	if !c.sending && c.broken == nil && c.sendable() {
 		c.sending = true

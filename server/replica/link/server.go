@@ -14,8 +14,8 @@ import (
 	"github.com/gabion-storage/gabion/server/socket"
 )
 
-// Copy is what a Server needs of one disk's copy of a volume. The methods mean
-// what they mean in the primary's Member, and carry the ticket of the last Seal of this Copy.
+// Copy is a Server's interface to a replica. Its methods have the meaning of those in the primary's
+// Member, and use the ticket of this Copy's last Seal.
 type Copy interface {
 	Seal(ctx context.Context, s block.Seal) (block.Sealed, error)
 	// Promise and EndPromise do not block.
@@ -54,8 +54,8 @@ type Copy interface {
 // Config is what a Server is made of.
 type Config struct {
 	Cluster block.ClusterID
-	// Open finds the copy that a client asks for, without writing anything. It is called once for each connection; a
-	// Copy of its own for each is what makes the fence's tickets work.
+	// Open finds the requested replica without writing anything. It is called once per connection
+	// and must return a separate Copy each time, because fence tickets belong to a Copy.
 	Open func(ctx context.Context, h Hello) (Copy, error)
 	Log  *slog.Logger
 	// Fault delays or fails requests at "link.request", with the volume's id; nil in production.
@@ -69,7 +69,7 @@ const (
 	handshakeTime      = 10 * time.Second // from the accept to the answered hello
 )
 
-// Server offers the copies of this node's disks to primaries on other nodes.
+// Server exposes the replicas on this node's disks to primaries on other nodes.
 type Server struct {
 	counters
 	cfg     Config
@@ -148,8 +148,8 @@ func (s *Server) leadsTo(c *conn, disk block.DiskID) {
 	s.conns[c] = disk
 }
 
-// DiskChanged closes the connections to a disk that failed or came back. Their primaries may ask
-// for nothing for a long time, and would believe until then that they have these copies.
+// DiskChanged closes the connections to a disk that failed or recovered. Otherwise an idle primary
+// would count on those replicas until its next request.
 func (s *Server) DiskChanged(disk block.DiskID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -167,9 +167,8 @@ func (s *Server) gone(c *conn) {
 	s.connections.Add(-1)
 }
 
-// Shutdown closes listeners and connections, and returns when all that had
-// begun on a copy has ended. When ctx ends first the error says how many
-// connections still wait for a disk; further calls do the same again.
+// Shutdown closes listeners and connections, and waits for all started replica operations. If ctx
+// ends first, the error says how many connections still wait for a disk. It may be called again.
 func (s *Server) Shutdown(ctx context.Context) error {
 	s.mu.Lock()
 	s.closing = true

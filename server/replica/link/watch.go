@@ -29,7 +29,7 @@ type watch struct {
 	ping        bool   // to be sent
 }
 
-// expect begins to watch, unless somebody does. Called with mu held.
+// expect starts the watchdog unless it is running. Called with mu held.
 func (c *Client) expect() {
 	if !c.watching {
 		c.watching, c.silence, c.peerSilence, c.peerReads = true, 0, 0, c.in.peer.Load()

@@ -9,14 +9,14 @@ import (
 	"github.com/gabion-storage/gabion/server/buffer"
 )
 
-// maxWorkers bounds the goroutines that may block on one copy, and with them what a hung disk can tie up.
+// maxWorkers bounds the goroutines that may block on one replica, and so the cost of a hung disk.
 const maxWorkers = 32
 
 // job is one request in the hands of a Server.
 type job struct {
 	request
 	io       block.IO       // write, trim, zero; Data is the payload of any request
-	reserved bool           // the copy holds credit for io
+	reserved bool           // the replica holds space credit for io
 	buf      *buffer.Buffer // the payload, then a read's data
 	answer   []byte
 	err      error
@@ -111,7 +111,7 @@ func (c *conn) post(j *job) bool {
 	c.posted++
 	c.mu.Unlock()
 	reserved := j.reserved
-	j.reserved = false // the copy gives it back
+	j.reserved = false // the replica releases it
 	l := landings.Get().(*landing)
 	l.c, l.j = c, j
 	if c.copy.TryPost(&j.io, l) {
