@@ -64,8 +64,8 @@ var goals = []goal{
 	{"write-128k", "iops", false, 1},
 }
 
-// cellGoals are the goals for three replicas, by I/O mode.
-var cellGoals = map[string][]goal{
+// clusterGoals are the goals for three replicas, by I/O mode.
+var clusterGoals = map[string][]goal{
 	"direct": {
 		{"randwrite-4k-depth32", "iops", false, 17_000},
 		{"randwrite-4k-depth32", "cpu", true, 55},
@@ -119,7 +119,7 @@ func (r Result) print(w io.Writer) {
 		r.Size>>20, r.Copies, r.Mode, r.Seconds)
 	r.printFigures(w)
 	if r.Copies == 3 {
-		r.printCellGoals(w)
+		r.printClusterGoals(w)
 	}
 	for _, peer := range r.Peers[1:] {
 		r.printRatios(w, r.Peers[0].Name, peer.Name)
@@ -159,12 +159,12 @@ func (r Result) printRatios(w io.Writer, a, b string) {
 	_ = t.Flush()
 }
 
-// printCellGoals compares the results for three replicas with their goals.
-func (r Result) printCellGoals(w io.Writer) {
+// printClusterGoals compares the results for three replicas with their goals.
+func (r Result) printClusterGoals(w io.Writer) {
 	_, _ = fmt.Fprintln(w)
 	for _, j := range r.Jobs {
 		if s := j.Peers["gabion"]; s != nil {
-			if v := verdict(cellGoals[r.Mode], j.Name, s.median); v != "" {
+			if v := verdict(clusterGoals[r.Mode], j.Name, s.median); v != "" {
 				_, _ = fmt.Fprintf(w, "%s:%s\n", j.Name, v)
 			}
 		}

@@ -8,8 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// showFS makes or checks the file system and mounts it at the staging path.
-func (s *Service) showFS(f *flight, dev Device, v Volume, r stageRequest, undo *undo) error {
+// stageFilesystem makes or checks the file system and mounts it at the staging path.
+func (s *Service) stageFilesystem(f *flight, dev Device, v Volume, r stageRequest, undo *undo) error {
 	content, err := s.cfg.Mounter.Probe(dev.Path)
 	if err != nil {
 		return err
@@ -92,8 +92,8 @@ func (s *Service) setFormat(ctx context.Context, r stageRequest, v Volume, to Fo
 	return nil
 }
 
-// showNode shows the device itself in the staging path.
-func (s *Service) showNode(f *flight, dev Device, v Volume, r stageRequest, undo *undo) error {
+// stageBlock shows the device itself in the staging path.
+func (s *Service) stageBlock(f *flight, dev Device, v Volume, r stageRequest, undo *undo) error {
 	// The pod may write data to the raw device, so a later stage must never run mkfs.
 	if v.Format == FormatStarted && !r.readOnly {
 		if err := s.setFormat(f.ctx, r, v, FormatDone); err != nil {

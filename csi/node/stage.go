@@ -52,9 +52,9 @@ func (s *Service) show(f *flight, dev Device, v Volume, r stageRequest, undo *un
 	}
 	defer release()
 	if r.raw {
-		return s.showNode(f, dev, v, r, undo)
+		return s.stageBlock(f, dev, v, r, undo)
 	}
-	return s.showFS(f, dev, v, r, undo)
+	return s.stageFilesystem(f, dev, v, r, undo)
 }
 
 // restage is what to do about what only unstaging ends.

@@ -51,7 +51,7 @@ func (m *Manager) connect(ctx context.Context, r *record, readOnly bool) error {
 		m.cfg.Log.Warn("cannot raise the device's maximum request size", "volume_id", r.Volume, "device", r.path(), "err", err)
 	}
 	m.conditions.with(r.Backend(), func(k *memory) { *k = memory{made: time.Now(), phase: r.Phase, settled: true} })
-	m.deaths.touch(r.Index) // the watch sees that there is another, and feels whether its server is silent
+	m.deadSockets.touch(r.Index) // the watch sees that there is another, and feels whether its server is silent
 	m.cfg.Log.Info("attached", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "size", r.Size)
 	return nil
 }
@@ -101,7 +101,7 @@ func (m *Manager) takeAt(ctx context.Context, r *record, s *session, flags uint1
 	if err := m.cfg.Faults.Hit("kernel.connect", r.Volume.String()); err != nil {
 		return err
 	}
-	m.deaths.reset(r.Index)
+	m.deadSockets.reset(r.Index)
 	c := Connect{
 		Index: r.Index, Backend: r.Backend(), Size: r.Size, BlockSize: r.BlockSize, Flags: flags,
 		Timeout: r.Timeout, DeadTimeout: r.DeadTimeout, Sockets: s.sockets,

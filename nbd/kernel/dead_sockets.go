@@ -13,11 +13,11 @@ const (
 	watchAgain = time.Second // after the driver's words could not be had
 )
 
-// deaths counts the sockets of each device that the driver has called dead since
+// deadSockets counts the sockets of each device that the driver has called dead since
 // the last were handed over. It replaces those and no others; a socket that is
 // handed over too early is lost, and what was sent on its siblings waits for
 // another T. It also keeps which devices the watch has to look at.
-type deaths struct {
+type deadSockets struct {
 	mu        sync.Mutex
 	count     map[int]int   // by index
 	touched   map[int]bool  // devices that something was said of since the watch last asked, or -1: perhaps of all
@@ -27,12 +27,12 @@ type deaths struct {
 	stop      context.CancelFunc
 }
 
-func newDeaths() *deaths {
-	return &deaths{count: make(map[int]int), touched: make(map[int]bool), changed: make(chan struct{})}
+func newDeadSockets() *deadSockets {
+	return &deadSockets{count: make(map[int]int), touched: make(map[int]bool), changed: make(chan struct{})}
 }
 
 // listen makes sure that words are counted from now on, until stop. It waits for that, but not long.
-func (d *deaths) listen(m *Manager) (stop func()) {
+func (d *deadSockets) listen(m *Manager) (stop func()) {
 	d.mu.Lock()
 	if d.listeners++; d.listeners == 1 {
 		var ctx context.Context
@@ -59,7 +59,7 @@ func (d *deaths) listen(m *Manager) (stop func()) {
 }
 
 // feed takes the driver's words until ctx ends.
-func (d *deaths) feed(ctx context.Context, m *Manager, ready func()) {
+func (d *deadSockets) feed(ctx context.Context, m *Manager, ready func()) {
 	for told := false; ctx.Err() == nil; {
 		err := m.cfg.Kernel.Watch(ctx, func(index int) {
 			ready()
@@ -74,7 +74,7 @@ func (d *deaths) feed(ctx context.Context, m *Manager, ready func()) {
 }
 
 // note takes a word of the driver: a device's index, or -1.
-func (d *deaths) note(index int) {
+func (d *deadSockets) note(index int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if index >= 0 {
@@ -84,20 +84,20 @@ func (d *deaths) note(index int) {
 }
 
 // touch has the watch look at a device, which was made or moved.
-func (d *deaths) touch(index int) {
+func (d *deadSockets) touch(index int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.touchLocked(index)
 }
 
-func (d *deaths) touchLocked(index int) {
+func (d *deadSockets) touchLocked(index int) {
 	d.touched[index] = true
 	close(d.changed)
 	d.changed = make(chan struct{})
 }
 
 // next is the devices that the watch has to look at, and a channel that is closed when there are more.
-func (d *deaths) next() (touched map[int]bool, more <-chan struct{}) {
+func (d *deadSockets) next() (touched map[int]bool, more <-chan struct{}) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	touched, d.touched = d.touched, make(map[int]bool)
@@ -105,7 +105,7 @@ func (d *deaths) next() (touched map[int]bool, more <-chan struct{}) {
 }
 
 // wait returns when n sockets of a device are dead, or the driver must have noticed it.
-func (d *deaths) wait(ctx context.Context, index, n int) {
+func (d *deadSockets) wait(ctx context.Context, index, n int) {
 	t := time.NewTimer(noticeTime)
 	defer t.Stop()
 	for {
@@ -126,7 +126,7 @@ func (d *deaths) wait(ctx context.Context, index, n int) {
 }
 
 // reset restarts the count for a device that gets new sockets.
-func (d *deaths) reset(index int) {
+func (d *deadSockets) reset(index int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	delete(d.count, index)

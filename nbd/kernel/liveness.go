@@ -11,9 +11,9 @@ import (
 )
 
 const (
-	answerTime = time.Second // for a request that is sent now, on a device that is well
-	answerLook = 20 * time.Millisecond
-	deafTime   = 500 * time.Millisecond
+	answerTime        = time.Second // for a request that is sent now, on a device that is well
+	answerLook        = 20 * time.Millisecond
+	receiverStallTime = 500 * time.Millisecond
 )
 
 // errSilent: requests are in flight, and the connections are alive.
@@ -40,7 +40,7 @@ func (m *Manager) answers(ctx context.Context, r *record, ask bool, patience tim
 		switch {
 		case !established(now):
 			return fmt.Errorf("%w: the connections of %s are closed", block.ErrUnavailable, r.path())
-		case h.deaf(now) || m.conditions.silent(r):
+		case h.receiverStalled(now) || m.conditions.silent(r):
 			if err := m.endSockets(ctx, r); err != nil {
 				return err
 			}
@@ -120,8 +120,8 @@ type hearing struct {
 	since []time.Time // taken was that, and something more was there
 }
 
-// deaf reports whether the driver's receiver has been stalled for deafTime.
-func (h *hearing) deaf(sockets []SocketInfo) (yes bool) {
+// receiverStalled reports whether the driver's receiver has been stalled for receiverStallTime.
+func (h *hearing) receiverStalled(sockets []SocketInfo) (yes bool) {
 	if len(h.taken) != len(sockets) {
 		h.taken, h.since = make([]uint64, len(sockets)), make([]time.Time, len(sockets))
 	}
@@ -130,7 +130,7 @@ func (h *hearing) deaf(sockets []SocketInfo) (yes bool) {
 		if s.Untaken == 0 || s.Taken != h.taken[i] || h.since[i].IsZero() {
 			h.taken[i], h.since[i] = s.Taken, now
 		}
-		yes = yes || now.Sub(h.since[i]) >= deafTime
+		yes = yes || now.Sub(h.since[i]) >= receiverStallTime
 	}
 	return yes
 }

@@ -47,12 +47,12 @@ const (
 // work without the metadata service. Several processes may share the directory:
 // what they do to one volume is done by one at a time. Safe for concurrent use.
 type Manager struct {
-	cfg        Config
-	state      state
-	calls      *calls
-	lanes      *lanes
-	conditions conditions
-	deaths     *deaths
+	cfg         Config
+	state       state
+	calls       *calls
+	lanes       *lanes
+	conditions  conditions
+	deadSockets *deadSockets
 
 	life    context.Context // ends with Close
 	die     context.CancelFunc
@@ -81,10 +81,10 @@ func New(cfg Config) (*Manager, error) {
 	}
 	m := &Manager{
 		cfg: cfg, state: state{cfg.State}, calls: newCalls(),
-		lanes:      &lanes{dir: cfg.State, of: make(map[block.VolumeID]*lane)},
-		conditions: conditions{of: make(map[string]*memory)},
-		deaths:     newDeaths(),
-		reserved:   make(map[int]bool), blank: make(map[int]bool),
+		lanes:       &lanes{dir: cfg.State, of: make(map[block.VolumeID]*lane)},
+		conditions:  conditions{of: make(map[string]*memory)},
+		deadSockets: newDeadSockets(),
+		reserved:    make(map[int]bool), blank: make(map[int]bool),
 	}
 	m.life, m.die = context.WithCancel(context.Background())
 	return m, nil
@@ -167,7 +167,7 @@ func (m *Manager) attach(ctx context.Context, i Identity, a Attachment, readOnly
 			return nil, err
 		}
 	}
-	return mine.rec, insist(ctx, func() error { return m.mend(ctx, mine.rec, true) })
+	return mine.rec, insist(ctx, func() error { return m.repair(ctx, mine.rec, true) })
 }
 
 // supersede ends a device that a newer attachment or epoch has taken the place of.
@@ -207,7 +207,7 @@ func (m *Manager) attachNew(ctx context.Context, i Identity, a Attachment, readO
 				return m.reconsider(ctx, r, err)
 			}
 		}
-		return m.mend(ctx, r, true)
+		return m.repair(ctx, r, true)
 	})
 }
 
@@ -233,9 +233,9 @@ func (m *Manager) reconsider(ctx context.Context, r *record, failure error) erro
 	return failure
 }
 
-// mend ensures that an existing device has live sockets and a responsive server. If ask is set it
+// repair ensures that an existing device has live sockets and a responsive server. If ask is set it
 // verifies this with a request, as it always does after a reconnect.
-func (m *Manager) mend(ctx context.Context, r *record, ask bool) error {
+func (m *Manager) repair(ctx context.Context, r *record, ask bool) error {
 	patience := answerTime
 	if !m.alive(r) {
 		if err := m.move(ctx, r); err != nil {

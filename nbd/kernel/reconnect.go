@@ -31,7 +31,7 @@ func (m *Manager) move(ctx context.Context, r *record) error {
 		return err
 	}
 	if lost { // the old sockets are unknown, but their server closes them for a newer session
-		m.deaths.wait(ctx, r.Index, r.Connections)
+		m.deadSockets.wait(ctx, r.Index, r.Connections)
 	}
 	if err = m.handOver(ctx, r, s); errors.Is(err, block.ErrUnknown) {
 		return err // the sockets are closed when the kernel has answered
@@ -48,7 +48,7 @@ func (m *Manager) move(ctx context.Context, r *record) error {
 	r.Phase, r.Server, r.Hasty = phaseConnected, s.server, false
 	m.write(r)
 	m.conditions.moved(r)
-	m.deaths.touch(r.Index)
+	m.deadSockets.touch(r.Index)
 	m.cfg.Log.Info("device reconnected", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "session", r.Session)
 	return nil
 }
@@ -68,7 +68,7 @@ func (m *Manager) handOver(ctx context.Context, r *record, s *session) error {
 	if err := m.cfg.Faults.Hit("kernel.move", r.Volume.String()); err != nil {
 		return err
 	}
-	m.deaths.reset(r.Index)
+	m.deadSockets.reset(r.Index)
 	err := m.calls.do(ctx, call{
 		name: "moving " + r.path(),
 		do: func() error {
@@ -91,7 +91,7 @@ func (m *Manager) endSockets(ctx context.Context, r *record) error {
 	if len(r.Sockets) == 0 {
 		return nil
 	}
-	defer m.deaths.listen(m)()
+	defer m.deadSockets.listen(m)()
 	if err := m.destroy(r.Sockets); err != nil {
 		return err
 	}
@@ -107,7 +107,7 @@ func (m *Manager) endSockets(ctx context.Context, r *record) error {
 			}
 		}
 	}
-	m.deaths.wait(ctx, r.Index, r.Connections)
+	m.deadSockets.wait(ctx, r.Index, r.Connections)
 	r.Sockets = nil
 	return nil
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// keeper does what one volume's devices need, until they need nothing.
-type keeper struct {
+// supervisor does what one volume's devices need, until they need nothing.
+type supervisor struct {
 	w         *watch
 	id        block.VolumeID
 	inquiries map[string]*inquiry // by the backend of the device that each is about
@@ -25,7 +25,7 @@ type keeper struct {
 
 // inquiry is what metadata is asked about a device. Each has its own: what was asked before a device was made may be
 // answered after, and says nothing of it.
-func (k *keeper) inquiry(d found) *inquiry {
+func (k *supervisor) inquiry(d found) *inquiry {
 	q := k.inquiries[d.Backend]
 	if q == nil {
 		q = newInquiry(k.w.m, k.id)
@@ -34,7 +34,7 @@ func (k *keeper) inquiry(d found) *inquiry {
 	return q
 }
 
-func (k *keeper) run(ctx context.Context) {
+func (k *supervisor) run(ctx context.Context) {
 	for delays := retryDelays(); ctx.Err() == nil; {
 		err := k.turn(ctx)
 		if err == nil {
@@ -46,7 +46,7 @@ func (k *keeper) run(ctx context.Context) {
 }
 
 // tell logs a trouble when it is new, and from time to time.
-func (k *keeper) tell(ctx context.Context, err error) {
+func (k *supervisor) tell(ctx context.Context, err error) {
 	quiet := tellOther
 	if err.Error() == k.told {
 		quiet = tellAgain
@@ -59,7 +59,7 @@ func (k *keeper) tell(ctx context.Context, err error) {
 }
 
 // turn looks at the volume's devices once and does what is due. nil: nothing is left to do.
-func (k *keeper) turn(ctx context.Context) error {
+func (k *supervisor) turn(ctx context.Context) error {
 	turn, leave, err := k.w.m.lanes.enter(ctx, k.id, !k.yielded)
 	if err != nil {
 		return err
@@ -69,7 +69,7 @@ func (k *keeper) turn(ctx context.Context) error {
 	return k.work(turn)
 }
 
-func (k *keeper) work(ctx context.Context) error {
+func (k *supervisor) work(ctx context.Context) error {
 	m := k.w.m
 	all, err := m.find(ctx, k.id)
 	if err != nil {
@@ -92,7 +92,7 @@ func (k *keeper) work(ctx context.Context) error {
 }
 
 // mind does what one device needs.
-func (k *keeper) mind(ctx context.Context, d found) error {
+func (k *supervisor) mind(ctx context.Context, d found) error {
 	m, r := k.w.m, d.rec
 	switch {
 	case d.zombie, r.Refused != "":
@@ -129,7 +129,7 @@ func (k *keeper) mind(ctx context.Context, d found) error {
 		err = m.endSockets(ctx, r)
 	}
 	if err == nil {
-		err = m.mend(ctx, r, false)
+		err = m.repair(ctx, r, false)
 	}
 	if err == nil {
 		return nil
@@ -138,17 +138,17 @@ func (k *keeper) mind(ctx context.Context, d found) error {
 }
 
 // silent reports whether the watch has found so, and it is so still.
-func (k *keeper) silent(r *record) (yes bool) {
+func (k *supervisor) silent(r *record) (yes bool) {
 	sockets := k.w.m.sockets(r)
 	k.w.m.conditions.with(r.Backend(), func(c *memory) {
-		yes, c.silent = c.silent && (taken(sockets) == c.taken || c.hearing.deaf(sockets)), false
+		yes, c.silent = c.silent && (taken(sockets) == c.taken || c.hearing.receiverStalled(sockets)), false
 	})
 	return yes && k.w.m.cfg.Kernel.InFlight(r.Index) > 0
 }
 
 // bury ends what was refused for good. A zombie stays until its last user closes
 // it, which is nothing to wait for here.
-func (k *keeper) bury(ctx context.Context, d found) error {
+func (k *supervisor) bury(ctx context.Context, d found) error {
 	if !d.zombie {
 		return k.refuse(ctx, d, d.rec.Refused)
 	}
@@ -163,7 +163,7 @@ func (k *keeper) bury(ctx context.Context, d found) error {
 
 // finish completes an interrupted detach if the device is provably still unused. Otherwise the
 // device is kept, and the caller must detach again.
-func (k *keeper) finish(ctx context.Context, d found) error {
+func (k *supervisor) finish(ctx context.Context, d found) error {
 	m := k.w.m
 	release, used := m.claim(ctx, d.rec)
 	if used == nil {
@@ -178,7 +178,7 @@ func (k *keeper) finish(ctx context.Context, d found) error {
 
 // claim makes a record of a device of which there is none, if metadata knows it.
 // If it does not, the device may be another Gabion's and is left alone.
-func (k *keeper) claim(ctx context.Context, d found) error {
+func (k *supervisor) claim(ctx context.Context, d found) error {
 	a, err := k.inquiry(d).get(ctx, inquiryTimeout)
 	if errors.Is(err, block.ErrNotFound) {
 		k.looked(d)
@@ -196,11 +196,11 @@ func (k *keeper) claim(ctx context.Context, d found) error {
 	if err := k.w.m.adopt(ctx, d); err != nil {
 		return err
 	}
-	return k.w.m.mend(ctx, d.rec, false)
+	return k.w.m.repair(ctx, d.rec, false)
 }
 
 // look asks metadata about a device when that is due. well: its sockets are alive.
-func (k *keeper) look(ctx context.Context, d found, well bool) error {
+func (k *supervisor) look(ctx context.Context, d found, well bool) error {
 	m, due := k.w.m, false
 	m.conditions.with(d.Backend, func(c *memory) { due = !time.Now().Before(c.nextLook) })
 	if !due || !well {
@@ -238,7 +238,7 @@ func (k *keeper) look(ctx context.Context, d found, well bool) error {
 // moveToPrimary takes a device whose sockets work away from a server that only
 // passes its requests on. What is in flight on a socket that ends waits for T, so
 // that is done between two requests, and else tried again soon.
-func (k *keeper) moveToPrimary(ctx context.Context, r *record) error {
+func (k *supervisor) moveToPrimary(ctx context.Context, r *record) error {
 	m := k.w.m
 	if err := m.cfg.Dialer.Reach(ctx, r.Addresses[0]); err != nil {
 		m.cfg.Log.Warn("cannot reconnect a device to its volume's primary", "volume_id", r.Volume, "device", r.path(), "err", err)
@@ -251,13 +251,13 @@ func (k *keeper) moveToPrimary(ctx context.Context, r *record) error {
 	return m.move(ctx, r)
 }
 
-func (k *keeper) looked(d found) {
+func (k *supervisor) looked(d found) {
 	k.w.m.conditions.with(d.Backend, func(c *memory) { c.nextLook = time.Now().Add(lookEvery*2/3 + rand.N(lookEvery*2/3)) })
 }
 
 // judge decides what a failed move means. Only what metadata says is for good;
 // while it says nothing the device waits.
-func (k *keeper) judge(ctx context.Context, d found, failure error) error {
+func (k *supervisor) judge(ctx context.Context, d found, failure error) error {
 	if there, err := k.w.m.there(d.rec); err != nil || !there {
 		return err // nil: it is gone
 	}
@@ -287,7 +287,7 @@ func (k *keeper) judge(ctx context.Context, d found, failure error) error {
 	return failure
 }
 
-func (k *keeper) refuse(ctx context.Context, d found, reason string) error {
+func (k *supervisor) refuse(ctx context.Context, d found, reason string) error {
 	err := k.w.m.fail(ctx, d, reason)
 	if errors.Is(err, block.ErrInUse) { // a zombie now, as it should be
 		return nil

@@ -25,13 +25,13 @@ const (
 // ones that other processes made, moves them to new sockets when theirs die,
 // for ever, and ends those that are refused for good. It is called once.
 func (m *Manager) Run(ctx context.Context) error {
-	w := &watch{m: m, keepers: make(map[block.VolumeID]bool), looks: make(chan struct{}, maxLooks)}
-	defer m.deaths.listen(m)()
+	w := &watch{m: m, supervisors: make(map[block.VolumeID]bool), looks: make(chan struct{}, maxLooks)}
+	defer m.deadSockets.listen(m)()
 	w.running.Go(func() { w.feel(ctx) })
 	tick := time.NewTicker(scanEvery)
 	defer tick.Stop()
 	for all := true; ctx.Err() == nil; {
-		touched, more := m.deaths.next()
+		touched, more := m.deadSockets.next()
 		scan := w.scanAll
 		if !all && !touched[-1] {
 			scan = func(ctx context.Context) error { return w.scan(ctx, touched) }
@@ -56,7 +56,7 @@ func (m *Manager) Run(ctx context.Context) error {
 // a device here, that is looked into at once and not within a minute.
 func (m *Manager) Moved(id block.VolumeID) {
 	if m.conditions.hasten(id) {
-		m.deaths.touch(-1)
+		m.deadSockets.touch(-1)
 	}
 }
 
@@ -104,7 +104,7 @@ func (w *watch) silent(r *record) (yes bool) {
 				k.progress = now
 			}
 		}
-		yes = now.Sub(k.progress) >= r.Timeout*3/4 || k.hearing.deaf(sockets)
+		yes = now.Sub(k.progress) >= r.Timeout*3/4 || k.hearing.receiverStalled(sockets)
 		k.silent = yes
 	})
 	return yes
@@ -116,12 +116,12 @@ type watch struct {
 	looks   chan struct{} // cap maxLooks
 	running sync.WaitGroup
 
-	mu      sync.Mutex
-	well    map[string]*record      // by backend: devices whose sockets are alive, as the last scan, which alone sets it, found them; not changed
-	keepers map[block.VolumeID]bool // volumes that one works on
+	mu          sync.Mutex
+	well        map[string]*record      // by backend: devices whose sockets are alive, as the last scan, which alone sets it, found them; not changed
+	supervisors map[block.VolumeID]bool // volumes that one works on
 }
 
-// scanAll starts a keeper for each volume that needs one.
+// scanAll starts a supervisor for each volume that needs one.
 func (w *watch) scanAll(ctx context.Context) error {
 	listed := time.Now()
 	places, err := w.m.cfg.Kernel.Places()
@@ -187,7 +187,7 @@ func (w *watch) publish(well map[string]*record) {
 	w.well = well
 }
 
-// finishCutOff starts keepers for the records of devices that are not there: they were ended, or their making was cut off.
+// finishCutOff starts supervisors for the records of devices that are not there: they were ended, or their making was cut off.
 func (w *watch) finishCutOff(ctx context.Context, there map[string]bool) error {
 	kept, err := w.m.state.list("")
 	if err != nil {
@@ -223,22 +223,22 @@ func (w *watch) needed(p Place, r *record) (yes bool) {
 	return r.Hasty || r.Phase != phaseConnected || !w.m.alive(r)
 }
 
-// keep starts a keeper, unless the volume has one.
+// keep starts a supervisor, unless the volume has one.
 func (w *watch) keep(ctx context.Context, id block.VolumeID) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.keepers[id] {
+	if w.supervisors[id] {
 		return
 	}
-	w.keepers[id] = true
+	w.supervisors[id] = true
 	w.running.Go(func() {
-		k := &keeper{w: w, id: id, inquiries: make(map[string]*inquiry)}
+		k := &supervisor{w: w, id: id, inquiries: make(map[string]*inquiry)}
 		k.run(ctx)
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		delete(w.keepers, id)
+		delete(w.supervisors, id)
 		for _, index := range k.indexes { // what happened to them meanwhile started no other
-			w.m.deaths.touch(index)
+			w.m.deadSockets.touch(index)
 		}
 	})
 }

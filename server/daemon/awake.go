@@ -30,11 +30,11 @@ func StayAwake() error {
 	if err := os.Setenv(name, settings+awake); err != nil {
 		return err
 	}
-	return startAnew()
+	return reexec()
 }
 
-// startAnew returns only if it failed.
-func startAnew() error {
+// reexec returns only if it failed.
+func reexec() error {
 	self, err := os.Executable() // and not /proc/self/exe: the process would have its name
 	if err == nil {
 		err = syscall.Exec(self, os.Args, os.Environ())

@@ -69,7 +69,7 @@ func flushIO() error {
 		return needs("CAP_SYS_RESOURCE", err)
 	}
 	if err = os.Setenv(hardened, "1"); err == nil {
-		err = startAnew()
+		err = reexec()
 	}
 	return errors.Join(err, unix.Prctl(unix.PR_SET_IO_FLUSHER, 0, 0, 0, 0), os.Unsetenv(hardened))
 }

@@ -32,11 +32,11 @@ func (i *Image) birth(g block.Generation, runs []block.RunIndex) error {
 	if err := i.sealedAt(g); err != nil {
 		return err
 	}
-	unborn, err := i.unborn(g, runs)
+	unallocated, err := i.unallocated(g, runs)
 	if err != nil {
 		return err
 	}
-	return i.bear(slot{flags: present, born: g}, unborn, len(runs))
+	return i.allocate(slot{flags: present, born: g}, unallocated, len(runs))
 }
 
 // sealedAt accepts the sealed generation. Called in turn.
@@ -66,8 +66,8 @@ func (i *Image) extents(runs []block.RunIndex) ([]block.ExtentIndex, error) {
 	return list, nil
 }
 
-// unborn returns the extents to allocate at g, or an error if one of them must not be touched.
-func (i *Image) unborn(g block.Generation, runs []block.RunIndex) ([]block.ExtentIndex, error) {
+// unallocated returns the extents to allocate at g, or an error if one of them must not be touched.
+func (i *Image) unallocated(g block.Generation, runs []block.RunIndex) ([]block.ExtentIndex, error) {
 	extents, err := i.extents(runs)
 	if err != nil {
 		return nil, err
@@ -99,9 +99,9 @@ func (i *Image) unborn(g block.Generation, runs []block.RunIndex) ([]block.Exten
 	return list, nil
 }
 
-// bear makes extents of so many runs zero and then present, with a record like
+// allocate makes extents of so many runs zero and then present, with a record like
 // s. Called in turn.
-func (i *Image) bear(s slot, extents []block.ExtentIndex, runs int) error {
+func (i *Image) allocate(s slot, extents []block.ExtentIndex, runs int) error {
 	if len(extents) == 0 {
 		return nil
 	}
@@ -112,13 +112,13 @@ func (i *Image) bear(s slot, extents []block.ExtentIndex, runs int) error {
 	if !enough {
 		return fmt.Errorf("disk %s: %w", i.disk.name, block.ErrNoSpace)
 	}
-	if err := i.index.unbear(extents); err != nil {
+	if err := i.index.deallocate(extents); err != nil {
 		return err
 	}
 	if err := i.blank(extents); err != nil {
 		return err
 	}
-	return i.index.bear(s, extents)
+	return i.index.allocate(s, extents)
 }
 
 // blank makes the extents read as zeros, durably, whatever lay there (H49).
@@ -170,8 +170,8 @@ func ranges(extents []block.ExtentIndex) func(yield func(first, last block.Exten
 	}
 }
 
-// bear writes both slots of each record, like s. Called in turn.
-func (x *index) bear(s slot, extents []block.ExtentIndex) error {
+// allocate writes both slots of each record, like s. Called in turn.
+func (x *index) allocate(s slot, extents []block.ExtentIndex) error {
 	slots := make([]slot, len(extents))
 	x.mu.Lock()
 	for n, e := range extents {

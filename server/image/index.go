@@ -416,9 +416,9 @@ func (x *index) rewritten(slots []slot) {
 	}
 }
 
-// unbear deallocates those of the extents that were never written. It clears page B first: if a
+// deallocate deallocates those of the extents that were never written. It clears page B first: if a
 // power cut damaged page A, an old record in B would count as written. Called with turn held.
-func (x *index) unbear(extents []block.ExtentIndex) error {
+func (x *index) deallocate(extents []block.ExtentIndex) error {
 	var slots []slot
 	for _, e := range extents {
 		if err := x.loadInTurn(e); err != nil {

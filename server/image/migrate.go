@@ -35,7 +35,7 @@ func (i *Image) arrive(g block.Generation, runs []block.RunIndex) error {
 	if err != nil {
 		return err
 	}
-	return i.bear(slot{flags: present | arriving, born: g}, extents, len(runs))
+	return i.allocate(slot{flags: present | arriving, born: g}, extents, len(runs))
 }
 
 // Settle durably ends migrations. The extent groups in here become this disk's own. Those in gone
@@ -150,7 +150,7 @@ func (i *Image) giveUp(g block.Generation, runs []block.RunIndex, settled bool) 
 			left = append(left, e)
 		}
 	}
-	if err := x.unbear(left); err != nil {
+	if err := x.deallocate(left); err != nil {
 		return nil, err
 	}
 	return left, x.rewrite(left, func(s *slot) { *s = slot{counter: s.counter, extent: s.extent, flags: arriving} })

@@ -42,7 +42,7 @@ func (i *Image) restore(g block.Generation, runs []block.RunIndex) error {
 	if err := i.distrust(extents); err != nil {
 		return err
 	}
-	return i.bear(slot{flags: present | written, born: g, behind: everywhere}, slices.DeleteFunc(extents, x.present), len(runs))
+	return i.allocate(slot{flags: present | written, born: g, behind: everywhere}, slices.DeleteFunc(extents, x.present), len(runs))
 }
 
 // distrust marks the extents that are present behind everywhere, if the disk was

@@ -16,7 +16,7 @@ import (
 // lease.
 type seat struct {
 	fence
-	promise promise
+	lease   lease
 	sealing chan struct{} // capacity 1: serializes seals, held across their I/O
 	equal   atomic.Bool   // all replicas were in sync since the last seal: quarantined data can go
 	copies  uint64        // number of Copy values created; guarded by the store's mu

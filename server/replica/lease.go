@@ -10,10 +10,10 @@ import (
 	"github.com/gabion-storage/gabion/server/clock"
 )
 
-// promise is a read lease that a replica grants to its primary. Until it expires the replica
+// lease is a read lease that a replica grants to its primary. Until it expires the replica
 // answers no seal of a higher generation, so the primary can read without checking whether it was
 // superseded.
-type promise struct {
+type lease struct {
 	mu    sync.Mutex
 	to    block.Generation // 0: none granted by this process; the previous one's are unknown
 	until time.Duration    // on the store's clock
@@ -21,14 +21,14 @@ type promise struct {
 }
 
 // give grants or renews the lease. Only the primary that the fence admits can receive it.
-func (p *promise) give(to block.Generation, now time.Duration) {
+func (p *lease) give(to block.Generation, now time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.to, p.until = to, now+block.PromiseTime
 }
 
 // end releases the lease of a generation.
-func (p *promise) end(to block.Generation) {
+func (p *lease) end(to block.Generation) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.to != to {
@@ -43,7 +43,7 @@ func (p *promise) end(to block.Generation) {
 
 // left returns how long a seal must still wait for the lease. A lease that no longer delays the
 // seal ends permanently.
-func (p *promise) left(by block.Seal, now time.Duration) time.Duration {
+func (p *lease) left(by block.Seal, now time.Duration) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
@@ -57,7 +57,7 @@ func (p *promise) left(by block.Seal, now time.Duration) time.Duration {
 }
 
 // recall assumes, after a restart, that the previous process may have granted a lease.
-func (p *promise) recall(to block.Generation, until time.Duration) {
+func (p *lease) recall(to block.Generation, until time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.to == 0 && to > 0 {
@@ -68,7 +68,7 @@ func (p *promise) recall(to block.Generation, until time.Duration) {
 // outwait waits until the replica's lease has ended. sealed is the generation in its image. The
 // fence is closed, so no new lease can be granted during the wait.
 func (c *Copy) outwait(ctx context.Context, sealed block.Generation, by block.Seal) error {
-	p, clk := &c.seat.promise, c.store.cfg.Clock
+	p, clk := &c.seat.lease, c.store.cfg.Clock
 	p.recall(sealed, c.store.started+block.PromiseTime)
 	for left := p.left(by, clk.Now()); left > 0; left = p.left(by, clk.Now()) {
 		if err := clk.Wait(ctx, left, p.over); err != nil {
@@ -85,13 +85,13 @@ func (c *Copy) Promise(_ context.Context, g block.Generation) error {
 		return err
 	}
 	defer c.seat.exit()
-	c.seat.promise.give(g, c.store.cfg.Clock.Now())
+	c.seat.lease.give(g, c.store.cfg.Clock.Now())
 	return nil
 }
 
 // EndPromise releases the read lease of generation g. The replica need not be open for g, because a
 // superseded primary also uses it to report that it has stopped reading. It does not block.
-func (c *Copy) EndPromise(g block.Generation) { c.seat.promise.end(g) }
+func (c *Copy) EndPromise(g block.Generation) { c.seat.lease.end(g) }
 
 // Clock is the time source for read leases.
 type Clock interface {

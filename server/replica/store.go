@@ -285,7 +285,7 @@ func (s *Store) Copy(desc image.Description, id block.DiskID) (*Copy, error) {
 // seat finds or makes the seat of a volume on a disk; mu is held.
 func (s *Store) seat(k key) *seat {
 	if s.seats[k] == nil {
-		s.seats[k] = &seat{sealing: make(chan struct{}, 1), fence: fence{idle: make(chan struct{}, 1)}, promise: promise{over: make(chan struct{}, 1)}}
+		s.seats[k] = &seat{sealing: make(chan struct{}, 1), fence: fence{idle: make(chan struct{}, 1)}, lease: lease{over: make(chan struct{}, 1)}}
 	}
 	return s.seats[k]
 }
