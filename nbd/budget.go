@@ -8,23 +8,24 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// deviceWrite is what the longest write of a kernel's device takes of a budget, in bytes. Each connection may have one under way
-// whatever others hold: writes that wait for a full disk must not stop those to another.
+// deviceWrite is the budget, in bytes, for the largest write of a kernel device. Each connection
+// may always have one in flight, so that writes waiting for a full disk do not block writes to
+// another.
 const deviceWrite = 2 << 20
 
-// budget is what connections may have in flight beyond their own shares. What waits here for another server must not hold
-// what that one's requests wait for, so sessions that are passed on to this server have a budget of their own.
+// budget limits the bytes that connections have in flight beyond their own reserves. Sessions
+// relayed to this server have a separate budget. Otherwise requests waiting here for another server
+// could hold the bytes that its requests need, and deadlock.
 type budget struct{ payloads, replies bytePool }
 
 func newBudget(bytes int64) budget {
 	return budget{payloads: newPool(bytes / 2), replies: newPool(bytes / 2)}
 }
 
-// bytePool is what all connections of a budget share of one direction's
-// bytes. Connections that wait are served first come, first served, so a large
-// request is not starved by small ones. But one that has some gets no more than
-// is left for others: it stands aside until bytes come back. So a client that
-// does not take its replies slows down itself.
+// bytePool is a budget's shared bytes for one direction. Waiters are served in order, so small
+// requests do not starve a large one. However, a connection that already holds bytes gets no more
+// than remain for others, and is skipped until bytes are returned. A client that does not read its
+// replies therefore slows only itself.
 type bytePool struct {
 	size int64
 
@@ -92,7 +93,7 @@ func (p *bytePool) next() *share {
 	return nil
 }
 
-// put gives n bytes back and lets go who can. Called without locks of this file.
+// put returns n bytes and wakes the waiters that can proceed. Called without this file's locks.
 func (p *bytePool) put(n int64) {
 	if n == 0 {
 		return
@@ -110,7 +111,7 @@ func (p *bytePool) leave(s *share) {
 	p.waiting = slices.DeleteFunc(p.waiting, func(w claim) bool { return w.s == s })
 }
 
-// wake lets who can go on. Called without locks.
+// wake wakes the waiters that can proceed. Called without locks.
 func (p *bytePool) wake() {
 	var last *share
 	for {
@@ -127,9 +128,8 @@ func (p *bytePool) wake() {
 	}
 }
 
-// share is one connection's part of a budget: the first reserve bytes are its
-// own, what it uses above them is taken from the server's pool. So a
-// connection with small requests never waits for others.
+// share is one connection's part of a budget. It owns the first reserve bytes and takes the rest
+// from the server's pool, so a connection with small requests never waits for others.
 type share struct {
 	pool    *bytePool
 	limit   int64 // of used
@@ -149,7 +149,7 @@ type waiter struct {
 // beyond is how much of used counts against the pool.
 func (s *share) beyond(used int64) int64 { return max(0, used-s.reserve) }
 
-// claim is what n bytes more need of the pool. Called with mu held.
+// claim returns the pool bytes needed for n more bytes. Called with mu held.
 func (s *share) claim(n int64) claim {
 	held := s.beyond(s.used)
 	return claim{s: s, n: s.beyond(s.used+n) - held, held: held}

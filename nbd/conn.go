@@ -16,13 +16,13 @@ import (
 	"github.com/gabion-storage/gabion/server/buffer"
 )
 
-// request is a block.Request with what the connection needs to answer it.
+// request is a block.Request with the state needed to reply.
 type request struct {
 	block.Request // first: Complete finds the request by it
 	next          *request
 	command       uint16
 	reqOne        bool
-	observed      bool   // passed validation: the Observer was told
+	observed      bool   // passed validation and was reported to the Observer
 	submitted     bool   // it goes to a Device, and comes back from it
 	turn          uint64 // its place among those
 
@@ -30,11 +30,11 @@ type request struct {
 	arena *buffer.Buffer            // holds the reply's header, and a small read's data behind it, or nil
 	at    int                       // where in arena
 	head  [wire.OffsetDataSize]byte // the header, if no arena had room
-	// taken is what the request holds of the share of its direction.
+	// taken returns the bytes that the request holds of its direction's share.
 	taken int64
 }
 
-// conn is one client connection. The reader goroutine owns it but for what mu guards.
+// conn is one client connection. The reader goroutine owns all fields that mu does not guard.
 type conn struct {
 	acceptedAt time.Duration // by Server.now
 
@@ -51,7 +51,7 @@ type conn struct {
 	client     net.Addr // of its client, if that is not on the other server's host
 	export     string   // kept for reopening; contains a token
 	observer   Observer // of the first Device, or nil
-	size       int64    // what the Device last said
+	size       int64    // as last reported by the Device
 	info       block.Info
 	structured bool
 	allocation bool // base:wire.Allocation is negotiated
@@ -73,7 +73,7 @@ type conn struct {
 	reason    error     // why the connection ends; nil while it lives
 	ended     chan struct{}
 	dead      bool         // no reply is sent any more
-	gathering bool         // Submit runs, or reader.unsent: the reader will send what finishes meanwhile
+	gathering bool         // in Submit, or reader.unsent: the reader will send new replies
 	sending   bool         // a goroutine has the sender role
 	inflight  int          // requests not recycled
 	dev       block.Device // nil: none is open
@@ -82,9 +82,9 @@ type conn struct {
 	again     bool         // so does the one that came after it
 	waiting   []*request   // for the next one
 	failover  failover     // see failover.go
-	between   bool         // Submit runs, and what was read and is not in its batch is untouched
+	between   bool         // in Submit, and all input outside its batch is untouched
 	blocking  bool         // Submit said that it may wait: the role of reading can be taken
-	handOff   func()       // what it wants to be called then
+	handOff   func()       // the callback passed to Blocking
 	reads     int          // how often it was taken
 	takeover  *time.Timer
 	first     *request
@@ -94,7 +94,7 @@ type conn struct {
 	free      []*request
 }
 
-// deadlines is what a net.Conn and a link have in common.
+// deadlines is the common interface of a net.Conn and a link.
 type deadlines interface {
 	SetReadDeadline(time.Time) error
 	SetWriteDeadline(time.Time) error
@@ -271,7 +271,7 @@ func (c *conn) finish(reason error) {
 // drainTime bounds how long a closing connection waits for a client to take its last replies.
 const drainTime = 5 * time.Second
 
-// past is a deadline that ends what waits now.
+// past is an expired deadline, which interrupts pending I/O.
 func past() time.Time { return time.Unix(1, 0) }
 
 func (c *conn) logEnd() {
@@ -400,7 +400,7 @@ func (c *conn) wakeWriter() {
 	}
 }
 
-// handReplies ends gathering and leaves what is finished to the writer. Called with mu held.
+// handReplies stops gathering and passes finished requests to the writer. Called with mu held.
 func (c *conn) handReplies() {
 	c.gathering = false
 	c.wakeWriter()
@@ -414,7 +414,7 @@ func (c *conn) observe(r *request, now time.Duration, err error) {
 	}
 }
 
-// dropQueue recycles what is finished and will not be sent. Called with mu held.
+// dropQueue recycles finished requests without replying. Called with mu held.
 func (c *conn) dropQueue() {
 	now := c.srv.now()
 	for c.first != nil {
@@ -444,7 +444,7 @@ func (c *conn) releaseMemory(r *request) {
 	r.buf, r.arena, r.taken, r.Data = nil, nil, 0, nil
 }
 
-// recycle takes back a request and what it held. Called with mu held.
+// recycle releases a request and its resources. Called with mu held.
 func (c *conn) recycle(r *request) {
 	c.releaseMemory(r)
 	*r = request{}

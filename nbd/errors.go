@@ -9,13 +9,12 @@ import (
 	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
 
-// outcome is how the protocol tells one sentinel: as the errno of a request
-// and as the reply to an option.
+// outcome maps a sentinel to a request's errno and to an option reply.
 type outcome struct {
 	err    error
 	errno  uint32
 	reply  uint32
-	advice string // what the client is told beside the error's own text
+	advice string // the remedy appended to the error text
 }
 
 const (
@@ -52,7 +51,7 @@ var outcomes = []outcome{
 	{block.ErrMoved, wire.EREMOTE, wire.RepErrShutdown, later},
 }
 
-// errnoOf is the errno of a request's outcome, EIO for what no row names.
+// errnoOf returns the errno of a request's outcome, or EIO if no row matches.
 func errnoOf(err error) uint32 {
 	if err == nil {
 		return 0
@@ -65,8 +64,8 @@ func errnoOf(err error) uint32 {
 	return wire.EIO
 }
 
-// refusalOf is the option reply for an error of Exports, and the sentence that
-// goes with it. What another server refused is refused in its words.
+// refusalOf returns the option reply and message for an error of Exports. Another server's refusal
+// is forwarded unchanged.
 func refusalOf(err error) (reply uint32, text string) {
 	if refused := (*client.RefusedError)(nil); errors.As(err, &refused) {
 		return refused.Code, refused.Text

@@ -122,7 +122,7 @@ func (n *negotiation) lateGoData() (name []byte, ok bool, err error) {
 	return n.data[4 : 4+length], true, nil
 }
 
-// appendInfo appends what is told of an export. The sizes are told unasked,
+// appendInfo appends an export's information replies. Block sizes are sent even if not requested,
 // because they are enforced.
 func (n *negotiation) appendInfo(id uint32, info block.Info) {
 	p := binary.BigEndian.AppendUint16(nil, protocol.NEGOTIATION_TYPE_INFO_EXPORT)
@@ -167,7 +167,7 @@ func (n *negotiation) describe(name string) (block.Info, error) {
 	return n.srv.cfg.Exports.Describe(ctx, name)
 }
 
-// loggable is what may be said of a name: its volume id. Anything else in it may be a token.
+// loggable returns the volume id in an export name. The rest may be a token and is never logged.
 func loggable(name string) string {
 	id, _, _ := strings.Cut(name, "/")
 	if _, err := block.ParseUUID(id); err != nil {

@@ -33,10 +33,10 @@ func newLink(raw syscall.RawConn) (l *link, err error) {
 	return l, nil
 }
 
-// SetReadDeadline ends what waits for the gate in at t; zero: never.
+// SetReadDeadline interrupts waits on the in gate at t. Zero means no deadline.
 func (l *link) SetReadDeadline(t time.Time) error { return l.in.file.SetReadDeadline(t) }
 
-// SetWriteDeadline ends what waits for the gate out at t; zero: never.
+// SetWriteDeadline interrupts waits on the out gate at t. Zero means no deadline.
 func (l *link) SetWriteDeadline(t time.Time) error { return l.out.file.SetReadDeadline(t) }
 
 // Close closes the socket, which must not be in use.

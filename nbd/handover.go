@@ -15,13 +15,12 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A connection outlives its Device when the volume moves to another server: see
-// DESIGN.md, Moving.
+// A connection outlives its Device when the volume is handed over to another server; see DESIGN.md.
 
 var errChanged = fmt.Errorf("nbd: the reopened export differs from the one negotiated with the client: %w", block.ErrPrecondition)
 
-// use is the Device, for one call that used ends; it waits while the export
-// moves. nil: the connection ends.
+// use acquires the Device for one call, and used releases it. It waits during a handover, and
+// returns nil if the connection is closing.
 func (c *conn) use() block.Device {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -41,15 +40,16 @@ func (c *conn) used() {
 	c.release(1)
 }
 
-// release says that n of what makes the Device busy are over. Called with mu held.
+// release drops n references to the Device. Called with mu held.
 func (c *conn) release(n int) {
 	if c.busy -= n; c.busy == 0 && c.moving {
 		c.room.Broadcast()
 	}
 }
 
-// Moved implements block.Stream. This connection moves with its next request; a server that
-// passes a session on hears at once, by a reply to no request, since it must know even if we end.
+// Moved implements block.Stream. A direct connection follows the volume on its next request. A
+// relaying server is notified immediately by an unsolicited reply, because it must learn of the
+// handover even if this server exits.
 func (c *conn) Moved() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -67,7 +67,7 @@ func (c *conn) notify(err error) {
 	c.wakeWriter()
 }
 
-// settled is the last Device, nil if none is open. The connection ends, so it does not move again.
+// settled returns the final Device of a closing connection, or nil if none is open.
 func (c *conn) settled() block.Device {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -77,8 +77,8 @@ func (c *conn) settled() block.Device {
 	return c.dev
 }
 
-// cameBack keeps a request that its Device did not finish because the volume moved or the primary
-// failed, and has the connection move. Called with mu held.
+// cameBack keeps a request that its Device returned because of a handover or a failed primary, and
+// starts reopening the export. Called with mu held.
 func (c *conn) cameBack(r *request) bool {
 	switch {
 	case c.relayed, !errors.Is(r.Err, block.ErrMoved) && !c.interrupted(r.Err):
@@ -105,14 +105,14 @@ func (c *conn) startMove() {
 	}
 }
 
-// setAside keeps what the reader has for the next Device. Called with mu held.
+// setAside queues the reader's batch for the next Device. Called with mu held.
 func (c *conn) setAside(batch []*block.Request) {
 	for _, r := range batch {
 		c.waiting = append(c.waiting, c.own(r))
 	}
 }
 
-// move is the mover.
+// move is the goroutine that reopens the export and resubmits the queued requests.
 func (c *conn) move() {
 	began := c.srv.now()
 	for moved := true; moved; {
@@ -197,9 +197,9 @@ func (c *conn) openWhileConnected(timeout time.Duration) (block.Device, error) {
 	return c.srv.cfg.Exports.Open(ctx, c.export, c)
 }
 
-// resume submits what waits to the next Device, in the order in which it was
-// parsed, and lets the reader go on with that. If the connection ends, what waits
-// is dropped. True: the volume moved again.
+// resume submits the queued requests to the next Device in the order in which they were parsed,
+// then lets the reader continue. It drops them if the connection is closing. It returns true if the
+// volume moved again.
 func (c *conn) resume(dev block.Device) (moved bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -230,7 +230,7 @@ func (c *conn) resume(dev block.Device) (moved bool) {
 	return false
 }
 
-// next takes a batch from what waits. Called with mu held.
+// next takes a batch of queued requests. Called with mu held.
 func (c *conn) next() (batch []*block.Request) {
 	bytes := int64(0)
 	for _, r := range c.waiting[:min(len(c.waiting), maxBatch)] {

@@ -7,7 +7,8 @@ import (
 
 const (
 	beatEvery = 100 * time.Millisecond
-	// patience is how long bytes may lie unparsed: less than any client waits before it sends a request again.
+	// patience is how long received bytes may stay unparsed. It is below any client's resend
+	// timeout.
 	patience = time.Second
 )
 
@@ -16,10 +17,10 @@ var (
 	errHeldUp  = errors.New("nbd: reading stalled for more than a second; requests received during the stall are discarded")
 )
 
-// age is how long ago what a reader has not parsed may have come.
+// age bounds how long ago a reader's unparsed bytes arrived.
 type age struct {
 	since time.Duration // all of it came after that
-	oldAt time.Duration // what is in the socket behind old bytes came after that
+	oldAt time.Duration // socket data behind the old bytes arrived after this time
 	old   int
 	empty bool // the socket was, during the present read
 }

@@ -58,8 +58,8 @@ func (n *negotiation) metaContext(id uint32, data []byte) error {
 	return n.ack(id)
 }
 
-// checkExport refuses a metadata context for a name that GO would refuse for good. Every export has
-// the same context, so an export that is only unavailable passes.
+// checkExport rejects a metadata context for a name that GO would reject permanently. All exports
+// have the same context, so a temporarily unavailable one passes.
 func (n *negotiation) checkExport(name string) error {
 	if n.relayResumes() { // it must not wait for the metadata service if the volume is open here
 		return nil

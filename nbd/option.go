@@ -32,7 +32,7 @@ func (n *negotiation) send(p []byte) error {
 	return n.broken(err)
 }
 
-// broken is why the connection was ended, or else what its reads and writes say.
+// broken returns the reason why the connection was stopped, or else its I/O error.
 func (n *negotiation) broken(err error) error {
 	if err == nil {
 		return nil
@@ -46,7 +46,7 @@ func (n *negotiation) broken(err error) error {
 	return fmt.Errorf("nbd: handshake: %w", err)
 }
 
-// appendReply appends one option reply; the text or data is cut at what a string may be long.
+// appendReply appends one option reply, truncating its payload to the maximum string length.
 func (n *negotiation) appendReply(id, kind uint32, data []byte) {
 	n.reply = binary.BigEndian.AppendUint64(n.reply, protocol.NEGOTIATION_MAGIC_REPLY)
 	n.reply = binary.BigEndian.AppendUint32(n.reply, id)

@@ -109,7 +109,7 @@ func (c *conn) parseWrite(r *request, h wire.Request) error {
 	return nil
 }
 
-// refusedPayload reads and drops what comes with a refused write.
+// refusedPayload reads and discards the payload of a rejected write.
 func (c *conn) refusedPayload(r *request, h wire.Request) error {
 	err := c.submit(within)
 	if err == nil && h.Length > maxDrain {
@@ -126,7 +126,7 @@ func (c *conn) refusedPayload(r *request, h wire.Request) error {
 
 // enterOne counts a request that is not submitted as in flight; its reply does not wait for flush.
 func (c *conn) enterOne(r *request) error {
-	if err := c.submit(within); err != nil { // what came before is not held up by what is refused
+	if err := c.submit(within); err != nil { // a rejected request must not delay earlier ones
 		c.unused(r)
 		return err
 	}

@@ -29,7 +29,7 @@ var (
 	errTakenOver  = errors.New("nbd: another goroutine reads this connection now")
 )
 
-// reader is what only the goroutine with the role of reading touches.
+// reader is the state owned by the goroutine with the reader role.
 type reader struct {
 	in     *buffer.Buffer // nil while the connection is idle
 	r, w   int            // in.Data[r:w] is received and not parsed
@@ -42,7 +42,7 @@ type reader struct {
 
 	// Of one read, for readable, which is made once so that reads allocate nothing.
 	readable func(fd uintptr) bool
-	dst      []byte // what is missing of a payload; what comes behind it goes into the read buffer
+	dst      []byte // the unfilled rest of a payload; later bytes go to the read buffer
 	pieces   [2]unix.Iovec
 	err      error
 	limited  bool // the read deadline is set
@@ -86,9 +86,9 @@ func (c *conn) fill() error {
 	return c.read(nil)
 }
 
-// read waits for bytes. It fills p, and takes along what is there behind it, for the read buffer: a client that sends
-// one large write after the other can then send while this one is done, instead of waiting for room in the socket. If
-// p is nil it waits until something is in the read buffer.
+// read fills p, and reads any further available bytes into the read buffer. A client that streams
+// large writes can then send the next while this one executes, instead of waiting for socket space.
+// If p is nil, it waits until the read buffer has data.
 func (c *conn) read(p []byte) error {
 	rd := &c.reader
 	rd.dst, rd.err = p, nil
@@ -123,8 +123,8 @@ func (c *conn) read(p []byte) error {
 	return nil
 }
 
-// readable reads until what read was asked for is there. False: wait until
-// the socket has something, with no memory held if nothing is under way.
+// readable reads until read's request is satisfied. False means to wait for socket data; an idle
+// connection holds no memory during that wait.
 func (c *conn) readable(fd uintptr) bool {
 	rd := &c.reader
 	if rd.in == nil {
@@ -202,7 +202,7 @@ func (c *conn) readDeadline(t time.Time) {
 	}
 }
 
-// rest gives back what an idle connection does not need.
+// rest releases the memory that an idle connection does not need.
 func (c *conn) rest() {
 	rd := &c.reader
 	if rd.in != nil {
@@ -251,8 +251,8 @@ const (
 	within  where = false // a request is parsed in part
 )
 
-// submit hands the batch to the Device and sends what is finished, or leaves that to the next time.
-// errTakenOver: the role of reading is another goroutine's.
+// submit passes the batch to the Device, and sends finished replies or defers them to the next
+// call. errTakenOver: another goroutine now has the reader role.
 func (c *conn) submit(at where) error {
 	rd := &c.reader
 	if len(rd.batch) == 0 {
@@ -282,8 +282,8 @@ func (c *conn) submit(at where) error {
 	return c.heldUp(c.flush())
 }
 
-// enter counts n requests as in flight, once so many may be. With gather, what
-// is finished from now on waits for flush.
+// enter counts n requests as in flight, once the limit allows it. With gather, replies that finish
+// from now on wait for flush.
 func (c *conn) enter(n int, gather bool) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -304,9 +304,10 @@ func (c *conn) enter(n int, gather bool) error {
 	return nil
 }
 
-// tooLate is errHeldUp if what is not parsed may have been sent again: nothing was read for longer than the patience of
-// clients that send again, or it has waited for so long in all and its client has left. Where a disk is slow something
-// always waits for long: who is still there gets its answers.
+// tooLate returns errHeldUp if the client may have resent the unparsed requests: reading stalled
+// for longer than patience, or the data has waited that long in total and the client has
+// disconnected. Long waits are normal with a slow disk, so a client that is still connected gets
+// its replies.
 func (c *conn) tooLate(now time.Duration) error {
 	rd := &c.reader
 	if c.info.Resends && now-rd.readAt > patience || now-rd.age.since > patience && hungUp(uintptr(c.link.fd)) {
@@ -343,7 +344,7 @@ func (c *conn) request() *request {
 	return c.srv.requests.Get().(*request)
 }
 
-// drop takes back what was parsed and not submitted, and the read buffer.
+// drop releases the parsed but unsubmitted requests, and the read buffer.
 func (rd *reader) drop(c *conn) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -14,8 +14,8 @@ import (
 // takeoverTime is how long the reader may wait in Submit before it is replaced.
 const takeoverTime = 4 * time.Millisecond
 
-// deliver calls Submit and reports whether the caller still has the role of
-// reading. While the export moves the batch waits for the next Device instead.
+// deliver calls Submit and reports whether the caller still has the reader role. During a handover
+// it queues the batch for the next Device instead.
 func (c *conn) deliver(batch []*block.Request, at where) bool {
 	c.mu.Lock()
 	if c.moving {
@@ -34,7 +34,7 @@ func (c *conn) deliver(batch []*block.Request, at where) bool {
 	defer c.mu.Unlock()
 	c.release(1)
 	if c.reads != reads {
-		return false // what is the reader's is not ours any more
+		return false // the reader state now belongs to another goroutine
 	}
 	c.between, c.blocking = false, false
 	return true

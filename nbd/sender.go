@@ -18,13 +18,13 @@ const (
 	maxRounds    = 4       // of sending before the rest is left to the writer
 )
 
-// sender is what only the holder of the role of sending touches: replies laid
-// out for one writev, and how far they are sent.
+// sender is the state owned by the goroutine with the sender role: the replies laid out for one
+// writev, and the progress of sending them.
 type sender struct {
 	pieces []unix.Iovec
 	sent   int            // pieces[:sent] are
 	arena  *buffer.Buffer // that the last piece is of, or nil
-	reqs   *request       // what the pieces belong to, linked by next
+	reqs   *request       // the requests that own the pieces, linked by next
 
 	writable func(fd uintptr) bool
 	wait     bool // writable waits until the socket takes something
@@ -58,7 +58,8 @@ func (c *conn) flush() time.Duration {
 	return now
 }
 
-// trySend sends what is finished, as far as that is possible at once. Called with mu held, which it lets go of meanwhile.
+// trySend sends finished replies without blocking. Called with mu held, which it releases while
+// sending.
 func (c *conn) trySend(now time.Duration) {
 	for round := 0; c.first != nil && !c.sending; round++ {
 		if round == maxRounds || c.srv.cfg.Fault != nil { // a delayed reply must not delay others
@@ -155,7 +156,7 @@ func (c *conn) writable(fd uintptr) bool {
 		switch errno {
 		case 0:
 			s.advance(n)
-			s.wait = false // one step was made, which is what was waited for
+			s.wait = false // the wait was only for some progress
 		case unix.EINTR:
 		case unix.EAGAIN:
 			return !s.wait
@@ -181,7 +182,7 @@ func (s *sender) advance(n uint64) {
 	}
 }
 
-// sent gives back what the pieces held. Called with mu held and the role of sending.
+// sent releases the resources of the sent pieces. Called with mu held and the sender role.
 func (c *conn) sent() {
 	s := &c.sender
 	for s.reqs != nil {
@@ -224,7 +225,7 @@ func (c *conn) layOut(now time.Duration) {
 	}
 }
 
-// reply writes a finished request's header and returns it and what follows it.
+// reply encodes a finished request's header, and returns it with the payload.
 func (c *conn) reply(r *request) (head, data []byte) {
 	structured := c.structured &&
 		(r.command == protocol.TRANSMISSION_TYPE_REQUEST_READ || r.command == wire.CmdBlockStatus)

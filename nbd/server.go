@@ -19,7 +19,7 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// Config is what a Server needs. Exports is required; a zero number means its default.
+// Config configures a Server. Exports is required; a zero number selects the default.
 type Config struct {
 	Exports Exports
 	Log     *slog.Logger // default: discards
@@ -100,7 +100,7 @@ type Server struct {
 	closing   bool
 	stop      chan struct{} // ends the heartbeat
 
-	running   sync.WaitGroup // readers, and what they started
+	running   sync.WaitGroup // readers and the goroutines that they started
 	heartbeat sync.WaitGroup
 }
 
@@ -207,7 +207,8 @@ func (s *Server) named(c *conn) {
 	}
 }
 
-// unnamed makes c half-open again, as the newest: it has not opened what it named, so strangers can get this far.
+// unnamed makes c the newest half-open connection again. It has not opened the export that it
+// named, so it may be an unauthorized client.
 func (s *Server) unnamed(c *conn) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -231,12 +232,11 @@ func (s *Server) snapshot() []*conn {
 	return all
 }
 
-// Shutdown ends the server in order: no new connections, half-open ones are
-// closed, the others stop reading; what was handed to a Device is finished and
-// answered, the rest dropped (see DESIGN.md, Closing), and every connection is
-// closed. When ctx ends first, replies that clients do not take are given up,
-// and the error names what still runs: a Device that does not finish. Further
-// calls do the same again.
+// Shutdown stops the server gracefully. It stops accepting, closes half-open connections, and stops
+// reading from the others. Requests already passed to a Device are finished and answered, the rest
+// are dropped (see DESIGN.md, Closing), and every connection is closed. If ctx ends first, replies
+// that clients do not read are abandoned, and the error reports the connections whose Device has
+// not finished. It may be called again.
 func (s *Server) Shutdown(ctx context.Context) error {
 	s.mu.Lock()
 	if !s.closing {
@@ -297,7 +297,7 @@ func (s *Server) Stats() Stats {
 	return st
 }
 
-// noisy logs what strangers can cause as often as they like: ten lines at once, one a second.
+// noisy logs events that any client can cause, limited to one line a second with bursts of ten.
 func (s *Server) noisy(level slog.Level, msg string, args ...any) {
 	if s.noise.Allow() {
 		s.cfg.Log.Log(context.Background(), level, msg, args...)

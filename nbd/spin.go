@@ -36,8 +36,8 @@ func (s *spinners) enter() bool {
 
 func (s *spinners) leave() { s.now.Add(-1) }
 
-// spin is a reader's search for bytes. What it finds is remembered: a
-// connection whose client takes its time searches less and less often.
+// spin is a reader's busy-polling state. A connection polls less and less often while polling finds
+// no data.
 type spin struct {
 	skips, skip int       // to go without now; after the next vain search
 	until       time.Time // of the search under way, zero if none is

@@ -8,9 +8,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Version 1.13 of the specification took VolumeCondition away and put volume
-// health in its place. Kubernetes and its sidecars still ask for the condition,
-// so both are told; the bindings have no name for the former any more.
+// CSI 1.13 replaced VolumeCondition with volume health. Kubernetes and its sidecars still request
+// the condition, so the driver reports both. The bindings no longer define these values.
 const (
 	ControllerVolumeCondition csispec.ControllerServiceCapability_RPC_Type = 11
 	NodeVolumeCondition       csispec.NodeServiceCapability_RPC_Type       = 4

@@ -31,22 +31,21 @@ const (
 )
 
 const (
-	// maxRequest bounds what is read of a request, in bytes. The specification's own limits keep real ones far below.
+	// maxRequest limits a request's size, in bytes. The specification keeps valid ones far smaller.
 	maxRequest = 1 << 20
 	// maxCalls bounds the calls in progress on one connection.
 	maxCalls = 1024
 )
 
-// Config is what an endpoint serves. Log is needed; a service that is nil is
-// not served: its calls answer UNIMPLEMENTED.
+// Config configures an endpoint. Log is required. Calls to a nil service return UNIMPLEMENTED.
 type Config struct {
 	Version    string
 	Controller csispec.ControllerServer
 	Node       csispec.NodeServer
-	// Ready returns nil when the services can do their work, else a sentence
-	// that says what is missing. It is asked by every Probe. Nil: always.
+	// Ready is called by every Probe. It returns nil if the services are ready, and otherwise the
+	// reason. A nil Ready means always ready.
 	Ready func(ctx context.Context) error
-	// Observe, if set, is told of each call's end. It must not block.
+	// Observe, if set, is called when each call finishes. It must not block.
 	Observe func(method string, code codes.Code, took time.Duration)
 	Log     *slog.Logger
 }

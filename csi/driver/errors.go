@@ -18,9 +18,9 @@ import (
 // same volume. The caller repeats it; it never stays once the other has ended.
 var ErrPending = errors.New("another call is in progress")
 
-// The table. Where an error wraps several sentinels the first row that matches
-// decides, so what restricts the caller's conclusions most comes first: to a
-// container orchestrator ABORTED and UNAVAILABLE mean that the volume may exist.
+// table maps sentinels to gRPC codes. If an error wraps several, the first matching row wins, so
+// the codes that let the caller assume least come first: to a container orchestrator, ABORTED and
+// UNAVAILABLE mean that the volume may exist.
 var table = []struct {
 	sentinel error
 	code     codes.Code
@@ -49,8 +49,8 @@ var table = []struct {
 	{context.Canceled, codes.Canceled},
 }
 
-// code is the gRPC code of what a service returned. A status, which the
-// generated code makes for what a service does not have, keeps its own.
+// code returns the gRPC code of a service's error. A status error, such as the generated one for an
+// unimplemented method, keeps its code.
 func code(err error) codes.Code {
 	if err == nil {
 		return codes.OK

@@ -12,7 +12,7 @@ import (
 type identity struct {
 	csispec.UnimplementedIdentityServer
 	config Config
-	unwell atomic.Bool // what the last Probe said
+	unwell atomic.Bool // the last Probe failed
 }
 
 // GetPluginInfo implements the Identity service.

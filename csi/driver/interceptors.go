@@ -17,20 +17,21 @@ import (
 )
 
 const (
-	// patience is how long a call may take whose caller named no deadline.
+	// patience is the timeout of a call without a deadline.
 	patience = 2 * time.Minute
-	// reserve is how long before the caller's deadline a call gives up, so that its reason still arrives: at most this, and at most a tenth.
+	// reserve is how long before the caller's deadline a call times out, so that its error still
+	// arrives. It is capped at a tenth of the available time.
 	reserve = 500 * time.Millisecond
 )
 
-// calls is what every call goes through; see the package's documentation.
+// calls holds the interceptors; see the package documentation.
 type calls struct {
 	config  Config
 	repeats *repeats
 	turns   *turns
 }
 
-// errPanic is what became of a call that panicked: no sentinel, so INTERNAL.
+// errPanic is the error of a call that panicked. It wraps no sentinel, so it maps to INTERNAL.
 var errPanic = errors.New("internal error: see the driver's log for details")
 
 func (c *calls) report(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
@@ -48,9 +49,8 @@ func (c *calls) report(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	return answer, toStatus(err, text)
 }
 
-// log writes the line of a call. What changes nothing is told at debug level,
-// and so is an error that says the same as a moment ago: a caller that retries
-// without pause does not fill the log.
+// log logs a call. Read-only calls and recently repeated errors use the debug level, so that a
+// tight retry loop does not flood the log.
 func (c *calls) log(ctx context.Context, method string, req any, got codes.Code, text string, took time.Duration) {
 	level := slog.LevelInfo
 	attrs := []slog.Attr{slog.String("method", method)}
@@ -125,11 +125,11 @@ func (c *calls) turn(ctx context.Context, req any, info *grpc.UnaryServerInfo, n
 	return next(ctx, req)
 }
 
-// turnOf is what a call must have for itself while it lasts; "": nothing.
+// turnOf returns the key that a call must hold exclusively, or "" for none.
 //
-// In the controller the metadata service orders what meets; only calls of the
-// same kind take turns, so that a growth that waits for a node which is down holds
-// up no detach. The Node service orders its calls itself: equal ones share a turn.
+// The metadata service orders conflicting Controller calls, so only calls of the same kind are
+// serialized here. An expansion that waits for a dead node therefore does not block a detach. The
+// Node service orders its own calls, and merges identical ones.
 func turnOf(method string, req any) string {
 	switch method {
 	case "CreateVolume", "DeleteVolume", "ControllerPublishVolume", "ControllerUnpublishVolume", "ControllerExpandVolume", "ControllerModifyVolume",
@@ -139,7 +139,7 @@ func turnOf(method string, req any) string {
 	return ""
 }
 
-// object is what a call is about: the id of a volume or a snapshot, or the name it is to get.
+// object returns the subject of a call: a volume or snapshot id, or the name to create.
 func object(req any) string {
 	switch r := req.(type) {
 	case interface{ GetVolumeId() string }:
@@ -190,7 +190,7 @@ func about(req any) (list []slog.Attr) {
 	return list
 }
 
-// shorten keeps what a caller chose from filling a log line.
+// shorten truncates caller-supplied text for a log line.
 func shorten(s string) string {
 	const limit = 256
 	s = strings.ToValidUTF8(s, "?")

@@ -39,7 +39,7 @@ func isSecret(f protoreflect.FieldDescriptor) bool {
 	return proto.HasExtension(f.Options(), csispec.E_CsiSecret) && proto.GetExtension(f.Options(), csispec.E_CsiSecret).(bool)
 }
 
-// minHidden keeps words of everyday length in sentences: what is shorter is no secret worth the name.
+// minHidden is the shortest value that is redacted. Shorter ones would match ordinary words.
 const minHidden = 8
 
 // redact replaces in text whatever of the request may hold a secret: secrets,
@@ -59,7 +59,7 @@ func redact(req any, text string) string {
 	return text
 }
 
-// replace puts instead in place of every beginning of value that text has, if it is long enough to tell something.
+// replace substitutes instead for every prefix of value in text that is long enough to reveal it.
 func replace(text, value, instead string) string {
 	if len(value) < minHidden {
 		return text

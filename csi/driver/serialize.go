@@ -7,7 +7,7 @@ import (
 )
 
 const (
-	// turnPatience is how long a call waits for its turn before it is told to come again.
+	// turnPatience is how long a call waits for its key before the caller must retry.
 	turnPatience = 5 * time.Second
 	// maxInLine bounds the calls that wait for, or have, one turn.
 	maxInLine = 64
@@ -68,26 +68,26 @@ func (t *turns) leave(key string, l *line) {
 }
 
 const (
-	// repeatWindow is how long the same failure is not told again.
+	// repeatWindow is how long repeats of a logged failure are suppressed.
 	repeatWindow = time.Minute
 	// maxRepeats bounds the failures that are remembered.
 	maxRepeats = 512
 )
 
-// repeats remembers which failures were told lately.
+// repeats tracks recently logged failures.
 type repeats struct {
 	mu   sync.Mutex
 	told map[string]*repeat
 }
 
 type repeat struct {
-	at    time.Time // when it was told
+	at    time.Time // when it was logged
 	since int       // how often it came since then
 }
 
 func newRepeats() *repeats { return &repeats{told: map[string]*repeat{}} }
 
-// seen reports whether a failure is to be told, and how often it came since it was last.
+// seen reports whether to log a failure, and how often it occurred since it was last logged.
 func (r *repeats) seen(what string) (since int, fresh bool) {
 	now := time.Now()
 	r.mu.Lock()
@@ -109,7 +109,7 @@ func (r *repeats) seen(what string) (since int, fresh bool) {
 		}
 	}
 	if len(r.told) >= maxRepeats {
-		return 0, false // so many different ones: the oldest are about to be told again
+		return 0, false // too many distinct failures; the oldest entries expire soon
 	}
 	r.told[what] = &repeat{at: now}
 	return 0, true

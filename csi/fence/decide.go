@@ -10,14 +10,14 @@ import (
 	"github.com/gabion-storage/gabion/csi/kube"
 )
 
-// The annotation by which a fence is remembered, and what it says.
+// The annotation that records a node's fencing state, and its values.
 const (
 	Annotation   = driver.Name + "/fence"
 	revoking     = "revoking"
 	outOfService = "out-of-service"
 )
 
-// Taint is what tells Kubernetes that a node is shut down.
+// Taint tells Kubernetes that a node is shut down.
 var Taint = kube.Taint{Key: "node.kubernetes.io/out-of-service", Value: "nodeshutdown", Effect: "NoExecute"}
 
 func isTaint(t kube.Taint) bool { return t.Key == Taint.Key }
@@ -35,14 +35,14 @@ type sight struct {
 	attached []string
 }
 
-// step is what to do next about a node.
+// step is the next action for a node.
 type step int
 
 const (
 	rest    step = iota
-	wait         // for what is said
+	wait         // for the reason given
 	mark         // remember that it is to be fenced
-	shutOut      // end its attachments, then tell Kubernetes
+	shutOut      // revoke its attachments, then taint it
 	forget       // that there was a fence
 	release      // it is back
 )
@@ -97,7 +97,7 @@ func (s sight) returned() (step, string) {
 	return release, ""
 }
 
-// split tells the ids of this driver's volumes from the names of all others.
+// split separates this driver's volume ids from the names of other volumes.
 func split(names []string) (ours, others []string) {
 	for _, name := range names {
 		if id, ok := strings.CutPrefix(name, volumes); ok {

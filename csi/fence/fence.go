@@ -16,7 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Storage is what the metadata service does for it. Safe for concurrent use.
+// Storage is a Fencer's interface to the metadata service. It must be safe for concurrent use.
 type Storage interface {
 	// Attachments are those of a node, also those that are being ended.
 	Attachments(ctx context.Context, node string) ([]Attachment, error)
@@ -33,10 +33,10 @@ var ErrStranded = errors.New("no server can serve the volume now")
 type Attachment struct {
 	ID     block.AttachmentID
 	Volume block.VolumeID
-	Ending bool // it opens nothing any more; what it had under way may not be over
+	Ending bool // being revoked: it opens no new session, but I/O may still be in flight
 }
 
-// Config is what a Fencer needs.
+// Config configures a Fencer.
 type Config struct {
 	API     *kube.Client
 	Storage Storage
@@ -60,7 +60,7 @@ type Fencer struct {
 
 // silence is one that lasts.
 type silence struct {
-	began string    // as Kubernetes tells it: another one is another silence
+	began string    // as reported by Kubernetes; a different value is a new outage
 	seen  time.Time // here
 }
 
@@ -135,7 +135,7 @@ func (f *Fencer) look(ctx context.Context, nodes []kube.Node) {
 			continue
 		}
 		all.Go(func() error {
-			if err := f.see(ctx, s); err != nil && !errors.Is(err, block.ErrStale) && ctx.Err() == nil { // who changed the node meanwhile is looked at next time
+			if err := f.see(ctx, s); err != nil && !errors.Is(err, block.ErrStale) && ctx.Err() == nil { // a concurrent change is handled in the next pass
 				f.say(ctx, s.node, kube.Warning, "FencingFails", err.Error())
 			}
 			return nil
@@ -144,7 +144,7 @@ func (f *Fencer) look(ctx context.Context, nodes []kube.Node) {
 	_ = all.Wait() // they have no errors
 }
 
-// listen counts for how long each node has been silent. What is known of nodes that are gone is dropped.
+// listen tracks how long each node has been unreachable, and forgets deleted nodes.
 func (f *Fencer) listen(nodes []kube.Node) (seen []sight) {
 	now, silent, told := f.Clock(), map[string]silence{}, map[string]string{}
 	if f.failure != "" {
@@ -212,13 +212,14 @@ func (f *Fencer) see(ctx context.Context, s sight) error {
 	return nil
 }
 
-// shutOut ends all attachments of a node and tells Kubernetes.
+// shutOut revokes all attachments of a node and then taints it.
 func (f *Fencer) shutOut(ctx context.Context, n kube.Node) error {
 	list, err := f.attachments(ctx, n)
 	if err != nil {
 		return err
 	}
-	// Only now: a fence that ended meanwhile leaves alone what is attached since.
+	// Read the node again after listing: if fencing has ended, newer attachments must not be
+	// revoked.
 	now, err := f.API.Node(ctx, n.Metadata.Name)
 	if err != nil {
 		return err
@@ -281,7 +282,7 @@ func (f *Fencer) revoke(ctx context.Context, list []Attachment) (stranded []stri
 	return stranded, nil
 }
 
-// say makes an event of a node, and a line in the log, if it is not what was said last.
+// say creates a node event and a log line, unless they repeat the last one.
 func (f *Fencer) say(ctx context.Context, n kube.Node, kind, reason, message string) {
 	f.mu.Lock()
 	repeated := f.told[n.Metadata.UID] == message

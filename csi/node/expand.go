@@ -84,7 +84,7 @@ func (s *Service) expand(f *flight, r expandRequest) error {
 		return fmt.Errorf("%w: volume %s: its device has failed (%s)", block.ErrPrecondition, r.id, now.device.Condition.Message)
 	}
 	dev := now.device
-	// Only what the kernel shows counts. The server has grown before, or this fails and is repeated.
+	// Only the kernel's size counts. If the volume has not grown yet, this fails and is retried.
 	if r.required == 0 || dev.Size < r.required {
 		if dev, err = s.cfg.Attacher.Resize(f.ctx, r.id, r.required); err != nil {
 			return fmt.Errorf("volume %s: cannot grow its device: %w", r.id, err)

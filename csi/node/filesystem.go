@@ -57,8 +57,8 @@ func (s *Service) stageFilesystem(f *flight, dev Device, v Volume, r stageReques
 	return nil
 }
 
-// prepare makes the file system, or checks it, as planned. That it is there is
-// recorded before it can be seen.
+// prepare creates or checks the file system, as planned. It records the format state before the
+// file system becomes visible.
 func (s *Service) prepare(ctx context.Context, v Volume, r stageRequest, p plan, m mount.FileSystem) error {
 	if !p.format {
 		if r.readOnly {

@@ -124,14 +124,14 @@ func (f *flight) wait(ctx context.Context) error {
 	return fmt.Errorf("%w: %s of volume %s is still running: retry the call", ctx.Err(), f.call, f.volume)
 }
 
-// give gives the flight up; with all.mu held.
+// give cancels the flight. Called with all.mu held.
 func (f *flight) give() {
 	f.given = true
 	f.cancel()
 }
 
-// commit says that the work goes to its end from here on. An error: it was
-// given up before, and is to be undone.
+// commit makes the work uncancellable. An error means that it was already cancelled and must be
+// rolled back.
 func (f *flight) commit() error {
 	f.all.mu.Lock()
 	defer f.all.mu.Unlock()
@@ -142,7 +142,7 @@ func (f *flight) commit() error {
 	return nil
 }
 
-// close lets no flight begin, gives up what is not committed, and waits.
+// close rejects new flights, cancels uncommitted ones, and waits.
 func (fs *flights) close(ctx context.Context) error {
 	fs.mu.Lock()
 	fs.closed = true

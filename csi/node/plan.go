@@ -10,16 +10,16 @@ import (
 // defaultFS is the file system for a blank volume if the request names none.
 const defaultFS = mount.Ext4
 
-// plan is what is done to a device before its file system is mounted.
+// plan lists the steps that prepare a device for mounting.
 type plan struct {
 	fs     mount.FS
 	format bool // make it
 	blank  bool // with format: no extent was ever allocated
-	resume bool // with format: what is there may be what an earlier mkfs finished; if it can be mounted it is taken
+	resume bool // with format: an earlier mkfs may have completed; keep its result if it mounts
 }
 
-// decide is the only place that allows a format. It goes by what the metadata
-// service recorded; what the device shows can only forbid. asked may be "".
+// decide is the only function that permits formatting. Permission comes from the metadata; the
+// device's content can only veto it. asked may be "".
 func decide(v Volume, found string, asked mount.FS, readOnly bool) (plan, error) {
 	fs := asked
 	if fs == "" {

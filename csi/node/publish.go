@@ -15,7 +15,7 @@ func (s *Service) publish(f *flight, r publishRequest) error {
 	if err != nil {
 		return err
 	}
-	r.readOnly = r.readOnly || now.device.ReadOnly // a kubelet says what the pod says, not how its volume was attached
+	r.readOnly = r.readOnly || now.device.ReadOnly // the kubelet passes the pod's mode, not the attachment's
 	source, err := s.source(f.ctx, now, r)
 	if err != nil {
 		return err
@@ -64,8 +64,8 @@ func (s *Service) bind(source string, d Device, r publishRequest) error {
 	return err
 }
 
-// source is what is bound: there must be a staged volume of the caller's
-// attachment, of the same access type, that does what it is published for.
+// source returns the source of the bind mount. The volume must be staged for the caller's
+// attachment, with the same access type, and support the requested access.
 func (s *Service) source(ctx context.Context, now facts, r publishRequest) (string, error) {
 	stage := func(why string) error {
 		return fmt.Errorf("%w: volume %s %s: stage it first", block.ErrPrecondition, r.id, why)
@@ -104,8 +104,8 @@ func (s *Service) source(ctx context.Context, now facts, r publishRequest) (stri
 	return r.point, nil
 }
 
-// published reports whether the target shows the volume just as asked. What a
-// device that has gone left there is removed.
+// published reports whether the volume is mounted at the target exactly as requested. It removes
+// stale mounts of a removed device.
 func (s *Service) published(f *flight, now facts, r publishRequest) (bool, error) {
 	e, mounted := now.table.At(r.target)
 	d := now.device
@@ -124,7 +124,7 @@ func (s *Service) published(f *flight, now facts, r publishRequest) (bool, error
 	return true, nil
 }
 
-// unpublish ends what publish made, by the mount table alone. What is mounted at the target is the target's.
+// unpublish reverses publish, using only the mount table. It unmounts any mount at the target.
 func (s *Service) unpublish(f *flight, r pathRequest) error {
 	if r.path == "" {
 		return nil // its parent is not there

@@ -12,14 +12,14 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// pathRequest is a volume and a place. id is zero for what is no volume id:
-// nothing of it can be attached, but something may be mounted.
+// pathRequest is a volume and a path. id is zero for an invalid volume id, which cannot have a
+// device but may still have a mount.
 type pathRequest struct {
 	id   block.VolumeID
 	path string // as the mount table spells it; "" if its parent does not exist
 }
 
-// stageRequest is what a volume is to be staged as.
+// stageRequest is a parsed request to stage a volume.
 type stageRequest struct {
 	id         block.VolumeID
 	attachment block.AttachmentID // that the caller means; zero: whichever there is
@@ -27,7 +27,7 @@ type stageRequest struct {
 	access
 }
 
-// publishRequest is what is to be shown where.
+// publishRequest is a parsed request to publish a volume.
 type publishRequest struct {
 	stageRequest
 	target string
@@ -98,7 +98,7 @@ func (s *Service) parseStage(in *csispec.NodeStageVolumeRequest) (r stageRequest
 	return s.parseStaged(in)
 }
 
-// stagedRequest is what the requests to stage and to publish have in common.
+// stagedRequest is the common part of stage and publish requests.
 type stagedRequest interface {
 	GetVolumeId() string
 	GetPublishContext() map[string]string
@@ -180,7 +180,7 @@ func (a access) options(fs mount.FS) (mount.Options, error) {
 	return mount.ParseOptions(fs, a.flags)
 }
 
-// parseContext reads the attachment from a publish context. Who does not pass it on means whichever there is.
+// parseContext reads the attachment from a publish context. Without one, any attachment matches.
 func parseContext(c map[string]string) (block.AttachmentID, error) {
 	text := c[driver.AttachmentKey]
 	if text == "" {

@@ -22,7 +22,7 @@ const (
 	// metadataPatience is the timeout of a metadata query in a call that can no longer be
 	// cancelled.
 	metadataPatience = 30 * time.Second
-	// detachPatience bounds the detaching of a device, also while a failed stage is undone.
+	// detachPatience is the timeout for detaching a device, also in the rollback of a failed stage.
 	detachPatience = time.Minute
 )
 
@@ -33,9 +33,9 @@ type Config struct {
 	Attacher Attacher
 	Volumes  Volumes
 	Mounter  Mounter
-	// StateDir remembers with which options volumes were staged, so that a call
-	// with others can be told apart; on a file system that a reboot empties. What
-	// is lost there is not missed. "": nothing is remembered.
+	// StateDir stores the options that volumes were staged with, to detect a repeated call with
+	// different ones. It belongs on a file system that a reboot clears, and losing it is harmless.
+	// "" disables it.
 	StateDir string
 	Log      *slog.Logger
 }
@@ -57,8 +57,8 @@ func New(cfg Config) *Service {
 	return &Service{cfg: cfg, flights: newFlights(cfg.Log), asking: asking{host: cfg.Mounter}}
 }
 
-// Close lets no call begin, gives up those that have not begun to work on a
-// device, and waits for the rest, until ctx ends. Devices and mounts stay.
+// Close rejects new calls, cancels those that have not started work on a device, and waits for the
+// rest until ctx ends. Devices and mounts remain.
 func (s *Service) Close(ctx context.Context) error {
 	return s.flights.close(ctx)
 }
@@ -175,7 +175,7 @@ func (s *Service) explainTimeout(ctx context.Context, volume string, timeout err
 	return fmt.Errorf("%w; %s is waiting for a server: %s", timeout, d.Path, d.Condition.Message)
 }
 
-// facts are what the kernel says now.
+// facts is a volume's current state according to the kernel.
 type facts struct {
 	device   Device
 	attached bool // device is one
@@ -204,8 +204,8 @@ func (s *Service) look(ctx context.Context, id block.VolumeID) (facts, error) {
 	return f, nil
 }
 
-// report tells of mounts that bear the device's name and are of one that had it
-// before. They count as nothing: only numbers do.
+// report logs stale mounts of an earlier device with the same name. They are otherwise ignored,
+// because mounts are matched by device number.
 func (s *Service) report(f facts) {
 	for _, e := range f.table {
 		if f.attached && e.Source == f.device.Path && e.Number != f.device.Number || f.attached && e.Node == f.device.Number && e.Orphaned() {

@@ -57,7 +57,7 @@ func (s *Service) show(f *flight, dev Device, v Volume, r stageRequest, undo *un
 	return s.stageFilesystem(f, dev, v, r, undo)
 }
 
-// restage is what to do about what only unstaging ends.
+// restage is the remedy for problems that only unstaging resolves.
 const restage = "unstage it first by deleting the pods on this node that use it"
 
 // staged reports whether the volume is staged exactly as requested. It returns an error if the
@@ -115,7 +115,7 @@ func unusedElsewhere(now facts, r stageRequest) error {
 // unused, it is released to be checked and remounted.
 func (s *Service) usable(f *flight, now facts, r stageRequest, fs mount.Entry) (bool, error) {
 	err := s.takesWrites(f.ctx, now.device, fs)
-	if !errors.Is(err, block.ErrPrecondition) { // it does, or has not said so before the call was given up
+	if !errors.Is(err, block.ErrPrecondition) { // it is writable, or did not answer before the call was cancelled
 		return err == nil, err
 	}
 	if users := now.users(r.point); len(users) > 0 {
@@ -125,9 +125,9 @@ func (s *Service) usable(f *flight, now facts, r stageRequest, fs mount.Entry) (
 	return false, s.clear(f, r.point)
 }
 
-// takesWrites returns ErrPrecondition if a file system on a device for writing
-// does not. One whose device waits for a server is not asked; one that does not
-// answer holds up the call until it is given up.
+// takesWrites returns ErrPrecondition if the file system on a writable device rejects writes. It
+// skips the test while the device waits for a server. An unresponsive file system blocks the call
+// until it is cancelled.
 func (s *Service) takesWrites(ctx context.Context, d Device, fs mount.Entry) error {
 	if d.ReadOnly {
 		return nil
@@ -167,8 +167,8 @@ func (s *Service) clear(f *flight, point string) error {
 	return fmt.Errorf("%w: %s is still mounted", block.ErrInUse, point)
 }
 
-// describe asks what is attached. What the caller means must be what there is:
-// a call that comes late, from an earlier attachment, does nothing.
+// describe looks up the current attachment, which must be the caller's, so that a late call from an
+// earlier attachment has no effect.
 func (s *Service) describe(ctx context.Context, r stageRequest) (Volume, error) {
 	ctx, cancel := context.WithTimeout(ctx, metadataPatience)
 	defer cancel()
@@ -234,8 +234,7 @@ func (s *Service) hold(ctx context.Context, dev Device, v Volume, r stageRequest
 	return release, nil
 }
 
-// compare says whether the device is what it is said to be: by the kernel's own
-// facts, before anything is read from it or written to it.
+// compare verifies the device's identity against kernel state, before any I/O on it.
 func (s *Service) compare(d Device, v Volume, r stageRequest) error {
 	b, err := s.cfg.Mounter.Inspect(d.Path)
 	switch {
@@ -255,8 +254,7 @@ func (s *Service) compare(d Device, v Volume, r stageRequest) error {
 	return nil
 }
 
-// undo takes back what a failed stage did, in reverse order. What cannot be
-// taken back is found by the next call.
+// undo rolls back a failed stage in reverse order. The next call finds any leftovers.
 type undo struct {
 	s     *Service
 	id    block.VolumeID

@@ -11,10 +11,9 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// memory is what a volume was staged with: <StateDir>/<volume id>.json. It is
-// written before the mount and removed after the detach; nothing is decided by
-// it but whether a repeated stage asks for the same. It has no secrets: an
-// option that could hold one is refused.
+// memory holds the options that a volume was staged with, in <StateDir>/<volume id>.json. It is
+// written before the mount and removed after the detach, and serves only to compare a repeated
+// stage. It has no secrets, because options that could hold one are rejected.
 type memory struct {
 	Staging string   `json:"staging"`
 	Options []string `json:"options"`

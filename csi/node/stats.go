@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// askPatience is how long a file system may take to say how full it is; less if the caller has less.
+// askPatience is the timeout of a usage query, unless the caller's deadline is earlier.
 const askPatience = 5 * time.Second
 
 // NodeGetVolumeStats implements the Node service. It takes no turn, and answers
@@ -97,13 +97,13 @@ func (s *Service) locate(ctx context.Context, volume, path string) (facts, mount
 	return now, e, nil
 }
 
-// trouble is one thing that is wrong with a volume here.
+// trouble is one health problem of a volume on this node.
 type trouble struct {
 	kind            csispec.VolumeHealthErrorType
 	reason, message string
 }
 
-// health is what the facts say, worst first. e may be no mount.
+// health lists the problems that the facts show, worst first. e may be the zero mount.
 func health(d Device, e mount.Entry) (list []trouble) {
 	switch c := d.Condition; c.State {
 	case Failed:
@@ -126,10 +126,10 @@ func health(d Device, e mount.Entry) (list []trouble) {
 	return list
 }
 
-// unreplayed is what a read-only mount of a volume means whose writer has not unmounted it.
+// unreplayed is the problem of a read-only mount whose last writer did not unmount cleanly.
 const unreplayed = "the file system's journal was not replayed, so the latest writes may be missing: attach the volume for writing once"
 
-// usage asks the file system, and says what is wrong if it does not answer.
+// usage queries the file system, and reports a problem if it does not respond.
 func (s *Service) usage(ctx context.Context, volume string, e mount.Entry) ([]*csispec.VolumeUsage, []trouble) {
 	patience := askPatience
 	if end, ok := ctx.Deadline(); ok {

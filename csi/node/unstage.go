@@ -11,8 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// unstage ends what stage made, by the mount table and the kernel alone: the
-// metadata service and the servers need not be there.
+// unstage reverses stage, using only the mount table and the kernel. It works while the metadata
+// service and the servers are unreachable.
 func (s *Service) unstage(f *flight, r pathRequest) error {
 	now, err := s.look(f.ctx, r.id)
 	if err != nil {
@@ -46,10 +46,9 @@ func (s *Service) unstage(f *flight, r pathRequest) error {
 	return nil
 }
 
-// guard ends the device under a file system that takes no changes any more after an
-// error, if no server answers before or while it is unmounted: there is nothing left
-// to be saved, and the unmount would wait for a server all the same, to write what it
-// cannot. It goes on until release.
+// guard fails the device under a file system that has stopped after an error, if no server answers
+// before or during the unmount. No data can be saved then, but the unmount would still wait for a
+// server. The guard runs until release.
 func (s *Service) guard(f *flight, now facts, r stageRequest) (release func()) {
 	e, mounted := now.table.At(r.point)
 	d := now.device
@@ -96,9 +95,9 @@ func (s *Service) letGo(ctx context.Context, id block.VolumeID) (ended bool) {
 	return false
 }
 
-// stopped reports whether a file system takes no changes. It is asked only for what
-// it knows without its device. Any other error than its own word that it has stopped
-// proves nothing: a server may come back, and what is unwritten be saved.
+// stopped reports whether a file system rejects writes, using only queries that need no device I/O.
+// Only its own report of a stop counts: after any other error a server may return and the dirty
+// data be saved.
 func (s *Service) stopped(f *flight, d Device, e mount.Entry) bool {
 	if e.SuperReadOnly {
 		return true
@@ -106,14 +105,14 @@ func (s *Service) stopped(f *flight, d Device, e mount.Entry) bool {
 	ctx, cancel := context.WithTimeout(f.ctx, stoppedPatience)
 	defer cancel()
 	u, err := s.asking.usage(ctx, d.Volume.String(), e.Point)
-	// Stage has ext4 checked before it mounts it, so that what it counts came after that.
+	// Stage checks ext4 before mounting it, so any counted errors are newer than the mount.
 	return errors.Is(err, mount.ErrShutDown) || err == nil && u.Errors > 0 && e.StopsOnError
 }
 
-// stoppedPatience is how long a file system may take to say that it has stopped.
+// stoppedPatience is the timeout for asking a file system whether it has stopped.
 const stoppedPatience = time.Second
 
-// hide removes what is mounted at a staging path, and what raw staging put there.
+// hide removes the mounts at a staging path, and the files of raw block staging.
 func (s *Service) hide(f *flight, r stageRequest) error {
 	if err := s.clear(f, r.marker()); err != nil {
 		return err

@@ -38,8 +38,8 @@ func (l *Linux) Check() (advice []string, err error) {
 	return append(l.moduleAdvice(), versionAdvice(uname())...), nil
 }
 
-// checkBackends refuses a kernel that does not keep what a device stands for. A
-// device that was made on it could not even be ended: it looks like any program's.
+// checkBackends rejects a kernel without backend identifiers. Its devices could not even be removed
+// safely, because they would look like those of any other program.
 func checkBackends(release, _ string) error {
 	var major, minor int
 	n, _ := fmt.Sscanf(release, "%d.%d", &major, &minor)
@@ -80,7 +80,7 @@ func (l *Linux) checkDestroy() error {
 	return nil
 }
 
-// moduleAdvice is about parameters of the module that make trouble.
+// moduleAdvice warns about harmful module parameters.
 func (l *Linux) moduleAdvice() []string {
 	d := sysDir{path: filepath.Join(l.sys, "module/nbd/parameters")}
 	var advice []string
@@ -96,7 +96,7 @@ func (l *Linux) moduleAdvice() []string {
 // floors are the first releases of a series without known use-after-frees in the driver.
 var floors = [][3]int{{6, 1, 162}, {6, 12, 63}}
 
-// uname is what this kernel says of itself; it cannot fail.
+// uname returns the kernel's identification. It cannot fail.
 func uname() (release, version string) {
 	var u unix.Utsname
 	_ = unix.Uname(&u)
@@ -123,7 +123,7 @@ func versionAdvice(release, version string) []string {
 
 var debianVersion = regexp.MustCompile(`\bDebian (\d+\.\d+\.\d+)`)
 
-// kernelVersion is what kernel.org calls it; false if a distribution hides that.
+// kernelVersion returns the upstream version, or false if the distribution hides it.
 func kernelVersion(release, version string) (v [3]int, ok bool) {
 	text := release
 	if m := debianVersion.FindStringSubmatch(version); m != nil {
@@ -141,6 +141,6 @@ func kernelVersion(release, version string) (v [3]int, ok bool) {
 		}
 		v[i] = n
 	}
-	// An unchanging x.y.0 is a distribution's own numbering: it tells no more than the series.
+	// A fixed x.y.0 is a distribution's own numbering, and identifies only the series.
 	return v, v[2] > 0 || slices.Compare(v[:], []int{6, 1, 0}) < 0
 }

@@ -7,8 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// conditions is what this process has learned of the devices. It holds nothing
-// that cannot be learned again.
+// conditions caches this process's observations of the devices. All of it can be rebuilt.
 type conditions struct {
 	mu sync.Mutex
 	of map[string]*memory // by backend
@@ -17,7 +16,7 @@ type conditions struct {
 // memory is of one device.
 type memory struct {
 	made     time.Time // by this process; zero: it was found
-	shown    Condition // the last that was told
+	shown    Condition // the last one reported
 	trouble  string    // why it does not work, of the last try
 	nextLook time.Time // at metadata
 	settled  bool      // nothing is to be done until the next look
@@ -30,7 +29,7 @@ type memory struct {
 	silent   bool // too long ago, or the driver's receiver has stalled
 }
 
-// with lets f change what is known of a device. f must not block.
+// with lets f update a device's observations. f must not block.
 func (c *conditions) with(backend string, f func(*memory)) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -54,8 +53,8 @@ func (c *conditions) hasten(id block.VolumeID) (found bool) {
 	return found
 }
 
-// moved: what is in flight may have been sent on the old sockets, and is sent
-// again only when its timer has run out.
+// moved records a reconnect. Requests in flight may have been sent on the old sockets, and are
+// resent only when they time out.
 func (c *conditions) moved(r *record) {
 	c.with(r.Backend(), func(m *memory) {
 		m.session, m.progress, m.silent, m.hearing = r.Session, time.Now().Add(r.Timeout), false, hearing{}

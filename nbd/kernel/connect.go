@@ -13,7 +13,7 @@ import (
 
 const (
 	maxTries     = 64              // indexes that others take meanwhile
-	openPatience = 5 * time.Second // for who has a new device open: given up, it stays until the next attach takes it
+	openPatience = 5 * time.Second // wait for an opener of a new device; after it, the next attach reuses the device
 	openPause    = 20 * time.Millisecond
 )
 
@@ -154,7 +154,7 @@ func (m *Manager) release(index int) {
 	delete(m.reserved, index)
 }
 
-// verify looks whether the kernel has made what it was told to.
+// verify checks that the kernel created the device as requested.
 func (m *Manager) verify(r *record) error {
 	n, err := m.cfg.Kernel.Node(r.Index)
 	switch {

@@ -13,10 +13,9 @@ const (
 	watchAgain = time.Second // after the driver's words could not be had
 )
 
-// deadSockets counts the sockets of each device that the driver has called dead since
-// the last were handed over. It replaces those and no others; a socket that is
-// handed over too early is lost, and what was sent on its siblings waits for
-// another T. It also keeps which devices the watch has to look at.
+// deadSockets counts, for each device, the sockets that the driver has reported dead since the last
+// reconnect. The driver replaces only those. A socket passed too early is lost, and requests on its
+// siblings wait for another request timeout. It also tracks the devices that the watch must scan.
 type deadSockets struct {
 	mu        sync.Mutex
 	count     map[int]int   // by index
@@ -83,7 +82,7 @@ func (d *deadSockets) note(index int) {
 	d.touchLocked(index)
 }
 
-// touch has the watch look at a device, which was made or moved.
+// touch makes the watch scan a device that was created or reconnected.
 func (d *deadSockets) touch(index int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -21,8 +21,8 @@ type Device struct {
 	Condition    Condition
 }
 
-// Identity is what a device stands for, all its life. It is never joined to
-// another attachment or cache epoch.
+// Identity is fixed for a device's lifetime: a device never switches to another attachment or cache
+// epoch.
 type Identity struct {
 	Volume     block.VolumeID
 	Attachment block.AttachmentID

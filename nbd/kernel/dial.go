@@ -8,10 +8,10 @@ import (
 
 // Dialer opens sessions at servers.
 type Dialer interface {
-	// Dial connects to a server and opens an export, with simple replies: what
-	// it returns can be handed to the kernel. ctx bounds both. Errors are those
-	// of client.Handshake, or wrap block.ErrUnavailable.
+	// Dial connects to a server and opens an export with simple replies, so that the socket can be
+	// passed to the kernel. ctx bounds both steps. Errors are those of client.Handshake, or wrap
+	// block.ErrUnavailable.
 	Dial(ctx context.Context, t client.Target) (Socket, client.Export, error)
-	// Reach returns nil if a server greets who connects to its address.
+	// Reach returns nil if the server at an address sends an NBD greeting.
 	Reach(ctx context.Context, address string) error
 }

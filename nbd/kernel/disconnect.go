@@ -10,7 +10,8 @@ import (
 )
 
 const (
-	// endPatience is how long passers-by may have a device open (udev, blkid), and how long a device may take to go.
+	// endPatience is how long to wait for transient openers (udev, blkid), and for a disconnected
+	// device to disappear.
 	endPatience = 3 * time.Second
 	endLook     = 20 * time.Millisecond
 	claimLook   = 100 * time.Millisecond // all processes are looked at each time
@@ -22,7 +23,7 @@ func (m *Manager) end(ctx context.Context, d found) error {
 	r := d.rec
 	if d.zombie {
 		err := m.awaitGone(ctx, r)
-		// Who holds it in another mount namespace may do so for ever.
+		// A holder in another mount namespace may never release it.
 		harmless := r.Refused != "" || d.lost // the volume has had another device since
 		if harmless && errors.Is(err, block.ErrInUse) && !m.mounted(r) {
 			return nil
@@ -36,14 +37,14 @@ func (m *Manager) end(ctx context.Context, d found) error {
 	return m.endClaimed(ctx, r, release)
 }
 
-// mounted reports whether a device is mounted here, as far as can be told.
+// mounted reports whether a device is visibly mounted in this namespace.
 func (m *Manager) mounted(r *record) bool {
 	u, err := m.cfg.Kernel.Users(r.Index)
 	return err != nil || len(u.Mounts) > 0
 }
 
-// endClaimed ends a device that is claimed. Unless the driver was asked to, which
-// it may be still when it has not answered yet, the device is what it was.
+// endClaimed disconnects a claimed device. The device is unchanged unless the request reached the
+// driver, where it may still be pending after a timeout.
 func (m *Manager) endClaimed(ctx context.Context, r *record, release func()) error {
 	was := r.Phase
 	r.Phase = phaseEnding
@@ -98,7 +99,7 @@ func (m *Manager) tryClaim(ctx context.Context, r *record) (release func(), err 
 	return m.cfg.Kernel.Claim(ctx, r.Index)
 }
 
-// fail ends a device for good, used or not: all its requests get EIO.
+// fail permanently fails a device, even if it is in use: all its requests get EIO.
 func (m *Manager) fail(ctx context.Context, d found, reason string) error {
 	r := d.rec
 	if d.lost && d.zombie { // its record, if there is one, is of the device that has taken its place
@@ -121,10 +122,10 @@ func (m *Manager) fail(ctx context.Context, d found, reason string) error {
 	return m.state.remove(r.Identity)
 }
 
-// disconnect ends a device. Towards a server that does not take what was sent to
-// it, its sockets go first: the driver would wait for them, with a lock that all
-// devices need. The driver goes by the number alone, which may be another
-// device's since this one was found: that is looked at when the call has its turn.
+// disconnect disconnects a device. If the server is not accepting data, the sockets are closed
+// first, because the driver would wait for them under a lock that all devices need. The driver
+// identifies devices only by index, which may have been reused, so the identity is checked again
+// just before the call.
 func (m *Manager) disconnect(ctx context.Context, r *record) error {
 	if !m.quiet(r) {
 		if err := m.destroy(r.Sockets); err != nil {

@@ -112,7 +112,7 @@ func (m *Manager) recognise(ctx context.Context, p Place, i Identity) (found, er
 	return d, err
 }
 
-// rebuilt is a record of what the kernel shows of a device.
+// rebuilt reconstructs a device's record from kernel state.
 func (m *Manager) rebuilt(n Node, i Identity) *record {
 	r := m.newRecord(i)
 	r.Index, r.Phase, r.Size, r.BlockSize = n.Index, phaseConnected, n.Size, n.BlockSize
@@ -129,8 +129,8 @@ func (m *Manager) newRecord(i Identity) *record {
 	}
 }
 
-// adopt takes over a device that was found without a record, or whose making was
-// cut off: from now on its record says so, and it has the patience it should have.
+// adopt takes over a device that has no record or whose creation was interrupted. It updates the
+// record and restores the device's configured timeout.
 func (m *Manager) adopt(ctx context.Context, d found) error {
 	r := d.rec
 	r.Refused = ""
@@ -173,7 +173,7 @@ func (r *record) foreign(a Attachment, err error) error {
 		block.ErrPrecondition, r.path(), r.Cluster, a.Cluster)
 }
 
-// learn takes what metadata says into the record.
+// learn updates the record from a metadata answer.
 func (r *record) learn(a Attachment) {
 	r.Token, r.Addresses = a.Token, a.Addresses
 	if !a.Cluster.IsZero() {
@@ -193,8 +193,7 @@ func (r *record) knows(a Attachment) bool {
 	return r.Token == a.Token && slices.Equal(r.Addresses, a.Addresses) && (a.Cluster.IsZero() || r.Cluster == a.Cluster)
 }
 
-// verdict is the reason for which a device is refused for good by what metadata
-// says, or "".
+// verdict returns the reason why a metadata answer permanently fails a device, or "".
 func (r *record) verdict(a Attachment, err error) string {
 	switch {
 	case errors.Is(err, block.ErrNotFound):
@@ -243,7 +242,8 @@ var errNoAnswer = fmt.Errorf("%w: the metadata service has not answered yet", bl
 // errAsked: metadata has answered a moment ago, and said nothing that helps.
 var errAsked = fmt.Errorf("%w: waiting before the next query to the metadata service", block.ErrUnavailable)
 
-// glance is get for who can go on without the answer: it waits, a little, only for a question that it asks itself.
+// glance is get for callers that can proceed without the answer. It waits briefly, and only for a
+// query that it started.
 func (q *inquiry) glance(ctx context.Context) (Attachment, error) {
 	if q.answer != nil {
 		return q.get(ctx, 0)
@@ -251,8 +251,8 @@ func (q *inquiry) glance(ctx context.Context) (Attachment, error) {
 	return q.get(ctx, inquiryGlance)
 }
 
-// get waits at most for patience. ErrUnavailable: no answer yet; the question
-// stands. While a trouble lasts it is asked less and less often.
+// get waits up to patience for the answer. ErrUnavailable: there is none yet, and the query
+// continues. Repeated queries back off while a problem persists.
 func (q *inquiry) get(ctx context.Context, patience time.Duration) (Attachment, error) {
 	if q.answer == nil && time.Now().Before(q.next) {
 		return Attachment{}, errAsked

@@ -19,11 +19,11 @@ type Linux struct {
 // NewLinux returns the kernel this process runs on. Close it.
 func NewLinux() *Linux { return &Linux{sys: "/sys", proc: "/proc", dev: "/dev"} }
 
-// Close gives back what the calls before have kept open.
+// Close releases the resources that earlier calls kept open.
 func (l *Linux) Close() error { return l.diag.close() }
 
-// refused is the error of a system call with the sentinel that stands for it.
-// A call says itself what EINVAL and EBUSY mean to it.
+// refused wraps a system call's error in its sentinel. Callers interpret EINVAL and EBUSY
+// themselves.
 func refused(err error) error {
 	switch {
 	case err == nil:

@@ -47,7 +47,7 @@ func (m *Manager) answers(ctx context.Context, r *record, ask bool, patience tim
 			return fmt.Errorf("%w: %s was not responding; its connections are being replaced", errSilent, r.path())
 		case ask && heard >= min(n.Queues, len(now)), !ask && (n.InFlight == 0 || heard > 0):
 			return nil
-		case poked == nil && (n.InFlight == 0 || heard > 0): // what is never answered must not become more and more
+		case poked == nil && (n.InFlight == 0 || heard > 0): // unanswered probes must not accumulate
 			poked = make(chan error, 1)
 			m.running.Go(func() { poked <- m.cfg.Kernel.Poke(ctx, r.Index, n.Size) })
 		}
@@ -67,7 +67,7 @@ func (m *Manager) answers(ctx context.Context, r *record, ask bool, patience tim
 		}
 		now = m.sockets(r)
 		if progress(before, now) > 0 && !slices.ContainsFunc(now, func(s SocketInfo) bool { return s.Untaken > 0 }) {
-			return nil // an error is an answer, too: that a page cannot be read is for who reads it
+			return nil // an error reply also proves that the server responds
 		}
 		return fmt.Errorf("%w: the server of %s has not answered for %v", errSilent, r.path(), patience)
 	}

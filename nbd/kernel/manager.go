@@ -18,7 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/server/fault"
 )
 
-// Config is what a Manager works with. Zero durations and numbers mean the defaults.
+// Config configures a Manager. Zero durations and numbers select the defaults.
 type Config struct {
 	State    string // directory of the state, made if absent: tmpfs of the host, like /run/gabion/nbd
 	Kernel   Kernel
@@ -27,7 +27,7 @@ type Config struct {
 	Log      *slog.Logger
 	Faults   *fault.Set // may be nil
 
-	// What the next device is made with; one that is there keeps its own.
+	// Parameters of new devices. Existing devices keep theirs.
 	Connections int           // sockets, default min(4, CPUs): more carry nothing
 	Timeout     time.Duration // T, whole seconds, default 3 s
 	DeadTimeout time.Duration // default a day
@@ -42,10 +42,10 @@ const (
 	closePatience  = 5 * time.Second
 )
 
-// Manager makes, keeps and ends the devices of this node's volumes. It knows
-// them from the kernel; its state directory only makes it quicker and lets it
-// work without the metadata service. Several processes may share the directory:
-// what they do to one volume is done by one at a time. Safe for concurrent use.
+// Manager creates, maintains and removes the devices of this node's volumes. The kernel's state is
+// authoritative; the state directory only speeds it up and lets it work without the metadata
+// service. Several processes may share the directory, and their operations on a volume are
+// serialized. It is safe for concurrent use.
 type Manager struct {
 	cfg         Config
 	state       state
@@ -90,8 +90,8 @@ func New(cfg Config) (*Manager, error) {
 	return m, nil
 }
 
-// Close waits for what is under way, but not for long for a driver that hangs.
-// Devices stay as they are. No other method may be called any more.
+// Close waits for operations in progress, but only briefly for a hanging driver. Devices remain. No
+// method may be called afterwards.
 func (m *Manager) Close() error {
 	m.die()
 	idle := make(chan struct{})
@@ -243,7 +243,7 @@ func (m *Manager) repair(ctx context.Context, r *record, ask bool) error {
 		}
 		ask, patience = true, r.Timeout+answerTime
 	}
-	if r.Phase == phaseMoving { // a move was cut off, but the kernel had all it needs
+	if r.Phase == phaseMoving { // a reconnect was interrupted after the kernel got its sockets
 		if err := m.calm(ctx, r); err != nil {
 			return err
 		}
@@ -343,18 +343,17 @@ func (m *Manager) Find(id block.VolumeID) (Device, error) {
 	}), nil
 }
 
-// Detach ends the volume's devices and returns when the kernel shows them gone.
-// ErrInUse: one is mounted anywhere, held or open; nothing was done to it then,
-// or it is a zombie whose last user has not closed it. One that was refused for
-// good, or is not the last, is no error unless it is mounted here. Without a
-// device it does nothing. Metadata and servers need not be there.
+// Detach disconnects the volume's devices, if any, and waits until the kernel has removed them. It
+// needs neither the metadata service nor a server. ErrInUse: a device is mounted in any namespace,
+// held or open, and is either unchanged or a zombie. A permanently failed or superseded device is
+// an error only if it is mounted here.
 func (m *Manager) Detach(ctx context.Context, id block.VolumeID) error {
 	return m.endAll(ctx, id, m.end)
 }
 
-// Fail ends the volume's devices even though they are used: every request gets
-// EIO, what was not flushed is lost. ErrInUse: a device that was in use stays as
-// a zombie until its last user closes it. It is the operator's last resort.
+// Fail disconnects the volume's devices even if they are in use: every request gets EIO and
+// unflushed data is lost. It is the operator's last resort. ErrInUse: a device remains as a zombie
+// until its last close.
 func (m *Manager) Fail(ctx context.Context, id block.VolumeID, reason string) error {
 	return m.endAll(ctx, id, func(ctx context.Context, d found) error { return m.fail(ctx, d, reason) })
 }

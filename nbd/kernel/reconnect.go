@@ -19,8 +19,8 @@ const (
 	lullPatience = 2 * time.Second
 )
 
-// move gives a device the sockets of a new session. If it fails the device is as
-// it was or without sockets, and its requests wait; it can be repeated always.
+// move reconnects a device with the sockets of a new session. After a failure the device is
+// unchanged or has no sockets, and its requests wait. Retrying is always safe.
 func (m *Manager) move(ctx context.Context, r *record) error {
 	lost := len(r.Sockets) == 0
 	if err := m.endSockets(ctx, r); err != nil {
@@ -40,7 +40,7 @@ func (m *Manager) move(ctx context.Context, r *record) error {
 	if err != nil {
 		return err
 	}
-	// What the kernel did not take has ended with our own reference.
+	// Sockets that the kernel did not accept were closed with this process's reference.
 	r.Sockets = s.ids()
 	if !m.alive(r) {
 		return fmt.Errorf("%w: the driver did not accept all sockets, or they closed immediately", block.ErrUnavailable)
@@ -139,7 +139,7 @@ func (m *Manager) destroy(ids []SocketID) error {
 	return errors.Join(errs...)
 }
 
-// destroyer is what frees a call that hangs on a device.
+// destroyer returns a function that unblocks a call hanging on a device.
 func (m *Manager) destroyer(r *record) func() {
 	ids := slices.Clone(r.Sockets)
 	return func() {
@@ -155,8 +155,8 @@ func (m *Manager) alive(r *record) bool {
 	return established(m.sockets(r))
 }
 
-// write saves the record of a device that is there. Should that fail, a device
-// that goes on without a record is better than one that stands still.
+// write saves the record of an existing device. A failure is tolerated: a device that runs without
+// a record is better than one that stalls.
 func (m *Manager) write(r *record) {
 	if err := m.state.save(r); err != nil {
 		m.cfg.Log.Error("cannot save a device's state", "volume_id", r.Volume, "device", r.path(), "err", err)

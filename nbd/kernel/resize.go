@@ -13,8 +13,7 @@ import (
 // of the machine.
 const hastyDeadTimeout = 10 * time.Second
 
-// resize makes a device larger, which is well at this moment; see DESIGN.md for
-// what happens if it is not.
+// resize grows a device that is currently healthy. DESIGN.md describes a failure during the resize.
 func (m *Manager) resize(ctx context.Context, r *record, size int64) error {
 	if err := m.answers(ctx, r, true, answerTime); err != nil {
 		return err
@@ -47,7 +46,7 @@ func (m *Manager) resize(ctx context.Context, r *record, size int64) error {
 	return m.state.save(r)
 }
 
-// calm gives a device its patience back.
+// calm restores a device's configured timeout.
 func (m *Manager) calm(ctx context.Context, r *record) error {
 	if err := m.change(ctx, r, Change{DeadTimeout: r.DeadTimeout}); err != nil {
 		return err
@@ -56,7 +55,7 @@ func (m *Manager) calm(ctx context.Context, r *record) error {
 	return m.state.save(r)
 }
 
-// change is not helped by ending sockets: what a size change waits for is their answers.
+// change has no rescue: a resize waits for replies, so closing sockets would not unblock it.
 func (m *Manager) change(ctx context.Context, r *record, c Change) error {
 	return m.calls.do(ctx, call{
 		name: "changing " + r.path(), do: func() error { return m.cfg.Kernel.Reconfigure(r.Index, r.Backend(), c) },

@@ -122,7 +122,8 @@ func (m *Manager) dialSession(ctx context.Context, r *record, address string) (*
 	return s, nil
 }
 
-// firstError is the one that says most: what metadata is to be asked about, else the first.
+// firstError prefers an error that the metadata service must confirm, and otherwise returns the
+// first.
 func firstError(errs []error) error {
 	i := max(0, slices.IndexFunc(errs, denied))
 	for _, err := range errs[i:] {
@@ -147,9 +148,8 @@ const (
 	knownFlags = neededFlags | wire.TransReadOnly | wire.TransTrim | wire.TransWriteZeroes
 )
 
-// suits tells whether an export, as each connection was told of it, can be, or go
-// on as, the record's device. A device learns of nothing but a larger size, and
-// of that only by Resize.
+// suits checks that the export, as described on every connection, is compatible with the record's
+// device. A device's properties are fixed, except that Resize can grow it.
 func (r *record) suits(told []client.Export) error {
 	e := told[0]
 	switch {

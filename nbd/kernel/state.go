@@ -30,14 +30,14 @@ const (
 	phaseEnding     phase = "ending"
 )
 
-// record is what is kept of a device, so that it can be reconnected without the
-// metadata service. The kernel's own facts win over it.
+// record is a device's saved state, which allows reconnecting without the metadata service. Kernel
+// state takes precedence over it.
 type record struct {
 	Version int `json:"version"`
 	Identity
 	Phase   phase  `json:"phase"`
 	Index   int    `json:"index"`
-	Refused string `json:"refused,omitempty"` // why it was ended for good
+	Refused string `json:"refused,omitempty"` // why it failed permanently
 	Hasty   bool   `json:"hasty,omitempty"`   // its dead-connection timeout may be that of a resize
 
 	Cluster   block.ClusterID `json:"cluster,omitzero"` // zero: not known

@@ -10,21 +10,21 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// supervisor does what one volume's devices need, until they need nothing.
+// supervisor reconnects or removes one volume's devices, and exits when no work is left.
 type supervisor struct {
 	w         *watch
 	id        block.VolumeID
 	inquiries map[string]*inquiry // by the backend of the device that each is about
 	indexes   []int               // of the volume's devices, as the last turn found them
 
-	yielded bool // the last turn was given up half-way: the next one is not, or calls that come and come would stop all moves
+	yielded bool // the last pass yielded; the next must not, or frequent calls would starve reconnects
 
-	told   string // the last trouble that was logged
+	told   string // the last error logged
 	toldAt time.Time
 }
 
-// inquiry is what metadata is asked about a device. Each has its own: what was asked before a device was made may be
-// answered after, and says nothing of it.
+// inquiry returns a device's metadata query. Each device has its own, because the answer to a query
+// sent before the device was created does not apply to it.
 func (k *supervisor) inquiry(d found) *inquiry {
 	q := k.inquiries[d.Backend]
 	if q == nil {
@@ -45,7 +45,7 @@ func (k *supervisor) run(ctx context.Context) {
 	}
 }
 
-// tell logs a trouble when it is new, and from time to time.
+// tell logs an error when it changes, and periodically while it persists.
 func (k *supervisor) tell(ctx context.Context, err error) {
 	quiet := tellOther
 	if err.Error() == k.told {
@@ -58,7 +58,7 @@ func (k *supervisor) tell(ctx context.Context, err error) {
 	k.w.m.cfg.Log.Warn("device is waiting; retrying", "volume_id", k.id, "err", err)
 }
 
-// turn looks at the volume's devices once and does what is due. nil: nothing is left to do.
+// turn makes one pass over the volume's devices. It returns nil if no work is left.
 func (k *supervisor) turn(ctx context.Context) error {
 	turn, leave, err := k.w.m.lanes.enter(ctx, k.id, !k.yielded)
 	if err != nil {
@@ -91,7 +91,7 @@ func (k *supervisor) work(ctx context.Context) error {
 	return errors.Join(append(errs, m.forgetGone(k.id))...)
 }
 
-// mind does what one device needs.
+// mind handles one device.
 func (k *supervisor) mind(ctx context.Context, d found) error {
 	m, r := k.w.m, d.rec
 	switch {
@@ -146,8 +146,7 @@ func (k *supervisor) silent(r *record) (yes bool) {
 	return yes && k.w.m.cfg.Kernel.InFlight(r.Index) > 0
 }
 
-// bury ends what was refused for good. A zombie stays until its last user closes
-// it, which is nothing to wait for here.
+// bury disconnects a permanently failed device. It does not wait for a zombie's last close.
 func (k *supervisor) bury(ctx context.Context, d found) error {
 	if !d.zombie {
 		return k.refuse(ctx, d, d.rec.Refused)
@@ -235,9 +234,9 @@ func (k *supervisor) look(ctx context.Context, d found, well bool) error {
 	return nil
 }
 
-// moveToPrimary takes a device whose sockets work away from a server that only
-// passes its requests on. What is in flight on a socket that ends waits for T, so
-// that is done between two requests, and else tried again soon.
+// moveToPrimary reconnects a healthy device from a relaying server to the primary. A request in
+// flight on a closed socket waits for the request timeout, so this happens only between requests,
+// and is otherwise retried soon.
 func (k *supervisor) moveToPrimary(ctx context.Context, r *record) error {
 	m := k.w.m
 	if err := m.cfg.Dialer.Reach(ctx, r.Addresses[0]); err != nil {
@@ -255,8 +254,8 @@ func (k *supervisor) looked(d found) {
 	k.w.m.conditions.with(d.Backend, func(c *memory) { c.nextLook = time.Now().Add(lookEvery*2/3 + rand.N(lookEvery*2/3)) })
 }
 
-// judge decides what a failed move means. Only what metadata says is for good;
-// while it says nothing the device waits.
+// judge interprets a failed reconnect. Only the metadata service can make a failure permanent;
+// without its answer the device waits.
 func (k *supervisor) judge(ctx context.Context, d found, failure error) error {
 	if there, err := k.w.m.there(d.rec); err != nil || !there {
 		return err // nil: it is gone

@@ -111,7 +111,7 @@ func (l *Linux) Tune(index int) error {
 	return nil
 }
 
-// sysDir is a directory of sysfs. What is not there reads as nothing; any other failure is kept.
+// sysDir is a sysfs directory. A missing file reads as empty; any other error is recorded.
 type sysDir struct {
 	path string
 	err  error

@@ -15,7 +15,7 @@ import (
 const (
 	connectTimeout  = time.Second // of one address, so that a lost SYN costs little
 	greetingTimeout = 2 * time.Second
-	pathTimeout     = 3 * time.Second // a path that carries nothing for so long in a handshake is given up
+	pathTimeout     = 3 * time.Second // abandon a handshake after this long without network traffic
 )
 
 // TCP is the Dialer for servers on the network. Kernel devices always use TCP,

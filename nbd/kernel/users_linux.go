@@ -102,8 +102,8 @@ func (l *Linux) openers(n Node) []string {
 	return found
 }
 
-// opens tells whether a descriptor is of the device. It waits for no file
-// server: what is not on a path is passed over, and attributes may be old.
+// opens reports whether a descriptor refers to the device. It never waits for a file server: it
+// skips descriptors without a path and accepts cached attributes.
 func opens(fd string, n Node) bool {
 	target, err := os.Readlink(fd)
 	if err != nil || !strings.HasPrefix(target, "/") {
@@ -130,10 +130,10 @@ func (l *Linux) Claim(ctx context.Context, index int) (release func(), err error
 	return func() { _ = unix.Close(fd) }, nil
 }
 
-// writeBack has written what is cached of a device. A loop device that is being
-// taken off it shows nowhere any more and claims nothing, while its last pages are
-// still on their way. A tool waits for them, and goes on when ctx ends: a process
-// that waits for a device cannot be killed. Where nothing is cached no server is needed.
+// writeBack flushes a device's page cache. A loop device that is being detached from it is already
+// invisible and holds no claim while its last pages are still being written. A child process waits
+// for them and outlives ctx, because a process that waits for a device cannot be killed. With an
+// empty cache this needs no server.
 func (l *Linux) writeBack(ctx context.Context, index int) error {
 	done := make(chan error, 1)
 	go func() {
@@ -150,8 +150,7 @@ func (l *Linux) writeBack(ctx context.Context, index int) error {
 	}
 }
 
-// open opens a device for reading. If ctx ends before the kernel is done, what
-// it opens is closed when it is.
+// open opens a device for reading. If ctx ends first, the file is closed when the open completes.
 func (l *Linux) open(ctx context.Context, index int, flags int) (int, error) {
 	type result struct {
 		fd  int

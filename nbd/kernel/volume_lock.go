@@ -26,12 +26,12 @@ type lanes struct {
 
 type lane struct {
 	turn  chan struct{} // cap 1
-	users int           // who has or wants the turn; under lanes.mu
-	yield func()        // asks background work that has the turn to give it up; under lanes.mu
+	users int           // holders and waiters; guarded by lanes.mu
+	yield func()        // asks background work to release the lock; guarded by lanes.mu
 }
 
-// enter waits for the volume's turn, and asks who has it to yield. Work that
-// yields does so when others want the turn: then the returned context ends.
+// enter acquires the volume's lock, and asks its holder to yield. For work that yields, the
+// returned context ends when another caller wants the lock.
 func (ls *lanes) enter(ctx context.Context, id block.VolumeID, yields bool) (_ context.Context, leave func(), err error) {
 	if ctx.Err() != nil {
 		return nil, nil, fmt.Errorf("%w: volume %s: %w", block.ErrUnavailable, id, ctx.Err())

@@ -17,13 +17,13 @@ const (
 	lookEvery  = time.Minute      // at metadata, for each device; a third more or less
 	lookSoon   = 5 * time.Second  // where the last one came to nothing
 	maxLooks   = 8                // at one time
-	tellAgain  = time.Minute      // of a trouble that has not changed
+	tellAgain  = time.Minute      // log interval for an unchanged error
 	tellOther  = 10 * time.Second // of one that has
 )
 
-// Run keeps the devices connected until ctx ends: it adopts those it finds, also
-// ones that other processes made, moves them to new sockets when theirs die,
-// for ever, and ends those that are refused for good. It is called once.
+// Run keeps the devices connected until ctx ends. It adopts existing devices, including those of
+// other processes, reconnects them indefinitely when their sockets die, and disconnects those that
+// have failed permanently. Call it once.
 func (m *Manager) Run(ctx context.Context) error {
 	w := &watch{m: m, supervisors: make(map[block.VolumeID]bool), looks: make(chan struct{}, maxLooks)}
 	defer m.deadSockets.listen(m)()
@@ -42,7 +42,7 @@ func (m *Manager) Run(ctx context.Context) error {
 		}
 		select {
 		case <-more:
-			all = err != nil // or what was touched would be forgotten
+			all = err != nil // otherwise the touched devices would be forgotten
 		case <-tick.C:
 			all = true
 		case <-ctx.Done():
@@ -52,8 +52,8 @@ func (m *Manager) Run(ctx context.Context) error {
 	return nil
 }
 
-// Moved says that another server may be a volume's primary now: if the volume has
-// a device here, that is looked into at once and not within a minute.
+// Moved reports that a volume's primary may have changed. Its device, if any, is checked
+// immediately instead of within a minute.
 func (m *Manager) Moved(id block.VolumeID) {
 	if m.conditions.hasten(id) {
 		m.deadSockets.touch(-1)
@@ -94,7 +94,7 @@ func (w *watch) silent(r *record) (yes bool) {
 	sum := taken(sockets)
 	w.m.conditions.with(r.Backend(), func(k *memory) {
 		now := time.Now()
-		if k.session != 0 && k.session != r.Session { // another process has moved it
+		if k.session != 0 && k.session != r.Session { // another process has reconnected it
 			k.progress, k.hearing = now.Add(r.Timeout), hearing{}
 		}
 		k.session = r.Session
@@ -142,7 +142,7 @@ func (w *watch) scanAll(ctx context.Context) error {
 	return w.finishCutOff(ctx, there)
 }
 
-// scan is scanAll for some devices, by index. What it costs does not depend on how many others there are.
+// scan is scanAll for the given indexes. Its cost does not depend on the number of other devices.
 func (w *watch) scan(ctx context.Context, touched map[int]bool) error {
 	well := maps.Clone(w.well)
 	maps.DeleteFunc(well, func(_ string, r *record) bool { return touched[r.Index] })
@@ -237,7 +237,7 @@ func (w *watch) keep(ctx context.Context, id block.VolumeID) {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		delete(w.supervisors, id)
-		for _, index := range k.indexes { // what happened to them meanwhile started no other
+		for _, index := range k.indexes { // events during this supervisor's run did not start another
 			w.m.deadSockets.touch(index)
 		}
 	})

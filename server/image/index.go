@@ -416,7 +416,7 @@ func (x *index) rewritten(slots []slot) {
 	}
 }
 
-// deallocate deallocates those of the extents that were never written. It clears page B first: if a
+// deallocate removes those of the extents that were never written. It clears page B first: if a
 // power cut damaged page A, an old record in B would count as written. Called with turn held.
 func (x *index) deallocate(extents []block.ExtentIndex) error {
 	var slots []slot
