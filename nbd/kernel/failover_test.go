@@ -382,7 +382,7 @@ func TestStateLostLeftAlone(t *testing.T) {
 		_, stop = r.run()
 		time.Sleep(10 * time.Second)
 		stop()
-		if !strings.Contains(log.String(), "ignoring a device") || !strings.Contains(log.String(), "`gabion detach --give-up /dev/nbd0` ends it") {
+		if !strings.Contains(log.String(), "ignoring a device") || !strings.Contains(log.String(), "`gabion detach --give-up /dev/nbd0` removes it") {
 			t.Error(log.String())
 		}
 		if err := <-r.f.Start(d.Index); err != nil {
