@@ -42,6 +42,8 @@ type (
 		Primary     *primaryView     `json:"primary,omitempty"`
 		Members     []memberView     `json:"members"`
 		Conditions  []conditionView  `json:"conditions"`
+
+		policy *metapb.Policy
 	}
 	// movedView names the primary where volumeDetails does.
 	movedView struct {
@@ -128,12 +130,8 @@ type (
 	}
 )
 
-// The words of the policy, as flags take them and views show them.
+// The names of enumerated values, as tables and JSON show them.
 var (
-	spreads      = words[metapb.Policy_Spread]{metapb.Policy_RACK: "rack", metapb.Policy_NODE: "node"}
-	accesses     = words[metapb.Policy_Access]{metapb.Policy_CLUSTER: "cluster", metapb.Policy_SAME_RACK: "rack"}
-	durabilities = words[metapb.Policy_Durability]{metapb.Policy_FLUSH: "flush", metapb.Policy_WRITE_THROUGH: "write-through"}
-	onFulls      = words[metapb.Policy_OnFull]{metapb.Policy_WAIT: "wait", metapb.Policy_ERROR: "error"}
 	diskStates   = words[metapb.Disk_State]{metapb.Disk_ONLINE: "online", metapb.Disk_FAILED: "failed", metapb.Disk_FULL: "full"}
 	memberStates = words[metapb.Member_State]{metapb.Member_IN: "in", metapb.Member_OUT: "out"}
 	formats      = words[metapb.Volume_Format]{metapb.Volume_STARTED: "started", metapb.Volume_DONE: "done"}
@@ -143,22 +141,12 @@ var (
 
 type words[E comparable] map[E]string
 
-// value is the enum of a word; the absent word is the unspecified value.
-func (w words[E]) value(word string) (e E) {
-	for k, v := range w {
-		if v == word {
-			return k
-		}
-	}
-	return e
-}
-
 func viewVolume(v *metapb.Volume) volumeView {
 	p := v.GetPolicy()
 	view := volumeView{
 		ID: v.GetId(), Name: v.GetName(), Size: v.GetSize(), Used: v.GetUsed(),
-		Replicas: p.GetReplicas(), Spread: spreads[p.GetSpread()], Access: accesses[p.GetAccess()],
-		Durability: durabilities[p.GetDurability()], OnFull: onFulls[p.GetOnFull()], BlockSize: p.GetBlockSize(),
+		Replicas: p.GetReplicas(), Spread: p.Text("spread"), Access: p.Text("access"),
+		Durability: p.Text("durability"), OnFull: p.Text("on-full"), BlockSize: p.GetBlockSize(),
 		Rack: v.GetRack(), Format: formats[v.GetFormat()],
 		Version: v.GetVersion(), CacheEpoch: v.GetCacheEpoch(), CreatedAt: unixTime(v.GetCreatedAt()),
 	}
@@ -182,7 +170,7 @@ func (m *sourceView) when() string {
 
 func viewDetails(r *metapb.GetVolumeResponse) volumeDetails {
 	d := volumeDetails{
-		volumeView: viewVolume(r.GetVolume()), BornExtents: r.GetBornExtents(),
+		volumeView: viewVolume(r.GetVolume()), BornExtents: r.GetBornExtents(), policy: r.GetVolume().GetPolicy(),
 		Attachments: []attachmentView{}, Members: []memberView{}, Conditions: viewAll(viewCondition, r.GetConditions()),
 	}
 	for _, t := range r.GetAttachments() {

@@ -13,7 +13,6 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -30,8 +29,7 @@ with a unit is rounded up to one, a number of bytes must be a multiple.`
 
 func (a *app) volumeCreateCommand() *cobra.Command {
 	var size int64
-	var replicas, blockSize uint32
-	var spread, access, durability, onFull, grain string
+	var flags *policyFlags
 	var racks []string
 	var from string
 	cmd := &cobra.Command{
@@ -48,10 +46,8 @@ func (a *app) volumeCreateCommand() *cobra.Command {
 			if size == 0 && from == "" {
 				return process.Usagef("a volume needs a size: add --size, for example --size 10GiB")
 			}
-			if replicas > placement.MaxReplicas {
-				return process.Usagef("--replicas %d: it is 1, 2 or 3", replicas)
-			}
-			if _, err := fmt.Sscan(grain, &blockSize); grain != "" && err != nil {
+			policy, err := flags.policy()
+			if err != nil {
 				return err
 			}
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
@@ -59,10 +55,7 @@ func (a *app) volumeCreateCommand() *cobra.Command {
 				if err != nil {
 					return err
 				}
-				in := &metapb.CreateVolumeRequest{Name: args[0], Size: size, Racks: racks, Policy: &metapb.Policy{
-					Replicas: replicas, Spread: spreads.value(spread), Access: accesses.value(access),
-					Durability: durabilities.value(durability), OnFull: onFulls.value(onFull), BlockSize: blockSize,
-				}}
+				in := &metapb.CreateVolumeRequest{Name: args[0], Size: size, Racks: racks, Policy: policy}
 				var v *metapb.Volume
 				if source == nil {
 					v, err = c.CreateVolume(ctx, in)
@@ -79,14 +72,9 @@ func (a *app) volumeCreateCommand() *cobra.Command {
 	f := cmd.Flags()
 	f.Var(volumeSizeFlag{sizeFlag{&size}}, "size", "size of the volume, such as 10GiB")
 	f.StringVar(&from, "from", "", "`VOLUME` or snapshot, by name or id, whose content it begins with")
-	f.Uint32Var(&replicas, "replicas", 0, "copies on distinct nodes; 0: the cluster's default")
-	f.Var(newOptionalChoice(&spread, "rack", "node"), "spread", "what the copies are kept apart by (default rack)")
-	f.Var(newOptionalChoice(&access, "cluster", "rack"), "access", "where it is reachable from (default cluster)")
+	flags = addPolicyFlags(f)
 	f.StringSliceVar(&racks, "rack", nil, "`RACK[,...]` to be reachable from, the preferred first: with --access rack one of them has all\n"+
 		"copies, else the first copy should lie in one (default any)")
-	f.Var(newOptionalChoice(&durability, "flush", "write-through"), "durability", "when a write is durable: after a flush, or when it is acknowledged\n(default write-through for one replica, else flush)")
-	f.Var(newOptionalChoice(&onFull, "wait", "error"), "on-full", "what a write meets on full disks: it waits, or fails (default wait)")
-	f.Var(newOptionalChoice(&grain, "4096", "512"), "block-size", "block size that clients are told (default 4096)")
 	return cmd
 }
 
@@ -157,8 +145,7 @@ func showVolume(t *table, d volumeDetails) {
 		t.row(choose(d.Snapshot, "snapshot of", "made of"), process.Quote(s.VolumeName)+", "+s.when())
 	}
 	t.row("size", size)
-	t.row("policy", fmt.Sprintf("%d replica(s), spread %s, access %s, durability %s, on-full %s, block size %d",
-		d.Replicas, d.Spread, d.Access, d.Durability, d.OnFull, d.BlockSize))
+	t.row("policy", describePolicy(d.policy))
 	if d.Rack != "" {
 		t.row("rack", d.Rack)
 	}

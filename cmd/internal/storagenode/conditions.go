@@ -2,10 +2,9 @@ package storagenode
 
 import (
 	"fmt"
-	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
@@ -38,7 +37,7 @@ type volumeProblem struct {
 func (c *conditionTracker) current() []*metapb.Condition {
 	var list []*metapb.Condition
 	tell := func(severity metapb.Condition_Severity, object, problem, remedy string) {
-		list = append(list, &metapb.Condition{Severity: severity, Object: truncate(object), Problem: truncate(problem), Remedy: truncate(remedy)})
+		list = append(list, &metapb.Condition{Severity: severity, Object: adapt.TruncateText(object), Problem: adapt.TruncateText(problem), Remedy: adapt.TruncateText(remedy)})
 	}
 	complain := func(object, problem, remedy string) { tell(metapb.Condition_ERROR, object, problem, remedy) }
 	for _, d := range c.disks() {
@@ -77,9 +76,4 @@ func (c *conditionTracker) current() []*metapb.Condition {
 		complain("metrics", fmt.Sprintf("This node has %d problems more.", more), "See gabion_volume_problem and the disk metrics on its HTTP port.")
 	}
 	return list
-}
-
-// truncate is what of a text fits into a report, and into its encoding.
-func truncate(s string) string {
-	return strings.ToValidUTF8(s[:min(len(s), process.MaxText)], "")
 }

@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -126,7 +127,7 @@ func (s *Server) reportUnserved(ctx context.Context, names []string) {
 	if more := len(names) - maxNamesInEvent; more > 0 {
 		list += fmt.Sprintf(" and %d more", more)
 	}
-	_, err := s.client.ReportEvent(ctx, &metapb.ReportEventRequest{Event: &metapb.Event{Type: "VolumesWait", Node: s.Node, Message: truncate(fmt.Sprintf(
+	_, err := s.client.ReportEvent(ctx, &metapb.ReportEventRequest{Event: &metapb.Event{Type: "VolumesWait", Node: s.Node, Message: adapt.TruncateText(fmt.Sprintf(
 		"the server of node %q stops and has the only complete copy of volumes that wait for it: %s", s.Node, list))}})
 	if err != nil {
 		s.log.Debug("event not reported", "event", "VolumesWait", "err", err)

@@ -127,7 +127,7 @@ func (r *registrar) send(ctx context.Context) error {
 func diskTo(r replica.Report) *metapb.Disk {
 	d := &metapb.Disk{
 		Id: r.ID.String(), Path: r.Path, Capacity: r.Capacity, Available: r.Available,
-		State: metapb.Disk_FAILED, Problem: truncate(r.Problem), IoMode: r.Mode, Reflink: r.Reflink,
+		State: metapb.Disk_FAILED, Problem: adapt.TruncateText(r.Problem), IoMode: r.Mode, Reflink: r.Reflink,
 	}
 	if r.Online {
 		d.State = metapb.Disk_ONLINE

@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/relay"
@@ -188,7 +189,7 @@ func (s *Server) openDisks(context.Context) (err error) {
 	s.WaitFor("its disks are being opened")
 	s.store, err = replica.Open(replica.Config{
 		FS: s.fs, Paths: s.Disks, StateDir: s.Data, Cluster: s.cluster, Geometry: s.geometry,
-		Mode: s.ImageMode(), Boot: s.boot, Process: s.process, Registry: localRegistry{s.metadata(), s.machine.View}, Log: s.log, Fault: s.Faults,
+		Mode: s.ImageMode(), Boot: s.boot, Process: s.process, Registry: adapt.LocalRegistry{Registry: s.metadata(), View: s.machine.View}, Log: s.log, Fault: s.Faults,
 		Changed: func(id block.DiskID) {
 			s.registrar.reportNow()
 			s.replicaServer.DiskChanged(id)
@@ -223,8 +224,8 @@ func (s *Server) describe(raft string, directory block.UUID) *metapb.Node {
 }
 
 // metadata is the metadata service in the words of this server's disks and volumes.
-func (s *Server) metadata() metadataOf {
-	return metadataOf{api: s.client, node: s.Node, process: s.process}
+func (s *Server) metadata() adapt.Metadata {
+	return adapt.Metadata{API: s.client, Node: s.Node, Process: s.process}
 }
 
 // startReplicaServer lets primaries on other nodes have the copies on the disks here.
