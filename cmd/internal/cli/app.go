@@ -66,11 +66,11 @@ func (a *app) run(ctx context.Context, args []string) int {
 	return 1
 }
 
-const rootHelp = `Gabion turns the disks of ordinary Linux machines into thin-provisioned volumes
-and serves them over NBD.
+const rootHelp = `Gabion turns the disks of ordinary Linux machines into replicated,
+thin-provisioned volumes and serves them over NBD.
 
-A first look, without root:   gabion demo
-Exit codes: 0 done, 1 refused or failed, 2 usage.`
+Try it without root: gabion demo
+Exit codes: 0 success, 1 refused or failed, 2 usage error.`
 
 func (a *app) rootCommand() *cobra.Command {
 	root := &cobra.Command{
@@ -87,8 +87,8 @@ func (a *app) rootCommand() *cobra.Command {
 	root.SetErr(a.err)
 	f := root.PersistentFlags()
 	f.StringVar(&a.servers, "server", cmp.Or(os.Getenv("GABION_SERVER"), defaultServer), "metadata servers, `HOST:PORT[,...]`; the environment variable GABION_SERVER sets the default")
-	f.VarP(newChoice(&a.output, "table", "json"), "output", "o", "how to print: table or json")
-	f.DurationVar(&a.timeout, "timeout", 30*time.Second, "give up after this long; 0: never")
+	f.VarP(newChoice(&a.output, "table", "json"), "output", "o", "output format")
+	f.DurationVar(&a.timeout, "timeout", 30*time.Second, "time limit for the command; 0 means no limit")
 	root.SetFlagErrorFunc(badFlag)
 	root.SetHelpCommand(helpCommand(root))
 	root.AddCommand(
@@ -103,7 +103,7 @@ func (a *app) action(f func(ctx context.Context, args []string) error) func(*cob
 	return func(cmd *cobra.Command, args []string) error {
 		a.parsed = true
 		if a.timeout < 0 {
-			return process.Usagef("--timeout %v: it is positive, or 0 for never", a.timeout)
+			return process.Usagef("--timeout %v: must be positive, or 0 for no limit", a.timeout)
 		}
 		return f(cmd.Context(), args)
 	}
@@ -124,13 +124,13 @@ func noSuchCommand(cmd *cobra.Command, args []string) error {
 	if s := cmd.SuggestionsFor(args[0]); len(s) > 0 {
 		meant = fmt.Sprintf(": did you mean %s?", strings.Join(s, " or "))
 	}
-	return fmt.Errorf("there is no command \"%s %.40s\"%s", cmd.CommandPath(), args[0], meant)
+	return fmt.Errorf("unknown command \"%s %.40s\"%s", cmd.CommandPath(), args[0], meant)
 }
 
 // withVolumeArg completes a command that acts on a volume that is there: the user names it by its name or id.
 func (a *app) withVolumeArg(cmd *cobra.Command) *cobra.Command {
 	cmd.Args, cmd.ValidArgsFunction = oneVolume, a.completeVolume
-	cmd.Flags().BoolVar(&a.byID, "id", false, "NAME is the volume's id, and nothing else: for scripts")
+	cmd.Flags().BoolVar(&a.byID, "id", false, "treat NAME as a volume id, never as a name (for scripts)")
 	return cmd
 }
 
@@ -138,11 +138,11 @@ func (a *app) withVolumeArg(cmd *cobra.Command) *cobra.Command {
 func oneVolume(cmd *cobra.Command, args []string) error {
 	switch len(args) {
 	case 0:
-		return fmt.Errorf("name the volume: %s NAME", cmd.CommandPath())
+		return fmt.Errorf("missing volume name: %s NAME", cmd.CommandPath())
 	case 1:
 		return nil
 	}
-	return fmt.Errorf("one volume at a time: %.40q is too much", args[1])
+	return fmt.Errorf("unexpected argument %.40q: give one volume at a time", args[1])
 }
 
 // helpCommand is cobra's, but one that is asked about what is not there says so.

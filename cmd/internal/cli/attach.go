@@ -35,17 +35,18 @@ func (a *app) attachCommand() *cobra.Command {
 	var outage time.Duration
 	cmd := &cobra.Command{
 		Use:   "attach NAME",
-		Short: "Let one consumer use a volume, and print its NBD URI or device",
-		Long: `Let one consumer use a volume, and print the NBD URI to connect to; on the
-server's own host a second line has the URI of the UNIX socket. More lines are
-of other servers: any of them will do when the first one dies. The URI
-contains the secret token that opens the volume. Attaching again prints the
-same URI; a second consumer is refused until the first is detached, unless both
-only read. A snapshot is only read.
+		Short: "Attach a volume to a consumer and print its NBD URI or device",
+		Long: `Attach a volume to a consumer (a client host) and print the NBD URI to connect
+to. On the server's own host, the second line is the URI of its UNIX socket.
+Further lines name other servers, which the client can use if the first one
+fails. Each URI contains the secret token that grants access to the volume.
 
-With --device the kernel of this machine connects to the volume, and the path of
-the block device is printed; that needs root and the nbd module. "gabion attachd"
-keeps it connected when servers restart.`,
+Attaching again prints the same URI. A second consumer is refused until the
+first is detached, unless both are read-only. Snapshots are always read-only.
+
+With --device, the kernel of this machine connects to the volume and the command
+prints the path of the block device. This requires root and the nbd module. Run
+"gabion attachd" to reconnect the device when servers restart.`,
 		Example: `  qemu-img info $(gabion attach db | head -n 1)
   mkfs.ext4 $(gabion attach db --device)`,
 		RunE: a.action(func(ctx context.Context, args []string) error {
@@ -86,9 +87,9 @@ keeps it connected when servers restart.`,
 	}
 	f := cmd.Flags()
 	f.StringVar(&node, "node", "", "name of the consumer (default this host's name)")
-	f.BoolVar(&readOnly, "read-only", false, "refuse the consumer's writes")
-	f.BoolVar(&device, "device", false, "connect this machine's kernel, and print the device")
-	f.StringVar(&state, "state", defaultState, "`DIR` for what is remembered of devices")
+	f.BoolVar(&readOnly, "read-only", false, "attach the volume read-only")
+	f.BoolVar(&device, "device", false, "create a block device on this machine and print its path")
+	f.StringVar(&state, "state", defaultState, "`DIR` that holds the state of this machine's devices")
 	addOutageLimitFlag(f, &outage)
 	return cmd
 }
@@ -98,14 +99,15 @@ func (a *app) detachCommand() *cobra.Command {
 	var giveUp bool
 	cmd := &cobra.Command{
 		Use:   "detach NAME",
-		Short: "End a consumer's use of a volume",
-		Long: `End a consumer's use of a volume: its connections are closed and what they had
-sent is finished when this command returns. Its URI opens nothing any more. A
-device of it on this machine is ended first, unless it is mounted or held.
+		Short: "Detach a volume from a consumer",
+		Long: `Detach a volume from a consumer. When the command returns, the consumer's
+connections are closed, its requests have completed, and its URI is invalid. If
+the volume has a device on this machine, the device is disconnected first; the
+command fails if the device is mounted or held open.
 
-With --give-up it ends a device of this machine, given by its path or its
-volume's id, although it is mounted: all its requests fail, and what was not
-flushed is lost. That needs no server and is for when there will be none again.`,
+With --give-up, NAME is a device path or a volume id, and the device is
+disconnected even if it is mounted: all its requests fail and unflushed writes
+are lost. This contacts no server. Use it when the cluster is permanently gone.`,
 		RunE: a.action(func(ctx context.Context, args []string) error {
 			if giveUp {
 				return a.giveUp(ctx, args[0], a.devicesAt(state, node))
@@ -135,8 +137,8 @@ flushed is lost. That needs no server and is for when there will be none again.`
 	}
 	f := cmd.Flags()
 	f.StringVar(&node, "node", "", "name of the consumer (default this host's name)")
-	f.StringVar(&state, "state", defaultState, "`DIR` for what is remembered of devices")
-	f.BoolVar(&giveUp, "give-up", false, "end a device of this machine though it is in use and no server is there")
+	f.StringVar(&state, "state", defaultState, "`DIR` that holds the state of this machine's devices")
+	f.BoolVar(&giveUp, "give-up", false, "disconnect a local device even if it is in use and no server is reachable")
 	return cmd
 }
 
@@ -176,11 +178,11 @@ func (a *app) detachAdvice(v *metapb.GetVolumeResponse) (string, error) {
 	}
 	for _, t := range v.GetAttachments() {
 		if _, mine := here[t.GetId()]; mine || len(here) == 0 {
-			return fmt.Sprintf("add --node %s to end its use of it", t.GetNode()), nil
+			return fmt.Sprintf("add --node %s to detach that consumer", t.GetNode()), nil
 		}
 	}
 	stale := slices.Min(slices.Collect(maps.Values(here)))
-	return fmt.Sprintf("%s on this machine is of an attachment that has ended: `gabion detach --give-up %s` ends it", stale, stale), nil
+	return fmt.Sprintf("%s on this machine belongs to a revoked attachment: disconnect it with `gabion detach --give-up %s`", stale, stale), nil
 }
 
 // otherServers is how many are printed beside the first.
@@ -193,7 +195,7 @@ func viewAttach(r *metapb.AttachResponse) (attachView, error) {
 		Attached: attachmentView{t.GetId(), t.GetNode(), t.GetReadOnly(), t.GetRevoking(), unixTime(t.GetCreatedAt())},
 	}
 	if len(r.GetEndpoints()) == 0 {
-		return view, fmt.Errorf("%w: no server can serve volume %s now: look with `gabion node list`", block.ErrUnavailable, process.Quote(r.GetVolume().GetName()))
+		return view, fmt.Errorf("%w: no server can serve volume %s now: check `gabion node list`", block.ErrUnavailable, process.Quote(r.GetVolume().GetName()))
 	}
 	e := r.GetEndpoints()[0]
 	at := func(e *metapb.Endpoint) string {

@@ -27,6 +27,17 @@ type canned struct {
 	watch      func(*metapb.WatchRequest, grpc.ServerStreamingServer[metapb.Event]) error
 	fate       map[string]metapb.LookupVolumeResponse_State
 	conditions []*metapb.Condition
+	actedOn    []string // the disks of the last Drain or DeclareLost
+}
+
+func (c *canned) Drain(_ context.Context, r *metapb.DrainRequest) (*metapb.DrainResponse, error) {
+	c.actedOn = []string{r.GetDisk()}
+	return &metapb.DrainResponse{Disks: c.disks}, nil
+}
+
+func (c *canned) DeclareLost(_ context.Context, r *metapb.DeclareLostRequest) (*metapb.Volume, error) {
+	c.actedOn = r.GetDisks()
+	return aVolume().GetVolume(), nil
 }
 
 func (c *canned) LookupVolume(_ context.Context, r *metapb.LookupVolumeRequest) (*metapb.LookupVolumeResponse, error) {
@@ -206,7 +217,7 @@ func TestNameThatIsAnotherVolumesID(t *testing.T) {
 	}
 	refused(id1)
 	for id, name := range map[string]string{id1: "db", id2: id1} {
-		if code, out, errs := c.gabion(t, "volume", "show", "--id", id); code != 0 || !strings.Contains(out, "name          "+name+"\n") {
+		if code, out, errs := c.gabion(t, "volume", "show", "--id", id); code != 0 || !strings.Contains(out, "name         "+name+"\n") {
 			t.Errorf("--id %s: exit %d\n%s%s", id, code, out, errs)
 		}
 	}
@@ -340,7 +351,7 @@ func TestEventsAsTable(t *testing.T) {
 	c := &canned{watch: func(_ *metapb.WatchRequest, s grpc.ServerStreamingServer[metapb.Event]) error {
 		for _, e := range []*metapb.Event{
 			{Index: 7, Type: "NodeRegistered", Node: "n1", Message: "node started"},
-			{Index: 8, Type: "MemberJoined", VolumeId: id1, VolumeName: "a longer name", Node: "n1", DiskId: "d1", Message: "the copy on this disk counts"},
+			{Index: 8, Type: "MemberJoined", VolumeId: id1, VolumeName: "a longer name", Node: "n1", DiskId: "d1", Message: "the replica is in sync"},
 			{Index: 9, Type: "VolumeDeleted", VolumeId: id1, Message: "it is gone"},
 		} {
 			_ = s.Send(e)
@@ -351,7 +362,7 @@ func TestEventsAsTable(t *testing.T) {
 	want := []string{
 		"INDEX TIME TYPE VOLUME NODE MESSAGE",
 		"7 NodeRegistered - n1 node started",
-		`8 MemberJoined "a longer name" n1 the copy on this disk counts (disk d1)`,
+		`8 MemberJoined "a longer name" n1 the replica is in sync; disk d1`,
 		"9 VolumeDeleted " + id1 + " - it is gone",
 	}
 	lines := strings.Split(strings.TrimSpace(out), "\n")

@@ -25,7 +25,7 @@ func (a *app) errorMessage(err error) string {
 	case errors.Is(err, context.DeadlineExceeded) && !errors.As(err, &call): // a device, or a connection: err says which
 		return fmt.Sprintf("no answer within %v: %v; wait longer with --timeout", a.timeout, err)
 	case errors.Is(err, context.DeadlineExceeded) && errors.Is(err, block.ErrUnknown):
-		return fmt.Sprintf("no answer within %v: what was asked may or may not be done; look, and wait longer with --timeout", a.timeout)
+		return fmt.Sprintf("no answer within %v: the operation may or may not have been applied; check its result, or retry with a longer --timeout", a.timeout)
 	case errors.Is(err, context.DeadlineExceeded):
 		return fmt.Sprintf("no answer within %v from %s: wait longer with --timeout", a.timeout, a.servers)
 	case errors.Is(err, context.Canceled):
@@ -41,7 +41,7 @@ func (a *app) findVolume(ctx context.Context, c *client.Client, text string) (*m
 	_, notID := block.ParseUUID(text)
 	if a.byID {
 		if notID != nil {
-			return nil, process.Usagef("--id %.60q: a volume's id is a UUID: see `gabion volume list`", text)
+			return nil, process.Usagef("--id %.60q: a volume id must be a UUID: see `gabion volume list`", text)
 		}
 		return c.GetVolume(ctx, withID)
 	}
@@ -57,7 +57,7 @@ func (a *app) findVolume(ctx context.Context, c *client.Client, text string) (*m
 		return nil, err
 	}
 	if s := other.GetState(); s == metapb.LookupVolumeResponse_LIVE || s == metapb.LookupVolumeResponse_TOMBSTONE {
-		return nil, process.Usagef("%s is the name of a volume, and the id of another one, which may be deleted: write --id %s for the former, or add --id for the latter",
+		return nil, process.Usagef("%s is both the name of one volume and the id of another, possibly deleted, volume: write --id %s for the former, or add --id for the latter",
 			text, called.GetVolume().GetId())
 	}
 	return called, nil

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -16,66 +17,91 @@ import (
 )
 
 func (a *app) volumeDeclareLostCommand() *cobra.Command {
-	var disks []string
+	var replicas, copies []string
 	var yes string
 	cmd := &cobra.Command{
-		Use:   "declare-lost NAME [--copy DISK]",
-		Short: "Go on with an old copy when no complete one will ever come back",
-		Long: `Go on with an old copy of a volume when no complete one will ever come back. What
-was written since that copy was complete is lost for good, also if a disk with it
-returns later. Who uses the volume is cut off: a device fails and must be made anew.
+		Use:   "declare-lost NAME [--replica DISK]",
+		Short: "Continue from a stale replica when all in-sync replicas are lost",
+		Long: `Continue from a stale replica when all in-sync replicas of a volume are
+permanently lost. All writes that the stale replica missed are discarded, even
+if a disk that has them returns later. Clients are disconnected: a device fails
+and must be attached again.
 
-Switch the server off that has the complete copy, if it may only be unreachable from
-here: it would go on serving clients that reach it, and what they write is lost, too.
-A copy that was catching up when it lost its source is a mixture of old and new.
+If a server with an in-sync replica may only be unreachable, power it off first.
+Otherwise it keeps serving the clients that can reach it, and their writes are
+lost too. A replica whose resync was interrupted holds a mixture of old and new
+data.
 
-Without --copy it only shows what is left. Whatever answers and is complete must
-count, so this is refused while nothing is lost. If no one disk has all parts of
-the volume, name several.`,
+Without --replica, the command only lists the replicas. It is refused while all
+of the volume has a reachable in-sync replica. If no single disk holds the whole
+volume, name several. DISK is NODE:PATH, a disk id, or a unique prefix of an id.`,
 		Example: `  gabion volume declare-lost db
-  gabion volume declare-lost db --copy 81f4c72c-4591-4472-ad4f-775de69d9d8c`,
+  gabion volume declare-lost db --replica n3:/disks/1`,
 	}
 	cmd.RunE = a.action(func(ctx context.Context, args []string) error {
-		var found *metapb.GetVolumeResponse
-		err := a.withClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
-			found, err = a.findVolume(ctx, c, args[0])
-			return err
-		})
-		if err != nil {
-			return err
-		}
-		if len(disks) == 0 {
-			d := viewDetails(found)
-			return a.print(d.Members, func(t *table) { showReplicas(t, d.Members) })
-		}
-		if err := a.confirmLoss(cmd.InOrStdin(), found, disks, yes); err != nil { // as long as a person thinks, no call is open
-			return err
+		if disks := slices.Concat(replicas, copies); len(disks) > 0 {
+			return a.declareLost(ctx, cmd.InOrStdin(), args[0], disks, yes)
 		}
 		return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-			v, err := c.DeclareLost(ctx, &metapb.DeclareLostRequest{Volume: byID(found), Version: found.GetVolume().GetVersion(), Disks: disks})
+			found, err := a.findVolume(ctx, c, args[0])
 			if err != nil {
 				return err
 			}
-			return a.printVolume(v, label(v)+" goes on with what is on "+strings.Join(disks, ", "))
+			members := viewDetails(found).Members
+			return a.print(members, func(t *table) { showReplicas(t, members, diskNamer(ctx, c)) })
 		})
 	})
-	cmd.Flags().StringSliceVar(&disks, "copy", nil, "`DISK[,...]` whose copy counts from now on")
-	cmd.Flags().StringVar(&yes, "yes", "", "the volume's `NAME`, for scripts: do not ask")
+	cmd.Flags().StringSliceVar(&copies, "copy", nil, "same as --replica `DISK[,...]`")
+	cmd.Flags().StringSliceVar(&replicas, "replica", nil, "`DISK[,...]` with the replicas to continue from")
+	cmd.Flags().StringVar(&yes, "yes", "", "confirm with the volume's `NAME` instead of prompting (for scripts)")
 	return cmd
 }
 
+// declareLost connects twice, so that the time spent at the prompt does not count against --timeout.
+func (a *app) declareLost(ctx context.Context, in io.Reader, volume string, disks []string, yes string) error {
+	var found *metapb.GetVolumeResponse
+	var ids, names []string
+	err := a.withClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
+		if found, err = a.findVolume(ctx, c, volume); err != nil {
+			return err
+		}
+		diskName := diskNamer(ctx, c)
+		for _, text := range disks {
+			id, err := resolveDisk(ctx, c, text)
+			if err != nil {
+				return err
+			}
+			ids, names = append(ids, id), append(names, diskName(id))
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	if err := a.confirmLoss(in, found, names, yes); err != nil {
+		return err
+	}
+	return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+		v, err := c.DeclareLost(ctx, &metapb.DeclareLostRequest{Volume: byID(found), Version: found.GetVolume().GetVersion(), Disks: ids})
+		if err != nil {
+			return err
+		}
+		return a.printVolume(v, label(v)+" continues from the data on "+strings.Join(names, ", "))
+	})
+}
+
 // showReplicas are the facts by which one is chosen.
-func showReplicas(t *table, members []memberView) {
-	t.row("DISK", "NODE", "RACK", "THERE", "COPY", "MISSES WRITES SINCE", "GENERATION")
+func showReplicas(t *table, members []memberView, diskName func(string) string) {
+	t.row("DISK", "RACK", "REACHABLE", "STATE", "STALE FOR", "GENERATION")
 	for _, m := range members {
-		state, since := "complete", ""
+		state, since := "in-sync", ""
 		if m.State != "in" {
-			state, since = "old", "unknown"
+			state, since = "stale", "unknown"
 			if !m.LeftAt.IsZero() {
 				since = age(m.LeftAt)
 			}
 		}
-		t.row(m.DiskID, m.Node, m.Rack, choose(m.Away, "no", "yes"), state, since, fmt.Sprint(m.Generation))
+		t.row(diskName(m.DiskID), m.Rack, choose(m.Away, "no", "yes"), state, since, fmt.Sprint(m.Generation))
 	}
 }
 
@@ -83,15 +109,15 @@ func showReplicas(t *table, members []memberView) {
 func (a *app) confirmLoss(in io.Reader, v *metapb.GetVolumeResponse, disks []string, yes string) error {
 	name := v.GetVolume().GetName()
 	if yes == "" {
-		fmt.Fprintf(a.err, "What %s has beyond the copy on %s is lost for good. Type the volume's name to go on: ", label(v.GetVolume()), strings.Join(disks, ", "))
+		fmt.Fprintf(a.err, "All writes to %s that are not on %s will be lost permanently. Type the volume's name to continue: ", label(v.GetVolume()), strings.Join(disks, ", "))
 		line, err := bufio.NewReader(in).ReadString('\n')
 		if err != nil && line == "" {
-			return fmt.Errorf("%w: nothing was typed, and nothing is changed: --yes NAME is for scripts", block.ErrPrecondition)
+			return fmt.Errorf("%w: no confirmation was entered, so nothing was changed: in scripts, use --yes NAME", block.ErrPrecondition)
 		}
 		yes = strings.TrimRight(line, "\r\n")
 	}
 	if yes != name {
-		return fmt.Errorf("%w: the volume is called %s, not %s: nothing is changed", block.ErrPrecondition, process.Quote(name), process.Quote(yes))
+		return fmt.Errorf("%w: the volume's name is %s, not %s: nothing was changed", block.ErrPrecondition, process.Quote(name), process.Quote(yes))
 	}
 	return nil
 }

@@ -44,7 +44,7 @@ func (a *app) attachDevice(ctx context.Context, c *client.Client, found *metapb.
 		return err
 	}
 	if watched, err := d.Watched(false); err == nil && !watched {
-		fmt.Fprintln(a.err, "gabion: nothing here connects the device again when its server restarts: run `gabion attachd`")
+		fmt.Fprintln(a.err, "gabion: the device will not reconnect after a server restart unless you run `gabion attachd`")
 	}
 	view := deviceView{viewVolume(r.GetVolume()), d.Node, device.Path, device.Size, device.ReadOnly}
 	return a.print(view, func(t *table) { t.row(view.Device) })

@@ -15,6 +15,7 @@ import (
 func (a *app) diskCommand() *cobra.Command {
 	return group("disk", "List and drain the disks of the cluster", a.diskDrainCommand(), &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List disks by node and path", Args: cobra.NoArgs,
+		Long: "List disks by node and path.\n\n" + drainColumnsHelp,
 		RunE: a.action(func(ctx context.Context, _ []string) error {
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
 				r, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})

@@ -11,25 +11,27 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-const drainHelp = `It returns at once, and what is there moves while volumes are in use: "gabion
-status" says how far it is, what is in its way, and when all is gone. Nothing new is
-put there meanwhile. --undo leaves what is still there where it is.`
+const drainHelp = `The command returns immediately, and the data moves in the background while
+volumes stay in use. No new data is placed on a draining disk. Do not remove the
+hardware until "gabion status" reports that the drain is complete; it also shows
+progress and obstacles. --undo cancels the drain and moves no data back.`
 
 func (a *app) nodeDrainCommand() *cobra.Command {
 	return a.drainCommand("node", &cobra.Command{
-		Use: "drain NAME", Short: "Move everything on a node's disks to those of others",
-		Long: "Move everything on the disks of a node to those of others, also if its server will\nnot come back.\n\n" + drainHelp,
+		Use: "drain NAME", Short: "Move all data from a node to other nodes",
+		Long: "Move all data from a node's disks to other nodes. This also works if the node is\npermanently down.\n\n" + drainHelp,
 		Args: nodeArgument,
 	})
 }
 
 func (a *app) diskDrainCommand() *cobra.Command {
 	return a.drainCommand("disk", &cobra.Command{
-		Use: "drain DISK", Short: "Move everything on a disk to others",
-		Long: "Move everything on a disk to others, also if it failed. \"gabion disk list\" has the\nids of disks.\n\n" + drainHelp,
+		Use: "drain DISK", Short: "Move all data from a disk to other disks",
+		Long: "Move all data from a disk to other disks. This also works if the disk has failed.\n" +
+			"DISK is NODE:PATH, a disk id, or a unique prefix of an id: see \"gabion disk list\".\n\n" + drainHelp,
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) != 1 {
-				return fmt.Errorf("name one disk by its id: %s DISK", cmd.CommandPath())
+				return fmt.Errorf("name one disk, as NODE:PATH or by its id: %s DISK", cmd.CommandPath())
 			}
 			return nil
 		},
@@ -40,22 +42,25 @@ func (a *app) diskDrainCommand() *cobra.Command {
 func (a *app) drainCommand(kind string, cmd *cobra.Command) *cobra.Command {
 	var undo bool
 	cmd.RunE = a.action(func(ctx context.Context, args []string) error {
-		in := &metapb.DrainRequest{Undo: undo}
-		if kind == "disk" {
-			in.Disk = args[0]
-		} else {
-			in.Node = args[0]
-		}
-		return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+		return a.withClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
+			in, name := &metapb.DrainRequest{Undo: undo}, args[0]
+			if kind == "disk" {
+				if in.Disk, err = resolveDisk(ctx, c, name); err != nil {
+					return err
+				}
+				name = diskNamer(ctx, c)(in.Disk)
+			} else {
+				in.Node = name
+			}
 			r, err := c.Drain(ctx, in)
 			if err != nil {
 				return err
 			}
 			views := viewAll(viewDisk, r.GetDisks())
-			return a.print(views, func(t *table) { t.line(kind + " " + args[0] + " " + drainSummary(undo, views)) })
+			return a.print(views, func(t *table) { t.line(kind + " " + name + " " + drainSummary(undo, views)) })
 		})
 	})
-	cmd.Flags().BoolVar(&undo, "undo", false, "drain it no more")
+	cmd.Flags().BoolVar(&undo, "undo", false, "cancel the drain")
 	return cmd
 }
 
@@ -67,19 +72,26 @@ func drainSummary(undo bool, disks []diskView) string {
 	}
 	switch {
 	case undo:
-		return "is drained no more"
+		return "is no longer draining"
 	case left == 0:
-		return "is drained: no volume has anything there, so it can be removed"
+		return "is drained: it holds no volume data and can be removed"
 	}
-	return fmt.Sprintf("is drained; parts of volumes still to be moved to other disks: %d. See `gabion status` for how far that is", left)
+	return fmt.Sprintf("is draining: %s left to move. Do not remove it yet: `gabion status` shows the progress", count(left, "extent group"))
 }
 
+const drainColumnsHelp = `LEAVING is "draining" while a drain moves data away, "drained" when it is complete,
+and "lost" if a disk was unavailable for longer than --rebuild-after. LEFT is the
+number of extent groups still to move.`
+
 // drainColumns is why a disk leaves, and how many parts of volumes are left on it; empty if it stays.
-func drainColumns(drained, lost bool, left int64) (leaving, parts string) {
-	if !drained && !lost {
-		return "", ""
+func drainColumns(drained, lost bool, left int64) (state, groups string) {
+	switch {
+	case drained:
+		return choose(left > 0, "draining", "drained"), strconv.FormatInt(left, 10)
+	case lost:
+		return "lost", strconv.FormatInt(left, 10)
 	}
-	return choose(drained, "drained", "lost"), strconv.FormatInt(left, 10)
+	return "", ""
 }
 
 // addDrainState adds what leaves of a node's disks.

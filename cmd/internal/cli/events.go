@@ -21,10 +21,10 @@ func (a *app) eventsCommand() *cobra.Command {
 	var after uint64
 	cmd := &cobra.Command{
 		Use:   "events",
-		Short: "Show what happened in the cluster, oldest first",
-		Long: `Show what happened in the cluster, oldest first: the newest thousand events.
-With -o json each event is one line. A follower that lost its server goes on
-where it was when it finds another.`,
+		Short: "List cluster events, oldest first",
+		Long: `List the cluster's most recent 1,000 events, oldest first. With -o json, each
+event is one line. If --follow loses its server, it resumes at the same position
+on another one.`,
 		Example: "  gabion events --follow --after 1234",
 		Args:    cobra.NoArgs,
 		RunE: a.action(func(ctx context.Context, _ []string) error {
@@ -32,7 +32,7 @@ where it was when it finds another.`,
 				a.timeout = 0
 			}
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				show := a.eventPrinter()
+				show := a.eventPrinter(diskNamer(ctx, c))
 				if !follow {
 					return process.PastEvents(ctx, c, after, show)
 				}
@@ -45,13 +45,13 @@ where it was when it finds another.`,
 		}),
 	}
 	f := cmd.Flags()
-	f.BoolVarP(&follow, "follow", "f", false, "keep printing what happens")
-	f.Uint64Var(&after, "after", 0, "only events with a higher `INDEX`; 0: all that are kept")
+	f.BoolVarP(&follow, "follow", "f", false, "keep printing new events")
+	f.Uint64Var(&after, "after", 0, "list only events after this `INDEX`; 0 lists all retained events")
 	return cmd
 }
 
 // eventPrinter prints each event when it comes. So the columns of its table start with usual widths, and only grow.
-func (a *app) eventPrinter() func(*metapb.Event) error {
+func (a *app) eventPrinter(diskName func(string) string) func(*metapb.Event) error {
 	if a.output == "json" {
 		return func(e *metapb.Event) error { return writeJSON(a.out, viewEvent(e), "") }
 	}
@@ -79,8 +79,8 @@ func (a *app) eventPrinter() func(*metapb.Event) error {
 		if v.VolumeName != "" {
 			volume = process.Quote(v.VolumeName)
 		}
-		if !strings.Contains(v.Message, v.DiskID) {
-			v.Message += " (disk " + v.DiskID + ")"
+		if shortID := fmt.Sprintf("%.8s", v.DiskID); !strings.Contains(v.Message, shortID) {
+			v.Message += "; disk " + diskName(v.DiskID)
 		}
 		return row(v.Message, strconv.FormatUint(v.Index, 10), v.Time.Local().Format(time.DateTime), v.Type, volume, v.Node)
 	}

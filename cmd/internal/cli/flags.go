@@ -25,13 +25,13 @@ func badFlag(_ *cobra.Command, err error) error {
 	case "bool":
 		takes = "true or false"
 	case "duration":
-		takes = "a time with its unit, such as 90s or 5m"
+		takes = "a duration with a unit, such as 90s or 5m"
 	case "int", "uint32", "uint64":
-		takes = "a whole number, and not negative"
+		takes = "a non-negative integer"
 	default:
 		return err // a type of ours
 	}
-	return fmt.Errorf("invalid argument %.60q for \"--%s\" flag: it is %s", bad.GetValue(), bad.GetFlag().Name, takes)
+	return fmt.Errorf("invalid argument %.60q for \"--%s\" flag: must be %s", bad.GetValue(), bad.GetFlag().Name, takes)
 }
 
 // choice is a flag that takes one of a few words.
@@ -55,7 +55,7 @@ func (c *choice) Type() string { return strings.Join(c.allowed, "|") }
 
 func (c *choice) Set(s string) error {
 	if !slices.Contains(c.allowed, s) {
-		return fmt.Errorf("it is %s", strings.Join(c.allowed, " or "))
+		return fmt.Errorf("must be %s", strings.Join(c.allowed, " or "))
 	}
 	*c.value = s
 	return nil
@@ -110,8 +110,8 @@ const (
 // addOutageLimitFlag adds the flag that says how long devices outlive their servers.
 func addOutageLimitFlag(f *pflag.FlagSet, limit *time.Duration) {
 	*limit = defaultOutageLimit
-	f.Var(outageFlag{limit}, "outage-limit", "how long requests of a device wait while no server is connected, before they fail with\n"+
-		"an I/O error; of devices made from now on")
+	f.Var(outageFlag{limit}, "outage-limit", "how long a device's requests wait for a server before they fail with an I/O error;\n"+
+		"applies only to new devices")
 }
 
 type outageFlag struct{ limit *time.Duration }
@@ -123,20 +123,20 @@ func (f outageFlag) String() string { return f.limit.String() }
 func (f outageFlag) Set(s string) error {
 	d, err := time.ParseDuration(s)
 	if err != nil || d < minOutageLimit || d%time.Second != 0 {
-		return fmt.Errorf("it is whole seconds, %v or more, such as 90s or 24h", minOutageLimit)
+		return fmt.Errorf("must be whole seconds, %v or more, such as 90s or 24h", minOutageLimit)
 	}
 	*f.limit = d
 	return nil
 }
 
 func addProcessFlags(f *pflag.FlagSet, c *process.Options) {
-	f.Var(newChoice(&c.LogLevel, "info", "debug", "warn", "error"), "log-level", "what to log")
-	f.Var(newChoice(&c.LogFormat, "auto", "text", "json"), "log-format", "how to log; auto: text on a terminal, else JSON")
-	f.DurationVar(&c.Grace, "grace", 10*time.Second, "how long an orderly stop may take")
+	f.Var(newChoice(&c.LogLevel, "info", "debug", "warn", "error"), "log-level", "minimum severity to log")
+	f.Var(newChoice(&c.LogFormat, "auto", "text", "json"), "log-format", "log format; auto is text on a terminal and JSON otherwise")
+	f.DurationVar(&c.Grace, "grace", 10*time.Second, "time limit for a graceful shutdown")
 }
 
 func addKubeFlags(f *pflag.FlagSet, k *process.Kube) {
-	f.StringVar(&k.RackLabel, "rack-label", "", "`KEY` of the label of the Kubernetes node that names the rack, such as\n"+
-		"topology.kubernetes.io/zone; read at start, in place of --rack")
-	f.StringVar(&k.ConfigFile, "kubeconfig", "", "`FILE` that says how to reach the Kubernetes API (default the pod's ServiceAccount)")
+	f.StringVar(&k.RackLabel, "rack-label", "", "`KEY` of the Kubernetes node label that names the rack, such as\n"+
+		"topology.kubernetes.io/zone; read at startup, overrides --rack")
+	f.StringVar(&k.ConfigFile, "kubeconfig", "", "kubeconfig `FILE` for the Kubernetes API (default the pod's ServiceAccount)")
 }

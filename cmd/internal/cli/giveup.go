@@ -11,7 +11,7 @@ import (
 )
 
 // givenUp is the reason that a device has which an operator gave up.
-const givenUp = "an operator gave it up"
+const givenUp = "an operator disconnected it with --give-up"
 
 // giveUp ends a device of this machine though it is used and its servers may be
 // gone for good: all requests fail, what was not flushed is lost. It asks nobody.
@@ -29,13 +29,13 @@ func (a *app) giveUp(ctx context.Context, name string, d *plugin.Devices) error 
 	}
 	err = d.Manager.Fail(ctx, id, givenUp)
 	if errors.Is(err, block.ErrInUse) {
-		fmt.Fprintf(a.err, "gabion: %v; it fails all requests and goes with its last user\n", err)
+		fmt.Fprintf(a.err, "gabion: %v; the device now fails all requests and disappears when its last user closes it\n", err)
 		err = nil
 	}
 	if err != nil {
 		return err
 	}
-	fmt.Fprintf(a.out, "volume %s has no device any more; `gabion detach` ends its attachment, if it still has one, when servers are there\n", id)
+	fmt.Fprintf(a.out, "the device of volume %s is disconnected; if the volume is still attached, run `gabion detach` when the cluster is reachable\n", id)
 	return nil
 }
 
@@ -50,5 +50,5 @@ func deviceNamed(m *kernel.Manager, name string) (block.VolumeID, error) {
 			return d.Volume, nil
 		}
 	}
-	return block.VolumeID{}, fmt.Errorf("%w: %.60q is no device of Gabion's on this machine: name its path, such as /dev/nbd0, or the volume's id", block.ErrNotFound, name)
+	return block.VolumeID{}, fmt.Errorf("%w: %.60q is not a Gabion device on this machine: give a device path, such as /dev/nbd0, or a volume id", block.ErrNotFound, name)
 }

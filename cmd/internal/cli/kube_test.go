@@ -165,7 +165,7 @@ func TestNodePluginOfKubernetes(t *testing.T) {
 	api.Down(true)
 	p = startNode(t, fake, c)
 	p.until("the kubelet has not asked")
-	if rack := p.asKubelet(""); rack != "r1" || !strings.Contains(p.log.String(), "counts as where it was") {
+	if rack := p.asKubelet(""); rack != "r1" || !strings.Contains(p.log.String(), "using the rack of the previous start") {
 		t.Errorf("without Kubernetes the rack is %q\n%s", rack, p.log.String())
 	}
 	p.stop()
@@ -174,7 +174,7 @@ func TestNodePluginOfKubernetes(t *testing.T) {
 	api.Put(kube.Node{Metadata: kube.Metadata{Name: "n1", Labels: map[string]string{zone: "r2"}}})
 	p = startNode(t, fake, c)
 	p.until("the kubelet has not asked")
-	if rack := p.asKubelet(""); rack != "r2" || !strings.Contains(p.log.String(), "another rack than at the last start") {
+	if rack := p.asKubelet(""); rack != "r2" || !strings.Contains(p.log.String(), "rack has changed") {
 		t.Errorf("after a move the rack is %q\n%s", rack, p.log.String())
 	}
 	p.stop()

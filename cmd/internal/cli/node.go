@@ -15,6 +15,7 @@ import (
 func (a *app) nodeCommand() *cobra.Command {
 	return group("node", "List, drain and remove the servers of the cluster", a.nodeReadyCommand(), a.nodeDrainCommand(), a.nodeRemoveCommand(), &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List nodes by name", Args: cobra.NoArgs,
+		Long: "List nodes by name. SEEN is the age of the last heartbeat, and OUTDATED the number\nof stale replicas.\n\n" + drainColumnsHelp,
 		RunE: a.action(func(ctx context.Context, _ []string) error {
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
 				r, err := c.ListNodes(ctx, &metapb.ListNodesRequest{})
@@ -43,10 +44,10 @@ func (a *app) nodeCommand() *cobra.Command {
 
 func (a *app) nodeReadyCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "ready NAME", Short: "Fail unless a node is up and has all writes",
-		Long: `Fail unless the server of a node is up and the copies on its disks have all
-writes. Only then is it time to stop the next server, so this is for scripts that
-upgrade one after the other, and for the probes of Kubernetes.`,
+		Use: "ready NAME", Short: "Check that a node is up and its replicas are in sync",
+		Long: `Succeed only if the node's server is up and all replicas on its disks are in
+sync. Only then is it safe to stop the next server. Use this in rolling-upgrade
+scripts and Kubernetes probes.`,
 		Args: nodeArgument,
 		RunE: a.action(func(ctx context.Context, args []string) error {
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
@@ -57,7 +58,7 @@ upgrade one after the other, and for the probes of Kubernetes.`,
 				case !n.GetUp():
 					return fmt.Errorf("%w: node %q is down", block.ErrUnavailable, n.GetName())
 				case n.GetOutdated() > 0:
-					return fmt.Errorf("%w: node %q lacks newer writes of %d copies; %s", block.ErrUnavailable, n.GetName(), n.GetOutdated(), resyncOutlook(ctx, c, n.GetName()))
+					return fmt.Errorf("%w: node %q has %s; %s", block.ErrUnavailable, n.GetName(), count(n.GetOutdated(), "stale replica"), resyncOutlook(ctx, c, n.GetName()))
 				}
 				return a.print(viewNode(n), func(t *table) { t.line("node " + n.GetName() + " is ready") })
 			})
@@ -70,10 +71,10 @@ func resyncOutlook(ctx context.Context, c metapb.MetadataClient, node string) st
 	r, _ := c.ListDisks(ctx, &metapb.ListDisksRequest{}) // without an answer the general advice applies
 	for _, d := range r.GetDisks() {
 		if d.GetNode() == node && d.GetState() != metapb.Disk_ONLINE {
-			return fmt.Sprintf("its disk at %s is in state %q, which can keep them from resyncing: see `gabion status`", d.GetPath(), diskStates[d.GetState()])
+			return fmt.Sprintf("its disk at %s is in state %q, which can keep replicas from resyncing: see `gabion status`", d.GetPath(), diskStates[d.GetState()])
 		}
 	}
-	return "they resync automatically while an in-sync replica is reachable: `gabion status` shows progress and obstacles"
+	return "replicas resync automatically while an in-sync replica is reachable: `gabion status` shows progress and obstacles"
 }
 
 func findNode(ctx context.Context, c *client.Client, name string) (*metapb.Node, error) {
@@ -86,16 +87,18 @@ func findNode(ctx context.Context, c *client.Client, name string) (*metapb.Node,
 			return n, nil
 		}
 	}
-	return nil, fmt.Errorf("%w: no node is called %.60q: see `gabion node list`", block.ErrNotFound, name)
+	return nil, fmt.Errorf("%w: there is no node %.60q: see `gabion node list`", block.ErrNotFound, name)
 }
 
 func (a *app) nodeRemoveCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "remove NAME", Aliases: []string{"rm"}, Short: "Take out a node that will not come back",
-		Long: `Take a node that will not come back out of the cluster. Its server must be down,
-which counts after ten seconds of silence, and its disks must hold no part of a
-volume: ` + "`gabion node drain`" + ` moves what they hold, also while it is down. If it had a vote in the metadata service, another server gets one.
-Afterwards its name is free: a server with another data directory can have it.`,
+		Use: "remove NAME", Aliases: []string{"rm"}, Short: "Remove a node from the cluster permanently",
+		Long: `Remove a node from the cluster permanently. Its server must be down (no
+heartbeat for ten seconds), and its disks must hold no volume data. Move the
+data with "gabion node drain", which also works while the node is down.
+
+If the node was a Raft voter, another server is promoted. Afterwards, a server
+with a different data directory can reuse the name.`,
 		Args: nodeArgument,
 		RunE: a.action(func(ctx context.Context, args []string) error {
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {

@@ -77,3 +77,8 @@ func choose(b bool, yes, no string) string {
 	}
 	return no
 }
+
+// count returns a number with a regular noun, such as "1 extent" or "2 extents".
+func count(n int64, noun string) string {
+	return fmt.Sprintf("%d %s%s", n, noun, choose(n == 1, "", "s"))
+}

@@ -10,14 +10,14 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/plugin"
 )
 
-const csiHelp = `Run the CSI driver: the controller, which makes volumes and gives nodes the right
-to them, or the node plugin, which makes them devices of this machine and mounts
-them, or both.
+const csiHelp = `Run the CSI controller, the node plugin, or both. The controller creates volumes
+and attaches them to nodes. The node plugin connects them as block devices on
+this machine and mounts them.
 
-The node plugin needs root, the host's network and process namespaces, its mounts
-(with bidirectional propagation) and --state on a file system that a reboot empties.
-It may be killed, replaced or away for as long as it likes: devices and mounts
-stay, and the next one takes them over.`
+The node plugin needs root, the host's network and PID namespaces, the host's
+mounts with bidirectional propagation, and --state on a file system that is
+cleared on reboot. Devices and mounts remain while the plugin is stopped, for
+any length of time, and the next plugin process adopts them.`
 
 func (a *app) csiCommand() *cobra.Command {
 	var c plugin.Config
@@ -40,24 +40,24 @@ func (a *app) csiCommand() *cobra.Command {
 
 // addCSIKubeFlags adds the flags that mean nothing without Kubernetes.
 func addCSIKubeFlags(f *pflag.FlagSet, c *plugin.Config) {
-	f.StringVar(&c.RegistrationSocket, "kubelet-registration-socket", "", "`PATH` of a socket in the kubelet's directory plugins_registry, by which it finds the driver\n"+
-		"(default none: node-driver-registrar does it)")
-	f.BoolVar(&c.Fence, "fence-dead-nodes", false, "in a controller, when Kubernetes hears nothing of a node: take its volumes from it, then set the\n"+
-		"taint node.kubernetes.io/out-of-service, so that its pods are started elsewhere")
-	f.DurationVar(&c.FenceGrace, "fence-grace", 15*time.Second, "with --fence-dead-nodes: how long a node may be NotReady")
+	f.StringVar(&c.RegistrationSocket, "kubelet-registration-socket", "", "`PATH` of a socket in the kubelet's plugins_registry directory, to register the driver\n"+
+		"(default none: node-driver-registrar registers it)")
+	f.BoolVar(&c.Fence, "fence-dead-nodes", false, "controller only: when a node stops reporting to Kubernetes, revoke its attachments, then\n"+
+		"taint it node.kubernetes.io/out-of-service so that its pods are rescheduled")
+	f.DurationVar(&c.FenceGrace, "fence-grace", 15*time.Second, "with --fence-dead-nodes: how long a node may be NotReady before it is fenced")
 	addKubeFlags(f, &c.Kube)
 }
 
 func addPluginFlags(f *pflag.FlagSet, c *plugin.Config) {
-	f.StringVar(&c.Node, "node", "", "`NAME` of this node, as volumes are published to it (default this host's name)")
+	f.StringVar(&c.Node, "node", "", "`NAME` under which volumes are attached to this node (default this host's name)")
 	f.StringVar(&c.Rack, "rack", "default", "`NAME` of the rack that this node is in")
-	f.StringVar(&c.State, "state", defaultState, "`DIR` for what is remembered of devices; on a file system that a reboot empties")
+	f.StringVar(&c.State, "state", defaultState, "`DIR` that holds the state of this machine's devices; must be cleared on reboot")
 	addOutageLimitFlag(f, &c.OutageLimit)
-	f.StringVar(&c.HTTPAddress, "http", "", "`HOST:PORT` of metrics and health (default none)")
-	f.BoolVar(&c.Harden, "harden", true, "on a node, prepare for memory to be short, as far as capabilities allow: devices are connected\n"+
-		"again without waiting for their own write-back (CAP_SYS_RESOURCE, CAP_IPC_LOCK)")
-	f.BoolVar(&c.Insecure, "insecure", false, "let --http listen beyond loopback")
-	f.BoolVar(&c.FaultInjection, "fault-injection", false, "let --http delay and fail operations, for tests")
+	f.StringVar(&c.HTTPAddress, "http", "", "`HOST:PORT` for metrics and health checks (default none)")
+	f.BoolVar(&c.Harden, "harden", true, "node only: protect the process from memory pressure, so that reconnecting a device does\n"+
+		"not wait for its own writeback (best effort; needs CAP_SYS_RESOURCE and CAP_IPC_LOCK)")
+	f.BoolVar(&c.Insecure, "insecure", false, "allow a non-loopback --http address without TLS or authentication")
+	f.BoolVar(&c.FaultInjection, "fault-injection", false, "allow injecting delays and errors through --http (for tests)")
 	addProcessFlags(f, &c.Options)
 }
 
@@ -78,11 +78,12 @@ func (a *app) attachdCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "attachd",
 		Short: "Keep the devices of `gabion attach --device` connected",
-		Long: `Keep this machine's devices connected to their volumes when servers restart, move
-or fall silent, and end those that lost the right to theirs. Devices stay while
-this is not running; requests that need another connection wait for it.
+		Long: `Reconnect this machine's devices when a server restarts or stops responding, or
+a volume's primary moves. Disconnect devices whose attachment was revoked.
+Devices remain while attachd is stopped, but requests that need a new connection
+wait until it runs again.
 
-A machine that runs the CSI node plugin needs no attachd.`,
+A machine that runs the CSI node plugin does not need attachd.`,
 		Args: cobra.NoArgs,
 		RunE: a.action(func(ctx context.Context, _ []string) error { return a.runPlugin(ctx, c) }),
 	}

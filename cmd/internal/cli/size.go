@@ -67,9 +67,9 @@ func badUnit(s, digits, name string) error {
 		letter := strings.ToUpper(name[:1])
 		if _, ok := units[letter+"i"]; ok && len(name) <= 3 {
 			digits = strings.TrimSpace(digits)
-			return fmt.Errorf("%.40q has no unit that is known: write %s%siB for powers of 1024, or %s%s for powers of 1000",
+			return fmt.Errorf("%.40q has an unknown unit: write %s%siB for powers of 1024, or %s%s for powers of 1000",
 				s, digits, letter, digits, letter)
 		}
 	}
-	return fmt.Errorf("%.40q has no unit that is known: the units are KiB MiB GiB TiB PiB (powers of 1024) and K M G T P (powers of 1000)", s)
+	return fmt.Errorf("%.40q has an unknown unit: the units are KiB MiB GiB TiB PiB (powers of 1024) and K M G T P (powers of 1000)", s)
 }

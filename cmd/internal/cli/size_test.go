@@ -45,9 +45,9 @@ func TestParseSize(t *testing.T) {
 		{in: "10gb", err: "write 10GiB for powers of 1024, or 10G"},
 		{in: "10gib", err: "write 10GiB"},
 		{in: "500m", err: "write 500MiB"},
-		{in: "1EiB", err: "no unit that is known"},
-		{in: "1EB", err: "no unit that is known"},
-		{in: "1QB", err: "no unit that is known"},
+		{in: "1EiB", err: "unknown unit"},
+		{in: "1EB", err: "unknown unit"},
+		{in: "1QB", err: "unknown unit"},
 		{in: "ten", err: "write it as 10GiB"},
 		{in: "1" + strings.Repeat("0", 100) + "G", err: "not a size"},
 	} {

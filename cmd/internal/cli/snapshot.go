@@ -20,12 +20,13 @@ func (a *app) snapshotCommand() *cobra.Command {
 
 func (a *app) snapshotCreateCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "create VOLUME SNAPSHOT", Short: "Keep what a volume has in it now, also while it is in use",
-		Long: `Keep what a volume has in it now, also while it is in use: all that was
-acknowledged, as after a power cut. It takes space only for what is written to the
-volume later. Creating it again succeeds and changes nothing.
+		Use: "create VOLUME SNAPSHOT", Short: "Take a snapshot of a volume, even while it is in use",
+		Long: `Take a snapshot of a volume, even while it is in use. The snapshot is
+crash-consistent and contains every acknowledged write. It uses additional space
+only as the volume is overwritten. Repeating the command succeeds and changes
+nothing.
 
-To go back, make a volume of it: gabion volume create NAME --from SNAPSHOT`,
+To restore a snapshot: gabion volume create NAME --from SNAPSHOT`,
 		Example:           "  gabion snapshot create db before-upgrade",
 		ValidArgsFunction: a.completeVolume,
 		Args: func(cmd *cobra.Command, args []string) error {
@@ -54,8 +55,8 @@ func (a *app) snapshotListCommand() *cobra.Command {
 	var volume string
 	cmd := &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List snapshots by name", Args: cobra.NoArgs,
-		Long: `List snapshots by name. USED is what all copies of a snapshot take on disks, as of
-some seconds ago; what it shares with its volume counts for both.`,
+		Long: `List snapshots by name. USED is the disk space of all replicas of a snapshot and
+may be a few seconds old. Blocks shared with the volume are counted for both.`,
 		RunE: a.action(func(ctx context.Context, _ []string) error {
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
 				in := &metapb.ListVolumesRequest{Snapshots: true}
@@ -86,7 +87,7 @@ some seconds ago; what it shares with its volume counts for both.`,
 			})
 		}),
 	}
-	cmd.Flags().StringVar(&volume, "volume", "", "only those of this `VOLUME`, by name or id")
+	cmd.Flags().StringVar(&volume, "volume", "", "list only the snapshots of this `VOLUME` (name or id)")
 	return cmd
 }
 

@@ -41,14 +41,14 @@ type statusView struct {
 
 func (a *app) statusCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "status", Short: "Say how the cluster is, and what to do about it", Args: cobra.NoArgs,
+		Use: "status", Short: "Show the cluster's health, problems and remedies", Args: cobra.NoArgs,
 		RunE: a.action(func(ctx context.Context, _ []string) error {
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
 				s, err := readStatus(ctx, c)
 				if err != nil {
 					return err
 				}
-				return a.print(s, func(t *table) { showStatus(t, s) })
+				return a.print(s, func(t *table) { showStatus(t, s, diskNamer(ctx, c)) })
 			})
 		}),
 	}
@@ -71,17 +71,17 @@ func readStatus(ctx context.Context, c *client.Client) (statusView, error) {
 	return s, nil
 }
 
-func showStatus(t *table, s statusView) {
+func showStatus(t *table, s statusView, diskName func(string) string) {
 	switch len(s.Conditions) {
 	case 0:
 		t.line("All is well.")
 	case 1:
-		t.line("One thing needs attention:")
+		t.line("1 problem needs attention:")
 	default:
-		t.line(fmt.Sprintf("%d things need attention:", len(s.Conditions)))
+		t.line(fmt.Sprintf("%d problems need attention:", len(s.Conditions)))
 	}
 	for _, c := range s.Conditions {
-		t.line(fmt.Sprintf("  %s: %s: %s %s", strings.ToUpper(c.Severity), conditionObject(c.Object), withPeriod(c.Problem), withPeriod(c.Remedy)))
+		t.line(fmt.Sprintf("  %s: %s: %s %s", strings.ToUpper(c.Severity), conditionObject(c.Object, diskName), withPeriod(c.Problem), withPeriod(c.Remedy)))
 	}
 	t.line("")
 	t.row("cluster", s.ClusterID)
@@ -97,17 +97,20 @@ func showStatus(t *table, s statusView) {
 	t.row("nodes", nodes)
 	t.row("disks", fmt.Sprintf("%d of %d online", s.DisksOnline, s.Disks))
 	t.row("space", fmt.Sprintf("%s free of %s", block.FormatSize(s.Capacity-s.Used), block.FormatSize(s.Capacity)))
-	t.row("volumes", fmt.Sprintf("%d of %s in all, %d attached", s.Volumes, block.FormatSize(s.ProvisionedSize), s.Attachments))
+	t.row("volumes", fmt.Sprintf("%d (%d attached), %s provisioned counting all replicas", s.Volumes, s.Attachments, block.FormatSize(s.ProvisionedSize)))
 	if s.Snapshots > 0 {
 		t.row("snapshots", strconv.FormatInt(s.Snapshots, 10))
 	}
 }
 
 // conditionObject is what a condition is about, such as "volume NAME".
-func conditionObject(s string) string {
+func conditionObject(s string, diskName func(string) string) string {
 	kind, name, named := strings.Cut(s, " ")
 	if !named {
 		return s
+	}
+	if _, err := block.ParseUUID(name); kind == "disk" && err == nil {
+		return "disk " + diskName(name)
 	}
 	return kind + " " + process.Quote(name)
 }

@@ -22,3 +22,13 @@ func TestStatusWithoutLeader(t *testing.T) {
 		t.Errorf("of a server that cannot read:\n%s", got)
 	}
 }
+
+// One 64 GiB volume with three replicas must not read as "1 of 192GiB".
+func TestStatusSeparatesVolumeCountFromProvisionedSize(t *testing.T) {
+	var out strings.Builder
+	s := statusView{Volumes: 1, ProvisionedSize: 3 * 64 << 30}
+	err := newApp(&out, &out).print(s, func(t *table) { showStatus(t, s, nil) })
+	if want := "1 (0 attached), 192GiB provisioned counting all replicas\n"; err != nil || !strings.Contains(out.String(), want) {
+		t.Errorf("%v\n%s", err, &out)
+	}
+}

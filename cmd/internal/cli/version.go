@@ -11,7 +11,7 @@ import (
 
 func (a *app) versionCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "version", Short: "Say which binary this is", Args: cobra.NoArgs,
+		Use: "version", Short: "Print the version of this binary", Args: cobra.NoArgs,
 		RunE: a.action(func(context.Context, []string) error {
 			v := daemon.ReadVersion(a.version)
 			return a.print(v, func(t *table) { t.line(fmt.Sprintf("gabion %s (%s, %s/%s)", v.Version, v.Go, v.OS, v.Arch)) })

@@ -163,7 +163,7 @@ func viewVolume(v *metapb.Volume) volumeView {
 // when is the moment that a volume has of another.
 func (m *sourceView) when() string {
 	if m.Pending {
-		return "being made"
+		return "being created"
 	}
 	return "as of " + m.TakenAt.Local().Format(time.DateTime)
 }

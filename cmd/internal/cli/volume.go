@@ -23,9 +23,9 @@ func (a *app) volumeCommand() *cobra.Command {
 		a.withVolumeArg(a.volumeDeclareLostCommand()), a.withVolumeArg(a.volumeDeleteCommand()))
 }
 
-const sizeHelp = `Sizes are written as 10GiB or 10Gi (powers of 1024), 10G or 10GB (powers of
-1000), or as a number of bytes. Volumes are made of 4096-byte blocks: a size
-with a unit is rounded up to one, a number of bytes must be a multiple.`
+const sizeHelp = `Write a size as 10GiB or 10Gi (powers of 1024), 10G or 10GB (powers of 1000), or
+a number of bytes. A size with a unit is rounded up to a multiple of 4096 bytes;
+a plain number must already be a multiple.`
 
 func (a *app) volumeCreateCommand() *cobra.Command {
 	var size int64
@@ -37,9 +37,9 @@ func (a *app) volumeCreateCommand() *cobra.Command {
 		Short: "Create a volume; it uses no space until it is written",
 		Long: "Create a volume; it uses no space until it is written. Creating it again with the\n" +
 			"same size and policy succeeds and changes nothing.\n\n" +
-			"With --from it begins with what another volume, or a snapshot, has in it, and shares\n" +
-			"the space of that until either is written. What is not said is as there; --size may\n" +
-			"be larger.\n\n" + sizeHelp,
+			"With --from, the volume is a clone of another volume or of a snapshot, and shares\n" +
+			"its blocks until either is written. Size and policy default to those of the\n" +
+			"source; --size may be larger.\n\n" + sizeHelp,
 		Example: "  gabion volume create db --size 10GiB --replicas 1\n  gabion volume create restored --from before-upgrade",
 		Args:    oneVolume,
 		RunE: a.action(func(ctx context.Context, args []string) error {
@@ -71,17 +71,17 @@ func (a *app) volumeCreateCommand() *cobra.Command {
 	}
 	f := cmd.Flags()
 	f.Var(volumeSizeFlag{sizeFlag{&size}}, "size", "size of the volume, such as 10GiB")
-	f.StringVar(&from, "from", "", "`VOLUME` or snapshot, by name or id, whose content it begins with")
+	f.StringVar(&from, "from", "", "`VOLUME` or snapshot to clone (name or id)")
 	flags = addPolicyFlags(f)
-	f.StringSliceVar(&racks, "rack", nil, "`RACK[,...]` to be reachable from, the preferred first: with --access rack one of them has all\n"+
-		"copies, else the first copy should lie in one (default any)")
+	f.StringSliceVar(&racks, "rack", nil, "`RACK[,...]` where the volume will be used, in order of preference. With --access rack, one\n"+
+		"of them holds all replicas; otherwise they are preferred for the first replica (default any)")
 	return cmd
 }
 
 func (a *app) volumeListCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List volumes by name", Args: cobra.NoArgs,
-		Long: "List volumes by name. USED is what all copies of a volume take on disks, as of some seconds ago.",
+		Long: "List volumes by name. USED is the disk space of all replicas of a volume and may\nbe a few seconds old.",
 		RunE: a.action(func(ctx context.Context, _ []string) error {
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
 				volumes, err := process.ListVolumes(ctx, c, &metapb.ListVolumesRequest{})
@@ -110,13 +110,13 @@ func (a *app) volumeShowCommand() *cobra.Command {
 					return err
 				}
 				d := viewDetails(r)
-				return a.print(d, func(t *table) { showVolume(t, d) })
+				return a.print(d, func(t *table) { showVolume(t, d, diskNamer(ctx, c)) })
 			})
 		}),
 	}
 }
 
-func showVolume(t *table, d volumeDetails) {
+func showVolume(t *table, d volumeDetails, diskName func(string) string) {
 	size := fmt.Sprintf("%s (%d bytes)", block.FormatSize(d.Size), d.Size)
 	if d.WantedSize > 0 {
 		size += ", growing to " + block.FormatSize(d.WantedSize)
@@ -142,7 +142,7 @@ func showVolume(t *table, d volumeDetails) {
 	t.row("name", process.Quote(d.Name))
 	t.row("id", d.ID)
 	if s := d.Source; s != nil {
-		t.row(choose(d.Snapshot, "snapshot of", "made of"), process.Quote(s.VolumeName)+", "+s.when())
+		t.row(choose(d.Snapshot, "snapshot of", "clone of"), process.Quote(s.VolumeName)+", "+s.when())
 	}
 	t.row("size", size)
 	t.row("policy", describePolicy(d.policy))
@@ -154,39 +154,43 @@ func showVolume(t *table, d volumeDetails) {
 	}
 	t.row("attached to", strings.Join(attached, ", "))
 	t.row("primary", primary)
-	t.row("born extents", fmt.Sprint(d.BornExtents))
+	t.row("allocated", count(d.BornExtents, "extent"))
 	t.row("version", fmt.Sprintf("%d, cache epoch %d", d.Version, d.CacheEpoch))
 	for _, m := range d.Members {
-		where := ""
-		if m.Node != "" {
-			where = fmt.Sprintf(", disk of node %s in rack %s", m.Node, m.Rack)
-		}
-		if m.Away {
-			where += ", away"
-		}
-		if m.Used > 0 {
-			where += ", " + block.FormatSize(m.Used) + " used"
-		}
-		if m.Leaving {
-			where += fmt.Sprintf(", %d parts to be moved to other disks", m.Runs)
-		}
-		t.row("member", m.DiskID+" "+m.State+where)
+		t.row("replica", diskName(m.DiskID)+": "+describeReplica(m))
 	}
 	for _, c := range d.Conditions {
 		t.row(c.Severity, c.Problem+" "+c.Remedy)
 	}
 }
 
+func describeReplica(m memberView) string {
+	text := choose(m.State == memberStates[metapb.Member_IN], "in sync", "marked out")
+	if m.Away {
+		text += ", unreachable"
+	}
+	if m.Rack != "" {
+		text += ", rack " + m.Rack
+	}
+	if m.Used > 0 {
+		text += ", " + block.FormatSize(m.Used) + " used"
+	}
+	if m.Leaving {
+		text += ", " + count(m.Runs, "extent group") + " left to move"
+	}
+	return text
+}
+
 func (a *app) volumeResizeCommand() *cobra.Command {
 	var size int64
 	cmd := &cobra.Command{
 		Use:     "resize NAME --size SIZE",
-		Short:   "Grow a volume, also while it is in use",
-		Long:    "Grow a volume, also while it is in use. A volume cannot shrink.\n\n" + sizeHelp,
+		Short:   "Grow a volume, even while it is in use",
+		Long:    "Grow a volume, even while it is in use. A volume cannot shrink.\n\n" + sizeHelp,
 		Example: "  gabion volume resize db --size 20GiB",
 		RunE: a.action(func(ctx context.Context, args []string) error {
 			if size == 0 {
-				return process.Usagef("say how large: add --size, for example --size 20GiB")
+				return process.Usagef("the new size is missing: add --size, for example --size 20GiB")
 			}
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
 				found, err := a.findVolume(ctx, c, args[0])
@@ -197,7 +201,7 @@ func (a *app) volumeResizeCommand() *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return a.printVolume(v, label(v)+" has its new size")
+				return a.printVolume(v, label(v)+" is resized")
 			})
 		}),
 	}
@@ -209,9 +213,9 @@ func (a *app) volumeMoveCommand() *cobra.Command {
 	var to string
 	cmd := &cobra.Command{
 		Use:   "move NAME",
-		Short: "Have another server serve a volume, also while it is in use",
-		Long: `Have another server serve a volume, also while it is in use: its consumer meets a
-short pause. The server must have a complete copy. No data is moved.`,
+		Short: "Move a volume's primary to another server",
+		Long: `Move a volume's primary to another server, which must have an in-sync replica.
+No data is moved. If the volume is in use, its I/O pauses briefly.`,
 		Example: "  gabion volume move db --to n2",
 		RunE: a.action(func(ctx context.Context, args []string) error {
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
@@ -229,7 +233,7 @@ short pause. The server must have a complete copy. No data is moved.`,
 			})
 		}),
 	}
-	cmd.Flags().StringVar(&to, "to", "", "`NODE` that is to serve it (default the best one)")
+	cmd.Flags().StringVar(&to, "to", "", "`NODE` of the new primary (default chosen by the cluster)")
 	return cmd
 }
 
@@ -244,7 +248,7 @@ func (a *app) deleteCommand(snapshots bool) *cobra.Command {
 	var ifExists bool
 	cmd := &cobra.Command{
 		Use: "delete NAME", Aliases: []string{"rm"}, Short: fmt.Sprintf("Delete a %s and its data, by name or id", kind),
-		Long: fmt.Sprintf("Delete a %s and its data, by name or id. Refused while it is attached.\nThere is no way back.", kind),
+		Long: fmt.Sprintf("Delete a %s and its data, by name or id. It must be detached first.\nThis cannot be undone.", kind),
 		RunE: a.action(func(ctx context.Context, args []string) error {
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
 				found, err := a.findVolume(ctx, c, args[0])
@@ -264,7 +268,7 @@ func (a *app) deleteCommand(snapshots bool) *cobra.Command {
 			})
 		}),
 	}
-	cmd.Flags().BoolVar(&ifExists, "if-exists", false, fmt.Sprintf("succeed if there is no such %s; the JSON is null then", kind))
+	cmd.Flags().BoolVar(&ifExists, "if-exists", false, fmt.Sprintf("succeed if the %s does not exist; -o json then prints null", kind))
 	return cmd
 }
 

@@ -15,10 +15,10 @@ func TestShowMembers(t *testing.T) {
 	}
 	var out strings.Builder
 	a := app{out: &out}
-	if err := a.print(viewDetails(r), func(t *table) { showVolume(t, viewDetails(r)) }); err != nil {
+	if err := a.print(viewDetails(r), func(t *table) { showVolume(t, viewDetails(r), func(id string) string { return id }) }); err != nil {
 		t.Fatal(err)
 	}
-	for _, want := range []string{"d1 in, disk of node n1 in rack r1, 3MiB used\n", "d2 out, disk of node n2 in rack r2\n", "d3 in\n"} {
+	for _, want := range []string{"d1: in sync, rack r1, 3MiB used\n", "d2: marked out, rack r2\n", "d3: in sync\n"} {
 		if !strings.Contains(out.String(), want) {
 			t.Errorf("%q is not in:\n%s", want, out.String())
 		}

@@ -102,9 +102,9 @@ func (c *child) waitReady(ctx context.Context) error {
 		select {
 		case err := <-c.ended:
 			c.ended <- err
-			return fmt.Errorf("%w: server %s ended (%v); the last of its log:\n%s", block.ErrUnavailable, c.name, err, c.logTail())
+			return fmt.Errorf("%w: server %s exited (%v); its log ends with:\n%s", block.ErrUnavailable, c.name, err, c.logTail())
 		case <-ctx.Done():
-			return fmt.Errorf("%w: server %s is not ready: %w; the last of its log:\n%s", block.ErrUnavailable, c.name, ctx.Err(), c.logTail())
+			return fmt.Errorf("%w: server %s is not ready: %w; its log ends with:\n%s", block.ErrUnavailable, c.name, ctx.Err(), c.logTail())
 		case <-time.After(10 * time.Millisecond):
 		}
 	}

@@ -60,7 +60,7 @@ func Run(ctx context.Context, config Config) (err error) {
 		runtime.LockOSThread() // the servers die with the thread that started them
 	}
 	if amount < 8*chunk || amount > tourSize {
-		return process.Usagef("--write %s: it is at least 8MiB and at most 1GiB", block.FormatSize(amount))
+		return process.Usagef("--write %s: must be at least 8MiB and at most 1GiB", block.FormatSize(amount))
 	}
 	dir, err := os.MkdirTemp("", "gabion-demo-")
 	if err != nil {
@@ -83,7 +83,7 @@ func Run(ctx context.Context, config Config) (err error) {
 	if t.size, err = patternSize(dir, amount, tourServers); err != nil {
 		return err
 	}
-	t.screen.say("Gabion in half a minute: three servers, as in three racks, in %s\n", dir)
+	t.screen.say("Gabion in half a minute: three servers in three simulated racks, in %s\n", dir)
 	for _, step := range t.steps() {
 		if err := t.screen.step(step.name, func() (string, error) { return step.do(ctx) }); err != nil {
 			return err
@@ -115,10 +115,10 @@ func (t *tour) steps() []tourStep {
 		{"verify " + amount, t.verify},
 		{"gabion volume resize " + tourName + " --size 2GiB", t.grow},
 		{"gabion status", t.status},
-		{"kill -9 " + spare.name + ", which has a copy, under writes", func(context.Context) (string, error) { return t.killUnderLoad(spare) }},
+		{"kill -9 " + spare.name + " (a secondary) during writes", func(context.Context) (string, error) { return t.killUnderLoad(spare) }},
 		{"gabion server --node " + spare.name + ", again", func(ctx context.Context) (string, error) { return t.resync(ctx, spare) }},
-		{"verify the copy on " + spare.name, t.verifyReplica},
-		{"kill -9 " + primary.name + ", which serves, under writes", func(context.Context) (string, error) { return t.killUnderLoad(primary) }},
+		{"verify the replica on " + spare.name, t.verifyReplica},
+		{"kill -9 " + primary.name + " (the primary) during writes", func(context.Context) (string, error) { return t.killUnderLoad(primary) }},
 		{"verify " + amount + " through another server", t.verify},
 		{"gabion server --node " + primary.name + ", again", func(ctx context.Context) (string, error) { return t.resync(ctx, primary) }},
 	}
@@ -155,7 +155,7 @@ func (t *tour) create(ctx context.Context) (string, error) {
 		})
 		return err
 	})
-	return "three copies; thin: they use nothing yet", err
+	return "three replicas, no space used yet", err
 }
 
 func (t *tour) attach(ctx context.Context) (string, error) {
@@ -250,7 +250,7 @@ func (t *tour) status(ctx context.Context) (string, error) {
 
 func (t *tour) detach(ctx context.Context) (string, error) {
 	err := t.disk.Close()
-	return "its URI opens nothing any more", errors.Join(err, t.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+	return "its URI is no longer valid", errors.Join(err, t.withClient(ctx, func(ctx context.Context, c *client.Client) error {
 		_, err := c.Detach(ctx, &metapb.DetachRequest{Volume: &metapb.VolumeRef{Id: t.volume.GetId()}, Node: tourName})
 		return err
 	}))
@@ -269,7 +269,7 @@ func (t *tour) stop(context.Context) (string, error) {
 			return "", err
 		}
 	}
-	return "ended in order", nil
+	return "shut down cleanly", nil
 }
 
 // printNextSteps says how to go on with what was kept.
@@ -289,6 +289,6 @@ The servers keep running (processes %[1]s, directory %[2]s). Try:
   nbdcopy --progress "$URI" %[2]s/copy.img
   sudo nbd-client -unix %[5]s -N %[6]s /dev/nbd0
 
-End them with: kill %[1]s; rm -r %[2]s`,
+Stop them with: kill %[1]s; rm -r %[2]s`,
 		t.cluster.pids(), dir, t.servers, t.uri, t.cluster.primary().socket(), u.Path[1:])
 }

@@ -52,17 +52,17 @@ func (t *tour) resync(ctx context.Context, lost *child) (string, error) {
 	if err := lost.start(ctx); err != nil {
 		return "", err
 	}
-	p := t.screen.progress("catching up", t.size)
+	p := t.screen.progress("resyncing", t.size)
 	for given := int64(0); ; process.Sleep(ctx, 10*time.Millisecond) {
 		now, err := t.replicaStats(ctx)
 		if err != nil {
-			return "", fmt.Errorf("the copy on %s has not caught up: %w", lost.name, err)
+			return "", fmt.Errorf("the replica on %s did not resync: %w", lost.name, err)
 		}
 		p.add(now.copied - before.copied - given)
 		given = now.copied - before.copied
 		if now.inSync == len(t.cluster) {
 			p.done()
-			return fmt.Sprintf("it was given the %s that it lacked", block.FormatSize(given)), nil
+			return fmt.Sprintf("resynced %s", block.FormatSize(given)), nil
 		}
 	}
 }
@@ -104,7 +104,7 @@ func (t *tour) verifyReplica(ctx context.Context) (string, error) {
 		return "", err
 	}
 	defer f.Close()
-	return "its image file has every byte", chunks(ctx, t.size, func(off int64, buf []byte) error {
+	return "every byte of its image file matches", chunks(ctx, t.size, func(off int64, buf []byte) error {
 		if _, err := f.ReadAt(buf, off); err != nil {
 			return err
 		}

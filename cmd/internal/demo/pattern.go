@@ -21,7 +21,7 @@ func patternSize(dir string, wanted, copies int64) (int64, error) {
 	}
 	spare := int64(s.Bavail) * s.Bsize / 4 / copies
 	if spare < 16*chunk {
-		return 0, fmt.Errorf("%w: %s has too little free space: set TMPDIR to a directory with some more", block.ErrNoSpace, dir)
+		return 0, fmt.Errorf("%w: %s has too little free space: set TMPDIR to a directory with more", block.ErrNoSpace, dir)
 	}
 	return min(wanted, spare) / chunk * chunk, nil
 }
@@ -62,7 +62,7 @@ func (t *tour) compare(got []byte, off int64, round uint64) error {
 	want := make([]byte, len(got))
 	t.pattern(want, off, round)
 	if !bytes.Equal(got, want) {
-		return fmt.Errorf("%w: what was read at offset %d is not what was written", block.ErrCorrupt, off)
+		return fmt.Errorf("%w: the data read at offset %d differs from the data written", block.ErrCorrupt, off)
 	}
 	return nil
 }

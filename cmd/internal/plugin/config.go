@@ -87,15 +87,15 @@ func (c *Config) completeKube() error {
 	node := Mode(c.Mode).node()
 	switch {
 	case c.RegistrationSocket != "" && !node:
-		return process.Usagef("--kubelet-registration-socket: the kubelet uses node plugins only: add it to --mode node")
+		return process.Usagef("--kubelet-registration-socket requires --mode node or --mode all")
 	case c.RegistrationSocket != "" && !filepath.IsAbs(c.RegistrationSocket):
-		return process.Usagef("--kubelet-registration-socket %.120q: it is the absolute path of a socket, such as /var/lib/kubelet/plugins_registry/%s-reg.sock", c.RegistrationSocket, driver.Name)
+		return process.Usagef("--kubelet-registration-socket %.120q: must be the absolute path of a socket, such as /var/lib/kubelet/plugins_registry/%s-reg.sock", c.RegistrationSocket, driver.Name)
 	case c.Kube.RackLabel != "" && !node:
-		return process.Usagef("--rack-label: only a node has a rack: add it to --mode node")
+		return process.Usagef("--rack-label requires --mode node or --mode all")
 	case c.Fence && !Mode(c.Mode).controller():
-		return process.Usagef("--fence-dead-nodes: the controller does it: add it to --mode controller")
+		return process.Usagef("--fence-dead-nodes requires --mode controller or --mode all")
 	case c.Fence && c.FenceGrace <= 0:
-		return process.Usagef("--fence-grace %v: it must be positive; a node that lost its network for a moment needs some 10s", c.FenceGrace)
+		return process.Usagef("--fence-grace %v: must be positive; a node needs about 10s to recover from a brief network outage", c.FenceGrace)
 	}
 	return nil
 }
@@ -107,11 +107,11 @@ func (c *Config) completeHTTP() error {
 	host, port, err := net.SplitHostPort(c.HTTPAddress)
 	number, portErr := strconv.ParseUint(port, 10, 16)
 	if err != nil || portErr != nil || host == "" {
-		return process.Usagef("--http %.60q: it is HOST:PORT, such as 127.0.0.1:7481", c.HTTPAddress)
+		return process.Usagef("--http %.60q: must be HOST:PORT, such as 127.0.0.1:7481", c.HTTPAddress)
 	}
 	c.httpHost, c.httpPort = host, int(number)
 	if !daemon.IsLoopback(host) && !c.Insecure {
-		return fmt.Errorf("%w: --http %s lets other machines in, without encryption or authentication: listen on 127.0.0.1, or accept that with --insecure",
+		return fmt.Errorf("%w: --http %s is reachable from other machines without encryption or authentication: listen on 127.0.0.1, or accept that with --insecure",
 			block.ErrPrecondition, c.HTTPAddress)
 	}
 	return nil

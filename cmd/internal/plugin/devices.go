@@ -54,7 +54,7 @@ func (d *Devices) Claim(api metapb.MetadataClient) error {
 func (d *Devices) Open(api metapb.MetadataClient) (err error) {
 	if d.Kernel == nil {
 		if os.Geteuid() != 0 {
-			return fmt.Errorf("%w: devices are made by root: run this as root", block.ErrPermission)
+			return fmt.Errorf("%w: managing kernel devices requires privileges: run this as root", block.ErrPermission)
 		}
 		d.Machine = Machine{kernel.NewLinux(), kernel.TCP{}}
 	}
@@ -64,7 +64,7 @@ func (d *Devices) Open(api metapb.MetadataClient) (err error) {
 		return err
 	}
 	if !ended { // what hangs may be a device of ours: taking care of those frees it
-		d.Log.Warn("the nbd driver does not answer: some program's call of it hangs; what this machine lacks is seen later")
+		d.Log.Warn("the nbd driver does not answer because another call to it is hung; host requirements will be checked later")
 	}
 	if err := os.MkdirAll(d.State, 0o700); err != nil {
 		return fmt.Errorf("%w: --state: %w", block.ErrUnavailable, err)

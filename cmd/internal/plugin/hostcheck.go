@@ -54,7 +54,7 @@ func (c *hostCheck) run() (any, error) {
 	if err == nil && !c.advised {
 		c.advised = true
 		for _, a := range advice {
-			c.log.Warn("this machine could be set up better", "advice", a)
+			c.log.Warn("the host configuration can be improved", "advice", a)
 		}
 	}
 	c.last = err

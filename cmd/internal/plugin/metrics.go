@@ -19,9 +19,9 @@ type callMetrics struct {
 
 func newCallMetrics(r prometheus.Registerer) *callMetrics {
 	m := &callMetrics{
-		total: prometheus.NewCounterVec(prometheus.CounterOpts{Name: "gabion_csi_calls_total", Help: "CSI calls answered."}, []string{"method", "code"}),
+		total: prometheus.NewCounterVec(prometheus.CounterOpts{Name: "gabion_csi_calls_total", Help: "Completed CSI calls."}, []string{"method", "code"}),
 		took: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "gabion_csi_call_seconds", Help: "How long CSI calls took.", Buckets: []float64{.005, .02, .1, .5, 2, 10, 60},
+			Name: "gabion_csi_call_seconds", Help: "Duration of CSI calls.", Buckets: []float64{.005, .02, .1, .5, 2, 10, 60},
 		}, []string{"method"}),
 	}
 	r.MustRegister(m.total, m.took)
@@ -36,7 +36,7 @@ func (m *callMetrics) observe(method string, code codes.Code, took time.Duration
 
 // metrics are the devices' health.
 func (d *Devices) metrics() daemon.Samples {
-	s := process.Descs{}.Metric("device_health", "0: connected; 1: requests wait for a server; 2: refused for good; 3: ended and still held open.", "volume_id", "device")
+	s := process.Descs{}.Metric("device_health", "Device state. 0: connected; 1: requests wait for a server; 2: permanently refused; 3: disconnected but still held open.", "volume_id", "device")
 	return s.Collector(func(emit process.Emit) {
 		list, err := d.Manager.Devices()
 		if err != nil {

@@ -85,14 +85,14 @@ func (a *announcer) run(ctx context.Context) {
 			err := a.once(ctx)
 			if told == "" && process.Transient(err) && ctx.Err() == nil {
 				told = err.Error()
-				a.log.Warn("the metadata service does not take this node's registration; it is tried again", "node", a.consumer.GetName(), "err", err)
+				a.log.Warn("cannot register this node with the metadata service; retrying", "node", a.consumer.GetName(), "err", err)
 			}
 			return err
 		})
 		switch {
 		case ctx.Err() != nil:
 		case err == nil && told != "":
-			a.log.Info("the metadata service knows this node again", "node", a.consumer.GetName())
+			a.log.Info("this node is registered with the metadata service again", "node", a.consumer.GetName())
 			told = ""
 		case err != nil && told != err.Error():
 			told = err.Error()

@@ -59,7 +59,7 @@ func TestAnnouncer(t *testing.T) {
 			t.Errorf("heard %d: %v", len(r.heard), r.heard[0])
 		}
 		text := log.String()
-		for says, times := range map[string]int{"does not take": 1, "knows this node again": 2, "refuses": 1} {
+		for says, times := range map[string]int{"cannot register": 1, "is registered": 2, "refuses": 1} {
 			if strings.Count(text, says) != times {
 				t.Errorf("%q not %d times:\n%s", says, times, text)
 			}

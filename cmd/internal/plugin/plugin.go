@@ -101,10 +101,10 @@ func (p *Plugin) steps() []daemon.Step {
 func (p *Plugin) Run(ctx context.Context) error {
 	p.log.Info("starting", "mode", p.Mode, "node", p.Node, "rack", p.Rack, "version", p.version.Version, "endpoint", p.Endpoint)
 	if err := p.group.Run(ctx); err != nil {
-		p.log.Error("ended", "err", err)
+		p.log.Error("exiting after a failure", "err", err)
 		return err
 	}
-	p.log.Info("ended in order")
+	p.log.Info("shut down cleanly")
 	return nil
 }
 
@@ -130,7 +130,7 @@ func (p *Plugin) listen(context.Context) (err error) {
 // listenForRoot binds a socket that nobody but root reaches, in a directory that is made if it is missing.
 func listenForRoot(path, flag string) (net.Listener, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
-		return nil, fmt.Errorf("%w: the directory of %s: %w", block.ErrUnavailable, flag, err)
+		return nil, fmt.Errorf("%w: creating the directory of %s: %w", block.ErrUnavailable, flag, err)
 	}
 	l, err := daemon.ListenUnix(path, flag)
 	if err != nil {
@@ -198,7 +198,7 @@ func (p *Plugin) watchPrimaries(ctx context.Context) {
 			return nil
 		})
 		if ctx.Err() == nil && !errors.Is(err, metapb.ErrIndexGone) {
-			p.log.Warn("following the metadata service", "err", err)
+			p.log.Warn("watching metadata events failed; retrying", "err", err)
 			process.Sleep(ctx, process.MaxRetryDelay)
 		}
 	}
@@ -294,7 +294,7 @@ func Run(ctx context.Context, c Config, logTo io.Writer) error {
 		return err
 	}
 	if len(missing) > 0 {
-		p.log.Warn("not prepared for memory to be short: devices may then not be connected again", "err", process.JoinErrors(missing))
+		p.log.Warn("not protected from memory pressure: devices may fail to reconnect when memory is low", "err", process.JoinErrors(missing))
 	}
 	return p.Run(ctx)
 }

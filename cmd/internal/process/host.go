@@ -15,7 +15,7 @@ func NodeName(given string) (string, error) {
 	}
 	name, err := os.Hostname()
 	if err != nil {
-		return "", fmt.Errorf("%w: this host's name: %w: add --node NAME", block.ErrUnavailable, err)
+		return "", fmt.Errorf("%w: reading the host name: %w: add --node NAME", block.ErrUnavailable, err)
 	}
 	return name, nil
 }
@@ -24,7 +24,7 @@ func NodeName(given string) (string, error) {
 func HasAddress(ip net.IP) (bool, error) {
 	own, err := net.InterfaceAddrs()
 	if err != nil {
-		return false, fmt.Errorf("%w: this host's addresses: %w", block.ErrUnavailable, err)
+		return false, fmt.Errorf("%w: listing this host's addresses: %w", block.ErrUnavailable, err)
 	}
 	for _, o := range own {
 		if n, ok := o.(*net.IPNet); ok && n.IP.Equal(ip) {

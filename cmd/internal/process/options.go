@@ -35,7 +35,7 @@ func (c *Options) Complete() (err error) {
 		return err
 	}
 	if c.Grace <= 0 {
-		return Usagef("--grace %v: it must be positive", c.Grace)
+		return Usagef("--grace %v: must be positive", c.Grace)
 	}
 	return nil
 }

@@ -55,13 +55,13 @@ func (r *RackFinder) Find(ctx context.Context) (string, error) {
 		case ctx.Err() != nil:
 			return "", errors.Join(err, context.Cause(ctx))
 		case last != "":
-			r.Log.Warn("the rack of this node cannot be read: it counts as where it was at the last start", "node", r.Node, "rack", last, "err", err)
+			r.Log.Warn("cannot read this node's rack label; using the rack of the previous start", "node", r.Node, "rack", last, "err", err)
 			return last, nil
 		case err.Error() != told:
 			told = err.Error()
 			r.Log.Warn("waiting for the rack of this node", "node", r.Node, "err", err)
 		}
-		r.WaitFor("it does not know its rack: " + told)
+		r.WaitFor("waiting for the rack label: " + told)
 		Sleep(ctx, rackPollInterval)
 	}
 }
@@ -82,7 +82,7 @@ func (r *RackFinder) read(ctx context.Context, api *kube.Client, known bool) (st
 func (r *RackFinder) cached() (string, error) {
 	b, err := os.ReadFile(r.CacheFile)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		return "", fmt.Errorf("%w: the rack of the last start: %w", block.ErrUnavailable, err)
+		return "", fmt.Errorf("%w: reading the saved rack: %w", block.ErrUnavailable, err)
 	}
 	return strings.TrimSpace(string(b)), nil
 }
@@ -93,7 +93,7 @@ func (r *RackFinder) save(last, rack string) error {
 		return nil
 	}
 	if last != "" {
-		r.Log.Warn("this node is in another rack than at the last start: "+r.ChangeAdvice, "node", r.Node, "rack", rack, "was", last)
+		r.Log.Warn("this node's rack has changed since the previous start: "+r.ChangeAdvice, "node", r.Node, "rack", rack, "was", last)
 	}
 	err := os.MkdirAll(filepath.Dir(r.CacheFile), 0o700)
 	if err == nil {
@@ -103,7 +103,7 @@ func (r *RackFinder) save(last, rack string) error {
 		err = os.Rename(r.CacheFile+".new", r.CacheFile)
 	}
 	if err != nil {
-		return fmt.Errorf("%w: remembering the rack: %w", block.ErrUnavailable, err)
+		return fmt.Errorf("%w: saving the rack: %w", block.ErrUnavailable, err)
 	}
 	return nil
 }

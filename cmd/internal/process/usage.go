@@ -22,7 +22,7 @@ func CheckServers(flag, list string) error {
 	for address := range strings.SplitSeq(list, ",") {
 		_, port, err := net.SplitHostPort(strings.TrimSpace(address))
 		if n, notPort := strconv.ParseUint(port, 10, 16); err != nil || notPort != nil || n == 0 {
-			return Usagef("%s %.60q: it is HOST:PORT of a server's metadata API, such as 10.0.0.1:7400, or several with commas between them", flag, list)
+			return Usagef("%s %.60q: must be HOST:PORT of a server's metadata API, such as 10.0.0.1:7400, or a comma-separated list of them", flag, list)
 		}
 	}
 	return nil
@@ -34,7 +34,7 @@ const MaxText = 1024
 // CheckPath refuses a path that cannot be told to the metadata service.
 func CheckPath(flag, path string) error {
 	if len(path) > MaxText || !utf8.ValidString(path) {
-		return Usagef("%s %.60q: a path has at most %d bytes, in UTF-8", flag, path, MaxText)
+		return Usagef("%s %.60q: a path must be valid UTF-8 of at most %d bytes", flag, path, MaxText)
 	}
 	return nil
 }
@@ -43,7 +43,7 @@ func CheckPath(flag, path string) error {
 func checkName(flag, name string, limit int) error {
 	bad := func(r rune) bool { return unicode.IsSpace(r) || !unicode.IsPrint(r) || r == ',' }
 	if name == "" || len(name) > limit || !utf8.ValidString(name) || strings.ContainsFunc(name, bad) {
-		return Usagef("%s %.60q: a name has 1 to %d bytes of printable characters without spaces and commas", flag, name, limit)
+		return Usagef("%s %.60q: a name must be 1 to %d bytes of printable characters, without spaces or commas", flag, name, limit)
 	}
 	return nil
 }

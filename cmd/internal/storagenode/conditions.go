@@ -42,12 +42,12 @@ func (c *conditionTracker) current() []*metapb.Condition {
 	complain := func(object, problem, remedy string) { tell(metapb.Condition_ERROR, object, problem, remedy) }
 	for _, d := range c.disks() {
 		if d.ID.IsZero() && !d.Online {
-			complain("disk "+d.Path, "The disk could never be opened: "+d.Problem+".", "See the kernel's log and the mount; the server takes the disk when it is well.")
+			complain("disk "+d.Path, "The disk cannot be opened: "+d.Problem+".", "Check the kernel log and the mount. The server adds the disk as soon as it can open it.")
 		}
 		if n := len(d.Unknown); n > 0 {
 			complain("disk "+d.ID.String(),
-				fmt.Sprintf("The metadata service does not know %d volumes on %s, the first is %s: it is older than the disk, or the disk is a stranger.", n, d.Path, d.Unknown[0]),
-				"Nothing of them is touched. Restore a newer backup of the metadata, or take the disk back to where it belongs.")
+				fmt.Sprintf("The metadata service does not know %d volumes on %s (the first is %s): the metadata is older than the disk, or the disk came from elsewhere.", n, d.Path, d.Unknown[0]),
+				"The server leaves their files untouched. Restore a newer backup of the metadata, or return the disk to where it came from.")
 		}
 	}
 	wrong, now := make(map[block.VolumeID]volumeProblem, len(c.problems)), time.Now()
@@ -73,7 +73,7 @@ func (c *conditionTracker) current() []*metapb.Condition {
 	c.problems = wrong
 	if more := len(list) - maxConditions; more > 0 {
 		list = list[:maxConditions]
-		complain("metrics", fmt.Sprintf("This node has %d problems more.", more), "See gabion_volume_problem and the disk metrics on its HTTP port.")
+		complain("metrics", fmt.Sprintf("This node has %d more problems.", more), "See gabion_volume_problem and the disk metrics on its HTTP port.")
 	}
 	return list
 }

@@ -56,22 +56,22 @@ func (c *Config) Complete() error {
 		c.KubeNode = c.Node
 	}
 	if c.Bootstrap && c.Join != "" {
-		return process.Usagef("--bootstrap founds a cluster and --join enters one: give one of them")
+		return process.Usagef("--bootstrap creates a cluster and --join joins one: use only one of them")
 	}
 	if c.Data == "" {
 		return process.Usagef("the server needs a directory for its state: add --data DIR")
 	}
 	if len(c.Disks) == 0 && c.Join == "" {
-		return process.Usagef("the server needs a disk: add --disk DIR, or let it enter a cluster without any by --join")
+		return process.Usagef("the server needs a disk: add --disk DIR, or use --join to run a metadata-only server")
 	}
 	if err := (block.Geometry{ExtentSize: c.ExtentSize}).Validate(); err != nil {
 		return process.Usagef("--extent-size: %w", err)
 	}
 	if c.DefaultReplicas < 1 || c.DefaultReplicas > 3 {
-		return process.Usagef("--default-replicas %d: it is 1, 2 or 3", c.DefaultReplicas)
+		return process.Usagef("--default-replicas %d: must be 1, 2 or 3", c.DefaultReplicas)
 	}
 	if c.RebuildAfter < 0 {
-		return process.Usagef("--rebuild-after %v: it is positive, or 0 for never", c.RebuildAfter)
+		return process.Usagef("--rebuild-after %v: must be positive, or 0 for never", c.RebuildAfter)
 	}
 	if err := c.completePaths(); err != nil {
 		return err
@@ -91,7 +91,7 @@ func (c *Config) checkJoinFlags() error {
 		return err
 	}
 	if c.Ports.Raft == 0 {
-		return process.Usagef("--raft-port 0: servers of one cluster must find each other where they were before: choose a port")
+		return process.Usagef("--raft-port 0: --join requires a fixed port, so that the other servers can find this one after a restart")
 	}
 	return nil
 }
@@ -103,7 +103,7 @@ func (c *Config) completePaths() (err error) {
 	seen := map[string]bool{}
 	for i, d := range c.Disks {
 		if d == "" {
-			return process.Usagef("--disk has an empty name in it")
+			return process.Usagef("--disk contains an empty path")
 		}
 		if d, err = filepath.Abs(d); err != nil {
 			return err
@@ -116,7 +116,7 @@ func (c *Config) completePaths() (err error) {
 		}
 		seen[d] = true
 		if within(c.Data, d) {
-			return process.Usagef("--data %s lies on --disk %s: give the state a directory of its own", c.Data, d)
+			return process.Usagef("--data %s is inside --disk %s: choose a directory outside the disks", c.Data, d)
 		}
 	}
 	switch c.NBDSocket {
@@ -141,17 +141,17 @@ func within(path, dir string) bool {
 func (c *Config) completeAddresses() error {
 	ip := net.ParseIP(c.Listen)
 	if ip == nil && c.Listen != "localhost" {
-		return process.Usagef("--listen %.60q: it is an IP address of this machine, such as 127.0.0.1", c.Listen)
+		return process.Usagef("--listen %.60q: must be an IP address of this machine, such as 127.0.0.1", c.Listen)
 	}
 	if !daemon.IsLoopback(c.Listen) && !c.Insecure {
-		return fmt.Errorf("%w: --listen %s lets other machines in, without encryption or authentication: listen on 127.0.0.1, or accept that with --insecure", block.ErrPrecondition, c.Listen)
+		return fmt.Errorf("%w: --listen %s is reachable from other machines without encryption or authentication: listen on 127.0.0.1, or accept that with --insecure", block.ErrPrecondition, c.Listen)
 	}
 	if c.Advertise == "" {
 		c.Advertise = c.Listen
 		if ip != nil && ip.IsUnspecified() {
 			name, err := os.Hostname()
 			if err != nil {
-				return fmt.Errorf("%w: this host's name: %w: add --advertise HOST", block.ErrUnavailable, err)
+				return fmt.Errorf("%w: reading the host name: %w: add --advertise HOST", block.ErrUnavailable, err)
 			}
 			c.Advertise = name
 		}
@@ -161,7 +161,7 @@ func (c *Config) completeAddresses() error {
 		"--nbd-port": c.Ports.NBD, "--http-port": c.Ports.HTTP,
 	} {
 		if port < 0 || port > 65535 {
-			return process.Usagef("%s %d: a port is a number up to 65535; 0 takes a free one", flag, port)
+			return process.Usagef("%s %d: must be a port from 1 to 65535, or 0 for any free port", flag, port)
 		}
 	}
 	return nil

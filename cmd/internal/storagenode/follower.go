@@ -34,7 +34,7 @@ func (f *follower) run(ctx context.Context) {
 			err = process.Watch(ctx, f.client, from, f.event)
 		}
 		if ctx.Err() == nil && !errors.Is(err, metapb.ErrIndexGone) {
-			f.log.Error("following the metadata service", "err", err)
+			f.log.Error("watching metadata events failed; retrying", "err", err)
 			process.Sleep(ctx, process.MaxRetryDelay)
 		}
 	}

@@ -81,7 +81,7 @@ func (s *Server) handOverAll(ctx context.Context) error {
 				left++
 				return nil
 			}
-			s.log.Warn("the volume waits for this server to start again", "volume_id", v.ID, "volume", v.Name, "err", err)
+			s.log.Warn("handover failed; the volume may be unavailable until this server restarts", "volume_id", v.ID, "volume", v.Name, "err", err)
 			kept = append(kept, process.Quote(v.Name))
 			return nil
 		})
@@ -109,10 +109,10 @@ func (s *Server) awaitRemoteReplica(ctx context.Context, id block.VolumeID) erro
 		case has(primary.MemberIn), len(all[i].Members) == 0:
 			return nil
 		case !has(primary.MemberJoining):
-			return fmt.Errorf("%w: no other server has a complete copy", block.ErrPrecondition)
+			return fmt.Errorf("%w: no other server has an in-sync replica", block.ErrPrecondition)
 		}
 		if process.Sleep(ctx, handoverPollInterval); ctx.Err() != nil {
-			return fmt.Errorf("%w: no other copy caught up in time", block.ErrUnavailable)
+			return fmt.Errorf("%w: no other replica finished its resync in time", block.ErrUnavailable)
 		}
 	}
 }
@@ -128,7 +128,7 @@ func (s *Server) reportUnserved(ctx context.Context, names []string) {
 		list += fmt.Sprintf(" and %d more", more)
 	}
 	_, err := s.client.ReportEvent(ctx, &metapb.ReportEventRequest{Event: &metapb.Event{Type: "VolumesWait", Node: s.Node, Message: adapt.TruncateText(fmt.Sprintf(
-		"the server of node %q stops and has the only complete copy of volumes that wait for it: %s", s.Node, list))}})
+		"the server of node %q is stopping and has the only in-sync replica of these volumes, which are unavailable until it restarts: %s", s.Node, list))}})
 	if err != nil {
 		s.log.Debug("event not reported", "event", "VolumesWait", "err", err)
 	}

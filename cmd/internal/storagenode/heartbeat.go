@@ -48,7 +48,7 @@ func (r *registrar) register(ctx context.Context) error {
 		defer cancel()
 		err := r.announce(call)
 		if process.Transient(err) && ctx.Err() == nil {
-			r.log.Warn("the metadata service does not take this node's registration; it is tried again", "node", r.node.GetName(), "err", err)
+			r.log.Warn("cannot register this node with the metadata service; retrying", "node", r.node.GetName(), "err", err)
 		}
 		return err
 	})
@@ -100,7 +100,7 @@ func (r *registrar) run(ctx context.Context) {
 		}
 		err := r.send(ctx)
 		if err != nil && told && ctx.Err() == nil {
-			r.log.Warn("the metadata service does not take this node's reports", "node", r.node.GetName(), "err", err)
+			r.log.Warn("cannot send heartbeats to the metadata service", "node", r.node.GetName(), "err", err)
 		}
 		told = err == nil // one line when it starts to fail, not one for each report
 	}

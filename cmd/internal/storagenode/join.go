@@ -26,7 +26,7 @@ func (s *Server) joining() bool {
 // discoverCluster learns which cluster the servers of --join are of, and keeps it.
 func (s *Server) discoverCluster(ctx context.Context) error {
 	if s.Join == "" {
-		return fmt.Errorf("%w: --data %s has not entered its cluster yet: start with --join as before", block.ErrPrecondition, s.Data)
+		return fmt.Errorf("%w: --data %s has not finished joining its cluster: start the server with --join again", block.ErrPrecondition, s.Data)
 	}
 	s.WaitFor("no server of --join has answered yet")
 	return s.retryAtPeers(ctx, process.ContactTimeout, func(ctx context.Context, c *client.Client) error {
@@ -36,7 +36,7 @@ func (s *Server) discoverCluster(ctx context.Context) error {
 		}
 		// Its leader must know what a member is. Without nodes it is being founded.
 		if level := r.GetFeatureLevel(); level < metadata.LevelServers && r.GetNodes() > 0 {
-			return fmt.Errorf("%w: the cluster is at feature level %d, and others can enter it from %d on: upgrade its servers first",
+			return fmt.Errorf("%w: the cluster is at feature level %d, but joining requires level %d: upgrade its servers first",
 				block.ErrUnavailable, level, metadata.LevelServers)
 		}
 		s.cluster, err = clusterIn(r)
@@ -57,7 +57,7 @@ func (s *Server) checkJoin(ctx context.Context, own block.ClusterID) error {
 		defer cancel()
 		r, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
 		if theirs, notID := clusterIn(r); err == nil && notID == nil && theirs != own {
-			return fmt.Errorf("%w: --data %s founded cluster %s, and --join %s is cluster %s: to enter that one start with an empty --data and empty disks, else without --join",
+			return fmt.Errorf("%w: --data %s bootstrapped cluster %s, but --join %s is cluster %s: remove --join, or join with an empty --data and empty disks",
 				block.ErrPrecondition, s.Data, own, s.Join, theirs)
 		}
 		return nil
@@ -70,7 +70,7 @@ func (s *Server) joinCluster(ctx context.Context) error {
 	if !s.joining() {
 		return nil
 	}
-	s.WaitFor("the cluster has not taken it in yet")
+	s.WaitFor("the cluster has not accepted this server yet")
 	directory, err := consensus.Enter(s.raftDir(), s.Node, s.cluster)
 	if err != nil {
 		return err
@@ -122,7 +122,7 @@ func (s *Server) exchangeAddresses(ctx context.Context) error {
 			return err
 		}
 		if err != nil {
-			s.log.Debug("a server of --join does not say where others are", "address", address, "err", err)
+			s.log.Debug("cannot get peer addresses from a --join server", "address", address, "err", err)
 		}
 	}
 	return nil
@@ -153,7 +153,7 @@ func (s *Server) retryAtPeers(ctx context.Context, limit time.Duration, f func(c
 			defer cancel()
 			err := f(call, c)
 			if process.Transient(err) && ctx.Err() == nil {
-				s.log.Warn("the cluster does not take this server in yet; it is tried again", "join", s.Join, "err", err)
+				s.log.Warn("cannot join the cluster yet; retrying", "join", s.Join, "err", err)
 			}
 			return err
 		})

@@ -16,10 +16,10 @@ func boolValue(b bool) float64 {
 
 func (s *Server) diskMetrics() daemon.Samples {
 	d := process.Descs{}.
-		Metric("disk_capacity_bytes", "What the disk can hold, less the reserve.", "disk_id", "path").
-		Metric("disk_available_bytes", "What the disk can take now, less the reserve.", "disk_id", "path").
-		Metric("disk_online", "1: usable; 0: failed, see the log and `gabion disk list`.", "disk_id", "path").
-		Metric("disk_trims_written_total", "Trims that wrote zeros, because the file system cannot make holes.", "disk_id", "path").
+		Metric("disk_capacity_bytes", "Capacity of the disk, excluding the reserve.", "disk_id", "path").
+		Metric("disk_available_bytes", "Free space on the disk, excluding the reserve.", "disk_id", "path").
+		Metric("disk_online", "1 if the disk is usable, 0 if it has failed; see the log and `gabion disk list`.", "disk_id", "path").
+		Metric("disk_trims_written_total", "Trims that wrote zeros because the file system cannot punch holes.", "disk_id", "path").
 		Metric("disk_unknown_volumes", "Volumes on the disk that the metadata service does not know; they are left alone.", "disk_id", "path").
 		Metric("disk_images", "Replicas of volumes and snapshots on the disk.", "disk_id", "path").
 		Metric("disk_image_bytes", "Space that all replicas take on the disk; shared blocks count for each.", "disk_id", "path").
@@ -51,14 +51,14 @@ func (s *Server) diskMetrics() daemon.Samples {
 func (s *Server) raftMetrics() daemon.Samples {
 	d := process.Descs{}.
 		Metric("raft_leader", "1 if this server leads the metadata service.").
-		Metric("raft_term", "The current term.").
-		Metric("raft_last_index", "Newest entry in the log.").
-		Metric("raft_commit_index", "Newest entry that is committed.").
-		Metric("raft_applied_index", "Newest entry that the state machine has applied.").
-		Metric("raft_snapshot_index", "Newest entry that a snapshot covers.").
-		Metric("raft_log_bytes", "Log segments on disk.").
-		Metric("raft_stable_bytes", "Term, vote and segment records on disk.").
-		Metric("raft_snapshot_bytes", "Snapshots on disk.")
+		Metric("raft_term", "Current Raft term.").
+		Metric("raft_last_index", "Index of the last entry in the Raft log.").
+		Metric("raft_commit_index", "Index of the last committed entry.").
+		Metric("raft_applied_index", "Index of the last entry applied to the state machine.").
+		Metric("raft_snapshot_index", "Index of the last entry covered by a Raft snapshot.").
+		Metric("raft_log_bytes", "Size of the Raft log segments on disk.").
+		Metric("raft_stable_bytes", "Size of the term, vote and segment records on disk.").
+		Metric("raft_snapshot_bytes", "Size of the Raft snapshots on disk.")
 	return d.Collector(func(emit process.Emit) {
 		st := s.consensus.Stats()
 		for name, value := range map[string]float64{
@@ -74,17 +74,17 @@ func (s *Server) raftMetrics() daemon.Samples {
 
 func (s *Server) volumeMetrics() daemon.Samples {
 	d := process.Descs{}.
-		Metric("volume_info", "1, with the volume's name in a label.", "volume_id", "volume").
-		Metric("volume_size_bytes", "The size that is served.", "volume_id").
-		Metric("volume_generation", "The primary's grant.", "volume_id").
-		Metric("volume_cache_epoch", "Rises when acknowledged, unflushed data may be gone.", "volume_id").
-		Metric("volume_sessions", "Open connections.", "volume_id").
-		Metric("volume_problem", "1 if something is wrong; `gabion status` says what.", "volume_id").
-		Metric("volume_requests", "Requests taken and not answered, by what they wait for: the disks (running), a conflicting request (queued), "+
-			"a disk that is away (blocked), their range's first placement (birth), free space (space), a sync (syncing).", "volume_id", "state").
-		Metric("volume_members", "Disks with a copy, by state: in (counts), away (waited for), joining (catches up), out (cannot be reached).", "volume_id", "state").
-		Metric("volume_catchup_bytes", "What copies that catch up are still to be compared in.", "volume_id").
-		Metric("volume_copied_bytes_total", "What was given to copies that lacked it.", "volume_id")
+		Metric("volume_info", "Always 1; maps a volume's id to its name.", "volume_id", "volume").
+		Metric("volume_size_bytes", "Size of the volume as served to clients.", "volume_id").
+		Metric("volume_generation", "Generation of the volume's primary; increases with every grant.", "volume_id").
+		Metric("volume_cache_epoch", "Cache epoch; increases when acknowledged but unflushed writes may have been lost.", "volume_id").
+		Metric("volume_sessions", "Open client connections to the volume.", "volume_id").
+		Metric("volume_problem", "1 if the volume has a problem; see `gabion status`.", "volume_id").
+		Metric("volume_requests", "Outstanding requests, by what they wait for: disk I/O (running), a conflicting request (queued), "+
+			"an unreachable replica (blocked), allocation (birth), free space (space), a sync (syncing).", "volume_id", "state").
+		Metric("volume_members", "Replicas by state: in (in sync), away (unreachable, not marked out), joining (resyncing), out (marked out).", "volume_id", "state").
+		Metric("volume_catchup_bytes", "Bytes left to compare on resyncing replicas.", "volume_id").
+		Metric("volume_copied_bytes_total", "Bytes copied to replicas that lacked them.", "volume_id")
 	return d.Collector(func(emit process.Emit) {
 		for _, v := range s.manager.Status() {
 			id := v.ID.String()
@@ -115,10 +115,10 @@ func (s *Server) volumeMetrics() daemon.Samples {
 
 func (s *Server) linkMetrics() daemon.Samples {
 	d := process.Descs{}.
-		Metric("replica_connections", "Open connections to copies: from primaries on other nodes (served), and to disks of other nodes (used).", "side").
-		Metric("replica_requests_total", "Operations on copies over links.", "side").
-		Metric("replica_received_bytes_total", "Bytes received over links.", "side").
-		Metric("replica_sent_bytes_total", "Bytes sent over links.", "side")
+		Metric("replica_connections", "Open replica connections: from primaries on other nodes (served), and to disks on other nodes (used).", "side").
+		Metric("replica_requests_total", "Requests on replica connections.", "side").
+		Metric("replica_received_bytes_total", "Bytes received on replica connections.", "side").
+		Metric("replica_sent_bytes_total", "Bytes sent on replica connections.", "side")
 	return d.Collector(func(emit process.Emit) {
 		for side, st := range map[string]link.Stats{"served": s.replicaServer.Stats(), "used": s.dialer.Stats()} {
 			emit(d["replica_connections"], process.Gauge, float64(st.Connections), side)
@@ -131,12 +131,12 @@ func (s *Server) linkMetrics() daemon.Samples {
 
 func (s *Server) nbdMetrics() daemon.Samples {
 	d := process.Descs{}.
-		Metric("nbd_connections", "Open connections, with those in handshake.").
+		Metric("nbd_connections", "Open NBD connections, including those in the handshake.").
 		Metric("nbd_handshakes", "Connections that have not named an export yet.").
-		Metric("nbd_payload_bytes", "Write payloads in flight beyond the connections' own shares.").
-		Metric("nbd_reply_bytes", "Read data in flight beyond the connections' own shares.").
-		Metric("nbd_stalls_total", "Times the process or host was stopped for so long that all connections were closed.").
-		Metric("nbd_silenced_lines_total", "Log lines held back because too many came.")
+		Metric("nbd_payload_bytes", "Bytes of write payloads in flight beyond the per-connection allowances.").
+		Metric("nbd_reply_bytes", "Bytes of read replies in flight beyond the per-connection allowances.").
+		Metric("nbd_stalls_total", "Times that the process or host was paused for so long that the server closed all connections.").
+		Metric("nbd_silenced_lines_total", "Log lines suppressed by rate limiting.")
 	return d.Collector(func(emit process.Emit) {
 		st := s.nbd.Stats()
 		emit(d["nbd_connections"], process.Gauge, float64(st.Connections))

@@ -32,7 +32,7 @@ func (s *Server) checkData(ctx context.Context) (err error) {
 	case s.origin != consensus.Blank:
 		return nil
 	case !s.Bootstrap:
-		return fmt.Errorf("%w: --data %s is empty: found a cluster with --bootstrap, enter one with --join, or name the directory that this server had before",
+		return fmt.Errorf("%w: --data %s is empty: create a cluster with --bootstrap, join one with --join, or give this server's previous data directory",
 			block.ErrPrecondition, s.Data)
 	}
 	return s.checkDisks()
@@ -48,11 +48,11 @@ func (s *Server) checkDisks() error {
 		switch {
 		case err == nil && s.joining() && id.Cluster == s.cluster:
 		case err == nil && s.joining():
-			return fmt.Errorf("%w: disk %s belongs to cluster %s, and --join %s is cluster %s: name another disk",
+			return fmt.Errorf("%w: disk %s belongs to cluster %s, but --join %s is cluster %s: use a different disk",
 				block.ErrPrecondition, path, id.Cluster, s.Join, s.cluster)
 		case err == nil:
 			return fmt.Errorf("%w: disk %s belongs to cluster %s, but --data %s is empty: "+
-				"a new cluster would know nothing of its volumes. Name the --data directory of that cluster (restore it if it is lost), or another disk",
+				"a new cluster would not know the disk's volumes. Use that cluster's --data directory (restore it if it is lost), or a different disk",
 				block.ErrPrecondition, path, id.Cluster, s.Data)
 		case !errors.Is(err, block.ErrNotFound):
 			return fmt.Errorf("disk %s: %w", path, err)
@@ -74,7 +74,7 @@ func (s *Server) warnShared() {
 			continue // whoever opens it says why
 		}
 		if other, shared := seen[st.Dev]; shared {
-			s.log.Warn("a disk has no file system of its own", "path", path, "shared_with", other)
+			s.log.Warn("a disk is not on a dedicated file system", "path", path, "shared_with", other)
 		}
 		seen[st.Dev] = path
 	}

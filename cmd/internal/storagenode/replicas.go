@@ -83,7 +83,7 @@ func (c replicaConnector) CheckUnwritten(ctx context.Context, id block.VolumeID,
 	case err := <-checked:
 		return err
 	case <-ctx.Done():
-		return fmt.Errorf("%w: looking for volume %s on the disks here: %w", block.ErrUnavailable, id, ctx.Err())
+		return fmt.Errorf("%w: looking for volume %s on the local disks: %w", block.ErrUnavailable, id, ctx.Err())
 	}
 }
 

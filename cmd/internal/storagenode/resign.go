@@ -68,9 +68,9 @@ func (a *resigner) diagnose(v primary.VolumeStatus) (why string, limit time.Dura
 	case len(elsewhere) == 0:
 		return "", 0
 	case v.Hung:
-		return "its disk hangs", hungDiskTimeout
+		return "its disk is not responding", hungDiskTimeout
 	case v.Blocked > 0 && !slices.ContainsFunc(elsewhere, answers):
-		return "it reaches none of the other copies", isolationTimeout
+		return "it cannot reach any other replica", isolationTimeout
 	}
 	return "", 0
 }
@@ -79,12 +79,12 @@ func (a *resigner) resign(ctx context.Context, v primary.VolumeStatus, why strin
 	ctx, cancel := context.WithTimeout(ctx, process.CallTimeout)
 	defer cancel()
 	r, err := a.client.Resign(ctx, &metapb.ResignRequest{
-		VolumeId: v.ID.String(), Generation: uint64(v.Generation), Why: fmt.Sprintf("node %q gave it up: %s", a.node, why),
+		VolumeId: v.ID.String(), Generation: uint64(v.Generation), Why: fmt.Sprintf("node %q resigned: %s", a.node, why),
 	})
 	switch {
 	case err == nil:
-		a.log.Warn("a volume cannot be served here: another node does", "volume_id", v.ID, "why", why, "node", r.GetNode())
+		a.log.Warn("cannot serve the volume; resigned so that another node takes over", "volume_id", v.ID, "why", why, "node", r.GetNode())
 	case !errors.Is(err, block.ErrStale): // that is done already
-		a.log.Warn("a volume cannot be served here, and no other node can", "volume_id", v.ID, "why", why, "err", err)
+		a.log.Warn("cannot serve the volume, and no other node can take over", "volume_id", v.ID, "why", why, "err", err)
 	}
 }

@@ -40,10 +40,10 @@ func Run(ctx context.Context, c Config, logTo io.Writer) error {
 		return err
 	}
 	if slow != nil {
-		s.log.Warn("writes take a fourth more of the processor than they could", "err", slow)
+		s.log.Warn("cannot tune the Go runtime: about a quarter of the CPU time of a write is wasted", "err", slow)
 	}
 	if len(missing) > 0 {
-		s.log.Warn("not prepared for memory to be short: do not attach volumes as devices of this host", "err", process.JoinErrors(missing))
+		s.log.Warn("not protected from memory pressure: do not attach volumes as devices on this host", "err", process.JoinErrors(missing))
 	}
 	return s.Run(ctx)
 }
@@ -99,7 +99,7 @@ func (s *Server) steps() []daemon.Step {
 		{Name: "data check", Start: s.checkData},
 		{Name: "rack", Start: s.findRack},
 		// Who joins is registered before it listens for Raft: see join.go.
-		{Name: "entry", Start: s.joinCluster},
+		{Name: "join", Start: s.joinCluster},
 		{Name: "consensus", Start: s.startConsensus, Stop: s.stopConsensus},
 		daemon.Loop("consensus watch", func(ctx context.Context) { s.watchConsensus(ctx) }),
 		{Name: "metadata service", Start: s.startService, Stop: s.stopService},
@@ -111,12 +111,12 @@ func (s *Server) steps() []daemon.Step {
 		// Closing a volume needs the metadata (a detach under way) and the disks (the last sync).
 		{Name: "volumes", Start: s.startVolumes, Stop: s.stopVolumes},
 		daemon.Loop("disk watch", func(ctx context.Context) { _ = s.store.Run(ctx) }),
-		daemon.Loop("reports", func(ctx context.Context) { s.registrar.run(ctx) }),
+		daemon.Loop("heartbeats", func(ctx context.Context) { s.registrar.run(ctx) }),
 		daemon.Loop("metadata watch", func(ctx context.Context) { s.follower.run(ctx) }),
 		daemon.Loop("recheck", s.recheckRestartedDisks),
-		daemon.Loop("abdication", func(ctx context.Context) { s.resigner().run(ctx) }),
+		daemon.Loop("resignation", func(ctx context.Context) { s.resigner().run(ctx) }),
 		{Name: "nbd", Start: s.startNBD, Stop: s.stopNBD},
-		{Name: "service of volumes", Stop: s.handOverAll},
+		{Name: "handover", Stop: s.handOverAll},
 		// Whoever asks is sent elsewhere before connections are closed.
 		{Name: "readiness", Start: s.ready, Stop: s.Stopping},
 	}
@@ -149,7 +149,7 @@ func bootID() (block.UUID, error) {
 	const path = "/proc/sys/kernel/random/boot_id"
 	b, err := os.ReadFile(path)
 	if err != nil {
-		return block.UUID{}, fmt.Errorf("%w: the kernel's boot id: %w: is /proc mounted?", block.ErrUnavailable, err)
+		return block.UUID{}, fmt.Errorf("%w: reading the kernel's boot id: %w: is /proc mounted?", block.ErrUnavailable, err)
 	}
 	id, err := block.ParseUUID(strings.TrimSpace(string(b)))
 	if err != nil {
@@ -162,16 +162,16 @@ func bootID() (block.UUID, error) {
 func (s *Server) Run(ctx context.Context) error {
 	s.log.Info("starting", "node", s.Node, "version", s.version.Version, "process", s.process.String(), "data", s.Data, "disks", len(s.Disks))
 	if s.Insecure {
-		s.log.Warn("insecure: whoever reaches these ports can read and change everything", "listen", s.Listen)
+		s.log.Warn("insecure: any client that can reach these ports can read and change all data", "listen", s.Listen)
 	}
 	if s.Faults != nil {
 		s.log.Warn("faults can be injected over the HTTP port")
 	}
 	err := s.group.Run(ctx)
 	if err != nil {
-		s.log.Error("ended", "node", s.Node, "err", err)
+		s.log.Error("exiting after a failure", "node", s.Node, "err", err)
 		return err
 	}
-	s.log.Info("ended in order", "node", s.Node)
+	s.log.Info("shut down cleanly", "node", s.Node)
 	return nil
 }

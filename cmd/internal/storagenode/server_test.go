@@ -50,7 +50,7 @@ func TestStepOrder(t *testing.T) {
 		{"data directory", "consensus", "a second server beside a stopped first writes nothing (H39)"},
 		{"listeners", "consensus", "a port in use is found before anything is written"},
 		{"data check", "consensus", "no cluster is founded beside a disk of another (H70)"},
-		{"entry", "consensus", "an empty directory under a voter's name must not listen for Raft"},
+		{"join", "consensus", "an empty directory under a voter's name must not listen for Raft"},
 		{"http", "consensus", "health answers while a long log is read"},
 		{"consensus", "metadata service", "it answers from the replicated state"},
 		{"metadata service", "disks", "the cluster's identity and extent size decide which disks are its own"},

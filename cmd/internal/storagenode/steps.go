@@ -153,10 +153,10 @@ const leaderWarningDelay = 10 * time.Second
 
 // awaitCluster returns when the metadata service has a leader and the cluster its parameters.
 func (s *Server) awaitCluster(ctx context.Context) error {
-	waits := "no leader of the metadata service has reached it at " + s.consensus.Address() + " yet"
+	waits := "no Raft leader has contacted this server at " + s.consensus.Address() + " yet"
 	s.WaitFor(waits)
 	late := time.AfterFunc(leaderWarningDelay, func() {
-		s.log.Warn(waits + ": a majority of the voters must run, and reach it there; see --listen, --advertise and the firewall")
+		s.log.Warn(waits + ": a quorum of voters must be running and able to reach that address; check --listen, --advertise and the firewall")
 	})
 	defer late.Stop()
 	return process.Retry(ctx, func() error {
@@ -186,7 +186,7 @@ func (s *Server) stopService(ctx context.Context) error {
 }
 
 func (s *Server) openDisks(context.Context) (err error) {
-	s.WaitFor("its disks are being opened")
+	s.WaitFor("opening disks")
 	s.store, err = replica.Open(replica.Config{
 		FS: s.fs, Paths: s.Disks, StateDir: s.Data, Cluster: s.cluster, Geometry: s.geometry,
 		Mode: s.ImageMode(), Boot: s.boot, Process: s.process, Registry: adapt.LocalRegistry{Registry: s.metadata(), View: s.machine.View}, Log: s.log, Fault: s.Faults,
@@ -207,7 +207,7 @@ func (s *Server) openDisks(context.Context) (err error) {
 	s.registrar = &registrar{
 		client: s.client, node: s.describe(s.consensus.Address(), s.consensus.Directory()), cluster: s.cluster, disks: s.store.Reports, log: s.log, changed: make(chan struct{}, 1),
 	}
-	s.WaitFor("the metadata service has not registered it yet")
+	s.WaitFor("registering with the metadata service")
 	return nil
 }
 
@@ -246,7 +246,7 @@ func (s *Server) replicas() replicaConnector {
 }
 
 func (s *Server) startVolumes(context.Context) (err error) {
-	s.WaitFor("its volumes are being opened")
+	s.WaitFor("opening volumes")
 	s.manager, err = primary.New(primary.Config{
 		Metadata: s.metadata(), Replicas: s.replicas(), Geometry: s.geometry, Node: s.Node, Log: s.log, Fault: s.Faults,
 	})
@@ -337,4 +337,4 @@ func (s *Server) findRack(ctx context.Context) (err error) {
 }
 
 // rackChangeAdvice is the advice logged when the rack of a server has changed.
-const rackChangeAdvice = "its copies count for the new rack now; `gabion volume show` says where the copies of a volume lie"
+const rackChangeAdvice = "its replicas now belong to the new rack; check their placement with `gabion volume show`"

@@ -1,0 +1,66 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	// diskListTimeout is short because status and events must also work without a Raft leader.
+	diskListTimeout = time.Second
+	// diskListMaxAge limits how often `events --follow` lists the disks.
+	diskListMaxAge = 5 * time.Second
+)
+
+// diskNamer returns a function that turns a disk id into "node:path (short id)". It lists the disks
+// only when it is called, and returns the id unchanged if it cannot find the disk.
+func diskNamer(ctx context.Context, c metapb.MetadataClient) func(id string) string {
+	names := map[string]string{}
+	var listedAt time.Time
+	return func(id string) string {
+		if time.Since(listedAt) > diskListMaxAge {
+			ctx, cancel := context.WithTimeout(ctx, diskListTimeout)
+			defer cancel()
+			r, _ := c.ListDisks(ctx, &metapb.ListDisksRequest{}) // on failure, ids are shown
+			for _, d := range r.GetDisks() {
+				names[d.GetId()] = metadata.DiskName(d)
+			}
+			listedAt = time.Now()
+		}
+		return cmp.Or(names[id], id)
+	}
+}
+
+// resolveDisk returns the id of the disk given as NODE:PATH, as an id, or as a unique id prefix. It
+// leaves the check of a full id to the metadata service.
+func resolveDisk(ctx context.Context, c metapb.MetadataClient, text string) (string, error) {
+	if _, err := block.ParseUUID(text); err == nil {
+		return text, nil
+	}
+	r, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
+	if err != nil {
+		return "", err
+	}
+	var ids []string
+	for _, d := range r.GetDisks() {
+		path, onNode := strings.CutPrefix(text, d.GetNode()+":")
+		if onNode && filepath.Clean(path) == d.GetPath() || text != "" && strings.HasPrefix(d.GetId(), text) {
+			ids = append(ids, d.GetId())
+		}
+	}
+	switch len(ids) {
+	case 0:
+		return "", fmt.Errorf("%w: there is no disk %.80q: see `gabion disk list`, and give NODE:PATH or an id", block.ErrNotFound, text)
+	case 1:
+		return ids[0], nil
+	}
+	return "", fmt.Errorf("%w: %.80q matches %d disks: use one of the ids %s", block.ErrInvalid, text, len(ids), strings.Join(ids, ", "))
+}
