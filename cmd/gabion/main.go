@@ -1,7 +1,7 @@
-// Command gabion is the whole of Gabion in one binary: the server of a storage
-// node, the operators' command line, and the guided tour.
+// Command gabion is Gabion's only binary: the storage server, the CSI driver, the command line and
+// the demo. They are implemented under cmd/internal.
 //
-// Exit codes: 0 done, 1 refused or failed, 2 usage.
+// Exit codes: 0 success, 1 refused or failed, 2 usage error.
 package main
 
 import (
@@ -19,8 +19,8 @@ import (
 // version is set by the linker: -ldflags "-X main.version=v1.2.3".
 var version string
 
-// Main stays on the first thread: what a process is told about its parent's
-// death belongs to a thread, and a server starts itself anew.
+// Keep main on the initial thread. The parent-death signal is a per-thread setting, and would be
+// lost if a server re-executed itself from another thread.
 func init() { runtime.LockOSThread() }
 
 func main() {

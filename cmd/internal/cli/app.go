@@ -21,15 +21,14 @@ type app struct {
 	out, err io.Writer
 	version  string
 	tuning   process.Tuning
-	machine  plugin.Machine // where devices are
+	machine  plugin.Machine // replaced in tests
 
 	servers string        // --server
 	output  string        // -o
 	timeout time.Duration // --timeout; 0: none
 	byID    bool          // --id
 
-	// parsed is set once arguments and flags were understood: an error before
-	// that is one of usage.
+	// parsed is set once arguments and flags are accepted. Any earlier error is a usage error.
 	parsed bool
 }
 
@@ -98,7 +97,7 @@ func (a *app) rootCommand() *cobra.Command {
 	return root
 }
 
-// action is the RunE of a command that takes what it was given.
+// action wraps f as a command's RunE, and records that the command line was parsed.
 func (a *app) action(f func(ctx context.Context, args []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
 		a.parsed = true
@@ -109,7 +108,7 @@ func (a *app) action(f func(ctx context.Context, args []string) error) func(*cob
 	}
 }
 
-// group is a command that only has subcommands; a word it does not know is an error.
+// group returns a command that only has subcommands. An unknown subcommand is a usage error.
 func group(use, short string, sub ...*cobra.Command) *cobra.Command {
 	c := &cobra.Command{Use: use, Short: short, Args: noSuchCommand, RunE: help, SuggestionsMinimumDistance: 2}
 	c.AddCommand(sub...)
@@ -127,14 +126,14 @@ func noSuchCommand(cmd *cobra.Command, args []string) error {
 	return fmt.Errorf("unknown command \"%s %.40s\"%s", cmd.CommandPath(), args[0], meant)
 }
 
-// withVolumeArg completes a command that acts on a volume that is there: the user names it by its name or id.
+// withVolumeArg makes cmd take one existing volume, by name or id, with shell completion.
 func (a *app) withVolumeArg(cmd *cobra.Command) *cobra.Command {
 	cmd.Args, cmd.ValidArgsFunction = oneVolume, a.completeVolume
 	cmd.Flags().BoolVar(&a.byID, "id", false, "treat NAME as a volume id, never as a name (for scripts)")
 	return cmd
 }
 
-// oneVolume is the argument of a command that names a volume.
+// oneVolume requires exactly one argument, the volume.
 func oneVolume(cmd *cobra.Command, args []string) error {
 	switch len(args) {
 	case 0:
@@ -145,7 +144,7 @@ func oneVolume(cmd *cobra.Command, args []string) error {
 	return fmt.Errorf("unexpected argument %.40q: give one volume at a time", args[1])
 }
 
-// helpCommand is cobra's, but one that is asked about what is not there says so.
+// helpCommand replaces cobra's, so that help for an unknown command is a usage error.
 func helpCommand(root *cobra.Command) *cobra.Command {
 	return &cobra.Command{
 		Use: "help [COMMAND]", Short: "Help about any command",

@@ -26,7 +26,7 @@ type attachView struct {
 	Attached  attachmentView `json:"attachment"`
 	URI       string         `json:"uri"`
 	SocketURI string         `json:"socket_uri,omitempty"` // on the server's host
-	Others    []string       `json:"other_uris,omitempty"` // of servers that pass on what they are asked, and may serve it next
+	Others    []string       `json:"other_uris,omitempty"` // servers that relay and can take over
 }
 
 func (a *app) attachCommand() *cobra.Command {
@@ -142,9 +142,9 @@ are lost. This contacts no server. Use it when the cluster is permanently gone.`
 	return cmd
 }
 
-// attachmentOf returns the id of the consumer's attachment, "" if there is none
-// at all. It keeps a forgotten --node from looking like a success: to the API, a
-// consumer that is not attached is detached already.
+// attachmentOf returns the id of the consumer's attachment, or "" if the volume has none. It fails
+// if only other consumers are attached. The API would report success in that case, which would hide
+// a forgotten --node.
 func (a *app) attachmentOf(v *metapb.GetVolumeResponse, consumer string) (string, error) {
 	var others []string
 	for _, t := range v.GetAttachments() {
@@ -164,9 +164,9 @@ func (a *app) attachmentOf(v *metapb.GetVolumeResponse, consumer string) (string
 		block.ErrInUse, process.Quote(v.GetVolume().GetName()), strings.Join(others, ", "), consumer, remedy)
 }
 
-// detachAdvice is what to do about a volume that is attached to others only. A device
-// shows which attachment is this machine's, if any still is: another's is used
-// somewhere else, and nobody is to end it for the sake of a device here.
+// detachAdvice returns the remedy for a volume that is attached only to other consumers. A local
+// device identifies this machine's attachment. If that attachment is gone, the remaining ones are
+// in use elsewhere, so the advice must not be to detach them.
 func (a *app) detachAdvice(v *metapb.GetVolumeResponse) (string, error) {
 	id, err := metapb.ParseVolumeID("volume id", v.GetVolume().GetId())
 	if err != nil {
@@ -185,7 +185,7 @@ func (a *app) detachAdvice(v *metapb.GetVolumeResponse) (string, error) {
 	return fmt.Sprintf("%s on this machine belongs to a revoked attachment: disconnect it with `gabion detach --give-up %s`", stale, stale), nil
 }
 
-// otherServers is how many are printed beside the first.
+// otherServers is the maximum number of fallback URIs that attach prints.
 const otherServers = 2
 
 func viewAttach(r *metapb.AttachResponse) (attachView, error) {
@@ -213,8 +213,7 @@ func viewAttach(r *metapb.AttachResponse) (attachView, error) {
 	return view, nil
 }
 
-// isLocalSocket reports whether the endpoint's socket is one of this host: its
-// address is, and there is a socket at its path.
+// isLocalSocket reports whether the endpoint has an address of this host and its socket exists.
 func isLocalSocket(e *metapb.Endpoint) bool {
 	found, err := os.Stat(e.GetNbdSocket())
 	if err != nil || found.Mode().Type() != os.ModeSocket {

@@ -16,7 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// canned is a metadata service that says what a test tells it to; see testdata/script for the real one.
+// canned is a metadata service with fixed answers. The scripts in cmd/gabion use the real one.
 type canned struct {
 	metapb.UnimplementedMetadataServer
 	get        func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error)
@@ -130,7 +130,7 @@ func TestListReadsAllPages(t *testing.T) {
 	}
 }
 
-// H81: a server of before ignores that snapshots are asked for.
+// H81: an older server ignores the request's snapshot filter.
 func TestSnapshotsOfAnOlderServer(t *testing.T) {
 	c := &canned{list: func(*metapb.ListVolumesRequest) (*metapb.ListVolumesResponse, error) {
 		return &metapb.ListVolumesResponse{Volumes: []*metapb.Volume{{Name: "db"}}}, nil
@@ -140,7 +140,7 @@ func TestSnapshotsOfAnOlderServer(t *testing.T) {
 	}
 }
 
-// B062: a name is told apart from what stands around it, and from any other.
+// B062: a printed name cannot be confused with the surrounding text or with another name.
 func TestB062NamesAreShownUnambiguously(t *testing.T) {
 	for name, want := range map[string]string{
 		"db": "db", "a/b": "a/b", "🧱": "🧱", "-rf": "-rf", "pvc-6f1b": "pvc-6f1b", "é": "é",
@@ -176,7 +176,7 @@ func TestB062NamesAreShownUnambiguously(t *testing.T) {
 	}
 }
 
-// A name wins over an id; what is typed as an id is found all the same.
+// The argument is looked up as a name first, then as an id.
 func TestVolumeByNameOrID(t *testing.T) {
 	var asked []string
 	c := &canned{get: func(r *metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
@@ -197,7 +197,8 @@ func TestVolumeByNameOrID(t *testing.T) {
 	}
 }
 
-// Nobody deletes one volume who means another: text that names two is refused, and --id is always the id.
+// Text that refers to two volumes is refused, so that the wrong one cannot be deleted. With --id it
+// is always an id.
 func TestNameThatIsAnotherVolumesID(t *testing.T) {
 	id2, there := "6f1b7a52-4d51-4bd9-9a51-222222222222", true
 	c := &canned{fate: map[string]metapb.LookupVolumeResponse_State{id1: metapb.LookupVolumeResponse_LIVE}, get: func(r *metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
@@ -225,7 +226,7 @@ func TestNameThatIsAnotherVolumesID(t *testing.T) {
 	refused(id1)
 	c.fate[id1] = metapb.LookupVolumeResponse_UNKNOWN
 	if code, _, errs := c.gabion(t, "volume", "show", id1); code != 0 {
-		t.Errorf("a name that is nobody's id: exit %d %s", code, errs)
+		t.Errorf("a name that is no volume's id: exit %d %s", code, errs)
 	}
 }
 
@@ -247,7 +248,7 @@ func TestDisksByNodeAndPath(t *testing.T) {
 	}
 }
 
-// The first line is of the server that serves; the others are of servers that are there.
+// The first URI names the primary, and the others name reachable servers.
 func TestAttachNamesSeveralServers(t *testing.T) {
 	c := &canned{
 		get: func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) { return aVolume(), nil },
@@ -298,12 +299,12 @@ func TestDetachNamesTheHolder(t *testing.T) {
 	if code != 0 || out != "volume db (10GiB) is detached from n1\n" {
 		t.Errorf("exit %d %s%s", code, out, errs)
 	}
-	if detached.GetVolume().GetId() != id1 || detached.GetAttachmentId() != "att-n1" { // H74: what was found, not what is there by then
+	if detached.GetVolume().GetId() != id1 || detached.GetAttachmentId() != "att-n1" { // H74: by id, since a name can be reused
 		t.Errorf("detached %v", detached)
 	}
 }
 
-// A follower that lost its server goes on where it was, and shows nothing twice.
+// After losing its server, --follow resumes at the same position and repeats no event.
 func TestEventsResume(t *testing.T) {
 	event := func(index uint64, ordinal uint32) *metapb.Event {
 		return &metapb.Event{Index: index, Ordinal: ordinal, Type: "T", Message: fmt.Sprintf("%d.%d", index, ordinal)}
@@ -340,7 +341,7 @@ func TestEventsResume(t *testing.T) {
 	if got := strings.Join(messages, " "); got != "1.0 1.1 7.0 7.1" {
 		t.Errorf("shown: %s", got)
 	}
-	// Several events may have one index, so a stream that broke is resumed before its last one's.
+	// Several events can share an index, so a broken stream resumes before the last index seen.
 	if got := strings.Join(asked, ", "); got != "0 true, 0 true, 6 false, 6 false" {
 		t.Errorf("asked for: %s", got)
 	}

@@ -18,11 +18,11 @@ func (a *app) withClient(ctx context.Context, f func(ctx context.Context, c *cli
 	return process.WithClient(ctx, a.servers, a.timeout, f)
 }
 
-// errorMessage is what a person is told about err.
+// errorMessage returns the text to print for err.
 func (a *app) errorMessage(err error) string {
 	var call *metapb.Error
 	switch {
-	case errors.Is(err, context.DeadlineExceeded) && !errors.As(err, &call): // a device, or a connection: err says which
+	case errors.Is(err, context.DeadlineExceeded) && !errors.As(err, &call): // a local timeout
 		return fmt.Sprintf("no answer within %v: %v; wait longer with --timeout", a.timeout, err)
 	case errors.Is(err, context.DeadlineExceeded) && errors.Is(err, block.ErrUnknown):
 		return fmt.Sprintf("no answer within %v: the operation may or may not have been applied; check its result, or retry with a longer --timeout", a.timeout)
@@ -34,8 +34,9 @@ func (a *app) errorMessage(err error) string {
 	return err.Error()
 }
 
-// findVolume resolves what was typed, a name or an id, to one volume: what follows acts on its id.
-// Text that is the name of one volume and the id of another is refused, also when the latter was deleted: it may be typed again.
+// findVolume resolves a name or an id to one volume, so that the caller can act on its id. It
+// refuses text that is the name of one volume and the id of another. That includes deleted volumes,
+// because a script may repeat a delete.
 func (a *app) findVolume(ctx context.Context, c *client.Client, text string) (*metapb.GetVolumeResponse, error) {
 	withID := &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: text}}
 	_, notID := block.ParseUUID(text)

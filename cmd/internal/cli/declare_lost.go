@@ -57,7 +57,8 @@ volume, name several. DISK is NODE:PATH, a disk id, or a unique prefix of an id.
 	return cmd
 }
 
-// declareLost connects twice, so that the time spent at the prompt does not count against --timeout.
+// declareLost connects twice, so that the time spent at the prompt does not count against
+// --timeout.
 func (a *app) declareLost(ctx context.Context, in io.Reader, volume string, disks []string, yes string) error {
 	var found *metapb.GetVolumeResponse
 	var ids, names []string
@@ -90,7 +91,7 @@ func (a *app) declareLost(ctx context.Context, in io.Reader, volume string, disk
 	})
 }
 
-// showReplicas are the facts by which one is chosen.
+// showReplicas lists the facts that an operator needs to choose a replica.
 func showReplicas(t *table, members []memberView, diskName func(string) string) {
 	t.row("DISK", "RACK", "REACHABLE", "STATE", "STALE FOR", "GENERATION")
 	for _, m := range members {
@@ -105,7 +106,7 @@ func showReplicas(t *table, members []memberView, diskName func(string) string) 
 	}
 }
 
-// confirmLoss wants the volume's name typed.
+// confirmLoss requires the volume's name, from --yes or from a prompt.
 func (a *app) confirmLoss(in io.Reader, v *metapb.GetVolumeResponse, disks []string, yes string) error {
 	name := v.GetVolume().GetName()
 	if yes == "" {

@@ -22,9 +22,8 @@ type deviceView struct {
 	ReadOnly bool       `json:"read_only"`
 }
 
-// attachDevice attaches a volume to this machine and makes it a device. If there
-// is no device in the end the attachment stays: it may be another call's, whose
-// device works.
+// attachDevice attaches a volume to this machine and creates its device. If creating the device
+// fails, the attachment is kept, because a concurrent call may be using it.
 func (a *app) attachDevice(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse, d *plugin.Devices, readOnly bool) error {
 	if err := d.Claim(c); err != nil {
 		return err
@@ -50,8 +49,8 @@ func (a *app) attachDevice(ctx context.Context, c *client.Client, found *metapb.
 	return a.print(view, func(t *table) { t.row(view.Device) })
 }
 
-// detachDevice ends a volume's device if this machine has one. ErrInUse: it is
-// mounted or held, and stays.
+// detachDevice disconnects the volume's local device, if there is one. It returns ErrInUse and
+// keeps the device if it is mounted or held open.
 func (a *app) detachDevice(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse, d *plugin.Devices) error {
 	id, err := metapb.ParseVolumeID("volume id", found.GetVolume().GetId())
 	if err != nil {
@@ -59,14 +58,14 @@ func (a *app) detachDevice(ctx context.Context, c *client.Client, found *metapb.
 	}
 	name, err := plugin.RecordedNode(d.State)
 	if err == nil && name != "" && name != d.Node {
-		return nil // another consumer than this machine
+		return nil // the consumer is not this machine
 	}
 	if here, err := a.devicesOf(id); err != nil || len(here) == 0 {
 		return err
 	}
 	if err := d.Open(c); err != nil {
 		if name == "" && errors.Is(err, block.ErrPrecondition) {
-			return nil // a container sees its host's devices, and has none itself
+			return nil // a container can see its host's devices but cannot manage them
 		}
 		return err
 	}
@@ -74,8 +73,8 @@ func (a *app) detachDevice(ctx context.Context, c *client.Client, found *metapb.
 	return d.Manager.Detach(ctx, id)
 }
 
-// devicesOf are the paths of a volume's devices on this machine, by their
-// attachments' ids. It asks the kernel only, and needs no rights.
+// devicesOf returns the paths of a volume's local devices by attachment id. It queries only the
+// kernel and needs no privileges.
 func (a *app) devicesOf(id block.VolumeID) (map[string]string, error) {
 	k := a.machine.Kernel
 	if k == nil {
@@ -94,7 +93,8 @@ func (a *app) devicesOf(id block.VolumeID) (map[string]string, error) {
 	return paths, nil
 }
 
-// devicesAt are this machine's for a command that a person waits for: what fails is its error, and no line in a log.
+// devicesAt returns this machine's devices for an interactive command, which reports failures as
+// errors and does not log.
 func (a *app) devicesAt(state, node string) *plugin.Devices {
 	return &plugin.Devices{State: state, Node: node, Log: slog.New(slog.DiscardHandler), Machine: a.machine}
 }

@@ -23,7 +23,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// bench is a server, and a machine in memory whose kernel it serves.
+// bench is a real server and a machine with a fake kernel.
 type bench struct {
 	t      *testing.T
 	server *running
@@ -70,7 +70,7 @@ func (b *bench) volume(name, node string) *kerneltest.Volume {
 	return b.serve(name, node)
 }
 
-// serve attaches a volume to a node, and lets the machine's server have it as that attachment.
+// serve attaches a volume to a node and exports that attachment from the fake NBD server.
 func (b *bench) serve(name, node string) *kerneltest.Volume {
 	b.t.Helper()
 	r, err := b.api.Attach(b.t.Context(), &metapb.AttachRequest{Volume: &metapb.VolumeRef{Name: name}, Node: node})
@@ -122,7 +122,8 @@ func (b *bench) move(name, from, to string) {
 	}
 }
 
-// A container shows its host's devices, and cannot touch them: who detaches a volume from there ends its attachment.
+// A container can see its host's devices but cannot manage them. Detaching from there still removes
+// the attachment.
 func TestDetachFromContainer(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	b := newBench(t)
@@ -137,7 +138,7 @@ func TestDetachFromContainer(t *testing.T) {
 	}
 }
 
-// B033: how long a device outlives its servers is said when it is made.
+// B033: a device's outage limit is fixed when the device is created.
 func TestOutageLimit(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	b := newBench(t)
@@ -149,7 +150,7 @@ func TestOutageLimit(t *testing.T) {
 		name := fmt.Sprint("v", i)
 		b.volume(name, "here")
 		args := append([]string{"attach", name, "--device", "--node", "here", "--state", b.state}, c.flags...)
-		for range 2 { // a device that is there keeps its own
+		for range 2 { // an existing device keeps its limit
 			if code, _, errs := b.run(args...); code != 0 {
 				t.Fatalf("exit %d, %q", code, errs)
 			}
@@ -170,7 +171,7 @@ func TestOutageLimit(t *testing.T) {
 	}
 }
 
-// A device for people without Kubernetes: made, made again, refused while it is used, and gone.
+// Without Kubernetes: attach is idempotent, and detach is refused while the device is mounted.
 func TestAttachDevice(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	b := newBench(t)
@@ -207,8 +208,8 @@ func TestAttachDevice(t *testing.T) {
 	}
 }
 
-// A machine that has lost its state has a device whose attachment has ended: nothing
-// it is told leads to the end of another node's attachment, or to that one's name.
+// A machine that lost its state directory has a device with a revoked attachment. No advice may
+// lead the user to detach another node, and the machine must not adopt that node's name.
 func TestDetachWithoutState(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	b := newBench(t)
@@ -218,7 +219,7 @@ func TestDetachWithoutState(t *testing.T) {
 	if err := os.RemoveAll(b.state); err != nil {
 		t.Fatal(err)
 	}
-	// Under another name than the host's it is still told its own.
+	// With the wrong --node, the advice names the node that owns the local device.
 	if code, _, errs := b.run("detach", "db", "--node", "host", "--state", b.state); code != 1 || !strings.Contains(errs, "add --node n1") {
 		t.Errorf("attached: exit %d, %q", code, errs)
 	}
@@ -238,8 +239,7 @@ func TestDetachWithoutState(t *testing.T) {
 	}
 }
 
-// What cannot be finished in time, here for want of a server that knows the volume,
-// takes no attachment away: another call may be making its device of it.
+// An attach that times out keeps the attachment, because a concurrent call may be using it.
 func TestAttachDeviceFails(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	b := newBench(t)
@@ -264,7 +264,7 @@ func TestAttachDeviceFails(t *testing.T) {
 	}
 }
 
-// attachd adopts what a command left, connects it again, and leaves it when it ends.
+// attachd adopts an existing device, reconnects it, and leaves it connected when it exits.
 func TestAttachd(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	b := newBench(t)

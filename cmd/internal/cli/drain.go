@@ -38,7 +38,7 @@ func (a *app) diskDrainCommand() *cobra.Command {
 	})
 }
 
-// drainCommand is the drain of a kind of thing.
+// drainCommand completes the drain command for a kind, "node" or "disk".
 func (a *app) drainCommand(kind string, cmd *cobra.Command) *cobra.Command {
 	var undo bool
 	cmd.RunE = a.action(func(ctx context.Context, args []string) error {
@@ -64,7 +64,7 @@ func (a *app) drainCommand(kind string, cmd *cobra.Command) *cobra.Command {
 	return cmd
 }
 
-// drainSummary is what became of a drain, and what to do next.
+// drainSummary describes the state of a drain. It says "drained" only when no data is left.
 func drainSummary(undo bool, disks []diskView) string {
 	var left int64
 	for _, d := range disks {
@@ -83,7 +83,7 @@ const drainColumnsHelp = `LEAVING is "draining" while a drain moves data away, "
 and "lost" if a disk was unavailable for longer than --rebuild-after. LEFT is the
 number of extent groups still to move.`
 
-// drainColumns is why a disk leaves, and how many parts of volumes are left on it; empty if it stays.
+// drainColumns returns the LEAVING and LEFT columns; see drainColumnsHelp.
 func drainColumns(drained, lost bool, left int64) (state, groups string) {
 	switch {
 	case drained:
@@ -94,7 +94,7 @@ func drainColumns(drained, lost bool, left int64) (state, groups string) {
 	return "", ""
 }
 
-// addDrainState adds what leaves of a node's disks.
+// addDrainState sums up the drain state of the node's disks.
 func (n *nodeView) addDrainState(disks []*metapb.Disk) {
 	for _, d := range disks {
 		if d.GetNode() == n.Name {

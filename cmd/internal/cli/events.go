@@ -38,7 +38,7 @@ on another one.`,
 				}
 				err := process.Watch(ctx, c, after, show)
 				if ctx.Err() != nil {
-					return nil // how a person ends a follower
+					return nil // an interrupt is the normal way to stop --follow
 				}
 				return err
 			})
@@ -50,7 +50,8 @@ on another one.`,
 	return cmd
 }
 
-// eventPrinter prints each event when it comes. So the columns of its table start with usual widths, and only grow.
+// eventPrinter prints each event as it arrives. It cannot measure the table in advance, so columns
+// start at typical widths and grow as needed.
 func (a *app) eventPrinter(diskName func(string) string) func(*metapb.Event) error {
 	if a.output == "json" {
 		return func(e *metapb.Event) error { return writeJSON(a.out, viewEvent(e), "") }

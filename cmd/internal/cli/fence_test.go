@@ -33,8 +33,9 @@ func kubeNode(name, ready string, volumes ...string) kube.Node {
 	return n
 }
 
-// A node that Kubernetes hears nothing of lives on and writes: it is shut out before the taint is there, its volume goes to another node, and it takes
-// pods again when it is back and clean. The server has its rack from Kubernetes, too.
+// A node stops reporting to Kubernetes but keeps writing. It is fenced before it is tainted, its
+// volume moves to another node, and the taint is removed once it is back with no volumes attached.
+// The server also reads its rack from Kubernetes.
 func TestFenceDeadNodes(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	defer http.DefaultClient.CloseIdleConnections()

@@ -14,7 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// badFlag says what a flag takes where the standard library only says that it could not read the value.
+// badFlag replaces the standard library's parse errors with a description of the accepted values.
 func badFlag(_ *cobra.Command, err error) error {
 	var bad *pflag.InvalidValueError
 	if !errors.As(err, &bad) {
@@ -29,7 +29,7 @@ func badFlag(_ *cobra.Command, err error) error {
 	case "int", "uint32", "uint64":
 		takes = "a non-negative integer"
 	default:
-		return err // a type of ours
+		return err // Gabion's own flag types already explain themselves
 	}
 	return fmt.Errorf("invalid argument %.60q for \"--%s\" flag: must be %s", bad.GetValue(), bad.GetFlag().Name, takes)
 }
@@ -61,7 +61,7 @@ func (c *choice) Set(s string) error {
 	return nil
 }
 
-// sizeFlag is a number of bytes as people write it.
+// sizeFlag is a size in bytes, with an optional unit.
 type sizeFlag struct{ size *int64 }
 
 func (f sizeFlag) Type() string { return "SIZE" }
@@ -81,11 +81,11 @@ func (f sizeFlag) Set(s string) error {
 	return err
 }
 
-// volumeSizeFlag is a size that a volume can have.
+// volumeSizeFlag is a sizeFlag that accepts only valid volume sizes.
 type volumeSizeFlag struct{ sizeFlag }
 
-// Set rounds a size that was written with a unit up to what volumes are made
-// of, so that 500M is one; a number of bytes is meant exactly.
+// Set rounds a size with a unit up to block.SizeQuantum, so that 500M is valid. A plain number of
+// bytes is taken exactly.
 func (f volumeSizeFlag) Set(s string) error {
 	n, err := parseSize(s)
 	if err != nil {
@@ -101,13 +101,13 @@ func (f volumeSizeFlag) Set(s string) error {
 	return nil
 }
 
-// The least is what requests wait should a server end while its device grows.
+// The minimum is the time that requests wait if a server exits while its device is being resized.
 const (
 	defaultOutageLimit = 24 * time.Hour
 	minOutageLimit     = 10 * time.Second
 )
 
-// addOutageLimitFlag adds the flag that says how long devices outlive their servers.
+// addOutageLimitFlag adds --outage-limit and sets *limit to its default.
 func addOutageLimitFlag(f *pflag.FlagSet, limit *time.Duration) {
 	*limit = defaultOutageLimit
 	f.Var(outageFlag{limit}, "outage-limit", "how long a device's requests wait for a server before they fail with an I/O error;\n"+

@@ -10,11 +10,11 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// givenUp is the reason that a device has which an operator gave up.
+// givenUp is the failure reason recorded for a device by `detach --give-up`.
 const givenUp = "an operator disconnected it with --give-up"
 
-// giveUp ends a device of this machine though it is used and its servers may be
-// gone for good: all requests fail, what was not flushed is lost. It asks nobody.
+// giveUp disconnects a local device even if it is in use: all its requests fail and unflushed
+// writes are lost. It contacts no server, because the cluster may be permanently gone.
 func (a *app) giveUp(ctx context.Context, name string, d *plugin.Devices) error {
 	if consumer, err := plugin.RecordedNode(d.State); err == nil && consumer != "" {
 		d.Node = consumer
@@ -39,7 +39,7 @@ func (a *app) giveUp(ctx context.Context, name string, d *plugin.Devices) error 
 	return nil
 }
 
-// deviceNamed finds a device of ours by its path or by its volume's id.
+// deviceNamed finds a Gabion device by its path or by its volume's id.
 func deviceNamed(m *kernel.Manager, name string) (block.VolumeID, error) {
 	all, err := m.Devices()
 	if err != nil {

@@ -8,7 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// H86, B044: no server is there, and a mounted device is given up: what waits fails, and the number is free once it is unmounted.
+// H86, B044: with no server reachable, --give-up on a mounted device fails the waiting requests.
+// The device number is free once it is unmounted.
 func TestDetachGiveUp(t *testing.T) {
 	b := newBench(t)
 	defer b.close()

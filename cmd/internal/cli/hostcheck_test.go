@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// stuck is a machine on which some program's nbd call hangs: a check ends when answer says how.
+// stuck is a kernel whose nbd driver is hung. Check blocks until it receives from answer.
 type stuck struct {
 	kernel.Kernel
 	checks atomic.Int32
@@ -27,9 +27,8 @@ func (s *stuck) Check() ([]string, error) {
 	return []string{"load it otherwise"}, <-s.answer
 }
 
-// A plugin starts on a machine whose nbd driver does not answer, takes care of the
-// devices there, and is not found dead: its end would help nobody. No more than
-// one question waits, however often it is probed.
+// With a hung nbd driver, the plugin still starts, reconnects devices and passes its probes,
+// because a restart would not help. At most one check is pending, however often it is probed.
 func TestPluginOfAStuckMachine(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	b := newBench(t)
@@ -57,7 +56,7 @@ func TestPluginOfAStuckMachine(t *testing.T) {
 		t.Errorf("%d checks\n%s", n, p.log.String())
 	}
 	s.answer <- fmt.Errorf("%w: no driver", block.ErrPrecondition)
-	for range 2 { // the next question waits again: this is the last one's answer
+	for range 2 { // the next check blocks again, so the previous result is returned
 		if err := p.Probe(t.Context()); !errors.Is(err, block.ErrPrecondition) {
 			t.Errorf("a probe: %v", err)
 		}

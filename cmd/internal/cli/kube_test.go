@@ -28,7 +28,7 @@ import (
 
 const zone = "topology.kubernetes.io/zone"
 
-// nodePlugin is one on a machine in memory, beside a kubelet that the test plays.
+// nodePlugin is a node plugin with a fake kernel. The test acts as the kubelet.
 type nodePlugin struct {
 	*plugin.Plugin
 	t    *testing.T
@@ -39,7 +39,7 @@ type nodePlugin struct {
 
 func startNode(t *testing.T, fake *kerneltest.Fake, c plugin.Config) *nodePlugin {
 	t.Helper()
-	if err := c.Complete("127.0.0.1:1"); err != nil { // no server is there, ever
+	if err := c.Complete("127.0.0.1:1"); err != nil { // no server listens there
 		t.Fatal(err)
 	}
 	c.Machine = plugin.Machine{Kernel: fake, Dialer: fake}
@@ -75,7 +75,7 @@ func (p *nodePlugin) get(path string) string {
 	return fmt.Sprint(answer.StatusCode, " ", string(b))
 }
 
-// until waits until /readyz says something; /healthz is well all the time.
+// until waits for /readyz to contain a text, and checks that /healthz succeeds.
 func (p *nodePlugin) until(says string) {
 	p.t.Helper()
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(time.Millisecond) {
@@ -92,7 +92,7 @@ func (p *nodePlugin) until(says string) {
 	}
 }
 
-// asKubelet does what a kubelet does that finds the socket, with that answer at the end.
+// asKubelet performs the kubelet's registration handshake. An empty refusal accepts the plugin.
 func (p *nodePlugin) asKubelet(refusal string) (rack string) {
 	p.t.Helper()
 	dial := func(path string) *grpc.ClientConn {
@@ -124,8 +124,8 @@ func (p *nodePlugin) asKubelet(refusal string) (rack string) {
 	return node.GetAccessibleTopology().GetSegments()["topology.gabion.dev/rack"]
 }
 
-// A node plugin waits for the label that names its rack, registers itself, and says at /readyz what is missing;
-// what it knew at its last start is enough when Kubernetes does not answer.
+// A node plugin waits for its rack label, registers itself, and reports at /readyz what it waits
+// for. If Kubernetes is unreachable, it uses the rack of its previous start.
 func TestNodePluginOfKubernetes(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	defer http.DefaultClient.CloseIdleConnections()
@@ -153,7 +153,7 @@ func TestNodePluginOfKubernetes(t *testing.T) {
 	p.until("kubectl label node n1 topology.gabion.dev/rack-")
 	p.asKubelet("")
 	p.until("200 ok")
-	p.asKubelet("") // a kubelet that started anew
+	p.asKubelet("") // the kubelet restarted
 	p.stop()
 
 	dead, err := net.ListenUnix("unix", &net.UnixAddr{Name: socket}) // of a plugin that was killed

@@ -9,11 +9,10 @@ import (
 	"time"
 )
 
-// print writes v as JSON, or what fill puts into columns.
+// print writes v as JSON, or the table that fill produces.
 //
-// The JSON is an interface that scripts rely on: names are snake_case and never
-// change their meaning, sizes are numbers of bytes, times are RFC 3339, and
-// what is absent is left out.
+// Scripts rely on the JSON: names are snake_case and never change their meaning, sizes are in
+// bytes, times are RFC 3339, and absent values are omitted.
 func (a *app) print(v any, fill func(*table)) error {
 	if a.output == "json" {
 		return writeJSON(a.out, v, "  ")
@@ -43,7 +42,7 @@ func (t *table) row(cells ...string) {
 	_, _ = io.WriteString(t.w, strings.Join(cells, "\t")+"\n") // reported by Flush
 }
 
-// unixTime is nanoseconds since 1970 as the API carries them; 0 is no time.
+// unixTime converts the API's Unix nanoseconds. 0 becomes the zero time.
 func unixTime(ns int64) time.Time {
 	if ns == 0 {
 		return time.Time{}
@@ -51,7 +50,7 @@ func unixTime(ns int64) time.Time {
 	return time.Unix(0, ns).UTC()
 }
 
-// age is how long ago t was, as coarse as a person counts it.
+// age returns the time since t in a single unit, such as 5m or 3d.
 func age(t time.Time) string {
 	if t.IsZero() {
 		return ""

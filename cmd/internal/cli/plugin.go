@@ -38,7 +38,7 @@ func (a *app) csiCommand() *cobra.Command {
 	return cmd
 }
 
-// addCSIKubeFlags adds the flags that mean nothing without Kubernetes.
+// addCSIKubeFlags adds the flags that apply only under Kubernetes.
 func addCSIKubeFlags(f *pflag.FlagSet, c *plugin.Config) {
 	f.StringVar(&c.RegistrationSocket, "kubelet-registration-socket", "", "`PATH` of a socket in the kubelet's plugins_registry directory, to register the driver\n"+
 		"(default none: node-driver-registrar registers it)")
@@ -61,7 +61,7 @@ func addPluginFlags(f *pflag.FlagSet, c *plugin.Config) {
 	addProcessFlags(f, &c.Options)
 }
 
-// defaultState is where the devices of this machine are remembered.
+// defaultState is the default directory for the state of this machine's devices.
 const defaultState = "/run/gabion"
 
 // runPlugin runs `gabion csi` and `gabion attachd` until ctx ends.

@@ -80,7 +80,7 @@ func (p *plugged) unplug(t *testing.T) {
 	}
 }
 
-// pluginFlags are the flags' defaults and what args change.
+// pluginFlags parses args into a config, with the flags' defaults.
 func pluginFlags(t *testing.T, args ...string) (c plugin.Config) {
 	t.Helper()
 	f := pflag.NewFlagSet("csi", pflag.ContinueOnError)
@@ -94,7 +94,7 @@ func pluginFlags(t *testing.T, args ...string) (c plugin.Config) {
 	return c
 }
 
-// The controller starts beside a server that is not there yet, serves, ends in order, and leaves nothing behind.
+// The controller starts before any server, serves once one is up, and shuts down without leaks.
 func TestCSIController(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	defer http.DefaultClient.CloseIdleConnections()
@@ -147,7 +147,7 @@ func TestCSIController(t *testing.T) {
 		t.Fatal(err)
 	}
 	if out := r.gabion(t, "volume", "list"); !strings.Contains(out, made.GetVolume().GetVolumeId()) {
-		t.Errorf("not in the cell: %s", out)
+		t.Errorf("not in the cluster: %s", out)
 	}
 	answer, err := http.Get("http://" + p.HTTPAddress + "/metrics")
 	if err != nil {
@@ -173,7 +173,7 @@ func stat(t *testing.T, path string) os.FileInfo {
 	return i
 }
 
-// A node plugin on a machine that cannot have devices says so before it serves.
+// A node plugin on a machine without the nbd driver fails before it serves.
 func TestCSINodeRefusesAMachineWithoutDevices(t *testing.T) {
 	if _, err := os.Stat("/sys/module/nbd"); err == nil {
 		t.Skip("this machine can have devices")

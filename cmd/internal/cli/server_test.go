@@ -50,7 +50,7 @@ func (b *logBuffer) String() string {
 	return b.buf.String()
 }
 
-// newSite has room for a server: a directory with one for its disk, and ports that are free.
+// newSite returns a directory with a disk subdirectory, and free ports for one server.
 func newSite(t *testing.T) (dir string, ports []int) {
 	t.Helper()
 	dir = t.TempDir()
@@ -154,7 +154,7 @@ func (r *running) connect(t *testing.T, attached string) *nbd.Client {
 	return c
 }
 
-// The whole server starts, serves, ends in order and starts again, with nothing left behind.
+// A server starts, serves, shuts down and restarts without losing data or leaking goroutines.
 func TestServer(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	defer http.DefaultClient.CloseIdleConnections()
@@ -174,7 +174,7 @@ func TestServer(t *testing.T) {
 	if _, err := c.WriteAt(data, 1<<20); err != nil {
 		t.Fatal(err)
 	}
-	r.stop(t) // with the client connected, and data that nobody flushed
+	r.stop(t) // with a connected client and unflushed data
 	if _, err := c.WriteAt(data, 0); err == nil {
 		t.Error("a stopped server took a write")
 	}

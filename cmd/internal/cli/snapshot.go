@@ -71,7 +71,7 @@ may be a few seconds old. Blocks shared with the volume are counted for both.`,
 				if err != nil {
 					return err
 				}
-				// A server of before knows none, and lists its volumes.
+				// An older server ignores the snapshot filter and lists its volumes.
 				snapshots = slices.DeleteFunc(snapshots, func(v *metapb.Volume) bool { return !v.GetSnapshot() })
 				views := viewAll(viewVolume, snapshots)
 				return a.print(views, func(t *table) {

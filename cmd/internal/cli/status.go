@@ -25,14 +25,14 @@ type statusView struct {
 	Voters          []string        `json:"voters"`
 	FeatureLevel    uint32          `json:"feature_level"`
 	ExtentSize      int64           `json:"extent_size"`
-	Endurance       string          `json:"endurance"` // which losses the metadata service survives
+	Endurance       string          `json:"endurance"` // fault tolerance of the metadata service
 	Nodes           int64           `json:"nodes"`
 	WithoutDisks    int64           `json:"nodes_without_disks"`
 	NodesUp         int64           `json:"nodes_up"`
 	Disks           int64           `json:"disks"`
 	DisksOnline     int64           `json:"disks_online"`
 	Volumes         int64           `json:"volumes"`
-	Snapshots       int64           `json:"snapshots"` // not among the volumes
+	Snapshots       int64           `json:"snapshots"` // not counted in Volumes
 	Attachments     int64           `json:"attachments"`
 	Capacity        int64           `json:"capacity"`
 	Used            int64           `json:"used"`
@@ -103,7 +103,7 @@ func showStatus(t *table, s statusView, diskName func(string) string) {
 	}
 }
 
-// conditionObject is what a condition is about, such as "volume NAME".
+// conditionObject formats the subject of a condition, such as "volume NAME" or "disk ID".
 func conditionObject(s string, diskName func(string) string) string {
 	kind, name, named := strings.Cut(s, " ")
 	if !named {
@@ -115,7 +115,7 @@ func conditionObject(s string, diskName func(string) string) string {
 	return kind + " " + process.Quote(name)
 }
 
-// withPeriod makes a sentence of s.
+// withPeriod ends a non-empty s with a period.
 func withPeriod(s string) string {
 	if s == "" || strings.HasSuffix(s, ".") {
 		return s

@@ -7,7 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/server/fault"
 )
 
-// H78: what is wrong may be that nobody can answer for the cell; the status says that, too.
+// H78: status must also work, and name the problem, when no leader can confirm a read.
 func TestStatusWithoutLeader(t *testing.T) {
 	dir, ports := newSite(t)
 	r := start(t, dir, ports)

@@ -13,27 +13,27 @@ type (
 		Name       string      `json:"name"`
 		Size       int64       `json:"size"`
 		WantedSize int64       `json:"wanted_size,omitempty"` // while it grows
-		Used       int64       `json:"used,omitempty"`        // bytes that all copies take on disks; list and show say it
+		Used       int64       `json:"used,omitempty"`        // bytes on disk, all replicas; list and show only
 		Replicas   uint32      `json:"replicas"`
 		Spread     string      `json:"spread"`
 		Access     string      `json:"access"`
 		Durability string      `json:"durability"`
 		OnFull     string      `json:"on_full"`
 		BlockSize  uint32      `json:"block_size"`
-		Rack       string      `json:"rack,omitempty"`   // access rack: of all copies; else where the first should lie
-		Format     string      `json:"format,omitempty"` // what consumers said of the file system on it: started, done
+		Rack       string      `json:"rack,omitempty"`   // required (access rack) or preferred rack
+		Format     string      `json:"format,omitempty"` // state of mkfs: started or done
 		Version    uint64      `json:"version"`
 		CacheEpoch uint64      `json:"cache_epoch"`
 		CreatedAt  time.Time   `json:"created_at,omitzero"`
-		Snapshot   bool        `json:"snapshot,omitempty"` // nobody writes to it
+		Snapshot   bool        `json:"snapshot,omitempty"`
 		Source     *sourceView `json:"source,omitempty"`
 	}
-	// sourceView is the volume that another one was made of, as it was then.
+	// sourceView is the volume that a snapshot or clone was created from.
 	sourceView struct {
 		VolumeID   string    `json:"volume_id"`
 		VolumeName string    `json:"volume_name"`
-		TakenAt    time.Time `json:"taken_at,omitzero"` // what was acknowledged then is in it
-		Pending    bool      `json:"pending,omitempty"` // it cannot be used yet
+		TakenAt    time.Time `json:"taken_at,omitzero"` // writes acknowledged by then are included
+		Pending    bool      `json:"pending,omitempty"` // the snapshot or clone is not usable yet
 	}
 	volumeDetails struct {
 		volumeView
@@ -45,7 +45,7 @@ type (
 
 		policy *metapb.Policy
 	}
-	// movedView names the primary where volumeDetails does.
+	// movedView has the primary's node at the same JSON path as volumeDetails.
 	movedView struct {
 		volumeView
 		Primary struct {
@@ -68,14 +68,14 @@ type (
 		DiskID string `json:"disk_id"`
 		Node   string `json:"node,omitempty"` // absent: no server has the disk
 		Rack   string `json:"rack,omitempty"`
-		State  string `json:"state"`          // in: it counts; out: it misses newer writes
-		Away   bool   `json:"away,omitempty"` // its server is down, or it failed
-		Used   int64  `json:"used"`           // bytes that the copy takes there
-		// Generation of the volume's primary that it was complete under last.
+		State  string `json:"state"`          // in: in sync; out: missing writes
+		Away   bool   `json:"away,omitempty"` // its server is down or its disk failed
+		Used   int64  `json:"used"`           // bytes on disk
+		// Generation is the last primary generation in which the replica was in sync.
 		Generation uint64    `json:"generation"`
-		LeftAt     time.Time `json:"left_at,omitzero"`  // if it is out, and that is remembered
-		Leaving    bool      `json:"leaving,omitempty"` // what is there moves to other disks
-		Runs       int64     `json:"runs"`              // parts of the volume that lie there
+		LeftAt     time.Time `json:"left_at,omitzero"`  // when it was marked out, if known
+		Leaving    bool      `json:"leaving,omitempty"` // its data is moving to other disks
+		Runs       int64     `json:"runs"`              // extent groups on this disk
 	}
 	nodeView struct {
 		Name            string    `json:"name"`
@@ -90,10 +90,10 @@ type (
 		NBDSocket       string    `json:"nbd_socket,omitempty"`
 		FeatureLevel    uint32    `json:"feature_level"`
 		Version         string    `json:"version"`
-		Outdated        int64     `json:"outdated"` // copies on its disks that miss newer writes
-		Drained         bool      `json:"drained"`  // a disk of it is
-		Lost            bool      `json:"lost"`     // or was away for too long
-		Left            int64     `json:"left"`     // parts of volumes that are still to be moved off its disks
+		Outdated        int64     `json:"outdated"` // replicas on its disks that are missing writes
+		Drained         bool      `json:"drained"`  // true if set on any of its disks
+		Lost            bool      `json:"lost"`     // true if set on any of its disks
+		Left            int64     `json:"left"`     // sum over its disks
 	}
 	diskView struct {
 		ID        string `json:"id"`
@@ -105,9 +105,9 @@ type (
 		Available int64  `json:"available"`
 		IOMode    string `json:"io_mode"`
 		Reflink   bool   `json:"reflink"`
-		Drained   bool   `json:"drained"` // what is on it moves to other disks: an operator said so
-		Lost      bool   `json:"lost"`    // or it was away for too long
-		Left      int64  `json:"left"`    // parts of volumes that are still to be moved off it
+		Drained   bool   `json:"drained"` // a drain was requested; complete when Left is 0
+		Lost      bool   `json:"lost"`    // unavailable for longer than --rebuild-after
+		Left      int64  `json:"left"`    // extent groups still to move off the disk
 
 		MaxFileSize int64 `json:"max_file_size,omitempty"` // bytes; absent: unknown
 	}
@@ -160,7 +160,7 @@ func viewVolume(v *metapb.Volume) volumeView {
 	return view
 }
 
-// when is the moment that a volume has of another.
+// when describes the point in time that the snapshot or clone captures.
 func (m *sourceView) when() string {
 	if m.Pending {
 		return "being created"
@@ -181,7 +181,7 @@ func viewDetails(r *metapb.GetVolumeResponse) volumeDetails {
 	}
 	for i, m := range r.GetMembers() {
 		view := memberView{DiskID: m.GetDiskId(), State: memberStates[m.GetState()], Generation: m.GetAdmittedGeneration()}
-		if at := r.GetPlaces(); i < len(at) { // a server of before tells no places
+		if at := r.GetPlaces(); i < len(at) { // an older server sends no places
 			view.Node, view.Rack, view.Away, view.LeftAt = at[i].GetNode(), at[i].GetRack(), at[i].GetAway(), unixTime(at[i].GetLeftAt())
 			view.Used, view.Leaving, view.Runs = at[i].GetUsed(), m.GetLeaving(), at[i].GetRuns()
 			d.Used += view.Used
@@ -219,7 +219,7 @@ func viewEvent(e *metapb.Event) eventView {
 	}
 }
 
-// viewAll is never null in JSON.
+// viewAll converts a list. The result is never nil, so an empty list is [] in JSON.
 func viewAll[P, V any](view func(P) V, list []P) []V {
 	views := make([]V, len(list))
 	for i, p := range list {

@@ -239,7 +239,8 @@ No data is moved. If the volume is in use, its I/O pauses briefly.`,
 
 func (a *app) volumeDeleteCommand() *cobra.Command { return a.deleteCommand(false) }
 
-// deleteCommand is for volumes or for snapshots: who means one never deletes the other.
+// deleteCommand returns the delete command for volumes or for snapshots. Each refuses the other
+// kind.
 func (a *app) deleteCommand(snapshots bool) *cobra.Command {
 	kind, other := "volume", "snapshot"
 	if snapshots {
@@ -272,13 +273,13 @@ func (a *app) deleteCommand(snapshots bool) *cobra.Command {
 	return cmd
 }
 
-// source is the volume that a new one is to be made of, nil if none was typed.
+// source resolves the source of a snapshot or clone. It returns nil for empty text.
 func (a *app) source(ctx context.Context, c *client.Client, text string) (*metapb.VolumeRef, error) {
 	if text == "" {
 		return nil, nil
 	}
 	found, err := a.findVolume(ctx, c, text)
-	if errors.Is(err, block.ErrNotFound) { // what was made of it may be there, which the service knows
+	if errors.Is(err, block.ErrNotFound) { // a repeated request succeeds after the source is deleted
 		return &metapb.VolumeRef{Name: text}, nil
 	}
 	if err != nil {
@@ -287,12 +288,12 @@ func (a *app) source(ctx context.Context, c *client.Client, text string) (*metap
 	return byID(found), nil
 }
 
-// printVolume shows v after a change, to a person as a sentence.
+// printVolume reports a change: v in JSON, otherwise the sentence.
 func (a *app) printVolume(v *metapb.Volume, sentence string) error {
 	return a.print(viewVolume(v), func(t *table) { t.line(sentence) })
 }
 
-// label is how a sentence names a volume.
+// label names a volume in a message, such as "volume db (10GiB)".
 func label(v *metapb.Volume) string {
 	return fmt.Sprintf("%s %s (%s)", choose(v.GetSnapshot(), "snapshot", "volume"), process.Quote(v.GetName()), block.FormatSize(max(v.GetSize(), v.GetWantedSize())))
 }
@@ -305,11 +306,11 @@ func (a *app) completeVolume(cmd *cobra.Command, args []string, _ string) ([]str
 func (a *app) complete(cmd *cobra.Command, args []string, in *metapb.ListVolumesRequest) ([]string, cobra.ShellCompDirective) {
 	var names []string
 	if len(args) == 0 {
-		a.timeout = time.Second                                                             // somebody waits at a prompt
-		_ = a.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error { // no server, no offers
+		a.timeout = time.Second                                                             // the user is waiting at a prompt
+		_ = a.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error { // on failure, offer nothing
 			volumes, err := process.ListVolumes(ctx, c, in)
 			for _, v := range volumes {
-				if name := v.GetName(); !strings.ContainsFunc(name, unicode.IsControl) { // shells take lines
+				if name := v.GetName(); !strings.ContainsFunc(name, unicode.IsControl) { // one completion per line
 					names = append(names, name)
 				}
 			}

@@ -7,7 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// A volume shows where its members are; a server of before tells no places.
+// `volume show` describes each replica, even if an older server does not report its location.
 func TestShowMembers(t *testing.T) {
 	r := &metapb.GetVolumeResponse{
 		Members: []*metapb.Member{{DiskId: "d1", State: metapb.Member_IN}, {DiskId: "d2", State: metapb.Member_OUT}, {DiskId: "d3", State: metapb.Member_IN}},

@@ -18,20 +18,21 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// child is a server process that the tour starts, kills and starts again.
+// child is a server process that the demo starts, kills and restarts.
 type child struct {
 	name, rack string
 	dir        string
-	ports      []int  // see portNames
-	join       string // the server that it enters the cluster by; empty: it founds it
+	ports      []int  // in the order of PortNames
+	join       string // address for --join; empty: --bootstrap
 	keep       bool   // outlives its parent
 	cmd        *exec.Cmd
 	ended      chan error
 }
 
+// PortNames lists a server's ports as its --NAME-port flags spell them.
 var PortNames = [...]string{"metadata", "raft", "replica", "nbd", "http"}
 
-// PortFlags are the flags of a server for ports in the order of portNames.
+// PortFlags returns a server's port flags, given ports in the order of PortNames.
 func PortFlags(ports []int) (flags []string) {
 	for i, name := range PortNames {
 		flags = append(flags, fmt.Sprintf("--%s-port=%d", name, ports[i]))
@@ -66,7 +67,7 @@ func (c *child) start(ctx context.Context) error {
 	return c.waitReady(ctx)
 }
 
-// launch must be called by the goroutine of the tour: see demoCommand.
+// launch must be called from the goroutine that Run locked to its thread.
 func (c *child) launch() error {
 	self, err := os.Executable()
 	if err != nil {
@@ -79,9 +80,9 @@ func (c *child) launch() error {
 	defer log.Close()
 	cmd := exec.Command(self, c.args()...)
 	cmd.Stdout, cmd.Stderr = log, log
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C is for the tour, which then ends its server in order
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C reaches only the demo, which cleans up
 	if !c.keep {
-		cmd.SysProcAttr.Pdeathsig = syscall.SIGKILL // nothing stays behind, whatever happens to the tour
+		cmd.SysProcAttr.Pdeathsig = syscall.SIGKILL // leave no server behind if the demo dies
 	}
 	if err := cmd.Start(); err != nil {
 		return err
@@ -110,7 +111,7 @@ func (c *child) waitReady(ctx context.Context) error {
 	}
 }
 
-// get asks the HTTP port.
+// get fetches a path from the server's HTTP port.
 func (c *child) get(ctx context.Context, path string) (string, error) {
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("http://127.0.0.1:%d%s", c.ports[4], path), nil)
 	if err != nil {
@@ -137,7 +138,7 @@ func (c *child) logTail() string {
 	return string(bytes.Join(lines[max(0, len(lines)-5):], []byte("\n")))
 }
 
-// kill is kill -9.
+// kill sends SIGKILL and waits for the server to exit.
 func (c *child) kill() error {
 	if c.cmd == nil {
 		return nil
@@ -151,7 +152,7 @@ func (c *child) kill() error {
 	return err
 }
 
-// stop ends the server in order.
+// stop shuts the server down gracefully, and kills it if that takes too long.
 func (c *child) stop() error {
 	if c.cmd == nil {
 		return nil

@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/server/daemon"
 )
 
-// cluster is the servers of the tour, each with a disk and in a rack of its own. The first founds the cluster.
+// cluster is the demo's servers, each with one disk and in its own rack. The first bootstraps.
 type cluster []*child
 
 func newCluster(dir string, n int, keep bool) (cluster, error) {
@@ -36,13 +36,14 @@ func newCluster(dir string, n int, keep bool) (cluster, error) {
 	return all, nil
 }
 
-// primary is the server that serves the volume at first. It is not the founder, who alone has a vote in the first seconds.
+// primary returns the volume's initial primary. It is not the bootstrap server, which is the only
+// Raft voter for the first few seconds and so must not be killed.
 func (c cluster) primary() *child { return c[1] }
 
-// secondary only has a copy.
+// secondary returns a server that holds a replica but is not the initial primary.
 func (c cluster) secondary() *child { return c[len(c)-1] }
 
-// metadata is where the metadata service is asked, as --server takes it.
+// metadata returns the servers' addresses in the format of --server.
 func (c cluster) metadata() string {
 	var list []string
 	for _, s := range c {
@@ -51,7 +52,7 @@ func (c cluster) metadata() string {
 	return strings.Join(list, ",")
 }
 
-// pids are the processes as kill takes them.
+// pids returns the servers' process ids as arguments for kill.
 func (c cluster) pids() string {
 	var list []string
 	for _, s := range c {

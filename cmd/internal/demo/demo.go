@@ -24,7 +24,7 @@ type tour struct {
 	servers string
 	timeout time.Duration
 	screen  *screen
-	cluster cluster // each has a copy of the volume
+	cluster cluster // each server has a replica of the volume
 	keep    bool
 
 	volume *metapb.Volume
@@ -32,7 +32,7 @@ type tour struct {
 	disk   *nbd.Client
 	size   int64 // of the pattern, in bytes
 	seed   uint64
-	round  uint64 // of the pattern that the volume has
+	round  uint64 // which version of the pattern the volume holds
 }
 
 const (
@@ -72,7 +72,7 @@ func Run(ctx context.Context, config Config) (err error) {
 			return
 		}
 		for _, c := range t.cluster {
-			err = errors.Join(err, c.kill()) // nothing to do after an orderly end
+			err = errors.Join(err, c.kill()) // a no-op after a graceful shutdown
 		}
 		err = errors.Join(err, os.RemoveAll(dir))
 	}()
@@ -105,7 +105,7 @@ type tourStep struct {
 }
 
 func (t *tour) steps() []tourStep {
-	amount, primary, spare := block.FormatSize(t.size), t.cluster.primary(), t.cluster.secondary()
+	amount, primary, secondary := block.FormatSize(t.size), t.cluster.primary(), t.cluster.secondary()
 	all := []tourStep{
 		{"gabion server --bootstrap", t.bootstrap},
 		{"gabion server --join, twice", t.join},
@@ -115,9 +115,9 @@ func (t *tour) steps() []tourStep {
 		{"verify " + amount, t.verify},
 		{"gabion volume resize " + tourName + " --size 2GiB", t.grow},
 		{"gabion status", t.status},
-		{"kill -9 " + spare.name + " (a secondary) during writes", func(context.Context) (string, error) { return t.killUnderLoad(spare) }},
-		{"gabion server --node " + spare.name + ", again", func(ctx context.Context) (string, error) { return t.resync(ctx, spare) }},
-		{"verify the replica on " + spare.name, t.verifyReplica},
+		{"kill -9 " + secondary.name + " (a secondary) during writes", func(context.Context) (string, error) { return t.killUnderLoad(secondary) }},
+		{"gabion server --node " + secondary.name + ", again", func(ctx context.Context) (string, error) { return t.resync(ctx, secondary) }},
+		{"verify the replica on " + secondary.name, t.verifyReplica},
 		{"kill -9 " + primary.name + " (the primary) during writes", func(context.Context) (string, error) { return t.killUnderLoad(primary) }},
 		{"verify " + amount + " through another server", t.verify},
 		{"gabion server --node " + primary.name + ", again", func(ctx context.Context) (string, error) { return t.resync(ctx, primary) }},
@@ -147,7 +147,7 @@ func (t *tour) join(ctx context.Context) (string, error) {
 	return strings.Join(joined, ", "), nil
 }
 
-// create asks for the rack of the server that is to serve the volume.
+// create requests the rack of the intended primary, so that the cluster chooses that server.
 func (t *tour) create(ctx context.Context) (string, error) {
 	err := t.withClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
 		t.volume, err = c.CreateVolume(ctx, &metapb.CreateVolumeRequest{
@@ -176,7 +176,7 @@ func (t *tour) attach(ctx context.Context) (string, error) {
 	return "over a UNIX socket", t.connect(ctx)
 }
 
-// connect opens the volume by way of any server, the one that the URI names first.
+// connect opens the volume at the server in the URI, with the other servers as fallbacks.
 func (t *tour) connect(ctx context.Context) error {
 	target, err := nbd.ParseURI(t.uri)
 	if err != nil {
@@ -272,7 +272,7 @@ func (t *tour) stop(context.Context) (string, error) {
 	return "shut down cleanly", nil
 }
 
-// printNextSteps says how to go on with what was kept.
+// printNextSteps explains how to use and stop the cluster that --keep leaves running.
 func (t *tour) printNextSteps(dir string) {
 	u, err := url.Parse(t.uri)
 	if err != nil {

@@ -15,10 +15,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// The losses of the tour: a server that has a copy, and the one that serves the volume.
-
-// killUnderLoad kills a server while the next round of the pattern is written over the last,
-// one small write after the other. The second half is written when it is dead.
+// killUnderLoad kills a server while overwriting the volume with the next round of the pattern, in
+// small sequential writes. The second half is written after the server has exited.
 func (t *tour) killUnderLoad(victim *child) (string, error) {
 	kill := sync.OnceValue(victim.kill)
 	buf := make([]byte, chunk/16)
@@ -26,9 +24,9 @@ func (t *tour) killUnderLoad(victim *child) (string, error) {
 	for off := int64(0); off < t.size; off += int64(len(buf)) {
 		switch off {
 		case t.size / 8:
-			go func() { _ = kill() }() // its error is told at the end
+			go func() { _ = kill() }() // the error is returned at the end
 		case t.size / 2:
-			_ = kill() // returns when that one does
+			_ = kill() // waits for the first call
 		}
 		t.pattern(buf, off, t.round+1)
 		begin := time.Now()
@@ -41,7 +39,7 @@ func (t *tour) killUnderLoad(victim *child) (string, error) {
 	return fmt.Sprintf("no error; the longest pause was %s", brief(longest)), errors.Join(kill(), t.disk.Flush())
 }
 
-// resync starts a server again and waits until its copy counts.
+// resync restarts a server and waits until its replica is in sync.
 func (t *tour) resync(ctx context.Context, lost *child) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
@@ -53,27 +51,28 @@ func (t *tour) resync(ctx context.Context, lost *child) (string, error) {
 		return "", err
 	}
 	p := t.screen.progress("resyncing", t.size)
-	for given := int64(0); ; process.Sleep(ctx, 10*time.Millisecond) {
+	for copied := int64(0); ; process.Sleep(ctx, 10*time.Millisecond) {
 		now, err := t.replicaStats(ctx)
 		if err != nil {
 			return "", fmt.Errorf("the replica on %s did not resync: %w", lost.name, err)
 		}
-		p.add(now.copied - before.copied - given)
-		given = now.copied - before.copied
+		p.add(now.copied - before.copied - copied)
+		copied = now.copied - before.copied
 		if now.inSync == len(t.cluster) {
 			p.done()
-			return fmt.Sprintf("resynced %s", block.FormatSize(given)), nil
+			return fmt.Sprintf("resynced %s", block.FormatSize(copied)), nil
 		}
 	}
 }
 
-// replicaStats are how many copies of the volume count, and the bytes that were given to those that lacked them.
+// replicaStats is the number of in-sync replicas, and the bytes copied by resyncs.
 type replicaStats struct {
 	inSync int
 	copied int64
 }
 
-// replicaStats reads the metrics of whichever server serves the tour's volume, which is the only one.
+// replicaStats sums the metrics of all running servers. There is one volume, and only its primary
+// reports them.
 func (t *tour) replicaStats(ctx context.Context) (c replicaStats, err error) {
 	for _, s := range t.cluster {
 		if s.cmd == nil { // killed
@@ -97,7 +96,7 @@ func (t *tour) replicaStats(ctx context.Context) (c replicaStats, err error) {
 	return c, nil
 }
 
-// verifyReplica reads the copy that caught up without Gabion: it is a file.
+// verifyReplica reads the resynced replica directly from its image file.
 func (t *tour) verifyReplica(ctx context.Context) (string, error) {
 	f, err := os.Open(filepath.Join(t.cluster.secondary().disk(), "volumes", t.volume.GetId(), "head.img"))
 	if err != nil {

@@ -13,13 +13,13 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// patternSize is what the tour writes: less than wanted where a small disk cannot spare that for each copy.
-func patternSize(dir string, wanted, copies int64) (int64, error) {
+// patternSize returns how many bytes to write: less than wanted if dir is short of free space.
+func patternSize(dir string, wanted, replicas int64) (int64, error) {
 	var s syscall.Statfs_t
 	if err := syscall.Statfs(dir, &s); err != nil {
 		return 0, fmt.Errorf("%w: free space of %s: %w", block.ErrUnavailable, dir, err)
 	}
-	spare := int64(s.Bavail) * s.Bsize / 4 / copies
+	spare := int64(s.Bavail) * s.Bsize / 4 / replicas
 	if spare < 16*chunk {
 		return 0, fmt.Errorf("%w: %s has too little free space: set TMPDIR to a directory with more", block.ErrNoSpace, dir)
 	}
@@ -48,7 +48,7 @@ func chunks(ctx context.Context, size int64, f func(off int64, buf []byte) error
 	return g.Wait()
 }
 
-// pattern fills buf with what belongs at off in a round: no two words of the volume are alike.
+// pattern fills buf with the data for an offset and a round. Every 8-byte word is distinct.
 func (t *tour) pattern(buf []byte, off int64, round uint64) {
 	for i := 0; i < len(buf); i += 8 {
 		x := t.seed + round<<56 + uint64(off+int64(i))

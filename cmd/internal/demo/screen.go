@@ -13,8 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// screen shows steps, one line each: on a terminal with colour and, while a
-// step runs, with its progress; elsewhere the finished lines only.
+// screen prints one line per step. On a terminal it adds colour and live progress.
 type screen struct {
 	out   io.Writer
 	fancy bool
@@ -24,7 +23,7 @@ func newScreen(out io.Writer) *screen { return &screen{out, process.IsTerminal(o
 
 func (s *screen) say(format string, args ...any) { fmt.Fprintf(s.out, format+"\n", args...) }
 
-// step runs do and says how it went; what do returns is shown beside its name.
+// step runs do, and prints the step's name, outcome, detail and duration.
 func (s *screen) step(name string, do func() (detail string, err error)) error {
 	if s.fancy {
 		fmt.Fprintf(s.out, "  · %s\r", name)
@@ -43,7 +42,7 @@ func (s *screen) step(name string, do func() (detail string, err error)) error {
 	return err
 }
 
-// brief is a duration with two or three digits.
+// brief formats a duration with about three significant digits.
 func brief(d time.Duration) string {
 	switch {
 	case d < time.Millisecond:
@@ -60,10 +59,10 @@ type progress struct {
 	bytes atomic.Int64
 
 	mu  sync.Mutex
-	bar *progressbar.ProgressBar // nil: nobody looks
+	bar *progressbar.ProgressBar // nil if the output is not a terminal
 }
 
-// warmUp is how long a rate means nothing.
+// warmUp delays the progress bar until its rate is meaningful.
 const warmUp = 100 * time.Millisecond
 
 func (s *screen) progress(name string, size int64) *progress {

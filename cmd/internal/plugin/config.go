@@ -14,7 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/server/daemon"
 )
 
-// Mode is which services an endpoint has.
+// Mode selects the CSI services of an endpoint.
 type Mode string
 
 const (
@@ -27,34 +27,33 @@ func (m Mode) controller() bool { return m == ModeController || m == ModeAll }
 
 func (m Mode) node() bool { return m == ModeNode || m == ModeAll }
 
-// Config is what `gabion csi` and `gabion attachd` were told.
+// Config holds the options of `gabion csi` and `gabion attachd`.
 type Config struct {
 	process.Options
-	Mode     string // a csiMode; "" for attachd, which keeps devices and serves nothing
+	Mode     string // a Mode; "" for attachd, which serves no CSI endpoint
 	Endpoint string
 	socket   string // path of the endpoint; "": none
 
 	State       string // directory, absolute
 	servers     []string
-	OutageLimit time.Duration // that devices outlive
+	OutageLimit time.Duration // how long a new device waits for a server
 
 	HTTPAddress    string // HOST:PORT; "": none
-	httpHost       string // of http
+	httpHost       string // parsed from HTTPAddress
 	httpPort       int
 	Insecure       bool
 	Harden         bool
-	FaultInjection bool // may be injected over --http
+	FaultInjection bool
 
 	Kube               process.Kube
-	RegistrationSocket string // at which the kubelet finds the driver, absolute; "": another registers it
-	Fence              bool   // dead nodes
+	RegistrationSocket string // absolute; "": a sidecar registers the driver
+	Fence              bool   // fence dead nodes
 	FenceGrace         time.Duration
 
 	Machine Machine
 }
 
-// Complete fills in defaults and checks what can be checked without touching
-// anything. Its errors are of usage.
+// Complete fills in defaults and validates the config without changing anything on the host.
 func (c *Config) Complete(servers string) (err error) {
 	if c.Mode != "" {
 		if c.Endpoint == "" {

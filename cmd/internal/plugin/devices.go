@@ -18,28 +18,27 @@ import (
 	"github.com/gabion-storage/gabion/server/fault"
 )
 
-// Machine is where devices are. Tests have one of their own.
+// Machine provides the kernel's NBD devices and their connections. Tests substitute fakes.
 type Machine struct {
 	Kernel kernel.Kernel
 	Dialer kernel.Dialer
 }
 
-// Devices are this machine's, for one process. Several processes may have them
-// at a time; they agree on the node's name, because by it a device's right to
-// exist is asked for.
+// Devices is one process's handle on this machine's kernel devices. Several processes may hold one
+// at a time. They must agree on the node name, because attachments are looked up by it.
 type Devices struct {
 	State       string
 	Node        string
-	OutageLimit time.Duration // that a device made here outlives; 0: the default
+	OutageLimit time.Duration // for new devices; 0: the default
 	Log         *slog.Logger
 	faults      *fault.Set // may be nil
-	Machine                // the zero value: this one
+	Machine                // the zero value is the real machine
 	check       *hostCheck
 	Manager     *kernel.Manager
 	watch       *os.File // locked while this process watches
 }
 
-// Claim is open for who makes devices, or keeps them: from now on this machine is the node.
+// Claim is Open for callers that create or supervise devices. It also records the node name.
 func (d *Devices) Claim(api metapb.MetadataClient) error {
 	if err := d.Open(api); err != nil {
 		return err
@@ -50,7 +49,7 @@ func (d *Devices) Claim(api metapb.MetadataClient) error {
 	return nil
 }
 
-// Open finds out whether this machine can have devices at all.
+// Open checks that this machine supports NBD devices, and creates the Manager.
 func (d *Devices) Open(api metapb.MetadataClient) (err error) {
 	if d.Kernel == nil {
 		if os.Geteuid() != 0 {
@@ -63,7 +62,7 @@ func (d *Devices) Open(api metapb.MetadataClient) (err error) {
 	if err != nil {
 		return err
 	}
-	if !ended { // what hangs may be a device of ours: taking care of those frees it
+	if !ended { // the hung call may be waiting for a Gabion device that this process will reconnect
 		d.Log.Warn("the nbd driver does not answer because another call to it is hung; host requirements will be checked later")
 	}
 	if err := os.MkdirAll(d.State, 0o700); err != nil {
@@ -76,6 +75,7 @@ func (d *Devices) Open(api metapb.MetadataClient) (err error) {
 	return err
 }
 
+// Close releases the handle. The devices stay connected.
 func (d *Devices) Close() error {
 	err := d.Manager.Close()
 	if d.watch != nil {
@@ -84,8 +84,8 @@ func (d *Devices) Close() error {
 	return err
 }
 
-// Watched tells whether some process keeps this machine's devices connected;
-// with take, this one is such a process until close.
+// Watched reports whether a process keeps this machine's devices connected. With take, the caller
+// becomes such a process until Close.
 func (d *Devices) Watched(take bool) (bool, error) {
 	f, err := os.OpenFile(filepath.Join(d.State, "watch"), os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
@@ -99,10 +99,10 @@ func (d *Devices) Watched(take bool) (bool, error) {
 	return syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB) != nil, nil
 }
 
-// nodeFile has the name of the node that this machine is.
+// nodeFile, in the state directory, holds this machine's node name.
 const nodeFile = "node"
 
-// RecordedNode is the name by which the devices remembered in state were attached, "" if nobody ever said one.
+// RecordedNode returns the node name recorded in a state directory, or "" if there is none.
 func RecordedNode(state string) (string, error) {
 	b, err := os.ReadFile(filepath.Join(state, nodeFile))
 	if errors.Is(err, os.ErrNotExist) {
@@ -114,8 +114,8 @@ func RecordedNode(state string) (string, error) {
 	return strings.TrimSpace(string(b)), nil
 }
 
-// claimNode gives the machine its name, or refuses another one than it has: a
-// watcher of another name would find the devices revoked, and end them.
+// claimNode records the machine's node name, and refuses to change it. A process with a different
+// name would find no attachments for the existing devices, and would disconnect them.
 func claimNode(state, name string) error {
 	f, err := os.OpenFile(filepath.Join(state, nodeFile), os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
@@ -141,13 +141,13 @@ func claimNode(state, name string) error {
 	return nil
 }
 
-// ConsumerName is the name by which volumes are attached here: the one that was
-// typed, else the one that this machine's devices go by, else the host's.
+// ConsumerName returns the node name to attach volumes to: the one typed, otherwise the one
+// recorded in state, otherwise the host name.
 func ConsumerName(state, typed string) (string, error) {
 	if typed != "" {
 		return typed, nil
 	}
-	if name, err := RecordedNode(state); err == nil { // who may not read it has no devices
+	if name, err := RecordedNode(state); err == nil { // an unprivileged user has no devices
 		return process.NodeName(name)
 	}
 	return process.NodeName("")

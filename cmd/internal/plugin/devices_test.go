@@ -8,7 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A machine has one name, whoever comes second.
+// The first process to claim a machine fixes its node name.
 func TestClaimNode(t *testing.T) {
 	dir := t.TempDir()
 	if name, err := RecordedNode(dir); name != "" || err != nil {

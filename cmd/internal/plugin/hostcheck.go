@@ -11,15 +11,14 @@ import (
 )
 
 const (
-	// startCheckTimeout is how long a start waits for the kernel to say what this machine lacks.
+	// startCheckTimeout is how long startup waits for the host check.
 	startCheckTimeout = 2 * time.Second
-	// probeCheckTimeout is how long a Probe does. Who probes waits no more than a second.
+	// probeCheckTimeout is how long Probe waits for it. Callers of Probe wait at most a second.
 	probeCheckTimeout = 500 * time.Millisecond
 )
 
-// hostCheck asks the kernel what this machine lacks, once at a time and beside
-// other work: the question waits, and cannot be interrupted, for as long as any
-// program's nbd call hangs.
+// hostCheck checks the host requirements in the background, one check at a time. A check blocks
+// uninterruptibly for as long as any process has a hung call in the nbd driver.
 type hostCheck struct {
 	kernel kernel.Kernel
 	log    *slog.Logger
@@ -28,14 +27,14 @@ type hostCheck struct {
 
 	mu      sync.Mutex
 	advised bool
-	last    error // what the last one that ended said
+	last    error // result of the last completed check
 }
 
-// await begins a check, unless one is under way, and waits for its end, at most for
-// patience. What it returns is of the last check that ended; nil, if none has yet.
-func (c *hostCheck) await(patience time.Duration) (ended bool, err error) {
+// await starts a check unless one is running, and waits up to timeout for it. It returns the result
+// of the last completed check, or nil if there is none yet.
+func (c *hostCheck) await(timeout time.Duration) (ended bool, err error) {
 	pending := c.checks.DoChan("", c.run)
-	t := time.NewTimer(patience)
+	t := time.NewTimer(timeout)
 	defer t.Stop()
 	select {
 	case <-pending:

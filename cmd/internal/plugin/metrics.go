@@ -11,7 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/server/daemon"
 )
 
-// callMetrics count the calls of an orchestrator.
+// callMetrics counts and times CSI calls.
 type callMetrics struct {
 	total *prometheus.CounterVec
 	took  *prometheus.HistogramVec
@@ -28,13 +28,13 @@ func newCallMetrics(r prometheus.Registerer) *callMetrics {
 	return m
 }
 
-// observe implements driver.Config.Observe. Methods are the specification's and codes gRPC's: their number is bounded.
+// observe implements driver.Config.Observe. The CSI and gRPC specifications bound the label values.
 func (m *callMetrics) observe(method string, code codes.Code, took time.Duration) {
 	m.total.WithLabelValues(method, code.String()).Inc()
 	m.took.WithLabelValues(method).Observe(took.Seconds())
 }
 
-// metrics are the devices' health.
+// metrics returns the collector of device health.
 func (d *Devices) metrics() daemon.Samples {
 	s := process.Descs{}.Metric("device_health", "Device state. 0: connected; 1: requests wait for a server; 2: permanently refused; 3: disconnected but still held open.", "volume_id", "device")
 	return s.Collector(func(emit process.Emit) {

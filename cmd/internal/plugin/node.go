@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// nodeService is the CSI Node service over this machine.
+// nodeService returns the CSI Node service for this machine.
 func (p *Plugin) nodeService() *node.Service {
 	return node.New(node.Config{
 		Name: p.Node, Rack: p.Rack,
@@ -51,13 +51,13 @@ func (p *Plugin) registerWithKubelet(context.Context) error {
 	return nil
 }
 
-// unregisterFromKubelet ends the registration: the kubelet calls a driver no more whose socket there has gone.
+// unregisterFromKubelet removes the registration socket, so the kubelet stops calling the driver.
 func (p *Plugin) unregisterFromKubelet(context.Context) error {
 	p.registration.Stop()
 	return nil
 }
 
-// announcer makes a node known as one that volumes can be published to.
+// announcer registers this node as a consumer that volumes can be attached to.
 type announcer struct {
 	api      metapb.MetadataClient
 	consumer *metapb.Consumer
@@ -72,30 +72,30 @@ func (p *Plugin) announcer() *announcer {
 	}
 }
 
-// announceEvery is how often a node says again that it is there: a cell that was
-// restored from before its first word learns of it.
+// announceEvery is the interval between registrations. Repeating them repairs metadata that was
+// restored from an older backup.
 const announceEvery = time.Minute
 
-// run announces until ctx ends. What is refused is said, and tried again as
-// seldom as what is accepted: an operator, or an upgrade, changes it.
+// run registers until ctx ends. A refusal is logged and retried only at the normal interval,
+// because it takes an operator or an upgrade to resolve.
 func (a *announcer) run(ctx context.Context) {
-	told := ""
+	lastLogged := ""
 	for ctx.Err() == nil {
 		err := process.Retry(ctx, func() error {
 			err := a.once(ctx)
-			if told == "" && process.Transient(err) && ctx.Err() == nil {
-				told = err.Error()
+			if lastLogged == "" && process.Transient(err) && ctx.Err() == nil {
+				lastLogged = err.Error()
 				a.log.Warn("cannot register this node with the metadata service; retrying", "node", a.consumer.GetName(), "err", err)
 			}
 			return err
 		})
 		switch {
 		case ctx.Err() != nil:
-		case err == nil && told != "":
+		case err == nil && lastLogged != "":
 			a.log.Info("this node is registered with the metadata service again", "node", a.consumer.GetName())
-			told = ""
-		case err != nil && told != err.Error():
-			told = err.Error()
+			lastLogged = ""
+		case err != nil && lastLogged != err.Error():
+			lastLogged = err.Error()
 			a.log.Error("the metadata service refuses this node's registration", "node", a.consumer.GetName(), "err", err)
 		}
 		process.Sleep(ctx, a.every)

@@ -16,7 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// registry is a metadata service that knows consumers, and answers from a list of errors.
+// consumerRegistry records registrations and answers them from a list of errors.
 type consumerRegistry struct {
 	metapb.MetadataClient
 	mu      sync.Mutex
@@ -36,7 +36,7 @@ func (r *consumerRegistry) RegisterConsumer(_ context.Context, in *metapb.Consum
 	return &metapb.RegisterConsumerResponse{}, err
 }
 
-// A node says who it is until it is heard, again and again after that, and tells its log of changes only.
+// A node retries its registration, repeats it periodically, and logs only changes of the outcome.
 func TestAnnouncer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := &consumerRegistry{answers: []error{

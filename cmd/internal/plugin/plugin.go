@@ -30,8 +30,8 @@ import (
 	"github.com/gabion-storage/gabion/server/fault"
 )
 
-// Plugin is one process that stands between an orchestrator, or a person, and
-// the cell. Its parts are set by the steps that start them, in their order.
+// Plugin is one `gabion csi` or `gabion attachd` process. Each component is set by the step that
+// starts it.
 type Plugin struct {
 	Config
 	process.Gate
@@ -52,14 +52,14 @@ type Plugin struct {
 	stager  *node.Service // nil without a node service
 	driver  *driver.Server
 
-	registration *kubelet.Registration // nil: another registers the driver
+	registration *kubelet.Registration // nil: a sidecar registers the driver
 	kubeAPI      *kube.Client          // nil: dead nodes are not fenced
 }
 
-// steps is the whole of a plugin in the order in which it starts; it stops in the reverse order.
+// steps lists the plugin's components in startup order. They stop in reverse order.
 func (p *Plugin) steps() []daemon.Step {
 	steps := []daemon.Step{
-		// Another plugin at the same socket is found before anything is touched. Who connects already waits.
+		// Detect another plugin on the same socket before changing anything. Early clients wait.
 		{Name: "endpoint", Start: p.listen, Stop: p.closeListeners},
 		{Name: "http", Start: p.startHTTP, Stop: p.stopHTTP},
 		{Name: "metadata client", Start: p.dial, Stop: func(context.Context) error { return p.client.Close() }},
@@ -68,19 +68,20 @@ func (p *Plugin) steps() []daemon.Step {
 	if mode != ModeController {
 		p.Devices = &Devices{State: p.State, Node: p.Node, OutageLimit: p.OutageLimit, Log: p.log, faults: p.faultSet, Machine: p.Machine}
 		steps = append(steps,
-			// What this machine lacks is said now and not at the first pod.
+			// Report unmet host requirements now, not when the first pod starts.
 			daemon.Step{Name: "kernel devices", Start: p.openDevices, Stop: func(context.Context) error { return p.Devices.Close() }},
-			// From here on devices of before are taken care of, whoever asks or does not ask.
+			// From here on, existing devices are supervised, independently of CSI calls.
 			daemon.Loop("device watch", p.watchDevices),
 			daemon.Loop("primary watch", p.watchPrimaries),
 		)
 	}
 	if p.Kube.RackLabel != "" {
-		// Devices are taken care of meanwhile.
+		// This can wait indefinitely, so it comes after device supervision.
 		steps = append(steps, daemon.Step{Name: "rack", Start: p.findRack})
 	}
 	if mode.node() {
-		// The node is known before a volume can be published to it; an absent metadata service holds up nothing else.
+		// Attaching requires a registered node. This is a background loop, so that an unreachable
+		// metadata service does not block startup.
 		steps = append(steps, daemon.Loop("registration", func(ctx context.Context) { p.announcer().run(ctx) }))
 	}
 	if p.socket != "" {
@@ -98,6 +99,7 @@ func (p *Plugin) steps() []daemon.Step {
 	return append(steps, daemon.Step{Name: "readiness", Start: p.ready, Stop: p.Stopping})
 }
 
+// Run serves until ctx ends or a component fails.
 func (p *Plugin) Run(ctx context.Context) error {
 	p.log.Info("starting", "mode", p.Mode, "node", p.Node, "rack", p.Rack, "version", p.version.Version, "endpoint", p.Endpoint)
 	if err := p.group.Run(ctx); err != nil {
@@ -122,12 +124,12 @@ func (p *Plugin) listen(context.Context) (err error) {
 	if p.socket == "" {
 		return nil
 	}
-	// Whoever reaches the socket can mount and delete.
+	// Any client of the socket can mount and delete volumes.
 	p.listener, err = listenForRoot(p.socket, "--endpoint")
 	return err
 }
 
-// listenForRoot binds a socket that nobody but root reaches, in a directory that is made if it is missing.
+// listenForRoot binds a socket that only its owner can use, and creates its directory if needed.
 func listenForRoot(path, flag string) (net.Listener, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return nil, fmt.Errorf("%w: creating the directory of %s: %w", block.ErrUnavailable, flag, err)
@@ -181,14 +183,15 @@ func (p *Plugin) openDevices(context.Context) error {
 	return nil
 }
 
-// watchDevices ends the plugin if devices cannot be watched: the next one may.
+// watchDevices stops the plugin if supervision fails, since a restart may fix it.
 func (p *Plugin) watchDevices(ctx context.Context) {
 	if err := p.Devices.Manager.Run(ctx); err != nil && ctx.Err() == nil {
 		p.group.Fail(err)
 	}
 }
 
-// watchPrimaries tells the devices when another server has taken their volume over. What it misses they find out by themselves.
+// watchPrimaries tells a device when its volume has a new primary. Missing an event is harmless,
+// because devices also detect a failover themselves.
 func (p *Plugin) watchPrimaries(ctx context.Context) {
 	for ctx.Err() == nil {
 		err := process.Watch(ctx, p.client, 0, func(e *metapb.Event) error {
@@ -237,7 +240,7 @@ func (p *Plugin) stopCSI(ctx context.Context) error {
 	p.driver.Stop(ctx)
 	p.serving.Wait()
 	if p.stager != nil {
-		return p.stager.Close(ctx) // what a caller gave up on may still be at work
+		return p.stager.Close(ctx) // operations outlive cancelled calls
 	}
 	return nil
 }
@@ -245,9 +248,8 @@ func (p *Plugin) stopCSI(ctx context.Context) error {
 // metadataProbeTimeout is how long the metadata service may take for a Probe.
 const metadataProbeTimeout = 3 * time.Second
 
-// Probe is what a Probe finds. A controller is nothing without the metadata
-// service. A node plugin is: it keeps devices alive meanwhile, and whoever
-// restarts it for the metadata's absence only makes the return take longer.
+// Probe answers the CSI Probe call. Only a controller requires the metadata service. A node plugin
+// keeps devices connected without it, and restarting the plugin would only delay recovery.
 func (p *Plugin) Probe(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, metadataProbeTimeout)
 	defer cancel()
@@ -263,6 +265,8 @@ func (p *Plugin) Probe(ctx context.Context) error {
 	return nil
 }
 
+// Readiness returns nil once the plugin has started and, if it registers itself, the kubelet has
+// accepted it.
 func (p *Plugin) Readiness() error {
 	if err := p.Gate.Readiness(); err != nil || p.registration == nil {
 		return err

@@ -28,7 +28,7 @@ func SocketURI(r *metapb.AttachResponse, e *metapb.Endpoint) string {
 	return "nbd+unix://" + ExportPath(r) + "?" + url.Values{"socket": {e.GetNbdSocket()}}.Encode()
 }
 
-// connectTimeout is how long a server that starts may take to listen.
+// connectTimeout is how long a starting server may take to listen.
 const connectTimeout = 2 * time.Second
 
 // WithClient runs f with a client of the comma-separated metadata servers. A timeout of 0 is none.
@@ -53,9 +53,8 @@ func WithClient(ctx context.Context, servers string, timeout time.Duration, f fu
 	return f(ctx, c)
 }
 
-// awaitListener spares a person the whole --timeout when the address is wrong or
-// nothing runs there: the client itself would wait for a server to come. It tries all
-// addresses at once, so that one that drops packets does not hide the others.
+// awaitListener fails early if no server listens, whereas the client would retry for the whole
+// --timeout. It dials all addresses at once, so one that drops packets does not hide the others.
 func awaitListener(ctx context.Context, addresses []string, dial func(ctx context.Context, network, address string) (net.Conn, error)) error {
 	contact, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
@@ -86,7 +85,7 @@ func awaitListener(ctx context.Context, addresses []string, dial func(ctx contex
 		block.ErrUnavailable, strings.Join(addresses, ", "), errs[0])
 }
 
-// ListVolumes reads all pages of what a request asks for.
+// ListVolumes returns the volumes of all pages. It modifies the request's StartingToken.
 func ListVolumes(ctx context.Context, c metapb.MetadataClient, in *metapb.ListVolumesRequest) (all []*metapb.Volume, err error) {
 	for {
 		page, err := c.ListVolumes(ctx, in)

@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
+// NodeName returns given, or the host name if given is empty.
 func NodeName(given string) (string, error) {
 	if given != "" {
 		return given, nil
@@ -34,7 +35,7 @@ func HasAddress(ip net.IP) (bool, error) {
 	return false, nil
 }
 
-// CloseAll closes the listeners that there are, unless those who served them have.
+// CloseAll closes listeners, ignoring those that are nil or already closed.
 func CloseAll(listeners ...net.Listener) error {
 	var errs []error
 	for _, l := range listeners {

@@ -6,7 +6,7 @@ import (
 	"github.com/gabion-storage/gabion/server/daemon"
 )
 
-// Emit is how a sampler says one value.
+// Emit reports one sample of a metric.
 type Emit = func(d *prometheus.Desc, kind prometheus.ValueType, value float64, labels ...string)
 
 const (
@@ -14,7 +14,7 @@ const (
 	Counter = prometheus.CounterValue
 )
 
-// Descs makes the descriptions of one sampler, by name.
+// Descs holds the descriptions of one collector's metrics, by name without the gabion_ prefix.
 type Descs map[string]*prometheus.Desc
 
 // Metric describes one metric; the name is its key.
@@ -23,6 +23,7 @@ func (d Descs) Metric(name, help string, labels ...string) Descs {
 	return d
 }
 
+// Collector returns a collector that calls read on every scrape.
 func (d Descs) Collector(read func(Emit)) daemon.Samples {
 	s := daemon.Samples{Read: read}
 	for _, x := range d {

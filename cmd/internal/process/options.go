@@ -8,7 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/server/daemon"
 )
 
-// Options is where a process runs, how it logs, and how it ends.
+// Options holds the settings that `gabion server`, `gabion csi` and `gabion attachd` share.
 type Options struct {
 	Node, Rack          string
 	LogLevel, LogFormat string
@@ -24,6 +24,7 @@ type Tuning struct {
 	Harden, HardenRunner func() []error
 }
 
+// Complete defaults the node name and validates the options.
 func (c *Options) Complete() (err error) {
 	if c.Node, err = NodeName(c.Node); err != nil {
 		return err
@@ -40,6 +41,7 @@ func (c *Options) Complete() (err error) {
 	return nil
 }
 
+// Logger returns a logger with the configured level and format.
 func (c *Options) Logger(to io.Writer) (*slog.Logger, error) {
 	var level slog.Level
 	if err := level.UnmarshalText([]byte(c.LogLevel)); err != nil {

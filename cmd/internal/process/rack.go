@@ -14,28 +14,29 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Kube is what a server or a plugin was told of Kubernetes.
+// Kube holds the Kubernetes options of a server or a plugin.
 type Kube struct {
-	ConfigFile string // file; "": the pod's ServiceAccount
-	RackLabel  string // of the Node that has its rack; "": --rack has
+	ConfigFile string // "": use the pod's ServiceAccount
+	RackLabel  string // key of a Node label; "": use --rack
 }
 
-// RackFinder finds out what rack a node is in by a label of its Node object.
+// RackFinder reads a node's rack from a label of its Kubernetes Node object.
 type RackFinder struct {
 	Kube
 	Node string
-	// CacheFile is the file with the rack of the last start: while the label cannot be read that one counts, because nobody
-	// stages, unstages or serves a volume until the rack is known.
+	// CacheFile holds the rack of the previous start. It is the fallback if the label cannot be
+	// read, because no volume can be staged, unstaged or served until the rack is known.
 	CacheFile    string
-	ChangeAdvice string // what to do when the node is in another rack than before
+	ChangeAdvice string // logged when the rack has changed
 	WaitFor      func(string)
 	Log          *slog.Logger
 }
 
-// rackPollInterval is how often a label that is not there is looked for.
+// rackPollInterval is the interval between attempts to read a missing label.
 const rackPollInterval = 5 * time.Second
 
-// Find returns the rack. It waits for a label that is missing, and says so; an operator adds it, and all goes on.
+// Find returns the rack. If there is neither a label nor a cached rack, it reports why it is
+// waiting and polls until an operator adds the label.
 func (r *RackFinder) Find(ctx context.Context) (string, error) {
 	api, err := kube.Connect(r.ConfigFile)
 	if err != nil {
@@ -46,7 +47,7 @@ func (r *RackFinder) Find(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	told := ""
+	lastLogged := ""
 	for {
 		rack, err := r.read(ctx, api, last != "")
 		switch {
@@ -57,17 +58,17 @@ func (r *RackFinder) Find(ctx context.Context) (string, error) {
 		case last != "":
 			r.Log.Warn("cannot read this node's rack label; using the rack of the previous start", "node", r.Node, "rack", last, "err", err)
 			return last, nil
-		case err.Error() != told:
-			told = err.Error()
+		case err.Error() != lastLogged:
+			lastLogged = err.Error()
 			r.Log.Warn("waiting for the rack of this node", "node", r.Node, "err", err)
 		}
-		r.WaitFor("waiting for the rack label: " + told)
+		r.WaitFor("waiting for the rack label: " + lastLogged)
 		Sleep(ctx, rackPollInterval)
 	}
 }
 
 func (r *RackFinder) read(ctx context.Context, api *kube.Client, known bool) (string, error) {
-	if known { // nobody waits long for what is known
+	if known { // fall back to the cached rack quickly
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, ContactTimeout)
 		defer cancel()
@@ -87,7 +88,7 @@ func (r *RackFinder) cached() (string, error) {
 	return strings.TrimSpace(string(b)), nil
 }
 
-// save remembers the rack, and tells of a change.
+// save caches the rack, and logs a change.
 func (r *RackFinder) save(last, rack string) error {
 	if rack == last {
 		return nil

@@ -10,11 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// How a server enters a cluster: it asks which one that is, then registers there,
-// and only then has a log and listens for Raft. Under the name of a voter an empty
-// directory must not even listen: it would answer for what that voter acknowledged.
-
-// ContactTimeout bounds one try to learn something of a cluster that may not be there.
+// ContactTimeout bounds one attempt to contact a service that may be down.
 const ContactTimeout = 3 * time.Second
 
 const (
@@ -23,7 +19,7 @@ const (
 	CallTimeout   = 10 * time.Second
 )
 
-// Retry calls f until it succeeds, is refused for good, or ctx ends.
+// Retry calls f with exponential backoff until it succeeds, fails permanently, or ctx ends.
 func Retry(ctx context.Context, f func() error) error {
 	delays := backoff.ExponentialBackOff{InitialInterval: minRetryDelay, Multiplier: 2, MaxInterval: MaxRetryDelay}
 	for {
@@ -45,6 +41,7 @@ func Transient(err error) bool {
 		errors.Is(err, context.DeadlineExceeded)
 }
 
+// Sleep waits for d, or until ctx ends.
 func Sleep(ctx context.Context, d time.Duration) {
 	select {
 	case <-ctx.Done():

@@ -10,14 +10,13 @@ import (
 	"golang.org/x/term"
 )
 
-// IsTerminal reports whether a person reads w.
+// IsTerminal reports whether w is a terminal.
 func IsTerminal(w io.Writer) bool {
 	f, ok := w.(*os.File)
 	return ok && term.IsTerminal(int(f.Fd()))
 }
 
-// Quote is a volume's name as it is, if it is one word that a terminal shows
-// as it is, and else between quotes, with what cannot be seen written out.
+// Quote returns a name unchanged if it is a single printable word, otherwise quoted and escaped.
 func Quote(name string) string {
 	q := strconv.Quote(name)
 	if q == `"`+name+`"` && !strings.ContainsFunc(name, unicode.IsSpace) {
@@ -26,7 +25,7 @@ func Quote(name string) string {
 	return q
 }
 
-// JoinErrors is errors on one line.
+// JoinErrors formats errors on one line.
 func JoinErrors(errs []error) string {
 	var texts []string
 	for _, err := range errs {

@@ -10,14 +10,15 @@ import (
 	"unicode/utf8"
 )
 
-// ErrUsage marks an error in what was typed: exit code 2.
+// ErrUsage marks an error in the command line, which exits with code 2.
 var ErrUsage = errors.New("usage")
 
+// Usagef formats an error that wraps ErrUsage.
 func Usagef(format string, args ...any) error {
 	return fmt.Errorf("%w: %w", ErrUsage, fmt.Errorf(format, args...))
 }
 
-// CheckServers refuses a list that cannot be one of metadata servers.
+// CheckServers validates a comma-separated list of HOST:PORT addresses.
 func CheckServers(flag, list string) error {
 	for address := range strings.SplitSeq(list, ",") {
 		_, port, err := net.SplitHostPort(strings.TrimSpace(address))
@@ -31,7 +32,7 @@ func CheckServers(flag, list string) error {
 // MaxText is the longest text, in bytes, that the metadata service accepts in a report.
 const MaxText = 1024
 
-// CheckPath refuses a path that cannot be told to the metadata service.
+// CheckPath refuses a path that the metadata service would not accept.
 func CheckPath(flag, path string) error {
 	if len(path) > MaxText || !utf8.ValidString(path) {
 		return Usagef("%s %.60q: a path must be valid UTF-8 of at most %d bytes", flag, path, MaxText)
@@ -39,7 +40,7 @@ func CheckPath(flag, path string) error {
 	return nil
 }
 
-// checkName keeps what people will read in tables and sentences readable.
+// checkName refuses a node or rack name that would be ambiguous in tables and messages.
 func checkName(flag, name string, limit int) error {
 	bad := func(r rune) bool { return unicode.IsSpace(r) || !unicode.IsPrint(r) || r == ',' }
 	if name == "" || len(name) > limit || !utf8.ValidString(name) || strings.ContainsFunc(name, bad) {

@@ -11,12 +11,12 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// watchPause keeps a watcher whose streams break at once from spinning.
+// watchPause prevents a busy loop when streams fail immediately.
 const watchPause = 250 * time.Millisecond
 
-// Watch calls handle with every event after an index, in order and each once.
-// It goes on where a stream broke, until ctx ends or handle returns an error.
-// metapb.ErrIndexGone: the index is kept no more; read anew.
+// Watch calls handle with every event after an index, in order and exactly once. It resumes broken
+// streams until ctx ends or handle returns an error. metapb.ErrIndexGone means that events were
+// discarded, and the caller must read the current state again.
 func Watch(ctx context.Context, c metapb.MetadataClient, after uint64, handle func(*metapb.Event) error) error {
 	w := watcher{client: c, after: after, handle: handle}
 	for {
@@ -31,21 +31,21 @@ func Watch(ctx context.Context, c metapb.MetadataClient, after uint64, handle fu
 	}
 }
 
-// watcher is where a watch stands.
+// watcher keeps the position of a watch across streams.
 type watcher struct {
 	client     metapb.MetadataClient
 	after      uint64
 	handle     func(*metapb.Event) error
 	last       *metapb.Event // handled last
-	handlerErr error         // by handle
+	handlerErr error
 }
 
-// stream handles what one stream brings. With follow it ends with an error always.
+// stream handles the events of one stream. With follow, it always returns an error.
 func (w *watcher) stream(ctx context.Context, follow bool) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	after := w.after
-	if w.last != nil { // several events may have one index: those of the last one's come again
+	if w.last != nil { // events can share an index, so request the last index again
 		after = w.last.GetIndex() - 1
 	}
 	stream, err := w.client.Watch(ctx, &metapb.WatchRequest{AfterIndex: after, History: after == 0, Follow: follow})

@@ -43,7 +43,7 @@ func TestConditionTracker(t *testing.T) {
 	if later := texts(c.current()); len(later) != 3 || later[2] != "volume stuck: Writes wait. Add disks." {
 		t.Errorf("later: %q", later)
 	}
-	volumes[1].Problem = "" // for a moment: all that waits is tried again
+	volumes[1].Problem = "" // briefly, while blocked requests are retried
 	passed(debounce / 2)
 	if moment := texts(c.current()); len(moment) != 3 {
 		t.Errorf("for a moment: %q", moment)

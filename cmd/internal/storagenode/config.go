@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/server/image"
 )
 
-// Config is what `gabion server` was told.
+// Config holds the options of `gabion server`.
 type Config struct {
 	process.Options
 	Kube     process.Kube
@@ -24,7 +24,7 @@ type Config struct {
 	Disks    []string // absolute
 
 	Listen    string // host to bind
-	Advertise string // host that others are told
+	Advertise string // host at which clients and peers reach this server
 	Ports     Ports
 	NBDSocket string // absolute, empty: none
 
@@ -36,18 +36,17 @@ type Config struct {
 	RebuildAfter      time.Duration // 0: never
 	IOMode            string
 	Harden            bool
-	AllowLocalDevices bool // of this host may use volumes on buffered disks
+	AllowLocalDevices bool // even if a disk uses buffered I/O
 	Insecure          bool
 	FaultInjection    bool
 }
 
-// Ports has the ports in the order in which they are checked; 0 takes a free one.
+// Ports holds a server's TCP ports. 0 selects a free port.
 type Ports struct{ Metadata, Raft, Replica, NBD, HTTP int }
 
 const noSocket = "none"
 
-// Complete fills in defaults and checks what can be checked without touching
-// anything. Its errors are of usage.
+// Complete fills in defaults and validates the config without changing anything on the host.
 func (c *Config) Complete() error {
 	if err := c.Options.Complete(); err != nil {
 		return err
@@ -82,7 +81,7 @@ func (c *Config) Complete() error {
 	return c.checkJoinFlags()
 }
 
-// checkJoinFlags checks what a server of several needs.
+// checkJoinFlags validates the options that --join requires.
 func (c *Config) checkJoinFlags() error {
 	if c.Join == "" {
 		return nil
@@ -167,12 +166,12 @@ func (c *Config) completeAddresses() error {
 	return nil
 }
 
-// advertised is how others reach what listens on l.
+// advertised returns the address at which other hosts reach l.
 func (c *Config) advertised(l net.Listener) string {
 	return net.JoinHostPort(c.Advertise, strconv.Itoa(l.Addr().(*net.TCPAddr).Port))
 }
 
-// ImageMode is --io-mode as the disks know it.
+// ImageMode returns IOMode as an image.Mode.
 func (c *Config) ImageMode() image.Mode {
 	for _, m := range []image.Mode{image.Direct, image.Buffered} {
 		if m.String() == c.IOMode {

@@ -14,10 +14,10 @@ import (
 	"github.com/gabion-storage/gabion/server/replica"
 )
 
-// localDeviceGuard refuses this host's own kernel while one of the disks here is
-// buffered (H87): writing back a device's pages would need pages of the disk's
-// file, which may have to be written back first. Any disk counts, since any may
-// get the next run of the volume. A plain client has no pages to write back.
+// localDeviceGuard refuses kernel devices of this host while any local disk uses buffered I/O
+// (H87). Writeback could deadlock: writing the device's pages needs page cache for the image file,
+// which may itself have to be written back first. Every disk matters, because any may receive the
+// volume's next extent group. User-space clients have no such pages and are allowed.
 type localDeviceGuard struct {
 	nbd.Exports
 	disks func() []replica.Report
@@ -39,14 +39,14 @@ func (e localDeviceGuard) Open(ctx context.Context, name string, s block.Stream)
 	if !here {
 		return e.Exports.Open(ctx, name, s)
 	}
-	if _, err := e.Describe(ctx, name); err != nil { // a stranger hears no more than that
+	if _, err := e.Describe(ctx, name); err != nil { // reveal nothing without a valid token
 		return nil, err
 	}
 	return nil, fmt.Errorf("%w: the server's own host cannot use the volume as a device, because the disk at %s is accessed through the page cache (buffered): "+
 		"start the server with --io-mode direct, or attach the volume on another node", block.ErrPrecondition, path)
 }
 
-// buffered is the path of a disk that is accessed through the page cache, or empty.
+// buffered returns the path of an online disk that uses buffered I/O, or "".
 func (e localDeviceGuard) buffered() string {
 	for _, d := range e.disks() {
 		if d.Online && d.Mode == image.Buffered.String() {
@@ -60,13 +60,13 @@ func (e localDeviceGuard) buffered() string {
 func onThisHost(a net.Addr) (bool, error) {
 	tcp, ok := a.(*net.TCPAddr)
 	if !ok || tcp.IP.IsLoopback() {
-		return true, nil // a UNIX socket reaches no further
+		return true, nil // a UNIX socket is always local
 	}
 	return process.HasAddress(tcp.IP)
 }
 
-// countedExports counts what this server's clients ask of each volume, wherever
-// that is served: what comes from clients of other servers is counted there.
+// countedExports counts the traffic of this server's direct clients by volume, wherever the primary
+// is. Relayed traffic is counted by the relaying server.
 type countedExports struct {
 	nbd.Exports
 	traffic *daemon.TrafficTable
@@ -78,7 +78,7 @@ func (e countedExports) Open(ctx context.Context, name string, s block.Stream) (
 	if c, known := s.(nbd.Client); err != nil || known && c.Relayed() {
 		return d, err
 	}
-	id, err := block.ParseUUID(name[:min(len(name), 36)]) // a volume was opened by this name, so it begins with an id
+	id, err := block.ParseUUID(name[:min(len(name), 36)]) // a valid export name starts with the volume id
 	if err != nil {
 		return d, nil
 	}

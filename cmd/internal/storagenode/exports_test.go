@@ -15,7 +15,7 @@ func TestOnThisHost(t *testing.T) {
 		{&net.TCPAddr{IP: net.IPv6loopback, Port: 1}, true},
 		{&net.TCPAddr{IP: net.ParseIP("::ffff:127.0.0.1"), Port: 1}, true},
 		{&net.UnixAddr{Name: "", Net: "unix"}, true},
-		{&net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 1}, false}, // documentation's
+		{&net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 1}, false}, // reserved for documentation
 		{&net.TCPAddr{IP: net.ParseIP("2001:db8::1"), Port: 1}, false},
 	} {
 		if got, err := onThisHost(c.address); err != nil || got != c.want {

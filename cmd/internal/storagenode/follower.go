@@ -12,17 +12,17 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// follower tells what changes in the metadata to those on this node who must know.
+// follower passes metadata changes to this node's volume manager and disks.
 type follower struct {
 	client  metapb.MetadataClient
 	changed func(block.VolumeID)
 	deleted func(block.VolumeID)
-	tracked func() []block.VolumeID            // what this node keeps in memory
-	granted func(disk string) []block.VolumeID // of the volumes with that disk, those that this node is to serve
+	tracked func() []block.VolumeID            // volumes with state in this process
+	granted func(disk string) []block.VolumeID // volumes on that disk whose primary is this node
 	log     *slog.Logger
 }
 
-// run follows until ctx ends. What may have been missed is asked anew.
+// run watches events until ctx ends. It rescans whenever it may have missed some.
 func (f *follower) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		var from uint64
@@ -40,8 +40,8 @@ func (f *follower) run(ctx context.Context) {
 	}
 }
 
-// rescan reports every volume as changed, those that were deleted meanwhile as
-// that, and returns an index from before it looked.
+// rescan reports every volume as changed, and reports tracked volumes that have been deleted. It
+// returns an index from before the scan, from which to resume watching.
 func (f *follower) rescan(ctx context.Context) (uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
@@ -81,7 +81,7 @@ func (f *follower) rescan(ctx context.Context) (uint64, error) {
 
 func (f *follower) event(e *metapb.Event) error {
 	f.notify(f.changed, e.GetVolumeId())
-	if e.GetVolumeId() == "" && e.GetDiskId() != "" && e.GetType() != metadata.DiskFull { // it leaves, or is back: volumes may have to be opened for that
+	if e.GetVolumeId() == "" && e.GetDiskId() != "" && e.GetType() != metadata.DiskFull { // a disk that leaves or returns may give closed volumes work
 		for _, id := range f.granted(e.GetDiskId()) {
 			f.changed(id)
 		}
@@ -92,9 +92,9 @@ func (f *follower) event(e *metapb.Event) error {
 	return nil
 }
 
-// notify calls who for a volume; an event may concern none.
-func (f *follower) notify(who func(block.VolumeID), id string) {
+// notify calls the callback if id is a volume id. Some events have none.
+func (f *follower) notify(callback func(block.VolumeID), id string) {
 	if u, err := block.ParseUUID(id); err == nil {
-		who(block.VolumeID{UUID: u})
+		callback(block.VolumeID{UUID: u})
 	}
 }

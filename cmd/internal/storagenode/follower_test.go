@@ -12,7 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// H77: a volume that was deleted while nobody watched is in no list, and must not be kept for ever.
+// H77: a volume whose deletion event was missed appears in no list, but must still be released.
 func TestFollowerMissedADeletion(t *testing.T) {
 	live, gone, unheard := block.VolumeID{UUID: block.NewUUID()}, block.VolumeID{UUID: block.NewUUID()}, block.VolumeID{UUID: block.NewUUID()}
 	cl := volumeStates{
@@ -36,7 +36,7 @@ func TestFollowerMissedADeletion(t *testing.T) {
 	}
 }
 
-// A disk leaves, or is back: volumes of this node that have something there are looked at, also those that are closed.
+// When a disk leaves or returns, this node's volumes on it are rechecked, even closed ones.
 func TestFollowerTellsOfDisks(t *testing.T) {
 	id := block.VolumeID{UUID: block.NewUUID()}
 	var changed []block.VolumeID

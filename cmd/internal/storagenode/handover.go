@@ -19,14 +19,14 @@ import (
 )
 
 const (
-	handoverTimeout      = 5 * time.Second // for one volume to be given up in order
-	parallelHandovers    = 8               // once, when the server stops
-	sessionGrace         = 3 * time.Second // that sessions go on through a server that stops: devices move meanwhile
-	maxNamesInEvent      = 20              // volumes
+	handoverTimeout      = 5 * time.Second // for one volume
+	parallelHandovers    = 8               // during shutdown
+	sessionGrace         = 3 * time.Second // how long a stopping server relays while devices move
+	maxNamesInEvent      = 20
 	handoverPollInterval = 100 * time.Millisecond
 )
 
-// handOverOnRequest gives a volume up because the metadata service asks for it.
+// handOverOnRequest hands a volume over at the request of the metadata service.
 func (s *Server) handOverOnRequest(ctx context.Context, id block.VolumeID, to string) error {
 	if err := s.Readiness(); err != nil {
 		return err
@@ -34,8 +34,8 @@ func (s *Server) handOverOnRequest(ctx context.Context, id block.VolumeID, to st
 	return s.handOver(ctx, id, to, "it was moved there")
 }
 
-// handOver gives a volume up in order. If that fails, whoever is asked for the
-// volume next serves it, which may be this server.
+// handOver gracefully ends this server's role as a volume's primary. If that fails, the next server
+// that a client contacts serves the volume, which may be this one.
 func (s *Server) handOver(ctx context.Context, id block.VolumeID, to, why string) error {
 	ctx, cancel := context.WithTimeout(ctx, handoverTimeout)
 	defer cancel()
@@ -47,28 +47,28 @@ func (s *Server) handOver(ctx context.Context, id block.VolumeID, to, why string
 		_, err := s.client.Resign(ctx, &metapb.ResignRequest{
 			VolumeId: id.String(), Generation: m.GetGrant().GetGeneration(), To: to, Why: why, Orderly: orderly,
 		})
-		if errors.Is(err, block.ErrStale) { // another node has it already
+		if errors.Is(err, block.ErrStale) { // another node is already the primary
 			return nil
 		}
 		return err
 	})
 }
 
-// handOverAll hands over what this server serves, before it closes connections: its
-// sessions go on through it for as long as it lives. Volumes that no other server
-// has completely are waited for while a copy catches up, and named if none does.
+// handOverAll hands over every open volume during shutdown, before connections close. Existing
+// sessions are relayed until the server exits. If a volume has no in-sync replica elsewhere, it
+// waits for a running resync, and otherwise reports the volume in an event.
 func (s *Server) handOverAll(ctx context.Context) error {
 	if leader, _ := s.consensus.Leader(); leader == "" {
-		return nil // nobody could take anything
+		return nil // without a leader, no new primary can be granted
 	}
 	deadline, _ := ctx.Deadline()
-	ctx, cancel := context.WithTimeout(ctx, time.Until(deadline)*2/3) // the rest is for closing in order
+	ctx, cancel := context.WithTimeout(ctx, time.Until(deadline)*2/3) // leave time for the remaining steps
 	defer cancel()
 	var all errgroup.Group
 	all.SetLimit(parallelHandovers)
 	var mu sync.Mutex
-	var kept []string
-	left := 0
+	var unserved []string
+	handedOver := 0
 	for _, v := range s.manager.Status() {
 		all.Go(func() error {
 			err := s.awaitRemoteReplica(ctx, v.ID)
@@ -78,32 +78,33 @@ func (s *Server) handOverAll(ctx context.Context) error {
 			mu.Lock()
 			defer mu.Unlock()
 			if err == nil {
-				left++
+				handedOver++
 				return nil
 			}
 			s.log.Warn("handover failed; the volume may be unavailable until this server restarts", "volume_id", v.ID, "volume", v.Name, "err", err)
-			kept = append(kept, process.Quote(v.Name))
+			unserved = append(unserved, process.Quote(v.Name))
 			return nil
 		})
 	}
 	_ = all.Wait()
-	s.reportUnserved(ctx, kept)
-	if left > 0 {
+	s.reportUnserved(ctx, unserved)
+	if handedOver > 0 {
 		s.awaitSessions(ctx)
 	}
 	return nil
 }
 
-// awaitRemoteReplica returns nil when a copy on another node counts. It waits while one catches up.
+// awaitRemoteReplica returns nil once another node has an in-sync replica. It waits only while a
+// resync is running.
 func (s *Server) awaitRemoteReplica(ctx context.Context, id block.VolumeID) error {
 	for {
 		i, all := 0, s.manager.Status()
 		if i = slices.IndexFunc(all, func(v primary.VolumeStatus) bool { return v.ID == id }); i < 0 {
 			return nil // it is not served here any more
 		}
-		elsewhere := s.remoteReplicas(all[i])
+		remote := s.remoteReplicas(all[i])
 		has := func(state primary.MemberState) bool {
-			return slices.ContainsFunc(elsewhere, func(m primary.MemberStatus) bool { return m.State == state })
+			return slices.ContainsFunc(remote, func(m primary.MemberStatus) bool { return m.State == state })
 		}
 		switch {
 		case has(primary.MemberIn), len(all[i].Members) == 0:
@@ -117,7 +118,7 @@ func (s *Server) awaitRemoteReplica(ctx context.Context, id block.VolumeID) erro
 	}
 }
 
-// reportUnserved tells operators which volumes nobody serves now.
+// reportUnserved records an event that names the volumes that could not be handed over.
 func (s *Server) reportUnserved(ctx context.Context, names []string) {
 	if len(names) == 0 {
 		return
@@ -134,7 +135,7 @@ func (s *Server) reportUnserved(ctx context.Context, names []string) {
 	}
 }
 
-// awaitSessions gives devices time to connect to the servers that serve them now.
+// awaitSessions gives devices time to reconnect to their new primaries.
 func (s *Server) awaitSessions(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, sessionGrace)
 	defer cancel()

@@ -21,7 +21,7 @@ const heartbeatInterval = 2 * time.Second
 // with the most disks and conditions still has room for usage.
 const maxDiskTexts = 128 << 10
 
-// registrar tells the metadata service of this node and its disks.
+// registrar registers this node and its disks with the metadata service, and sends heartbeats.
 type registrar struct {
 	client     metapb.MetadataClient
 	node       *metapb.Node
@@ -33,7 +33,7 @@ type registrar struct {
 	usage      usageReport   // used by run only
 }
 
-// reportNow makes the next report come at once. It does not block.
+// reportNow triggers an immediate heartbeat. It does not block.
 func (r *registrar) reportNow() {
 	select {
 	case r.changed <- struct{}{}:
@@ -86,11 +86,11 @@ func describeDisks(disks []replica.Report) (list []*metapb.Disk, maxFileSizes ma
 	return list, maxFileSizes
 }
 
-// run reports until ctx ends.
+// run sends heartbeats until ctx ends.
 func (r *registrar) run(ctx context.Context) {
 	tick := time.NewTicker(heartbeatInterval)
 	defer tick.Stop()
-	told := true
+	lastOK := true
 	for {
 		select {
 		case <-ctx.Done():
@@ -99,10 +99,10 @@ func (r *registrar) run(ctx context.Context) {
 		case <-r.changed:
 		}
 		err := r.send(ctx)
-		if err != nil && told && ctx.Err() == nil {
+		if err != nil && lastOK && ctx.Err() == nil {
 			r.log.Warn("cannot send heartbeats to the metadata service", "node", r.node.GetName(), "err", err)
 		}
-		told = err == nil // one line when it starts to fail, not one for each report
+		lastOK = err == nil // log only the first of consecutive failures
 	}
 }
 
@@ -117,13 +117,13 @@ func (r *registrar) send(ctx context.Context) error {
 	if err == nil && r.usage.answered(out.GetUsageVersion()) {
 		r.reportNow()
 	}
-	if errors.Is(err, block.ErrNotFound) { // a metadata service restored from before, or a predecessor's registration came late
+	if errors.Is(err, block.ErrNotFound) { // metadata was restored, or a previous process registered late
 		err = r.announce(ctx)
 	}
 	return err
 }
 
-// diskTo leaves the node for the leader to fill in.
+// diskTo converts a disk report for the API. The leader fills in the node.
 func diskTo(r replica.Report) *metapb.Disk {
 	d := &metapb.Disk{
 		Id: r.ID.String(), Path: r.Path, Capacity: r.Capacity, Available: r.Available,

@@ -34,7 +34,7 @@ func (m *oneNode) ReportDisks(_ context.Context, in *metapb.ReportDisksRequest, 
 	return &metapb.ReportDisksResponse{}, nil
 }
 
-// TestRegistrarRegistersAgain: whoever took the registration, the next report takes it back.
+// If another process holds the node's registration, the next heartbeat takes it back.
 func TestRegistrarRegistersAgain(t *testing.T) {
 	meta := &oneNode{}
 	r := &registrar{

@@ -18,12 +18,16 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// joining reports whether this server is yet to enter a cluster.
+// joining reports whether this server has yet to join a cluster.
+//
+// A joining server first learns the cluster's id, then registers, and only then opens a log and
+// listens for Raft. The order matters: an empty data directory that listened under an existing
+// voter's name would vote without the entries that voter had acknowledged.
 func (s *Server) joining() bool {
 	return s.origin == consensus.Entering || s.origin == consensus.Blank && s.Join != ""
 }
 
-// discoverCluster learns which cluster the servers of --join are of, and keeps it.
+// discoverCluster sets s.cluster to the id reported by the --join servers.
 func (s *Server) discoverCluster(ctx context.Context) error {
 	if s.Join == "" {
 		return fmt.Errorf("%w: --data %s has not finished joining its cluster: start the server with --join again", block.ErrPrecondition, s.Data)
@@ -34,7 +38,8 @@ func (s *Server) discoverCluster(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		// Its leader must know what a member is. Without nodes it is being founded.
+		// The leader must support membership changes. A cluster with no nodes is still
+		// bootstrapping.
 		if level := r.GetFeatureLevel(); level < metadata.LevelServers && r.GetNodes() > 0 {
 			return fmt.Errorf("%w: the cluster is at feature level %d, but joining requires level %d: upgrade its servers first",
 				block.ErrUnavailable, level, metadata.LevelServers)
@@ -49,8 +54,8 @@ func clusterIn(r *metapb.GetStatusResponse) (block.ClusterID, error) {
 	return block.ClusterID{UUID: id}, err
 }
 
-// checkJoin refuses the founder of one cluster that is told to join another: it
-// would simply start, alone. Servers that do not answer prove nothing.
+// checkJoin refuses --join to a different cluster than the one this server bootstrapped; otherwise
+// the server would silently start alone. The check passes if no server answers.
 func (s *Server) checkJoin(ctx context.Context, own block.ClusterID) error {
 	return s.withPeers(func(c *client.Client) error {
 		ctx, cancel := context.WithTimeout(ctx, process.ContactTimeout)
@@ -64,8 +69,8 @@ func (s *Server) checkJoin(ctx context.Context, own block.ClusterID) error {
 	})
 }
 
-// joinCluster registers this server where it joins, without its disks, which it can open
-// only when it knows the cluster. A directory that was refused is as it was before.
+// joinCluster registers this server with the cluster, without disks, because opening them requires
+// the cluster's parameters. After a refusal, a data directory that was empty is left empty.
 func (s *Server) joinCluster(ctx context.Context) error {
 	if !s.joining() {
 		return nil
@@ -83,8 +88,8 @@ func (s *Server) joinCluster(ctx context.Context) error {
 	return err
 }
 
-// registerIfAbsent registers a server without disks, unless it is registered: that would
-// give up the disks that it has there by now.
+// registerIfAbsent registers a server without disks. It leaves an existing registration alone,
+// since replacing it would drop the disks registered in the meantime.
 func (s *Server) registerIfAbsent(ctx context.Context, c *client.Client, node *metapb.Node) error {
 	r, err := c.ListNodes(ctx, &metapb.ListNodesRequest{})
 	if err != nil || slices.ContainsFunc(r.GetNodes(), func(n *metapb.Node) bool {
@@ -96,8 +101,8 @@ func (s *Server) registerIfAbsent(ctx context.Context, c *client.Client, node *m
 	return err
 }
 
-// rejoin introduces a server that was removed while it was away. No leader will
-// ever speak to it, so its own part of the metadata service cannot forward that.
+// rejoin registers a server that was removed while it was down. It calls the --join servers
+// directly: no leader contacts a removed server, so its own service cannot forward the request.
 func (s *Server) rejoin(ctx context.Context) error {
 	if s.Join == "" {
 		return nil
@@ -109,9 +114,9 @@ func (s *Server) rejoin(ctx context.Context) error {
 	})
 }
 
-// exchangeAddresses exchanges addresses with the servers of --join. When all have moved
-// those in the log lead nowhere, and there is no leader to correct them. The error
-// is that another server has this one's name.
+// exchangeAddresses exchanges Raft addresses with the --join servers. If all servers have changed
+// address, the log holds only stale addresses and there is no leader to correct them. It fails only
+// if another server uses this server's name.
 func (s *Server) exchangeAddresses(ctx context.Context) error {
 	if s.Join == "" {
 		return nil
@@ -145,7 +150,7 @@ func (s *Server) locate(ctx context.Context, address string) error {
 	return errors.Join(err, c.Close())
 }
 
-// retryAtPeers asks the servers of --join until they do what f asks, or refuse it.
+// retryAtPeers calls f against the --join servers until it succeeds or fails permanently.
 func (s *Server) retryAtPeers(ctx context.Context, limit time.Duration, f func(context.Context, *client.Client) error) error {
 	return s.withPeers(func(c *client.Client) error {
 		return process.Retry(ctx, func() error {
@@ -160,7 +165,7 @@ func (s *Server) retryAtPeers(ctx context.Context, limit time.Duration, f func(c
 	})
 }
 
-// withPeers gives f a client of the servers of --join.
+// withPeers runs f with a client of the --join servers.
 func (s *Server) withPeers(f func(*client.Client) error) error {
 	c, err := client.Dial(strings.Split(s.Join, ","))
 	if err != nil {

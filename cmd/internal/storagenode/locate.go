@@ -8,11 +8,11 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// locateTimeout bounds how long the metadata service is asked where a volume is served.
+// locateTimeout bounds the lookup of a volume's primary.
 const locateTimeout = 2 * time.Second
 
-// primaryAddress is the address of the server that is to serve a volume; "": this one. While
-// the metadata service cannot say, the last grant that this server knows does.
+// primaryAddress returns the NBD address of a volume's primary, or "" for this server. If the
+// metadata service does not answer, it uses the last grant in the local state.
 func (s *Server) primaryAddress(ctx context.Context, id block.VolumeID) (string, error) {
 	if s.manager.Serves(id) {
 		return "", nil
@@ -30,11 +30,11 @@ func (s *Server) primaryAddress(ctx context.Context, id block.VolumeID) (string,
 	return address, nil
 }
 
-// maxLocating is how many clients at a time have the metadata service asked for their primary.
+// maxLocating bounds the concurrent lookups of primaries.
 const maxLocating = 8
 
-// askPrimary asks the metadata service which server is to serve a volume. Where an earlier grant
-// can stand in for the answer, whereTime includes the wait for a slot.
+// askPrimary asks the metadata service for a volume's primary. If an earlier grant can stand in for
+// the answer, locateTimeout includes the wait for a slot.
 func (s *Server) askPrimary(ctx context.Context, id block.VolumeID) (*metapb.GetPrimaryResponse, error) {
 	if s.machine.View().Grant(id) != nil {
 		var cancel context.CancelFunc

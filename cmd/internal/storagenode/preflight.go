@@ -14,9 +14,8 @@ import (
 	"github.com/gabion-storage/gabion/server/image"
 )
 
-// checkData says early what a new server needs, and learns what one that joins
-// must know. It keeps an empty --data beside a disk of some cluster from founding
-// another one (H70).
+// checkData checks that the flags fit the data directory, and discovers the cluster to join. It
+// prevents an empty --data from bootstrapping a new cluster over another cluster's disks (H70).
 func (s *Server) checkData(ctx context.Context) (err error) {
 	if s.origin, s.cluster, err = consensus.OriginOf(s.raftDir()); err != nil {
 		return fmt.Errorf("--data %s: %w", s.Data, err)
@@ -38,7 +37,7 @@ func (s *Server) checkData(ctx context.Context) (err error) {
 	return s.checkDisks()
 }
 
-// checkDisks looks at the disks of a server that is new: they are blank, or of the cluster that it enters.
+// checkDisks requires that a new server's disks are blank or belong to the cluster it joins.
 func (s *Server) checkDisks() error {
 	for _, path := range s.Disks {
 		if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) {
@@ -63,15 +62,15 @@ func (s *Server) checkDisks() error {
 
 func (s *Server) raftDir() string { return filepath.Join(s.Data, "raft") }
 
-// warnShared says which disks have no file system of their own: fine to try
-// things out, but then one is full when the other is, and a mount that is
-// missing at the first start looks just like this.
+// warnShared warns about disks that share a file system with each other or with --data. That is
+// fine for a trial, but they fill up together, and a mount that is missing at the first start looks
+// the same.
 func (s *Server) warnShared() {
 	seen := map[uint64]string{}
 	for _, path := range append([]string{s.Data}, s.Disks...) {
 		var st syscall.Stat_t
 		if syscall.Stat(path, &st) != nil {
-			continue // whoever opens it says why
+			continue // opening the disk reports the error
 		}
 		if other, shared := seen[st.Dev]; shared {
 			s.log.Warn("a disk is not on a dedicated file system", "path", path, "shared_with", other)
@@ -80,8 +79,8 @@ func (s *Server) warnShared() {
 	}
 }
 
-// requireUsableDisk lets a server with a dead disk serve its others, and keeps one
-// that has lost all from looking alive. One that was given none serves no volume.
+// requireUsableDisk fails if every disk has failed, so that such a server does not look healthy. A
+// metadata-only server has no disks and passes.
 func (s *Server) requireUsableDisk() error {
 	if len(s.Disks) == 0 {
 		return nil

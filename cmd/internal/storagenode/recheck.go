@@ -9,8 +9,8 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// recheckRestartedDisks has closed volumes checked whenever one of their disks comes back as
-// another incarnation, until ctx ends. An open volume notices that by its connection.
+// recheckRestartedDisks rechecks closed volumes whenever one of their disks returns with a new
+// incarnation, until ctx ends. An open volume notices the restart through its connection.
 func (s *Server) recheckRestartedDisks(ctx context.Context) {
 	seen := map[string]*metapb.Incarnation{}
 	for ; ctx.Err() == nil; process.Sleep(ctx, heartbeatInterval) {

@@ -15,16 +15,16 @@ import (
 	"github.com/gabion-storage/gabion/server/replica/link"
 )
 
-// replicaConnector is primary.Replicas over the disks of this node, and over links to those of others.
+// replicaConnector implements primary.Replicas with local disks and links to remote ones.
 type replicaConnector struct {
 	node    string
 	cluster block.ClusterID
 	store   *replica.Store
 	dialer  *link.Dialer
-	view    func() *metadata.View // of this server: it knows where disks are also without the others
+	view    func() *metadata.View // the local state, which is available without a quorum
 }
 
-// dialTimeout bounds how long a node that says nothing holds up the opening of a volume.
+// dialTimeout bounds how long an unresponsive node delays the opening of a volume.
 const dialTimeout = time.Second
 
 func (c replicaConnector) Member(ctx context.Context, v primary.VolumeInfo, disk block.DiskID) (primary.Member, error) {
@@ -42,16 +42,16 @@ func (c replicaConnector) Member(ctx context.Context, v primary.VolumeInfo, disk
 		return nil, fmt.Errorf("%w: no node is known to have disk %s", block.ErrUnavailable, disk)
 	}
 	d := description(v)
-	far, err := c.dialer.DialWithin(ctx, address, link.Hello{
+	remote, err := c.dialer.DialWithin(ctx, address, link.Hello{
 		Cluster: c.cluster, Disk: disk, Volume: d.ID, Name: d.Name, Size: d.Size, Version: d.Version, Policy: d.Policy,
 	}, dialTimeout)
 	if err != nil {
 		return nil, fmt.Errorf("node %q: %w", node, err)
 	}
-	return far, nil
+	return remote, nil
 }
 
-// description is what is kept beside an image for who reads it without Gabion.
+// description returns the record stored next to an image for offline recovery.
 func description(v primary.VolumeInfo) image.Description {
 	durability, onFull := "flush", "error"
 	if v.WriteThrough {
@@ -87,7 +87,7 @@ func (c replicaConnector) CheckUnwritten(ctx context.Context, id block.VolumeID,
 	}
 }
 
-// localReplicaOpener finds a copy that another node's primary asks for.
+// localReplicaOpener returns the function that opens local replicas for remote primaries.
 func localReplicaOpener(store *replica.Store) func(context.Context, link.Hello) (link.Copy, error) {
 	return func(_ context.Context, h link.Hello) (link.Copy, error) {
 		cp, err := store.Copy(image.Description{ID: h.Volume, Name: h.Name, Size: h.Size, Version: h.Version, Policy: maps.Clone(h.Policy)}, h.Disk)

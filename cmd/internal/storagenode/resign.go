@@ -16,29 +16,29 @@ import (
 
 const (
 	resignCheckInterval = 250 * time.Millisecond
-	// How long this server cannot serve a volume before another one may try.
+	// How long a volume must be unservable before this server resigns.
 	isolationTimeout = time.Second
-	hungDiskTimeout  = 3 * time.Second // a disk that is only slow comes back, and copies that must be compared would be slower
+	hungDiskTimeout  = 3 * time.Second // longer: a slow disk recovers faster than a failover reconciles
 )
 
-// resigner gives volumes up that this server has but cannot serve: because it is cut
-// off from all their other copies, or because its own disk hangs. Those elsewhere may be
-// well: then another server reaches them, and the metadata service, which this one still
-// hears, does not let it go on without them (H41).
+// resigner resigns as primary of volumes that this server cannot serve, because it cannot reach any
+// of their other replicas or because its own disk is hung. Those replicas may be healthy and
+// reachable from another server. In that case the metadata service, which this server can still
+// reach, does not let it continue without them (H41).
 type resigner struct {
 	node           string
 	client         metapb.MetadataClient
 	volumes        func() []primary.VolumeStatus
-	remoteReplicas func(primary.VolumeStatus) []primary.MemberStatus // copies on other nodes
+	remoteReplicas func(primary.VolumeStatus) []primary.MemberStatus
 	log            *slog.Logger
-	since          map[block.VolumeID]time.Time // sick
+	since          map[block.VolumeID]time.Time // when each became unservable
 }
 
-// run looks until ctx ends.
+// run checks the volumes until ctx ends.
 func (a *resigner) run(ctx context.Context) {
 	a.since = map[block.VolumeID]time.Time{}
 	for ; ctx.Err() == nil; process.Sleep(ctx, resignCheckInterval) {
-		now, sick := time.Now(), map[block.VolumeID]time.Time{}
+		now, unservable := time.Now(), map[block.VolumeID]time.Time{}
 		for _, v := range a.volumes() {
 			why, limit := a.diagnose(v)
 			if why == "" {
@@ -50,26 +50,27 @@ func (a *resigner) run(ctx context.Context) {
 			}
 			if now.Sub(since) >= limit {
 				a.resign(ctx, v, why)
-				since = time.Now() // nobody else may be able to, either
+				since = time.Now() // wait again, in case no other server can take over
 			}
-			sick[v.ID] = since
+			unservable[v.ID] = since
 		}
-		a.since = sick
+		a.since = unservable
 	}
 }
 
-// diagnose is why a volume with copies elsewhere cannot be served here, and for how long that is endured; empty: it can, or nobody asks for it.
+// diagnose returns why this server cannot serve a volume that has remote replicas, and how long to
+// tolerate that. The reason is empty if the volume is healthy or no request is blocked.
 func (a *resigner) diagnose(v primary.VolumeStatus) (why string, limit time.Duration) {
-	elsewhere := a.remoteReplicas(v)
+	remote := a.remoteReplicas(v)
 	answers := func(m primary.MemberStatus) bool {
 		return m.State == primary.MemberIn || m.State == primary.MemberJoining
 	}
 	switch {
-	case len(elsewhere) == 0:
+	case len(remote) == 0:
 		return "", 0
 	case v.Hung:
 		return "its disk is not responding", hungDiskTimeout
-	case v.Blocked > 0 && !slices.ContainsFunc(elsewhere, answers):
+	case v.Blocked > 0 && !slices.ContainsFunc(remote, answers):
 		return "it cannot reach any other replica", isolationTimeout
 	}
 	return "", 0
@@ -84,7 +85,7 @@ func (a *resigner) resign(ctx context.Context, v primary.VolumeStatus, why strin
 	switch {
 	case err == nil:
 		a.log.Warn("cannot serve the volume; resigned so that another node takes over", "volume_id", v.ID, "why", why, "node", r.GetNode())
-	case !errors.Is(err, block.ErrStale): // that is done already
+	case !errors.Is(err, block.ErrStale): // ErrStale: another node has already taken over
 		a.log.Warn("cannot serve the volume, and no other node can take over", "volume_id", v.ID, "why", why, "err", err)
 	}
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-// resigned counts how often a volume was given up.
+// resigned counts resignations by volume.
 type resigned struct {
 	metapb.MetadataClient
 	volumes map[string]int
@@ -25,8 +25,9 @@ func (r resigned) Resign(_ context.Context, in *metapb.ResignRequest, _ ...grpc.
 	return &metapb.ResignResponse{Node: "n2"}, nil
 }
 
-// H41: a server that reaches no other copy of a volume gives it up, or whose disk hangs, and only then:
-// not while one answers or catches up, nor while nothing waits or there is no other.
+// H41: a primary resigns if it reaches no other replica or its disk hangs. It does not resign for
+// isolation while a remote replica is in sync or resyncing, or no request is blocked. It never
+// resigns if there is no other replica.
 func TestH41PrimaryIsTheSickOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		status := func(id byte, blocked int, elsewhere ...primary.MemberState) primary.VolumeStatus {

@@ -48,8 +48,8 @@ func Run(ctx context.Context, c Config, logTo io.Writer) error {
 	return s.Run(ctx)
 }
 
-// Server is one server process. Its parts are set by the steps that start them,
-// in the order of steps, and used by later ones only.
+// Server is one server process. Each component is set by the step that starts it, and is used only
+// by later steps.
 type Server struct {
 	Config
 	process.Gate
@@ -77,8 +77,8 @@ type Server struct {
 	geometry  block.Geometry
 
 	store         *replica.Store
-	replicaServer *link.Server // its copies, to primaries elsewhere
-	dialer        link.Dialer  // to copies elsewhere
+	replicaServer *link.Server // serves local replicas to remote primaries
+	dialer        link.Dialer  // connects to remote replicas
 	registrar     *registrar
 	manager       *primary.Manager
 	follower      *follower
@@ -86,29 +86,30 @@ type Server struct {
 	nbd           *nbd.Server
 }
 
-// steps is the whole of a server in the order in which it starts; it stops in
-// the reverse order. What refuses comes before what writes.
+// steps lists the server's components in startup order. They stop in reverse order. Checks that can
+// refuse to start come before any step that writes.
 func (s *Server) steps() []daemon.Step {
 	return []daemon.Step{
-		// From here on nobody else is this node: a second server beside a stopped first gets no further (H39).
+		// The lock excludes a second server, even while the first is suspended (H39).
 		{Name: "data directory", Start: s.lockData, Stop: s.unlockData},
-		// A port in use is found before anything is written. Who connects already waits.
+		// Detect a port in use before writing anything. Early clients wait.
 		{Name: "listeners", Start: s.listen, Stop: s.closeListeners},
-		// Health answers while the rest starts, and while it drains.
+		// Health checks are answered throughout startup and shutdown.
 		{Name: "http", Start: s.startHTTP, Stop: s.stopHTTP},
 		{Name: "data check", Start: s.checkData},
 		{Name: "rack", Start: s.findRack},
-		// Who joins is registered before it listens for Raft: see join.go.
+		// A joining server registers before it listens for Raft: see Server.joining.
 		{Name: "join", Start: s.joinCluster},
 		{Name: "consensus", Start: s.startConsensus, Stop: s.stopConsensus},
 		daemon.Loop("consensus watch", func(ctx context.Context) { s.watchConsensus(ctx) }),
 		{Name: "metadata service", Start: s.startService, Stop: s.stopService},
 		{Name: "disks", Start: s.openDisks, Stop: s.closeDisks},
-		// Others' volumes go on while this server's are being closed.
+		// Remote primaries keep using local replicas while this server's volumes close.
 		{Name: "replica service", Start: s.startReplicaServer, Stop: s.stopReplicaServer},
-		// Grants go to registered nodes only, and births to registered disks.
+		// Grants require a registered node, and allocation requires registered disks.
 		{Name: "registration", Start: func(ctx context.Context) error { return s.registrar.register(ctx) }},
-		// Closing a volume needs the metadata (a detach under way) and the disks (the last sync).
+		// Closing a volume needs the metadata service (to confirm a detach) and the disks (to
+		// sync).
 		{Name: "volumes", Start: s.startVolumes, Stop: s.stopVolumes},
 		daemon.Loop("disk watch", func(ctx context.Context) { _ = s.store.Run(ctx) }),
 		daemon.Loop("heartbeats", func(ctx context.Context) { s.registrar.run(ctx) }),
@@ -117,7 +118,7 @@ func (s *Server) steps() []daemon.Step {
 		daemon.Loop("resignation", func(ctx context.Context) { s.resigner().run(ctx) }),
 		{Name: "nbd", Start: s.startNBD, Stop: s.stopNBD},
 		{Name: "handover", Stop: s.handOverAll},
-		// Whoever asks is sent elsewhere before connections are closed.
+		// Readiness fails first, so that new clients go elsewhere before connections close.
 		{Name: "readiness", Start: s.ready, Stop: s.Stopping},
 	}
 }
@@ -144,7 +145,7 @@ func New(c Config, logTo io.Writer) (*Server, error) {
 	return s, nil
 }
 
-// bootID tells one run of the kernel from another.
+// bootID returns the id that distinguishes this boot of the kernel from others.
 func bootID() (block.UUID, error) {
 	const path = "/proc/sys/kernel/random/boot_id"
 	b, err := os.ReadFile(path)

@@ -39,17 +39,17 @@ func checkOrder(t *testing.T, started, stopped string) {
 	}
 }
 
-// What must start before what; it stops after it.
+// Each dependency starts before the step that needs it, and stops after it.
 func TestStepOrder(t *testing.T) {
 	place := map[string]int{}
 	for i, s := range (&Server{}).steps() {
 		place[s.Name] = i
 	}
 	for _, c := range []struct{ first, then, why string }{
-		{"data directory", "listeners", "who is not this node binds nothing"},
+		{"data directory", "listeners", "a server without the lock must not bind ports"},
 		{"data directory", "consensus", "a second server beside a stopped first writes nothing (H39)"},
 		{"listeners", "consensus", "a port in use is found before anything is written"},
-		{"data check", "consensus", "no cluster is founded beside a disk of another (H70)"},
+		{"data check", "consensus", "no cluster is bootstrapped over another cluster's disk (H70)"},
 		{"join", "consensus", "an empty directory under a voter's name must not listen for Raft"},
 		{"http", "consensus", "health answers while a long log is read"},
 		{"consensus", "metadata service", "it answers from the replicated state"},
@@ -61,7 +61,7 @@ func TestStepOrder(t *testing.T) {
 		{"volumes", "disk watch", "what the disks report goes to the volumes"},
 		{"volumes", "metadata watch", "what changes goes to the volumes"},
 		{"volumes", "nbd", "connections end before the volumes under them"},
-		{"nbd", "readiness", "whoever asks is sent elsewhere before connections end"},
+		{"nbd", "readiness", "new clients go elsewhere before connections end"},
 	} {
 		a, known := place[c.first]
 		b, alsoKnown := place[c.then]
@@ -71,7 +71,7 @@ func TestStepOrder(t *testing.T) {
 	}
 }
 
-// A consensus that cannot go on ends the server with its reason; readiness fails first.
+// A fatal error in a component stops the server with that error, and readiness fails.
 func TestServerFails(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	r, done := startAlone(t.Context(), t, io.Discard)

@@ -29,7 +29,7 @@ import (
 	"github.com/gabion-storage/gabion/server/replica/link"
 )
 
-// The steps of a server, in the order of server.steps.
+// This file implements the steps that Server.steps lists.
 
 func (s *Server) lockData(context.Context) (err error) {
 	if err := os.MkdirAll(s.Data, 0o700); err != nil {
@@ -64,7 +64,7 @@ func (s *Server) listen(context.Context) (err error) {
 			return err
 		}
 	}
-	// Consensus binds its own port; this is only to say what is wrong with it in time.
+	// Consensus binds its own port later. This trial bind reports a conflict before any write.
 	raft, err := daemon.ListenTCP(s.Listen, s.Ports.Raft, "--raft-port")
 	if err != nil {
 		return err
@@ -114,8 +114,8 @@ func (s *Server) startConsensus(context.Context) (err error) {
 
 func (s *Server) stopConsensus(context.Context) error { return s.consensus.Close() }
 
-// watchConsensus ends the server when it cannot apply what was committed: it
-// would answer from a state that is not the cluster's.
+// watchConsensus stops the server if it cannot apply a committed entry, because its state would
+// diverge from the cluster's.
 func (s *Server) watchConsensus(ctx context.Context) {
 	select {
 	case <-s.consensus.Failed():
@@ -148,10 +148,10 @@ func (s *Server) startService(ctx context.Context) (err error) {
 	return nil
 }
 
-// leaderWarningDelay is how long no leader is nothing that a person must know.
+// leaderWarningDelay is how long startup waits for a leader before it logs a warning.
 const leaderWarningDelay = 10 * time.Second
 
-// awaitCluster returns when the metadata service has a leader and the cluster its parameters.
+// awaitCluster waits until the metadata service has a leader and the cluster is initialized.
 func (s *Server) awaitCluster(ctx context.Context) error {
 	waits := "no Raft leader has contacted this server at " + s.consensus.Address() + " yet"
 	s.WaitFor(waits)
@@ -162,7 +162,7 @@ func (s *Server) awaitCluster(ctx context.Context) error {
 	return process.Retry(ctx, func() error {
 		call, cancel := context.WithTimeout(ctx, process.ContactTimeout)
 		defer cancel()
-		_, err := s.client.ListNodes(call, &metapb.ListNodesRequest{}) // linearizable, and refused before the cluster has its parameters
+		_, err := s.client.ListNodes(call, &metapb.ListNodesRequest{}) // linearizable; fails until initialization
 		if process.Transient(err) && ctx.Err() == nil {
 			if refusal := s.exchangeAddresses(ctx); refusal != nil {
 				return refusal
@@ -213,7 +213,7 @@ func (s *Server) openDisks(context.Context) (err error) {
 
 func (s *Server) closeDisks(context.Context) error { return s.store.Close() }
 
-// describe is this node as others see it, with the address of its Raft port and the identity of its directory.
+// describe returns this node's registration, given its Raft address and data directory id.
 func (s *Server) describe(raft string, directory block.UUID) *metapb.Node {
 	return &metapb.Node{
 		Name: s.Node, Rack: s.Rack, Process: s.process.String(), Version: s.version.Version, FeatureLevel: metadata.Level,
@@ -223,12 +223,12 @@ func (s *Server) describe(raft string, directory block.UUID) *metapb.Node {
 	}
 }
 
-// metadata is the metadata service in the words of this server's disks and volumes.
+// metadata adapts the metadata API for this server's disks and volumes.
 func (s *Server) metadata() adapt.Metadata {
 	return adapt.Metadata{API: s.client, Node: s.Node, Process: s.process}
 }
 
-// startReplicaServer lets primaries on other nodes have the copies on the disks here.
+// startReplicaServer serves the local replicas to primaries on other nodes.
 func (s *Server) startReplicaServer(context.Context) error {
 	s.replicaServer = link.New(link.Config{Cluster: s.cluster, Open: localReplicaOpener(s.store), Log: s.log, Fault: s.Faults})
 	s.serving.Go(func() {
@@ -267,13 +267,13 @@ func (s *Server) resigner() *resigner {
 	return &resigner{client: s.client, volumes: s.manager.Status, remoteReplicas: s.remoteReplicas, log: s.log, node: s.Node}
 }
 
-// remoteReplicas are the copies of a volume on other nodes.
+// remoteReplicas returns a volume's replicas on other nodes.
 func (s *Server) remoteReplicas(v primary.VolumeStatus) []primary.MemberStatus {
 	view := s.machine.View()
 	return slices.DeleteFunc(v.Members, func(m primary.MemberStatus) bool { return view.Disk(m.Disk).GetNode() == s.Node })
 }
 
-// trackedVolumes are the volumes that are open here, or were and have counters.
+// trackedVolumes returns the volumes that are open here or still have traffic counters.
 func (s *Server) trackedVolumes() []block.VolumeID {
 	ids := s.traffic.Volumes()
 	for _, v := range s.manager.Status() {
@@ -311,9 +311,9 @@ func (s *Server) startNBD(context.Context) (err error) {
 	return nil
 }
 
-// stopNBD answers what is in flight and closes every connection.
+// stopNBD completes in-flight requests and closes every connection.
 func (s *Server) stopNBD(ctx context.Context) error {
-	s.Faults.Clear("") // whoever a fault holds would never drain
+	s.Faults.Clear("") // a request blocked by an injected fault would never complete
 	return s.nbd.Shutdown(ctx)
 }
 

@@ -11,13 +11,13 @@ import (
 
 // Encoded sizes, in bytes.
 const (
-	maxHeartbeat = consensus.MaxCommand // what the metadata service accepts of any request
+	maxHeartbeat = consensus.MaxCommand // the metadata service's request limit
 	contentBytes = 42                   // at most, of a DiskContent without entries
 	entryBytes   = 50                   // at most, of one entry
 )
 
-// usageReport tracks which image sizes the leader has, so that a heartbeat carries only changes, and
-// only as many as fit. See "Usage reports" in raft/service/DESIGN.md. The zero value is ready.
+// usageReport tracks which image sizes the leader has, so that a heartbeat carries only changes,
+// and only as many as fit. See "Usage reports" in raft/service/DESIGN.md. The zero value is ready.
 type usageReport struct {
 	sent    map[block.DiskID]map[block.VolumeID]int64 // the leader's usage at version
 	changes []*metapb.DiskContent                     // from base to version, until the leader answers
