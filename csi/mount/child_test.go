@@ -144,10 +144,11 @@ func TestHolder(t *testing.T) {
 	if device == "" {
 		t.Skip("it is a process of another test")
 	}
-	_, err := mount.NewLinux().Hold(device)
+	release, err := mount.NewLinux().Hold(device)
 	must(t, err)
+	defer release()
 	fmt.Println("held")
-	select {}
+	<-time.After(time.Hour) // until killed; without cgo the runtime aborts select {} as a deadlock
 }
 
 // waitsApart shows that a call waits, in another process, until release.
