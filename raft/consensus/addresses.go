@@ -9,21 +9,20 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-// moved is where members are that left the address that the log has of them. The
-// leader corrects the log, but when many have moved at once nobody can lead before
-// they find each other.
+// moved overrides outdated addresses in the Raft configuration. The leader normally corrects them,
+// but if many members move at once, they must find each other before they can elect one.
 type moved struct {
 	mu sync.Mutex
 	by map[hraft.ServerID]move
 }
 
-// move counts for as long as the log has the address it was made from.
+// move is an override, valid while the configuration still has the old address.
 type move struct {
 	from, to hraft.ServerAddress
-	said     bool // by that member itself: newer than what others heard
+	said     bool // announced by the member itself, which outranks second-hand reports
 }
 
-// now is where to reach a member that the log has at an address.
+// now returns the current address of a member, given its configured one.
 func (m *moved) now(id hraft.ServerID, logged hraft.ServerAddress) hraft.ServerAddress {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -33,10 +32,10 @@ func (m *moved) now(id hraft.ServerID, logged hraft.ServerAddress) hraft.ServerA
 	return logged
 }
 
-// nowhere is the address that the log has of a member whose own another one has by now.
+// nowhere is the placeholder for a member whose address was taken by another.
 func nowhere(id hraft.ServerID) hraft.ServerAddress { return hraft.ServerAddress("moved:" + id) }
 
-// Find records where another member is; said: by its own word.
+// Find records another member's current address. said is true if that member announced it.
 func (n *Node) Find(node, address string, said bool) {
 	id, to := hraft.ServerID(node), hraft.ServerAddress(address)
 	var from hraft.ServerAddress
@@ -55,11 +54,11 @@ func (n *Node) Find(node, address string, said bool) {
 	}
 }
 
-// Replayed reports whether the machine has applied all that the log held when this node
-// started. Before that, which takes a leader, it may know the members of long ago.
+// Replayed reports whether the machine has applied all entries that the log held at start-up, which
+// requires a leader. Until then its view of the members may be outdated.
 func (n *Node) Replayed() bool { return n.raft.AppliedIndex() >= n.held }
 
-// Whereabouts are the addresses of this node and of those that told it theirs, by name.
+// Whereabouts returns this node's address and those announced to it, by node name.
 func (n *Node) Whereabouts() map[string]string {
 	list := map[string]string{n.config.Node: n.Address()}
 	n.moved.mu.Lock()
@@ -72,9 +71,8 @@ func (n *Node) Whereabouts() map[string]string {
 	return list
 }
 
-// What the library sends goes to where the member is now. When servers have got
-// each other's addresses, another one may answer there, or this node itself: what
-// that says does not count, or it would vote twice.
+// The transport sends to each member's current address. If servers swapped addresses, the wrong
+// server, or this one, may answer. Such answers are discarded, or that server would vote twice.
 
 var errOther = errors.New("another member answered at its address")
 
@@ -103,8 +101,8 @@ func (t *transport) RequestPreVote(id hraft.ServerID, target hraft.ServerAddress
 	return t.send(id, target, func(at hraft.ServerAddress) error { return t.NetworkTransport.RequestPreVote(id, at, args, resp) }, &resp.RPCHeader)
 }
 
-// InstallSnapshot implements hraft.Transport. Its answer does not say whose it is, and another
-// member would lose newer entries by it, so a heartbeat asks first.
+// InstallSnapshot implements hraft.Transport. The response does not identify its sender, and the
+// wrong member would lose newer entries, so a heartbeat verifies the peer first.
 func (t *transport) InstallSnapshot(id hraft.ServerID, target hraft.ServerAddress, args *hraft.InstallSnapshotRequest, resp *hraft.InstallSnapshotResponse, data io.Reader) error {
 	beat := &hraft.AppendEntriesRequest{RPCHeader: args.RPCHeader, Term: args.Term}
 	if err := t.AppendEntries(id, target, beat, new(hraft.AppendEntriesResponse)); err != nil {

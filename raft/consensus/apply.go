@@ -15,11 +15,11 @@ import (
 // deadline is not held by a leader whose disk hangs.
 const acceptance = 10 * time.Second
 
-// Apply has command committed and applied on this node, and returns the
-// machine's response with the index. Concurrent calls share a sync.
+// Apply commits a command, waits until this node has applied it, and returns the machine's response
+// and the log index. Concurrent calls share a disk sync.
 //
-// ErrUnavailable, ErrTooLarge: surely not applied, now or later. ErrUnknown:
-// it may be. If ctx ends while the outcome is open, that is ErrUnknown too.
+// After ErrUnavailable or ErrTooLarge the command is never applied. After ErrUnknown it may be,
+// which includes ctx ending before the outcome is known.
 func (n *Node) Apply(ctx context.Context, command []byte) (response any, index uint64, err error) {
 	if len(command) > MaxCommand {
 		return nil, 0, fmt.Errorf("%w: the command has %d bytes; the limit is %d", block.ErrTooLarge, len(command), MaxCommand)
@@ -42,9 +42,9 @@ func (n *Node) Apply(ctx context.Context, command []byte) (response any, index u
 	return future.Response(), future.Index(), nil
 }
 
-// await ends an entered call with a future of raft's, which has no deadline of
-// its own. The goroutine belongs to the gate: raft answers every future while
-// it runs, and it is shut down only after the gate has drained.
+// await waits for a Raft future, which has no deadline, and then leaves the gate. The goroutine
+// cannot leak: Raft resolves every future while it runs, and is shut down only after the gate has
+// drained.
 func (n *Node) await(future hraft.Future) <-chan error {
 	done := make(chan error, 1)
 	n.gate.wait.Go(func() { done <- future.Error() })
@@ -52,7 +52,7 @@ func (n *Node) await(future hraft.Future) <-chan error {
 	return done
 }
 
-// outcome tells apart what raft answers before and after an entry is in its log.
+// outcome classifies a Raft error by whether the entry may have reached the log.
 func outcome(err error) error {
 	switch {
 	case errors.Is(err, hraft.ErrNotLeader), errors.Is(err, hraft.ErrLeadershipTransferInProgress), errors.Is(err, hraft.ErrEnqueueTimeout):
@@ -69,10 +69,9 @@ func patience(ctx context.Context) time.Duration {
 	return acceptance
 }
 
-// Read returns when everything committed before the call has been applied on
-// this node, so that a look at the machine after it is linearizable. index is
-// an index the machine has reached. ErrUnavailable: this node does not lead,
-// or cannot prove it.
+// Read returns when this node has applied everything committed before the call, so a following read
+// of the machine is linearizable. The machine has reached at least index. ErrUnavailable means that
+// this node is not the leader, or cannot confirm that it is.
 func (n *Node) Read(ctx context.Context) (index uint64, err error) {
 	if err := n.enter(ctx); err != nil {
 		return 0, fmt.Errorf("%w: %w", block.ErrUnavailable, err)

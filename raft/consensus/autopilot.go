@@ -11,12 +11,12 @@ import (
 	autopilot "github.com/hashicorp/raft-autopilot"
 )
 
-// Application knows of the servers what raft does not. It is asked by the
-// leader only, from several goroutines.
+// Application supplies information about servers that Raft lacks. Only the leader calls it, from
+// several goroutines.
 type Application interface {
-	// Servers are all that are registered.
+	// Servers returns all registered servers.
 	Servers() []Server
-	// Progress asks the server of that name how far it is, until ctx ends.
+	// Progress asks the named server for its replication progress.
 	Progress(ctx context.Context, name string) (Progress, error)
 }
 
@@ -25,16 +25,16 @@ type Server struct {
 	Name    string
 	Rack    string
 	Address string // of its raft port
-	Alive   bool   // was heard of lately
+	Alive   bool   // sent a heartbeat recently
 }
 
-// Progress is how far a server is, as it says itself.
+// Progress is a server's own report of its replication progress.
 type Progress struct {
 	LastContact         time.Duration // since it heard the leader; negative: never
 	LastTerm, LastIndex uint64        // of its log
 }
 
-// Progress is this node's own.
+// Progress returns this node's replication progress.
 func (n *Node) Progress() Progress {
 	p := Progress{LastContact: -1, LastIndex: n.raft.LastIndex()}
 	p.LastTerm, _ = strconv.ParseUint(n.raft.Stats()["last_log_term"], 10, 64)
@@ -47,14 +47,13 @@ func (n *Node) Progress() Progress {
 	return p
 }
 
-// Pilot keeps the registered servers members, takes out those that are not,
-// and gives the vote to the right ones, whenever this node leads, until ctx
-// ends. It must have returned before Close.
+// Pilot manages the Raft configuration whenever this node leads, until ctx ends: it adds registered
+// servers, removes others and chooses the voters. It must return before Close is called.
 func (n *Node) Pilot(ctx context.Context, app Application) {
 	for {
 		state, changed := n.Leadership()
 		if state.Leads {
-			n.fly(ctx, app, state)
+			n.pilotTerm(ctx, app, state)
 		}
 		select {
 		case <-changed:
@@ -66,8 +65,8 @@ func (n *Node) Pilot(ctx context.Context, app Application) {
 	}
 }
 
-// fly is Pilot for one term.
-func (n *Node) fly(ctx context.Context, app Application, term Leadership) {
+// pilotTerm runs autopilot for one term.
+func (n *Node) pilotTerm(ctx context.Context, app Application, term Leadership) {
 	t := n.config.Timing
 	p := &pilot{node: n, app: app}
 	votes := promoter{stable: t.Stable, members: func() []hraft.Server { return n.raft.GetConfiguration().Configuration().Servers }}
@@ -94,14 +93,13 @@ func (n *Node) fly(ctx context.Context, app Application, term Leadership) {
 	}
 }
 
-// pilot is what the library asks of the application.
+// pilot implements autopilot.ApplicationIntegration.
 type pilot struct {
 	node *Node
 	app  Application
 }
 
-// admit makes members of those who registered at a leader that died before it
-// could, and corrects addresses.
+// admit adds servers that an earlier leader registered but did not add, and corrects addresses.
 func (p *pilot) admit(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, acceptance)
 	defer cancel()
@@ -110,7 +108,7 @@ func (p *pilot) admit(ctx context.Context) {
 		at[s.Address]++
 	}
 	for _, s := range list {
-		if s.Address == "" || at[s.Address] > 1 { // of two the one that left is yet to say where it is
+		if s.Address == "" || at[s.Address] > 1 { // shared address: wait for the server that moved to register
 			continue
 		}
 		if err := p.node.Admit(ctx, s.Name, s.Address); err != nil && ctx.Err() == nil {
@@ -150,8 +148,8 @@ func (p *pilot) KnownServers() map[hraft.ServerID]*autopilot.Server {
 	return known
 }
 
-// FetchServerStats implements autopilot.ApplicationIntegration. Who does not
-// answer in time is not well: the library would go by what was said before.
+// FetchServerStats implements autopilot.ApplicationIntegration. A server that times out is reported
+// as unhealthy; otherwise the library would reuse its previous answer.
 func (p *pilot) FetchServerStats(ctx context.Context, servers map[hraft.ServerID]*autopilot.Server) map[hraft.ServerID]*autopilot.ServerStats {
 	stats := make(map[hraft.ServerID]*autopilot.ServerStats, len(servers))
 	var mu sync.Mutex
@@ -178,6 +176,6 @@ func (p *pilot) ask(ctx context.Context, name string) (Progress, error) {
 	return p.app.Progress(ctx, name)
 }
 
-// RemoveFailedServer implements autopilot.ApplicationIntegration. The promoter
-// lets none through: who is registered stays a member.
+// RemoveFailedServer implements autopilot.ApplicationIntegration. It does nothing: registered
+// servers remain members.
 func (p *pilot) RemoveFailedServer(*autopilot.Server) {}

@@ -11,7 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// nudge makes compact look before its next tick.
+// nudge wakes compact before its next tick.
 func (n *Node) nudge() {
 	select {
 	case n.nudged <- struct{}{}:
@@ -19,8 +19,8 @@ func (n *Node) nudge() {
 	}
 }
 
-// compact takes snapshots by the policy. What was applied before this process
-// started counts as new: a snapshot too many does no harm.
+// compact takes snapshots according to the policy. Entries replayed at start-up count as new, since
+// an extra snapshot is harmless.
 func (n *Node) compact() {
 	p := n.config.Policy
 	tick := time.NewTicker(p.Check)
@@ -52,8 +52,7 @@ func (n *Node) compact() {
 	}
 }
 
-// Snapshot writes the state as it is now, durably, and cuts the log. Apply is
-// not held up.
+// Snapshot durably writes the current state and truncates the log, without blocking Apply.
 func (n *Node) Snapshot(ctx context.Context) error {
 	if err := n.enter(ctx); err != nil {
 		return fmt.Errorf("%w: %w", block.ErrUnavailable, err)

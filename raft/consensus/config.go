@@ -25,8 +25,7 @@ type Config struct {
 	Dir string
 	// Node is the unique, lasting name of this server.
 	Node string
-	// Cluster is the identity of a directory that is new; in one that is not,
-	// zero or the same.
+	// Cluster is the cluster id for a new directory. For an existing one it must be zero or match.
 	Cluster block.ClusterID
 	// Bootstrap makes a new directory the first voter of a new cluster. A
 	// directory that is not new simply starts. Without it a new directory
@@ -44,13 +43,13 @@ type Config struct {
 	Policy Policy
 }
 
-// Timing is raft's, for several voters. The only voter elects itself at once.
+// Timing holds the Raft timeouts and their defaults. A sole voter elects itself immediately.
 type Timing struct {
 	Election time.Duration // without a leader for this long: stand for election; 500 ms
 	Lease    time.Duration // a leader without contact to a majority for this long steps down; as Election
 
-	Survey time.Duration // how often the leader asks the servers how they are, and changes one vote at most; 2 s
-	Stable time.Duration // well for so long: may vote; gone for so long: is dead; 10 s
+	Survey time.Duration // interval of the leader's health checks and voter changes; 2 s
+	Stable time.Duration // healthy this long: may vote; unhealthy this long: dead; 10 s
 }
 
 // Policy says when a snapshot is taken. The log is bounded by two intervals.

@@ -16,7 +16,7 @@ type fsm struct {
 	applied watermark
 	count   atomic.Int64 // commands applied by this process
 	nudge   func()       // called after each batch
-	// fail is told the first error that ends everything.
+	// fail receives the first fatal error.
 	fail func(error)
 
 	mu  sync.Mutex

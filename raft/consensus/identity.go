@@ -19,7 +19,7 @@ const (
 	identityFile   = "identity.json"
 )
 
-// identity says whose directory this is.
+// identity records the cluster and node that own a data directory.
 type identity struct {
 	Format  int             `json:"format"`
 	Cluster block.ClusterID `json:"cluster_id"`
@@ -32,22 +32,22 @@ type identity struct {
 const (
 	stageNew     = "new"     // bootstrap has begun and may not be finished
 	stageJoining = "joining" // has never been a member as far as it knows
-	stageReady   = "ready"   // log or snapshot must be there
-	stageJoined  = "joined"  // as ready, of one that once was joining
+	stageReady   = "ready"   // a log or a snapshot must exist
+	stageJoined  = "joined"  // like ready, but joined instead of bootstrapped
 )
 
-// Origin is how a directory came to its state.
+// Origin is how a data directory became part of its cluster.
 type Origin int
 
 // The origins.
 const (
-	Blank    Origin = iota // there is none yet
-	Founded                // it began with a cluster
-	Entering               // it is to enter one, and has received nothing yet
-	Joined                 // it entered one
+	Blank    Origin = iota // not initialised
+	Founded                // bootstrapped the cluster
+	Entering               // is joining and has received no state yet
+	Joined                 // joined an existing cluster
 )
 
-// OriginOf looks at a directory without taking it. The cluster is zero if it is Blank.
+// OriginOf inspects a directory without locking it. The cluster id is zero for Blank.
 func OriginOf(dir string) (Origin, block.ClusterID, error) {
 	id, err := readIdentity(filepath.Join(dir, identityFile))
 	switch {
@@ -63,10 +63,9 @@ func OriginOf(dir string) (Origin, block.ClusterID, error) {
 	return Founded, id.Cluster, nil
 }
 
-// Enter makes a blank directory that of a node which enters a cluster, and tells
-// its identity, by which the application registers the node before it opens the
-// directory: under the name of a voter, an empty one must not even listen.
-// Repeating it changes nothing.
+// Enter prepares a blank directory for joining a cluster and returns the directory id. The
+// application must register that id before Open, because an empty directory must never listen under
+// an existing voter's name. Enter is idempotent.
 func Enter(dir, node string, cluster block.ClusterID) (directory block.UUID, err error) {
 	lock, err := lockDir(dir)
 	if err != nil {
@@ -84,8 +83,7 @@ func Withdraw(dir string) error {
 	return syncDir(dir)
 }
 
-// lockDir takes the directory for this process until the file is closed or the
-// process dies, whichever way.
+// lockDir locks the directory until the file is closed or the process exits.
 func lockDir(dir string) (*os.File, error) {
 	if err := makeDir(dir); err != nil {
 		return nil, err
@@ -126,7 +124,7 @@ func identify(c *Config) (identity, error) {
 	case !c.Cluster.IsZero() && id.Cluster != c.Cluster && !c.Bootstrap:
 		return identity{}, fmt.Errorf("%w: the data directory %s belongs to cluster %s, not %s", block.ErrPrecondition, c.Dir, id.Cluster, c.Cluster)
 	}
-	if id.Directory.IsZero() { // of a release of before
+	if id.Directory.IsZero() { // written by an older release
 		id.Directory = block.NewUUID()
 		err = id.write(path)
 	}

@@ -11,7 +11,8 @@ import (
 
 // Leadership is this node's view of who leads.
 type Leadership struct {
-	// Leads: this node leads and has committed in its term, so Read and Apply work.
+	// Leads is true if this node is the leader and has committed an entry in its term, so Read and
+	// Apply work.
 	Leads bool
 	// Term in which it leads.
 	Term uint64
@@ -31,7 +32,7 @@ func (l *leadership) get() (Leadership, <-chan struct{}) {
 	return l.now, l.changed
 }
 
-// set always wakes those who wait: they look at raft again.
+// set wakes all waiters even if nothing changed, so that they recheck Raft.
 func (l *leadership) set(to Leadership) {
 	l.mu.Lock()
 	l.now = to
@@ -39,7 +40,7 @@ func (l *leadership) set(to Leadership) {
 	l.wake()
 }
 
-// wake makes those who wait look again.
+// wake wakes all waiters.
 func (l *leadership) wake() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -47,8 +48,8 @@ func (l *leadership) wake() {
 	l.changed = make(chan struct{})
 }
 
-// followLeader wakes those who wait when this node hears of another leader, too.
-// raft calls the filter, which is all that there is of this observer.
+// followLeader also wakes waiters when another server becomes the leader. The observer does its
+// work in the filter function.
 func (n *Node) followLeader() {
 	n.raft.RegisterObserver(hraft.NewObserver(nil, false, func(o *hraft.Observation) bool {
 		if _, leader := o.Data.(hraft.LeaderObservation); leader {
@@ -130,8 +131,8 @@ func (n *Node) barrier() (uint64, error) {
 	return indexed.Index(), nil
 }
 
-// correctAddress records this node's address if it has changed since it was
-// last a member: nobody else could reach it to do that.
+// correctAddress updates this node's address in the configuration, since no other server could
+// reach it to do so.
 func (n *Node) correctAddress() {
 	ctx, cancel := context.WithTimeout(context.Background(), acceptance)
 	defer cancel()

@@ -13,9 +13,8 @@ import (
 	"github.com/hashicorp/raft-wal/metadb"
 )
 
-// logStore is raft-wal with what it leaves to its user: it survives a failed
-// write, keeps the log back to the older snapshot, and knows its size and
-// whether the disk hangs.
+// logStore wraps raft-wal. It recovers from failed writes, keeps the log back to the older
+// snapshot, and tracks its size and stalled writes.
 type logStore struct {
 	dir     string
 	segment int
@@ -152,9 +151,8 @@ func (s *logStore) recover(next uint64) error {
 	return nil
 }
 
-// DeleteRange implements hraft.LogStore. A cut at the front stops before what
-// keep names; deleting all (a snapshot was installed) and cutting the tail (a
-// conflict with the leader) are done as asked.
+// DeleteRange implements hraft.LogStore. Truncation at the front stops at keep. Deleting everything
+// (after installing a snapshot) or the tail (after a conflict with the leader) is unrestricted.
 func (s *logStore) DeleteRange(low, high uint64) error {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -201,9 +199,8 @@ func (s *logStore) SetUint64(key []byte, value uint64) error {
 	return s.insist(func() error { return s.wal.SetUint64(key, value) })
 }
 
-// insist repeats a write of term or vote until it succeeds, because raft
-// panics if it does not, and a full metadata disk must not take the volumes of
-// this process with it. Whoever closes the node meanwhile waits with it.
+// insist retries a write of the term or vote until it succeeds. Raft would panic on an error, and a
+// full metadata disk must not stop this server's volumes. Close blocks meanwhile.
 func (s *logStore) insist(write func() error) error {
 	warned := false
 	for {

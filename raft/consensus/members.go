@@ -17,8 +17,8 @@ func (n *Node) AddVoter(ctx context.Context, node, address string) error {
 	})
 }
 
-// Admit makes a server a member without a vote, which receives the state and
-// the log; of one that is a member it corrects the address. Only the leader can.
+// Admit adds a server as a non-voter, which receives the state and the log, or corrects an existing
+// member's address. It works only on the leader.
 func (n *Node) Admit(ctx context.Context, node, address string) error {
 	for _, s := range n.raft.GetConfiguration().Configuration().Servers {
 		if s.ID == hraft.ServerID(node) && s.Address == hraft.ServerAddress(address) {
@@ -26,7 +26,7 @@ func (n *Node) Admit(ctx context.Context, node, address string) error {
 		}
 	}
 	for _, s := range n.raft.GetConfiguration().Configuration().Servers {
-		if s.ID != hraft.ServerID(node) && s.Address == hraft.ServerAddress(address) { // the log takes an address once
+		if s.ID != hraft.ServerID(node) && s.Address == hraft.ServerAddress(address) { // addresses must be unique
 			if err := n.readdress(ctx, s.ID, nowhere(s.ID)); err != nil {
 				return err
 			}
@@ -36,7 +36,7 @@ func (n *Node) Admit(ctx context.Context, node, address string) error {
 }
 
 func (n *Node) readdress(ctx context.Context, id hraft.ServerID, address hraft.ServerAddress) error {
-	return n.change(ctx, func() hraft.IndexFuture { // of a voter it changes nothing but the address
+	return n.change(ctx, func() hraft.IndexFuture { // for a voter, this changes only the address
 		return n.raft.AddNonvoter(id, address, 0, patience(ctx))
 	})
 }

@@ -44,13 +44,11 @@ type Node struct {
 	close  func() error
 }
 
-// Open takes the directory, checks what is in it and starts. It returns when
-// the node runs, not when there is a leader.
+// Open locks and verifies the directory and starts the node. It does not wait for a leader.
 //
-// ErrInUse: another process has the directory, or the port. ErrPrecondition:
-// the directory is new and neither founds nor joins a cluster, or it belongs
-// to another node or cluster. ErrCorrupt, ErrFormat: the state cannot be
-// rebuilt, or was written by a newer binary.
+// It returns ErrInUse if another process holds the directory or the port; ErrPrecondition if the
+// directory belongs to another node or cluster, or is new and neither bootstraps nor joins;
+// ErrCorrupt if the state cannot be recovered; and ErrFormat if a newer binary wrote it.
 func Open(config Config) (*Node, error) {
 	if err := config.complete(); err != nil {
 		return nil, err
@@ -71,7 +69,7 @@ func Open(config Config) (*Node, error) {
 	return n, nil
 }
 
-// open takes everything in order; release gives back what was taken.
+// open acquires the node's resources; release frees them.
 func (n *Node) open() (err error) {
 	if n.lock, err = lockDir(n.config.Dir); err != nil {
 		return err
@@ -111,7 +109,7 @@ func (n *Node) listen() error {
 	return nil
 }
 
-// start founds the cluster if that is due, and starts raft.
+// start bootstraps the cluster if necessary, and starts Raft.
 func (n *Node) start(c contents) error {
 	trans := &transport{
 		NetworkTransport: hraft.NewNetworkTransportWithConfig(&hraft.NetworkTransportConfig{
@@ -125,7 +123,7 @@ func (n *Node) start(c contents) error {
 		moved: &n.moved,
 	}
 	config := n.config.raft()
-	if err := n.found(c, config, trans); err != nil {
+	if err := n.bootstrap(c, config, trans); err != nil {
 		return errors.Join(err, trans.Close())
 	}
 	alone := c.empty() && n.identity.Stage == stageReady || c.onlyVoter(n.config.Node)
@@ -159,8 +157,8 @@ func (n *Node) start(c contents) error {
 	return nil
 }
 
-// found writes the first entry of a new cluster's log, and keeps the stage.
-func (n *Node) found(c contents, config *hraft.Config, trans *transport) error {
+// bootstrap writes the first entry of a new cluster's log and advances the stage.
+func (n *Node) bootstrap(c contents, config *hraft.Config, trans *transport) error {
 	member := n.identity.Stage == stageReady || n.identity.Stage == stageJoined
 	switch {
 	case member && c.empty():
@@ -184,8 +182,8 @@ func (n *Node) found(c contents, config *hraft.Config, trans *transport) error {
 	return n.identity.advance(n.config.Dir, stageReady)
 }
 
-// settle records that a joiner has received something: from now on an empty
-// directory is one that forgot. Called by compact only.
+// settle records that a joining node has received state, after which an empty log means data loss.
+// Only compact calls it.
 func (n *Node) settle() {
 	if n.identity.Stage != stageJoining || n.raft.LastIndex() == 0 {
 		return
@@ -220,14 +218,13 @@ func (n *Node) Err() error {
 	return nil
 }
 
-// fail is called once, by the FSM goroutine, which must go on to answer.
+// fail is called once by the FSM goroutine, which must keep answering Raft.
 func (n *Node) fail(err error) {
 	n.log.Error("metadata service halts: a committed command cannot be applied", "err", err)
 	close(n.failed)
 }
 
-// Close ends the node in order and gives the directory back. It may be called
-// again and returns the same.
+// Close stops the node and unlocks the directory. Repeated calls return the same result.
 func (n *Node) Close() error { return n.close() }
 
 func (n *Node) shut() error {
@@ -246,7 +243,7 @@ func (n *Node) shut() error {
 	return errors.Join(err, n.release())
 }
 
-// release gives back what open took, raft excepted.
+// release frees the resources that open acquired, except Raft.
 func (n *Node) release() error {
 	var errs []error
 	if n.stream != nil {

@@ -7,11 +7,11 @@ import (
 	autopilot "github.com/hashicorp/raft-autopilot"
 )
 
-// metaRack is where a server's rack is in what the library keeps of it.
+// metaRack is the key of a server's rack in autopilot's metadata.
 const metaRack = "rack"
 
-// promoter puts the electorate's choice in the library's words: at most one
-// step in a round, and only from a survey that includes the previous step.
+// promoter passes the choice of voters to autopilot: at most one step per round, and only from a
+// survey that includes the previous step.
 type promoter struct {
 	stable  time.Duration
 	members func() []hraft.Server // of Raft's latest configuration
@@ -41,7 +41,7 @@ func (p promoter) CalculatePromotionsAndDemotions(_ *autopilot.Config, s *autopi
 	case !ok:
 	case next.promote:
 		changes.Promotions = []hraft.ServerID{id}
-		// Of two voters each is needed, so a second one does not wait for the third until the next round.
+		// Two voters tolerate no failure, so promote the third in the same round.
 		if then, ok := nextStep(apply(list, next), to); ok && then.promote {
 			changes.Promotions = append(changes.Promotions, hraft.ServerID(then.name))
 		}
@@ -68,8 +68,8 @@ func (p promoter) electors(s *autopilot.State, now time.Time) (list []Elector, s
 	return list, servers
 }
 
-// FilterFailedServerRemovals implements autopilot.Promoter: nobody is taken out
-// for being dead, and a voter whose registration is gone is demoted before.
+// FilterFailedServerRemovals implements autopilot.Promoter. Dead servers are never removed, and an
+// unregistered voter is demoted first.
 func (p promoter) FilterFailedServerRemovals(_ *autopilot.Config, _ *autopilot.State, failed *autopilot.FailedServers) *autopilot.FailedServers {
 	return &autopilot.FailedServers{StaleNonVoters: failed.StaleNonVoters}
 }

@@ -127,7 +127,7 @@ func (s *snapshotStore) Open(id string) (*hraft.SnapshotMeta, io.ReadCloser, err
 	return r.library(), r, nil
 }
 
-// setAside takes a damaged snapshot out of the list and leaves it for people.
+// setAside excludes a damaged snapshot from the list and keeps it for inspection.
 func (s *snapshotStore) setAside(id string) error {
 	return replace(s.path(id), filepath.Join(s.dir, id+".bad"))
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// contents are what the directory holds, checked.
+// contents describes the verified contents of the directory.
 type contents struct {
 	snapshot      uint64 // index of the snapshot to start from, 0: none
 	last          uint64 // newest index
@@ -21,7 +21,7 @@ type contents struct {
 
 func (c contents) empty() bool { return c.last == 0 }
 
-// onlyVoter reports whether the newest configuration needs nobody but node.
+// onlyVoter reports whether node is the sole voter of the newest configuration.
 func (c contents) onlyVoter(node string) bool {
 	voters := 0
 	own := false
@@ -34,10 +34,9 @@ func (c contents) onlyVoter(node string) bool {
 	return own && voters == 1
 }
 
-// inspect checks that the state can be rebuilt without a gap, from the newest
-// snapshot that is whole and the log after it. If it cannot be, that is an
-// error: raft itself would go on with a hole, or panic. Else damaged snapshots
-// are set aside; not before, since they prove to the next start what is missing.
+// inspect checks that the newest intact snapshot and the following log have no gap; Raft itself
+// would continue with a gap, or panic. Damaged snapshots are set aside only after that check
+// passes, because they show the next start which entries are missing.
 func inspect(snapshots *snapshotStore, logs *logStore, log *slog.Logger) (contents, error) {
 	c, reached, err := newestSnapshot(snapshots, log)
 	if err != nil {
@@ -75,8 +74,8 @@ func inspect(snapshots *snapshotStore, logs *logStore, log *slog.Logger) (conten
 	return c, nil
 }
 
-// remedy is for a directory that lacks what it had. An older one, beside other servers, has
-// forgotten what it acknowledged, as an empty one has.
+// remedy is the advice for a directory that lost data. In a cluster of several servers, a backup is
+// as unsafe as an empty directory: both lack acknowledged entries.
 const remedy = "if this is the cluster's only server, restore the directory from a backup; otherwise do not use a backup: " +
 	"start the server with an empty directory, under another name"
 

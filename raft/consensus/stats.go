@@ -58,7 +58,7 @@ func (n *Node) Stats() Stats {
 // Term is the newest that this node knows.
 func (n *Node) Term() uint64 { return n.raft.CurrentTerm() }
 
-// Members are the names of those who vote, and of those who hold the state only.
+// Members returns the names of the voters and the non-voters.
 func (n *Node) Members() (voters, learners []string) {
 	for _, server := range n.raft.GetConfiguration().Configuration().Servers {
 		if server.Suffrage == hraft.Voter {

@@ -20,16 +20,15 @@ const (
 	greetDeadline  = 5 * time.Second
 	greetingAtOnce = 64 // connections that have not greeted yet; more are closed
 
-	// A server that starts again is found as soon as it listens if it was away for
-	// seconds: raft counts failures, and with ten of them pauses for seconds, too.
+	// Retrying a refused dial reaches a restarted server as soon as it listens. Otherwise Raft
+	// would back off for seconds after ten quick failures.
 	redialFor   = 2 * time.Second
 	redialEvery = 50 * time.Millisecond
 )
 
-// stream is the raft port. A connection opens with the greeting and the
-// cluster id; until both were read it costs a goroutine and 24 bytes, and
-// nothing of it reaches raft: neither a scanner nor another cluster's server
-// on a reused address.
+// stream is the Raft listener and dialer. A connection must open with the greeting and the cluster
+// id. Until then it costs one goroutine and 24 bytes and is hidden from Raft, which keeps out port
+// scanners and servers of other clusters.
 type stream struct {
 	listener  net.Listener
 	advertise net.Addr
@@ -40,7 +39,7 @@ type stream struct {
 	accepted chan net.Conn
 	closed   chan struct{}
 	once     sync.Once
-	leaving  chan struct{} // nobody is dialled again
+	leaving  chan struct{} // closed to stop redialling
 	leave    func()
 	wait     sync.WaitGroup
 	tokens   chan struct{}
@@ -194,7 +193,7 @@ func (s *stream) Dial(address hraft.ServerAddress, timeout time.Duration) (net.C
 	return conn, conn.SetWriteDeadline(time.Time{})
 }
 
-// reach connects, and goes on for a while when nobody listens.
+// reach connects, retrying for a while if the connection is refused.
 func (s *stream) reach(address string, timeout time.Duration) (net.Conn, error) {
 	for end := time.Now().Add(min(timeout, redialFor)); ; {
 		conn, err := net.DialTimeout("tcp", address, timeout)

@@ -7,21 +7,20 @@ import (
 	"slices"
 )
 
-// Who votes: pure functions from what is known of the servers to the set of
-// voters to aim at, and to the next step on the way there.
+// This file has the pure functions that choose the target set of voters and the next step towards
+// it.
 
-// Elector is a server as the choice of voters sees it.
+// Elector describes a server for the choice of voters.
 type Elector struct {
 	Name string
 	Rack string
-	// Voter and Leader are what it is now.
+	// Voter and Leader are its current roles.
 	Voter, Leader bool
-	// Alive: not dead. A voter that was lost a moment ago is alive for a while,
-	// so that a restart moves nothing.
+	// Alive stays true for a while after a voter fails, so that a restart changes no votes.
 	Alive bool
-	// Fit: in good health now, and for long enough to be given a vote.
+	// Fit means healthy for long enough to be promoted.
 	Fit bool
-	// Healthy: in good health now.
+	// Healthy means healthy at this moment.
 	Healthy bool
 }
 
@@ -31,8 +30,8 @@ type step struct {
 	promote bool // else demote
 }
 
-// wanted is how many voters a cell of so many servers has at most. Even
-// numbers tolerate no more than the odd ones below them.
+// wanted is the maximum number of voters for a cluster size. An even number tolerates no more
+// failures than the odd number below it.
 func wanted(servers int) int {
 	switch {
 	case servers >= 5:
@@ -43,16 +42,16 @@ func wanted(servers int) int {
 	return 1
 }
 
-// Losses is what a set of voters can lose.
+// Losses is the fault tolerance of a set of voters.
 type Losses struct {
 	Voters int
-	// Servers is how many more may be lost, whichever; negative: the majority is gone.
+	// Servers is how many more voters may fail; negative if the quorum is lost.
 	Servers int
-	// Racks are those with voters that are alive; Fatal those of them whose loss ends the majority.
+	// Racks are the racks with live voters. Fatal are those whose failure would lose the quorum.
 	Racks, Fatal []string
 }
 
-// LossesOf judges the voters among electors.
+// LossesOf returns the fault tolerance of the voters among electors.
 func LossesOf(electors []Elector) Losses {
 	alive, racks := 0, map[string]int{}
 	l := Losses{}
@@ -77,16 +76,15 @@ func LossesOf(electors []Elector) Losses {
 
 func quorum(voters int) int { return voters/2 + 1 }
 
-// survives reports whether no rack is needed.
+// survives reports whether the quorum survives the failure of any one rack.
 func (l Losses) survives() bool { return len(l.Fatal) == 0 && l.Servers >= 0 }
 
-// electorate is the best set of voters for a cell with so many servers: it
-// tolerates the most losses; then it survives the loss of any one rack; then it
-// differs least from the present one. The leader is always in it, and nobody
-// gets a vote who is not fit.
+// electorate returns the best set of voters for a cluster size: first the most tolerated failures,
+// then survival of any one rack's failure, then the fewest changes. It always includes the leader
+// and promotes only fit servers.
 //
-// Servers of one rack that have no vote are alike but for their names, so only
-// what is kept of the present voters is tried; the rest is filled in.
+// Non-voters of one rack are interchangeable, so it enumerates only the subsets of current voters
+// and fills up the rest.
 func electorate(electors []Elector, servers int) []string {
 	var voters []Elector
 	for _, e := range electors {
@@ -111,12 +109,12 @@ func electorate(electors []Elector, servers int) []string {
 	return best.names()
 }
 
-// maxVoters bounds the search; a cell has at most one more than five.
+// maxVoters bounds the search; a cluster normally has at most six.
 const maxVoters = 12
 
 func byName(a, b Elector) int { return cmp.Compare(a.Name, b.Name) }
 
-// sparesOf are those who could be given a vote, by rack, in order of names.
+// sparesOf returns the servers that could be promoted, by rack, sorted by name.
 func sparesOf(electors []Elector) map[string][]Elector {
 	spare := map[string][]Elector{}
 	for _, e := range electors {
@@ -130,7 +128,7 @@ func sparesOf(electors []Elector) map[string][]Elector {
 	return spare
 }
 
-// option is a set of voters that could be.
+// option is a candidate set of voters.
 type option struct {
 	set     []Elector
 	losses  Losses
@@ -173,7 +171,7 @@ func newOption(voters []Elector, kept uint32, spare map[string][]Elector, size i
 	return o
 }
 
-// emptiest is the rack with the fewest voters of those that have one to give.
+// emptiest returns the rack with the fewest voters among those with a spare server.
 func emptiest(spare map[string][]Elector, taken, racks map[string]int) (best string, ok bool) {
 	for rack, list := range spare {
 		if taken[rack] == len(list) {
@@ -207,9 +205,8 @@ func (o *option) better(than *option) bool {
 	return slices.Compare(o.names(), than.names()) < 0
 }
 
-// nextStep is the next change on the way from the present voters to others:
-// one that leaves the cell no less tolerant than it is, and needs nobody who is
-// not there now. ok is false if there is none.
+// nextStep returns the next change towards the target voters that does not reduce fault tolerance
+// and has a healthy quorum. ok is false if there is none.
 func nextStep(electors []Elector, to []string) (next step, ok bool) {
 	now := LossesOf(electors).Servers
 	for _, s := range stepsTo(electors, to) {
@@ -221,9 +218,8 @@ func nextStep(electors []Elector, to []string) (next step, ok bool) {
 	return step{}, false
 }
 
-// stepsTo are all changes that lead on, the preferred first. A promotion goes
-// before the demotion it makes possible: who was lost may come back meanwhile.
-// The dead go before the living.
+// stepsTo returns all changes towards the target, best first. Promotions precede demotions, because
+// a failed voter may still return, and dead voters are demoted before live ones.
 func stepsTo(electors []Elector, to []string) []step {
 	var promotions, dead, living []step
 	voters := 0
@@ -258,8 +254,7 @@ func apply(electors []Elector, s step) []Elector {
 	return after
 }
 
-// present reports whether a majority of the voters is in good health now: the
-// change itself has to be committed by it.
+// present reports whether a quorum of the voters is healthy, as committing the change requires.
 func present(electors []Elector) bool {
 	voters, healthy := 0, 0
 	for _, e := range electors {

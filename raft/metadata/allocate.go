@@ -9,8 +9,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// commitRuns makes runs born. Their births are durable on those of their disks
-// that are in, at least one; the others get them when they come back.
+// commitRuns records runs as allocated. Each is already durable on its in-sync disks, of which it
+// needs at least one; the other disks receive it when they resync.
 func (d *draft) commitRuns(v *volume, c *metapb.CommitRuns) error {
 	if len(c.Runs) > maxRuns {
 		return fmt.Errorf("%w: %d extent groups of volume %q in one command; at most %d are allowed", block.ErrTooLarge, len(c.Runs), v.Name, maxRuns)
@@ -46,18 +46,18 @@ func (d *draft) commitRun(v *volume, run *metapb.Run, named map[string]*metapb.M
 	if err != nil {
 		return err
 	}
-	if born, ok := v.runs.Get(index); ok {
-		if born == r {
+	if allocated, ok := v.runs.Get(index); ok {
+		if allocated == r {
 			return nil
 		}
 		return fmt.Errorf("%w: extent group %d of volume %q is already allocated on %v, not on %v",
-			block.ErrStale, index, v.Name, d.run(index, born).Disks, run.Disks)
+			block.ErrStale, index, v.Name, d.run(index, allocated).Disks, run.Disks)
 	}
 	taken := false
 	for i, id := range run.Disks {
-		m := d.memberAtBirth(v, id, r[i], named[id])
+		m := d.memberForRun(v, id, r[i], named[id])
 		now := admittedNow(v, m)
-		if !now && (!isOut(m) || d.at < LevelCopies) { // who is in has all that was born on its disk
+		if !now && (!isOut(m) || d.at < LevelCopies) { // an in-sync member must have every run of its disk
 			return fmt.Errorf("%w: disk %s of volume %q is not admitted in generation %d: place the extent group on another disk",
 				block.ErrPrecondition, id, v.Name, v.grant.Generation)
 		}
@@ -100,16 +100,16 @@ func (d *draft) replicas(v *volume, run *metapb.Run) (replicas, error) {
 	return r, nil
 }
 
-// admittedNow reports whether a member takes part in what the present primary does.
+// admittedNow reports whether a member is in sync and admitted in the current generation.
 func admittedNow(v *volume, m *metapb.Member) bool {
 	return m.State == metapb.Member_IN && m.AdmittedGeneration == v.grant.Generation
 }
 
-// memberAtBirth is the member that a disk of a new run is, or becomes by it: out
-// if the primary never reached it, else in as it was sealed. Of a disk that the
-// primary does not name the registered incarnation is as good: nothing was
-// acknowledged on it before its first run is committed.
-func (d *draft) memberAtBirth(v *volume, id string, number diskNumber, named *metapb.Member) *metapb.Member {
+// memberForRun returns the member for a disk of a new run, creating it if necessary: out if the
+// primary never reached the disk, otherwise in, with the sealed incarnation. If the command omits
+// the disk, its registered incarnation is safe to use, because no write is acknowledged on a disk
+// before its first run is committed.
+func (d *draft) memberForRun(v *volume, id string, number diskNumber, named *metapb.Member) *metapb.Member {
 	m := v.member(id)
 	if m != nil {
 		return m

@@ -55,8 +55,8 @@ func (d *draft) attachVolume(c *metapb.AttachVolume) (*metapb.Attachment, error)
 	return a, nil
 }
 
-// endFormatting ends a formatting that was begun, now that somebody may write
-// what nobody records: who formatted again might format that.
+// endFormatting marks a started formatting as done when a foreign attachment may write: repeating
+// mkfs could destroy that user's data.
 func (d *draft) endFormatting(v *volume, a *metapb.Attachment) {
 	if a.Foreign && !a.ReadOnly && v.Format == metapb.Volume_STARTED {
 		v.Format = metapb.Volume_DONE
@@ -64,7 +64,8 @@ func (d *draft) endFormatting(v *volume, a *metapb.Attachment) {
 	}
 }
 
-// seenAt refuses a change that was decided upon at another version of the volume; 0: not checked.
+// seenAt refuses a change that was based on another version of the volume. Version 0 skips the
+// check.
 func (v *volume) seenAt(version uint64) error {
 	if version != 0 && version != v.Version {
 		return fmt.Errorf("%w: volume %q changed from version %d to %d since it was looked up", block.ErrStale, v.Name, version, v.Version)
@@ -82,8 +83,8 @@ func (v *volume) attachedTo(node string) *metapb.Attachment {
 	return nil
 }
 
-// attachAgain attaches a volume to a node that has it: the attachment stays,
-// and is on the terms of all who asked for it, since all have its token.
+// attachAgain handles an attach to a node that already has the volume. All requesters share the
+// attachment and its token, so it accumulates their flags.
 func (d *draft) attachAgain(v *volume, has, want *metapb.Attachment, version uint64) (*metapb.Attachment, error) {
 	switch {
 	case has.Revoking:
@@ -111,9 +112,8 @@ func (d *draft) attachAgain(v *volume, has, want *metapb.Attachment, version uin
 	return a, nil
 }
 
-// mayShare refuses an attachment beside those of other nodes, unless all of
-// them only read (what one may see of another's writes is not decided) and none
-// is to be alone.
+// mayShare refuses an attachment alongside those of other nodes, unless all are read-only and none
+// is exclusive. Nothing defines when one node would see another's writes.
 func (d *draft) mayShare(v *volume, want *metapb.Attachment) error {
 	for _, has := range v.attachments {
 		read := has.ReadOnly && want.ReadOnly
@@ -138,7 +138,7 @@ func beingDetached(v *volume, a *metapb.Attachment) error {
 	return fmt.Errorf("%w: volume %q is being detached from node %q: try again when that is done", block.ErrInUse, v.Name, a.Node)
 }
 
-// mayTakeMore refuses an attachment to a node that has all it takes.
+// mayTakeMore refuses an attachment to a node that has reached its limit.
 func (d *draft) mayTakeMore(node string) error {
 	most := maxVolumes(d.Consumer(node))
 	if d.at >= levelConsumers && int64(d.Load(node)) >= most {
@@ -148,7 +148,7 @@ func (d *draft) mayTakeMore(node string) error {
 	return nil
 }
 
-// countAttachment counts an attachment of a node that comes or goes.
+// countAttachment adjusts the attachment counts of a node and of the cluster.
 func (d *draft) countAttachment(node string, more int) {
 	d.attachments += more
 	if n := d.Load(node) + more; n > 0 {
@@ -194,7 +194,8 @@ func access(a *metapb.Attachment) string {
 	return "for reading and writing"
 }
 
-// detachVolume answers with the attachment while its end has to be confirmed, with nil when it is gone.
+// detachVolume returns the attachment while the primary has yet to confirm the detach, and nil once
+// it is gone.
 func (d *draft) detachVolume(c *metapb.DetachVolume) (*metapb.Attachment, error) {
 	id, err := parseVolume(c.VolumeId)
 	if err != nil {
@@ -226,7 +227,7 @@ func (d *draft) detachVolume(c *metapb.DetachVolume) (*metapb.Attachment, error)
 	return a, nil
 }
 
-// attachment is the place of an attachment id, or -1.
+// attachment returns the index of an attachment id, or -1.
 func (v *volume) attachment(id string) int {
 	return slices.IndexFunc(v.attachments, func(a *metapb.Attachment) bool { return a.Id == id })
 }

@@ -67,7 +67,8 @@ func (d *draft) putNode(c *metapb.PutNode) error {
 	return nil
 }
 
-// keepDirectory is CheckDirectory. A command of before the level knows no directories.
+// keepDirectory applies CheckDirectory. Commands below LevelServers carry no directory and keep the
+// recorded one.
 func keepDirectory(old, n *metapb.Node, level uint32) error {
 	if level < LevelServers && old.GetDirectory() != "" {
 		n.Directory = old.Directory
@@ -75,9 +76,9 @@ func keepDirectory(old, n *metapb.Node, level uint32) error {
 	return CheckDirectory(old, n.Directory)
 }
 
-// CheckDirectory returns ErrInUse for a server that has another data directory than its
-// node is registered with: a voter that forgot what it acknowledged could elect a leader
-// that lacks it. A node that is not registered, or without one, may have any.
+// CheckDirectory returns ErrInUse if a server's data directory is not the one registered for its
+// node: a voter that lost acknowledged entries could elect a leader that lacks them. Any directory
+// is accepted for a node that has none registered.
 func CheckDirectory(n *metapb.Node, directory string) error {
 	if n.GetDirectory() == "" || n.GetDirectory() == directory {
 		return nil
@@ -105,7 +106,7 @@ func (d *draft) putDisks(c *metapb.PutDisks) error {
 	return err
 }
 
-// storeDisks stores what a node says of disks and returns their ids.
+// storeDisks stores the disks that a node reports and returns their ids.
 func (d *draft) storeDisks(node string, disks []*metapb.Disk, moved []string) (map[block.DiskID]bool, error) {
 	if len(disks) > maxDisks {
 		return nil, fmt.Errorf("%w: node %q reports %d disks in one command; at most %d are allowed",
@@ -151,9 +152,9 @@ func checkDisk(d *metapb.Disk) error {
 	return checkText("disk "+d.Id, d.Path, d.Problem, d.IoMode)
 }
 
-// storeDisk stores one disk. A disk of another node is refused: one identity
-// in two places is a copy, and using both would mix two histories. It may change
-// hands when its node gave it up, or is down as far as the leader knows.
+// storeDisk stores one disk. It refuses a disk of another node, because one id in two places means
+// a cloned disk, and using both would mix two histories. A disk can change nodes if it is orphaned,
+// or if the leader found its old node down (moved).
 func (d *draft) storeDisk(id block.DiskID, next *metapb.Disk, moved bool) error {
 	old, known := d.disks.Get(id)
 	KeepMarks(old.Disk, next)
@@ -174,7 +175,7 @@ func (d *draft) storeDisk(id block.DiskID, next *metapb.Disk, moved bool) error 
 	if !known || old.State != next.State || old.Node != next.Node || old.Lost && !next.Lost {
 		d.emitDisk(next)
 	}
-	if known && old.Lost && !next.Lost && next.State == metapb.Disk_FULL { // whoever looks after what is left over there waits for that
+	if known && old.Lost && !next.Lost && next.State == metapb.Disk_FULL { // primaries delete leftover data on DiskOnline
 		d.emit(&metapb.Event{Type: DiskOnline, Node: next.Node, DiskId: next.Id}, "disk %s at %q of node %q is reachable again", next.Id, next.Path, next.Node)
 	}
 	return nil
@@ -195,7 +196,7 @@ func (d *draft) emitDisk(disk *metapb.Disk) {
 	}
 }
 
-// orphanDisks makes a node's disks nobody's, but for some.
+// orphanDisks detaches a node's disks from it and marks them failed, except the given ones.
 func (d *draft) orphanDisks(node string, except map[block.DiskID]bool, why string) {
 	for id, old := range entries(d.disks) {
 		if old.Node != node || except[id] {

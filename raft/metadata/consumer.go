@@ -33,7 +33,7 @@ func (d *draft) putConsumer(c *metapb.PutConsumer) error {
 	return nil
 }
 
-// defaultMaxVolumes is how many volumes a consumer takes that does not say.
+// defaultMaxVolumes is the attachment limit of a consumer that specifies none.
 const defaultMaxVolumes = 250
 
 // maxVolumes is how many volumes may be attached to a consumer, also to one that never registered.
@@ -54,9 +54,9 @@ func checkConsumer(c *metapb.Consumer) error {
 	return nil
 }
 
-// setFormat records how far the formatting of a volume has come. A volume may
-// be formatted only while it is proven blank: nothing of it was ever born, or
-// what there is comes from a formatting that was recorded before it began.
+// setFormat records the progress of formatting. A volume may be formatted only while it is provably
+// blank: nothing is allocated, or all allocations come from a formatting that was recorded in
+// advance.
 func (d *draft) setFormat(c *metapb.SetFormat) (*metapb.Volume, error) {
 	v, err := d.find(c.VolumeId)
 	if err != nil {
@@ -88,7 +88,7 @@ func (d *draft) setFormat(c *metapb.SetFormat) (*metapb.Volume, error) {
 	return d.store(next), nil
 }
 
-// mayFormat refuses an attachment that is over or only reads.
+// mayFormat refuses an attachment that is detached, revoking or read-only.
 func (v *volume) mayFormat(attachment string) error {
 	i := v.attachment(attachment)
 	switch {

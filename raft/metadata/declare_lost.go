@@ -11,9 +11,9 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// declareLost makes copies that an operator chose the only ones that count: what
-// others had beyond them is given up. So whoever served is deposed, and the cache
-// epoch rises, since clients of before may rely on what is gone.
+// declareLost makes the replicas that an operator chose the only in-sync ones, discarding newer
+// data on the others. It deposes the primary and raises the cache epoch, because existing sessions
+// may rely on the discarded data.
 func (d *draft) declareLost(c *metapb.DeclareLost) (*metapb.Volume, error) {
 	v, err := d.find(c.VolumeId)
 	if err != nil {
@@ -46,8 +46,8 @@ func (d *draft) declareLost(c *metapb.DeclareLost) (*metapb.Volume, error) {
 	return d.store(next), nil
 }
 
-// checkChoice refuses copies that are not all of the volume, or of which two may
-// differ, and returns the node of the first.
+// checkChoice refuses a set of replicas that does not cover the volume, or in which two may differ.
+// It returns the node of the first.
 func (d *draft) checkChoice(v *volume, disks []string) (server *metapb.Node, err error) {
 	chosen := map[diskNumber]bool{}
 	for _, disk := range disks {

@@ -1,9 +1,8 @@
-// Package metadata is the replicated state machine of a cell: which nodes,
-// disks, volumes, runs, members, attachments and grants there are. It is pure:
-// a command and its log index in, a new state and events out, with no clock,
-// randomness, map order or I/O, so that every voter comes to the same state.
-// The rules of each command and the snapshot format are in DESIGN.md.
+// Package metadata is the cluster's replicated state machine. It records nodes, disks, volumes,
+// runs (extent groups), members, attachments and grants. It is pure: it turns a command and its log
+// index into a new state and events, without clocks, randomness, map order or I/O, so every server
+// reaches the same state. DESIGN.md has the rules of each command and the snapshot format.
 //
-// One goroutine applies; any number read Views, which never change. Objects
-// that a View or a Result hands out are shared: nobody may modify them.
+// One goroutine applies commands; any number may read Views, which are immutable. Objects returned
+// by a View or a Result are shared and must not be modified.
 package metadata

@@ -11,7 +11,9 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// The types of events that commands make.
+// The types of events that commands emit. DiskDrained marks the start of a drain and DiskKept its
+// cancellation. A "cut" is a snapshot or a clone, and a "copy" is a replica. MemberLeft and
+// MemberJoined mean that a replica was marked out or in.
 const (
 	NodeRegistered        = "NodeRegistered"
 	NodeRackChanged       = "NodeRackChanged"
@@ -48,7 +50,7 @@ const (
 // EventsKept is how many events the state remembers.
 const EventsKept = 1000
 
-// maxMessage bounds an event's sentence, in bytes.
+// maxMessage bounds an event's message, in bytes.
 const maxMessage = 1024
 
 // ring is the newest events in order of (index, ordinal).
@@ -86,7 +88,8 @@ func (v *View) own() *View {
 	return &w
 }
 
-// emit records an event of the command that is being applied.
+// emit records an event of the command that is being applied. The message is replicated state: see
+// wording before changing one.
 func (d *draft) emit(e *metapb.Event, format string, args ...any) {
 	e.Index, e.Time, e.Ordinal = d.index, d.time, uint32(len(d.emitted))
 	if format != "" {

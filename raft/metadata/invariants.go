@@ -144,7 +144,7 @@ func checkVolume(v *View, vol *volume) error {
 	return nil
 }
 
-// checkCuts looks at a volume that is made of another, and at those that are to be made of it.
+// checkCuts checks a volume's links to its source and to its pending clones.
 func checkCuts(v *View, vol *volume) error {
 	if (vol.Source != nil || vol.Snapshot || len(vol.Cuts) > 0) && v.level < LevelCuts {
 		return broken("volume %q is a clone or has clones at level %d", vol.Name, v.level)
@@ -308,9 +308,8 @@ func checkEvents(v *View) error {
 	return nil
 }
 
-// CheckTransition returns an error that names the first rule which the way from
-// one state to a later one breaks, among them what may only grow. It is for
-// tests and takes time in proportion to the states.
+// CheckTransition returns an error that names the first invariant broken by a change from one state
+// to a later one. It is for tests and takes time in proportion to the states.
 func CheckTransition(from, to *View) error {
 	if to.index < from.index {
 		return broken("index went from %d to %d", from.index, to.index)
@@ -341,7 +340,7 @@ func CheckTransition(from, to *View) error {
 		}
 		if alive {
 			err := checkVolumeTransition(old, now)
-			if err == nil && !old.pending() { // what is pending gets other runs with each attempt
+			if err == nil && !old.pending() { // each attempt replaces a pending clone's runs
 				err = checkMoves(to, old, now)
 			}
 			if err != nil {
@@ -349,7 +348,7 @@ func CheckTransition(from, to *View) error {
 			}
 		}
 	}
-	return checkBirths(from, to)
+	return checkNewRuns(from, to)
 }
 
 func checkVolumeTransition(old, now *volume) error {
@@ -391,17 +390,17 @@ func checkVolumeTransition(old, now *volume) error {
 	return nil
 }
 
-// checkMoves looks at the runs that were there before: one command puts one of them on
-// one other disk, which takes part in what the present primary does.
+// checkMoves checks existing runs: one command moves at most one replica of one run, to a disk that
+// is admitted in the current generation.
 func checkMoves(to *View, old, now *volume) error {
 	moves := 0
 	for index, was := range entries(old.runs) {
-		is, born := now.runs.Get(index)
+		is, allocated := now.runs.Get(index)
 		if is == was {
 			continue
 		}
 		place := was.difference(is)
-		if moves++; !born || moves > 1 || now.Version == old.Version || place < 0 || was[place] == 0 || is[place] == 0 {
+		if moves++; !allocated || moves > 1 || now.Version == old.Version || place < 0 || was[place] == 0 || is[place] == 0 {
 			return broken("run %d of volume %q is no longer allocated, or more than one disk changed", index, old.Name)
 		}
 		left, took := now.member(to.numbered[was[place]-1].String()), now.member(to.numbered[is[place]-1].String())
@@ -418,7 +417,7 @@ func checkMoves(to *View, old, now *volume) error {
 	return nil
 }
 
-// declared reports whether an operator chose between two states which copies count.
+// declared reports whether an operator declared a loss between two states.
 func declared(old, now *volume) bool {
 	return now.CacheEpoch > old.CacheEpoch && now.grant.GetGeneration() > old.grant.GetGeneration() && !now.grant.GetOpened()
 }
@@ -430,20 +429,21 @@ func (v *volume) same(o *volume) bool {
 		slices.EqualFunc(v.attachments, o.attachments, func(a, b *metapb.Attachment) bool { return proto.Equal(a, b) })
 }
 
-// checkBirths looks at the runs that are new: later a disk may move to a node that has another replica.
-func checkBirths(from, to *View) error {
+// checkNewRuns checks that new runs are on distinct nodes. Older runs need not be, because a disk
+// can be moved to a node that has another replica.
+func checkNewRuns(from, to *View) error {
 	for id, vol := range entries(to.volumes) {
-		var born *runs
+		var allocated *runs
 		if old, ok := from.volumes.Get(id); ok {
-			born = old.runs
+			allocated = old.runs
 		} else {
-			born = newRuns()
+			allocated = newRuns()
 		}
-		if born.Len() == vol.runs.Len() || vol.pending() { // they lie where the source's do
+		if allocated.Len() == vol.runs.Len() || vol.pending() { // a clone inherits its placement
 			continue
 		}
 		for index, r := range entries(vol.runs) {
-			if _, ok := born.Get(index); ok {
+			if _, ok := allocated.Get(index); ok {
 				continue
 			}
 			nodes := map[string]bool{}

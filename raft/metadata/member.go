@@ -11,8 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// leave takes a member out, for all runs that lie on its disk at once: one command
-// per volume and disk, however many runs there are (H51, H82).
+// leave marks a member out for all runs on its disk at once, so a failure costs one command per
+// volume and disk.
 func (d *draft) leave(v *volume, c *metapb.Leave) error {
 	m := v.member(c.DiskId)
 	if m == nil {
@@ -35,8 +35,8 @@ func (d *draft) leave(v *volume, c *metapb.Leave) error {
 	return nil
 }
 
-// checkWithout refuses a leave after which a run on the disk has fewer than
-// least members that are in. Of other runs it takes nothing.
+// checkWithout refuses to mark a disk out if one of its runs would keep fewer than least in-sync
+// replicas. Runs on other disks are not checked.
 func (d *draft) checkWithout(v *volume, disk string, least int) error {
 	in, leaver := d.disksIn(v), d.number(disk)
 	for index, r := range entries(v.runs) {
@@ -51,10 +51,9 @@ func (d *draft) checkWithout(v *volume, disk string, least int) error {
 	return nil
 }
 
-// join takes a member in that has all again what the volume's runs on its disk
-// hold, and nothing more of those that moved away. One that is in already is
-// admitted anew if it is still the same incarnation; what another one may have
-// lost is for a takeover to judge, which can raise the cache epoch with it.
+// join marks in a member that has resynced its runs and deleted those that moved away. A member
+// that is already in is readmitted only with the same incarnation. Another incarnation may have
+// lost writes, which only a takeover can handle, since it can raise the cache epoch.
 func (d *draft) join(v *volume, m *metapb.Member) error {
 	old := v.member(m.GetDiskId())
 	switch {
@@ -87,7 +86,7 @@ func noMember(v *volume, disk string) error {
 	return fmt.Errorf("%w: disk %.80q is not a member of volume %q", block.ErrInvalid, disk, v.Name)
 }
 
-// emitMember records that a member went out or came in, and why.
+// emitMember records that a member was marked out or in, and why.
 func (d *draft) emitMember(kind string, v *volume, m *metapb.Member, why string) {
 	node, went := d.Disk(d.numbered[d.number(m.DiskId)-1]).GetNode(), "was marked out of"
 	if kind == MemberJoined {
@@ -110,7 +109,7 @@ func (v *volume) member(disk string) *metapb.Member {
 	return nil
 }
 
-// setMember adds a member or puts it in the place of what it was.
+// setMember adds or replaces a member.
 func (v *volume) setMember(m *metapb.Member) {
 	i, ok := v.search(m.DiskId)
 	if v.members = slices.Clone(v.members); ok {
@@ -120,7 +119,7 @@ func (v *volume) setMember(m *metapb.Member) {
 	}
 }
 
-// sortMembers puts members into the order of their ids and refuses one that is there twice.
+// sortMembers sorts members by disk id and refuses duplicates.
 func sortMembers(v *volume, members []*metapb.Member) error {
 	slices.SortFunc(members, func(a, b *metapb.Member) int { return strings.Compare(a.DiskId, b.DiskId) })
 	for i := range members[:max(len(members)-1, 0)] {
@@ -131,8 +130,8 @@ func sortMembers(v *volume, members []*metapb.Member) error {
 	return nil
 }
 
-// checkInMembers refuses to leave a run without a member that is in: nobody
-// but an operator gives up the last copy.
+// checkInMembers refuses to leave a run without an in-sync replica. Only an operator may give up
+// the last one.
 func (d *draft) checkInMembers(v *volume) error {
 	in := d.disksIn(v)
 	for index, r := range entries(v.runs) {
@@ -143,7 +142,7 @@ func (d *draft) checkInMembers(v *volume) error {
 	return nil
 }
 
-// disksIn are the disks whose members are in.
+// disksIn returns the disks of the in-sync members.
 func (d *draft) disksIn(v *volume) map[diskNumber]bool {
 	in := make(map[diskNumber]bool, len(v.members))
 	for _, m := range v.members {

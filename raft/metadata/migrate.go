@@ -12,7 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// markDisks has disks leave, or stay after all.
+// markDisks starts or cancels a drain, or marks disks as lost.
 func (d *draft) markDisks(c *metapb.MarkDisks) error {
 	if len(c.Disks) > maxDisks {
 		return fmt.Errorf("%w: %d disks in one command; at most %d are allowed", block.ErrTooLarge, len(c.Disks), maxDisks)
@@ -54,20 +54,19 @@ func (d *draft) markDisks(c *metapb.MarkDisks) error {
 	return nil
 }
 
-// KeepMarks gives a disk, as its node reports it, the marks that it has and no
-// report carries. One that is lost is that no more when it is there again.
+// KeepMarks copies the Drained and Lost flags, which reports do not carry, from the stored disk to
+// the reported one. It clears Lost unless the disk is reported as failed.
 func KeepMarks(old, reported *metapb.Disk) {
 	reported.Drained, reported.Lost, reported.Runs = old.GetDrained(), old.GetLost() && reported.State == metapb.Disk_FAILED, 0
 }
 
-// moveRun puts a run on another disk in place of one that it was on. The new one
-// takes part in what the present primary does, so the run has at least as many
-// complete copies as before. What the old one has of it is left over, which its
-// member says until the primary has seen it gone.
+// moveRun replaces one disk of a run. The new disk is admitted in the current generation, so
+// redundancy never drops. The old disk's member records leftover data until the primary confirms
+// its deletion.
 func (d *draft) moveRun(v *volume, c *metapb.MoveRun) error {
 	index := block.RunIndex(c.GetRun().GetIndex())
-	was, born := v.runs.Get(index)
-	if !born {
+	was, allocated := v.runs.Get(index)
+	if !allocated {
 		return fmt.Errorf("%w: extent group %d of volume %q is not allocated, so it cannot move", block.ErrPrecondition, index, v.Name)
 	}
 	next, err := d.numbers(v, c.Run)
@@ -113,7 +112,7 @@ func (d *draft) numbers(v *volume, run *metapb.Run) (r replicas, err error) {
 	return r, nil
 }
 
-// difference is the one place in which two runs differ, or -1.
+// difference returns the only position at which two runs differ, or -1.
 func (r replicas) difference(o replicas) int {
 	place := -1
 	for i := range r {
@@ -127,10 +126,9 @@ func (r replicas) difference(o replicas) int {
 	return place
 }
 
-// mayTake refuses a disk in a place of a run unless it is on a node of its own
-// and its member counts in the present generation. One that had no run of the
-// volume becomes a member as it was sealed: it could not miss anything. Where the
-// other copies are is not asked: they may be on disks that no node has any more.
+// mayTake refuses the target of a move unless its node has no other replica of the run and it is
+// admitted in the current generation. A disk without runs of the volume cannot have missed writes,
+// so it is admitted as sealed. The run's other disks may be orphaned.
 func (d *draft) mayTake(v *volume, was, next replicas, place int, sealed []*metapb.Member) error {
 	id := d.numbered[next[place]-1]
 	node := d.Disk(id).Node
@@ -157,14 +155,14 @@ func (d *draft) mayTake(v *volume, was, next replicas, place int, sealed []*meta
 	return nil
 }
 
-// record is a member as a command gives it, without what is not a primary's to say.
+// record copies a member from a command, resetting the fields that a primary may not set.
 func record(m *metapb.Member, moved uint64) *metapb.Member {
 	m = proto.CloneOf(m)
 	m.MovedGeneration, m.Leaving, m.Leftover = moved, false, false
 	return m
 }
 
-// lies reports whether any run of a volume is on a disk. A member without runs is no copy of anything.
+// lies reports whether a disk holds any run of a volume. A member without runs is not a replica.
 func (v *volume) lies(on diskNumber) bool {
 	for _, r := range entries(v.runs) {
 		if slices.Contains(r[:], on) {
@@ -174,7 +172,7 @@ func (v *volume) lies(on diskNumber) bool {
 	return false
 }
 
-// behind reports whether a member lacks newer writes of what is on its disk.
+// behind reports whether a member is an out-of-sync replica.
 func (v *View) behind(vol *volume, m *metapb.Member) bool {
 	return isOut(m) && !vol.pending() && vol.lies(v.number(m.DiskId))
 }
@@ -187,10 +185,10 @@ func (v *View) diskOf(m *metapb.Member) *metapb.Disk {
 	return v.Disk(id)
 }
 
-// tell is the members of a volume, with what is told of them and not stored.
+// tell returns a volume's members with the derived flags Leaving and Leftover.
 func (v *View) tell(vol *volume) []*metapb.Member {
 	members := slices.Clone(vol.members)
-	if vol.pending() { // nobody could see to it
+	if vol.pending() { // no primary could act on the flags
 		return members
 	}
 	for i, m := range members {
@@ -205,7 +203,8 @@ func (v *View) tell(vol *volume) []*metapb.Member {
 	return members
 }
 
-// Copies are the members of a volume that have runs of it, by disk id, told which of them leave.
+// Copies returns a volume's replicas: the members that hold runs, sorted by disk id, with Leaving
+// and Leftover set.
 func (v *View) Copies(id block.VolumeID) []*metapb.Member {
 	vol, ok := v.volumes.Get(id)
 	if !ok {
@@ -214,8 +213,8 @@ func (v *View) Copies(id block.VolumeID) []*metapb.Member {
 	return slices.DeleteFunc(v.tell(vol), func(m *metapb.Member) bool { return !vol.lies(v.number(m.DiskId)) })
 }
 
-// Unsettled are the volumes that have runs to be moved off a disk, something left over on one
-// that is there, or a copy that was never made: their primaries see to it. It looks at all volumes.
+// Unsettled yields the volumes whose primaries have background work: runs to move off a disk,
+// leftover data on an available disk, or a replica that was never created. It scans all volumes.
 func (v *View) Unsettled() iter.Seq[block.VolumeID] {
 	return func(yield func(block.VolumeID) bool) {
 		for id, vol := range entries(v.volumes) {
@@ -228,7 +227,8 @@ func (v *View) Unsettled() iter.Seq[block.VolumeID] {
 	}
 }
 
-// Granted are the volumes that a node was granted and that have a disk as a member. It looks at all volumes.
+// Granted returns the volumes that have the node as primary and the disk as a member. It scans all
+// volumes.
 func (v *View) Granted(node, disk string) (ids []block.VolumeID) {
 	for id, vol := range entries(v.volumes) {
 		if vol.grant.GetNode() == node && !vol.pending() && vol.member(disk) != nil {
@@ -238,14 +238,14 @@ func (v *View) Granted(node, disk string) (ids []block.VolumeID) {
 	return ids
 }
 
-// Content is what lies on a disk.
+// Content summarises the data on a disk.
 type Content struct {
 	Runs    int64
-	Volumes []block.VolumeID // that these are of, in order
+	Volumes []block.VolumeID // that own these runs, sorted
 }
 
-// Contents is what lies on the disks of which keep holds, by disk id. It looks at
-// all runs of the volumes that have such a disk.
+// Contents returns the content of each disk for which keep is true, by disk id. It scans all runs
+// of the volumes that use such a disk.
 func (v *View) Contents(keep func(*metapb.Disk) bool) map[string]Content {
 	chosen := map[diskNumber]string{}
 	for d := range values(v.disks) {

@@ -93,8 +93,8 @@ func (v *volume) checkFence(f *metapb.Fence) error {
 	return nil
 }
 
-// takeover is all of a takeover at once: a primary that dies half-way must not
-// leave an incarnation recorded without the cache epoch it should have raised.
+// takeover applies a whole takeover atomically: a primary that dies half-way must not leave a new
+// incarnation recorded without the matching rise of the cache epoch.
 func (d *draft) takeover(v *volume, c *metapb.Takeover) error {
 	members := make([]*metapb.Member, 0, len(c.Members))
 	for _, m := range c.Members {
@@ -116,7 +116,7 @@ func (d *draft) takeover(v *volume, c *metapb.Takeover) error {
 		}
 		if m.State == metapb.Member_IN && now.State == metapb.Member_OUT {
 			leaves = true
-			if d.at >= LevelCopies { // voters of before make no such event
+			if d.at >= LevelCopies { // older voters emit no such event
 				d.emitMember(MemberLeft, v, now, "when the primary opened the volume, the replica was unreachable or may have lost writes")
 			}
 		}
@@ -139,7 +139,7 @@ func (d *draft) takeover(v *volume, c *metapb.Takeover) error {
 	return nil
 }
 
-// admit is what a member's standing becomes by a takeover.
+// admit returns a member's record after a takeover.
 func (d *draft) admit(v *volume, m *metapb.Member) (*metapb.Member, error) {
 	id, err := parseDisk(m.GetDiskId())
 	if err != nil {
@@ -170,7 +170,7 @@ func (d *draft) admit(v *volume, m *metapb.Member) (*metapb.Member, error) {
 	return next, nil
 }
 
-// checkAdmission refuses an admission that does not say whom it admits.
+// checkAdmission refuses an admission without a valid incarnation.
 func checkAdmission(v *volume, m *metapb.Member) error {
 	if m.GetIncarnation() == nil {
 		return fmt.Errorf("%w: member %s of volume %q is admitted without an incarnation", block.ErrInvalid, m.DiskId, v.Name)

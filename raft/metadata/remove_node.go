@@ -11,8 +11,8 @@ import (
 // namedVolumes is how many volumes a refusal names.
 const namedVolumes = 3
 
-// removeNode takes a node out of the cell, with the disks that hold nothing. Their
-// members stay, so that a disk that turns up again is known to have something left over.
+// removeNode removes a node whose disks hold no runs. Their member records remain, so that leftover
+// data is deleted if a disk returns.
 func (d *draft) removeNode(c *metapb.RemoveNode) error {
 	if err := ValidateNodeName(c.Name); err != nil {
 		return err
@@ -27,7 +27,7 @@ func (d *draft) removeNode(c *metapb.RemoveNode) error {
 	}
 	d.nodes = d.nodes.Delete(c.Name)
 	for id := range entries(d.volumes) {
-		if v, _ := d.volumes.Get(id); v.grant.GetNode() == c.Name && len(v.members) == 0 { // as it is now: it may have been made of one before it
+		if v, _ := d.volumes.Get(id); v.grant.GetNode() == c.Name && len(v.members) == 0 { // reread: ending its source's grant may have changed it
 			d.endGrant(v)
 		}
 	}
@@ -36,9 +36,8 @@ func (d *draft) removeNode(c *metapb.RemoveNode) error {
 	return nil
 }
 
-// endGrant leaves a volume that has no data to nobody, in a generation of its own:
-// the primary of before can make no run born any more, so what waits for its
-// confirmation is done.
+// endGrant starts a generation without a primary for a volume that has no data. The old primary can
+// then allocate nothing, so pending intents complete without its confirmation.
 func (d *draft) endGrant(v *volume) {
 	next := v.changed()
 	next.grant = &metapb.Grant{Generation: v.grant.Generation + 1}
@@ -59,7 +58,8 @@ func (d *draft) endGrant(v *volume) {
 	d.store(next)
 }
 
-// heldBy are the names of the volumes that have runs on a node's disks, or members at all.
+// heldBy returns the names of the volumes that have runs on a node's disks. If members is set,
+// members without runs count too.
 func (v *View) heldBy(node string, members bool) (names []string) {
 	for vol := range values(v.volumes) {
 		if vol.pending() {

@@ -27,9 +27,8 @@ const (
 	maxWindow     = 8 << 20 // bytes of zstd history that a reader is willing to keep
 )
 
-// Encode writes a state as a snapshot. It only reads v and may take as long as
-// it likes: nothing waits for it. It holds tokens, so what it is written to is
-// for the server's eyes only. The error is the writer's.
+// Encode writes a state as a snapshot. It only reads v and blocks no other operation. The output
+// contains attachment tokens, so only the server may be able to read it. Errors come from w.
 func Encode(w io.Writer, v *View) error {
 	header := binary.BigEndian.AppendUint32([]byte(snapshotMagic), snapshotFormat)
 	header = binary.BigEndian.AppendUint32(header, v.level)
@@ -114,8 +113,8 @@ func (e *encoder) state(v *View) {
 	}
 }
 
-// atLevel is a volume without what the state's level does not know, so that a
-// server which is not upgraded yet can read the snapshot. The loader fills it in.
+// atLevel returns a volume without the fields that are unknown at the state's level, so that older
+// servers can read the snapshot. The loader restores them.
 func atLevel(v *metapb.Volume, level uint32) *metapb.Volume {
 	if level < levelConsumers {
 		v = proto.CloneOf(v)
@@ -124,7 +123,7 @@ func atLevel(v *metapb.Volume, level uint32) *metapb.Volume {
 	return v
 }
 
-// runs writes runs in chunks of one number of disks.
+// runs writes runs in chunks, each with a uniform replica count.
 func (e *encoder) runs(m *runs) {
 	chunk, width := &metapb.SnapshotRuns{}, 0
 	flush := func() {
@@ -160,10 +159,9 @@ func (e *encoder) tail() {
 		Records: e.records, Digest: e.digest.Sum(nil)}}})
 }
 
-// Decode reads a snapshot to its end. ErrNewer: written by a newer release, and
-// nothing of it was read. ErrCorrupt: not a snapshot, or a damaged one. Else
-// the whole state, which holds all invariants. Memory is bounded by the state
-// that the snapshot holds, whatever its bytes say.
+// Decode reads a whole snapshot and returns a state that satisfies all invariants. It returns
+// ErrNewer, after reading only the header, for a snapshot of a newer release, and ErrCorrupt for
+// anything invalid. Memory use is bounded by the actual content, not by declared lengths.
 func Decode(r io.Reader) (*View, error) {
 	var header [headerSize]byte
 	if _, err := io.ReadFull(r, header[:]); err != nil {
@@ -204,7 +202,7 @@ type decoder struct {
 	load    *loader
 }
 
-// all reads up to the tail, compares it and insists on the end.
+// all reads up to the tail, verifies it, and requires the stream to end there.
 func (d *decoder) all() error {
 	for {
 		before := d.digest.Sum(nil)
@@ -236,7 +234,7 @@ func (d *decoder) next() (*metapb.SnapshotRecord, error) {
 	case size > maxRecord:
 		return nil, corrupt("record %d claims %d bytes", d.records, size)
 	}
-	d.buf.Reset() // which grows with what arrives, and not with what was claimed
+	d.buf.Reset() // grows with the bytes read, not with the declared size
 	if _, err := io.CopyN(&d.buf, d.r, int64(size)); err != nil {
 		return nil, corrupt("it ends in record %d: %v", d.records, err)
 	}

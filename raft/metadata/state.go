@@ -28,18 +28,19 @@ func (s *State) View() *View { return s.view.Load() }
 // Restore replaces the state, after Decode.
 func (s *State) Restore(v *View) { s.view.Store(v.own()) }
 
-// Result is what became of a command.
+// Result is the outcome of a command.
 type Result struct {
-	// Err is the refusal, wrapping a block sentinel and naming the thing; the command then changed nothing. It is part
-	// of the answer, not of the log: a caller that looks at the log's error only takes a refusal for a success.
-	// If it wraps ErrNewer the command was not applied and nothing may be applied after it: the host must halt.
+	// Err is the reason for a refusal and wraps a block sentinel; the command then changed nothing.
+	// Raft commits refused commands too, so callers must check Err as well as Raft's error. If Err
+	// wraps ErrNewer, no later command may be applied and the server must halt.
 	Err error
-	// Value is the object the command was about, after it: *metapb.Volume (CreateVolume, ResizeVolume, SetFormat and all fenced
-	// commands), *metapb.Attachment (AttachVolume with its token, DetachVolume while revoking), *metapb.Grant, else nil.
+	// Value is the affected object after the command: *metapb.Volume (CreateVolume, ResizeVolume,
+	// SetFormat, DeclareLost and all fenced commands), *metapb.Attachment (AttachVolume, with its
+	// token; DetachVolume, while revoking), *metapb.Grant, or nil.
 	Value proto.Message
-	// Events are what happened, in order; they are in the View too.
+	// Events are the events that the command emitted, in order. The View has them too.
 	Events []*metapb.Event
-	// Changed is false if the command was refused, or found all done already.
+	// Changed is false if the command was refused or had nothing to do.
 	Changed bool
 }
 
@@ -52,9 +53,9 @@ func (s *State) Apply(index uint64, c *metapb.Command) Result {
 	return r
 }
 
-// Try says what Apply would, were c the next command, and changes nothing. A
-// caller that has read linearizably may answer with a refusal, or with a
-// success that changed nothing, and spare the log an entry.
+// Try returns the result that Apply would if c were the next command, without changing anything.
+// After a linearizable read, a caller may return a refusal or a no-op directly and save a log
+// entry.
 func (v *View) Try(c *metapb.Command) Result {
 	w := *v
 	w.events.kept, w.numbered = slices.Clip(v.events.kept), slices.Clip(v.numbered) // not ours to append to
@@ -85,17 +86,17 @@ func (v *View) step(index uint64, c *metapb.Command) (*View, Result) {
 	return &d.View, Result{Value: value, Events: d.emitted, Changed: changed}
 }
 
-// draft is the next View while a command is applied to it. What it shares with
-// the View before is replaced, never modified; on a refusal it is dropped.
+// draft is the next View under construction. Objects shared with the previous View are replaced,
+// never modified, so a refusal simply discards the draft.
 type draft struct {
 	View
 	time    int64
-	at      uint32 // the command's feature level: what an older voter applies too must come out as it does there
+	at      uint32 // the command's feature level; the result must match an older voter's
 	emitted []*metapb.Event
 }
 
-// changes reports whether anything but the index differs from the View before.
-// What a command leaves alone stays the same object, so this looks at pointers only.
+// changes reports whether anything but the index differs from the previous View. Unchanged objects
+// keep their identity, so comparing pointers suffices.
 func (d *draft) changes(from *View) bool {
 	return d.cluster != from.cluster || d.nodes != from.nodes || d.disks != from.disks || d.volumes != from.volumes ||
 		d.names != from.names || d.tombstones != from.tombstones || d.consumers != from.consumers || len(d.emitted) > 0

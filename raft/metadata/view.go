@@ -12,9 +12,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// View is the whole state at one log index. It never changes and is safe for
-// any number of readers; it keeps alive what it refers to, so it is not for
-// keeping long.
+// View is the whole state at one log index. It is immutable and safe for concurrent readers.
+// Holding it keeps that version of the state in memory.
 type View struct {
 	index   uint64
 	cluster *metapb.InitCluster
@@ -30,8 +29,8 @@ type View struct {
 	level      uint32 // the highest of the commands that made this state
 
 	// Sums over the volumes.
-	demand      placement.Demand                               // of those that may lie anywhere
-	pinned      *immutable.SortedMap[string, placement.Demand] // of those that lie in one rack, by rack; none is zero
+	demand      placement.Demand                               // of volumes not restricted to a rack
+	pinned      *immutable.SortedMap[string, placement.Demand] // of restricted volumes, by rack; never zero
 	loads       *immutable.SortedMap[string, int]              // attachments by node; none is zero
 	attachments int
 }
@@ -45,19 +44,19 @@ type disk struct {
 // diskNumber stands for a disk in runs; 0 is none.
 type diskNumber uint32
 
-// replicas are the disks of a run, the rest 0. It is a value of 12 bytes, not
-// a slice, because a cell has a million of them.
+// replicas are the disks of a run, padded with 0. It is a 12-byte value rather than a slice because
+// a cluster can have a million runs.
 type replicas [placement.MaxReplicas]diskNumber
 
-// runs are the born runs of a volume.
+// runs are the allocated runs of a volume.
 type runs = immutable.SortedMap[block.RunIndex, replicas]
 
-// volume is all of a volume. Like all that a View refers to it is never
-// modified: a command stores a changed copy.
+// volume is the complete state of a volume. Like everything in a View it is immutable: a command
+// stores a modified copy.
 type volume struct {
 	*metapb.Volume
 	id          block.VolumeID
-	grant       *metapb.Grant        // nil: never granted; without a node: that was removed
+	grant       *metapb.Grant        // nil: never granted; no node: the primary was removed
 	members     []*metapb.Member     // by disk id
 	attachments []*metapb.Attachment // by node
 	runs        *runs
@@ -90,8 +89,8 @@ func (v *View) CommonLevel() uint32 {
 	return level
 }
 
-// Level is the feature level of commands that are proposed now: what all nodes
-// have announced, and never less than what was applied already.
+// Level is the feature level for new commands: the highest that all nodes have announced, and never
+// less than the state's.
 func (v *View) Level() uint32 {
 	return max(v.level, min(v.CommonLevel(), Level))
 }
@@ -142,14 +141,15 @@ type Position struct {
 	ID   block.VolumeID
 }
 
-// Volumes are at most limit live volumes behind a position, in order, all of
-// them if limit is 0. The zero Position is before the first. A volume that
-// exists throughout is on exactly one page, whatever comes and goes between.
+// Volumes returns up to limit live volumes after a position, in order; limit 0 means all. The zero
+// Position precedes the first volume. A volume that exists throughout a listing appears on exactly
+// one page.
 func (v *View) Volumes(after Position, limit int) []*metapb.Volume {
 	return v.Select(after, limit, func(*metapb.Volume) bool { return true })
 }
 
-// Select is Volumes of those that keep holds of. It may look at all that come behind the position.
+// Select is like Volumes but returns only volumes for which keep is true. It may scan all volumes
+// after the position.
 func (v *View) Select(after Position, limit int, keep func(*metapb.Volume) bool) []*metapb.Volume {
 	var page []*metapb.Volume
 	it := v.names.Iterator()
@@ -176,7 +176,8 @@ func (v *View) Grant(id block.VolumeID) *metapb.Grant {
 	return nil
 }
 
-// Members are a volume's members by disk id, also those that have nothing of it any more: see Copies.
+// Members returns a volume's members by disk id, including those that no longer hold data. See also
+// Copies.
 func (v *View) Members(id block.VolumeID) []*metapb.Member {
 	if vol, ok := v.volumes.Get(id); ok {
 		return vol.members
@@ -184,7 +185,7 @@ func (v *View) Members(id block.VolumeID) []*metapb.Member {
 	return nil
 }
 
-// Degraded are the volumes that have a copy which is out, in order of their ids. It looks at all volumes.
+// Degraded yields the volumes with an out-of-sync replica, by id. It scans all volumes.
 func (v *View) Degraded() iter.Seq[*metapb.Volume] {
 	return func(yield func(*metapb.Volume) bool) {
 		for vol := range values(v.volumes) {
@@ -195,7 +196,7 @@ func (v *View) Degraded() iter.Seq[*metapb.Volume] {
 	}
 }
 
-// Out are the copies of all volumes that are out. It looks at all volumes.
+// Out yields the out-of-sync replicas of all volumes.
 func (v *View) Out() iter.Seq[*metapb.Member] {
 	return func(yield func(*metapb.Member) bool) {
 		for vol := range values(v.volumes) {
@@ -236,7 +237,7 @@ func (v *View) Consumer(name string) *metapb.Consumer {
 	return c
 }
 
-// MaxVolumes is how many volumes are attached to a node at most.
+// MaxVolumes is a node's attachment limit.
 func (v *View) MaxVolumes(node string) int64 { return maxVolumes(v.Consumer(node)) }
 
 // Consumers are all consumers by name.
@@ -257,19 +258,19 @@ func (v *View) KnowsRack(rack string) bool {
 	return false
 }
 
-// Run is a born run of a volume, nil if it is unborn.
+// Run returns a run (extent group) of a volume, or nil if it is not allocated.
 func (v *View) Run(id block.VolumeID, index block.RunIndex) *metapb.Run {
 	vol, ok := v.volumes.Get(id)
 	if !ok {
 		return nil
 	}
-	if r, born := vol.runs.Get(index); born {
+	if r, allocated := vol.runs.Get(index); allocated {
 		return v.run(index, r)
 	}
 	return nil
 }
 
-// Runs are the born runs of a volume by index, made one by one.
+// Runs yields the allocated runs of a volume by index, building each on demand.
 func (v *View) Runs(id block.VolumeID) iter.Seq[*metapb.Run] {
 	return func(yield func(*metapb.Run) bool) {
 		vol, ok := v.volumes.Get(id)
@@ -294,7 +295,7 @@ func (v *View) run(index block.RunIndex, r replicas) *metapb.Run {
 	return run
 }
 
-// RunCount is how many runs of a volume are born.
+// RunCount is the number of allocated runs of a volume.
 func (v *View) RunCount(id block.VolumeID) int {
 	if vol, ok := v.volumes.Get(id); ok {
 		return vol.runs.Len()
@@ -302,19 +303,19 @@ func (v *View) RunCount(id block.VolumeID) int {
 	return 0
 }
 
-// BornExtents is how many extents of a volume the born runs cover.
+// BornExtents is the number of extents in a volume's allocated runs.
 func (v *View) BornExtents(id block.VolumeID) int64 {
 	vol, ok := v.volumes.Get(id)
 	if !ok || vol.runs.Len() == 0 {
 		return 0
 	}
 	g := v.Geometry()
-	born := int64(vol.runs.Len()) * block.ExtentsPerRun
+	allocated := int64(vol.runs.Len()) * block.ExtentsPerRun
 	last := g.Runs(vol.WantedSize) - 1
 	if _, ok := vol.runs.Get(block.RunIndex(last)); ok {
-		born -= (last+1)*block.ExtentsPerRun - g.Extents(vol.WantedSize)
+		allocated -= (last+1)*block.ExtentsPerRun - g.Extents(vol.WantedSize)
 	}
-	return born
+	return allocated
 }
 
 // Map is the whole map of a volume, nil if it is not live. Its attachments
@@ -338,17 +339,17 @@ func (v *View) Map(id block.VolumeID) *metapb.VolumeMap {
 // Tombstone is the index at which the volume of an id was deleted; ok is false if none was.
 func (v *View) Tombstone(id block.VolumeID) (index uint64, ok bool) { return v.tombstones.Get(id) }
 
-// Events are the kept events with an index above after, in order. ok is false
-// if some of those are not kept any more: the caller reads anew.
+// Events returns the events with an index above after, in order. ok is false if some of them were
+// discarded; the caller must then reread the state.
 func (v *View) Events(after uint64) (events []*metapb.Event, ok bool) { return v.events.after(after) }
 
 // ForgottenEvents is the lowest index after which all events are kept.
 func (v *View) ForgottenEvents() uint64 { return v.events.forgotten }
 
-// Provisioned is the bytes promised to all volumes, replicas included.
+// Provisioned is the total size of all volumes in bytes, counting every replica.
 func (v *View) Provisioned() int64 { return v.Promises().Total() }
 
-// Promises is what was promised to all volumes.
+// Promises returns the provisioned sizes by replica count and rack.
 func (v *View) Promises() placement.Promises {
 	p := placement.Promises{Free: v.demand, Racks: make(map[string]placement.Demand, v.pinned.Len())}
 	for rack, d := range entries(v.pinned) {
@@ -357,13 +358,14 @@ func (v *View) Promises() placement.Promises {
 	return p
 }
 
-// Capacity is what can still be promised to volumes with so many replicas in
-// the cell, or, if it is not empty, in a rack.
+// Capacity is the space that can still be provisioned with the given replica count in a rack, or in
+// the cluster if rack is empty.
 func (v *View) Capacity(rack string, replicas int) placement.Capacity {
 	return v.cell().Capacity(v.Promises(), rack, replicas)
 }
 
-// CapacityOfRacks is what can still be promised to volumes that lie in one rack, whichever.
+// CapacityOfRacks is the space that can still be provisioned for single-rack volumes, over all
+// racks.
 func (v *View) CapacityOfRacks(replicas int) placement.Capacity {
 	return v.cell().CapacityOfRacks(v.Promises(), replicas)
 }

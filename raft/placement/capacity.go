@@ -15,7 +15,7 @@ import (
 const (
 	// MaxReplicas is the largest number of replicas a policy may ask for.
 	MaxReplicas = 3
-	// defaultOvercommit is how many bytes may be promised per byte of capacity in a cluster that names no ratio.
+	// defaultOvercommit is the default ratio of provisioned bytes to capacity.
 	defaultOvercommit = 10
 	// MaxOvercommit bounds the ratio.
 	MaxOvercommit = 1000
@@ -25,7 +25,7 @@ const (
 // sizes, in bytes, of volumes with r replicas.
 type Demand [MaxReplicas + 1]int64
 
-// beyond is the part of a demand that cannot lie on any k nodes.
+// beyond is the part of a demand that no set of k nodes can hold.
 func (d Demand) beyond(k int) int64 {
 	var sum int64
 	for r := k + 1; r <= MaxReplicas; r++ {
@@ -34,10 +34,10 @@ func (d Demand) beyond(k int) int64 {
 	return sum
 }
 
-// Promises is what was promised to volumes.
+// Promises is the provisioned space of all volumes.
 type Promises struct {
-	Free  Demand            // of volumes whose copies may lie anywhere
-	Racks map[string]Demand // of volumes whose copies lie in one rack, by that rack
+	Free  Demand            // of volumes not restricted to a rack
+	Racks map[string]Demand // of volumes restricted to one rack, by rack
 }
 
 // Total is the bytes of all replicas together, as if every volume were full.
@@ -49,24 +49,23 @@ func (p Promises) Total() int64 {
 	return sum
 }
 
-// Cell is what placement knows: the nodes and disks in any order, and the
-// overcommit ratio (0: the default).
+// Cell is placement's view of the cluster: nodes and disks in any order, and the overcommit ratio
+// (0 for the default).
 type Cell struct {
 	Nodes      []*metapb.Node
 	Disks      []*metapb.Disk
 	Overcommit uint32
 }
 
-// Capacity answers how much more can be promised. Both are logical bytes of a
-// volume, multiples of block.SizeQuantum, never negative.
+// Capacity is the space that can still be provisioned. Both fields are logical volume bytes,
+// multiples of block.SizeQuantum, and never negative.
 type Capacity struct {
 	Available         int64 // in all, over any number of volumes
 	MaximumVolumeSize int64 // of the largest volume that is accepted now
 }
 
-// Capacity says what is left beside the promises for volumes with so many
-// replicas: in the cell or, if rack is not empty, for volumes all of whose
-// copies lie in that rack. See DESIGN.md for the formula.
+// Capacity returns the remaining space for volumes with the given replica count: in the cluster or,
+// if rack is not empty, for volumes restricted to that rack. See DESIGN.md for the formula.
 func (c Cell) Capacity(promised Promises, rack string, replicas int) Capacity {
 	if replicas < 1 || replicas > MaxReplicas || c.counts()[rack].online < replicas {
 		return Capacity{}
@@ -92,10 +91,9 @@ func (c Cell) CapacityOfRacks(promised Promises, replicas int) Capacity {
 	return all
 }
 
-// CheckCreate returns ErrPrecondition or ErrNoSpace, naming what is missing and
-// the remedy, unless a new volume of size bytes under the policy is accepted. If
-// rack is not empty all its copies are to lie there, and it is ErrNoSpace always.
-// Which nodes are up is not asked: the answer depends on the replicated state only.
+// CheckCreate returns ErrPrecondition or ErrNoSpace unless a new volume of size bytes fits under
+// the policy. A non-empty rack restricts the volume to it, and the error is then always ErrNoSpace.
+// Node liveness is ignored, so the result depends only on replicated state.
 func (c Cell) CheckCreate(promised Promises, p *metapb.Policy, rack string, size int64) error {
 	if err := c.feasible(p, rack); err != nil {
 		return err
@@ -103,8 +101,8 @@ func (c Cell) CheckCreate(promised Promises, p *metapb.Policy, rack string, size
 	return c.CheckGrowth(promised, p, rack, size)
 }
 
-// CheckGrowth returns ErrNoSpace unless size more bytes under the policy, in a
-// rack or anywhere, may be promised.
+// CheckGrowth returns ErrNoSpace unless size more bytes can be provisioned under the policy, in a
+// rack or, if rack is empty, anywhere.
 func (c Cell) CheckGrowth(promised Promises, p *metapb.Policy, rack string, size int64) error {
 	replicas := int(p.GetReplicas())
 	if left := c.room(promised).left(replicas, rack); size > left {
@@ -114,7 +112,7 @@ func (c Cell) CheckGrowth(promised Promises, p *metapb.Policy, rack string, size
 	return nil
 }
 
-// room is the promisable bytes rack by rack, in order of their names.
+// room is the remaining capacity of each rack, sorted by name.
 type room struct {
 	racks []rackRoom
 	free  Demand
@@ -123,9 +121,9 @@ type room struct {
 // rackRoom is a rack's part of a room.
 type rackRoom struct {
 	name string
-	// slack[k] is what all nodes but the k largest may still be promised, beside what
-	// must lie on them of the volumes that lie in this rack. Never negative, not even
-	// where nodes have gone: what the rack cannot hold does not burden the others.
+	// slack[k] is the provisioning limit of all nodes but the k largest, minus the share of this
+	// rack's restricted volumes that they must hold. It is never negative, so a rack that lost
+	// nodes does not reduce the capacity of others.
 	slack [MaxReplicas]int64
 }
 
@@ -168,8 +166,8 @@ func (c Cell) capacity(r room, replicas int, rack string) Capacity {
 	return Capacity{Available: left, MaximumVolumeSize: min(left, block.MaxVolumeSize, quantum(c.maxFileSize(replicas, rack, false)))}
 }
 
-// left is how many bytes of volumes with so many replicas can still be
-// promised, anywhere or in a rack.
+// left is the number of volume bytes that can still be provisioned with the given replica count,
+// anywhere or in a rack.
 func (r room) left(replicas int, rack string) int64 {
 	if rack != "" {
 		return r.leftIn(rack, replicas)
@@ -260,7 +258,7 @@ func share(n, part, whole int64) int64 {
 	return int64(q)
 }
 
-// add and mul stop at the largest number: sums of capacities may be absurd, never wrap.
+// add and mul saturate, so that absurd capacities cannot overflow.
 func add(a, b int64) int64 {
 	if b > math.MaxInt64-a {
 		return math.MaxInt64

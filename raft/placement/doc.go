@@ -1,5 +1,4 @@
-// Package placement decides where the replicas of a run go and how much more
-// may be promised, given nodes, disks and a policy. It is pure: no clock, no
-// randomness, no I/O; the same question has the same answer. The formulas are
-// in DESIGN.md.
+// Package placement chooses the disks of a run (extent group) and computes how much more space can
+// be provisioned. It is pure and deterministic: it uses no clock, randomness or I/O. DESIGN.md has
+// the rules and formulas.
 package placement

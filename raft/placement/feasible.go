@@ -8,9 +8,9 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// feasible returns ErrPrecondition unless the cell has as many nodes with disks
-// as the policy has replicas, and ErrNoSpace if it has but their disks are full,
-// or if rack is not empty and has too few. Which nodes are up is not asked.
+// feasible checks that there are as many nodes with disks as replicas, whether up or down. It
+// returns ErrPrecondition if the cluster has too few, and ErrNoSpace if the given rack has too few
+// or their disks are full.
 func (c Cell) feasible(p *metapb.Policy, rack string) error {
 	want, counts := int(p.GetReplicas()), c.counts()
 	all := counts[rack]
@@ -33,7 +33,7 @@ func (c Cell) feasible(p *metapb.Policy, rack string) error {
 	return nil
 }
 
-// usable reports whether new volumes may count on a disk. One that was lost may come back, like a node that is down.
+// usable reports whether new volumes may count on a disk. A lost disk counts, since it may return.
 func usable(d *metapb.Disk) bool { return d.Node != "" && d.State != metapb.Disk_FAILED && !d.Drained }
 
 // racks are the racks of the nodes, in order.
@@ -46,16 +46,17 @@ func (c Cell) racks() []string {
 	return slices.Compact(racks)
 }
 
-// nodeCount is how many nodes there are of each kind, each kind among the one before.
+// nodeCount counts nodes by the state of their best disk; online is a subset of usable.
 type nodeCount struct {
 	usable int // with a disk that is not failed
 	online int // with a disk that is not full either
 }
 
-// Equipped is how many nodes of a rack, or of the cell, have a disk that volumes may count on, up or not.
+// Equipped is the number of nodes, up or down, that have a usable disk in a rack, or in the cluster
+// if rack is empty.
 func (c Cell) Equipped(rack string) int { return c.counts()[rack].usable }
 
-// counts counts the nodes of each rack, and under "" those of the cell.
+// counts counts the nodes of each rack, and under "" those of the cluster.
 func (c Cell) counts() map[string]nodeCount {
 	nodes := map[string]nodeCount{} // each 0 or 1
 	for _, d := range c.Disks {

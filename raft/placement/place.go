@@ -12,33 +12,34 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Request is a question to Place.
+// Request is the input of Place and ReplaceDisk.
 type Request struct {
 	Volume     block.VolumeID // seeds the draw
 	Policy     *metapb.Policy // every field filled in
 	Runs       []block.RunIndex
 	ExtentSize int64  // bytes a disk must have room for
 	Near       string // node that the first replica should be on, else in its rack; may be empty
-	// Rack is the volume's. If the policy's access is SAME_RACK all replicas must be there; empty: in
-	// Near's rack. Else one of them should be: the first, if no disk of Near can take it.
+	// Rack is the volume's rack. With access SAME_RACK all replicas must be in it, and empty means
+	// Near's rack. Otherwise one replica should be in it: the first, if no disk of Near qualifies.
 	Rack string
-	// Members are the volume's: its runs gather on them, and those that its present primary does not reach are taken late.
+	// Members are the volume's members. Placement prefers their disks, except those that the
+	// current primary has not admitted.
 	Members    []*metapb.Member
-	Generation uint64 // the present primary's
-	Salt       uint64 // of the draw: who asks again, because a disk could not be reached, gets others, too
+	Generation uint64 // of the current primary
+	Salt       uint64 // varies the draw, so that a retry can avoid an unreachable disk
 	FileSize   int64  // bytes that an image file needs to hold the last of the runs; 0: any disk will do
 }
 
-// MinReplicas is how many of a run's copies must be there for it to be born, and
-// for a member to leave it that may be well: two of three, else one.
+// MinReplicas is the number of replicas that must be available to allocate a run, or to mark out a
+// replica that may be healthy: two of three, otherwise one.
 func MinReplicas(replicas int) int { return max(replicas-1, 1) }
 
-// Place chooses disks for every run of the request, the first near q.Near. Nodes
-// whose Up is not set are used only for copies that find no other place, and only
-// beside MinReplicas on nodes that are up. It returns ErrPrecondition if no such
-// cluster as this can place the policy, ErrUnavailable if it could were its nodes
-// up, ErrNoSpace if disks are full; each says what is missing and the remedy.
-// ErrTooLarge: too few disks can hold a file of q.FileSize; of several runs, the lower ones may fit.
+// Place chooses disks for every run of the request, the first near q.Near. It uses nodes that are
+// down only as a last resort, and only if MinReplicas are on nodes that are up.
+//
+// It returns ErrPrecondition if the cluster has too few nodes for the policy, ErrUnavailable if too
+// few are up, and ErrNoSpace if disks are full. ErrTooLarge means that too few disks can hold a
+// file of q.FileSize; the lower runs of a batch may still fit.
 func (c Cell) Place(q Request) ([]*metapb.Run, error) {
 	want := q.Policy.GetReplicas()
 	if want < 1 || want > MaxReplicas {
@@ -64,20 +65,20 @@ type candidate struct {
 	id, node, rack string
 	hash           uint64 // of its id
 	capacity       float64
-	available      float64 // less what this request gave to it
+	available      float64 // minus the runs placed by this request
 	member         bool    // of the volume, or chosen by this request
 	standing       standing
 }
 
-// standing is how soon a disk could take a copy; the sooner the better.
+// standing ranks how soon a disk could take a replica; lower is better.
 type standing int
 
 const (
 	ready   standing = iota
-	behind           // its node is up, and it is out of the volume, or not admitted by the present primary
+	behind           // its node is up, but it is marked out or not admitted
 	away             // its node is down
-	leaving          // its runs are to be moved: better that than writes that wait
-	missed           // as well, and its node is down
+	leaving          // draining or lost; still better than blocking writes
+	missed           // leaving, and its node is down
 )
 
 func (d *candidate) share() float64 { return d.available / d.capacity }
@@ -217,14 +218,13 @@ func (p *placer) draw(from []*candidate, run block.RunIndex, replica int) *candi
 	return first
 }
 
-// gatherWithin is by how much of its capacity a disk may be fuller than another
-// one of its node and still get the runs of a volume that it has a part of.
+// gatherWithin is how much fuller, as a fraction of capacity, a disk that the volume already uses
+// may be and still be preferred to another disk of its node.
 const gatherWithin = 0.01
 
-// gather takes, instead of a disk that has nothing of the volume, one of the
-// same node that has, if it is about as empty: each disk of a volume costs a
-// connection, and a command when it goes and when it comes. Nodes stay as evenly
-// filled as without, and the disks of one within the tolerance.
+// gather replaces a drawn disk that is new to the volume with a member disk of the same node, if
+// that is about as empty. Each extra disk costs the volume a connection, and a command whenever it
+// fails or returns. The balance between nodes is unaffected.
 func gather(from []*candidate, drawn *candidate) *candidate {
 	best := drawn
 	for _, d := range from {

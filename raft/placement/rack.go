@@ -10,16 +10,15 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// PickRack chooses the rack of a new volume among those of a wish, the
-// preferred first; an empty wish is for any.
+// PickRack chooses the rack of a new volume from wish, which is in order of preference. An empty
+// wish allows any rack.
 //
-// With access SAME_RACK it is the first that accepts the volume and whose nodes
-// can take its copies now, else the first that accepts it; where any will do, the
-// roomiest come first. ErrNoSpace: none of the wish accepts it, and why each
-// does not. ErrPrecondition: no rack of such a cell ever could.
+// With access SAME_RACK it returns the first rack that has the capacity and enough nodes up, or
+// else the first that has the capacity. For an empty wish, racks with more capacity come first.
+// ErrNoSpace gives each rack's reason; ErrPrecondition means that no rack has enough nodes.
 //
-// With access CLUSTER it is the first of the wish with a node that can take a
-// copy now, or empty.
+// With access CLUSTER it returns the first rack of wish with a node that can take a replica now, or
+// "".
 func (c Cell) PickRack(promised Promises, p *metapb.Policy, size int64, wish []string) (string, error) {
 	ready := c.ready()
 	if p.GetAccess() != metapb.Policy_SAME_RACK {
@@ -60,7 +59,7 @@ func (c Cell) PickRack(promised Promises, p *metapb.Policy, size int64, wish []s
 	return "", refused(wish, refusals)
 }
 
-// refused says of each rack of a wish why it does not take a volume.
+// refused combines the reasons why the requested racks cannot hold a volume.
 func refused(wish []string, refusals []error) error {
 	const most = 5
 	var why []string
@@ -74,7 +73,7 @@ func refused(wish []string, refusals []error) error {
 	return fmt.Errorf("%w: none of the %d requested racks can hold the volume: %s", block.ErrNoSpace, len(wish), strings.Join(why, "; "))
 }
 
-// ready is how many nodes of each rack could take a copy now.
+// ready counts the nodes of each rack that could take a replica now.
 func (c Cell) ready() map[string]int {
 	room := map[string]bool{}
 	for _, d := range c.Disks {
@@ -91,7 +90,7 @@ func (c Cell) ready() map[string]int {
 	return racks
 }
 
-// roomiest are the racks by what they may still be promised, most first.
+// roomiest returns the racks in descending order of remaining capacity.
 func (c Cell) roomiest(promised Promises, replicas int) []string {
 	r, racks, left := c.room(promised), c.racks(), map[string]int64{}
 	for _, rack := range racks {

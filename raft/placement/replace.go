@@ -11,22 +11,21 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Leaves reports whether what is on a disk is to be moved to others: an operator
-// drained it, or it was missed for too long.
+// Leaves reports whether a disk's data must move to other disks, because an operator is draining it
+// or the leader marked it lost.
 func Leaves(d *metapb.Disk) bool { return d.GetDrained() || d.GetLost() }
 
-// spared is the part of a disk that stays free when runs move to it: better a copy is missing than that no volume can grow.
+// spared is the fraction of a disk that moves leave free: a missing replica is better than blocking
+// allocation for all volumes.
 const spared = 0.1
 
-// ReplaceDisk is a run with one of its disks that leave replaced by another, in the
-// same place; the run itself if none leaves. Of the request Runs is not asked.
+// ReplaceDisk returns the run with one draining or lost disk replaced at the same position, or the
+// run itself if it has none. It ignores q.Runs.
 //
-// A disk whose copy does not count, or that is away, goes first. The new one is
-// chosen as Place would the last copy, among those that can take it now. If the
-// policy spreads over racks it is in one that no other copy is in, unless the cell
-// has fewer racks than copies: when all of a rack fails, two copies do not end up
-// in one, and nothing is copied that would be back with the rack. ErrNoSpace:
-// there is no such disk, and what would make one.
+// An out-of-sync or unreachable replica is replaced first. The target is chosen as Place would
+// choose the last replica, among the disks available now. With spread RACK it must be in a rack
+// without another replica, unless the cluster has fewer racks than replicas, so a rack failure
+// never puts two replicas in one rack. ErrNoSpace means that no disk qualifies.
 func (c Cell) ReplaceDisk(q Request, run *metapb.Run) (*metapb.Run, error) {
 	p := c.placer(q)
 	var copies []*candidate // of the run, in its order
@@ -55,7 +54,7 @@ func (c Cell) ReplaceDisk(q Request, run *metapb.Run) (*metapb.Run, error) {
 	return next, nil
 }
 
-// leaver is the copy of a run that is to be replaced first, -1 if none leaves.
+// leaver returns the position of the replica to replace first, or -1 if no disk is leaving.
 func (c Cell) leaver(p *placer, copies []*candidate) int {
 	place := -1
 	for i, copied := range copies {
@@ -81,7 +80,7 @@ func (c Cell) disk(id string) *metapb.Disk {
 	return nil
 }
 
-// lastingRacks is how many racks have a node with a disk that nobody drained, up or not.
+// lastingRacks counts the racks that have an undrained disk, whether its node is up or down.
 func (c Cell) lastingRacks(p *placer) int {
 	racks := map[string]bool{}
 	for _, d := range c.Disks {
@@ -92,7 +91,7 @@ func (c Cell) lastingRacks(p *placer) int {
 	return len(racks)
 }
 
-// noPlace says why no disk can take a copy now, and what to do about it.
+// noPlace explains why no disk can take a replica now, with the remedy.
 func (c Cell) noPlace(rack string, fits func(node, rack string) bool, apart bool) error {
 	var down, full []string
 	for _, n := range c.Nodes {

@@ -15,13 +15,12 @@ import (
 
 func isNotFound(err error) bool { return errors.Is(err, block.ErrNotFound) }
 
-// attempts bounds how often a call that met another one looks again.
+// attempts bounds the retries of a call that races with other changes.
 const attempts = 8
 
-// Attach implements the API. The attachment is made only at the version of the
-// volume at which it was seen to be free, so that a call that hung in between
-// undoes nothing that came after. Nor does it begin in the last moment before the
-// caller's deadline: here the caller might seem to wait when it does no more.
+// Attach implements the API. The command carries the volume version that the call saw, so a delayed
+// attach cannot undo a later change. It does not start just before the deadline, when the caller
+// may already have given up.
 func (s *Service) Attach(ctx context.Context, in *metapb.AttachRequest) (*metapb.AttachResponse, error) {
 	ctx, cancel := s.pending(ctx)
 	defer cancel()
@@ -35,9 +34,9 @@ func (s *Service) Attach(ctx context.Context, in *metapb.AttachRequest) (*metapb
 	}
 	a := &metapb.Attachment{
 		Id: block.NewUUID().String(), VolumeId: id.String(), Node: in.GetNode(), ReadOnly: in.GetReadOnly(), Token: newToken(),
-		// Servers of before would not know, and clients of before are served all the same.
+		// Older servers do not know the flag, and the attach must still succeed.
 		Foreign: !in.GetReadOnly() && !in.GetRecordsFormat() && v.Level() >= metadata.LevelTerms,
-		Alone:   in.GetAlone() && in.GetReadOnly(), // who writes is alone anyway
+		Alone:   in.GetAlone() && in.GetReadOnly(), // a writer is always exclusive
 		Device:  (in.GetDevice() || in.GetRecordsFormat()) && v.Level() >= metadata.LevelLosses,
 	}
 	for range attempts {
@@ -50,7 +49,7 @@ func (s *Service) Attach(ctx context.Context, in *metapb.AttachRequest) (*metapb
 		if !errors.Is(err, block.ErrStale) {
 			return nil, err
 		}
-		if v, err = s.cluster(ctx); err != nil { // the volume changed meanwhile, but the call goes on: look again
+		if v, err = s.cluster(ctx); err != nil { // the volume changed: read it again
 			return nil, err
 		}
 		if vol, _, err = findID(v, id.String()); err != nil {
@@ -73,8 +72,8 @@ func (s *Service) attached(ctx context.Context, id block.VolumeID, r metadata.Re
 	return &metapb.AttachResponse{Volume: vol, Attachment: a, Endpoints: s.endpoints(ctx, v, id, ""), ClusterId: v.Cluster().GetClusterId()}, nil
 }
 
-// GetAttachment implements the API. One that is being detached is gone for its
-// consumer: its token opens nothing any more.
+// GetAttachment implements the API. An attachment that is being detached counts as absent, because
+// its token is no longer valid.
 func (s *Service) GetAttachment(ctx context.Context, in *metapb.GetAttachmentRequest) (*metapb.AttachResponse, error) {
 	if err := metadata.ValidateNodeName(in.GetNode()); err != nil {
 		return nil, fmt.Errorf("node: %w", err)
@@ -164,10 +163,9 @@ func (s *Service) detach(ctx context.Context, id block.VolumeID, name string, li
 	return nil
 }
 
-// underway are the attaches on their way through the log, by volume. A caller
-// may have given up on one: a detach that finds nothing attached must not
-// answer before it is known that nothing will be (B151). What another leader
-// had accepted is settled before this one reads.
+// underway tracks the attaches that are being committed, by volume. Their callers may have given
+// up, so a detach that finds no attachment must wait for them before it succeeds. Attaches accepted
+// by an earlier leader are resolved before this one reads.
 type underway struct {
 	mu sync.Mutex
 	of map[block.VolumeID][]chan struct{}
@@ -191,14 +189,14 @@ func (u *underway) begin(id block.VolumeID) (end func()) {
 	}
 }
 
-// now are the attaches of a volume that have begun, each closed when it is over.
+// now returns a channel for each attach of a volume in progress, closed when it ends.
 func (u *underway) now(id block.VolumeID) []chan struct{} {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	return slices.Clone(u.of[id])
 }
 
-// settle returns when all attaches of a volume that had begun are over.
+// settle waits for the attaches of a volume that are in progress.
 func (s *Service) settle(ctx context.Context, id block.VolumeID) error {
 	list := s.attaches.now(id)
 	if list == nil {
@@ -216,15 +214,15 @@ func (s *Service) settle(ctx context.Context, id block.VolumeID) error {
 	return nil
 }
 
-// applyAttach is apply for an attach. Once it is in the log it goes on without
-// its caller, so that its end is known.
+// applyAttach is apply for an attach. It keeps waiting in the background if the caller gives up, so
+// that settle sees the outcome.
 func (s *Service) applyAttach(ctx context.Context, a *metapb.Attachment, command []byte) (r metadata.Result, index uint64, err error) {
 	id, err := metapb.ParseVolumeID("volume id", a.GetVolumeId())
 	if err != nil {
 		return r, 0, err
 	}
 	end := s.attaches.begin(id)
-	if err := ctx.Err(); err != nil { // looked at after begin: whoever comes later waits, or this does not happen
+	if err := ctx.Err(); err != nil { // after begin: either a later call waits, or nothing is proposed
 		end()
 		return r, 0, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
 	}

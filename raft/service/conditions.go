@@ -16,8 +16,7 @@ func condition(severity metapb.Condition_Severity, object, problem, remedy strin
 	return &metapb.Condition{Severity: severity, Object: object, Problem: problem, Remedy: remedy}
 }
 
-// conditions are what is wrong in the cell: nodes, then disks, then what the
-// nodes say of themselves and the volumes they serve.
+// conditions lists the cluster's problems: nodes, disks, the nodes' own reports, then volumes.
 func (s *Service) conditions(v *metadata.View, disks []*metapb.Disk) []*metapb.Condition {
 	list := s.nodeConditions(v)
 	list = append(list, diskConditions(disks)...)
@@ -27,7 +26,7 @@ func (s *Service) conditions(v *metadata.View, disks []*metapb.Disk) []*metapb.C
 	return append(list, s.slowCuts(v)...)
 }
 
-// degradedNamed is how many degraded volumes a status names: when a rack is lost all may be.
+// degradedNamed bounds the degraded volumes in a status; a rack failure can degrade all of them.
 const degradedNamed = 20
 
 // degraded are the volumes that have replicas which are out or unreachable.
@@ -157,7 +156,7 @@ func nodesHave(n int) string {
 	return fmt.Sprintf("%d nodes have", n)
 }
 
-// silence is for how long a node has not been heard of.
+// silence describes the time since a node was last heard from.
 func (s *Service) silence(node string) string {
 	at, _ := s.nodes.lastSeen(node)
 	if at.IsZero() {
@@ -189,7 +188,7 @@ func diskConditions(disks []*metapb.Disk) (list []*metapb.Condition) {
 	return list
 }
 
-// volumeConditions are what is wrong with a volume, as far as the leader knows.
+// volumeConditions lists the problems of a volume that the leader knows of.
 func (s *Service) volumeConditions(v *metadata.View, vol *metapb.Volume, id block.VolumeID) (list []*metapb.Condition) {
 	if vol.GetSource().GetPending() {
 		return s.slowCut(v, vol)
@@ -227,7 +226,7 @@ func (s *Service) volumeConditions(v *metadata.View, vol *metapb.Volume, id bloc
 	return list
 }
 
-// confirmation is what to do about one that is missing.
+// confirmation is the remedy for an intent that the primary has not confirmed.
 func confirmation(down bool) string {
 	if down {
 		return "The operation completes when the primary is back."
@@ -235,8 +234,8 @@ func confirmation(down bool) string {
 	return "This normally takes a moment. If it persists, check the primary's log."
 }
 
-// memberConditions are what is wrong with the disks that hold a volume, and
-// with their nodes but the primary's.
+// memberConditions lists the problems of a volume's disks and of their nodes, except the primary's
+// node.
 func (s *Service) memberConditions(v *metadata.View, id block.VolumeID, primary string) (list []*metapb.Condition) {
 	disks := s.nodes.disks(v)
 	for _, m := range v.Copies(id) {

@@ -174,7 +174,7 @@ func TestCutGoesOn(t *testing.T) {
 func TestCutOfADeadPrimary(t *testing.T) {
 	w, d, all, v := mates(t, 3)
 	all[1].server.Stop()
-	w.clock.pass(askAfter)
+	w.clock.pass(probeAfter)
 	w.hear(d[0], all[0])
 	w.hear(d[2], all[2])
 	done := w.creating(t.Context(), snapshotOf("v", "snap"))

@@ -10,8 +10,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// DeclareLost implements the API. Nobody but an operator gives up the last complete
-// copy, and not while one is there (H38).
+// DeclareLost implements the API. Only an operator can give up the last in-sync replica, and only
+// while it is unreachable.
 func (s *Service) DeclareLost(ctx context.Context, in *metapb.DeclareLostRequest) (*metapb.Volume, error) {
 	v, err := s.cluster(ctx)
 	if err != nil {
@@ -52,7 +52,7 @@ func (s *Service) DeclareLost(ctx context.Context, in *metapb.DeclareLostRequest
 	return value[*metapb.Volume](r)
 }
 
-// completeCopies are the runs of a volume, each with those of its disks that count and are there.
+// completeCopies yields each run of a volume with the disks of its reachable in-sync replicas.
 func completeCopies(v *metadata.View, id block.VolumeID, there func(disk string) bool) func(func(uint32, []string) bool) {
 	counts := map[string]bool{} // each disk is asked once, however many runs there are
 	for _, m := range v.Members(id) {
@@ -67,7 +67,7 @@ func completeCopies(v *metadata.View, id block.VolumeID, there func(disk string)
 	}
 }
 
-// blocked reports whether a part of a volume has no complete copy that is there, as far as was heard.
+// blocked reports whether part of a volume has no reachable in-sync replica. It sends no probes.
 func (s *Service) blocked(v *metadata.View, id block.VolumeID) bool {
 	there := func(disk string) bool { return !s.nodes.failed(v, disk) && s.nodes.up(diskOf(v, disk).GetNode()) }
 	for _, disks := range completeCopies(v, id, there) {
@@ -78,7 +78,7 @@ func (s *Service) blocked(v *metadata.View, id block.VolumeID) bool {
 	return false
 }
 
-// place is where the disk of a member is, and how it does.
+// place returns the location and state of a member's disk.
 func (s *Service) place(v *metadata.View, id block.VolumeID, m *metapb.Member) *metapb.Place {
 	d := diskOf(v, m.GetDiskId())
 	p := &metapb.Place{
@@ -92,7 +92,7 @@ func (s *Service) place(v *metadata.View, id block.VolumeID, m *metapb.Member) *
 	return p
 }
 
-// leftAt is when a member was taken out last; 0: that was too many events ago.
+// leftAt is when a member was last marked out, or 0 if that event is no longer kept.
 func leftAt(v *metadata.View, id block.VolumeID, disk string) int64 {
 	events, _ := v.Events(v.ForgottenEvents())
 	for _, e := range slices.Backward(events) {

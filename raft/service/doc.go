@@ -1,5 +1,4 @@
-// Package service answers the metadata API: it resolves keys, chooses ids,
-// tokens and times, refuses early what would be refused, commits the rest, and
-// waits for confirmations. The state machine is raft/metadata, its replication
-// raft/consensus; see DESIGN.md.
+// Package service implements the metadata API. It resolves names, chooses ids, tokens and times,
+// dry-runs and commits commands, and waits for primaries to confirm them. The state machine is
+// raft/metadata and its replication raft/consensus; see DESIGN.md.
 package service

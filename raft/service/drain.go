@@ -60,9 +60,9 @@ func toDrain(v *metadata.View, in *metapb.DrainRequest) (ids []string, err error
 	return ids, nil
 }
 
-// mayDrain refuses what would never end: a volume on these disks has more copies than
-// nodes with disks would be left, or needs a larger file than those can hold.
-// Whether there is room, and who is up, may change.
+// mayDrain refuses a drain that could never finish: a volume on these disks has more replicas than
+// nodes with disks would remain, or needs a larger file than those can hold. It ignores free space
+// and node liveness, which can change.
 func mayDrain(v *metadata.View, disks []string) error {
 	leaves := func(d *metapb.Disk) bool { return slices.Contains(disks, d.GetId()) }
 	left := placement.Cell{Nodes: v.Nodes(), Disks: slices.DeleteFunc(v.Disks(), leaves)}
@@ -87,13 +87,13 @@ func mayDrain(v *metadata.View, disks []string) error {
 	return nil
 }
 
-// leavingConditions say how far disks are that leave, and what is in their way.
+// leavingConditions reports the progress of draining and lost disks, and any obstacles.
 func (s *Service) leavingConditions(v *metadata.View, disks []*metapb.Disk) (list []*metapb.Condition) {
 	contents, cell, more := v.Contents(placement.Leaves), s.nodes.cell(v), 0
 	for _, d := range disks {
 		left := contents[d.GetId()]
 		switch {
-		case !placement.Leaves(d), left.Runs == 0 && !d.GetDrained() && !s.nodes.up(d.GetNode()): // what is said of its node says it all
+		case !placement.Leaves(d), left.Runs == 0 && !d.GetDrained() && !s.nodes.up(d.GetNode()): // the node's condition covers it
 		case len(list) == leavingNamed:
 			more++
 		default:
@@ -107,7 +107,7 @@ func (s *Service) leavingConditions(v *metadata.View, disks []*metapb.Disk) (lis
 	return list
 }
 
-// leavingNamed is how many disks that leave a status names: when a rack is away for long all of its do.
+// leavingNamed bounds the leaving disks in a status; a long rack outage affects all of its disks.
 const leavingNamed = 20
 
 func (s *Service) leavingCondition(c placement.Cell, v *metadata.View, d *metapb.Disk, left metadata.Content) *metapb.Condition {
@@ -129,7 +129,8 @@ func (s *Service) leavingCondition(c placement.Cell, v *metadata.View, d *metapb
 		fmt.Sprintf("%s and still holds %s of %s.", what, count(int(left.Runs), "extent group"), count(len(left.Volumes), "volume")), remedy)
 }
 
-// hindrancesSought is for how many volumes of a disk is looked what is in their way: it mostly is the same for all.
+// hindrancesSought is how many of a disk's volumes are checked for obstacles, which are usually the
+// same for all.
 const hindrancesSought = 3
 
 // whyLeaves describes a leaving disk. It says "drained" only of an empty one, because an operator
@@ -144,7 +145,7 @@ func whyLeaves(d *metapb.Disk, empty bool) string {
 	return "has been unavailable for longer than --rebuild-after"
 }
 
-// removal is what to do with a disk of a node that is empty.
+// removal is the remedy for a leaving disk that is empty.
 func removal(d *metapb.Disk) string {
 	remedy := fmt.Sprintf("Restart the server of node %s without it. If the node's other disks are not needed either, stop the server and run `gabion node remove %s`.", d.GetNode(), d.GetNode())
 	if d.GetDrained() {
@@ -175,7 +176,7 @@ func (s *Service) hindrance(c placement.Cell, v *metadata.View, id block.VolumeI
 	return ""
 }
 
-// moving says which disks of a volume leave, and what is in the way.
+// moving reports a volume's draining and lost disks, and any obstacles.
 func (s *Service) moving(v *metadata.View, vol *metapb.Volume, id block.VolumeID) (list []*metapb.Condition) {
 	for _, m := range v.Copies(id) {
 		if !m.GetLeaving() {

@@ -8,12 +8,12 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// endurance says which losses the metadata service survives, and is a condition
-// where it could survive more than it does (H82).
-func endurance(electors []consensus.Elector) (sentence string, wrong *metapb.Condition) {
+// faultTolerance describes which failures the Raft quorum survives. It also returns a condition if
+// the cluster tolerates less than its servers and racks would allow.
+func faultTolerance(electors []consensus.Elector) (sentence string, wrong *metapb.Condition) {
 	l := consensus.LossesOf(electors)
 	if l.Voters == 0 {
-		return "", nil // the server that founds the cluster is about to register
+		return "", nil // the bootstrapping server has not registered yet
 	}
 	voters := fmt.Sprintf("%s in %s", count(l.Voters, "voter"), count(len(l.Racks), "rack"))
 	down := downVoters(electors)
@@ -36,13 +36,13 @@ func endurance(electors []consensus.Elector) (sentence string, wrong *metapb.Con
 	}
 	problem := fmt.Sprintf("survives the loss of any %s, but not of rack %s", servers(l.Servers), strings.Join(l.Fatal, " or rack "))
 	const remedy = "start a server in another rack with --join (--disk is optional)"
-	if rackCount(electors) > 1 { // else nobody told racks apart
+	if rackCount(electors) > 1 { // with one rack, racks are probably not configured
 		wrong = condition(metapb.Condition_WARNING, "metadata", fmt.Sprintf("It has %s, and %s.", voters, problem), capital(remedy)+".")
 	}
 	return fmt.Sprintf("%s; %s: %s", voters, problem, remedy), wrong
 }
 
-// more is what so many servers need so that one may be lost.
+// more advises how a cluster of that many servers can come to tolerate one failure.
 func more(servers int) string {
 	const how = " with --join (--disk is optional)"
 	switch servers {
@@ -78,7 +78,7 @@ func count(n int, what string) string {
 	return fmt.Sprintf("%d %ss", n, what)
 }
 
-// servers is how many of them, as it follows "any".
+// servers formats a number of servers to follow "any".
 func servers(n int) string {
 	if n == 1 {
 		return "one server"

@@ -29,7 +29,7 @@ func TestH82Endurance(t *testing.T) {
 		for _, word := range strings.Fields(c.servers) {
 			list = append(list, consensus.Elector{Name: strings.ToLower(word[:1]), Rack: word[1:2], Voter: word[0] < 'a', Alive: !strings.HasSuffix(word, "-")})
 		}
-		sentence, wrong := endurance(list)
+		sentence, wrong := faultTolerance(list)
 		said := strings.TrimSpace(wrong.GetProblem() + " " + wrong.GetRemedy())
 		if !strings.HasPrefix(sentence, c.sentence) || c.sentence == "" != (sentence == "") || !strings.HasPrefix(said, c.wrong) || c.wrong == "" != (said == "") {
 			t.Errorf("%s: %q, %q", c.servers, sentence, said)

@@ -18,22 +18,22 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// forwarded marks a call that came from another server, which goes no further:
-// two servers that take each other for the leader must not pass it to and fro.
+// forwarded marks a call from another server, which is not forwarded again. This prevents a loop
+// between two servers that each consider the other the leader.
 const forwarded = "gabion-forwarded"
 
-// electionPatience is how long a call waits for a leader before it is refused: most elections are over
-// by then, and who is refused comes back later than that.
-const electionPatience = time.Second
+// leaderTimeout is how long a call waits for a leader. Most elections finish within it, sooner
+// than a refused client would retry.
+const leaderTimeout = time.Second
 
-// awaitLeader returns when this server knows a leader, or after electionPatience, or
-// half of the caller's, who is then told what is wrong.
+// awaitLeader waits until this server knows a leader, for at most leaderTimeout or half of the
+// caller's remaining time, so that the caller still receives the reason.
 func (s *Service) awaitLeader(ctx context.Context) {
-	patience := electionPatience
+	timeout := leaderTimeout
 	if deadline, limited := ctx.Deadline(); limited {
-		patience = min(patience, time.Until(deadline)/2)
+		timeout = min(timeout, time.Until(deadline)/2)
 	}
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for {
 		_, changed := s.consensus.Leadership()
@@ -67,8 +67,8 @@ func (s *Service) elsewhere(ctx context.Context) (leader, address string) {
 	return leader, s.machine.View().Node(leader).GetMetadataAddress()
 }
 
-// pass has the leader answer a call, for as long as it leads: a leader that
-// hangs or was stopped would keep the caller for its whole patience.
+// pass forwards a call to the leader and cancels it if leadership changes. Otherwise a frozen
+// leader would hold the caller until its deadline.
 func (s *Service) pass(ctx context.Context, leader, address, method string, req any) (any, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -80,7 +80,7 @@ func (s *Service) pass(ctx context.Context, leader, address, method string, req 
 	return reply, err
 }
 
-// whileLeads cancels when this server takes another one for the leader, or none.
+// whileLeads calls cancel when this server no longer considers that node the leader.
 func (s *Service) whileLeads(ctx context.Context, leader string, cancel context.CancelCauseFunc) {
 	for {
 		_, changed := s.consensus.Leadership()
@@ -96,7 +96,7 @@ func (s *Service) whileLeads(ctx context.Context, leader string, cancel context.
 	}
 }
 
-// forwarder holds a connection to each server that was asked.
+// forwarder caches connections to other servers.
 type forwarder struct {
 	mu    sync.Mutex
 	conns map[string]*grpc.ClientConn

@@ -12,9 +12,9 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A primary that was down and is back does not get its volumes back at once: others
-// were named in its place, and may take them for as long as yields. It is named
-// itself again after returns, so whoever was named before has time to come.
+// While a primary is down, clients are directed to other nodes. After it comes back, it is
+// preferred again once returns has passed, but other nodes may take its volumes until yields has
+// passed. The difference gives redirected clients time to connect.
 const (
 	returns = 2 * time.Second
 	yields  = 5 * time.Second
@@ -59,7 +59,7 @@ func grantTo(n *metapb.Node, id block.VolumeID, why string) *metapb.GrantPrimary
 	return &metapb.GrantPrimary{VolumeId: id.String(), Node: n.GetName(), Process: n.GetProcess(), Why: why}
 }
 
-// whyMoved is why a volume is served by another node than before; empty: it is not.
+// whyMoved is the reason for a change of primary, or empty if the primary stays the same.
 func (s *Service) whyMoved(v *metadata.View, id block.VolumeID, node string) string {
 	switch holder := v.Grant(id).GetNode(); {
 	case holder == "" || holder == node:
@@ -73,10 +73,9 @@ func (s *Service) whyMoved(v *metadata.View, id block.VolumeID, node string) str
 	}
 }
 
-// mayServe refuses a node that has no copy of a volume that has one, one that would
-// take the volume from a node that is there and serves it, and one that is behind
-// while a node with a complete copy is there: a client that connects to the wrong
-// node must not end the right one's service.
+// mayServe refuses a node that has no replica of a volume with data, that would displace a live
+// primary, or that is out of sync while an in-sync node is reachable. A client that connects to the
+// wrong node must not interrupt the right one.
 func (s *Service) mayServe(ctx context.Context, v *metadata.View, vol *metapb.Volume, id block.VolumeID, node string) error {
 	has, holder := copiesOf(v, id), v.Grant(id).GetNode()
 	if len(has) == 0 {
@@ -106,7 +105,7 @@ func (s *Service) mayServe(ctx context.Context, v *metadata.View, vol *metapb.Vo
 func mayBegin(v *metadata.View, vol *metapb.Volume, node string) error {
 	n := v.Node(node)
 	switch {
-	case n == nil: // the state machine says so
+	case n == nil: // the state machine refuses it
 	case !mayLie(vol, n):
 		return fmt.Errorf("%w: volume %q is restricted to rack %q, but node %q is in rack %q; connect to a node in the volume's rack",
 			block.ErrPrecondition, vol.GetName(), vol.GetRack(), node, n.GetRack())
@@ -155,8 +154,8 @@ func (s *Service) GetPrimary(ctx context.Context, in *metapb.GetPrimaryRequest) 
 	return &metapb.GetPrimaryResponse{Primary: list[0]}, nil
 }
 
-// endpoints are the nodes to connect to, the best first, which is asked whether it
-// is there; if not, the order is another one.
+// endpoints returns the nodes to connect to, best first. It probes the first, and ranks again if
+// that one is down.
 func (s *Service) endpoints(ctx context.Context, v *metadata.View, id block.VolumeID, near string) (out []*metapb.Endpoint) {
 	list := s.candidates(v, id, near)
 	for len(list) > 0 && list[0].GetUp() && !s.answers(ctx, v, list[0].GetName()) {
@@ -168,11 +167,10 @@ func (s *Service) endpoints(ctx context.Context, v *metadata.View, id block.Volu
 	return out
 }
 
-// candidates are the nodes that can serve a volume, the best first: those that are
-// up, of these the one that serves it, then one whose copy is complete, one that has
-// a copy, one that does not use the volume itself, one of the volume's rack, the one
-// that is near, the emptiest. Nodes that cannot serve, because they have no copy of a volume that has
-// one, no disk, or are in another rack than a volume may lie in, are left out.
+// candidates returns the nodes that can serve a volume, ranked by: being up, being the primary,
+// having an in-sync replica, having any replica, not consuming the volume, being in its rack, being
+// near, and free space. It omits nodes without a disk, without a replica of a volume that has data,
+// or outside the volume's required rack.
 func (s *Service) candidates(v *metadata.View, id block.VolumeID, near string) []*metapb.Node {
 	nodes, disks := s.eligible(v, id)
 	room := map[string]int64{}
@@ -203,8 +201,8 @@ func (s *Service) candidates(v *metadata.View, id block.VolumeID, near string) [
 	return list
 }
 
-// eligible are the nodes that have a volume, and its disks: so a failure of many
-// volumes costs the same in a large cell. For one without copies they are all.
+// eligible returns a volume's nodes and disks, so that the cost of a failover does not grow with
+// the cluster. For a volume without replicas it returns all of them.
 func (s *Service) eligible(v *metadata.View, id block.VolumeID) (nodes []*metapb.Node, disks []*metapb.Disk) {
 	members := v.Copies(id)
 	if len(members) == 0 {
@@ -224,9 +222,9 @@ func (s *Service) eligible(v *metadata.View, id block.VolumeID) (nodes []*metapb
 	return s.nodes.asHeard(nodes), s.nodes.asReported(disks)
 }
 
-// consumes are the nodes that have a volume as a device, and a buffered disk. As long as
-// another can, they do not serve it: a device's pages would need pages of the disk's
-// file to be written back (H87).
+// consumes returns the nodes that have the volume attached as a device and have a buffered disk.
+// They serve it only as a last resort: writing back the device's pages would need page cache for
+// the image file, which can deadlock.
 func (s *Service) consumes(v *metadata.View, id block.VolumeID) map[string]bool {
 	attached, nodes := v.Attachments(id), map[string]bool{}
 	if len(attached) == 0 {
@@ -242,7 +240,7 @@ func (s *Service) consumes(v *metadata.View, id block.VolumeID) map[string]bool 
 	return nodes
 }
 
-// first compares so that what holds comes first.
+// first orders true before false.
 func first(a, b bool) int {
 	switch {
 	case a == b:
@@ -253,21 +251,21 @@ func first(a, b bool) int {
 	return 1
 }
 
-// mayLie reports whether a copy of a volume may lie on a node.
+// mayLie reports whether a volume's policy allows a replica on a node.
 func mayLie(v *metapb.Volume, n *metapb.Node) bool {
 	return v.GetPolicy().GetAccess() != metapb.Policy_SAME_RACK || v.GetRack() == "" || n.GetRack() == v.GetRack()
 }
 
-// copyState is what a node has of a volume.
+// copyState is the state of a node's best replica of a volume.
 type copyState int
 
 const (
 	noCopy   copyState = iota
-	behind             // its disks are out: they miss newer writes
-	complete           // a disk of it is in
+	behind             // all of its replicas are marked out
+	complete           // it has an in-sync replica
 )
 
-// copies are the nodes that have something of a volume.
+// copies maps each node with a replica of a volume to its state.
 type copies map[string]copyState
 
 func copiesOf(v *metadata.View, id block.VolumeID) copies {
@@ -284,7 +282,7 @@ func copiesOf(v *metadata.View, id block.VolumeID) copies {
 	return has
 }
 
-// atLeast are the nodes whose copies are as good as that, by name.
+// atLeast returns the sorted names of the nodes in that state or a better one.
 func (c copies) atLeast(state copyState) (nodes []string) {
 	for name, has := range c {
 		if has >= state {

@@ -13,8 +13,8 @@ import (
 // maxWhy bounds a reason that a node gives, in bytes.
 const maxWhy = 200
 
-// Resign implements the API. The grant goes to the next node at once, and not when a
-// client comes: so no leader has to remember who gave the volume up.
+// Resign implements the API. It grants the volume to a successor immediately, so that no leader has
+// to remember which node resigned.
 func (s *Service) Resign(ctx context.Context, in *metapb.ResignRequest) (*metapb.ResignResponse, error) {
 	if len(in.GetWhy()) > maxWhy {
 		return nil, fmt.Errorf("%w: the reason has %d bytes; at most %d are allowed", block.ErrInvalid, len(in.GetWhy()), maxWhy)
@@ -38,13 +38,13 @@ func (s *Service) Resign(ctx context.Context, in *metapb.ResignRequest) (*metapb
 	return &metapb.ResignResponse{Node: next.GetName()}, s.grant(ctx, c)
 }
 
-// successor is the node that is to serve a volume after its primary: the one that is
-// asked for, or the best. It answers, and has all that the primary has.
+// successor returns the next primary of a volume: the requested node, or the best candidate. It
+// must answer a probe and have an in-sync replica.
 func (s *Service) successor(ctx context.Context, v *metadata.View, id block.VolumeID, to string) (*metapb.Node, error) {
 	return s.next(v, id, to, func(node string) bool { return s.answers(ctx, v, node) })
 }
 
-// next is the successor among the nodes that are there.
+// next is like successor, with there as the liveness test.
 func (s *Service) next(v *metadata.View, id block.VolumeID, to string, there func(node string) bool) (*metapb.Node, error) {
 	if to != "" && v.Node(to) == nil {
 		return nil, fmt.Errorf("%w: node %.300q is not registered", block.ErrNotFound, to)
@@ -65,8 +65,8 @@ func (s *Service) next(v *metadata.View, id block.VolumeID, to string, there fun
 	return nil, fmt.Errorf("%w: no other node with an in-sync replica of volume %q is reachable", block.ErrPrecondition, v.Volume(id).GetName())
 }
 
-// MoveVolume implements the API. The server that serves is asked to hand over; one
-// that is not there loses the volume as it would to the next client.
+// MoveVolume implements the API. It asks the primary to hand the volume over, or replaces a primary
+// that is unreachable.
 func (s *Service) MoveVolume(ctx context.Context, in *metapb.MoveVolumeRequest) (*metapb.MoveVolumeResponse, error) {
 	ctx, cancel := s.pending(ctx)
 	defer cancel()

@@ -67,7 +67,7 @@ func TestResign(t *testing.T) {
 	}
 	p.must(&metapb.ProposeRequest_Join{Join: &metapb.Join{Member: p.member(d[2])}})
 	all[2].server.Stop()
-	w.clock.pass(askAfter)
+	w.clock.pass(probeAfter)
 	if _, err := w.resign(v, ""); !errors.Is(err, block.ErrPrecondition) {
 		t.Errorf("a dead node follows: %v", err)
 	}
@@ -115,7 +115,7 @@ func TestH72DetachFromADeadPrimary(t *testing.T) {
 	w, d, all, v := mates(t, 3)
 	a := w.attach("v", "c1").Attachment
 	all[1].server.Stop()
-	w.clock.pass(askAfter)
+	w.clock.pass(probeAfter)
 	detached := make(chan error, 1)
 	go func() {
 		_, err := w.Detach(t.Context(), &metapb.DetachRequest{Volume: byName("v"), Node: "c1"})

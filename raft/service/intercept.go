@@ -19,14 +19,15 @@ const (
 	maxStreams      = 1000                 // calls at once on one connection
 )
 
-// newServer is the gRPC server with what holds for every call: bounds, a
-// deadline, the leader answers, a panic ends one call, errors become statuses.
+// newServer returns the gRPC server. Its options and interceptors apply size limits and a default
+// deadline, forward calls to the leader, recover from panics, convert errors to statuses and name
+// disks.
 func (s *Service) newServer() *grpc.Server {
 	return grpc.NewServer(
 		grpc.MaxRecvMsgSize(maxRequest),
 		grpc.MaxConcurrentStreams(maxStreams),
 		grpc.WaitForHandlers(true),
-		grpc.ConnectionTimeout(5*time.Second), // for strangers that say nothing
+		grpc.ConnectionTimeout(5*time.Second), // for peers that connect and send nothing
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 30 * time.Second, Timeout: 10 * time.Second}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}),
 		grpc.UnaryInterceptor(s.unary),
@@ -61,7 +62,7 @@ func (s *Service) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo
 		reply, err := s.pass(ctx, leader, address, info.FullMethod, req)
 		if err == nil || info.FullMethod != metapb.Metadata_GetStatus_FullMethodName {
 			return reply, err
-		} // this server's own view of what is wrong is better than none
+		} // a local status is better than none
 	}
 	return handler(ctx, req)
 }
@@ -76,8 +77,8 @@ func (s *Service) stream(srv any, stream grpc.ServerStream, info *grpc.StreamSer
 	return handler(srv, stream)
 }
 
-// panicked logs what only the log may say. The request is not logged: it may
-// hold a token.
+// panicked logs a panic and returns an error without its details. The request is not logged,
+// because it may hold a token.
 func (s *Service) panicked(method string, p any) error {
 	s.log.Error("panic in a metadata call", "method", method, "panic", fmt.Sprint(p), "stack", string(debug.Stack()))
 	return fmt.Errorf("%w: in %s; see the server's log for details", metapb.ErrInternal, method)

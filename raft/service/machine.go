@@ -14,8 +14,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Machine is the metadata state machine as consensus drives it. Make one, give
-// it to consensus.Open, and then both to New.
+// Machine adapts the metadata state machine to consensus. Pass it to consensus.Open, then pass both
+// to New.
 type Machine struct {
 	state *metadata.State
 

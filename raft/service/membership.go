@@ -14,7 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// fleet is the registered servers in the words of consensus.
+// fleet presents the registered servers as a consensus.Application.
 type fleet struct{ *Service }
 
 // Servers implements consensus.Application.
@@ -67,10 +67,10 @@ func (s *Service) Locate(ctx context.Context, in *metapb.LocateRequest) (*metapb
 	return &metapb.LocateResponse{RaftAddresses: s.consensus.Whereabouts()}, nil
 }
 
-// mayLocate refuses an old directory, which would answer for what the node's present one
-// acknowledged, and a copy of a server that runs. The latter only the leader can tell,
-// who hears of it in any case: it may have been found without this server, and speaks to
-// nobody whose address it does not know.
+// mayLocate refuses an outdated data directory, which would answer for entries that the current one
+// acknowledged, and a clone of a running server. Only the leader can detect a clone. A follower
+// forwards the call in any case, because the leader may have been elected without the caller and
+// needs its address.
 func (s *Service) mayLocate(ctx context.Context, in *metapb.LocateRequest) error {
 	n := s.machine.View().Node(in.GetNode())
 	if in.GetDirectory() != "" && s.consensus.Replayed() {
@@ -79,7 +79,7 @@ func (s *Service) mayLocate(ctx context.Context, in *metapb.LocateRequest) error
 		}
 	}
 	if state, _ := s.consensus.Leadership(); state.Leads {
-		return s.checkCopy(ctx, n, in.GetProcess())
+		return s.checkClone(ctx, n, in.GetProcess())
 	}
 	leader, address := s.elsewhere(ctx)
 	if address == "" || leader == in.GetNode() {
@@ -95,7 +95,7 @@ func (s *Service) mayLocate(ctx context.Context, in *metapb.LocateRequest) error
 	return nil
 }
 
-// roles are the members' parts in the metadata service, by name.
+// roles returns each member's Raft role, by name.
 func (s *Service) roles() map[string]metapb.Node_Role {
 	voters, learners := s.consensus.Members()
 	roles := map[string]metapb.Node_Role{}
@@ -111,8 +111,8 @@ func (s *Service) roles() map[string]metapb.Node_Role {
 	return roles
 }
 
-// electors are the registered servers, as the leader knows them, and the voters
-// that were removed and still count: the pilot takes them out one by one.
+// electors returns the registered servers, and the removed ones that still vote because autopilot
+// demotes one at a time.
 func (s *Service) electors(v *metadata.View) (list []consensus.Elector) {
 	roles := s.roles()
 	for _, n := range s.nodes.all(v) {
@@ -130,8 +130,8 @@ func (s *Service) electors(v *metadata.View) (list []consensus.Elector) {
 	return list
 }
 
-// RemoveNode implements the API. Once the node has left the state, the leader
-// takes its server out of the metadata cluster.
+// RemoveNode implements the API. After the node is removed from the state, autopilot removes its
+// server from the Raft configuration.
 func (s *Service) RemoveNode(ctx context.Context, in *metapb.RemoveNodeRequest) (*metapb.RemoveNodeResponse, error) {
 	if err := metadata.ValidateNodeName(in.GetName()); err != nil {
 		return nil, err

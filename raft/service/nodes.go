@@ -15,33 +15,32 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// nodes is what the leader knows beyond the replicated state: who was heard
-// of when, and what the disks and nodes reported last. It is a failure detector
-// and a fresher look; nothing that must be right depends on it. What is asked of it:
+// nodes is the leader's failure detector and its cache of the latest reports. It is not replicated,
+// and safety does not depend on it. Its queries are:
 //
-//	up           heard of within downAfter, and answered if it was asked: it serves
-//	upFor        up, and not only just back: it is preferred again
-//	lately       as up, whether it answered or not: it is a member still
-//	heardWithin  gave a sign of life by itself just now: need not be asked
-//	lost         of a disk: this leader knows by itself that nobody can use it
+//	up           heard from within downAfter and no failed probe: it can serve
+//	upFor        up, and has not just returned: it is preferred again
+//	lately       like up, but ignoring probes: it still counts as a member
+//	heardWithin  gave a sign of life just now: it needs no probe
+//	lost         this leader has itself observed that a disk is unavailable
 type nodes struct {
 	downAfter time.Duration
 	clock     func() time.Time
 	usage     usage
 
 	mu      sync.Mutex
-	term    uint64 // in which it began: what was heard before that is old
+	term    uint64 // of this leadership; earlier observations are discarded
 	lives   map[string]life
 	reports map[string]*metapb.Disk        // by disk id
 	wrong   map[string][]*metapb.Condition // by node, as it reported last
 }
 
-// life is what was heard of one node.
+// life is the liveness record of one node.
 type life struct {
-	seen   time.Time // the last sign of life, or the beginning
-	heard  bool      // it was one
-	silent bool      // it did not answer when it was asked, and was not heard of since
-	back   time.Time // heard of again, after it had counted as down; zero: never
+	seen   time.Time // the last sign of life, or the start of the term
+	heard  bool      // seen is a real sign of life
+	silent bool      // it failed a probe and was not heard from since
+	back   time.Time // when it last returned from being down; zero: never
 }
 
 func newNodes(downAfter time.Duration, clock func() time.Time) *nodes {
@@ -51,7 +50,7 @@ func newNodes(downAfter time.Duration, clock func() time.Time) *nodes {
 	}
 }
 
-// begin forgets, once in a term; every node has until downAfter to be heard of.
+// begin resets all observations once per term, giving every node a grace period of downAfter.
 func (n *nodes) begin(v *metadata.View, term uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -68,8 +67,8 @@ func (n *nodes) begin(v *metadata.View, term uint64) {
 	}
 }
 
-// heard records a sign of life of a registered node, with its disks if it
-// reported them. What the state does not know is not kept, so this is bounded.
+// heard records a sign of life from a node, with any disks it reported. Unregistered nodes and
+// disks are ignored, which bounds memory.
 func (n *nodes) heard(v *metadata.View, node string, disks []*metapb.Disk) {
 	if v.Node(node) == nil {
 		return
@@ -91,7 +90,7 @@ func (n *nodes) heard(v *metadata.View, node string, disks []*metapb.Disk) {
 	}
 }
 
-// complains records what a registered node says is wrong there.
+// complains records the conditions that a registered node reports.
 func (n *nodes) complains(v *metadata.View, node string, wrong []*metapb.Condition) {
 	if v.Node(node) == nil {
 		return
@@ -101,8 +100,8 @@ func (n *nodes) complains(v *metadata.View, node string, wrong []*metapb.Conditi
 	n.wrong[node] = wrong
 }
 
-// complaints are what the nodes that are up say is wrong. What one that is down
-// said may be over; that it is down is said elsewhere.
+// complaints returns the conditions reported by nodes that are up. Those of other nodes may be out
+// of date.
 func (n *nodes) complaints(v *metadata.View) (list []*metapb.Condition) {
 	for _, node := range v.Nodes() {
 		if n.up(node.GetName()) {
@@ -122,8 +121,8 @@ func diskOf(v *metadata.View, id string) *metapb.Disk {
 	return v.Disk(block.DiskID{UUID: u})
 }
 
-// missed records that a node did not answer a question that was put at a time. It
-// reports false if the node was heard of since.
+// missed records that a node failed a probe sent at the given time. It returns false if the node
+// was heard from since.
 func (n *nodes) missed(node string, asked time.Time) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -136,8 +135,8 @@ func (n *nodes) missed(node string, asked time.Time) bool {
 	return true
 }
 
-// lastSeen is when a node was last heard of, zero if this leader never did, and whether
-// it may be there: that was, or its term began, less than downAfter ago.
+// lastSeen returns when this leader last heard from a node (zero if never), and whether that time,
+// or the start of the term, is within downAfter.
 func (n *nodes) lastSeen(node string) (at time.Time, lately bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -148,7 +147,7 @@ func (n *nodes) lastSeen(node string) (at time.Time, lately bool) {
 	return at, n.clock().Sub(l.seen) < n.downAfter
 }
 
-// lately is lastSeen's second result: it tells who is gone, where up tells who serves.
+// lately is lastSeen's second result. It decides membership, whereas up decides who serves.
 func (n *nodes) lately(node string) bool {
 	_, lately := n.lastSeen(node)
 	return lately
@@ -156,10 +155,10 @@ func (n *nodes) lately(node string) bool {
 
 func (n *nodes) isUp(l life) bool { return !l.silent && n.clock().Sub(l.seen) < n.downAfter }
 
-// up reports whether a node was heard of in time, and answered if it was asked.
+// up reports whether a node was heard from within downAfter and has not failed a probe since.
 func (n *nodes) up(node string) bool { return n.upFor(node, 0) }
 
-// upFor is up, of a node that did not return from being down within that time.
+// upFor reports whether a node is up and did not return from being down within d.
 func (n *nodes) upFor(node string, d time.Duration) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -167,7 +166,7 @@ func (n *nodes) upFor(node string, d time.Duration) bool {
 	return n.isUp(l) && n.clock().Sub(l.back) >= d
 }
 
-// settled has a node that returned keep what it was granted since.
+// settled ends a returned node's probation, so that it keeps a volume it was just granted.
 func (n *nodes) settled(node string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -177,7 +176,7 @@ func (n *nodes) settled(node string) {
 	}
 }
 
-// heardWithin reports whether a node gave a sign of life by itself in the last time.
+// heardWithin reports whether a node gave a real sign of life within d.
 func (n *nodes) heardWithin(node string, d time.Duration) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -185,9 +184,9 @@ func (n *nodes) heardWithin(node string, d time.Duration) bool {
 	return l.heard && n.clock().Sub(l.seen) < d
 }
 
-// lost reports whether the leader of a term knows by itself that a disk cannot
-// be reached or used: nobody has it, its node was not heard of for a while, or
-// that node said that it failed. A leader that has not begun to listen knows nothing.
+// lost reports whether the leader of a term has itself observed that a disk is unavailable:
+// orphaned, failed, or on a node that was silent for downAfter. It is false until begin has run for
+// that term.
 func (n *nodes) lost(v *metadata.View, disk string, term uint64) bool {
 	d, failed := diskOf(v, disk), n.failed(v, disk)
 	n.mu.Lock()
@@ -195,7 +194,7 @@ func (n *nodes) lost(v *metadata.View, disk string, term uint64) bool {
 	return n.term == term && (failed || n.clock().Sub(n.lives[d.GetNode()].seen) >= n.downAfter)
 }
 
-// failed reports whether nobody has a disk, or its node said last that it failed.
+// failed reports whether a disk is orphaned or was last reported as failed.
 func (n *nodes) failed(v *metadata.View, disk string) bool {
 	d := diskOf(v, disk)
 	n.mu.Lock()
@@ -229,7 +228,7 @@ func (n *nodes) asReported(list []*metapb.Disk) []*metapb.Disk {
 	defer n.mu.Unlock()
 	for i, d := range list {
 		if r := n.reports[d.GetId()]; r != nil && r.GetNode() == d.GetNode() {
-			if placement.Leaves(d) { // no report says so
+			if placement.Leaves(d) { // reports do not carry these flags
 				r = proto.CloneOf(r)
 				r.Drained, r.Lost = d.GetDrained(), d.GetLost()
 			}
@@ -239,7 +238,7 @@ func (n *nodes) asReported(list []*metapb.Disk) []*metapb.Disk {
 	return list
 }
 
-// cell is what placement sees.
+// cell returns placement's view of the cluster, with the latest reports.
 func (n *nodes) cell(v *metadata.View) placement.Cell {
 	return placement.Cell{Nodes: n.all(v), Disks: n.disks(v), Overcommit: v.Cluster().GetOvercommit()}
 }
@@ -252,8 +251,7 @@ func (n *nodes) forget(node string) {
 	delete(n.wrong, node)
 }
 
-// RegisterNode implements the API. It answers when the node is a member of the
-// metadata cluster, too, so that who joins is told when it is in.
+// RegisterNode implements the API. It returns once the node is also in the Raft configuration.
 func (s *Service) RegisterNode(ctx context.Context, in *metapb.RegisterNodeRequest) (*metapb.RegisterNodeResponse, error) {
 	v, err := s.cluster(ctx)
 	if err != nil {
@@ -279,11 +277,11 @@ func (s *Service) RegisterNode(ctx context.Context, in *metapb.RegisterNodeReque
 	return &metapb.RegisterNodeResponse{ClusterId: v.Cluster().GetClusterId(), ExtentSize: v.Cluster().GetExtentSize()}, nil
 }
 
-// mayRegister refuses what would end badly later: a copy of a server that runs, one that
-// could not apply what is in the log, and one where raft expects another.
+// mayRegister refuses a clone of a running server, a binary too old for the log, and a name or Raft
+// address that still belongs to another server.
 func (s *Service) mayRegister(ctx context.Context, v *metadata.View, n *metapb.Node) error {
-	if old := v.Node(n.GetName()); old.GetDirectory() == n.GetDirectory() { // another one is refused for that
-		if err := s.checkCopy(ctx, old, n.GetProcess()); err != nil {
+	if old := v.Node(n.GetName()); old.GetDirectory() == n.GetDirectory() { // the state machine refuses a different directory
+		if err := s.checkClone(ctx, old, n.GetProcess()); err != nil {
 			return err
 		}
 	}
@@ -302,21 +300,20 @@ func (s *Service) mayRegister(ctx context.Context, v *metadata.View, n *metapb.N
 	return nil
 }
 
-// stays reports whether a node's server is still where it registered: pods that
-// restart may get each other's addresses. Another one that answers there proves
-// that it left.
+// stays reports whether a node's server is still at its registered address; restarted pods may swap
+// addresses. An answer from another node proves that it has moved.
 func (s *Service) stays(ctx context.Context, n *metapb.Node) bool {
 	if n.GetName() == s.consensus.Name() {
 		return n.GetRaftAddress() == s.consensus.Address()
 	}
-	ctx, cancel := context.WithTimeout(ctx, askLimit)
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	err := ask(ctx, n)
 	return err == nil || !isNotFound(err) && s.nodes.lately(n.GetName())
 }
 
-// register commits what a node says of itself, if it is news. A cell that was at
-// a lower level until this very node said so gets the rest then.
+// register commits a registration if it changes anything. If that raises the cluster's feature
+// level, it repeats with the fields that the new level allows.
 func (s *Service) register(ctx context.Context, in *metapb.RegisterNodeRequest) error {
 	for {
 		v, node := s.machine.View(), in.GetNode()
@@ -340,7 +337,7 @@ func (s *Service) register(ctx context.Context, in *metapb.RegisterNodeRequest) 
 	}
 }
 
-// moved are the disks whose last node is down, so that they may change hands.
+// moved returns the disks that may change nodes because their previous node is down.
 func (s *Service) moved(v *metadata.View, node string, disks []*metapb.Disk) []string {
 	var ids []string
 	for _, d := range disks {
@@ -351,7 +348,7 @@ func (s *Service) moved(v *metadata.View, node string, disks []*metapb.Disk) []s
 	return ids
 }
 
-// sameNode reports whether a registration says nothing that matters and is not known.
+// sameNode reports whether a registration contains no significant change.
 func sameNode(v *metadata.View, put *metapb.PutNode) bool {
 	node := put.GetNode()
 	if node == nil {
@@ -369,8 +366,8 @@ func sameNode(v *metadata.View, put *metapb.PutNode) bool {
 	return known == len(put.GetDisks()) && sameDisks(v, node.GetName(), put.GetDisks())
 }
 
-// sameDisks reports whether nothing that matters has changed: free space does
-// by a hundredth of the capacity.
+// sameDisks reports whether the disks are unchanged, ignoring changes in free space below 1% of
+// capacity.
 func sameDisks(v *metadata.View, node string, disks []*metapb.Disk) bool {
 	for _, d := range disks {
 		old := diskOf(v, d.GetId())
@@ -379,7 +376,7 @@ func sameDisks(v *metadata.View, node string, disks []*metapb.Disk) bool {
 		}
 		next := proto.CloneOf(d)
 		next.Node = node
-		metadata.KeepMarks(old, next) // one that was lost and is there is news
+		metadata.KeepMarks(old, next) // the return of a lost disk is a change
 		moved := next.GetAvailable() - old.GetAvailable()
 		if max(moved, -moved) < old.GetCapacity()/100 {
 			next.Available = old.GetAvailable()
@@ -431,7 +428,7 @@ func (s *Service) ListNodes(ctx context.Context, _ *metapb.ListNodesRequest) (*m
 	return &metapb.ListNodesResponse{Nodes: list}, nil
 }
 
-// outdated counts by node the copies that miss newer writes.
+// outdated counts the out-of-sync replicas of each node.
 func outdated(v *metadata.View) map[string]int64 {
 	count := map[string]int64{}
 	for m := range v.Out() {
@@ -449,7 +446,7 @@ func (s *Service) ListDisks(ctx context.Context, _ *metapb.ListDisksRequest) (*m
 	return &metapb.ListDisksResponse{Disks: s.shownDisks(v, s.nodes.disks(v))}, nil
 }
 
-// shownDisks are disks with what only the leader can tell of them.
+// shownDisks adds derived fields to disks: the runs left to move, and whether the node is down.
 func (s *Service) shownDisks(v *metadata.View, list []*metapb.Disk) []*metapb.Disk {
 	contents := v.Contents(placement.Leaves)
 	for i, d := range list {

@@ -14,32 +14,33 @@ import (
 )
 
 const (
-	// askAfter is how old a sign of life may be where it matters now whether a node's server is there.
-	askAfter = 250 * time.Millisecond
-	// doubtAfter is askAfter where somebody is about to take the node's place, who most likely did not reach it.
+	// probeAfter is how long a node may be silent before a decision that depends on it triggers a
+	// probe.
+	probeAfter = 250 * time.Millisecond
+	// doubtAfter replaces probeAfter when another node wants to take over, which suggests that it
+	// failed to reach this one.
 	doubtAfter = 10 * time.Millisecond
-	// askLimit is how long a server may take to say that it is.
-	askLimit = 500 * time.Millisecond
+	// probeTimeout is the timeout of a probe.
+	probeTimeout = 500 * time.Millisecond
 )
 
-// answers reports whether a node's server is there now. Who was not heard of just
-// before is asked, once for all that want to know; one that does not answer counts
-// as down until it is heard of again, and is not asked again before. So a frozen
-// process, one that was killed and a machine that vanished are noticed when
-// somebody needs to know, and a cell at rest costs nothing.
+// answers reports whether a node's server is alive. It probes a node that was not heard from
+// recently, sharing the probe among callers. A node that fails the probe counts as down, without
+// further probes, until it is heard from again. Failures are thus detected on demand, and an idle
+// cluster sends no probes.
 func (s *Service) answers(ctx context.Context, v *metadata.View, node string) bool {
-	return s.answersSince(ctx, v, node, askAfter)
+	return s.answersSince(ctx, v, node, probeAfter)
 }
 
-// answersSince is answers, of a node that is asked if it was not heard of for that long.
+// answersSince is like answers, but probes after the given period of silence.
 func (s *Service) answersSince(ctx context.Context, v *metadata.View, node string, silence time.Duration) bool {
 	if node == s.consensus.Name() || v.Node(node).GetMetadataAddress() == "" || !s.nodes.up(node) || s.nodes.heardWithin(node, silence) {
 		return s.nodes.up(node)
 	}
 	asked := s.questions.DoChan(node, func() (any, error) {
-		ctx, cancel := context.WithTimeout(s.life, askLimit)
+		ctx, cancel := context.WithTimeout(s.life, probeTimeout)
 		defer cancel()
-		began, halfway := s.config.Clock(), time.Now().Add(askLimit/2)
+		began, halfway := s.config.Clock(), time.Now().Add(probeTimeout/2)
 		err := ask(ctx, s.machine.View().Node(node))
 		switch {
 		case err == nil:
@@ -66,8 +67,8 @@ func ask(ctx context.Context, n *metapb.Node) error {
 	return err
 }
 
-// processAt is the process of a node that answers where it registered; empty: a server of before, which does not say. The
-// connection is a new one: an old one may be in a pause after failures, and says nothing of now.
+// processAt returns the id of the process at a node's registered address; older servers return "".
+// It uses a new connection, because an existing one may be backing off after earlier failures.
 func processAt(ctx context.Context, n *metapb.Node) (string, error) {
 	conn, err := grpc.NewClient("passthrough:///"+n.GetMetadataAddress(), client.DialOptions()...)
 	if err != nil {
@@ -78,13 +79,14 @@ func processAt(ctx context.Context, n *metapb.Node) (string, error) {
 	return r.GetProcess(), metapb.FromStatus(err)
 }
 
-// checkCopy refuses a process while the one that is registered for its node answers: one of the two runs on a copy of the
-// other's machine, with the same directory and disks. A restart waits for that only if its old address swallows the question.
-func (s *Service) checkCopy(ctx context.Context, n *metapb.Node, process string) error {
+// checkClone refuses a new process while the node's registered process still answers: one of them
+// runs on a cloned machine, with the same directory and disks. This delays a normal restart only if
+// the old address drops packets.
+func (s *Service) checkClone(ctx context.Context, n *metapb.Node, process string) error {
 	if process == "" || process == n.GetProcess() || n.GetMetadataAddress() == "" || !s.nodes.up(n.GetName()) {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, askLimit)
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	if runs, err := processAt(ctx, n); err != nil || runs == "" || runs != n.GetProcess() {
 		return nil

@@ -104,12 +104,12 @@ func TestDeadPrimaryIsNoticedAtOnce(t *testing.T) {
 				t.Fatalf("%s is to serve, and n2 was asked %d times though it had just been heard of", got, all[1].asked.Load())
 			}
 			die(all[1])
-			w.clock.pass(askAfter)
+			w.clock.pass(probeAfter)
 			began := time.Now()
 			if got := w.primary(v); got == "n2" {
 				t.Error("the dead node is still to serve")
 			}
-			if took := time.Since(began); took > askLimit+300*time.Millisecond {
+			if took := time.Since(began); took > probeTimeout+300*time.Millisecond {
 				t.Errorf("it took %v", took)
 			}
 			if err := w.grant(v, w.primary(v)); err != nil {
@@ -137,7 +137,7 @@ func TestWhoDidNotReachThePrimaryTakesItsPlace(t *testing.T) {
 func TestLivingPrimaryIsAskedOnce(t *testing.T) {
 	w, _, all, v := mates(t, 2)
 	all[1].hold = make(chan struct{})
-	w.clock.pass(askAfter)
+	w.clock.pass(probeAfter)
 	var callers sync.WaitGroup
 	for range 20 {
 		callers.Go(func() {
@@ -177,7 +177,7 @@ func TestNewLeaderAsksAtOnce(t *testing.T) {
 func TestWhoWasNamedMayServe(t *testing.T) {
 	w, d, all, v := mates(t, 2)
 	all[1].hold = make(chan struct{})
-	w.clock.pass(askAfter)
+	w.clock.pass(probeAfter)
 	if got := w.primary(v); got != "n1" {
 		t.Fatalf("%s is to serve", got)
 	}

@@ -13,22 +13,21 @@ import (
 )
 
 const (
-	careEvery       = 3 * time.Second
-	lostAtOnce      = 16 // disks marked in one round, each with an event
-	entrustedAtOnce = 8  // volumes looked after in one round
+	careEvery    = 3 * time.Second
+	lostAtOnce   = 16 // disks marked in one round, each with an event
+	grantsAtOnce = 8  // volumes given a new primary in one round
 )
 
-// caretaker is what the leader does so that runs move off disks that are gone,
-// though nobody asks for anything: it says which are, and has somebody serve the
-// volumes concerned. It has a share of each round only, so that a rack that fails
-// starts no storm.
+// caretaker is the leader's background task that starts rebuilds. It marks unavailable disks as
+// lost and ensures that the affected volumes have a primary. Its work per round is bounded, so that
+// a rack failure causes no storm of commands.
 type caretaker struct {
 	*Service
 	term    uint64
-	looked  time.Time                // last, in this term
-	away    map[string]time.Duration // for how long it saw disks away, by id
-	unasked map[string]time.Duration // for how long nobody asked for a volume that is being made, by id
-	behind  block.VolumeID           // the last one looked after; zero: begin with the first
+	looked  time.Time                // time of the previous round in this term
+	away    map[string]time.Duration // observed unavailability, by disk id
+	unasked map[string]time.Duration // time since a client asked for a pending clone, by id
+	behind  block.VolumeID           // the last volume handled; zero: start from the first
 }
 
 // care runs a caretaker while this server leads.
@@ -58,14 +57,14 @@ func (c *caretaker) round(term uint64) {
 	}
 	passed := c.passed(term)
 	if c.config.RebuildAfter > 0 {
-		c.miss(ctx, v, term, passed)
+		c.markLostDisks(ctx, v, term, passed)
 	}
-	c.entrust(ctx, v)
+	c.replacePrimaries(ctx, v)
 	c.forsake(ctx, v, passed)
 }
 
-// passed is the time since the last round of this term. Only time in which this leader looked
-// counts: one that was stopped itself takes nobody for gone.
+// passed returns the time since the previous round of this term. It is capped, so that a leader
+// that was frozen does not count its own pause against the disks.
 func (c *caretaker) passed(term uint64) time.Duration {
 	now := c.config.Clock()
 	if c.term != term {
@@ -76,15 +75,15 @@ func (c *caretaker) passed(term uint64) time.Duration {
 	return passed
 }
 
-// miss marks disks as lost that were away for too long.
-func (c *caretaker) miss(ctx context.Context, v *metadata.View, term uint64, passed time.Duration) {
-	c.look(v, term, passed)
+// markLostDisks marks disks as lost that were unavailable for RebuildAfter.
+func (c *caretaker) markLostDisks(ctx context.Context, v *metadata.View, term uint64, passed time.Duration) {
+	c.trackOutages(v, term, passed)
 	var lost []string
 	for _, id := range slices.Sorted(maps.Keys(c.away)) {
 		switch {
 		case c.away[id] < c.config.RebuildAfter || len(lost) == lostAtOnce:
 		case diskOf(v, id).GetNode() == "" && !v.Holds(id):
-			c.away[id] = 0 // nobody has it, and nobody misses it: looked at again after that time
+			c.away[id] = 0 // orphaned and empty: check again after another period
 		default:
 			lost = append(lost, id)
 		}
@@ -99,8 +98,8 @@ func (c *caretaker) miss(ctx context.Context, v *metadata.View, term uint64, pas
 	}
 }
 
-// look counts for how long disks are away.
-func (c *caretaker) look(v *metadata.View, term uint64, passed time.Duration) {
+// trackOutages updates how long each disk has been unavailable.
+func (c *caretaker) trackOutages(v *metadata.View, term uint64, passed time.Duration) {
 	away := map[string]time.Duration{}
 	for _, d := range v.Disks() {
 		if id := d.GetId(); !d.GetLost() && c.nodes.lost(v, id, term) {
@@ -114,16 +113,16 @@ func (c *caretaker) look(v *metadata.View, term uint64, passed time.Duration) {
 	c.away = away
 }
 
-// entrust has another node serve volumes that have runs to be moved, or something
-// left over, if their primary is not there. A server that is opens them by itself.
-func (c *caretaker) entrust(ctx context.Context, v *metadata.View) {
+// replacePrimaries grants volumes with background work to another node if their primary is down. A
+// running primary opens such volumes by itself.
+func (c *caretaker) replacePrimaries(ctx context.Context, v *metadata.View) {
 	tried := 0
 	for id := range v.Unsettled() {
 		holder := v.Grant(id).GetNode()
 		if id.Compare(c.behind.UUID) <= 0 || c.nodes.lately(holder) {
 			continue
 		}
-		if tried == entrustedAtOnce {
+		if tried == grantsAtOnce {
 			return
 		}
 		tried, c.behind = tried+1, id

@@ -71,7 +71,7 @@ func TestLostDisks(t *testing.T) {
 // Volumes that nobody uses are served by somebody while their data moves, some of them at a time.
 func TestEntrust(t *testing.T) {
 	w, d, look := cared(t, 4)
-	const volumes = entrustedAtOnce + 3
+	const volumes = grantsAtOnce + 3
 	for i := range volumes {
 		v := w.createCopies(fmt.Sprint("v", i), 3)
 		w.serve(v.Id, "n3", d[:3]...).commit(d[:3]...)
@@ -92,7 +92,7 @@ func TestEntrust(t *testing.T) {
 		t.Errorf("%d volumes have another primary, and nothing is to be moved", n)
 	}
 	w.drain(&metapb.DrainRequest{Node: "n3"})
-	for _, want := range []int{entrustedAtOnce, volumes, volumes} {
+	for _, want := range []int{grantsAtOnce, volumes, volumes} {
 		look()
 		if n := moved(); n < want || n > want && time.Since(began) < careEvery { // the service's own caretaker looks, too
 			t.Errorf("%d volumes have another primary, not %d", n, want)

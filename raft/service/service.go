@@ -26,25 +26,26 @@ import (
 type Config struct {
 	Consensus *consensus.Node
 	Machine   *Machine // the one that Consensus was opened with
-	Process   string   // of this server, as it registers; empty: nobody checks which one answers
+	Process   string   // this server's registered process id; empty: probes accept any
 	Log       *slog.Logger
 	Faults    *fault.Set // may be nil
 
-	// What a new cluster is given; an existing one keeps what it has.
+	// Parameters of a new cluster. An existing cluster ignores them.
 	ExtentSize      int64  // bytes; 0: block.DefaultExtentSize
 	DefaultReplicas uint32 // 0: 3
 	Overcommit      uint32 // provisioned bytes per byte of capacity; 0: the default of raft/placement
 
-	// HandOver gives up a volume that this server serves, in order, for a node to serve it that it names (empty: any).
-	// nil: it serves none.
+	// HandOver hands a volume that this server serves over to the named node, or to any if to is
+	// empty. It is nil if the server serves no volumes.
 	HandOver func(ctx context.Context, id block.VolumeID, to string) error
 
-	// DownAfter is how long a node may say nothing before it counts as down; 0: 10 s.
+	// DownAfter is how long a node may be silent before it counts as down; 0 means 10 s.
 	DownAfter time.Duration
-	// RebuildAfter is for how long a disk may have failed, or its node be down, before what is on it is copied to other disks; 0: for ever.
+	// RebuildAfter is how long a disk may be failed or unreachable before its replicas are rebuilt
+	// on other disks; 0 disables automatic rebuilds.
 	RebuildAfter time.Duration
-	// Clock is for tests; nil: time.Now. It dates what people read and tells
-	// who is up. Nothing that must be right depends on it.
+	// Clock is for tests; nil means time.Now. It provides timestamps and drives failure detection.
+	// Safety does not depend on it.
 	Clock func() time.Time
 }
 
@@ -61,14 +62,14 @@ type Service struct {
 	server    *grpc.Server
 	attaches  *underway
 	asked     asked
-	questions singleflight.Group // whether a node's server is there, by node
+	questions singleflight.Group // probes in flight, by node
 
-	life context.Context // what goes on when its caller has gone; ends with Stop
+	life context.Context // for work that outlives its caller; ends with Stop
 	stop func()
 	wait sync.WaitGroup
 }
 
-// New starts what runs beside the API; Stop ends it.
+// New returns a Service and starts its background tasks, which Stop ends.
 func New(c Config) *Service {
 	c.ExtentSize = cmp.Or(c.ExtentSize, block.DefaultExtentSize)
 	c.DefaultReplicas = cmp.Or(c.DefaultReplicas, 3)
@@ -97,11 +98,11 @@ func (s *Service) Serve(l net.Listener) error {
 	return nil
 }
 
-// Stop refuses new calls, ends streams and waits, waits for calls in progress
-// until ctx ends, then cuts them. Consensus is the caller's to close, after.
+// Stop refuses new calls and ends streams and waits for confirmation. It lets other calls finish
+// until ctx ends, then cancels them. The caller closes Consensus afterwards.
 func (s *Service) Stop(ctx context.Context) {
-	s.stop()                    // those who wait for a confirmation go at once
-	if s.config.Faults != nil { // and those who are held at a fault point
+	s.stop()                    // releases calls that wait for a confirmation
+	if s.config.Faults != nil { // and calls held at a fault point
 		for _, point := range []string{"metadata.create", "metadata.commit", "metadata.log", "metadata.read"} {
 			s.config.Faults.Clear(point)
 		}
@@ -121,8 +122,8 @@ func (s *Service) Stop(ctx context.Context) {
 	s.forward.close()
 }
 
-// lead does what a new leader owes: who is up begins anew, and a cluster that
-// has no parameters yet gets them.
+// lead resets failure detection whenever this server becomes the leader, and initialises a new
+// cluster.
 func (s *Service) lead() {
 	for {
 		state, changed := s.consensus.Leadership()
@@ -161,7 +162,8 @@ func (s *Service) initialise() error {
 	return err
 }
 
-// beginTerm has a new leader begin to hear who is up. Whoever needs to know sees to it, too.
+// beginTerm starts failure detection for the current term. It is idempotent, so readers call it too
+// instead of waiting for lead.
 func (s *Service) beginTerm() {
 	if state, _ := s.consensus.Leadership(); state.Leads {
 		s.nodes.begin(s.machine.View(), state.Term)
@@ -180,7 +182,7 @@ func (s *Service) read(ctx context.Context) (*metadata.View, error) {
 	return s.machine.View(), nil
 }
 
-// cluster is read, of a cluster that is initialised.
+// cluster is like read, but requires an initialised cluster.
 func (s *Service) cluster(ctx context.Context) (*metadata.View, error) {
 	v, err := s.read(ctx)
 	if err == nil && v.Cluster() == nil {
@@ -189,20 +191,19 @@ func (s *Service) cluster(ctx context.Context) (*metadata.View, error) {
 	return v, err
 }
 
-// propose commits a command and returns what the state machine made of it. A
-// refusal is the error, as sure as one before the log: the machine decided.
-// ErrUnknown: it may be applied, now or later.
+// propose commits a command and returns its result. A refusal by the state machine is returned as
+// the error and is definite. After ErrUnknown the command may be applied, now or later.
 func (s *Service) propose(ctx context.Context, c *metapb.Command) (metadata.Result, error) {
 	r, _, err := s.commit(ctx, c)
 	return r, err
 }
 
-// commit is propose that tells the command's index, too, if it made an entry.
+// commit is like propose and also returns the log index, or 0 if no entry was written.
 func (s *Service) commit(ctx context.Context, c *metapb.Command) (r metadata.Result, index uint64, err error) {
-	// Not the highest level that this binary knows: an older voter would halt at what it cannot apply.
+	// Use the cluster's level, not this binary's: an older voter would halt at a newer command.
 	c.Level, c.Time = s.machine.View().Level(), s.config.Clock().UnixNano()
 	if err := metadata.Validate(c); err != nil {
-		return r, 0, fmt.Errorf("%w: %v", block.ErrUnsupported, err) // its format is the client's, not ours
+		return r, 0, fmt.Errorf("%w: %v", block.ErrUnsupported, err) // the client is newer; ErrFormat would blame stored data
 	}
 	b, err := proto.Marshal(c)
 	if err != nil {
@@ -232,10 +233,8 @@ func (s *Service) apply(ctx context.Context, command []byte) (r metadata.Result,
 	return r, index, r.Err
 }
 
-// foresee tries a command on the state. What would be refused, or would find
-// all done, is answered without a log entry, so that a caller who repeats a
-// failing call costs nobody a sync. The caller has read linearizably since its
-// call began, so that state is a moment at which the answer is true.
+// foresee dry-runs a command. A refusal or a no-op is settled without a log entry, so retries cost
+// no disk sync. The answer is linearizable because the caller has read since its call began.
 func (s *Service) foresee(c *metapb.Command) (r metadata.Result, settled bool) {
 	v := s.machine.View()
 	if r = v.Try(c); r.Changed {
@@ -251,8 +250,8 @@ func newToken() []byte {
 	return token
 }
 
-// pending bounds a wait for a confirmation, so that its sentence still reaches
-// the caller within the deadline. It ends with the service, too.
+// pending returns a context that ends shortly before the caller's deadline, so that an explanatory
+// error still reaches the caller. It also ends when the service stops.
 func (s *Service) pending(ctx context.Context) (context.Context, context.CancelFunc) {
 	deadline, ok := ctx.Deadline()
 	if !ok {

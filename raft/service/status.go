@@ -13,18 +13,18 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// statusPatience bounds how long GetStatus tries to prove that its answer is
-// current: what is wrong may be that nobody can.
-const statusPatience = 2 * time.Second
+// statusTimeout bounds GetStatus's linearizable read, since the problem to report may be a lost
+// quorum.
+const statusTimeout = 2 * time.Second
 
 // GetStatus implements the API. Without a leader it answers from what this
 // server knows, and says so.
 func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*metapb.GetStatusResponse, error) {
-	trial, cancel := context.WithTimeout(ctx, statusPatience)
+	trial, cancel := context.WithTimeout(ctx, statusTimeout)
 	v, err := s.read(trial)
 	cancel()
 	if err != nil {
-		if v = s.machine.View(); v.Cluster() == nil { // it has just started: another one knows more
+		if v = s.machine.View(); v.Cluster() == nil { // just started: the client should ask another server
 			return nil, err
 		}
 	}
@@ -59,7 +59,7 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 		}
 	}
 	switch {
-	case err != nil: // who is up is the leader's to know
+	case err != nil: // only the leader knows which nodes are up
 		out.Conditions = append(out.Conditions, condition(metapb.Condition_ERROR, "metadata",
 			fmt.Sprintf("No leader confirms this status, so it may be out of date (%v).", err),
 			"Check that a majority of the voters are running, can reach each other and can write to --data. Open volumes keep serving I/O meanwhile."))
@@ -67,7 +67,7 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 	case v.Cluster() != nil:
 		out.Conditions = s.conditions(v, disks)
 		var wrong *metapb.Condition
-		if out.Endurance, wrong = endurance(s.electors(v)); wrong != nil {
+		if out.Endurance, wrong = faultTolerance(s.electors(v)); wrong != nil {
 			out.Conditions = append(out.Conditions, wrong)
 		}
 	}
@@ -75,15 +75,13 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 	return out, nil
 }
 
-// wantedDisks are the disks but for those that nobody has and nobody misses:
-// their node was removed or started without them, and they hold nothing.
+// wantedDisks returns all disks except those that are orphaned and empty.
 func (s *Service) wantedDisks(v *metadata.View) []*metapb.Disk {
 	return slices.DeleteFunc(s.nodes.disks(v), func(d *metapb.Disk) bool { return d.GetNode() == "" && !v.Holds(d.GetId()) })
 }
 
-// GetCapacity implements the API. What it names as the largest volume is
-// accepted right away; see raft/placement/DESIGN.md for the formula and for
-// what a rack means.
+// GetCapacity implements the API. A volume of the reported maximum size can be created immediately.
+// See raft/placement/DESIGN.md for the formula and the meaning of the rack.
 func (s *Service) GetCapacity(ctx context.Context, in *metapb.GetCapacityRequest) (*metapb.GetCapacityResponse, error) {
 	v, err := s.cluster(ctx)
 	if err != nil {

@@ -13,9 +13,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Watch implements the API. The events are read from the state itself, which
-// keeps the newest of them, so a watcher costs no memory and is never waited
-// for: one that falls behind what is kept is cut.
+// Watch implements the API. It reads events from the state, which keeps the newest, so a watcher
+// needs no queue and delays nothing. A watcher that falls too far behind is disconnected.
 func (s *Service) Watch(in *metapb.WatchRequest, stream grpc.ServerStreamingServer[metapb.Event]) error {
 	v, changed := s.machine.watch()
 	after := in.GetAfterIndex()
@@ -54,8 +53,8 @@ func (s *Service) Watch(in *metapb.WatchRequest, stream grpc.ServerStreamingServ
 	}
 }
 
-// ReportEvent implements the API. What comes too often for one object is
-// dropped without an error: its caller has nothing better to do.
+// ReportEvent implements the API. Events above the rate limit for their object are dropped
+// silently, since the caller could not act on an error.
 func (s *Service) ReportEvent(ctx context.Context, in *metapb.ReportEventRequest) (*metapb.ReportEventResponse, error) {
 	e := in.GetEvent()
 	if _, err := s.cluster(ctx); err != nil {
@@ -71,7 +70,7 @@ func (s *Service) ReportEvent(ctx context.Context, in *metapb.ReportEventRequest
 	return &metapb.ReportEventResponse{}, nil
 }
 
-// limiter allows each key a burst of events, then one now and then.
+// limiter is a token bucket per key.
 type limiter struct {
 	mu   sync.Mutex
 	keys map[string]*rate.Limiter
