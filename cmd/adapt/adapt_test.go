@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-// What a newer service may say of a format is never taken for blank.
+// A format state from a newer release is never treated as blank.
 func TestFormats(t *testing.T) {
 	for n := range metapb.Volume_Format_name {
 		f := metapb.Volume_Format(n)
@@ -50,7 +50,8 @@ func (s service) GetAttachment(context.Context, *metapb.GetAttachmentRequest, ..
 	}, nil
 }
 
-// An attachment that is about to end is no longer there to stage a volume by; whether its device goes is the service's to say.
+// An attachment that is being revoked cannot be staged. The service decides whether its device
+// ends.
 func TestAttachments(t *testing.T) {
 	id := block.VolumeID{UUID: block.NewUUID()}
 	s := service{
@@ -79,7 +80,7 @@ func TestAttachments(t *testing.T) {
 	}
 }
 
-// Every answer on which devices are ended says whose it is, unless the service is one of before.
+// Every response that can end a device names its cluster, unless it comes from an older server.
 func TestAttachmentsAreOfACluster(t *testing.T) {
 	id := block.VolumeID{UUID: block.NewUUID()}
 	for _, want := range []block.ClusterID{{UUID: block.NewUUID()}, {}} {
@@ -97,7 +98,7 @@ func TestAttachmentsAreOfACluster(t *testing.T) {
 	}
 }
 
-// What the metadata service tells of moves reaches the primary, and nothing of it goes back with commands.
+// Migration fields reach the primary, and are not sent back in its commands.
 func TestMoves(t *testing.T) {
 	disk := block.DiskID{UUID: block.NewUUID()}
 	m, err := Map(&metapb.VolumeMap{
@@ -117,7 +118,7 @@ func TestMoves(t *testing.T) {
 	}
 }
 
-// A volume that is to be made reaches the primary with all that its copies need.
+// A pending clone reaches the primary with every field that its replicas need.
 func TestCuts(t *testing.T) {
 	id := block.VolumeID{UUID: block.NewUUID()}
 	m := &metapb.VolumeMap{

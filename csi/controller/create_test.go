@@ -278,7 +278,7 @@ func TestB064Topology(t *testing.T) {
 	}
 }
 
-// B060, B061, the controller's part: what is not there is deleted, what is in use is not.
+// B060, B061, the controller's part: deleting a missing volume succeeds, and one in use is refused.
 func TestB061Delete(t *testing.T) {
 	service := newCell()
 	c := New(service)

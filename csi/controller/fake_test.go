@@ -30,7 +30,7 @@ type cell struct {
 	room     int64
 	calls    []string
 	failWith error         // of every call
-	cutting  chan struct{} // until it is closed, what is made of a volume is pending
+	cutting  chan struct{} // clones stay pending until it is closed
 }
 
 func newCell() *cell {
@@ -114,7 +114,8 @@ func (c *cell) record(w Wish) (Volume, error) {
 	return *v, nil
 }
 
-// recordCopy is record for a wish with a source, which is asked for only if there is no volume of the name.
+// recordCopy is record for a wish with a source, which is asked for only if there is no volume of
+// the name.
 func (c *cell) recordCopy(w Wish) (Volume, error) {
 	for _, v := range c.volumes {
 		if v.Name != w.Name {
@@ -277,7 +278,7 @@ func (c *cell) Capacity(_ context.Context, p Policy, rack string) (Capacity, err
 	return Capacity{c.room, min(c.room, block.MaxVolumeSize)}, err
 }
 
-// What requests are made of.
+// Request builders.
 
 const writer = csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER
 

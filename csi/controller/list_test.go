@@ -141,7 +141,7 @@ func TestB138Capacity(t *testing.T) {
 	}
 }
 
-// What is announced is there, and the other way round.
+// The advertised capabilities are exactly the implemented ones.
 func TestCapabilities(t *testing.T) {
 	r, err := New(newCell()).ControllerGetCapabilities(t.Context(), &csispec.ControllerGetCapabilitiesRequest{})
 	if err != nil || len(r.GetCapabilities()) != len(capabilities) {

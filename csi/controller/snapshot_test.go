@@ -48,7 +48,8 @@ func clone(ctx context.Context, c *Controller, name string, of *csispec.VolumeCo
 	return r.GetVolume(), err
 }
 
-// B095: calls that end too early and come again, also at once, make one snapshot, whose moment does not change.
+// B095: calls that end too early and come again, also at once, make one snapshot, whose moment does
+// not change.
 func TestB095OneSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		service := newCell()
@@ -95,7 +96,8 @@ func TestB095OneSnapshot(t *testing.T) {
 	})
 }
 
-// B152: what is being copied is not deleted, and what was copied is not missed, neither by who asks again.
+// B152: a source cannot be deleted during cloning. Afterwards neither the clone nor a retry needs
+// it.
 func TestB152SourceDeleted(t *testing.T) {
 	service := newCell()
 	c := New(service)
@@ -134,7 +136,7 @@ func TestB152SourceDeleted(t *testing.T) {
 	}
 }
 
-// B100: what is made of another has its size, or is larger.
+// B100: a clone is at least as large as its source.
 func TestB100CopySizes(t *testing.T) {
 	c := New(newCell())
 	v := create(t, c, "v", gib+1) // 4 KiB more than 1 GiB
@@ -156,7 +158,7 @@ func TestB100CopySizes(t *testing.T) {
 			t.Errorf("a limit below the source: %v", err)
 		}
 	}
-	// Who asks again gets his volume, however large the source is by now.
+	// A retry returns the same volume, even if the source has grown.
 	if _, err := c.ControllerExpandVolume(t.Context(), &csispec.ControllerExpandVolumeRequest{
 		VolumeId: v.GetVolumeId(), CapacityRange: &csispec.CapacityRange{RequiredBytes: 4 * gib},
 	}); err != nil {
@@ -169,7 +171,7 @@ func TestB100CopySizes(t *testing.T) {
 	}
 }
 
-// What shares blocks with another volume lies where that does.
+// A clone is placed on its source's disks.
 func TestCopyKeepsPolicy(t *testing.T) {
 	c := New(newCell())
 	r, err := c.CreateVolume(t.Context(), &csispec.CreateVolumeRequest{
@@ -208,7 +210,7 @@ func TestCopyKeepsPolicy(t *testing.T) {
 	}
 }
 
-// The id of a snapshot is that of no volume, and the other way round. What deletes the one leaves the other.
+// Snapshot ids and volume ids are not interchangeable, even in a delete.
 func TestIDsAreOfOneKind(t *testing.T) {
 	service := newCell()
 	c := New(service)

@@ -18,7 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// What the cases say to the driver.
+// Helpers that call the driver.
 
 const (
 	kib = int64(1) << 10
@@ -141,7 +141,7 @@ func want(t *testing.T, what string, err error, code codes.Code, words ...string
 	}
 }
 
-// What a node does with a published volume.
+// Helpers that use a published volume as a node would.
 
 // target is where a node's attachment connects.
 func (r *rig) target(id, node string) nbd.Target {

@@ -168,7 +168,7 @@ func TestB056DuplicatesInParallel(t *testing.T) {
 	}
 }
 
-// Creates that nobody waited for make one volume, whatever dies in between.
+// Abandoned create calls produce one volume, whichever process dies in between.
 func TestB057TimedOutCreate(t *testing.T) {
 	r := newRig(t)
 	const slow = `{"point": "metadata.create", "match": "slow", "delay": "10s"}`
@@ -240,7 +240,7 @@ func TestB062Names(t *testing.T) {
 	}
 }
 
-// What is where the pages are cut is neither skipped nor told twice.
+// A volume at a page boundary is neither skipped nor listed twice.
 func TestB063Paging(t *testing.T) {
 	r := newRig(t)
 	const n = 250
@@ -364,7 +364,7 @@ func (r *rig) capacity(in *csispec.GetCapacityRequest) *csispec.GetCapacityRespo
 	return c
 }
 
-// GetCapacity follows what is promised; its largest volume is accepted, and one step more is not.
+// GetCapacity tracks provisioned space. Its largest size is accepted, and the next size is not.
 func TestB138B139Capacity(t *testing.T) {
 	r := newRig(t)
 	all, here := &csispec.GetCapacityRequest{}, &csispec.GetCapacityRequest{AccessibleTopology: racks("r1")[0]}

@@ -21,7 +21,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Who loops on a volume that is gone keeps nobody from publishing to the same node.
+// Retries for a deleted volume do not block other publishes to the same node.
 func TestB059HopelessPublishesStarveNobody(t *testing.T) {
 	r := newRig(t)
 	gone := r.create(wish("gone", mib)).GetVolumeId()
@@ -214,7 +214,7 @@ func TestB114ForcedDetach(t *testing.T) {
 	}
 }
 
-// A controller keeps nothing in mind: what is published stands in the cell.
+// The controller is stateless: attachments are stored in the cluster.
 func TestB150SecondNode(t *testing.T) {
 	r := newRig(t)
 	id := r.create(wish("v", mib)).GetVolumeId()
@@ -247,7 +247,8 @@ func TestB150SecondNode(t *testing.T) {
 	}
 }
 
-// A publish that was given up and finished behind its caller's back is undone by the unpublish that came after.
+// A publish that was given up and finished behind its caller's back is undone by the unpublish that
+// came after.
 func TestB151LatePublish(t *testing.T) {
 	for _, point := range []string{"metadata.commit", "metadata.log"} {
 		r := newRig(t)
@@ -280,7 +281,7 @@ func TestB151LatePublish(t *testing.T) {
 	}
 }
 
-// Calls that fail again and again cost the cell nothing.
+// Repeatedly failing calls add no entries to the Raft log.
 func TestB161RetriesWithoutPause(t *testing.T) {
 	r := newRig(t)
 	id := r.create(wish("v", mib)).GetVolumeId()
@@ -377,7 +378,7 @@ func TestB154TwoPodsOneNode(t *testing.T) {
 	}
 }
 
-// Markers where secrets may be are in no log and in nothing that the cell keeps.
+// Markers placed in secret fields appear in no log and no stored state.
 func TestB166SecretsReachNobody(t *testing.T) {
 	r := newRig(t, "--log-level", "debug")
 	secrets := func(rpc string) map[string]string { return map[string]string{"passphrase": "MARKER-" + rpc} }

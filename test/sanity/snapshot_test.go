@@ -83,7 +83,7 @@ func (r *rig) reads(what, id string, off int64, want byte) {
 	}
 }
 
-// Calls that nobody waited for make one snapshot, whatever dies in between.
+// Abandoned calls produce one snapshot, whichever process dies in between.
 func TestB095TimedOutSnapshot(t *testing.T) {
 	r := newSnapshotRig(t)
 	v, other := r.create(wish("v", gib)).GetVolumeId(), r.create(wish("other", gib)).GetVolumeId()
@@ -132,8 +132,8 @@ func TestB095TimedOutSnapshot(t *testing.T) {
 	}
 }
 
-// What is made of a volume in use has what was acknowledged before, and nothing later. It is as large as was asked for, and
-// outlives what it was made of.
+// A clone of a volume in use has the writes acknowledged before it, and no later ones. It has the
+// requested size and outlives its source.
 func TestB100RestoreAndClone(t *testing.T) {
 	r := newSnapshotRig(t)
 	v := r.create(wish("v", gib)).GetVolumeId()
@@ -183,8 +183,8 @@ func TestB100RestoreAndClone(t *testing.T) {
 	}
 }
 
-// Whatever the moment at which a snapshot is deleted whose copy nobody waits for: either it stays for now, or there is a
-// whole copy, or none.
+// A snapshot is deleted at any moment of an abandoned restore. Either the delete is refused, or the
+// restored volume is complete or absent.
 func TestB152SourceDeletedMeanwhile(t *testing.T) {
 	r := newSnapshotRig(t)
 	v := r.create(wish("v", gib)).GetVolumeId()

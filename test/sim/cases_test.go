@@ -8,9 +8,9 @@ import (
 	"time"
 )
 
-// Field cases of several copies whose story none of the hazards tells.
+// Failures of replicated volumes that no hazard test covers.
 
-// darkness cuts the power of every node. Only one copy is there when it is over.
+// darkness cuts the power of every node, and restarts only one replica.
 func (s *sim) darkness(node int) {
 	for i := range s.copies {
 		s.on(i).missing = i != node
@@ -27,7 +27,8 @@ func (s *sim) daylight() {
 	s.same()
 }
 
-// TestB021FlushCoversAllCopies: written over four connections, flushed over a fifth, and then each copy alone has everything.
+// TestB021FlushCoversAllCopies: after writes on four connections and a flush on a fifth, each
+// replica alone has all the data.
 func TestB021FlushCoversAllCopies(t *testing.T) {
 	for left := range 3 {
 		s := start(t, 1, setup{copies: 3, sockets: 5})
@@ -47,7 +48,8 @@ func TestB021FlushCoversAllCopies(t *testing.T) {
 	}
 }
 
-// TestB104CatchUpDisturbed: whoever takes part in it dies or hangs at any moment, under a load that never ends.
+// TestB104CatchUpDisturbed: any participant of a resync dies or hangs at any moment, under constant
+// load.
 func TestB104CatchUpDisturbed(t *testing.T) {
 	for seed := range uint64(fixedRuns / 8) {
 		s := start(t, 1+seed, setup{copies: 3})
@@ -76,8 +78,9 @@ func TestB104CatchUpDisturbed(t *testing.T) {
 	}
 }
 
-// TestB108B116JoinerCutOff: what was copied to a joiner is written again when it has just been cut off. Nobody waits
-// for it for long, and what it still hears of that attempt does not confuse the next.
+// TestB108B116JoinerCutOff: resynced blocks are overwritten just after the resyncing replica is
+// partitioned. Writes do not wait long for it, and late messages of that attempt do not disturb the
+// next.
 func TestB108B116JoinerCutOff(t *testing.T) {
 	for _, pause := range []time.Duration{0, time.Second, time.Minute} {
 		t.Run(fmt.Sprint(pause), func(t *testing.T) {
@@ -104,8 +107,8 @@ func TestB108B116JoinerCutOff(t *testing.T) {
 	}
 }
 
-// TestB117DamagedCopyIsMadeAnew: files of a copy are gone when its server starts again. It is given everything, but
-// only while others have that.
+// TestB117DamagedCopyIsMadeAnew: a replica's files are missing after a restart. It is rebuilt, but
+// only while other replicas have the data.
 func TestB117DamagedCopyIsMadeAnew(t *testing.T) {
 	for _, files := range [][]string{{"head.img"}, {"head.idx"}, {"head.img", "head.idx", "volume.json"}} {
 		t.Run(fmt.Sprint(files), func(t *testing.T) {
@@ -142,7 +145,8 @@ func TestB117DamagedCopyIsMadeAnew(t *testing.T) {
 	}
 }
 
-// TestB119PowerCutOfAllCopies: what was made durable in a new run, in a hole and in what was added is there on each copy after a power cut of all.
+// TestB119PowerCutOfAllCopies: durable writes to a new extent group, a hole and a grown region
+// survive on every replica when all lose power.
 func TestB119PowerCutOfAllCopies(t *testing.T) {
 	for seed := range uint64(10) {
 		for _, fua := range []bool{false, true} {
@@ -171,8 +175,8 @@ func TestB119PowerCutOfAllCopies(t *testing.T) {
 	}
 }
 
-// TestB121SourceFailsInMidRead: the primary's own copy is given data over a link from one that cannot read it, or
-// whose link breaks before the answer. Nothing is made up in its place.
+// TestB121SourceFailsInMidRead: the primary's local replica resyncs from a remote one whose read or
+// link fails. No wrong data is written instead.
 func TestB121SourceFailsInMidRead(t *testing.T) {
 	for _, how := range []string{"unreadable", "cut off"} {
 		t.Run(how, func(t *testing.T) {

@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-// fate is what becomes of one call to the metadata service.
+// fate is the outcome of one call to the metadata service.
 type fate uint8
 
 const (
@@ -23,7 +23,7 @@ const (
 	unavailable      // refused at once; nothing happened
 	lost             // never applied; the caller learns nothing
 	unanswered       // applied; the caller learns nothing
-	late             // the caller learns nothing; applied after that
+	late             // applied after the caller has given up
 	fates
 )
 
@@ -31,29 +31,29 @@ func (f fate) String() string {
 	return [...]string{"answered", "unavailable", "lost", "unanswered", "late"}[f]
 }
 
-// cell is the metadata service: the real state machine under a model of its
-// log. It answers linearizably or not at all.
+// cell is the metadata service: the real state machine on a model of the Raft log. It answers
+// linearizably or not at all.
 type cell struct {
 	*world
 	state *metadata.State
 	index uint64
-	down  bool // the majority is gone
+	down  bool // quorum is lost
 
-	trouble int               // of 100 calls, how many have another fate than answered
-	fates   map[string][]fate // what the next calls of a kind meet, for scripts
+	trouble int               // percentage of calls with a fate other than answered
+	fates   map[string][]fate // scripted fates of the next calls, by kind
 	delay   time.Duration     // of late commands; 0: random
 	watch   []func(block.VolumeID)
 	seen    map[string]time.Duration // when each node was last heard
 
-	// layout, if set, names the disks of a new run in place of the real placement.
+	// layout, if set, chooses the disks of a new extent group instead of the real placement.
 	layout func(block.RunIndex) []string
-	// judge looks at each change of the state.
+	// judge checks each state transition.
 	judge func(before, after *metadata.View) error
-	// fenced hears of each command of a primary that succeeded.
+	// fenced is called for each fenced command that succeeds.
 	fenced func(*metapb.FencedCommand)
 }
 
-// downAfter is how long a node may say nothing before the leader calls it down.
+// downAfter is how long a node may be silent before the leader considers it down.
 const downAfter = 10 * time.Second
 
 func (c *cell) isUp(node string) bool { return c.now-c.seen[node] < downAfter }
@@ -62,7 +62,7 @@ func newCell(w *world) *cell {
 	return &cell{world: w, state: metadata.New(), fates: map[string][]fate{}, seen: map[string]time.Duration{}}
 }
 
-// next makes the coming calls of a kind meet these fates.
+// next sets the fates of the next calls of a kind.
 func (c *cell) next(kind string, f ...fate) { c.fates[kind] = append(c.fates[kind], f...) }
 
 func (c *cell) fate(kind string) fate {
@@ -114,7 +114,7 @@ func (c *cell) submit(kind string, cmd *metapb.Command, done func(metadata.Resul
 	}
 }
 
-// apply is a log entry becoming state.
+// apply applies one log entry and checks the invariants.
 func (c *cell) apply(kind string, cmd *metapb.Command) metadata.Result {
 	c.index++
 	before := c.state.View()
@@ -136,7 +136,7 @@ func (c *cell) apply(kind string, cmd *metapb.Command) metadata.Result {
 	for _, e := range r.Events {
 		if id, err := block.ParseUUID(e.VolumeId); err == nil {
 			c.tell(block.VolumeID{UUID: id})
-		} else if e.DiskId != "" { // it may leave, or be back with something left over
+		} else if e.DiskId != "" { // the disk may be draining, or back with leftover data
 			for id := range after.Unsettled() {
 				c.tell(id)
 			}
@@ -145,14 +145,15 @@ func (c *cell) apply(kind string, cmd *metapb.Command) metadata.Result {
 	return r
 }
 
-// tell has every server look at a volume.
+// tell notifies every server that a volume changed.
 func (c *cell) tell(id block.VolumeID) {
 	for _, f := range c.watch {
 		f(id)
 	}
 }
 
-// least is how many members must stay in when one leaves: only the leader can tell, from whom it hears.
+// least returns how many replicas must stay in sync when one is marked out. Only the leader can
+// decide this, from the heartbeats it receives.
 func (c *cell) least(v *metadata.View, volume string, l *metapb.Leave) uint32 {
 	d := v.Disk(block.DiskID{UUID: mustUUID(l.DiskId)})
 	if l.Restarted || !c.isUp(d.GetNode()) {
@@ -161,7 +162,7 @@ func (c *cell) least(v *metadata.View, volume string, l *metapb.Leave) uint32 {
 	return uint32(placement.MinReplicas(int(v.Volume(block.VolumeID{UUID: mustUUID(volume)}).GetPolicy().GetReplicas())))
 }
 
-// outcome is an error's kind, for the trace: texts may hold what differs between equal runs.
+// outcome returns an error's kind for the trace. The full text may differ between runs of one seed.
 func outcome(err error) string {
 	if err == nil {
 		return "ok"
@@ -188,7 +189,7 @@ func (c *cell) read(kind string, id block.VolumeID, done func(primary.Map, error
 	}
 	c.after(c.between(time.Millisecond, 5*time.Millisecond), func() {
 		m, err := mapOf(c.state.View(), id)
-		// A slow answer is an old one: whoever asked may know better by then.
+		// A delayed response is stale: the caller may have newer information by then.
 		back := c.between(time.Millisecond, 5*time.Millisecond)
 		if c.chance(c.trouble) {
 			back = c.between(0, 3*time.Second)
@@ -229,7 +230,7 @@ func (c *cell) replace(id block.VolumeID, run block.RunIndex, done func(primary.
 	})
 }
 
-// choose answers where runs should be.
+// choose answers a placement request.
 func (c *cell) choose(kind string, id block.VolumeID, f func(*metadata.View, *metapb.Volume, placement.Cell) ([]*metapb.Run, error), done func([]primary.Run, error)) {
 	if f := c.fate(kind); f != answered {
 		c.tracef("cell: %s is %s", kind, f)

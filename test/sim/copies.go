@@ -12,9 +12,9 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// What must hold of a volume's copies, seen from outside.
+// Invariants of a volume's replicas, checked from outside the primary.
 
-// holders are the disks that a run was born on, in the order of its placement.
+// holders returns the disks of an extent group, in placement order.
 func (s *sim) holders(run block.RunIndex) []*disk {
 	var list []*disk
 	for _, id := range s.view().Run(s.id, run).GetDisks() {
@@ -23,7 +23,7 @@ func (s *sim) holders(run block.RunIndex) []*disk {
 	return list
 }
 
-// isIn reports whether the metadata has a disk as a member with all of its data.
+// isIn reports whether the metadata has the disk's replica marked in.
 func (s *sim) isIn(d *disk) bool { return s.cell.isIn(s.id, d) }
 
 func (c *cell) isIn(volume block.VolumeID, d *disk) bool {
@@ -35,7 +35,7 @@ func (c *cell) isIn(volume block.VolumeID, d *disk) bool {
 	return false
 }
 
-// complete is how many members are in.
+// complete counts the in-sync replicas.
 func (s *sim) complete() (n int) {
 	for _, m := range s.view().Members(s.id) {
 		if m.State == metapb.Member_IN {
@@ -45,7 +45,7 @@ func (s *sim) complete() (n int) {
 	return n
 }
 
-// whole reports whether every member is in, as the open instance that its disk has now.
+// whole reports whether every replica is marked in under its disk's current incarnation.
 func (s *sim) whole() bool {
 	for _, n := range s.net.servers {
 		if !n.up || n.frozen {
@@ -53,7 +53,7 @@ func (s *sim) whole() bool {
 		}
 	}
 	for _, m := range s.view().Members(s.id) {
-		if !s.hasRuns(m.DiskId) { // they were moved away: nobody needs it
+		if !s.hasRuns(m.DiskId) { // its extent groups moved away, so it is not needed
 			continue
 		}
 		now, ok := s.net.incarnation(m)
@@ -64,7 +64,7 @@ func (s *sim) whole() bool {
 	return true
 }
 
-// hasRuns reports whether a run of the volume lies on a disk.
+// hasRuns reports whether a disk holds an extent group of the volume.
 func (s *sim) hasRuns(disk string) bool {
 	for r := range s.view().Runs(s.id) {
 		if slices.Contains(r.Disks, disk) {
@@ -74,7 +74,7 @@ func (s *sim) hasRuns(disk string) bool {
 	return false
 }
 
-// incarnation is that of a member's disk now; false: no process has it open.
+// incarnation returns the current incarnation of a replica's disk, or false if it is not open.
 func (n *network) incarnation(m *metapb.Member) (block.Incarnation, bool) {
 	d := n.disk(block.DiskID{UUID: mustUUID(m.DiskId)})
 	if d == nil || d.store == nil || d.ended || d.host.dead {
@@ -83,7 +83,8 @@ func (n *network) incarnation(m *metapb.Member) (block.Incarnation, bool) {
 	return d.store.Reports()[0].Incarnation, true
 }
 
-// judgeEpochs refuses a cache epoch that rose although every run has a complete copy that lost nothing.
+// judgeEpochs fails if the cache epoch rose although every extent group has an in-sync replica that
+// lost no data.
 func (n *network) judgeEpochs(before, after *metadata.View) error {
 	for _, v := range after.Volumes(metadata.Position{}, 0) {
 		id := block.VolumeID{UUID: mustUUID(v.Id)}
@@ -94,9 +95,9 @@ func (n *network) judgeEpochs(before, after *metadata.View) error {
 	return nil
 }
 
-// mayHaveLost reports whether some run has no copy that is in and has not lost power, or its open instance, since it was
-// admitted. One that was there for a moment only may have been too late, and one that the primary has not reached for long is not
-// there: nobody is waited for without end.
+// mayHaveLost reports whether some extent group has no in-sync replica that kept both its power and
+// its open instance since admission. A replica does not count if it was reachable only briefly, or
+// unreachable for long: the primary's wait has a timeout.
 func (n *network) mayHaveLost(m *metapb.VolumeMap, primary *server) bool {
 	safe := map[string]bool{}
 	for _, mb := range m.Members {
@@ -121,7 +122,7 @@ func (n *network) mayHaveLost(m *metapb.VolumeMap, primary *server) bool {
 	return false
 }
 
-// alike compares the files of every run's copies, byte by byte.
+// alike compares the replicas' files byte by byte, for every extent group.
 func (s *sim) alike() error {
 	first, other := make([]byte, runSize), make([]byte, runSize)
 	for _, r := range s.view().Map(s.id).Runs {
@@ -146,7 +147,8 @@ func (s *sim) alike() error {
 	return nil
 }
 
-// leftovers looks for data on the members' disks where no run is that it could belong to. Other disks are for the collector, which does not run here.
+// leftovers looks for data outside the extent groups that a replica's disk should hold. Disks
+// without a replica are left to the garbage collector, which is not simulated.
 func (s *sim) leftovers() error {
 	p := make([]byte, runSize)
 	for _, n := range s.net.servers {

@@ -11,16 +11,17 @@ import (
 	"github.com/gabion-storage/gabion/test/checker"
 )
 
-// moments are what a new volume may have: the truth about its source, as that was when a
-// primary was about to cut the copies, and nothing changed them.
+// moments holds the valid contents of a clone: the source's history each time a primary had paused
+// writes to clone the replicas.
 type moments struct {
 	of  *sim // the new volume
 	now func() *checker.Log
-	at  time.Duration                     // the last one; all copies are cut at once
-	by  map[block.Generation]*checker.Log // of each primary the last one
+	at  time.Duration                     // the last attempt, on all replicas at once
+	by  map[block.Generation]*checker.Log // each primary's last attempt
 }
 
-// cut asks for a volume that is made of this one, and does not wait. What comes back has the eyes on it; nil: it was refused.
+// cut requests a snapshot or clone without waiting. It returns a sim for the new volume, or nil if
+// the request was refused.
 func (s *sim) cut(name string, snapshot bool) *sim {
 	s.t.Helper()
 	o := *s
@@ -40,11 +41,11 @@ func (s *sim) cut(name string, snapshot bool) *sim {
 	return &o
 }
 
-// taken is a cut that counts: until its outcome is known, the primary makes no other.
+// taken records a committed TakeCut. The primary makes no other attempt until it knows the outcome.
 func (n *network) taken(f *metapb.FencedCommand) {
 	if t := f.GetTakeCut(); t != nil {
 		m := n.moments[block.VolumeID{UUID: mustUUID(t.VolumeId)}]
-		if m.of.log = m.by[block.Generation(f.Fence.Generation)]; m.of.log == nil { // there was nothing to cut yet
+		if m.of.log = m.by[block.Generation(f.Fence.Generation)]; m.of.log == nil { // no data yet
 			m.of.log = m.now()
 		}
 	}
@@ -52,7 +53,7 @@ func (n *network) taken(f *metapb.FencedCommand) {
 
 func (s *sim) pending() bool { return s.volume().GetSource().GetPending() }
 
-// cutCopy begins a copy of another volume. Changes that the core did not hold back would be seen there.
+// cutCopy starts cloning a replica. Writes that the core failed to pause would show in the clone.
 func (v *volume) cutCopy(a primary.CutCopy) {
 	if m := v.net.moments[a.Cut.Volume]; m.at != v.now {
 		m.at, m.by[v.core.Generation()] = v.now, m.now()
@@ -64,7 +65,8 @@ func (v *volume) cutCopy(a primary.CutCopy) {
 	}, func(err error) { v.event(func(c *primary.Core) { c.Cut(a, err) }) })
 }
 
-// finishCopy takes effect at one instant, some time later: until then the two volumes share what nobody has changed.
+// finishCopy completes a clone's replica atomically, after a delay. Until then the two volumes
+// share their unchanged data.
 func (v *volume) finishCopy(a primary.FinishCopy) {
 	v.later(v.between(0, 3*time.Second), func() {
 		v.call(births, a.Member, func() error {
@@ -75,7 +77,7 @@ func (v *volume) finishCopy(a primary.FinishCopy) {
 	})
 }
 
-// judgeCut reads all of a volume that was made of another one, through its own primary, and from its files.
+// judgeCut verifies a whole clone, both through its primary and from its files.
 func (s *sim) judgeCut() {
 	s.t.Helper()
 	s.until(fmt.Sprintf("volume %q is made", s.volume().Name), func() bool { return !s.pending() })
@@ -84,7 +86,7 @@ func (s *sim) judgeCut() {
 		s.failf("attach: %v", err)
 	}
 	d := s.stage(a)
-	if s.back(d); d.broken != nil { // its copies were on the move when the power went
+	if s.back(d); d.broken != nil { // its replicas were migrating during a power cut
 		d = s.afresh(d)
 	}
 	s.verify(d)

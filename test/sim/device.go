@@ -9,16 +9,15 @@ import (
 	"github.com/gabion-storage/gabion/test/checker"
 )
 
-// device is a client like the kernel's: several connections that make one
-// session, requests that wait out a timeout and are sent again under a new
-// cookie on a sibling or in a new session, until they are answered. It outlives
-// the servers. What it is told goes into the volume's log.
+// device models the kernel's NBD client. Several connections form one session. A request that times
+// out is resent with a new cookie, on another connection or in a new session, until it is answered.
+// The device outlives the servers, and records every reply in the volume's history.
 //
 // With name.relayed it is one connection of a plain client, together with its relay: it has one
 // socket, each new one is the next attempt, and all unanswered requests are resent there at once.
 type device struct {
 	*world
-	primary func() *server // that serves the volume now, or will again
+	primary func() *server // returns the current or next primary
 	log     *checker.Log
 	node    string
 	name    name       // volume, token, epoch, newest session
@@ -26,13 +25,13 @@ type device struct {
 
 	socks   []*conn
 	want    int           // how many sockets
-	size    int64         // as told, bytes
-	timeout time.Duration // T: how long a request on a socket waits
-	slow    time.Duration // what handshakes take longer
+	size    int64         // bytes, as reported by the server
+	timeout time.Duration // request timeout
+	slow    time.Duration // extra handshake delay
 	cookies uint64
 	pending []*call // not answered, in order of submission
 	broken  error   // permanent: nothing is sent any more
-	over    bool    // the last word has been spoken: nothing of it can reach a disk any more
+	over    bool    // none of its requests can reach a disk any more
 	closing bool    // no new session is opened
 
 	errors int // answers that were errors
@@ -48,7 +47,7 @@ type call struct {
 	flush *checker.Flush
 	read  *checker.Read
 
-	conn   *conn // it was sent on last; nil: it waits for one
+	conn   *conn // last used; nil while waiting for a connection
 	cookie uint64
 	sent   int
 	parsed int
@@ -115,7 +114,7 @@ func (d *device) anyUp() bool {
 	return slices.ContainsFunc(d.socks, func(c *conn) bool { return c.up })
 }
 
-// opened is a socket of the session that the server answers; the size is the server's word, too.
+// opened handles a completed handshake and adopts the size that the server reports.
 func (d *device) opened(c *conn, info block.Info) {
 	if !slices.Contains(d.socks, c) {
 		return
@@ -144,7 +143,7 @@ func (d *device) refused(c *conn, err error) {
 	}
 }
 
-// fail is the permanent refusal: the device is gone for whoever used it.
+// fail fails the device permanently.
 func (d *device) fail(err error) {
 	d.tracef("dev %s: broken: %s", d.node, outcome(err))
 	d.broken = err
@@ -198,7 +197,7 @@ func (d *device) pick(not *conn) *conn {
 	return ready[d.rand.IntN(len(ready))]
 }
 
-// send sends a request, for the first time or again; then its bytes may have changed.
+// send sends or resends a request. The payload may change between attempts.
 func (d *device) send(k *call, c *conn) {
 	if k.sent > 0 && k.op == block.OpWrite && !d.name.relayed && d.chance(50) {
 		k.write = k.write.Resend()
@@ -225,14 +224,13 @@ func (d *device) expire(k *call, sent int) {
 	}
 }
 
-// giveUp closes a socket on which nothing came.
+// giveUp closes an unresponsive socket.
 func (d *device) giveUp(c *conn) {
 	c.close(d.chance(50))
 	d.lostConn(c)
 }
 
-// replied is an answer. Answers to a request that was sent again since, or on
-// a socket that was given up, reach nobody.
+// replied handles a reply. It drops replies to resent requests and replies on abandoned sockets.
 func (d *device) replied(c *conn, cookie uint64, data []byte, err error) {
 	i := slices.IndexFunc(d.pending, func(k *call) bool { return k.conn == c && k.cookie == cookie })
 	if i < 0 || d.broken != nil {
@@ -271,8 +269,8 @@ func (d *device) judge(k *call) {
 	}
 }
 
-// end says that nothing the device sent can reach a disk any more: a newer
-// session was answered, its detach was, or its cache epoch is over.
+// end records that no request of the device can reach a disk any more: a newer session was
+// accepted, its detach was confirmed, or its cache epoch ended.
 func (d *device) end() {
 	d.over = true
 	for _, k := range d.pending {
@@ -289,7 +287,7 @@ func (d *device) end() {
 	}
 }
 
-// Requests, as scripts and workloads name them.
+// Request constructors for scenarios and workloads.
 
 func write(off, length int64) *call { return &call{op: block.OpWrite, off: off, length: length} }
 func read(off, length int64) *call  { return &call{op: block.OpRead, off: off, length: length} }

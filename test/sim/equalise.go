@@ -11,9 +11,9 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-// What the driver of a primary does to make copies equal, here call by call.
+// The range repair of the primary's I/O driver, modelled call by call.
 
-// readMarks unites the marks of copies, one after the other.
+// readMarks reads the replicas' dirty bits one after another and merges them.
 func (v *volume) readMarks(a primary.ReadMarks, left []*primary.Copy, all map[block.ExtentIndex]uint64) {
 	if len(left) == 0 {
 		marks := make([]block.ExtentMarks, 0, len(all))
@@ -45,7 +45,7 @@ func (v *volume) readMarks(a primary.ReadMarks, left []*primary.Copy, all map[bl
 	})
 }
 
-// equaliser compares a range of two copies, and gives one what it lacks.
+// equaliser compares a range on two replicas and copies the differences to the target.
 type equaliser struct {
 	*volume
 	primary.Equalise
@@ -53,7 +53,7 @@ type equaliser struct {
 	moved    int64
 }
 
-// equaliseStep is what is compared at a time, in bytes.
+// equaliseStep is the number of bytes compared at a time.
 const equaliseStep = 4 * block.DigestBlock
 
 func (e *equaliser) end(of *primary.Copy, err error) {
@@ -86,7 +86,8 @@ func (e *equaliser) step(off int64) {
 }
 
 func (e *equaliser) compared(off, length int64, sums [2][]uint64, errs [2]error) {
-	blind := errors.Is(errs[1], block.ErrIO) || errors.Is(errs[1], block.ErrCorrupt) // it is written anew
+	// An unreadable target is overwritten.
+	blind := errors.Is(errs[1], block.ErrIO) || errors.Is(errs[1], block.ErrCorrupt)
 	switch {
 	case errs[0] != nil:
 		e.end(e.From, errs[0])

@@ -10,13 +10,12 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-// faults strike a run at random times. A run has some of the kinds only, so
-// that rare ones are not always covered by frequent ones.
+// faults injects failures at random times. Each run uses a subset of the kinds, so that frequent
+// faults do not always mask rare ones.
 //
-// A volume with copies promises to lose nothing while one of them is in
-// trouble. So one node at a time is the victim, until the volume is whole
-// again. A bold run takes others away as well, without making them lose anything; a
-// run with blackouts breaks the promise, and the cache epoch may rise.
+// A replicated volume must lose no data while one replica fails. So only one node, the victim, may
+// lose data until the volume is healthy again. A bold run also makes other nodes unreachable,
+// without data loss. A run with blackouts exceeds the guarantee, so the cache epoch may rise.
 type faults struct {
 	*owner
 	kinds     []func()
@@ -26,7 +25,7 @@ type faults struct {
 	victim    *server
 	bold      bool
 	blackouts bool
-	parted    bool // nodes were away, or out of each other's reach: the victim may have been left with the only copy
+	parted    bool // after an outage, the victim may hold the only in-sync replica
 }
 
 func newFaults(o *owner) *faults {
@@ -50,7 +49,7 @@ func newFaults(o *owner) *faults {
 	return f
 }
 
-// work strikes until a time.
+// work injects faults until the given time.
 func (f *faults) work(until time.Duration) {
 	f.until = until
 	if len(f.kinds) > 0 {
@@ -68,7 +67,7 @@ func (f *faults) next() {
 
 func (f *faults) anyServer() *server { return f.net.servers[f.rand.IntN(len(f.net.servers))] }
 
-// weak is a server that may lose data, or be taken away.
+// weak returns a server that may lose data or become unreachable.
 func (f *faults) weak() *server {
 	if f.copies == 1 {
 		return f.anyServer()
@@ -83,7 +82,7 @@ func (f *faults) weak() *server {
 	return f.victim
 }
 
-// frail is a server that may be taken away, but loses nothing.
+// frail returns a server that may become unreachable but must not lose data.
 func (f *faults) frail() *server {
 	if f.bold {
 		f.parted = true
@@ -111,7 +110,7 @@ func (f *faults) kill() {
 	f.startAgain(s)
 }
 
-// missing is a disk that is not there for a while after a restart.
+// missing makes a disk unavailable for a while after a restart.
 func (f *faults) missing() {
 	s := f.frail()
 	d := s.host.disks[f.rand.IntN(len(s.host.disks))]
@@ -134,7 +133,7 @@ func (f *faults) blackout() {
 	}
 }
 
-// strike kills or cuts power in the middle of whatever is done to the files.
+// strike kills a server or cuts its power in the middle of its file operations.
 func (f *faults) strike() {
 	s := f.weak()
 	end := s.kill
@@ -226,7 +225,7 @@ func (f *faults) badConn() {
 
 func (f *faults) stopServer() { f.frail().stop(f.between(10*time.Millisecond, 4*time.Second)) }
 
-// cutOff parts a node from the others, or from one of them.
+// cutOff partitions a node from one or all of the others.
 func (f *faults) cutOff() {
 	f.parted = true
 	s, o := f.frail(), f.anyServer()
@@ -246,7 +245,7 @@ func (f *faults) slowDown() {
 	f.after(f.between(10*time.Millisecond, 8*time.Second), func() { f.net.join(s) })
 }
 
-// muteLinks lets the primary hear nothing more on the links it has to a node.
+// muteLinks drops all replies on the primary's current links to a node.
 func (f *faults) muteLinks() {
 	f.parted = true
 	s := f.frail()
@@ -257,7 +256,7 @@ func (f *faults) muteLinks() {
 
 func (f *faults) newSession() { f.dev.connect() }
 
-// grantAnew makes the primary its own successor, as a grant does whose answer was lost.
+// grantAnew grants the volume to its primary again, as happens when a grant's response is lost.
 func (f *faults) grantAnew() {
 	if s := f.primary(); f.view().Grant(f.id) != nil {
 		f.cell.apply("grant", &metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: &metapb.GrantPrimary{
@@ -266,8 +265,8 @@ func (f *faults) grantAnew() {
 	}
 }
 
-// succeed has the device turn to another server, which takes the grant, while the
-// primary lives on: well, out of sight, frozen, or cut off.
+// succeed moves the device to another server, which takes the grant. The old primary stays alive:
+// healthy, without metadata, frozen, or partitioned.
 func (f *faults) succeed() {
 	p, o := f.primary(), f.anyServer()
 	if o == p || !o.up || o.frozen {
@@ -296,7 +295,7 @@ func (f *faults) succeed() {
 	f.dev.connect()
 }
 
-// handOver has the primary give the volume up in order.
+// handOver starts an orderly handover.
 func (f *faults) handOver() {
 	if p := f.primary(); p.up && !p.frozen {
 		if v := p.find(f.id); v != nil && v.core != nil && v.core.Over() == nil && !v.leaves {
@@ -316,13 +315,13 @@ func (f *faults) grow() {
 
 func (f *faults) moveAway() { f.move() }
 
-// copyVolume has a snapshot or a clone made of the volume; some are deleted again, made or not.
+// copyVolume creates a snapshot or clone. Some are deleted again, whether ready or not.
 func (f *faults) copyVolume() {
 	if len(f.made) == maxMade {
 		return
 	}
 	o := f.cut(fmt.Sprint("made-", len(f.made)), f.chance(50))
-	if o == nil { // for want of room, or of nodes
+	if o == nil { // not enough space or nodes
 		return
 	}
 	f.made = append(f.made, o)
@@ -335,7 +334,8 @@ func (f *faults) copyVolume() {
 
 const maxMade = 3
 
-// drain has the runs on a disk move to others, for a while or for good; so has the loss of one that is away.
+// drain moves extent groups off a disk, temporarily or permanently. Marking an unreachable disk
+// lost has the same effect.
 func (f *faults) drain() {
 	s := f.anyServer()
 	d := s.host.disks[f.rand.IntN(len(s.host.disks))]

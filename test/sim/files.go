@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// ReadAt reads a range of a volume straight from the files: they are the volume, without Gabion.
+// ReadAt reads a range directly from the image files, which must be usable without Gabion.
 func (s *sim) ReadAt(p []byte, off int64) (int, error) {
 	for done := int64(0); done < int64(len(p)); {
 		at := off + done

@@ -11,11 +11,11 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-// handOverTime is how long what runs is waited for.
+// handOverTime is how long a handover waits for running requests.
 const handOverTime = 5 * time.Second
 
-// handOver gives a volume up as primary.Manager.HandOver does: what runs is
-// finished, every copy in service synced, and the rest given back.
+// handOver models primary.Manager.HandOver: it finishes running requests, syncs every active
+// replica, and returns the remaining requests to their connections.
 func (v *volume) handOver() {
 	v.tracef("volume: is handed over")
 	v.leaves = true
@@ -67,8 +67,8 @@ func (v *volume) lastSyncs(live []primary.Member) {
 	}
 }
 
-// givenBack ends the hand-over. If that was in order the grant goes to a server with a complete copy, if one is
-// there. Until that has an outcome the volume is refused here.
+// givenBack ends the handover. If it was orderly, the grant passes to a reachable server with an
+// in-sync replica, if there is one. This server refuses the volume until the outcome is known.
 func (v *volume) givenBack(durable, inOrder bool) {
 	orderly := false
 	v.event(func(c *primary.Core) {
@@ -95,8 +95,9 @@ func (v *volume) givenBack(durable, inOrder bool) {
 	v.propose("resign", &metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: c}}, func(metadata.Result, error) { v.post(life, done) })
 }
 
-// resigns has a server give up the volume though it cannot end in order, as cmd/gabion does where it reaches no other copy:
-// another one with a complete copy has the grant at once, and the old core hears of that as of any other.
+// resigns gives up the volume without an orderly handover, as a server does when it reaches no
+// other replica. A server with an in-sync replica gets the grant at once, and the old core learns
+// of it like any other grant.
 func (s *sim) resigns(p *server) {
 	s.t.Helper()
 	for _, next := range s.net.servers {

@@ -103,8 +103,8 @@ func TestH74LateDuplicates(t *testing.T) {
 	s.unbroken(again, 1)
 }
 
-// TestH80RefusalIsNotSuccess gives every kind of command every fate, one after
-// the other and repeatedly: whatever is said of it, what counts is what became of it.
+// TestH80RefusalIsNotSuccess repeatedly gives every kind of command every fate. The primary must
+// act on the actual outcome, whatever the response was.
 func TestH80RefusalIsNotSuccess(t *testing.T) {
 	for _, kind := range []string{"grant", "takeover", "commit", "confirm-size", "confirm-detach", "map", "granted", "place"} {
 		for f := unavailable; f < fates; f++ {

@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-// The hazards of growth, births and space.
+// The hazards of resizing, allocation and full disks.
 
 func TestH64GrowInterrupted(t *testing.T) {
 	const size, larger = 2 * runSize, 3*runSize + 5*blockSize
@@ -65,7 +65,7 @@ func TestH64GrowInterrupted(t *testing.T) {
 
 func TestH65BornAndNeverWritten(t *testing.T) {
 	for _, end := range []string{"kill", "power"} {
-		for n := 1; n < 500; n += birthStep { // at file operations of the birth, and after it
+		for n := 1; n < 500; n += birthStep { // during and after the allocation
 			s := start(t, uint64(n), setup{})
 			n1 := s.device("n1")
 			struck := false
@@ -78,7 +78,7 @@ func TestH65BornAndNeverWritten(t *testing.T) {
 				}
 				s.restart()
 			})
-			s.disk(0).hold(writes) // born and committed, and not written before the end
+			s.disk(0).hold(writes) // allocated and committed, but never written
 			w := n1.submit(write(X, blockSize))
 			s.until("the birth, or the end", func() bool { return struck || s.status().InFlight == 1 })
 			if !struck {
@@ -197,7 +197,8 @@ func TestH68FullAndFreeAgain(t *testing.T) {
 		if countEvents(s, "VolumeWaitsForSpace") == 0 || s.status().Problem == "" {
 			t.Fatal("nobody is told of the stall")
 		}
-		s.do(n1, write(X, blockSize), trim(X, blockSize), zero(3*X, blockSize), read(X, blockSize), flush()) // what needs no space goes on
+		// These need no space.
+		s.do(n1, write(X, blockSize), trim(X, blockSize), zero(3*X, blockSize), read(X, blockSize), flush())
 		s.disk(0).roomAgain()
 		s.within(5*time.Second, "it resumes by itself", func() bool { return w.done })
 		s.done(w)

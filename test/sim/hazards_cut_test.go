@@ -7,9 +7,10 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// The hazards of volumes that are made of others. What they show is judged by the log of their source at the moment of the cut.
+// The hazards of snapshots and clones. Their content is checked against the source's history at the
+// time of cloning.
 
-// written has a volume of two runs, each with three copies on three nodes, and data in both.
+// written creates a volume with data in two extent groups, each replicated on three nodes.
 func written(t *testing.T, seed uint64) (s *sim, n1 *device) {
 	t.Helper()
 	s = start(t, seed, setup{nodes: 3, copies: 3})
@@ -25,13 +26,14 @@ func (s *sim) drop() {
 	s.must("delete", &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: s.id.String()}}})
 }
 
-// taken waits until the copies were cut; they are not whole yet.
+// taken waits until cloning has started; the clone's replicas are still incomplete.
 func (s *sim) taken() {
 	s.t.Helper()
 	s.until("the copies are cut", func() bool { return s.volume().GetSource().GetTakenAt() > 0 })
 }
 
-// TestH56SnapshotIsOnePoint: whoever dies before, in or after the cut, there is one snapshot in the end, and it is of one moment.
+// TestH56SnapshotIsOnePoint: a server dies before, during or after cloning. The result is one
+// snapshot of one point in time.
 func TestH56SnapshotIsOnePoint(t *testing.T) {
 	for _, c := range []struct {
 		name string
@@ -72,7 +74,8 @@ func TestH56SnapshotIsOnePoint(t *testing.T) {
 	}
 }
 
-// TestH57CutOutcomeUnknown: the primary does not hear whether the cut was committed, and clients go on.
+// TestH57CutOutcomeUnknown: the primary does not hear whether the cut was committed, and clients go
+// on.
 func TestH57CutOutcomeUnknown(t *testing.T) {
 	for _, f := range []fate{unavailable, lost, unanswered, late} {
 		t.Run(f.String(), func(t *testing.T) {
@@ -89,7 +92,8 @@ func TestH57CutOutcomeUnknown(t *testing.T) {
 	}
 }
 
-// TestH60SnapshotMeetsRepair: a copy that is away, or is being caught up, when the others are cut has nothing of the snapshot, and is given it.
+// TestH60SnapshotMeetsRepair: a replica that is unreachable or resyncing during a snapshot is not
+// cloned, and receives the snapshot by resync.
 func TestH60SnapshotMeetsRepair(t *testing.T) {
 	for seed := range uint64(5) {
 		s, n1 := written(t, 1+seed)
@@ -112,7 +116,8 @@ func TestH60SnapshotMeetsRepair(t *testing.T) {
 	}
 }
 
-// TestH60AwayFromTheCut: a copy that was away is made when its disk is back, though nobody uses the snapshot.
+// TestH60AwayFromTheCut: a snapshot's missing replica is rebuilt when its disk returns, even if the
+// snapshot is unused.
 func TestH60AwayFromTheCut(t *testing.T) {
 	s, n1 := written(t, 1)
 	away := s.on(1)
@@ -127,7 +132,8 @@ func TestH60AwayFromTheCut(t *testing.T) {
 	snap.same()
 }
 
-// TestH61DeleteInAnyOrder: what is deleted, made or not, harms neither the volume nor the others.
+// TestH61DeleteInAnyOrder: deleting a clone, ready or pending, harms neither its source nor other
+// clones.
 func TestH61DeleteInAnyOrder(t *testing.T) {
 	for _, order := range [][]int{{0, 1, 2}, {2, 1, 0}, {1, 2, 0}, {1, 0, 2}} {
 		s, n1 := written(t, 1)
@@ -147,7 +153,7 @@ func TestH61DeleteInAnyOrder(t *testing.T) {
 	}
 }
 
-// TestH62CloneAndItsSource: a clone is as independent of what it was made of as that is of it, whoever of them is deleted.
+// TestH62CloneAndItsSource: a clone and its source each survive the other's deletion.
 func TestH62CloneAndItsSource(t *testing.T) {
 	s, n1 := written(t, 1)
 	snap := s.cut("snap", true)

@@ -106,7 +106,7 @@ func TestH19FsyncFailsOnce(t *testing.T) {
 	f := devices[3].submit(flush())
 	s.run(time.Second)
 	for i, v := range volumes { // all ten have left and came back by a takeover
-		devices[i].submit(flush()) // whoever is idle hears of it by its next request
+		devices[i].submit(flush()) // an idle client learns of it with its next request
 		d := v.afresh(devices[i])
 		v.do(d, read(X, blockSize), write(X, blockSize), flush())
 	}
@@ -190,7 +190,7 @@ func TestH27RecordBeforeData(t *testing.T) {
 		for n := 1; n < 500; n++ {
 			s := start(t, uint64(1000+n), setup{})
 			n1 := s.device("n1")
-			s.do(n1, write(runSize-blockSize, blockSize)) // the run is born
+			s.do(n1, write(runSize-blockSize, blockSize)) // allocates the extent group
 			if !first {
 				s.do(n1, write(0, blockSize))
 			}
@@ -214,7 +214,7 @@ func TestH27RecordBeforeData(t *testing.T) {
 				n1 = s.afresh(n1)
 			}
 			s.verify(n1)
-			// What is found now is what stays: another cut takes nothing of it.
+			// The data read now must survive another power cut.
 			s.do(n1, flush())
 			s.powerCut()
 			n1.connect()
@@ -242,7 +242,8 @@ func TestH28ClearRacesWithAWrite(t *testing.T) {
 	s.verify(n1)
 }
 
-// TestH31MemberBlinks: the only member's disk comes back as another instance while its primary serves.
+// TestH31MemberBlinks: the only member's disk comes back as another instance while its primary
+// serves.
 func TestH31MemberBlinks(t *testing.T) {
 	s := start(t, 1, setup{})
 	n1 := s.device("n1")

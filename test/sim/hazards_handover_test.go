@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// A hand-over finishes what runs, and makes durable all that was ever acknowledged, flushed or
-// not: all lose power right after it, and nothing is missed. What waited goes on at the next server.
+// A handover finishes running requests and makes every acknowledged write durable, flushed or not:
+// no data is lost if all servers then lose power. Waiting requests continue at the next primary.
 func TestH40HandOver(t *testing.T) {
 	s, n1 := onThree(t, 40)
 	w := write(X, blockSize)
@@ -33,7 +33,8 @@ func TestH40HandOver(t *testing.T) {
 	s.same()
 }
 
-// H40, B146: any of the servers, the old one, the next one or a third, dies somewhere in the middle of a hand-over.
+// H40, B146: any of the servers, the old one, the next one or a third, dies somewhere in the middle
+// of a hand-over.
 func TestH40HandOverInterrupted(t *testing.T) {
 	for at := range 12 {
 		for victim := range 3 {

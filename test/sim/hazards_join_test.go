@@ -8,7 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// The hazards of coming back: what a copy missed, and what is written while it gets it.
+// The hazards of resync: writes that a replica missed, and writes that arrive while it resyncs.
 
 func TestH35MarksTellTheDifference(t *testing.T) {
 	for _, end := range []string{"kill", "power"} {
@@ -39,7 +39,7 @@ func TestH35MarksTellTheDifference(t *testing.T) {
 	}
 }
 
-// TestH44JoinerBetweenFlushAndCommit: whatever becomes of the command that takes the copy in.
+// TestH44JoinerBetweenFlushAndCommit tries every outcome of the command that marks the replica in.
 func TestH44JoinerBetweenFlushAndCommit(t *testing.T) {
 	for f := range fates {
 		t.Run(f.String(), func(t *testing.T) {
@@ -72,7 +72,8 @@ func TestH44JoinerBetweenFlushAndCommit(t *testing.T) {
 	}
 }
 
-// TestH45CopiesAndWritesInAnyOrder is B107 as well: trims and zeroes go on, and what they took does not come back.
+// TestH45CopiesAndWritesInAnyOrder also covers B107: a resync does not bring back data that is
+// trimmed or zeroed meanwhile.
 func TestH45CopiesAndWritesInAnyOrder(t *testing.T) {
 	for seed := range uint64(10) {
 		s, n1 := onThree(t, 1+seed)
@@ -150,7 +151,8 @@ func TestH47JoinAbandoned(t *testing.T) {
 	}
 }
 
-// TestH48AdmittedThenCrash: the copy loses power right after it was taken in, and then nobody else is left.
+// TestH48AdmittedThenCrash: a replica loses power right after it is marked in, and then all others
+// fail.
 func TestH48AdmittedThenCrash(t *testing.T) {
 	s, n1 := onThree(t, 1)
 	c := s.on(2)
@@ -172,7 +174,7 @@ func TestH48AdmittedThenCrash(t *testing.T) {
 	s.same()
 }
 
-// TestH49HolesOverOldBytes: what the others gave back meanwhile is where the copy has old data.
+// TestH49HolesOverOldBytes: the returning replica has old data in a range that the others trimmed.
 func TestH49HolesOverOldBytes(t *testing.T) {
 	for _, length := range []int64{blockSize, block.DigestBlock, runSize} {
 		t.Run(fmt.Sprint(length, " bytes"), func(t *testing.T) {
@@ -192,7 +194,8 @@ func TestH49HolesOverOldBytes(t *testing.T) {
 	}
 }
 
-// TestH50BirthsThatAMemberMissed: a run is born while a disk is away, which then fails half-way through getting it.
+// TestH50BirthsThatAMemberMissed: an extent group is allocated while a disk is unreachable, and
+// that disk fails halfway through resyncing it.
 func TestH50BirthsThatAMemberMissed(t *testing.T) {
 	s, n1 := onThree(t, 1)
 	c := s.on(2)
@@ -257,7 +260,8 @@ func TestH52LeaverComesBack(t *testing.T) {
 	}
 }
 
-// TestH53DiskFromThePast puts a disk back as it was generations ago, with marks that say nothing of what it lacks.
+// TestH53DiskFromThePast rolls a disk back several generations, so no dirty bits cover its missing
+// writes.
 func TestH53DiskFromThePast(t *testing.T) {
 	for _, interrupted := range []string{"not interrupted", "its answer is lost", "half-way"} {
 		t.Run(interrupted, func(t *testing.T) {
@@ -292,7 +296,8 @@ func TestH53DiskFromThePast(t *testing.T) {
 	}
 }
 
-// TestH53FromThePastAtAnOpen: the disk is still in, and near, and the primary that noticed dies before anybody is told.
+// TestH53FromThePastAtAnOpen: the rolled-back disk is local and still marked in, and the primary
+// that detects it dies before reporting it.
 func TestH53FromThePastAtAnOpen(t *testing.T) {
 	for _, through := range []bool{false, true} {
 		for _, alone := range []bool{false, true} {
@@ -336,7 +341,7 @@ func TestH65BornOnThreeAndNeverWritten(t *testing.T) {
 			s := start(t, 1, setup{copies: 3})
 			n1 := s.device("n1")
 			for i := range 3 {
-				s.on(i).hold(writes) // born and committed, and not written before the end
+				s.on(i).hold(writes) // allocated and committed, but never written
 			}
 			w := n1.submit(write(X, blockSize))
 			s.until("the birth", func() bool { return s.status().InFlight == 1 })
@@ -422,7 +427,8 @@ func TestH90ChoosingRacesWithInFlight(t *testing.T) {
 	s.away(n1, c, 1)
 	s.run(time.Minute)
 	for i := range 2 {
-		s.on(i).hold(writes) // sent before the copy is back, done after its marks could have been read
+		// Sent before the replica returns, completed after its dirty bits could have been read.
+		s.on(i).hold(writes)
 	}
 	w := n1.submit(write(runSize-blockSize, blockSize))
 	s.until("w is in flight", func() bool { return s.status().InFlight == 1 })
@@ -437,7 +443,8 @@ func TestH90ChoosingRacesWithInFlight(t *testing.T) {
 	s.unbroken(n1, 1)
 }
 
-// TestH91LookedUpNotThere: the command lands when its sender has gone, and then only the copy that it took in is left.
+// TestH91LookedUpNotThere: the command is applied after its sender has died, and then only the
+// replica that it marked in survives.
 func TestH91LookedUpNotThere(t *testing.T) {
 	for _, fate := range []fate{lost, late, unanswered} {
 		t.Run(fate.String(), func(t *testing.T) {

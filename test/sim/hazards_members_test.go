@@ -9,9 +9,9 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// The hazards of several copies: members that fail, leave, and are needed all the same.
+// The hazards of replication: replicas that fail, are marked out, or are still needed.
 
-// onThree has a volume with a copy on each of three nodes, and run 0 born.
+// onThree creates a volume with a replica on each of three nodes, and allocates extent group 0.
 func onThree(t *testing.T, seed uint64) (s *sim, n1 *device) {
 	t.Helper()
 	s = start(t, seed, setup{copies: 3})
@@ -20,7 +20,7 @@ func onThree(t *testing.T, seed uint64) (s *sim, n1 *device) {
 	return s, n1
 }
 
-// TestH07OneOrderOnAllMembers is B106 as well: each copy is reached in a time of its own, ever another one.
+// TestH07OneOrderOnAllMembers also covers B106: each replica has its own, varying latency.
 func TestH07OneOrderOnAllMembers(t *testing.T) {
 	s, n1 := onThree(t, 7)
 	s.net.slowDown(s.on(1).host.server, 20*time.Millisecond)
@@ -55,7 +55,8 @@ func TestH08ReadAndUnacknowledgedWrite(t *testing.T) {
 	s.same()
 }
 
-// TestH08ReadAndPowerCut: with write-through no power cut undoes what a reader saw, for nobody would be told.
+// TestH08ReadAndPowerCut: with write-through, a power cut must not undo data that a reader saw,
+// because no client would be told.
 func TestH08ReadAndPowerCut(t *testing.T) {
 	t.Run("of a write undone for want of space", func(t *testing.T) {
 		for seed := range uint64(20) {
@@ -166,7 +167,7 @@ func TestH17FlushAndAFailingMember(t *testing.T) {
 	})
 }
 
-// away takes a node away, and writes so many blocks that it misses.
+// away takes a node down and writes the given number of blocks without it.
 func (s *sim) away(d *device, c *disk, blocks int) {
 	s.t.Helper()
 	c.host.server.kill()
@@ -262,7 +263,8 @@ func outBeforeAcknowledged(t *testing.T, f fate, late bool) {
 	s.same()
 }
 
-// TestH51RemovalCountsPerRun: run 0 is on disks A B C, run 2 on A D C; with D out C is needed, whatever run 0 says.
+// TestH51RemovalCountsPerRun: extent group 0 is on disks A B C, group 2 on A D C. With D out, C is
+// needed, although group 0 could spare it.
 func TestH51RemovalCountsPerRun(t *testing.T) {
 	s := start(t, 1, setup{copies: 3, disks: 2, size: 4 * runSize})
 	n1 := s.device("n1")
@@ -352,9 +354,9 @@ func onDifferentDisks(t *testing.T) (s *sim, n1 *device, a, b, c *disk) {
 	return s, n1, a, b, c
 }
 
-// TestH88TwoRunsOneDisk: run 0 is on A B, run 2 on B C. After a power cut of all C stays away, and then B dies.
-// B has the only copy of run 2, so it stays in, and being in is for all runs of a disk:
-// writes to run 0 wait for it too, but reads do not.
+// TestH88TwoRunsOneDisk: extent group 0 is on A B, group 2 on B C. All lose power, C stays down,
+// and then B dies. B has the only in-sync replica of group 2, so it stays marked in for all its
+// groups: writes to group 0 wait for it too, but reads do not.
 func TestH88TwoRunsOneDisk(t *testing.T) {
 	s, n1, _, b, c := onDifferentDisks(t)
 	s.blackout()
@@ -362,7 +364,7 @@ func TestH88TwoRunsOneDisk(t *testing.T) {
 	w0, w2 := write(0, blockSize), write(2*runSize, blockSize)
 	s.do(n1, w0, w2)
 	b.host.server.kill()
-	s.run(block.PromiseTime) // until then its word holds that nobody else writes
+	s.run(block.PromiseTime) // until its read lease expires
 	s.shows(n1, w0)
 	waiting := []*call{
 		n1.submit(write(0, blockSize)), n1.submit(read(2*runSize, blockSize)), n1.submit(write(2*runSize, blockSize)),
@@ -379,8 +381,9 @@ func TestH88TwoRunsOneDisk(t *testing.T) {
 	s.same()
 }
 
-// TestH95BitmapOfAStranger: w of the last primary is on A only. The next one begins with C, cannot let B go before it has
-// A, and then does. What B lacks when it comes back is not only what was written since: the marks of A tell of w.
+// TestH95BitmapOfAStranger: the previous primary's write w reached only A. The next primary starts
+// with C, and marks B out once it reaches A. When B returns it lacks w as well as the newer writes,
+// and A's dirty bits record w.
 func TestH95BitmapOfAStranger(t *testing.T) {
 	s, n1, a, b, c := onDifferentDisks(t)
 	b.hold(writes)
@@ -405,8 +408,9 @@ func TestH95BitmapOfAStranger(t *testing.T) {
 	s.unbroken(n2, 1)
 }
 
-// TestH41PrimaryIsTheSickOne: it reaches no other copy and wants them out, and the metadata service
-// hears all. When the primary gives the volume up the next one goes on, with all that was acknowledged.
+// TestH41PrimaryIsTheSickOne: the primary reaches no other replica and tries to mark them out, but
+// the metadata service reaches them all. After it resigns, its successor has every acknowledged
+// write.
 func TestH41PrimaryIsTheSickOne(t *testing.T) {
 	s, n1 := onThree(t, 1)
 	w1 := write(X, blockSize)
@@ -464,7 +468,8 @@ func TestH97RestartsAtTheMinimum(t *testing.T) {
 	s.same()
 }
 
-// TestH35LostAgainWhileOneIsAway: the primary and its copy are cut off, and lose what was not flushed. Who is back later, as it was, still has it.
+// TestH35LostAgainWhileOneIsAway: the primary and its replica are partitioned and lose unflushed
+// writes. A replica that later returns intact still has them.
 func TestH35LostAgainWhileOneIsAway(t *testing.T) {
 	for seed := range uint64(6) {
 		s, n1 := onThree(t, seed)
@@ -482,7 +487,8 @@ func TestH35LostAgainWhileOneIsAway(t *testing.T) {
 	}
 }
 
-// TestH67PrimaryDiesInTheUndo: the next one does not give a full disk what nobody was told of.
+// TestH67PrimaryDiesInTheUndo: the next primary does not copy an unacknowledged write to a full
+// disk.
 func TestH67PrimaryDiesInTheUndo(t *testing.T) {
 	for seed := range uint64(6) {
 		s := start(t, seed, setup{copies: 2, nodes: 2, errorOnFull: true})

@@ -9,9 +9,9 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// The hazards of runs that move to other disks, because the one they are on is drained or lost.
+// The hazards of moving extent groups off drained or lost disks.
 
-// onFour has a volume of six runs, each with three copies on four nodes.
+// onFour creates a volume of six extent groups, each with three replicas, on four nodes.
 func onFour(t *testing.T, seed uint64) (s *sim, n1 *device) {
 	t.Helper()
 	s = start(t, seed, setup{nodes: 4, copies: 3, size: 6 * runSize})
@@ -28,20 +28,20 @@ func (s *sim) drain(disks ...*disk) {
 	s.mark(metapb.MarkDisks_DRAINED, disks...)
 }
 
-// emptied waits until no run is on a disk any more.
+// emptied waits until a disk holds no extent group.
 func (s *sim) emptied(d *disk) {
 	s.t.Helper()
 	s.until(fmt.Sprintf("disk %d is empty", d.n), func() bool { return !s.hasRuns(d.id.String()) })
 }
 
-// moving waits until a run is on its way to a disk.
+// moving waits until an extent group is moving to a disk.
 func (s *sim) moving() {
 	s.t.Helper()
 	before := s.status().Copied
 	s.until("a run is on its way", func() bool { return s.status().Copied > before+10*blockSize })
 }
 
-// settled waits until nothing is left over anywhere, and all copies are the same.
+// settled waits until no disk has leftover data and all replicas are identical.
 func (s *sim) settled() {
 	s.t.Helper()
 	s.forgotten()
@@ -51,7 +51,8 @@ func (s *sim) settled() {
 	}
 }
 
-// TestH50RunMovesToAPresentMember: whoever dies while runs move, those that are there count throughout.
+// TestH50RunMovesToAPresentMember: any server may die during a move. The extent groups that the
+// target already holds stay in sync throughout.
 func TestH50RunMovesToAPresentMember(t *testing.T) {
 	for _, c := range []struct {
 		name string
@@ -100,7 +101,8 @@ func TestH50RunMovesToAPresentMember(t *testing.T) {
 	}
 }
 
-// TestH49RunMovesBack: where it comes to lie are old bytes of its own, and the copies have holes there by now.
+// TestH49RunMovesBack: an extent group returns to a disk that has its old data where the other
+// replicas now have holes.
 func TestH49RunMovesBack(t *testing.T) {
 	s, n1 := onFour(t, 1)
 	c, d := s.on(2), s.on(3)
@@ -118,7 +120,8 @@ func TestH49RunMovesBack(t *testing.T) {
 	s.settled()
 }
 
-// TestH52LostDiskReturns: its runs are elsewhere by then, and what it has of them is neither served nor taken for what the metadata service forgot (H70).
+// TestH52LostDiskReturns: its extent groups have moved elsewhere. Its stale data is neither served
+// nor mistaken for a sign of rolled-back metadata (H70).
 func TestH52LostDiskReturns(t *testing.T) {
 	for _, end := range []string{"kill", "power"} {
 		t.Run(end, func(t *testing.T) {
@@ -144,7 +147,8 @@ func TestH52LostDiskReturns(t *testing.T) {
 	}
 }
 
-// TestH44MoveOfUnknownOutcome: whatever becomes of the command that moves a run, and of the new disk meanwhile.
+// TestH44MoveOfUnknownOutcome tries every outcome of a MoveRun command, and failures of the target
+// disk meanwhile.
 func TestH44MoveOfUnknownOutcome(t *testing.T) {
 	for f := range fates {
 		for _, dies := range []bool{false, true} {
@@ -172,7 +176,8 @@ func TestH44MoveOfUnknownOutcome(t *testing.T) {
 	}
 }
 
-// TestH55DrainUnderWrites: writes, trims and growth go on in all places while two disks are emptied one after the other.
+// TestH55DrainUnderWrites: writes, trims and growth go on in all places while two disks are emptied
+// one after the other.
 func TestH55DrainUnderWrites(t *testing.T) {
 	for seed := range uint64(10) {
 		s, n1 := onFour(t, 1+seed)
@@ -198,7 +203,8 @@ func TestH55DrainUnderWrites(t *testing.T) {
 	}
 }
 
-// TestMoveToANodeThatIsRemoved: the node that a run moves to is removed, as nothing lies there yet. The volume goes on, also without the disk that leaves.
+// TestMoveToANodeThatIsRemoved: the target of a move is removed while it is still empty. The volume
+// stays available, even without the drained disk.
 func TestMoveToANodeThatIsRemoved(t *testing.T) {
 	s := start(t, 1, setup{nodes: 3, copies: 2, size: 2 * runSize})
 	n1 := s.device("n1")
@@ -226,8 +232,9 @@ func TestMoveToANodeThatIsRemoved(t *testing.T) {
 	}
 }
 
-// TestH70BackupMadeDuringADrain: the metadata service of the only server is restored from a backup that was made while a disk was drained. It is found out, and
-// with the newer backup everything is there.
+// TestH70BackupMadeDuringADrain: the metadata service of the only server is restored from a backup
+// that was made while a disk was drained. It is found out, and with the newer backup everything is
+// there.
 func TestH70BackupMadeDuringADrain(t *testing.T) {
 	s := start(t, 1, setup{disks: 2, copies: 1, size: 12 * runSize, writeThrough: true})
 	n1 := s.device("n1")
@@ -277,7 +284,8 @@ func TestH70BackupMadeDuringADrain(t *testing.T) {
 	}
 }
 
-// TestMoveToAnUnreachableDisk: one of the disks that could take a run is reached by the metadata service and not by the primary. Another one could take it.
+// TestMoveToAnUnreachableDisk: one of the disks that could take a run is reached by the metadata
+// service and not by the primary. Another one could take it.
 func TestMoveToAnUnreachableDisk(t *testing.T) {
 	for cut := range 2 {
 		t.Run(fmt.Sprint(cut), func(t *testing.T) {

@@ -15,7 +15,7 @@ func TestH01ParkedWriteAndItsResend(t *testing.T) {
 	for _, heard := range []bool{false, true} { // whether the server hears that a was given up
 		s := start(t, 1, setup{})
 		n1 := s.device("n1")
-		s.do(n1, write(0, blockSize)) // the run is born
+		s.do(n1, write(0, blockSize)) // allocates the extent group
 		s.disk(0).leave(0)
 		a, b := n1.socks[0], n1.socks[1]
 		w1 := n1.submitOn(write(X, blockSize), a)
@@ -219,7 +219,7 @@ func TestH09NeighbouringSectors(t *testing.T) {
 }
 
 func TestH10RequestAcrossExtents(t *testing.T) {
-	// Run 0 is born, run 1 is not, run 2 is born on another disk, which is away.
+	// Extent group 0 is allocated, group 1 is not, and group 2 is on another, unreachable disk.
 	s, n1, near, far := onTwoDisks(t)
 	far.missing = true
 	s.killed()
@@ -236,7 +236,7 @@ func TestH10RequestAcrossExtents(t *testing.T) {
 	s.do(n1, read(runSize-blockSize, runSize+2*blockSize)) // FUA: all of it is there, whatever else was lost
 }
 
-// onTwoDisks has a volume whose runs 0 and 2 were born on different disks.
+// onTwoDisks creates a volume with extent groups 0 and 2 on different disks.
 func onTwoDisks(t *testing.T) (s *sim, d *device, first, third *disk) {
 	s = start(t, 1, setup{disks: 2, size: 4 * runSize})
 	d = s.device("n1")

@@ -8,8 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// TestB158OneSlowMember: what is merely slow is waited for; what stands still is
-// set aside after the time that is promised, and gets what it missed, not everything.
+// TestB158OneSlowMember: writes wait for a slow replica. A stalled replica is marked out after the
+// documented timeout, and resyncs only the writes it missed.
 func TestB158OneSlowMember(t *testing.T) {
 	for _, longer := range []time.Duration{50 * time.Millisecond, 500 * time.Millisecond} {
 		t.Run(fmt.Sprint("slower by ", longer), func(t *testing.T) {
@@ -53,7 +53,8 @@ func TestB158OneSlowMember(t *testing.T) {
 	})
 }
 
-// TestH82ARackVanishes: it costs the metadata service one command for each volume that has a copy there, and none for requests.
+// TestH82ARackVanishes: it costs the metadata service one command for each volume that has a copy
+// there, and none for requests.
 func TestH82ARackVanishes(t *testing.T) {
 	const volumes = 8
 	s, _ := onThree(t, 1)

@@ -18,7 +18,8 @@ func (s *sim) goesTo(o *server, d *device) *device {
 	return next
 }
 
-// keepsReading has a device read a block again and again, on new connections too: the log judges what it is shown.
+// keepsReading has a device read a block again and again, on new connections too: the log judges
+// what it is shown.
 func (s *sim) keepsReading(d *device, at *server, off int64) {
 	if !d.anyUp() && at.up && !at.frozen {
 		d.socks = []*conn{at.dial(d, d.name, 0)}
@@ -29,7 +30,8 @@ func (s *sim) keepsReading(d *device, at *server, off int64) {
 	s.after(5*time.Millisecond, func() { s.keepsReading(d, at, off) })
 }
 
-// TestDeposedPrimaryShowsNothingOld is H06, H12 and H13: whatever keeps a primary from hearing of its successor.
+// TestDeposedPrimaryShowsNothingOld is H06, H12 and H13: whatever keeps a primary from hearing of
+// its successor.
 func TestDeposedPrimaryShowsNothingOld(t *testing.T) {
 	restart := func(s *sim) {
 		for _, o := range s.net.servers[1:] {
@@ -148,7 +150,8 @@ func TestH73UnpublishWithARunOutOfReach(t *testing.T) {
 	s.do(s.device("n2"), read(X, blockSize))
 }
 
-// TestH94ParkedAtTheLateSeal: w1 waits at the next primary, is sent to the old one again, and w2 follows it there.
+// TestH94ParkedAtTheLateSeal: w1 waits at the next primary, is sent to the old one again, and w2
+// follows it there.
 func TestH94ParkedAtTheLateSeal(t *testing.T) {
 	s, n1 := onOne(t)
 	n2 := s.goesTo(s.net.servers[1], n1)
@@ -156,7 +159,7 @@ func TestH94ParkedAtTheLateSeal(t *testing.T) {
 	w1 := n2.submit(write(X, blockSize))
 	s.waits(time.Second, w1)
 	for _, c := range n2.socks {
-		c.cut() // nobody hears that the client turns back
+		c.cut() // the server does not learn that the client has left
 	}
 	n2.end()
 	s.do(n1, write(X, blockSize))
@@ -169,7 +172,7 @@ func TestH94ParkedAtTheLateSeal(t *testing.T) {
 	s.shows(n3, w2)
 }
 
-// TestH15FlushAtAnotherPrimary: what was acknowledged under the last grant is flushed under the next.
+// TestH15FlushAtAnotherPrimary: a flush covers writes acknowledged under the previous grant.
 func TestH15FlushAtAnotherPrimary(t *testing.T) {
 	s, n1 := onThree(t, 1)
 	w := write(X, blockSize)
@@ -182,7 +185,8 @@ func TestH15FlushAtAnotherPrimary(t *testing.T) {
 	s.same()
 }
 
-// TestH32MemberAwayAtOpen: a write reached C only, which is out of reach when the next primary opens, and reboots before it is back.
+// TestH32MemberAwayAtOpen: a write reached C only, which is out of reach when the next primary
+// opens, and reboots before it is back.
 func TestH32MemberAwayAtOpen(t *testing.T) {
 	s, n1 := onThree(t, 32)
 	c := s.on(2)
@@ -208,8 +212,8 @@ func TestH32MemberAwayAtOpen(t *testing.T) {
 	s.unbroken(n2, 1)
 }
 
-// TestH33TailsDiffer: a write is on A only, a trim on B only, another write on both, and C's process dies with the primary. The client sends all
-// three again.
+// TestH33TailsDiffer: a write is on A only, a trim on B only, another write on both, and C's
+// process dies with the primary. The client sends all three again.
 func TestH33TailsDiffer(t *testing.T) {
 	s, n1 := onThree(t, 33)
 	s.do(n1, write(X, 4*blockSize))
@@ -238,7 +242,8 @@ func TestH33TailsDiffer(t *testing.T) {
 	s.unbroken(n1, 1)
 }
 
-// TestH43LateCommandOfAnOldPrimary: it has C taken in, and dies; the command lands when the next one has written without C.
+// TestH43LateCommandOfAnOldPrimary: a primary proposes to mark C in, and dies. The command is
+// applied after its successor has written without C.
 func TestH43LateCommandOfAnOldPrimary(t *testing.T) {
 	s, n1 := onThree(t, 43)
 	c := s.on(2)
@@ -263,7 +268,8 @@ func TestH43LateCommandOfAnOldPrimary(t *testing.T) {
 	s.unbroken(n2, 1)
 }
 
-// TestH34TakeoverDiesHalfWay: a write lacks one copy, a trim another, and one copy is away when the next primary opens.
+// TestH34TakeoverDiesHalfWay: a write lacks one copy, a trim another, and one copy is away when the
+// next primary opens.
 func TestH34TakeoverDiesHalfWay(t *testing.T) {
 	s, n1 := onThree(t, 1)
 	s.do(n1, write(X, blockSize), write(2*X, blockSize))
@@ -314,8 +320,9 @@ func TestH36EverythingKilledHostsStayUp(t *testing.T) {
 	}
 }
 
-// TestH37KeptCopyDiesEarly: all lose power, and what was not flushed may be gone everywhere. All copies that are there stay in, so
-// each can take the place of the one whose content is kept; who is away is out, and never chosen when the kept copy is gone.
+// TestH37KeptCopyDiesEarly: all servers lose power, so unflushed writes may be lost everywhere.
+// Every reachable replica stays marked in, so each can replace the reconciliation source. An
+// unreachable replica is marked out, and is never chosen when that source fails.
 func TestH37KeptCopyDiesEarly(t *testing.T) {
 	lost := func(t *testing.T) (s *sim, n1 *device) { // until the moment before the next device is served
 		s, n1 = onThree(t, 1)

@@ -15,8 +15,8 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
-// host is a machine: what a power cut ends. It has disks, each with a file
-// system of its own, and runs one server process at a time.
+// host is a machine, the unit of a power cut. Each of its disks has its own file system, and it
+// runs one server process at a time.
 type host struct {
 	*world
 	server *server
@@ -26,36 +26,36 @@ type host struct {
 	dead   bool // between the fault and its discovery: nothing works any more
 	off    bool // without power
 
-	// A fault in the middle of a file operation: after so many more of them.
+	// Countdown of file operations until a fault strikes.
 	faultIn int
-	fault   func() // what happens then
+	fault   func() // runs when the countdown ends
 
-	excuses int // for a rise of the cache epoch: power cuts, and I/O errors that were armed
+	excuses int // valid reasons for a cache epoch rise: power cuts and armed I/O errors
 }
 
 // disk is a drive with the store of the running process on it.
 type disk struct {
 	host    *host
-	n       int // in the cell: the second node's are 10, 11, ...
+	n       int // cluster-wide number; the second node has 10, 11, ...
 	mem     *vfstest.Mem
 	rules   vfstest.Rules
 	store   *replica.Store // nil: no process has it open
 	state   string         // the server's state directory for it
 	id      block.DiskID   // known once it was opened
-	opened  time.Duration  // when it was last
+	opened  time.Duration  // time of the last open
 	ended   bool           // its instance ended: a new one is to be opened
 	missing bool           // it cannot be opened now
-	tears   bool           // an error is armed that may cost what was not synced
-	torn    bool           // it happened: what is left is decided at the next open
+	tears   bool           // an armed error may lose unsynced data
+	torn    bool           // that error occurred; the next open decides which data survived
 
-	badReads  int     // that were made to fail
+	badReads  int     // number of injected read errors
 	badBlocks []int64 // offsets of image blocks that cannot be read until they are overwritten
 
 	held [kinds][]func() // operations that hang, per kind; nil: none is held
 	one  [kinds]bool     // only the first of them
 }
 
-// kind is what can be held at a disk.
+// kind is a class of disk operations that a scenario can stall.
 type kind uint8
 
 const (
@@ -63,11 +63,11 @@ const (
 	writes
 	syncs
 	seals
-	births // restored runs as well
+	births // allocation, including restored extent groups
 	clears
 	grows
-	looks   // marks and digests
-	repairs // writes that make copies equal
+	looks   // reads of dirty bits and digests
+	repairs // repair writes
 	kinds
 )
 
@@ -150,7 +150,8 @@ func (d *disk) open(cluster block.ClusterID, g block.Geometry, process block.UUI
 	return nil
 }
 
-// promises is the clock of a store. Nothing can wait here, so whoever has to is told, and comes again.
+// promises is a store's clock for read leases. The simulation cannot block, so a caller that must
+// wait gets an error and retries.
 type promises struct{ *world }
 
 var errPromised = errors.New("sim: promised to another primary")
@@ -159,7 +160,7 @@ func (p promises) Now() time.Duration { return p.now }
 
 func (promises) Wait(context.Context, time.Duration, <-chan struct{}) error { return errPromised }
 
-// nobody answers for a collector that does not run here.
+// nobody is a stub registry, since the garbage collector is not simulated.
 type nobody struct{}
 
 func (nobody) Fate(context.Context, block.ClusterID, block.VolumeID) (replica.Fate, error) {
@@ -188,13 +189,13 @@ func (d *disk) close() {
 	}
 }
 
-// failSync makes the next sync of an image fail; what was not synced before it may then be gone.
+// failSync makes the next sync of an image fail, which may lose its unsynced data.
 func (d *disk) failSync() {
 	d.tears = true
 	d.arm("datasync head.img #1 eio")
 }
 
-// arm adds a fault in the words of vfstest.Rule.
+// arm adds a fault written in the syntax of vfstest.Rule.
 func (d *disk) arm(rule string) {
 	d.host.excuses++
 	if err := d.rules.Add(rule); err != nil {
@@ -217,7 +218,7 @@ func (d *disk) release(k kind) {
 	}
 }
 
-// calm ends what is still to strike the host, or holds it up.
+// calm cancels the host's armed faults and releases its stalled operations.
 func (h *host) calm() {
 	h.faultIn = 0
 	for _, d := range h.disks {
@@ -248,7 +249,7 @@ func (d *disk) do(k kind, f func()) {
 // strike lets a fault happen before the n-th file operation from now.
 func (h *host) strike(n int, fault func()) { h.faultIn, h.fault = n, fault }
 
-// powerOff drops what was not synced, as the seed decides.
+// powerOff drops a random part of the unsynced data.
 func (h *host) powerOff() {
 	h.tracef("host %s: power cut", h.server.node)
 	h.excuses += len(h.disks) // each may come back by itself
@@ -270,7 +271,7 @@ func (h *host) endProcess() {
 	}
 }
 
-// forget drops the operations that hang here: whoever issued them is gone.
+// forget drops the stalled operations of a process that has ended.
 func (d *disk) forget() {
 	for k := range d.held {
 		if d.held[k] != nil {
@@ -284,7 +285,7 @@ func (d *disk) forget() {
 // reopenAfter is the pause before an ended instance is followed by another.
 const reopenAfter = 150 * time.Millisecond
 
-// leave lets so many bytes be free on the disk, above what the store keeps in reserve.
+// leave sets the disk's free space, in addition to the store's reserve.
 func (d *disk) leave(free int64) {
 	sp := d.space()
 	d.mem.SetCapacity(sp.Capacity - sp.Available + reserve + free)
@@ -294,7 +295,7 @@ func (d *disk) leave(free int64) {
 const (
 	// diskCapacity is small enough for the store to ask the file system for every credit.
 	diskCapacity = 512 << 20
-	// reserve is what the store takes of that when it opens the disk.
+	// reserve is the space that the store sets aside when it opens the disk.
 	reserve = diskCapacity / 50
 )
 

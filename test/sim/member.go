@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/server/replica"
 )
 
-// member is a volume's copy as its primary reaches it: in its own process, or over a link.
+// member is the primary's handle on a replica, either local or over a link.
 type member struct {
 	*replica.Copy // of the open instance that was sealed
 	disk          *disk
@@ -19,7 +19,7 @@ type member struct {
 	link          *link   // nil: the disk is the primary's own
 }
 
-// reach is the way to the copy on a disk, nil if nobody ever opened such a disk.
+// reach returns a handle on a disk's replica, or nil if no server has opened that disk.
 func (v *volume) reach(id block.DiskID) *member {
 	d := v.net.disk(id)
 	if d == nil {
@@ -32,7 +32,7 @@ func (v *volume) reach(id block.DiskID) *member {
 	return m
 }
 
-// open finds the copy in the process that has the disk.
+// open finds the replica in the process that has the disk.
 func (m *member) open(v primary.VolumeInfo) (err error) {
 	d := m.disk
 	if d.store == nil || d.ended || d.host.dead {
@@ -42,7 +42,7 @@ func (m *member) open(v primary.VolumeInfo) (err error) {
 	return err
 }
 
-// asMember is what the core gets to see: a Poster, if the copy is behind a link.
+// asMember returns the interface that the core sees: a Poster for a remote replica.
 func (m *member) asMember() primary.Member {
 	if m.link != nil {
 		return far{m}
@@ -50,7 +50,7 @@ func (m *member) asMember() primary.Member {
 	return m
 }
 
-// far is a member behind a link. It is driven by calls, like every member here.
+// far is a remote replica. Like every simulated replica, it is driven by calls.
 type far struct{ *member }
 
 var _ primary.Poster = far{}
@@ -65,10 +65,10 @@ func (f far) Err() error {
 	return nil
 }
 
-// Close ends the link. What was sent may take effect all the same.
+// Close ends the link. Requests already sent may still take effect.
 func (f far) Close() { f.link.fail("closed") }
 
-// memberOf is the member behind the core's word for it.
+// memberOf is the inverse of asMember.
 func memberOf(m primary.Member) *member {
 	if f, ok := m.(far); ok {
 		return f.member
@@ -76,7 +76,7 @@ func memberOf(m primary.Member) *member {
 	return m.(*member)
 }
 
-// Reserve takes credit where the process itself has the disk; over a link the write takes it when it arrives.
+// Reserve takes credit on a local disk. A remote write takes its credit on arrival.
 func (m *member) Reserve(io *block.IO) error {
 	if m.link != nil {
 		return nil
@@ -107,7 +107,7 @@ func (m *member) expect(answer func(error)) func(error) {
 	return answer
 }
 
-// there lets f happen where the disk is, here where the primary is.
+// there runs f on the replica's node; here runs it on the primary's node.
 func (m *member) there(d time.Duration, f func()) {
 	if m.link != nil {
 		m.link.there(d, f)

@@ -8,13 +8,13 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// network is the nodes of a cell and what lies between them. A primary reaches
-// the copies on other nodes over links.
+// network holds the cluster's nodes and the routes between them. A primary reaches remote replicas
+// over links.
 type network struct {
 	*world
 	servers []*server
 	routes  map[[2]*server]*route
-	moments map[block.VolumeID]*moments // of volumes that are made of others
+	moments map[block.VolumeID]*moments // of snapshots and clones
 }
 
 func newNetwork(w *world) *network {
@@ -41,23 +41,23 @@ func (n *network) named(node string) *server {
 	return nil
 }
 
-// route is what lies between two nodes, for both directions.
+// route is the network path between two nodes, in both directions.
 type route struct {
 	cut    bool
-	since  time.Duration // the cut, or its end
-	before time.Duration // cut: the end of the last one
-	given  time.Duration // when a cut ended last that was too long to be waited for
-	slow   time.Duration // what a message takes longer, at most
-	stuck  []func()      // sent while it was cut, as TCP keeps it
+	since  time.Duration // when the partition began or ended
+	before time.Duration // during a partition, when the previous one ended
+	given  time.Duration // end of the last partition that outlasted the primary's timeout
+	slow   time.Duration // maximum extra delay of a message
+	stuck  []func()      // messages sent during the partition, which TCP retains
 }
 
-// tooLong reports whether a primary that began at a time may have done without the other side, which a command can
-// say that reaches the metadata service much later.
+// tooLong reports whether a primary that started at the given time may have timed out on the other
+// side. The resulting command may reach the metadata service much later.
 func (r *route) tooLong(now, began time.Duration) bool {
 	return r.cut && now-r.since >= 4*time.Second || r.given > began
 }
 
-// within is for how long at a time messages passed last, if the other side came up at a time.
+// within returns the length of the last period of connectivity, given when the other side started.
 func (r *route) within(now, up time.Duration) time.Duration {
 	if r.cut {
 		return r.since - max(up, r.before)
@@ -76,7 +76,7 @@ func (n *network) route(a, b *server) *route {
 	return n.routes[k]
 }
 
-// cut lets nothing pass between two nodes, and tells nobody.
+// cut silently partitions two nodes.
 func (n *network) cut(a, b *server) {
 	n.tracef("network: %s and %s are cut off", a.node, b.node)
 	if r := n.route(a, b); !r.cut {
@@ -84,7 +84,7 @@ func (n *network) cut(a, b *server) {
 	}
 }
 
-// mend is the end of a cut, and of slowness. What was sent meanwhile arrives as yet.
+// mend ends a partition or slowdown, and delivers the messages sent in the meantime.
 func (n *network) mend(a, b *server) {
 	r := n.route(a, b)
 	if r.cut || r.slow > 0 {
@@ -135,9 +135,8 @@ const (
 	linkSilence = 6
 )
 
-// link is a primary's connection to a copy on another node, for one seal. Calls
-// on it may overtake each other. When it breaks each call that was not answered
-// fails once, and what was sent may take effect as yet.
+// link is a primary's connection to a remote replica, for one seal. Calls may be reordered. When
+// the link breaks, each unanswered call fails once, but may still take effect.
 type link struct {
 	*network
 	route    *route
@@ -151,7 +150,7 @@ type link struct {
 	waiting []*reply // calls that were not answered, oldest first
 }
 
-// nobodyThere is the life of no process.
+// nobodyThere is a life number that matches no process.
 const nobodyThere = -1
 
 // reply is where the answer of a call goes.
@@ -211,8 +210,8 @@ func (l *link) unanswered(answer func(error)) {
 	l.after(0, func() { l.from.post(l.lives[0], func() { answer(l.lost()) }) })
 }
 
-// expect makes sure that answer is called once, whatever becomes of the link;
-// what it returns is for the answer that arrives.
+// expect ensures that answer is called exactly once, even if the link fails. Call the returned
+// function when the reply arrives.
 func (l *link) expect(answer func(error)) func(error) {
 	r := &reply{answer}
 	if l.broken {

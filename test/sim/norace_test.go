@@ -2,7 +2,7 @@
 
 package sim
 
-// What every `go test` has takes seconds.
+// These defaults keep `go test` to a few seconds.
 const (
 	fixedRuns = 40
 	birthStep = 1

@@ -4,5 +4,5 @@ package sim
 
 const (
 	fixedRuns = 8
-	birthStep = 4 // of the file operations of a birth, every fourth is struck
+	birthStep = 4 // inject a fault at every fourth file operation of an allocation
 )

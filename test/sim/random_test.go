@@ -123,7 +123,7 @@ func randomRun(t *testing.T, seed uint64, copies int) *sim {
 	return s
 }
 
-// settle waits until all is well: nothing waits, nothing is wrong, every wish is fulfilled.
+// settle waits until the volume has no waiting requests, problems or pending changes.
 func (s *sim) settle(o *owner) {
 	s.t.Helper()
 	for flushed := false; !flushed; { // a device may be refused as yet for what has happened before
@@ -137,7 +137,8 @@ func (s *sim) settle(o *owner) {
 			return k.done && k.err == nil
 		}
 		flushed = true
-		for off := int64(0); off < s.volume().Size; off += runSize { // every run can be born and written
+		// Every extent group can be allocated and written.
+		for off := int64(0); off < s.volume().Size; off += runSize {
 			flushed = flushed && answered(write(off, blockSize))
 		}
 		flushed = flushed && answered(flush())

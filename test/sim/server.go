@@ -12,8 +12,8 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-// server is the server of one node: a process that comes and goes on a host.
-// What primary.Manager does with goroutines is done here with events.
+// server is one node's server process, across restarts. It does with events the work that
+// primary.Manager does with goroutines.
 type server struct {
 	*world
 	cell     *cell
@@ -28,19 +28,19 @@ type server struct {
 	up      bool
 	began   time.Duration // when it came up last
 	ended   time.Duration // when it went down last
-	life    int           // of the process; events for an older one come to nothing
+	life    int           // process number; events for an older process are dropped
 	process block.UUID
 	frozen  bool
 	blind   bool             // the metadata service is out of reach
 	unseen  []block.VolumeID // changed meanwhile
-	thaw    []func()         // what came while it was stopped
+	thaw    []func()         // events that arrived while it was stopped
 
-	volumes []*volume // open, or on their way
+	volumes []*volume // open or opening
 	conns   []*conn   // that it knows
-	links   []*link   // to copies on other nodes
+	links   []*link   // to remote replicas
 }
 
-// newServer adds a node to the cell, in a rack of its own.
+// newServer adds a node to the cluster, in its own rack.
 func newServer(c *cell, n *network, h *host, cluster block.ClusterID, g block.Geometry) *server {
 	number := len(n.servers) + 1
 	s := &server{
@@ -82,7 +82,7 @@ func (s *server) propose(kind string, cmd *metapb.Command, done func(metadata.Re
 	s.cell.submit(kind, cmd, done)
 }
 
-// loseSight parts a server from the metadata service, until it sees again.
+// loseSight partitions a server from the metadata service.
 func (s *server) loseSight() {
 	s.tracef("server %s: does not reach the metadata service", s.node)
 	s.blind = true
@@ -97,7 +97,8 @@ func (s *server) seeAgain() {
 	}
 }
 
-// post delivers something to the process that ran in life, unless it is gone; a stopped one gets it later.
+// post delivers an event to the process numbered life, unless it has exited. A stopped process
+// receives it on resuming.
 func (s *server) post(life int, f func()) {
 	switch {
 	case life != s.life || !s.up:
@@ -139,8 +140,8 @@ func (s *server) start() {
 // reportEvery is the pause between two reports of a node.
 const reportEvery = 5 * time.Second
 
-// report is the heartbeat. It registers anew what a late registration has
-// replaced: until then nothing is granted to this process, or placed on its disks.
+// report is the heartbeat. It registers again if a delayed registration has replaced this
+// process's. Until then the process gets no grants, and its disks no new data.
 func (s *server) report() {
 	s.cell.seen[s.node] = s.now
 	v, now := s.cell.state.View(), s.registration()
@@ -152,7 +153,7 @@ func (s *server) report() {
 	s.later(reportEvery, s.report)
 }
 
-// registration is what the server says of itself and its disks.
+// registration describes the server and its disks to the metadata service.
 func (s *server) registration() *metapb.PutNode {
 	cmd := &metapb.PutNode{Node: &metapb.Node{Name: s.node, Rack: s.rack, Process: s.process.String(), FeatureLevel: metadata.Level}}
 	for _, d := range s.host.disks {
@@ -238,8 +239,8 @@ func (s *server) end(how string) {
 	s.conns = nil
 }
 
-// stop halts the process for d (SIGSTOP), while the kernel goes on. Whoever
-// reads connections closes them unparsed after a stall of more than a second.
+// stop suspends the process for d, like SIGSTOP, while the kernel keeps running. After a stall of
+// more than a second, readers close their connections without parsing them.
 func (s *server) stop(d time.Duration) {
 	if !s.up || s.frozen {
 		return
@@ -312,7 +313,7 @@ func (s *server) changed(id block.VolumeID) {
 	})
 }
 
-// open calls back with the open volume that m is of: granted once, however many ask.
+// open calls back with the open volume for map m. Concurrent callers share one grant.
 func (s *server) open(m primary.Map, done func(*volume, error)) {
 	v := s.find(m.Volume.ID)
 	if v == nil {
@@ -347,8 +348,8 @@ func (s *server) grant(v *volume, before primary.Map) {
 	})
 }
 
-// handshake resolves what a connection names, as Manager.Open does: before it
-// refuses it reads the map once.
+// handshake resolves a connection's export name. Like Manager.Open, it rereads the map once before
+// refusing.
 func (s *server) handshake(c *conn) {
 	if v := s.find(c.name.volume); v != nil && v.core != nil {
 		if id, ok := v.core.Authorize(c.name.digest); ok {

@@ -19,17 +19,17 @@ import (
 
 var traceFlag = flag.Bool("tell", false, "print the whole trace")
 
-// switches break a rule of what the simulator stands in for, to see a run fail.
+// switches break a rule of a simulated component, to check that a run then fails.
 type switches struct {
 	parseLate bool // a reader that was held up parses all the same
 }
 
-// setup is what a run is made of.
+// setup configures a run.
 type setup struct {
-	nodes        int   // each in a rack of its own; 0: as many as copies
+	nodes        int   // each in its own rack; 0: one per replica
 	disks        int   // of each node
-	copies       int   // of the volume; 0: 1
-	moves        bool  // clients turn to another node with all data when the primary is away
+	copies       int   // replicas of the volume; 0: 1
+	moves        bool  // clients fail over to an in-sync node when the primary is unreachable
 	size         int64 // of the volume, bytes
 	writeThrough bool
 	errorOnFull  bool
@@ -39,7 +39,7 @@ type setup struct {
 	timeout      time.Duration
 }
 
-// The smallest geometry: a mark is one block, an extent 256 KiB, a run 4 MiB.
+// The smallest geometry: a dirty bit covers one block, an extent 256 KiB, an extent group 4 MiB.
 var geometry = block.Geometry{ExtentSize: block.MinExtentSize}
 
 const (
@@ -48,7 +48,7 @@ const (
 	grain     = 512 // of the log: a power cut tears blocks into sectors
 )
 
-// sim is a cell, a volume in it, and the truth about the volume.
+// sim is a cluster, one of its volumes, and that volume's expected contents.
 type sim struct {
 	*world
 	setup
@@ -60,13 +60,13 @@ type sim struct {
 	id     block.VolumeID
 	log    *checker.Log
 
-	// turned is where clients go though another server may be serving; nil: to who has the grant.
+	// turned overrides the server that clients connect to; nil means the holder of the grant.
 	turned     *server
 	epochKnown block.CacheEpoch // to the clients
 	switches   *switches
 }
 
-// start makes a cell with a running server and a volume.
+// start creates a cluster with a running server and a volume.
 func start(t *testing.T, seed uint64, c setup) *sim {
 	t.Helper()
 	cryptotest.SetGlobalRandom(t, seed)
@@ -105,7 +105,7 @@ func start(t *testing.T, seed uint64, c setup) *sim {
 	return s.another("data")
 }
 
-// stateDir is for what a store keeps beside its disks: in memory if possible, since it is synced for real.
+// stateDir returns a directory for a store's state, in memory if possible: its syncs are real.
 func stateDir(t *testing.T) string {
 	const shm = "/dev/shm"
 	if _, err := os.Stat(shm); err != nil {
@@ -119,7 +119,7 @@ func stateDir(t *testing.T) string {
 	return dir
 }
 
-// another is the same cell with the eyes on a volume of its own.
+// another returns a sim for a separate volume in the same cluster.
 func (s *sim) another(name string) *sim {
 	s.t.Helper()
 	o := *s
@@ -189,7 +189,7 @@ func (s *sim) turnTo() *server {
 	return p
 }
 
-// learn is a client hearing of the cache epoch: what a rise may have cost is lost.
+// learn tells the clients the cache epoch. After a rise, unflushed writes may have been lost.
 func (s *sim) learn() {
 	if e := s.epoch(); e > s.epochKnown {
 		s.tracef("clients know of cache epoch %d", e)
@@ -198,7 +198,7 @@ func (s *sim) learn() {
 	}
 }
 
-// attach gives a consumer its right; the error is the state machine's refusal.
+// attach attaches a consumer, or returns the state machine's refusal.
 func (s *sim) attach(node string) (*metapb.Attachment, error) {
 	token := make([]byte, 32)
 	binary.LittleEndian.PutUint64(token, s.rand.Uint64())

@@ -13,14 +13,15 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-// Moves between the states that the tables of primary/DESIGN.md (copies) and raft/metadata/DESIGN.md (members, volumes, runs)
-// list are counted, so that a test can tell which rows random runs never come to.
+// The simulator counts the state transitions listed in server/primary/DESIGN.md (replicas) and
+// raft/metadata/DESIGN.md (replica records, volumes, extent groups), so that a test can tell which
+// ones random runs never reach.
 
 func (w *world) moved(what, from, to string) {
 	w.transitions[fmt.Sprintf("%s: %s to %s", what, from, to)]++
 }
 
-// look notes which copies have changed their state.
+// look counts the replicas' state transitions.
 func (v *volume) look() {
 	if v.was == nil {
 		v.was = map[*primary.Copy]string{}
@@ -37,7 +38,7 @@ func (v *volume) look() {
 	}
 }
 
-// look notes what a command changed of each volume's members, runs and cache epoch.
+// look counts a command's changes to each volume's replicas, extent groups and cache epoch.
 func (c *cell) look(before, after *metadata.View) {
 	for _, vol := range after.Volumes(metadata.Position{}, 0) {
 		id := block.VolumeID{UUID: mustUUID(vol.Id)}

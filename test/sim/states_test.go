@@ -7,8 +7,8 @@ import (
 	"testing"
 )
 
-// Every row of the tables of states that the protocol can come to, see states.go. What is missing here is not met by a cell
-// whose disks come back: an extent that was lost, a volume that was deleted.
+// The state transitions that random runs can reach; see states.go. Lost extents and deleted volumes
+// are absent, because they do not occur in a cluster whose disks all return.
 var rows = []string{
 	"copy: away to sealing", "copy: sealing to away", "copy: sealing to sealed", "copy: sealed to away",
 	"copy: sealed to admitted", "copy: sealed to live", "copy: sealed to joining",
@@ -19,7 +19,8 @@ var rows = []string{
 	"volume: open to open with a new cache epoch",
 }
 
-// TestEveryStateIsMet: random runs of three copies come to every row, the rarest once in some hundred.
+// TestEveryStateIsMet: random runs of three copies come to every row, the rarest once in some
+// hundred.
 func TestEveryStateIsMet(t *testing.T) {
 	if *seedFlag != 0 {
 		t.Skip("it takes a minute: run make sim")

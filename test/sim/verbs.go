@@ -11,7 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-// What scripts say, beside the requests of device.go and the faults of host.go and server.go.
+// Steps for scenarios. Requests are in device.go, and faults in host.go and server.go.
 
 // restart starts a process after the last one ended.
 func (s *sim) restart() { s.server.start() }
@@ -58,7 +58,7 @@ func (s *sim) waits(d time.Duration, calls ...*call) {
 	}
 }
 
-// shows reads the block that a write begins with and fails unless it is the one found there, now and for good.
+// shows fails unless a write's first block holds that write's data, now and from now on.
 func (s *sim) shows(d *device, k *call) {
 	s.t.Helper()
 	s.do(d, read(k.off, grain))
@@ -76,8 +76,8 @@ func (s *sim) broken(d *device, reason error) {
 	}
 }
 
-// afresh waits until a device is refused for what was lost, and stages its
-// attachment anew until that is served.
+// afresh waits until a device is refused for lost data, then restages its attachment until it is
+// served.
 func (s *sim) afresh(d *device) *device {
 	s.t.Helper()
 	if d.broken == nil {
@@ -120,7 +120,7 @@ func (s *sim) verify(d *device) {
 	}
 }
 
-// status is what the open volume's core says of itself.
+// status returns the status of the open volume's core.
 func (s *sim) status() primary.VolumeStatus {
 	if v := s.primary().find(s.id); v != nil && v.core != nil {
 		return v.core.Status()
@@ -131,7 +131,7 @@ func (s *sim) status() primary.VolumeStatus {
 // on is the first disk of a node; the volume's primary is on node 0.
 func (s *sim) on(node int) *disk { return s.net.servers[node].host.disks[0] }
 
-// mark has disks leave, or stay after all.
+// mark starts or cancels moving data off disks.
 func (s *sim) mark(m metapb.MarkDisks_Mark, disks ...*disk) {
 	s.t.Helper()
 	c := &metapb.MarkDisks{Mark: m}
@@ -141,7 +141,7 @@ func (s *sim) mark(m metapb.MarkDisks_Mark, disks ...*disk) {
 	s.must("mark", &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: c}})
 }
 
-// forgotten waits until no disk has anything left of runs that moved away.
+// forgotten waits until every disk has discarded the extent groups that moved off it.
 func (s *sim) forgotten() {
 	s.t.Helper()
 	s.until("nothing is left over", func() bool {
@@ -149,19 +149,19 @@ func (s *sim) forgotten() {
 	})
 }
 
-// leaves waits until a disk's copy does not count any more.
+// leaves waits until a disk's replica is marked out.
 func (s *sim) leaves(d *disk) {
 	s.t.Helper()
 	s.until(fmt.Sprintf("disk %d is out", d.n), func() bool { return !s.isIn(d) })
 }
 
-// joins waits until it counts.
+// joins waits until a disk's replica is marked in.
 func (s *sim) joins(d *disk) {
 	s.t.Helper()
 	s.until(fmt.Sprintf("disk %d is in", d.n), func() bool { return s.isIn(d) })
 }
 
-// catchesUp waits until a disk's copy is being given what it lacks.
+// catchesUp waits until a disk's replica is resyncing.
 func (s *sim) catchesUp(d *disk) {
 	s.t.Helper()
 	s.until(fmt.Sprintf("disk %d catches up", d.n), func() bool {
@@ -171,7 +171,8 @@ func (s *sim) catchesUp(d *disk) {
 	})
 }
 
-// same waits until all members are in and quiet, and compares their files with each other and with the truth.
+// same waits until all replicas are in sync and idle, then compares their files with each other and
+// with the expected contents.
 func (s *sim) same() {
 	s.t.Helper()
 	s.until("all members are in", s.whole)

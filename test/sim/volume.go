@@ -12,14 +12,14 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-// volume drives one core as primary.volume does: it runs what the core starts
-// and carries out its actions, at times that the world chooses.
+// volume drives one core as the production I/O driver does. It runs the core's operations and
+// actions at times that the scheduler chooses.
 type volume struct {
 	*server
 	id      block.VolumeID
 	core    *primary.Core // nil: the grant is under way
 	copies  []*primary.Copy
-	was     map[*primary.Copy]string // the states of copies when they were last looked at
+	was     map[*primary.Copy]string // the replicas' last observed states
 	waiting []func(*volume, error)
 	early   bool // changed before it was open
 	out     primary.Output
@@ -34,7 +34,7 @@ func (v *volume) opened(m, before primary.Map, err error) {
 	v.waiting = nil
 	if err != nil {
 		v.volumes = slices.DeleteFunc(v.volumes, func(o *volume) bool { return o == v })
-		if v.early { // somebody has to look at it all the same
+		if v.early { // the change must still be handled
 			v.server.changed(v.id)
 		}
 	} else {
@@ -69,7 +69,7 @@ func (v *volume) connect(c *conn, id block.AttachmentID) {
 	v.event(func(core *primary.Core) { core.Connect(&c.core) })
 }
 
-// tick tells the core the time, and of links that ended while nobody used them.
+// tick gives the core the time, and reports links that ended while idle.
 func (v *volume) tick() {
 	v.event(func(c *primary.Core) {
 		for _, cp := range v.copies {
@@ -82,7 +82,7 @@ func (v *volume) tick() {
 	})
 }
 
-// event feeds the core and does what comes of it.
+// event feeds an event to the core and carries out the resulting work.
 func (v *volume) event(f func(*primary.Core)) {
 	if v.core == nil {
 		return
@@ -121,9 +121,9 @@ func (v *volume) pump() {
 	v.busy = false
 }
 
-// call is one call on a copy: it takes effect once, some time after it was
-// made, and is answered some time after that. A process that ends in between
-// leaves the effect without an answer; so does a link that breaks, but for an error.
+// call makes one call on a replica. It takes effect once after a delay, and is answered after
+// another. If the process ends in between, the effect stays but no answer comes. If the link
+// breaks, the answer is an error.
 func (v *volume) call(k kind, on primary.Member, effect func() error, answer func(error)) {
 	m := memberOf(on)
 	d, owner := m.disk, m.disk.host.server
@@ -140,7 +140,7 @@ func (v *volume) call(k kind, on primary.Member, effect func() error, answer fun
 				owner.later(10*time.Millisecond, begin)
 				return
 			}
-			if d.host.dead { // struck in the middle of it: nobody hears of the outcome
+			if d.host.dead { // a fault struck mid-call, so the outcome is never reported
 				return
 			}
 			if d.check() {
@@ -166,8 +166,8 @@ func (v *volume) ask(on primary.Member, effect func() error, answer func(error))
 	})
 }
 
-// delay is half the time an operation takes. A sync may take effect at once:
-// what is written while it is under way is not covered.
+// delay returns half of an operation's duration. A sync may take effect at once, so it does not
+// cover writes made while it runs.
 func (v *volume) delay(k kind) time.Duration {
 	switch k {
 	case reads, writes:
@@ -217,7 +217,7 @@ func (v *volume) runIO(io *primary.IO) {
 		v.event(func(c *primary.Core) { c.Finished(io) })
 	}
 	switch {
-	case io.Copy == nil: // unborn: zeros
+	case io.Copy == nil: // unallocated: zeros
 		v.later(0, func() { done(nil) })
 	case io.Op == block.OpRead:
 		v.read(io, done)
@@ -230,7 +230,7 @@ func (v *volume) runIO(io *primary.IO) {
 	}
 }
 
-// read fetches into a buffer of its own: what comes after the link broke is nobody's any more.
+// read uses a private buffer, because data may arrive after the link broke and the request ended.
 func (v *volume) read(io *primary.IO, done func(error)) {
 	m, r := io.Member, io.IO
 	p := make([]byte, r.Length)
@@ -345,7 +345,7 @@ func (v *volume) askCell(a primary.Action) {
 	}
 }
 
-// tell carries out an action that nobody answers.
+// tell carries out an action that has no reply.
 func (v *volume) tell(a primary.Action) {
 	switch a := a.(type) {
 	case primary.EndPromise:
@@ -373,7 +373,7 @@ func (v *volume) tell(a primary.Action) {
 		v.tracef("volume: retired: %s", outcome(a.Reason))
 		v.volumes = slices.DeleteFunc(v.volumes, func(o *volume) bool { return o == v })
 		v.hangUp()
-		v.server.changed(v.id) // an intent may be left to whoever serves next
+		v.server.changed(v.id) // pending work may be left for the next primary
 	default:
 		v.failf("sim: no such action: %T", a)
 	}
@@ -405,7 +405,8 @@ func (v *volume) seal(a primary.SealCopy) {
 		}
 		v.event(func(c *primary.Core) { c.Sealed(a.Copy, m.asMember(), sealed, err) })
 	}
-	v.ask(m, func() error { return m.open(a.Volume) }, func(err error) { // a link begins with a hello, so the copy knows which attempt is newer
+	// A link starts with a hello, which tells the replica which attempt is newer.
+	v.ask(m, func() error { return m.open(a.Volume) }, func(err error) {
 		if err != nil {
 			answer(err)
 			return
@@ -454,5 +455,5 @@ func (v *volume) send(a primary.Send) {
 	})
 }
 
-// errGone is what a client is told when its server is not there.
+// errGone is the error that a client gets when its server is down.
 var errGone = errors.New("connection reset")

@@ -11,11 +11,10 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-// stallLimit is how long the server's reader may be held up before it closes
-// its connection unparsed (design: 1 s).
+// stallLimit is how long the server's reader may stall before it closes its connection unparsed.
 const stallLimit = time.Second
 
-// name is what a connection asks for, with the digest of its token.
+// name is the export that a connection requests, with the digest of its token.
 type name struct {
 	volume  block.VolumeID
 	digest  [32]byte
@@ -29,8 +28,8 @@ type name struct {
 
 func digestOf(token []byte) [32]byte { return sha256.Sum256(token) }
 
-// conn is one connection: two FIFO pipes, and what each end thinks of it. It
-// stands for the NBD server too: what it parses it submits, what closes it drops.
+// conn is one connection: two FIFO pipes and the state of each end. It also models the NBD server,
+// which submits the requests it parses and drops them when the connection closes.
 type conn struct {
 	*world
 	n      int
@@ -46,11 +45,11 @@ type conn struct {
 	toHere  time.Duration
 
 	served bool          // the server's end is open
-	opened bool          // its place was given to it
-	drag   time.Duration // what its writes take longer on their way to the disk
+	opened bool          // the core has admitted it
+	drag   time.Duration // extra delay before its writes reach the disk
 	held   time.Duration
 	unread []*message // arrived, not parsed: the reader is held up
-	volume *volume    // set when it asked for its place
+	volume *volume    // set when it requests admission
 	core   primary.Conn
 }
 
@@ -192,7 +191,7 @@ func (c *conn) holdUp(d time.Duration) {
 	c.after(d, func() { c.server.post(c.life, c.resume) })
 }
 
-// resume reads on, unless what waits has waited too long. A relay must be safe without that rule.
+// resume continues reading, unless the backlog is too old. A relay must be safe without that rule.
 func (c *conn) resume() {
 	if !c.served || c.held > c.now {
 		return
@@ -211,15 +210,16 @@ func (c *conn) resume() {
 	}
 }
 
-// complete hands a finished request back. Without the connection nobody hears
-// of it; nor does a client that sends again hear of what its closing dropped.
+// complete replies to a finished request, unless the connection has closed. A client that resends
+// gets no reply for requests dropped by the close.
 func (c *conn) complete(r *block.Request) {
 	m := r.Slot.(*conn)
 	if m != c {
 		c.failf("sim: a request of another connection")
 	}
 	err, data, cookie := r.Err, r.Data, r.Cookie
-	if errors.Is(err, block.ErrMoved) { // a connection could follow the volume; this one has its client do that
+	// A real connection could follow the volume; here the client reconnects instead.
+	if errors.Is(err, block.ErrMoved) {
 		c.server.later(0, c.serverClose)
 		return
 	}
@@ -246,7 +246,7 @@ func (c *conn) disconnect() {
 	}
 }
 
-// serverGone is the end of the server's process, with told: the kernel says so to the client.
+// serverGone handles the exit of the server's process. If told, the kernel notifies the client.
 func (c *conn) serverGone(told bool) {
 	c.served, c.unread = false, nil
 	if told {
@@ -276,7 +276,7 @@ func (c *conn) send(k *call) {
 	})
 }
 
-// close is the client's end closing: in order (FIN), or at once (RST), which also drops what is unread.
+// close closes the client's end, gracefully (FIN) or abruptly (RST). RST also drops unread data.
 func (c *conn) close(reset bool) {
 	if !c.up {
 		return
@@ -318,7 +318,7 @@ func (c *conn) refused(err error) {
 	c.dev.refused(c, err)
 }
 
-// cut lets nothing pass any more, and tells nobody: the network between them is gone.
+// cut silently drops all further traffic.
 func (c *conn) cut() {
 	c.tracef("conn %d: cut", c.n)
 	c.silent = true

@@ -9,9 +9,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// owner is the consumer of the volume in a random run: it keeps requests under
-// way, has its device made anew when it was refused for good, and moves to
-// another node now and then.
+// owner is the volume's consumer in a random run. It keeps requests in flight, recreates its device
+// after a permanent failure, and occasionally moves to another node.
 type owner struct {
 	*sim
 	dev        *device
@@ -19,9 +18,9 @@ type owner struct {
 	homes      int // how often it moved
 	moving     bool
 
-	made []*sim // volumes that were made of this one; some are gone
+	made []*sim // snapshots and clones, including deleted ones
 
-	ghost *device // another connection of the session, which stays where it is and only reads; nil: none
+	ghost *device // an optional read-only connection of the session that never changes server
 
 	depth   int // requests under way
 	overlap bool
@@ -46,8 +45,8 @@ func newOwner(s *sim) *owner {
 	return o
 }
 
-// haunt reads on a connection of the session that does not follow the volume: it
-// may stay with a primary that was succeeded, which must not show it anything old.
+// haunt reads on a connection that does not follow the volume. It may stay with a deposed primary,
+// which must not return stale data.
 func (o *owner) haunt() {
 	defer o.after(o.between(0, 2*o.think), o.haunt)
 	g := o.ghost
@@ -65,7 +64,7 @@ func (o *owner) haunt() {
 	}
 }
 
-// exorcise ends the ghost: what it asked for is not answered any more.
+// exorcise closes the ghost connection and abandons its requests.
 func (o *owner) exorcise() {
 	if o.ghost != nil {
 		o.ghost.end()
@@ -92,7 +91,7 @@ func (o *owner) work(until time.Duration) {
 	o.after(0, o.care)
 }
 
-// care looks after the device: a broken one is made anew, once nothing of it can come any more.
+// care recreates a failed device once none of its requests can still arrive.
 func (o *owner) care() {
 	defer o.after(50*time.Millisecond, o.care)
 	switch {
@@ -141,15 +140,16 @@ func (o *owner) next() {
 		answered = true
 		again()
 	}
-	o.after(30*time.Second, func() { // of a device that is gone nobody answers
+	o.after(30*time.Second, func() { // requests of a removed device are never answered
 		if !answered && (dev != o.dev || dev.broken != nil) {
 			again()
 		}
 	})
 }
 
-// mayFail: what needs to be read of the only copy that is there may, as does a change to a part of a block, and what
-// finds no space if the policy says so. Nothing else is an error because a disk or a server went away.
+// mayFail reports whether a request may fail. A read or a partial-block change may, if the only
+// available replica is unreadable; so may a write to full disks, if the policy says so. The loss of
+// a disk or server must cause no other error.
 func (o *owner) mayFail(k *call) bool {
 	switch {
 	case errors.Is(k.err, block.ErrNoSpace):
@@ -160,7 +160,8 @@ func (o *owner) mayFail(k *call) bool {
 	return false
 }
 
-// unreadable reports whether each copy of a part of the range may have failed to be read, or was not there.
+// unreadable reports whether, for part of the range, every replica may have been unreadable or
+// unavailable.
 func (o *owner) unreadable(k *call) bool {
 	for run := geometry.Run(k.off); run <= geometry.Run(k.off+k.length-1); run++ {
 		r := o.view().Run(o.id, run)
@@ -182,7 +183,7 @@ func (o *owner) conflicts(k *call) bool {
 
 func (o *owner) choose() *call {
 	off := o.hot[o.rand.IntN(len(o.hot))]
-	if o.chance(2) { // anywhere: births come late as well
+	if o.chance(2) { // anywhere, so that allocation also happens late in a run
 		off = o.rand.Int64N(max(o.dev.size, runSize)/blockSize) * blockSize
 	}
 	length := int64(blockSize)

@@ -30,7 +30,7 @@ type world struct {
 	traced uint64
 	digest uint64        // of everything traced
 	aloud  bool          // print all of it
-	last   func() string // what the server says of the volume, for a failed run
+	last   func() string // the volume's status, printed on failure
 }
 
 const traceKept = 256
@@ -84,7 +84,7 @@ func (w *world) run(d time.Duration) {
 	w.now = end
 }
 
-// patience is how long until waits before it calls the run stuck.
+// patience is the timeout of until.
 const patience = 3 * time.Minute
 
 // until lets time pass until the condition holds, and fails the run if it never does.
@@ -115,7 +115,7 @@ func (w *world) between(lo, hi time.Duration) time.Duration {
 // chance is true in p of 100 cases.
 func (w *world) chance(p int) bool { return w.rand.IntN(100) < p }
 
-// The trace is what happened, in words; two runs of one seed have the same digest.
+// The trace describes a run in text. Two runs of one seed have the same digest.
 
 const (
 	fnvOffset = 14695981039346656037
@@ -134,7 +134,7 @@ func (w *world) tracef(format string, args ...any) {
 	}
 }
 
-// failf ends the run with what led to it.
+// failf fails the run and prints the recent trace.
 func (w *world) failf(format string, args ...any) {
 	w.t.Helper()
 	w.dump()
