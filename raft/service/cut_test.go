@@ -130,8 +130,8 @@ func TestCutRefusals(t *testing.T) {
 		code codes.Code
 		says string
 	}{
-		"no source":    {&metapb.CutVolumeRequest{Volume: &metapb.CreateVolumeRequest{Name: "x"}, Snapshot: true}, codes.InvalidArgument, "was not named"},
-		"a size":       {&metapb.CutVolumeRequest{Source: byName("db"), Volume: &metapb.CreateVolumeRequest{Name: "x", Size: gib}, Snapshot: true}, codes.InvalidArgument, "takes no other"},
+		"no source":    {&metapb.CutVolumeRequest{Volume: &metapb.CreateVolumeRequest{Name: "x"}, Snapshot: true}, codes.InvalidArgument, "names no source volume"},
+		"a size":       {&metapb.CutVolumeRequest{Source: byName("db"), Volume: &metapb.CreateVolumeRequest{Name: "x", Size: gib}, Snapshot: true}, codes.InvalidArgument, "inherits the size and policy"},
 		"smaller":      {&metapb.CutVolumeRequest{Source: byName("db"), Volume: &metapb.CreateVolumeRequest{Name: "x", Size: gib / 2}}, codes.InvalidArgument, "has 1073741824"},
 		"other copies": {&metapb.CutVolumeRequest{Source: byName("db"), Volume: &metapb.CreateVolumeRequest{Name: "x", Policy: &metapb.Policy{Replicas: 2}}}, codes.InvalidArgument, "replicas 1 instead of 2"},
 		"absent":       {snapshotOf("nothing", "x"), codes.NotFound, "nothing"},
@@ -154,7 +154,7 @@ func TestCutGoesOn(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
 	defer cancel()
 	_, err := w.CutVolume(ctx, snapshotOf("db", "snap"))
-	if !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), `"snap" is being made of volume "db"`) || !strings.Contains(err.Error(), `"n1"`) {
+	if !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), `"snap" is being created from volume "db"`) || !strings.Contains(err.Error(), `"n1"`) {
 		t.Errorf("got %v", err)
 	}
 	cut := p.asked()
@@ -276,8 +276,8 @@ func TestB152Forsaken(t *testing.T) {
 		t.Errorf("at once: %v", list)
 	}
 	w.clock.pass(slowAfter)
-	says(t, w.volume("snap").Conditions, "volume snap", "made of volume db", "log of node n1")
-	says(t, w.status(), "volume snap", "made of volume db")
+	says(t, w.volume("snap").Conditions, "volume snap", "created from volume db", "log of node n1")
+	says(t, w.status(), "volume snap", "created from volume db")
 	w.clock.pass(time.Minute)
 	says(t, w.volume("snap").Conditions, "volume snap", "Node n1", "is down")
 	there := func() bool {

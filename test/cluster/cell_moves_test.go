@@ -197,7 +197,7 @@ func (c *tried) misled(t *testing.T) {
 	ready(t, n2)
 	check(t, stranger.Stop())
 	stranger.Join = n1.MetadataAddress()
-	mentions(t, refused(t, stranger), "founded cluster", "and --join")
+	mentions(t, refused(t, stranger), "bootstrapped cluster", "but --join")
 	stranger.Join = ""
 	ready(t, stranger)
 	if list := cli(t, stranger, "node", "list"); strings.Count(list, "\n") != 2 {

@@ -37,11 +37,11 @@ func TestH38OnlyAnOldCopyIsLeft(t *testing.T) {
 	ready(t, n3)
 
 	shown := cli(t, n3, "volume", "show", "v")
-	if !strings.Contains(shown, "No complete copy of all of it is there") || !strings.Contains(cli(t, n3, "status"), "declare-lost") {
+	if !strings.Contains(shown, "part of the volume has no reachable in-sync replica") || !strings.Contains(cli(t, n3, "status"), "declare-lost") {
 		t.Errorf("it is not said that the volume waits:\n%s\n%s", shown, cli(t, n3, "status"))
 	}
 	disk := diskOf(t, n3)
-	if list := cli(t, n3, "volume", "declare-lost", "v"); !strings.Contains(list, disk) || strings.Count(list, "complete") != 2 {
+	if list := cli(t, n3, "volume", "declare-lost", "v"); !strings.Contains(list, n3.Node+":"+n3.Disks[0]+" ("+disk[:8]+")") || strings.Count(list, "in-sync") != 2 {
 		t.Errorf("what is left:\n%s", list)
 	}
 	if _, err := n3.CLI(t.Context(), "volume", "declare-lost", "v", "--copy", disk, "--yes", "w"); err == nil {

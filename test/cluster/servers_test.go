@@ -106,7 +106,7 @@ func (c *cell) copied(t *testing.T) {
 		err := exec.Command("cp", "-a", filepath.Join(n2.Dir, "data"), n2.Disks[0], dir).Run()
 		check(t, errors.Join(err, n2.Signal(syscall.SIGCONT)))
 		clone := layout(t, cluster.Options{Node: "n2", Rack: "r2", Dir: dir, Join: n1.MetadataAddress()})
-		mentions(t, refused(t, clone), "another server of node", "copy of its machine")
+		mentions(t, refused(t, clone), "another server of node", "machine is a clone")
 	})
 	mentions(t, cli(t, n2, "status"), "All is well", "4 of 4 up")
 }

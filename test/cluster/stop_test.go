@@ -53,7 +53,7 @@ func TestStopHandsOver(t *testing.T) {
 	if strings.Contains(shown, "n1, generation") {
 		t.Errorf("the volume was not handed over:\n%s", shown)
 	}
-	if events := cli(t, n2, "events"); !strings.Contains(events, "the server of node \"n1\" was stopped") || !strings.Contains(events, "volumes that wait for it: single") {
+	if events := cli(t, n2, "events"); !strings.Contains(events, "the server of node \"n1\" was stopped") || !strings.Contains(events, "unavailable until it restarts: single") {
 		t.Errorf("the events do not say so:\n%s", events)
 	}
 }

@@ -38,7 +38,7 @@ func TestNodeFrozen(t *testing.T) {
 		}
 		log, err := there.kubelet(ctx, "vm-b", http.MethodGet, "/containerLogs/"+lab.Namespace+"/"+p.Name+"/driver", nil)
 		for line := range strings.Lines(log) {
-			if strings.Contains(line, "a device is ended for good") && strings.Contains(line, id) {
+			if strings.Contains(line, "failing a device permanently") && strings.Contains(line, id) {
 				return nil
 			}
 		}

@@ -134,7 +134,7 @@ func (n *Network) Destroy() {
 // Reconnects is how often the plugin has given the volume's device new connections, counted in its log.
 func (p *Plugin) Reconnects(v *Volume) (n int) {
 	for _, l := range lines(p.proc.Log()) {
-		if strings.Contains(l, "connected anew") && strings.Contains(l, v.ID) {
+		if strings.Contains(l, "device reconnected") && strings.Contains(l, v.ID) {
 			n++
 		}
 	}

@@ -36,7 +36,7 @@ func passes(err error) bool {
 	case codes.Aborted, codes.Unavailable, codes.DeadlineExceeded:
 		return true
 	case codes.NotFound:
-		return strings.Contains(err.Error(), "is its plugin running?")
+		return strings.Contains(err.Error(), "has registered to use volumes")
 	case InUse:
 		return strings.Contains(err.Error(), "held open by")
 	}

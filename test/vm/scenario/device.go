@@ -22,7 +22,7 @@ func device() []lab.Scenario {
 		{Name: "B037-stage-unstage-race", Run: stageUnstageRace, Timeout: 10 * time.Minute},
 		{Name: "B038-few-numbers", Run: fewNumbers, Once: true, Timeout: 10 * time.Minute},
 		{Name: "B039-foreign-devices", Run: foreignDevices, Once: true, Timeout: 4 * time.Minute},
-	}, device3()...)
+	}, deviceAttach()...)
 }
 
 // unsynced writes what nobody has synced.

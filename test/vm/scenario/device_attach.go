@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/test/vm/lab"
 )
 
-func device3() []lab.Scenario {
+func deviceAttach() []lab.Scenario {
 	return []lab.Scenario{
 		{Name: "B078-servers-gone", Run: brokenIsLetGo, Timeout: 3 * time.Minute},
 		{Name: "H76-killed-in-unmount", Run: killedInUnmount, Once: true, Timeout: 3 * time.Minute},
@@ -307,7 +307,7 @@ func lookedUp(t *lab.T) {
 	if len(v.Devices()) > 0 {
 		t.Errorf("the device stays because of a mount that only bears its name")
 	}
-	if !strings.Contains(p.Process().Log(), "a mount is left of a device that has gone") {
+	if !strings.Contains(p.Process().Log(), "found a stale mount of a removed device") {
 		t.Errorf("the orphan is not reported")
 	}
 }

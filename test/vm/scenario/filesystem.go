@@ -112,7 +112,7 @@ func neverFormatsDamaged(t *lab.T) {
 			s.Fill(v, file)
 			t.Poke(whole, 0, content)
 			v.Publish()
-			v.NotStaged("staging with "+what, "signature is gone")
+			v.NotStaged("staging with "+what, "has no file system signature")
 			v.Unpublish()
 			s.Holds(v, whole) // the superblock's copies, too
 		}
@@ -385,7 +385,7 @@ func stagesAtOnce(t *lab.T) {
 			t.Errorf("one of many stages: %v", err)
 		}
 	}
-	if n := strings.Count(p.Process().Log(), "a blank volume is formatted"); n != 1 {
+	if n := strings.Count(p.Process().Log(), "formatting a blank volume"); n != 1 {
 		t.Errorf("formatted %d times", n)
 	}
 	v.Stage()

@@ -9,7 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/test/vm/lab"
 )
 
-func filesystem2() []lab.Scenario {
+func filesystemPressure() []lab.Scenario {
 	return []lab.Scenario{
 		{Name: "H68-full-disk/wait", Run: fullDiskWaits, Once: true, Timeout: 4 * time.Minute},
 		{Name: "H68-full-disk/error-ext4", Run: func(t *lab.T) { fullDiskFails(t, "ext4") }, Timeout: 4 * time.Minute},
