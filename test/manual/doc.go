@@ -1,0 +1,3 @@
+// Package manual tests the documentation against the product: README's tour, links, paths and
+// quoted messages. docs/testing.md describes the conventions that the tests rely on.
+package manual
