@@ -43,8 +43,8 @@ demo: build ## the guided tour: three servers on loopback, a volume's whole life
 
 test: setup unit interop cluster sanity chart ## all tests but the long ones
 
-unit: ## unit tests, scripts and fuzz seeds under the race detector; a short simulation, which has one goroutine
-	$(GO) test -race -timeout 20m $(UNITS)
+unit: build ## unit tests, scripts and fuzz seeds under the race detector; a short simulation, which has one goroutine
+	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -race -timeout 20m $(UNITS)
 	$(GO) test -timeout 20m ./test/sim
 	$(GO) test -run 'B129|AtEveryOperation' ./raft/consensus ./server/image
 
