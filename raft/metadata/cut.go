@@ -118,7 +118,7 @@ func (d *draft) cut(source, v *volume) {
 	next := source.changed()
 	next.Cuts = append(next.Cuts, v.Id)
 	d.store(next)
-	d.emitVolume(CutRequested, next, next.grant.Node, "volume %q is to be made of volume %q", v.Name, next.Name)
+	d.emitVolume(CutRequested, next, next.grant.Node, "snapshot or clone %q of volume %q was requested", v.Name, next.Name)
 }
 
 // settleCut completes a clone whose source has no data.
@@ -130,7 +130,7 @@ func (d *draft) settleCut(source, v *volume) {
 }
 
 func (d *draft) emitReady(v *volume) {
-	d.emitVolume(VolumeReady, v, v.grant.GetNode(), "volume %q can be used: it was made of volume %q", v.Name, v.Source.VolumeName)
+	d.emitVolume(VolumeReady, v, v.grant.GetNode(), "snapshot or clone %q of volume %q is ready", v.Name, v.Source.VolumeName)
 }
 
 // takeCut gives a pending clone the current extent groups and replicas of its source v.
@@ -224,7 +224,7 @@ func (d *draft) dropCut(v *volume) {
 	next := source.changed()
 	next.Cuts = without(next.Cuts, v.Id)
 	d.store(next)
-	d.emitVolume(CutDropped, next, next.grant.GetNode(), "volume %q is not made of volume %q after all", v.Name, next.Name)
+	d.emitVolume(CutDropped, next, next.grant.GetNode(), "snapshot or clone %q of volume %q was cancelled", v.Name, next.Name)
 }
 
 func without(ids []string, id string) []string {

@@ -158,7 +158,7 @@ func (d *draft) resizeVolume(c *metapb.ResizeVolume) (*metapb.Volume, error) {
 		next.Size = c.Size
 		d.emitVolume(VolumeGrown, next, "", "volume %q grew from %d to %d bytes", v.Name, v.Size, next.Size)
 	} else {
-		d.emitVolume(VolumeResizeRequested, next, v.grant.Node, "volume %q is to grow from %d to %d bytes", v.Name, v.Size, next.WantedSize)
+		d.emitVolume(VolumeResizeRequested, next, v.grant.Node, "volume %q is growing from %d to %d bytes", v.Name, v.Size, next.WantedSize)
 	}
 	return d.store(next), nil
 }
