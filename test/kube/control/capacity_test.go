@@ -87,7 +87,7 @@ func TestNoRoom(t *testing.T) {
 	s.claim("first", class, "60Ti")
 	s.bound("first")
 	s.claim("second", class, "60Ti")
-	t.Log(s.says("PersistentVolumeClaim", "second", "ProvisioningFailed", "asked for", "may be promised"))
+	t.Log(s.says("PersistentVolumeClaim", "second", "ProvisioningFailed", "requested", "can be provisioned"))
 	s.deleteClaim("first")
 	s.bound("second")
 }
