@@ -27,7 +27,7 @@ linters:
     - nilnesserr
     - staticcheck
     - unused
-    # shape
+    # code structure
     - depguard
     - forbidigo
     - funlen
@@ -39,7 +39,7 @@ linters:
 
   settings:
     errorlint:
-      errorf: false # the sentinel of block is what is matched; its cause may be told as text
+      errorf: false # callers match block's sentinel; the cause may be formatted as text
     forbidigo: # applies to the primary's core only; see exclusions
       forbid:
         - pattern: '^time\.(Now|Since|Until|Sleep|After|AfterFunc|Tick|NewTimer|NewTicker)$'
@@ -55,7 +55,7 @@ linters:
     nolintlint:
       require-specific: true
       require-explanation: true
-      allow-unused: true # what one release of a linter needs, the next may not
+      allow-unused: true # linter releases differ in which directives they need
     sloglint:
       no-mixed-args: true
       no-global: all
@@ -81,8 +81,9 @@ linters:
         - name: unreachable-code
         - name: var-declaration
 
-    # The layers of ARCHITECTURE.md. Each rule names the files it binds and what of this module they may import;
-    # everything else of the module is denied. Only cmd and test see both halves.
+    # The layers of ARCHITECTURE.md. Each rule lists its files and the packages of this module that
+    # they may import; all others are denied. Only cmd and test may import both the data path and
+    # the control plane.
     depguard:
       rules:
         raft-library:
@@ -90,7 +91,7 @@ linters:
           list-mode: lax
           deny: [{pkg: github.com/hashicorp/raft, desc: "the Raft library is hosted by raft/consensus alone"}]
         logger:
-          files: ["!**/raft/consensus/hclog.go"] # whose interface hands one out
+          files: ["!**/raft/consensus/hclog.go"] # hclog's interface returns a log.Logger
           list-mode: lax
           deny: [{pkg: log$, desc: "take an injected *slog.Logger"}]
         block:
@@ -237,7 +238,7 @@ linters:
             - github.com/gabion-storage/gabion/server/fault
             - github.com/gabion-storage/gabion/raft
           deny: *module
-        # Tests of one half do not reach into the other either.
+        # Tests also keep the data path and the control plane separate.
         data-plane-tests:
           files: ["**/server/**", "**/nbd/**"]
           list-mode: lax
@@ -254,7 +255,7 @@ linters:
 
   exclusions:
     generated: lax
-    presets: [std-error-handling] # Close, Flush, Print: durability is asked of Sync
+    presets: [std-error-handling] # Close, Flush, Print: durability relies on Sync
     rules:
       - path-except: server/primary/internal/core/
         linters: [forbidigo]
@@ -263,7 +264,7 @@ linters:
       # A bare receive only waits for completion; it need not check the result.
       - linters: [errcheck]
         source: ^\s*<-
-      # Scenarios read better in one piece: twice the limits.
+      # Scenarios are easier to read unsplit, so their limits are doubled.
       - path: _test\.go$
         linters: [funlen]
         text: "is too long \\((7[1-9]|[89][0-9]|1[0-3][0-9]) >"

@@ -1,15 +1,16 @@
-# Two images of one static binary: the server's, on an empty base (the default), and the CSI node plugin's, which has the
-# file-system tools beside it. The server keeps its state where --data and --disk point: mount both.
+# Builds two images with the same static binary. The server image (the default) has an empty base.
+# The CSI node plugin image adds the file system tools. The server stores its state in the --data
+# and --disk directories, so mount both.
 #
 #   docker build --build-arg VERSION=$(git describe --tags --always) -t gabion .
 #   docker run --network host -v /var/lib/gabion:/data -v /mnt/disk1:/disks/1 gabion \
 #     server --node n1 --rack r1 --data /data --disk /disks/1 --listen 127.0.0.1 --bootstrap
 #
-# The server runs as user 65532, who must own both directories.
+# The server runs as user 65532, which must own both directories.
 #
 #   docker build --target node -t gabion-node .
 #
-# docs/host-requirements.md says what the node plugin's container needs of its host.
+# See docs/host-requirements.md for the node plugin's requirements on its host.
 
 FROM golang:1.26-bookworm AS build
 WORKDIR /src
@@ -20,8 +21,8 @@ ARG VERSION=unknown
 ENV CGO_ENABLED=0
 RUN go build -trimpath -buildvcs=false -ldflags "-s -w -X main.version=${VERSION}" -o /gabion ./cmd/gabion
 
-# blkid, blockdev, mount, mkfs, fsck and the tools that grow file systems: the node plugin executes nothing else. The Helm chart runs everything
-# in this image, and uses its bash and modprobe.
+# The node plugin executes only blkid, blockdev, mount, mkfs, fsck and the resize tools. The Helm
+# chart runs everything in this image, and also uses its bash and modprobe.
 FROM debian:bookworm-slim AS node
 RUN apt-get update \
 	&& apt-get install -y --no-install-recommends e2fsprogs xfsprogs util-linux mount kmod \

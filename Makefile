@@ -1,4 +1,4 @@
-# Bare `make` lists the targets. Every target installs or builds what it needs itself.
+# `make` without arguments lists the targets. Each target installs or builds its prerequisites.
 
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
@@ -10,22 +10,26 @@ VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unkn
 TOOL    := $(GO) tool -modfile=.ci/tools/go.mod
 BINARY  := bin/gabion
 
-# The simulator: one seed to repeat, or (0) how many to try, from BASE on (0: new ones). The length of one fuzz target's run.
+# SEED replays one simulation. With SEED=0 the simulator tries RUNS seeds starting at BASE, or new
+# seeds if BASE=0. FUZZTIME is the duration of each fuzz target.
 SEED     ?= 0
 BASE     ?= 0
 RUNS     ?= 500
 FUZZTIME ?= 30s
-# The VM tier: a series of Debian cloud kernels or latest (default both), the guests at a time (default one more than
-# processors), a scenario by name (default all), the longer rounds.
+# VM tests:
+# KERNEL lists Debian cloud kernel series; "latest" is the newest.
+# PARALLEL is the number of concurrent guests (default: the number of CPUs plus one).
+# SCENARIO selects a scenario by name (default: all).
+# LONG=1 enables the longer rounds.
 KERNEL   ?= 6.1,latest
 PARALLEL ?=
 SCENARIO ?=
 LONG     ?=
-# Rounds of the benchmark, and what else the harness is told (see `go run ./bench/harness -h`).
+# Benchmark rounds, and extra flags for the harness (see `go run ./bench/harness -h`).
 ROUNDS ?= 5
 BENCH  ?=
 
-# Real processes are tested by the packages of these directories; the simulator has its own target.
+# These packages test real server processes. The simulator has its own target.
 PROCESSES := ./test/interop ./test/cluster ./test/sanity
 UNITS      = $(shell $(GO) list ./... | grep -v -e /test/interop -e /test/cluster -e /test/sanity -e /test/sim)
 
@@ -38,46 +42,46 @@ setup: ## install the Debian packages that the tests use, if any is missing
 build: ## build bin/gabion, one static binary
 	CGO_ENABLED=0 $(GO) build -trimpath -ldflags '-s -w -X main.version=$(VERSION)' -o $(BINARY) ./cmd/gabion
 
-demo: build ## the guided tour: three servers on loopback, a volume's whole life, two kill -9
+demo: build ## show a volume's life cycle on three loopback servers, with two server crashes
 	@$(BINARY) demo
 
-test: setup unit interop cluster sanity chart ## all tests but the long ones
+test: setup unit interop cluster sanity chart ## run the unit, interop, cluster, sanity and chart tests
 
-unit: build ## unit tests, scripts and fuzz seeds under the race detector; a short simulation, which has one goroutine
+unit: build ## run unit tests, scripts and fuzz seeds with -race, and a short simulation
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -race -timeout 20m $(UNITS)
 	$(GO) test -timeout 20m ./test/sim
 	$(GO) test -run 'B129|AtEveryOperation' ./raft/consensus ./server/image
 
-interop: setup build ## foreign NBD clients against a real server
+interop: setup build ## test third-party NBD clients against a real server
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 20m ./test/interop
 
-cluster: setup build ## real processes: kills, full disks, strangers, memory, sizes; those that are parallel mostly wait
+cluster: setup build ## test real servers: crashes, full disks, bad clients, memory and size limits
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m ./test/cluster
 
-sanity: setup build ## csi-sanity, and the CSI field cases, against a real server
+sanity: setup build ## run csi-sanity and the CSI field cases against a real server
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 20m ./test/sanity
 
-chart: build ## the Helm chart: what it renders and refuses, and that it founds one cluster
+chart: build ## test the Helm chart: rendering, validation, and bootstrap of exactly one cluster
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C deploy -count=1 ./...
 
-compat: setup ## upgrades from each release, and its interfaces compared with today's; SCENARIO=name
+compat: setup ## test upgrades from each release and interface compatibility; SCENARIO=name
 	$(GO) test -C test/compat ./internal/...
 	$(GO) test -C test/compat -count=1 -parallel 3 -timeout 30m -v -run '$(SCENARIO)'
 
-vm: setup ## scenarios on real kernels, in VMs: KERNEL=6.1 SCENARIO=name LONG=1
+vm: setup ## run scenarios on real kernels in VMs; KERNEL=6.1 SCENARIO=name LONG=1
 	$(GO) run ./test/vm/run -kernel '$(KERNEL)' -scenario '$(SCENARIO)' $(if $(PARALLEL),-parallel $(PARALLEL)) $(if $(LONG),-long)
 	$(if $(SCENARIO),,@$(MAKE) --no-print-directory power)
 
-power: setup build ## servers whose machines lose their power, with the client outside: part of vm
+power: setup build ## test power loss of server VMs, with the client on the host (part of vm)
 	GABION_VM='$(KERNEL)' $(if $(LONG),GABION_SOAK=1) GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 1h -v ./test/cluster -run '^TestPower'
 
-kube: setup build ## a real Kubernetes: its control plane and the sidecars on loopback, kubelets in VMs; SCENARIO=name
+kube: setup build ## test on Kubernetes (control plane on loopback, kubelets in VMs); SCENARIO=name
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube -p 1 -count=1 -timeout 1h -v -run '$(SCENARIO)' ./...
 
-sim: ## the simulator: random schedules; SEED=n repeats one
+sim: ## simulate random schedules; SEED=n replays one
 	$(GO) test -count=1 -timeout 30m ./test/sim -run '^TestRandom$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)
 
-soak: setup build ## what needs hours or thousands of rounds
+soak: setup build ## run the tests that take hours or thousands of rounds
 	GABION_SOAK=1 GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 6h -v -p 1 $(PROCESSES)
 	GABION_SOAK=1 $(GO) test -count=1 -timeout 1h -v ./raft/consensus -run B125
 	$(GO) test -count=1 -timeout 6h -v ./test/sim -run TestRandom -runs 50000
@@ -85,20 +89,20 @@ soak: setup build ## what needs hours or thousands of rounds
 fuzz: ## run every fuzz target for FUZZTIME
 	@.ci/fuzz $(FUZZTIME)
 
-bench: setup build ## measure against nbdkit, side by side; needs a quiet machine
+bench: setup build ## benchmark against nbdkit; needs an idle machine
 	$(GO) run ./bench/harness -binary $(BINARY) -rounds $(ROUNDS) $(BENCH)
 
-check: setup lint ## lint, and generated files are up to date
+check: setup lint ## lint, and check that generated files are up to date
 	@.ci/generate --check
 
-lint: ## golangci-lint with the import rules of the layers
+lint: ## run golangci-lint, including the import rules between layers
 	$(TOOL) golangci-lint run ./...
 	$(GO) -C deploy tool -modfile=$(CURDIR)/.ci/tools/go.mod golangci-lint run ./...
 	$(GO) -C test/compat tool -modfile=$(CURDIR)/.ci/tools/go.mod golangci-lint run ./...
 	$(GO) -C test/kube tool -modfile=$(CURDIR)/.ci/tools/go.mod golangci-lint run ./...
 
-generate: setup ## rewrite the generated files
+generate: setup ## regenerate the protobuf code and the kustomize manifests
 	@.ci/generate
 
-clean: ## remove what was built
+clean: ## remove build output
 	rm -rf bin
