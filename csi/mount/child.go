@@ -17,17 +17,17 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// childName is what a child is called in the list of processes, its task behind it.
+// childName is argv[0] of a child process. Its task follows as the only argument.
 const childName = "gabion-mount"
 
-// A process that was started as a child does its task, before anything else of its program begins.
+// A process started as a child performs its task and exits before main runs.
 func init() {
 	if len(os.Args) == 2 && os.Args[0] == childName {
 		os.Exit(work(os.Args[1], os.Stdout))
 	}
 }
 
-// task is what a child does: one call of Linux.
+// task describes one Linux operation for a child process to perform.
 type task struct {
 	Do       job
 	Device   string   `json:",omitempty"`
@@ -54,19 +54,19 @@ const (
 	doReleaseView job = "release a read-only view"
 )
 
-// answer is what a child says when its task is done.
+// answer is the result that a child writes to standard output.
 type answer struct {
 	Content Content
-	Error   string // "": done
-	Kind    int    // of the error: its place in kindsOfErrors
+	Error   string // empty on success
+	Kind    int    // index of the error's sentinel in kindsOfErrors
 }
 
-// mountTask is a task with a file system.
+// mountTask builds a task that mounts f.
 func mountTask(do job, f FileSystem, point string) task {
 	return task{Do: do, Device: f.Device, Point: point, Type: f.Type, Options: f.Options.Strings(), ReadOnly: f.ReadOnly}
 }
 
-// child is a process that does a task.
+// child prepares the command that performs t.
 func child(t task) (*exec.Cmd, error) {
 	b, err := json.Marshal(t)
 	if err != nil {
@@ -77,9 +77,9 @@ func child(t task) (*exec.Cmd, error) {
 	return cmd, nil
 }
 
-// apart has a task done by a child and waits for it. A process that waits for a
-// device in the kernel cannot be killed, and would keep its socket and locks from
-// the next plugin; a child has none of them.
+// apart runs a task in a child process and waits for it. A process blocked on a device in the
+// kernel cannot be killed. If that were the plugin, its successor could not take over its socket
+// and locks; a child holds neither.
 func apart(t task) (Content, error) {
 	cmd, err := child(t)
 	if err != nil {
@@ -87,7 +87,8 @@ func apart(t task) (Content, error) {
 	}
 	var said bytes.Buffer
 	cmd.Stdout = &said
-	// It ends with the plugin as soon as the kernel lets it, so that nothing shows late. That is a thread's matter.
+	// Kill the child when the plugin dies, so that no mount appears late. Pdeathsig is tied to the
+	// parent thread, so the goroutine must stay on it.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
@@ -102,7 +103,7 @@ func apart(t task) (Content, error) {
 	return a.Content, a.err()
 }
 
-// work is all that a child does.
+// work is the main function of a child process.
 func work(text string, to io.Writer) (code int) {
 	var t task
 	if err := json.Unmarshal([]byte(text), &t); err != nil {
@@ -117,7 +118,7 @@ func work(text string, to io.Writer) (code int) {
 		return 1
 	}
 	if t.Do == doHold {
-		_, _ = io.Copy(io.Discard, os.Stdin) // until it is let go
+		_, _ = io.Copy(io.Discard, os.Stdin) // until the parent closes the pipe
 	}
 	return 0
 }
@@ -154,7 +155,7 @@ func (t task) do() (c Content, err error) {
 	return c, mountAt(f, t.Point)
 }
 
-// kindsOfErrors are the sentinels that a child's errors wrap; any other is the first.
+// kindsOfErrors lists the sentinels that a child's errors may wrap. The first is the default.
 func kindsOfErrors() []error {
 	return []error{block.ErrIO, block.ErrInvalid, block.ErrNotFound, block.ErrInUse, block.ErrReadOnly,
 		block.ErrUnavailable, block.ErrCorrupt, block.ErrUnsupported, block.ErrPrecondition}
@@ -175,7 +176,7 @@ func (a *answer) err() error {
 	return &childError{text: a.Error, kind: kindsOfErrors()[a.Kind]}
 }
 
-// childError is an error as the child had it.
+// childError reproduces a child's error in the parent.
 type childError struct {
 	text string
 	kind error

@@ -13,8 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Format makes a file system; it is durable on return. What the device held
-// is lost.
+// Format creates a file system, destroying the device's content. It is durable on return.
 func (l *Linux) Format(f Format) error {
 	mkfs := func(tool string, args ...string) error {
 		o, err := run(tool, append(args, f.Device)...)
@@ -44,10 +43,11 @@ func formatExt4(blank bool, mkfs func(string, ...string) error) error {
 	args := []string{"-q", "-F", "-b", "4096", "-m", "0", "-E"}
 	if blank {
 		err := mkfs("mkfs.ext4", append(args, ext4Layout+",nodiscard,assume_storage_prezeroed=1")...)
-		if err == nil || errors.Is(err, block.ErrUnavailable) { // the latter: it was killed, and so would be the next
+		// ErrUnavailable means that mkfs was killed, as a retry would be.
+		if err == nil || errors.Is(err, block.ErrUnavailable) {
 			return err
 		}
-	} // before e2fsprogs 1.47 there was no such option
+	} // e2fsprogs before 1.47 lacks assume_storage_prezeroed
 	return mkfs("mkfs.ext4", append(args, ext4Layout+",discard")...)
 }
 
@@ -65,11 +65,11 @@ func formatXFS(blank bool, size int64, mkfs func(string, ...string) error) error
 	return mkfs("mkfs.xfs", args...)
 }
 
-// ext4Layout keeps what mkfs writes together and short: see the package's documentation.
+// ext4Layout minimizes and packs the writes of mkfs. See the package documentation.
 const ext4Layout = "packed_meta_blocks=1,lazy_itable_init=1,lazy_journal_init=1"
 
-// mkfs.xfs fills the log with zeros. From xfsLargeLog bytes on it would make it
-// larger than xfsLog, up to 2 GiB, which costs more than it gains.
+// mkfs.xfs fills the log with zeros. On devices of xfsLargeLog bytes or more, its default log grows
+// beyond xfsLog, up to 2 GiB, which is not worth the cost.
 const (
 	xfsLeast    = 300 << 20
 	xfsLargeLog = 512 << 30
@@ -88,8 +88,8 @@ func syncDevice(device string) error {
 	return nil
 }
 
-// Check repairs what can be repaired without a question. XFS repairs itself
-// when it is mounted, by its log, which nothing here ever clears.
+// Check makes the repairs that need no confirmation. XFS recovers at mount time by replaying its
+// log, which this package never clears.
 func (l *Linux) Check(device string, t FS) error {
 	if t != Ext4 {
 		return nil
@@ -110,8 +110,8 @@ func (l *Linux) Check(device string, t FS) error {
 	return fmt.Errorf("%w: e2fsck %s: %s (exit code %d)", block.ErrIO, device, o.text, o.code)
 }
 
-// Grow makes a mounted file system as large as its device: ext4 by the device,
-// XFS by the mount point, as each tool wants it. It has nothing to do if it is that large.
+// Grow expands a mounted file system to the size of its device, and is idempotent. The ext4 tool
+// takes the device, and the XFS tool the mount point.
 func (l *Linux) Grow(device, point string, t FS) error {
 	tool, args := "resize2fs", []string{device}
 	if t == XFS {
@@ -127,9 +127,9 @@ func (l *Linux) Grow(device, point string, t FS) error {
 	return nil
 }
 
-// Writable begins and ends a change of a mounted file system. ErrReadOnly: it
-// takes none, because it is mounted read-only or has turned so after an error,
-// which newer kernels show nowhere else. It may wait for ever.
+// Writable tests a mounted file system by creating an unnamed temporary file. It returns
+// ErrReadOnly if the file system was mounted read-only or became so after an error, which newer
+// kernels report in no other way. It may block indefinitely.
 func (l *Linux) Writable(point string) error {
 	_, err := apart(task{Do: doWritable, Point: point})
 	return err
@@ -145,14 +145,14 @@ func writable(point string) error {
 	case errors.Is(err, unix.EIO), errors.Is(err, unix.EUCLEAN), errors.Is(err, unix.EBADMSG):
 		return fmt.Errorf("%w: %s: %w", block.ErrIO, point, err)
 	}
-	return nil // it has its reasons: it is full, or its root is immutable
+	return nil // not a fault: the file system is full, or its root is immutable
 }
 
 // ErrShutDown accompanies block.ErrIO when an error has shut the file system down. All I/O fails
 // until it is remounted.
 var ErrShutDown = errors.New("the file system was shut down by an error")
 
-// Usage asks a mounted file system how full it is. It may wait for ever.
+// Usage returns the space and inode usage of a mounted file system. It may block indefinitely.
 func (l *Linux) Usage(point string) (Usage, error) {
 	root, err := lookAtRoot(point)
 	if err != nil {
@@ -179,9 +179,8 @@ func (l *Linux) Usage(point string) (Usage, error) {
 	}, nil
 }
 
-// lookAtRoot looks at the root of what is mounted at point. XFS goes on to say how
-// full it is after it was shut down; here it tells. An error on the way to the
-// point is another file system's.
+// lookAtRoot stats the root of the mount at point. After a shutdown XFS still answers statfs, but
+// fails this call. An error in resolving the path belongs to another file system.
 func lookAtRoot(point string) (root unix.Stat_t, err error) {
 	fd, err := unix.Open(point, unix.O_PATH|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)
 	if err != nil {
@@ -198,8 +197,8 @@ func lookAtRoot(point string) (root unix.Stat_t, err error) {
 	return root, nil
 }
 
-// errorsOf is what the ext4 on a device has counted, 0 for what is none. Some
-// kernels show nowhere else that it has stopped taking changes.
+// errorsOf returns the error count of the ext4 on a device, or 0 if it has no ext4. On some kernels
+// this is the only sign that the file system has stopped accepting writes.
 func errorsOf(n Number) int64 {
 	device, err := os.Readlink("/sys/dev/block/" + n.String())
 	if err != nil {

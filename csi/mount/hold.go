@@ -11,16 +11,16 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Hold keeps a device open until release: so long its number is no other device's,
-// whatever ends it. It claims nothing, so tools and mounts can. release returns when
-// it is closed. Both may wait for the device, as every open and close does.
+// Hold keeps a device open until release is called, so that its number is not reused even if it is
+// disconnected. The open is not exclusive, so tools and mounts can claim the device. release
+// returns once the device is closed. Like any open or close, both may block on the device.
 func (l *Linux) Hold(device string) (release func(), err error) {
 	cmd, err := child(task{Do: doHold, Device: device})
 	if err != nil {
 		return nil, err
 	}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	in, inErr := cmd.StdinPipe() // it ends with this process, too, and the child with it
+	in, inErr := cmd.StdinPipe() // the pipe closes if this process dies, which ends the child
 	out, outErr := cmd.StdoutPipe()
 	if err = errors.Join(inErr, outErr); err == nil {
 		err = cmd.Start()

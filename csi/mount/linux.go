@@ -14,9 +14,9 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Linux is the host. It has no state; all methods are safe for concurrent use,
-// as far as they concern different devices and paths. What may wait for a device
-// waits in a child.
+// Linux performs operations on the local host. It has no state, and its methods are safe for
+// concurrent use on different devices and paths. Calls that may block on a device run in a child
+// process.
 type Linux struct{}
 
 // NewLinux returns the host.
@@ -36,7 +36,7 @@ func try(f FileSystem) error {
 	return err
 }
 
-// Mount mounts a file system at a directory. It shows there complete or not at all.
+// Mount atomically mounts a file system at a directory.
 func (l *Linux) Mount(f FileSystem, point string) error {
 	_, err := apart(mountTask(doMount, f, point))
 	return err
@@ -55,8 +55,8 @@ func mountAt(f FileSystem, point string) error {
 	return nil
 }
 
-// open makes a mount of a file system that is nowhere yet. A journal cannot be replayed on a device that takes no writes,
-// and the kernel refuses: then it is left as it is.
+// open creates a detached mount. The kernel refuses to replay a journal on a read-only device; in
+// that case open retries without the replay.
 func open(f FileSystem) (int, error) {
 	fd, err := openWith(f, parameters(f, false))
 	if f.ReadOnly && errors.Is(err, unix.EROFS) {
@@ -101,22 +101,24 @@ func openWith(f FileSystem, list []parameter) (int, error) {
 	return fd, nil
 }
 
-// parameters are what the file system is told, the driver's own first. unreplayed: its journal is left alone.
+// parameters returns the fsconfig parameters, with the driver's before the user's. unreplayed skips
+// the journal replay.
 func parameters(f FileSystem, unreplayed bool) (list []parameter) {
 	flag := func(key string) { list = append(list, parameter{key: key, isFlag: true}) }
 	if f.ReadOnly {
-		flag("ro") // before what only a read-only mount may ask for
+		flag("ro") // must precede options that require a read-only mount
 	}
 	if unreplayed {
 		flag("norecovery")
 	}
 	switch {
 	case f.Type == XFS && !f.Options.has("nouuid"):
-		flag("nouuid") // a clone has its origin's, and both may be on one node
+		flag("nouuid") // a clone has its source's UUID, and both may be on one node
 	case f.Type == Ext4 && !f.ReadOnly && !f.Options.has("errors"):
 		list = append(list, parameter{key: "errors", value: "remount-ro"})
 	}
-	ofJournal := []string{"commit", "data", "data_err", "journal_checksum"} // ext4 refuses them if it leaves the journal alone
+	// These ext4 options are rejected together with norecovery.
+	ofJournal := []string{"commit", "data", "data_err", "journal_checksum"}
 	for _, p := range f.Options.parameters {
 		if !unreplayed || !slices.Contains(ofJournal, p.key) {
 			list = append(list, p)
@@ -125,7 +127,7 @@ func parameters(f FileSystem, unreplayed bool) (list []parameter) {
 	return list
 }
 
-// sentinel is what an errno of mounting means.
+// sentinel maps the errno of a mount call to an error of package block.
 func sentinel(err error) error {
 	switch {
 	case errors.Is(err, unix.EUCLEAN), errors.Is(err, unix.EBADMSG):
@@ -149,7 +151,7 @@ func remedy(f FileSystem, err error) string {
 	return ""
 }
 
-// said is what the kernel has to say about a mount that failed.
+// said returns the kernel's messages about a failed mount.
 func said(ctx int) string {
 	var all []string
 	buf := make([]byte, 1024)
@@ -166,7 +168,7 @@ func said(ctx int) string {
 	return "; kernel message: " + oneLine(strings.Join(all, "; "))
 }
 
-// move shows a mount at a path, whose last part is not followed if it is a link.
+// move attaches a mount at point, without following a symbolic link in the last component.
 func move(fd int, point string) error {
 	if err := unix.MoveMount(fd, "", unix.AT_FDCWD, point, unix.MOVE_MOUNT_F_EMPTY_PATH); err != nil {
 		return fmt.Errorf("%w: mount at %s: %w", sentinel(err), point, err)
@@ -174,11 +176,11 @@ func move(fd int, point string) error {
 	return nil
 }
 
-// utab is where the tools of util-linux keep the options that the kernel does
-// not know. systemd reads it to end network mounts before the network.
+// utab is where util-linux records user-space mount options. systemd reads it to unmount network
+// file systems before stopping the network.
 const utab = "/run/mount/utab"
 
-// announce says that a mount needs the network; best effort.
+// announce records in utab that a mount needs the network. It is best effort.
 func announce(f FileSystem, point string) {
 	_, _ = run("mount", "--fake", "--internal-only", "--types", string(f.Type), "--options", "_netdev", f.Device, point)
 }
@@ -189,8 +191,7 @@ func retract(point string) {
 	}
 }
 
-// BindFS shows the file system that is mounted at source at the directory
-// target, if it is device n's.
+// BindFS bind-mounts source at the directory target, provided that its file system is on device n.
 func (l *Linux) BindFS(source, target string, n Number, readOnly bool) error {
 	return bind(source, target, readOnly, func(st *unix.Stat_t) error {
 		if got := number(st.Dev); got != n {
@@ -200,8 +201,8 @@ func (l *Linux) BindFS(source, target string, n Number, readOnly bool) error {
 	})
 }
 
-// BindNode shows the device node source at the file target, if it is device n's. readOnly
-// applies to the mount only and does not stop writes to the device: see BindView.
+// BindNode bind-mounts the device node source at the file target, provided that it is device n.
+// readOnly applies only to the mount and does not stop writes to the device; see BindView.
 func (l *Linux) BindNode(source, target string, n Number, readOnly bool) error {
 	return bind(source, target, readOnly, func(st *unix.Stat_t) error {
 		if got := number(st.Rdev); st.Mode&unix.S_IFMT != unix.S_IFBLK || got != n {
@@ -211,8 +212,8 @@ func (l *Linux) BindNode(source, target string, n Number, readOnly bool) error {
 	})
 }
 
-// bind compares and changes the very mount that it then shows: nothing can be
-// put in its place meanwhile, and no writable one ever shows where a read-only one is due.
+// bind checks, configures and attaches a mount through one descriptor. The source therefore cannot
+// be swapped after the check, and a read-only mount is never briefly writable.
 func bind(source, target string, readOnly bool, check func(*unix.Stat_t) error) error {
 	fd, err := unix.OpenTree(unix.AT_FDCWD, source, unix.OPEN_TREE_CLONE|unix.OPEN_TREE_CLOEXEC|unix.AT_SYMLINK_NOFOLLOW)
 	if err != nil {
@@ -234,14 +235,14 @@ func bind(source, target string, readOnly bool, check func(*unix.Stat_t) error) 
 	return move(fd, target)
 }
 
-// Unmount removes the topmost mount at point, and nothing that is in use.
+// Unmount removes the topmost mount at point. It fails if the mount is in use.
 func (l *Linux) Unmount(point string) error {
 	_, err := apart(task{Do: doUnmount, Point: point})
 	return err
 }
 
-// What is busy for a moment only is not in use: a process that is being started has the descriptors of who starts it,
-// until its program is loaded.
+// A mount can be briefly busy without being in use, because a forked process holds its parent's
+// descriptors until exec.
 const (
 	busyPatience = time.Second
 	busyLook     = 20 * time.Millisecond
@@ -258,7 +259,7 @@ func unmount(point string) error {
 		retract(point)
 		return nil
 	case errors.Is(err, unix.EINVAL), errors.Is(err, unix.ENOENT):
-		return nil // not a mount; who must know looks into the table
+		return nil // not a mount point; callers that need to know read the mount table
 	case errors.Is(err, unix.EBUSY):
 		return fmt.Errorf("%w: %s is busy: a process has open files or its working directory there", block.ErrInUse, point)
 	default:

@@ -12,13 +12,12 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Options are mount options that were checked against what the file system
-// takes. The zero value is none.
+// Options are mount options validated for one file system type. The zero value is empty.
 type Options struct {
-	attributes uint64 // of the mount: MOUNT_ATTR_*
+	attributes uint64 // per-mount MOUNT_ATTR_* flags
 	readOnly   bool
-	parameters []parameter // of the file system
-	text       []string    // as they were asked for, in order, without repeats and words without effect
+	parameters []parameter // file system options
+	text       []string    // as requested, in order, without duplicates and no-ops
 }
 
 type parameter struct {
@@ -26,21 +25,21 @@ type parameter struct {
 	isFlag     bool
 }
 
-// Strings are the options in a form that is the same for equal options.
+// Strings returns the options in normalized form, for comparison.
 func (o Options) Strings() []string { return slices.Clone(o.text) }
 
-// ReadOnly reports whether "ro" is among the options. It is meant for what is
-// shown to pods; the file system itself is mounted as the device is.
+// ReadOnly reports whether "ro" is among the options. It applies to the bind mounts of pods; the
+// staged file system follows the device's mode.
 func (o Options) ReadOnly() bool { return o.readOnly }
 
-// takes is what values an option has.
+// takes describes the values that an option accepts.
 type takes struct {
-	what    string         // for people
-	pattern *regexp.Regexp // nil: none
-	also    bool           // also without a value
+	what    string         // description for error messages
+	pattern *regexp.Regexp // nil if the option takes no value
+	also    bool           // the value is optional
 }
 
-// The kinds of options. No value of any of them can be a path, another option or free text.
+// kinds returns the value types of options. None admits a path, another option or free text.
 func kinds() (flag, number, size, label takes, words func(...string) takes) {
 	number = takes{what: "a number", pattern: regexp.MustCompile(`^[0-9]{1,9}$`)}
 	size = takes{what: "a size such as 64k", pattern: regexp.MustCompile(`^[0-9]{1,9}[kKmMgG]?$`)}
@@ -51,7 +50,8 @@ func kinds() (flag, number, size, label takes, words func(...string) takes) {
 	return takes{}, number, size, label, words
 }
 
-// attributes are the options of a mount, whatever is mounted; 0: the default said aloud.
+// attributes maps the options common to all file systems to mount flags. Options that only restate
+// a default map to 0.
 func attributes() map[string]uint64 {
 	return map[string]uint64{
 		"defaults": 0, "rw": 0, "suid": 0, "dev": 0, "exec": 0, "atime": 0, "diratime": 0, "async": 0, "relatime": 0, "_netdev": 0, "nofail": 0, "symfollow": 0,
@@ -93,8 +93,8 @@ func known(t FS) map[string]takes {
 	return list
 }
 
-// ParseOptions checks mount options, each an option or several with commas
-// between them. ErrInvalid names the flag by its place and says what there is.
+// ParseOptions validates mount flags, each a comma-separated list of options. An ErrInvalid gives
+// the position of the bad flag and the accepted alternatives.
 func ParseOptions(t FS, flags []string) (Options, error) {
 	var o Options
 	if t != Ext4 && t != XFS {
@@ -111,7 +111,7 @@ func ParseOptions(t FS, flags []string) (Options, error) {
 	return o, nil
 }
 
-// errOption is what is wrong with one option; errNoSuch: that it is none.
+// errOption describes why an option is invalid. errNoSuch means that it is unknown.
 type errOption string
 
 const errNoSuch errOption = ""

@@ -11,8 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// MakeDir makes a directory in a parent that is there. made is false if it was
-// there; anything else there is ErrPrecondition.
+// MakeDir creates a directory in an existing parent. made is false if the directory already exists.
+// Any other kind of file at path yields ErrPrecondition.
 func (l *Linux) MakeDir(path string) (made bool, err error) {
 	err = os.Mkdir(path, 0o750)
 	if errors.Is(err, fs.ErrExist) {
@@ -28,8 +28,8 @@ func (l *Linux) MakeDir(path string) (made bool, err error) {
 	return err == nil, wrapMake(path, err)
 }
 
-// MakeFile makes an empty file in a parent that is there. made is false if it
-// was there; anything else there, a file with content too, is ErrPrecondition.
+// MakeFile creates an empty file in an existing parent. made is false if one already exists.
+// Anything else at path, including a non-empty file, yields ErrPrecondition.
 func (l *Linux) MakeFile(path string) (made bool, err error) {
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_EXCL|os.O_WRONLY|unix.O_CLOEXEC, 0o640)
 	if errors.Is(err, fs.ErrExist) {
@@ -72,8 +72,8 @@ func kind(info fs.FileInfo) string {
 	return "neither a file nor a directory"
 }
 
-// Remove removes an empty directory, an empty file, a link or a node, if it is
-// there. What has content stays and is ErrPrecondition.
+// Remove removes an empty directory, empty file, link or device node, if it exists. A non-empty
+// file or directory is kept and yields ErrPrecondition.
 func (l *Linux) Remove(path string) error {
 	info, err := os.Lstat(path)
 	if err == nil && info.Mode().IsRegular() && info.Size() != 0 {

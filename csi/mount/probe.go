@@ -13,8 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Inspect looks at a device's node and at what sysfs says of its number. It
-// does not open the device.
+// Inspect describes a device from its node and sysfs, without opening it.
 func (l *Linux) Inspect(device string) (Block, error) {
 	var st unix.Stat_t
 	if err := unix.Lstat(device, &st); err != nil {
@@ -54,13 +53,14 @@ func attribute(n Number, name string) (int64, error) {
 }
 
 const (
-	// head and foot are how much of a device's ends must be readable before its signatures are looked for there.
+	// head and foot are the bytes at the start and end of a device that must be readable before it
+	// is probed for signatures.
 	head = 1 << 20
 	foot = 64 << 10
 )
 
-// Probe says what a device holds. It claims the device meanwhile, so that it
-// tells a device that a mount, or a tool of an earlier process, works on.
+// Probe identifies a device's content. It opens the device exclusively, and so detects whether a
+// mount, or a tool started by an earlier process, is using it.
 func (l *Linux) Probe(device string) (Content, error) {
 	return apart(task{Do: doProbe, Device: device})
 }
@@ -80,7 +80,7 @@ func probe(device string) (Content, error) {
 		return Content{}, err
 	case o.code == 0:
 		return Content{Type: contentType(o.text)}, nil
-	case o.code == 2: // and everything that is looked at could be read
+	case o.code == 2: // no signature; readEnds has ruled out a read error
 		return Content{}, nil
 	case o.code == 8:
 		return Content{Type: "several signatures"}, nil
@@ -118,8 +118,7 @@ func readEnds(f *os.File) error {
 	return err
 }
 
-// contentType reads the KEY=value pairs of blkid. A type it knows but does not
-// name is something all the same.
+// contentType parses blkid's KEY=value output. A signature without a name still counts as content.
 func contentType(pairs string) string {
 	fields := map[string]string{}
 	for _, word := range strings.Fields(pairs) {

@@ -15,30 +15,33 @@ import (
 
 // Entry is one mount.
 type Entry struct {
-	ID, Parent    int
-	Number        Number // of the file system: of a device node's mount, the file system that has the node
-	Node          Number // of the device, if a device node is what is mounted; else zero
+	ID, Parent int
+	// The file system's device; for a bound node, that of the file system containing it.
+	Number        Number
+	Node          Number // the device of a bind-mounted device node; otherwise zero
 	Root          string // path within the file system
 	Point         string
-	Type          string // of the file system
+	Type          string // file system type
 	Source        string // the device name given at mount time; displayed, never compared
-	ReadOnly      bool   // of this mount
-	SuperReadOnly bool   // of the file system as a whole, also after an error
-	StopsOnError  bool   // ext4: takes no changes any more after its first error, which not all kernels show as SuperReadOnly
-	Unreplayed    bool   // it was mounted without what its journal has: what was written last may be missing
-	View          Number // of the loop device, if what is mounted is a read-only view of device Node; else zero
+	ReadOnly      bool   // this mount is read-only
+	SuperReadOnly bool   // the whole file system is read-only, possibly after an error
+	// An ext4 that rejects writes after its first error, which not all kernels report as
+	// SuperReadOnly.
+	StopsOnError bool
+	Unreplayed   bool   // the journal was not replayed, so recent writes may be missing
+	View         Number // the loop device, for a read-only view of Node; otherwise zero
 }
 
-// deleted is what the kernel appends to the root of a mount whose file is gone.
+// deleted is the suffix that the kernel appends to the root of a mount whose file was unlinked.
 const deleted = "//deleted"
 
-// Orphaned reports whether what is mounted has been deleted: for a device node that the device is gone.
+// Orphaned reports whether the mounted file was deleted. For a device node, the device is gone.
 func (e Entry) Orphaned() bool { return strings.HasSuffix(e.Root, deleted) }
 
 // Table is a mount table.
 type Table []Entry
 
-// At returns the topmost mount at a path: the one that no other there stands on.
+// At returns the topmost mount at a path.
 func (t Table) At(point string) (Entry, bool) {
 	for _, e := range t {
 		covered := func(o Entry) bool { return o.Point == point && o.Parent == e.ID && o.ID != e.ID }
@@ -59,8 +62,8 @@ func (t Table) FileSystemOf(n Number) (list Table) {
 	return list
 }
 
-// NodesOf returns the mounts of a device's node. Those whose device has gone
-// are left out: another one may have its number now.
+// NodesOf returns the mounts of a device's node. It omits orphaned mounts, because their device
+// number may have been reused.
 func (t Table) NodesOf(n Number) (list Table) {
 	for _, e := range t {
 		if e.Node == n && !e.Orphaned() {
@@ -70,7 +73,7 @@ func (t Table) NodesOf(n Number) (list Table) {
 	return list
 }
 
-// OrphansOf returns the mounts of nodes whose device has gone and had a number.
+// OrphansOf returns the node mounts of removed devices that had number n.
 func (t Table) OrphansOf(n Number) (list Table) {
 	for _, e := range t {
 		if e.Node == n && e.Orphaned() {
@@ -80,7 +83,7 @@ func (t Table) OrphansOf(n Number) (list Table) {
 	return list
 }
 
-// Points are where the mounts are.
+// Points returns the mount points.
 func (t Table) Points() (list []string) {
 	for _, e := range t {
 		list = append(list, e.Point)
@@ -88,8 +91,8 @@ func (t Table) Points() (list []string) {
 	return list
 }
 
-// Table reads the mount table of the calling thread's mount namespace. It looks
-// up no path except of what stands for a device node.
+// Table reads the mount table of the calling thread's mount namespace. The only mount points that
+// it looks up are those that may be device nodes.
 func (l *Linux) Table() (Table, error) {
 	infos, err := mountutils.ParseMountInfo("/proc/thread-self/mountinfo")
 	if err != nil {
@@ -112,7 +115,7 @@ func entry(i mountutils.MountInfo) Entry {
 		StopsOnError:  slices.Contains(i.SuperOptions, "errors=remount-ro"),
 		Unreplayed:    slices.Contains(i.SuperOptions, "norecovery"),
 	}
-	// Device nodes are in file systems that live in memory: to look there never waits.
+	// Device nodes are on in-memory file systems, so this lookup never blocks.
 	if e.Root != "/" && (e.Type == "devtmpfs" || e.Type == "tmpfs") {
 		var st unix.Stat_t
 		if unix.Lstat(e.Point, &st) == nil && st.Mode&unix.S_IFMT == unix.S_IFBLK {
@@ -125,21 +128,21 @@ func entry(i mountutils.MountInfo) Entry {
 	return e
 }
 
-// escapes are how the kernel writes what would break a line of its table into fields.
+// escapes decodes the octal escapes of mountinfo fields.
 var escapes = strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\043`, "#", `\134`, `\`)
 
 func unescape(field string) string { return escapes.Replace(field) }
 
-// takesNone reports whether an option says that a file system takes no changes.
-// ext4 of newer kernels stays "rw" after an error and says it in words of its own.
+// takesNone reports whether a superblock option means that writes are rejected. On newer kernels
+// ext4 stays "rw" after an error and adds a separate option.
 func takesNone(option string) bool {
 	return option == "ro" || option == "emergency_ro" || option == "shutdown"
 }
 
 func number(dev uint64) Number { return Number{Major: unix.Major(dev), Minor: unix.Minor(dev)} }
 
-// Resolve returns path as the mount table spells it: the links of its parent
-// resolved, the last part left as it is, for that may be a mount whose device is gone.
+// Resolve returns path as it appears in the mount table. It resolves symbolic links in the parent
+// but does not look up the last component, which may be a mount whose device is gone.
 func (l *Linux) Resolve(path string) (string, error) {
 	if !filepath.IsAbs(path) || strings.ContainsRune(path, 0) {
 		return "", fmt.Errorf("%w: path %.200q: it must be absolute", block.ErrInvalid, path)

@@ -11,7 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// packages says where a tool comes from.
+// packages returns the distribution package that provides a tool.
 func packages(tool string) string {
 	switch tool {
 	case "mkfs.ext4", "e2fsck", "resize2fs":
@@ -22,14 +22,13 @@ func packages(tool string) string {
 	return "util-linux"
 }
 
-// outcome is how a tool ended.
+// outcome is the result of running a tool.
 type outcome struct {
 	code int    // its exit code
-	text string // the end of what it said, in one line
+	text string // the end of its output, on one line
 }
 
-// run runs a tool to its end. An error means that it was not run, or did not
-// end by itself.
+// run runs a tool to completion. An error means that it did not start or was killed.
 func run(tool string, args ...string) (outcome, error) { return complete(exec.Command(tool, args...)) }
 
 // complete is run for a prepared command. It captures standard error, and standard output unless
@@ -44,7 +43,8 @@ func complete(cmd *exec.Cmd) (outcome, error) {
 	if cmd.SysProcAttr == nil {
 		cmd.SysProcAttr = &syscall.SysProcAttr{}
 	}
-	// A group of its own: what ends the plugin's group ends no repair half-way.
+	// Use a separate process group, so that a signal to the plugin's group cannot interrupt a
+	// repair.
 	cmd.SysProcAttr.Setpgid = true
 	err := cmd.Run()
 	o := outcome{text: oneLine(out.String())}
@@ -64,7 +64,7 @@ func complete(cmd *exec.Cmd) (outcome, error) {
 	return o, nil
 }
 
-// tail keeps the end of what is written to it, at most limit bytes.
+// tail is a writer that keeps the last limit bytes.
 type tail struct {
 	limit int
 	kept  []byte
@@ -80,7 +80,7 @@ func (t *tail) Write(p []byte) (int, error) {
 
 func (t *tail) String() string { return string(t.kept) }
 
-// oneLine is the end of a tool's output, as much as an error has room for.
+// oneLine returns the end of a tool's output as one line that fits an error message.
 func oneLine(text string) string {
 	text = strings.Join(strings.Fields(strings.ToValidUTF8(text, "?")), " ")
 	const room = 400

@@ -5,7 +5,7 @@ import "fmt"
 // FS is a file system that volumes are formatted with.
 type FS string
 
-// The file systems that there are.
+// The supported file systems.
 const (
 	Ext4 FS = "ext4"
 	XFS  FS = "xfs"
@@ -16,30 +16,32 @@ type Number struct{ Major, Minor uint32 }
 
 func (n Number) String() string { return fmt.Sprintf("%d:%d", n.Major, n.Minor) }
 
-// Block is what the kernel says of a block device's node.
+// Block describes a block device as the kernel reports it.
 type Block struct {
 	Number   Number
 	Size     int64 // bytes
 	ReadOnly bool
 }
 
-// Content is what a device holds, as far as signatures tell.
+// Content describes the signatures found on a device.
 type Content struct {
-	// Type is the name blkid has for it (ext4, crypto_LUKS, LVM2_member, …), a
-	// partition table as "partition table gpt", "several signatures" if they
-	// contradict each other, and "" if there is none: which proves nothing.
+	// Type is blkid's name for the content (ext4, crypto_LUKS, LVM2_member, …), a partition table
+	// such as "partition table gpt", or "several signatures" if they conflict. It is empty if there
+	// is no signature, which does not prove that the device is blank.
 	Type string
 }
 
-// FileSystem is a mount to be made.
+// FileSystem describes a file system to mount.
 type FileSystem struct {
-	Device   string // path of its node
-	Type     FS
-	Options  Options
-	ReadOnly bool // the device is, too: no journal is replayed, and what only the journal has does not show
+	Device  string // path of its node
+	Type    FS
+	Options Options
+	// The device is read-only too, so the journal is not replayed and changes recorded only there
+	// are not visible.
+	ReadOnly bool
 }
 
-// Format is a file system to be made.
+// Format describes a file system to create.
 type Format struct {
 	Device string
 	Type   FS
@@ -49,6 +51,6 @@ type Format struct {
 // Usage is how full a file system is, in bytes and inodes.
 type Usage struct {
 	Total, Used, Available          int64
-	Inodes, InodesUsed, InodesAvail int64 // 0, 0, 0 where the file system makes them as needed
-	Errors                          int64 // that ext4 has met since it was checked
+	Inodes, InodesUsed, InodesAvail int64 // all 0 if inodes are allocated on demand
+	Errors                          int64 // ext4 errors since the last fsck
 }
