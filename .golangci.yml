@@ -82,7 +82,7 @@ linters:
         - name: var-declaration
 
     # The layers of ARCHITECTURE.md. Each rule lists its files and the packages of this module that
-    # they may import; all others are denied. Only cmd and test may import both the data path and
+    # they may import; all others are denied. Only cmd and test may import both the data plane and
     # the control plane.
     depguard:
       rules:
@@ -238,7 +238,7 @@ linters:
             - github.com/gabion-storage/gabion/server/fault
             - github.com/gabion-storage/gabion/raft
           deny: *module
-        # Tests also keep the data path and the control plane separate.
+        # Tests also keep the data plane and the control plane separate.
         data-plane-tests:
           files: ["**/server/**", "**/nbd/**"]
           list-mode: lax
