@@ -2,9 +2,9 @@ package nbd
 
 import "time"
 
-// awaitHandshakeSlot holds up accepting while all slots for half-open connections are taken by
-// recent clients. A burst of clients then waits in the listen queue, and none is pushed out. Once
-// the oldest has used a tenth of its time, they count as a flood until half of the slots are free.
+// awaitHandshakeSlot delays accepting while recent clients occupy all handshake slots, so that a
+// burst waits in the listen queue and no client is evicted. Once the oldest has used a tenth of its
+// timeout, the server assumes a flood and evicts without delay until half of the slots are free.
 func (s *Server) awaitHandshakeSlot() {
 	for s.busyWithHandshakes() {
 		time.Sleep(time.Millisecond)

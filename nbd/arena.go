@@ -2,17 +2,17 @@ package nbd
 
 import "github.com/gabion-storage/gabion/server/buffer"
 
-// An arena is a buffer that replies are laid out in, one behind the other.
-// Everything here is called with the connection's mu held.
+// An arena is a buffer that holds replies contiguously. All functions in this file require the
+// connection's mu.
 
 const (
 	// chunkSize is the size of a connection's read buffer and of an arena, in bytes.
 	chunkSize = 256 << 10
 	maxSmall  = 32 << 10 // the largest read that is copied into an arena
-	maxArenas = 8        // live per connection: one with a slow read in it stays
+	maxArenas = 8        // per connection; a slow read keeps its arena alive
 )
 
-// reserve gives r n bytes of the current arena. False: take other memory.
+// reserve gives r n bytes of the current arena. It returns false if no arena has room.
 func (c *conn) reserve(r *request, n int) bool {
 	a := c.arena
 	if a == nil || a.Used+n > len(a.Data) {
@@ -26,7 +26,7 @@ func (c *conn) reserve(r *request, n int) bool {
 	return true
 }
 
-// newArena makes a fresh arena the current one; nil if there are as many as may be.
+// newArena starts a new current arena. It returns nil if maxArenas are in use.
 func (c *conn) newArena() *buffer.Buffer {
 	if c.arenas >= maxArenas {
 		return nil
@@ -37,7 +37,7 @@ func (c *conn) newArena() *buffer.Buffer {
 	return c.arena
 }
 
-// retireArena ends the current arena's time as such. It is given back with its last reply.
+// retireArena stops allocating from the current arena, which is freed with its last reply.
 func (c *conn) retireArena() {
 	a := c.arena
 	c.arena = nil

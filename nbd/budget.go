@@ -29,12 +29,12 @@ func newBudget(bytes int64) budget {
 type bytePool struct {
 	size int64
 
-	mu      sync.Mutex // a leaf below a share's mu
+	mu      sync.Mutex // a leaf lock, acquired after a share's mu
 	free    int64
-	waiting []claim // of each share at most one
+	waiting []claim // at most one per share
 }
 
-// claim is n bytes of a pool that a share wants, and those that it has.
+// claim is a share's request for n bytes of a pool, in addition to those it already holds.
 type claim struct {
 	s       *share
 	n, held int64
@@ -48,10 +48,11 @@ func (p *bytePool) inUse() int64 {
 	return p.size - p.free
 }
 
-// aside reports whether c has to wait until bytes of its own share, or many others, come back. Called with mu held.
+// aside reports whether c is skipped because its share would hold more than is now free. Called
+// with mu held.
 func (p *bytePool) aside(c claim) bool { return c.held > 0 && c.held+c.n > p.free }
 
-// take gives c its bytes, or remembers that it waits.
+// take grants c its bytes, or queues it and returns false.
 func (p *bytePool) take(c claim) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -132,7 +133,7 @@ func (p *bytePool) wake() {
 // from the server's pool, so a connection with small requests never waits for others.
 type share struct {
 	pool    *bytePool
-	limit   int64 // of used
+	limit   int64 // upper bound of used
 	reserve int64
 
 	mu      sync.Mutex
@@ -146,7 +147,7 @@ type waiter struct {
 	done chan error
 }
 
-// beyond is how much of used counts against the pool.
+// beyond returns the part of used that exceeds the reserve and counts against the pool.
 func (s *share) beyond(used int64) int64 { return max(0, used-s.reserve) }
 
 // claim returns the pool bytes needed for n more bytes. Called with mu held.
@@ -200,8 +201,8 @@ func (s *share) put(n int64) {
 	}
 }
 
-// grant serves waiters in order as far as bytes go. Called with mu held; the
-// caller wakes the pool afterwards, because s may have left its line.
+// grant serves waiters in order while bytes are available. Called with mu held. The caller then
+// wakes the pool, because s may have left the pool's queue.
 func (s *share) grant() {
 	for {
 		if len(s.waiting) == 0 {

@@ -18,19 +18,19 @@ import (
 
 // request is a block.Request with the state needed to reply.
 type request struct {
-	block.Request // first: Complete finds the request by it
+	block.Request // must be first: Complete casts its address
 	next          *request
 	command       uint16
 	reqOne        bool
 	observed      bool   // passed validation and was reported to the Observer
-	submitted     bool   // it goes to a Device, and comes back from it
-	turn          uint64 // its place among those
+	submitted     bool   // passed to a Device, which completes it
+	turn          uint64 // sequence number in submission order
 
 	buf   *buffer.Buffer            // pooled payload, read data or status descriptors, or nil
-	arena *buffer.Buffer            // holds the reply's header, and a small read's data behind it, or nil
-	at    int                       // where in arena
+	arena *buffer.Buffer            // holds the reply header and a small read's data, or nil
+	at    int                       // offset in arena
 	head  [wire.OffsetDataSize]byte // the header, if no arena had room
-	// taken returns the bytes that the request holds of its direction's share.
+	// taken is the number of bytes that the request holds of its direction's share.
 	taken int64
 }
 
@@ -38,24 +38,26 @@ type request struct {
 type conn struct {
 	acceptedAt time.Duration // by Server.now
 
-	srv    *Server
-	nc     net.Conn
-	raw    syscall.RawConn // of the handshake
-	link   *link           // of the transmission phase: made before any Device is opened, so that no opened one is lost for want of descriptors
-	wait   deadlines       // nc, then link; guarded by mu
-	born   uint64          // the stall number at its beginning
-	volume string          // the export name without its token, for logs and fault points
+	srv *Server
+	nc  net.Conn
+	raw syscall.RawConn // used during the handshake
+	// Used in the transmission phase. It is created before a Device is opened, so that a shortage
+	// of descriptors cannot cost an open Device.
+	link   *link
+	wait   deadlines // nc, then link; guarded by mu
+	born   uint64    // the stall number when the connection was accepted
+	volume string    // the export name without its token, for logs and fault points
 
 	// Set by the handshake.
-	relayed    bool     // another server passes the session on
-	client     net.Addr // of its client, if that is not on the other server's host
+	relayed    bool     // the peer is a relay
+	client     net.Addr // the relay's client, unless it is on the relay's host
 	export     string   // kept for reopening; contains a token
-	observer   Observer // of the first Device, or nil
+	observer   Observer // the first Device's Observer, or nil
 	size       int64    // as last reported by the Device
 	info       block.Info
 	structured bool
-	allocation bool // base:wire.Allocation is negotiated
-	slot       int  // bytes of a read's reply before its data
+	allocation bool // base:allocation was negotiated
+	slot       int  // header size of a read reply; 0 during the handshake
 
 	payloads, replies share
 
@@ -63,34 +65,35 @@ type conn struct {
 	sender sender
 	status statusQueue
 
-	wake       chan struct{} // to the writer, with the role of sending; capacity 1, sent to with mu held
+	// Passes the sender role to the writer. Capacity 1; send only with mu held.
+	wake       chan struct{}
 	writerDone chan struct{}
 
 	mu        sync.Mutex
-	room      sync.Cond // of mu: a request was recycled, or the connection ends
-	idle      bool      // the reader waits for the client and has nothing in hand
+	room      sync.Cond // on mu: a request was recycled, or closing has begun
+	idle      bool      // the reader awaits the client with no partial request
 	draining  bool      // the last write deadline is set
 	reason    error     // why the connection ends; nil while it lives
 	ended     chan struct{}
-	dead      bool         // no reply is sent any more
+	dead      bool         // no further replies are sent
 	gathering bool         // in Submit, or reader.unsent: the reader will send new replies
 	sending   bool         // a goroutine has the sender role
 	inflight  int          // requests not recycled
-	dev       block.Device // nil: none is open
-	busy      int          // calls of dev under way, and requests that it has in hand
-	moving    bool         // dev serves no more: see handover.go
-	again     bool         // so does the one that came after it
-	waiting   []*request   // for the next one
+	dev       block.Device // nil if none is open
+	busy      int          // outstanding calls and requests on dev
+	moving    bool         // dev is being replaced; see handover.go
+	again     bool         // its replacement must be replaced too
+	waiting   []*request   // requests queued for the next Device
 	failover  failover     // see failover.go
-	between   bool         // in Submit, and all input outside its batch is untouched
-	blocking  bool         // Submit said that it may wait: the role of reading can be taken
+	between   bool         // in Submit, with no request partly parsed
+	blocking  bool         // Submit may block, so the reader role can be taken over
 	handOff   func()       // the callback passed to Blocking
-	reads     int          // how often it was taken
+	reads     int          // number of takeovers of the reader role
 	takeover  *time.Timer
 	first     *request
-	last      *request       // of the queue of finished requests
+	last      *request       // tail of the queue of finished requests
 	arena     *buffer.Buffer // current, or nil
-	arenas    int            // live ones
+	arenas    int            // number of live arenas
 	free      []*request
 }
 
@@ -143,9 +146,8 @@ func (c *conn) serve() {
 	}
 }
 
-// readOn does the reader's work until the connection ends, which it then
-// closes, or until another goroutine has taken the role of reading. With an
-// error it only closes.
+// readOn reads requests until the connection ends, and then closes it. It returns early if another
+// goroutine takes over the reader role. If err is not nil, it only closes.
 func (c *conn) readOn(err error) {
 	if err == nil {
 		err = c.transmit()
@@ -160,7 +162,7 @@ func (c *conn) readOn(err error) {
 	c.over()
 }
 
-// relink takes the socket from the runtime's poller: from now on the link waits for it.
+// relink removes the socket from the runtime's poller. All later waits use the link.
 func (c *conn) relink() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -180,17 +182,17 @@ func (c *conn) closeSocket() {
 	_ = c.link.Close()
 }
 
-// over is the last thing a connection does.
+// over logs and unregisters a closed connection.
 func (c *conn) over() {
 	c.logEnd()
 	c.srv.gone(c)
 }
 
-// end asks for an orderly end: finished requests are still answered. In the
-// handshake there are none.
+// end starts a graceful close, which still answers finished requests. During the handshake there
+// are none, so it aborts.
 func (c *conn) end(reason error) { c.stop(reason, c.handshaking()) }
 
-// abort asks for the end without further replies.
+// abort starts closing without sending further replies.
 func (c *conn) abort(reason error) { c.stop(reason, true) }
 
 func (c *conn) handshaking() bool {
@@ -228,7 +230,7 @@ func (c *conn) halt(reason error, dead bool) {
 	c.room.Broadcast()
 }
 
-// why is the reason for the end of the connection, nil while it lives.
+// why returns the reason for closing the connection, or nil while it is open.
 func (c *conn) why() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -285,7 +287,7 @@ func (c *conn) logEnd() {
 	}
 }
 
-// own finds the request that a Device hands back.
+// own returns the request that embeds r.
 func (c *conn) own(r *block.Request) *request {
 	if r.Stream != c {
 		panic("nbd: a request was handed to a stream that does not own it")
@@ -298,7 +300,7 @@ func (c *conn) ReadBuffer(br *block.Request) error {
 	if c.TryReadBuffer(br) {
 		return nil
 	}
-	// Replies that wait for the end of Submit hold the bytes that are waited for.
+	// Send the gathered replies first, because they may hold the memory that this read needs.
 	c.mu.Lock()
 	c.handReplies()
 	c.mu.Unlock()
@@ -325,8 +327,8 @@ func (c *conn) TryReadBuffer(br *block.Request) bool {
 	return true
 }
 
-// place gives a read whose bytes were taken its memory. While Submit runs, a
-// small read gets space in the arena behind the space of its header.
+// place assigns memory to a read that has acquired its budget. During Submit, a small read gets
+// arena space directly after its header.
 func (c *conn) place(r *request, weight int64) {
 	n := int(r.Length)
 	r.taken = weight
@@ -363,17 +365,19 @@ func (c *conn) complete(r *request) {
 	}
 	short := r.Op != block.OpRead || r.Length <= maxSmall // a longer reply would delay the completing goroutine
 	c.queue(r)
-	if short && c.inflight == 1 && !c.gathering { // the client waits for nothing else, and a reply is sooner sent than the writer woken
+	// This is the client's only request, and sending the reply is faster than waking the writer.
+	if short && c.inflight == 1 && !c.gathering {
 		c.trySend(c.srv.now())
 	} else {
 		c.wakeWriter()
 	}
 }
 
-// queue takes the reply to a finished request. Called with mu held.
+// queue enqueues the reply to a finished request. Called with mu held.
 func (c *conn) queue(r *request) {
 	dropped := c.info.Resends && errors.Is(r.Err, block.ErrShutdown)
-	if dropped && c.reason == nil { // the Device's Close is on its way, and an answer would be an error to the workload
+	// The Device is about to call Close. A reply would reach the workload as an I/O error.
+	if dropped && c.reason == nil {
 		c.halt(r.Err, true)
 	}
 	if c.dead || dropped {

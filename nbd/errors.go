@@ -26,9 +26,8 @@ const (
 	later  = "; try again later"
 )
 
-// outcomes is the one table from the shared sentinels to the protocol, never
-// written to. The first row that matches counts. RepErrPolicy is in it once:
-// see DESIGN.md.
+// outcomes is the only mapping from block's sentinels to protocol errors, and is never modified.
+// The first matching row applies. RepErrPolicy must appear only once; see DESIGN.md.
 var outcomes = []outcome{
 	{block.ErrCacheLost, wire.EIO, wire.RepErrPolicy, never},
 	{block.ErrNotFound, wire.EIO, refusedUnknown, verify},

@@ -28,7 +28,8 @@ func checkName(name []byte) error {
 	return nil
 }
 
-// exportName serves the old option that cannot say why it fails: then the connection is closed.
+// exportName serves the legacy EXPORT_NAME option. It has no error reply, so a failure closes the
+// connection.
 func (n *negotiation) exportName(length uint32) (bool, error) {
 	if length > wire.MaxString {
 		return false, fmt.Errorf("%w: an export name of %d bytes", errHandshake, length)
@@ -86,8 +87,8 @@ func (n *negotiation) goOrInfo(id uint32, data []byte) (bool, error) {
 	return true, n.begin(n.reply)
 }
 
-// goData takes the name out of the data of GO and INFO. Which information the
-// client asks for does not matter: it gets all there is.
+// goData parses the export name from the data of GO or INFO. It ignores the information requests,
+// because the server always sends everything.
 func goData(p []byte) (name []byte, ok bool) {
 	if len(p) < 6 {
 		return nil, false
@@ -109,7 +110,8 @@ func (n *negotiation) lateGoData() (name []byte, ok bool, err error) {
 	switch {
 	case n.why() != nil:
 		return nil, false, n.why()
-	case err != nil, length > wire.MaxString: // so is the magic of another option
+	case err != nil, length > wire.MaxString:
+		// The magic of a following option also exceeds MaxString.
 		return nil, false, nil
 	}
 	p := n.data[:4+length+2]
@@ -216,9 +218,8 @@ func (n *negotiation) begin(p []byte) error {
 	return n.reason
 }
 
-// callContext is the context of a call of Exports: it ends when the client
-// leaves, when the connection is ended, or after OpenTimeout. cancel waits for
-// the watch it started.
+// callContext returns the context for a call of Exports. It ends when the client disconnects, the
+// connection is closed, or OpenTimeout expires. The cancel function waits for the hang-up watcher.
 func (n *negotiation) callContext() (context.Context, func()) {
 	ctx, cancel := context.WithTimeout(context.Background(), n.srv.cfg.OpenTimeout)
 	n.deadline(n.srv.cfg.OpenTimeout + n.srv.cfg.HandshakeTimeout)

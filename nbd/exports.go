@@ -12,9 +12,10 @@ import (
 // complete, well-formed name. Errors wrap block sentinels. The client sees their text, so it must
 // name the cause and remedy, and must never contain a token.
 type Exports interface {
-	// Open resolves an export name (OPT_GO, OPT_EXPORT_NAME) for a stream. It may block until older sessions are
-	// drained; ctx ends when the client leaves, with the server, or after Config.OpenTimeout. The stream may be
-	// closed through s before Open returns. A returned Device is always given back with Disconnect.
+	// Open resolves an export name (OPT_GO, OPT_EXPORT_NAME) for a stream. It may block until older
+	// sessions are drained. ctx ends when the client disconnects, the server shuts down, or
+	// Config.OpenTimeout expires. The stream may be closed through s before Open returns. The
+	// server always releases a returned Device with Disconnect.
 	Open(ctx context.Context, name string, s block.Stream) (block.Device, error)
 	// Describe answers OPT_INFO and the metadata context options: it checks the name and opens no session.
 	Describe(ctx context.Context, name string) (block.Info, error)

@@ -19,7 +19,8 @@ type link struct {
 	in, out gate
 }
 
-// newLink makes a link to a socket that the runtime's poller has, until its own descriptor is closed.
+// newLink duplicates a socket's descriptor. The socket stays in the runtime's poller until the
+// original descriptor is closed.
 func newLink(raw syscall.RawConn) (l *link, err error) {
 	l = &link{fd: -1}
 	cerr := raw.Control(func(fd uintptr) { l.fd, err = unix.FcntlInt(fd, unix.F_DUPFD_CLOEXEC, 0) })
@@ -57,7 +58,7 @@ type gate struct {
 	event  unix.EpollEvent
 	open   bool
 
-	// Of one pass.
+	// State of the current pass.
 	try     func(fd uintptr) bool
 	err     error
 	attempt func(uintptr) bool // made once, so that waiting allocates nothing
@@ -77,7 +78,8 @@ func (g *gate) build(socket int, events uint32) (err error) {
 	if g.raw, err = g.file.SyscallConn(); err != nil {
 		return err
 	}
-	return g.file.SetReadDeadline(time.Time{}) // an error if the runtime's poller has not taken it
+	// Fails if the runtime's poller did not register the file.
+	return g.file.SetReadDeadline(time.Time{})
 }
 
 func (g *gate) close() error {
@@ -87,8 +89,8 @@ func (g *gate) close() error {
 	return g.file.Close()
 }
 
-// pass calls try until it returns true, and waits in between until the socket is ready, or the deadline is over. A
-// socket that was ready all the time does not let try wait.
+// pass calls try until it returns true or the deadline expires. Between calls it waits for the
+// socket to be ready; an already ready socket causes no wait.
 func (g *gate) pass(try func(fd uintptr) bool) error {
 	g.try, g.err = try, nil
 	if err := g.raw.Read(g.attempt); err != nil {
@@ -108,8 +110,8 @@ func (g *gate) attempts(uintptr) bool {
 	return true
 }
 
-// set opens or closes the gate. Taking the socket out and putting it in again, unlike a change of its events, leaves no
-// event behind in the instance that would keep the next one from being passed on.
+// set opens or closes the gate. It adds and removes the socket because EPOLL_CTL_MOD could leave a
+// stale event in the instance, which would suppress the next notification.
 func (g *gate) set(op int) {
 	if err := unix.EpollCtl(g.ep, op, g.socket, &g.event); err != nil {
 		g.err = os.NewSyscallError("epoll_ctl", err)

@@ -61,7 +61,7 @@ func (c *conn) Moved() {
 // notify sends a relay a reply to cookie 0, which no request has. Called with mu held.
 func (c *conn) notify(err error) {
 	r := c.srv.requests.Get().(*request)
-	r.Stream, r.command, r.Err = c, wire.CmdFlush, err // whose reply is a simple one
+	r.Stream, r.command, r.Err = c, wire.CmdFlush, err // a FLUSH gets a simple reply
 	c.inflight++
 	c.queue(r)
 	c.wakeWriter()
@@ -88,7 +88,7 @@ func (c *conn) cameBack(r *request) bool {
 		return false
 	}
 	r.Err = nil
-	if r.Op == block.OpRead { // or the reply to another read could wait for this one's memory
+	if r.Op == block.OpRead { // otherwise another read could wait for this one's memory
 		c.releaseMemory(r)
 	}
 	c.waiting = append(c.waiting, r)
@@ -96,7 +96,7 @@ func (c *conn) cameBack(r *request) bool {
 	return true
 }
 
-// startMove has the mover replace the present Device. Called with mu held.
+// startMove tells the mover to replace the current Device. Called with mu held.
 func (c *conn) startMove() {
 	c.again = true
 	if !c.moving {
@@ -126,7 +126,7 @@ func (c *conn) move() {
 	c.srv.cfg.Log.Debug("connection followed its volume to the new primary", "volume_id", c.volume, "took", c.srv.now()-began, "err", c.why())
 }
 
-// leave gives the Device back when it has nothing in hand any more.
+// leave disconnects the Device once it has no outstanding calls or requests.
 func (c *conn) leave() {
 	c.mu.Lock()
 	for c.busy > 0 {
@@ -138,7 +138,7 @@ func (c *conn) leave() {
 	dev.Disconnect()
 }
 
-// reopen opens the export as the client did.
+// reopen opens the export again under the name that the client used.
 func (c *conn) reopen() (block.Device, error) {
 	c.mu.Lock()
 	f := c.failover
@@ -206,7 +206,8 @@ func (c *conn) resume(dev block.Device) (moved bool) {
 	c.dev, c.again = dev, false
 	slices.SortFunc(c.waiting, func(a, b *request) int { return cmp.Compare(a.turn, b.turn) })
 	for len(c.waiting) > 0 && c.reason == nil && !c.again {
-		if c.info.Resends && c.srv.now()-time.Duration(c.waiting[0].Start) > patience { // it may have been sent again elsewhere
+		// The client may have resent it on another connection.
+		if c.info.Resends && c.srv.now()-time.Duration(c.waiting[0].Start) > patience {
 			c.halt(errHeldUp, true)
 			break
 		}

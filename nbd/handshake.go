@@ -15,8 +15,8 @@ import (
 
 const (
 	maxOptions   = 128
-	maxOption    = 8 << 10  // option data that is read
-	maxSkip      = 64 << 10 // option data that is read and thrown away
+	maxOption    = 8 << 10  // largest option data that is parsed
+	maxSkip      = 64 << 10 // largest option data that is drained
 	lateDataWait = 250 * time.Millisecond
 )
 
@@ -32,12 +32,11 @@ type negotiation struct {
 	metaName string // the export that the metadata context was chosen for
 	meta     bool
 	data     [maxOption]byte
-	reply    []byte // of the option in hand; sent in one piece
+	reply    []byte // replies to the current option, sent in one write
 }
 
-// handshake talks until an export is open: then c.dev is set and the client
-// waits for the transmission phase. Any other end is an error; with c.dev set
-// too if the connection ended while the export was opened.
+// handshake negotiates until an export is open and c.dev is set. Any other outcome is an error.
+// c.dev may be set despite an error if the connection ended during the open.
 func (c *conn) handshake() error {
 	n := &negotiation{conn: c}
 	if err := n.greet(); err != nil {
@@ -52,8 +51,8 @@ func (c *conn) handshake() error {
 	return fmt.Errorf("%w: %d options", errHandshake, maxOptions)
 }
 
-// deadline gives the client its time for the next step. The clock does not run
-// while Exports is asked. A connection that was ended keeps its deadline.
+// deadline sets the timeout of the client's next step, which excludes time spent in Exports. A
+// closing connection keeps its existing deadline.
 func (n *negotiation) deadline(d time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -124,8 +123,8 @@ func (n *negotiation) option() (open bool, err error) {
 	return false, err
 }
 
-// optionData reads an option's data, bounded before anything else. False: the
-// option was refused for its length, or skipped over and refused as unknown.
+// optionData checks an option's length and then reads its data. ok is false if the option was
+// refused as too long, or drained and refused as unknown.
 func (n *negotiation) optionData(id, length uint32) (data []byte, ok bool, err error) {
 	switch {
 	case length <= maxOption:
@@ -144,7 +143,7 @@ func (n *negotiation) optionData(id, length uint32) (data []byte, ok bool, err e
 	return nil, false, n.refuse(id, protocol.NEGOTIATION_TYPE_REPLY_ERR_UNSUPPORTED, fmt.Sprintf("unknown option %d", id))
 }
 
-// known is the options that are served.
+// known returns the supported options.
 func known() []uint32 {
 	return []uint32{
 		protocol.NEGOTIATION_ID_OPTION_ABORT, protocol.NEGOTIATION_ID_OPTION_LIST,
@@ -153,7 +152,7 @@ func known() []uint32 {
 	}
 }
 
-// skip throws option data away.
+// skip discards option data.
 func (n *negotiation) skip(length int) error {
 	_, err := io.CopyN(io.Discard, n.nc, int64(length))
 	return n.broken(err)

@@ -19,23 +19,23 @@ var (
 
 // age bounds how long ago a reader's unparsed bytes arrived.
 type age struct {
-	since time.Duration // all of it came after that
+	since time.Duration // all unparsed bytes arrived after this time
 	oldAt time.Duration // socket data behind the old bytes arrived after this time
 	old   int
-	empty bool // the socket was, during the present read
+	empty bool // the socket was empty during the current read
 }
 
-// fresh notes that nothing waits.
+// fresh records that there are no unparsed bytes.
 func (a *age) fresh(now time.Duration) { *a = age{since: now, oldAt: now} }
 
-// parsed notes that all that was read is parsed, but for the beginning of a request.
+// parsed records that all bytes read so far are parsed, except for a partial request.
 func (a *age) parsed() {
 	if a.old <= 0 {
 		a.since = a.oldAt
 	}
 }
 
-// read notes that something was read. As long as the socket is never empty it has to be asked now and then how much waits.
+// read records a read. While the socket never empties, it periodically samples the backlog.
 func (a *age) read(now time.Duration, fd int) {
 	switch {
 	case a.empty:
@@ -45,7 +45,7 @@ func (a *age) read(now time.Duration, fd int) {
 	}
 }
 
-// beats notes every beatEvery that the process runs.
+// beats renews the heartbeat every beatEvery.
 func (s *Server) beats() {
 	t := time.NewTicker(beatEvery)
 	defer t.Stop()
@@ -59,9 +59,8 @@ func (s *Server) beats() {
 	}
 }
 
-// beatOnce renews the heartbeat. After a gap it first raises the stall number,
-// which ends every connection that was there: a reader either still sees the
-// old beat or already the new number, never neither.
+// beatOnce renews the heartbeat. After a gap it first increments the stall number, which closes all
+// existing connections. A reader thus always sees the stale heartbeat or the new number.
 func (s *Server) beatOnce() {
 	now := s.cfg.BootTime()
 	gap := now - time.Duration(s.beat.Load())
@@ -79,10 +78,10 @@ func (s *Server) beatOnce() {
 	}
 }
 
-// stalled reports whether the process was stopped while a connection that was
-// made at stall number born may have had bytes waiting. Called after a read,
-// before what it returned is looked at.
+// stalled reports whether the process was suspended since a connection was accepted at stall number
+// born. The reader calls it after each read, before parsing.
 func (s *Server) stalled(born uint64) bool {
-	beat := time.Duration(s.beat.Load()) // before the stall number, as beatOnce stores it after
+	// Load this first, because beatOnce stores it after the stall number.
+	beat := time.Duration(s.beat.Load())
 	return s.stall.Load() != born || s.cfg.BootTime()-beat > patience
 }

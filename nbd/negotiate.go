@@ -6,9 +6,9 @@ import (
 	"github.com/gabion-storage/gabion/nbd/wire"
 )
 
-// The options that choose and list: LIST, STRUCTURED_REPLY and the metadata contexts.
+// This file handles LIST, STRUCTURED_REPLY and the metadata context options.
 
-// list names nothing: names carry tokens.
+// list returns no exports, because export names contain tokens.
 func (n *negotiation) list(id uint32, data []byte) error {
 	if len(data) != 0 {
 		return n.refuse(id, wire.RepErrInvalid, "LIST takes no data")
@@ -72,7 +72,7 @@ func (n *negotiation) checkExport(name string) error {
 	return nil
 }
 
-// metaData takes the name and the queries out of the data of the metadata context options.
+// metaData parses the export name and queries of a metadata context option.
 func metaData(p []byte) (name []byte, queries []string, ok bool) {
 	text := func() (t []byte, ok bool) {
 		if len(p) < 4 || uint64(binary.BigEndian.Uint32(p)) > uint64(len(p)-4) {

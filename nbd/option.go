@@ -17,11 +17,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// validText reports whether p is a string as the protocol has them.
+// validText reports whether p is a valid NBD string: UTF-8 without NUL.
 func validText(p []byte) bool { return utf8.Valid(p) && bytes.IndexByte(p, 0) < 0 }
 
-// receive fills p. The handshake reads no byte more than it needs, so that the
-// transmission phase starts where it ends.
+// receive fills p. The handshake never reads ahead, so it consumes no bytes of the transmission
+// phase.
 func (n *negotiation) receive(p []byte) error {
 	_, err := io.ReadFull(n.nc, p)
 	return n.broken(err)
@@ -61,7 +61,7 @@ func (n *negotiation) ack(id uint32) error {
 	return n.send(n.reply)
 }
 
-// refuse answers an option with an error and the reason in a sentence, and nothing else.
+// refuse answers an option with an error code and message, discarding replies prepared so far.
 func (n *negotiation) refuse(id, kind uint32, text string) error {
 	n.reply = n.reply[:0]
 	n.appendReply(id, kind, []byte(text[:min(len(text), wire.MaxString)]))
@@ -74,12 +74,13 @@ func (n *negotiation) refuseErr(id uint32, err error) error {
 	}
 	kind, text := refusalOf(err)
 	if errors.Is(err, block.ErrUnavailable) && n.relayResumes() {
-		kind = wire.RepErrShutdown // the relay retries, also where a new client is told to go elsewhere
+		// Make the relay retry, even where a new client would be told to connect elsewhere.
+		kind = wire.RepErrShutdown
 	}
 	return n.refuse(id, kind, text)
 }
 
-// relay takes note that another server passes this session on, and for whom.
+// relay handles RELAY: it records that the peer is a relay, and its client's address and attempt.
 func (n *negotiation) relay(id uint32, data []byte) error {
 	attempt, ip, err := relaywire.ParseOption(data)
 	if err != nil {
@@ -106,12 +107,12 @@ func (n *negotiation) noResend(id uint32, data []byte) error {
 	return n.ack(id)
 }
 
-// peeker reads without taking anything out of the socket.
+// peeker returns a reader that does not consume the socket's data.
 func (n *negotiation) peeker() io.Reader { return peeker{n.conn} }
 
 type peeker struct{ c *conn }
 
-// Read waits until len(p) bytes have come, so that a second Read is never behind the first.
+// Read waits until len(p) bytes have arrived, because a second peek could not continue a short one.
 func (k peeker) Read(p []byte) (int, error) {
 	var got int
 	var failure error

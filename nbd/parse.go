@@ -14,8 +14,8 @@ const (
 	maxZeroLength = 1<<32 - minBlock // of a command without payload
 )
 
-// parse takes one request out of the read buffer, which holds at least its
-// header, and puts it into the batch; or answers it, if it is refused.
+// parse consumes one request, whose header must be in the read buffer. It adds a valid request to
+// the batch and answers an invalid one with an error.
 func (c *conn) parse() error {
 	rd := &c.reader
 	h, ok := wire.ParseRequest(rd.in.Data[rd.r:rd.w])
@@ -23,7 +23,7 @@ func (c *conn) parse() error {
 		return errMagic
 	}
 	if h.Command == protocol.TRANSMISSION_TYPE_REQUEST_WRITE && int64(h.Length) > int64(rd.w-rd.r-wire.RequestSize) {
-		// Nothing parsed before waits for the payload.
+		// Submit first, so that earlier requests do not wait for this payload.
 		if err := c.submit(between); err != nil {
 			return err
 		}
@@ -77,7 +77,7 @@ func (c *conn) accept(r *request, h wire.Request, op block.Op) {
 	c.reader.batch = append(c.reader.batch, &r.Request)
 }
 
-// parseWrite reads a write's payload. If that has to be waited for, the batch is empty.
+// parseWrite reads a write's payload. The batch is empty whenever this has to wait.
 func (c *conn) parseWrite(r *request, h wire.Request) error {
 	rd := &c.reader
 	n := int(h.Length)
@@ -137,11 +137,11 @@ func (c *conn) enterOne(r *request) error {
 	return nil
 }
 
-// unused takes back a request that came to nothing.
+// unused recycles a request that was never counted as in flight.
 func (c *conn) unused(r *request) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.inflight++ // recycle counts it down
+	c.inflight++ // recycle decrements it
 	r.observed = false
 	c.recycle(r)
 }
@@ -161,7 +161,7 @@ func opOf(command uint16) block.Op {
 	panic(fmt.Sprintf("nbd: unknown command %d passed validation", command))
 }
 
-// check judges a request completely. It returns a bare sentinel, so that refusing allocates nothing.
+// check validates a request. It returns a bare sentinel, so that a rejection allocates nothing.
 func (c *conn) check(h wire.Request) error {
 	const (
 		read  = protocol.TRANSMISSION_TYPE_REQUEST_READ
@@ -225,7 +225,8 @@ func (c *conn) within(h wire.Request) bool {
 	}
 	size := dev.Info().Size
 	c.used()
-	if size < block.MaxVolumeSize { // else the volume may have moved, and the next Device knows how far it has grown
+	// Otherwise the volume may have moved, and only the next Device knows its size.
+	if size < block.MaxVolumeSize {
 		c.size = max(c.size, size)
 	}
 	return inside(size)

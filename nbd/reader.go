@@ -15,11 +15,14 @@ import (
 )
 
 const (
-	maxBatch      = 64                   // requests per Submit
-	maxBatchBytes = chunkSize            // of read data and payloads per Submit, so that the first reply need not wait for the last
-	maxSpare      = 64                   // requests an idle connection keeps
-	maxRecv       = 256 << 10            // of one read, in which the thread can't be stopped for the garbage collector
-	maxDrain      = 2 * block.MaxPayload // the longest payload of a refused write that is read and thrown away
+	maxBatch = 64 // requests per Submit
+	// Read data and payload bytes per Submit, limited so that early replies need not wait for late
+	// ones.
+	maxBatchBytes = chunkSize
+	maxSpare      = 64 // requests an idle connection keeps
+	// Bytes per read call, during which the garbage collector cannot stop the thread.
+	maxRecv  = 256 << 10
+	maxDrain = 2 * block.MaxPayload // largest rejected payload that is drained
 )
 
 var (
@@ -37,10 +40,11 @@ type reader struct {
 	age    age
 	spare  []*request
 	batch  []*block.Request
-	bytes  int64  // of the batch
-	turn   uint64 // of the last request in a batch
+	bytes  int64  // bytes in the batch
+	turn   uint64 // sequence number of the last batched request
 
-	// Of one read, for readable, which is made once so that reads allocate nothing.
+	// State of the current read. The readable closure is created once, so that reads do not
+	// allocate.
 	readable func(fd uintptr) bool
 	dst      []byte // the unfilled rest of a payload; later bytes go to the read buffer
 	pieces   [2]unix.Iovec
@@ -48,12 +52,13 @@ type reader struct {
 	limited  bool // the read deadline is set
 	spin     spin
 
-	// ahead: the client had sent its next request by the time the last batch was done. Then replies wait for those of
-	// one more batch, but not for the client. unsent: some do.
+	// ahead is set if the next request had arrived when the last batch finished. Replies are then
+	// held back for one more batch, but never while waiting for the client. unsent is set while
+	// replies are held back.
 	ahead, unsent bool
 }
 
-// transmit serves requests until the connection ends, and says why.
+// transmit serves requests until the connection ends, and returns the reason.
 func (c *conn) transmit() error {
 	rd := &c.reader
 	for {
@@ -180,19 +185,21 @@ func (rd *reader) recv(fd uintptr) (int, syscall.Errno) {
 	return readv(fd, rd.pieces[:])
 }
 
-// received takes note of n bytes and reports whether that is enough.
+// received accounts for n received bytes and reports whether the read is complete.
 func (rd *reader) received(n int) bool {
 	rd.age.old -= n
 	rest := min(n, len(rd.dst))
 	rd.dst = rd.dst[rest:]
 	rd.w += n - rest
 	if n > rest {
-		rd.ahead = true // also after a sleep: one more look costs a single reply little, and lets many leave together
+		// Also after a sleep: one more poll barely delays a single reply, and lets many be sent
+		// together.
+		rd.ahead = true
 	}
 	return len(rd.dst) == 0
 }
 
-// readDeadline bounds how long the rest of a request may take; the zero time ends that.
+// readDeadline sets the deadline for receiving the rest of a request. The zero time clears it.
 func (c *conn) readDeadline(t time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -243,7 +250,7 @@ func (c *conn) discard(n int64) error {
 	return nil
 }
 
-// where in the stream of requests a batch is submitted.
+// where is the parser's position in the request stream when a batch is submitted.
 type where bool
 
 const (
@@ -296,7 +303,7 @@ func (c *conn) enter(n int, gather bool) error {
 	if c.reason != nil {
 		return c.reason
 	}
-	if err := c.tooLate(c.srv.now()); err != nil { // whatever held it up since it has read
+	if err := c.tooLate(c.srv.now()); err != nil { // covers every delay since the last read
 		return err
 	}
 	c.inflight += n
@@ -316,7 +323,7 @@ func (c *conn) tooLate(now time.Duration) error {
 	return nil
 }
 
-// heldUp ends the connection if the reader comes back too late for bytes that wait.
+// heldUp returns errHeldUp if the reader resumes too late and unparsed bytes are waiting.
 func (c *conn) heldUp(now time.Duration) error {
 	rd := &c.reader
 	err := c.tooLate(now)
@@ -350,7 +357,7 @@ func (rd *reader) drop(c *conn) {
 	defer c.mu.Unlock()
 	for _, br := range rd.batch {
 		r := c.own(br)
-		c.inflight++ // recycle counts it down
+		c.inflight++ // recycle decrements it
 		r.observed = false
 		c.recycle(r)
 	}

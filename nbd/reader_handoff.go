@@ -6,10 +6,9 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// The role of reading a connection belongs to one goroutine at a time. A Device
-// that does a request in line on it may have to wait for a disk (Blocking); then
-// another goroutine reads on, so that no disk ever holds up the reader: bytes
-// that lie unread for too long cost the connection (see DESIGN.md).
+// One goroutine at a time has a connection's reader role. A Device that executes a request inline
+// may block on a disk (see Blocking). Another goroutine then takes over the role, because leaving
+// bytes unread for too long closes the connection (see DESIGN.md).
 
 // takeoverTime is how long the reader may wait in Submit before it is replaced.
 const takeoverTime = 4 * time.Millisecond
@@ -56,8 +55,8 @@ func (c *conn) Blocking(handOff func()) bool {
 	return true
 }
 
-// takeOver makes the calling goroutine the reader if the present one still
-// waits. A timer of an earlier Submit may do it too soon, which is harmless.
+// takeOver makes the calling goroutine the reader if the current reader is still blocked. The timer
+// of an earlier Submit may trigger it early, which is harmless.
 func (c *conn) takeOver() {
 	c.mu.Lock()
 	if !c.blocking {
@@ -66,7 +65,7 @@ func (c *conn) takeOver() {
 	}
 	c.between, c.blocking = false, false
 	c.reads++
-	c.srv.running.Add(1) // the old reader counts until it has found out, so this is not from 0
+	c.srv.running.Add(1) // the old reader is still counted, so the counter is not zero
 	defer c.srv.running.Done()
 	c.gathering = false
 	c.wakeWriter()

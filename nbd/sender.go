@@ -13,27 +13,27 @@ import (
 )
 
 const (
-	maxPieces    = 256     // of one writev
-	maxSendBytes = 1 << 20 // of one writev: its memory is given back when all of it is sent
-	maxRounds    = 4       // of sending before the rest is left to the writer
+	maxPieces    = 256     // per writev
+	maxSendBytes = 1 << 20 // per writev; its memory is freed only when all of it is sent
+	maxRounds    = 4       // send rounds before the writer takes over
 )
 
 // sender is the state owned by the goroutine with the sender role: the replies laid out for one
 // writev, and the progress of sending them.
 type sender struct {
 	pieces []unix.Iovec
-	sent   int            // pieces[:sent] are
-	arena  *buffer.Buffer // that the last piece is of, or nil
+	sent   int            // pieces[:sent] have been sent
+	arena  *buffer.Buffer // the arena of the last piece, or nil
 	reqs   *request       // the requests that own the pieces, linked by next
 
 	writable func(fd uintptr) bool
-	wait     bool // writable waits until the socket takes something
+	wait     bool // writable blocks until the socket accepts data
 	err      error
 }
 
 func (s *sender) done() bool { return s.sent == len(s.pieces) }
 
-// add appends p, joined with the last piece if it lies behind it in the same arena a.
+// add appends p, merging it with the last piece if they are adjacent in arena a.
 func (s *sender) add(p []byte, a *buffer.Buffer) {
 	base := unsafe.SliceData(p)
 	if n := len(s.pieces); n > 0 && a != nil && a == s.arena {
@@ -88,7 +88,7 @@ func (c *conn) write() {
 	}
 }
 
-// sendAll has the role of sending until nothing is left to send.
+// sendAll holds the sender role until the queue is empty.
 func (c *conn) sendAll() {
 	for {
 		if !c.sender.done() {
@@ -111,7 +111,8 @@ func (c *conn) sendAll() {
 	}
 }
 
-// sendWaiting sends the rest, however slowly the client takes it, unless it takes nothing for StallTimeout.
+// sendWaiting sends the remaining pieces. It gives up only if the client reads nothing for
+// StallTimeout.
 func (c *conn) sendWaiting() {
 	defer c.writeDeadline(time.Time{})
 	for {
@@ -122,7 +123,7 @@ func (c *conn) sendWaiting() {
 	}
 }
 
-// writeDeadline sets the deadline of writes, unless a closing connection has set its last.
+// writeDeadline sets the write deadline, unless a closing connection has set its final one.
 func (c *conn) writeDeadline(t time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -131,9 +132,8 @@ func (c *conn) writeDeadline(t time.Time) {
 	}
 }
 
-// send sends as much as the socket takes; if wait, after waiting until it
-// takes something. True: nothing is left to do, because all is sent or because
-// the connection ends.
+// send writes as much as the socket accepts. With wait, it blocks until it makes progress. It
+// returns true if everything is sent or the connection is closing.
 func (c *conn) send(wait bool) bool {
 	s := &c.sender
 	s.wait, s.err = wait, nil
@@ -148,7 +148,8 @@ func (c *conn) send(wait bool) bool {
 	return s.done()
 }
 
-// writable sends until all is sent or the socket is full. False: wait and come again.
+// writable writes until everything is sent or the socket is full. It returns false to be called
+// again when the socket is ready.
 func (c *conn) writable(fd uintptr) bool {
 	s := &c.sender
 	for !s.done() {
@@ -194,8 +195,8 @@ func (c *conn) sent() {
 	s.pieces, s.sent = s.pieces[:0], 0
 }
 
-// layOut takes finished requests from the queue and lays their replies out.
-// Called with mu held and the role of sending.
+// layOut dequeues finished requests and prepares their replies for one writev. Called with mu held
+// and the sender role.
 func (c *conn) layOut(now time.Duration) {
 	s := &c.sender
 	var tail *request
@@ -252,9 +253,8 @@ func (c *conn) reply(r *request) (head, data []byte) {
 	return head, data
 }
 
-// headerSpace is n bytes for r's header: before its data if that lies in an
-// arena, else behind the last reply in the arena, so that replies without data
-// lie back to back too.
+// headerSpace returns n bytes for r's reply header. They precede r's data if that is in an arena,
+// and otherwise follow the arena's last reply, so that replies without data are contiguous too.
 func (c *conn) headerSpace(r *request, n int) []byte {
 	if r.arena != nil || c.reserve(r, n) {
 		return r.arena.Data[r.at : r.at+n]

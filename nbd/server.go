@@ -29,17 +29,20 @@ type Config struct {
 	MaxHandshakes  int // half-open connections, default 256
 	MaxRequests    int // in flight per connection, default 1024
 
-	HandshakeTimeout time.Duration // of the client's part of a handshake, default 10 s
-	OpenTimeout      time.Duration // of one call of Exports, default 30 s
+	HandshakeTimeout time.Duration // for the client's part of a handshake, default 10 s
+	OpenTimeout      time.Duration // for one call of Exports, default 30 s
 	MoveTimeout      time.Duration // for reopening an export after a handover; default 10 s
 	FailoverTimeout  time.Duration // replaces MoveTimeout for a resumable stream, default 10 min
-	StallTimeout     time.Duration // without a byte of a waiting reply being taken, and of sending the rest of a request, default 60 s
+	// StallTimeout limits how long a client may read no byte of a waiting reply, or take to finish
+	// sending a request. The default is 60 s.
+	StallTimeout time.Duration
 
 	ConnectionBytes int64 // in flight per connection and direction, default 128 MiB, at least block.MaxPayload
-	ServerBytes     int64 // in flight of all connections, default 512 MiB, at least 4*block.MaxPayload
+	// ServerBytes limits the bytes in flight on all connections. The default is 512 MiB, and the
+	// minimum 4*block.MaxPayload.
+	ServerBytes int64
 
-	// BootTime is a clock that only grows and counts the time the host was
-	// suspended. Default: CLOCK_BOOTTIME.
+	// BootTime is a monotonic clock that includes time in suspend. The default is CLOCK_BOOTTIME.
 	BootTime func() time.Duration
 }
 
@@ -79,12 +82,12 @@ func (c *Config) defaults() error {
 type Server struct {
 	cfg      Config
 	now      func() time.Duration // the monotonic clock of requests
-	direct   budget               // of clients that connected here
-	relayed  budget               // of sessions that other servers pass on
+	direct   budget               // for directly connected clients
+	relayed  budget               // for relayed sessions
 	pools    buffer.Pools
 	requests sync.Pool // of *request
 	noise    *rate.Limiter
-	quiet    atomic.Int64 // log lines that noise kept back
+	quiet    atomic.Int64 // log lines suppressed by noise
 
 	spinners *spinners
 
@@ -96,7 +99,7 @@ type Server struct {
 	conns     map[*conn]struct{}
 	halfOpen  []*conn // oldest first, at most MaxHandshakes
 	started   bool    // the heartbeat runs
-	flooded   bool    // the half-open connections do not go on: new ones push them out at once
+	flooded   bool    // handshakes are stuck, so new connections evict at once
 	closing   bool
 	stop      chan struct{} // ends the heartbeat
 
@@ -125,9 +128,9 @@ func New(c Config) (*Server, error) {
 	return s, nil
 }
 
-// Serve accepts connections (TCP or UNIX) until ctx ends or Shutdown is called
-// and returns nil then; connections live on until Shutdown. It closes ln. Any
-// other end is an error.
+// Serve accepts TCP or UNIX connections on ln, and closes ln on return. It returns nil when ctx
+// ends or Shutdown is called, and an error otherwise. Accepted connections stay open until
+// Shutdown.
 func (s *Server) Serve(ctx context.Context, ln net.Listener) error {
 	if !s.enter(ln) {
 		_ = ln.Close()
@@ -162,9 +165,8 @@ func (s *Server) leave(ln net.Listener) {
 	delete(s.listeners, ln)
 }
 
-// accepted registers a connection and starts its reader. Too many half-open
-// ones push out the oldest: a stranger that says nothing must not keep out one
-// that does.
+// accepted registers a connection and starts its reader. At the limit it evicts the oldest
+// half-open connection, so that silent peers cannot lock out real clients.
 func (s *Server) accepted(nc net.Conn) {
 	s.awaitHandshakeSlot()
 	c, err := newConn(s, nc)
@@ -195,7 +197,7 @@ func (s *Server) accepted(nc net.Conn) {
 	}
 }
 
-// named ends c's time as half-open: it has sent a complete name, and waits for us.
+// named removes c from the half-open list: it has sent an export name and awaits the server.
 func (s *Server) named(c *conn) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -274,14 +276,14 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	}
 }
 
-// Stats is a moment's picture of a server.
+// Stats is a snapshot of a server's counters.
 type Stats struct {
-	Connections   int   // all, with HalfOpen
-	HalfOpen      int   // without a complete name so far
+	Connections   int   // including HalfOpen
+	HalfOpen      int   // connections that have not yet sent an export name
 	PayloadBytes  int64 // write payloads in flight beyond the connections' own shares
 	ReplyBytes    int64 // read data in flight beyond the connections' own shares
 	Stalls        uint64
-	SilencedLines int64 // log lines held back because too many came
+	SilencedLines int64 // log lines suppressed by rate limiting
 }
 
 // Stats may be called at any time.

@@ -11,7 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/socket"
 )
 
-// sendBuffer is asked for on UNIX sockets, whose default takes less than one batch of replies. TCP sizes its own.
+// sendBuffer is the send buffer size for UNIX sockets, whose default is smaller than one batch of
+// replies. TCP tunes its buffer automatically.
 const sendBuffer = 1 << 20
 
 // prepareSocket sets the options of a served connection.
@@ -56,10 +57,9 @@ func hungUp(fd uintptr) bool {
 	return err == nil && n > 0
 }
 
-// read, readv and writev are the system calls of the request path, without the
-// wrapping of errors that comes with the library's. The sockets do not block,
-// so a call is a short copy, and the hand-shake with Go's scheduler, which
-// would free the processor for others meanwhile, is left out where it is.
+// read, readv and writev are the system calls of the request path, without the standard library's
+// error wrapping. The sockets are non-blocking, so a call is only a copy. Short copies use
+// RawSyscall to avoid the cost of releasing the processor to Go's scheduler.
 func read(fd uintptr, p []byte) (int, syscall.Errno) {
 	n, _, errno := syscall.RawSyscall(syscall.SYS_READ, fd, uintptr(unsafe.Pointer(unsafe.SliceData(p))), uintptr(len(p)))
 	return int(n), errno
@@ -71,10 +71,10 @@ func readv(fd uintptr, pieces []unix.Iovec) (int, syscall.Errno) {
 	return int(n), errno
 }
 
-// rawLimit is the longest write that is a short copy, in bytes.
+// rawLimit is the largest write, in bytes, that uses RawSyscall.
 const rawLimit = 64 << 10
 
-// writev writes pieces; a single one goes by write.
+// writev writes pieces, using write(2) if there is only one.
 func writev(fd uintptr, pieces []unix.Iovec) (uint64, syscall.Errno) {
 	var n uintptr
 	var errno syscall.Errno

@@ -6,19 +6,18 @@ import (
 	"time"
 )
 
-// A client that sends its next request when it has the reply to the last one
-// sends it a few microseconds later: less than it takes to put a thread to
-// sleep and to wake it. So a reader that finds nothing looks again for a moment.
+// A synchronous client sends its next request a few microseconds after a reply, sooner than a
+// thread can sleep and wake. A reader that finds no data therefore polls briefly first.
 const (
 	spinTime = 40 * time.Microsecond
-	maxSkips = 64 // searches that a connection goes without after it found nothing, at most
-	// payloadGap lies between two looks for the rest of a payload. It comes in pieces that take the client longer than
-	// that to copy, and each look takes the socket's lock, which the client needs to send.
+	maxSkips = 64 // most spins skipped after an unsuccessful one
+	// payloadGap is the interval between polls for the rest of a payload. The client takes longer
+	// than this to copy each piece, and every poll takes the socket lock that the client needs to
+	// send.
 	payloadGap = 4 * time.Microsecond
 )
 
-// spinners bounds how many readers of a server look again at one time, so that
-// one processor at least is left for work.
+// spinners limits the readers that spin concurrently, leaving at least one CPU for other work.
 type spinners struct {
 	now atomic.Int32
 	max int32
@@ -39,11 +38,11 @@ func (s *spinners) leave() { s.now.Add(-1) }
 // spin is a reader's busy-polling state. A connection polls less and less often while polling finds
 // no data.
 type spin struct {
-	skips, skip int       // to go without now; after the next vain search
-	until       time.Time // of the search under way, zero if none is
+	skips, skip int       // spins to skip now, and after the next unsuccessful spin
+	until       time.Time // end of the current spin; zero if not spinning
 }
 
-// more reports whether the reader, which found nothing, should look once more, and returns when it should.
+// more reports whether a reader that found no data should poll again, and waits until that is due.
 func (p *spin) more(s *spinners, payload bool) bool {
 	if p.until.IsZero() {
 		if p.skips > 0 {
@@ -69,7 +68,7 @@ func (p *spin) more(s *spinners, payload bool) bool {
 	return false
 }
 
-// found ends a search with success.
+// found ends a successful spin.
 func (p *spin) found(s *spinners) {
 	if !p.until.IsZero() {
 		p.skip = 0

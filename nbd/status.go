@@ -11,13 +11,12 @@ import (
 )
 
 const (
-	allocationID = uint32(1) // of base:allocation, on every connection
+	allocationID = uint32(1) // context id of base:allocation on every connection
 	maxStatus    = 16384     // descriptors in one reply
 )
 
-// statusQueue is the BLOCK_STATUS requests of one connection. They may have to
-// look at a disk, so a goroutine that lives while there are any asks the
-// Device, one after the other.
+// statusQueue holds a connection's BLOCK_STATUS requests. They may need disk I/O, so a separate
+// goroutine serves them one at a time and exits when the queue is empty.
 type statusQueue struct {
 	mu      sync.Mutex
 	waiting []*request
@@ -78,8 +77,8 @@ func (c *conn) answerStatus() {
 	}
 }
 
-// describe writes the descriptors of r's range as the payload of its reply.
-// Neighbours that say the same are joined, and the last ends with the range.
+// describe encodes the descriptors of r's range as its reply payload. It merges adjacent
+// descriptors with equal flags and clips the last one to the range.
 func (c *conn) describe(r *request, found []block.Status) error {
 	weight := buffer.SizeOf(int64(4 + 8*len(found)))
 	if err := c.replies.take(weight); err != nil {
