@@ -50,7 +50,7 @@ func checkBackends(release, _ string) error {
 	return nil
 }
 
-// checkDestroy ends a connection of its own from outside.
+// checkDestroy tests SOCK_DESTROY on a loopback connection that it creates.
 func (l *Linux) checkDestroy() error {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -103,8 +103,8 @@ func uname() (release, version string) {
 	return unix.ByteSliceToString(u.Release[:]), unix.ByteSliceToString(u.Version[:])
 }
 
-// versionAdvice is about a kernel that is older than its series' fixes. It knows
-// kernel.org's numbers and those that Debian writes into the version.
+// versionAdvice warns if the kernel predates the nbd fixes of its series. It understands
+// kernel.org's version numbers and those in Debian's version string.
 func versionAdvice(release, version string) []string {
 	v, ok := kernelVersion(release, version)
 	if !ok {

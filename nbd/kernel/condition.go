@@ -13,20 +13,20 @@ type conditions struct {
 	of map[string]*memory // by backend
 }
 
-// memory is of one device.
+// memory holds the observations of one device.
 type memory struct {
-	made     time.Time // by this process; zero: it was found
+	made     time.Time // when this process created it; zero if it was discovered
 	shown    Condition // the last one reported
-	trouble  string    // why it does not work, of the last try
-	nextLook time.Time // at metadata
-	settled  bool      // nothing is to be done until the next look
-	phase    phase     // of its record, at the last scan
+	trouble  string    // why the last attempt failed
+	nextLook time.Time // time of the next metadata check
+	settled  bool      // no work is needed until the next check
+	phase    phase     // the record's phase at the last scan
 
 	session  block.SessionNumber
-	taken    uint64    // from all sockets, when they were last looked at
-	progress time.Time // when that last changed, or nothing was in flight
+	taken    uint64    // bytes read from all sockets at the last poll
+	progress time.Time // when taken last changed, or nothing was in flight
 	hearing  hearing
-	silent   bool // too long ago, or the driver's receiver has stalled
+	silent   bool // no progress for too long, or the driver's receiver has stalled
 }
 
 // with lets f update a device's observations. f must not block.
@@ -41,7 +41,7 @@ func (c *conditions) with(backend string, f func(*memory)) {
 	f(m)
 }
 
-// hasten makes the next look at a volume's devices due, and reports whether there are any.
+// hasten makes the metadata check of a volume's devices due now, and reports whether it has any.
 func (c *conditions) hasten(id block.VolumeID) (found bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -61,13 +61,13 @@ func (c *conditions) moved(r *record) {
 	})
 }
 
-// silent reports whether the watch has found so, and forgets it.
+// silent returns and clears the flag by which the watcher reports an unresponsive server.
 func (c *conditions) silent(r *record) (yes bool) {
 	c.with(r.Backend(), func(m *memory) { yes, m.silent = m.silent, false })
 	return yes
 }
 
-// prune forgets devices that were not there when they were listed.
+// prune forgets devices that are missing from a listing, unless they were created after it.
 func (c *conditions) prune(there map[string]bool, listed time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -78,7 +78,8 @@ func (c *conditions) prune(there map[string]bool, listed time.Time) {
 	}
 }
 
-// condition is how a device is. It asks neither driver nor servers.
+// condition returns a device's condition without a netlink call to the driver or contacting a
+// server.
 func (m *Manager) condition(n Node, r *record) Condition {
 	now := Condition{Health: Waiting, Since: time.Now()}
 	m.conditions.with(n.Backend, func(k *memory) {

@@ -12,13 +12,13 @@ import (
 )
 
 const (
-	maxTries     = 64              // indexes that others take meanwhile
+	maxTries     = 64              // indexes to try when other programs take them first
 	openPatience = 5 * time.Second // wait for an opener of a new device; after it, the next attach reuses the device
 	openPause    = 20 * time.Millisecond
 )
 
-// connect makes a device. If it fails there is none in the end, and no record, or
-// both can be found by the next call.
+// connect creates a device. After a failure, either no device and no record remain, or the next
+// call can find both.
 func (m *Manager) connect(ctx context.Context, r *record, readOnly bool) error {
 	r.Phase = phaseConnecting
 	s, err := m.openSession(ctx, r)
@@ -51,7 +51,7 @@ func (m *Manager) connect(ctx context.Context, r *record, readOnly bool) error {
 		m.cfg.Log.Warn("cannot raise the device's maximum request size", "volume_id", r.Volume, "device", r.path(), "err", err)
 	}
 	m.conditions.with(r.Backend(), func(k *memory) { *k = memory{made: time.Now(), phase: r.Phase, settled: true} })
-	m.deadSockets.touch(r.Index) // the watch sees that there is another, and feels whether its server is silent
+	m.deadSockets.touch(r.Index) // make the watcher start monitoring the new device
 	m.cfg.Log.Info("attached", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "size", r.Size)
 	return nil
 }
@@ -112,8 +112,8 @@ func (m *Manager) takeAt(ctx context.Context, r *record, s *session, flags uint1
 	})
 }
 
-// reserve finds the lowest index, at least from, that has no device, or one that
-// was begun, and no bound device node. It is kept from other calls until it is released.
+// reserve reserves the lowest usable index, starting at from, until release is called. An index is
+// usable if its node is not bind-mounted and it has no device, or only one recorded by begun.
 func (m *Manager) reserve(from int) (int, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -138,8 +138,8 @@ func (m *Manager) reserve(from int) (int, error) {
 	}
 }
 
-// begun remembers a device that a call has made and could not connect. Only a
-// device that was connected goes when it ends, so the next call is to take it.
+// begun records a device that a call created but could not connect, so that the next call reuses
+// it. The kernel removes only devices that have been connected.
 func (m *Manager) begun(index int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

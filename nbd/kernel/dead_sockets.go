@@ -7,10 +7,10 @@ import (
 )
 
 const (
-	// noticeTime is how long the driver is given to notice that sockets have ended, where its word is missing. It takes a
-	// millisecond.
+	// noticeTime is how long to wait for the driver to notice closed sockets if no LINK_DEAD event
+	// arrives. The driver normally needs a millisecond.
 	noticeTime = 100 * time.Millisecond
-	watchAgain = time.Second // after the driver's words could not be had
+	watchAgain = time.Second // retry delay after the event subscription fails
 )
 
 // deadSockets counts, for each device, the sockets that the driver has reported dead since the last
@@ -19,10 +19,10 @@ const (
 type deadSockets struct {
 	mu        sync.Mutex
 	count     map[int]int   // by index
-	touched   map[int]bool  // devices that something was said of since the watch last asked, or -1: perhaps of all
-	changed   chan struct{} // closed and replaced with every word
+	touched   map[int]bool  // indexes with events since the watcher last asked; -1 means all
+	changed   chan struct{} // closed and replaced on every event
 	listeners int
-	ready     chan struct{} // closed when words are sure to come
+	ready     chan struct{} // closed once the subscription is active
 	stop      context.CancelFunc
 }
 
@@ -30,7 +30,8 @@ func newDeadSockets() *deadSockets {
 	return &deadSockets{count: make(map[int]int), touched: make(map[int]bool), changed: make(chan struct{})}
 }
 
-// listen makes sure that words are counted from now on, until stop. It waits for that, but not long.
+// listen subscribes to the driver's events until stop is called. It waits up to noticeTime for the
+// subscription to become active.
 func (d *deadSockets) listen(m *Manager) (stop func()) {
 	d.mu.Lock()
 	if d.listeners++; d.listeners == 1 {
@@ -57,7 +58,7 @@ func (d *deadSockets) listen(m *Manager) (stop func()) {
 	})
 }
 
-// feed takes the driver's words until ctx ends.
+// feed receives the driver's events until ctx ends.
 func (d *deadSockets) feed(ctx context.Context, m *Manager, ready func()) {
 	for told := false; ctx.Err() == nil; {
 		err := m.cfg.Kernel.Watch(ctx, func(index int) {
@@ -72,7 +73,7 @@ func (d *deadSockets) feed(ctx context.Context, m *Manager, ready func()) {
 	}
 }
 
-// note takes a word of the driver: a device's index, or -1.
+// note records an event for a device index. -1 means that events may have been missed.
 func (d *deadSockets) note(index int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -95,7 +96,7 @@ func (d *deadSockets) touchLocked(index int) {
 	d.changed = make(chan struct{})
 }
 
-// next is the devices that the watch has to look at, and a channel that is closed when there are more.
+// next returns the devices to scan, and a channel that is closed when there are more.
 func (d *deadSockets) next() (touched map[int]bool, more <-chan struct{}) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -103,7 +104,7 @@ func (d *deadSockets) next() (touched map[int]bool, more <-chan struct{}) {
 	return touched, d.changed
 }
 
-// wait returns when n sockets of a device are dead, or the driver must have noticed it.
+// wait returns when the driver has reported n dead sockets of a device, or after noticeTime.
 func (d *deadSockets) wait(ctx context.Context, index, n int) {
 	t := time.NewTimer(noticeTime)
 	defer t.Stop()

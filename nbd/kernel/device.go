@@ -12,7 +12,7 @@ import (
 // Device is a volume's device as the kernel shows it.
 type Device struct {
 	Identity
-	Index        int    // N of /dev/nbdN; may be another after the next attach
+	Index        int    // N of /dev/nbdN; may change with the next attach
 	Path         string // /dev/nbdN
 	Major, Minor uint32
 	Size         int64 // bytes
@@ -33,12 +33,12 @@ func devicePath(index int) string { return "/dev/nbd" + strconv.Itoa(index) }
 
 const backendPrefix = "gabion/"
 
-// Backend is the identity as sysfs shows it.
+// Backend returns the identity as the backend identifier in sysfs.
 func (i Identity) Backend() string {
 	return fmt.Sprintf("%s%s/%s/%d", backendPrefix, i.Volume, i.Attachment, i.Epoch)
 }
 
-// ParseBackend reads a backend identifier; false: it is not one of Gabion's.
+// ParseBackend parses a backend identifier. It returns false if the identifier is not Gabion's.
 func ParseBackend(s string) (Identity, bool) {
 	rest, ours := strings.CutPrefix(s, backendPrefix)
 	parts := strings.Split(rest, "/")
@@ -52,7 +52,7 @@ func ParseBackend(s string) (Identity, bool) {
 	return i, err1 == nil && err2 == nil && err3 == nil && i.Backend() == s
 }
 
-// Health is how a device is, from best to worst.
+// Health is a device's state, ordered from best to worst.
 type Health uint8
 
 const (
@@ -84,9 +84,8 @@ func (h Health) String() string {
 type Condition struct {
 	Health Health
 	Reason string    // empty if connected
-	Since  time.Time // of this health, as far as this process knows
+	Since  time.Time // when this process first observed this health
 }
 
-// Lost reports whether the device was refused because data was lost that was
-// acknowledged and not flushed.
+// Lost reports whether the device failed because acknowledged but unflushed writes were lost.
 func (c Condition) Lost() bool { return c.Health == Refused && c.Reason == lostReason }

@@ -14,7 +14,7 @@ const (
 	// device to disappear.
 	endPatience = 3 * time.Second
 	endLook     = 20 * time.Millisecond
-	claimLook   = 100 * time.Millisecond // all processes are looked at each time
+	claimLook   = 100 * time.Millisecond // longer, because each attempt scans all processes
 )
 
 // end disconnects an unused device. ErrInUse means that it is in use and unchanged, unless the
@@ -24,7 +24,8 @@ func (m *Manager) end(ctx context.Context, d found) error {
 	if d.zombie {
 		err := m.awaitGone(ctx, r)
 		// A holder in another mount namespace may never release it.
-		harmless := r.Refused != "" || d.lost // the volume has had another device since
+		// If d.lost, a newer device of the volume has replaced this one.
+		harmless := r.Refused != "" || d.lost
 		if harmless && errors.Is(err, block.ErrInUse) && !m.mounted(r) {
 			return nil
 		}
@@ -102,7 +103,7 @@ func (m *Manager) tryClaim(ctx context.Context, r *record) (release func(), err 
 // fail permanently fails a device, even if it is in use: all its requests get EIO.
 func (m *Manager) fail(ctx context.Context, d found, reason string) error {
 	r := d.rec
-	if d.lost && d.zombie { // its record, if there is one, is of the device that has taken its place
+	if d.lost && d.zombie { // any saved record belongs to the replacement device
 		return m.awaitGone(ctx, r)
 	}
 	r.Phase, r.Refused = phaseEnding, reason
@@ -143,7 +144,7 @@ func (m *Manager) disconnect(ctx context.Context, r *record) error {
 	})
 }
 
-// there reports whether the kernel shows the record's device at its number, connected or a zombie.
+// there reports whether the record's device still exists at its index, connected or as a zombie.
 func (m *Manager) there(r *record) (bool, error) {
 	n, err := m.cfg.Kernel.Node(r.Index)
 	if errors.Is(err, block.ErrNotFound) {
@@ -152,7 +153,7 @@ func (m *Manager) there(r *record) (bool, error) {
 	return err == nil && n.Configured && n.Backend == r.Backend(), err
 }
 
-// quiet reports whether a word on each of the device's sockets would leave at once.
+// quiet reports whether every socket of the device could send a message immediately.
 func (m *Manager) quiet(r *record) bool {
 	for _, id := range r.Sockets {
 		if i, err := m.cfg.Kernel.Socket(id); err == nil && (!i.Established || i.Unsent > 0) {
@@ -162,8 +163,7 @@ func (m *Manager) quiet(r *record) bool {
 	return true
 }
 
-// awaitGone waits until the kernel shows a device gone that was ended. ErrInUse:
-// it is a zombie.
+// awaitGone waits until a disconnected device disappears. It returns ErrInUse for a zombie.
 func (m *Manager) awaitGone(ctx context.Context, r *record) error {
 	patience, cancel := context.WithTimeout(ctx, endPatience)
 	defer cancel()

@@ -12,16 +12,16 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// found is a device of ours as an operation on its volume finds it.
+// found is a Gabion device discovered at the start of an operation.
 type found struct {
 	Node
 	rec    *record
-	lost   bool // there was no record: rec says no more than the kernel does
+	lost   bool // the record was missing, so rec holds only kernel state
 	zombie bool
 }
 
-// find looks for a volume's devices: the connected one, if there is one, and
-// others that are zombies or of other attachments. The volume's turn is held.
+// find returns a volume's devices: the connected one, if any, zombies, and devices of other
+// attachments. The caller holds the volume's lock.
 func (m *Manager) find(ctx context.Context, id block.VolumeID) ([]found, error) {
 	if err := m.settle(ctx, id); err != nil {
 		return nil, err
@@ -74,8 +74,8 @@ func (m *Manager) probe(ctx context.Context, index int, backend string) error {
 	}})
 }
 
-// recognise joins a device with its record. Where that is not enough the kernel
-// is asked whether it is a zombie.
+// recognise matches a device with its record, and probes the driver if the record cannot tell
+// whether it is a zombie.
 func (m *Manager) recognise(ctx context.Context, p Place, i Identity) (found, error) {
 	n, err := m.cfg.Kernel.Node(p.Index)
 	if err == nil && n.Place != p {
@@ -181,14 +181,14 @@ func (r *record) learn(a Attachment) {
 	}
 }
 
-// shun has a server tried after all others.
+// shun moves a server to the end of the address list.
 func (r *record) shun(server string) {
 	if i := slices.Index(r.Addresses, server); i >= 0 {
 		r.Addresses = append(slices.Delete(slices.Clone(r.Addresses), i, i+1), server)
 	}
 }
 
-// knows reports whether there is nothing to learn.
+// knows reports whether the record is already up to date with a.
 func (r *record) knows(a Attachment) bool {
 	return r.Token == a.Token && slices.Equal(r.Addresses, a.Addresses) && (a.Cluster.IsZero() || r.Cluster == a.Cluster)
 }
@@ -210,12 +210,12 @@ func (r *record) verdict(a Attachment, err error) string {
 
 const lostReason = "the servers lost data that was acknowledged and not flushed"
 
-// inquiry is a question to metadata that goes on beside other work.
+// inquiry is a metadata query that runs in the background.
 type inquiry struct {
 	m      *Manager
 	id     block.VolumeID
-	answer chan answer // of the question under way; nil: none
-	next   time.Time   // no question before
+	answer chan answer // result of the query in progress, or nil
+	next   time.Time   // earliest time of the next query
 	delays backoff.ExponentialBackOff
 }
 
@@ -231,15 +231,15 @@ type answer struct {
 
 const (
 	inquiryTimeout = 5 * time.Second
-	inquiryGlance  = 700 * time.Millisecond // the service may have to find out first that a server is dead
+	inquiryGlance  = 700 * time.Millisecond // the service may first need to detect a dead server
 
-	inquiryPauseFirst = 200 * time.Millisecond // between one answer and the next question; it doubles
+	inquiryPauseFirst = 200 * time.Millisecond // delay between queries; it doubles
 	inquiryPauseLast  = 30 * time.Second
 )
 
 var errNoAnswer = fmt.Errorf("%w: the metadata service has not answered yet", block.ErrUnavailable)
 
-// errAsked: metadata has answered a moment ago, and said nothing that helps.
+// errAsked means that the next metadata query is not due yet.
 var errAsked = fmt.Errorf("%w: waiting before the next query to the metadata service", block.ErrUnavailable)
 
 // glance is get for callers that can proceed without the answer. It waits briefly, and only for a

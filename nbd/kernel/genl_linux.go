@@ -36,10 +36,10 @@ const (
 	sockItem = 1
 	sockFD   = 1
 
-	destroyOnDisconnect = 1 << 0 // so that the next user of the index finds nothing of this one
+	destroyOnDisconnect = 1 << 0 // leave no state behind for the next user of the index
 )
 
-// errNoFamily: the driver is not there, or not to be seen from here.
+// errNoFamily means that the driver is not loaded, or not visible in this network namespace.
 var errNoFamily = fmt.Errorf("%w: the nbd driver does not answer: load it (modprobe nbd nbds_max=0 max_part=0) and use the host's network namespace",
 	block.ErrPrecondition)
 
@@ -121,7 +121,7 @@ func (l *Linux) Watch(ctx context.Context, dead func(index int)) error {
 			}
 		}
 	}
-	dead(-1) // whatever died before
+	dead(-1) // sockets may have died before the subscription
 	for {
 		messages, _, err := c.Receive()
 		switch {
@@ -155,10 +155,9 @@ func eventIndex(data []byte) int {
 	return -1
 }
 
-// execute makes one call of the family and returns when the kernel has done it.
-// Each has a socket of its own: the answer to Connect comes in two parts, of
-// which the second is of no interest, and the family's number changes when the
-// module is loaded again.
+// execute makes one netlink call and waits for it. Each call opens its own socket, because the
+// reply to Connect has a second part that is not read, and the family id changes when the module is
+// reloaded.
 func execute(cmd uint8, encode func(*netlink.AttributeEncoder)) error {
 	e := netlink.NewAttributeEncoder()
 	encode(e)

@@ -8,13 +8,12 @@ import (
 	"time"
 )
 
-// Kernel is this machine's nbd driver, its TCP sockets, and what sysfs and the
-// mount table show of them. Its methods may be called from any goroutine.
+// Kernel gives access to the nbd driver, its TCP sockets, and their state in sysfs and the mount
+// table. It is safe for concurrent use.
 //
-// Connect, Reconfigure and Disconnect go over generic netlink, which serves one
-// call at a time for the whole machine: a call may hang, and all later ones with
-// it, those of other programs too. Watch, when it begins, and Check ask there
-// too, and hang with them. Nothing else here may hang for long.
+// Connect, Reconfigure and Disconnect use generic netlink, which serves one call at a time for the
+// whole machine. A hung call blocks all later ones, including those of other programs, Check, and
+// the start of Watch. No other method may block for long.
 type Kernel interface {
 	// Connect creates a device from sockets. ErrInUse: the index is in use or being released; the
 	// same sockets may be tried with another. ErrPrecondition: the kernel lacks backend
@@ -31,14 +30,15 @@ type Kernel interface {
 	// event may have been missed. It returns when ctx ends or events cannot be received.
 	Watch(ctx context.Context, dead func(index int)) error
 
-	// Places lists the nbd devices there are, used or not, by index. It is cheap, however many there are.
+	// Places lists all nbd devices, used or not, by index. It is cheap even with many devices.
 	Places() ([]Place, error)
 	// Node returns the details of one device. ErrNotFound: the index definitely does not exist.
 	// ErrUnavailable: it cannot be read.
 	Node(index int) (Node, error)
-	// InFlight counts the requests of a device that are not answered, 0 if there is no device. It is quick.
+	// InFlight returns a device's number of unanswered requests, or 0 if it does not exist. It is
+	// cheap.
 	InFlight(index int) int
-	// Users says who else uses a device, as far as that can be seen; see Users.
+	// Users returns the other users of a device that are visible to this process.
 	Users(index int) (Users, error)
 	// Claim opens a device exclusively, which prevents mounts and stacked devices, and writes back
 	// its page cache. ErrInUse: it is mounted or held, possibly in another mount namespace.
@@ -65,10 +65,10 @@ type Kernel interface {
 // Connect holds the parameters of a new device. All fields are required.
 type Connect struct {
 	Index       int
-	Backend     string // its identity for all its life, < 200 bytes
+	Backend     string // fixed for the device's lifetime; under 200 bytes
 	Size        int64  // bytes
 	BlockSize   int64  // bytes, 512 to 4096
-	Flags       uint16 // NBD transmission flags, which stay
+	Flags       uint16 // NBD transmission flags; cannot be changed later
 	Timeout     time.Duration
 	DeadTimeout time.Duration // how long requests wait while no socket is alive, before EIO
 	Sockets     []Socket      // in the transmission phase; the kernel takes references of its own
@@ -82,7 +82,7 @@ type Change struct {
 	DeadTimeout time.Duration
 }
 
-// Place says which nbd device has an index.
+// Place identifies the nbd device at an index.
 type Place struct {
 	Index      int
 	Backend    string // empty if it has none
@@ -92,15 +92,15 @@ type Place struct {
 // Node holds the sysfs attributes of an nbd device.
 type Node struct {
 	Place
-	Size         int64 // bytes; stays while it is a zombie
+	Size         int64 // bytes; a zombie keeps its size
 	BlockSize    int64
 	ReadOnly     bool
 	Major, Minor uint32
 	InFlight     int // requests that are not answered
-	Queues       int // as many as it has sockets, or CPUs if they are fewer
+	Queues       int // the number of sockets or of CPUs, whichever is lower
 }
 
-// Users says who uses a device.
+// Users lists the users of a device.
 type Users struct {
 	Mounts  []string // where a file system on it, or its device node, is mounted in this mount namespace
 	Holders []string // devices stacked on it
@@ -135,13 +135,13 @@ type SocketInfo struct {
 	Established bool
 	Taken       uint64 // bytes received and read since it was opened
 	Untaken     uint32 // bytes received and not yet read
-	Unsent      uint32 // bytes that wait in its send buffer, sent and not acknowledged ones included
+	Unsent      uint32 // bytes in the send buffer, including unacknowledged ones
 }
 
 // Socket is a connection to a server that can be handed to the kernel.
 type Socket interface {
 	syscall.Conn
 	ID() SocketID
-	// Close gives up this process's reference. The kernel's own keep it alive.
+	// Close drops this process's reference. The driver's references keep the socket open.
 	Close() error
 }

@@ -11,17 +11,17 @@ import (
 )
 
 const (
-	answerTime        = time.Second // for a request that is sent now, on a device that is well
+	answerTime        = time.Second // time for a healthy device to answer a new request
 	answerLook        = 20 * time.Millisecond
 	receiverStallTime = 500 * time.Millisecond
 )
 
-// errSilent: requests are in flight, and the connections are alive.
+// errSilent means that requests go unanswered although the connections are alive.
 var errSilent = fmt.Errorf("%w: silent", block.ErrUnavailable)
 
-// answers returns nil if the device's server answers requests: one that is in
-// flight, or else, if ask is set, one on each of its sockets that is made for it.
-// Sockets are ended that the driver does not receive from.
+// answers returns nil if the device's server is responsive. It waits for a reply to a request in
+// flight or, if ask is set, for a reply on each socket, sending probe reads as needed. It destroys
+// the sockets if a receiver of the driver has stalled.
 func (m *Manager) answers(ctx context.Context, r *record, ask bool, patience time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
@@ -73,7 +73,7 @@ func (m *Manager) answers(ctx context.Context, r *record, ask bool, patience tim
 	}
 }
 
-// sockets is how the device's sockets are; one that is no more is not established.
+// sockets returns the state of the device's sockets. A missing socket counts as not established.
 func (m *Manager) sockets(r *record) []SocketInfo {
 	all := make([]SocketInfo, len(r.Sockets))
 	for i, id := range r.Sockets {

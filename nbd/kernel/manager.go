@@ -170,7 +170,7 @@ func (m *Manager) attach(ctx context.Context, i Identity, a Attachment, readOnly
 	return mine.rec, insist(ctx, func() error { return m.repair(ctx, mine.rec, true) })
 }
 
-// supersede ends a device that a newer attachment or epoch has taken the place of.
+// supersede fails a device that a newer attachment or cache epoch has replaced.
 func (m *Manager) supersede(ctx context.Context, d found, a Attachment) error {
 	err := m.fail(ctx, d, cmp.Or(d.rec.Refused, d.rec.verdict(a, nil)))
 	if err == nil || d.rec.Attachment == a.ID && errors.Is(err, block.ErrInUse) {
@@ -280,7 +280,7 @@ func retryDelays() *backoff.ExponentialBackOff {
 	return &backoff.ExponentialBackOff{InitialInterval: backoffFirst, Multiplier: 1.5, MaxInterval: backoffLast}
 }
 
-// device is a device of ours as it is now.
+// device returns the current state of the Gabion device at index.
 func (m *Manager) device(index int) (Device, error) {
 	n, err := m.cfg.Kernel.Node(index)
 	if err != nil {
@@ -300,12 +300,12 @@ func (m *Manager) device(index int) (Device, error) {
 	}, nil
 }
 
-// Devices lists all devices of Gabion's on this machine, by index.
+// Devices lists all Gabion devices on this machine, by index.
 func (m *Manager) Devices() ([]Device, error) {
 	return m.devices(func(Identity) bool { return true })
 }
 
-// devices lists those of certain identities.
+// devices lists the devices whose identity satisfies wanted.
 func (m *Manager) devices(wanted func(Identity) bool) ([]Device, error) {
 	places, err := m.cfg.Kernel.Places()
 	if err != nil {
@@ -317,7 +317,8 @@ func (m *Manager) devices(wanted func(Identity) bool) ([]Device, error) {
 			continue
 		}
 		d, err := m.device(p.Index)
-		if errors.Is(err, block.ErrNotFound) || err == nil && !wanted(d.Identity) { // gone meanwhile, and its number perhaps another's
+		// The device has disappeared, and its index may have been reused.
+		if errors.Is(err, block.ErrNotFound) || err == nil && !wanted(d.Identity) {
 			continue
 		}
 		if err != nil {
@@ -358,7 +359,8 @@ func (m *Manager) Fail(ctx context.Context, id block.VolumeID, reason string) er
 	return m.endAll(ctx, id, func(ctx context.Context, d found) error { return m.fail(ctx, d, reason) })
 }
 
-// endAll ends the volume's devices in one way, and forgets those that are gone already.
+// endAll calls end for each of the volume's devices, and removes the records of those that are
+// gone.
 func (m *Manager) endAll(ctx context.Context, id block.VolumeID, end func(context.Context, found) error) error {
 	ctx, leave, err := m.lanes.enter(ctx, id, false)
 	if err != nil {
@@ -378,8 +380,8 @@ func (m *Manager) endAll(ctx context.Context, id block.VolumeID, end func(contex
 	return errors.Join(append(errs, m.forgetGone(id))...)
 }
 
-// forgetGone removes records of which there is no device, as find has left them. The
-// volume's turn is held.
+// forgetGone removes records that have no device. The caller holds the volume's lock and has called
+// find.
 func (m *Manager) forgetGone(id block.VolumeID) error {
 	kept, err := m.state.list(id.String())
 	if err != nil || len(kept) == 0 {
@@ -404,10 +406,10 @@ func (m *Manager) forgetGone(id block.VolumeID) error {
 	return nil
 }
 
-// Resize makes the volume's device as large as the volume is served, at least
-// size bytes (0: whatever that is); it never makes it smaller. ErrUnavailable: the volume has not
-// grown so far yet, or its server does not answer now; the device keeps its size.
-// ErrPrecondition: the device has ended, so repeating the call does not help.
+// Resize grows the volume's device to the size that is being served, which must be at least size
+// bytes; 0 accepts any size. It never shrinks a device. ErrUnavailable means that the volume has
+// not reached that size yet or its server is not responding, and the device is unchanged.
+// ErrPrecondition means that the device has failed, so a retry cannot help.
 func (m *Manager) Resize(ctx context.Context, id block.VolumeID, size int64) (Device, error) {
 	now, err := m.Find(id)
 	if err != nil || size > 0 && now.Size >= size {
@@ -436,7 +438,7 @@ func (m *Manager) Resize(ctx context.Context, id block.VolumeID, size int64) (De
 	return m.device(d.Index)
 }
 
-// usable is the volume's device that is no zombie.
+// usable returns the volume's device that is neither a zombie nor permanently failed.
 func (m *Manager) usable(ctx context.Context, id block.VolumeID) (found, error) {
 	all, err := m.find(ctx, id)
 	if err != nil {
@@ -452,7 +454,7 @@ func (m *Manager) usable(ctx context.Context, id block.VolumeID) (found, error) 
 
 func (m *Manager) grow(ctx context.Context, d found, size int64) error {
 	r := d.rec
-	if !m.alive(r) { // metadata may hang with it
+	if !m.alive(r) { // the metadata query could hang on the same server
 		return fmt.Errorf("%w: %s is not connected to a server", block.ErrUnavailable, r.path())
 	}
 	if err := m.answers(ctx, r, true, answerTime); err != nil {

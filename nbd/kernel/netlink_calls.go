@@ -9,7 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// watchdog is how long a netlink call may take before its device's sockets are ended.
+// watchdog is how long a netlink call may take before its device's sockets are destroyed.
 const watchdog = 2 * time.Second
 
 // calls makes the kernel's netlink calls, one at a time.
@@ -28,10 +28,10 @@ type call struct {
 	abandon func() // runs after do if the caller stopped waiting; may be nil
 }
 
-// do waits for its turn and for the call's end. When ctx ends first, a call that
-// has not begun is not made, and the outcome of one that has is ErrUnknown.
+// do queues a call and waits for its result. If ctx ends first, a queued call is never issued, and
+// a running call yields ErrUnknown.
 func (c *calls) do(ctx context.Context, call call) error {
-	if ctx.Err() != nil { // the select could blame the driver
+	if ctx.Err() != nil { // otherwise the select could wrongly report a busy driver
 		return fmt.Errorf("%w: %s: %w", block.ErrUnavailable, call.name, ctx.Err())
 	}
 	select {
@@ -65,8 +65,8 @@ func (c *calls) do(ctx context.Context, call call) error {
 	}
 }
 
-// run makes the call, and rescues it for as long as it hangs: whether its caller
-// still waits or not, all others do.
+// run makes the call and invokes rescue periodically while it hangs, even if the caller has left,
+// because it blocks all other calls.
 func (c call) run() error {
 	done := make(chan error, 1)
 	go func() { done <- c.do() }()

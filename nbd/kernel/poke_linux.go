@@ -23,9 +23,8 @@ const (
 
 // Poke implements Kernel.
 //
-// The page is read ahead and looked for in the cache, not read: a process that
-// waits for a device's read cannot be killed, and a node plugin that cannot be
-// killed cannot be replaced by one that would bring the device's server back.
+// It requests the page by read-ahead and polls the page cache. A process blocked in a direct read
+// cannot be killed, so the node plugin could not be replaced by one that reconnects the device.
 func (l *Linux) Poke(ctx context.Context, index int, size int64) error {
 	fd, err := l.open(ctx, index, 0)
 	if err != nil {
@@ -87,7 +86,7 @@ func (l *Linux) poke(ctx context.Context, fd, index int, size int64) error {
 	return nil
 }
 
-// queues are the CPUs of each of a device's hardware queues; an empty set stands for any.
+// queues returns the CPUs of each of a device's hardware queues. An empty set means any CPU.
 func (l *Linux) queues(index int) (all []unix.CPUSet) {
 	d := l.device(index)
 	for _, q := range d.list("mq") {
@@ -105,7 +104,7 @@ func (l *Linux) queues(index int) (all []unix.CPUSet) {
 	return all
 }
 
-// onCPUs runs f on one of the CPUs, if this process may; else wherever it is.
+// onCPUs runs f pinned to cpus, or unpinned if the affinity cannot be set.
 func onCPUs(cpus unix.CPUSet, f func()) {
 	runtime.LockOSThread()
 	var before unix.CPUSet
@@ -116,7 +115,7 @@ func onCPUs(cpus unix.CPUSet, f func()) {
 	}
 }
 
-// askPage has a page read that was not in the cache, and returns its offset.
+// askPage starts read-ahead of an uncached page and returns its offset.
 func askPage(fd int, size int64) (int64, error) {
 	pages := size / pokeSize
 	if pages == 0 {

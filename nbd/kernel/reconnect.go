@@ -12,7 +12,7 @@ import (
 
 const (
 	goneLook    = 5 * time.Millisecond
-	gonePatient = time.Second // for sockets that were ended to be gone
+	gonePatient = time.Second // timeout for destroyed sockets to disappear
 
 	lullTime     = 20 * time.Millisecond
 	lullLook     = time.Millisecond
@@ -53,12 +53,12 @@ func (m *Manager) move(ctx context.Context, r *record) error {
 	return nil
 }
 
-// errEnded: the driver takes no sockets for a device, because it was disconnected.
+// errEnded means that the driver rejects new sockets because the device was disconnected.
 var errEnded = fmt.Errorf("%w: %s", block.ErrPrecondition, endedReason)
 
 const endedReason = "it was disconnected by another program"
 
-// handOver gives the driver a session's sockets, once it has no others.
+// handOver passes a session's sockets to the driver. The old sockets must already be dead.
 func (m *Manager) handOver(ctx context.Context, r *record, s *session) error {
 	r.Phase, r.Sockets = phaseMoving, s.ids()
 	if r.Flags == 0 {
@@ -85,8 +85,8 @@ func (m *Manager) handOver(ctx context.Context, r *record, s *session) error {
 	return m.cfg.Faults.Hit("kernel.moved", r.Volume.String())
 }
 
-// endSockets ends all sockets that the device may have. It returns when they are
-// gone and the driver has noticed, for it replaces only those that it knows to be dead.
+// endSockets destroys all of the device's sockets. It waits until they are gone and the driver has
+// noticed, because the driver replaces only sockets that it knows to be dead.
 func (m *Manager) endSockets(ctx context.Context, r *record) error {
 	if len(r.Sockets) == 0 {
 		return nil
@@ -112,8 +112,8 @@ func (m *Manager) endSockets(ctx context.Context, r *record) error {
 	return nil
 }
 
-// lull waits until none of a device's requests has been in flight for a moment, and reports whether that came soon. A shorter
-// pause may be one between requests that follow from each other.
+// lull waits until a device has been idle for lullTime, and returns false after lullPatience. A
+// shorter pause may only be the gap between dependent requests.
 func (m *Manager) lull(ctx context.Context, index int) bool {
 	began := time.Now()
 	for busy := began; ; {
@@ -130,7 +130,7 @@ func (m *Manager) lull(ctx context.Context, index int) bool {
 	}
 }
 
-// destroy ends sockets and does not wait for it.
+// destroy destroys sockets without waiting for them to disappear.
 func (m *Manager) destroy(ids []SocketID) error {
 	var errs []error
 	for _, id := range ids {
@@ -150,7 +150,7 @@ func (m *Manager) destroyer(r *record) func() {
 	}
 }
 
-// alive reports whether all sockets of the record are.
+// alive reports whether all of the record's sockets are established.
 func (m *Manager) alive(r *record) bool {
 	return established(m.sockets(r))
 }

@@ -28,7 +28,7 @@ func (m *Manager) resize(ctx context.Context, r *record, size int64) error {
 	}
 	calm, cancel := context.WithTimeout(context.WithoutCancel(ctx), endPatience)
 	defer cancel()
-	if calmed := m.calm(calm, r); err == nil { // else the watch does it
+	if calmed := m.calm(calm, r); err == nil { // if this fails, the watcher restores the timeout
 		err = calmed
 	}
 	if err != nil {

@@ -18,10 +18,10 @@ import (
 const (
 	// sessionTimeout bounds one try at one server, which may have to drain older sessions or take the volume over first.
 	sessionTimeout = 15 * time.Second
-	maxDoublings   = 24 // from any clock's milliseconds beyond any other's
+	maxDoublings   = 24 // enough to exceed a session number taken from any other clock
 )
 
-// session is the connections of one session at one server, not yet the kernel's.
+// session holds one session's connections to a server until they are passed to the kernel.
 type session struct {
 	sockets []Socket
 	export  client.Export
@@ -42,8 +42,8 @@ func (s *session) close() {
 	}
 }
 
-// openSession opens a session at the first server that takes it. The record
-// names each number before it is used, so that none is used twice.
+// openSession opens a session on the first server that accepts it. Each session number is recorded
+// before use, so that none is reused.
 func (m *Manager) openSession(ctx context.Context, r *record) (*session, error) {
 	if len(r.Addresses) == 0 {
 		return nil, fmt.Errorf("%w: no server of volume %s is known", block.ErrUnavailable, r.Volume)
@@ -91,7 +91,7 @@ func (m *Manager) openAt(ctx context.Context, r *record, address string) (*sessi
 		if denied(err) {
 			return nil, fmt.Errorf("%w: %v", errNoAccess, err)
 		}
-		// Invalid is a server's word for a number that is older than one it knows.
+		// The server answers ErrInvalid if it has seen a higher session number.
 		if !errors.Is(err, block.ErrInvalid) || doubled == maxDoublings || number > math.MaxUint64/2 {
 			return s, err
 		}
@@ -144,7 +144,7 @@ const (
 	flagMulti = protocol.NEGOTIATION_REPLY_FLAGS_CAN_MULTI_CONN
 	// neededFlags are required for the guarantees that a file system expects of the device.
 	neededFlags = flagHas | wire.TransFlush | wire.TransFUA | flagMulti
-	// knownFlags are those that the driver may see.
+	// knownFlags are the flags that may be passed to the driver.
 	knownFlags = neededFlags | wire.TransReadOnly | wire.TransTrim | wire.TransWriteZeroes
 )
 

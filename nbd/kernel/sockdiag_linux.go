@@ -130,7 +130,7 @@ func diagReply(p []byte) (SocketInfo, error) {
 	return info, nil
 }
 
-// unmapped is an address as the socket's family knows it.
+// unmapped normalizes an address to the socket's family, removing IPv4 mapping and the zone.
 func unmapped(a netip.AddrPort) netip.AddrPort {
 	return netip.AddrPortFrom(a.Addr().Unmap().WithZone(""), a.Port())
 }

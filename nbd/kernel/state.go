@@ -38,7 +38,8 @@ type record struct {
 	Phase   phase  `json:"phase"`
 	Index   int    `json:"index"`
 	Refused string `json:"refused,omitempty"` // why it failed permanently
-	Hasty   bool   `json:"hasty,omitempty"`   // its dead-connection timeout may be that of a resize
+	// The short dead-connection timeout of a resize may still be in effect.
+	Hasty bool `json:"hasty,omitempty"`
 
 	Cluster   block.ClusterID `json:"cluster,omitzero"` // zero: not known
 	Token     Token           `json:"token"`
@@ -46,7 +47,7 @@ type record struct {
 	Server    string          `json:"server"` // the one of Addresses that has the session
 
 	Session block.SessionNumber `json:"session"` // the newest that may have been used
-	Sockets []SocketID          `json:"sockets"` // all that the driver may have: a superset
+	Sockets []SocketID          `json:"sockets"` // a superset of the driver's sockets
 
 	Connections int           `json:"connections"` // at least 1
 	Size        int64         `json:"size"`
@@ -99,7 +100,7 @@ func replace(path string, p []byte) error {
 	return errors.Join(dir.Sync(), dir.Close())
 }
 
-// load returns nil for a record that is not there. A damaged one is an error.
+// load returns nil for a missing record, and an error for a damaged one.
 func (s state) load(i Identity) (*record, error) {
 	f, err := os.Open(s.path(i))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -130,7 +131,7 @@ func (s state) remove(i Identity) error {
 	return nil
 }
 
-// of returns a volume's records. One that is not readable says nothing.
+// of returns a volume's records, skipping unreadable ones.
 func (s state) of(id block.VolumeID) ([]*record, error) {
 	kept, err := s.list(id.String())
 	if err != nil {
@@ -145,7 +146,7 @@ func (s state) of(id block.VolumeID) ([]*record, error) {
 	return all, nil
 }
 
-// list returns the identities of which there is a record and whose text begins with prefix.
+// list returns the identities of the records whose file name begins with prefix.
 func (s state) list(prefix string) ([]Identity, error) {
 	entries, err := os.ReadDir(s.dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {

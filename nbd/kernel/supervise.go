@@ -14,8 +14,8 @@ import (
 type supervisor struct {
 	w         *watch
 	id        block.VolumeID
-	inquiries map[string]*inquiry // by the backend of the device that each is about
-	indexes   []int               // of the volume's devices, as the last turn found them
+	inquiries map[string]*inquiry // by device backend
+	indexes   []int               // the volume's device indexes in the last pass
 
 	yielded bool // the last pass yielded; the next must not, or frequent calls would starve reconnects
 
@@ -120,7 +120,8 @@ func (k *supervisor) mind(ctx context.Context, d found) error {
 		}
 		if err == nil {
 			r.learn(a)
-		} else if silent { // metadata may hang with the same server, which is asked last
+		} else if silent {
+			// The metadata query may be stuck on the same server, so try that server last.
 			r.shun(r.Server)
 		}
 	}
@@ -137,7 +138,7 @@ func (k *supervisor) mind(ctx context.Context, d found) error {
 	return k.judge(ctx, d, err)
 }
 
-// silent reports whether the watch has found so, and it is so still.
+// silent reports whether the watcher found the server unresponsive and it still is.
 func (k *supervisor) silent(r *record) (yes bool) {
 	sockets := k.w.m.sockets(r)
 	k.w.m.conditions.with(r.Backend(), func(c *memory) {
@@ -175,8 +176,8 @@ func (k *supervisor) finish(ctx context.Context, d found) error {
 	return nil
 }
 
-// claim makes a record of a device of which there is none, if metadata knows it.
-// If it does not, the device may be another Gabion's and is left alone.
+// claim recreates a device's missing record if the metadata service knows its attachment. Otherwise
+// the device may belong to another Gabion installation and is left alone.
 func (k *supervisor) claim(ctx context.Context, d found) error {
 	a, err := k.inquiry(d).get(ctx, inquiryTimeout)
 	if errors.Is(err, block.ErrNotFound) {
@@ -198,7 +199,7 @@ func (k *supervisor) claim(ctx context.Context, d found) error {
 	return k.w.m.repair(ctx, d.rec, false)
 }
 
-// look asks metadata about a device when that is due. well: its sockets are alive.
+// look runs a device's metadata check if it is due. well means that its sockets are alive.
 func (k *supervisor) look(ctx context.Context, d found, well bool) error {
 	m, due := k.w.m, false
 	m.conditions.with(d.Backend, func(c *memory) { due = !time.Now().Before(c.nextLook) })
@@ -265,10 +266,13 @@ func (k *supervisor) judge(ctx context.Context, d found, failure error) error {
 		return k.bury(ctx, d)
 	}
 	if !errors.Is(failure, errSilent) {
-		k.inquiry(d).delays.Reset() // the volume may be elsewhere the next moment; a silent server may just be waiting for space
+		// The primary may change at any moment, whereas a silent server may just be waiting for
+		// space.
+		k.inquiry(d).delays.Reset()
 	}
 	ask := k.inquiry(d).glance
-	if errors.Is(failure, errNoAccess) || d.rec.Token == "" { // metadata knows why
+	// Only the metadata service can resolve this, so wait for its answer.
+	if errors.Is(failure, errNoAccess) || d.rec.Token == "" {
 		ask = func(ctx context.Context) (Attachment, error) { return k.inquiry(d).get(ctx, inquiryTimeout) }
 	}
 	a, err := ask(ctx)
@@ -288,7 +292,7 @@ func (k *supervisor) judge(ctx context.Context, d found, failure error) error {
 
 func (k *supervisor) refuse(ctx context.Context, d found, reason string) error {
 	err := k.w.m.fail(ctx, d, reason)
-	if errors.Is(err, block.ErrInUse) { // a zombie now, as it should be
+	if errors.Is(err, block.ErrInUse) { // expected: the device is now a zombie
 		return nil
 	}
 	return err

@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	sectorSize   = 512 // of sysfs, whatever the device's blocks are
+	sectorSize   = 512 // the unit of sysfs, regardless of the device's block size
 	wantedKiB    = 1280
 	devicePrefix = "nbd"
 )
@@ -57,8 +57,8 @@ func deviceIndex(name string) (int, bool) {
 	return n, ok && err == nil && n >= 0 && strconv.Itoa(n) == digits
 }
 
-// Node implements Kernel. A device that cannot be read, for want of descriptors
-// or memory, is neither gone nor another's: that is an error.
+// Node implements Kernel. A failure to read sysfs, such as a lack of descriptors or memory, is an
+// error. It must not look like a missing or foreign device.
 func (l *Linux) Node(index int) (Node, error) {
 	d := l.device(index)
 	numbers := d.text("dev")
@@ -117,7 +117,7 @@ type sysDir struct {
 	err  error
 }
 
-// fail keeps an error, unless it is that of a file that is not there or of a device that goes while it is read.
+// fail records the first error, ignoring missing files and devices that vanish during the read.
 func (d *sysDir) fail(err error) {
 	if d.err == nil && err != nil && !errors.Is(err, unix.ENOENT) && !errors.Is(err, unix.ENODEV) {
 		d.err = err
@@ -130,8 +130,9 @@ func (d *sysDir) text(name string) string {
 	return strings.TrimSpace(text)
 }
 
-// attribute reads a file of sysfs, which gives all it has, at most a page, at the first read: three calls of the
-// kernel, of which os.ReadFile makes seven. Each device is asked several times a second.
+// attribute reads a sysfs file, which returns its whole content, at most a page, in one read. This
+// takes three system calls where os.ReadFile takes seven, and each device is polled several times a
+// second.
 func attribute(path string) (string, error) {
 	fd, err := unix.Open(path, unix.O_RDONLY|unix.O_CLOEXEC, 0)
 	if err != nil {

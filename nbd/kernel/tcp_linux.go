@@ -13,13 +13,13 @@ import (
 )
 
 const (
-	connectTimeout  = time.Second // of one address, so that a lost SYN costs little
+	connectTimeout  = time.Second // per address; short, so that a lost SYN costs little
 	greetingTimeout = 2 * time.Second
 	pathTimeout     = 3 * time.Second // abandon a handshake after this long without network traffic
 )
 
-// TCP is the Dialer for servers on the network. Kernel devices always use TCP,
-// on the server's own host too: only TCP sockets can be ended from outside.
+// TCP is the network Dialer. Kernel devices use TCP even on the server's own host, because
+// SOCK_DESTROY does not support UNIX sockets.
 type TCP struct{}
 
 // Dial implements Dialer.
@@ -52,7 +52,7 @@ func (TCP) Reach(ctx context.Context, address string) error {
 func greeted(ctx context.Context, address string) (*tcpSocket, error) {
 	d := net.Dialer{
 		Timeout: connectTimeout,
-		// During the handshake, while the server may let older sessions drain: a path that died is noticed.
+		// Detect a dead network path during the handshake, while the server drains older sessions.
 		KeepAliveConfig: net.KeepAliveConfig{Enable: true, Idle: time.Second, Interval: time.Second, Count: 3},
 	}
 	conn, err := d.DialContext(ctx, "tcp", address)
@@ -76,9 +76,8 @@ type tcpSocket struct {
 	id SocketID
 }
 
-// awaitGreeting waits for a server's first byte, which one that is well sends at
-// once: a process that was stopped costs no more than this, while a handshake
-// may take long.
+// awaitGreeting waits for the server's first byte. A healthy server sends it immediately, so a
+// frozen one is detected quickly although a handshake may take long.
 func (s *tcpSocket) awaitGreeting() error {
 	raw, err := s.SyscallConn()
 	if err == nil {

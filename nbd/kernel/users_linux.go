@@ -16,8 +16,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Users implements Kernel. Mounts are those of this process's namespace, openers
-// those whose descriptors it may look at.
+// Users implements Kernel. It sees the mounts of this namespace, and the processes whose
+// descriptors it is permitted to inspect.
 func (l *Linux) Users(index int) (Users, error) {
 	n, err := l.Node(index)
 	if errors.Is(err, block.ErrNotFound) {
@@ -41,9 +41,8 @@ func (l *Linux) Users(index int) (Users, error) {
 	return u, nil
 }
 
-// mountsOf finds the mount points of a device: of a file system on it, and of
-// its device node, which raw block volumes are bound by. A bound node outlives
-// the device and would open the next one of its number.
+// mountsOf returns the mount points of a device's file system and, for raw block volumes, of its
+// node. A bound node outlives its device and would open the next device with the same number.
 func mountsOf(mountinfo []byte, n Node) []string {
 	var points []string
 	lines := bufio.NewScanner(bytes.NewReader(mountinfo))

@@ -15,13 +15,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// lanes let one at a time work on a volume, among all processes that share a
-// state directory.
+// lanes serializes operations on each volume, across all processes that share a state directory.
 type lanes struct {
 	dir string
 
 	mu sync.Mutex
-	of map[block.VolumeID]*lane // those that are used or waited for
+	of map[block.VolumeID]*lane // locks that are held or awaited
 }
 
 type lane struct {
@@ -88,8 +87,8 @@ func (ls *lanes) enter(ctx context.Context, id block.VolumeID, yields bool) (_ c
 
 const lockLook = 20 * time.Millisecond
 
-// lockByte holds one byte of a file for a volume, until unlock or the process's
-// death. Two volumes may share a byte, which only makes them wait for each other.
+// lockByte locks the volume's byte of a file until unlock is called or the process exits. Two
+// volumes may map to the same byte, which only makes them wait for each other.
 func lockByte(ctx context.Context, path string, id block.VolumeID) (unlock func(), err error) {
 	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o600)
 	if errors.Is(err, fs.ErrNotExist) { // the directory was removed

@@ -14,11 +14,11 @@ import (
 const (
 	pulseEvery = 250 * time.Millisecond
 	scanEvery  = 2 * time.Second
-	lookEvery  = time.Minute      // at metadata, for each device; a third more or less
-	lookSoon   = 5 * time.Second  // where the last one came to nothing
-	maxLooks   = 8                // at one time
+	lookEvery  = time.Minute      // interval of a device's metadata check, ± one third
+	lookSoon   = 5 * time.Second  // interval after an unsuccessful check
+	maxLooks   = 8                // concurrent metadata checks
 	tellAgain  = time.Minute      // log interval for an unchanged error
-	tellOther  = 10 * time.Second // of one that has
+	tellOther  = 10 * time.Second // log interval for a changed error
 )
 
 // Run keeps the devices connected until ctx ends. It adopts existing devices, including those of
@@ -60,9 +60,9 @@ func (m *Manager) Moved(id block.VolumeID) {
 	}
 }
 
-// feel looks for servers that have fallen silent, before the driver's timer does:
-// that would only send a request again on the next silent socket, where it would
-// wait for another T when that socket is ended.
+// feel detects unresponsive servers before the driver's request timeout (T) expires. The driver
+// would only resend the request on another silent socket, where it would wait another T after that
+// socket is destroyed.
 func (w *watch) feel(ctx context.Context) {
 	tick := time.NewTicker(pulseEvery)
 	defer tick.Stop()
@@ -83,8 +83,8 @@ func (w *watch) feel(ctx context.Context) {
 	}
 }
 
-// silent reports whether requests have waited for three quarters of T, and none
-// was answered, or answers lie in a socket that the driver does not take.
+// silent reports whether requests have waited three quarters of the request timeout without any
+// reply, or the driver is leaving replies unread in a socket.
 func (w *watch) silent(r *record) (yes bool) {
 	waiting := w.m.cfg.Kernel.InFlight(r.Index) > 0
 	var sockets []SocketInfo
@@ -110,15 +110,17 @@ func (w *watch) silent(r *record) (yes bool) {
 	return yes
 }
 
-// watch is one Run.
+// watch is the state of one call of Run.
 type watch struct {
 	m       *Manager
 	looks   chan struct{} // cap maxLooks
 	running sync.WaitGroup
 
-	mu          sync.Mutex
-	well        map[string]*record      // by backend: devices whose sockets are alive, as the last scan, which alone sets it, found them; not changed
-	supervisors map[block.VolumeID]bool // volumes that one works on
+	mu sync.Mutex
+	// Devices with live sockets at the last scan, by backend. Only scans replace the map, and it is
+	// never modified in place.
+	well        map[string]*record
+	supervisors map[block.VolumeID]bool // volumes with a running supervisor
 }
 
 // scanAll starts a supervisor for each volume that needs one.
@@ -162,7 +164,8 @@ func (w *watch) scan(ctx context.Context, touched map[int]bool) error {
 	return nil
 }
 
-// see looks at one device, and adds it to those that are well if it is.
+// see checks one device, starts a supervisor if needed, and adds the device to well if it is
+// connected.
 func (w *watch) see(ctx context.Context, p Place, well map[string]*record) error {
 	i, ours := ParseBackend(p.Backend)
 	if !ours || !p.Configured {
@@ -187,7 +190,8 @@ func (w *watch) publish(well map[string]*record) {
 	w.well = well
 }
 
-// finishCutOff starts supervisors for the records of devices that are not there: they were ended, or their making was cut off.
+// finishCutOff starts supervisors for records without a device, which remain after a disconnect or
+// an interrupted attach.
 func (w *watch) finishCutOff(ctx context.Context, there map[string]bool) error {
 	kept, err := w.m.state.list("")
 	if err != nil {
@@ -201,18 +205,19 @@ func (w *watch) finishCutOff(ctx context.Context, there map[string]bool) error {
 	return nil
 }
 
-// needed reports whether there is something to do about a device.
+// needed reports whether a device needs a supervisor.
 func (w *watch) needed(p Place, r *record) (yes bool) {
-	var at phase // none without a record
+	var at phase // empty without a record
 	if r != nil {
 		at = r.Phase
 	}
 	w.m.conditions.with(p.Backend, func(k *memory) {
-		if k.phase != at { // perhaps by another process, which may be no more, or the record is lost
+		// Another process, possibly dead by now, may have changed it, or the record is lost.
+		if k.phase != at {
 			k.phase, k.settled = at, false
 		}
 		now := time.Now()
-		if k.nextLook.IsZero() { // a plugin that starts asks for all its devices, but not at once
+		if k.nextLook.IsZero() { // spread the first checks after a restart
 			k.nextLook = now.Add(rand.N(lookEvery))
 		}
 		yes = !now.Before(k.nextLook) || !k.settled
