@@ -8,7 +8,8 @@ type (
 	Version uint64
 	// CacheEpoch rises when acknowledged, unflushed data may be gone.
 	CacheEpoch uint64
-	// SessionNumber orders a device's reconnects; 0 is a plain client, which never reconnects as a device.
+	// SessionNumber orders a device's reconnects; 0 is a plain client, which never reconnects as a
+	// device.
 	SessionNumber uint64
 	// Sequence orders a primary's writes within one generation.
 	Sequence uint64

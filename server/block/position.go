@@ -22,7 +22,8 @@ const (
 	LockGrain = 4096
 	// DigestBlock is the number of bytes that one checksum covers when replicas are compared.
 	DigestBlock = 64 << 10
-	// MaxPayload is the largest READ or WRITE, in bytes; TRIM and WRITE_ZEROES are bounded by 32 bits only.
+	// MaxPayload is the largest READ or WRITE, in bytes; TRIM and WRITE_ZEROES are bounded by 32
+	// bits only.
 	MaxPayload = 32 << 20
 )
 

@@ -97,7 +97,9 @@ type Info struct {
 	PreferredBlock int64 // bytes, a power of two: 4096 or 512
 	ReadOnly       bool
 	MultiConn      bool // a flush on one connection covers all
-	Resends        bool // the client (a kernel) resends, so requests that Disconnect drops get no reply
+	// Resends means that the client (a kernel) resends, so requests that Disconnect drops get no
+	// reply.
+	Resends bool
 
 	Served Served // the primary's answer to the stream's Attempt; zero if it checked none
 }
