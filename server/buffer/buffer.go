@@ -1,4 +1,4 @@
-// Package buffer is pooled memory for requests and replies on their way.
+// Package buffer pools memory for requests and replies in flight.
 package buffer
 
 import (
@@ -13,14 +13,13 @@ const (
 
 // Buffer is memory of one size class.
 type Buffer struct {
-	Data []byte // of a power of two of bytes
+	Data []byte // its length is a power of two
 	// For the buffer's owner, initially 0: the bytes handed out, and the references to them.
 	Used, Refs int
 }
 
-// Pools hands out buffers of powers of two. What is free belongs to the garbage
-// collector's pools, so an idle process gives it back. The zero value is ready. Safe for
-// concurrent use.
+// Pools provides buffers whose sizes are powers of two. Free buffers are kept in sync.Pools, so an
+// idle process releases them. The zero value is ready to use, and it is safe for concurrent use.
 type Pools struct{ classes [maxClass + 1]sync.Pool }
 
 // classOf is the smallest class that holds n bytes, 0 < n ≤ block.MaxPayload.
@@ -29,9 +28,9 @@ func classOf(n int) int { return max(minClass, bits.Len(uint(n-1))) }
 // SizeOf is how long a buffer for n bytes is.
 func SizeOf(n int64) int64 { return 1 << classOf(int(n)) }
 
-// Get returns a buffer of at least n bytes, 0 < n ≤ block.MaxPayload, with any
-// content. Its memory is aligned to 4 KiB, for direct I/O: the allocator places objects
-// of these sizes at multiples of the page or of their own size.
+// Get returns a buffer of at least n bytes, 0 < n ≤ block.MaxPayload, with undefined content. Its
+// memory is aligned to 4 KiB, for direct I/O: the allocator places objects of these sizes at
+// multiples of the page or of their own size.
 func (p *Pools) Get(n int) *Buffer {
 	class := classOf(n)
 	if b, ok := p.classes[class].Get().(*Buffer); ok {
@@ -40,7 +39,7 @@ func (p *Pools) Get(n int) *Buffer {
 	return &Buffer{Data: make([]byte, 1<<class)}
 }
 
-// Put takes a buffer back; nil is none.
+// Put returns a buffer to the pool. It ignores nil.
 func (p *Pools) Put(b *Buffer) {
 	if b != nil {
 		b.Used, b.Refs = 0, 0
