@@ -1,4 +1,4 @@
-// Package clock tells the time by which servers hold each other to what they said.
+// Package clock provides the clock for timed guarantees between servers, such as read leases.
 package clock
 
 import (
@@ -9,9 +9,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Boot is how long ago the machine was started, the time that it was suspended
-// included. It never goes back. The system call is made without telling the
-// scheduler, since it cannot block.
+// Boot returns the monotonic time since boot, including suspension. The system call cannot block,
+// so it does not notify Go's scheduler.
 func Boot() time.Duration {
 	var ts syscall.Timespec
 	_, _, errno := syscall.RawSyscall(syscall.SYS_CLOCK_GETTIME, unix.CLOCK_BOOTTIME, uintptr(unsafe.Pointer(&ts)), 0)
