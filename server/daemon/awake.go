@@ -7,8 +7,8 @@ import (
 	"syscall"
 )
 
-// awake is the setting of GODEBUG with which the monitor of Go's runtime never falls asleep. It is there for a trace, of which this asks for
-// one line ("SCHED 0ms: …") every 24 days that the machine is up.
+// awake is the GODEBUG setting that keeps the Go runtime's monitor thread from sleeping. It enables
+// the scheduler trace, which prints one line ("SCHED 0ms: …") per 24 days of machine uptime.
 const awake = "schedtrace=2147483647"
 
 // StayAwake makes the Go runtime's monitor thread poll every 10 ms. By default it sleeps whenever
@@ -35,7 +35,7 @@ func StayAwake() error {
 
 // reexec returns only if it failed.
 func reexec() error {
-	self, err := os.Executable() // and not /proc/self/exe: the process would have its name
+	self, err := os.Executable() // not /proc/self/exe, which would rename the process to "exe"
 	if err == nil {
 		err = syscall.Exec(self, os.Args, os.Environ())
 	}

@@ -13,8 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/server/fault"
 )
 
-// faultRule is fault.Rule as people write it. GET answers with an array of
-// these, POST takes one.
+// faultRule is the HTTP API's form of fault.Rule. GET returns an array of them, and POST takes one.
 type faultRule struct {
 	Point string   `json:"point"`
 	Match string   `json:"match,omitempty"`

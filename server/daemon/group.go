@@ -10,13 +10,13 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Step is one thing that a server starts and stops. Either function may be nil.
+// Step is a component that a server starts and stops. Either function may be nil.
 type Step struct {
 	Name string // "raft", "nbd listener": a noun, for errors and logs
-	// Start returns when the thing is up. ctx ends when the server is told to stop meanwhile.
+	// Start returns when the component is running. ctx ends if the server stops during start-up.
 	Start func(ctx context.Context) error
-	// Stop is called once, and only after a Start that succeeded. It returns when every goroutine of the thing has ended,
-	// and when ctx ends it gives up whatever it was being polite about.
+	// Stop is called once, and only after a successful Start. It returns when all the component's
+	// goroutines have ended. When ctx ends, it abandons the graceful shutdown.
 	Stop func(ctx context.Context) error
 }
 
@@ -25,24 +25,23 @@ type Group struct {
 	log   *slog.Logger
 	grace time.Duration
 	steps []Step
-	// end is the cause for which the group stops; the first one stays.
+	// end carries the first failure that stopped the group.
 	end    context.Context
 	cancel context.CancelCauseFunc
 }
 
-// NewGroup returns a group over steps. All stops together have grace to end.
+// NewGroup returns a group of steps. grace is the total time allowed for stopping them.
 func NewGroup(log *slog.Logger, grace time.Duration, steps ...Step) *Group {
 	end, cancel := context.WithCancelCause(context.Background())
 	return &Group{log: log, grace: grace, steps: steps, end: end, cancel: cancel}
 }
 
-// Fail makes Run stop and return err: for what breaks while the group serves.
-// It may be called at any time, from any goroutine; the first call counts.
+// Fail reports a failure of a running component, and makes Run stop and return err. It may be
+// called at any time, from any goroutine; only the first call has an effect.
 func (g *Group) Fail(err error) { g.cancel(err) }
 
-// Run starts the steps, waits until ctx ends or something fails, and stops what
-// was started. It returns nil only after an orderly end that ctx asked for.
-// Run is called once.
+// Run starts the steps, waits for a failure or the end of ctx, and stops the started steps. It
+// returns nil only after a clean shutdown requested through ctx. Call it only once.
 func (g *Group) Run(ctx context.Context) error {
 	starting, release := context.WithCancel(ctx)
 	defer release()
@@ -53,7 +52,7 @@ func (g *Group) Run(ctx context.Context) error {
 		<-starting.Done()
 	}
 	if failure := context.Cause(g.end); failure != nil {
-		err = failure // says more than the start it interrupted
+		err = failure // more informative than the error of the interrupted start
 	} else if ctx.Err() != nil && errors.Is(err, context.Canceled) {
 		err = nil // told to stop while starting
 	}
@@ -78,9 +77,8 @@ func (g *Group) start(ctx context.Context) (int, error) {
 	return len(g.steps), nil
 }
 
-// stop ends the first up steps, last first. A step that outlasts the grace time
-// ends the effort: what lies below it may still be in use, and a process that
-// exits here is no worse off than one that is killed.
+// stop stops the first up steps in reverse order. It gives up if a step exceeds the grace period,
+// because that step may still use the earlier ones. Exiting then is no worse than being killed.
 func (g *Group) stop(ctx context.Context, up int) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), g.grace)
 	defer cancel()
@@ -106,7 +104,7 @@ func (g *Group) stop(ctx context.Context, up int) error {
 	return errors.Join(errs...)
 }
 
-// patience is how long a step may take to give up after its ctx ended.
+// patience is how long a step may take to return after its ctx ends.
 const patience = 2 * time.Second
 
 // afterGrace is closed when a step must have returned.

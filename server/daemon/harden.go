@@ -26,14 +26,14 @@ const hardened = "GABION_HARDENED"
 //     Linux 4.4, CAP_IPC_LOCK or an unlimited RLIMIT_MEMLOCK).
 func Harden() []error { return take(ioFlusher, lastKilled, inMemory) }
 
-// HardenRunner is Harden for a process that runs tools, which may need much
-// memory: they would inherit its place among those to be killed, so it keeps the
-// ordinary one. It can be started again at any time; it must not hang.
+// HardenRunner is Harden for a process that runs external tools. It keeps the default OOM score,
+// because the tools would inherit the protection and may need much memory. Such a process can be
+// restarted at any time, but must not hang.
 func HardenRunner() []error { return take(ioFlusher, inMemory) }
 
-// precaution is one part of being hard.
+// precaution is one hardening measure.
 type precaution struct {
-	without string // what may happen
+	without string // the risk if the measure is unavailable
 	take    func() error
 }
 
@@ -62,7 +62,7 @@ func flushIO() error {
 		return needs("CAP_SYS_RESOURCE", err)
 	case is == 1:
 		return os.Unsetenv(hardened)
-	case again: // never in a circle
+	case again: // avoid an exec loop
 		return errors.New("the kernel did not preserve the setting across exec")
 	}
 	if err := unix.Prctl(unix.PR_SET_IO_FLUSHER, 1, 0, 0, 0); err != nil {
@@ -96,9 +96,10 @@ func stayInMemory() (err error) {
 	return needs("CAP_IPC_LOCK or an unlimited RLIMIT_MEMLOCK", unix.Mlockall(unix.MCL_CURRENT|unix.MCL_FUTURE|unix.MCL_ONFAULT))
 }
 
-// needs names the capability whose absence err is.
+// needs adds the required capability to a permission error.
 func needs(capability string, err error) error {
-	if errors.Is(err, os.ErrPermission) || errors.Is(err, unix.ENOMEM) { // the latter is what a limit of locked memory says
+	// ENOMEM reports the limit on locked memory.
+	if errors.Is(err, os.ErrPermission) || errors.Is(err, unix.ENOMEM) {
 		return fmt.Errorf("%w: run it with %s", err, capability)
 	}
 	return err

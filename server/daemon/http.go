@@ -17,12 +17,14 @@ import (
 	"github.com/gabion-storage/gabion/server/fault"
 )
 
-// HTTPConfig is what the operators' listener shows. Its functions are called from many goroutines.
+// HTTPConfig configures the operator's HTTP endpoint. Its functions are called from many
+// goroutines.
 type HTTPConfig struct {
 	Metrics prometheus.Gatherer
-	// Ready returns nil when the server serves, else a sentence that says what is missing. It must not block.
+	// Ready returns nil if the server is serving, and otherwise the reason. It must not block.
 	Ready func() error
-	// Faults are the rules of a server that was started with --fault-injection; nil: refused.
+	// Faults are the rules of a server that was started with --fault-injection; nil disables
+	// /faults.
 	Faults *fault.Set
 	Log    *slog.Logger
 }
@@ -61,11 +63,12 @@ func NewHTTP(c HTTPConfig) *HTTP {
 		ReadHeaderTimeout: 5 * time.Second,
 		IdleTimeout:       time.Minute,
 		MaxHeaderBytes:    16 << 10,
-		ErrorLog:          slog.NewLogLogger(c.Log.Handler(), slog.LevelDebug), // what strangers send to the port is not news
+		// Malformed requests from arbitrary clients are routine, so log them at debug level.
+		ErrorLog: slog.NewLogLogger(c.Log.Handler(), slog.LevelDebug),
 	}}
 }
 
-// Start serves l until Stop. failed is called if serving ends by itself.
+// Start serves l until Stop. failed is called if serving ends for another reason.
 func (h *HTTP) Start(l net.Listener, failed func(error)) {
 	go func() {
 		err := h.server.Serve(l)
@@ -76,7 +79,7 @@ func (h *HTTP) Start(l net.Listener, failed func(error)) {
 	}()
 }
 
-// Stop lets requests finish until ctx ends, cuts the others, and waits for Start's goroutine.
+// Stop lets requests finish until ctx ends, aborts the rest, and waits for Start's goroutine.
 func (h *HTTP) Stop(ctx context.Context) error {
 	err := h.server.Shutdown(ctx)
 	if err != nil { // a profile may run for longer than the grace time

@@ -15,8 +15,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// ListenTCP binds host:port; port 0 takes a free one. flag is what an operator
-// would change, and errors name it. A taken port is ErrInUse.
+// ListenTCP binds host:port; port 0 selects a free port. Errors name flag as the remedy. A port
+// that is already bound yields ErrInUse.
 func ListenTCP(host string, port int, flag string) (net.Listener, error) {
 	address := net.JoinHostPort(host, strconv.Itoa(port))
 	l, err := net.Listen("tcp", address)
@@ -42,7 +42,7 @@ func IsLoopback(host string) bool {
 	return err == nil && a.Unmap().IsLoopback()
 }
 
-// maxSocketPath is what fits into sockaddr_un, less the closing zero.
+// maxSocketPath is the longest path in sockaddr_un, excluding the terminating NUL.
 const maxSocketPath = 107
 
 // ListenUnix binds a UNIX socket at an absolute path. It replaces a stale socket, returns ErrInUse
@@ -92,7 +92,7 @@ func removeDeadSocket(path, flag string) error {
 	if err == nil {
 		_ = c.Close()
 	}
-	if !errors.Is(err, syscall.ECONNREFUSED) { // a full backlog (EAGAIN) is a living server too
+	if !errors.Is(err, syscall.ECONNREFUSED) { // a full backlog (EAGAIN) also means a live server
 		return fmt.Errorf("%w: another server is listening on socket %s: stop it, or choose another path with %s", block.ErrInUse, path, flag)
 	}
 	if err := os.Remove(path); err != nil {
@@ -109,7 +109,7 @@ type unixListener struct {
 	once sync.Once
 }
 
-// Close looks at the path once only: after that, a file with the same number may be another's.
+// Close checks the path only once, because another socket may later reuse the inode number.
 func (l *unixListener) Close() error {
 	l.once.Do(l.remove)
 	return l.UnixListener.Close()
@@ -126,8 +126,8 @@ func (l *unixListener) remove() {
 	}
 }
 
-// lockDirectory waits for the exclusive lock of a directory; it is held for
-// moments only, and ends with the process.
+// lockDirectory waits for a directory's exclusive lock. The lock is held only briefly, and is
+// released if the process exits.
 func lockDirectory(dir, flag string) (unlock func(), err error) {
 	d, err := os.Open(dir)
 	if err != nil {

@@ -11,11 +11,11 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// LockDir takes a directory for this process, until unlock or its death,
-// whichever way it dies. ErrInUse names the process that has it.
+// LockDir locks a directory until unlock is called or the process exits for any reason. ErrInUse
+// names the process that holds the lock.
 //
-// What proves a death must not be able to lie: a server holds this lock before
-// it touches anything, so a second one beside a stopped first gets nowhere.
+// Acquiring the lock must prove that the previous server is dead. A server takes it before touching
+// any state, so a second one cannot start while the first is merely suspended.
 func LockDir(dir string) (unlock func() error, err error) {
 	f, err := os.OpenFile(filepath.Join(dir, "lock"), os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
@@ -32,7 +32,7 @@ func LockDir(dir string) (unlock func() error, err error) {
 			block.ErrInUse, strings.TrimSpace(string(holder[:n])), dir)
 	}
 	if err := f.Truncate(0); err == nil {
-		_, _ = fmt.Fprintln(f, os.Getpid()) // for people only: a full disk is no reason not to start
+		_, _ = fmt.Fprintln(f, os.Getpid()) // only informational: start even on a full disk
 	}
 	return f.Close, nil
 }

@@ -13,8 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// NewRegistry returns a registry of its own with the process's, the runtime's
-// and the build's metrics.
+// NewRegistry returns a new registry with the process, runtime and build metrics.
 func NewRegistry(v Version) *prometheus.Registry {
 	r := prometheus.NewRegistry()
 	build := prometheus.NewGauge(prometheus.GaugeOpts{
@@ -30,12 +29,11 @@ func NewRegistry(v Version) *prometheus.Registry {
 // latencyBuckets are upper bounds in seconds: from a page-cache hit to a stall.
 var latencyBuckets = [...]float64{20e-6, 50e-6, 100e-6, 250e-6, 500e-6, 1e-3, 2.5e-3, 5e-3, 10e-3, 25e-3, 50e-3, 100e-3, 250e-3, 1, 5, 30}
 
-// opCount is the room for counters by block.Op.
+// opCount is the length of an array indexed by block.Op.
 const opCount = int(block.OpCache) + 1
 
-// Traffic counts one volume's requests as clients see them: from the time a
-// request was parsed until its reply is about to leave. It satisfies
-// nbd.Observer; nothing is locked or allocated.
+// Traffic counts one volume's requests as clients see them: from the time a request was parsed
+// until its reply is about to be sent. It satisfies nbd.Observer; nothing is locked or allocated.
 type Traffic struct {
 	inFlight atomic.Int64
 	ops      [opCount]opTraffic
@@ -48,7 +46,7 @@ type Traffic struct {
 type opTraffic struct {
 	bytes   atomic.Int64
 	errors  atomic.Int64
-	latency atomic.Int64 // nanoseconds in all
+	latency atomic.Int64 // total nanoseconds
 	buckets [len(latencyBuckets) + 1]atomic.Int64
 	_       [64]byte // keeps the next op off this one's cache line
 }
@@ -139,7 +137,7 @@ func (t *TrafficTable) of(id block.VolumeID) *Traffic {
 	return v
 }
 
-// Volumes are those that have counters, in any order.
+// Volumes returns the volumes that have counters, in any order.
 func (t *TrafficTable) Volumes() []block.VolumeID {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -201,8 +199,8 @@ func (o *opTraffic) collect(ch chan<- prometheus.Metric, id, op string) {
 	ch <- prometheus.MustNewConstMetric(errorsDesc, prometheus.CounterValue, float64(o.errors.Load()), id, op)
 }
 
-// Samples is a collector over a function: for state that others hold, read at
-// every scrape. read is called from several goroutines.
+// Samples is a collector that calls Read at every scrape, for state that other components own. Read
+// may be called concurrently.
 type Samples struct {
 	Descs []*prometheus.Desc
 	Read  func(emit func(d *prometheus.Desc, kind prometheus.ValueType, value float64, labels ...string))

@@ -5,7 +5,7 @@ import (
 	"runtime/debug"
 )
 
-// Version says what binary this is.
+// Version identifies the build of this binary.
 type Version struct {
 	Version string `json:"version"` // of the release, or the commit's short hash, or "devel"
 	Commit  string `json:"commit,omitempty"`
@@ -16,8 +16,8 @@ type Version struct {
 	Arch    string `json:"arch"`
 }
 
-// ReadVersion reads what the build recorded. linked, if not empty, was given by
-// the linker and wins.
+// ReadVersion reads the build information. linked is the version set by the linker, and takes
+// precedence if it is not empty.
 func ReadVersion(linked string) Version {
 	v := Version{Version: linked, Go: runtime.Version(), OS: runtime.GOOS, Arch: runtime.GOARCH}
 	if info, ok := debug.ReadBuildInfo(); ok {
