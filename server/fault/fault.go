@@ -24,7 +24,7 @@ var Points = []string{
 	"kernel.dial", "kernel.connect", "kernel.connected", "kernel.move", "kernel.moved", "kernel.disconnect", "kernel.disconnected",
 }
 
-// Rule is what happens at a point. A zero Count means every time.
+// Rule describes the fault to inject at a point. A zero Count means every time.
 type Rule struct {
 	Point string        `json:"point"`
 	Match string        `json:"match,omitempty"` // only hits with this detail (a volume or disk id)
@@ -43,7 +43,7 @@ var kinds = map[string]error{
 
 type armed struct {
 	Rule
-	left    int // hits left, -1: no end
+	left    int // hits left; -1: unlimited
 	hits    int
 	cleared chan struct{}
 }
@@ -75,7 +75,7 @@ func (s *Set) Arm(r Rule) error {
 	return nil
 }
 
-// Clear ends all rules of a point, or all rules if point is empty, and lets go who is held.
+// Clear removes a point's rules, or all rules if point is empty, and releases blocked callers.
 func (s *Set) Clear(point string) {
 	if s == nil {
 		return
@@ -104,13 +104,13 @@ func (s *Set) Hits(point string) int {
 	return n
 }
 
-// Status is a rule as it stands.
+// Status is an armed rule with its hit count.
 type Status struct {
 	Rule
 	Hits int
 }
 
-// Rules lists what is armed, in order.
+// Rules lists the armed rules, in order.
 func (s *Set) Rules() []Status {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -121,8 +121,8 @@ func (s *Set) Rules() []Status {
 	return list
 }
 
-// Hit is called at a point with the identity it concerns. It waits as the
-// first matching rule says and returns that rule's error, wrapped.
+// Hit is called at a point, with the affected object's id as detail. It applies the first matching
+// rule's delay or hold, and returns that rule's error, wrapped.
 func (s *Set) Hit(point, detail string) error {
 	if s == nil {
 		return nil
