@@ -39,7 +39,7 @@ func (i *Image) birth(g block.Generation, runs []block.RunIndex) error {
 	return i.allocate(slot{flags: present, born: g}, unallocated, len(runs))
 }
 
-// sealedAt accepts the sealed generation. Called in turn.
+// sealedAt returns an error unless g is the sealed generation. Called with index.turn held.
 func (i *Image) sealedAt(g block.Generation) error {
 	switch sealed := i.index.header.generation; {
 	case g < sealed:
@@ -99,8 +99,8 @@ func (i *Image) unallocated(g block.Generation, runs []block.RunIndex) ([]block.
 	return list, nil
 }
 
-// allocate makes extents of so many runs zero and then present, with a record like
-// s. Called in turn.
+// allocate zeroes the extents and then makes them present, with s as the template for their
+// records. runs is the number of extent groups that they span. Called with index.turn held.
 func (i *Image) allocate(s slot, extents []block.ExtentIndex, runs int) error {
 	if len(extents) == 0 {
 		return nil
@@ -121,7 +121,7 @@ func (i *Image) allocate(s slot, extents []block.ExtentIndex, runs int) error {
 	return i.index.allocate(s, extents)
 }
 
-// blank makes the extents read as zeros, durably, whatever lay there (H49).
+// blank durably zeroes the extents, so that a new allocation never exposes old data (H49).
 func (i *Image) blank(extents []block.ExtentIndex) error {
 	size, extent := i.size.Load(), i.index.geometry.ExtentSize
 	for first, last := range ranges(extents) {
@@ -154,7 +154,7 @@ func (i *Image) blank(extents []block.ExtentIndex) error {
 	return nil
 }
 
-// ranges yields first and last of each row of consecutive extents.
+// ranges yields the first and last extent of each consecutive range.
 func ranges(extents []block.ExtentIndex) func(yield func(first, last block.ExtentIndex) bool) {
 	return func(yield func(first, last block.ExtentIndex) bool) {
 		for a := 0; a < len(extents); {
@@ -170,7 +170,7 @@ func ranges(extents []block.ExtentIndex) func(yield func(first, last block.Exten
 	}
 }
 
-// allocate writes both slots of each record, like s. Called in turn.
+// allocate writes both slots of each record, with s as the template. Called with turn held.
 func (x *index) allocate(s slot, extents []block.ExtentIndex) error {
 	slots := make([]slot, len(extents))
 	x.mu.Lock()

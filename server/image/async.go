@@ -11,25 +11,26 @@ import (
 type posted struct {
 	img    *Image
 	io     *block.IO
-	bounce *[]byte          // where a read goes whose own memory is not aligned, or nil
-	done   block.Completion // nil: a goroutine that waits does it again, and tells
+	bounce *[]byte          // aligned buffer for a read into unaligned memory, or nil
+	done   block.Completion // nil: a goroutine retries synchronously and reports the result
 }
 
-// maxBounce is the longest such read, in bytes. What lies behind a reply's header, as data for
-// clients does, is never aligned.
+// maxBounce is the longest asynchronous read through a bounce buffer, in bytes. Data for clients
+// follows a reply header in memory, so it is never aligned.
 const maxBounce = 32 << 10
 
 var bounces = sync.Pool{New: func() any { b := vfs.AlignedBuffer(maxBounce); return &b }}
 
 var postings = sync.Pool{New: func() any { return new(posted) }}
 
-// Submit begins what was posted. With wait it may wait for the disk, which is sooner done where the caller has nothing else to do.
+// Submit starts the operations that Post queued. If wait is set it may block on the disk, which is
+// faster when the caller has no other work.
 func (i *Image) Submit(wait bool) { i.img.Submit(wait) }
 
-// Post has the next Submit begin what ReadAt or Write would do, if a direct disk can do it while
-// no goroutine waits. False: nothing happened, and a write's credit is still held.
-// Else c is completed and settled, once, from another goroutine or in Submit. Only a plain
-// write in aligned memory, as TryWrite does it, and a read are ever begun, of whole blocks.
+// Post queues an asynchronous ReadAt or Write for the next Submit. It requires a direct disk and
+// whole blocks; a write must also use aligned memory and meet the conditions of TryWrite. If Post
+// returns false it had no effect, and a write's credit is still held. Otherwise c is completed and
+// settled once, from another goroutine or in Submit.
 func (i *Image) Post(w *block.IO, c block.Completion) bool {
 	if i.disk.mode != Direct || w.Offset%grain != 0 || w.Length%grain != 0 || i.enter() != nil {
 		return false

@@ -8,12 +8,12 @@ import (
 
 const (
 	bounceSize  = 1 << 20   // bytes of one aligned buffer
-	bounceCount = 8         // per disk; who finds none waits
-	zerosSize   = 256 << 10 // bytes written at once where zeros have to be written
+	bounceCount = 8         // buffers per disk; further callers wait
+	zerosSize   = 256 << 10 // bytes per write when zero-filling a range
 )
 
-// buffers are the aligned buffers of a direct disk, for what its callers did
-// not align. An operation holds one at a time, so waiting always ends.
+// buffers is a direct disk's pool of bounce buffers for unaligned I/O. An operation holds only one
+// at a time, so waiting for a buffer cannot deadlock.
 type buffers struct {
 	slots chan struct{}
 	pool  sync.Pool

@@ -14,30 +14,31 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// cut is another volume that is made of an image. Until it is whole it is a directory that
-// the next open of the disk removes, and what is remembered here.
+// cut is a snapshot or clone of an image. Until it is complete, it consists of this in-memory state
+// and a temporary directory, which the next open of the disk removes.
 type cut struct {
 	block.Cut
 	dir    string      // in volumes/
 	img    vfs.File    // its head.img
-	limit  int64       // the image's size at the moment of the cut
-	groups []*cutGroup // by index group; nil: none of its runs
+	limit  int64       // the source's size at the clone's point in time
+	groups []*cutGroup // by index group; nil if the clone has no extents there
 
-	// turn is held by who clones, and by who completes the cut or removes it.
+	// turn is held while reflinking a region, and while completing or removing the clone.
 	turn turn
 	gone bool // the directory was renamed or removed; guarded by turn
 
-	over error // why it is not under way any more; guarded by index.mu
+	over error // why the clone ended, or nil while it is in progress; guarded by index.mu
 }
 
-// cutGroup is what a cut has of 64 extents.
+// cutGroup is a clone's state for one index group of 64 extents.
 type cutGroup struct {
 	present uint64
-	behind  [slotsPerPage]uint64 // as marked at the moment of the cut
-	owed    [slotsPerPage]uint64 // regions that it does not share yet; guarded by index.mu
+	behind  [slotsPerPage]uint64 // dirty bits at the clone's point in time
+	owed    [slotsPerPage]uint64 // pending regions, not reflinked yet; guarded by index.mu
 }
 
-// owes is which regions of e must be cloned before they change. Called with index.mu held; c may be nil.
+// owes returns the pending regions of e, which must be reflinked before they change. Called with
+// index.mu held; c may be nil.
 func (c *cut) owes(e block.ExtentIndex) uint64 {
 	if c == nil || int(e/slotsPerPage) >= len(c.groups) || c.groups[e/slotsPerPage] == nil {
 		return 0
@@ -45,7 +46,7 @@ func (c *cut) owes(e block.ExtentIndex) uint64 {
 	return c.groups[e/slotsPerPage].owed[e%slotsPerPage]
 }
 
-// owing reports whether a range belongs to a cut: to overwrite it takes space.
+// owing reports whether a range has regions pending for a clone, so overwriting it needs space.
 func (x *index) owing(off, length int64) bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -57,7 +58,7 @@ func (x *index) owing(off, length int64) bool {
 	return false
 }
 
-// extents yields what is present of the cut, in order.
+// extents yields the clone's present extents, in order.
 func (c *cut) extents(yield func(block.ExtentIndex) bool) {
 	for k, g := range c.groups {
 		if g == nil {
@@ -142,7 +143,7 @@ func (c *cut) create(volumes vfs.Dir) error {
 	return c.img.Truncate(c.Size)
 }
 
-// takeMoment is the cut: what the image holds now is the new volume's.
+// takeMoment fixes the clone's point in time: the new volume gets the image's current contents.
 func (i *Image) takeMoment(c *cut) error {
 	x := &i.index
 	x.mu.Lock()
@@ -153,7 +154,7 @@ func (i *Image) takeMoment(c *cut) error {
 	for _, r := range c.Runs {
 		for e := r.First(); e < r.First()+block.ExtentsPerRun; e++ {
 			if !x.present(e) {
-				continue // lost here, and so there
+				continue // lost in the source, so absent in the clone
 			}
 			g, n := c.groups[e/slotsPerPage], e%slotsPerPage
 			g.present |= 1 << n
@@ -168,7 +169,7 @@ func (i *Image) takeMoment(c *cut) error {
 			}
 		}
 	}
-	if x.making != nil { // begun since the last one was given up
+	if x.making != nil { // a concurrent Cut started after this one called endCuts
 		x.making.over = errAnother
 	}
 	x.making = c
@@ -176,8 +177,8 @@ func (i *Image) takeMoment(c *cut) error {
 	return nil
 }
 
-// give clones what the cut under way is owed of an extent's regions, so that they can be
-// changed. What cannot be cloned ends the cut and is no concern of who changes something.
+// give reflinks those of the given regions that are pending, so that they can be modified. A failed
+// reflink aborts the clone; the writer sees no error.
 func (i *Image) give(e block.ExtentIndex, regions uint64) {
 	x := &i.index
 	x.mu.Lock()
@@ -194,7 +195,7 @@ func (i *Image) give(e block.ExtentIndex, regions uint64) {
 	}
 }
 
-// clone has the cut share a region, if it is under way and does not yet. Called with its turn.
+// clone reflinks a region if c is in progress and the region is pending. Called with c.turn held.
 func (i *Image) clone(c *cut, e block.ExtentIndex, region int) {
 	x := &i.index
 	x.mu.Lock()
@@ -212,7 +213,7 @@ func (i *Image) clone(c *cut, e block.ExtentIndex, region int) {
 	i.settleDebt(c, e, 1<<region)
 }
 
-// giveAll has the cut under way share what it is owed of extents that are about to be removed.
+// giveAll reflinks the pending regions of extents that are about to be removed.
 func (i *Image) giveAll(extents []block.ExtentIndex) error {
 	i.index.mu.Lock()
 	c := i.index.making
@@ -223,20 +224,22 @@ func (i *Image) giveAll(extents []block.ExtentIndex) error {
 	return i.cloneRest(context.Background(), c, slices.Values(extents))
 }
 
-// settleDebt notes that the cut has what it is owed of regions.
+// settleDebt records that the regions are no longer pending.
 func (i *Image) settleDebt(c *cut, e block.ExtentIndex, regions uint64) {
 	i.index.mu.Lock()
 	defer i.index.mu.Unlock()
 	c.groups[e/slotsPerPage].owed[e%slotsPerPage] &^= regions
 }
 
-// FinishCut returns when the volume that Cut began is whole, durable, and needs this image no more. It can be repeated, also
-// after it succeeded. When ctx ends the cut goes on. ErrStale: none is under way, or it was given up. Any other error has ended it.
+// FinishCut returns when the clone that Cut started is complete, durable and independent of this
+// image. It can be repeated, even after success. If ctx ends, the clone stays in progress.
+// ErrStale: no clone is in progress, or it was aborted. Any other error has aborted it.
 func (i *Image) FinishCut(ctx context.Context, volume block.VolumeID) error {
 	return i.Finish(volume)(ctx)
 }
 
-// Finish is FinishCut of the cut that is the last now, whatever is begun before it is called.
+// Finish returns a FinishCut that is bound to the latest attempt, even if another attempt starts
+// before the returned function is called.
 func (i *Image) Finish(volume block.VolumeID) func(context.Context) error {
 	c := i.cutInto(volume)
 	return func(ctx context.Context) error {
@@ -260,7 +263,7 @@ func (i *Image) finishCut(ctx context.Context, c *cut) error {
 		if err := i.cloneRest(ctx, c, c.extents); err != nil {
 			return err
 		}
-		err := i.sync() // what the kernel could not write back was cloned as it lies on the device
+		err := i.sync() // reports a failed write-back, after which the reflinks share stale blocks
 		if err == nil {
 			err = i.complete(c)
 		}
@@ -277,10 +280,10 @@ func (i *Image) finishCut(ctx context.Context, c *cut) error {
 
 var errAnother = fmt.Errorf("%w: another clone attempt has started", block.ErrStale)
 
-// errWhole is how a cut ends well.
+// errWhole is the value of cut.over after a successful clone.
 var errWhole = errors.New("the new volume is complete")
 
-// cutInto is the last cut of this image into a volume, if it is known.
+// cutInto returns the latest attempt to clone this image into the volume, or nil.
 func (i *Image) cutInto(volume block.VolumeID) *cut {
 	i.index.mu.Lock()
 	defer i.index.mu.Unlock()
@@ -298,7 +301,8 @@ func (i *Image) cutOver(c *cut) error {
 	return c.over
 }
 
-// cloneRest clones what a cut is still owed of extents, a region at a time: meanwhile all I/O of the image waits.
+// cloneRest reflinks the extents' pending regions. It does so one region at a time, because a
+// reflink blocks all I/O on the image.
 func (i *Image) cloneRest(ctx context.Context, c *cut, extents iter.Seq[block.ExtentIndex]) error {
 	g := i.index.geometry
 	data := dataFinder{file: i.img}
@@ -320,7 +324,7 @@ func (i *Image) cloneRest(ctx context.Context, c *cut, extents iter.Seq[block.Ex
 				i.endCut(c, err)
 				return nil
 			}
-			if at >= start+g.ExtentSize { // no data; and none comes before this is cloned
+			if at >= start+g.ExtentSize { // only holes remain, and a write would reflink first
 				i.settleDebt(c, e, owed)
 				break
 			}
@@ -336,13 +340,13 @@ func (i *Image) cloneRest(ctx context.Context, c *cut, extents iter.Seq[block.Ex
 	return nil
 }
 
-// dataFinder finds data in a file that is looked through from its beginning.
+// dataFinder finds data in a file that is scanned in ascending order.
 type dataFinder struct {
 	file vfs.File
-	next int64 // there is none before, behind where it was last looked for
+	next int64 // result of the last search; there is no data between its start and this offset
 }
 
-// from is where the first data at or behind off is.
+// from returns the first offset at or after off that has data, or math.MaxInt64.
 func (f *dataFinder) from(off int64) (int64, error) {
 	if f.next > off {
 		return f.next, nil
@@ -355,7 +359,7 @@ func (f *dataFinder) from(off int64) (int64, error) {
 	return at, err
 }
 
-// complete makes what was cloned an image of its own.
+// complete turns the reflinked data into an independent image.
 func (i *Image) complete(c *cut) error {
 	c.turn.Lock()
 	defer c.turn.Unlock()
@@ -373,7 +377,7 @@ func (i *Image) complete(c *cut) error {
 	}, func() { i.endCut(c, errWhole) })
 }
 
-// fill writes the other files of the new volume, and syncs all of it.
+// fill writes the new volume's other files, and syncs all files and the directory.
 func (c *cut) fill(d *Disk) error {
 	text, err := Description{ID: c.Volume, Name: c.Name, Size: c.Size}.encode()
 	if err != nil {
@@ -392,8 +396,8 @@ func (c *cut) fill(d *Disk) error {
 	)
 }
 
-// writeIndex writes both pages of each record. Nothing is unflushed; who was away from the
-// one volume lacks the same of the other, so marks of the other kind stay.
+// writeIndex writes both pages of each record. The clone has no unflushed bits. It inherits the
+// behind bits, because a replica that is out lacks the same data in both volumes.
 func (c *cut) writeIndex(f vfs.File, g block.Geometry) error {
 	h := header{extentSize: g.ExtentSize, volume: c.Volume, generation: c.Generation, content: c.Generation, size: c.Size}
 	if err := writeAll(f, h.pages()); err != nil {
@@ -427,7 +431,8 @@ func (c *cut) writeIndex(f vfs.File, g block.Geometry) error {
 	return nil
 }
 
-// EndCut gives up a cut into a volume, if it is not whole. It does not wait; RemoveCuts removes what is left.
+// EndCut aborts the clone into a volume unless it is complete. It does not block; RemoveCuts
+// deletes the partial files.
 func (i *Image) EndCut(volume block.VolumeID) {
 	if c := i.cutInto(volume); c != nil {
 		i.endCut(c, fmt.Errorf("%w: the clone attempt was abandoned", block.ErrStale))
@@ -446,7 +451,7 @@ func (i *Image) endCut(c *cut, why error) {
 	}
 }
 
-// endCuts ends what is under way, and forgets what is whole.
+// endCuts aborts the clone in progress and drops the state of completed clones.
 func (i *Image) endCuts(why error) {
 	i.index.mu.Lock()
 	defer i.index.mu.Unlock()
@@ -456,7 +461,7 @@ func (i *Image) endCuts(why error) {
 	i.cuts = slices.DeleteFunc(i.cuts, func(c *cut) bool { return errors.Is(c.over, errWhole) })
 }
 
-// RemoveCuts removes what cuts that were given up have left on the disk. It may take long.
+// RemoveCuts deletes the files of aborted clones. It can be slow.
 func (i *Image) RemoveCuts() {
 	if i.enter() == nil {
 		defer i.leave()
@@ -481,14 +486,14 @@ func (i *Image) removeCuts() {
 	i.cuts = slices.DeleteFunc(i.cuts, func(c *cut) bool { return slices.Contains(over, c) })
 }
 
-// remove leaves nothing of a cut that is not whole. What cannot be removed now is, when the disk is opened next.
+// remove deletes an incomplete clone. If that fails, the next open of the disk deletes it.
 func (c *cut) remove(d *Disk) {
 	if c.leave() && d.Err() == nil {
-		_ = removeDir(d.volumes, c.dir) // without the turn: a writer may still wait for that
+		_ = removeDir(d.volumes, c.dir) // without c.turn, which a writer may still be waiting for
 	}
 }
 
-// leave reports whether it was the first to end the use of the cut's files.
+// leave closes the clone's file. It returns false if the clone was already committed or removed.
 func (c *cut) leave() bool {
 	c.turn.Lock()
 	defer c.turn.Unlock()
@@ -502,10 +507,11 @@ func (c *cut) leave() bool {
 	return true
 }
 
-// adoptCut makes a whole cut the image of its volume, if it still may. One that is there already is of an earlier attempt:
-// the volume is not used before an attempt has succeeded. Called with the cut's turn.
+// adoptCut installs a complete clone as its volume's image, unless may returns an error. An
+// existing image must come from an earlier attempt, because the volume is not used until an attempt
+// has succeeded. Called with c.turn held.
 func (d *Disk) adoptCut(c *cut, may func() error, done func()) error {
-	if !d.gate.TryRLock() { // only Close locks it, which waits for who calls this
+	if !d.gate.TryRLock() { // only Close takes the write lock, and Close waits for this caller
 		return fmt.Errorf("disk %s: closing: %w", d.name, block.ErrShutdown)
 	}
 	defer d.gate.RUnlock()
@@ -528,7 +534,7 @@ func (d *Disk) adoptCut(c *cut, may func() error, done func()) error {
 		if err := d.putAside(h, c.Volume, "an attempt to make the volume that came to nothing"); err != nil {
 			return err
 		}
-		defer func() { _ = d.purge(c.Volume) }() // else the collector does it
+		defer func() { _ = d.purge(c.Volume) }() // on failure, the collector purges it later
 	}
 	if err := may(); err != nil {
 		return err

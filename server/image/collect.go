@@ -28,7 +28,7 @@ func (d *Disk) enter() error {
 
 func (d *Disk) leave() { d.gate.RUnlock() }
 
-// holder returns the place of a volume, locked, if it has a directory.
+// holder returns the volume's holder, locked, if the volume has a directory.
 func (d *Disk) holder(id block.VolumeID) (*holder, error) {
 	d.mu.Lock()
 	h := d.holders[id]
@@ -43,7 +43,7 @@ func (d *Disk) holder(id block.VolumeID) (*holder, error) {
 	return nil, fmt.Errorf("volume %s: %w on disk %s", id, block.ErrNotFound, d.name)
 }
 
-// place is the place of a volume, whether it has a directory or not.
+// place returns the volume's holder, creating it if necessary. The directory need not exist.
 func (d *Disk) place(id block.VolumeID) *holder {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -69,8 +69,8 @@ func (d *Disk) Images() []block.VolumeID {
 	return ids
 }
 
-// Image opens a volume's image, once; later calls return the same until it is closed.
-// ErrNotFound: none here. ErrCorrupt, ErrFormat: it cannot be opened.
+// Image opens a volume's image. Later calls return the same Image until it is closed. ErrNotFound:
+// this disk has no such image. ErrCorrupt, ErrFormat: it cannot be opened.
 func (d *Disk) Image(id block.VolumeID) (*Image, error) {
 	if err := d.enter(); err != nil {
 		return nil, err
@@ -95,8 +95,8 @@ func (h *holder) open(d *Disk, id block.VolumeID) (_ *Image, err error) {
 	return h.img, nil
 }
 
-// Arriving lists, in order, the runs on the move in a volume's image, and the generation
-// that it is sealed at. An image that is not open is opened for that, once. Errors as Image.
+// Arriving returns the migrating extent groups of a volume's image, in order, and its sealed
+// generation. It opens a closed image only once for this check, and returns the errors of Image.
 func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Generation, err error) {
 	if err := d.enter(); err != nil {
 		return nil, 0, err
@@ -152,8 +152,8 @@ type reasonJSON struct {
 	Reason string `json:"reason"`
 }
 
-// Quarantine closes an image, waiting for what runs on it, and moves its files
-// durably to quarantine/. ErrNotFound: none here.
+// Quarantine waits for an image's operations, closes it, and durably moves its files to
+// quarantine/. ErrNotFound: this disk has no such image.
 func (d *Disk) Quarantine(id block.VolumeID, reason string) error {
 	if err := d.enter(); err != nil {
 		return err
@@ -189,7 +189,7 @@ func (d *Disk) moveAway(name, reason string) error {
 	if err != nil {
 		return err
 	}
-	// For the operator only: a full disk must not keep an image from being moved away.
+	// The reason is only for the operator, so a full disk must not prevent the quarantine.
 	err = vfs.Replace(dir, reasonFile, encodeJSON(reasonJSON{"gabion-quarantine", jsonFormat, reason}))
 	_ = dir.Close()
 	if err != nil && !errors.Is(err, block.ErrNoSpace) {
@@ -209,7 +209,7 @@ func (d *Disk) moveAway(name, reason string) error {
 	return errors.Join(d.quarantine.Sync(), d.volumes.Sync())
 }
 
-// quarantined lists the directories of a volume in quarantine, or of all.
+// quarantined lists the directories in quarantine whose names start with name, which may be empty.
 func (d *Disk) quarantined(name string) (list []string, err error) {
 	entries, err := d.quarantine.ReadDir()
 	for _, e := range entries {
@@ -220,8 +220,8 @@ func (d *Disk) quarantined(name string) (list []string, err error) {
 	return list, err
 }
 
-// Quarantined lists the volumes that have something in quarantine, sorted. If
-// the directory cannot be read it says so in the log and lists none.
+// Quarantined lists the volumes that have quarantined files, sorted. If the directory cannot be
+// read, it logs the error and returns an empty list.
 func (d *Disk) Quarantined() []block.VolumeID {
 	if d.enter() != nil {
 		return nil

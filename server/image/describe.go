@@ -18,11 +18,11 @@ const (
 	reasonFile = "reason.json"
 
 	jsonFormat = 1
-	jsonLimit  = 64 << 10 // bytes; Gabion writes no longer JSON file
+	jsonLimit  = 64 << 10 // maximum size of these files, in bytes
 	diskType   = "gabion-disk"
 )
 
-// Identity is what gabion.json says of a disk.
+// Identity is the content of a disk's gabion.json.
 type Identity struct {
 	Disk     block.DiskID
 	Cluster  block.ClusterID
@@ -55,12 +55,12 @@ func decodeIdentity(p []byte) (Identity, error) {
 	return id, nil
 }
 
-// Description is volume.json: what the file is, for a reader without the
-// metadata service. It decides nothing while the service is there.
+// Description is the content of volume.json, which describes the image to offline readers. The
+// metadata service is authoritative whenever it is available.
 type Description struct {
 	ID      block.VolumeID
 	Name    string
-	Size    int64 // bytes; the image's own size is what is written
+	Size    int64 // bytes; replaced by the image's own size when the file is written
 	Version block.Version
 	Policy  map[string]string // as the volume was created: "replicas", "durability", …
 }
@@ -96,13 +96,14 @@ func decodeDescription(p []byte) (Description, error) {
 func encodeJSON(v any) []byte {
 	p, err := json.MarshalIndent(v, "", "  ")
 	if err != nil {
-		panic("image: a description cannot be encoded: " + err.Error()) // strings, numbers and UUIDs always can
+		// Unreachable: strings, numbers and UUIDs always encode.
+		panic("image: a description cannot be encoded: " + err.Error())
 	}
 	return append(p, '\n')
 }
 
-// decodeJSON reads one of our files strictly, after it has looked at the type
-// and the format: what is not ours, or newer, is ErrFormat and not ErrCorrupt.
+// decodeJSON decodes one of these files strictly. It checks the type and format first, so that a
+// foreign or newer file yields ErrFormat instead of ErrCorrupt.
 func decodeJSON(p []byte, wantType string, v any) error {
 	var head struct {
 		Type   string `json:"type"`
@@ -125,7 +126,7 @@ func decodeJSON(p []byte, wantType string, v any) error {
 	return nil
 }
 
-// readIdentity is Probe in a pinned directory; raw is the file as it stands.
+// readIdentity is Probe for an open directory. raw is the unparsed file.
 func readIdentity(dir vfs.Dir, path string) (id Identity, raw []byte, err error) {
 	raw, err = vfs.ReadFile(dir, diskFile, jsonLimit)
 	if errors.Is(err, block.ErrTooLarge) {

@@ -8,11 +8,10 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Digest fills sums with the XXH64, under seed, of each block.DigestBlock bytes
-// of [off, off+length); the last may be shorter. off and length are multiples
-// of 4 KiB. A block has the sum of what it reads as; a hole is not read for
-// that. Errors as ReadAt, with sums undefined. May block, also for a turn: few
-// digests run at a time on a disk.
+// Digest fills sums with the XXH64, under seed, of each block.DigestBlock bytes of [off,
+// off+length); the last may be shorter. off and length are multiples of 4 KiB. A hole is not read,
+// and hashes like written zeros. Digest returns the errors of ReadAt, after which sums is
+// undefined. It may block on the disk, or on the disk's limit of concurrent digests.
 func (i *Image) Digest(seed uint64, off, length int64, sums []uint64) error {
 	if err := i.enter(); err != nil {
 		return err
@@ -52,8 +51,8 @@ func (i *Image) Digest(seed uint64, off, length int64, sums []uint64) error {
 	return nil
 }
 
-// blocks is how far the digest blocks from off are all holes or, if the first is
-// not, what to read at once: up to the next hole, as far as a buffer goes.
+// blocks returns the end of the digest blocks from off that are entirely holes. If the first block
+// has data, it returns the end of the next read instead: up to the next hole, at most one buffer.
 func (i *Image) blocks(off, end int64) (next int64, hole bool, err error) {
 	next, hole, err = i.piece(off, end)
 	if err != nil {
@@ -75,8 +74,8 @@ func (i *Image) blocks(off, end int64) (next int64, hole bool, err error) {
 type summer struct {
 	digest xxhash.Digest
 	seed   uint64
-	zeros  []byte // a block of them
-	empty  uint64 // the sum of zeros, once it was needed
+	zeros  []byte // one digest block of zeros
+	empty  uint64 // checksum of zeros, computed on first use
 }
 
 func (s *summer) sum(p []byte) uint64 {

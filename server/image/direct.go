@@ -55,9 +55,8 @@ func (i *Image) writeData(p []byte, off int64) error {
 	return nil
 }
 
-// writeBlocks writes p as whole blocks of 4 KiB put together in buf: what p
-// leaves of the first and the last one is read first. Two that share such a
-// block take turns.
+// writeBlocks writes p as whole 4 KiB blocks, assembled in buf. A partial first or last block needs
+// a read-modify-write, so writes that share such a block are serialized.
 func (i *Image) writeBlocks(buf, p []byte, off int64) error {
 	start, end := down(off), up(off+int64(len(p)))
 	window := buf[:end-start]
@@ -78,7 +77,7 @@ func (i *Image) writeBlocks(buf, p []byte, off int64) error {
 	return err
 }
 
-// readBlock reads a block of which a part is to be written. ErrCorrupt: it cannot be read.
+// readBlock reads a block for a read-modify-write. ErrCorrupt: it cannot be read.
 func (i *Image) readBlock(p []byte, off int64) error {
 	_, err := i.img.ReadAt(p, off)
 	switch {
@@ -105,7 +104,7 @@ func (i *Image) readEdges(off, end int64) error {
 	return nil
 }
 
-// lockEdges takes the turns of two blocks, in an order that all share.
+// lockEdges locks two blocks, in a fixed order to avoid deadlock.
 func (i *Image) lockEdges(first, last int64) (unlock func()) {
 	n := int64(len(i.edges))
 	a, b := first/grain%n, last/grain%n

@@ -7,15 +7,15 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Marks chooses mark masks.
+// Marks selects kinds of dirty bits.
 type Marks uint8
 
 const (
-	Behind    Marks = 1 << iota // written since all disks of the run were equal
+	Behind    Marks = 1 << iota // written since all replicas of the extent group were equal
 	Unflushed                   // written since the last recorded flush
 )
 
-// everywhere is every region of an extent.
+// everywhere is the mask of all regions of an extent.
 const everywhere = ^uint64(0)
 
 // readiness says whether a write may start.
@@ -24,13 +24,13 @@ type readiness uint8
 const (
 	ready    readiness = iota // it has started: finish must follow
 	missing                   // an extent is not present
-	owed                      // a region belongs to a cut as it is, and must be cloned first
-	unloaded                  // a group's records are not in memory
-	unmarked                  // a region is not marked durably
+	owed                      // a region is pending for a clone and must be reflinked first
+	unloaded                  // an index group's records are not in memory
+	unmarked                  // a region's dirty bits are not durably set
 )
 
-// begin starts a write if all its regions are marked; otherwise nothing
-// happens and it says why, and for which extent.
+// begin starts a write if all its regions are durably dirty. Otherwise it has no effect, and
+// returns the reason and the affected extent.
 func (x *index) begin(off, length int64, seq block.Sequence) (readiness, block.ExtentIndex) {
 	first, last := x.geometry.Extent(off), x.geometry.Extent(off+length-1)
 	x.mu.Lock()
@@ -59,7 +59,7 @@ func (x *index) begin(off, length int64, seq block.Sequence) (readiness, block.E
 	return ready, 0
 }
 
-// finish ends a write that begin started, whatever came of it.
+// finish ends a write that begin started, whether it succeeded or failed.
 func (x *index) finish(off, length int64) {
 	first, last := x.geometry.Extent(off), x.geometry.Extent(off+length-1)
 	x.mu.Lock()
@@ -75,14 +75,14 @@ func (x *index) finish(off, length int64) {
 	}
 }
 
-// want asks for the marks that a write to the range needs.
+// want requests the dirty bits that a write to the range needs.
 func (x *index) want(off, length int64) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	for e := x.geometry.Extent(off); e <= x.geometry.Extent(off+length-1); e++ {
 		r := x.record(e)
 		if r == nil {
-			continue // dropped meanwhile; begin will say so
+			continue // evicted from memory; begin reports this
 		}
 		need := x.geometry.Regions(e, off, length) &^ (r.behind & r.unflushed)
 		if need == 0 {
@@ -96,13 +96,12 @@ func (x *index) want(off, length int64) {
 	}
 }
 
-// ahead is which regions behind the needed ones to mark along with them: as
-// many as are marked in a row up to there, so that who writes sequentially
-// waits for half a dozen commits in an extent and not for 64. A single region, as
-// random writes need it, brings none.
+// ahead returns the regions after the needed ones to set dirty in advance. It doubles the length of
+// the consecutive dirty range, so a sequential writer waits for six commits per extent instead of
+// 64. An isolated region, typical of random writes, adds none.
 func ahead(marked, need uint64) uint64 {
 	top := 63 - bits.LeadingZeros64(need)
-	row := bits.LeadingZeros64(^(marked << (63 - top))) // marked in a row, ending at top
+	row := bits.LeadingZeros64(^(marked << (63 - top))) // consecutive dirty regions, ending at top
 	if row < 2 {
 		return 0
 	}
@@ -121,7 +120,7 @@ func (x *index) commitQueue() error {
 		if r.flags&present != 0 {
 			return false
 		}
-		r.wanted, r.queued = 0, false // given up since it was asked for: the writer finds out
+		r.wanted, r.queued = 0, false // removed since the request; begin tells the writer
 		return true
 	})
 	x.queue = nil
@@ -146,15 +145,15 @@ func (x *index) commitQueue() error {
 			r.slot = slots[i]
 		}
 		r.queued = r.wanted != 0
-		if r.queued { // asked for while this commit ran
+		if r.queued { // more bits were requested during this commit
 			x.queue = append(x.queue, r)
 		}
 	}
 	return err
 }
 
-// clear forgets marks of the kinds in every extent that nothing was written
-// to after upto, and whose last write a sync covered.
+// clear clears the given kinds of dirty bits in every extent whose last write is synced and has a
+// sequence number of at most upto.
 func (x *index) clear(upto block.Sequence, kinds Marks) error {
 	var behind, unflushed uint64
 	if kinds&Behind != 0 {
@@ -173,7 +172,7 @@ func (x *index) clear(upto block.Sequence, kinds Marks) error {
 		if r.behind&behind|r.unflushed&unflushed == 0 || r.busy > 0 || r.queued || r.tick > synced || r.seq > upto {
 			return
 		}
-		// From here a new writer has to mark again, and so waits for its turn.
+		// From here a new writer must set the bits again, and therefore waits for x.turn.
 		r.behind &^= behind
 		r.unflushed &^= unflushed
 		s := r.slot
@@ -215,14 +214,14 @@ func (x *index) behind() []block.ExtentMarks {
 	return list
 }
 
-// anyUnflushed reports whether a region of the runs is marked unflushed.
+// anyUnflushed reports whether any region of the extent groups has its unflushed bit set.
 func (x *index) anyUnflushed(runs runSet) bool {
 	found := false
 	x.each(func(r *record) { found = found || r.unflushed != 0 && runs[r.extent.RunOf()] })
 	return found
 }
 
-// sealed begins a generation, in which sequences count from 1 again.
+// sealed starts a new generation, in which sequence numbers restart at 1.
 func (x *index) sealed() {
 	x.each(func(r *record) { r.seq = 0 })
 }

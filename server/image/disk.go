@@ -18,7 +18,7 @@ import (
 const (
 	volumesDir    = "volumes"
 	quarantineDir = "quarantine"
-	unfinished    = ".new-" // + volume: an image being made
+	unfinished    = ".new-" // name prefix of an image that is being created
 	probeFile     = ".probe"
 )
 
@@ -26,27 +26,31 @@ const (
 type Mode uint8
 
 const (
-	Auto     Mode = iota // Buffered: the page cache serves what is hot
-	Direct               // O_DIRECT: nothing of a volume's data in the host's page cache
+	Auto     Mode = iota // selects Buffered, so that the page cache serves hot data
+	Direct               // O_DIRECT: volume data bypasses the host's page cache
 	Buffered             // through the page cache
 )
 
 // String is the mode's name in flags and logs.
 func (m Mode) String() string { return [...]string{"auto", "direct", "buffered"}[m] }
 
-// Config is what Open needs.
+// Config configures Open.
 type Config struct {
-	Path         string          // the disk's directory
-	Cluster      block.ClusterID // refused if the disk is another's
-	Geometry     block.Geometry  // refused if the disk was made with another
-	Mode         Mode
-	Reserve      int64      // bytes of the file system that volumes never use, ≥ 0
-	InstanceFile string     // path in the server's state directory, one per disk; empty: every open is a new instance
-	Ended        bool       // this process saw the last instance end: this is a new one, whatever the file says
-	Boot         block.UUID // the kernel's boot id
-	Process      block.UUID // drawn at this process's start
-	Log          *slog.Logger
-	Fault        *fault.Set // nil: none
+	Path     string          // the disk's directory
+	Cluster  block.ClusterID // must match the disk's cluster
+	Geometry block.Geometry  // must match the disk's geometry
+	Mode     Mode
+	Reserve  int64 // bytes of the file system that volumes never use, ≥ 0
+	// InstanceFile is a path in the server's state directory, one per disk. If it is empty, every
+	// open is a new instance.
+	InstanceFile string
+	// Ended means that this process saw the last instance fail. Open then starts a new instance
+	// regardless of the instance file.
+	Ended   bool
+	Boot    block.UUID // the kernel's boot id
+	Process block.UUID // generated when this process starts
+	Log     *slog.Logger
+	Fault   *fault.Set // nil: none
 }
 
 // Counters are totals since Open.
@@ -76,7 +80,7 @@ type Disk struct {
 	space    space
 	queue    *syncQueue
 	buffers  *buffers
-	digests  *buffers // apart, so that no client waits for a comparison
+	digests  *buffers // a separate pool, so that client I/O never waits for a digest
 
 	dir, volumes, quarantine vfs.Dir
 	where                    vfs.Identity // of dir
@@ -85,10 +89,10 @@ type Disk struct {
 	instance *instance
 	failOnce sync.Once
 	dead     atomic.Bool   // set after err
-	err      error         // what ended the instance; written once, before dead
+	err      error         // why the instance ended; written once, before dead
 	failed   chan struct{} // closed after dead is set
 
-	cuts atomic.Uint64 // begun: each has a directory of its own
+	cuts atomic.Uint64 // clones started; gives each a unique directory name
 
 	syncs, recordSyncs, readErrors, trimsWritten atomic.Uint64
 
@@ -100,13 +104,13 @@ type Disk struct {
 	holders map[block.VolumeID]*holder
 }
 
-// holder is the place of one volume on the disk. Its lock is held while the
-// volume's directory is made, opened, checked or moved away.
+// holder tracks one volume on the disk. Its lock is held while the volume's directory is created,
+// opened, checked or quarantined.
 type holder struct {
 	mu     turn
-	exists atomic.Bool // the directory is there; changed with mu held
+	exists atomic.Bool // the directory exists; changed with mu held
 	img    *Image      // nil: not open
-	looked bool        // img is nil, and still Arriving need not open it
+	looked bool        // Arriving need not open the image, even if img is nil
 }
 
 func newHolder() *holder { return &holder{mu: newTurn()} }
@@ -124,9 +128,9 @@ func Probe(fs vfs.FS, path string) (Identity, error) {
 	return id, err
 }
 
-// Init makes a blank directory a disk of the cluster, durably, and returns its
-// new identity. ErrExists: it is a disk already. ErrPrecondition: it is not
-// blank; names what was found (lost+found does not count).
+// Init durably formats an empty directory as a disk of the cluster, and returns its new identity.
+// ErrExists: it is already a disk. ErrPrecondition: it is not empty (ignoring lost+found); the
+// error names the entry found.
 func Init(fs vfs.FS, path string, cluster block.ClusterID, g block.Geometry) (Identity, error) {
 	if err := g.Validate(); err != nil {
 		return Identity{}, err
@@ -157,7 +161,7 @@ func Init(fs vfs.FS, path string, cluster block.ClusterID, g block.Geometry) (Id
 	return id, nil
 }
 
-// checkBlank accepts an empty directory, and what an interrupted Init leaves.
+// checkBlank accepts an empty directory or the leftovers of an interrupted Init.
 func checkBlank(dir vfs.Dir, path string) error {
 	list, err := dir.ReadDir()
 	if err != nil {
@@ -201,7 +205,7 @@ func Open(fs vfs.FS, c Config) (*Disk, error) {
 	}
 	if err := d.open(c); err != nil {
 		if d.instance != nil && errors.Is(err, block.ErrIO) {
-			err = errors.Join(err, d.instance.end()) // the next attempt may succeed, and proves nothing
+			err = errors.Join(err, d.instance.end()) // a successful retry cannot rule out data loss
 		}
 		d.closeDirs()
 		return nil, err
@@ -231,7 +235,7 @@ func (d *Disk) open(c Config) (err error) {
 	if d.quarantine, err = d.dir.OpenDir(quarantineDir); err != nil {
 		return fmt.Errorf("disk %s: %w", d.name, err)
 	}
-	// A process that was killed may have left names that it had not synced.
+	// A killed process may have left unsynced directory entries.
 	if err := errors.Join(d.dir.Sync(), d.volumes.Sync(), d.quarantine.Sync()); err != nil {
 		return fmt.Errorf("disk %s: %w", d.name, err)
 	}
@@ -248,7 +252,7 @@ func (d *Disk) open(c Config) (err error) {
 	return nil
 }
 
-// identify takes the lock and proves that this is the disk that is meant.
+// identify locks the disk and verifies its identity.
 func (d *Disk) identify(c Config) (err error) {
 	before, _, err := readIdentity(d.dir, d.path)
 	if err != nil {
@@ -281,7 +285,7 @@ func (d *Disk) identify(c Config) (err error) {
 	return nil
 }
 
-// list finds the volumes and removes what an interrupted creation left.
+// list finds the volumes and removes partially created images.
 func (d *Disk) list() error {
 	entries, err := d.volumes.ReadDir()
 	if err != nil {
@@ -303,7 +307,7 @@ func (d *Disk) list() error {
 	return nil
 }
 
-// probe finds out what the file system can do.
+// probe detects the file system's capabilities.
 func (d *Disk) probe() error {
 	f, err := d.dir.Open(diskFile, vfs.ReadOnly)
 	if err != nil {
@@ -317,7 +321,7 @@ func (d *Disk) probe() error {
 		}
 		_ = direct.Close()
 	}
-	d.reflink = true // a full disk does not say; if it has none, the first clone finds out
+	d.reflink = true // assumed on a full disk; if that is wrong, the first clone fails
 	clone, err := d.dir.Open(probeFile, vfs.Create)
 	if errors.Is(err, block.ErrNoSpace) {
 		return nil
@@ -337,7 +341,7 @@ func (d *Disk) probe() error {
 // ID is the disk's identity.
 func (d *Disk) ID() block.DiskID { return d.identity.Disk }
 
-// Incarnation says which life of the disk this is; constant while open.
+// Incarnation identifies this opening of the disk. It is constant while the disk is open.
 func (d *Disk) Incarnation() block.Incarnation {
 	return block.Incarnation{Boot: d.boot, Process: d.process, Instance: d.instance.uuid}
 }
@@ -348,7 +352,7 @@ func (d *Disk) Mode() Mode { return d.mode }
 // Reflink reports whether the file system clones files (snapshots need it).
 func (d *Disk) Reflink() bool { return d.reflink }
 
-// Usage asks the file system.
+// Usage queries the file system for its capacity and free space.
 func (d *Disk) Usage() (Usage, error) {
 	if err := d.enter(); err != nil {
 		return Usage{}, err
@@ -361,7 +365,7 @@ func (d *Disk) Usage() (Usage, error) {
 	return u, nil
 }
 
-// Used is what the image of each volume takes on the disk, in bytes. One that cannot be looked at is left out.
+// Used returns the bytes allocated to each volume's image. It omits inaccessible images.
 func (d *Disk) Used() map[block.VolumeID]int64 {
 	if d.enter() != nil {
 		return nil
@@ -389,7 +393,7 @@ func (d *Disk) Counters() Counters {
 	}
 }
 
-// all is every holder, by volume.
+// all returns every holder, sorted by volume.
 func (d *Disk) all() []*holder {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -400,9 +404,8 @@ func (d *Disk) all() []*holder {
 	return list
 }
 
-// Close ends the use of the disk: waits for running operations, syncs, closes
-// all images, gives up the lock. The incarnation's instance lives on for a
-// successor in the same boot, unless an error ended it.
+// Close waits for running operations, syncs and closes all images, and releases the lock. Another
+// process can continue the open instance during the same boot, unless an error ended it.
 func (d *Disk) Close() error {
 	d.gate.Lock()
 	defer d.gate.Unlock()
@@ -422,7 +425,8 @@ func (d *Disk) Close() error {
 }
 
 func (d *Disk) closeDirs() {
-	for _, dir := range []vfs.Dir{d.quarantine, d.volumes, d.dir} { // the lock goes last
+	// d.dir holds the lock, so close it last.
+	for _, dir := range []vfs.Dir{d.quarantine, d.volumes, d.dir} {
 		if dir != nil {
 			_ = dir.Close()
 		}

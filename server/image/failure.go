@@ -12,7 +12,7 @@ import (
 // Failed is closed when the instance has ended; Err then says why.
 func (d *Disk) Failed() <-chan struct{} { return d.failed }
 
-// Err is nil while the instance lives, else what ended it, wrapping ErrIO and no other sentinel.
+// Err returns why the instance ended, or nil if it has not. The only sentinel it wraps is ErrIO.
 func (d *Disk) Err() error {
 	if !d.dead.Load() {
 		return nil
@@ -23,8 +23,8 @@ func (d *Disk) Err() error {
 // errSync marks a failed sync, after which even ErrNoSpace means lost data.
 var errSync = errors.New("sync failed")
 
-// judge is what becomes of a failed write or sync: lack of space passes (each
-// block is old or new), everything else ends the instance.
+// judge handles a failed write or sync. A write that ran out of space only returns its error (each
+// block is old or new); any other failure ends the instance.
 func (d *Disk) judge(err error) error {
 	if errors.Is(err, block.ErrNoSpace) && !errors.Is(err, errSync) {
 		_, _ = d.space.refresh() // the estimate was too high
@@ -33,7 +33,7 @@ func (d *Disk) judge(err error) error {
 	return d.fail(err)
 }
 
-// judgeIO is judge for operations that can be refused for other reasons than the device's.
+// judgeIO applies judge only to ErrIO, for operations that can also fail on a healthy device.
 func (d *Disk) judgeIO(err error) error {
 	if errors.Is(err, block.ErrIO) {
 		return d.judge(err)
@@ -41,8 +41,8 @@ func (d *Disk) judgeIO(err error) error {
 	return err
 }
 
-// fail ends the instance. It removes the proof of continuity first, so that no caller sees an error
-// that a restart could forget.
+// fail ends the instance. It removes the instance file first, so that no caller sees an error that
+// a restart could forget.
 func (d *Disk) fail(cause error) error {
 	d.failOnce.Do(func() {
 		if err := d.instance.end(); err != nil {
@@ -59,8 +59,8 @@ func (d *Disk) fail(cause error) error {
 	return d.Err()
 }
 
-// doubt remembers a read error: the instance goes on, but no successor may
-// claim that nothing was lost.
+// doubt records a read error. The instance continues, but its file is removed, so that the next
+// process cannot assume that no data was lost.
 func (d *Disk) doubt(cause error) {
 	if d.readErrors.Add(1) == 1 {
 		d.log.Error("a read failed; after a restart this disk is treated as if the machine had rebooted", "disk_id", d.name, "err", cause)
@@ -71,10 +71,9 @@ func (d *Disk) doubt(cause error) {
 	}
 }
 
-// Check compares what lies at the path now with what was opened (a lost
-// mount, a replaced directory, unlinked files) and ends the instance if it is
-// not the same. The owner calls it every few seconds. An error that only says
-// that it could not look (too many open files, no memory) ends nothing.
+// Check ends the instance if the path no longer leads to the files that were opened: a lost mount,
+// a replaced directory or unlinked files. The owner calls it every few seconds. An error that only
+// prevents the check (too many open files, no memory) does not end the instance.
 func (d *Disk) Check() error {
 	if err := d.enter(); err != nil {
 		return err
@@ -119,8 +118,8 @@ func (d *Disk) compare() error {
 	return nil
 }
 
-// compare checks that an open image's files are still the ones under their names. One that is being
-// opened, made or moved away is left for the next time: that may take as long as a hung disk likes.
+// compare checks that an open image's file names still refer to its open files. It skips an image
+// that is being opened, created or quarantined, which can take indefinitely on a hung disk.
 func (h *holder) compare() error {
 	if !h.mu.TryLock() {
 		return nil

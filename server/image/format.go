@@ -13,7 +13,7 @@ const (
 	idxVersion    = 1
 	pageSize      = 4096
 	slotSize      = 64
-	slotsPerPage  = pageSize / slotSize // extents per group
+	slotsPerPage  = pageSize / slotSize // extents per index group
 	groupSize     = 2 * pageSize
 	headerSize    = 2 * pageSize
 	headerPayload = 68 // bytes before the CRC
@@ -25,12 +25,12 @@ var (
 	le         = binary.LittleEndian
 )
 
-// header is what head.idx says of the image as a whole.
+// header holds the fields of head.idx that apply to the whole image.
 type header struct {
 	extentSize int64
 	volume     block.VolumeID
 	generation block.Generation // only grows
-	content    block.Generation // what the data and the marks are of: below generation on a disk that was put back from the past
+	content    block.Generation // of the data and dirty bits; below generation after a rollback
 	size       int64            // of the volume, bytes; only grows
 	counter    uint64           // odd: in page 0, even: in page 1
 }
@@ -63,7 +63,8 @@ func (h header) pages() []byte {
 	return pages
 }
 
-// decodeHeader reads one page of the header. ErrFormat: intact, of a newer version. ErrCorrupt: not intact.
+// decodeHeader reads one page of the header. ErrFormat: intact, of a newer version. ErrCorrupt: not
+// intact.
 func decodeHeader(p []byte) (header, error) {
 	if len(p) < pageSize || [8]byte(p[:8]) != idxMagic ||
 		le.Uint32(p[headerPayload:]) != crc32.Checksum(p[:headerPayload], castagnoli) {
@@ -89,7 +90,7 @@ func decodeHeader(p []byte) (header, error) {
 	return h, nil
 }
 
-// newestHeader is the answer of both pages: the newer good one.
+// newestHeader returns the newer valid header of the two pages.
 func newestHeader(p []byte) (header, error) {
 	a, errA := decodeHeader(p[:pageSize])
 	b, errB := decodeHeader(p[pageSize:])
@@ -107,9 +108,13 @@ func newestHeader(p []byte) (header, error) {
 type slotFlags uint32
 
 const (
-	present  slotFlags = 1 << iota
-	written            // dirtied since allocation, so it may hold data; without present: the data is lost
-	arriving           // the run is on the move here and counts for nothing until Settle; without present: what was there is being removed
+	present slotFlags = 1 << iota
+	// written means that the extent was dirtied since allocation, so it may hold data. Without
+	// present, it means that the data is lost.
+	written
+	// arriving means that the extent group is migrating here, and does not count until Settle.
+	// Without present, it means that the extent is being removed.
+	arriving
 )
 
 // slot is one extent's record as it is on disk.
@@ -128,7 +133,8 @@ func (s *slot) offset() int64 {
 	return groupOffset(int64(s.extent)/slotsPerPage) + page*pageSize + int64(s.extent)%slotsPerPage*slotSize
 }
 
-// toPageA numbers the slot for its next write. Page B is left alone, so that one write never damages both.
+// toPageA numbers the slot for its next write. Page B is left alone, so that one write never
+// damages both.
 func (s *slot) toPageA() { s.counter = (s.counter + 1) | 1 }
 
 func groupOffset(k int64) int64 { return headerSize + k*groupSize }
@@ -174,8 +180,8 @@ func decodeSlot(p []byte, e block.ExtentIndex, page int) (slot, slotState) {
 	return s, good
 }
 
-// decodeRecord is the answer of both slots of an extent, as DESIGN.md has it.
-// state is good, blank (never written), or damaged (no good slot is left).
+// decodeRecord combines an extent's two slots; see "Reading a record" in DESIGN.md. state is good,
+// blank (never written), or damaged (no valid slot is left).
 func decodeRecord(a, b []byte, e block.ExtentIndex) (s slot, state slotState) {
 	sa, stateA := decodeSlot(a, e, 0)
 	sb, stateB := decodeSlot(b, e, 1)
@@ -191,7 +197,8 @@ func decodeRecord(a, b []byte, e block.ExtentIndex) (s slot, state slotState) {
 		s = sb
 	}
 	if stateA == damaged && s.flags&present != 0 {
-		// The lost slot may have been the newer one: it may have had any mark. Page B never has one that A had not before.
+		// The damaged slot may have been newer, with any dirty bit set. Damage to page B needs no
+		// such handling, because bits always reach page A first.
 		s.flags |= written
 		s.behind, s.unflushed = everywhere, everywhere
 	}

@@ -20,22 +20,21 @@ func (t turn) TryLock() bool {
 	}
 }
 
-// rounds lets concurrent callers share one run of an expensive operation, of
-// which only one happens at a time: each is covered by a run that started
-// after it called, and no run is made for a caller that has been covered.
+// rounds implements group commit: concurrent callers share one execution of an expensive operation,
+// and executions never overlap. Each caller is covered by an execution that started after its call,
+// and a caller that is already covered starts none.
 type rounds struct {
-	begun atomic.Uint64 // runs started; raised only with turn held
+	begun atomic.Uint64 // executions started; incremented only with turn held
 
 	turn turn
-	// Guarded by turn: the last finished run and its result.
+	// Guarded by turn: the last finished execution and its result.
 	done uint64
 	err  error
 }
 
-// do returns the result of a run that started after the call. If several did,
-// it is the last one's.
+// do returns the result of the latest execution that started after the call.
 func (r *rounds) do(run func() error) error {
-	ticket := r.begun.Load() + 1 // the first run that has not started yet
+	ticket := r.begun.Load() + 1 // the next execution to start
 	r.turn.Lock()
 	defer r.turn.Unlock()
 	if r.done >= ticket {

@@ -35,16 +35,18 @@ type Image struct {
 
 	idle bool // not looked up since the last IdleImages; guarded by its holder's lock
 
-	size       atomic.Int64 // as index.header has it
+	size       atomic.Int64 // mirrors index.header
 	generation atomic.Uint64
 	noTry      atomic.Bool // head.img cannot be written without blocking
 	syncs      rounds
-	edges      [64]sync.Mutex // direct disks: one for every 64th block, held across read-modify-write
-	moves      turn           // of who removes extents, or makes such present; before index.turn, which others get meanwhile
+	edges      [64]sync.Mutex // direct I/O: block locks (modulo 64) for read-modify-write
+	// moves serializes removing extents and making them present again. It is taken before
+	// index.turn, which other goroutines can acquire between the steps.
+	moves turn
 
-	cuts []*cut // that have a directory, or are the last that was completed; guarded by index.mu
+	cuts []*cut // clones with a directory, and the last completed one; guarded by index.mu
 
-	fileSize int64 // how long head.img durably is, at least; guarded by index.turn
+	fileSize int64 // lower bound on head.img's durable length; guarded by index.turn
 	// A failed or interrupted allocation may have punched holes that are not synced yet. Guarded by
 	// index.turn.
 	punched bool
@@ -54,7 +56,7 @@ type Image struct {
 	descOK bool
 }
 
-// createImage makes a whole image directory appear at once.
+// createImage creates a complete image directory atomically.
 func createImage(d *Disk, desc Description) error {
 	tmp := unfinished + desc.ID.String()
 	if err := removeDir(d.volumes, tmp); err != nil && !errors.Is(err, block.ErrNotFound) {
@@ -77,7 +79,7 @@ func createImage(d *Disk, desc Description) error {
 	return nil
 }
 
-// fill writes the files of a new image and syncs all of it.
+// fill writes and syncs the files and directory of a new image.
 func (d *Disk) fill(tmp string, desc Description) error {
 	dir, err := d.volumes.OpenDir(tmp)
 	if err != nil {
@@ -93,7 +95,7 @@ func (d *Disk) fill(tmp string, desc Description) error {
 		writeNew(dir, imageFile, func(f vfs.File) error {
 			err := f.Truncate(desc.Size)
 			if errors.Is(err, block.ErrTooLarge) {
-				return nil // as far as the file system goes; Birth extends it
+				return nil // beyond the file system's limit; Birth extends the file as needed
 			}
 			return err
 		}),
@@ -156,7 +158,8 @@ func openImage(d *Disk, id block.VolumeID) (_ *Image, err error) {
 	return i, nil
 }
 
-// missingIsCorrupt: an image directory is made as a whole, so what is missing in it was lost.
+// missingIsCorrupt maps ErrNotFound to ErrCorrupt. An image directory is created atomically, so a
+// missing file means damage.
 func missingIsCorrupt(err error) error {
 	if errors.Is(err, block.ErrNotFound) {
 		return fmt.Errorf("%w: %w", block.ErrCorrupt, err)
@@ -164,9 +167,8 @@ func missingIsCorrupt(err error) error {
 	return err
 }
 
-// harden makes what is about to be read of the index durable: a process that
-// was killed may have left records that it had not synced yet, and everything
-// that follows takes them for durable.
+// harden syncs the index before it is read. A killed process may have left unsynced records, and
+// the image assumes that all records it reads are durable.
 func (i *Image) harden() error {
 	if err := i.index.file.Datasync(); err != nil {
 		return i.disk.judge(fmt.Errorf("%s: %w: %w", indexFile, errSync, err))
@@ -211,7 +213,8 @@ func (i *Image) openIndex() error {
 	}
 	i.size.Store(h.size)
 	i.generation.Store(uint64(h.generation))
-	// What is proven of head.img's length, since it came before the header or the last record.
+	// Trust head.img's length only as far as the header or the last record proves: the length was
+	// synced before they were written.
 	if i.fileSize = h.size; info.Size < h.size {
 		i.fileSize = i.lastPresent(h.size)
 	}
@@ -247,10 +250,10 @@ func (i *Image) enter() error {
 
 func (i *Image) leave() { i.gate.RUnlock() }
 
-// close waits for running operations and closes the files, synced or not.
+// close waits for running operations and closes the files. It syncs first if sync is set.
 func (i *Image) close(sync bool) (err error) {
 	closed := fmt.Errorf("%w: the image is closed", block.ErrShutdown)
-	i.endCuts(closed) // one that is being finished would keep us waiting
+	i.endCuts(closed) // a running FinishCut would delay the close
 	if sync {
 		if err = i.Sync(); errors.Is(err, block.ErrIO) {
 			err = nil // the instance has failed, which was already reported
@@ -290,7 +293,7 @@ func (i *Image) Description() (d Description, ok bool) {
 	return i.desc, i.descOK
 }
 
-// SetDescription replaces volume.json, with the image's own size; durable on return: old or new, whole.
+// SetDescription replaces volume.json atomically and durably, using the image's own size.
 func (i *Image) SetDescription(d Description) error {
 	if err := i.enter(); err != nil {
 		return err
@@ -323,8 +326,8 @@ func (i *Image) describe(d Description) error {
 	return nil
 }
 
-// Content is the generation that the data and the marks are of: the sealed one, or
-// an older one if the disk was put back from the past and not restored since.
+// Content returns the generation of the data and dirty bits. It is the sealed generation, or an
+// older one if the disk was rolled back and Restore has not run since.
 func (i *Image) Content() block.Generation {
 	x := &i.index
 	x.turn.Lock()
@@ -332,7 +335,7 @@ func (i *Image) Content() block.Generation {
 	return x.header.content
 }
 
-// Sealed reports whether the image ever was. If not it is as it was made: empty, or as a cut left it.
+// Sealed reports whether the image was ever sealed. If not, it is empty or an unmodified clone.
 func (i *Image) Sealed() bool {
 	x := &i.index
 	x.turn.Lock()
@@ -371,8 +374,8 @@ func (i *Image) Seal(g, admitted block.Generation) error {
 	return nil
 }
 
-// Grow raises the size; durable on return, new space reads as zeros. The same
-// again is a no-op, a smaller one ErrInvalid.
+// Grow durably increases the size; the new range reads as zeros. An equal size is a no-op and a
+// smaller one is ErrInvalid.
 func (i *Image) Grow(size int64) error {
 	if err := i.enter(); err != nil {
 		return err
@@ -430,8 +433,8 @@ func (i *Image) lastPresent(size int64) int64 {
 	return 0
 }
 
-// extend makes head.img size bytes long, durably, or at least need bytes if
-// the file system has no files of that size. Called in the index's turn.
+// extend durably extends head.img to size bytes, or to at least need bytes if size exceeds the file
+// system's limit. Called with index.turn held.
 func (i *Image) extend(size, need int64) error {
 	if size <= i.fileSize {
 		return nil
@@ -458,8 +461,9 @@ func (i *Image) extend(size, need int64) error {
 	return nil
 }
 
-// syncAll is fsync of head.img, for what fdatasync does not cover. No other sync of the file runs
-// meanwhile: the kernel tells only one of them what it dropped, and the instance must have ended before the next succeeds.
+// syncAll fsyncs head.img, for changes that fdatasync does not cover. It excludes other syncs of
+// the file: the kernel reports a write-back error to only one of them, and the instance must end
+// before another sync succeeds.
 func (i *Image) syncAll() error {
 	i.syncs.turn.Lock()
 	defer i.syncs.turn.Unlock()
@@ -470,8 +474,8 @@ func (i *Image) syncAll() error {
 	return i.disk.Err()
 }
 
-// Lost lists the extents of the runs, below Size, that have no good record or
-// no file behind them: if the runs were committed here, they are lost here.
+// Lost lists the groups' extents, below Size, that have no valid record or lie beyond the end of
+// head.img. If the groups were committed on this disk, it has lost these extents.
 func (i *Image) Lost(runs []block.RunIndex) []block.ExtentIndex {
 	var lost []block.ExtentIndex
 	extents := i.disk.identity.Geometry.Extents(i.Size())
@@ -485,10 +489,10 @@ func (i *Image) Lost(runs []block.RunIndex) []block.ExtentIndex {
 	return lost
 }
 
-// Unflushed reports whether any region of the runs is marked unflushed.
+// Unflushed reports whether any region of the extent groups has its unflushed bit set.
 func (i *Image) Unflushed(runs []block.RunIndex) bool { return i.index.anyUnflushed(setOf(runs)) }
 
-// runSet are runs to be looked up.
+// runSet is a set of extent groups.
 type runSet map[block.RunIndex]bool
 
 func setOf(runs []block.RunIndex) runSet {
@@ -503,10 +507,9 @@ func setOf(runs []block.RunIndex) runSet {
 // Concurrent writes may mark more.
 func (i *Image) Behind() []block.ExtentMarks { return i.index.behind() }
 
-// ClearMarks clears the marks of kinds in extents whose newest write has a
-// sequence ≤ upto (of the sealed generation; older generations' count as
-// lower) and is covered by a completed Sync; the others stay marked. Durable
-// on return.
+// ClearMarks durably clears the given kinds of dirty bits in extents whose newest write is covered
+// by a completed Sync and has a sequence ≤ upto. Sequences refer to the sealed generation; those of
+// older generations count as lower. Other extents stay dirty.
 func (i *Image) ClearMarks(upto block.Sequence, kinds Marks) error {
 	if err := i.enter(); err != nil {
 		return err

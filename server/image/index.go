@@ -16,35 +16,36 @@ import (
 // extents of 64 MiB, in 2 KiB of memory.
 const groupsPerNode = 128
 
-// index is head.idx in memory. Which extents are present is a bit each, read
-// without a lock; records are kept only for groups with marks, running writes
-// or runs on the move, so an idle volume costs next to nothing.
+// index is head.idx in memory. It is divided into index groups of 64 extents, one per page pair,
+// which are distinct from extent groups. Presence takes one bit per extent and is read without a
+// lock. Records are kept only for index groups with dirty bits, writes in flight or migrations, so
+// an idle volume needs almost no memory.
 //
 // Locks, in order: turn, then mu.
 type index struct {
 	file     vfs.File
 	geometry block.Geometry
-	failed   func(error) error // judges a failed write or sync of the file: ErrNoSpace goes on, the rest ends the instance
-	doubt    func(error)       // remembers a failed read
+	failed   func(error) error // handles a failed write or sync of the file; see Disk.judge
+	doubt    func(error)       // records a failed read
 	inject   func() error      // fault point disk.record
-	admit    *syncQueue        // the disk's
+	admit    *syncQueue        // the disk's sync queue
 	syncs    *atomic.Uint64    // counts syncs of the file
 
 	// turn is held across every write to the file.
 	turn   turn
 	header header // guarded by turn
-	// truncated are the extents whose records say present, but which lay behind the
-	// end of head.img when it was opened. Guarded by turn.
+	// truncated lists the extents that are recorded as present, but lay beyond the end of head.img
+	// when it was opened. Guarded by turn.
 	truncated []block.ExtentIndex
 
-	commits rounds // shared commits of marks
+	commits rounds // group commit of dirty bits
 
-	// mu is held for moments, never across I/O, and guards what follows.
+	// mu guards the fields below. It is held briefly, never across I/O.
 	mu    sync.Mutex
-	queue []*record // have wanted marks
-	// making is the cut under way, which is owed regions before they change; nil: none.
+	queue []*record // records with dirty bits to commit
+	// making is the clone in progress, or nil. Its pending regions are reflinked before a change.
 	making *cut
-	idle   sync.Cond // broadcast when the last write on an extent ends that is not present any more
+	idle   sync.Cond // broadcast when the last write to a removed extent ends
 	// tree is replaced when the volume grows; its pointers are set once.
 	tree atomic.Pointer[[]atomic.Pointer[node]]
 	// completed counts finished writes to the image, from 1: the open counts as one.
@@ -56,32 +57,33 @@ type index struct {
 type node [groupsPerNode]group
 
 type group struct {
-	// Bit i: extent i of the group has a good record and a file behind it. Changed only under mu.
+	// Bit i is set if extent i has a valid record and lies within head.img. Changed only under mu.
 	present atomic.Uint64
-	// nil: no marks, no running writes, nothing on the move; the records are in the file. Guarded by mu.
+	// live is nil if the records are only in the file, which implies no dirty bits, writes in
+	// flight or migrations. Guarded by mu.
 	live *records
 }
 
 type records [slotsPerPage]record
 
-// record is an extent's record and what runs on it; guarded by index.mu.
+// record is an extent's on-disk record and in-memory state. Guarded by index.mu.
 type record struct {
-	slot // as it is on disk, except that marks being cleared are gone already
+	slot // as on disk, except that dirty bits are cleared here first
 
 	damaged bool           // neither slot on disk is good
-	wanted  uint64         // marks asked for that are not durable yet
+	wanted  uint64         // requested dirty bits that are not durable yet
 	queued  bool           // in index.queue
 	busy    int32          // writes running on the extent
 	seq     block.Sequence // the newest write in the sealed generation
 	tick    uint64         // index.completed when the last write finished
 }
 
-// clean: the record needs no place in memory.
+// clean reports whether the record can be dropped from memory.
 func (r *record) clean() bool {
 	return r.behind|r.unflushed|r.wanted == 0 && r.flags&arriving == 0 && !r.queued && r.busy == 0
 }
 
-// nodesFor is how many nodes a volume of size bytes needs, whole runs counted.
+// nodesFor returns the number of tree nodes for size bytes, rounded up to whole extent groups.
 func (x *index) nodesFor(size int64) int {
 	extents := x.geometry.Runs(size) * block.ExtentsPerRun
 	return int((extents + groupsPerNode*slotsPerPage - 1) / (groupsPerNode * slotsPerPage))
@@ -117,7 +119,8 @@ func (x *index) group(e block.ExtentIndex) *group {
 	return &n[k%groupsPerNode]
 }
 
-// makeGroup is group that is never nil; e is in the tree. Called with mu held, or before use.
+// makeGroup returns e's index group, creating it if necessary. e must be within the tree's range.
+// Called with mu held, or before the index is in use.
 func (x *index) makeGroup(e block.ExtentIndex) *group {
 	p := &(*x.tree.Load())[e/slotsPerPage/groupsPerNode]
 	if p.Load() == nil {
@@ -161,8 +164,8 @@ func (x *index) each(visit func(*record)) {
 	})
 }
 
-// eachGroup visits all groups that are in memory, in order. It takes mu for a
-// node at a time: writers do not wait for a large volume.
+// eachGroup visits the index groups that are in memory, in order. It holds mu for one node at a
+// time, so that scanning a large volume does not stall writers.
 func (x *index) eachGroup(visit func(*group)) {
 	for i := range *x.tree.Load() {
 		if n := (*x.tree.Load())[i].Load(); n != nil {
@@ -177,8 +180,8 @@ func (x *index) eachGroup(visit func(*group)) {
 	}
 }
 
-// writtenOutside visits, in order, the records of extents that are present, were
-// written, and belong to none of the runs. Called in turn.
+// writtenOutside visits, in order, the records of present, written extents outside the given extent
+// groups. Called with turn held.
 func (x *index) writtenOutside(runs runSet, visit func(*record)) error {
 	groups := x.nodesFor(x.header.size) * groupsPerNode
 	for k := range groups {
@@ -235,8 +238,8 @@ func (x *index) loadInTurn(e block.ExtentIndex) error {
 	return nil
 }
 
-// read fills p with whole pairs of pages. One that the device cannot read, as a
-// hard disk's after a torn write, counts as damaged. ErrIO: both of a pair are.
+// read fills p with whole page pairs. An unreadable page, which a torn write can leave on a hard
+// disk, counts as damaged. ErrIO: both pages of a pair are unreadable.
 func (x *index) read(p []byte, off int64) error {
 	err := readUpTo(x.file, p, off)
 	if !errors.Is(err, block.ErrIO) {
@@ -260,7 +263,8 @@ func (x *index) read(p []byte, off int64) error {
 
 var damagedPage = bytes.Repeat([]byte{0xff}, pageSize)
 
-// readUpTo fills p with zeros behind the end of the file: a head.idx that was cut short has no records there.
+// readUpTo reads p and pads it with zeros beyond the end of the file, where a truncated head.idx
+// has no records.
 func readUpTo(f vfs.File, p []byte, off int64) error {
 	n, err := f.ReadAt(p, off)
 	if err != nil && !errors.Is(err, io.EOF) {
@@ -287,8 +291,8 @@ func (x *index) decodeGroup(pages []byte, k int64) (*records, error) {
 	return live, nil
 }
 
-// heal replaces the damaged slots of a page by what the records say. Lost records stay as they are.
-// The page is written as a whole: for a part of it the kernel would have to read it.
+// heal rewrites a page's damaged slots from the decoded records, leaving lost records unchanged. It
+// writes the whole page, because a partial write would make the kernel read it.
 func (x *index) heal(live *records, page []byte, off int64) error {
 	healed := false
 	for i := range live {
@@ -301,7 +305,7 @@ func (x *index) heal(live *records, page []byte, off int64) error {
 			clear(p)
 			continue
 		}
-		r.counter++ // from the page of the good one to this
+		r.counter++ // switches from the valid slot's page to this one
 		r.encode(p)
 	}
 	if !healed {
@@ -313,8 +317,8 @@ func (x *index) heal(live *records, page []byte, off int64) error {
 	return x.sync()
 }
 
-// scan is what opening reads: every part of the file that holds anything.
-// fileSize is head.img's: an extent behind it is not present.
+// scan reads the non-sparse parts of the index when the image is opened. fileSize is the size of
+// head.img; an extent beyond it is not present.
 func (x *index) scan(fileSize int64) (damage int, err error) {
 	const chunk = 32 * groupSize
 	groups := int64(x.nodesFor(x.header.size)) * groupsPerNode
@@ -332,7 +336,7 @@ func (x *index) scan(fileSize int64) (damage int, err error) {
 		}
 		k = max(k, (at-headerSize)/groupSize)
 		err = x.read(buf, groupOffset(k))
-		if errors.Is(err, block.ErrIO) { // not the whole disk: the header was read
+		if errors.Is(err, block.ErrIO) { // the header was readable, so the damage is local
 			err = fmt.Errorf("%w: %v", block.ErrCorrupt, err)
 		}
 		if err != nil {
@@ -350,7 +354,7 @@ func (x *index) scan(fileSize int64) (damage int, err error) {
 	return damage, nil
 }
 
-// adopt takes over one group as scan read it, and counts damaged records.
+// adopt adds an index group that scan has read, and counts its damaged records.
 func (x *index) adopt(pages []byte, k, fileSize int64) (damage int, err error) {
 	if bytes.Count(pages, []byte{0}) == len(pages) {
 		return 0, nil
@@ -381,7 +385,7 @@ func (x *index) adopt(pages []byte, k, fileSize int64) (damage int, err error) {
 	return damage, nil
 }
 
-// rewrite changes both slots of the extents' records, durably. Called in turn.
+// rewrite changes both slots of the extents' records, durably. Called with turn held.
 func (x *index) rewrite(extents []block.ExtentIndex, change func(*slot)) error {
 	if len(extents) == 0 {
 		return nil
@@ -403,7 +407,8 @@ func (x *index) rewrite(extents []block.ExtentIndex, change func(*slot)) error {
 	return nil
 }
 
-// rewritten takes over records that were written to both pages. An extent may end by that, but none begins.
+// rewritten updates memory with records that were written to both pages. It can remove an extent,
+// but never makes one present.
 func (x *index) rewritten(slots []slot) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -445,8 +450,8 @@ func (x *index) deallocate(extents []block.ExtentIndex) error {
 	return nil
 }
 
-// giveUpTruncated records that the truncated extents are lost, before head.img grows over
-// them: the next open would take zeros for their data. Called in turn.
+// giveUpTruncated records the truncated extents as lost before head.img grows over them. Otherwise
+// the next open would mistake the zeros for their data. Called with turn held.
 func (x *index) giveUpTruncated() error {
 	err := x.rewrite(x.truncated, func(s *slot) {
 		s.flags &^= present
@@ -458,8 +463,8 @@ func (x *index) giveUpTruncated() error {
 	return err
 }
 
-// writeBoth writes both slots of records, one page after the other: a power cut
-// damages only what is being written. Called in turn.
+// writeBoth writes both slots of the records, one page after the other, so that a power cut can
+// damage only one. Called with turn held.
 func (x *index) writeBoth(slots []slot) error {
 	for i := range slots {
 		slots[i].toPageA()
@@ -473,7 +478,7 @@ func (x *index) writeBoth(slots []slot) error {
 	return x.writeSlots(slots)
 }
 
-// writeSlots writes records to their places and syncs the file. Called in turn.
+// writeSlots writes the slots and syncs the file. Called with turn held.
 func (x *index) writeSlots(slots []slot) error {
 	if err := x.inject(); err != nil {
 		return x.failed(err)
@@ -496,7 +501,7 @@ func (x *index) sync() error {
 	return nil
 }
 
-// writeHeader replaces the header, durably. Called in turn.
+// writeHeader replaces the header, durably. Called with turn held.
 func (x *index) writeHeader(h header) error {
 	h.counter = x.header.counter + 1
 	if err := x.inject(); err != nil {

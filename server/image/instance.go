@@ -10,15 +10,15 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// instance is the proof, kept in the server's state directory, that a
-// successor in the same boot finds everything this process wrote: the file is
-// there as long as no error was seen, and counts only under the same mount.
+// instance manages the instance file in the server's state directory. The file proves to a later
+// process in the same boot that no write was lost. It is removed on the first error, and is valid
+// only for the same mount.
 type instance struct {
-	dir  vfs.Dir // nil: nothing is kept, every open is a new instance
+	dir  vfs.Dir // nil: there is no file, and every open is a new instance
 	name string
 	uuid block.UUID
-	// The page cache may show what the device does not have: an instance ended in
-	// this boot, perhaps by a failed sync.
+	// doubted means that an instance ended during this boot, possibly after a failed sync, so the
+	// page cache may hold data that the device lacks.
 	doubted bool
 	once    sync.Once
 }
@@ -38,11 +38,11 @@ type instanceJSON struct {
 
 const instanceType = "gabion-instance"
 
-// openInstance keeps the instance of the last open if nothing can have been
-// lost since, else draws a new one and makes that durable.
+// openInstance continues the previous instance if no write can have been lost since. Otherwise it
+// durably records a new one.
 //
-// ended: the last one ended in this process. Then the file proves nothing, if
-// it is still there because it could not be removed.
+// ended means that the previous instance ended in this process. Its file is then invalid, but may
+// still exist if removing it failed.
 func openInstance(fs vfs.FS, path string, disk block.DiskID, boot block.UUID, where vfs.Identity, ended bool) (*instance, error) {
 	if path == "" {
 		return &instance{uuid: block.NewUUID(), doubted: true}, nil
@@ -73,7 +73,7 @@ func openInstance(fs vfs.FS, path string, disk block.DiskID, boot block.UUID, wh
 	return i, nil
 }
 
-// read is not ok for a file that is missing or damaged: nothing is proven then.
+// read returns false if the file is missing or damaged, in which case continuity is not proven.
 func (i *instance) read() (j instanceJSON, ok bool) {
 	p, err := vfs.ReadFile(i.dir, i.name, jsonLimit)
 	if err != nil || decodeJSON(p, instanceType, &j) != nil {
@@ -82,7 +82,7 @@ func (i *instance) read() (j instanceJSON, ok bool) {
 	return j, true
 }
 
-// end removes the proof, durably, once. Callers after the first wait for it.
+// end durably removes the instance file, once. Concurrent callers wait for the removal.
 func (i *instance) end() (err error) {
 	i.once.Do(func() {
 		if i.dir == nil {

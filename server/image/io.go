@@ -8,8 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// minPunch is the shortest trim that makes a hole, in bytes. Shorter ones
-// write zeros, so that small trims do not break a file into a million pieces.
+// minPunch is the shortest trim that makes a hole, in bytes. Shorter ones write zeros, so that
+// small trims do not fragment the file.
 const minPunch = 16 << 10
 
 // checkRange accepts a range of at least one byte inside the volume.
@@ -52,7 +52,7 @@ func (i *Image) ReadAt(p []byte, off int64) error {
 	return i.read(p, off)
 }
 
-// read is ReadAt for a range that can be read.
+// read is ReadAt for a range that checkRead has accepted.
 func (i *Image) read(p []byte, off int64) error {
 	length := int64(len(p))
 	err := i.disk.fault.Hit("disk.read", i.name)
@@ -68,7 +68,7 @@ func (i *Image) read(p []byte, off int64) error {
 	return i.readFailed(off, length, err)
 }
 
-// readFailed is what becomes of a read that the device failed.
+// readFailed records a device read error and returns it as ErrIO.
 func (i *Image) readFailed(off, length int64, err error) error {
 	i.disk.doubt(err)
 	if !errors.Is(err, block.ErrIO) {
@@ -77,9 +77,9 @@ func (i *Image) readFailed(off, length int64, err error) error {
 	return i.errorAt("read", off, length, err)
 }
 
-// TryReadAt is ReadAt if that does not block. done false: p is undefined, use
-// ReadAt, which also finds out about errors; err is not nil only if the image
-// is closed or its disk has failed.
+// TryReadAt is a non-blocking ReadAt. If done is false, p is undefined and the caller must use
+// ReadAt, which also reports any read error. err is set only if the image is closed or its disk has
+// failed.
 func (i *Image) TryReadAt(p []byte, off int64) (done bool, err error) {
 	if err := i.enter(); err != nil {
 		return false, err
@@ -96,11 +96,10 @@ func (i *Image) TryReadAt(p []byte, off int64) (done bool, err error) {
 	return err == nil && n == len(p), nil
 }
 
-// Write carries out an OpWrite, OpTrim or OpZero whose marks it makes durable
-// first. It gives the credit back in any case.
-// ErrNoSpace: each 4 KiB block is old or new, the instance goes on.
-// ErrCorrupt: it covers a part of a 4 KiB block that cannot be read; the others are old or new, the instance goes on.
-// ErrPrecondition: an extent is not present.
+// Write executes an OpWrite, OpTrim or OpZero after making its dirty bits durable, and always
+// releases the credit. ErrPrecondition: an extent is not present. ErrCorrupt: the write covers part
+// of an unreadable 4 KiB block. After ErrCorrupt or ErrNoSpace, each readable block is either old
+// or new, and the instance continues.
 func (i *Image) Write(w *block.IO) error {
 	if err := i.enter(); err != nil {
 		i.Release(w)
@@ -136,10 +135,10 @@ func (i *Image) write(w *block.IO) error {
 	return nil
 }
 
-// writeFailed is what becomes of a write that failed. If it was to a part of a
-// block that cannot be read, that says nothing about the rest of the disk.
+// writeFailed handles a failed write. A partial write to an unreadable block does not end the
+// instance, because it says nothing about the rest of the disk.
 func (i *Image) writeFailed(w *block.IO, err error) error {
-	if errors.Is(err, block.ErrIO) { // perhaps it was the kernel that had to read
+	if errors.Is(err, block.ErrIO) { // the kernel's own read-modify-write may have failed to read
 		if unread := i.readEdges(w.Offset, w.Offset+w.Length); errors.Is(unread, block.ErrCorrupt) {
 			err = unread
 		}
@@ -151,7 +150,7 @@ func (i *Image) writeFailed(w *block.IO, err error) error {
 	return i.disk.judge(err)
 }
 
-// prepare starts a write, after it has made the marks durable that it needs.
+// prepare makes a write's dirty bits durable and registers the write as in flight.
 func (i *Image) prepare(w *block.IO) error {
 	x := &i.index
 	var err error
@@ -191,12 +190,12 @@ func (i *Image) apply(w *block.IO) error {
 		if err := i.zeroAllocated(w.Offset, w.Length); !errors.Is(err, block.ErrNoSpace) {
 			return err
 		}
-		// What is shared with another file cannot be overwritten on a full disk.
+		// Blocks shared with another file cannot be overwritten on a full disk, so punch a hole.
 	}
 	return i.trim(w.Offset, w.Length)
 }
 
-// trim makes a range read as zeros and, where it can, a hole.
+// trim zeroes a range, by punching a hole where possible.
 func (i *Image) trim(off, length int64) error {
 	err := i.img.PunchHole(off, length)
 	if errors.Is(err, block.ErrUnsupported) {
@@ -206,7 +205,7 @@ func (i *Image) trim(off, length int64) error {
 	return err
 }
 
-// zeroAllocated writes zeros over what is not a hole.
+// zeroAllocated writes zeros over a range, skipping holes.
 func (i *Image) zeroAllocated(off, length int64) error {
 	for end := off + length; off < end; {
 		data, err := i.img.SeekData(off)
@@ -218,7 +217,7 @@ func (i *Image) zeroAllocated(off, length int64) error {
 		}
 		hole, err := i.img.SeekHole(data)
 		if errors.Is(err, io.EOF) {
-			return nil // punched meanwhile, to the end
+			return nil // the rest of the file was punched out concurrently
 		}
 		if err != nil {
 			return err
@@ -233,9 +232,9 @@ func (i *Image) zeroAllocated(off, length int64) error {
 	return nil
 }
 
-// TryWrite is Write if that does not block. done false, err nil: use Write;
-// the credit is still held. Only an OpWrite to marked regions,
-// on a file system that can, is ever done.
+// TryWrite is a non-blocking Write. It handles only an OpWrite to dirty regions, on a file system
+// with non-blocking writes. If done is false and err is nil, the credit is still held and the
+// caller must use Write.
 func (i *Image) TryWrite(w *block.IO) (done bool, err error) {
 	if err := i.enter(); err != nil {
 		i.Release(w)
@@ -248,7 +247,7 @@ func (i *Image) TryWrite(w *block.IO) (done bool, err error) {
 	n, err := i.img.TryWriteAt(w.Data, w.Offset)
 	i.index.finish(w.Offset, w.Length)
 	if err != nil || n < len(w.Data) {
-		// Written in part is as good as not: Write does it all again under the same range lock.
+		// A partial write is harmless: Write repeats all of it under the same range lock.
 		i.noTry.Store(errors.Is(err, block.ErrUnsupported))
 		return false, nil
 	}
@@ -256,9 +255,9 @@ func (i *Image) TryWrite(w *block.IO) (done bool, err error) {
 	return true, nil
 }
 
-// WriteCached is Write if that is a copy into the page cache, which may wait
-// for memory, or for a device that is behind, but not for a sync. done false,
-// err nil: use Write; the credit is still held.
+// WriteCached executes a Write that only copies into the page cache. It may wait for memory or
+// write-back, but not for a sync. If done is false and err is nil, the credit is still held and the
+// caller must use Write.
 func (i *Image) WriteCached(w *block.IO) (done bool, err error) {
 	if err := i.enter(); err != nil {
 		i.Release(w)
@@ -277,8 +276,8 @@ func (i *Image) WriteCached(w *block.IO) (done bool, err error) {
 	return true, err
 }
 
-// beginQuick starts a plain write that needs nothing to be made durable first
-// or afterwards; index.finish must follow. False: nothing happened.
+// beginQuick starts an OpWrite that needs no sync before or after it; index.finish must follow. If
+// it returns false, it had no effect.
 func (i *Image) beginQuick(w *block.IO) bool {
 	if w.Op != block.OpWrite || i.disk.fault != nil ||
 		int64(len(w.Data)) != w.Length || i.checkRange("write", w.Offset, w.Length) != nil {
@@ -305,7 +304,7 @@ func (i *Image) sync() error {
 	}
 	err := i.syncs.do(i.syncOnce)
 	if err == nil {
-		err = i.disk.Err() // ended meanwhile, by another image: then nothing counts
+		err = i.disk.Err() // if another image has failed the disk, this sync proves nothing
 	}
 	if err != nil {
 		return fmt.Errorf("sync volume %s: %w", i.name, err)

@@ -60,7 +60,7 @@ func (i *Image) Settle(g block.Generation, here, gone []block.RunIndex) error {
 	return nil
 }
 
-// keep ends the move of runs that are here, and not gone.
+// keep completes the migration of the extent groups in here, none of which may be in gone.
 func (i *Image) keep(g block.Generation, here, gone []block.RunIndex) error {
 	x := &i.index
 	x.turn.Lock()
@@ -80,7 +80,7 @@ func (i *Image) keep(g block.Generation, here, gone []block.RunIndex) error {
 	return x.rewrite(moving, func(s *slot) { s.flags &^= arriving })
 }
 
-// moving reports whether a record says arriving. Such records are always in memory.
+// moving reports whether a record has the arriving flag. Such records are always in memory.
 func (x *index) moving(e block.ExtentIndex) bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -88,7 +88,7 @@ func (x *index) moving(e block.ExtentIndex) bool {
 	return r != nil && r.flags&arriving != 0
 }
 
-// arriving lists the runs on the move, in order.
+// arriving lists the migrating extent groups, in order.
 func (x *index) arriving() (runs []block.RunIndex) {
 	x.each(func(r *record) {
 		if r.flags&arriving != 0 {
@@ -98,8 +98,8 @@ func (x *index) arriving() (runs []block.RunIndex) {
 	return slices.Compact(runs)
 }
 
-// remove leaves nothing of runs. settled: also of what is not on the move. Others get
-// their turn between its steps: to free what was written in many pieces takes long.
+// remove deletes extent groups. Unless settled is set, it refuses written extents that are not
+// migrating. It releases index.turn between steps, because freeing fragmented data is slow.
 func (i *Image) remove(g block.Generation, runs []block.RunIndex, settled bool) error {
 	x := &i.index
 	left, err := i.giveUp(g, runs, settled)
@@ -123,8 +123,8 @@ func (i *Image) remove(g block.Generation, runs []block.RunIndex, settled bool) 
 	return x.rewrite(left, func(s *slot) { s.flags = 0 })
 }
 
-// giveUp has the records of what there is of runs say that it is being removed, and
-// lists these extents. From then on they are not present.
+// giveUp flags the groups' existing extents as being removed, and returns them. They are no longer
+// present afterwards.
 func (i *Image) giveUp(g block.Generation, runs []block.RunIndex, settled bool) (left []block.ExtentIndex, err error) {
 	x := &i.index
 	x.turn.Lock()
@@ -156,7 +156,7 @@ func (i *Image) giveUp(g block.Generation, runs []block.RunIndex, settled bool) 
 	return left, x.rewrite(left, func(s *slot) { *s = slot{counter: s.counter, extent: s.extent, flags: arriving} })
 }
 
-// waitIdle returns when no write runs on the extents. They are not present, so none begins.
+// waitIdle waits for writes in flight on the extents. They are not present, so no new write starts.
 func (x *index) waitIdle(extents []block.ExtentIndex) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -167,7 +167,7 @@ func (x *index) waitIdle(extents []block.ExtentIndex) {
 	}
 }
 
-// free gives the space of an extent back that is being removed.
+// free releases the space of an extent that is being removed.
 func (i *Image) free(e block.ExtentIndex) error {
 	i.index.turn.Lock()
 	defer i.index.turn.Unlock()
@@ -178,7 +178,7 @@ func (i *Image) free(e block.ExtentIndex) error {
 	}
 	err := i.trim(start, end-start)
 	if err != nil {
-		i.punched = true // no sync follows for those before it
+		i.punched = true // the holes punched so far will not be synced
 	}
 	return err
 }

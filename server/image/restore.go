@@ -45,9 +45,9 @@ func (i *Image) restore(g block.Generation, runs []block.RunIndex) error {
 	return i.allocate(slot{flags: present | written, born: g, behind: everywhere}, slices.DeleteFunc(extents, x.present), len(runs))
 }
 
-// distrust marks the extents that are present behind everywhere, if the disk was
-// put back from the past: nothing there says what they lack. The marks come first,
-// so that after a cut between them and the header it is done again. Called in turn.
+// distrust sets all behind bits of the present extents if the disk was rolled back, because their
+// dirty bits do not cover the missing writes. It writes the bits before the header, so that the
+// step is repeated after a crash between the two. Called with index.turn held.
 func (i *Image) distrust(extents []block.ExtentIndex) error {
 	x := &i.index
 	h := x.header

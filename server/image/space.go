@@ -10,26 +10,25 @@ import (
 )
 
 const (
-	// nearlyFull is how little free space makes every credit ask the file system, in bytes.
+	// nearlyFull is the free space, in bytes, below which every credit queries the file system.
 	nearlyFull = 1 << 30
-	// trustSpent is how much may be written on the strength of one answer, in bytes.
+	// trustSpent is the number of bytes written after which the estimate is refreshed.
 	trustSpent = 64 << 20
 )
 
-// space is an estimate of a disk's free space that errs on the small side. A
-// credit costs two atomic operations while there is plenty.
+// space is a conservative estimate of a disk's free space. A credit costs two atomic operations
+// unless the disk is nearly full.
 type space struct {
 	dir     vfs.Dir
 	reserve int64
 
 	mu        sync.Mutex   // one refresh at a time
-	available atomic.Int64 // as the file system last said, less the reserve
+	available atomic.Int64 // free bytes at the last refresh, minus the reserve
 	held      atomic.Int64 // credits outstanding
-	spent     atomic.Int64 // written since the file system was asked
+	spent     atomic.Int64 // bytes written since the last refresh
 }
 
-// take holds a credit of n bytes and reports whether there is room for it; it
-// is held in any case.
+// take acquires a credit of n bytes and reports whether it fits. The credit is held either way.
 func (s *space) take(n int64) bool {
 	held := s.held.Add(n)
 	spent := s.spent.Load()
@@ -37,14 +36,14 @@ func (s *space) take(n int64) bool {
 	if left >= nearlyFull && spent < trustSpent {
 		return true
 	}
-	_, _ = s.refresh() // if it fails, the estimate stands
+	_, _ = s.refresh() // on failure, keep the old estimate
 	return s.available.Load()-s.spent.Load()-s.held.Load() >= 0
 }
 
-// give ends a credit; used says that its bytes were written.
+// give releases a credit. used means that its bytes were written.
 func (s *space) give(n int64, used bool) {
 	if used {
-		s.spent.Add(n) // first, so that the bytes are counted twice for a moment and not never
+		s.spent.Add(n) // first, so that the bytes are briefly counted twice instead of missed
 	}
 	s.held.Add(-n)
 }
@@ -52,7 +51,7 @@ func (s *space) give(n int64, used bool) {
 func (s *space) refresh() (vfs.Space, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	spent := s.spent.Load() // what is added from here on may or may not be in the answer
+	spent := s.spent.Load() // the file system's figure may or may not include later writes
 	now, err := s.dir.Space()
 	if err != nil {
 		return now, err
@@ -62,7 +61,7 @@ func (s *space) refresh() (vfs.Space, error) {
 	return now, nil
 }
 
-// Usage is a disk's space in bytes, both less the reserve.
+// Usage is a disk's space in bytes. Both values exclude the reserve.
 type Usage struct{ Capacity, Available int64 }
 
 func (s *space) usage() (Usage, error) {
@@ -73,7 +72,7 @@ func (s *space) usage() (Usage, error) {
 	return Usage{Capacity: max(0, now.Capacity-s.reserve), Available: max(0, now.Available-s.reserve)}, nil
 }
 
-// credit is what an operation may take of the disk, in bytes.
+// credit returns the disk space that an operation may consume, in bytes.
 func credit(w *block.IO) int64 {
 	if w.Op == block.OpWrite || w.Op == block.OpZero && w.NoHole {
 		const grain = block.LockGrain
@@ -82,10 +81,10 @@ func credit(w *block.IO) int64 {
 	return 0
 }
 
-// Reserve takes space credit for w: its length rounded out to 4 KiB, for a
-// write or a zero with NoHole; other operations need none. ErrNoSpace: not
-// available, and the range is not fully allocated already. Every successful
-// Reserve is followed by exactly one of Release, Write, or a TryWrite that did it.
+// Reserve takes space credit for w: its length rounded out to 4 KiB, for a write or a zero with
+// NoHole; other operations need none. ErrNoSpace: not available, and the range is not fully
+// allocated already. Every successful Reserve is followed by exactly one of Release, Write, or a
+// TryWrite that returns done.
 func (i *Image) Reserve(w *block.IO) error {
 	if err := i.enter(); err != nil {
 		return err
@@ -113,5 +112,5 @@ func (i *Image) Reserve(w *block.IO) error {
 	return fmt.Errorf("volume %s: %d bytes at %d: disk %s: %w", i.name, w.Length, w.Offset, d.name, err)
 }
 
-// Release gives back the credit of an operation that will not be carried out.
+// Release releases the credit of an operation that will not be executed.
 func (i *Image) Release(w *block.IO) { i.disk.space.give(credit(w), false) }

@@ -7,8 +7,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// statusGrain is what boundaries inside a status are rounded to, in bytes:
-// the smallest minimum block. A part that is not wholly hole counts as data.
+// statusGrain is the granularity of block status in bytes, equal to the smallest minimum block
+// size. A unit that is only partly a hole counts as data.
 const statusGrain = 512
 
 // Status appends descriptors of [off, off+length) to dst, at most limit,
@@ -41,7 +41,7 @@ func (i *Image) Status(dst []block.Status, off, length int64, limit int) ([]bloc
 	return dst, nil
 }
 
-// piece is how far the hole or the data at off reaches.
+// piece returns the end of the hole or data range at off.
 func (i *Image) piece(off, end int64) (next int64, hole bool, err error) {
 	data, err := i.img.SeekData(off)
 	if errors.Is(err, io.EOF) {
@@ -60,7 +60,7 @@ func (i *Image) piece(off, end int64) (next int64, hole bool, err error) {
 	if err != nil {
 		return 0, false, err
 	}
-	// A writer may have made a hole here since: still go on.
+	// Make progress even if a concurrent writer has just punched a hole here.
 	at = max(at, off+1)
 	return min((at+statusGrain-1)/statusGrain*statusGrain, end), false, nil
 }
