@@ -23,7 +23,8 @@ const (
 // it belongs to another cluster.
 type Registry interface {
 	Fate(ctx context.Context, cluster block.ClusterID, id block.VolumeID) (Fate, error)
-	// Standing is the generation last granted to a live volume, and whether a disk is recorded as its member, in or out.
+	// Standing returns a live volume's latest granted generation, and whether the disk is one of
+	// its members, in or out.
 	Standing(ctx context.Context, id block.VolumeID, disk block.DiskID) (g block.Generation, member bool, err error)
 }
 
@@ -41,7 +42,7 @@ func (s *Store) collectLoop(ctx context.Context, sl *slot) {
 	}
 }
 
-// collectAll looks at every volume on one disk once, if it is online.
+// collectAll runs one garbage collection pass over a disk, if the disk is online.
 func (s *Store) collectAll(ctx context.Context, sl *slot) {
 	d := s.current(sl)
 	if d == nil || d.Err() != nil {
@@ -133,7 +134,7 @@ func (s *Store) removeStranded(ctx context.Context, d *image.Disk, id block.Volu
 	return err
 }
 
-// evict closes the volume's fence on the disk for good and waits until nothing is in flight.
+// evict permanently closes the replica's fence and waits for operations in flight.
 func (s *Store) evict(ctx context.Context, d *image.Disk, id block.VolumeID) error {
 	s.mu.Lock()
 	st := s.seats[key{d.ID(), id}]

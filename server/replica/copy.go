@@ -29,12 +29,13 @@ type seat struct {
 // Only the most recently sealed Copy of a replica accepts operations. An older one returns ErrStale
 // if its generation differs from that of the last seal, and ErrUnavailable otherwise.
 type Copy struct {
-	store  *Store
-	seat   *seat
-	slot   *slot
-	disk   *image.Disk
-	desc   image.Description
-	number uint64                 // orders the seat's handles; a primary abandons one before it gets the next
+	store *Store
+	seat  *seat
+	slot  *slot
+	disk  *image.Disk
+	desc  image.Description
+	// number orders the seat's handles. A primary abandons one before it gets the next.
+	number uint64
 	ticket atomic.Pointer[ticket] // of its last Seal; nil: never sealed
 }
 
@@ -78,9 +79,10 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 	}
 	before := img.Content()
 	var unsettled []block.RunIndex
-	if g >= img.Generation() { // else it is refused below, and nothing else matters
+	if g >= img.Generation() { // otherwise img.Seal rejects the generation below
 		moved := by.Moved
-		if before < by.Admitted || !img.Sealed() { // since the rollback or the clone, any group may have migrated away
+		// Since the rollback or the clone, any group may have migrated away.
+		if before < by.Admitted || !img.Sealed() {
 			moved = max(moved, before)
 		}
 		if unsettled, err = compare(img, by.Born, moved); err != nil {
@@ -93,7 +95,7 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 	if err := img.Seal(g, by.Admitted); err != nil {
 		return block.Sealed{}, c.wrap("seal", err)
 	}
-	go img.RemoveCuts() // it may take long
+	go img.RemoveCuts() // can be slow
 	if img.Size() < by.Size {
 		if err := img.Grow(by.Size); err != nil {
 			return block.Sealed{}, c.wrap("seal", err)
@@ -154,7 +156,7 @@ func (c *Copy) open(size int64, renew bool) (*image.Image, error) {
 }
 
 // enter admits an operation of generation g, if this Copy was the last to be sealed. The fence is
-// shared by all instances, so an old instance's Copy may get in: its image then fails with ErrIO.
+// shared by all instances, so an old instance's Copy may pass it: its image then fails with ErrIO.
 func (c *Copy) enter(g block.Generation) (*image.Image, error) {
 	t := c.ticket.Load()
 	if err := c.seat.enter(t, g); err != nil {
@@ -251,7 +253,8 @@ func (c *Copy) Reserve(io *block.IO) error {
 	return c.noteSpace(img.Reserve(io))
 }
 
-// Release gives back the credit of an io that will not be written. It comes after a Reserve that succeeded, so the image is there.
+// Release releases the credit of an io that will not be written. It must follow a successful
+// Reserve, which guarantees that the image exists.
 func (c *Copy) Release(io *block.IO) { c.ticket.Load().img.Release(io) }
 
 // TryWrite is a non-blocking Write. If done is false and there is no error, it had no effect and
@@ -267,8 +270,8 @@ func (c *Copy) TryWrite(io *block.IO) (done bool, err error) {
 	return done, err
 }
 
-// WriteCached is Write if that waits for nothing but the page cache; done false
-// and no error: nothing happened and the credit is still held.
+// WriteCached executes a Write that waits only for the page cache. If done is false and there is no
+// error, it had no effect and the credit is still held.
 func (c *Copy) WriteCached(io *block.IO) (done bool, err error) {
 	img, err := c.enter(io.Generation)
 	if err != nil {
@@ -296,8 +299,8 @@ func (c *Copy) Write(io *block.IO) error {
 func (c *Copy) Submit(wait bool) { c.ticket.Load().img.Submit(wait) }
 
 // TryPost queues a read or write for the next Submit, if the disk can execute it asynchronously. If
-// it returns false it had no effect, and a write's credit is still held. Otherwise c is completed
-// and settled once, from another goroutine or in Submit.
+// it returns false it had no effect, and a write's credit is still held. Otherwise done is
+// completed and settled once, from another goroutine or in Submit.
 func (c *Copy) TryPost(io *block.IO, done block.Completion) bool {
 	img, err := c.enter(io.Generation)
 	if err != nil {
@@ -343,7 +346,7 @@ func (p *posted) free() {
 	postings.Put(p)
 }
 
-// TryRead is Read if that does not block; done false: p is undefined.
+// TryRead is a non-blocking Read. If done is false, p is undefined.
 func (c *Copy) TryRead(g block.Generation, p []byte, off int64) (done bool, err error) {
 	img, err := c.enter(g)
 	if err != nil {
@@ -375,7 +378,7 @@ func (c *Copy) rangeError(err error) error {
 	return c.wrap("read", fmt.Errorf("%w: %v", block.ErrUnavailable, err))
 }
 
-// Status appends what is allocated in a range; see image.Image.Status.
+// Status appends the allocation status of a range; see image.Image.Status.
 func (c *Copy) Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error) {
 	t := c.ticket.Load()
 	if t == nil {

@@ -30,8 +30,8 @@ type fence struct {
 	by    uint64 // the number of the Copy that last requested that generation
 }
 
-// enter counts the operation first and compares afterwards, so that shut, which
-// stores first and counts afterwards, cannot miss one that got through. t may be nil.
+// enter increments inFlight before it checks the ticket. shut closes the fence before it reads
+// inFlight, so it cannot miss an admitted operation. t may be nil.
 func (f *fence) enter(t *ticket, g block.Generation) error {
 	f.inFlight.Add(1)
 	if t == nil || t != f.admits.Load() || t.generation != g {

@@ -11,8 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// knownFile, in the server's state directory, remembers which disk was at which
-// path: a blank directory where a disk was is a missing mount, not a new disk.
+// knownFile, in the server's state directory, records the disk at each path. An empty directory at
+// a recorded path is a missing mount, not a new disk.
 const knownFile = "disks.json"
 
 const knownLimit = 1 << 20

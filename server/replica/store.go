@@ -44,7 +44,7 @@ type Config struct {
 	Registry Registry
 	Log      *slog.Logger
 	Fault    *fault.Set
-	Clock    Clock // nil: the machine's
+	Clock    Clock // nil: the system clock
 
 	// Changed is called when a disk fails or recovers, and Space when space may be available after
 	// an out-of-space error. Run calls both; they must not block.
@@ -54,21 +54,21 @@ type Config struct {
 
 // Report is the state of one disk, as sent to the metadata service.
 type Report struct {
-	ID                  block.DiskID // zero: the disk never could be opened
+	ID                  block.DiskID // zero if the disk has never been opened
 	Path                string
 	Capacity, Available int64
 	Online, Full        bool
-	Problem             string // a sentence, if it is not online
+	Problem             string // why the disk is not online
 	Mode                string
 	Reflink             bool
 	MaxFileSize         int64 // bytes of the largest image file; 0: unknown
 	Incarnation         block.Incarnation
-	Unknown             []block.VolumeID         // volumes here that the metadata service does not know
+	Unknown             []block.VolumeID         // local volumes unknown to the metadata service
 	Used                map[block.VolumeID]int64 // bytes that each volume takes; not to be changed
-	TrimsWritten        uint64                   // by this open instance: trims that had to write zeros
+	TrimsWritten        uint64                   // trims that wrote zeros, in this open instance
 }
 
-// Store is the disks of a node. Safe for concurrent use.
+// Store manages the disks of a node. It is safe for concurrent use.
 type Store struct {
 	cfg     Config
 	started time.Duration // on the clock; leases granted earlier are unknown
@@ -78,7 +78,7 @@ type Store struct {
 	seats map[key]*seat
 
 	knownMu sync.Mutex
-	known   map[string]block.DiskID // as knownFile has it
+	known   map[string]block.DiskID // the content of knownFile
 }
 
 type key struct {
@@ -238,7 +238,7 @@ func (s *Store) openDisk(sl *slot) (*image.Disk, error) {
 	return d, nil
 }
 
-// claim makes a disk the slot's, or returns the path of the slot that has it.
+// claim assigns a disk to the slot, or returns the path of another slot that already has it.
 func (s *Store) claim(sl *slot, id block.DiskID) string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -300,7 +300,8 @@ func (s *Store) CheckUnwritten(id block.VolumeID, members []block.DiskID) error 
 			continue
 		}
 		img, err := d.Image(id)
-		if err == nil && img.Sealed() { // an unsealed image is left from a clone that was retried elsewhere
+		// An unsealed image is left from a clone that was retried elsewhere.
+		if err == nil && img.Sealed() {
 			_, err = compare(img, nil, 0)
 		}
 		if err != nil && !errors.Is(err, block.ErrNotFound) && !transient(err) {
@@ -335,7 +336,7 @@ func (s *Store) Reports() []Report {
 	return out
 }
 
-// Collect makes the collectors look now; call it when a volume was deleted.
+// Collect triggers garbage collection on all disks. Call it after a volume is deleted.
 func (s *Store) Collect() {
 	for _, sl := range s.slots {
 		select {
@@ -397,7 +398,7 @@ func (s *Store) announce(sl *slot) {
 	s.cfg.Changed(sl.id)
 }
 
-// guard returns when the instance has ended and is closed, or ctx has.
+// guard monitors an instance until it has failed and is closed, or until ctx ends.
 func (s *Store) guard(ctx context.Context, sl *slot, d *image.Disk) {
 	tick := time.NewTicker(checkEvery)
 	defer tick.Stop()
