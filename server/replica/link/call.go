@@ -30,7 +30,7 @@ func (d *Dialer) waiter() *waiter {
 	return &waiter{done: make(chan struct{}, 1)}
 }
 
-// outcome is what w was told. w is free again.
+// outcome returns w's result and puts w back in the pool.
 func (d *Dialer) outcome(w *waiter) ([]byte, error) {
 	data, err := w.data, w.err
 	w.data, w.err = nil, nil
@@ -38,7 +38,8 @@ func (d *Dialer) outcome(w *waiter) ([]byte, error) {
 	return data, err
 }
 
-// do posts a request and waits for the answer's payload. When ctx ends first, ErrUnavailable: it may be done all the same.
+// do sends a request and returns the reply's payload. If ctx ends first it returns ErrUnavailable,
+// but the request may still be executed.
 func (c *Client) do(ctx context.Context, r request, data []byte) ([]byte, error) {
 	w := c.dialer.waiter()
 	c.post(r, data, w)
@@ -99,19 +100,21 @@ func (c *Client) Birth(ctx context.Context, g block.Generation, runs []block.Run
 	return err
 }
 
-// Restore gives runs that lack good records zeros, marked behind, durably.
+// Restore durably allocates the groups' missing extents, zero-filled and marked behind.
 func (c *Client) Restore(ctx context.Context, g block.Generation, runs []block.RunIndex) error {
 	_, err := c.do(ctx, request{op: opRestore, generation: g, payload: 4 * len(runs)}, putRuns(runs))
 	return err
 }
 
-// Arrive makes runs that are moved to the disk present and zero, durably, and not yet its own. ErrUnsupported: the
-// server knows no moves. If it is given up because ctx ended, that ends the connection: done late, it would remove what came after it.
+// Arrive durably allocates zero-filled extent groups as migration targets, which the disk does not
+// own yet. ErrUnsupported: the server is too old for migration. If ctx ends first the connection is
+// closed, because a late Arrive would discard later writes.
 func (c *Client) Arrive(ctx context.Context, g block.Generation, runs []block.RunIndex) error {
 	return c.move(ctx, request{op: opArrive, generation: g}, runs)
 }
 
-// Settle says which runs are the disk's own, and has others removed, durably. It ends like Arrive.
+// Settle durably keeps the extent groups in here and removes those in gone. It handles older
+// servers and cancellation like Arrive.
 func (c *Client) Settle(ctx context.Context, g block.Generation, here, gone []block.RunIndex) error {
 	return c.move(ctx, request{op: opSettle, generation: g, number: uint64(len(here))}, slices.Concat(here, gone))
 }
@@ -128,8 +131,9 @@ func (c *Client) move(ctx context.Context, r request, runs []block.RunIndex) err
 	return err
 }
 
-// Cut begins another volume on the disk, which has what the runs of cut hold now. ErrUnsupported: the server knows no cuts. If it is
-// given up because ctx ended, that ends the connection: done late, it would be a cut at another moment.
+// Cut starts a snapshot or clone of the current contents of cut.Runs. ErrUnsupported: the server is
+// too old for clones. If ctx ends first the connection is closed, because a late Cut would capture
+// the wrong point in time.
 func (c *Client) Cut(ctx context.Context, g block.Generation, cut block.Cut) error {
 	if err := c.knowsCuts(); err != nil {
 		return err
@@ -147,7 +151,7 @@ func (c *Client) Cut(ctx context.Context, g block.Generation, cut block.Cut) err
 	return err
 }
 
-// FinishCut returns when the new volume is whole and durable, which may take minutes.
+// FinishCut returns when the new volume is complete and durable, which may take minutes.
 func (c *Client) FinishCut(ctx context.Context, g block.Generation, volume block.VolumeID) error {
 	if err := c.knowsCuts(); err != nil {
 		return err
@@ -156,7 +160,7 @@ func (c *Client) FinishCut(ctx context.Context, g block.Generation, volume block
 	return err
 }
 
-// EndCut gives up what a Cut began. It does not wait.
+// EndCut aborts the clone that Cut started. It does not block.
 func (c *Client) EndCut(g block.Generation, volume block.VolumeID) {
 	if c.knowsCuts() == nil {
 		c.post(request{op: opEndCut, generation: g, payload: volumeSize}, volume.UUID[:], &waiter{done: make(chan struct{}, 1)})
@@ -182,7 +186,8 @@ func (c *Client) Sync(ctx context.Context, g block.Generation) error {
 	return err
 }
 
-// ClearMarks forgets marks that a completed Sync made redundant, up to a sequence. equal: `behind` too.
+// ClearMarks clears the dirty bits that a completed Sync made redundant, up to a sequence number.
+// It clears the behind bits only if equal is set.
 func (c *Client) ClearMarks(ctx context.Context, g block.Generation, upto block.Sequence, equal bool) error {
 	r := request{op: opClearMarks, generation: g, number: uint64(upto)}
 	if equal {
@@ -192,7 +197,8 @@ func (c *Client) ClearMarks(ctx context.Context, g block.Generation, upto block.
 	return err
 }
 
-// Marks returns the extents with regions marked behind, in order. ErrTooLarge: 2.8 million extents or more are.
+// Marks returns the extents with regions marked behind, in order. ErrTooLarge: there are 2.8
+// million or more.
 func (c *Client) Marks(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error) {
 	answer, err := c.do(ctx, request{op: opMarks, generation: g}, nil)
 	if err != nil {
@@ -201,7 +207,8 @@ func (c *Client) Marks(ctx context.Context, g block.Generation) ([]block.ExtentM
 	return decodeMarks(answer)
 }
 
-// Digest fills sums with the XXH64 of each DigestBlock of [off, off+length), at most 1 GiB; the last may be short.
+// Digest fills sums with the XXH64 of each DigestBlock of [off, off+length), at most 1 GiB; the
+// last may be short.
 func (c *Client) Digest(ctx context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error {
 	if n := digests(length); n != len(sums) {
 		return fmt.Errorf("%w: the buffer holds %d of %d checksums", block.ErrInvalid, len(sums), n)
@@ -213,10 +220,12 @@ func (c *Client) Digest(ctx context.Context, g block.Generation, seed uint64, of
 	return decodeSums(answer, sums)
 }
 
-// statusTime bounds Status: it is advice, and who asks may take the range for data.
+// statusTime is the timeout of Status. Its result is advisory: after an error, the caller can treat
+// the range as data.
 const statusTime = 2 * time.Second
 
-// Status appends what is allocated in [off, off+length) to dst: at most limit more descriptors, covering at least its beginning.
+// Status appends the allocation status of [off, off+length) to dst: at most limit more descriptors,
+// covering at least its beginning.
 func (c *Client) Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error) {
 	r := request{op: opStatus, offset: off, length: length, number: uint64(min(max(limit, 0), maxStatus))}
 	ctx, cancel := context.WithTimeout(context.Background(), statusTime)
@@ -228,25 +237,27 @@ func (c *Client) Status(dst []block.Status, off, length int64, limit int) ([]blo
 	return decodeStatus(answer, dst)
 }
 
-// Reserve always succeeds: the server reserves before it writes, and what finds no room is told by the write.
+// Reserve always succeeds. The server reserves space just before it writes, and the write itself
+// reports ErrNoSpace.
 func (c *Client) Reserve(*block.IO) error { return nil }
 
-// Release has nothing to give back; see Reserve.
+// Release does nothing; see Reserve.
 func (c *Client) Release(*block.IO) {}
 
 // TryWrite does nothing: every write has to wait for the network.
 func (c *Client) TryWrite(*block.IO) (done bool, err error) { return false, nil }
 
-// TryPost never begins anything: Post does.
+// TryPost always returns false; use Post.
 func (c *Client) TryPost(*block.IO, block.Completion) bool { return false }
 
-// Submit has nothing to begin.
+// Submit does nothing, because TryPost queues nothing.
 func (c *Client) Submit(bool) {}
 
 // WriteCached does nothing, like TryWrite.
 func (c *Client) WriteCached(*block.IO) (done bool, err error) { return false, nil }
 
-// Write does io and waits for it; see Post. ErrNoSpace: every 4 KiB block of the range is wholly old or wholly new.
+// Write executes io and waits for it; see Post. ErrNoSpace: every 4 KiB block of the range is
+// wholly old or wholly new.
 func (c *Client) Write(io *block.IO) error {
 	w := c.dialer.waiter()
 	c.Post(io, w)
@@ -258,7 +269,7 @@ func (c *Client) Write(io *block.IO) error {
 // TryRead does nothing, like TryWrite.
 func (c *Client) TryRead(block.Generation, []byte, int64) (done bool, err error) { return false, nil }
 
-// Read fills p from off, a range of committed runs.
+// Read fills p from off. The range must lie in committed extent groups.
 func (c *Client) Read(g block.Generation, p []byte, off int64) error {
 	_, err := c.do(context.Background(), request{op: opRead, generation: g, offset: off, length: int64(len(p))}, p)
 	return err

@@ -23,50 +23,50 @@ type Client struct {
 	volume  block.VolumeID
 	version uint16 // of the protocol
 
-	// The reader's.
+	// Owned by the reader goroutine.
 	in       input
 	answered []*op            // completed, not released
-	last     block.Completion // of them; nil: none
+	last     block.Completion // the batch's last completion, to be settled; nil if none
 
 	congested atomic.Bool // the last reply had flagCongested
 
-	out  output // of who has the role of sending
-	send func() // takes that role, as a value: starting it allocates nothing
+	out  output // owned by the sender
+	send func() // sendAll, stored so that starting a goroutine does not allocate
 
 	mu      sync.Mutex
 	end     sync.Cond // broadcast when a goroutine ends
 	running int       // goroutines
 	sending bool      // a goroutine has the sender role
-	broken  error     // why the connection is over
+	broken  error     // why the connection was closed
 
 	ops      []*op  // by the low half of their cookies
 	free     *op    // linked by next
 	turn     uint32 // the high half of the last cookie
 	pending  int    // ops in use
 	queue    opList // not sent
-	requests int    // sent and not released: the window's use
+	requests int    // sent and not released; counts against the window
 	bytes    int64
 
 	watch
 }
 
-// op is one request from its post until its answer was passed on.
+// op tracks a request from post until its completion.
 type op struct {
 	request
-	data []byte // a payload, or where a read goes; untouched once done is told
+	data []byte // payload or read buffer; not accessed after completion
 	done block.Completion
-	next *op // of the queue, a batch, or the free ones
+	next *op // links the queue, a batch or the free list
 
-	sent    bool // an answer may come
-	replied bool // it has
-	// The answer to a long payload may overtake the end of its sending. It is passed on by who comes second: the reader,
-	// or the sender, to whom it is left in err.
+	sent    bool // a reply is expected
+	replied bool // the reply has arrived
+	// The reply to a long payload may arrive before the socket write returns. The reader or the
+	// sender, whichever finishes last, completes the op. err passes the result to the sender.
 	sending bool
 	decided bool
 	err     error
 }
 
-// opList is a queue of ops through next.
+// opList is a queue of ops, linked by next.
 type opList struct{ head, tail *op }
 
 func (l *opList) push(o *op) {
@@ -102,8 +102,8 @@ func newClient(d *Dialer, conn net.Conn, h Hello, version uint16, peer *atomic.U
 	return c
 }
 
-// Close ends the connection, completes what is outstanding with ErrUnavailable, and returns when that is done. It is
-// not to be called by a Completion.
+// Close closes the connection and waits until all outstanding requests have completed with
+// ErrUnavailable. A Completion must not call it.
 func (c *Client) Close() {
 	c.fail(errClosed)
 	c.mu.Lock()
@@ -113,27 +113,27 @@ func (c *Client) Close() {
 	}
 }
 
-// Err says why the connection is over, wrapping ErrUnavailable; nil: it is not, as far as is known.
+// Err returns why the connection ended, wrapping ErrUnavailable, or nil if no failure is known.
 func (c *Client) Err() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.broken
 }
 
-// fail ends the connection. The reader finds out and completes what is outstanding.
+// fail closes the connection. The reader then completes the outstanding requests.
 func (c *Client) fail(reason error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.broken != nil {
 		return
 	}
-	// The reason is told and not wrapped: a damaged frame is no damaged disk.
+	// The reason is not wrapped, so that a corrupt frame is not mistaken for a corrupt disk.
 	c.broken = fmt.Errorf("%w: volume %s on disk %s at %s: %v", block.ErrUnavailable, c.volume, c.disk, c.conn.RemoteAddr(), reason)
 	c.timer.Stop()
 	_ = c.conn.Close()
 }
 
-// leave counts a goroutine that ends.
+// leave records that a goroutine has exited.
 func (c *Client) leave() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -141,11 +141,10 @@ func (c *Client) leave() {
 	c.end.Broadcast()
 }
 
-// Post does a read, write, trim or zeroing as Read or Write would, without
-// waiting for it; at most it hands one short frame to the socket. The caller
-// leaves io.Data alone until done was told, which happens on another goroutine,
-// perhaps before Post has returned. Batches of outcomes may be told, and
-// settled, by two goroutines at the same time.
+// Post starts an asynchronous read, write, trim or zero operation. At most, it writes one short
+// frame to the socket itself. The caller must not touch io.Data until done is completed, which
+// happens on another goroutine, possibly before Post returns. Two goroutines may complete and
+// settle batches concurrently.
 func (c *Client) Post(io *block.IO, done block.Completion) {
 	r := request{generation: io.Generation, number: uint64(io.Sequence), offset: io.Offset, length: io.Length}
 	if io.NoHole {
@@ -165,7 +164,7 @@ func (c *Client) Post(io *block.IO, done block.Completion) {
 	c.post(r, data, done)
 }
 
-// post queues a request, whose answer goes to done on another goroutine.
+// post queues a request. Another goroutine completes done with its result.
 func (c *Client) post(r request, data []byte, done block.Completion) {
 	err := r.check()
 	if err == nil && r.op == opRead && int64(len(data)) != r.length {
@@ -191,8 +190,8 @@ func (c *Client) post(r request, data []byte, done block.Completion) {
 		c.mu.Unlock()
 		return
 	}
-	// The first after a pause leaves at once: all that was sent before is answered, so the socket has room, and a
-	// goroutine would cost more than the system call.
+	// On an idle link, send inline. All earlier requests have been answered, so the socket has
+	// room, and starting a goroutine would cost more than the system call.
 	c.sending = true
 	c.running++
 	ping, batch := c.take()
@@ -207,7 +206,7 @@ func (c *Client) refuse(done block.Completion, err error) {
 	done.Settle()
 }
 
-// newOp takes a free op and gives it a cookie that was not used for long. Called with mu held.
+// newOp takes a free op and gives it a cookie that was not used recently. Called with mu held.
 func (c *Client) newOp() *op {
 	o := c.free
 	if o == nil {
@@ -222,7 +221,7 @@ func (c *Client) newOp() *op {
 	return o
 }
 
-// release ends the use of completed ops. Called with mu held.
+// release returns a completed op to the free list. Called with mu held.
 func (c *Client) release(o *op) {
 	c.requests--
 	c.bytes -= o.weight()

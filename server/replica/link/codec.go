@@ -26,7 +26,7 @@ func decodeRuns(p []byte) []block.RunIndex {
 	return runs
 }
 
-// putCut has what of a cut does not stand in the header.
+// putCut encodes the fields of a clone request that are not in the header.
 func putCut(c block.Cut) []byte {
 	p := make([]byte, 0, volumeSize+len(c.Name)+4*len(c.Runs))
 	p = append(p, c.Volume.UUID[:]...)
@@ -47,7 +47,8 @@ func decodeVolume(p []byte) block.VolumeID { return block.VolumeID{UUID: block.U
 
 const sealedSize = 60 // bytes before the lost extents
 
-// putSealed has the number of unsettled runs beside the flags: without any it says what it said before there were moves.
+// putSealed encodes a seal reply. The count of unsettled extent groups shares a word with the
+// flags, so a reply without any is identical to that of versions before moveVersion.
 func putSealed(s block.Sealed) []byte {
 	p := make([]byte, 0, sealedSize+4*(len(s.Lost)+len(s.Unsettled)))
 	p = append(p, s.Incarnation.Boot[:]...)

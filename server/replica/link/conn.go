@@ -12,12 +12,12 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// signAfter is how many bytes of one payload arrive between two signs of life.
+// signAfter is the number of bytes of a long payload between two unsolicited ping replies.
 const signAfter = 1 << 20
 
-// conn is a Server's side of one connection. Its reader does what cannot block
-// and leaves the rest to workers, so that pings are answered whatever the disk
-// does: it waits for the socket and, if that is quick, for the page cache.
+// conn is a Server's side of one connection. Its reader executes non-blocking requests and passes
+// the rest to workers, so that it answers pings even if the disk hangs. The reader waits only for
+// the socket and, as long as that is fast, for the page cache.
 type conn struct {
 	srv     *Server
 	nc      net.Conn
@@ -28,31 +28,31 @@ type conn struct {
 	copy    Copy
 	version uint16 // of the protocol
 
-	// The reader's.
+	// Owned by the reader goroutine.
 	in        input
 	out       output
 	spare     *job
 	sealed    bool
-	begun     bool        // something was posted and not submitted
-	slowUntil time.Time   // no write waits for the page cache in line before that
-	waits     atomic.Bool // for the page cache
-	watched   atomic.Bool // a timer will look whether it still does
+	begun     bool        // posted requests await Submit
+	slowUntil time.Time   // until then, no inline write may wait for the page cache
+	waits     atomic.Bool // the reader is waiting for the page cache
+	watched   atomic.Bool // the timer that checks waits is set
 
 	sending sync.Mutex // held for each write of the socket
-	late    output     // of who has the role of answering
-	work    func()     // a worker, as a value: starting it allocates nothing
-	// answerPosted is likewise the goroutine that answers what was posted.
+	late    output     // owned by the goroutine that sends the finished jobs' replies
+	work    func()     // runWorker, stored so that starting a goroutine does not allocate
+	// answerPosted is runAnswer, stored for the same reason.
 	answerPosted func()
 
 	mu        sync.Mutex
 	ended     sync.Cond // broadcast when a worker or a posted request ends
-	over      bool      // nothing of the queue is begun any more
+	over      bool      // closed: queued jobs are no longer started
 	workers   int
-	posted    int     // requests under way that no worker waits for
-	queue     jobList // not begun
-	done      jobList // not answered
-	answering bool    // a worker has the role of answering
-	requests  int     // handed over and not answered: never more than a client's window
+	posted    int     // asynchronous requests in flight
+	queue     jobList // not started
+	done      jobList // finished, reply not sent
+	answering bool    // a goroutine is sending the replies of done
+	requests  int     // admitted and unanswered; limited by the client's window
 	bytes     int64
 }
 
@@ -70,13 +70,13 @@ func newConn(s *Server, nc net.Conn) (*conn, error) {
 	return c, nil
 }
 
-// close ends the connection; its reader does the rest.
+// close closes the connection; its reader cleans up.
 func (c *conn) close() {
 	c.cancel()
 	_ = c.nc.Close()
 }
 
-// serve is the reader goroutine. The connection is forgotten when nothing of it runs any more.
+// serve is the reader goroutine. It unregisters the connection once all its requests have ended.
 func (c *conn) serve() {
 	defer c.srv.gone(c)
 	err := c.handshake()
@@ -130,7 +130,7 @@ func (c *conn) open() (version uint16, err error) {
 	return version, err
 }
 
-// request reads one request and does it, or hands it over. An error ends the connection.
+// request reads one request and executes or dispatches it. An error ends the connection.
 func (c *conn) request() error {
 	c.in.rest()
 	p, err := c.in.peek(requestSize)
@@ -160,7 +160,7 @@ func (c *conn) request() error {
 	return c.small(r, p)
 }
 
-// small does a request in line, if that does not block. Its payload lies in the read buffer.
+// small handles a request whose payload is in the read buffer, inline if that does not block.
 func (c *conn) small(r request, payload []byte) error {
 	if c.spare == nil {
 		c.spare = c.srv.jobs.Get().(*job)
@@ -185,7 +185,7 @@ func (c *conn) small(r request, payload []byte) error {
 	return nil
 }
 
-// large receives a long payload where it stays until the request is done.
+// large receives a long payload directly into its final buffer, and dispatches the request.
 func (c *conn) large(r request, sum uint32) error {
 	if err := c.admit(&r); err != nil {
 		return err
@@ -210,7 +210,8 @@ func (c *conn) large(r request, sum uint32) error {
 	return nil
 }
 
-// receive fills p and returns its checksum. Since the client hears nothing else meanwhile, it gets a sign of life now and then.
+// receive fills p and returns its checksum. It sends unsolicited ping replies along the way,
+// because the client would otherwise receive nothing during the transfer.
 func (c *conn) receive(p []byte) (sum uint32, err error) {
 	for {
 		n := min(len(p), signAfter)
@@ -222,7 +223,7 @@ func (c *conn) receive(p []byte) (sum uint32, err error) {
 	}
 }
 
-// prepare does what comes before a request and does not block. An error is the request's answer.
+// prepare runs a request's non-blocking preliminary steps. An error becomes the request's reply.
 func (c *conn) prepare(j *job) error {
 	switch j.op {
 	case opWrite, opTrim, opZero:
@@ -238,7 +239,8 @@ func (c *conn) prepare(j *job) error {
 	return nil
 }
 
-// try does and answers a request, if that does not block. False: it is prepared, and nothing else happened.
+// try executes and answers a request if that does not block. If it returns false, the request has
+// only been prepared.
 func (c *conn) try(j *job) bool {
 	if err := c.prepare(j); err != nil {
 		c.reply(j.cookie, err)
@@ -258,7 +260,8 @@ func (c *conn) try(j *job) bool {
 		}
 	case j.op == opRead && j.length <= smallSize:
 		return c.tryRead(j)
-	case j.op == opPromise, j.op == opEndPromise, j.op == opEndCut: // they wait for no disk, and must not wait behind those that do
+	case j.op == opPromise, j.op == opEndPromise, j.op == opEndCut:
+		// These need no disk I/O and must not queue behind it.
 		_, err := c.control(j)
 		c.reply(j.cookie, err)
 		return true
@@ -266,8 +269,9 @@ func (c *conn) try(j *job) bool {
 	return false
 }
 
-// A write into the page cache takes microseconds, and one of a direct disk not much longer, unless memory is short or the disk is
-// behind. Then it keeps the reader waiting once, and for restFactor times as long, at most restLimit, all that may wait is left to others.
+// A write to the page cache takes microseconds, and a direct write little more, unless memory is
+// short or the disk has a backlog. If an inline operation exceeds cacheTime, the reader delegates
+// all blocking work for restFactor times that operation's duration, up to restLimit.
 const (
 	cacheTime  = time.Millisecond
 	restFactor = 10
@@ -283,7 +287,7 @@ func (c *conn) writeCached(io *block.IO) (done bool, err error) {
 	return done, err
 }
 
-// inline has the reader do what may keep it waiting, or says that it must not.
+// inline runs do on the reader, and tells it whether it may block.
 func (c *conn) inline(do func(wait bool)) {
 	began := time.Now()
 	if began.Before(c.slowUntil) {
@@ -300,19 +304,20 @@ func (c *conn) inline(do func(wait bool)) {
 	}
 }
 
-// signTime is how often a client hears that the server lives while the reader waits, and answers no pings.
+// signTime is the interval of unsolicited ping replies while the reader is blocked and cannot
+// answer pings.
 const signTime = 2 * tickTime
 
-// watchReader sets the timer, unless it is set: one for each write would cost as much as the write.
+// watchReader starts the timer unless it is running. A timer per write would double a write's cost.
 func (c *conn) watchReader() {
 	if c.watched.CompareAndSwap(false, true) {
 		time.AfterFunc(signTime, c.sign)
 	}
 }
 
-// sign gives a sign of life if the reader waits.
+// sign sends an unsolicited ping reply if the reader is blocked.
 func (c *conn) sign() {
-	c.watched.Store(false) // first: a reader that begins to wait now sets the timer, or is seen
+	c.watched.Store(false) // first, so a reader that blocks now sets the timer or is seen below
 	if !c.waits.Load() {
 		return
 	}
@@ -322,7 +327,7 @@ func (c *conn) sign() {
 	c.watchReader()
 }
 
-// tryRead reads straight into the replies that leave next.
+// tryRead reads directly into the output buffer.
 func (c *conn) tryRead(j *job) bool {
 	n := replySize + int(j.length)
 	c.room(n)
@@ -339,7 +344,7 @@ func (c *conn) tryRead(j *job) bool {
 	return err != nil
 }
 
-// reply gathers an answer without data.
+// reply buffers a reply without data.
 func (c *conn) reply(cookie uint64, err error) {
 	status, text := statusOf(err)
 	n := replySize + len(text)
@@ -349,7 +354,7 @@ func (c *conn) reply(cookie uint64, err error) {
 	(&reply{flags: c.flags(), cookie: cookie, status: status}).put(p, p[replySize:])
 }
 
-// flags are those of a reply that is sent now.
+// flags returns the current reply flags.
 func (c *conn) flags() uint16 {
 	if disk, ok := c.copy.(interface{ Congested() bool }); ok && disk.Congested() {
 		return flagCongested
@@ -364,8 +369,8 @@ func (c *conn) room(n int) {
 	}
 }
 
-// flush sends what the reader has gathered, and has the disk begin with what was posted, which may keep the reader waiting.
-// It is called before the reader waits for the client.
+// flush sends the reader's buffered replies and submits the posted requests, which may block. It is
+// called before the reader waits for the client.
 func (c *conn) flush() {
 	c.send(&c.out)
 	c.submit()
@@ -386,7 +391,7 @@ func (c *conn) send(o *output) {
 	c.sendLocked(o)
 }
 
-// sendLocked is send for who has locked sending. It unlocks it.
+// sendLocked is send for a caller that holds c.sending. It releases the lock.
 func (c *conn) sendLocked(o *output) {
 	defer c.sending.Unlock()
 	if o.send(c.nc) != nil {

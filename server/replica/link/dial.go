@@ -20,7 +20,7 @@ type Dialer struct {
 	counters
 	pools   buffer.Pools
 	waiters sync.Pool
-	peers   sync.Map // by address: *atomic.Uint64, rises whenever that server is heard
+	peers   sync.Map // by address: *atomic.Uint64, incremented on receiving from that server
 }
 
 func (d *Dialer) peer(addr string) *atomic.Uint64 {
@@ -55,7 +55,7 @@ func (d *Dialer) Dial(ctx context.Context, addr string, h Hello) (*Client, error
 	return d.connect(ctx, conn, h, d.peer(addr))
 }
 
-// Connect is Dial over a connection that stands. It is closed if there is no Client.
+// Connect is Dial over an established connection, which it closes on failure.
 func (d *Dialer) Connect(ctx context.Context, conn net.Conn, h Hello) (*Client, error) {
 	return d.connect(ctx, conn, h, new(atomic.Uint64))
 }
@@ -78,8 +78,9 @@ func (d *Dialer) connect(ctx context.Context, conn net.Conn, h Hello, peer *atom
 	return newClient(d, conn, h, version, peer), nil
 }
 
-// prepare sets the options of a TCP connection, and has it do its system calls cheaply; others stay as they are.
-// Clients do not rely on the options when an answer is due; see Client.
+// prepare sets a TCP connection's options and wraps it for cheaper system calls. It returns other
+// connections unchanged. While a reply is due, a Client uses its own timeout instead of relying on
+// these options.
 func prepare(conn net.Conn) (net.Conn, error) {
 	tcp, ok := conn.(*net.TCPConn)
 	if !ok {

@@ -8,14 +8,16 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// statuses is the one table between the shared sentinels and the protocol,
-// never written to. A number once given keeps its meaning. The first row that
-// matches counts; what matches none is ErrIO, as is a number from a newer server.
+// statuses maps the shared sentinels to protocol status codes, and is read-only. An assigned code
+// never changes its meaning. The first matching row applies. An unmatched error, or an unknown code
+// from a newer server, maps to ErrIO.
 var statuses = []struct {
 	status uint16
 	err    error
 }{
-	{1, block.ErrStale}, // first: whatever else an error says, the primary must know that it is superseded
+	// ErrStale comes first: the primary must learn that it is superseded, whatever else the error
+	// wraps.
+	{1, block.ErrStale},
 	{2, block.ErrUnavailable},
 	{3, block.ErrNoSpace},
 	{4, block.ErrCorrupt},
@@ -33,12 +35,12 @@ var statuses = []struct {
 	{16, block.ErrUnsupported},
 	{17, block.ErrShutdown},
 	{statusIO, block.ErrIO},
-	{19, block.ErrMoved}, // of a stream's requests only
+	{19, block.ErrMoved}, // occurs only in a stream's requests
 }
 
 const statusIO = 18
 
-// statusOf is an outcome as a reply tells it, 0 for nil, and the text that goes with it.
+// statusOf returns the reply status and message for an error; nil is status 0.
 func statusOf(err error) (status uint16, text string) {
 	if err == nil {
 		return 0, ""
@@ -55,7 +57,7 @@ func statusOf(err error) (status uint16, text string) {
 	return statusIO, text
 }
 
-// errorOf is the outcome that a reply tells.
+// errorOf converts a reply's status and message to an error.
 func errorOf(status uint16, text []byte) error {
 	if status == 0 {
 		return nil
@@ -68,7 +70,7 @@ func errorOf(status uint16, text []byte) error {
 	return &remoteError{block.ErrIO, fmt.Sprintf("%s (status %d, which this server does not know)", text, status)}
 }
 
-// remoteError is an error of the other node in its own words, which name the operation and the disk.
+// remoteError is an error with the peer's message, which names the operation and the disk.
 type remoteError struct {
 	sentinel error
 	text     string

@@ -8,7 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// opcode is what a request asks for, as it stands in a frame.
+// opcode is a request's operation on the wire.
 type opcode uint8
 
 const (
@@ -37,30 +37,30 @@ const (
 )
 
 const (
-	_          = 1 << iota // was a write that is synced
-	flagNoHole             // zero
-	flagEqual              // clear marks
-	flagRenew              // seal
-	flagHeir               // seal
+	_          = 1 << iota // retired: durable write
+	flagNoHole             // for opZero
+	flagEqual              // for opClearMarks
+	flagRenew              // for opSeal
+	flagHeir               // for opSeal
 )
 
 const (
 	requestSize = 56 // bytes of a request's header
 	replySize   = 24 // bytes of a reply's header
 
-	// maxRequests and maxBytes are the window: what a client may have sent without having read the answer. The bytes
-	// are those of payloads and of the reads' data.
+	// maxRequests and maxBytes are the flow-control window, which limits a client's outstanding
+	// requests. maxBytes counts payloads and requested read data.
 	maxRequests = 1024
 	maxBytes    = 2 * block.MaxPayload
 
 	maxText   = 1 << 10 // bytes of an error's text
-	maxStatus = 16384   // descriptors of one answer
+	maxStatus = 16384   // descriptors per reply
 	maxDigest = 1 << 30 // bytes compared by one request
 	maxName   = 4 << 10 // bytes of a new volume's name
 
 	volumeSize = 16 // bytes of a volume's id
 	statusSize = 16 // bytes of a descriptor
-	marksSize  = 12 // bytes of an extent's marks
+	marksSize  = 12 // bytes of an extent's dirty-bit entry
 )
 
 var (
@@ -73,16 +73,19 @@ type request struct {
 	op         opcode
 	flags      uint8
 	payload    int    // bytes that follow
-	cookie     uint64 // comes back with the answer; 0 for pings only
+	cookie     uint64 // echoed in the reply; 0 for pings only
 	generation block.Generation
-	number     uint64 // write, trim, zero, clear marks: the sequence; status: the limit; digest: the seed; seal: the admission; settle: how many runs are here; cut: the new volume's generation
-	offset     int64  // of the range; seal: up to which generation runs were moved away; cut: how long the name is
-	length     int64  // of the range; seal and grow: the volume's size; cut: the new one's
+	// number is the sequence for write, trim, zero and ClearMarks, the limit for status, the seed
+	// for digest, Seal.Admitted for seal, the count of extent groups to keep for settle, and the
+	// new volume's generation for Cut.
+	number uint64
+	offset int64 // of the range; seal: Seal.Moved; Cut: length of the name
+	length int64 // of the range; seal and grow: the volume's size; Cut: the clone's size
 }
 
 // reply is a reply's header.
 type reply struct {
-	status  uint16 // 0: done; else see errors.go, and the payload is its text
+	status  uint16 // 0: success; otherwise see errors.go, and the payload is the message
 	flags   uint16
 	payload int
 	cookie  uint64
@@ -107,7 +110,8 @@ func (r *request) put(p []byte, payload []byte) {
 	le.PutUint32(p[52:], checksum(p[:52]))
 }
 
-// decodeRequest reads a request's header, and the checksum that its payload must have. An error ends the connection.
+// decodeRequest reads a request's header, and the checksum that its payload must have. An error
+// ends the connection.
 func decodeRequest(p []byte) (r request, sum uint32, err error) {
 	_ = p[requestSize-1]
 	if le.Uint32(p[52:]) != checksum(p[:52]) {
@@ -124,9 +128,10 @@ func decodeRequest(p []byte) (r request, sum uint32, err error) {
 	return r, le.Uint32(p[48:]), r.check()
 }
 
-// check refuses what no client of this package sends: everything a server would allocate for is bounded here.
+// check rejects malformed requests. It bounds every value for which a server allocates memory.
 func (r *request) check() error {
-	if r.offset < 0 || r.length < 0 || r.length > block.MaxVolumeSize || r.op != opSeal && r.op != opCut && r.offset > block.MaxVolumeSize-r.length { // a seal's is a generation, a cut's bounded below
+	// A seal's offset is a generation, and that of a Cut is checked below.
+	if r.offset < 0 || r.length < 0 || r.length > block.MaxVolumeSize || r.op != opSeal && r.op != opCut && r.offset > block.MaxVolumeSize-r.length {
 		return fmt.Errorf("%w: %d bytes at %d are beyond any volume", block.ErrInvalid, r.length, r.offset)
 	}
 	ok := false
@@ -159,7 +164,7 @@ func (r *request) check() error {
 	return nil
 }
 
-// weight is what a request takes of the window's bytes.
+// weight returns the bytes that a request counts against the window.
 func (r *request) weight() int64 {
 	if r.op == opRead {
 		return r.length
@@ -167,7 +172,7 @@ func (r *request) weight() int64 {
 	return int64(r.payload)
 }
 
-// maxAnswer is the longest payload of a good answer, in bytes. A read's is exactly this long.
+// maxAnswer returns the maximum payload of a successful reply, in bytes. It is exact for a read.
 func (r *request) maxAnswer() int {
 	switch r.op {
 	case opRead:
@@ -182,7 +187,7 @@ func (r *request) maxAnswer() int {
 	return 0
 }
 
-// digests is how many sums stand for length bytes.
+// digests returns the number of checksums that cover length bytes.
 func digests(length int64) int { return int((length + block.DigestBlock - 1) / block.DigestBlock) }
 
 // put writes the header of a reply with this payload.

@@ -11,29 +11,30 @@ import (
 
 // Hello identifies a connection's replica, with the details needed to create a missing image.
 type Hello struct {
-	Cluster block.ClusterID   `json:"cluster"`
-	Disk    block.DiskID      `json:"disk"`
-	Volume  block.VolumeID    `json:"volume"`
-	Name    string            `json:"name"`
-	Size    int64             `json:"size"` // bytes
-	Version block.Version     `json:"version"`
-	Policy  map[string]string `json:"policy,omitempty"` // as the volume was created: "replicas", "durability", …
+	Cluster block.ClusterID `json:"cluster"`
+	Disk    block.DiskID    `json:"disk"`
+	Volume  block.VolumeID  `json:"volume"`
+	Name    string          `json:"name"`
+	Size    int64           `json:"size"` // bytes
+	Version block.Version   `json:"version"`
+	// Policy holds the volume's settings at creation, such as "replicas" and "durability".
+	Policy map[string]string `json:"policy,omitempty"`
 }
 
-// The first message of each side: magic, the newest and the oldest version it
-// speaks (the server: the one it chose, twice), a status (client: 0), the
-// length of what follows, and a checksum of both.
+// Each side first sends a greeting: the magic, its newest and oldest version (the server sends its
+// choice twice), a status (0 from the client), the payload length, and a checksum of header and
+// payload.
 const (
 	magic     = "GABNLINK"
-	helloSize = 24       // bytes before what follows
-	maxHello  = 64 << 10 // bytes that follow
+	helloSize = 24       // bytes of the header
+	maxHello  = 64 << 10 // maximum payload, in bytes
 
 	newestVersion = 4
 	oldestVersion = 1
 
 	promiseVersion = 2 // adds read leases, which seals wait for
-	moveVersion    = 3 // from here on runs are moved to other disks, and seals tell what that left
-	cutVersion     = 4 // from here on volumes are made of others
+	moveVersion    = 3 // adds migration of extent groups, whose leftovers seals report
+	cutVersion     = 4 // adds snapshots and clones
 )
 
 type greeting struct {
@@ -50,7 +51,7 @@ func (g greeting) send(conn net.Conn) error {
 	le.PutUint16(p[12:], g.status)
 	le.PutUint32(p[16:], uint32(len(g.payload)))
 	p = append(p, g.payload...)
-	le.PutUint32(p[20:], checksum(p)) // with zeros in its own place
+	le.PutUint32(p[20:], checksum(p)) // computed with the checksum field zero
 	_, err := conn.Write(p)
 	return err
 }
@@ -122,7 +123,7 @@ func welcome(conn io.Reader) (h Hello, version uint16, err error) {
 	return h, version, block.ValidateSize(h.Size)
 }
 
-// answer ends the server's side of the handshake: nil lets the client in.
+// answer completes the server's side of the handshake. A nil refusal accepts the client.
 func answer(conn net.Conn, version uint16, refusal error) error {
 	status, text := statusOf(refusal)
 	return greeting{newest: version, oldest: version, status: status, payload: []byte(text)}.send(conn)

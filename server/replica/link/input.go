@@ -10,9 +10,9 @@ import (
 )
 
 const (
-	// chunkSize is the size of a read buffer, and of what is gathered for one write, in bytes.
+	// chunkSize is the size of a read or write buffer, in bytes.
 	chunkSize = 256 << 10
-	// smallSize is the longest payload that is copied to travel with others, and done in line, in bytes.
+	// smallSize is the longest payload that is copied into a batch and handled inline, in bytes.
 	smallSize = 32 << 10
 )
 
@@ -21,24 +21,25 @@ type input struct {
 	conn  net.Conn
 	pools *buffer.Pools
 	count *atomic.Uint64 // bytes received
-	// wait is called before every read of the socket, which may wait: what is finished leaves now.
+	// wait is called before every socket read, which may block, to flush finished work.
 	wait func()
 	// heard is set whenever something was received.
 	heard atomic.Bool
 	// peer counts the reads of all connections to the same server; nil on the server's side.
 	peer *atomic.Uint64
 
-	// data is first, or buf's while more than that is under way: an idle connection holds no buf.
+	// data points to first, or to buf while more space is needed. An idle connection holds no buf.
 	first [firstSize]byte
 	buf   *buffer.Buffer
 	data  []byte
 	r, w  int // data[r:w] is received and not consumed
 }
 
-// firstSize is how much the first read after a pause takes: one write of a page, and a byte that tells of another one.
+// firstSize is the size of the first read on an idle connection: one 4 KiB write request, plus one
+// byte to detect further input.
 const firstSize = requestSize + 4<<10 + 1
 
-// rest gives the buffer back if it is empty: between two frames.
+// rest releases the buffer if it is empty. It is called between frames.
 func (in *input) rest() {
 	if in.r == in.w {
 		in.close()
@@ -50,7 +51,8 @@ func (in *input) close() {
 	in.buf, in.data, in.r, in.w = nil, in.first[:], 0, 0
 }
 
-// peek returns the next n bytes, n ≤ chunkSize, without consuming them. They are valid until the next peek, full or rest.
+// peek returns the next n bytes, n ≤ chunkSize, without consuming them. They are valid until the
+// next peek, full or rest.
 func (in *input) peek(n int) ([]byte, error) {
 	for in.w-in.r < n {
 		if err := in.fill(); err != nil {
@@ -72,14 +74,14 @@ func (in *input) fill() error {
 	in.r, in.w = 0, copy(in.data, rest)
 	n, err := in.read(in.data[in.w:])
 	in.w += n
-	if err == nil && n == firstSize && in.buf == nil { // there is more, which is dealt with as one batch
+	if err == nil && n == firstSize && in.buf == nil { // read the rest into the same batch
 		return in.fill()
 	}
 	return err
 }
 
-// full fills p, whose beginning may be in the buffer; the rest is read where it belongs. It returns the checksum of
-// what sum stands for and p, made piece by piece while they are in the processor's cache.
+// full fills p, first from the buffer and then directly from the socket. It returns sum extended by
+// p, and computes it piece by piece while the data is in the CPU cache.
 func (in *input) full(sum uint32, p []byte) (uint32, error) {
 	n := copy(p, in.data[in.r:in.w])
 	in.r += n

@@ -7,23 +7,23 @@ import (
 	"github.com/gabion-storage/gabion/server/buffer"
 )
 
-// output gathers frames for one write: headers and small payloads are copied
-// one behind the other, large ones referred to. It belongs to one goroutine.
+// output batches frames for one write. It copies headers and small payloads, and references large
+// payloads. It belongs to one goroutine.
 type output struct {
 	pools *buffer.Pools
 	count *atomic.Uint64 // bytes sent
 
-	chunk  *buffer.Buffer // nil while nothing is gathered
-	used   int            // chunk.Data[:used] is
-	cut    int            // chunk.Data[:cut] is in pieces already, or sent
+	chunk  *buffer.Buffer // nil while the output is empty
+	used   int            // bytes of chunk in use
+	cut    int            // bytes of chunk already added to pieces, or sent
 	pieces net.Buffers
-	rest   net.Buffers // of pieces, while they are sent
-	refers int         // bytes referred to
+	rest   net.Buffers // the unsent part of pieces, during send
+	refers int         // bytes of referenced payloads
 }
 
 func (o *output) empty() bool { return o.used == 0 }
 
-// free is how many bytes still can be copied.
+// free returns the remaining buffer space, in bytes.
 func (o *output) free() int { return chunkSize - o.used }
 
 // grow returns the next n bytes to be written into, n ≤ free.
@@ -38,14 +38,14 @@ func (o *output) grow(n int) []byte {
 // shrink takes back the last n bytes of a grow.
 func (o *output) shrink(n int) { o.used -= n }
 
-// refer puts p behind what was gathered. It must not change before send has returned.
+// refer appends p by reference. p must not change until send returns.
 func (o *output) refer(p []byte) {
 	o.pieces = append(o.pieces, o.chunk.Data[o.cut:o.used], p)
 	o.cut = o.used
 	o.refers += len(p)
 }
 
-// send writes everything. Afterwards the output is empty, whatever came of it.
+// send writes the output and empties it, even on error.
 func (o *output) send(conn net.Conn) error {
 	if o.empty() {
 		return nil
@@ -65,7 +65,7 @@ func (o *output) send(conn net.Conn) error {
 	return err
 }
 
-// trySend is send if conn takes everything at once. False: send is still to do the rest.
+// trySend is a non-blocking send. If it returns false, send must write the remainder.
 func (o *output) trySend(conn net.Conn) bool {
 	c, ok := conn.(interface{ TryWrite(p []byte) int })
 	if !ok || len(o.pieces) > 0 {
@@ -79,7 +79,7 @@ func (o *output) trySend(conn net.Conn) bool {
 	return true
 }
 
-// reset forgets what was gathered.
+// reset discards the output.
 func (o *output) reset() {
 	o.pools.Put(o.chunk)
 	clear(o.pieces)

@@ -8,7 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// read is the reader goroutine: it passes answers on until the connection is over, and then completes the rest.
+// read is the reader goroutine. It delivers replies until the connection ends, and then fails the
+// remaining requests.
 func (c *Client) read() {
 	defer c.leave()
 	var err error
@@ -41,7 +42,7 @@ func (c *Client) reply() error {
 		c.congested.Store(congested)
 	}
 	if r.cookie == 0 {
-		return nil // a sign of life
+		return nil // a ping reply
 	}
 	o, err := c.find(r.cookie)
 	if err != nil {
@@ -55,7 +56,7 @@ func (c *Client) reply() error {
 		done := o.done
 		o.done = nil
 		c.answered = append(c.answered, o)
-		if _, call := done.(*waiter); !call { // who waits for a call settles nothing for others
+		if _, call := done.(*waiter); !call { // a waiter's Settle would not process the batch
 			c.last = done
 		}
 		done.Complete(outcome)
@@ -63,7 +64,7 @@ func (c *Client) reply() error {
 	return nil
 }
 
-// find is the op that a reply is for.
+// find returns the op that a reply belongs to.
 func (c *Client) find(cookie uint64) (o *op, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -77,7 +78,8 @@ func (c *Client) find(cookie uint64) (o *op, err error) {
 	return o, nil
 }
 
-// decide leaves an op to the sender if that still needs its data; else the reader passes the answer on.
+// decide reports whether the reader may complete the op. If the sender still uses the op's data, it
+// stores the outcome for the sender to deliver.
 func (c *Client) decide(o *op, outcome error) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -87,19 +89,19 @@ func (c *Client) decide(o *op, outcome error) bool {
 	return !o.sending
 }
 
-// outcome reads what follows a reply's header. err ends the connection.
+// outcome reads a reply's payload and returns the request's result. err ends the connection.
 func (c *Client) outcome(o *op, r reply, want uint32) (outcome, err error) {
 	if r.status == 0 && (r.payload > o.maxAnswer() || o.op == opRead && r.payload != len(o.data)) {
 		return nil, fmt.Errorf("%w: a reply of %d bytes to a request of type %d and length %d", block.ErrInvalid, r.payload, o.op, o.length)
 	}
-	p := o.data // of a read
+	p := o.data // a read's destination
 	if r.status != 0 || o.op != opRead {
 		p = make([]byte, r.payload)
 		if w, ok := o.done.(*waiter); ok {
 			w.data = p
 		}
 	}
-	if len(p) <= smallSize { // with others by one read of the socket
+	if len(p) <= smallSize { // buffer it, so that one socket read fetches several replies
 		if _, err := c.in.peek(len(p)); err != nil {
 			return nil, err
 		}
@@ -111,7 +113,7 @@ func (c *Client) outcome(o *op, r reply, want uint32) (outcome, err error) {
 	return errorOf(r.status, p), err
 }
 
-// settle ends a batch of answers: it is called when the next may have to be waited for.
+// settle ends a batch of replies. It is called before the reader may block.
 func (c *Client) settle() {
 	if len(c.answered) == 0 {
 		return

@@ -1,9 +1,9 @@
 package link
 
-// long reports whether an op's payload is not copied to travel with others.
+// long reports whether an op's payload is sent by reference instead of copied into the batch.
 func (o *op) long() bool { return o.payload > smallSize }
 
-// copied is how many bytes of an op's frame are.
+// copied returns how many bytes of an op's frame are copied into the batch.
 func (o *op) copied() int {
 	if o.long() {
 		return requestSize
@@ -16,7 +16,8 @@ func (c *Client) sendable() bool {
 	return c.ping || c.queue.head != nil && c.fits(c.queue.head)
 }
 
-// fits reports whether an op fits into the window. The server reads on whatever its disk does, because it can hold all of that.
+// fits reports whether an op fits into the window. The server can buffer a whole window, so it
+// keeps reading even if its disk hangs.
 func (c *Client) fits(o *op) bool {
 	return c.requests < maxRequests && c.bytes+o.weight() <= maxBytes
 }
@@ -31,7 +32,7 @@ func (c *Client) wakeSender() {
 	}
 }
 
-// sendAll has the role of sending until there is nothing to send.
+// sendAll acts as the sender until nothing more can be sent.
 func (c *Client) sendAll() {
 	c.mu.Lock()
 	for c.broken == nil && c.sendable() {
@@ -44,7 +45,7 @@ func (c *Client) sendAll() {
 	c.leaveRole()
 }
 
-// leaveRole ends the role of sending, and the goroutine's part in the client.
+// leaveRole releases the sender role and removes the goroutine from the running count.
 func (c *Client) leaveRole() {
 	c.mu.Lock()
 	c.sending = false
@@ -53,8 +54,8 @@ func (c *Client) leaveRole() {
 	c.leave()
 }
 
-// take takes from the queue what leaves by one write: as much as can be copied to travel together, or up to one long
-// payload. Called with mu held and the role of sending.
+// take dequeues the ops for one socket write: as many as fit into the buffer, up to and including
+// the first long payload. Called by the sender with mu held.
 func (c *Client) take() (ping bool, batch *op) {
 	ping, c.ping = c.ping, false
 	var l opList
@@ -75,7 +76,7 @@ func (c *Client) take() (ping bool, batch *op) {
 	return ping, l.head
 }
 
-// sendBatch sends what was taken.
+// sendBatch sends a batch that take returned.
 func (c *Client) sendBatch(ping bool, batch *op) {
 	if ping {
 		r := request{op: opPing}
@@ -93,7 +94,7 @@ func (c *Client) sendBatch(ping bool, batch *op) {
 	}
 }
 
-// layOut puts an op's frame behind those that leave with it.
+// layOut appends an op's frame to the output.
 func (c *Client) layOut(o *op) {
 	p := c.out.grow(o.copied())
 	if o.long() {
@@ -101,12 +102,12 @@ func (c *Client) layOut(o *op) {
 		c.out.refer(o.data)
 		return
 	}
-	copy(p[requestSize:], o.data) // nothing, of a read
+	copy(p[requestSize:], o.data) // copies nothing for a read
 	o.put(p, p[requestSize:])
 }
 
-// sent says that a batch is about to leave, so that answers are expected. It returns the op whose data is still
-// needed, if there is one.
+// sent flags a batch as expecting replies, just before it is written. It returns the op whose data
+// the sender still references, if any.
 func (c *Client) sent(batch *op) (long *op) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -121,7 +122,7 @@ func (c *Client) sent(batch *op) (long *op) {
 	return long
 }
 
-// leaveData says that an op's data is not needed any more, and passes on its answer if that came before.
+// leaveData ends the sender's use of an op's data, and completes the op if its reply has arrived.
 func (c *Client) leaveData(o *op) {
 	c.mu.Lock()
 	o.sending = false

@@ -30,17 +30,18 @@ type Copy interface {
 	// EndCut does not block.
 	EndCut(g block.Generation, volume block.VolumeID)
 	Grow(ctx context.Context, g block.Generation, size int64) error
-	// Reserve does not block. Write gives the credit back, and TryWrite when it is done or fails.
+	// Reserve does not block. Write releases the credit, as does a TryWrite that is done or fails.
 	Reserve(io *block.IO) error
 	Release(io *block.IO)
-	// TryWrite and TryRead do not block; done false and no error: nothing happened.
+	// TryWrite and TryRead do not block. If done is false and err is nil, they had no effect.
 	TryWrite(io *block.IO) (done bool, err error)
 	// WriteCached is TryWrite that may wait for the page cache, but not for a sync.
 	WriteCached(io *block.IO) (done bool, err error)
 	Write(io *block.IO) error
-	// TryPost has the next Submit begin a Write or Read that no goroutine waits for; false: nothing happened.
+	// TryPost queues an asynchronous Write or Read for the next Submit. If it returns false, it had
+	// no effect.
 	TryPost(io *block.IO, c block.Completion) bool
-	// Submit waits for the disk at most with wait.
+	// Submit may block on the disk only if wait is set.
 	Submit(wait bool)
 	TryRead(g block.Generation, p []byte, off int64) (done bool, err error)
 	Read(g block.Generation, p []byte, off int64) error
@@ -51,7 +52,7 @@ type Copy interface {
 	Digest(ctx context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error
 }
 
-// Config is what a Server is made of.
+// Config configures a Server.
 type Config struct {
 	Cluster block.ClusterID
 	// Open finds the requested replica without writing anything. It is called once per connection
@@ -60,13 +61,13 @@ type Config struct {
 	Log  *slog.Logger
 	// Fault delays or fails requests at "link.request", with the volume's id; nil in production.
 	Fault *fault.Set
-	// MaxConnections bounds what is open at one time; 0: 16,384.
+	// MaxConnections limits the open connections; 0 means 16,384.
 	MaxConnections int
 }
 
 const (
 	defaultConnections = 16384
-	handshakeTime      = 10 * time.Second // from the accept to the answered hello
+	handshakeTime      = 10 * time.Second // from the accept until the server's greeting
 )
 
 // Server exposes the replicas on this node's disks to primaries on other nodes.
@@ -80,10 +81,10 @@ type Server struct {
 	mu        sync.Mutex
 	closing   bool
 	listeners map[net.Listener]struct{}
-	conns     map[*conn]block.DiskID // zero: it has not said hello
+	conns     map[*conn]block.DiskID // the id is zero until the client's greeting arrives
 }
 
-// New makes a Server. It listens to nothing yet.
+// New returns a Server. Call Serve to accept connections.
 func New(cfg Config) *Server {
 	if cfg.MaxConnections == 0 {
 		cfg.MaxConnections = defaultConnections
@@ -94,8 +95,8 @@ func New(cfg Config) *Server {
 	}
 }
 
-// Serve accepts connections from ln until ctx ends or Shutdown is called and
-// returns nil then; connections live on until Shutdown. It closes ln. Any other end is an error.
+// Serve accepts connections from ln, and closes ln when it returns. It returns nil if ctx ends or
+// Shutdown is called, and an error otherwise. Accepted connections stay open until Shutdown.
 func (s *Server) Serve(ctx context.Context, ln net.Listener) error {
 	if !s.enter(ln) {
 		_ = ln.Close()
@@ -126,7 +127,7 @@ func (s *Server) leave(ln net.Listener) {
 // accept registers a connection and starts its reader.
 func (s *Server) accept(nc net.Conn) {
 	c, err := newConn(s, nc)
-	if err != nil { // it is over already
+	if err != nil { // the connection has already ended
 		_ = nc.Close()
 		return
 	}
@@ -141,7 +142,7 @@ func (s *Server) accept(nc net.Conn) {
 	s.running.Go(c.serve)
 }
 
-// leadsTo takes note of the disk that a connection is for.
+// leadsTo records which disk a connection uses.
 func (s *Server) leadsTo(c *conn, disk block.DiskID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -2,7 +2,7 @@ package link
 
 import "sync/atomic"
 
-// Stats is what a Dialer or a Server has done since it was made.
+// Stats holds the counters of a Dialer or Server since its creation.
 type Stats struct {
 	Connections int    // open now
 	Accepted    uint64 // connections that passed the handshake

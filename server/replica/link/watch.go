@@ -10,21 +10,22 @@ import (
 
 const (
 	tickTime = 250 * time.Millisecond
-	// maxSilence is how many ticks in a row may pass without a sign of life while an answer is due. Ticks are counted, and
-	// not the time, so that a process that was stopped does not take its own sleep for the silence of others.
+	// maxSilence is how many consecutive ticks may pass without input while a reply is due. It
+	// counts ticks instead of elapsed time, so that a suspended process does not blame its peer.
 	maxSilence = 6
-	// maxStarved is how many ticks (30 s) one connection may be silent while the server answers on others.
+	// maxStarved is how many ticks (30 s) one connection may be silent while the server answers on
+	// others.
 	maxStarved = 120
 	// starvedAfter is more ticks than a hung disk can keep a connection silent; see signTime.
 	starvedAfter = 4
 )
 
-// watch looks after a Client's connection while an answer is due. Its fields are guarded by the Client's mu.
+// watch detects a dead connection while a reply is due. Its fields are guarded by the Client's mu.
 type watch struct {
 	timer       *time.Timer
 	watching    bool   // the timer is set
-	silence     int    // ticks without a sign of life on this connection
-	peerSilence int    // ticks without one on any connection to the server
+	silence     int    // ticks without input on this connection
+	peerSilence int    // ticks without input on any connection to the server
 	peerReads   uint64 // input.peer at the last tick
 	ping        bool   // to be sent
 }
@@ -38,7 +39,8 @@ func (c *Client) expect() {
 	}
 }
 
-// tick asks for a sign of life if there was none for one tick, and gives the connection up after maxSilence.
+// tick sends a ping after one tick without input, and closes the connection on timeout; see
+// maxSilence and maxStarved.
 func (c *Client) tick() {
 	c.mu.Lock()
 	c.silence++
@@ -55,7 +57,7 @@ func (c *Client) tick() {
 	case c.broken != nil || silent:
 	case c.pending == 0:
 		c.watching = false
-		c.ops, c.free = nil, nil // an idle connection takes little
+		c.ops, c.free = nil, nil // free an idle connection's memory
 	default:
 		c.ping = c.silence > 0
 		c.wakeSender()

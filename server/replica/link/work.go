@@ -12,7 +12,7 @@ import (
 // maxWorkers bounds the goroutines that may block on one replica, and so the cost of a hung disk.
 const maxWorkers = 32
 
-// job is one request in the hands of a Server.
+// job is a request that a Server is processing.
 type job struct {
 	request
 	io       block.IO       // write, trim, zero; Data is the payload of any request
@@ -39,7 +39,7 @@ func (j *job) set(r request, payload []byte) {
 	}
 }
 
-// jobList is a queue through next.
+// jobList is a queue of jobs, linked by next.
 type jobList struct{ head, tail *job }
 
 func (l *jobList) push(j *job) {
@@ -60,7 +60,7 @@ func (l *jobList) pop() *job {
 	return j
 }
 
-// admit counts a request as handed over. A client that has more under way than its window allows is none of ours.
+// admit counts a request against the window. Exceeding the window is a protocol error.
 func (c *conn) admit(r *request) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -72,7 +72,7 @@ func (c *conn) admit(r *request) error {
 	return nil
 }
 
-// handOver gives a request to the workers, which come with the work and go without it.
+// handOver queues a request for the workers, which start on demand and exit when idle.
 func (c *conn) handOver(j *job) {
 	c.mu.Lock()
 	c.queue.push(j)
@@ -99,7 +99,8 @@ func (c *conn) runWorker() {
 	}
 }
 
-// post has a request done once the reader submits, while no goroutine waits, if the disk can. False: nothing happened.
+// post queues a request for asynchronous execution at the reader's next submit, if the disk
+// supports that. If it returns false, the request was not queued.
 func (c *conn) post(j *job) bool {
 	if c.srv.cfg.Fault != nil || j.err != nil || j.op != opWrite && j.op != opRead {
 		return false
@@ -134,7 +135,7 @@ func (j *job) makeRoom(p *buffer.Pools) {
 	}
 }
 
-// landing is a request that is under way while no goroutine waits.
+// landing is the Completion of an asynchronous request.
 type landing struct {
 	c *conn
 	j *job
@@ -162,8 +163,9 @@ func (l *landing) Settle() {
 	l.end()
 }
 
-// tryAnswer answers what is done, with the role of answering. What may have to wait is left to a goroutine, for a
-// client that does not read must hold up no disk. mu is held, but not while it sends.
+// tryAnswer sends the replies of finished jobs; the caller has set c.answering. It leaves any send
+// that may block to a goroutine, so that a stalled client cannot delay the disk's completions.
+// Called with mu held, which it releases while sending.
 func (c *conn) tryAnswer() {
 	for sent := true; sent && c.done.head != nil && c.done.head.quick() && c.sending.TryLock(); {
 		for c.done.head != nil && c.done.head.quick() && c.late.free() >= replySize+smallSize {
@@ -186,10 +188,10 @@ func (c *conn) tryAnswer() {
 	go c.answerPosted()
 }
 
-// quick reports whether the answer is copied to travel with others.
+// quick reports whether the job succeeded and its reply is small enough to copy into a batch.
 func (j *job) quick() bool { return j.err == nil && len(j.answer) <= smallSize }
 
-// end forgets a landing, whether its request was begun or not. The connection's mu is held.
+// end releases a landing, whether or not its request was started. Called with conn.mu held.
 func (l *landing) end() {
 	l.c.posted--
 	l.c.ended.Broadcast()
@@ -197,7 +199,7 @@ func (l *landing) end() {
 	landings.Put(l)
 }
 
-// take is the next request, or nil: then the worker is not counted any more.
+// take returns the next job. If it returns nil, it has unregistered the worker, which must exit.
 func (c *conn) take() *job {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -209,7 +211,7 @@ func (c *conn) take() *job {
 	return c.queue.pop()
 }
 
-// do does a request, however long that takes.
+// do executes a request, and may block indefinitely.
 func (c *conn) do(j *job) (answer []byte, err error) {
 	switch j.op {
 	case opRead:
@@ -222,8 +224,8 @@ func (c *conn) do(j *job) (answer []byte, err error) {
 	return c.control(j)
 }
 
-// control does what is not asked for with every request of a client. Its frame is large: as a part of do it would
-// have the stack of each worker grow for a write.
+// control executes the less frequent operations. It is separate from do because its large stack
+// frame would otherwise make every worker grow its stack for a write.
 func (c *conn) control(j *job) (answer []byte, err error) {
 	g, payload := j.generation, j.io.Data
 	switch j.op {
@@ -281,7 +283,8 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 	return answer, err
 }
 
-// finish answers a request. One goroutine at a time does that, for all that finish meanwhile.
+// finish queues a job's reply. One goroutine at a time sends replies, including those of jobs that
+// finish in the meantime.
 func (c *conn) finish(j *job) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -292,9 +295,9 @@ func (c *conn) finish(j *job) {
 	}
 }
 
-// runAnswer is a goroutine that goes on where tryAnswer could not, and counts as a worker.
+// runAnswer is a goroutine that sends the replies that tryAnswer left. It counts as a worker.
 func (c *conn) runAnswer() {
-	if !c.late.empty() { // begun, so sending is locked
+	if !c.late.empty() { // tryAnswer started this write and left c.sending locked
 		c.sendLocked(&c.late)
 	}
 	c.mu.Lock()
@@ -304,10 +307,12 @@ func (c *conn) runAnswer() {
 	c.ended.Broadcast()
 }
 
-// answerAll has the role of answering until nothing is done. mu is held, but not while it sends.
+// answerAll sends replies until none is left, then clears c.answering. Called with mu held, which
+// it releases while sending.
 func (c *conn) answerAll() {
 	for c.done.head != nil {
-		if c.workers > 1 { // who else has the disk's answer joins: a write of the socket costs more than the wait
+		// Let other finished workers join the batch: a socket write costs more than yielding.
+		if c.workers > 1 {
 			c.mu.Unlock()
 			runtime.Gosched()
 			c.mu.Lock()
@@ -324,13 +329,14 @@ func (c *conn) answerAll() {
 	c.answering = false
 }
 
-// leaveWindow counts a request as answered, before the client can know of it. mu is held.
+// leaveWindow removes a request from the window before the client can see its reply. Called with mu
+// held.
 func (c *conn) leaveWindow(j *job) {
 	c.requests--
 	c.bytes -= j.weight()
 }
 
-// answer sends the replies of a batch and gives back what it held.
+// answer sends the replies of a batch and releases its jobs.
 func (c *conn) answer(batch *job) {
 	for j := batch; j != nil; j = j.next {
 		c.layOut(j)
@@ -343,7 +349,7 @@ func (c *conn) answer(batch *job) {
 	}
 }
 
-// layOut puts a job's answer behind those that leave with it. If there is no room they leave first.
+// layOut appends a job's reply to the output, which it flushes first if there is no room.
 func (c *conn) layOut(j *job) {
 	o := &c.late
 	status, text := statusOf(j.err)
@@ -365,7 +371,7 @@ func (c *conn) layOut(j *job) {
 	}
 }
 
-// drop gives back what a job holds, and the job.
+// drop releases a job's credit and buffer, and returns the job to the pool.
 func (c *conn) drop(j *job) {
 	if j.reserved {
 		c.copy.Release(&j.io)
@@ -375,7 +381,7 @@ func (c *conn) drop(j *job) {
 	c.srv.jobs.Put(j)
 }
 
-// drain waits for what has begun and drops the rest.
+// drain waits for started jobs and drops the queued ones.
 func (c *conn) drain() {
 	c.mu.Lock()
 	c.over = true
