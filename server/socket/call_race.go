@@ -7,8 +7,8 @@ import (
 	"syscall"
 )
 
-// By the library's calls the race detector knows that what one side did before it wrote came before what the other does
-// after it has read.
+// syscall.Read and syscall.Write tell the race detector that a write happens before the matching
+// read. Raw system calls do not.
 
 func read(fd int, p []byte) (int, syscall.Errno)  { return split(syscall.Read(fd, p)) }
 func write(fd int, p []byte) (int, syscall.Errno) { return split(syscall.Write(fd, p)) }

@@ -9,8 +9,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Conn is a TCP connection that reads and writes without telling Go's scheduler: its socket does not block, so each
-// system call is a short copy, and the hand-shake would be a good part of it. One goroutine at a time may read, and one write.
+// Conn is a TCP connection that reads and writes without notifying Go's scheduler. Its socket is
+// non-blocking, so each system call is a short copy, and the notification would be a large part of
+// the cost. It supports one reader and one writer at a time.
 type Conn struct {
 	*net.TCPConn
 	raw     syscall.RawConn
@@ -20,14 +21,14 @@ type Conn struct {
 // transfer is one Read or Write.
 type transfer struct {
 	call func(fd int, p []byte) (int, syscall.Errno)
-	p    []byte // what is left
-	all  bool   // it goes on until nothing is
-	wait bool   // for the socket
+	p    []byte // the remaining bytes
+	all  bool   // continue until p is empty
+	wait bool   // wait for the socket to become ready
 	err  error
 	step func(fd uintptr) bool // made once, so that nothing is allocated
 }
 
-// rawLimit is the longest piece whose copy is short, in bytes; the garbage collector waits for it.
+// rawLimit bounds the bytes per raw system call, because the garbage collector must wait for it.
 const rawLimit = 64 << 10
 
 // NewConn takes over a connection.
@@ -54,7 +55,8 @@ func (c *Conn) Read(p []byte) (int, error) {
 // Write implements io.Writer.
 func (c *Conn) Write(p []byte) (int, error) { return c.write(p, true) }
 
-// TryWrite is Write as far as it need not wait. The rest is left to Write, which also finds out about errors.
+// TryWrite writes as much as it can without blocking. The caller passes the rest to Write, which
+// also reports any error.
 func (c *Conn) TryWrite(p []byte) int {
 	n, _ := c.write(p, false)
 	return n
@@ -65,7 +67,7 @@ func (c *Conn) write(p []byte, wait bool) (int, error) {
 	return c.out.outcome(p, c.raw.Write(c.out.step))
 }
 
-// outcome ends a transfer of p, which waiting ended with err.
+// outcome ends a transfer of p and returns its result. err is the error from polling the socket.
 func (t *transfer) outcome(p []byte, err error) (int, error) {
 	if err == nil {
 		err = t.err
@@ -75,7 +77,7 @@ func (t *transfer) outcome(p []byte, err error) (int, error) {
 	return n, err
 }
 
-// try transfers what the socket takes or has. False: wait for it, and come again.
+// try transfers data without blocking. It returns false to be retried when the socket is ready.
 func (t *transfer) try(fd uintptr) bool {
 	for len(t.p) > 0 {
 		p := t.p[:min(len(t.p), rawLimit)]

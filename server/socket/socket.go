@@ -1,4 +1,4 @@
-// Package socket is what servers that keep connections for months have in common.
+// Package socket provides helpers for long-lived TCP connections.
 package socket
 
 import (
@@ -11,8 +11,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A peer that vanished without a word is found by keepalive when idle and by
-// bytes that it does not acknowledge otherwise; both within vanishAfter.
+// A dead peer is detected by keepalive on an idle connection, and by unacknowledged data otherwise.
+// Both take at most vanishAfter.
 const (
 	keepaliveIdle     = 15 * time.Second
 	keepaliveInterval = 5 * time.Second
@@ -20,7 +20,7 @@ const (
 	vanishAfter       = 40 * time.Second
 )
 
-// Prepare has a TCP connection end when its peer has vanished, and send at once what is written.
+// Prepare enables dead-peer detection and TCP_NODELAY on a connection.
 func Prepare(conn *net.TCPConn) error {
 	raw, err := conn.SyscallConn()
 	if err != nil {
@@ -45,11 +45,11 @@ func Dial(ctx context.Context, address string) (net.Conn, error) {
 	return d.DialContext(ctx, "tcp", address)
 }
 
-// retryAfter is how long accepting rests while no descriptor is free.
+// retryAfter is the delay before accepting again when no file descriptor is free.
 const retryAfter = time.Second
 
-// Accept hands connections over until ctx ends or ln is closed, and returns nil
-// then; any other end is an error. It closes ln.
+// Accept passes connections to handle, and closes ln when it returns. It returns nil if ctx ends or
+// ln is closed, and an error otherwise.
 func Accept(ctx context.Context, ln net.Listener, log *slog.Logger, handle func(net.Conn)) error {
 	defer func() { _ = ln.Close() }()
 	defer context.AfterFunc(ctx, func() { _ = ln.Close() })()
