@@ -7,8 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// OpError is a failed operation: what was asked, of which file, what the
-// system said, and which sentinel that is.
+// OpError describes a failed operation: its name, the file, the sentinel and the system's error.
 type OpError struct {
 	Op, Name string
 	Kind     error // a sentinel of package block, or ErrWouldBlock
@@ -30,7 +29,7 @@ func (e *OpError) Unwrap() []error {
 	return []error{e.Kind, e.Cause}
 }
 
-// kinds is the one table from errno to sentinel; what is not in it is ErrIO.
+// kinds maps an errno to a sentinel. Any other errno maps to ErrIO.
 var kinds = map[syscall.Errno]error{
 	syscall.ENOENT:     block.ErrNotFound,
 	syscall.ENOTDIR:    block.ErrNotFound,
@@ -48,10 +47,10 @@ var kinds = map[syscall.Errno]error{
 	syscall.EAGAIN:     ErrWouldBlock,
 	syscall.EMFILE:     block.ErrUnavailable,
 	syscall.ENFILE:     block.ErrUnavailable,
-	syscall.ENOMEM:     block.ErrUnavailable, // also where only the process's cgroup is at its limit; but see wrapSync
+	syscall.ENOMEM:     block.ErrUnavailable, // includes cgroup limits; but see wrapSync
 }
 
-// wrap is nil for nil; an errno becomes an OpError.
+// wrap converts a non-nil error to an OpError.
 func wrap(op, name string, err error) error {
 	if err == nil {
 		return nil
@@ -66,8 +65,8 @@ func wrap(op, name string, err error) error {
 	return &OpError{Op: op, Name: name, Kind: kind, Cause: err}
 }
 
-// wrapSync is wrap for a sync. That also tells of what the kernel failed to write
-// earlier: there even ENOMEM may mean lost data.
+// wrapSync is wrap for a sync. A sync also reports earlier write-back failures, so even ENOMEM may
+// mean lost data.
 func wrapSync(op, name string, err error) error {
 	if errors.Is(err, syscall.ENOMEM) {
 		return &OpError{Op: op, Name: name, Kind: block.ErrIO, Cause: err}

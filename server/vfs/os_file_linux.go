@@ -13,13 +13,13 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// osFile does its own system calls: os.File has no try-variants, and its
-// poller bookkeeping is a good part of a cached 4 KiB read.
+// osFile makes system calls directly. os.File has no non-blocking variants, and its poller
+// bookkeeping is a large part of the cost of a cached 4 KiB read.
 type osFile struct {
 	fd     int
 	name   string
 	direct bool // RWF_NOWAIT does not keep direct I/O from waiting for the device
-	// Of a direct file; reads do not wait for writes.
+	// A direct file has separate queues, so that reads do not wait for writes.
 	reads, writes *queue
 	// The kernel refused RWF_NOWAIT on this file once, so it always will.
 	noTryRead, noTryWrite atomic.Bool
@@ -40,7 +40,7 @@ func (f *osFile) ReadAt(p []byte, off int64) (int, error) {
 		}
 		done += n
 		if f.direct && done < len(p) && done%DirectAlign != 0 {
-			return done, io.EOF // only the end of the file cuts a direct read off the grid
+			return done, io.EOF // a direct read ends unaligned only at the end of the file
 		}
 	}
 	return done, nil
@@ -87,10 +87,10 @@ func (f *osFile) Submit(wait bool) {
 	}
 }
 
-// rawLimit is how much is read without telling Go's scheduler about the system
-// call: with RWF_NOWAIT it is a copy from the page cache, a few microseconds, and
-// the hand-shake with the scheduler would be a tenth of it. A write is told of: a
-// frozen file system holds it up even so, and with it would stand the whole process.
+// rawLimit is the longest read that does not notify Go's scheduler of the system call. With
+// RWF_NOWAIT it copies from the page cache in a few microseconds, and the notification would add a
+// tenth. Writes always notify the scheduler: a frozen file system blocks them despite RWF_NOWAIT,
+// which would otherwise stall the whole process.
 const rawLimit = 64 << 10
 
 func (f *osFile) try(call uintptr, refused *atomic.Bool, p []byte, off int64) (int, error) {
@@ -164,14 +164,14 @@ func (f *osFile) seek(off int64, whence int) (int64, error) {
 	return n, wrap("seek", f.name, err)
 }
 
-// CloneRange has what is dirty written back before it asks the kernel, which would
-// do that while it holds up all I/O of both files.
+// CloneRange writes back dirty pages before the reflink. Otherwise the kernel would do so while
+// blocking all I/O on both files.
 func (f *osFile) CloneRange(src File, off, length int64) error {
 	s, ok := src.(*osFile)
 	if !ok {
 		return &OpError{Op: "clone", Name: f.name, Kind: block.ErrUnsupported}
 	}
-	if off < 0 || length <= 0 { // 0 means all to the kernel
+	if off < 0 || length <= 0 { // to the kernel, length 0 means the rest of the file
 		return &OpError{Op: "clone", Name: f.name, Kind: block.ErrInvalid}
 	}
 	if err := s.writeBack(off, length); err != nil {
@@ -181,8 +181,8 @@ func (f *osFile) CloneRange(src File, off, length int64) error {
 	return wrap("clone", f.name, retry(func() error { return unix.IoctlFileCloneRange(f.fd, &r) }))
 }
 
-// writeBack has a range written back, and waits for that. The kernel tells each open file description once of what it could
-// not write. Datasync has to hear of that, so this is done by another one.
+// writeBack writes back a range and waits for it. The kernel reports a write-back error once per
+// open file description, and Datasync must see that error, so writeBack opens its own.
 func (f *osFile) writeBack(off, length int64) error {
 	fd, err := unix.Open("/proc/self/fd/"+strconv.Itoa(f.fd), unix.O_RDONLY|unix.O_CLOEXEC, 0)
 	if err != nil {

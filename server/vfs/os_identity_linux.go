@@ -21,12 +21,11 @@ var fsTypes = map[uint32]string{
 	0x794C7630: "overlay",
 }
 
-// Identity tells mountings apart. The best witness is the kernfs inode of the
-// superblock's directory in /sys/fs: it is the same seen through every bind
-// mount and container, and a new one each time the file system is mounted.
-// Where there is none, the unique mount id is next best (it also changes when
-// only the mount point does, which is the safe direction); before Linux 6.8
-// the plain mount id, which the kernel reuses.
+// Identity distinguishes successive mounts. It prefers the kernfs inode of the superblock's
+// directory in /sys/fs, which is the same in every bind mount and container, and changes each time
+// the file system is mounted. The first fallback is the unique mount id, which errs on the safe
+// side by also changing with the mount point. Before Linux 6.8 it is the plain mount id, which the
+// kernel reuses.
 func (d *osDir) Identity() (Identity, error) {
 	var stx unix.Statx_t
 	mask := unix.STATX_INO | unix.STATX_MNT_ID | statxMntIDUnique
@@ -59,8 +58,8 @@ func (d *osDir) Identity() (Identity, error) {
 	return id, nil
 }
 
-// superblock is "" if the file system shows itself nowhere in /sys/fs. Where there
-// is no memory to look, it may: the next best witness would name another mounting.
+// superblock returns "" if the file system has no entry in /sys/fs. ENOMEM is an error instead: the
+// entry may exist, and the fallback id would look like a different mount.
 func superblock(fsType string, major, minor uint32) (string, error) {
 	link, err := os.Readlink(fmt.Sprintf("/sys/dev/block/%d:%d", major, minor))
 	device := filepath.Base(link)

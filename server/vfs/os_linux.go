@@ -26,8 +26,8 @@ func (OS) OpenDir(path string) (Dir, error) {
 type osDir struct {
 	fd   int
 	name string
-	ring *ring // of all that is opened below the first directory
-	top  bool  // this is that
+	ring *ring // shared by everything opened below the top directory
+	top  bool  // this is the top directory, which owns the ring
 }
 
 // retry repeats a call that a signal interrupted.
@@ -64,7 +64,7 @@ func (d *osDir) Open(name string, flag Flag) (File, error) {
 	if flag&Direct != 0 {
 		flags |= unix.O_DIRECT
 	}
-	// O_NONBLOCK: a fifo that a stranger put here must not hang the open; it has no effect on a regular file.
+	// O_NONBLOCK keeps a stray FIFO from blocking the open. It has no effect on a regular file.
 	fd, err := openat(d.fd, name, flags|unix.O_NOFOLLOW|unix.O_NONBLOCK, 0o600)
 	if err != nil {
 		if flag&Direct != 0 && errors.Is(err, unix.EINVAL) {
@@ -131,7 +131,7 @@ func (d *osDir) Rmdir(name string) error {
 }
 
 func (d *osDir) ReadDir() ([]Entry, error) {
-	// A descriptor of its own: the position in a directory belongs to the descriptor.
+	// Use a separate descriptor, because it holds the read position.
 	fd, err := openat(d.fd, ".", unix.O_RDONLY|unix.O_DIRECTORY, 0)
 	if err != nil {
 		return nil, wrap("read directory", d.name, err)

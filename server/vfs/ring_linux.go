@@ -11,16 +11,15 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// ring does direct I/O that no thread waits for, by io_submit(2): a thread that
-// sleeps for each operation costs several times what the operation does. There is
-// one for all that was opened below a directory.
+// ring executes asynchronous direct I/O with io_submit(2). Blocking a thread for each operation
+// would cost several times as much as the operation. All files below a directory share one ring.
 type ring struct {
 	start sync.Once
-	ctx   uintptr  // the kernel's aio_context_t; 0: it has none for us
-	wake  *os.File // an eventfd, which the kernel adds to with each completion
+	ctx   uintptr  // the kernel's aio_context_t; 0 if AIO is unavailable
+	wake  *os.File // an eventfd that the kernel increments for each completion
 	slots []slot
 
-	// Of who reaps.
+	// Owned by the reap goroutine.
 	events [64]ioEvent
 	told   [64]block.Completion
 
@@ -29,12 +28,12 @@ type ring struct {
 	busy int // slots that are not free
 }
 
-// queue is operations of one file on their way to the kernel. Handing them over may have to wait, so a goroutine does that
-// unless who submits may.
+// queue holds one file's operations until they are submitted to the kernel. Submission can block,
+// so it runs on a separate goroutine unless the caller may wait.
 type queue struct {
 	ring  *ring
-	run   func()  // submit, as a value: starting it allocates nothing
-	taken []*iocb // by who submits
+	run   func()  // submit, stored so that starting a goroutine does not allocate
+	taken []*iocb // owned by the submitting goroutine
 
 	// Guarded by the ring's mu.
 	posted     []*iocb
@@ -47,18 +46,18 @@ func newQueue(r *ring) *queue {
 	return q
 }
 
-// ringSize is how many operations can be under way. Those beyond are done by threads.
+// ringSize limits the asynchronous operations in flight. Further ones use blocking calls.
 const ringSize = 512
 
 // slot is one operation.
 type slot struct {
 	cb   iocb
-	data []byte // so that it stays where it is
+	data []byte // keeps the buffer alive while the kernel uses it
 	done block.Completion
 	next *slot
 }
 
-// iocb and ioEvent are the kernel's, for little-endian machines (linux/aio_abi.h).
+// iocb and ioEvent mirror the kernel's structs for little-endian machines (linux/aio_abi.h).
 type iocb struct {
 	data         uint64
 	_, _         uint32
@@ -87,7 +86,8 @@ func (r *ring) open() {
 		return
 	}
 	r.wake, r.slots = os.NewFile(uintptr(fd), "eventfd"), make([]slot, ringSize)
-	err = r.wake.SetReadDeadline(time.Time{}) // fails if the runtime cannot poll it, which would lose completions
+	// This fails if the runtime cannot poll the eventfd, which would lose completions.
+	err = r.wake.SetReadDeadline(time.Time{})
 	if err == nil {
 		if _, _, errno := unix.Syscall(unix.SYS_IO_SETUP, ringSize, uintptr(unsafe.Pointer(&r.ctx)), 0); errno != 0 {
 			err = errno
@@ -105,15 +105,15 @@ func (r *ring) open() {
 	go r.reap()
 }
 
-// close ends the ring, of which nothing is under way.
+// close shuts down the ring. No operation may be in flight.
 func (r *ring) close() {
-	r.start.Do(func() {}) // it is not opened any more
+	r.start.Do(func() {}) // prevents a later open
 	if r.ctx != 0 {
 		_ = r.wake.Close()
 	}
 }
 
-// post takes note of an operation; false: nothing happened.
+// post queues an operation. If it returns false, it had no effect.
 func (q *queue) post(opcode uint16, fd int, p []byte, off int64, c block.Completion) bool {
 	r := q.ring
 	r.start.Do(r.open)
@@ -135,11 +135,11 @@ func (q *queue) post(opcode uint16, fd int, p []byte, off int64, c block.Complet
 	return true
 }
 
-// begin has what was posted handed over, by the caller if it may wait.
+// begin submits the queued operations, on the caller's goroutine if wait is set.
 func (q *queue) begin(wait bool) {
 	r := q.ring
 	r.mu.Lock()
-	idle := len(q.posted) > 0 && !q.submitting // else who submits takes all that comes meanwhile
+	idle := len(q.posted) > 0 && !q.submitting // an active submitter picks up new operations
 	q.submitting = q.submitting || idle
 	r.mu.Unlock()
 	switch {
@@ -151,8 +151,8 @@ func (q *queue) begin(wait bool) {
 	}
 }
 
-// submit hands over what is in the queue until nothing is. For an operation that is alone it waits: that costs less than being
-// told of it.
+// submit passes operations to the kernel until the queue is empty. It executes a lone operation
+// synchronously, which is cheaper than a completion event.
 func (q *queue) submit() {
 	r := q.ring
 	r.mu.Lock()
@@ -161,7 +161,7 @@ func (q *queue) submit() {
 		q.posted, q.taken = q.taken[:0], q.posted
 		if r.busy == 1 {
 			s := &r.slots[q.taken[0].data]
-			q.submitting = false // what comes meanwhile need not wait
+			q.submitting = false // new operations need not wait for this one
 			r.mu.Unlock()
 			r.do(s)
 			r.mu.Lock()
@@ -170,7 +170,7 @@ func (q *queue) submit() {
 		r.mu.Unlock()
 		for list := q.taken; len(list) > 0; {
 			n, _, errno := unix.Syscall(unix.SYS_IO_SUBMIT, r.ctx, uintptr(len(list)), uintptr(unsafe.Pointer(&list[0])))
-			if errno != 0 { // it is about the first
+			if errno != 0 { // the error applies to the first operation
 				r.finish(&r.slots[list[0].data], -1).Settle()
 				n = 1
 			}
@@ -181,17 +181,18 @@ func (q *queue) submit() {
 	q.submitting = false
 }
 
-// do does an operation and waits for it.
+// do executes an operation synchronously.
 func (r *ring) do(s *slot) {
 	call := unix.Pwrite
 	if s.cb.opcode == iocbRead {
 		call = unix.Pread
 	}
-	n, _ := call(int(s.cb.fd), s.data, s.cb.offset) // after an error it is -1
+	n, _ := call(int(s.cb.fd), s.data, s.cb.offset) // n is -1 on error
 	r.finish(s, int64(n)).Settle()
 }
 
-// finish takes a slot back and completes its operation, of which n bytes were done. The caller settles.
+// finish frees a slot and completes its operation, which transferred n bytes. The caller must call
+// Settle on the result.
 func (r *ring) finish(s *slot, n int64) block.Completion {
 	r.mu.Lock()
 	c, whole := s.done, n == int64(len(s.data))
@@ -207,17 +208,17 @@ func (r *ring) finish(s *slot, n int64) block.Completion {
 	return c
 }
 
-// reap tells of what is done until the ring is closed.
+// reap delivers completions until the ring is closed.
 func (r *ring) reap() {
 	raw, err := r.wake.SyscallConn()
 	if err == nil {
-		// The eventfd is never read: the runtime's poller passes on each addition.
+		// The eventfd is never read: the runtime's poller reports each increment.
 		_ = raw.Read(func(uintptr) bool { r.tell(); return false })
 	}
 	_, _, _ = unix.Syscall(unix.SYS_IO_DESTROY, r.ctx, 0, 0)
 }
 
-// tell tells of what is done by now.
+// tell delivers the available completions without blocking.
 func (r *ring) tell() {
 	var now unix.Timespec
 	for n := len(r.events); n == len(r.events); {

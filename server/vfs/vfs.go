@@ -1,6 +1,6 @@
-// Package vfs is the seam between Gabion and the file system under a disk:
-// the operations an image store needs and no more, with their durability
-// spelt out. OS is the real one; package vfstest has those of tests.
+// Package vfs abstracts the file system of a disk. It has only the operations that an image store
+// needs, with explicit durability guarantees. OS is the real implementation; package vfstest has
+// those for tests.
 //
 // Everything is opened relative to a directory that was pinned when its
 // identity was checked, one path component at a time and never through a
@@ -20,10 +20,11 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// ErrWouldBlock is returned, bare, by TryReadAt and TryWriteAt, and told by what was posted.
+// ErrWouldBlock is returned unwrapped by TryReadAt and TryWriteAt, and passed to the completions of
+// posted operations.
 var ErrWouldBlock = errors.New("operation would block")
 
-// DirectAlign is what offset, length and memory of direct I/O are aligned to, in bytes.
+// DirectAlign is the alignment of offset, length and memory for direct I/O, in bytes.
 const DirectAlign = 4096
 
 // Flag says how to open a file.
@@ -31,14 +32,14 @@ type Flag uint8
 
 const (
 	ReadOnly  Flag = 1 << iota // without it: reading and writing
-	Create                     // made if it is not there
-	Exclusive                  // with Create: ErrExists if it is there
+	Create                     // create the file if it does not exist
+	Exclusive                  // with Create: ErrExists if the file exists
 	Direct                     // O_DIRECT; ErrUnsupported where the file system has none
 )
 
-// FS is where directories are found by path.
+// FS opens directories by path.
 type FS interface {
-	// OpenDir pins a directory. path is the operator's, so symbolic links in it count.
+	// OpenDir pins a directory. The operator supplies path, so symbolic links are followed.
 	OpenDir(path string) (Dir, error)
 }
 
@@ -56,7 +57,8 @@ type Dir interface {
 	ReadDir() ([]Entry, error)
 	Stat(name string) (Info, error)
 	Sync() error
-	// Lock takes the exclusive advisory lock of the directory until Close; ErrInUse if another handle has it.
+	// Lock takes the exclusive advisory lock of the directory until Close; ErrInUse if another
+	// handle has it.
 	Lock() error
 	Space() (Space, error)
 	Identity() (Identity, error)
@@ -66,43 +68,53 @@ type Dir interface {
 // File is an open regular file. Safe for concurrent use, except Close, which
 // must come after every other call has returned.
 type File interface {
-	// ReadAt fills p. At the end of the file it returns what there is and io.EOF.
+	// ReadAt fills p. At the end of the file it returns the remaining bytes and io.EOF.
 	ReadAt(p []byte, off int64) (int, error)
-	// WriteAt writes p. On an error the first n bytes are written and, after ErrNoSpace, nothing behind them.
+	// WriteAt writes p. On an error the first n bytes are written and, after ErrNoSpace, nothing
+	// beyond them.
 	WriteAt(p []byte, off int64) (n int, err error)
-	// TryReadAt and TryWriteAt never wait for a device: they may do a part, and return ErrWouldBlock
-	// (perhaps later) or ErrUnsupported (here never), both bare, if they did nothing.
+	// TryReadAt and TryWriteAt never wait for a device, and may transfer only part of p. If they
+	// transfer nothing, they return ErrWouldBlock (temporary) or ErrUnsupported (permanent for this
+	// file), both unwrapped.
 	TryReadAt(p []byte, off int64) (int, error)
 	TryWriteAt(p []byte, off int64) (int, error)
-	// PostRead and PostWrite have the next Submit begin a ReadAt or WriteAt, on a file opened Direct, that no goroutine
-	// waits for. False: nothing happened. Else c is completed and settled once, from another goroutine or in Submit: with nil when
-	// all of p was done, or with ErrWouldBlock, when ReadAt or WriteAt is still to be called and finds out why. Until then p is in use.
+	// PostRead and PostWrite queue an asynchronous ReadAt or WriteAt for the next Submit, on a file
+	// opened Direct. If they return false, they had no effect. Otherwise p is in use until c is
+	// completed and settled, once, from another goroutine or in Submit. The result is nil if all of
+	// p was transferred. If not, it is ErrWouldBlock, and the caller must retry with ReadAt or
+	// WriteAt, which reports the cause.
 	PostRead(p []byte, off int64, c block.Completion) bool
 	PostWrite(p []byte, off int64, c block.Completion) bool
 	// Submit starts the posted operations; call it after the last Post of a batch. Only if wait is
 	// set may it block on the device, which it does for a lone operation.
 	Submit(wait bool)
-	// Datasync makes written data durable, and the size as far as that data needs it. After an error the
-	// data may be gone although a later call succeeds: never retry.
+	// Datasync makes written data durable, and the size as far as that data needs it. After an
+	// error the data may be gone although a later call succeeds: never retry.
 	Datasync() error
-	// Sync is Datasync and everything else about the file, but not its name: that is its directory's.
+	// Sync makes the file's data and metadata durable. Its name needs a Sync of the directory.
 	Sync() error
-	// PunchHole makes a range read as zeros and frees the blocks wholly inside; ErrUnsupported where there are no holes.
+	// PunchHole makes a range read as zeros and frees the blocks wholly inside; ErrUnsupported if
+	// the file system does not support holes.
 	PunchHole(off, length int64) error
-	// ZeroRange makes a range read as zeros and keeps or makes it allocated; ErrUnsupported where only writing zeros does.
+	// ZeroRange zeroes a range and leaves it allocated. After ErrUnsupported, the caller must write
+	// zeros instead.
 	ZeroRange(off, length int64) error
 	Truncate(size int64) error
-	// Evict drops cached content that is not waiting to be written, so that what is read next is what the
-	// device holds: after a failed sync the two may differ. As far as the system can.
+	// Evict drops clean cached pages, on a best-effort basis, so that later reads come from the
+	// device. After a failed sync, the cache and the device may differ.
 	Evict() error
-	// SeekData is the first offset ≥ off with data, io.EOF if there is none; SeekHole the first in a hole: the file's end is one.
+	// SeekData returns the first offset ≥ off with data, or io.EOF if there is none. SeekHole
+	// returns the first in a hole; the end of the file counts as a hole.
 	SeekData(off int64) (int64, error)
 	SeekHole(off int64) (int64, error)
-	// Mapped reports whether the whole range is allocated and not shared with another file: overwriting takes no space.
+	// Mapped reports whether the whole range is allocated and not shared with another file:
+	// overwriting takes no space.
 	Mapped(off, length int64) (bool, error)
-	// CloneRange makes a range of the file share what src has there; later changes of one do not show in the other. What src
-	// has not written back yet is written first. The range is of whole 4 KiB blocks, or ends where src does. It is durable
-	// here after Sync of this file, whatever becomes of src. All I/O of both files waits meanwhile. ErrUnsupported without reflink.
+	// CloneRange reflinks a range of src into this file at the same offset; later changes to one
+	// file do not affect the other. Dirty pages of src are written back first. The range must
+	// consist of whole 4 KiB blocks, or end at the end of src. A Sync of this file makes it
+	// durable, independently of src. The call blocks all I/O on both files. ErrUnsupported: the
+	// file system has no reflink.
 	CloneRange(src File, off, length int64) error
 	Stat() (Info, error)
 	Close() error
@@ -124,15 +136,15 @@ type Entry struct {
 	Dir  bool
 }
 
-// Space is a file system's, in bytes. Available is what an unprivileged writer could take.
+// Space is a file system's size, in bytes. Available is the free space for an unprivileged writer.
 type Space struct{ Capacity, Available int64 }
 
-// Identity says which directory, on which mounting of which file system, a path led to.
+// Identity identifies the directory, file system and mount that a path resolved to.
 type Identity struct {
 	Device uint64
 	Inode  uint64
-	// Mount is new for every mounting of the superblock, so that an equal one proves that no cached
-	// write was dropped by an unmount in between. See os_identity_linux.go.
+	// Mount changes each time the superblock is mounted, so an equal value proves that no unmount
+	// dropped cached writes in between. See os_identity_linux.go.
 	Mount string
 	Type  string // "xfs", "ext4", …
 }
@@ -159,11 +171,11 @@ func ReadFile(d Dir, name string, limit int64) ([]byte, error) {
 	return p[:n], nil
 }
 
-// NewSuffix ends the names of files that Replace has not finished; they may be removed.
+// NewSuffix is the suffix of Replace's temporary files. Leftover ones may be removed.
 const NewSuffix = ".new"
 
-// Replace writes a small file as a whole; durable on return. After a power cut
-// the old or the new content is there, never a mixture.
+// Replace atomically and durably replaces a small file. A power cut leaves the old or the new
+// content, never a mixture.
 func Replace(d Dir, name string, data []byte) error {
 	tmp := name + NewSuffix
 	if err := d.Unlink(tmp); err != nil && !errors.Is(err, block.ErrNotFound) {
@@ -190,7 +202,7 @@ func Replace(d Dir, name string, data []byte) error {
 	return d.Sync()
 }
 
-// CheckName refuses what is not one plain path component.
+// CheckName rejects a name that is not a single plain path component.
 func CheckName(op, name string) error {
 	if name == "" || name == "." || name == ".." || len(name) > 255 || strings.ContainsAny(name, "/\x00") {
 		return fmt.Errorf("%s %.80q: %w: not a file name", op, name, block.ErrInvalid)
