@@ -21,9 +21,8 @@ var Kinds = []string{
 	"read", "write", "tryread", "trywrite", "datasync", "sync", "punch", "zero", "truncate", "seek", "map", "clone", "statfile", "evict",
 }
 
-// Hook is called before each operation, from the goroutine that does it. An
-// error is the operation's result, and nothing is done; except that with a
-// *Short a write is begun.
+// Hook is called before each operation, on the same goroutine. If it returns an error, the
+// operation fails with it and has no effect, except that a *Short causes a partial write.
 type Hook func(Op) error
 
 // Short makes a write stop after N bytes with Err.
@@ -35,7 +34,7 @@ type Short struct {
 func (s *Short) Error() string { return s.Err.Error() }
 func (s *Short) Unwrap() error { return s.Err }
 
-// Inject puts a hook before every operation on fs. Closing is never failed.
+// Inject calls hook before every operation on fs except Close.
 func Inject(fs vfs.FS, hook Hook) vfs.FS { return &hookFS{fs, hook} }
 
 type hookFS struct {
@@ -165,11 +164,11 @@ func (f *hookFile) TryReadAt(p []byte, off int64) (int, error) {
 	return f.File.TryReadAt(p, off)
 }
 
-// PostRead and PostWrite have it done by ReadAt and WriteAt, which the rules see.
+// PostRead and PostWrite decline, so that callers use ReadAt and WriteAt, which call the hook.
 func (f *hookFile) PostRead([]byte, int64, block.Completion) bool  { return false }
 func (f *hookFile) PostWrite([]byte, int64, block.Completion) bool { return false }
 
-// Submit has nothing to begin.
+// Submit does nothing, because no operation is ever queued.
 func (f *hookFile) Submit(bool) {}
 
 func (f *hookFile) TryWriteAt(p []byte, off int64) (int, error) {
@@ -258,7 +257,7 @@ func (f *hookFile) Stat() (vfs.Info, error) {
 	return hooked(f.hook, Op{Kind: "statfile", Name: f.name}, f.File.Stat)
 }
 
-// injected is what a rule's error looks like: a sentinel with its place.
+// injected returns a rule's error: the sentinel, with the operation and file name.
 func injected(op Op, kind error) error {
 	if errors.Is(kind, vfs.ErrWouldBlock) || errors.Is(kind, block.ErrUnsupported) && (op.Kind == "tryread" || op.Kind == "trywrite") {
 		return kind

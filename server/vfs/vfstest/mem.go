@@ -1,5 +1,5 @@
-// Package vfstest has file systems for tests: Mem is one in memory that can show the
-// disk as a power cut might leave it; Inject makes named operations fail.
+// Package vfstest provides file systems for tests. Mem is an in-memory file system that simulates
+// power cuts, and Inject makes selected operations fail.
 package vfstest
 
 import (
@@ -14,27 +14,26 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// Mem is a file system in memory that remembers, besides what programs see,
-// everything a power cut could leave behind: every content a block had, every
-// size, every change to a directory since its last sync. Crash makes the disk
-// that a reboot might find; Kill is the end of the processes only.
+// Mem is an in-memory file system that also tracks the states that a power cut could leave: block
+// contents, sizes and directory changes since their last sync. Crash simulates a power cut, and
+// Kill only the death of all processes.
 type Mem struct {
 	mu       sync.Mutex
 	root     *memNode
 	inodes   uint64
 	mount    uint64
-	life     int   // handles of an earlier life are dead
+	life     int   // incremented by Kill, which invalidates older handles
 	capacity int64 // bytes
 	used     int64 // bytes in allocated blocks
-	// How many files more than one have a block.
+	// For each shared block, the number of files that use it, minus one.
 	shared map[*[memBlock]byte]int
 	// Changes to directories that no sync has made durable, oldest first.
 	changes []*change
-	// Whether TryReadAt and TryWriteAt work, as on a file system with RWF_NOWAIT.
+	// noTry disables TryReadAt and TryWriteAt, as on a file system without RWF_NOWAIT.
 	noTry bool
 }
 
-// MemCapacity is what a new Mem holds, in bytes, until SetCapacity.
+// MemCapacity is the default capacity of a Mem, in bytes; see SetCapacity.
 const MemCapacity = 1 << 40
 
 const memBlock = 4096
@@ -48,29 +47,28 @@ type memNode struct {
 
 	// A directory.
 	entries map[string]*memNode // nil for a file
-	durable map[string]*memNode // what a power cut leaves for certain
+	durable map[string]*memNode // the synced entries
 	lock    *memDir
 
 	// A file. A missing block is a hole.
 	size   int64
 	blocks map[int64]*[memBlock]byte
-	// older holds, for blocks changed since the last sync, what they were: the
-	// first is durable, the rest came after it. Any of them, or the present one,
-	// may be found after a power cut, sector by sector.
+	// older holds the previous versions of blocks changed since the last sync, starting with the
+	// durable one. After a power cut, each sector may come from any of them or the current one.
 	older map[int64][]*[memBlock]byte
 	// sizes are the earlier sizes since the last Sync, the first durable.
 	sizes      []int64
 	writtenEnd int64 // how far WriteAt reached since the last Sync
 }
 
-// change is one directory operation: the names it touched and what they led
-// to afterwards. It survives a power cut as a whole or not at all.
+// change is one directory operation: the names it touched and their new targets. It survives a
+// power cut as a whole or not at all.
 type change struct{ edits []edit }
 
 type edit struct {
 	dir  *memNode
 	name string
-	to   *memNode // nil: gone
+	to   *memNode // nil: the name was removed
 }
 
 // NewMem returns an empty file system.
@@ -92,14 +90,14 @@ func (m *Mem) newNode(dir bool) *memNode {
 	return n
 }
 
-// SetCapacity changes the size of the file system, in bytes; below what is used, it is full.
+// SetCapacity sets the file system's size, in bytes. A size below the used space makes it full.
 func (m *Mem) SetCapacity(n int64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.capacity = n
 }
 
-// SetTry says whether the try-variants work; by default they do.
+// SetTry enables or disables TryReadAt and TryWriteAt. They are enabled by default.
 func (m *Mem) SetTry(on bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -299,8 +297,8 @@ func (m *Mem) unlinked(n *memNode) {
 	m.release(n)
 }
 
-// release gives back the space of a file that nothing refers to any more.
-// Its blocks stay: a power cut may bring the name back.
+// release frees the space of a file with no links or handles. It keeps the blocks, because a power
+// cut may undo the unlink.
 func (m *Mem) release(n *memNode) {
 	if n.links == 0 && n.opens == 0 {
 		for _, b := range n.blocks {
@@ -321,7 +319,7 @@ func (m *Mem) drop(b *[memBlock]byte) {
 	}
 }
 
-// count finds out anew what is allocated, and what of it is shared.
+// count recomputes the allocated space and the shared blocks.
 func (m *Mem) count() {
 	files := map[*[memBlock]byte]int{}
 	m.walk(m.root, func(n *memNode) {
@@ -368,8 +366,8 @@ func (n *memNode) info() vfs.Info {
 	}
 }
 
-// Sync makes durable what touched this directory, and with it the earlier
-// changes to directories it was renamed from or to: a journal knows no other order.
+// Sync makes this directory's changes durable. Like a journal, which commits in order, it includes
+// earlier changes to the other directories involved in its renames.
 func (d *memDir) Sync() error {
 	if err := d.enter("sync directory", d.name); err != nil {
 		return err

@@ -6,14 +6,14 @@ import (
 	"slices"
 )
 
-// Kill ends all processes: their handles die, their locks are gone, everything
-// they wrote is still in the page cache, synced or not.
+// Kill simulates the death of all processes. It invalidates their handles and releases their locks.
+// Their writes remain in the page cache, synced or not.
 func (m *Mem) Kill() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.life++
 	m.walk(m.root, func(n *memNode) { n.lock, n.opens = nil, 0 })
-	m.count() // unlinked files end with their last handle
+	m.count() // unlinked files are freed with their last handle
 }
 
 func (m *Mem) walk(n *memNode, visit func(*memNode)) {
@@ -23,10 +23,9 @@ func (m *Mem) walk(n *memNode, visit func(*memNode)) {
 	}
 }
 
-// Crash returns the file system that might be found after a power cut at this
-// moment; m itself goes on unharmed. What was synced is there. Everything else,
-// each sector, size and directory change by itself, is there or not, as the
-// seed decides; 0 drops all of it, 1 keeps all of it.
+// Crash returns a file system that a power cut at this moment could leave; m is unchanged. Synced
+// state survives. The seed decides independently for each unsynced sector, size and directory
+// change: 0 drops them all, and 1 keeps them all.
 func (m *Mem) Crash(seed uint64) *Mem {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -45,7 +44,7 @@ type crash struct {
 	nodes map[*memNode]*memNode
 }
 
-// pick chooses one of n versions, the oldest durable, the last the newest.
+// pick chooses one of n versions, where 0 is the durable one and n-1 the newest.
 func (c *crash) pick(n int) int {
 	switch c.seed {
 	case 0:
@@ -76,7 +75,7 @@ func (c *crash) directories(m *Mem) map[*memNode]map[string]*memNode {
 	return entries
 }
 
-// node copies what a name leads to, deciding what is found in it.
+// node copies a file or directory, choosing its contents after the crash.
 func (c *crash) node(n *memNode, entries map[*memNode]map[string]*memNode) *memNode {
 	if done := c.nodes[n]; done != nil {
 		done.links++

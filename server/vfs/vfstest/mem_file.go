@@ -30,7 +30,7 @@ func (f *memFile) enter(op string) error {
 	return nil
 }
 
-// enterIO also checks what direct I/O demands, so that a mistake shows in memory too.
+// enterIO also enforces the alignment rules of direct I/O, so that in-memory tests catch mistakes.
 func (f *memFile) enterIO(op string, p []byte, off int64, writes bool) error {
 	if off < 0 || f.flag&vfs.Direct != 0 && (off%vfs.DirectAlign != 0 || !vfs.Aligned(p)) || writes && f.flag&vfs.ReadOnly != 0 {
 		return memErr(op, f.name, block.ErrInvalid)
@@ -84,13 +84,13 @@ func (f *memFile) WriteAt(p []byte, off int64) (int, error) {
 	return done, nil
 }
 
-// mapped reports whether a block is allocated, and to this file alone: changing it takes no space.
+// mapped reports whether a block is allocated and unshared, so that changing it takes no space.
 func (f *memFile) mapped(i int64) bool {
 	b := f.n.blocks[i]
 	return b != nil && f.m.shared[b] == 0
 }
 
-// edit replaces a block by a changed copy and remembers what it was.
+// edit replaces a block with a modified copy and records the previous version.
 func (f *memFile) edit(i int64, change func(*[memBlock]byte)) {
 	b := new([memBlock]byte)
 	if old := f.n.blocks[i]; old != nil {
@@ -127,7 +127,7 @@ func (f *memFile) TryReadAt(p []byte, off int64) (int, error) {
 	return n, err
 }
 
-// PostRead and PostWrite implement File: a goroutine does it.
+// PostRead and PostWrite implement File. They decline, so that callers use blocking I/O.
 func (f *memFile) PostRead([]byte, int64, block.Completion) bool  { return false }
 func (f *memFile) PostWrite([]byte, int64, block.Completion) bool { return false }
 
@@ -154,7 +154,7 @@ func (f *memFile) Datasync() error {
 	defer f.m.mu.Unlock()
 	clear(f.n.older)
 	if len(f.n.sizes) > 0 {
-		// Only as much of the size as the data needs to be found again.
+		// The size becomes durable only as far as needed to read the written data.
 		f.n.sizes = []int64{max(f.n.sizes[0], min(f.n.size, f.n.writtenEnd))}
 	}
 	return nil
@@ -182,8 +182,8 @@ func (f *memFile) PunchHole(off, length int64) error {
 	return nil
 }
 
-// zeroBlocks clears [off, end) and, with free, gives back the whole blocks in
-// it. It visits what is allocated, not the range: ranges may be terabytes.
+// zeroBlocks zeroes [off, end) and, if free is set, deallocates its whole blocks. It iterates over
+// the allocated blocks, because the range may span terabytes.
 func (f *memFile) zeroBlocks(off, end int64, free bool) {
 	for _, i := range slices.Sorted(maps.Keys(f.n.blocks)) {
 		start := i * memBlock
@@ -291,7 +291,8 @@ func (f *memFile) Mapped(off, length int64) (bool, error) {
 	return true, nil
 }
 
-// CloneRange shares blocks, as they are now. What src has not synced may still be lost there: written back is not durable.
+// CloneRange shares the current blocks. src can still lose its unsynced data, because write-back
+// does not make it durable.
 func (f *memFile) CloneRange(src vfs.File, off, length int64) error {
 	s, ok := src.(*memFile)
 	if !ok || s.m != f.m {

@@ -124,7 +124,7 @@ func (r *Rules) Clear() {
 	r.rules = nil
 }
 
-// Hook decides about one operation: the first rule that fires does.
+// Hook returns the error of the first rule that fires for the operation.
 func (r *Rules) Hook(op Op) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
