@@ -201,7 +201,7 @@ func (r *record) verdict(a Attachment, err error) string {
 	case err != nil:
 		return ""
 	case a.ID != r.Attachment:
-		return "the attachment it was made for has ended; the volume is attached anew"
+		return "the device's attachment has ended, and the volume has a new one"
 	case a.Epoch > r.Epoch:
 		return lostReason
 	}

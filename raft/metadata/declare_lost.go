@@ -74,8 +74,8 @@ func (d *draft) checkChoice(v *volume, disks []string) (server *metapb.Node, err
 	for index, r := range entries(v.runs) {
 		switch n := r.among(chosen); {
 		case n == 0:
-			return nil, fmt.Errorf("%w: extent group %d of volume %q is on none of the chosen disks: also choose %s",
-				block.ErrPrecondition, index, v.Name, strings.Join(d.run(index, r).Disks, " or "))
+			return nil, fmt.Errorf("%w: extent group %d of volume %q is on none of the chosen disks: also choose disk %s",
+				block.ErrPrecondition, index, v.Name, strings.Join(d.run(index, r).Disks, " or disk "))
 		case n > 1 && slices.ContainsFunc(r[:], func(n diskNumber) bool { return chosen[n] && !in[n] }):
 			return nil, fmt.Errorf("%w: extent group %d of volume %q is on %d of the chosen disks, which may differ: choose one of them",
 				block.ErrPrecondition, index, v.Name, n)

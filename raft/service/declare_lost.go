@@ -27,7 +27,7 @@ func (s *Service) DeclareLost(ctx context.Context, in *metapb.DeclareLostRequest
 	copies := v.Copies(id)
 	for _, disk := range in.GetDisks() {
 		if !slices.ContainsFunc(copies, func(m *metapb.Member) bool { return m.GetDiskId() == disk }) {
-			return nil, fmt.Errorf("%w: disk %.80q holds no replica of volume %q", block.ErrInvalid, disk, vol.GetName())
+			return nil, fmt.Errorf("%w: disk %.80s holds no replica of volume %q", block.ErrInvalid, disk, vol.GetName())
 		}
 		if diskOf(v, disk) != nil && !there(disk) {
 			return nil, fmt.Errorf("%w: disk %s has failed or is unreachable, so its replica of volume %q cannot be kept: bring it back, or choose another replica", block.ErrPrecondition, disk, vol.GetName())

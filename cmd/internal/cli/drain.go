@@ -3,6 +3,7 @@ package cli
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strconv"
 
 	"github.com/spf13/cobra"
@@ -81,7 +82,7 @@ func drainSummary(undo bool, disks []diskView) string {
 
 const drainColumnsHelp = `LEAVING is "draining" while a drain moves data away, "drained" when it is complete,
 and "lost" if a disk was unavailable for longer than --rebuild-after. LEFT is the
-number of extent groups still to move.`
+number of extent groups still to move. A node that keeps other disks shows "partly".`
 
 // drainColumns returns the LEAVING and LEFT columns; see drainColumnsHelp.
 func drainColumns(drained, lost bool, left int64) (state, groups string) {
@@ -92,6 +93,18 @@ func drainColumns(drained, lost bool, left int64) (state, groups string) {
 		return "lost", strconv.FormatInt(left, 10)
 	}
 	return "", ""
+}
+
+// drainColumns returns a node's LEAVING and LEFT columns. A node that keeps some disks is "partly"
+// leaving, and never "drained".
+func (n *nodeView) drainColumns(disks []*metapb.Disk) (state, groups string) {
+	state, groups = drainColumns(n.Drained, n.Lost, n.Left)
+	if state != "" && slices.ContainsFunc(disks, func(d *metapb.Disk) bool {
+		return d.GetNode() == n.Name && !d.GetDrained() && !d.GetLost()
+	}) {
+		state = "partly"
+	}
+	return state, groups
 }
 
 // addDrainState sums up the drain state of the node's disks.

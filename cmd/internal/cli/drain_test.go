@@ -19,3 +19,14 @@ func TestDrainedOnlyWhenEmpty(t *testing.T) {
 		}
 	}
 }
+
+func TestNodeIsDrainedOnlyWithAllItsDisks(t *testing.T) {
+	for both, want := range map[bool]string{false: "partly", true: "drained"} {
+		disks := []*metapb.Disk{{Node: "n1", Drained: true}, {Node: "n1", Drained: both}, {Node: "n2"}}
+		n := nodeView{Name: "n1"}
+		n.addDrainState(disks)
+		if got, _ := n.drainColumns(disks); got != want {
+			t.Errorf("both disks drained %t: the node is %q, want %q", both, got, want)
+		}
+	}
+}

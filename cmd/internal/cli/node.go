@@ -33,7 +33,7 @@ func (a *app) nodeCommand() *cobra.Command {
 				return a.print(views, func(t *table) {
 					t.row("NAME", "RACK", "STATE", "ROLE", "SEEN", "OUTDATED", "NBD", "SOCKET", "VERSION", "LEAVING", "LEFT")
 					for _, n := range views {
-						leaving, left := drainColumns(n.Drained, n.Lost, n.Left)
+						leaving, left := n.drainColumns(disks.GetDisks())
 						t.row(n.Name, n.Rack, upOrDown(n.Up), n.Role, age(n.SeenAt), strconv.FormatInt(n.Outdated, 10), n.NBDAddress, n.NBDSocket, n.Version, leaving, left)
 					}
 				})
