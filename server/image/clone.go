@@ -531,7 +531,7 @@ func (d *Disk) adoptCut(c *cut, may func() error, done func()) error {
 		if err != nil && !errors.Is(err, block.ErrCorrupt) {
 			return err
 		}
-		if err := d.putAside(h, c.Volume, "an attempt to make the volume that came to nothing"); err != nil {
+		if err := d.putAside(h, c.Volume, "left over from an unfinished snapshot or clone"); err != nil {
 			return err
 		}
 		defer func() { _ = d.purge(c.Volume) }() // on failure, the collector purges it later

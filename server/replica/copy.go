@@ -143,7 +143,7 @@ func (c *Copy) describe(img *image.Image) {
 func (c *Copy) open(size int64, renew bool) (*image.Image, error) {
 	img, err := c.disk.Image(c.desc.ID)
 	if renew && errors.Is(err, block.ErrCorrupt) {
-		if err = c.disk.Quarantine(c.desc.ID, "others have its data, and it cannot be opened: "+err.Error()); err == nil {
+		if err = c.disk.Quarantine(c.desc.ID, "it cannot be opened, and other replicas have its data: "+err.Error()); err == nil {
 			img, err = c.disk.Image(c.desc.ID)
 		}
 	}
