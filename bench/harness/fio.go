@@ -56,7 +56,8 @@ type Sample struct {
 	P50Micros  float64 `json:"latency_p50_us"`
 	P99Micros  float64 `json:"latency_p99_us"`
 	CPUMicros  float64 `json:"server_cpu_us_per_request"`
-	// Foreign is the part of all cores' time that neither server nor fio used: above a few per cent the round is wrong.
+	// Foreign is the fraction of all CPU time used by processes other than the server and fio. More
+	// than a few per cent invalidates the round.
 	Foreign float64 `json:"foreign_cpu"`
 	// Stolen is the part that the hypervisor took.
 	Stolen float64 `json:"stolen_cpu"`
@@ -69,8 +70,8 @@ func (s Sample) warning() string {
 	return ""
 }
 
-// runJob is one round. Nothing else asks the server for anything, so its CPU
-// time around fio's run, over all requests of the run, is the cost of a request.
+// runJob runs one round. fio is the only client, so the cost of a request is the server's CPU time
+// during the run divided by the number of requests.
 func runJob(ctx context.Context, j job, t Target, length time.Duration) (Sample, error) {
 	system, server, err := readClocks(t.PIDs)
 	if err != nil {
@@ -111,7 +112,7 @@ func readClocks(pids []int) (system systemClock, servers time.Duration, err erro
 	return system, servers, nil
 }
 
-// fill writes the whole volume, so that reads meet the page cache and writes allocated space.
+// fill writes the whole volume, so that reads hit the page cache and writes hit allocated space.
 func fill(ctx context.Context, uri string, size int64) error {
 	_, _, err := fio(ctx, uri, time.Second, "--name=fill", "--ioengine=nbd", "--uri="+uri, "--rw=write", "--bs=1m",
 		"--iodepth=4", "--refill_buffers", fmt.Sprintf("--size=%d", size), "--end_fsync=1")
@@ -153,7 +154,7 @@ type fioDirection struct {
 	} `json:"clat_ns"`
 }
 
-// sample is the report of a job of one direction with group_reporting.
+// sample extracts the result of a read-only or write-only job with group_reporting.
 func (r *fioReport) sample() (Sample, error) {
 	if len(r.Jobs) != 1 {
 		return Sample{}, fmt.Errorf("fio reports %d groups; a job file must have one job and group_reporting", len(r.Jobs))

@@ -16,9 +16,9 @@ import (
 type gabion struct {
 	name, binary, mode string
 	copies             int
-	memory             bool // the disks are file systems in memory; else directories
+	memory             bool // use in-memory file systems as disks, not directories
 
-	servers []*cluster.Server // the first serves the volume
+	servers []*cluster.Server // the first is the volume's primary
 	mounts  []string
 }
 
@@ -63,7 +63,7 @@ func (g *gabion) mount(ctx context.Context, dir string, size int64) (string, err
 	if err != nil {
 		return "", err
 	}
-	defer func() { _ = os.Remove(image.Name()) }() // what is mounted lives on until it is unmounted
+	defer func() { _ = os.Remove(image.Name()) }() // the mount keeps the unlinked image alive
 	if err := errors.Join(image.Truncate(2*size+1<<30), image.Close()); err != nil {
 		return "", err
 	}

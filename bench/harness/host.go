@@ -12,7 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// Host is what a result depends on beside the code. It names no machine.
+// Host describes the benchmark environment, without identifying the machine.
 type Host struct {
 	CPU    string `json:"cpu"`
 	Cores  int    `json:"cores"`
@@ -45,7 +45,8 @@ func describeHost() Host {
 // systemClock is the time of all cores since boot.
 type systemClock struct{ total, busy, stolen time.Duration }
 
-// readSystemClock reads the first line of /proc/stat: user, nice, system, idle, iowait, irq, softirq, steal.
+// readSystemClock reads the first line of /proc/stat: user, nice, system, idle, iowait, irq,
+// softirq, steal.
 func readSystemClock() (systemClock, error) {
 	b, err := os.ReadFile("/proc/stat")
 	if err != nil {

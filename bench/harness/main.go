@@ -1,8 +1,7 @@
-// Command harness measures NBD servers side by side: it starts every peer on a
-// volume of the same size and content, runs each fio job of bench/fio against
-// one after the other, round by round (A B A B …), and prints what the
-// first peer costs and does as ratios to the others. Ratios within one run are
-// the result; absolute figures belong to the machine. See bench/README.md.
+// Command harness compares NBD servers. It starts each peer with a volume of the same size and
+// content, runs each job of bench/fio against them in interleaved rounds (A B A B …), and prints
+// the first peer's cost and performance as ratios to the others. Ratios within one run are the
+// result; absolute figures depend on the machine. See bench/README.md.
 package main
 
 import (
@@ -94,7 +93,7 @@ func run(ctx context.Context, c config) (err error) {
 
 	result := Result{Host: describeHost(), Copies: c.copies, Mode: c.mode, Size: c.size, Seconds: c.length.Seconds()}
 	for _, p := range peers {
-		defer func() { err = errors.Join(err, p.Stop()) }() // also of what a failed start leaves
+		defer func() { err = errors.Join(err, p.Stop()) }() // also cleans up after a failed start
 		target, err := p.Start(ctx, filepath.Join(dir, p.Name()), c.size)
 		if err != nil {
 			return fmt.Errorf("starting %s: %w", p.Name(), err)

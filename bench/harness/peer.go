@@ -16,7 +16,7 @@ import (
 type Peer interface {
 	Name() string
 	Version() string
-	// Start serves a blank volume of size bytes, with everything in dir, which it makes.
+	// Start serves a blank volume of size bytes. It creates dir and keeps all its files there.
 	Start(ctx context.Context, dir string, size int64) (Target, error)
 	// Stop ends the server. Harmless if it was never started.
 	Stop() error
@@ -54,7 +54,7 @@ func newPeers(c config) ([]Peer, error) {
 	return peers, nil
 }
 
-// nbdkit is its file plugin with the defaults, the nearest thing to the least that an NBD server can do.
+// nbdkit runs nbdkit's file plugin with default settings, as a near-minimal NBD server.
 type nbdkit struct{ cmd *exec.Cmd }
 
 func (n *nbdkit) Name() string    { return "nbdkit" }

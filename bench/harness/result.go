@@ -10,7 +10,7 @@ import (
 	"text/tabwriter"
 )
 
-// Result is everything a run found out; its JSON form is what bench/baseline keeps.
+// Result holds all measurements of a run. bench/baseline stores it as JSON.
 type Result struct {
 	Host    Host        `json:"host"`
 	Copies  int         `json:"copies"`
@@ -40,7 +40,7 @@ type Samples struct {
 	CallsPerRequest float64  `json:"system_calls_per_request,omitempty"`
 }
 
-// metrics are what ratios are made of.
+// metrics are the figures that are compared between peers.
 var metrics = map[string]func(Sample) float64{
 	"iops": func(s Sample) float64 { return s.IOPS },
 	"cpu":  func(s Sample) float64 { return s.CPUMicros },
@@ -48,14 +48,14 @@ var metrics = map[string]func(Sample) float64{
 	"p99":  func(s Sample) float64 { return s.P99Micros },
 }
 
-// goal is what the project wants of a figure.
+// goal is a performance target for one metric of a job.
 type goal struct {
 	job, metric string
 	atMost      bool // else at least
 	limit       float64
 }
 
-// goals are of the ratios of gabion to nbdkit.
+// goals are the targets for the ratios of gabion to nbdkit.
 var goals = []goal{
 	{"randread-4k-depth32", "cpu", true, 0.8},
 	{"randread-4k-depth32", "iops", false, 1.2},
@@ -90,7 +90,8 @@ func (s *Samples) median(metric string) float64 {
 	return median(v)
 }
 
-// ratio is the median of the rounds' ratios: neighbours in time are compared, so a slow drift of the machine cancels out.
+// ratio is the median of the rounds' ratios: neighbours in time are compared, so a slow drift of
+// the machine cancels out.
 func (j JobResult) ratio(metric, a, b string) float64 {
 	var v []float64
 	for i := range min(len(j.Peers[a].Rounds), len(j.Peers[b].Rounds)) {
@@ -171,7 +172,7 @@ func (r Result) printClusterGoals(w io.Writer) {
 	}
 }
 
-// verdict says how a job's goals stand.
+// verdict reports which of a job's goals are met.
 func (j JobResult) verdict(a, b string) string {
 	if a != "gabion" || b != "nbdkit" {
 		return ""
