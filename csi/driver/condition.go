@@ -14,7 +14,8 @@ const (
 	ControllerVolumeCondition csispec.ControllerServiceCapability_RPC_Type = 11
 	NodeVolumeCondition       csispec.NodeServiceCapability_RPC_Type       = 4
 
-	conditionField              protowire.Number = 2 // of each message that had one
+	// Field number in every message that had a condition.
+	conditionField              protowire.Number = 2
 	abnormalField, messageField                  = protowire.Number(1), protowire.Number(2)
 )
 

@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	// Name is the driver's, for ever: it stands in every PersistentVolume.
+	// Name is the driver's name. It must never change, because every PersistentVolume stores it.
 	Name = "csi.gabion.dev"
 	// TopologyRack is the topology key whose value is a rack's name.
 	TopologyRack = "topology.gabion.dev/rack"
@@ -83,7 +83,8 @@ func (s *Server) Serve(l net.Listener) error {
 	return fmt.Errorf("%w: csi endpoint %s: %w", block.ErrIO, l.Addr(), err)
 }
 
-// Stop takes no more calls, lets those in progress finish until ctx ends, cancels the others, and waits for them.
+// Stop rejects new calls and lets running ones finish until ctx ends. It then cancels the rest and
+// waits for them.
 func (s *Server) Stop(ctx context.Context) {
 	done := make(chan struct{})
 	go func() { defer close(done); s.grpc.GracefulStop() }()

@@ -14,8 +14,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// ErrPending is for a call that would have to wait for an earlier one about the
-// same volume. The caller repeats it; it never stays once the other has ended.
+// ErrPending means that an earlier call on the same volume is still running. The caller should
+// retry; the error clears when that call ends.
 var ErrPending = errors.New("another call is in progress")
 
 // table maps sentinels to gRPC codes. If an error wraps several, the first matching row wins, so
@@ -27,7 +27,7 @@ var table = []struct {
 }{
 	{ErrPending, codes.Aborted},
 	{block.ErrUnknown, codes.Aborted},
-	{block.ErrStale, codes.Aborted}, // also a page token that is none: the code the specification asks for
+	{block.ErrStale, codes.Aborted}, // also for an invalid page token, as CSI requires
 	{block.ErrTooLarge, codes.OutOfRange},
 	{block.ErrInvalid, codes.InvalidArgument},
 	{block.ErrNotFound, codes.NotFound},
@@ -66,7 +66,7 @@ func code(err error) codes.Code {
 	return codes.Internal
 }
 
-// toStatus is err as the caller gets it, its text being the sentence.
+// toStatus converts err to a gRPC status with sentence as its message.
 func toStatus(err error, sentence string) error {
 	if err == nil {
 		return nil
@@ -74,7 +74,7 @@ func toStatus(err error, sentence string) error {
 	return status.Error(code(err), sentence)
 }
 
-// maxSentence is how much of an error becomes an event, in bytes; Kubernetes cuts at 1024.
+// maxSentence limits an error message, in bytes. Kubernetes truncates events at 1024.
 const maxSentence = 1000
 
 // sentence is an error's text in one line of bounded length.

@@ -37,8 +37,8 @@ func service(t csispec.PluginCapability_Service_Type) *csispec.PluginCapability 
 	return &csispec.PluginCapability{Type: &csispec.PluginCapability_Service_{Service: &csispec.PluginCapability_Service{Type: t}}}
 }
 
-// Probe implements the Identity service. The answer has no room for the
-// reason: the log has it, once when it begins and once when it ends.
+// Probe implements the Identity service. The response cannot carry a reason, so the driver logs
+// once when a failure begins and once when it ends.
 func (i *identity) Probe(ctx context.Context, _ *csispec.ProbeRequest) (*csispec.ProbeResponse, error) {
 	var err error
 	if i.config.Ready != nil {

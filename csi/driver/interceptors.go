@@ -77,7 +77,7 @@ func (c *calls) log(ctx context.Context, method string, req any, got codes.Code,
 	c.config.Log.LogAttrs(ctx, level, "csi", attrs...)
 }
 
-// looks are the calls that change nothing.
+// looks lists the read-only methods.
 var looks = map[string]bool{
 	"GetPluginInfo": true, "GetPluginCapabilities": true, "Probe": true,
 	"ControllerGetCapabilities": true, "ControllerGetVolume": true, "ControllerGetVolumeHealth": true, "ControllerListVolumeHealth": true,
@@ -106,8 +106,8 @@ func (c *calls) deadline(ctx context.Context, req any, _ *grpc.UnaryServerInfo, 
 	return next(ctx, req)
 }
 
-// dropSecrets hands on the request without its secrets. The original stays as
-// it is: report looks into it.
+// dropSecrets passes on the request without its secrets. The original is unchanged, because report
+// needs it for redaction.
 func (c *calls) dropSecrets(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	return next(ctx, withoutSecrets(req))
 }
@@ -152,7 +152,8 @@ func object(req any) string {
 	return ""
 }
 
-// about are the log's attributes of a request: identities and sizes, nothing that a user may have written a secret into.
+// about returns a request's log attributes: only ids and sizes, never fields that may hold a
+// secret.
 func about(req any) (list []slog.Attr) {
 	text := func(key, value string) {
 		if value != "" {

@@ -11,8 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// withoutSecrets is a request without the fields that the specification marks
-// as secret; itself if they are empty.
+// withoutSecrets returns req without the fields that CSI marks as secret, or req itself if they are
+// empty.
 func withoutSecrets(req any) any {
 	m, ok := req.(proto.Message)
 	if !ok {
@@ -42,9 +42,9 @@ func isSecret(f protoreflect.FieldDescriptor) bool {
 // minHidden is the shortest value that is redacted. Shorter ones would match ordinary words.
 const minHidden = 8
 
-// redact replaces in text whatever of the request may hold a secret: secrets,
-// mount options, and the two contexts, less the ids that this driver put there.
-// An error may have quoted only the beginning of it.
+// redact removes from text the request values that may hold a secret: secrets, mount options, and
+// the volume and publish contexts, except for ids that this driver set. It also matches prefixes,
+// because an error may quote a truncated value.
 func redact(req any, text string) string {
 	m, ok := req.(proto.Message)
 	if !ok {
@@ -82,7 +82,7 @@ func replace(text, value, instead string) string {
 	return strings.ToValidUTF8(b.String(), "")
 }
 
-// hide calls found for each string of a message that may be a secret, with a word for it.
+// hide calls found with each string of a message that may be a secret, and its placeholder.
 func hide(m protoreflect.Message, found func(value, instead string)) {
 	m.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		switch name := string(f.Name()); {

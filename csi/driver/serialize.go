@@ -9,7 +9,7 @@ import (
 const (
 	// turnPatience is how long a call waits for its key before the caller must retry.
 	turnPatience = 5 * time.Second
-	// maxInLine bounds the calls that wait for, or have, one turn.
+	// maxInLine limits the calls that hold or wait for one key.
 	maxInLine = 64
 )
 
@@ -26,7 +26,8 @@ type line struct {
 
 func newTurns() *turns { return &turns{lines: map[string]*line{}} }
 
-// take waits for the turn; done ends it. ErrPending: not in time, or too many wait already.
+// take acquires key, and done releases it. It returns ErrPending on a timeout or if the queue is
+// full.
 func (t *turns) take(ctx context.Context, key string) (done func(), err error) {
 	l := t.join(key)
 	if l == nil {
@@ -82,7 +83,7 @@ type repeats struct {
 
 type repeat struct {
 	at    time.Time // when it was logged
-	since int       // how often it came since then
+	since int       // occurrences since then
 }
 
 func newRepeats() *repeats { return &repeats{told: map[string]*repeat{}} }
