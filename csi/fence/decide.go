@@ -22,16 +22,17 @@ var Taint = kube.Taint{Key: "node.kubernetes.io/out-of-service", Value: "nodeshu
 
 func isTaint(t kube.Taint) bool { return t.Key == Taint.Key }
 
-// volumes is how Kubernetes calls this driver's volumes on a node, up to their ids.
+// volumes is the prefix of this driver's volume names in a Node's status. The volume id follows it.
 const volumes = "kubernetes.io/csi/" + driver.Name + "^"
 
-// sight is all that a decision about a node depends on.
+// sight holds all inputs of the decision about one node.
 type sight struct {
 	node       kube.Node
-	silent     time.Duration // for how long Kubernetes has had no word of it
+	silent     time.Duration // how long the node has been unreachable
 	grace      time.Duration
-	widespread bool // so many nodes are silent that it is hardly they that fail
-	// attached are the volumes that storage lets it use, of a node that is out of service.
+	widespread bool // so many nodes are unreachable that the cause is probably elsewhere
+	// attached lists the volumes still attached in the metadata service. It is set only for a node
+	// that is out of service.
 	attached []string
 }
 
@@ -41,13 +42,13 @@ type step int
 const (
 	rest    step = iota
 	wait         // for the reason given
-	mark         // remember that it is to be fenced
+	mark         // annotate the node for fencing
 	shutOut      // revoke its attachments, then taint it
-	forget       // that there was a fence
-	release      // it is back
+	forget       // remove the annotation
+	release      // lift the fence from a recovered node
 )
 
-// decide is the table of DESIGN.md. With wait it says why.
+// decide implements the state table in DESIGN.md. With wait, it also returns the reason.
 func decide(s sight) (step, string) {
 	tainted := slices.ContainsFunc(s.node.Spec.Taints, isTaint)
 	switch s.node.Metadata.Annotations[Annotation] {
@@ -109,7 +110,7 @@ func split(names []string) (ours, others []string) {
 	return ours, others
 }
 
-// some names the first of many.
+// some formats a list of names, abbreviating a long one.
 func some(names []string) string {
 	const most = 5
 	if more := len(names) - most; more > 0 {

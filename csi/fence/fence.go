@@ -18,15 +18,15 @@ import (
 
 // Storage is a Fencer's interface to the metadata service. It must be safe for concurrent use.
 type Storage interface {
-	// Attachments are those of a node, also those that are being ended.
+	// Attachments returns a node's attachments, including those being revoked.
 	Attachments(ctx context.Context, node string) ([]Attachment, error)
-	// Revoke returns when nothing that has the attachment can reach the volume any
-	// more, or with an error that wraps ErrStranded. One that is not there is revoked.
+	// Revoke returns once no I/O of the attachment can reach the volume, or with an error that
+	// wraps ErrStranded. A missing attachment counts as revoked.
 	Revoke(ctx context.Context, a Attachment) error
 }
 
-// ErrStranded is an attachment whose end is committed, so that no other node gets
-// the volume, and that no server can confirm, since none can serve the volume now.
+// ErrStranded means that a revocation is committed but cannot be confirmed, because no server can
+// serve the volume now. No other node can attach the volume meanwhile.
 var ErrStranded = errors.New("no server can serve the volume now")
 
 // Attachment is a node's right to a volume.
@@ -40,12 +40,12 @@ type Attachment struct {
 type Config struct {
 	API     *kube.Client
 	Storage Storage
-	Grace   time.Duration // for how long a node is silent before it is fenced
+	Grace   time.Duration // how long a node must be unreachable before it is fenced
 	Log     *slog.Logger
 	Clock   func() time.Time // nil: time.Now
 }
 
-// Fencer sees to dead nodes. Several may do so at once.
+// Fencer fences dead nodes. Several instances may run concurrently.
 type Fencer struct {
 	Config
 
@@ -55,13 +55,13 @@ type Fencer struct {
 	failure string             // the error of the last list; empty if it succeeded
 
 	mu   sync.Mutex
-	told map[string]string // by the node's UID: the last that was said of it
+	told map[string]string // the last message reported, by node UID
 }
 
-// silence is one that lasts.
+// silence is an ongoing period in which a node is unreachable.
 type silence struct {
 	began string    // as reported by Kubernetes; a different value is a new outage
-	seen  time.Time // here
+	seen  time.Time // when it was first seen, on this process's clock
 }
 
 // New returns a Fencer that does nothing before Run.
@@ -80,13 +80,14 @@ const (
 	// apiOutage is how long lists must fail to restart the grace period. It is longer than two
 	// consecutive timeouts, which the death of a single API server can cause.
 	apiOutage = 40 * time.Second
-	// storageLimit is for one call. A volume whose server is gone, too, changes hands in 4 s, and then its attachment ends.
+	// storageLimit is the timeout of one Storage call. If the volume's primary is dead too, the
+	// revocation completes only after a failover of 4 s.
 	storageLimit = 10 * time.Second
-	// How many nodes are seen to, and how many attachments of each are ended, at a time.
+	// Concurrency limits for nodes, and for each node's revocations.
 	nodesAtOnce, attachmentsAtOnce = 16, 64
 )
 
-// Run sees to dead nodes until ctx ends.
+// Run fences dead nodes until ctx ends.
 func (f *Fencer) Run(ctx context.Context) {
 	for ctx.Err() == nil {
 		select {
@@ -125,7 +126,7 @@ func (f *Fencer) discount(gap time.Duration) {
 	}
 }
 
-// look does the next step about each node.
+// look performs the next step for each node.
 func (f *Fencer) look(ctx context.Context, nodes []kube.Node) {
 	seen := f.listen(nodes)
 	var all errgroup.Group
@@ -135,13 +136,14 @@ func (f *Fencer) look(ctx context.Context, nodes []kube.Node) {
 			continue
 		}
 		all.Go(func() error {
-			if err := f.see(ctx, s); err != nil && !errors.Is(err, block.ErrStale) && ctx.Err() == nil { // a concurrent change is handled in the next pass
+			// The next pass handles a concurrent change (ErrStale).
+			if err := f.see(ctx, s); err != nil && !errors.Is(err, block.ErrStale) && ctx.Err() == nil {
 				f.say(ctx, s.node, kube.Warning, "FencingFails", err.Error())
 			}
 			return nil
 		})
 	}
-	_ = all.Wait() // they have no errors
+	_ = all.Wait() // the goroutines always return nil
 }
 
 // listen tracks how long each node has been unreachable, and forgets deleted nodes.
@@ -174,7 +176,7 @@ func (f *Fencer) listen(nodes []kube.Node) (seen []sight) {
 	return seen
 }
 
-// see does the next step about one node.
+// see performs the next step for one node.
 func (f *Fencer) see(ctx context.Context, s sight) error {
 	if s.node.Metadata.Annotations[Annotation] == outOfService {
 		list, err := f.attachments(ctx, s.node)
@@ -192,7 +194,8 @@ func (f *Fencer) see(ctx context.Context, s sight) error {
 	case wait:
 		f.say(ctx, n, kube.Warning, "FencingWaits", why)
 	case mark:
-		if _, err := f.attachments(ctx, n); err != nil { // storage cannot end them now, and the node may be back before it can
+		if _, err := f.attachments(ctx, n); err != nil {
+			// The metadata service cannot revoke now, and the node may recover before it does.
 			return err
 		}
 		if err := f.API.Amend(ctx, n, n.Spec.Taints, Annotation, revoking); err != nil {
@@ -266,7 +269,7 @@ func (f *Fencer) revoke(ctx context.Context, list []Attachment) (stranded []stri
 			return nil
 		})
 	}
-	_ = all.Wait() // all are tried, whatever becomes of the others
+	_ = all.Wait() // every revocation is attempted, even if others fail
 	var failed []string
 	for i, err := range results {
 		switch {
