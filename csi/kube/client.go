@@ -20,7 +20,7 @@ const (
 	maxAnswer = 256 << 20        // bytes; 5,000 nodes have some 100 MB
 )
 
-// Client is a user of one API server. Safe for concurrent use.
+// Client is a client of one API server. It is safe for concurrent use.
 //
 // Errors wrap a sentinel of block: ErrNotFound; ErrStale, the object changed since
 // it was read; ErrExists; ErrPermission, naming the verb and the resource;
@@ -28,7 +28,7 @@ const (
 type Client struct {
 	base  *url.URL
 	http  *http.Client
-	token func() (string, error) // asked for each call: tokens are replaced while they are in use
+	token func() (string, error) // called for each request, because tokens rotate
 }
 
 // Close ends idle connections.
@@ -37,12 +37,12 @@ func (c *Client) Close() error {
 	return nil
 }
 
-// request is one call: what it does to what.
+// request describes one API call.
 type request struct {
 	method string
-	path   []string // is escaped
+	path   []string // segments, escaped when the URL is built
 	query  url.Values
-	media  string // of body
+	media  string // content type of body
 	body   any    // nil: none
 }
 
@@ -118,7 +118,8 @@ func (c *Client) build(ctx context.Context, r request) (*http.Request, error) {
 	return in, nil
 }
 
-// refusal is an answer that is none. Its text is the API server's, which names the object and what may not be done to it.
+// refusal converts an HTTP error response. It keeps the API server's message, which names the
+// object and the rejected operation.
 func refusal(code int, body []byte) error {
 	var status struct{ Message, Reason string }
 	if err := json.Unmarshal(body, &status); err != nil || status.Message == "" {

@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// accountDir is where a pod finds what its ServiceAccount may do with.
+// accountDir holds a pod's ServiceAccount credentials.
 const accountDir = "/var/run/secrets/kubernetes.io/serviceaccount"
 
 // Connect returns a client configured from a kubeconfig file or, given "", from the pod's
@@ -39,11 +39,11 @@ func inPod(dir, host, port string) (*Client, error) {
 	return a.client()
 }
 
-// access is how an API server is reached.
+// access holds an API server's address and credentials.
 type access struct {
 	server     string // URL
-	serverName string // in its certificate, if not the host of server
-	ca         []byte // PEM; none: the system's
+	serverName string // name in the certificate, if it differs from the URL's host
+	ca         []byte // PEM; empty selects the system roots
 	skipVerify bool
 	cert, key  []byte // PEM
 	token      string
@@ -75,7 +75,8 @@ func (a access) client() (*Client, error) {
 	if !a.useProxy {
 		transport.Proxy = nil
 	}
-	transport.ForceAttemptHTTP2 = false // a call that times out ends its connection; HTTP/2 would try the same dead one again
+	// With HTTP/1, a timeout closes the connection. HTTP/2 would reuse the dead one.
+	transport.ForceAttemptHTTP2 = false
 	return &Client{base: base, http: &http.Client{Transport: transport, CheckRedirect: stay}, token: a.bearer}, nil
 }
 
@@ -94,7 +95,7 @@ func withoutPath(err error) error {
 	return err
 }
 
-// stay follows no redirect: the token is for one server.
+// stay disables redirects, so that the token is sent to no other server.
 func stay(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 
 func (a access) bearer() (string, error) {

@@ -11,7 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Event is one in the API's words.
+// Event is a Kubernetes Event object.
 type Event struct {
 	Kind           string    `json:"kind"`
 	APIVersion     string    `json:"apiVersion"`
@@ -40,25 +40,26 @@ type Reference struct {
 	UID        string `json:"uid"`
 }
 
-// Source is who tells.
+// Source identifies the component that reports an event.
 type Source struct {
 	Component string `json:"component"`
 }
 
-// What an event is.
+// Event types.
 const (
 	Normal  = "Normal"
 	Warning = "Warning"
 )
 
-// Tell makes an event of a node, which `kubectl describe node` shows. Several
-// processes that tell the same of the same occasion make one event.
+// Tell creates a node event, which `kubectl describe node` shows. Processes that report the same
+// reason and message for the same occasion create only one event.
 func (c *Client) Tell(ctx context.Context, n Node, component, kind, reason, occasion, message string) error {
 	h := fnv.New64a()
 	fmt.Fprint(h, n.Metadata.UID, reason, occasion, message)
 	now := time.Now().UTC().Format(time.RFC3339)
 	err := c.do(ctx, request{
-		method: http.MethodPost, path: []string{"api", "v1", "namespaces", "default", "events"}, media: "application/json", // where those of objects without a namespace are
+		// Events of cluster-scoped objects belong in the default namespace.
+		method: http.MethodPost, path: []string{"api", "v1", "namespaces", "default", "events"}, media: "application/json",
 		body: Event{
 			Kind: "Event", APIVersion: "v1", Metadata: EventName{Name: fmt.Sprintf("%s.%x", n.Metadata.Name, h.Sum64()), Namespace: "default"},
 			InvolvedObject: Reference{Kind: "Node", APIVersion: "v1", Name: n.Metadata.Name, UID: n.Metadata.UID},

@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Node is what the driver looks at of a Node object, by its names in the API.
+// Node holds the fields of a Kubernetes Node object that the driver uses.
 type Node struct {
 	Metadata Metadata   `json:"metadata"`
 	Spec     NodeSpec   `json:"spec"`
@@ -39,15 +39,16 @@ type Taint struct {
 	TimeAdded string `json:"timeAdded,omitempty"`
 }
 
-// NodeStatus is what the kubelet and the controllers say of a node.
+// NodeStatus is a node's state as reported by the kubelet and the controllers.
 type NodeStatus struct {
 	Conditions []Condition `json:"conditions"`
-	// VolumesInUse are the names of the attachable volumes that the kubelet has, VolumesAttached of those that the node was given.
+	// VolumesInUse names the attachable volumes that the kubelet uses. VolumesAttached lists those
+	// attached to the node.
 	VolumesInUse    []string         `json:"volumesInUse"`
 	VolumesAttached []AttachedVolume `json:"volumesAttached"`
 }
 
-// Attached are the names of the volumes that a node was given.
+// Attached returns the names of the volumes attached to the node.
 func (s NodeStatus) Attached() (names []string) {
 	for _, v := range s.VolumesAttached {
 		names = append(names, v.Name)
@@ -55,13 +56,13 @@ func (s NodeStatus) Attached() (names []string) {
 	return names
 }
 
-// What the status of a condition may be.
+// Values of a condition's status.
 const (
 	True    = "True"
 	Unknown = "Unknown" // of Ready: the kubelet has not reported for a while
 )
 
-// Ready is the condition of that name, the zero one for a node that never had it.
+// Ready returns the node's Ready condition, or the zero value if it has none.
 func (n Node) Ready() Condition {
 	for _, c := range n.Status.Conditions {
 		if c.Type == "Ready" {
@@ -78,7 +79,7 @@ type Condition struct {
 	LastTransitionTime string `json:"lastTransitionTime"`
 }
 
-// AttachedVolume is one that a node was given.
+// AttachedVolume is a volume attached to a node.
 type AttachedVolume struct {
 	Name string `json:"name"`
 }
@@ -96,8 +97,8 @@ func (c *Client) Nodes(ctx context.Context) ([]Node, error) {
 	return list.Items, err
 }
 
-// Amend gives a node these taints, and an annotation this value; "" removes it.
-// ErrStale: the node changed since it was read.
+// Amend replaces a node's taints and sets one annotation, or removes it if value is empty. It
+// returns ErrStale if the node has changed since it was read.
 func (c *Client) Amend(ctx context.Context, n Node, taints []Taint, annotation, value string) error {
 	set := map[string]any{annotation: value}
 	if value == "" {
@@ -116,8 +117,8 @@ func (c *Client) Amend(ctx context.Context, n Node, taints []Taint, annotation, 
 	return nil
 }
 
-// Label returns the value of a label of a Node object. A node that lacks it is
-// ErrPrecondition, with the command that gives it one.
+// Label returns the value of a node's label. If it is missing, the error wraps ErrPrecondition and
+// includes the command that sets it.
 func (c *Client) Label(ctx context.Context, node, key string) (string, error) {
 	n, err := c.Node(ctx, node)
 	switch {
