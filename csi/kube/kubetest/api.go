@@ -1,5 +1,5 @@
-// Package kubetest is an API server for tests that has nodes and events, and does
-// with them what the real one does as far as package kube sees it.
+// Package kubetest is a fake Kubernetes API server. It implements the node and event operations
+// that package kube uses.
 package kubetest
 
 import (
@@ -18,7 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/kube"
 )
 
-// Token is the only one that is let in.
+// Token is the only bearer token that the server accepts.
 const Token = "kubetest-token"
 
 type object = map[string]any
@@ -76,14 +76,14 @@ func (a *API) Client(t *testing.T) *kube.Client {
 	return c
 }
 
-// Down makes every call fail, or none.
+// Down makes every call fail while down is true.
 func (a *API) Down(down bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.down = down
 }
 
-// Put stores a node as it is given; its version is new.
+// Put stores a node with a new resource version.
 func (a *API) Put(n kube.Node) {
 	b, err := json.Marshal(n)
 	if err != nil {
@@ -112,7 +112,7 @@ func (a *API) Node(name string) (n kube.Node) {
 	return n
 }
 
-// Events are all that were reported.
+// Events returns all recorded events.
 func (a *API) Events() []kube.Event {
 	a.mu.Lock()
 	defer a.mu.Unlock()
