@@ -16,11 +16,11 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// versions are those of the CSI specification that the kubelet may speak; it looks at the first number.
+// versions lists the supported CSI versions. The kubelet checks only the major number.
 var versions = []string{"1.0.0"}
 
-// Registration answers the kubelet, which asks when it finds the socket: after
-// each start of the driver, and after each of its own.
+// Registration serves the kubelet's plugin registration API. The kubelet calls it when it discovers
+// the socket, after either the driver or the kubelet starts.
 type Registration struct {
 	registerapi.UnimplementedRegistrationServer
 	endpoint, node string
@@ -28,7 +28,7 @@ type Registration struct {
 	grpc           *grpc.Server
 
 	mu      sync.Mutex
-	problem string // "": the kubelet has taken the driver
+	problem string // empty once the kubelet has accepted the driver
 }
 
 // New returns a registration of a node's driver that serves CSI at the absolute path
@@ -51,10 +51,11 @@ func (r *Registration) Serve(l net.Listener) error {
 	return nil
 }
 
-// Stop takes the socket away, by which the kubelet forgets the driver, and ends its connections.
+// Stop closes all connections and removes the socket, which makes the kubelet deregister the
+// driver.
 func (r *Registration) Stop() { r.grpc.Stop() }
 
-// Problem says why the kubelet does not use the driver, nil if it does.
+// Problem returns why the driver is not registered, or nil if it is.
 func (r *Registration) Problem() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -69,8 +70,8 @@ func (r *Registration) GetInfo(context.Context, *registerapi.InfoRequest) (*regi
 	return &registerapi.PluginInfo{Type: registerapi.CSIPlugin, Name: driver.Name, Endpoint: r.endpoint, SupportedVersions: versions}, nil
 }
 
-// NotifyRegistrationStatus implements the kubelet's service. A kubelet that
-// refuses asks again and again: the log has each reason once.
+// NotifyRegistrationStatus implements the kubelet's service. The kubelet keeps retrying a failed
+// registration, so each reason is logged only once.
 func (r *Registration) NotifyRegistrationStatus(_ context.Context, in *registerapi.RegistrationStatus) (*registerapi.RegistrationStatusResponse, error) {
 	problem := ""
 	if !in.GetPluginRegistered() {
