@@ -43,8 +43,8 @@ func formatExt4(blank bool, mkfs func(string, ...string) error) error {
 	args := []string{"-q", "-F", "-b", "4096", "-m", "0", "-E"}
 	if blank {
 		err := mkfs("mkfs.ext4", append(args, ext4Layout+",nodiscard,assume_storage_prezeroed=1")...)
-		// ErrUnavailable means that mkfs was killed, as a retry would be.
 		if err == nil || errors.Is(err, block.ErrUnavailable) {
+			// ErrUnavailable means that mkfs was killed, as a retry would be.
 			return err
 		}
 	} // e2fsprogs before 1.47 lacks assume_storage_prezeroed
