@@ -1,5 +1,5 @@
-// Package mounttest lets tests mount: in a mount namespace of their own, so that
-// they see and leave nothing of the machine's, and on loop devices.
+// Package mounttest provides loop devices and a private mount namespace, which isolates tests from
+// the host's mounts and leaves none behind.
 package mounttest
 
 import (
@@ -16,15 +16,16 @@ import (
 // private is set in a test process that has a mount namespace of its own.
 const private = "GABION_TEST_PRIVATE_MOUNTS"
 
-// Main runs a package's tests in a mount namespace of their own, if the machine
-// lets it. It is TestMain's only statement and does not return.
+// Main runs a package's tests in a private mount namespace, if permitted. It must be TestMain's
+// only statement, and does not return.
 func Main(run func() int) {
 	if os.Getenv(private) != "" || os.Geteuid() != 0 {
 		os.Exit(run())
 	}
 	cmd := exec.Command("/proc/self/exe", os.Args[1:]...)
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
-	// Under the race detector a process sleeps for a second at its end, and mount.Linux starts many.
+	// Under the race detector a process sleeps for a second at its end, and mount.Linux starts
+	// many.
 	cmd.Env = append(os.Environ(), private+"=1", "GORACE="+os.Getenv("GORACE")+" atexit_sleep_ms=0")
 	cmd.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS, Pdeathsig: syscall.SIGKILL}
 	err := cmd.Run()
@@ -35,15 +36,16 @@ func Main(run func() int) {
 	case errors.As(err, &exit):
 		os.Exit(exit.ExitCode())
 	}
-	os.Exit(run()) // no such right: the tests that need it skip
+	os.Exit(run()) // no permission to unshare; tests that need it skip
 }
 
-// MainOnXFS is Main with the temporary directories of the tests on an XFS of theirs, where files can share blocks: servers take
-// snapshots there. Nothing is left of it, however the tests end. Where they cannot mount they run without.
+// MainOnXFS is Main with the tests' temporary directories on a private XFS, whose reflinks let
+// servers take snapshots. The file system disappears however the tests end. Without permission to
+// mount, the tests run without it.
 func MainOnXFS(run func() int) {
 	Main(func() int {
 		if os.Getenv(private) != "1" {
-			return run() // no right to, or a process of such a test
+			return run() // no permission to mount, or a child process of such a test
 		}
 		dir, err := mountXFS()
 		if err != nil {
@@ -63,8 +65,8 @@ func mountXFS() (dir string, err error) {
 		return "", err
 	}
 	image := dir + ".image"
-	defer func() { _ = os.Remove(image) }() // what is mounted lives on until it is unmounted
-	const size = 64 << 30                   // what is not written takes no space
+	defer func() { _ = os.Remove(image) }() // the mount keeps the unlinked image alive
+	const size = 64 << 30                   // the image is sparse
 	err = errors.Join(os.WriteFile(image, nil, 0o600), os.Truncate(image, size))
 	for _, line := range [][]string{{"mkfs.xfs", "-q", "-m", "reflink=1", image}, {"mount", "-o", "loop", image, dir}} {
 		if err == nil {
@@ -80,7 +82,7 @@ func mountXFS() (dir string, err error) {
 	return dir, nil
 }
 
-// Need skips a test where the machine does not let it mount; in CI it must.
+// Need skips a test that cannot mount or lacks a tool. In CI it fails the test instead.
 func Need(t testing.TB, tools ...string) {
 	t.Helper()
 	skip := t.Skipf
@@ -100,7 +102,7 @@ func Need(t testing.TB, tools ...string) {
 // Disk is a loop device on a sparse file.
 type Disk struct{ Path, File string }
 
-// NewDisk makes one of size bytes that goes with the test.
+// NewDisk creates a Disk of size bytes that is removed when the test ends.
 func NewDisk(t testing.TB, size int64) Disk { t.Helper(); return NewDiskIn(t, t.TempDir(), size) }
 
 // NewDiskIn is NewDisk with its file in a directory of the caller's.
@@ -149,7 +151,7 @@ func (d Disk) Write(t testing.TB, off int64, p []byte) {
 	}
 }
 
-// Sh runs a tool and returns what it said.
+// Sh runs a tool and returns its combined output.
 func Sh(t testing.TB, tool string, args ...string) string {
 	t.Helper()
 	out, err := exec.Command(tool, args...).CombinedOutput()
