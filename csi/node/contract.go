@@ -33,10 +33,10 @@ type Attacher interface {
 	Resize(ctx context.Context, volume block.VolumeID, size int64) (Device, error)
 }
 
-// Device is a volume's block device as the kernel has it now.
+// Device is the current kernel state of a volume's block device.
 type Device struct {
-	Volume     block.VolumeID     // of the kernel's backend identifier
-	Attachment block.AttachmentID // of the kernel's backend identifier
+	Volume     block.VolumeID     // from the kernel's backend identifier
+	Attachment block.AttachmentID // from the kernel's backend identifier
 	Path       string             // of its node, such as /dev/nbd3
 	Number     mount.Number
 	Size       int64 // bytes
@@ -99,8 +99,8 @@ type Volume struct {
 type Mounter interface {
 	// Table is the mount table of the plugin's own mount namespace.
 	Table() (mount.Table, error)
-	// Resolve returns path as the mount table spells it: the links of its parent resolved, the last part left as it is.
-	// ErrNotFound: there is no such parent.
+	// Resolve returns path as it appears in the mount table, resolving symbolic links in all but
+	// the last component. It returns ErrNotFound if the parent does not exist.
 	Resolve(path string) (string, error)
 	// Inspect examines a device node. It returns ErrNotFound or ErrPrecondition if the path is not
 	// one.
@@ -109,7 +109,8 @@ type Mounter interface {
 	// Hold keeps a device open until release, so that its number cannot be reused even if it is
 	// disconnected. The open is not exclusive. ErrUnavailable: the device cannot be opened.
 	Hold(device string) (release func(), err error)
-	// Probe says what a device holds. ErrIO: it cannot be read. ErrInUse: a program or a mount claims it.
+	// Probe identifies a device's content. It returns ErrIO if the device is unreadable, and
+	// ErrInUse if a program or mount has claimed it.
 	Probe(device string) (mount.Content, error)
 	// Format makes a file system, durable on return.
 	Format(f mount.Format) error
@@ -133,7 +134,7 @@ type Mounter interface {
 	BindFS(source, target string, n mount.Number, readOnly bool) error
 	// BindNode bind-mounts a device node on the file target. ErrPrecondition: it is not device n.
 	BindNode(source, target string, n mount.Number, readOnly bool) error
-	// Unmount removes the topmost mount at point; ErrInUse: it is busy. Nothing is mounted there: nil.
+	// Unmount removes the topmost mount at point, if any. It returns ErrInUse if the mount is busy.
 	Unmount(point string) error
 
 	// MakeDir and MakeFile create a mount point; made is false if it existed. ErrPrecondition: the

@@ -9,12 +9,12 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// expandRequest is how large a volume is to be.
+// expandRequest is a parsed request to expand a volume.
 type expandRequest struct {
 	id              block.VolumeID
 	paths           []string // where it may be mounted, the likeliest first
 	required, limit int64    // bytes; 0: none
-	raw             bool     // said to be
+	raw             bool     // the request specifies raw block access
 }
 
 func (s *Service) parseExpand(in *csispec.NodeExpandVolumeRequest) (r expandRequest, err error) {
@@ -29,7 +29,7 @@ func (s *Service) parseExpand(in *csispec.NodeExpandVolumeRequest) (r expandRequ
 	if r.required < 0 || r.limit < 0 || r.limit > 0 && r.limit < r.required {
 		return r, fmt.Errorf("%w: capacity range from %d to %d", block.ErrInvalid, r.required, r.limit)
 	}
-	r.raw = in.GetVolumeCapability().GetBlock() != nil // the rest was looked at when it was staged
+	r.raw = in.GetVolumeCapability().GetBlock() != nil // Stage has validated the rest
 	if r.id, err = parseID(in.GetVolumeId()); err != nil {
 		return r, err
 	}
@@ -37,7 +37,7 @@ func (s *Service) parseExpand(in *csispec.NodeExpandVolumeRequest) (r expandRequ
 	return r, nil
 }
 
-// resolvable are the paths that something can be mounted at.
+// resolvable resolves paths and omits those that cannot be mount points.
 func (s *Service) resolvable(paths ...string) (list []string) {
 	for _, p := range paths {
 		if p == "" {

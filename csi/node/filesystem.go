@@ -62,7 +62,7 @@ func (s *Service) stageFilesystem(f *flight, dev Device, v Volume, r stageReques
 func (s *Service) prepare(ctx context.Context, v Volume, r stageRequest, p plan, m mount.FileSystem) error {
 	if !p.format {
 		if r.readOnly {
-			return nil // as it is: a check would write
+			return nil // skip fsck, which would write
 		}
 		return s.cfg.Mounter.Check(m.Device, p.fs)
 	}
@@ -92,7 +92,7 @@ func (s *Service) setFormat(ctx context.Context, r stageRequest, v Volume, to Fo
 	return nil
 }
 
-// stageBlock shows the device itself in the staging path.
+// stageBlock bind-mounts the device node inside the staging path.
 func (s *Service) stageBlock(f *flight, dev Device, v Volume, r stageRequest, undo *undo) error {
 	// The pod may write data to the raw device, so a later stage must never run mkfs.
 	if v.Format == FormatStarted && !r.readOnly {

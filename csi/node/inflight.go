@@ -14,8 +14,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// flights lets one call at a time work on a volume. The work runs in a
-// goroutine of its own, since it may have to outlive its callers.
+// flights runs one operation at a time per volume. Each has its own goroutine, because it may
+// outlive its callers.
 type flights struct {
 	log *slog.Logger
 
@@ -24,28 +24,28 @@ type flights struct {
 	now    map[string]*flight // by volume id
 }
 
-// flight is one call's work.
+// flight is an operation in progress, shared by identical calls.
 type flight struct {
 	ctx    context.Context // ends when every caller has left and the work is not committed
 	cancel context.CancelFunc
 	all    *flights
 	volume string
 	call   string        // stage, publish, …
-	key    string        // equal for calls that ask for the same
-	done   chan struct{} // closed at the end; err is set before
+	key    string        // equal for identical requests
+	done   chan struct{} // closed on completion, after err is set
 	err    error
 
 	// Under flights.mu.
 	callers   int
 	committed bool // runs to completion even if no caller waits
-	given     bool // up
+	given     bool // cancelled
 }
 
 func newFlights(log *slog.Logger) *flights { return &flights{log: log, now: map[string]*flight{}} }
 
-// do runs work as the volume's flight, or joins one that does the same. It
-// returns its outcome, or leaves when ctx ends: driver.ErrPending if its turn
-// never came, else ctx's error.
+// do runs work as the volume's operation, or joins an identical one, and returns its result. If ctx
+// ends first, it returns driver.ErrPending if it was still waiting for another operation, and
+// otherwise ctx's error.
 func (fs *flights) do(ctx context.Context, volume, call, key string, work func(*flight) error) error {
 	for {
 		f, joined, err := fs.enter(volume, call, key, work)
@@ -63,7 +63,8 @@ func (fs *flights) do(ctx context.Context, volume, call, key string, work func(*
 	}
 }
 
-// enter returns the volume's flight, begun if there was none, and whether the caller is on it.
+// enter returns the volume's operation, starting one if needed, and whether the caller has joined
+// it.
 func (fs *flights) enter(volume, call, key string, work func(*flight) error) (*flight, bool, error) {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
@@ -86,7 +87,7 @@ func (fs *flights) enter(volume, call, key string, work func(*flight) error) (*f
 
 func (f *flight) run(work func(*flight) error) {
 	defer func() {
-		if p := recover(); p != nil { // of one call, not of the plugin
+		if p := recover(); p != nil { // a panic fails only this call
 			f.err = fmt.Errorf("%s of volume %s panicked: see the plugin's log for details", f.call, f.volume)
 			f.all.log.Error("a call panicked", "call", f.call, "volume_id", f.volume, "panic", fmt.Sprint(p), "stack", string(debug.Stack()))
 		}

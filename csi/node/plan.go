@@ -13,7 +13,7 @@ const defaultFS = mount.Ext4
 // plan lists the steps that prepare a device for mounting.
 type plan struct {
 	fs     mount.FS
-	format bool // make it
+	format bool // run mkfs
 	blank  bool // with format: no extent was ever allocated
 	resume bool // with format: an earlier mkfs may have completed; keep its result if it mounts
 }
@@ -26,7 +26,7 @@ func decide(v Volume, found string, asked mount.FS, readOnly bool) (plan, error)
 		fs = defaultFS
 	}
 	isFS := found == string(mount.Ext4) || found == string(mount.XFS)
-	never := v.Format == FormatNone && !v.Born // anything was written
+	never := v.Format == FormatNone && !v.Born // the volume was never written
 	switch {
 	case found != "" && !isFS:
 		return plan{}, fmt.Errorf("%w: it holds %s, which is neither ext4 nor XFS and is never overwritten: use the volume as raw block, or another volume",

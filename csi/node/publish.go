@@ -9,13 +9,14 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// publish shows a staged volume at a target.
+// publish bind-mounts a staged volume at a target.
 func (s *Service) publish(f *flight, r publishRequest) error {
 	now, err := s.look(f.ctx, r.id)
 	if err != nil {
 		return err
 	}
-	r.readOnly = r.readOnly || now.device.ReadOnly // the kubelet passes the pod's mode, not the attachment's
+	// The kubelet passes the pod's mode, not the attachment's.
+	r.readOnly = r.readOnly || now.device.ReadOnly
 	source, err := s.source(f.ctx, now, r)
 	if err != nil {
 		return err
@@ -127,7 +128,7 @@ func (s *Service) published(f *flight, now facts, r publishRequest) (bool, error
 // unpublish reverses publish, using only the mount table. It unmounts any mount at the target.
 func (s *Service) unpublish(f *flight, r pathRequest) error {
 	if r.path == "" {
-		return nil // its parent is not there
+		return nil // its parent does not exist
 	}
 	if err := s.clear(f, r.path); err != nil {
 		return err

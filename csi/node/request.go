@@ -22,7 +22,7 @@ type pathRequest struct {
 // stageRequest is a parsed request to stage a volume.
 type stageRequest struct {
 	id         block.VolumeID
-	attachment block.AttachmentID // that the caller means; zero: whichever there is
+	attachment block.AttachmentID // the expected attachment; zero matches any
 	point      string             // the staging path
 	access
 }
@@ -37,10 +37,10 @@ type publishRequest struct {
 // access is a volume capability.
 type access struct {
 	raw      bool     // the device itself, else a file system
-	fs       mount.FS // "": whatever there is
+	fs       mount.FS // empty accepts the existing type
 	flags    []string // mount options, checked
 	readOnly bool
-	shown    bool // read-only by a mount option: each target is, the file system is not
+	shown    bool // the "ro" option, which makes targets read-only but not the staged file system
 }
 
 // marker is where a raw volume's node is bound while it is staged.
@@ -54,7 +54,8 @@ func parseID(id string) (block.VolumeID, error) {
 	}
 	u, err := block.ParseUUID(id)
 	if err != nil {
-		return block.VolumeID{}, fmt.Errorf("%w: there is no volume %.60q", block.ErrNotFound, id) // not ErrInvalid as well
+		// Do not wrap err, which would add ErrInvalid.
+		return block.VolumeID{}, fmt.Errorf("%w: there is no volume %.60q", block.ErrNotFound, id)
 	}
 	return block.VolumeID{UUID: u}, nil
 }
@@ -172,7 +173,7 @@ func parseCapability(c *csispec.VolumeCapability, wished string) (a access, err 
 	return a, err
 }
 
-// options are the mount options as a file system takes them.
+// options parses the mount options for a file system type.
 func (a access) options(fs mount.FS) (mount.Options, error) {
 	if fs == "" {
 		fs = defaultFS

@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// MaxVolumes is how many volumes a node takes: a constant, whatever is in use.
-	// It is far below the number of devices that the kernel's nbd can make.
+	// MaxVolumes is the volume limit of a node, independent of current use. It is far below the nbd
+	// driver's device limit.
 	MaxVolumes = 250
 	// metadataPatience is the timeout of a metadata query in a call that can no longer be
 	// cancelled.
@@ -26,9 +26,9 @@ const (
 	detachPatience = time.Minute
 )
 
-// Config is a Node service's surroundings. All but StateDir are needed.
+// Config configures a Node service. All fields except StateDir are required.
 type Config struct {
-	Name     string // of the node, as volumes are published to it
+	Name     string // the node id that volumes are published to
 	Rack     string
 	Attacher Attacher
 	Volumes  Volumes
@@ -52,7 +52,7 @@ type Service struct {
 
 var _ csispec.NodeServer = (*Service)(nil)
 
-// New returns a service that has touched nothing yet. Close it.
+// New returns a service without accessing the host. The caller must close it.
 func New(cfg Config) *Service {
 	return &Service{cfg: cfg, flights: newFlights(cfg.Log), asking: asking{host: cfg.Mounter}}
 }
@@ -178,7 +178,7 @@ func (s *Service) explainTimeout(ctx context.Context, volume string, timeout err
 // facts is a volume's current state according to the kernel.
 type facts struct {
 	device   Device
-	attached bool // device is one
+	attached bool // the device field is valid
 	table    mount.Table
 }
 

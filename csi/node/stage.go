@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// stage attaches a volume and shows it at the staging path.
+// stage attaches a volume and mounts it at the staging path.
 func (s *Service) stage(f *flight, r stageRequest) error {
 	now, err := s.look(f.ctx, r.id)
 	if err != nil {
@@ -28,7 +28,7 @@ func (s *Service) stage(f *flight, r stageRequest) error {
 	undo := &undo{s: s, id: r.id}
 	dev, err := s.attach(f, now, r, v)
 	if err != nil {
-		undo.run() // there may be a device that does not answer, or cannot be read
+		undo.run() // a failed attach may leave an unresponsive or unreadable device
 		return fmt.Errorf("volume %s: %w", r.id, err)
 	}
 	if err := s.show(f, dev, v, r, undo); err != nil {
@@ -39,7 +39,7 @@ func (s *Service) stage(f *flight, r stageRequest) error {
 	return nil
 }
 
-// show is the part of stage that has a device.
+// show performs the steps of stage that follow the attach.
 func (s *Service) show(f *flight, dev Device, v Volume, r stageRequest, undo *undo) error {
 	// The call cannot be cancelled from here on: opening or reading an unresponsive device blocks,
 	// and mkfs and fsck must run to completion.
@@ -67,7 +67,7 @@ func (s *Service) staged(f *flight, now facts, r stageRequest) (bool, error) {
 	fs, mounted := now.table.At(r.point)
 	node, bound := now.table.At(r.marker())
 	if bound && node.Orphaned() && len(now.table.OrphansOf(node.Node)) == 1 {
-		return false, s.clear(f, r.marker()) // of a device that has gone, and no pod has it
+		return false, s.clear(f, r.marker()) // its device is gone, and no pod uses the node
 	}
 	if !mounted && !bound {
 		return false, unusedElsewhere(now, r)
@@ -81,7 +81,7 @@ func (s *Service) staged(f *flight, now facts, r stageRequest) (bool, error) {
 	case !now.attached, mounted && (fs.Number != d.Number || fs.Node != mount.Number{}), bound && (node.Node != d.Number || node.Orphaned()):
 		return false, unstage("a different or earlier device is still mounted")
 	case (earlier || failed) && len(now.users(r.point, r.marker())) == 0:
-		return false, nil // attach lets it go
+		return false, nil // attach removes the stale device
 	case earlier:
 		return false, unstage("it is still staged from an earlier attachment")
 	case failed:
@@ -115,7 +115,8 @@ func unusedElsewhere(now facts, r stageRequest) error {
 // unused, it is released to be checked and remounted.
 func (s *Service) usable(f *flight, now facts, r stageRequest, fs mount.Entry) (bool, error) {
 	err := s.takesWrites(f.ctx, now.device, fs)
-	if !errors.Is(err, block.ErrPrecondition) { // it is writable, or did not answer before the call was cancelled
+	if !errors.Is(err, block.ErrPrecondition) {
+		// It is writable, or did not answer before the call was cancelled.
 		return err == nil, err
 	}
 	if users := now.users(r.point); len(users) > 0 {
@@ -148,7 +149,7 @@ func (s *Service) takesWrites(ctx context.Context, d Device, fs mount.Entry) err
 
 // clear unmounts whatever is mounted at a path.
 func (s *Service) clear(f *flight, point string) error {
-	const most = 64 // mounts on top of each other; a real one has one
+	const most = 64 // limit on stacked mounts; normally there is one
 	for range most {
 		table, err := s.cfg.Mounter.Table()
 		if err != nil {

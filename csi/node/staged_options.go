@@ -43,7 +43,7 @@ func (s *Service) remember(id block.VolumeID, staging string, options []string) 
 	}
 	if err != nil {
 		s.cfg.Log.Warn("cannot save the mount options; staging again with different options will not be rejected", "volume_id", id, "err", err)
-		s.forget(id) // none is better than an older one
+		s.forget(id) // a missing file is safer than a stale one
 	}
 }
 

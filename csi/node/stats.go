@@ -18,8 +18,8 @@ import (
 // askPatience is the timeout of a usage query, unless the caller's deadline is earlier.
 const askPatience = 5 * time.Second
 
-// NodeGetVolumeStats implements the Node service. It takes no turn, and answers
-// without the usage if the file system does not say in time.
+// NodeGetVolumeStats implements the Node service. It bypasses the volume's operation queue, and
+// omits the usage if the file system does not respond in time.
 func (s *Service) NodeGetVolumeStats(ctx context.Context, in *csispec.NodeGetVolumeStatsRequest) (*csispec.NodeGetVolumeStatsResponse, error) {
 	if in.GetVolumeId() == "" {
 		return nil, missing("volume id")
@@ -133,7 +133,7 @@ const unreplayed = "the file system's journal was not replayed, so the latest wr
 func (s *Service) usage(ctx context.Context, volume string, e mount.Entry) ([]*csispec.VolumeUsage, []trouble) {
 	patience := askPatience
 	if end, ok := ctx.Deadline(); ok {
-		patience = min(patience, time.Until(end)*3/4) // so that an answer without the usage still arrives
+		patience = min(patience, time.Until(end)*3/4) // leave time to answer without the usage
 	}
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
@@ -162,7 +162,7 @@ func (s *Service) usage(ctx context.Context, volume string, e mount.Entry) ([]*c
 // out. Paths do not share results, because they may have different mounts.
 type asking struct {
 	host Mounter
-	now  singleflight.Group // by question, volume and path
+	now  singleflight.Group // keyed by query, volume and path
 }
 
 func (a *asking) usage(ctx context.Context, volume, point string) (mount.Usage, error) {

@@ -75,10 +75,10 @@ func (s *Service) guard(f *flight, now facts, r stageRequest) (release func()) {
 	return func() { cancel(); done.Wait() }
 }
 
-// guardLook is how often the guard looks whether a server answers.
+// guardLook is the interval at which the guard polls the device's condition.
 const guardLook = 500 * time.Millisecond
 
-// letGo ends a volume's device if it waits for a server, and reports whether it has ended.
+// letGo fails a volume's device if it is waiting for a server, and reports whether it has failed.
 func (s *Service) letGo(ctx context.Context, id block.VolumeID) (ended bool) {
 	d, err := s.cfg.Attacher.Find(ctx, id)
 	if err != nil || d.Condition.State != Waiting {
@@ -88,7 +88,7 @@ func (s *Service) letGo(ctx context.Context, id block.VolumeID) (ended bool) {
 	ctx, cancel := context.WithTimeout(ctx, detachPatience)
 	defer cancel()
 	err = s.cfg.Attacher.Fail(ctx, id, "its file system had stopped after an error, and it was unstaged while no server answered")
-	if err == nil || errors.Is(err, block.ErrInUse) { // by the mount, until it is gone
+	if err == nil || errors.Is(err, block.ErrInUse) { // the mount holds it until unmounted
 		return true
 	}
 	s.cfg.Log.Warn("cannot fail the device", "volume_id", id, "device", d.Path, "err", err)
