@@ -16,42 +16,42 @@ import (
 type Host struct {
 	mu      sync.Mutex
 	devices []*device
-	disks   map[block.VolumeID]*Disk // what volumes hold, wherever they are attached
+	disks   map[block.VolumeID]*Disk // volume content, which outlives attachments
 	table   mount.Table
 	nextID  int
 
-	open     map[mount.Number]int // how often the plugin has a device open
+	open     map[mount.Number]int // the plugin's open count per device
 	busy     map[string]bool      // mount points with open files
 	held     map[block.VolumeID]bool
-	broken   []string // what must never happen, and did
+	broken   []string // invariant violations
 	formats  int
 	checks   int
-	largest  int64 // beyond which the kernel does not show a new size yet; 0: at once
+	largest  int64 // cap on the size that the kernel reports; 0: none
 	attaches int
-	parked   int // questions about usage that wait
+	parked   int // blocked usage queries
 }
 
 type device struct {
 	node.Device
-	gone bool // the kernel has it no more, though something may still be mounted
+	gone bool // removed from the kernel, but possibly still mounted
 }
 
-// Disk is what a volume holds.
+// Disk is the simulated content of a volume.
 type Disk struct {
-	Type       string // as blkid names it; "" is nothing that is known
+	Type       string // blkid's name; empty if there is no signature
 	Data       bool   // a user may have written
 	Size       int64  // of the file system
 	Unreadable bool
 	ReadOnly   bool // the file system has turned read-only after an error
 	Hidden     bool // with ReadOnly: the mount table does not show it
-	Damaged    bool // for a person
+	Damaged    bool // needs manual repair
 	Dirty      bool // its journal is to be replayed
 	Errors     int64
 	Silent     chan struct{}
 	Stopped    bool       // the file system was shut down by an error
-	NoUsage    bool       // whoever asks how full the file system is gets an error that says nothing of it
-	Dying      bool       // no server answers from its unmount on, which waits until the device has failed
-	Unmounted  node.State // of the device when its file system was unmounted last
+	NoUsage    bool       // usage queries fail with a generic I/O error
+	Dying      bool       // servers stop answering at unmount, which blocks until the device fails
+	Unmounted  node.State // the device's state at the last unmount
 }
 
 // NewHost returns a machine without devices.
@@ -59,7 +59,7 @@ func NewHost() *Host {
 	return &Host{disks: map[block.VolumeID]*Disk{}, open: map[mount.Number]int{}, busy: map[string]bool{}, held: map[block.VolumeID]bool{}, nextID: 100}
 }
 
-// Do changes what a volume holds.
+// Do modifies a volume's content.
 func (h *Host) Do(id block.VolumeID, change func(*Disk)) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -73,27 +73,27 @@ func (h *Host) disk(id block.VolumeID) *Disk {
 	return h.disks[id]
 }
 
-// Busy says whether a process has files open below a mount point.
+// Busy sets whether a process has files open below a mount point.
 func (h *Host) Busy(point string, busy bool) { h.mu.Lock(); defer h.mu.Unlock(); h.busy[point] = busy }
 
-// Hold says whether somebody keeps a volume's device open.
+// Hold sets whether another process keeps a volume's device open.
 func (h *Host) Hold(id block.VolumeID, held bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.held[id] = held
 }
 
-// Delay keeps the kernel from showing sizes beyond most; 0: no more.
+// Delay caps the device sizes that the kernel reports. 0 removes the cap.
 func (h *Host) Delay(most int64) { h.mu.Lock(); defer h.mu.Unlock(); h.largest = most }
 
-// Counts are how often devices were made, file systems made, and checked.
+// Counts returns the number of devices created, mkfs runs and fsck runs.
 func (h *Host) Counts() (attaches, formats, checks int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.attaches, h.formats, h.checks
 }
 
-// Parked is how many questions about usage wait for an answer.
+// Parked returns the number of blocked usage queries.
 func (h *Host) Parked() int { h.mu.Lock(); defer h.mu.Unlock(); return h.parked }
 
 func (h *Host) park(n int) { h.mu.Lock(); defer h.mu.Unlock(); h.parked += n }
@@ -105,14 +105,14 @@ func (h *Host) Table() mount.Table {
 	return slices.Clone(h.table)
 }
 
-// SetTable changes the mount table behind everybody's back.
+// SetTable modifies the mount table, as an external program would.
 func (h *Host) SetTable(change func(mount.Table) mount.Table) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.table = change(h.table)
 }
 
-// SetDevice changes what the kernel says of a volume's device.
+// SetDevice modifies the kernel state of a volume's device.
 func (h *Host) SetDevice(id block.VolumeID, change func(*node.Device)) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -121,7 +121,7 @@ func (h *Host) SetDevice(id block.VolumeID, change func(*node.Device)) {
 	}
 }
 
-// Lose takes a device away under its mounts, as when it was ended by force.
+// Lose removes a device and leaves its mounts, like a forced disconnect.
 func (h *Host) Lose(id block.VolumeID) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -160,7 +160,7 @@ func (h *Host) numbered(n mount.Number) *device {
 	return nil
 }
 
-// free is the lowest number that no device has, be it gone and still mounted or open.
+// free returns the lowest unused number. A removed device keeps its number while mounted or open.
 func (h *Host) free() uint32 {
 	for n := uint32(0); ; n++ {
 		taken := slices.ContainsFunc(h.devices, func(d *device) bool {
@@ -172,7 +172,7 @@ func (h *Host) free() uint32 {
 	}
 }
 
-// Residue says what there is besides nothing: devices and mounts.
+// Residue lists the remaining devices and mounts.
 func (h *Host) Residue() string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -188,7 +188,8 @@ func (h *Host) Residue() string {
 	return strings.Join(list, ", ")
 }
 
-// Broken lists what must never happen and did: a format of data, a check of a mounted file system, …
+// Broken lists the invariant violations so far, such as formatting data or checking a mounted file
+// system.
 func (h *Host) Broken() []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -210,7 +211,7 @@ func (h *Host) byPath(path string) *device {
 	return nil
 }
 
-// add mounts; the path must be there.
+// add adds a mount. Its mount point must exist.
 func (h *Host) add(e mount.Entry) error {
 	if _, err := os.Lstat(e.Point); err != nil {
 		return fmt.Errorf("%w: mount at %s: %w", block.ErrNotFound, e.Point, err)

@@ -13,12 +13,11 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// ErrKilled is what every call of a killed plugin returns. It has no effect any more.
+// ErrKilled is returned by the calls of a killed plugin, which have no effect.
 var ErrKilled = errors.New("killed")
 
-// Fault is asked before (after false) and after each step that changes
-// something; n counts the steps from 1. What it returns is the step's outcome;
-// ErrKilled ends the plugin.
+// Fault is called before and after each mutating step; n counts the steps from 1. A returned error
+// fails the step, and ErrKilled kills the plugin.
 type Fault func(step string, n int, after bool) error
 
 // Plugin is the host as one process of the node plugin sees it: node.Attacher,
@@ -111,7 +110,7 @@ func (p *Plugin) Attach(ctx context.Context, id block.VolumeID, readOnly bool) (
 		h.mu.Lock()
 		defer h.mu.Unlock()
 		if d := h.device(id); d != nil && d.Condition.State == node.Failed {
-			h.remove(id) // as the kernel's: whoever has it open gets errors, and nobody else finds it
+			h.remove(id) // as in the kernel, existing openers get errors and lookups miss it
 		}
 		if d := h.device(id); d != nil {
 			dev = d.Device
@@ -154,7 +153,7 @@ func (p *Plugin) Fail(_ context.Context, id block.VolumeID, reason string) error
 	})
 }
 
-// end does something to a volume's device, if it has one, and removes it unless it is used.
+// end applies first to a volume's device, if any, and removes the device unless it is in use.
 func (h *Host) end(id block.VolumeID, first func(*device)) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -259,7 +258,8 @@ func (p *Plugin) Probe(path string) (c mount.Content, err error) {
 	return c, err
 }
 
-// Format implements node.Mounter. Killed before its end it leaves half a file system, which has no signature yet.
+// Format implements node.Mounter. Killed before its end it leaves half a file system, which has no
+// signature yet.
 func (p *Plugin) Format(f mount.Format) error {
 	_ = p.on(f.Device, func(d *device, disk *Disk) error {
 		if disk.Data || disk.Type != "" && disk.Type != string(mount.Ext4) && disk.Type != string(mount.XFS) {
@@ -328,7 +328,7 @@ func (p *Plugin) Mount(f mount.FileSystem, point string) error {
 	})
 }
 
-// BindFS implements node.Mounter. What is published may be written to.
+// BindFS implements node.Mounter. A volume published for writing is assumed to hold user data.
 func (p *Plugin) BindFS(source, target string, n mount.Number, readOnly bool) error {
 	return p.step("bind", func() error {
 		h := p.host
@@ -359,7 +359,7 @@ func (p *Plugin) BindNode(source, target string, n mount.Number, readOnly bool) 
 	})
 }
 
-// mark says that a user may have written from now on.
+// mark records that the volume may now hold user data.
 func (h *Host) mark(n mount.Number, readOnly bool) {
 	if d := h.numbered(n); d != nil && !readOnly {
 		h.disk(d.Volume).Data = true

@@ -9,19 +9,19 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Volumes is a metadata service in memory: what is attached to one node.
+// Volumes is an in-memory metadata service that holds one node's attachments.
 type Volumes struct {
 	host *Host
 
 	mu   sync.Mutex
 	all  map[block.VolumeID]node.Volume
-	away error // what every call returns instead; nil: nothing
+	away error // if set, every call returns it
 }
 
 var _ node.Volumes = (*Volumes)(nil)
 
-// NewVolumes returns a service without volumes. Whether a volume was ever
-// written to it learns from what the host says that it holds.
+// NewVolumes returns an empty service. It infers whether a volume was ever written from its content
+// on h.
 func NewVolumes(h *Host) *Volumes { return &Volumes{host: h, all: map[block.VolumeID]node.Volume{}} }
 
 // Add attaches a new, blank volume.
@@ -31,7 +31,7 @@ func (v *Volumes) Add(size int64) block.VolumeID {
 	return id
 }
 
-// Attach attaches a volume anew, changed.
+// Attach gives a volume a new attachment and applies change, which may be nil.
 func (v *Volumes) Attach(id block.VolumeID, change func(*node.Volume)) block.AttachmentID {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -53,7 +53,7 @@ func (v *Volumes) Set(id block.VolumeID, change func(*node.Volume)) {
 	v.all[id] = vol
 }
 
-// Get is what the service has of a volume.
+// Get returns a volume's stored metadata.
 func (v *Volumes) Get(id block.VolumeID) node.Volume {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -63,7 +63,7 @@ func (v *Volumes) Get(id block.VolumeID) node.Volume {
 // Detach revokes a volume's attachment.
 func (v *Volumes) Detach(id block.VolumeID) { v.mu.Lock(); defer v.mu.Unlock(); delete(v.all, id) }
 
-// Away makes every call fail; nil: no more.
+// Away makes every call fail with err. nil restores the service.
 func (v *Volumes) Away(err error) { v.mu.Lock(); defer v.mu.Unlock(); v.away = err }
 
 // Describe implements node.Volumes.
