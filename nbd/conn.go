@@ -292,7 +292,8 @@ func (c *conn) own(r *block.Request) *request {
 	if r.Stream != c {
 		panic("nbd: a request was handed to a stream that does not own it")
 	}
-	return (*request)(unsafe.Pointer(r)) // a conn's block.Requests are all the first field of a request
+	// Every block.Request of a conn is the first field of a request.
+	return (*request)(unsafe.Pointer(r))
 }
 
 // ReadBuffer implements block.Stream.
@@ -363,10 +364,12 @@ func (c *conn) complete(r *request) {
 			return
 		}
 	}
-	short := r.Op != block.OpRead || r.Length <= maxSmall // a longer reply would delay the completing goroutine
+	// A longer reply would delay the completing goroutine.
+	short := r.Op != block.OpRead || r.Length <= maxSmall
 	c.queue(r)
-	// This is the client's only request, and sending the reply is faster than waking the writer.
 	if short && c.inflight == 1 && !c.gathering {
+		// This is the client's only request, and sending the reply is faster than waking the
+		// writer.
 		c.trySend(c.srv.now())
 	} else {
 		c.wakeWriter()
@@ -376,8 +379,8 @@ func (c *conn) complete(r *request) {
 // queue enqueues the reply to a finished request. Called with mu held.
 func (c *conn) queue(r *request) {
 	dropped := c.info.Resends && errors.Is(r.Err, block.ErrShutdown)
-	// The Device is about to call Close. A reply would reach the workload as an I/O error.
 	if dropped && c.reason == nil {
+		// The Device is about to call Close. A reply would reach the workload as an I/O error.
 		c.halt(r.Err, true)
 	}
 	if c.dead || dropped {

@@ -178,7 +178,8 @@ func loggable(name string) string {
 	return id
 }
 
-// open asks Exports for the Device. An error with n.dev set means that the connection ended meanwhile.
+// open asks Exports for the Device. An error with n.dev set means that the connection ended
+// meanwhile.
 func (n *negotiation) open(name string) error {
 	n.volume = loggable(name)
 	if err := n.srv.cfg.Fault.Hit("nbd.handshake", n.volume); err != nil {

@@ -17,7 +17,8 @@ type Exports interface {
 	// Config.OpenTimeout expires. The stream may be closed through s before Open returns. The
 	// server always releases a returned Device with Disconnect.
 	Open(ctx context.Context, name string, s block.Stream) (block.Device, error)
-	// Describe answers OPT_INFO and the metadata context options: it checks the name and opens no session.
+	// Describe answers OPT_INFO and the metadata context options: it checks the name and opens no
+	// session.
 	Describe(ctx context.Context, name string) (block.Info, error)
 }
 
@@ -47,7 +48,8 @@ func (c *conn) Relayed() bool { return c.relayed }
 type Observer interface {
 	// Started: n requests are about to be submitted. Each ends with one Finished.
 	Started(n int)
-	// Finished: a request's reply is about to be sent, or its connection ended first (err wraps block.ErrShutdown).
-	// bytes is the request's length, latency counts from the time it was parsed.
+	// Finished: a request's reply is about to be sent, or its connection ended first (err wraps
+	// block.ErrShutdown). bytes is the request's length, latency counts from the time it was
+	// parsed.
 	Finished(op block.Op, bytes int64, latency time.Duration, err error)
 }

@@ -49,7 +49,8 @@ func (l *link) Close() error {
 	return err
 }
 
-// gate is an epoll instance that is itself watched by the runtime's poller. While it is open, a socket is in it.
+// gate is an epoll instance that is itself watched by the runtime's poller. While it is open, a
+// socket is in it.
 type gate struct {
 	file   *os.File // the epoll instance
 	raw    syscall.RawConn

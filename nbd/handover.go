@@ -88,7 +88,8 @@ func (c *conn) cameBack(r *request) bool {
 		return false
 	}
 	r.Err = nil
-	if r.Op == block.OpRead { // otherwise another read could wait for this one's memory
+	if r.Op == block.OpRead {
+		// Release the buffer, or another read could wait for this one's memory.
 		c.releaseMemory(r)
 	}
 	c.waiting = append(c.waiting, r)
@@ -185,8 +186,8 @@ func (c *conn) openWhileConnected(timeout time.Duration) (block.Device, error) {
 				opening = false
 			case <-poll.C:
 			}
-			// A reader that waits for memory does not see a hang-up. The last check follows Open, so
-			// that nothing is resent for a client that may have gone on elsewhere.
+			// A reader that waits for memory does not see a hang-up. The last check follows Open,
+			// so that nothing is resent for a client that may have gone on elsewhere.
 			if hungUp(uintptr(c.link.fd)) {
 				c.stop(io.EOF, false)
 			}
@@ -206,8 +207,8 @@ func (c *conn) resume(dev block.Device) (moved bool) {
 	c.dev, c.again = dev, false
 	slices.SortFunc(c.waiting, func(a, b *request) int { return cmp.Compare(a.turn, b.turn) })
 	for len(c.waiting) > 0 && c.reason == nil && !c.again {
-		// The client may have resent it on another connection.
 		if c.info.Resends && c.srv.now()-time.Duration(c.waiting[0].Start) > patience {
+			// The client may have resent it on another connection.
 			c.halt(errHeldUp, true)
 			break
 		}

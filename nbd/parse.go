@@ -225,8 +225,9 @@ func (c *conn) within(h wire.Request) bool {
 	}
 	size := dev.Info().Size
 	c.used()
-	// Otherwise the volume may have moved, and only the next Device knows its size.
 	if size < block.MaxVolumeSize {
+		// A Device whose volume may have moved reports MaxVolumeSize; only the next Device knows
+		// the real size.
 		c.size = max(c.size, size)
 	}
 	return inside(size)

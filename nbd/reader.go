@@ -254,7 +254,7 @@ func (c *conn) discard(n int64) error {
 type where bool
 
 const (
-	between where = true  // every buffered request is untouched or in the batch: another goroutine can resume
+	between where = true  // no request is partly parsed, so another goroutine can resume
 	within  where = false // a request is parsed in part
 )
 

@@ -37,7 +37,9 @@ type Config struct {
 	// sending a request. The default is 60 s.
 	StallTimeout time.Duration
 
-	ConnectionBytes int64 // in flight per connection and direction, default 128 MiB, at least block.MaxPayload
+	// ConnectionBytes limits the bytes in flight per connection and direction. The default is 128
+	// MiB, and the minimum block.MaxPayload.
+	ConnectionBytes int64
 	// ServerBytes limits the bytes in flight on all connections. The default is 512 MiB, and the
 	// minimum 4*block.MaxPayload.
 	ServerBytes int64
