@@ -10,13 +10,16 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Config is how a Client behaves. Zero values mean the defaults.
+// Config configures a Client. Zero values select the defaults.
 type Config struct {
-	Connections int           // default 1; more are used only if the export offers multi-conn
-	Depth       int           // requests in flight per connection, default 64
-	Timeout     time.Duration // without any reply while one is due, default 60 s, with Follow 2 s; negative: none
-	Simple      bool          // do not ask for structured replies; BlockStatus is not to be had then
-	Patience    time.Duration // Follow alone: how long no server may take the export, default: for ever
+	Connections int // default 1; more are used only if the export offers multi-conn
+	Depth       int // requests in flight per connection, default 64
+	// Timeout is the longest wait for any reply while one is due. The default is 60 s, or 2 s with
+	// Follow. A negative value disables it.
+	Timeout time.Duration
+	Simple  bool // disables structured replies, and with them BlockStatus
+	// Patience limits how long Follow retries while no server accepts. The default is unlimited.
+	Patience time.Duration
 }
 
 func (c Config) withDefaults(timeout time.Duration) Config {
@@ -34,7 +37,7 @@ type Client struct {
 	via    carrier
 }
 
-// carrier brings calls to a server and back, as Client's methods of these names say.
+// carrier is the transport behind the Client methods of the same names.
 type carrier interface {
 	Export() Export
 	Start(call *Call)
@@ -51,22 +54,22 @@ func Dial(ctx context.Context, t Target, cfg Config) (*Client, error) {
 	return &Client{t, s}, nil
 }
 
-// Export is what the newest handshake agreed on.
+// Export returns the result of the latest handshake.
 func (c *Client) Export() Export { return c.via.Export() }
 
-// Start sends a call and does not wait for its reply. It waits while as many
-// are in flight on a connection as may be. An error comes with the call.
+// Start sends a call without waiting for its reply. It blocks while the connection has Config.Depth
+// calls in flight. Errors are reported in call.Err.
 func (c *Client) Start(call *Call) { c.via.Start(call) }
 
 // Close waits for the calls in flight, tells the server and closes. Calls that
 // come later fail.
 func (c *Client) Close() error { return c.via.Close() }
 
-// Abort closes at once, as a client does that dies. Calls in flight fail.
+// Abort closes immediately, like a crashed client. Calls in flight fail.
 func (c *Client) Abort() { c.via.Abort() }
 
-// Call is one request. The caller sets the first part and keeps its hands off
-// Data until the call is done.
+// Call is one request. The caller sets the fields from Op to Done, and must not access Data until
+// the call completes.
 type Call struct {
 	Op     block.Op
 	FUA    bool
@@ -76,13 +79,13 @@ type Call struct {
 	Data   []byte     // of OpRead and OpWrite, at most Export.MaxPayload bytes
 	Done   chan *Call // gets the call when it is done; must have room for it
 
-	Err error // when done
+	Err error // set on completion
 
 	status  []block.Status // of a block status query
 	isQuery bool
 
-	original *Call // whose copy this is: a follower's
-	lane     int   // of a follower
+	original *Call // the caller's Call, if this is a follower's copy
+	lane     int   // index in follower.lanes
 }
 
 // do runs calls and returns the first error.
@@ -125,7 +128,7 @@ func (c *Client) ReadAt(p []byte, off int64) (int, error) {
 	return n, nil
 }
 
-// WriteAt implements io.WriterAt. What it wrote is durable after Flush.
+// WriteAt implements io.WriterAt. The data is durable after Flush.
 func (c *Client) WriteAt(p []byte, off int64) (int, error) {
 	if err := c.transfer(block.OpWrite, p, off, false); err != nil {
 		return 0, err
@@ -138,7 +141,7 @@ func (c *Client) WriteDurable(p []byte, off int64) error {
 	return c.transfer(block.OpWrite, p, off, true)
 }
 
-// transfer splits what is longer than one payload.
+// transfer reads or writes p, splitting it at the maximum payload size.
 func (c *Client) transfer(op block.Op, p []byte, off int64, fua bool) error {
 	export := c.Export()
 	longest := int(export.MaxPayload &^ (export.PreferredBlock - 1))
@@ -178,8 +181,8 @@ func (c *Client) ranged(op block.Op, off, length int64, noHole bool) error {
 // Flush makes everything durable that was acknowledged before.
 func (c *Client) Flush() error { return c.do(&Call{Op: block.OpFlush}) }
 
-// BlockStatus describes [off, off+length) completely; neighbours differ.
-// ErrUnsupported: the export does not offer it.
+// BlockStatus describes all of [off, off+length), merging adjacent ranges of equal status. It
+// returns ErrUnsupported if the export does not offer block status.
 func (c *Client) BlockStatus(off, length int64) ([]block.Status, error) {
 	if !c.Export().Allocation {
 		return nil, fmt.Errorf("nbd: block status of %s: %w", c.target, block.ErrUnsupported)

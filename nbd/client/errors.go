@@ -19,7 +19,7 @@ var ErrProtocol = errors.New("the server violated the NBD protocol")
 // device whose unflushed data was lost.
 type RefusedError struct {
 	Code uint32 // the reply type, with bit 31
-	Text string // the server's words, without secrets
+	Text string // the server's message, with secrets redacted
 }
 
 func (e *RefusedError) Error() string {
@@ -46,7 +46,7 @@ func (e *RefusedError) Unwrap() error {
 	return block.ErrUnavailable
 }
 
-// printable keeps what a peer sent from doing harm in a terminal or a log.
+// printable replaces unprintable characters, so that a peer's text is safe in a terminal or log.
 func printable(text string) string {
 	return strings.Map(func(r rune) rune {
 		if unicode.IsPrint(r) {

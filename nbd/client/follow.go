@@ -16,32 +16,29 @@ import (
 
 const (
 	followTimeout = 2 * time.Second
-	greetingTime  = time.Second      // a server that does not greet by then hangs or is not there
-	takeoverTime  = 10 * time.Second // for a server that has greeted: it may have to take the volume over first
+	greetingTime  = time.Second      // a server that sends no greeting by then is hung or down
+	takeoverTime  = 10 * time.Second // after the greeting; allows for a takeover
 	pauseFirst    = 20 * time.Millisecond
 	pauseLast     = 500 * time.Millisecond
 )
 
-// Follow opens an export that each of several servers leads to, and stays with
-// it when they fail, as a kernel's device does: once a connection has ended, or
-// no reply has come for Config.Timeout while one was due, it connects to the
-// next target and sends again what was not answered, in the order in which it
-// was started. What was answered is never sent again, and no call fails because
-// a server did.
+// Follow opens an export that is reachable through several servers, and fails over between them
+// like a kernel device. When a connection closes, or a reply is due and none arrives for
+// Config.Timeout, it connects to the next target and resends the unanswered calls in their original
+// order. Answered calls are never resent, and a server failure alone fails no call.
 //
-// If the export's name ends in /<cache epoch>/<session>, every attempt to
-// connect has the next session number, and the servers see to it that nothing
-// sent over an older connection is executed after something of a newer one.
-// Without, they only see to it for what has lain unread for a second.
+// If the export name ends in /<cache epoch>/<session>, each connection attempt uses the next
+// session number. The servers then guarantee that no request of an older connection executes after
+// one of a newer connection. Without a session number, they guarantee this only for requests that
+// have been unread for a second.
 //
-// Writes that overlap and are in flight together have no order, as on any device:
-// one that was done, and even read, but not answered may be done again after the other.
+// As on any device, overlapping writes in flight together are unordered. An unanswered write may
+// execute again after the other, even if its data has already been read.
 //
-// A refusal for good ends the client with its error: block.ErrNotFound (no such
-// export, or no access to it any more), block.ErrCacheLost, block.ErrInvalid
-// (another client has opened a newer session), block.ErrUnsupported. So does
-// Config.Patience, with block.ErrUnavailable, and the end of ctx, which is not
-// only for the first connection, with block.ErrShutdown.
+// A permanent refusal stops the client with block.ErrNotFound (unknown export or revoked access),
+// block.ErrCacheLost, block.ErrInvalid (another client has opened a newer session) or
+// block.ErrUnsupported. The client also stops with block.ErrUnavailable when Config.Patience
+// expires, and with block.ErrShutdown when ctx ends: ctx covers the client's whole lifetime.
 func Follow(ctx context.Context, targets []Target, cfg Config) (*Client, error) {
 	if len(targets) == 0 {
 		return nil, fmt.Errorf("nbd: %w: no server address given", block.ErrInvalid)
@@ -60,22 +57,22 @@ func Follow(ctx context.Context, targets []Target, cfg Config) (*Client, error) 
 	return &Client{targets[0], f}, nil
 }
 
-// follower is a carrier with one session after the other. It sends copies of
-// the callers' calls: each stays in its lane until it is answered.
+// follower is a carrier that replaces failed sessions. It sends copies of the calls, and keeps each
+// in a per-connection list (lane) until it is answered.
 type follower struct {
 	targets []Target
 	cfg     Config
-	tries   int        // to connect, so far
-	done    chan *Call // what sessions hand back; has room for all
+	tries   int        // connection attempts so far
+	done    chan *Call // calls completed by sessions; sized to hold all of them
 	quit    context.CancelCauseFunc
-	ended   chan struct{} // run has
+	ended   chan struct{} // closed when run returns
 
 	mu      sync.Mutex
 	changed sync.Cond // of mu
 	session *session  // nil while there is none
 	export  Export
 	lanes   [][]*Call // of each connection: the calls without an answer, in order
-	next    int       // the lane whose turn it is
+	next    int       // next lane, round robin
 	closing bool      // no new calls
 	err     error     // why it ended
 }
@@ -137,7 +134,7 @@ func (f *follower) try(ctx context.Context) (*session, error) {
 	return s, err
 }
 
-// resume makes s the session and sends what has no answer yet.
+// resume switches to session s and resends the unanswered calls.
 func (f *follower) resume(s *session) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -150,7 +147,7 @@ func (f *follower) resume(s *session) {
 	}
 }
 
-// attend hands answers back until the session is over and has no call any more.
+// attend delivers replies until the session has ended and returned all its calls.
 func (f *follower) attend(ctx context.Context, s *session) {
 	for lost := false; !lost; {
 		select {
@@ -173,7 +170,7 @@ func (f *follower) attend(ctx context.Context, s *session) {
 	}
 }
 
-// answer hands a call back, unless it is to be sent again.
+// answer completes a call, or returns false if it must be resent.
 func (f *follower) answer(call *Call) bool {
 	if errors.Is(call.Err, errLost) || errors.Is(call.Err, block.ErrShutdown) {
 		return false
@@ -188,14 +185,14 @@ func (f *follower) answer(call *Call) bool {
 	return true
 }
 
-// finish gives the original of a copy its outcome.
+// finish completes the original call with the result of its copy.
 func (call *Call) finish() {
 	o := call.original
 	o.Err, o.status = call.Err, call.status
 	o.Done <- o
 }
 
-// end fails all calls, and those that come.
+// end fails all pending and future calls.
 func (f *follower) end(err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -235,7 +232,8 @@ func (f *follower) Start(call *Call) {
 	sent.Done, sent.original, sent.lane = f.done, call, lane
 	f.lanes[lane] = append(f.lanes[lane], &sent)
 	if f.session != nil {
-		f.session.links[lane].start(&sent) // which has room: its slots are free before their calls are answered
+		// This cannot block, because a link frees a slot before it completes the call.
+		f.session.links[lane].start(&sent)
 	}
 }
 

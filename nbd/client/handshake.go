@@ -23,7 +23,7 @@ const (
 	maxReplies = 1 << 10  // to one option
 )
 
-// Export is what a handshake agreed on.
+// Export holds the parameters negotiated in a handshake.
 type Export struct {
 	Size           int64  // bytes
 	Flags          uint16 // the transmission flags as they came, for a kernel device
@@ -31,14 +31,14 @@ type Export struct {
 	PreferredBlock int64  // bytes, a power of two
 	MaxPayload     int64  // bytes: the longest READ or WRITE
 	Structured     bool   // structured replies are agreed on
-	Allocation     bool   // so is base:allocation, BLOCK_STATUS can be asked
+	Allocation     bool   // base:allocation was negotiated, so BLOCK_STATUS works
 
 	Served block.Served // the answer to Target.Attempt; zero if the server did not check it
 
 	contextID uint32 // of base:allocation
 }
 
-// ReadOnly reports whether the export takes no changes.
+// ReadOnly reports whether the export rejects writes.
 func (e Export) ReadOnly() bool { return e.Flags&wire.TransReadOnly != 0 }
 
 // MultiConn reports whether a flush on one connection covers all.
@@ -46,11 +46,10 @@ func (e Export) MultiConn() bool {
 	return e.Flags&protocol.NEGOTIATION_REPLY_FLAGS_CAN_MULTI_CONN != 0
 }
 
-// Handshake opens t.Export on conn, which the caller owns and which is in the
-// transmission phase when Handshake returns nil. A kernel device wants simple
-// replies: structured false. ctx bounds the handshake; conn has no deadline
-// afterwards. Errors wrap *RefusedError, ErrProtocol, or
-// block.ErrUnavailable with what conn said.
+// Handshake opens t.Export on conn, which the caller owns. On success conn is in the transmission
+// phase. Pass structured = false for a kernel device, which needs simple replies. ctx bounds the
+// handshake; conn has no deadline afterwards. Errors wrap *RefusedError, ErrProtocol, or
+// block.ErrUnavailable together with conn's error.
 func Handshake(ctx context.Context, conn net.Conn, t Target, structured bool) (Export, error) {
 	h := handshake{conn: conn, target: t, greeted: func() {}}
 	return h.do(ctx, structured)
@@ -140,7 +139,8 @@ func (h *handshake) introduce() error {
 	switch {
 	case t.Relayed:
 		err := h.option(wire.OptRelay, relaywire.AppendOption(nil, t.Attempt, t.Client), nothing)
-		if t.Attempt.Number > 0 && errors.Is(err, block.ErrInvalid) { // an older server takes the address only
+		if t.Attempt.Number > 0 && errors.Is(err, block.ErrInvalid) {
+			// An older server accepts only the address.
 			err = h.option(wire.OptRelay, []byte(t.Client), nothing)
 		}
 		return err
@@ -152,8 +152,8 @@ func (h *handshake) introduce() error {
 	return nil
 }
 
-// askStructured asks for structured replies and base:allocation. A server that
-// has neither is served without.
+// askStructured requests structured replies and base:allocation. The handshake continues if the
+// server refuses them.
 func (h *handshake) askStructured() error {
 	err := h.option(wire.OptStructuredReply, nil, nothing)
 	if refused(err) {
@@ -177,7 +177,7 @@ func (h *handshake) askStructured() error {
 		}
 		return nil
 	})
-	if refused(err) { // GO says why, or it works without
+	if refused(err) { // GO will either report the cause or succeed without the context
 		h.export.Allocation = false
 		return nil
 	}
@@ -193,7 +193,7 @@ func nothing(kind uint32, data []byte) error {
 	return fmt.Errorf("%w: an unexpected reply %#x of %d bytes", ErrProtocol, kind, len(data))
 }
 
-// info takes one NBD_REP_INFO.
+// info parses one NBD_REP_INFO.
 func (h *handshake) info(kind uint32, data []byte) (isExport bool, err error) {
 	if kind != protocol.NEGOTIATION_TYPE_REPLY_INFO || len(data) < 2 {
 		return false, nothing(kind, data)
@@ -221,7 +221,7 @@ func (h *handshake) info(kind uint32, data []byte) (isExport bool, err error) {
 	return false, nil
 }
 
-// check refuses numbers that no export can have.
+// check validates the export's size and block sizes.
 func (h *handshake) check() error {
 	e := h.export
 	power := func(n int64) bool { return n > 0 && bits.OnesCount64(uint64(n)) == 1 }
@@ -290,7 +290,7 @@ func (h *handshake) send(p []byte) error {
 	return broken(err)
 }
 
-// broken is the end of a connection that had not said why.
+// broken wraps a connection error in block.ErrUnavailable.
 func broken(err error) error {
 	if err == nil {
 		return nil

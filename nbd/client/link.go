@@ -12,27 +12,28 @@ import (
 	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
 
-// smallPayload is what is copied behind its header to go out with others in one write.
+// smallPayload is the largest payload that is copied after its header, to share one write with
+// other requests.
 const smallPayload = 16 << 10
 
-// link is one connection: a writer goroutine sends what is queued, a reader
-// goroutine takes replies, and a third, when both have ended, fails what is
-// left: not before, because they read and write the calls' memory.
+// link is one connection. A writer goroutine sends queued calls and a reader goroutine receives
+// replies. A third fails the remaining calls, but only after both have exited, because they access
+// the calls' memory.
 type link struct {
 	nc     net.Conn
 	export Export
 	cfg    Config
-	in     *bufio.Reader // the reader's
-	ended  chan struct{} // all goroutines have
+	in     *bufio.Reader // owned by the reader
+	ended  chan struct{} // closed when all goroutines have exited
 
 	mu       sync.Mutex
 	changed  sync.Cond // of mu
 	slots    []slot    // by the low half of a cookie
 	free     []uint32  // slots not in use
 	queue    []uint32  // slots to send
-	round    uint32    // the high half of the next cookie, so that a late or double reply is found out
+	round    uint32    // high half of the next cookie; detects late or duplicate replies
 	closing  bool      // no new calls
-	byeReady bool      // nothing is in flight: the writer says goodbye
+	byeReady bool      // nothing is in flight, so the writer sends DISC
 	err      error     // why the link ended
 }
 
@@ -40,10 +41,10 @@ type slot struct {
 	call   *Call
 	cookie uint64
 	got    int64 // bytes of a structured read that have come
-	failed error // an error chunk of a reply that goes on
+	failed error // from an error chunk of an unfinished reply
 }
 
-// outgoing is what the writer needs of a slot.
+// outgoing is the part of a slot that the writer needs.
 type outgoing struct {
 	call   *Call
 	cookie uint64
@@ -81,7 +82,7 @@ var errLost = fmt.Errorf("%w: the connection ended", block.ErrUnavailable)
 // lost is the error of a call that will get no reply. Called with mu held.
 func (l *link) lost() error { return fmt.Errorf("%w: %w", errLost, l.err) }
 
-// fail ends the link; the first reason stays.
+// fail stops the link, keeping the first error.
 func (l *link) fail(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -144,7 +145,7 @@ func (l *link) due(is bool) {
 	}
 }
 
-// finish hands a call back. Called with mu held.
+// finish completes a call and frees its slot. Called with mu held.
 func (l *link) finish(i uint32, err error) {
 	call := l.slots[i].call
 	l.slots[i] = slot{}
@@ -188,7 +189,8 @@ func (l *link) write() {
 	}
 }
 
-// limit gives the next write its time: one for all that is queued would end a server that is slow and answers.
+// limit sets the deadline of the next write. One deadline for the whole queue would disconnect a
+// slow but responsive server.
 func (l *link) limit() {
 	if l.cfg.Timeout <= 0 {
 		return
@@ -235,7 +237,7 @@ func request(s outgoing) wire.Request {
 	return r
 }
 
-// Encode is how a request goes over the wire, under a cookie.
+// Encode returns the wire header of r with the given cookie.
 func Encode(r *block.Request, cookie uint64) wire.Request {
 	w := wire.Request{Cookie: cookie, Offset: uint64(r.Offset), Length: uint32(r.Length)}
 	switch r.Op {
@@ -259,7 +261,7 @@ func Encode(r *block.Request, cookie uint64) wire.Request {
 	return w
 }
 
-// close ends the link in order.
+// close shuts the link down gracefully.
 func (l *link) close() error {
 	l.mu.Lock()
 	l.closing = true

@@ -33,8 +33,8 @@ func (l *link) read() error {
 	}
 }
 
-// find is the slot that a cookie belongs to. Only the reader ends a call while
-// it runs, so what it points to stays.
+// find returns the slot of a cookie. The pointer stays valid, because no other goroutine completes
+// calls while the reader runs.
 func (l *link) find(cookie uint64) (uint32, *slot, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -73,7 +73,7 @@ func (l *link) simple() error {
 	return nil
 }
 
-// chunk takes one chunk of a structured reply.
+// chunk reads one chunk of a structured reply.
 func (l *link) chunk() error {
 	var p [wire.ChunkHeaderSize]byte
 	if _, err := io.ReadFull(l.in, p[:]); err != nil {
@@ -128,7 +128,7 @@ func (l *link) errorChunk(s *slot, length uint32) error {
 	return err
 }
 
-// part is the piece of a read's memory that a chunk claims to be for.
+// part reads and validates a chunk's offset, and returns that part of the call's buffer.
 func (l *link) part(s *slot, length int64) ([]byte, error) {
 	var p [8]byte
 	if _, err := io.ReadFull(l.in, p[:]); err != nil {
@@ -183,7 +183,7 @@ func (l *link) status(s *slot, count int) error {
 		if length == 0 || left == 0 {
 			return fmt.Errorf("%w: a block status descriptor of %d bytes with %d left to describe", ErrProtocol, length, left)
 		}
-		length = min(length, left) // the last may reach further
+		length = min(length, left) // the last descriptor may exceed the requested range
 		left -= length
 		s.call.status = append(s.call.status, block.Status{
 			Length: length, Hole: flags&wire.StatusHole != 0, Zero: flags&wire.StatusZero != 0,

@@ -10,11 +10,11 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// session is the connections to one server, which share what becomes of them.
+// session is a set of connections to one server that are opened and closed together.
 type session struct {
 	export Export
 	links  []*link
-	next   chan int // the link whose turn it is; capacity 1
+	next   chan int // next link, round robin; capacity 1
 }
 
 // openSession connects to a server. ctx bounds the dialling and the handshakes. With follows, the

@@ -29,7 +29,7 @@ type Target struct {
 // An error does not repeat the URI, because it carries a token.
 func ParseURI(uri string) (Target, error) {
 	u, err := url.Parse(uri)
-	if err != nil { // its text is the URI
+	if err != nil { // do not wrap err: it quotes the URI
 		return Target{}, fmt.Errorf("%w: not a URI; expected nbd://host:port/export or nbd+unix:///export?socket=path", block.ErrInvalid)
 	}
 	export := strings.TrimPrefix(u.Path, "/")
