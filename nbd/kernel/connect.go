@@ -12,8 +12,10 @@ import (
 )
 
 const (
-	maxTries     = 64              // indexes to try when other programs take them first
-	openPatience = 5 * time.Second // wait for an opener of a new device; after it, the next attach reuses the device
+	maxTries = 64 // indexes to try when other programs take them first
+	// How long to wait for another program to close a new device. After that, the next attach
+	// reuses the device.
+	openPatience = 5 * time.Second
 	openPause    = 20 * time.Millisecond
 )
 

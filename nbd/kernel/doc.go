@@ -2,9 +2,9 @@
 // and removes devices, reconnects them when a server fails or stops responding, and rediscovers
 // them from kernel state after a restart. DESIGN.md has the invariants and the order of steps.
 //
-// Manager is the entry point. It reaches the machine through Kernel and Dialer: NewLinux and
-// NewDialer return the real implementations, and kerneltest has an in-memory fake. A zombie is a
-// device that is disconnected but still open.
+// Manager is the entry point. It reaches the machine through Kernel and Dialer. Linux and TCP are
+// the real implementations, and kerneltest has an in-memory fake. A zombie is a device that is
+// disconnected but still open.
 //
 // Errors wrap sentinels of server/block:
 //

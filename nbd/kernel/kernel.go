@@ -102,7 +102,7 @@ type Node struct {
 
 // Users lists the users of a device.
 type Users struct {
-	Mounts  []string // where a file system on it, or its device node, is mounted in this mount namespace
+	Mounts  []string // mount points of its file system or node in this mount namespace
 	Holders []string // devices stacked on it
 	Openers []string // processes that have it open, as far as /proc shows them
 }

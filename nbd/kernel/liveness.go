@@ -47,7 +47,8 @@ func (m *Manager) answers(ctx context.Context, r *record, ask bool, patience tim
 			return fmt.Errorf("%w: %s was not responding; its connections are being replaced", errSilent, r.path())
 		case ask && heard >= min(n.Queues, len(now)), !ask && (n.InFlight == 0 || heard > 0):
 			return nil
-		case poked == nil && (n.InFlight == 0 || heard > 0): // unanswered probes must not accumulate
+		case poked == nil && (n.InFlight == 0 || heard > 0):
+			// The condition keeps unanswered probes from accumulating.
 			poked = make(chan error, 1)
 			m.running.Go(func() { poked <- m.cfg.Kernel.Poke(ctx, r.Index, n.Size) })
 		}
@@ -94,7 +95,7 @@ func established(all []SocketInfo) bool {
 	return len(all) > 0
 }
 
-// progress counts the sockets from which the driver has taken something in between.
+// progress counts the sockets that the driver has read from between two samples.
 func progress(before, now []SocketInfo) (n int) {
 	for i := range now {
 		if now[i].Taken > before[i].Taken {
@@ -104,7 +105,7 @@ func progress(before, now []SocketInfo) (n int) {
 	return n
 }
 
-// taken counts the bytes that the driver has taken from the device's sockets.
+// taken counts the bytes that the driver has read from the device's sockets.
 func taken(all []SocketInfo) (sum uint64) {
 	for _, s := range all {
 		sum += s.Taken
@@ -112,12 +113,12 @@ func taken(all []SocketInfo) (sum uint64) {
 	return sum
 }
 
-// hearing looks for sockets that have bytes for the driver, of which it takes
-// none. Before Linux 7.0 a workqueue that cannot have threads quickly enough gives
-// all receivers of a device to one thread, which never comes to the second.
+// hearing detects stalled receivers: sockets with data that the driver does not read. Before Linux
+// 7.0, a workqueue that cannot create threads quickly enough gives all of a device's receivers to
+// one thread, which never reaches the second.
 type hearing struct {
 	taken []uint64
-	since []time.Time // taken was that, and something more was there
+	since []time.Time // since when taken is unchanged despite unread data
 }
 
 // receiverStalled reports whether the driver's receiver has been stalled for receiverStallTime.

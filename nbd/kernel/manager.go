@@ -20,7 +20,8 @@ import (
 
 // Config configures a Manager. Zero durations and numbers select the defaults.
 type Config struct {
-	State    string // directory of the state, made if absent: tmpfs of the host, like /run/gabion/nbd
+	// The state directory, created if absent. Use a host tmpfs, such as /run/gabion/nbd.
+	State    string
 	Kernel   Kernel
 	Dialer   Dialer
 	Metadata Metadata
@@ -28,8 +29,8 @@ type Config struct {
 	Faults   *fault.Set // may be nil
 
 	// Parameters of new devices. Existing devices keep theirs.
-	Connections int           // sockets, default min(4, CPUs): more carry nothing
-	Timeout     time.Duration // T, whole seconds, default 3 s
+	Connections int           // sockets, default min(4, CPUs); more would be idle
+	Timeout     time.Duration // request timeout (T) in whole seconds, default 3 s
 	DeadTimeout time.Duration // default a day
 }
 
@@ -38,7 +39,7 @@ const (
 	defaultTimeout     = 3 * time.Second
 	defaultDeadTimeout = 24 * time.Hour
 
-	attachPatience = 10 * time.Second // for servers that do not take the session
+	attachPatience = 10 * time.Second // how long to retry if no server accepts the session
 	closePatience  = 5 * time.Second
 )
 
@@ -63,7 +64,7 @@ type Manager struct {
 	blank    map[int]bool // indexes whose devices were made here, and not connected
 }
 
-// New returns a manager that has touched nothing yet but its state directory. Close it.
+// New returns a manager, creating only its state directory. The caller must close it.
 func New(cfg Config) (*Manager, error) {
 	cfg.Connections = cmp.Or(cfg.Connections, min(maxConnections, runtime.NumCPU()))
 	cfg.Timeout = cmp.Or(cfg.Timeout, defaultTimeout)
@@ -317,8 +318,8 @@ func (m *Manager) devices(wanted func(Identity) bool) ([]Device, error) {
 			continue
 		}
 		d, err := m.device(p.Index)
-		// The device has disappeared, and its index may have been reused.
 		if errors.Is(err, block.ErrNotFound) || err == nil && !wanted(d.Identity) {
+			// The device has disappeared, and its index may have been reused.
 			continue
 		}
 		if err != nil {

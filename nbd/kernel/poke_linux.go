@@ -110,7 +110,8 @@ func onCPUs(cpus unix.CPUSet, f func()) {
 	var before unix.CPUSet
 	pinned := cpus.Count() > 0 && unix.SchedGetaffinity(0, &before) == nil && unix.SchedSetaffinity(0, &cpus) == nil
 	f()
-	if !pinned || unix.SchedSetaffinity(0, &before) == nil { // else the thread ends with this goroutine
+	if !pinned || unix.SchedSetaffinity(0, &before) == nil {
+		// A thread that is still pinned stays locked instead, and exits with this goroutine.
 		runtime.UnlockOSThread()
 	}
 }

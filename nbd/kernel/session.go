@@ -16,7 +16,8 @@ import (
 )
 
 const (
-	// sessionTimeout bounds one try at one server, which may have to drain older sessions or take the volume over first.
+	// sessionTimeout bounds one try at one server, which may have to drain older sessions or take
+	// the volume over first.
 	sessionTimeout = 15 * time.Second
 	maxDoublings   = 24 // enough to exceed a session number taken from any other clock
 )

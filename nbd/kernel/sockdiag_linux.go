@@ -56,7 +56,8 @@ func (d *sockDiag) execute(kind netlink.HeaderType, flags netlink.HeaderFlags, i
 		Header: netlink.Header{Type: kind, Flags: netlink.Request | flags}, Data: diagRequest(id),
 	})
 	var refusal unix.Errno
-	if err != nil && !errors.As(err, &refusal) { // not a kernel reply, so the next message may still belong to this query
+	if err != nil && !errors.As(err, &refusal) {
+		// This is not a kernel reply, so the next message may still belong to this query.
 		_ = d.conn.Close()
 		d.conn = nil
 	}

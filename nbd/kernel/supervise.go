@@ -17,7 +17,8 @@ type supervisor struct {
 	inquiries map[string]*inquiry // by device backend
 	indexes   []int               // the volume's device indexes in the last pass
 
-	yielded bool // the last pass yielded; the next must not, or frequent calls would starve reconnects
+	// The last pass yielded. The next must not, or frequent calls would starve reconnects.
+	yielded bool
 
 	told   string // the last error logged
 	toldAt time.Time
@@ -271,8 +272,8 @@ func (k *supervisor) judge(ctx context.Context, d found, failure error) error {
 		k.inquiry(d).delays.Reset()
 	}
 	ask := k.inquiry(d).glance
-	// Only the metadata service can resolve this, so wait for its answer.
 	if errors.Is(failure, errNoAccess) || d.rec.Token == "" {
+		// Only the metadata service can resolve this, so wait for its answer.
 		ask = func(ctx context.Context) (Attachment, error) { return k.inquiry(d).get(ctx, inquiryTimeout) }
 	}
 	a, err := ask(ctx)

@@ -212,8 +212,8 @@ func (w *watch) needed(p Place, r *record) (yes bool) {
 		at = r.Phase
 	}
 	w.m.conditions.with(p.Backend, func(k *memory) {
-		// Another process, possibly dead by now, may have changed it, or the record is lost.
 		if k.phase != at {
+			// Another process, possibly dead by now, may have changed it, or the record is lost.
 			k.phase, k.settled = at, false
 		}
 		now := time.Now()
@@ -242,7 +242,8 @@ func (w *watch) keep(ctx context.Context, id block.VolumeID) {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		delete(w.supervisors, id)
-		for _, index := range k.indexes { // events during this supervisor's run did not start another
+		// Rescan, because events during this supervisor's run did not start another.
+		for _, index := range k.indexes {
 			w.m.deadSockets.touch(index)
 		}
 	})
