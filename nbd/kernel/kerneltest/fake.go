@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	noticeDelay = time.Millisecond // from a socket's end to the driver's knowing it
+	noticeDelay = time.Millisecond // until the driver notices a closed socket
 	goingDown   = 5 * time.Millisecond
 	nbdMajor    = 43
 )
@@ -22,21 +22,21 @@ const (
 // Fake is a machine: a kernel.Kernel and the kernel.Dialer that goes with it.
 // Its methods may be called from any goroutine.
 type Fake struct {
-	// CPUs bounds a device's queues. Set before use, as the next ones.
+	// CPUs limits a device's queues. Set this and the following fields before use.
 	CPUs int
-	// NoFreeze is Linux 6.1: a size change waits for nobody.
+	// NoFreeze simulates Linux 6.1, where a resize does not wait for requests.
 	NoFreeze bool
-	// Busy is a machine on which every index is taken.
+	// Busy makes every index appear to be in use.
 	Busy bool
-	// Curious is a device manager that has a new device's node open just when it is to be connected,
-	// so many times; it lets go in a moment.
+	// Curious is the number of Connect calls that fail because a device manager such as udev
+	// briefly has the new device open.
 	Curious int
-	// Deaf is a driver that receives, so many times when it is given sockets, from the first of them only, as
-	// it does before Linux 7.0 where threads are made slowly.
+	// Deaf is the number of socket sets of which the driver reads only the first socket. This
+	// simulates the stalled receivers caused by slow thread creation before Linux 7.0.
 	Deaf int
-	// OpenHangs is a machine on which opening a device does not end, as it does when partitions are looked for.
+	// OpenHangs makes opening a device block, as during a partition scan.
 	OpenHangs bool
-	// NoBackend is a kernel that is older than backend identifiers.
+	// NoBackend simulates a kernel that predates backend identifiers.
 	NoBackend bool
 
 	genl chan struct{} // cap 1: the lock of all netlink calls
@@ -51,8 +51,8 @@ type Fake struct {
 	cookies  uint64
 	watchers map[chan int]bool
 	mute     bool
-	before   map[string]func()        // by call, once
-	stuck    map[string]chan struct{} // by call: until when it hangs
+	before   map[string]func()        // one-shot hooks, by call
+	stuck    map[string]chan struct{} // by call, which hangs until the channel is closed
 	calls    map[string]int
 	running  sync.WaitGroup
 }
@@ -67,7 +67,7 @@ func New() *Fake {
 	}
 }
 
-// Close ends all devices and waits for what runs.
+// Close stops all devices and waits for their goroutines.
 func (f *Fake) Close() {
 	f.mu.Lock()
 	f.closed = true
@@ -84,7 +84,7 @@ func (f *Fake) Close() {
 type device struct {
 	kernel.Connect
 	slots        []*slot
-	disconnected bool // a zombie, or another's
+	disconnected bool // a zombie, or another program's device
 	foreign      bool
 	blank        bool // made and not connected
 	frozen       bool
@@ -92,11 +92,11 @@ type device struct {
 	served       int
 	mounts       []string
 	hidden       int // users in other namespaces
-	unseen       int // openers that nobody sees
+	unseen       int // openers that Users does not report
 	openers      []string
 }
 
-// slot is one of the places for sockets that a device has for all its life.
+// slot holds one socket. A device has a fixed number of slots.
 type slot struct {
 	socket *socket
 	dead   bool // as far as the driver knows
@@ -104,7 +104,7 @@ type slot struct {
 
 func (d *device) users() int { return len(d.mounts) + d.hidden + d.unseen + len(d.openers) }
 
-// change wakes all who wait for something. f.mu is held.
+// change wakes all waiters. f.mu is held.
 func (f *Fake) change() {
 	close(f.changed)
 	f.changed = make(chan struct{})
@@ -124,7 +124,8 @@ func (f *Fake) enter(call string) (leave func()) {
 	return func() { <-f.genl }
 }
 
-// Stick makes calls of one kind ("connect", "reconfigure", "disconnect") hang, with all that come after, until release.
+// Stick makes calls of one kind ("connect", "reconfigure", "disconnect") hang, with all that come
+// after, until release.
 func (f *Fake) Stick(call string) (release func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -140,14 +141,15 @@ func (f *Fake) Stick(call string) (release func()) {
 	}
 }
 
-// Before runs something when the next call of one kind ("connect", "reconfigure", "disconnect", "resize") has begun.
+// Before runs do at the start of the next call of one kind ("connect", "reconfigure", "disconnect",
+// "resize").
 func (f *Fake) Before(call string, do func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.before[call] = do
 }
 
-// happen runs what is to be run before a call.
+// happen runs the hook that Before registered for a call.
 func (f *Fake) happen(call string) {
 	f.mu.Lock()
 	do := f.before[call]
@@ -223,7 +225,7 @@ func (f *Fake) Reconfigure(index int, backend string, c kernel.Change) error {
 	for _, k := range c.Sockets {
 		s := k.(*socket)
 		i := slices.IndexFunc(d.slots, func(p *slot) bool { return p.dead })
-		if i < 0 { // not needed: closed, and success
+		if i < 0 { // a surplus socket is closed without an error
 			continue
 		}
 		f.unref(d.slots[i].socket)
@@ -238,7 +240,7 @@ func (f *Fake) Reconfigure(index int, backend string, c kernel.Change) error {
 	return nil
 }
 
-// deafen makes the driver deaf to sockets that it is given, if it is to be. f.mu is held.
+// deafen stalls the receivers of all sockets but the first, if Deaf is set. f.mu is held.
 func (f *Fake) deafen(sockets []kernel.Socket) {
 	if f.Deaf == 0 || len(sockets) < 2 {
 		return
@@ -249,7 +251,8 @@ func (f *Fake) deafen(sockets []kernel.Socket) {
 	}
 }
 
-// resize waits until nothing is in flight, with the netlink lock held. f.mu is held, but not meanwhile.
+// resize waits under the netlink lock until nothing is in flight. f.mu is held, and released while
+// waiting.
 func (f *Fake) resize(d *device, size int64) {
 	f.mu.Unlock()
 	f.happen("resize")
@@ -264,7 +267,7 @@ func (f *Fake) resize(d *device, size int64) {
 	d.Size = size
 }
 
-// await waits for a change, or for stop. f.mu is held, but not meanwhile.
+// await waits for a change or for stop. f.mu is held, and released while waiting.
 func (f *Fake) await(stop <-chan time.Time) {
 	c := f.changed
 	f.mu.Unlock()
@@ -300,12 +303,12 @@ func (f *Fake) Disconnect(index int) error {
 	return nil
 }
 
-// fullBuffers: a socket takes no byte more.
+// fullBuffers reports whether the send buffer of any socket is full.
 func (f *Fake) fullBuffers(d *device) bool {
 	return slices.ContainsFunc(d.slots, func(p *slot) bool { return p.socket.established && p.socket.unsent() > 0 })
 }
 
-// settle removes a device that has ended and that nobody uses. f.mu is held.
+// settle removes a device that is disconnected and unused. f.mu is held.
 func (f *Fake) settle(index int) {
 	if d := f.devices[index]; d != nil && d.disconnected && !d.foreign && d.users() == 0 {
 		delete(f.devices, index)
@@ -342,7 +345,7 @@ func (f *Fake) Watch(ctx context.Context, dead func(index int)) error {
 	}
 }
 
-// Mute loses all events, while it is set.
+// Mute drops all events while it is on.
 func (f *Fake) Mute(on bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -364,7 +367,7 @@ func (f *Fake) notice(d *device, s *socket) {
 	})
 }
 
-// die marks a slot dead and says so. f.mu is held.
+// die marks a slot dead and notifies the watchers. f.mu is held.
 func (f *Fake) die(d *device, p *slot) {
 	p.dead = true
 	f.endSocket(p.socket)
@@ -456,7 +459,7 @@ func (f *Fake) Claim(ctx context.Context, index int) (release func(), err error)
 	return f.use(index, func(d *device, by int) { d.hidden += by }), nil
 }
 
-// use adds a user to a device; leave takes it away. f.mu is held, not by leave.
+// use adds a user to a device, and leave removes it. Call use with f.mu held, and leave without.
 func (f *Fake) use(index int, count func(d *device, by int)) (leave func()) {
 	d := f.devices[index]
 	if d == nil { // opening it fails
@@ -516,7 +519,7 @@ func (f *Fake) Blank(index int) {
 	f.devices[index] = &device{Connect: kernel.Connect{Index: index}, blank: true}
 }
 
-// Touched reports whether a foreign device is not as it was made.
+// Touched reports whether a foreign device was modified.
 func (f *Fake) Touched(index int) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -539,7 +542,8 @@ func (f *Fake) countUnseen(index, by int) {
 	}
 }
 
-// Orphan ends the process that uses the machine: its connections end, those of devices stay, and its claims are given up.
+// Orphan simulates the death of the managing process: its own connections and claims are released,
+// and the devices keep their sockets.
 func (f *Fake) Orphan() {
 	f.mu.Lock()
 	defer f.mu.Unlock()

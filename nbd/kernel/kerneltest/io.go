@@ -8,8 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Start sends a request to a device. Its outcome comes on the channel: nil, or
-// block.ErrIO for EIO. No request is ever given up.
+// Start sends a request to a device. The channel yields nil, or block.ErrIO for EIO. A request
+// cannot be cancelled.
 func (f *Fake) Start(index int) <-chan error {
 	done := make(chan error, 1)
 	f.mu.Lock()
@@ -25,12 +25,12 @@ func (f *Fake) Start(index int) <-chan error {
 	return done
 }
 
-// Poke implements kernel.Kernel. A page that cannot be read is never there, and nobody says so.
+// Poke implements kernel.Kernel. An unreadable page never arrives, and no read error is reported.
 func (f *Fake) Poke(ctx context.Context, index int, _ int64) error {
 	f.mu.Lock()
 	requests := 1
 	if d := f.devices[index]; d != nil {
-		requests = max(1, len(d.slots)) // their turns go round
+		requests = max(1, len(d.slots)) // round robin puts one on each socket
 	}
 	f.mu.Unlock()
 	var answers []<-chan error
@@ -51,7 +51,7 @@ func (f *Fake) Poke(ctx context.Context, index int, _ int64) error {
 	return nil
 }
 
-// request is a request's whole life.
+// request simulates one request, including its resends.
 func (f *Fake) request(d *device) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -79,8 +79,7 @@ func (f *Fake) request(d *device) error {
 	return fmt.Errorf("%w: nbd%d", block.ErrIO, d.Index)
 }
 
-// live is the slot that has the next request's turn among those that the driver
-// takes for alive; nil: there is none.
+// live returns the next slot, round robin, that the driver considers alive, or nil.
 func (d *device) live() *slot {
 	for range d.slots {
 		d.served++
@@ -91,7 +90,8 @@ func (d *device) live() *slot {
 	return nil
 }
 
-// awaitSockets waits until a device has a socket again; false: it has waited too long, and is shut down.
+// awaitSockets waits until a device has a live socket. It returns false if the dead-connection
+// timeout expires.
 func (f *Fake) awaitSockets(d *device) bool {
 	t := time.NewTimer(d.DeadTimeout)
 	defer t.Stop()
@@ -105,9 +105,9 @@ func (f *Fake) awaitSockets(d *device) bool {
 	return true
 }
 
-// send sends a request on a socket and waits for its answer. false: it is to be
-// sent again: the device has ended, or its timer has run out, which also ends
-// the socket. The end of the socket makes it no shorter.
+// send sends a request on a socket and waits for the reply. It returns false, to retry, if the
+// device was disconnected or the request timed out. A timeout also closes the socket, but closing
+// the socket does not shorten the wait.
 func (f *Fake) send(d *device, p *slot) (answered bool, err error) {
 	s := p.socket
 	t := time.NewTimer(d.Timeout)

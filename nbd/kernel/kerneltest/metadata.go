@@ -13,7 +13,7 @@ import (
 
 // Metadata is a kernel.Metadata.
 type Metadata struct {
-	// Cluster is whose it says to be, if at all. Set before use.
+	// Cluster is the cluster id to report, or zero for none. Set it before use.
 	Cluster block.ClusterID
 
 	mu   sync.Mutex
@@ -41,7 +41,7 @@ func (m *Metadata) Remove(id block.VolumeID) {
 	delete(m.of, id)
 }
 
-// Away makes the service fail, or answer nothing at all, or (false, false) work again.
+// Away makes queries fail or hang. Away(false, false) restores the service.
 func (m *Metadata) Away(fail, hang bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -51,14 +51,14 @@ func (m *Metadata) Away(fail, hang bool) {
 	}
 }
 
-// Slow makes each answer take a time.
+// Slow delays each answer by d.
 func (m *Metadata) Slow(d time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.slow = d
 }
 
-// Asks counts the questions.
+// Asks returns the number of queries.
 func (m *Metadata) Asks() int {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -46,7 +46,7 @@ func (s *socket) Close() error {
 	return nil
 }
 
-// unsent is what waits in the send buffer. f.mu is held.
+// unsent returns the number of bytes in the send buffer. f.mu is held.
 func (s *socket) unsent() uint32 {
 	if s.server.state == dropping && s.device != nil && s.device.inflight > 0 || s.server.full {
 		return 1 << 16
@@ -95,7 +95,7 @@ func (f *Fake) Destroy(id kernel.SocketID) error {
 	return nil
 }
 
-// Established counts the connections there are.
+// Established returns the number of open connections.
 func (f *Fake) Established() int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -120,11 +120,12 @@ type serverState uint8
 const (
 	serving  serverState = iota
 	down                 // connections are refused
-	silent               // stopped: the host takes connections, nobody answers
+	silent               // frozen: the host accepts connections, but the server never answers
 	dropping             // packets vanish
 )
 
-// Volume is what servers say of a volume. Several may share one, as primaries do one after the other.
+// Volume is a volume's state on the servers. Several servers may share one, like successive
+// primaries.
 type Volume struct {
 	kernel.Identity
 	Token    kernel.Token
@@ -134,7 +135,7 @@ type Volume struct {
 	Revoked  bool
 	parked   bool
 	broken   bool
-	Newest   block.SessionNumber // session that was opened
+	Newest   block.SessionNumber // the highest session number opened
 }
 
 // DefaultFlags are those of a Gabion server.
@@ -153,7 +154,7 @@ func (f *Fake) Server(address string, volumes ...*Volume) *Server {
 	return s
 }
 
-// Add has it serve a volume too.
+// Add adds a volume to the server.
 func (s *Server) Add(v *Volume) {
 	s.f.mu.Lock()
 	defer s.f.mu.Unlock()
@@ -163,13 +164,13 @@ func (s *Server) Add(v *Volume) {
 // Kill ends a server: its connections end, new ones are refused.
 func (s *Server) Kill() { s.become(down) }
 
-// Stop stops a server's process; its host goes on.
+// Stop freezes the server's process while its host stays up.
 func (s *Server) Stop() { s.become(silent) }
 
 // Drop loses all packets to and from a server.
 func (s *Server) Drop() { s.become(dropping) }
 
-// Serve makes it a server again. One that was stopped closes its connections.
+// Serve resumes normal service. A server that was frozen closes its connections.
 func (s *Server) Serve() { s.become(serving) }
 
 func (s *Server) become(state serverState) {
@@ -190,21 +191,21 @@ func (s *Server) Fill(full bool) {
 	s.full = full
 }
 
-// Slow makes each handshake take a time.
+// Slow delays each handshake by d.
 func (s *Server) Slow(d time.Duration) {
 	s.f.mu.Lock()
 	defer s.f.mu.Unlock()
 	s.slow = d
 }
 
-// Say changes what handshakes say of exports; nil: the truth.
+// Say sets a function that alters the export reported in handshakes. nil removes it.
 func (s *Server) Say(mutate func(*client.Export)) {
 	s.f.mu.Lock()
 	defer s.f.mu.Unlock()
 	s.mutate = mutate
 }
 
-// Park makes a server answer nothing of a volume, although it takes sessions.
+// Park leaves a volume's requests unanswered, while new sessions are still accepted.
 func (s *Server) Park(v *Volume, on bool) {
 	s.f.mu.Lock()
 	defer s.f.mu.Unlock()
@@ -246,7 +247,7 @@ func (s *Server) CloseOne(v *Volume) {
 	})
 }
 
-// Change lets a test change volumes; what it revokes, or what is of an older epoch then, loses its connections.
+// Change lets a test modify volumes. Running servers then close the connections of revoked volumes.
 func (f *Fake) Change(change func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -286,7 +287,7 @@ func (f *Fake) Reach(ctx context.Context, address string) error {
 	return err
 }
 
-// greet returns the server at an address when it greets who connects. f.mu is held.
+// greet waits for the greeting of the server at an address, and returns that server. f.mu is held.
 func (f *Fake) greet(ctx context.Context, address string) (*Server, error) {
 	refused := fmt.Errorf("%w: %s: connection refused", block.ErrUnavailable, address)
 	s := f.servers[address]
@@ -346,7 +347,7 @@ func (s *Server) open(t client.Target) (kernel.Socket, client.Export, error) {
 		return refuse(wire.RepErrInvalid, "superseded")
 	}
 	v.Newest = block.SessionNumber(number)
-	for _, o := range s.f.servers { // older sessions are closed, wherever it can be done
+	for _, o := range s.f.servers { // every running server closes older sessions
 		if o.state == serving {
 			o.closeAll(func(k *socket) bool { return k.volume == v && k.session < v.Newest })
 		}
@@ -371,5 +372,6 @@ func (s *Server) open(t client.Target) (kernel.Socket, client.Export, error) {
 	return k, e, nil
 }
 
-// opens compares without showing: a Token does not print itself.
+// opens reports whether token is the volume's. It compares Tokens, because formatting one redacts
+// it.
 func (v *Volume) opens(token string) bool { return kernel.Token(token) == v.Token }
