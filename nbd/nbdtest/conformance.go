@@ -9,8 +9,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Conformance checks what every block.Device promises. open returns an empty,
-// writable volume of at least 40 MiB, opened for s; the suite disconnects it.
+// Conformance checks the block.Device contract. open returns an empty, writable volume of at least
+// 40 MiB, opened for s; the suite disconnects it.
 func Conformance(t *testing.T, open func(t *testing.T, s block.Stream) block.Device) {
 	t.Helper()
 	cases := []struct {

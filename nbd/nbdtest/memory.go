@@ -1,7 +1,6 @@
-// Package nbdtest has what tests of the NBD server, of Devices and of clients
-// share: a Device in memory that can be held, delayed and made to fail, Exports
-// of such Devices, a Stream that records, and the conformance suite of
-// block.Device.
+// Package nbdtest provides test helpers for the NBD server, Devices and clients: an in-memory
+// Device that can hold, delay and fail requests, Exports of such Devices, a recording Stream, and
+// the block.Device conformance suite.
 package nbdtest
 
 import (
@@ -25,10 +24,10 @@ type Memory struct {
 	Single   bool // no multi-conn
 	// Async completes requests from another goroutine, as a Device does that blocks.
 	Async bool
-	// Hold is asked about each request when it is submitted. True: it is parked until Release or Disconnect, like
-	// a write that waits for space. Requests behind it go on.
+	// Hold is called for each submitted request. If it returns true, the request is parked until
+	// Release or Disconnect, like a write that waits for space. Later requests proceed.
 	Hold func(*block.Request) bool
-	// Fail gives the outcome of a request in place of executing it, if it is not nil.
+	// Fail injects errors: if it returns one, the request fails without being executed.
 	Fail func(*block.Request) error
 
 	size    atomic.Int64
@@ -66,7 +65,7 @@ func (m *Memory) Streams() int {
 	return len(m.opened)
 }
 
-// Release executes what is held and returns when that is done.
+// Release executes the held requests and waits for them.
 func (m *Memory) Release() {
 	m.mu.RLock()
 	all := make([]*device, 0, len(m.opened))
@@ -79,8 +78,8 @@ func (m *Memory) Release() {
 	}
 }
 
-// Move hands the volume over: what is held, and all that comes later, is given
-// back by the Devices that are open now. Those opened later serve.
+// Move simulates a handover. The Devices open now return held and future requests with
+// block.ErrMoved. Devices opened later work normally.
 func (m *Memory) Move() {
 	m.mu.RLock()
 	all := slices.Collect(maps.Keys(m.opened))
@@ -172,8 +171,8 @@ type device struct {
 	m       *Memory
 	s       block.Stream
 	running sync.WaitGroup // Async batches
-	async   []asyncBatch   // those not done, in order
-	busy    sync.Mutex     // what was held is being executed
+	async   []asyncBatch   // unfinished batches, in order
+	busy    sync.Mutex     // locked while held requests execute
 
 	moved atomic.Bool
 
@@ -219,10 +218,11 @@ func (d *device) Submit(batch []*block.Request) {
 
 type asyncBatch struct {
 	mutates bool
-	done    chan struct{} // closed then
+	done    chan struct{} // closed when the batch is complete
 }
 
-// runLater does a batch after those before it, unless all of them only read: what overlaps is done in order.
+// runLater executes a batch asynchronously. It waits for each earlier batch unless both only read,
+// so overlapping requests keep their order.
 func (d *device) runLater(batch []*block.Request) {
 	mutates := func(r *block.Request) bool { return r.Op.Mutates() }
 	b := asyncBatch{slices.ContainsFunc(batch, mutates), make(chan struct{})}
@@ -246,7 +246,7 @@ func (d *device) runLater(batch []*block.Request) {
 	})
 }
 
-// giveBack completes what was not begun, the last first: streams put it in order.
+// giveBack returns unstarted requests in reverse order, which the stream must restore.
 func (d *device) giveBack(batch []*block.Request) {
 	for _, r := range slices.Backward(batch) {
 		r.Err = fmt.Errorf("not here any more: %w", block.ErrMoved)

@@ -8,13 +8,12 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Stream is a block.Stream without a connection: it hands out memory and keeps
-// what is completed.
+// Stream is a block.Stream without a connection. It allocates read buffers and tracks completions.
 type Stream struct {
 	mu      sync.Mutex
 	changed sync.Cond
 	pending map[*block.Request]bool // submitted, not completed
-	twice   int                     // completions of what was not pending
+	twice   int                     // completions of requests that were not pending
 	closed  error
 }
 
@@ -39,7 +38,7 @@ func (s *Stream) ReadBuffer(r *block.Request) error {
 // TryReadBuffer implements block.Stream: there is always memory.
 func (s *Stream) TryReadBuffer(r *block.Request) bool { return s.ReadBuffer(r) == nil }
 
-// Blocking implements block.Stream: nobody else submits meanwhile.
+// Blocking implements block.Stream. No other goroutine takes over submitting.
 func (s *Stream) Blocking(func()) bool { return true }
 
 // Complete implements block.Stream.
