@@ -21,7 +21,8 @@ const (
 	replyBuffer = 64 << 10               // bytes
 	growTime    = 500 * time.Millisecond // timeout for looking up a volume's size
 	maxStatus   = 1<<32 - 512            // bytes of one BLOCK_STATUS
-	closeTime   = 5 * time.Second        // for the other server to end a stream that is over here
+	// For the primary to close after the client has disconnected.
+	closeTime = 5 * time.Second
 )
 
 // device is another server's export, as used by one local stream. Each stream has its own
@@ -29,25 +30,25 @@ const (
 type device struct {
 	stream block.Stream
 	conn   *net.TCPConn
-	look   func(context.Context) (block.Info, error) // at the export, as it is now
+	look   func(context.Context) (block.Info, error) // fetches the export's current info
 	ended  chan struct{}                             // closed when every request is completed
 
 	resumable bool // the stream reopens the volume and resends when this connection fails
 
 	info block.Info
-	told bool // the info, once
+	told bool // Info has been called
 
-	out          sync.Mutex // of who sends, and of the following
-	over         error      // what is not sent any more is answered this; nil: all is sent
+	out          sync.Mutex // serializes senders and guards the following fields
+	over         error      // once set, requests fail with this instead of being sent
 	heads        []byte
 	pieces, rest net.Buffers
 
-	mu       sync.Mutex // a leaf
+	mu       sync.Mutex // a leaf lock
 	cookie   uint64     // the last one
 	sent     map[uint64]*block.Request
 	watching bool // the watchdog ticks
 
-	replies replies // of run
+	replies replies // owned by run
 }
 
 // query is a BLOCK_STATUS under way, in the Slot of its request.
@@ -72,15 +73,15 @@ func newDevice(conn *net.TCPConn, s block.Stream, info block.Info,
 	if d.resumable {
 		in = &watchdog{d: d, replaced: replaced}
 	}
-	_ = conn.SetLinger(0) // requests that have not left when the connection is closed never do
+	_ = conn.SetLinger(0) // discard unsent requests on close
 	d.replies = replies{d: d, in: bufio.NewReaderSize(in, replyBuffer)}
 	go d.run()
 	return d
 }
 
-// run takes replies until the connection ends, and the stream with it, unless
-// the volume moved: then what was not answered before an orderly end was not begun,
-// and if nothing was asked it does not matter how that server ended. A resumable stream fails over.
+// run receives replies until the connection ends. It then closes the stream, or fails it over if it
+// is resumable. A handover is the exception: after an orderly close the unanswered requests are
+// known to be unstarted, and with none outstanding it does not matter how the connection ended.
 func (d *device) run() {
 	defer close(d.ended)
 	err := d.replies.read()
@@ -94,7 +95,7 @@ func (d *device) run() {
 	default:
 		d.stream.Close(fmt.Errorf("the connection to the primary: %w", err))
 	}
-	d.out.Lock() // who sends reads what belongs to requests
+	d.out.Lock() // wait for a sender, which reads the requests' memory
 	d.over = rest
 	d.out.Unlock()
 	for _, cookie := range slices.Sorted(maps.Keys(d.sent)) {
@@ -118,8 +119,8 @@ func (d *device) complete(r *block.Request, err error) {
 	d.stream.Complete(r)
 }
 
-// Info implements block.Device. The first call belongs to the opening; later
-// ones come when a client goes beyond the size, which may know of a growth.
+// Info implements block.Device. The first call is part of the open. Later calls mean that a request
+// exceeded the known size, so they check whether the volume has grown.
 func (d *device) Info() block.Info {
 	if d.told {
 		ctx, cancel := context.WithTimeout(context.Background(), growTime)
@@ -135,7 +136,8 @@ func (d *device) Info() block.Info {
 // Submit implements block.Device. It returns when the socket has taken the
 // batch, so a client sends no faster than the other server reads.
 func (d *device) Submit(batch []*block.Request) {
-	for i := slices.IndexFunc(batch, isHint); i >= 0; i = slices.IndexFunc(batch, isHint) { // the other server does not take them
+	// The primary does not accept cache hints over NBD.
+	for i := slices.IndexFunc(batch, isHint); i >= 0; i = slices.IndexFunc(batch, isHint) {
 		d.Submit(batch[:i])
 		d.complete(batch[i], nil)
 		batch = batch[i+1:]
@@ -152,8 +154,8 @@ func (d *device) Submit(batch []*block.Request) {
 
 func isHint(r *block.Request) bool { return r.Op == block.OpCache }
 
-// send sends requests by one system call, payloads from where they are. An error says
-// that none was, because the connection is over.
+// send writes a batch with one system call, without copying payloads. An error means that the
+// connection had ended and nothing was sent.
 func (d *device) send(batch []*block.Request) error {
 	d.out.Lock()
 	defer d.out.Unlock()
@@ -161,7 +163,8 @@ func (d *device) send(batch []*block.Request) error {
 		return d.over
 	}
 	cookie := d.expect(batch)
-	d.heads = slices.Grow(d.heads[:0], len(batch)*wire.RequestSize) // pieces of it stay where they are
+	// Grow first, because pieces points into it.
+	d.heads = slices.Grow(d.heads[:0], len(batch)*wire.RequestSize)
 	d.pieces = d.pieces[:0]
 	from := 0
 	for i, r := range batch {
@@ -176,13 +179,14 @@ func (d *device) send(batch []*block.Request) error {
 	}
 	d.rest = d.pieces
 	if _, err := d.rest.WriteTo(d.conn); err != nil {
-		_ = d.conn.Close() // run finds out, and ends what is under way
+		_ = d.conn.Close() // run notices and completes the outstanding requests
 	}
 	clear(d.pieces)
 	return nil
 }
 
-// expect takes note of requests that are about to be sent, with cookies from the one it returns on.
+// expect registers requests under consecutive cookies before they are sent, and returns the first
+// cookie.
 func (d *device) expect(batch []*block.Request) (first uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -195,7 +199,7 @@ func (d *device) expect(batch []*block.Request) (first uint64) {
 	return first
 }
 
-// take is the request that a reply is for, nil if there is none.
+// take removes and returns the request with a cookie, or nil.
 func (d *device) take(cookie uint64) *block.Request {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -230,9 +234,9 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 	return q.dst, err
 }
 
-// Disconnect implements block.Device. The other server reads what was sent before,
-// drops what it need not finish, answers the rest, and closes when nothing is in flight. One that is
-// stopped does not: see the server's DESIGN.md, Relay.
+// Disconnect implements block.Device. It half-closes the connection. The primary reads the
+// remaining requests, drops unstarted ones, answers the rest and then closes. For a frozen primary,
+// see "Relay" in nbd/DESIGN.md.
 func (d *device) Disconnect() {
 	late := time.AfterFunc(closeTime, func() { _ = d.conn.Close() })
 	defer late.Stop()

@@ -18,26 +18,27 @@ import (
 )
 
 const (
-	greetTime = time.Second            // for a server to take a connection and greet; one that is stopped does not
-	wireTime  = 500 * time.Millisecond // for a device's requests to be taken by the other server; see the server's DESIGN.md
+	greetTime = time.Second // for a server's greeting; detects a frozen server
+	// Timeout for the primary to accept a kernel device's requests; see nbd/DESIGN.md.
+	wireTime = 500 * time.Millisecond
 
-	// The pause between two tries to open a volume, and the time limit of one try to reopen it. Both
-	// grow with the outage.
+	// The pause between two tries to open a volume, and the time limit of one try to reopen it.
+	// Both grow with the outage.
 	minPause, maxPause = 20 * time.Millisecond, time.Second
 	minTry, maxTry     = 3 * time.Second, 30 * time.Second
 )
 
-// Where tells where a volume is to be served now: the address of that server, or
-// "" for this one. ErrUnavailable: that is not known for the moment.
+// Where returns the address of the server that should serve a volume, or "" for this server. It
+// returns ErrUnavailable if that is currently unknown.
 type Where func(ctx context.Context, id block.VolumeID) (address string, err error)
 
-// Exports is this server's, and through it those of all others.
+// Exports serves local exports directly and relays all others.
 type Exports struct {
-	nbd.Exports // of what is served here
+	nbd.Exports // the local exports
 	where       Where
 }
 
-// New returns here's exports with those of the servers that where names.
+// New extends the local exports, here, with those of the servers that where returns.
 func New(here nbd.Exports, where Where) *Exports { return &Exports{here, where} }
 
 // Open implements nbd.Exports. While the volume has no primary, as during a failover, it retries
@@ -45,7 +46,8 @@ func New(here nbd.Exports, where Where) *Exports { return &Exports{here, where} 
 func (e *Exports) Open(ctx context.Context, name string, s block.Stream) (block.Device, error) {
 	id, err := block.ParseUUID(name[:min(len(name), 36)])
 	c, _ := s.(nbd.Client)
-	if err != nil || c == nil || c.Relayed() { // two servers that disagree must not pass a client round in circles
+	if err != nil || c == nil || c.Relayed() {
+		// Never relay twice, or servers that disagree about the primary could form a loop.
 		return e.Exports.Open(ctx, name, s)
 	}
 	o := &opening{
@@ -91,15 +93,17 @@ func (o *opening) try(ctx context.Context) (block.Device, error) {
 	if refused := (*client.RefusedError)(nil); errors.As(err, &refused) {
 		return nil, err
 	}
-	// It cannot be reached. Whether it is to be replaced, and by whom, is for the metadata service to say.
+	// The primary is unreachable. Try to take over; the metadata service decides whether it is
+	// replaced, and by which server.
 	d, refusal := o.local(ctx)
-	if errors.Is(refusal, block.ErrUnavailable) || errors.Is(refusal, block.ErrPrecondition) { // another one may
+	if errors.Is(refusal, block.ErrUnavailable) || errors.Is(refusal, block.ErrPrecondition) {
+		// Another server may take over.
 		return nil, err
 	}
 	return d, refusal
 }
 
-// passing reports whether an export may be opened a moment later that could not be now.
+// passing reports whether a failed open is transient and worth retrying.
 func (o *opening) passing(err error) bool {
 	if refused := (*client.RefusedError)(nil); errors.As(err, &refused) {
 		return refused.Code == wire.RepErrShutdown
@@ -157,7 +161,7 @@ func (o *opening) relay(ctx context.Context, address string) (*device, error) {
 	return newDevice(conn, o.stream, info, look, replaced), nil
 }
 
-// explain is what a client is told when an export was not opened at another server.
+// explain returns the error to show a client when the open on another server has failed.
 func explain(ctx context.Context, address string, err error) error {
 	if ctx.Err() != nil {
 		return fmt.Errorf("%w: the primary at %s did not answer in time", block.ErrUnavailable, address)
@@ -173,7 +177,8 @@ func explain(ctx context.Context, address string, err error) error {
 // OfDevice reports whether an export name is that of a numbered session, which only devices have.
 func OfDevice(name string) bool { return strings.Count(name, "/") == 3 }
 
-// hostOf is the IP address of a client's host; "": it is this one, which the other server sees by itself.
+// hostOf returns the IP address of a client's host. It returns "" for this host, whose address the
+// primary sees on the connection.
 func hostOf(a net.Addr) string {
 	tcp, ok := a.(*net.TCPAddr)
 	if !ok || tcp.IP.IsLoopback() {
@@ -195,7 +200,8 @@ func dial(ctx context.Context, address string) (*net.TCPConn, error) {
 	return conn, nil
 }
 
-// greeting is a connection to a server that ends when it is late, unless a word was heard before.
+// greeting is a connection that the late timer closes unless the server's first byte arrives in
+// time.
 type greeting struct {
 	*net.TCPConn
 	late *time.Timer

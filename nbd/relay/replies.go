@@ -13,15 +13,16 @@ import (
 	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
 
-// replies takes the replies of another server of this project: structured ones
-// for what brings data, each of one chunk.
+// replies parses the replies of another Gabion server. Replies with data are structured and have a
+// single chunk.
 type replies struct {
 	d    *device
 	in   *bufio.Reader
 	head [wire.OffsetDataSize]byte
-	done []*block.Request // answered, not handed back: what came together leaves together
+	// Answered requests, completed together so that their replies stay batched.
+	done []*block.Request
 
-	moved   bool   // something was not begun because the volume moved
+	moved   bool   // the primary has reported a handover
 	partial bool   // a reply is being read
 	count   uint64 // replies to requests so far
 }
@@ -39,7 +40,7 @@ func (a *replies) read() error {
 	}
 }
 
-// handBack completes what is answered. Called before every wait.
+// handBack completes the answered requests. It is called before every wait.
 func (a *replies) handBack() {
 	for _, r := range a.done {
 		a.moved = a.moved || r.Err != nil && errors.Is(r.Err, block.ErrMoved)
@@ -56,7 +57,8 @@ func (a *replies) reply() error {
 	}
 	be := binary.BigEndian
 	magic, second, cookie := be.Uint32(p), be.Uint32(p[4:]), be.Uint64(p[8:])
-	if cookie == 0 && magic == protocol.TRANSMISSION_MAGIC_REPLY && second == wire.EREMOTE { // it says so unasked
+	if cookie == 0 && magic == protocol.TRANSMISSION_MAGIC_REPLY && second == wire.EREMOTE {
+		// An unsolicited handover notice.
 		a.moved = true
 		return nil
 	}
@@ -90,7 +92,7 @@ func (a *replies) next(n int) ([]byte, error) {
 	return a.head[:n], err
 }
 
-// chunk takes what follows the cookie in a reply of one chunk.
+// chunk parses the part of a single-chunk reply that follows the cookie.
 func (a *replies) chunk(r *block.Request, flags, kind uint16) error {
 	p, err := a.next(4)
 	if err != nil {
@@ -116,13 +118,14 @@ func (a *replies) chunk(r *block.Request, flags, kind uint16) error {
 	return fmt.Errorf("%w: a chunk of kind %d, flags %#x and %d bytes in the reply to a %s", client.ErrProtocol, kind, flags, length, r.Op)
 }
 
-// data takes what was read, straight into the stream's memory but for what came with the header.
+// data receives read data directly into the stream's buffer. Only bytes buffered with the header
+// are copied.
 func (a *replies) data(r *block.Request) error {
 	if _, err := a.next(8); err != nil { // the offset
 		return err
 	}
 	if !a.d.stream.TryReadBuffer(r) {
-		a.handBack() // may hold what is waited for
+		a.handBack() // those requests may hold the memory that this read needs
 		if r.Err = a.d.stream.ReadBuffer(r); r.Err != nil {
 			_, err := a.in.Discard(int(r.Length))
 			return err
@@ -133,7 +136,7 @@ func (a *replies) data(r *block.Request) error {
 }
 
 func (a *replies) status(r *block.Request, q *query, count int) error {
-	if _, err := a.next(4); err != nil { // the context: there is one
+	if _, err := a.next(4); err != nil { // the context id; there is only one context
 		return err
 	}
 	left := r.Length

@@ -10,7 +10,8 @@ import (
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 )
 
-// The watchdog counts ticks, not time, so that a relay that was itself held up blames no primary.
+// The watchdog counts ticks instead of elapsed time, so that a stall of the relay itself is not
+// mistaken for a failed primary.
 const (
 	tick         = relaywire.KeepaliveInterval
 	silentTicks  = 4  // without a byte: the primary is frozen or unreachable
