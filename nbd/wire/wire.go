@@ -1,6 +1,6 @@
-// Package wire has the numbers and the layouts of the NBD protocol that
-// go-nbd's protocol package does not have, by the names of the specification
-// (doc/proto.md of NetworkBlockDevice/nbd). All fields are big-endian.
+// Package wire defines the NBD constants and message layouts that go-nbd's protocol package lacks.
+// Names follow the specification (doc/proto.md of NetworkBlockDevice/nbd). All fields are
+// big-endian.
 package wire
 
 import (
@@ -20,11 +20,11 @@ const (
 	OptStructuredReply = uint32(8)
 	OptListMetaContext = uint32(9)
 	OptSetMetaContext  = uint32(10)
-	// OptRelay is Gabion's own, from one server to another: see the server's DESIGN.md.
+	// OptRelay is a Gabion extension used between servers; see nbd/DESIGN.md.
 	OptRelay = uint32(0x67620001)
 
 	RepMetaContext = uint32(4)
-	RepErr         = uint32(1 << 31) // the bit of all refusals
+	RepErr         = uint32(1 << 31) // set in every error reply type
 	RepErrPolicy   = RepErr + 2
 	RepErrInvalid  = RepErr + 3
 	RepErrPlatform = RepErr + 4
@@ -65,7 +65,7 @@ const (
 	ChunkOffsetData = uint16(1)
 	ChunkOffsetHole = uint16(2)
 	ChunkStatus     = uint16(5)
-	ChunkErrorBit   = uint16(1 << 15) // the bit of all errors
+	ChunkErrorBit   = uint16(1 << 15) // set in every error chunk type
 	ChunkError      = ChunkErrorBit + 1
 
 	StatusHole = uint32(1 << 0)
@@ -135,8 +135,8 @@ func PutSimpleReply(p []byte, errno uint32, cookie uint64) {
 	binary.BigEndian.PutUint64(p[8:], cookie)
 }
 
-// PutChunk fills the first ChunkHeaderSize bytes of p with the header of a reply's only chunk; length counts what
-// follows them.
+// PutChunk fills the first ChunkHeaderSize bytes of p with the header of a reply's only chunk;
+// length counts what follows them.
 func PutChunk(p []byte, kind uint16, cookie uint64, length int) {
 	_ = p[ChunkHeaderSize-1]
 	binary.BigEndian.PutUint32(p, MagicStructured)
