@@ -33,7 +33,7 @@ func putBlock(p []byte, volume block.VolumeID, off int64, count uint64) {
 	}
 }
 
-// content is what a block says of itself.
+// content is the decoded self-description of a block.
 type content struct {
 	zero   bool
 	whole  bool // every byte is as the header says
@@ -56,7 +56,7 @@ func parse(p, scratch []byte) content {
 	return c
 }
 
-// tell says what was found at off of volume.
+// tell describes the content found at offset off of volume.
 func (c content) tell(volume block.VolumeID, off int64) string {
 	switch {
 	case c.zero:

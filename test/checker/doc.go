@@ -1,5 +1,5 @@
-// Package checker judges what a Gabion volume returned against what its
-// clients were told. It serves real-process tests and the simulator alike.
+// Package checker verifies the data read from a Gabion volume against the replies that its clients
+// received. Both the real-process tests and the simulator use it.
 //
 // A Log counts the writes of every block. A write writes self-describing
 // blocks, so that a read shows which write it saw; trims and zeroes have their
@@ -12,12 +12,11 @@
 //     for good; once a read returned a write, all others that had ended before
 //     the read began are.
 //
-// A client that never has two writes to one block under way gets the plain rule
-// from this: a read returns any count from the newest acknowledged or already
-// returned (the minimum) to the newest sent. Writes that overlap may be ordered
-// either way, but once.
+// A client that never has two writes to one block in flight gets a simple rule: a read returns any
+// count from the newest acknowledged or already returned (the minimum) to the newest sent. Writes
+// that overlap may take effect in either order, but that order must not change.
 //
-// A loss of unflushed data, which the client was told of by the permanent
-// refusal of its cache epoch, brings back what was gone, except what was gone
-// before the newest answered flush began, or was overwritten by a durable write.
+// A loss of unflushed data, reported to the client by the permanent refusal of its cache epoch,
+// makes superseded writes visible again. The exceptions are writes superseded before the latest
+// acknowledged flush began, and those overwritten by a durable write.
 package checker

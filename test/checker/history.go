@@ -6,7 +6,7 @@ import (
 	"strings"
 )
 
-// instant orders what clients saw: each beginning and each end has its own.
+// instant is a logical timestamp. Every start and end of an operation has a distinct one.
 type instant uint64
 
 // entry is a write of one block that may be seen, or that a loss may bring back.
@@ -16,9 +16,9 @@ type entry struct {
 	zero  bool   // reads as zeros
 	begin instant
 	end   instant // 0: it may take effect as yet
-	// hidden: reads that begin from here on must not return it; 0: they may.
+	// hidden is the instant from which new reads must not return the entry, or 0 if they may.
 	hidden instant
-	// settled: not even a loss brings it back.
+	// settled means that not even a cache loss makes the entry visible again.
 	settled bool
 }
 
@@ -40,7 +40,7 @@ func (h *history) add(zero bool, now instant, prior uint64) uint64 {
 	return h.current
 }
 
-// copies visits an entry and the copies that were sent before it.
+// copies visits an entry and the earlier attempts of the same write.
 func (h *history) copies(e *entry, visit func(*entry)) {
 	for ; e != nil; e = h.find(e.prior) {
 		visit(e)
@@ -50,7 +50,8 @@ func (h *history) copies(e *entry, visit func(*entry)) {
 	}
 }
 
-// overtake hides the copies that were sent before e: e took effect, so they did before it or never will.
+// overtake hides the earlier attempts of e. Since e took effect, they either preceded it or will
+// never be applied.
 func (h *history) overtake(e *entry, now instant, settle bool) {
 	h.copies(e, func(o *entry) {
 		if o == e {
@@ -93,7 +94,7 @@ func (h *history) hide(before, now instant, settle bool, keep func(*entry) bool)
 	}
 }
 
-// returned takes what a read that began at begin saw, and reports whether it may.
+// returned records the result of a read that started at begin, and reports whether it is allowed.
 func (h *history) returned(c content, begin, now instant) bool {
 	seen := func(e *entry) bool {
 		if e.zero {
@@ -113,14 +114,14 @@ func (h *history) returned(c content, begin, now instant) bool {
 	return possible
 }
 
-// prune forgets what neither a read under way nor a loss can show any more.
+// prune drops entries that neither an in-flight read nor a cache loss can expose any more.
 func (h *history) prune(flushed, oldestRead instant) {
 	h.entries = slices.DeleteFunc(h.entries, func(e entry) bool {
 		return e.hidden != 0 && e.hidden < oldestRead && (e.settled || e.hidden <= flushed)
 	})
 }
 
-// lose brings back what was not hidden when the newest answered flush began.
+// lose restores the entries that were not hidden when the latest acknowledged flush began.
 func (h *history) lose(flushed, now instant) {
 	for i := range h.entries {
 		e := &h.entries[i]
@@ -144,7 +145,7 @@ func (h *history) allowed(begin instant) []uint64 {
 	return counts
 }
 
-// tell says which writes a read that began at begin may show.
+// tell describes the writes that a read started at begin may return.
 func (h *history) tell(begin instant) string {
 	var words []string
 	for _, count := range h.allowed(begin) {

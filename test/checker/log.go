@@ -27,9 +27,9 @@ type Log struct {
 	losses  int                // what began before the last one is over
 }
 
-// New returns the log of a volume that reads as zeros. grain is the size of a
-// block in bytes: 512, which also judges writes that a power cut may have torn
-// into sectors, or 4096. writeThrough: acknowledged is durable.
+// New returns the log of a volume that reads as zeros. grain is the size of a block in bytes: 512,
+// which also checks writes that a power cut may have torn into sectors, or 4096. With writeThrough,
+// every acknowledged write is durable.
 func New(volume block.VolumeID, grain int, writeThrough bool) *Log {
 	if grain < minGrain || grain%8 != 0 {
 		panic(fmt.Sprintf("checker: a block of %d bytes", grain))
@@ -69,7 +69,7 @@ type Write struct {
 	losses  int  // of the log when it began
 }
 
-// Write begins a write of a range. durable: its acknowledgement says that it is durable (FUA).
+// Write begins a write of a range. If durable is set, its acknowledgement implies durability (FUA).
 func (l *Log) Write(off, length int64, durable bool) *Write {
 	return l.begin(off, length, false, durable, nil)
 }
@@ -94,7 +94,7 @@ func (l *Log) begin(off, length int64, zero, durable bool, prior *Write) *Write 
 	return w
 }
 
-// Fill makes the content: p has the write's length.
+// Fill generates the write's content into p, which must have the write's length.
 func (w *Write) Fill(p []byte) {
 	for i, count := range w.counts {
 		at := int64(i) * w.l.grain
@@ -105,7 +105,7 @@ func (w *Write) Fill(p []byte) {
 // Count is the count of the write's first block, for messages.
 func (w *Write) Count() uint64 { return w.counts[0] }
 
-// Acked says that the client received the acknowledgement.
+// Acked records that the client received the acknowledgement.
 func (w *Write) Acked() {
 	w.finish(func(h *history, e *entry, now instant) {
 		h.hide(w.begin, now, w.durable, func(o *entry) bool { return o == e })
@@ -113,20 +113,18 @@ func (w *Write) Acked() {
 	})
 }
 
-// Ended says that the outcome will stay unknown and that nothing of the write
-// can reach a disk any more: it failed with an error, or its session is over
-// and a newer one was answered.
+// Ended records that the outcome will stay unknown and that nothing of the write can reach a disk
+// any more: it failed with an error, or its session is over and a newer one was accepted.
 func (w *Write) Ended() { w.finish(func(*history, *entry, instant) {}) }
 
-// Refused says that the write was refused before anything of it was done.
+// Refused records that the write was rejected before any part of it was applied.
 func (w *Write) Refused() {
 	w.finish(func(_ *history, e *entry, now instant) { e.hidden, e.settled = now, true })
 }
 
-// Resend begins the same write again with new bytes, because the client gave
-// up waiting; only the new copy is finished from then on. The first copy comes
-// before it or is never executed. A resend of the same bytes is the same Write
-// and needs no call.
+// Resend begins the same write again with new bytes, because the client gave up waiting; only the
+// new attempt is completed from then on. The first attempt is applied before it or is never
+// executed. A resend of the same bytes is the same Write and needs no call.
 func (w *Write) Resend() *Write {
 	w.l.mu.Lock()
 	w.over = true
@@ -171,7 +169,7 @@ func (l *Log) Flush() *Flush {
 	return &Flush{l, l.tick(), l.losses}
 }
 
-// Acked says that the FLUSH was answered without an error.
+// Acked records that the FLUSH was answered without an error.
 func (f *Flush) Acked() {
 	f.l.mu.Lock()
 	defer f.l.mu.Unlock()
@@ -180,9 +178,8 @@ func (f *Flush) Acked() {
 	}
 }
 
-// Lost says that unflushed data may be gone and the client was told so. Every
-// session of the older cache epoch is over. Call it before anything that was
-// read afterwards is judged.
+// Lost records that unflushed data may be gone and the client was told so. Every session of the
+// older cache epoch is over. Call it before checking any later read.
 func (l *Log) Lost() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -218,7 +215,7 @@ func (l *Log) Read(off int64) *Read {
 	return r
 }
 
-// Failed says that the read returned nothing.
+// Failed records that the read returned nothing.
 func (r *Read) Failed() {
 	r.l.mu.Lock()
 	defer r.l.mu.Unlock()
@@ -229,8 +226,8 @@ func (r *Read) done() {
 	r.l.reads = slices.DeleteFunc(r.l.reads, func(o *Read) bool { return o == r })
 }
 
-// Returned judges what was read, whole blocks. The error is a *Violation and
-// names the first block that shows what it must not.
+// Returned checks the data read, which must be whole blocks. The error is a *Violation that names
+// the first block with disallowed content.
 func (r *Read) Returned(p []byte) error {
 	l := r.l
 	l.check(r.off, int64(len(p)))
@@ -256,7 +253,7 @@ func (r *Read) Returned(p []byte) error {
 	return nil
 }
 
-// Violation is a block that shows what it must not.
+// Violation is a block whose content the log does not allow.
 type Violation struct {
 	Volume  block.VolumeID
 	Offset  int64 // bytes
@@ -268,7 +265,7 @@ func (v *Violation) Error() string {
 	return fmt.Sprintf("volume %s, block at %d: found %s; allowed: %s", v.Volume, v.Offset, v.Found, v.Allowed)
 }
 
-// Verify reads size bytes of a volume at rest and judges them all.
+// Verify reads and checks size bytes of an idle volume.
 func (l *Log) Verify(from io.ReaderAt, size int64) error {
 	const chunk = 1 << 20
 	p := make([]byte, min(size, chunk))
@@ -289,8 +286,8 @@ func (l *Log) Verify(from io.ReaderAt, size int64) error {
 	return nil
 }
 
-// Allowed lists the counts that a read of the block at off may return now; 0 is
-// what was there at first.
+// Allowed lists the counts that a read of the block at off may return now; 0 is the initial
+// content.
 func (l *Log) Allowed(off int64) []uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -300,10 +297,9 @@ func (l *Log) Allowed(off int64) []uint64 {
 	return []uint64{0}
 }
 
-// Cut is the log of a volume that has what this one holds at this moment, durably:
-// nothing that is under way now can reach it any more. lost: what was not flushed
-// may be gone, though this log was not told yet. What is written there later is told apart
-// from what is written here.
+// Cut returns the log of a snapshot or clone that durably holds this volume's current content.
+// Writes now in flight cannot reach it later. If lost is set, unflushed data may be gone although
+// this log has not recorded the loss yet. Later writes to the two volumes are distinguishable.
 func (l *Log) Cut(lost bool) *Log {
 	l.mu.Lock()
 	defer l.mu.Unlock()

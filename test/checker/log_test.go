@@ -33,7 +33,7 @@ func acked(l *Log) *Write {
 
 func flush(l *Log) { l.Flush().Acked() }
 
-// see judges a read of block 0 that begins and ends now.
+// see checks a read of block 0 that begins and ends now.
 func see(l *Log, p []byte) error { return l.Read(0).Returned(p) }
 
 var zeros = make([]byte, grain)
@@ -169,7 +169,7 @@ func TestVerifyNamesTheBlock(t *testing.T) {
 	}
 }
 
-// TestSettledBlocksStaySmall: what is over is forgotten.
+// TestSettledBlocksStaySmall checks that obsolete entries are pruned.
 func TestSettledBlocksStaySmall(t *testing.T) {
 	l := New(volume, grain, false)
 	for range 1000 {

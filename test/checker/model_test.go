@@ -87,8 +87,8 @@ type register struct {
 
 type step struct{ land, end func() }
 
-// TestNeverAccusesARegister lets clients overlap as they like on a block that
-// behaves: nothing may be found.
+// TestNeverAccusesARegister checks that arbitrarily overlapping operations on a correct register
+// yield no violation.
 func TestNeverAccusesARegister(t *testing.T) {
 	seeds(t, 3000, func(t *testing.T, r *rand.Rand) {
 		l := New(volume, grain, false)
