@@ -14,7 +14,8 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// Field cases of volumes with three copies, in one cell: what one leaves the next begins with.
+// Known bug patterns for three-replica volumes. The steps share one cluster, and each starts from
+// the state that the previous one left.
 func TestCasesOfThreeCopies(t *testing.T) {
 	t.Parallel() // it waits now and then
 	r := threeRacks(t, "72MiB", nil, "--fault-injection")
@@ -32,7 +33,7 @@ func TestCasesOfThreeCopies(t *testing.T) {
 	})
 }
 
-// image is the file of a server's copy.
+// image is the file of a server's replica.
 func (r *racks) image(s *cluster.Server) string {
 	return filepath.Join(s.Disks[0], "volumes", r.uris.VolumeID(), "head.img")
 }
@@ -92,7 +93,8 @@ func (r *racks) offTheGrid(t *testing.T) {
 	r.identical(t)
 }
 
-// neighbours writes the sectors of one block from eight sides, while a member is killed and then the primary.
+// neighbours writes the sectors of one block from eight concurrent writers, while a member is
+// killed and then the primary.
 func (r *racks) neighbours(t *testing.T) {
 	r.whole(t)
 	cli(t, r.servers[0], "volume", "move", "v", "--to", r.servers[0].Node) // while two servers were away another one may have taken it
@@ -128,7 +130,7 @@ func (r *racks) neighbours(t *testing.T) {
 	r.identical(t)
 }
 
-// without does something while a member is away.
+// without runs a function while a member is down.
 func (r *racks) without(t *testing.T, end func(), meanwhile func()) {
 	t.Helper()
 	before := r.left()
@@ -181,7 +183,8 @@ func (r *racks) survivesAny(t *testing.T) {
 	eventually(t, time.Minute, survivesAny, func() bool { return strings.Contains(cli(t, r.servers[0], "status"), survivesAny) })
 }
 
-// leavePolitely ends a member in order, then all others too, and starts them in two orders.
+// leavePolitely stops one member gracefully, then all the others, and restarts them in two
+// different orders.
 func (r *racks) leavePolitely(t *testing.T) {
 	primary, other, member := r.servers[0], r.servers[1], r.servers[2]
 	for i, starts := range [][][]*cluster.Server{{{member}}, {{member, other}, {primary}}, {{primary, other}, {member}}} {
@@ -216,7 +219,8 @@ func (r *racks) leavePolitely(t *testing.T) {
 	}
 }
 
-// failed waits until a server's disk counts as failed everywhere, and checks that the volume does not mind.
+// failed waits until a server's disk is reported as failed everywhere, and checks that the volume
+// is unaffected.
 func (r *racks) failed(t *testing.T, s *cluster.Server) {
 	t.Helper()
 	conn := connect(t, r.servers[0], r.uris)
@@ -230,7 +234,7 @@ func (r *racks) failed(t *testing.T, s *cluster.Server) {
 	})
 }
 
-// again waits until everything is well.
+// again waits until the cluster is healthy again.
 func (r *racks) again(t *testing.T) {
 	t.Helper()
 	r.whole(t)

@@ -19,10 +19,11 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// tried is three racks that bad things happen to, one after the other.
+// tried is a three-rack cluster that undergoes a series of faults.
 type tried struct{ *racks }
 
-// Field cases of cells whose volumes have several copies: what one step leaves the next begins with.
+// Known bug patterns for clusters with replicated volumes. Each step starts from the state that the
+// previous one left.
 func TestFieldCasesOfACell(t *testing.T) {
 	t.Parallel() // it mostly waits: for votes, and for servers to count as down
 	if !ownNetwork(t) {
@@ -56,7 +57,7 @@ func ownLogDisk(t *testing.T, o *cluster.Options) {
 	check(t, errors.Join(os.Mkdir(data, 0o700), os.Symlink(data, filepath.Join(o.Dir, "data"))))
 }
 
-// volume makes one that the first server serves.
+// volume creates a volume whose primary is the first server.
 func (c *tried) volume(t *testing.T, name, size string, replicas int) cluster.URIs {
 	t.Helper()
 	return volume(t, c.servers[0], name, size, "--replicas", fmt.Sprint(replicas), "--rack", "r1", "--durability", "flush")
@@ -102,7 +103,7 @@ func (c *tried) holes(t *testing.T) {
 	}
 }
 
-// deleted: only what was deleted goes from the disk that was away.
+// deleted checks that a disk that was unreachable removes only the deleted volumes.
 func (c *tried) deleted(t *testing.T) {
 	n1, n3 := c.servers[0], c.servers[2]
 	u := c.volume(t, "gone", "64MiB", 3)
@@ -128,7 +129,7 @@ func (c *tried) deleted(t *testing.T) {
 	c.identical(t)
 }
 
-// equal waits until all three copies of a volume count.
+// equal waits until all three replicas of a volume are in sync.
 func (c *tried) equal(t *testing.T, u cluster.URIs) {
 	t.Helper()
 	eventually(t, 2*time.Minute, "every copy counts", func() bool {
@@ -136,7 +137,7 @@ func (c *tried) equal(t *testing.T, u cluster.URIs) {
 	})
 }
 
-// fullDisk: runs go where there is room, and to that disk again when it has some.
+// fullDisk checks that new extent groups avoid a full disk, and use it again once it has space.
 func (c *tried) fullDisk(t *testing.T) {
 	n1, n2 := c.servers[0], c.servers[1]
 	three := connect(t, n1, c.volume(t, "three", "64MiB", 3))
@@ -166,7 +167,8 @@ func (c *tried) fullDisk(t *testing.T) {
 	}
 }
 
-// strangers: whoever is not a primary of this cell learns nothing and holds up nobody.
+// strangers checks that a peer that is not a primary of this cluster gets no data and blocks no
+// other connection.
 func (c *tried) strangers(t *testing.T) {
 	n1, n2 := c.servers[0], c.servers[1]
 	r := connect(t, n1, c.uris)

@@ -18,9 +18,10 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// The metadata service of a cell that bad things happen to.
+// The metadata service under a series of faults.
 
-// lead returns who leads and another one that does not serve the volume, once all vote.
+// lead waits until all servers are voters. It returns the leader and another server that is not the
+// volume's primary.
 func (c *tried) lead(t *testing.T) (leader, other *cluster.Server) {
 	t.Helper()
 	leader = c.leader(t)
@@ -95,7 +96,8 @@ func (c *tried) fullLog(t *testing.T) {
 	follows(t, sick, other)
 }
 
-// allKilled: no order in which servers come back needs a hand, and copies that were in step are not made anew.
+// allKilled checks that the servers recover without an operator in any restart order, and that
+// in-sync replicas are not rebuilt.
 func (c *tried) allKilled(t *testing.T) {
 	n1, random := c.servers[0], seeded(t)
 	loaded := &racks{servers: c.servers, uris: c.volume(t, "loaded", "24MiB", 3)}
@@ -125,7 +127,7 @@ func (c *tried) allKilled(t *testing.T) {
 	}
 }
 
-// killUnderLoad ends all servers while two connections have requests in flight.
+// killUnderLoad kills all servers while two connections have requests in flight.
 func (r *racks) killUnderLoad(t *testing.T, l *load, random *rand.Rand) {
 	over := make(chan error)
 	c, own := r.dial(t), rand.New(rand.NewPCG(random.Uint64(), 1))
@@ -179,7 +181,7 @@ func (c *tried) move(t *testing.T) {
 	c.lead(t)
 }
 
-// misled: who is told the addresses of another cluster changes nothing there, nor here.
+// misled checks that a server given another cluster's addresses changes neither cluster.
 func (c *tried) misled(t *testing.T) {
 	n1, n2 := c.servers[0], c.servers[1]
 	stranger := layout(t, cluster.Options{Node: "y1", Rack: "r1", In: n1.In})
@@ -187,7 +189,8 @@ func (c *tried) misled(t *testing.T) {
 	check(t, n2.Stop())
 	own := n2.Join
 	n2.Join = stranger.MetadataAddress()
-	// It has a cluster: either that finds it, or it is told so.
+	// The server already belongs to a cluster: either that cluster finds it, or it is told of the
+	// mismatch.
 	if err := n2.Start(t.Context()); err != nil {
 		mentions(t, err.Error(), "belongs to cluster")
 	} else {
@@ -209,7 +212,7 @@ func (c *tried) misled(t *testing.T) {
 	check(t, stranger.Stop())
 }
 
-// renamed: the disk is known by its identity, and its copies need not be made again.
+// renamed checks that a disk is recognised by its identity, so that its replicas need no rebuild.
 func (c *tried) renamed(t *testing.T) {
 	n1, n3 := c.servers[0], c.servers[2]
 	use(t, connect(t, n1, c.uris))

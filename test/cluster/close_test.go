@@ -14,7 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// footprint is what a server holds.
+// footprint is a server's resource usage.
 type footprint struct{ descriptors, goroutines, volumeSeries int }
 
 func footprintOf(t *testing.T, s *cluster.Server) footprint {

@@ -83,7 +83,7 @@ func tempDir(t *testing.T) string {
 	return dir
 }
 
-// layout prepares a server of this test that is not started yet.
+// layout configures a server for this test without starting it.
 func layout(t *testing.T, o cluster.Options) *cluster.Server {
 	t.Helper()
 	if o.Dir == "" {
@@ -112,7 +112,7 @@ func start(t *testing.T, flags ...string) *cluster.Server {
 	return s
 }
 
-// ready starts a laid out or ended server and returns how long it took to be ready.
+// ready starts a new or stopped server and returns how long it took to be ready.
 func ready(t *testing.T, s *cluster.Server) time.Duration {
 	t.Helper()
 	began := time.Now()
@@ -122,7 +122,7 @@ func ready(t *testing.T, s *cluster.Server) time.Duration {
 	return time.Since(began)
 }
 
-// refused runs a server that must not start, and returns what it said.
+// refused runs a server that must not start, and returns its output.
 func refused(t *testing.T, s *cluster.Server) string {
 	t.Helper()
 	before := len(s.Log())
@@ -142,7 +142,7 @@ func refused(t *testing.T, s *cluster.Server) string {
 	return ""
 }
 
-// step is one of several, each of which begins with what the last has left.
+// step is a subtest that starts from the state that the previous step left.
 type step struct {
 	name string
 	do   func(*testing.T)
@@ -167,7 +167,7 @@ func cli(t *testing.T, s *cluster.Server, args ...string) string {
 	return out
 }
 
-// cliRefuses runs a command that must fail with one of the codes and returns what it said.
+// cliRefuses runs a command that must fail with one of the codes and returns its output.
 func cliRefuses(t *testing.T, s *cluster.Server, code int, args ...string) string {
 	t.Helper()
 	out, err := s.CLI(t.Context(), args...)
@@ -196,7 +196,7 @@ func volume(t *testing.T, s *cluster.Server, name, size string, flags ...string)
 	return u
 }
 
-// shown is what `volume show -o json` says, as far as tests ask.
+// shown holds the fields of `volume show -o json` that tests use.
 type shown struct {
 	Size       int64  `json:"size"`
 	CacheEpoch uint64 `json:"cache_epoch"`
@@ -238,7 +238,8 @@ func metric(t *testing.T, s *cluster.Server, name string, labels ...string) (sum
 	return sum
 }
 
-// api is the metadata service of a server, for what would be too many processes through the CLI.
+// api returns a client of a server's metadata service, for cases where the CLI would need too many
+// processes.
 func api(t *testing.T, s *cluster.Server) metapb.MetadataClient {
 	t.Helper()
 	c, err := grpc.NewClient(s.MetadataAddress(), grpc.WithTransportCredentials(insecure.NewCredentials()))
@@ -249,7 +250,7 @@ func api(t *testing.T, s *cluster.Server) metapb.MetadataClient {
 	return metapb.NewMetadataClient(c)
 }
 
-// eventually polls until ok is true: for what another process does in its own time.
+// eventually polls until ok is true. Use it to wait for asynchronous work in another process.
 func eventually(t *testing.T, within time.Duration, what string, ok func() bool) time.Duration {
 	t.Helper()
 	began := time.Now()
@@ -306,7 +307,7 @@ func mount(t *testing.T, fstype string, size int64) string {
 	return point
 }
 
-// remount is what an operator does after a controller's hiccup.
+// remount mounts a disk again, as an operator would after a transient controller fault.
 func remount(t *testing.T, point string) {
 	t.Helper()
 	system(t, "umount", point)
@@ -314,7 +315,7 @@ func remount(t *testing.T, point string) {
 }
 
 func unmount(point string) {
-	// By name, to the end of the stack of mounts; an error means that none is left.
+	// Unmount by path until the stack of mounts is empty, which an error indicates.
 	for exec.Command("umount", point).Run() == nil {
 	}
 }
@@ -335,7 +336,7 @@ func needRoot(t *testing.T) {
 	}
 }
 
-// skip skips a test, and fails it where CI=true: nothing is silently not tested there.
+// skip skips a test, or fails it if CI=true, so that CI never omits a test silently.
 func skip(t *testing.T, why string) {
 	t.Helper()
 	if os.Getenv("CI") == "true" {

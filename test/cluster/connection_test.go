@@ -20,7 +20,7 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// Connections that end in every way leave nothing behind, and the next one gets in.
+// However a connection ends, it leaks nothing and the next one is accepted.
 func TestB024EveryWayToLeave(t *testing.T) {
 	s := start(t)
 	u := volume(t, s, "v", "64MiB")
@@ -81,7 +81,8 @@ func TestB024EveryWayToLeave(t *testing.T) {
 	eventually(t, 30*time.Second, "the descriptors are back to what they were", func() bool { return files() <= before })
 }
 
-// SIGTERM while fifty clients sit in the middle of something and sixteen requests are on their way.
+// SIGTERM while fifty clients are stalled partway through an exchange and sixteen requests are in
+// flight.
 func TestB026StopWhileClientsSitInHandshake(t *testing.T) {
 	s := start(t)
 	u := volume(t, s, "v", "64MiB")
@@ -142,7 +143,8 @@ func TestB026StopWhileClientsSitInHandshake(t *testing.T) {
 	}
 }
 
-// Random bytes, HTTP and an old protocol on every port: closed, and nobody else notices.
+// Random bytes, HTTP and an old protocol on every port: the server closes the connection, and other
+// clients are unaffected.
 func TestB147ForeignBytesOnEveryPort(t *testing.T) {
 	s := start(t)
 	u := volume(t, s, "v", "64MiB")
@@ -207,7 +209,8 @@ func TestB147ForeignBytesOnEveryPort(t *testing.T) {
 	}
 }
 
-// Connections that never finish a handshake cost nothing, end by themselves, and keep nobody out.
+// Connections that never finish a handshake cost nothing, time out, and do not lock out other
+// clients.
 func TestB169WorkDoneForStrangers(t *testing.T) {
 	t.Parallel() // it mostly waits
 	s := start(t)
@@ -261,7 +264,8 @@ func TestB169WorkDoneForStrangers(t *testing.T) {
 	}
 }
 
-// A dead socket is replaced, a live one and foreign files are respected, and nobody removes another's.
+// A server replaces a stale socket, leaves a live socket and unrelated files alone, and never
+// removes another server's socket.
 func TestB145StaleSocketFile(t *testing.T) {
 	for name, lay := range map[string]func(path string) error{
 		"regular file": func(path string) error { return os.WriteFile(path, []byte("mine"), 0o600) },
@@ -320,8 +324,8 @@ func TestB145StaleSocketFile(t *testing.T) {
 	})
 }
 
-// stopped reports whether no thread of a process runs any more: a signal stops
-// the first at once and the others when that one comes to it.
+// stopped reports whether all threads of a process have stopped. A signal stops one thread at once,
+// and the others only when that thread handles it.
 func stopped(t *testing.T, pid int) bool {
 	t.Helper()
 	stats, err := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/stat", pid))
@@ -337,7 +341,8 @@ func stopped(t *testing.T, pid int) bool {
 	return true
 }
 
-// What lay unread while the process was stopped is never executed: its sender has long sent it again elsewhere.
+// Requests that sat unread while the process was stopped are never executed, because the client has
+// since resent them elsewhere.
 func TestH02StoppedServer(t *testing.T) {
 	s := start(t)
 	u := volume(t, s, "v", "64MiB", "--durability", "flush")
@@ -417,7 +422,7 @@ func TestB166NoTokenIsTold(t *testing.T) {
 	}
 }
 
-// A second consumer is served only after the first can do nothing any more.
+// A second consumer is served only after the first is fenced.
 func TestDetachClosesAndDrains(t *testing.T) {
 	s := start(t)
 	cli(t, s, "volume", "create", "v", "--size", "64MiB", "--replicas", "1", "--durability", "flush")

@@ -11,8 +11,9 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// Each of several writers puts a number into one block and then into another, while snapshots are taken, a copy's server is killed, and
-// then the one that serves. No request fails, and each snapshot is of one moment between its call and its answer.
+// Several writers each write a number to one block and then to another. Meanwhile snapshots are
+// taken, and a replica's server and then the primary are killed. No request fails, and each
+// snapshot captures one instant between its call and its reply.
 func TestSnapshotsUnderLoad(t *testing.T) {
 	t.Parallel() // it mostly waits
 	var disks []cluster.Options

@@ -60,8 +60,8 @@ func dropAll(t *testing.T, address string) {
 	}
 }
 
-// A client vanishes without a FIN: the volume moves to another at once, nothing
-// of the first is applied any more, and its socket does not stay open for hours.
+// A client vanishes without a FIN. Another client can take the volume at once, no further request
+// of the first is applied, and its socket does not stay open for hours.
 func TestB025DeadClient(t *testing.T) {
 	t.Parallel() // it mostly waits
 	if !ownNetwork(t) {
@@ -114,7 +114,7 @@ func TestB025DeadClient(t *testing.T) {
 	if took > 10*time.Second {
 		t.Errorf("moving the volume took %v", took)
 	}
-	// The first socket is closed by the detach, the forgotten one by TCP's own patience.
+	// The first socket is closed by the detach, the forgotten one by a TCP timeout.
 	closed := eventually(t, 60*time.Second, "the server has closed the dead client's sockets", func() bool {
 		return established(t, s.Ports.NBD, "127.0.0.2") == 0
 	})

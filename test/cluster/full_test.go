@@ -10,7 +10,8 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// Disks fill up under ext4 and XFS, with both answers to it, and serve again when there is space.
+// Disks fill up under ext4 and XFS, with both on-full policies, and serve again when there is
+// space.
 func TestH68FullAndFreeAgain(t *testing.T) {
 	for _, c := range []struct {
 		fstype string
@@ -50,7 +51,7 @@ func fullError(t *testing.T, fstype string, size int64) {
 		t.Errorf("FLUSH on a full disk: %v", err)
 	}
 	checkFilled(t, r, end, ones)
-	// What has space can be overwritten, and what has none cannot be written.
+	// Ranges that already occupy disk space can be overwritten; others cannot be written.
 	if err := r.write(0, twos); err != nil {
 		t.Errorf("overwriting on a full disk: %v", err)
 	}
@@ -98,7 +99,7 @@ func fullWait(t *testing.T, fstype string, size int64) {
 	u := volume(t, s, "v", "1GiB", "--on-full", "wait", "--durability", "flush")
 	filler := connect(t, s, u)
 	p := bytes.Repeat([]byte{1}, mib)
-	// The writer goes on until it is held up; nobody tells it so.
+	// The writer continues until it blocks, and receives no error.
 	written := make(chan int64, 1024)
 	ended := make(chan error, 1)
 	go func() {
@@ -118,7 +119,7 @@ func fullWait(t *testing.T, fstype string, size int64) {
 		t.Fatalf("the writer was not held up: %v", err)
 	default:
 	}
-	// A write that waits holds up nobody (H14).
+	// A parked write blocks no other request (H14).
 	other := connect(t, s, u)
 	if err := other.flush(); err != nil {
 		t.Errorf("FLUSH beside a waiting write: %v", err)
@@ -142,7 +143,7 @@ func fullWait(t *testing.T, fstype string, size int64) {
 		}
 	default:
 	}
-	// Detach drops what still waits: it was never in flight.
+	// Detach drops parked writes, which were never in flight.
 	cli(t, s, "detach", "v")
 	if err := <-ended; err == nil {
 		t.Error("the writer went on after the detach")
@@ -151,7 +152,7 @@ func fullWait(t *testing.T, fstype string, size int64) {
 	cli(t, s, "status")
 }
 
-// waitsForSpace is what the status says now.
+// waitsForSpace reports whether the status currently shows a wait for space.
 func waitsForSpace(t *testing.T, s *cluster.Server) bool {
 	t.Helper()
 	return strings.Contains(cli(t, s, "status"), "wait for space")

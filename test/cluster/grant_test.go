@@ -13,8 +13,8 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// Whoever serves a volume may be killed, frozen or vanish: as soon as a client wants
-// the volume another node has the grant. The leader of the metadata service may go with it.
+// When a primary is killed, freezes or vanishes, another node gets the grant as soon as a client
+// wants the volume, even if the Raft leader fails too.
 func TestDeadPrimaryIsReplaced(t *testing.T) {
 	t.Parallel() // it mostly waits
 	if !ownNetwork(t) {
@@ -60,7 +60,7 @@ func TestDeadPrimaryIsReplaced(t *testing.T) {
 	}
 }
 
-// replace has another node than the one that failed take a volume, as servers do that clients ask for it.
+// replace makes a surviving node take over a volume, as a server does when a client asks for it.
 func replace(ctx context.Context, api *client.Client, volume, failed string) error {
 	ctx, cancel := context.WithTimeout(ctx, 20*time.Second)
 	defer cancel()
@@ -76,7 +76,7 @@ func replace(ctx context.Context, api *client.Client, volume, failed string) err
 	}
 }
 
-// grant takes a volume as the server of a node would.
+// grant requests a volume's grant as a node's server would.
 func grant(ctx context.Context, api *client.Client, volume, name string) error {
 	nodes, err := api.ListNodes(ctx, &metapb.ListNodesRequest{})
 	if err != nil {
@@ -99,7 +99,8 @@ func metadataOf(t *testing.T, servers ...*cluster.Server) *client.Client {
 	return c
 }
 
-// settled waits until the metadata service hears all servers and has three votes, and returns its leader.
+// settled waits until the metadata service hears from all servers and has three voters, and returns
+// its leader.
 func (r *racks) settled(t *testing.T) (leader *cluster.Server) {
 	t.Helper()
 	api := metadataOf(t, r.servers...)

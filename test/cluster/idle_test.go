@@ -97,7 +97,8 @@ func TestIdleMemoryAndCPU(t *testing.T) {
 
 	const volumes = 1000
 	createMany(t, s, volumes, 1)
-	// Let go of what the burst of calls used, then count what volumes alone cost.
+	// Let the server release the memory used by the burst of calls, then measure the cost of the
+	// volumes alone.
 	if err := s.Stop(); err != nil {
 		t.Fatal(err)
 	}

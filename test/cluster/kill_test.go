@@ -17,9 +17,8 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// kill -9 at random moments under load: every acknowledged byte is there when
-// the server is back, since the host stayed up; what was not acknowledged is
-// old or new, and nothing is anybody else's.
+// kill -9 at random moments under load. Every acknowledged byte survives, since the host stayed up.
+// Unacknowledged writes read as old or new data, never as unrelated data.
 func TestKillUnderLoad(t *testing.T) {
 	random := seeded(t)
 	s := start(t)
@@ -75,7 +74,7 @@ func openEither(s *cluster.Server, u cluster.URIs, seed uint64) (*raw, error) {
 	return open(s, u)
 }
 
-// load is random requests to one volume and the log that judges them.
+// load sends random requests to one volume and checks them against a write log.
 type load struct {
 	name  string
 	uris  cluster.URIs
@@ -104,7 +103,7 @@ func newLoad(t *testing.T, name string, u cluster.URIs, writeThrough bool) *load
 	return &load{name: name, uris: u, log: checker.New(block.VolumeID{UUID: id}, loadGrain, writeThrough)}
 }
 
-// request is one of a batch that is on its way.
+// request is an in-flight request of a batch.
 type request struct {
 	write *checker.Write
 	read  *checker.Read
@@ -151,7 +150,7 @@ func (l *load) batch(r *raw, random *rand.Rand) (err error) {
 	return nil
 }
 
-// send makes up one request and sends it.
+// send generates one request and sends it.
 func (l *load) send(r *raw, random *rand.Rand) (q request, cookie uint64, err error) {
 	q, c := l.next(random)
 	command := map[block.Op]uint16{block.OpRead: cmdRead, block.OpWrite: cmdWrite, block.OpTrim: cmdTrim, block.OpZero: cmdZeroes, block.OpFlush: cmdFlush}[c.Op]
@@ -170,7 +169,7 @@ func (l *load) send(r *raw, random *rand.Rand) (q request, cookie uint64, err er
 	return q, cookie, err
 }
 
-// next makes up one request.
+// next generates one request.
 func (l *load) next(random *rand.Rand) (q request, c *client.Call) {
 	length := int64(1+random.IntN(16)) * loadGrain
 	off := random.Int64N((loadSize-length)/loadGrain) * loadGrain
@@ -213,7 +212,7 @@ func (l *load) answered(q request) {
 	l.acked++
 }
 
-// giveUp keeps what has no answer until it is certain that nothing of it is on its way any more.
+// giveUp keeps unanswered requests pending until they can no longer take effect.
 func (l *load) giveUp(pending iter.Seq[request]) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -233,7 +232,7 @@ func (l *load) note(err error) {
 	l.wrong = append(l.wrong, err)
 }
 
-// settle judges the volume after a kill: the process is gone, so is all that it had not done.
+// settle verifies the volume after a kill. Unfinished requests died with the process.
 func (l *load) settle(t *testing.T, s *cluster.Server, round int) {
 	t.Helper()
 	r := connect(t, s, l.uris)
@@ -244,7 +243,7 @@ func (l *load) settle(t *testing.T, s *cluster.Server, round int) {
 	l.judge(t, r, round)
 }
 
-// judge reads and judges the whole volume. Nothing that has no answer is on its way any more.
+// judge reads and verifies the whole volume. No unanswered request may still be in flight.
 func (l *load) judge(t *testing.T, volume io.ReaderAt, round int) {
 	t.Helper()
 	for _, w := range l.unsure {

@@ -18,7 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// access is a read or a write of one block that holds one number, over and over.
+// access is a read or a write of one block that holds one repeated number.
 type access struct {
 	block int64
 	write bool
@@ -30,7 +30,7 @@ const (
 	registers = 8
 )
 
-// registerModel is what each block is: a register.
+// registerModel models each block as a register.
 var registerModel = porcupine.Model{
 	Partition: func(history []porcupine.Operation) [][]porcupine.Operation {
 		of := make([][]porcupine.Operation, registers)
@@ -55,8 +55,10 @@ var registerModel = porcupine.Model{
 	},
 }
 
-// writers tells which blocks are being written. Users whose client sends again what was not answered write a block one after the other,
-// as file systems do: of two writes in flight the one that was done and seen first could be done once more, after the other. nil: they do not care.
+// writers tracks the blocks being written. If the client resends unanswered requests, users
+// serialize their writes to a block, as file systems do. Otherwise, of two concurrent writes, the
+// one applied and observed first could be applied again after the other. nil disables the
+// serialization.
 type writers []atomic.Bool
 
 func (w writers) begin(block int64) bool { return w == nil || w[block].CompareAndSwap(false, true) }
@@ -106,8 +108,8 @@ func history(c *client.Client, user int, random *rand.Rand, depth int, w writers
 	}
 }
 
-// Each block of a volume is a register for all its connections together, also
-// while members fail and come back.
+// Each block of a volume is a linearizable register across all connections, even while members fail
+// and come back.
 func TestBlocksAreRegisters(t *testing.T) {
 	t.Parallel()
 	random := seeded(t)
@@ -118,7 +120,7 @@ func TestBlocksAreRegisters(t *testing.T) {
 	}
 }
 
-// linearizable lets two users work on the same few blocks while something happens, and judges what they saw.
+// linearizable runs two users on the same few blocks during a fault, and checks their histories.
 func linearizable(t *testing.T, c *client.Client, random *rand.Rand, w writers, happen func()) error {
 	t.Helper()
 	if err := c.Zero(0, registers*4096, true); err != nil { // what was before is over

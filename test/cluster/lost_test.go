@@ -11,9 +11,9 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// H38: a copy is out, and the disks with the complete ones are lost. Nothing is
-// chosen by itself; an operator chooses the old copy, and then that counts, also
-// when a lost disk returns.
+// H38: one replica is out, and the disks of the in-sync replicas are lost. The stale replica is not
+// promoted automatically. Once an operator promotes it, it stays authoritative even if a lost disk
+// returns.
 func TestH38OnlyAnOldCopyIsLeft(t *testing.T) {
 	t.Parallel() // it mostly waits
 	r := threeRacks(t, "2GiB", nil)
@@ -81,7 +81,7 @@ func TestH38OnlyAnOldCopyIsLeft(t *testing.T) {
 	}
 }
 
-// replaceDisk starts a server anew with an empty disk in place of its own.
+// replaceDisk restarts a server with an empty disk in place of its own.
 func replaceDisk(t *testing.T, s *cluster.Server) {
 	t.Helper()
 	s.Kill()

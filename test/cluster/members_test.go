@@ -22,13 +22,15 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// racks is three servers in three racks with a disk each, and a volume with three copies that the first one serves.
+// racks is three servers in three racks with a disk each, and a volume with three replicas whose
+// primary is the first server.
 type racks struct {
 	servers []*cluster.Server
 	uris    cluster.URIs
 }
 
-// wire connects three racks, of which any can be cut off. The test is in a network of its own.
+// wire connects three racks, any of which can be partitioned. The test runs in its own network
+// namespace.
 func wire(t *testing.T) (wired []cluster.Options) {
 	t.Helper()
 	s, err := cluster.NewSwitch()
@@ -46,7 +48,8 @@ func wire(t *testing.T) (wired []cluster.Options) {
 	return wired
 }
 
-// threeRacks starts them on what there is already, or else on loopback and in directories.
+// threeRacks starts the servers on the network and disks already set up, or else on loopback and in
+// directories.
 func threeRacks(t *testing.T, volumeSize string, there []cluster.Options, flags ...string) *racks {
 	t.Helper()
 	r := new(racks)
@@ -67,7 +70,7 @@ func threeRacks(t *testing.T, volumeSize string, there []cluster.Options, flags 
 	return r
 }
 
-// dial opens two connections to the volume where it was attached. They are not made anew when they end.
+// dial opens two connections to the volume where it was attached. They do not reconnect.
 func (r *racks) dial(t *testing.T) *client.Client {
 	t.Helper()
 	target, err := client.ParseURI(r.uris.TCP)
@@ -78,7 +81,7 @@ func (r *racks) dial(t *testing.T) *client.Client {
 	return c
 }
 
-// whole waits until the volume is served and every copy counts.
+// whole waits until the volume is served and every replica is in sync.
 func (r *racks) whole(t *testing.T) time.Duration {
 	t.Helper()
 	service := api(t, r.servers[0])
@@ -123,7 +126,8 @@ type wait struct {
 
 type waits []wait
 
-// between returns the 99th percentile and the longest of those answered after one moment and until another.
+// between returns the 99th percentile and the maximum latency of the requests answered in an
+// interval.
 func (w waits) between(from, to time.Time) (p99, longest time.Duration) {
 	var all []time.Duration
 	for _, one := range w {
@@ -138,7 +142,7 @@ func (w waits) between(from, to time.Time) (p99, longest time.Duration) {
 	return all[len(all)*99/100], all[len(all)-1]
 }
 
-// first returns when the first request after a moment was answered, which there must be.
+// first returns when the first request after a moment was answered. Such a request must exist.
 func (w waits) first(after time.Time) time.Time {
 	var all []time.Time
 	for _, one := range w {
@@ -196,7 +200,7 @@ func (l *load) burden(c *client.Client, random *rand.Rand) (stop func() waits) {
 	}
 }
 
-// trouble is what may befall a member that serves nothing, and how it passes.
+// trouble is a fault of a member other than the primary, and its recovery.
 type trouble struct {
 	name       string
 	begin, end func(t *testing.T, s *cluster.Server)
@@ -231,7 +235,7 @@ func check(t *testing.T, err error) {
 
 func ballast(disk string) string { return filepath.Join(disk, "ballast") }
 
-// stuff leaves no block free on a disk.
+// stuff fills a disk completely.
 func stuff(t *testing.T, disk string) {
 	t.Helper()
 	f, err := os.Create(ballast(disk))
@@ -247,7 +251,7 @@ func stuff(t *testing.T, disk string) {
 	}
 }
 
-// left counts how often a copy was taken out.
+// left counts how often a replica was marked out.
 func (r *racks) left() (n int) {
 	for _, s := range r.servers { // whoever serves tells
 		n += strings.Count(s.Log(), "MemberLeft")
@@ -255,8 +259,8 @@ func (r *racks) left() (n int) {
 	return n
 }
 
-// The servers that do not serve a volume may fail under load, one at a time: no
-// error, a pause of one timeout at most, and in the end the copies are equal.
+// Servers other than the primary fail under load, one at a time. Clients see no error and pause for
+// at most one timeout, and the replicas end up identical.
 func TestMembersFail(t *testing.T) {
 	t.Parallel() // it mostly waits
 	if !ownNetwork(t) {
@@ -301,8 +305,8 @@ func TestMembersFail(t *testing.T) {
 	}
 }
 
-// One process is killed that led the metadata service and had a copy of a volume:
-// whoever uses that volume waits for the next leader at most.
+// When a process that is both the Raft leader and a replica is killed, the volume's clients wait at
+// most until the next leader is elected.
 func TestLeaderAndMemberKilled(t *testing.T) {
 	t.Parallel() // it mostly waits until three servers vote
 	random := seeded(t)
@@ -327,7 +331,7 @@ func TestLeaderAndMemberKilled(t *testing.T) {
 	}
 }
 
-// leader waits until all vote, and returns who leads the metadata service.
+// leader waits until all servers are voters, and returns the Raft leader.
 func (r *racks) leader(t *testing.T) (leader *cluster.Server) {
 	t.Helper()
 	eventually(t, time.Minute, "all vote", func() bool {
@@ -342,7 +346,8 @@ func (r *racks) leader(t *testing.T) (leader *cluster.Server) {
 	return leader
 }
 
-// suffer lets a member have trouble. It returns when that was over, and when every copy counted again.
+// suffer injects a fault into a member. It returns when the fault ended and when all replicas were
+// in sync again.
 func (r *racks) suffer(t *testing.T, victim *cluster.Server, trouble trouble) (ended, whole time.Time) {
 	t.Helper()
 	before := r.left()
@@ -360,10 +365,10 @@ func (r *racks) suffer(t *testing.T, victim *cluster.Server, trouble trouble) (e
 	return ended, time.Now()
 }
 
-// longestPause is three times what is promised: the machine may be busy.
+// longestPause is three times the documented bound, because the machine may be busy.
 const longestPause = 3 * 2500 * time.Millisecond
 
-// endure lets a member of a volume under load have trouble, and returns the longest wait for an answer.
+// endure injects a fault into a member of a volume under load, and returns the maximum latency.
 func (r *racks) endure(t *testing.T, l *load, random *rand.Rand, victim *cluster.Server, trouble trouble) time.Duration {
 	stop := l.burden(r.dial(t), random)
 	<-time.After(300 * time.Millisecond) // the load is on its way
@@ -383,8 +388,8 @@ func (r *racks) endure(t *testing.T, l *load, random *rand.Rand, victim *cluster
 	return longest
 }
 
-// B156: a member that was away is given what it missed and little more, also if the
-// primary that knew what that was is gone; one that missed nothing, next to nothing.
+// B156: a resync transfers little more than the member missed, even if the primary that tracked the
+// missed writes is gone. It transfers almost nothing to a member that missed nothing.
 func TestCatchUpTraffic(t *testing.T) {
 	total, missed := int64(scaled(64, 4096))<<20, int64(scaled(8, 64))<<20
 	r := threeRacks(t, fmt.Sprintf("%dMiB", 2*total>>20), nil)
@@ -429,7 +434,8 @@ func TestCatchUpTraffic(t *testing.T) {
 	}
 }
 
-// Servers that hold three copies of a hundred volumes, all open and written, are still small.
+// Servers that hold three replicas of a hundred volumes, all open and written, still use little
+// memory.
 func TestMemoryOfHundredVolumes(t *testing.T) {
 	const volumes, writes = 100, 8
 	r := threeRacks(t, "24MiB", nil)

@@ -32,7 +32,7 @@ func volumes(t *testing.T, s *cluster.Server) (v volumeList) {
 	return v
 }
 
-// One name is one volume, whoever asks, how often, and all at once.
+// Repeated and concurrent creates of one name yield one volume.
 func TestB056CreateFiftyTimesAtOnce(t *testing.T) {
 	s := start(t)
 	client := api(t, s)
@@ -75,7 +75,7 @@ func TestB056CreateFiftyTimesAtOnce(t *testing.T) {
 	}
 }
 
-// The caller gives up, the server does not: one volume comes of it, under its name.
+// The caller times out but the server continues. The result is one volume with that name.
 func TestB057TimedOutCreate(t *testing.T) {
 	s := start(t, "--fault-injection")
 	arm(t, s, `{"point":"metadata.create","delay":"3s"}`)
@@ -95,7 +95,7 @@ func TestB057TimedOutCreate(t *testing.T) {
 	}
 }
 
-// Faults are for servers that were started for them.
+// Fault injection works only on servers started with it enabled.
 func TestFaultsAreRefusedOtherwise(t *testing.T) {
 	s := start(t)
 	status, body, err := s.HTTP(t.Context(), "POST", "/faults", `{"point":"disk.sync","error":"io"}`)
@@ -105,7 +105,8 @@ func TestFaultsAreRefusedOtherwise(t *testing.T) {
 	mentions(t, body, "--fault-injection")
 }
 
-// Calls while the server is killed again and again: what was acknowledged is so, what was not is either so or not.
+// The server is killed repeatedly during calls. Acknowledged calls persist; the others may or may
+// not have taken effect.
 func TestB122AcknowledgedCallsSurviveKills(t *testing.T) {
 	random := seeded(t)
 	s := start(t)
@@ -164,7 +165,7 @@ const (
 
 func (f fate) String() string { return []string{"absent", "present", "unsure"}[f] }
 
-// churn creates and deletes volumes until the server is gone, and says what it knows of them.
+// churn creates and deletes volumes until the server is gone, and reports their known states.
 func churn(ctx context.Context, client metapb.MetadataClient, known map[string]fate, worker, names int, random *rand.Rand) map[string]fate {
 	for {
 		name := fmt.Sprintf("w%d-%d", worker, random.IntN(names))
@@ -185,8 +186,8 @@ func churn(ctx context.Context, client metapb.MetadataClient, known map[string]f
 	}
 }
 
-// A failed fsync is never forgotten: the disk's open instance ends, all its
-// volumes go through a takeover, and a FLUSH is not answered over the loss.
+// A failed fsync is never forgotten: the disk's open instance ends, all its volumes go through a
+// takeover, and no FLUSH succeeds despite the loss.
 func TestH19FsyncFailsOnce(t *testing.T) {
 	s := start(t, "--fault-injection")
 	page := make([]byte, 4096)
@@ -230,7 +231,7 @@ func TestH19FsyncFailsOnce(t *testing.T) {
 	}
 }
 
-// A caller that fails again and again is answered cheaply: nothing of it reaches the log of the metadata service or a disk.
+// Calls that fail repeatedly are cheap: they reach neither the Raft log nor a disk.
 func TestB161CallerRetriesWithoutPause(t *testing.T) {
 	s := start(t)
 	cli(t, s, "volume", "create", "v", "--size", "1GiB", "--replicas", "1")
@@ -276,7 +277,7 @@ func TestB161CallerRetriesWithoutPause(t *testing.T) {
 	}
 }
 
-// A command that the service refuses is a refusal, with its own code, for every caller.
+// Every caller sees a command that the service rejects as a refusal with its specific code.
 func TestH80RefusalIsNotSuccess(t *testing.T) {
 	s := start(t)
 	client := api(t, s)

@@ -57,7 +57,8 @@ func TestVolumeMovesUnderLoad(t *testing.T) {
 	r.identical(t)
 }
 
-// A volume was moved away from a server that then dies: who was connected through another one does not notice, though it asked nothing since.
+// A former primary dies after a handover. A client connected through another server is unaffected,
+// although it has been idle since the handover.
 func TestIdleClientsOutliveTheServerBefore(t *testing.T) {
 	t.Parallel() // it mostly waits
 	r := threeRacks(t, "24MiB", nil)
@@ -74,8 +75,9 @@ func TestIdleClientsOutliveTheServerBefore(t *testing.T) {
 	}
 }
 
-// B146: a volume is handed over, and at each step one of the three servers dies. It is served by one of them in the end, whoever
-// uses it does not notice, and it can be moved again. Any of them may lead the metadata service.
+// B146: one of the three servers dies at each step of a handover. The volume ends up with one
+// primary, its client is unaffected, and it can be moved again. Any of the servers may be the Raft
+// leader.
 func TestB146HandOverBrokenOff(t *testing.T) {
 	t.Parallel() // it mostly waits
 	r := threeRacks(t, "24MiB", nil, "--fault-injection", "--io-mode", "direct")

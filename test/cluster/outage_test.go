@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// outage is what befalls some servers at once.
+// outage is a simultaneous failure of several servers.
 type outage struct {
 	unplugged []*cluster.Server // their machines lose power
 	killed    []*cluster.Server // only their processes end
@@ -32,7 +32,8 @@ func (o outage) String() string {
 	return fmt.Sprintf("%v without power, %v killed", names(o.unplugged), names(o.killed))
 }
 
-// strike ends the servers. Those without power go first, so that no majority is left that could take out who is only killed.
+// strike stops the servers. Those that lose power go first, so that no quorum remains to mark out
+// those that are only killed.
 func (o outage) strike(t *testing.T) {
 	t.Helper()
 	for _, s := range o.unplugged {
@@ -53,8 +54,9 @@ func (o outage) strike(t *testing.T) {
 	}
 }
 
-// loseUnsynced makes file systems what they are after a power cut. Whoever copied the table of mounts meanwhile holds on to what was shut
-// down, so a copy of the image is what is mounted then.
+// loseUnsynced puts file systems into their state after a power cut. A process that copied the
+// mount table meanwhile keeps the shut-down file system alive, so a copy of the image is mounted
+// instead.
 func loseUnsynced(t *testing.T, points ...string) {
 	t.Helper()
 	for _, point := range points {
@@ -66,7 +68,7 @@ func loseUnsynced(t *testing.T, points ...string) {
 	}
 }
 
-// pass starts them again, in any order.
+// pass restarts the servers in arbitrary order.
 func (o outage) pass(t *testing.T, random *rand.Rand) {
 	t.Helper()
 	all := slices.Concat(o.unplugged, o.killed)
@@ -80,7 +82,7 @@ func (o outage) pass(t *testing.T, random *rand.Rand) {
 	}
 }
 
-// tenant is a volume with a client that lives on whatever happens to the servers, as a kernel's device does.
+// tenant is a volume whose client survives any server failure, as a kernel device does.
 type tenant struct {
 	*racks
 	load   *load
@@ -92,7 +94,7 @@ type tenant struct {
 	marked time.Time // when anything was last known to be marked as not flushed
 }
 
-// unmarked is how long a volume must be quiet until it is certain that none of it is marked any more.
+// unmarked is how long a volume must be idle before all its dirty bits are certain to be clear.
 const unmarked = 40 * time.Second
 
 // tenants are volumes of all kinds, each with one client.
@@ -170,8 +172,9 @@ func (v *tenant) use(t *testing.T, random *rand.Rand, pause time.Duration) (stop
 	}
 }
 
-// judge asks a client that lived on whether all that was acknowledged is durable, and then looks what is there. It must be refused for good
-// exactly if anything may be gone. That is not known as long as what was flushed is still marked.
+// judge asks a surviving client whether all acknowledged writes are durable, then verifies the
+// data. The client must be refused permanently if and only if data may have been lost. That is
+// undetermined while flushed regions are still dirty.
 func (v *tenant) judge(t *testing.T, o outage) {
 	t.Helper()
 	kept := v.safe || slices.ContainsFunc(v.copies, func(s *cluster.Server) bool { return !slices.Contains(o.unplugged, s) })
@@ -200,14 +203,14 @@ func (v *tenant) judge(t *testing.T, o outage) {
 	}
 }
 
-// rest waits until it is certain that none of those is marked that are idle.
+// rest waits until the dirty bits of the idle volumes are certain to be clear.
 func rest(tenants []*tenant) {
 	for _, v := range tenants {
 		<-time.After(time.Until(v.marked.Add(unmarked)))
 	}
 }
 
-// survive lets the clients of volumes live through an outage.
+// survive runs an outage while the volumes' clients stay alive.
 func survive(t *testing.T, tenants []*tenant, random *rand.Rand, pause time.Duration, o outage) {
 	t.Helper()
 	var stop []func()
@@ -234,7 +237,7 @@ func survive(t *testing.T, tenants []*tenant, random *rand.Rand, pause time.Dura
 	}
 }
 
-// identical compares the copies of each, as they are on the disks.
+// identical compares the on-disk replicas of each volume.
 func identical(t *testing.T, tenants []*tenant) {
 	t.Helper()
 	for _, v := range tenants {
@@ -244,8 +247,9 @@ func identical(t *testing.T, tenants []*tenant) {
 	}
 }
 
-// Processes are killed and machines lose their power at once, while the clients live on: all that was flushed is there afterwards, and a
-// client is refused for good exactly if acknowledged data may be gone (H15, H21, H22, H36).
+// Processes are killed and machines lose power simultaneously, while the clients stay alive. All
+// flushed data survives, and a client is refused permanently if and only if acknowledged data may
+// have been lost (H15, H21, H22, H36).
 func TestOutages(t *testing.T) {
 	t.Parallel() // it mostly waits
 	if !ownNetwork(t) {
@@ -273,7 +277,7 @@ func TestOutages(t *testing.T) {
 	}
 }
 
-// outage makes one up.
+// outage generates a random outage.
 func (r *racks) outage(random *rand.Rand) (o outage) {
 	for _, s := range r.servers {
 		switch random.IntN(4) {

@@ -15,14 +15,14 @@ import (
 	"github.com/gabion-storage/gabion/test/vm/host"
 )
 
-// machines lays out virtual machines, whose power can be cut.
+// machines configures virtual machines, whose power can be cut.
 type machines struct {
 	template *host.Machine
 	disks    map[*cluster.Rack]string // images
 }
 
-// kernels fetches and builds what machines are made of, which needs the network. GABION_VM is a series of Debian's cloud
-// kernels, as for `make vm`: machines take too long for every run of the tests.
+// kernels fetches and builds the components of the VMs, which needs the network. GABION_VM is a
+// series of Debian's cloud kernels, as for `make vm`. VMs are too slow for every test run.
 func kernels(t *testing.T) (root string, kernel *host.Kernel) {
 	t.Helper()
 	series, _, _ := strings.Cut(os.Getenv("GABION_VM"), ",")
@@ -47,7 +47,7 @@ func newMachines(t *testing.T, root string, kernel *host.Kernel) *machines {
 	return &machines{m, map[*cluster.Rack]string{}}
 }
 
-// in makes a server's options those of one that has a machine of its own in its rack.
+// in changes a server's options so that it runs in its own VM in its rack.
 func (m *machines) in(t *testing.T, o cluster.Options) cluster.Options {
 	t.Helper()
 	own := *m.template
@@ -72,7 +72,7 @@ func (m *machines) open(t *testing.T, s *cluster.Server) {
 	s.Disks = []string{filepath.Join(point, "disk")}
 }
 
-// powerCut: a machine that is without power says no goodbye.
+// powerCut is a power loss, which gives the machine's peers no notice.
 func powerCut() trouble {
 	return trouble{
 		name:  "without power",
@@ -81,9 +81,9 @@ func powerCut() trouble {
 	}
 }
 
-// Machines of servers that have copies lose their power under load, while the client and the server that serves the volume
-// live on: no error, no long wait, and each comes back and is given what it lacks. Then all are without power at once, and
-// clients are told what that costs them. In the end every disk has all that was flushed.
+// Replica machines lose power under load, while the client and the primary stay up. There is no
+// error or long pause, and each replica returns and is resynced. Then all machines lose power at
+// once, and clients are told of any loss. In the end every disk has all flushed data.
 func TestPowerOfMembers(t *testing.T) {
 	root, kernel := kernels(t)
 	if !ownNetwork(t) {
@@ -127,11 +127,11 @@ func TestPowerOfMembers(t *testing.T) {
 	identical(t, tenants)
 }
 
-// emulatedPause is what a load leaves emulated machines between its requests.
+// emulatedPause is the delay between requests to emulated machines.
 const emulatedPause = 100 * time.Millisecond
 
-// The machine of the server that serves a volume loses its power under load: the client goes on through another one, which has all
-// that was acknowledged, and the machine is given what it lacks when it is back.
+// The primary's machine loses power under load. The client continues through another server, which
+// has all acknowledged writes, and the machine is resynced when it returns.
 func TestPowerOfPrimary(t *testing.T) {
 	root, kernel := kernels(t)
 	if !ownNetwork(t) {
@@ -170,8 +170,8 @@ func TestPowerOfPrimary(t *testing.T) {
 	r.identical(t)
 }
 
-// calmly sends a few requests at a time until the returned function is called, which returns the longest wait for an answer. No request
-// may fail. Pauses leave emulated machines time for all else that they do.
+// calmly sends a few requests at a time until the returned function is called, which returns the
+// maximum latency. No request may fail. Pauses leave emulated machines time for their other work.
 func (l *load) calmly(c *client.Client, random *rand.Rand, pause time.Duration) (stop func() (longest time.Duration, err error)) {
 	quit, over := make(chan struct{}), make(chan error)
 	var longest time.Duration

@@ -15,7 +15,8 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// Field cases of a volume whose primary changes, in one cell: what one leaves the next begins with.
+// Known bug patterns for a change of primary. The steps share one cluster, and each starts from the
+// state that the previous one left.
 func TestCasesOfPrimaries(t *testing.T) {
 	t.Parallel() // it waits now and then
 	c := &moved{threeRacks(t, "24MiB", nil, "--allow-local-devices", "--fault-injection")}
@@ -33,10 +34,11 @@ func TestCasesOfPrimaries(t *testing.T) {
 	})
 }
 
-// moved is three racks whose volume is served by one server after the other.
+// moved is a three-rack cluster whose servers take turns as the volume's primary.
 type moved struct{ *racks }
 
-// session opens connections of the volume's numbered session at a server, as soon as that takes it.
+// session opens connections of the volume's numbered session at a server, as soon as the server
+// accepts it.
 func (c *moved) session(t *testing.T, s *cluster.Server, u cluster.URIs, number uint64) *device {
 	t.Helper()
 	d := &device{s: s, export: u.Export()}
@@ -45,7 +47,8 @@ func (c *moved) session(t *testing.T, s *cluster.Server, u cluster.URIs, number 
 	return d
 }
 
-// goesOn: what the old primary has in hand lands nowhere, and it sends its clients away at once.
+// goesOn checks that a deposed primary's pending writes reach no replica, and that it disconnects
+// its clients at once.
 func (c *moved) goesOn(t *testing.T) {
 	primary, other := c.primary(t)
 	old := c.session(t, primary, c.uris, 1)
@@ -91,8 +94,9 @@ func (c *moved) attachedMeanwhile(t *testing.T) {
 	c.identical(t)
 }
 
-// comesBack: a node is cut off and the volume attached elsewhere, by way of another primary. When the node is back it reaches
-// nothing under its old right, and under a new one it reads what the other wrote.
+// comesBack partitions a node and attaches the volume elsewhere, through another primary. When the
+// node returns, its old attachment gives no access, and with a new one it reads the other node's
+// writes.
 func (c *moved) comesBack(t *testing.T) {
 	primary, other := c.primary(t)
 	lost := c.session(t, primary, c.uris, 7)
@@ -129,7 +133,8 @@ func (c *moved) comesBack(t *testing.T) {
 	c.identical(t)
 }
 
-// growsMeanwhile: nobody confirms the new size until another serves the volume; then the same call succeeds.
+// growsMeanwhile checks that a resize is not confirmed until there is a new primary, and that the
+// same call then succeeds.
 func (c *moved) growsMeanwhile(t *testing.T) {
 	primary, other := c.primary(t)
 	check(t, primary.Signal(syscall.SIGSTOP))
@@ -149,7 +154,8 @@ func (c *moved) growsMeanwhile(t *testing.T) {
 	c.identical(t)
 }
 
-// looksNewest: all are dead, and the one that missed the last writes has the newest and largest files, and starts first.
+// looksNewest: all servers are down, and the one that missed the last writes has the newest and
+// largest files, and starts first.
 func (c *moved) looksNewest(t *testing.T) {
 	primary, other := c.primary(t)
 	old := c.servers[slices.IndexFunc(c.servers, func(s *cluster.Server) bool { return s != primary && s != other })]
@@ -176,7 +182,8 @@ func (c *moved) looksNewest(t *testing.T) {
 	}
 }
 
-// manyVolumes are served by all servers and flushed all the time. One server dies, and all go on.
+// manyVolumes spreads primaries over all servers and flushes continuously. One server dies, and all
+// volumes continue.
 func (c *moved) manyVolumes(t *testing.T) {
 	volumes := scaled(9, 50)
 	victim, other := c.servers[0], c.servers[1]

@@ -16,7 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// follow opens the volume as a device does, and stays with it wherever it is served.
+// follow opens the volume as a kernel device does, and follows it across changes of primary.
 func (r *racks) follow(t *testing.T) *client.Client {
 	t.Helper()
 	export := fmt.Sprintf("%s/%d/%d", r.uris.Export(), show(t, r.servers[0], "v").CacheEpoch, time.Now().UnixMilli())
@@ -33,7 +33,7 @@ func (r *racks) targets(export string) (all []client.Target) {
 	return all
 }
 
-// primary is the server that has the grant, as another one says, which is returned, too.
+// primary returns the server that has the grant, and the other server that reported it.
 func (r *racks) primary(t *testing.T) (primary, witness *cluster.Server) {
 	t.Helper()
 	i, granted := 0, r.granted(t, r.servers[0])
@@ -45,7 +45,8 @@ func (r *racks) primary(t *testing.T) (primary, witness *cluster.Server) {
 	return r.servers[i], r.servers[(i+1)%len(r.servers)]
 }
 
-// granted returns a function that asks a server who has the grant. Empty: it does not know now.
+// granted returns a function that asks a server which node has the grant. The result is empty if
+// the server does not currently know.
 func (r *racks) granted(t *testing.T, witness *cluster.Server) func() string {
 	t.Helper()
 	service := api(t, witness)
@@ -58,13 +59,13 @@ func (r *racks) granted(t *testing.T, witness *cluster.Server) func() string {
 	}
 }
 
-// blow is what may befall the server that serves a volume, and how it passes.
+// blow is a fault of a volume's primary, and its recovery.
 type blow struct {
 	trouble
 	aim time.Duration // the longest pause that is promised
 }
 
-// ports lists some of all servers'.
+// ports lists selected ports of every server.
 func (r *racks) ports(kind func(cluster.Ports) []int) (all []int) {
 	for _, s := range r.servers {
 		all = append(all, kind(s.Ports)...)
@@ -96,11 +97,11 @@ func (r *racks) blows() []blow {
 	}
 }
 
-// slack is by how much a busy machine may make a pause longer than what is promised.
+// slack is the allowance for a busy machine beyond the documented pause.
 const slack = 3
 
-// The server that serves a volume may fail under load: its client goes on through another one, without an error and after a
-// short pause, and in the end the copies are equal.
+// The primary fails under load. Its client continues through another server after a short pause and
+// without an error, and the replicas end up identical.
 func TestPrimaryFails(t *testing.T) {
 	t.Parallel() // it mostly waits
 	if !ownNetwork(t) {
@@ -139,7 +140,8 @@ func TestPrimaryFails(t *testing.T) {
 	t.Run("blocks are registers", func(t *testing.T) { r.staysLinearizable(t, c, random) })
 }
 
-// staysLinearizable: each block is a register for all who use the client, whichever server they reach.
+// staysLinearizable checks that each block is a linearizable register for all users of the client,
+// whichever server they reach.
 func (r *racks) staysLinearizable(t *testing.T, c *client.Client, random *rand.Rand) {
 	r.whole(t)
 	r.leader(t) // all vote, so that any of them can be missed
@@ -162,7 +164,8 @@ func (r *racks) staysLinearizable(t *testing.T, c *client.Client, random *rand.R
 	r.identical(t)
 }
 
-// strike lets the primary be hit, and returns how long it took until another had the grant, and from the end until every copy counted.
+// strike injects a fault into the primary. It returns the time until another server had the grant,
+// and the time from the end of the fault until all replicas were in sync.
 func (r *racks) strike(t *testing.T, hit blow) (primary *cluster.Server, moved, again time.Duration) {
 	t.Helper()
 	primary, witness := r.primary(t)
@@ -177,7 +180,8 @@ func (r *racks) strike(t *testing.T, hit blow) (primary *cluster.Server, moved, 
 	return primary, moved, r.whole(t)
 }
 
-// outliveAll: with all servers gone requests wait, and go on once two are back, in whatever order they come.
+// outliveAll checks that requests wait while all servers are down, and resume once two have
+// restarted in any order.
 func (r *racks) outliveAll(t *testing.T, l *load, c *client.Client, random *rand.Rand) {
 	const aim = 5 * time.Second
 	r.whole(t)
@@ -206,7 +210,8 @@ func (r *racks) outliveAll(t *testing.T, l *load, c *client.Client, random *rand
 	r.identical(t)
 }
 
-// withoutMetadata: while no server reaches the metadata service of another, volumes go on, and clients come and go.
+// withoutMetadata checks that I/O continues, and clients can connect and disconnect, while all
+// metadata traffic between servers is blocked.
 func (r *racks) withoutMetadata(t *testing.T, l *load, c *client.Client, random *rand.Rand) {
 	r.whole(t)
 	primary, _ := r.primary(t)
@@ -237,7 +242,7 @@ func (r *racks) withoutMetadata(t *testing.T, l *load, c *client.Client, random 
 	r.identical(t)
 }
 
-// outlive lets the primary of a volume under load be hit, and returns the longest wait for an answer.
+// outlive injects a fault into the primary of a volume under load, and returns the maximum latency.
 func (r *racks) outlive(t *testing.T, l *load, c *client.Client, random *rand.Rand, hit blow) (name string, pause time.Duration) {
 	r.whole(t)
 	primary, _ := r.primary(t)

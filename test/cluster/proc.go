@@ -9,11 +9,12 @@ import (
 	"time"
 )
 
-// clockTick is the unit of /proc/PID/stat's times: USER_HZ, 100 on every Linux port that Gabion has.
+// clockTick is the unit of /proc/PID/stat's times: USER_HZ, 100 on every Linux port that Gabion
+// supports.
 const clockTick = 10 * time.Millisecond
 
-// CPUTime is what a process, its threads of the past included, has used so far,
-// in user and in system mode, in steps of 10 ms.
+// CPUTime returns the user and system time of a process, including exited threads, with a
+// resolution of 10 ms.
 func CPUTime(pid int) (time.Duration, error) {
 	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	if err != nil {

@@ -12,7 +12,7 @@ import (
 // Switch connects racks. It lives in the caller's network namespace, which should be one of its own.
 type Switch struct{ racks int }
 
-// Rack is a network namespace with one cable to a switch.
+// Rack is a network namespace with one link to a switch.
 type Rack struct {
 	Address string // of the rack's end
 	port    string // the switch's end
@@ -57,13 +57,13 @@ func (s *Switch) Rack() (*Rack, error) {
 // Namespace is a process that is in the rack's network namespace.
 func (r *Rack) Namespace() int { return r.holder.Process.Pid }
 
-// Cut loses all packets from and to the rack from now on. Nobody gets a word of it, and the link stays up.
+// Cut silently drops all packets to and from the rack. The link stays up.
 func (r *Rack) Cut() error { return ip(0, "link set "+r.port+" master "+nobody) }
 
 // Mend undoes Cut.
 func (r *Rack) Mend() error { return ip(0, "link set "+r.port+" master "+bridge) }
 
-// CutPorts loses what the rack sends to or from TCP ports from now on, as Cut does with everything.
+// CutPorts is like Cut, but drops only packets that the rack sends to or from the given TCP ports.
 func (r *Rack) CutPorts(ports ...int) error { return r.rules("add", ports) }
 
 // MendPorts undoes CutPorts.
@@ -85,7 +85,8 @@ func (r *Rack) Close() {
 	_ = r.holder.Wait()
 }
 
-// ip runs commands of ip(8), all in the same moment, in the network namespace of a process; 0: the caller's.
+// ip runs a batch of ip(8) commands in the network namespace of a process, or in the caller's if
+// the process id is 0.
 func ip(namespace int, commands ...string) error {
 	args := inNamespace(namespace, []string{"ip", "-batch", "-"})
 	run := exec.Command(args[0], args[1:]...)

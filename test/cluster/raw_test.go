@@ -15,15 +15,15 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// raw is an NBD client of a few lines that does what it is told, also what a
-// proper client never would. One goroutine uses it.
+// raw is a minimal NBD client that can also violate the protocol. It is not safe for concurrent
+// use.
 type raw struct {
 	net.Conn
 	size   uint64
 	flags  uint16
 	cookie uint64
-	// again connects anew, as every lasting client does: a server that was held up for a second, which a busy machine
-	// may do to it, closes its connections. nil: this one does not.
+	// again reconnects, as every long-lived client does: a server closes its connections after
+	// stalling for a second, which can happen on a busy machine. nil disables reconnecting.
 	again func() (*raw, error)
 }
 
@@ -44,7 +44,7 @@ const (
 	flagFUA, flagNoHole = 1, 2
 )
 
-// dial connects to a server's NBD port or socket and shakes hands up to the options.
+// dial connects to a server's NBD port or socket and runs the handshake up to option negotiation.
 func dial(ctx context.Context, network, address string) (*raw, error) {
 	c, err := new(net.Dialer).DialContext(ctx, network, address)
 	if err != nil {
@@ -82,7 +82,7 @@ func (r *raw) option(option uint32, data []byte) error {
 // errRefused is the server's answer to an option, in contrast to a connection that broke.
 var errRefused = errors.New("refused")
 
-// goTo enters an export by OPT_GO. A refusal is an error with the server's sentence.
+// goTo enters an export by OPT_GO. A refusal is an error with the server's message.
 func (r *raw) goTo(export string) error {
 	data := binary.BigEndian.AppendUint32(nil, uint32(len(export)))
 	data = append(append(data, export...), 0, 0)
@@ -196,7 +196,7 @@ func (r *raw) read(off int64, p []byte) error   { return r.do(cmdRead, 0, off, l
 func (r *raw) flush() error                     { return r.do(cmdFlush, 0, 0, 0, nil, nil) }
 func (r *raw) trim(off int64, length int) error { return r.do(cmdTrim, 0, off, length, nil, nil) }
 
-// zero writes zeros that have their space.
+// zero writes zeros that occupy disk space.
 func (r *raw) zero(off int64, length int) error {
 	return r.do(cmdZeroes, flagNoHole, off, length, nil, nil)
 }
@@ -209,7 +209,7 @@ func (r *raw) ReadAt(p []byte, off int64) (int, error) {
 	return len(p), nil
 }
 
-// disconnect is the orderly end.
+// disconnect closes the connection gracefully.
 func (r *raw) disconnect() error {
 	_, err := r.send(cmdDisc, 0, 0, 0, nil)
 	return errors.Join(err, r.Close())
@@ -241,7 +241,8 @@ func openAt(network, address string, u cluster.URIs) (*raw, error) {
 	return nil, err
 }
 
-// connect is open for a test that cannot go on without. It connects again when the connection breaks.
+// connect is like open, but fails the test on error. The client reconnects when the connection
+// breaks.
 func connect(t *testing.T, s *cluster.Server, u cluster.URIs) *raw {
 	t.Helper()
 	r, err := open(s, u)

@@ -10,8 +10,9 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// Four servers, three copies, and clients that write all the time: a node is drained, then the primary's dies for good. Each time all of the
-// volume is on the three others again, no request fails, and who comes back forgets what it had.
+// With four servers, three replicas and continuous writes, a node is drained, and then the
+// primary's node dies permanently. Each time the volume is rebuilt on the other three, no request
+// fails, and a returning node discards its old data.
 func TestRebuildElsewhere(t *testing.T) {
 	t.Parallel() // it mostly waits
 	random := seeded(t)
@@ -57,7 +58,7 @@ func TestRebuildElsewhere(t *testing.T) {
 	r.identical(t)
 }
 
-// other is a server that has copies of the volume, which another one serves.
+// other is a server that holds replicas of the volume and is not its primary.
 func (r *racks) other(t *testing.T) (found *cluster.Server) {
 	t.Helper()
 	primary, _ := r.primary(t)
@@ -73,7 +74,7 @@ func (r *racks) other(t *testing.T) (found *cluster.Server) {
 	return found
 }
 
-// held is how many runs of the volume lie on each node.
+// held counts the volume's extent groups on each node.
 func (r *racks) held(t *testing.T, service metapb.MetadataClient) map[string]int64 {
 	held := map[string]int64{}
 	if v, err := service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: r.uris.VolumeID()}}); err == nil {

@@ -11,8 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// Any server takes a session for any volume: one without a copy, one whose copy
-// is behind. What ends is the connection of who used a server that died, as ever.
+// Any server accepts a session for any volume, even with no replica or a stale one. A connection
+// still ends if the server that the client is connected to dies.
 func TestAnyServerTakesASession(t *testing.T) {
 	r := threeRacks(t, "64MiB", nil)
 	bare := layout(t, cluster.Options{Node: "n4", Rack: "r4", Disks: []string{}, Join: r.servers[0].MetadataAddress()})
@@ -48,7 +48,7 @@ func foreign(t *testing.T, s *cluster.Server, u cluster.URIs) {
 	}
 }
 
-// behind writes while a server is away and reads there as soon as it is back.
+// behind writes while a server is down and reads there as soon as it is back.
 func (r *racks) behind(t *testing.T, first *raw) {
 	r.whole(t)
 	r.servers[1].Kill()
@@ -94,7 +94,7 @@ func (r *racks) holds(t *testing.T, s *cluster.Server, want byte) {
 	}
 }
 
-// primaryDies waits at a server that has a copy until the volume can be taken from the dead one.
+// primaryDies waits at a server with a replica until it can take over from the dead primary.
 func (r *racks) primaryDies(t *testing.T) {
 	r.whole(t)
 	r.survivesAny(t)

@@ -19,8 +19,8 @@ import (
 	"github.com/gabion-storage/gabion/test/netns"
 )
 
-// patience is how long a server may take for anything a test waits for: far
-// longer than it needs, because the machine may be busy.
+// patience is the timeout for every wait on a server. It is generous because the machine may be
+// busy.
 const patience = 60 * time.Second
 
 // Options say what server to start. Only Binary and Dir are needed.
@@ -36,18 +36,19 @@ type Options struct {
 	// Ports of another Server to take over, for a second server on the same node.
 	Ports *Ports
 	In    *Rack // nil: in the caller's network namespace, on 127.0.0.1
-	// Machine makes the server's command line, and the ports where it listens, one that boots a machine of its own and runs it
-	// there. Data and disks are then in that machine, below MachineDir, and Kill cuts its power. nil: it runs on this one.
+	// Machine takes the server's command line and listening ports, and returns a command line that
+	// boots a VM and runs the server there. Data and disks are then in the VM, below MachineDir,
+	// and Kill cuts its power. If nil, the server runs on this host.
 	Machine func(args []string, ports []int) []string
 }
 
 // MachineDir holds data and disks of a server that has a machine of its own.
 const MachineDir = "/data"
 
-// Ports are a server's, all on its Host.
+// Ports are the ports on which a server listens, all on its Host.
 type Ports struct{ Metadata, Raft, Replica, NBD, HTTP int }
 
-// Server is one `gabion server` process, or the place where one was.
+// Server is one `gabion server`, whether or not its process is running.
 type Server struct {
 	Options
 	Ports  Ports
@@ -59,8 +60,8 @@ type Server struct {
 	err    error         // of cmd, once exited
 }
 
-// Start lays out a fresh server and waits until it is ready. When a port that
-// was free is taken meanwhile, it tries others.
+// Start configures a fresh server and waits until it is ready. When a port that was free is taken
+// meanwhile, it tries others.
 func Start(ctx context.Context, o Options) (*Server, error) {
 	var err error
 	for range 5 {
@@ -79,7 +80,7 @@ func Start(ctx context.Context, o Options) (*Server, error) {
 	return nil, err
 }
 
-// New lays out a server without starting it.
+// New configures a server without starting it.
 func New(o Options) (*Server, error) {
 	o.Node, o.Rack = cmp.Or(o.Node, "n1"), cmp.Or(o.Rack, "r1")
 	s := &Server{Options: o}
@@ -108,7 +109,7 @@ func New(o Options) (*Server, error) {
 	return s, nil
 }
 
-// home is the directory of all that is the server's own, where it runs.
+// home is the server's directory on the machine where it runs.
 func (s *Server) home() string {
 	if s.Machine != nil {
 		return MachineDir
@@ -150,7 +151,7 @@ func (s *Server) Args() []string {
 	return append(args, s.Flags...)
 }
 
-// command is what runs gabion where the server is.
+// command returns the command that runs gabion on the server's host.
 func (s *Server) command(args []string) []string {
 	return s.there(append([]string{s.Binary}, args...))
 }
@@ -204,7 +205,7 @@ func (s *Server) Launch() error {
 	return nil
 }
 
-// WaitReady returns when the server says so, or with the end of its log when it
+// WaitReady returns when the server reports that it is ready, or with the end of its log when it
 // has exited or takes too long.
 func (s *Server) WaitReady(ctx context.Context) error {
 	limit, every := patience, 2*time.Millisecond
@@ -229,7 +230,7 @@ func (s *Server) WaitReady(ctx context.Context) error {
 	}
 }
 
-// isReady asks once. A machine that boots may never answer who asked too early.
+// isReady probes once. A booting machine may never answer a probe that came too early.
 func (s *Server) isReady(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()

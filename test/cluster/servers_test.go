@@ -17,17 +17,18 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// cell is several servers of one cluster: n1 and n2 have a disk each and serve a
-// volume each, v1 and v2; n3 and n4 have none. Each is in a rack of its own.
+// cell is a four-server cluster: n1 and n2 have a disk each and serve a volume each, v1 and v2; n3
+// and n4 have none. Each is in a rack of its own.
 type cell struct {
 	servers map[string]*cluster.Server
 	open    map[*cluster.Server]*raw // each to the volume that the server serves
 }
 
-// survivesAny is what the status says of a cell that is as well as it can be.
+// survivesAny is the status text of a fully healthy cluster.
 const survivesAny = "3 voters in 3 racks; survives the loss of any one server or rack"
 
-// The life of a cell of several servers: what one step leaves the next begins with.
+// The lifecycle of a multi-server cluster. Each step starts from the state that the previous one
+// left.
 func TestCellOfSeveralServers(t *testing.T) {
 	t.Parallel() // it mostly waits for what takes ten seconds: to be trusted with a vote, and to count as dead
 	c := &cell{servers: map[string]*cluster.Server{}, open: map[*cluster.Server]*raw{}}
@@ -52,7 +53,7 @@ func TestCellOfSeveralServers(t *testing.T) {
 }
 
 func (c *cell) form(t *testing.T) {
-	// In no order: who joins waits for a server that knows the cluster.
+	// The start order does not matter: a joining server waits for one that knows the cluster.
 	for _, name := range []string{"n3", "n2", "n1"} {
 		if err := c.servers[name].Launch(); err != nil {
 			t.Fatal(err)
@@ -68,7 +69,7 @@ func (c *cell) form(t *testing.T) {
 	mentions(t, cli(t, c.servers["n2"], "status"), "All is well", "4 of 4 up, 2 without disks", "2 of 2 online")
 }
 
-// serve leaves connections that last for the whole test.
+// serve opens connections that last for the whole test.
 func (c *cell) serve(t, whole *testing.T) {
 	n1, n2, n3 := c.servers["n1"], c.servers["n2"], c.servers["n3"]
 	mentions(t, cliRefuses(t, n3, 1, "volume", "create", "three", "--size", "1GiB", "--replicas", "3"), "--replicas 2")
@@ -97,7 +98,7 @@ func (c *cell) serve(t, whole *testing.T) {
 	}
 }
 
-// copied: as a virtual machine is that was cloned.
+// copied duplicates a server, as cloning a virtual machine would.
 func (c *cell) copied(t *testing.T) {
 	n1, n2 := c.servers["n1"], c.servers["n2"]
 	dir := tempDir(t)
@@ -111,7 +112,7 @@ func (c *cell) copied(t *testing.T) {
 	mentions(t, cli(t, n2, "status"), "All is well", "4 of 4 up")
 }
 
-// handOver: no server notices by the silence of the leader that it is gone.
+// handOver checks that no server has to detect the leader's departure by a timeout.
 func (c *cell) handOver(t *testing.T) {
 	leader, bystander := c.leader(t)
 	before := map[string]int{}
@@ -166,7 +167,7 @@ func (c *cell) loseMajority(t *testing.T) {
 	})
 	r := c.open[bystander]
 	mentions(t, cli(t, bystander, "status"), "No leader confirms")
-	// A first write to a new part of the volume has to be placed, which waits.
+	// A first write to a new part of the volume needs an allocation, which waits.
 	page := make([]byte, 4096)
 	if _, err := r.send(cmdWrite, 0, 1<<30, len(page), page); err != nil {
 		t.Fatal(err)
@@ -218,8 +219,9 @@ func (c *cell) replace(t *testing.T) {
 		return slices.Contains(voters, "n4") && !slices.Contains(voters, "n3")
 	})
 	c.becomes(t, "n2", survivesAny)
-	// It was not dead after all, and comes back with what it had, when nobody speaks to it any more: a leader goes on for a
-	// while to try whom it removed, so that has to be another one.
+	// The server was not dead after all, and returns with its old state when no peer contacts it
+	// any more. A leader keeps contacting a server that it removed for a while, so the leader has
+	// to change first.
 	eventually(t, time.Minute, "n3 is no member", func() bool {
 		log := c.servers[statusOf(t, n1).Leader].Log()
 		at := strings.LastIndex(log, "updating configuration")
@@ -242,7 +244,7 @@ func (c *cell) replace(t *testing.T) {
 	mentions(t, cli(t, n1, "status"), "All is well", "4 of 4 up")
 }
 
-// cellStatus is `status -o json`, as far as tests ask.
+// cellStatus holds the fields of `status -o json` that tests use.
 type cellStatus struct {
 	Leader    string   `json:"leader"`
 	Voters    []string `json:"voters"`
@@ -257,7 +259,7 @@ func statusOf(t *testing.T, at *cluster.Server) (s cellStatus) {
 	return s
 }
 
-// becomes waits until the status says so.
+// becomes waits for the expected status.
 func (c *cell) becomes(t *testing.T, at, endurance string) {
 	t.Helper()
 	var s cellStatus
@@ -268,7 +270,7 @@ func (c *cell) becomes(t *testing.T, at, endurance string) {
 	})
 }
 
-// leader waits for one, and returns beside it the server of a volume that does not lead.
+// leader waits for a leader. It also returns a volume's primary that is not the leader.
 func (c *cell) leader(t *testing.T) (leader, bystander *cluster.Server) {
 	t.Helper()
 	eventually(t, 30*time.Second, "somebody leads", func() bool {
@@ -281,7 +283,7 @@ func (c *cell) leader(t *testing.T) (leader, bystander *cluster.Server) {
 	return leader, bystander
 }
 
-// undisturbed checks that what is done elsewhere does not reach the volume of a server.
+// undisturbed checks that actions on other servers do not affect a server's volume.
 func (c *cell) undisturbed(t *testing.T, s *cluster.Server, elsewhere func()) {
 	t.Helper()
 	use(t, c.open[s]) // if the server was started a moment ago nothing is open yet

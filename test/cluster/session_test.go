@@ -24,7 +24,7 @@ type device struct {
 	sockets []*raw
 }
 
-// session opens n sockets of one session. A refusal is the first socket's.
+// session opens n sockets of one session. A returned refusal comes from the first socket.
 func (d *device) session(number uint64, n int) error {
 	for range n {
 		r, err := dial(context.Background(), "tcp", fmt.Sprintf("127.0.0.1:%d", d.s.Ports.NBD))
@@ -52,7 +52,7 @@ func (d *device) close() {
 	}
 }
 
-// connectDevice opens a session that a test cannot go on without.
+// connectDevice opens a session, and fails the test on error.
 func connectDevice(t *testing.T, s *cluster.Server, u cluster.URIs, number uint64) *device {
 	t.Helper()
 	d := &device{s: s, export: u.Export()}
@@ -63,7 +63,7 @@ func connectDevice(t *testing.T, s *cluster.Server, u cluster.URIs, number uint6
 	return d
 }
 
-// ended reports whether the server has closed a connection: what was answered before is read and thrown away.
+// ended reports whether the server has closed a connection. It discards earlier replies.
 func ended(r *raw) bool {
 	_ = r.SetReadDeadline(time.Now().Add(patience))
 	_, err := io.Copy(io.Discard, r)
@@ -84,7 +84,7 @@ func hold(t *testing.T, s *cluster.Server) (release func()) {
 	}
 }
 
-// sent writes on a connection without waiting, and returns when the server has the write in hand.
+// sent writes on a connection without waiting, and returns when the server has received the write.
 func sent(t *testing.T, s *cluster.Server, r *raw, off int64, p []byte) {
 	t.Helper()
 	before := hits(t, s)
@@ -121,9 +121,8 @@ func finish(t *testing.T, what string, done func() (error, bool)) {
 	t.Fatalf("%s does not end", what)
 }
 
-// H04: a newer session of a device is answered when the older one is closed and
-// what it had sent is finished, and from then on nothing of the older one lands.
-// H05: the sockets of one session do not evict each other.
+// H04: a device's newer session is accepted once the older one is closed and drained, and no write
+// of the older one is applied afterwards. H05: the sockets of one session do not evict each other.
 func TestH04NewerSessionDrainsTheOlder(t *testing.T) {
 	s := start(t, "--allow-local-devices", "--fault-injection")
 	u := volume(t, s, "v", "64MiB")
@@ -170,10 +169,10 @@ func TestH04NewerSessionDrainsTheOlder(t *testing.T) {
 	}
 }
 
-// H72, B114, B150: publishing elsewhere is refused by name; the end of a
-// publication is answered when its sessions are closed and drained; then no
-// write of it lands and no name of it opens anything, and the next node reads
-// all that was acknowledged. Nobody asked the first node.
+// H72, B114, B150: publishing to a second node is refused, naming the first. Unpublish returns once
+// the attachment's sessions are closed and drained. After that none of its writes is applied, none
+// of its export names works, and the next node reads all acknowledged data. The first node's
+// cooperation is not needed.
 func TestH72UnpublishMeansIt(t *testing.T) {
 	s := start(t, "--allow-local-devices", "--fault-injection")
 	client := api(t, s)
@@ -251,8 +250,8 @@ func TestH72UnpublishMeansIt(t *testing.T) {
 	}
 }
 
-// B114 under load: writers of n1 on all sockets and on new connections all the
-// time. From the answer on nothing of n1 is acknowledged or lands.
+// B114 under load: n1 writes continuously on all sockets and on new connections. Once the detach
+// returns, no write from n1 is acknowledged or applied.
 func TestB114ForcedDetachUnderLoad(t *testing.T) {
 	s := start(t, "--allow-local-devices")
 	client := api(t, s)
@@ -325,8 +324,8 @@ func TestB114ForcedDetachUnderLoad(t *testing.T) {
 	}
 }
 
-// H72 with the primary dead: a detach that it did not confirm stands, and is
-// confirmed by the next process, though nobody opens the volume.
+// H72 with the primary dead: a detach that it did not confirm stays in effect, and is confirmed by
+// the next process, though no client opens the volume.
 func TestH72DetachWithTheServerDead(t *testing.T) {
 	s := start(t, "--allow-local-devices", "--fault-injection")
 	u := volume(t, s, "v", "64MiB")
@@ -368,8 +367,8 @@ func TestH72DetachWithTheServerDead(t *testing.T) {
 	}
 }
 
-// H87: a buffered disk refuses this host's own kernel, and tells what helps;
-// plain clients and whoever knows no token see no difference.
+// H87: a buffered disk refuses a kernel device on the same host, and names the remedy. Plain
+// clients and clients without a token see no difference.
 func TestH87BufferedDiskRefusesTheLocalConsumer(t *testing.T) {
 	s := start(t, "--io-mode", "buffered")
 	u := volume(t, s, "v", "64MiB")

@@ -236,7 +236,7 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 			told := cli(t, s, "events")
 			return strings.Contains(told, "DiskFailed") && strings.Contains(told, "head.img")
 		})
-		// What was written is lost, which is an error, and never zeros.
+		// Reading lost data returns an error, never zeros.
 		r, err := open(s, u)
 		if err == nil {
 			_ = r.SetReadDeadline(time.Now().Add(time.Second))

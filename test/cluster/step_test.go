@@ -13,9 +13,9 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// The server is held at each named step of a volume's life and killed there.
-// Whatever had been done, the same life can be led again from the beginning,
-// what was acknowledged is there, and nothing is left behind at its end.
+// The server is paused and killed at each fault point of a volume's lifecycle. After each kill the
+// lifecycle can be repeated from the start, acknowledged changes persist, and nothing is left
+// behind at the end.
 func TestKillAtEveryStep(t *testing.T) {
 	for _, point := range []string{
 		"metadata.create", "metadata.read", "metadata.commit",
@@ -61,7 +61,7 @@ func TestKillAtEveryStep(t *testing.T) {
 	}
 }
 
-// life is a volume's, and what of it was acknowledged so far.
+// life is a volume's lifecycle and the steps acknowledged so far.
 type life struct {
 	s       *cluster.Server
 	written bool // the first block
@@ -70,7 +70,7 @@ type life struct {
 var lifeContent = bytes.Repeat([]byte("alive. !"), 512)
 
 func (l *life) lead(ctx context.Context) error {
-	// A repeat meets the volume at either size, or not at all.
+	// A retry finds the volume at either size, or not at all.
 	_, err := l.s.CLI(ctx, "volume", "show", "v")
 	if err != nil {
 		if err := l.s.CreateVolume(ctx, "v", "64MiB", "--durability", "flush"); err != nil {
@@ -133,7 +133,7 @@ func disarm(t *testing.T, s *cluster.Server) {
 	}
 }
 
-// hits is how often the armed rules were met.
+// hits is how often the armed fault rules fired.
 func hits(t *testing.T, s *cluster.Server) (n int) {
 	t.Helper()
 	_, body, err := s.Get(t.Context(), "/faults")

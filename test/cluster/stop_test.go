@@ -7,9 +7,8 @@ import (
 	"time"
 )
 
-// A server that is stopped in order hands over what it serves: who uses a volume
-// meets a short pause, also on a session that goes through another server. What has
-// no other copy is named.
+// A server that stops gracefully hands over its volumes. Clients see a short pause, including
+// relayed sessions. The server names the volumes that have no other replica.
 func TestStopHandsOver(t *testing.T) {
 	t.Parallel() // it mostly waits
 	r := threeRacks(t, "24MiB", nil)

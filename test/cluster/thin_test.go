@@ -95,7 +95,8 @@ func TestSpaceFollowsUse(t *testing.T) {
 	t.Logf("space was back %v after the delete", took)
 }
 
-// 4 KiB every 64 KiB: holes stay holes, and a small trim gives its part back or keeps it, but never takes more.
+// 4 KiB every 64 KiB: holes stay holes, and a small trim may or may not free space, but never
+// allocates more.
 func TestB142HolesAreHoles(t *testing.T) {
 	s := start(t)
 	u := volume(t, s, "v", "1GiB", "--durability", "flush")

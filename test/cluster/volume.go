@@ -43,7 +43,7 @@ func ExitCode(err error) int {
 // MetadataAddress is where the CLI connects.
 func (s *Server) MetadataAddress() string { return fmt.Sprintf("%s:%d", s.Host(), s.Ports.Metadata) }
 
-// URIs are the two ways to one attachment's export.
+// URIs are the two addresses of one attachment's export.
 type URIs struct {
 	TCP    string // nbd://HOST:PORT/<id>/<token>
 	Socket string // nbd+unix:///<id>/<token>?socket=PATH; empty if another host serves the volume
@@ -72,7 +72,7 @@ func (s *Server) CreateVolume(ctx context.Context, name, size string, flags ...s
 	return err
 }
 
-// Attach gives this host the right to connect and returns the ways.
+// Attach attaches a volume to this host and returns its URIs.
 func (s *Server) Attach(ctx context.Context, name string, flags ...string) (URIs, error) {
 	out, err := s.CLI(ctx, append([]string{"attach", name}, flags...)...)
 	if err != nil {
