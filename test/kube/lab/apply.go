@@ -16,7 +16,8 @@ import (
 	"k8s.io/client-go/restmapper"
 )
 
-// Applier sends manifests to the API server as `kubectl apply --server-side` does. A field that no kind has is refused.
+// Applier sends manifests to the API server as `kubectl apply --server-side` does. Unknown fields
+// are rejected.
 type Applier struct {
 	objects dynamic.Interface
 	kinds   meta.ResettableRESTMapper
@@ -31,7 +32,7 @@ func (c *ControlPlane) NewApplier() (*Applier, error) {
 	return &Applier{objects, restmapper.NewDeferredDiscoveryRESTMapper(memory.NewMemCacheClient(c.Client.Discovery()))}, nil
 }
 
-// Apply sends one object; with dry, the API server only says what it thinks of it.
+// Apply sends one object; with dry, the API server only validates it.
 func (a *Applier) Apply(ctx context.Context, o *unstructured.Unstructured, dry bool) error {
 	kind := o.GroupVersionKind()
 	mapping, err := a.kinds.RESTMapping(kind.GroupKind(), kind.Version)

@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// Cell is a cluster of our servers, one in each rack.
+// Cell is a cluster of Gabion servers, one in each rack.
 type Cell struct {
 	Servers []*cluster.Server
 	API     *client.Client // of the metadata service
@@ -23,12 +23,13 @@ type Cell struct {
 	address string // of all servers
 }
 
-// startCell starts a server named "server-RACK" for each rack, the first of which founds the cluster.
+// startCell starts a server named "server-RACK" for each rack, the first of which bootstraps the
+// cluster.
 func startCell(ctx context.Context, dir, binary string, cell Options) (*Cell, error) {
 	c := &Cell{binary: binary, address: cmp.Or(cell.Address, "127.0.0.1")}
 	flags := []string{"--fault-injection"}
 	if cell.Address != "" {
-		// Virtual machines connect from this one, whose own devices need direct access.
+		// Virtual machines appear to connect from this host, and local devices need direct I/O.
 		flags = append(flags, "--listen=0.0.0.0", "--advertise="+cell.Address, "--insecure", "--io-mode=direct")
 	}
 	for i, rack := range cell.Racks {

@@ -47,11 +47,12 @@ func NodeToken(node string) string { return "kubelet-" + node }
 // Kubelets are the nodes that a kubelet can run for.
 var Kubelets = []string{"vm-a", "vm-b"}
 
-// ServiceIP is where pods find the API server, at port 443, if somebody brings them there.
+// ServiceIP is where pods find the API server, at port 443, provided that traffic is forwarded to
+// it.
 const ServiceIP = "10.96.0.1"
 
-// startControlPlane starts all programs and returns when pods can be made and are scheduled. A node is NotReady when nothing was
-// heard of it for the grace.
+// startControlPlane starts all programs and returns when pods can be made and are scheduled. A node
+// is NotReady after the grace period without a heartbeat.
 func startControlPlane(ctx context.Context, dir, programs string, grace time.Duration) (*ControlPlane, error) {
 	c := &ControlPlane{dir: dir, program: filepath.Join(programs, "kube")}
 	var err error
@@ -175,7 +176,7 @@ func (c *ControlPlane) Kubeconfig(user, token string) (string, error) {
 	}, path)
 }
 
-// stop ends the programs, those that need others first.
+// stop ends the programs in reverse dependency order.
 func (c *ControlPlane) stop() {
 	for _, p := range slices.Backward(c.processes) {
 		p.Stop()

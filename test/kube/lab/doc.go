@@ -1,3 +1,4 @@
-// Package lab runs a real Kubernetes in small: its control plane and the CSI sidecars as processes on loopback, beside our
-// servers and our driver. Tests in the packages beside this one say what must hold.
+// Package lab runs a small, real Kubernetes cluster: its control plane and the CSI sidecars run as
+// processes on loopback, alongside Gabion's servers and driver. The tests are in the sibling
+// packages.
 package lab

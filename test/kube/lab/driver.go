@@ -21,8 +21,8 @@ import (
 // Namespace is where the chart is installed.
 const Namespace = "gabion"
 
-// Driver is one pod of the chart's controller, as processes of this machine: its containers with their arguments, its
-// ServiceAccount and its name. The pod itself waits for a node that never comes.
+// Driver is one pod of the chart's controller, as processes of this machine: its containers with
+// their arguments, its ServiceAccount and its name. The pod itself is never scheduled.
 type Driver struct {
 	Pod                                                     string
 	Controller, Provisioner, Attacher, Resizer, Snapshotter *Process
@@ -39,21 +39,21 @@ func (d *Driver) Start() {
 	}
 }
 
-// Stop ends all containers at once, as the end of their node does.
+// Stop ends all containers at once, as a node failure would.
 func (d *Driver) Stop() {
 	for _, p := range d.processes() {
 		p.Stop()
 	}
 }
 
-// valuesFor are the chart's where servers and controller run outside of the cluster.
+// valuesFor returns the chart values for running the servers and the controller outside Kubernetes.
 func valuesFor(servers string, o Options) string {
 	fence := fmt.Sprintf("{enabled: %t, grace: %s}", o.Fence > 0, max(o.Fence, time.Second))
 	return fmt.Sprintf("server: {enabled: false}\nservers: [%s]\ncontroller: {nodeSelector: {gabion.dev/outside: \"true\"}, fenceDeadNodes: %s}\nsnapshots: {enabled: true}\n%s",
 		servers, fence, o.Values)
 }
 
-// install applies the chart and lays out the pods of its controller. None is started.
+// install applies the chart and configures the pods of its controller. None is started.
 func (l *Lab) install(ctx context.Context, programs string, o Options) ([]*Driver, error) {
 	manifests, _, err := deploy.Render(valuesFor(l.Addresses(), o))
 	if err != nil {
@@ -88,7 +88,7 @@ func (l *Lab) install(ctx context.Context, programs string, o Options) ([]*Drive
 	return l.replicas(ctx, programs, controller)
 }
 
-// replicas lays out each pod of a Deployment that Kubernetes has made.
+// replicas configures each pod of a Deployment that Kubernetes has made.
 func (l *Lab) replicas(ctx context.Context, programs string, d *appsv1.Deployment) (all []*Driver, err error) {
 	account := d.Spec.Template.Spec.ServiceAccountName
 	token, err := l.Client.CoreV1().ServiceAccounts(Namespace).CreateToken(ctx, account, &authv1.TokenRequest{}, metav1.CreateOptions{})
@@ -120,7 +120,7 @@ func (l *Lab) replicas(ctx context.Context, programs string, d *appsv1.Deploymen
 	return all, nil
 }
 
-// outside lays out the containers of a pod of the controller.
+// outside configures the containers of a controller pod as local processes.
 func (l *Lab) outside(pod *corev1.Pod, programs, kubeconfig string) (*Driver, error) {
 	d := &Driver{Pod: pod.Name}
 	socket := filepath.Join(l.dir, pod.Name[strings.LastIndexByte(pod.Name, '-')+1:]+".sock") // short: its path has 107 bytes at most
@@ -130,7 +130,7 @@ func (l *Lab) outside(pod *corev1.Pod, programs, kubeconfig string) (*Driver, er
 			return nil, err
 		}
 		http := fmt.Sprintf("127.0.0.1:%d", ports[0])
-		// Of two equal flags the last one counts.
+		// If a flag is repeated, the last value wins.
 		var line []string
 		var process **Process
 		switch c.Name {
@@ -153,7 +153,7 @@ func (l *Lab) outside(pod *corev1.Pod, programs, kubeconfig string) (*Driver, er
 			line = append(line, "--kubeconfig="+kubeconfig, "--csi-address="+socket, "--http-endpoint="+http, "--v=4", "--kube-api-qps=50", "--kube-api-burst=100",
 				"--leader-election-namespace="+Namespace, "--leader-election-lease-duration=6s", "--leader-election-renew-deadline=4s", "--leader-election-retry-period=500ms")
 		}
-		// Sidecars know each other by the names of their hosts.
+		// Sidecars identify each other by host name.
 		*process = newProcess(l.dir, pod.Name+"-"+c.Name, append([]string{"unshare", "--uts", "sh", "-c", `hostname "$0"; exec "$@"`, pod.Name}, line...)...)
 		(*process).env = []string{"NAMESPACE=" + Namespace, "POD_NAME=" + pod.Name}
 	}

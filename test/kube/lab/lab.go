@@ -16,13 +16,14 @@ import (
 type Options struct {
 	Racks []string      // one server each
 	Grace time.Duration // a node is NotReady when nothing was heard of it for so long
-	// Address is one of this machine's at which others reach the servers, in a network that nobody else is on. "": none do.
+	// Address is a local address, on a private network, at which other hosts reach the servers. It
+	// is empty if none need to.
 	Address string
 	Fence   time.Duration // a node is fenced when it was NotReady for so long; 0: never
 	Values  string        // of the chart, as YAML, beside servers, server and controller
 }
 
-// Lab is a control plane with our driver installed, and a cell of our servers behind it.
+// Lab is a control plane with the CSI driver installed, backed by a Gabion cluster.
 type Lab struct {
 	*ControlPlane
 	*Cell
@@ -73,7 +74,7 @@ func Start(ctx context.Context, o Options) (l *Lab, err error) {
 	return l, nil
 }
 
-// Run starts one more program. It is reported of like the others, and ends with the lab.
+// Run starts one more program. It appears in reports like the others, and ends with the lab.
 func (l *Lab) Run(name string, line ...string) *Process {
 	p := newProcess(l.dir, name, line...)
 	p.Start()

@@ -16,8 +16,8 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// AddNode makes a node without a machine: all that a kubelet and our node plugin would say of it. Pods are scheduled on it
-// and volumes attached, but nothing runs there.
+// AddNode creates a fake node, with the objects that a kubelet and the node plugin would register.
+// Pods are scheduled on it and volumes attached, but nothing runs there.
 func (l *Lab) AddNode(ctx context.Context, name, rack string) error {
 	nodes := l.Client.CoreV1().Nodes()
 	n, err := nodes.Create(ctx, &corev1.Node{ObjectMeta: metav1.ObjectMeta{
@@ -47,8 +47,8 @@ func (l *Lab) AddNode(ctx context.Context, name, rack string) error {
 	return err
 }
 
-// Beat says every few seconds that all nodes are there, as their kubelets would, until ctx ends. The controller that detaches
-// volumes may take one for mounted until it hears of its node.
+// Beat sends a heartbeat for all nodes every few seconds, as their kubelets would, until ctx ends.
+// The attach/detach controller may consider a volume mounted until it gets an update from its node.
 func (l *Lab) Beat(ctx context.Context) {
 	nodes := l.Client.CoreV1().Nodes()
 	for t := time.NewTicker(5 * time.Second); ; {

@@ -9,7 +9,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Open connects to a volume by the right that a node was given, as its node plugin would. So a hand-made node reads and writes.
+// Open connects to a volume with a node's attachment, as its node plugin would. This lets a fake
+// node read and write.
 func (l *Lab) Open(ctx context.Context, volume, node string) (*nbd.Client, error) {
 	id, err := block.ParseUUID(volume)
 	if err != nil {

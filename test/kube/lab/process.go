@@ -28,7 +28,7 @@ type Process struct {
 // restartPause is between the end of a program and its next start.
 const restartPause = 200 * time.Millisecond
 
-// newProcess lays out a process whose output goes to a file in dir; Start runs it.
+// newProcess configures a process whose output goes to a file in dir; Start runs it.
 func newProcess(dir, name string, line ...string) *Process {
 	return &Process{Name: name, line: line, log: filepath.Join(dir, name+".log")}
 }

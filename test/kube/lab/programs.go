@@ -13,7 +13,8 @@ import (
 	"time"
 )
 
-// module is one of the nested modules that foreign programs are built from, with what decides on the result.
+// module is a nested module from which third-party programs are built, with the inputs that
+// determine the build.
 type module struct {
 	dir    string     // below the one of the tests
 	builds [][]string // arguments of `go build`, each with packages of programs that share them
@@ -23,7 +24,8 @@ type module struct {
 
 const kubernetesVersion = "1.36.3"
 
-// kubernetesPrograms are the control plane, the kubelet and the sidecars: the first time, they take ten minutes of a processor.
+// kubernetesPrograms are the control plane, the kubelet and the sidecars: their first build takes
+// ten CPU minutes.
 var kubernetesPrograms = module{dir: "programs", builds: [][]string{{
 	"-ldflags", "-s -w -X k8s.io/component-base/version.gitVersion=v" + kubernetesVersion +
 		" -X k8s.io/component-base/version.gitMajor=1 -X k8s.io/component-base/version.gitMinor=36",

@@ -10,13 +10,13 @@ import (
 	"k8s.io/client-go/rest"
 )
 
-// Patience is how long anything may take that a test waits for: far longer than it needs, because the machine may be busy.
+// Patience is the timeout for every wait in a test. It is generous because the machine may be busy.
 const Patience = time.Minute
 
-// pollPause is between two looks at something that is waited for.
+// pollPause is the polling interval.
 const pollPause = 100 * time.Millisecond
 
-// Until looks again and again until there is nothing left to complain of. Its error is the last complaint.
+// Until polls until the check returns no error. If it gives up, it returns the last error.
 func Until(ctx context.Context, limit time.Duration, check func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()

@@ -14,8 +14,8 @@ import (
 // reportedLines is how much of each log a report has.
 const reportedLines = 40
 
-// Report writes what helps to find out why something in the given namespaces failed: what became of their objects, events, and the
-// ends of the logs.
+// Report writes diagnostics for a failure in the given namespaces: object states, events, and the
+// tails of the logs.
 func (l *Lab) Report(w io.Writer, namespaces ...string) {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()

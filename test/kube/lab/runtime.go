@@ -1,6 +1,7 @@
 package lab
 
-// runtimePrograms run the containers of a kubelet. They are static: a virtual machine has no libraries of this one.
+// runtimePrograms run the containers of a kubelet. They are statically linked, because a VM lacks
+// the host's libraries.
 var runtimePrograms = module{dir: "cri", cgo: true, builds: [][]string{{
 	"-tags", "seccomp netgo osusergo static_build no_btrfs no_devmapper no_zfs no_aufs",
 	"-ldflags", "-s -w -extldflags -static -X github.com/containerd/containerd/v2/version.Version=v2.2.9",

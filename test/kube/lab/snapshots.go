@@ -13,10 +13,10 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 )
 
-// snapshotKinds are the files of the definitions of VolumeSnapshots and what belongs to them.
+// snapshotKinds are the CRD files for VolumeSnapshot and its related kinds.
 const snapshotKinds = "snapshot.storage.k8s.io_*.yaml"
 
-// startSnapshots gives the cluster what snapshots need and the chart does not bring: their kinds, and the controller.
+// startSnapshots installs the snapshot CRDs and controller, which the chart does not include.
 func (l *Lab) startSnapshots(ctx context.Context, programs string) error {
 	files, err := filepath.Glob(filepath.Join(programs, snapshotKinds))
 	if err != nil || len(files) == 0 {
@@ -83,13 +83,13 @@ func (l *Lab) Snapshot(ctx context.Context, namespace, name, claim string) (*sna
 	})
 }
 
-// OfSnapshot and OfClaim are what a claim is to be made of.
+// OfSnapshot returns the data source for a claim restored from a snapshot.
 func OfSnapshot(name string) *corev1.TypedLocalObjectReference {
 	group := snapshotv1.GroupName
 	return &corev1.TypedLocalObjectReference{APIGroup: &group, Kind: "VolumeSnapshot", Name: name}
 }
 
-// OfClaim makes it a clone.
+// OfClaim returns the data source for a clone of a claim.
 func OfClaim(name string) *corev1.TypedLocalObjectReference {
 	return &corev1.TypedLocalObjectReference{Kind: "PersistentVolumeClaim", Name: name}
 }
