@@ -13,8 +13,8 @@ import (
 	"github.com/gabion-storage/gabion/csi/driver"
 )
 
-// Fill writes a file into the volume from its beginning, over the wire, as a consumer does who is no node: the volume is
-// attached to nobody else. The flags are nbdcopy's.
+// Fill copies a file to the start of the volume over the network, as a consumer outside the
+// orchestrator would. The volume must have no other attachment. The flags are passed to nbdcopy.
 func (s *Server) Fill(v *Volume, file string, flags ...string) {
 	uri := s.Attach(v.ID, "filler")
 	s.t.Sh("nbdcopy", append(flags, "--flush", file, uri)...)
@@ -73,7 +73,7 @@ func open(t *T, path string) *os.File {
 	return f
 }
 
-// Touched is a mark of a volume's image that every write to it changes.
+// Touched returns a fingerprint of a volume's image that changes with every write.
 func (s *Server) Touched(v *Volume) string {
 	var st syscall.Stat_t
 	s.t.Check(syscall.Stat(s.Image(v), &st), "the image of %s", v.Name)
@@ -104,7 +104,7 @@ func (v *Volume) NotStaged(what string, words ...string) {
 	}
 }
 
-// Abnormal is what the node says is wrong with the volume's condition; "": nothing.
+// Abnormal returns the problem that the node reports for the volume, or "" if there is none.
 func (v *Volume) Abnormal() (message string) {
 	v.must("stats", func(ctx context.Context) error {
 		a, err := v.TryStats(ctx)

@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Disk is a file system of its own under a server's disk, which can be small, and can lose what was not synced.
+// Disk is a dedicated file system for a server's disk. It can be small, and can lose unsynced data.
 type Disk struct {
 	t    *T
 	s    *Server
@@ -56,7 +56,7 @@ func (d *Disk) LoseUnsynced() {
 // ballast is the file that fills a disk.
 func (d *Disk) ballast() string { return filepath.Join(d.s.Disk, "ballast") }
 
-// Fill leaves so many MiB of the disk free, the server's own reserve not counted.
+// Fill leaves the given number of MiB of the disk free, the server's own reserve not counted.
 func (d *Disk) Fill(mib int) {
 	var st unix.Statfs_t
 	d.t.Check(unix.Statfs(d.s.Disk, &st), "the disk")

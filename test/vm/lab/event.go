@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// EventKind says what an Event tells.
+// EventKind is the type of an Event.
 type EventKind string
 
 // The kinds of events, in the order in which a scenario may have them.
@@ -38,7 +38,7 @@ type Events struct {
 // NewEvents writes to w.
 func NewEvents(w io.Writer) *Events { return &Events{w: w} }
 
-// Send writes one event; a host that is gone is nobody's concern.
+// Send writes one event. It ignores errors, since the host may be gone.
 func (e *Events) Send(ev Event) {
 	ev.Uptime = Uptime()
 	b, err := json.Marshal(ev)

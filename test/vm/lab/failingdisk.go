@@ -5,7 +5,7 @@ import (
 	"strings"
 )
 
-// FailingDisk is a Disk on a device that fails as it is told.
+// FailingDisk is a Disk on a device that fails on demand.
 type FailingDisk struct {
 	*Disk
 	name    string // of the device mapper's device
@@ -24,7 +24,8 @@ const (
 	Dead          DiskFault = "error"
 )
 
-// FailingDiskOf gives a server that has not been started yet a disk of a size in MiB, which is well at first.
+// FailingDiskOf gives a server that has not been started yet a disk of a size in MiB, which is
+// initially healthy.
 func (t *T) FailingDiskOf(s *Server, mib int) *FailingDisk {
 	t.Sh("modprobe", "-a", "dm_mod", "dm_flakey")
 	image := t.diskImage(s, mib)
@@ -52,7 +53,8 @@ func (d *FailingDisk) Fail(f DiskFault) {
 	d.t.Sh("dmsetup", "resume", d.name)
 }
 
-// Repair kills the server, makes the disk well, and mounts it as it was when it began to fail. The server is not started again.
+// Repair kills the server, clears the fault, and mounts it as it was when it began to fail. The
+// server is not started again.
 func (d *FailingDisk) Repair() {
 	d.s.Kill()
 	d.t.Sh("umount", d.s.Disk) // it fails until then, so nothing is written late

@@ -35,7 +35,7 @@ func Threads(pid int) int {
 	return len(all)
 }
 
-// Parked is how many threads of a process wait in the kernel and cannot be killed.
+// Parked counts a process's threads in uninterruptible sleep.
 func Parked(pid int) (n int) {
 	all, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", pid))
 	for _, path := range all {
@@ -46,7 +46,7 @@ func Parked(pid int) (n int) {
 	return n
 }
 
-// Health is what the node says is wrong with the volume: status and message of each trouble.
+// Health returns the status and message of each problem that the node reports for the volume.
 func (v *Volume) Health() (wrong []string) {
 	v.must("health", func(ctx context.Context) (err error) {
 		wrong, err = v.TryHealth(ctx)
@@ -55,7 +55,7 @@ func (v *Volume) Health() (wrong []string) {
 	return wrong
 }
 
-// TryHealth is Health for what may fail.
+// TryHealth is like Health, but returns the error.
 func (v *Volume) TryHealth(ctx context.Context) (wrong []string, err error) {
 	a, err := v.node.NodeClient.NodeGetVolumeHealth(ctx, &csispec.NodeGetVolumeHealthRequest{VolumeId: v.ID, StagingTargetPath: v.Staging()})
 	for _, h := range a.GetVolumeHealth().GetHealthStatuses() {
@@ -64,5 +64,5 @@ func (v *Volume) TryHealth(ctx context.Context) (wrong []string, err error) {
 	return wrong, err
 }
 
-// Gone says that the volume was deleted, or is deleted by somebody else.
+// Gone records that the volume has been or will be deleted by other means.
 func (v *Volume) Gone() { v.ID = "" }

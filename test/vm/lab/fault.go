@@ -11,8 +11,8 @@ import (
 	"time"
 )
 
-// Everywhere lets a server listen on all addresses of storage, so that it is reached at both, and its fault points over
-// loopback. It says that it is at AddrA.
+// Everywhere makes a server listen on all addresses of the storage namespace, so that it is
+// reachable at both, and its fault points over loopback. It advertises AddrA.
 func Everywhere() []string { return []string{"--listen", "0.0.0.0", "--advertise", AddrA} }
 
 // Fault is a rule of the server's fault points.
@@ -36,7 +36,7 @@ func (s *Server) Arm(f Fault) {
 // Disarm ends the rules of a point, or all.
 func (s *Server) Disarm(point string) { s.faults(http.MethodDelete, "?point="+point, "") }
 
-// Hits is how often the rules of a point were met.
+// Hits is how often the rules of a point fired.
 func (s *Server) Hits(point string) (n int) {
 	var rules []Fault
 	s.t.Check(json.Unmarshal([]byte(s.faults(http.MethodGet, "", "")), &rules), "the faults")
@@ -48,7 +48,7 @@ func (s *Server) Hits(point string) (n int) {
 	return n
 }
 
-// AwaitHit waits until a rule of the point was met.
+// AwaitHit waits until a rule of the point has fired.
 func (s *Server) AwaitHit(point string) {
 	s.t.Eventually(20*time.Second, "the server is at "+point, func() bool { return s.Hits(point) > 0 })
 }
@@ -89,7 +89,7 @@ func hasAll(s string, words []string) bool {
 	return true
 }
 
-// CutOff makes the wire swallow what one connection sends and receives, as a path does that has died: nobody is told.
+// CutOff silently drops one connection's packets in both directions, as a dead network path would.
 func (n *Network) CutOff(c Connection) {
 	rule := func(hook, local, remote string) string {
 		return fmt.Sprintf("table inet path {\nchain %[1]s {\ntype filter hook %[1]s priority 0\ntcp %[2]s %[4]d tcp %[3]s %[5]d drop\n}\n}",

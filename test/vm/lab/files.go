@@ -22,7 +22,7 @@ func content(text string) []byte {
 // Write writes a recognisable content to a file, made if absent, or to the beginning of a device, and syncs it.
 func (t *T) Write(path, text string) { t.Check(TryWrite(path, text), "writing %s", path) }
 
-// TryWrite is Write for what may fail.
+// TryWrite is like Write, but returns the error.
 func TryWrite(path, text string) error {
 	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE, 0o600)
 	if err != nil {

@@ -47,10 +47,10 @@ func readKernelLog() []string {
 	}
 }
 
-// never is what no scenario may see.
+// never matches kernel messages that fail any scenario.
 var never = regexp.MustCompile(`BUG:|WARNING:|Oops|general protection|blocked for more than|Kernel panic|refcount_t|KASAN|Call Trace`)
 
-// ioError is what a workload's kernel says when an error has reached it.
+// ioError matches the kernel's messages for an I/O error that reached a workload.
 var ioError = regexp.MustCompile(`I/O error|EXT4-fs (error|warning)|EXT4-fs \(.*\): (error|Remounting filesystem read-only|failed to convert)|JBD2: .*[Ee]rror|Aborting journal|XFS .*(error|Corruption|[Ss]hutting down|shutdown)`)
 
 // KernelLines are the kernel's messages of this scenario that match.
@@ -74,8 +74,8 @@ func (t *T) NoIOErrors() {
 	}
 }
 
-// known are warnings of kernels about themselves that say nothing about their users: Linux 6.1's mq-deadline counts a
-// request twice that nbd sends again, and says so when the device goes.
+// known lists kernel warnings that indicate no fault in user space. Linux 6.1's mq-deadline counts
+// a request twice when nbd resends it, and warns when the device is removed.
 var known = regexp.MustCompile(`WARNING: .* dd_exit_sched`)
 
 func (t *T) checkKernel() {
@@ -99,7 +99,8 @@ func (t *T) checkKernel() {
 	}
 }
 
-// Tolerate lets the kernel's log have a dump that begins and ends with lines of such texts, and returns how many there are.
+// Tolerate allows kernel log dumps whose first and last lines contain the given texts, and returns
+// their number.
 func (t *T) Tolerate(begin, end string) int {
 	t.tolerated, t.toleratedEnd = begin, end
 	return len(t.KernelLines(regexp.QuoteMeta(begin)))

@@ -19,7 +19,7 @@ import (
 	"github.com/gabion-storage/gabion/nbd/kernel"
 )
 
-// InUse is the code of a call that is refused because somebody uses the device.
+// InUse is the code of a call that is refused because the device is in use.
 const InUse = codes.FailedPrecondition
 
 // pluginHTTP is where a plugin with Injectable listens.
@@ -74,7 +74,8 @@ func (p *Plugin) KillAt(point string, call func(context.Context) error) {
 	p.KillWhen(point, p.Holding, call)
 }
 
-// KillWhen runs a call and kills the plugin as soon as something is seen. A call that ends before it fails the scenario.
+// KillWhen runs a call and kills the plugin as soon as a condition holds. A call that ends before
+// it fails the scenario.
 func (p *Plugin) KillWhen(what string, seen func() bool, call func(context.Context) error) {
 	ctx, cancel := p.t.call()
 	defer cancel()
@@ -92,8 +93,8 @@ func (p *Plugin) KillWhen(what string, seen func() bool, call func(context.Conte
 	<-ended
 }
 
-// Baseline remembers what the node has of devices, mounts, state and connections to volumes, and returns what there is
-// beyond it later on. What is on its way out gets a moment.
+// Baseline records the node's devices, mounts, state and volume connections. The returned function
+// lists any additions, after a grace period for those being removed.
 func (t *T) Baseline() (beyond func() []string) {
 	before := ofVolumes()
 	return func() (left []string) {
@@ -133,7 +134,7 @@ func (v *Volume) Devices() (all []string) {
 	return all
 }
 
-// Backend is what an nbd device says it is.
+// Backend returns an nbd device's backend identifier.
 func Backend(device string) string { return backend("/sys/block/" + device) }
 
 // TryUntil repeats a call as an orchestrator does until it succeeds, within the limit.
@@ -190,14 +191,15 @@ func (t *T) Background(f func()) (stop func()) {
 	return stop
 }
 
-// Elsewhere runs a program beside the storage, as another consumer would: past whatever is dropped on the wire.
+// Elsewhere runs a program in the storage namespace, as another consumer. Injected packet loss does
+// not affect it.
 func (t *T) Elsewhere(args ...string) string {
 	out, err := t.TryElsewhere(args...)
 	t.Check(err, "elsewhere: %s", strings.Join(args, " "))
 	return out
 }
 
-// TryElsewhere is Elsewhere for what may fail.
+// TryElsewhere is like Elsewhere, but returns the error.
 func (t *T) TryElsewhere(args ...string) (string, error) {
 	return run(t.ctx, "nsenter", append([]string{"--net=/run/netns/" + storageNS, "--"}, args...)...)
 }
@@ -209,7 +211,7 @@ type Foreign struct {
 	linux   *kernel.Linux
 }
 
-// TryForeign makes a device of another program at an index, of an export.
+// TryForeign connects an export to the device at an index, as another program would.
 func (t *T) TryForeign(uri string, index int, name string) (*Foreign, error) {
 	target, err := client.ParseURI(uri)
 	if err != nil {
@@ -238,7 +240,7 @@ func (v *Volume) Disconnect() {
 	v.t.Check(kernel.NewLinux().Disconnect(index), "disconnecting %s", v.Device())
 }
 
-// Settle waits until the device manager has looked at all that has changed, and has no device open.
+// Settle waits until the device manager has processed all events, and has no device open.
 func (t *T) Settle() { t.Sh("udevadm", "settle", "--timeout=20") }
 
 // FDs is how many descriptors a process has.

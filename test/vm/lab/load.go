@@ -20,24 +20,24 @@ import (
 
 const loadBlock = 4096
 
-// Shape is how many workers a load has at each place, and the size of the span in which each writes blocks in random
-// order, syncing after each.
+// Shape is how many workers a load has per target, and the size of the span in which each writes
+// blocks in random order, syncing after each.
 type Shape struct {
 	Workers int
 	Span    int64
 	Pace    time.Duration // between two operations of a worker
 }
 
-// The shapes of loads: an ordinary one, one that has 32 requests in flight at each place as soon as none is answered, and
-// one for many places. Their pace leaves the emulator's processors to what the scenario does.
+// The load shapes: an ordinary one, one that reaches 32 requests in flight per target when replies
+// stop, and one for many targets. They are paced to leave the emulator CPU time for the scenario.
 var (
 	Ordinary = Shape{Workers: 4, Span: 512 << 10, Pace: 400 * time.Millisecond}
 	Deep     = Shape{Workers: 32, Span: 128 << 10, Pace: 300 * time.Millisecond}
 	Light    = Shape{Workers: 1, Span: 128 << 10, Pace: 500 * time.Millisecond}
 )
 
-// Load is a workload that writes self-describing blocks and syncs each, until Stop. Any error of a write or a sync is a
-// failure of the scenario, and so is a block that reads as what it must not.
+// Load is a workload that writes self-describing blocks and syncs each, until Stop. Any error of a
+// write or a sync is a failure of the scenario, and so is a block with disallowed content.
 type Load struct {
 	t       *T
 	start   time.Time
@@ -84,8 +84,8 @@ func (t *T) LoadOf(shape Shape, places ...string) *Load {
 	return l
 }
 
-// watch sleeps, and notes how much later than it asked it goes on: so long the guest had no processor. A guest whose clock
-// counts instructions is never late.
+// watch sleeps and records how late it wakes, which is how long the guest had no CPU. A guest whose
+// clock counts instructions is never late.
 func (l *Load) watch() {
 	const nap, usual = 50 * time.Millisecond, 10 * time.Millisecond
 	for {
@@ -144,7 +144,8 @@ func (w *worker) run() {
 	}
 }
 
-// write writes one block and syncs it. The page cache answers reads at once; durable is what was synced.
+// write writes one block and syncs it. The page cache answers reads at once; only synced data is
+// durable.
 func (w *worker) write() error {
 	off := w.random.Int64N(w.span/loadBlock) * loadBlock
 	entry := w.log.Write(off, loadBlock, false)
@@ -204,13 +205,15 @@ func (l *Load) Stall() time.Duration {
 // requestTimeout is what a request in flight on a dead socket waits before the kernel sends it again.
 const requestTimeout = 3 * time.Second
 
-// slowness is how much later than promised an operation may be done in a guest that lives in the host's time, in which it
-// is ten times slower than a machine: 2 s, and a further T if the driver came to be deaf (nbd/kernel/DESIGN.md), as it does
-// where processors are short. What is promised is printed beside what was seen.
+// slowness is the allowance beyond the documented bound for a guest on the host's clock, where it
+// is ten times slower than real hardware. It is 2 s, plus a further T if the driver's receiver
+// stalled (nbd/kernel/DESIGN.md), which happens when CPU is scarce. The bound is printed next to
+// the measurement.
 const slowness = 2*time.Second + requestTimeout
 
-// Outage runs a fault from its beginning until it is healed, waits until the load goes on, and fails the scenario if an
-// operation took much longer than the promise, max(outage, T) + 1 s. It prints and returns the longest.
+// Outage runs a fault from its beginning until it is healed, waits until the load resumes, and
+// fails the scenario if an operation took much longer than the documented bound, max(outage, T) + 1
+// s. It prints and returns the longest.
 func (l *Load) Outage(what string, fault func()) time.Duration {
 	l.Steady(30 * time.Second)
 	l.Stall()
@@ -231,7 +234,7 @@ func (l *Load) Outage(what string, fault func()) time.Duration {
 	return stall
 }
 
-// Quiet runs what the load must not notice: no operation takes longer than allowed.
+// Quiet runs an action that must not affect the load: no operation may take longer than allowed.
 func (l *Load) Quiet(what string, allowed time.Duration, f func()) {
 	l.Steady(30 * time.Second)
 	l.Stall()

@@ -19,7 +19,7 @@ const (
 	nodeLink    = "st0"
 )
 
-// Network is the wire between the consumer node and the storage.
+// Network is the link between the consumer node and the storage.
 type Network struct{ t *T }
 
 // Net builds the network if the scenario has none yet.
@@ -64,8 +64,8 @@ func (t *T) ip(ns, script string) {
 	}
 }
 
-// Drop makes the wire swallow all packets in both directions, as a broken switch does: nobody gets a FIN, an RST or an
-// ICMP message, and a sender sees no error.
+// Drop discards all packets in both directions, as a broken switch does. Neither side gets a FIN,
+// an RST or an ICMP message, and a sender sees no error.
 func (n *Network) Drop() {
 	rule := func(link string) string {
 		return fmt.Sprintf("table inet cut {\nchain in {\ntype filter hook input priority 0\niifname %q drop\n}\n}", link)

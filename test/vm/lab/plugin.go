@@ -63,7 +63,7 @@ func (t *T) plugin(mode, ns string, flags []string, wrapper ...string) *Plugin {
 	return p
 }
 
-// quickReconnect: a scenario kills plugins often.
+// quickReconnect shortens the reconnect delay, because scenarios kill plugins often.
 var quickReconnect = grpc.ConnectParams{MinConnectTimeout: time.Second}
 
 // Args is the plugin's command line.
@@ -121,7 +121,7 @@ func (p *Plugin) Restart() {
 // LoadDriver loads nbd as the host requirements say.
 func (t *T) LoadDriver() { t.Sh("modprobe", "nbd", "nbds_max=0", "max_part=0") }
 
-// The codes that scenarios ask for.
+// The gRPC codes that scenarios expect.
 const (
 	FailedPrecondition = codes.FailedPrecondition
 	NotFound           = codes.NotFound
@@ -129,7 +129,8 @@ const (
 	DataLoss           = codes.DataLoss
 )
 
-// RefusedAs ends the scenario unless a call was refused with a code, by a sentence that has each of the words.
+// RefusedAs ends the scenario unless a call was refused with a code and a message that contains
+// each of the words.
 func (t *T) RefusedAs(err error, what string, code codes.Code, words ...string) {
 	t.Refused(err, what, words...)
 	if got := status.Code(err); got != code {

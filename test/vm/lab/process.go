@@ -38,7 +38,7 @@ func (t *T) Start(s Spec) *Process {
 	return p
 }
 
-// launch is Start for those who end the process themselves.
+// launch is like Start, but the caller ends the process.
 func (t *T) launch(s Spec) *Process {
 	args := s.Args
 	if s.NS != "" {
@@ -64,7 +64,7 @@ func (t *T) launch(s Spec) *Process {
 	return p
 }
 
-// end kills the process if it is there, and tells its log if the scenario failed.
+// end kills the process if it is running, and prints its log if the scenario failed.
 func (p *Process) end() {
 	if p == nil {
 		return

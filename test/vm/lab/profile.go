@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// usage is what the processes that run have had of the guest's processors: each by its id and name, and what ended below it.
+// usage is the CPU time of each running process, by id and name, and that of its exited children.
 type usage map[string]time.Duration
 
 // tick is the unit of times in /proc.
@@ -37,7 +37,7 @@ func takeUsage() usage {
 	return u
 }
 
-// profile logs who has had the processors since before.
+// profile logs which processes have used CPU time since before.
 func (t *T) profile(before usage) {
 	now := takeUsage()
 	names := make([]string, 0, len(now))

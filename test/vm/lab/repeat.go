@@ -8,11 +8,11 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// repeatAfter is the time between two tries of a call; a kubelet's first is not much longer.
+// repeatAfter is the retry interval of a call. A kubelet's initial backoff is not much longer.
 const repeatAfter = 200 * time.Millisecond
 
-// Repeat makes a call as an orchestrator does: again and again until ctx ends, while what refuses it passes by itself.
-// Each refusal is told.
+// Repeat retries a call on transient errors until ctx ends, as an orchestrator does. It reports
+// each error.
 func (t *T) Repeat(ctx context.Context, what string, call func(context.Context) error) error {
 	for {
 		err := call(ctx)
@@ -28,9 +28,9 @@ func (t *T) Repeat(ctx context.Context, what string, call func(context.Context) 
 	}
 }
 
-// passes tells whether a refusal says nothing of the volume: another call of it is under way, a server is not there
-// now, a plugin that has just started is not known yet, or a program has the device open, as the device manager has for a
-// moment when something changes.
+// passes reports whether an error is transient: another call for the volume is in progress, a
+// server is unavailable, a newly started plugin is not yet known, or a program has the device open,
+// as the device manager briefly does after a change.
 func passes(err error) bool {
 	switch Code(err) {
 	case codes.Aborted, codes.Unavailable, codes.DeadlineExceeded:

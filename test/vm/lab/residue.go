@@ -17,10 +17,10 @@ type Residue struct {
 	State     []string // files in which a node remembers devices and stages
 }
 
-// stateDir is where a node keeps what it knows of its attachments.
+// stateDir is where a node keeps its attachment state.
 const stateDir = "/run/gabion"
 
-// TakeResidue looks at the guest.
+// TakeResidue records the guest's current state.
 func TakeResidue() Residue {
 	var r Residue
 	devices, _ := filepath.Glob("/sys/block/nbd*")
@@ -87,7 +87,7 @@ func processes(names ...string) []string {
 	return found
 }
 
-// Beyond is what r has that before had not, one line each.
+// Beyond lists the items in r that are not in before, one per line.
 func (r Residue) Beyond(before Residue) []string {
 	var more []string
 	for _, kind := range []struct {
@@ -109,7 +109,8 @@ func (r Residue) Beyond(before Residue) []string {
 	return more
 }
 
-// checkResidue fails the scenario if it left something behind. What is on its way out gets a moment.
+// checkResidue fails the scenario if it left something behind. Items being removed get a grace
+// period.
 func (t *T) checkResidue(before Residue) {
 	var left []string
 	for range 250 {

@@ -10,7 +10,8 @@ import (
 	"fmt"
 )
 
-// Go runs a program in the background; its end is told to the channel, and the scenario does not end before it.
+// Go runs a program in the background; its result is sent to the channel, and the scenario does not
+// end before it.
 func (t *T) Go(name string, args ...string) <-chan error {
 	ended := make(chan error, 1)
 	var done sync.WaitGroup
@@ -22,7 +23,7 @@ func (t *T) Go(name string, args ...string) <-chan error {
 	return ended
 }
 
-// Await ends the scenario unless a program of Go ends well within the limit.
+// Await ends the scenario unless a program started by Go succeeds within the limit.
 func (t *T) Await(ended <-chan error, limit time.Duration, what string, args ...any) {
 	what = fmt.Sprintf(what, args...)
 	select {
@@ -49,7 +50,7 @@ func MemoryAvailable() int64 {
 // sanityTest is the binary of package sanity's tests.
 const sanityTest = "/gabion/bin/sanity"
 
-// Sanity runs csi-sanity against a plugin of all services and returns what it says of how much it ran.
+// Sanity runs csi-sanity against a plugin of all services and returns its summary.
 func (t *T) Sanity(p *Plugin, access string) string {
 	out, err := t.Try("env", "GABION_BINARY="+Gabion, "GABION_SANITY="+access, "GABION_SANITY_ENDPOINT="+p.endpoint,
 		sanityTest, "-test.run=^TestSanity$", "-test.v")

@@ -23,10 +23,12 @@ const Gabion = "/gabion/bin/gabion"
 // patience is how long a process may take to become ready under emulation.
 const patience = 60 * time.Second
 
-// startPoll is how often one that starts is asked: under emulation asking takes from it what it needs to start.
+// startPoll is the polling interval for a starting process. Under emulation, polling takes CPU time
+// that the process needs to start.
 const startPoll = 100 * time.Millisecond
 
-// Server is a `gabion server` in the storage namespace, or the place where one was. It starts again on the same data.
+// Server is a `gabion server` in the storage namespace, running or not. It restarts on the same
+// data.
 type Server struct {
 	t     *T
 	Addr  string   // where it listens: AddrA or AddrB
@@ -44,13 +46,14 @@ func (t *T) Server(flags ...string) *Server {
 	return s
 }
 
-// NewServer lays out a server without starting it. Its data lies in the scenario's directory, so that after a power cut
-// the same call finds it again.
+// NewServer configures a server without starting it. Its data lies in the scenario's directory, so
+// that after a power cut the same call finds it again.
 func (t *T) NewServer(flags ...string) *Server {
 	return t.newServer("server", AddrA, []string{"--node", "s1", "--rack", "r1", "--bootstrap"}, flags)
 }
 
-// NewRacks lays out three servers in three racks. The first one founds the cell: start them in their order.
+// NewRacks configures three servers in three racks. The first bootstraps the cluster, so start them
+// in order.
 func (t *T) NewRacks(flags ...string) []*Server {
 	first := t.NewServer(flags...)
 	join := func(n, addr string) *Server {
@@ -104,7 +107,7 @@ func (s *Server) WaitReady() {
 	}
 }
 
-// Node is the server's name in the cell.
+// Node is the server's name in the cluster.
 func (s *Server) Node() string { return s.place[1] }
 
 // Process is the present process, for Kill, Freeze, Thaw and Terminate.
@@ -120,7 +123,7 @@ func (s *Server) Restart(addr string) {
 	s.Start()
 }
 
-// HTTP asks the server's HTTP port, past whatever is dropped on the wire.
+// HTTP sends a request to the server's HTTP port, bypassing injected packet loss.
 func (s *Server) HTTP(method, path, body string) (int, string, error) {
 	ctx, cancel := context.WithTimeout(s.t.ctx, 10*time.Second)
 	defer cancel()
@@ -147,7 +150,8 @@ func ask(ctx context.Context, method, url, body string) (int, string, error) {
 // Metadata is the address of the metadata service.
 func (s *Server) Metadata() string { return s.Addr + ":7400" }
 
-// CLI runs `gabion args…` beside the server, past whatever is dropped on the wire; a failure ends the scenario.
+// CLI runs `gabion args…` beside the server, bypassing injected packet loss; a failure ends the
+// scenario.
 func (s *Server) CLI(args ...string) string {
 	out, err := s.TryCLI(args...)
 	s.t.Check(err, "gabion %s", strings.Join(args, " "))
@@ -159,12 +163,12 @@ func (s *Server) TryCLI(args ...string) (string, error) {
 	return run(s.t.ctx, "nsenter", append([]string{"--net=/run/netns/" + storageNS, "--", Gabion, "--server", s.Metadata()}, args...)...)
 }
 
-// Volume makes a volume of one copy.
+// Volume creates a volume with one replica.
 func (s *Server) Volume(name, size string, flags ...string) {
 	s.CLI(append([]string{"volume", "create", name, "--size", size, "--replicas", "1"}, flags...)...)
 }
 
-// Attach gives a node the right to connect and returns the export's URI.
+// Attach attaches a volume to a node and returns the export's URI.
 func (s *Server) Attach(name, node string) string {
 	for _, word := range strings.Fields(s.CLI("attach", name, "--node", node)) {
 		if strings.HasPrefix(word, "nbd://") {
@@ -175,7 +179,8 @@ func (s *Server) Attach(name, node string) string {
 	return ""
 }
 
-// Detach takes the right to connect from a node, as an operator does at another machine: its devices stay.
+// Detach revokes a node's attachment, as an operator on another machine would. The node's devices
+// remain.
 func (s *Server) Detach(name, node string) {
 	s.CLI("detach", name, "--node", node, "--state", elsewhere(s.t))
 }
@@ -188,7 +193,8 @@ func elsewhere(t *T) string {
 	return dir
 }
 
-// Serves is the name of the server that has a volume, as this one knows; empty: it cannot say now.
+// Serves returns the name of a volume's primary according to this server, or "" if it is currently
+// unknown.
 func (s *Server) Serves(v *Volume) string {
 	var shown struct {
 		Primary struct{ Node string }

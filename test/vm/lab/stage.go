@@ -28,7 +28,7 @@ func (v *Volume) TryStageAt(ctx context.Context, path string) error {
 	return err
 }
 
-// TryNodeExpandAt makes device and file system as large as the volume, by the paths that are told.
+// TryNodeExpandAt makes device and file system as large as the volume, using the given paths.
 func (v *Volume) TryNodeExpandAt(ctx context.Context, path, staging string) error {
 	_, err := v.node.NodeClient.NodeExpandVolume(ctx, &csispec.NodeExpandVolumeRequest{
 		VolumeId: v.ID, VolumePath: path, StagingTargetPath: staging, CapacityRange: &csispec.CapacityRange{RequiredBytes: v.Size},
@@ -36,7 +36,7 @@ func (v *Volume) TryNodeExpandAt(ctx context.Context, path, staging string) erro
 	return err
 }
 
-// WhileStaging runs f while a stage is under way, which gives its answer to the channel.
+// WhileStaging runs f during a stage call, whose result is sent to the channel.
 func (v *Volume) WhileStaging(f func(staged <-chan error)) {
 	ctx, cancel := v.t.call()
 	defer cancel()
@@ -48,8 +48,8 @@ func (v *Volume) WhileStaging(f func(staged <-chan error)) {
 	f(staged)
 }
 
-// TryShow shows the staged volume to a pod, which the scenario hides it from itself. Unlike TryPublishTo it may be called
-// from several goroutines.
+// TryShow publishes the staged volume to a pod; the scenario must unpublish it. Unlike TryPublishTo
+// it may be called from several goroutines.
 func (v *Volume) TryShow(ctx context.Context, pod string) error {
 	if err := os.MkdirAll(filepath.Dir(v.Target(pod)), 0o750); err != nil {
 		return err
@@ -157,7 +157,7 @@ func syncDir(dir string) error {
 	return errors.Join(d.Sync(), d.Close())
 }
 
-// Reach waits until so many files are durable.
+// Reach waits until the given number of files are durable.
 func (s *Synced) Reach(n int64) {
 	s.t.Eventually(time.Minute, "files are written", func() bool {
 		if s.t.Failed() {

@@ -18,7 +18,7 @@ import (
 	"time"
 )
 
-// Scenario is one thing that must hold on a real kernel.
+// Scenario is a test that runs on a real kernel.
 type Scenario struct {
 	Name    string        // as in `make vm SCENARIO=name`; hazards and field cases begin with their number
 	Run     func(*T)      // fails by T's methods; a panic is a failure too
@@ -30,7 +30,7 @@ type Scenario struct {
 	Once    bool          // on the first kernel of a run alone, unless LONG=1: it is about our code more than about the kernel
 }
 
-// What a scenario that says nothing gets.
+// Defaults for a scenario.
 const (
 	DefaultMemory  = 1024
 	DefaultCPUs    = 1
@@ -45,8 +45,8 @@ func (s Scenario) Limit() time.Duration {
 	return s.Timeout
 }
 
-// T is what a scenario works with. Its methods that can fail end the scenario, so they are called from the scenario's
-// own goroutine; Errorf, Logf and Figure may be called from any.
+// T is a scenario's test handle. Its methods that can fail end the scenario, so they are called
+// from the scenario's own goroutine; Errorf, Logf and Figure may be called from any.
 type T struct {
 	// Scenario is the one that runs.
 	Scenario Scenario
@@ -76,10 +76,10 @@ type T struct {
 // Context ends with the scenario's timeout.
 func (t *T) Context() context.Context { return t.ctx }
 
-// Logf says what happens.
+// Logf logs a progress message.
 func (t *T) Logf(format string, args ...any) { t.send(Logged, fmt.Sprintf(format, args...)) }
 
-// Figure prints a result: it is shown also when all is well.
+// Figure prints a result, which is shown even if the scenario passes.
 func (t *T) Figure(format string, args ...any) { t.send(Figure, fmt.Sprintf(format, args...)) }
 
 // Failed tells whether a failure was noted.
@@ -110,7 +110,7 @@ func (t *T) Check(err error, what string, args ...any) {
 	}
 }
 
-// Refused ends the scenario unless err is there and its text has each of the words.
+// Refused ends the scenario unless err is non-nil and its text has each of the words.
 func (t *T) Refused(err error, what string, words ...string) {
 	if err == nil {
 		t.Fatalf("%s: no error", what)
@@ -132,7 +132,7 @@ func (t *T) Random() *rand.Rand {
 // Cleanup has f called when the scenario is over, last first.
 func (t *T) Cleanup(f func()) { t.cleanups = append(t.cleanups, f) }
 
-// Eventually waits until ok says so, and fails the scenario when it takes longer than limit.
+// Eventually waits until ok is true, and fails the scenario when it takes longer than limit.
 func (t *T) Eventually(limit time.Duration, what string, ok func() bool) time.Duration {
 	began := time.Now()
 	for !ok() {
@@ -144,7 +144,7 @@ func (t *T) Eventually(limit time.Duration, what string, ok func() bool) time.Du
 	return time.Since(began)
 }
 
-// Pause lets time pass; the scenario ends if its own is over.
+// Pause sleeps, and ends the scenario if its timeout expires.
 func (t *T) Pause(d time.Duration) {
 	select {
 	case <-time.After(d):
@@ -209,7 +209,7 @@ func (t *T) send(kind EventKind, text string) {
 	t.events.Send(Event{Kind: kind, Scenario: t.Scenario.Name, Text: text})
 }
 
-// Plan is what the host asks a guest to do: one line to it.
+// Plan is the host's instruction to a guest, sent as one line.
 type Plan struct {
 	Scenario string `json:"scenario"`
 	Boot     int    `json:"boot"` // of the scenario
@@ -247,7 +247,7 @@ func RunScenario(s Scenario, p Plan, data string, events *Events) EventKind {
 	}
 }
 
-// cleanupTime is what a scenario may take to end once its time is over.
+// cleanupTime is how long a scenario may take to end after its timeout.
 const cleanupTime = time.Minute
 
 func (t *T) body() {
@@ -299,7 +299,8 @@ func (t *T) body() {
 	}
 }
 
-// cleanup runs each function in a goroutine of its own, so that one that fails keeps none from running.
+// cleanup runs each function in a goroutine of its own, so that a failure does not prevent the
+// others from running.
 func (t *T) cleanup() {
 	ctx, cancel := context.WithTimeout(context.Background(), cleanupTime)
 	defer cancel()
@@ -328,7 +329,7 @@ func (t *T) Rounds(n, long int) int {
 	return n
 }
 
-// blocked tells where the kernel holds the tasks that cannot be killed.
+// blocked reports where uninterruptible tasks wait in the kernel.
 func (t *T) blocked() {
 	for _, task := range blockedTasks() {
 		t.Logf("blocked: %s", task)

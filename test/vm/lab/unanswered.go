@@ -12,8 +12,9 @@ import (
 	"github.com/gabion-storage/gabion/test/netns"
 )
 
-// unanswered tells of devices with requests in flight: who receives in the kernel, what lies in the
-// sockets on either side, and, of a server that runs, what it does. Nothing is said while there are none.
+// unanswered describes devices with requests in flight: the kernel's receivers, the socket queues
+// on both sides, and the activity of a running server. It reports nothing if there are no such
+// devices.
 func (t *T) unanswered() {
 	var devices []string
 	paths, _ := filepath.Glob("/sys/block/nbd*/inflight")

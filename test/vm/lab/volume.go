@@ -27,9 +27,9 @@ type VolumeSpec struct {
 	Flags      []string // mount options
 }
 
-// Volume is a volume as an orchestrator handles it: by CSI calls of a controller and a node plugin. Each call has a form
-// that is repeated while what refuses it passes (see Repeat) and ends the scenario if it fails, and one that begins with
-// Try and is one call.
+// Volume is a volume as an orchestrator handles it: by CSI calls of a controller and a node plugin.
+// Each call has a form that retries transient errors (see Repeat) and ends the scenario if it
+// fails, and one that begins with Try and makes a single attempt.
 type Volume struct {
 	VolumeSpec
 	ID string
@@ -42,7 +42,8 @@ type Volume struct {
 	pods       []string
 }
 
-// Volume describes a volume of these plugins; nothing is called yet. It is let go and deleted after the scenario.
+// Volume describes a volume of these plugins; nothing is called yet. It is released and deleted
+// after the scenario.
 func (t *T) Volume(controller, node *Plugin, spec VolumeSpec) *Volume {
 	if spec.Size == 0 {
 		spec.Size = 1 << 30
@@ -106,7 +107,7 @@ func (v *Volume) TryCreate(ctx context.Context) error {
 	return err
 }
 
-// TryPublish gives the node the right to the volume.
+// TryPublish attaches the volume to the node.
 func (v *Volume) TryPublish(ctx context.Context) error {
 	a, err := v.controller.Controller.ControllerPublishVolume(ctx, &csispec.ControllerPublishVolumeRequest{
 		VolumeId: v.ID, NodeId: v.node.Node, VolumeCapability: v.Capability(), Readonly: v.ReadOnly, VolumeContext: v.context,
@@ -128,7 +129,7 @@ func (v *Volume) TryStage(ctx context.Context) error {
 	return err
 }
 
-// TryPublishTo shows the volume to a pod.
+// TryPublishTo publishes the volume to a pod.
 func (v *Volume) TryPublishTo(ctx context.Context, pod string, readOnly bool) error {
 	if err := os.MkdirAll(filepath.Dir(v.Target(pod)), 0o750); err != nil {
 		return err
@@ -144,7 +145,7 @@ func (v *Volume) TryPublishTo(ctx context.Context, pod string, readOnly bool) er
 	return err
 }
 
-// TryUnpublishFrom takes the volume from a pod.
+// TryUnpublishFrom unpublishes the volume from a pod.
 func (v *Volume) TryUnpublishFrom(ctx context.Context, pod string) error {
 	_, err := v.node.NodeClient.NodeUnpublishVolume(ctx, &csispec.NodeUnpublishVolumeRequest{VolumeId: v.ID, TargetPath: v.Target(pod)})
 	if err == nil {
@@ -168,7 +169,7 @@ func (v *Volume) TryUnstage(ctx context.Context) error {
 	return err
 }
 
-// TryUnpublish ends the node's right.
+// TryUnpublish revokes the node's attachment.
 func (v *Volume) TryUnpublish(ctx context.Context) error {
 	_, err := v.controller.Controller.ControllerUnpublishVolume(ctx, &csispec.ControllerUnpublishVolumeRequest{VolumeId: v.ID, NodeId: v.node.Node})
 	return err
@@ -217,7 +218,7 @@ func (v *Volume) TryStats(ctx context.Context) (*csispec.NodeGetVolumeStatsRespo
 	return v.node.NodeClient.NodeGetVolumeStats(ctx, &csispec.NodeGetVolumeStatsRequest{VolumeId: v.ID, VolumePath: path, StagingTargetPath: v.Staging()})
 }
 
-// must runs a call that has to succeed, be it after a refusal that passes.
+// must runs a call that has to succeed, retrying transient errors.
 func (v *Volume) must(what string, f func(ctx context.Context) error) {
 	ctx, cancel := v.t.call()
 	defer cancel()
@@ -230,19 +231,19 @@ func (v *Volume) must(what string, f func(ctx context.Context) error) {
 // Create creates the volume.
 func (v *Volume) Create() { v.must("create", v.TryCreate) }
 
-// Publish gives the node the right to the volume.
+// Publish attaches the volume to the node.
 func (v *Volume) Publish() { v.must("controller publish", v.TryPublish) }
 
 // Stage makes the volume a device and mounts it at its staging path.
 func (v *Volume) Stage() { v.must("stage", v.TryStage) }
 
-// PublishTo shows the volume to a pod and returns the path.
+// PublishTo publishes the volume to a pod and returns the path.
 func (v *Volume) PublishTo(pod string) string {
 	v.must("publish", func(ctx context.Context) error { return v.TryPublishTo(ctx, pod, false) })
 	return v.Target(pod)
 }
 
-// UnpublishFrom takes the volume from a pod.
+// UnpublishFrom unpublishes the volume from a pod.
 func (v *Volume) UnpublishFrom(pod string) {
 	v.must("unpublish", func(ctx context.Context) error { return v.TryUnpublishFrom(ctx, pod) })
 }
@@ -250,7 +251,7 @@ func (v *Volume) UnpublishFrom(pod string) {
 // Unstage unmounts the volume and takes its device away.
 func (v *Volume) Unstage() { v.must("unstage", v.TryUnstage) }
 
-// Unpublish ends the node's right.
+// Unpublish revokes the node's attachment.
 func (v *Volume) Unpublish() { v.must("controller unpublish", v.TryUnpublish) }
 
 // Delete deletes the volume.
