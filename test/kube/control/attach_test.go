@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
-// ask makes a VolumeAttachment by hand, past the controller that knows better.
+// ask creates a VolumeAttachment directly, bypassing the checks of the attach/detach controller.
 func (s *space) ask(volume, node string) (name string) {
 	s.Helper()
 	a, err := there.Client.StorageV1().VolumeAttachments().Create(s.Context(), &storagev1.VolumeAttachment{
@@ -26,7 +26,7 @@ func (s *space) ask(volume, node string) (name string) {
 	return a.Name
 }
 
-// takeBack deletes an attachment and waits until the driver has let it go.
+// takeBack deletes an attachment and waits until the driver has released it.
 func (s *space) takeBack(name string) {
 	s.Helper()
 	all := there.Client.StorageV1().VolumeAttachments()
@@ -67,7 +67,7 @@ func TestB150MultiAttach(t *testing.T) {
 	s.attached(v.Name, "n2")
 }
 
-// B114: a node that was detached by force, and knows nothing of it, writes no more.
+// B114: a node that was force-detached without its knowledge can no longer write.
 func TestB114ForcedDetach(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -98,7 +98,7 @@ func TestB114ForcedDetach(t *testing.T) {
 	}
 }
 
-// B151: an attachment whose caller has given up does not come to be after it was taken back.
+// B151: an abandoned attach does not take effect after a later detach.
 func TestB151LateAttach(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -114,7 +114,8 @@ func TestB151LateAttach(t *testing.T) {
 	}
 }
 
-// B060: a node that is gone from Kubernetes does not keep its volumes. Kubernetes takes them back after minutes; this does not wait.
+// B060: a node that is gone from Kubernetes does not keep its volumes. Kubernetes detaches them
+// after minutes; the test does not wait for that.
 func TestB060NodeIsGone(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -133,7 +134,7 @@ func TestB060NodeIsGone(t *testing.T) {
 	s.takeBack(next)
 }
 
-// B066: several nodes may have a volume that all of them only read, and no other.
+// B066: several nodes may share a volume only if all of them are read-only.
 func TestB066ReadOnlyMany(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)

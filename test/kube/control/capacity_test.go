@@ -13,11 +13,12 @@ import (
 	"github.com/gabion-storage/gabion/csi/driver"
 )
 
-// The tests of this file fill racks, so none of them runs beside another. A server promises 64 TiB, however small its disk.
+// The tests of this file fill racks, so they do not run in parallel. A server can provision 64 TiB,
+// however small its disk.
 
 const tib = int64(1) << 40
 
-// room is what Kubernetes believes that a rack has for a class.
+// room is the capacity that Kubernetes has recorded for a rack and class.
 func room(ctx context.Context, class, rack string) (free, largest int64, err error) {
 	all, err := there.Client.StorageV1().CSIStorageCapacities("").List(ctx, metav1.ListOptions{})
 	if err != nil {
@@ -31,7 +32,8 @@ func room(ctx context.Context, class, rack string) (free, largest int64, err err
 	return 0, 0, fmt.Errorf("nothing is known of class %s in rack %s", class, rack)
 }
 
-// free waits until Kubernetes believes that a rack has room for so much, and no more than a thousandth beside it.
+// free waits until the capacity that Kubernetes has recorded for a rack is within 0.1 % of the
+// given size.
 func (s *space) free(class, rack string, want int64) {
 	s.Helper()
 	s.until("the capacity of "+rack, func(ctx context.Context) error {
@@ -43,7 +45,7 @@ func (s *space) free(class, rack string, want int64) {
 	})
 }
 
-// prefer wishes a pod to a node if there is room.
+// prefer gives a pod a preferred node.
 func prefer(node string) func(*corev1.Pod) {
 	return func(p *corev1.Pod) {
 		p.Spec.Affinity = &corev1.Affinity{NodeAffinity: &corev1.NodeAffinity{PreferredDuringSchedulingIgnoredDuringExecution: []corev1.PreferredSchedulingTerm{{
@@ -52,7 +54,8 @@ func prefer(node string) func(*corev1.Pod) {
 	}
 }
 
-// Kubernetes knows the room of each rack as it changes, and does not send pods where there is none.
+// Kubernetes knows the free capacity of each rack as it changes, and does not send pods where there
+// is none.
 func TestCapacity(t *testing.T) {
 	s := newSpace(t)
 	class := s.class(inRack, late)
@@ -80,7 +83,7 @@ func TestCapacity(t *testing.T) {
 	}
 }
 
-// When the cell has no room at all the claim's event says how much there is.
+// When the cluster is out of capacity, the claim's event reports how much is available.
 func TestNoRoom(t *testing.T) {
 	s := newSpace(t)
 	class := s.class(map[string]string{"replicas": "3"})
@@ -92,7 +95,7 @@ func TestNoRoom(t *testing.T) {
 	s.bound("second")
 }
 
-// B139: the largest size that is announced can be had, and not a block more.
+// B139: the advertised maximum size can be created, and one block more cannot.
 func TestB139LargestVolume(t *testing.T) {
 	s := newSpace(t)
 	class := s.class(inRack, late, allowed("r5"))
@@ -110,7 +113,7 @@ func TestB139LargestVolume(t *testing.T) {
 	s.bound("all")
 }
 
-// B140: of many claims at once as many get their volume as there is room for, and others when room is made.
+// B140: concurrent claims are provisioned up to the capacity, and others once capacity is freed.
 func TestB140ManyClaims(t *testing.T) {
 	s := newSpace(t)
 	class := s.class(inRack, allowed("r5"))
@@ -143,7 +146,8 @@ func TestB140ManyClaims(t *testing.T) {
 	bound(fit)
 }
 
-// A claim that grows does so in the cell at once; the file system follows where it is mounted.
+// Expanding a claim grows the Gabion volume at once. The file system grows on the node that mounts
+// it.
 func TestExpansion(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -183,7 +187,8 @@ func (s *space) grow(claim, size string) {
 	check(s.T, err)
 }
 
-// Quotas and limits of a namespace are Kubernetes' own affair: what they refuse never comes to us, what they count stays right.
+// Kubernetes enforces namespace quotas and limits itself. Claims that they reject never reach the
+// driver, and their accounting stays correct.
 func TestQuota(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)

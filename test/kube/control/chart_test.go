@@ -11,7 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
-// The API server takes all that the chart can become: it has no field that no kind knows, and no value that it refuses.
+// The API server accepts every variant of the chart, with no unknown field or invalid value.
 func TestManifests(t *testing.T) {
 	t.Parallel()
 	applier, err := there.NewApplier()
@@ -38,7 +38,7 @@ func TestManifests(t *testing.T) {
 	}
 }
 
-// Of the two pods of the controller one works. When its node dies the other one goes on.
+// One of the two controller pods is active. When its node dies, the other takes over.
 func TestStandby(t *testing.T) {
 	s := newSpace(t)
 	class := s.class(nil)
@@ -58,7 +58,8 @@ func TestStandby(t *testing.T) {
 	s.leads(there.Standby.Pod)
 }
 
-// leads waits until a pod's attacher, resizer and snapshotter are those that work. The provisioner gives itself another name.
+// leads waits until a pod's attacher, resizer and snapshotter are the leaders. The provisioner uses
+// a different identity.
 func (s *space) leads(pod string) {
 	s.Helper()
 	s.until(pod+" does not lead", func(ctx context.Context) error {

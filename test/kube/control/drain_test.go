@@ -16,7 +16,8 @@ import (
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
-// A drain takes one server away, and no other one until the first is ready again, with all copies on its node complete.
+// A drain evicts one server, and no other until the first is ready again with all its replicas in
+// sync.
 func TestDrain(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -62,7 +63,7 @@ func (s *space) evict(ctx context.Context, pod string) error {
 	})
 }
 
-// serverReady says of a pod, as soon as it is another than before, what its probe would.
+// serverReady waits until a pod has been replaced, then sets its readiness as its probe would.
 func (s *space) serverReady(pod string, before types.UID) (is types.UID) {
 	s.Helper()
 	s.until("there is no new "+pod, func(ctx context.Context) error {

@@ -22,12 +22,13 @@ func retain(c *storagev1.StorageClass) {
 	c.ReclaimPolicy = &policy
 }
 
-// cell is a volume of the cell by its name.
+// cell looks up a Gabion volume by name.
 func cell(ctx context.Context, name string) (*metapb.GetVolumeResponse, error) {
 	return there.API.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
 }
 
-// removed deletes a volume of Kubernetes that is retained, and then the cell's, as an administrator does.
+// removed deletes a retained PersistentVolume and then its Gabion volume, as an administrator
+// would.
 func (s *space) removed(v *corev1.PersistentVolume) {
 	s.Helper()
 	check(s.T, there.Client.CoreV1().PersistentVolumes().Delete(s.Context(), v.Name, metav1.DeleteOptions{}))
@@ -37,8 +38,8 @@ func (s *space) removed(v *corev1.PersistentVolume) {
 	})
 }
 
-// A retained volume outlives its claim with its data, and a new claim can have it: a static volume. Deleted ones are looked
-// for at the end of every test.
+// A retained volume outlives its claim with its data, and a new claim can bind it as a static
+// volume. Deletion is checked at the end of every test.
 func TestRetainAndStaticVolume(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -73,7 +74,8 @@ func TestRetainAndStaticVolume(t *testing.T) {
 	s.removed(again)
 }
 
-// B061: a volume that somebody has outside of Kubernetes is not deleted; why is an event, and when he leaves it goes.
+// B061: a volume attached outside Kubernetes is not deleted, and an event says why. It is deleted
+// once detached.
 func TestB061DeleteInUse(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -109,7 +111,7 @@ func TestClaimDeletedMeanwhile(t *testing.T) {
 	s.deleteClaim("c")
 }
 
-// B057: a caller that gives up before the volume is made asks again and finds it.
+// B057: a caller that times out during creation finds the volume when it retries.
 func TestB057TimedOutCreate(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -120,7 +122,8 @@ func TestB057TimedOutCreate(t *testing.T) {
 	}
 }
 
-// The controller and its sidecar die when the volume was made but Kubernetes does not know of it: the next ones take it up.
+// The controller and its sidecar die after creating the volume but before Kubernetes learns of it.
+// Their successors adopt it.
 func TestKilledBeforeVolumeIsKnown(t *testing.T) {
 	s := newSpace(t)
 	allow := s.forbidVolumes()
@@ -167,7 +170,8 @@ func (s *space) forbidVolumes() (allow func()) {
 	return func() { remove(); probe(true) }
 }
 
-// All servers are away: the claim's event says so, and the volume comes when they do. Nothing that was there is lost (B148).
+// While all servers are down, the claim's event says so. The volume is created when they return,
+// and nothing that existed is lost (B148).
 func TestB148CellIsDown(t *testing.T) {
 	s := newSpace(t)
 	class := s.class(nil)
@@ -191,7 +195,7 @@ func TestB148CellIsDown(t *testing.T) {
 	s.write(v, "n1", 4096)
 }
 
-// B115: a volume is made and attached though a server is away that would have a copy.
+// B115: a volume is created and attached although a server that would hold a replica is down.
 func TestB115ServerIsDown(t *testing.T) {
 	s := newSpace(t)
 	away := there.Servers[4]
@@ -204,7 +208,7 @@ func TestB115ServerIsDown(t *testing.T) {
 	s.write(v, "n5", 0)
 }
 
-// gone is a complaint unless the cell has no volume of that name.
+// gone fails unless the Gabion cluster has no volume of that name.
 func gone(ctx context.Context, name string) error {
 	_, err := cell(ctx, name)
 	if errors.Is(err, block.ErrNotFound) {

@@ -23,7 +23,8 @@ func TestMain(m *testing.M) {
 	mounttest.MainOnXFS(func() int { return run(m) })
 }
 
-// run starts a lab of five racks. Its nodes are hand-made and have no leases, so the grace has no end.
+// run starts a lab of five racks. Its nodes are fake and have no leases, so the grace period is
+// unlimited.
 func run(m *testing.M) int {
 	ctx, end := context.WithCancel(context.Background())
 	defer end()

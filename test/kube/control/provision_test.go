@@ -25,7 +25,8 @@ func TestImmediate(t *testing.T) {
 	}
 }
 
-// A claim of a class that waits gets its volume when a pod is scheduled, in the rack of that node.
+// A claim of a WaitForFirstConsumer class gets its volume when a pod is scheduled, in the rack of
+// that node.
 func TestWaitForFirstConsumer(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)

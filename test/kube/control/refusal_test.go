@@ -16,7 +16,8 @@ func mustSay(t *testing.T, text string, words ...string) {
 	}
 }
 
-// What cannot be had is said in the claim's event, with what can; and nothing is left behind.
+// The event of an unsatisfiable claim names the problem and the supported alternatives. Nothing is
+// left behind.
 func TestRefusals(t *testing.T) {
 	t.Parallel()
 	const secret = "csi.storage.k8s.io/provisioner-secret-"

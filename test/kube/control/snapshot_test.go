@@ -10,13 +10,13 @@ import (
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
-// of makes a claim of a snapshot or of another claim.
+// of sets a claim's data source to a snapshot or another claim.
 func of(source *corev1.TypedLocalObjectReference) func(*corev1.PersistentVolumeClaim) {
 	return func(c *corev1.PersistentVolumeClaim) { c.Spec.DataSource = source }
 }
 
-// A claim made of a snapshot has what was written before that was taken; a clone has what its source has now. Each outlives
-// what it was made of, and the deleted snapshot is gone from the cell.
+// A claim restored from a snapshot has the data written before the snapshot; a clone has its
+// source's current data. Each outlives its source, and the deleted snapshot is removed from Gabion.
 func TestSnapshotAndClone(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)

@@ -21,8 +21,8 @@ import (
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
-// space is a namespace of a test's own. When the test ends all that it made is deleted, and nothing may be left of it, in
-// Kubernetes or in the cell.
+// space is a test's own namespace. When the test ends its objects are deleted, and nothing may
+// remain in Kubernetes or in Gabion.
 type space struct {
 	*testing.T
 	name    string
@@ -56,7 +56,7 @@ func check(t *testing.T, err error) {
 	}
 }
 
-// until waits for a check that has nothing to complain of.
+// until waits until a check returns no error.
 func (s *space) until(what string, complaint func(context.Context) error) {
 	s.Helper()
 	if err := lab.Until(s.Context(), lab.Patience, complaint); err != nil {
@@ -129,7 +129,7 @@ func (s *space) bound(name string) *corev1.PersistentVolume {
 	return v
 }
 
-// volume is what our metadata service knows of a volume of Kubernetes.
+// volume returns Gabion's metadata for a PersistentVolume.
 func (s *space) volume(v *corev1.PersistentVolume) *metapb.GetVolumeResponse {
 	s.Helper()
 	r, err := there.API.GetVolume(s.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: v.Spec.CSI.VolumeHandle}})
@@ -154,7 +154,7 @@ func (s *space) pod(name string, claims []string, change ...func(*corev1.Pod)) {
 	check(s.T, err)
 }
 
-// on wishes a pod to a node by its label, as users do; the scheduler decides.
+// on selects a pod's node by label, as users do; the scheduler decides.
 func on(node string) func(*corev1.Pod) {
 	return func(p *corev1.Pod) { p.Spec.NodeSelector = map[string]string{corev1.LabelHostname: node} }
 }
@@ -244,7 +244,7 @@ func (s *space) empty(ctx context.Context) error {
 	return lab.Until(ctx, 2*lab.Patience, s.leftover)
 }
 
-// leftover says what there still is.
+// leftover reports the remaining objects.
 func (s *space) leftover(ctx context.Context) error {
 	claims, err := there.Client.CoreV1().PersistentVolumeClaims(s.name).List(ctx, metav1.ListOptions{})
 	if err != nil || len(claims.Items) > 0 {

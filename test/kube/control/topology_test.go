@@ -11,7 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/driver"
 )
 
-// racks that a volume can be used in; none: all.
+// racks lists the racks in which a volume is accessible. Empty means all.
 func racks(v *corev1.PersistentVolume) []string {
 	if v.Spec.NodeAffinity == nil {
 		return nil
@@ -33,7 +33,8 @@ func allowed(racks ...string) func(*storagev1.StorageClass) {
 	}
 }
 
-// inRack is the policy of volumes that never leave their rack. The lab has one server in each, so there is one copy.
+// inRack is the policy of volumes that never leave their rack. The lab has one server in each, so
+// there is one replica.
 var inRack = map[string]string{"access": "rack", "replicas": "1"}
 
 // A volume with access: rack belongs to the rack of its first pod: a pod elsewhere waits, and is told why.
@@ -49,7 +50,7 @@ func TestAccessRack(t *testing.T) {
 	s.says("Pod", "elsewhere", "FailedScheduling", "PersistentVolume's node affinity")
 }
 
-// B064: racks that the class allows are kept to, by the volume and by its pods.
+// B064: the volume and its pods stay in the racks that the class allows.
 func TestB064AllowedTopologies(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -74,7 +75,7 @@ func TestB064AllowedTopologies(t *testing.T) {
 	s.says("Pod", "outside", "FailedScheduling", "volume")
 }
 
-// Claims of one pod get one rack, though each of the racks would do for each of them.
+// All claims of one pod get the same rack, although any rack would satisfy each claim.
 func TestClaimsOfOnePod(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -95,7 +96,8 @@ func TestClaimsOfOnePod(t *testing.T) {
 	}
 }
 
-// With more racks than copies, each volume has its copies in three of them, the first where its pod is, and all racks are used.
+// With more racks than replicas, each volume has its replicas in three of them, the first where its
+// pod is, and all racks are used.
 func TestPlacement(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
