@@ -16,10 +16,10 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// writer writes numbers, each of which is safe before the next, and ends with the first error.
+// writer writes numbers, each of which is durable before the next, and ends with the first error.
 const writer = "n=0; while true; do n=$((n+1)); echo $n >>/data/log; sync /data/log; echo $n; done"
 
-// written is the last number that a writer has made safe.
+// written is the last number that a writer has made durable.
 func (s *space) written(ctx context.Context, pod, node string) (int, error) {
 	last, err := there.kubelet(ctx, node, http.MethodGet, fmt.Sprintf("/containerLogs/%s/%s/c", s.name, pod), url.Values{"tailLines": {"1"}})
 	if err != nil {
@@ -28,7 +28,7 @@ func (s *space) written(ctx context.Context, pod, node string) (int, error) {
 	return strconv.Atoi(strings.TrimSpace(last))
 }
 
-// writes waits until a writer has written more, which it began to after this call.
+// writes waits until a writer completes a write that it started after this call.
 func (s *space) writes(pod, node string) {
 	s.Helper()
 	from := 0
@@ -54,7 +54,7 @@ func (s *space) writes(pod, node string) {
 	})
 }
 
-// A pod that writes notices nothing of what happens to the programs around it.
+// A writing pod is unaffected by failures of the components around it.
 func TestWriterUndisturbed(t *testing.T) {
 	s := newSpace(t)
 	s.claim("data", "256Mi")
@@ -77,7 +77,7 @@ func TestWriterUndisturbed(t *testing.T) {
 	s.run("writer", "n=$(wc -l </data/log); head -n $n /data/log >/tmp/log; seq $n | cmp - /tmp/log")
 }
 
-// killServer kills the server that the claim's volume is served by, and starts it again when another one serves.
+// killServer kills the primary of the claim's volume, and restarts it after the failover.
 func killServer(s *space) {
 	v := s.volume("data")
 	g, err := there.API.GetVolume(s.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: v.Spec.CSI.VolumeHandle}})

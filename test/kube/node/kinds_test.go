@@ -30,7 +30,7 @@ dd if=/dev/raw bs=1M count=4 iflag=direct | cmp - /tmp/random # volumeMode: Bloc
 sleep infinity
 `
 
-// One pod uses volumes in every way that there is. Then they grow, and the pod goes on.
+// One pod uses volumes in every way that is supported. Then they grow, and the pod keeps running.
 func TestKindsAndExpansion(t *testing.T) {
 	t.Parallel() // with all that needs the first node only, when the second one is lost
 	s := newSpace(t)

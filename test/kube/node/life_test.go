@@ -11,7 +11,7 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 )
 
-// What one pod writes the next one reads, and with the claim the volume goes.
+// A pod reads the previous pod's data, and deleting the claim deletes the volume.
 func TestDataOutlivesPod(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)

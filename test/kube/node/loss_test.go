@@ -17,11 +17,11 @@ import (
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
-// failover is how long a pod may be away once Kubernetes knows that its node is.
+// failover is how long a pod may be unavailable once Kubernetes knows that its node is down.
 const failover = time.Minute
 
-// A node stands still while a pod writes there, and goes on after another node has taken the pod. What the old pod still had to
-// write gets nowhere, and the node takes pods again, all by itself.
+// A node freezes under a writing pod, and resumes after the pod has moved to another node. The old
+// pod's pending writes are never applied, and the node accepts pods again without intervention.
 func TestNodeFrozen(t *testing.T) {
 	s := newSpace(t)
 	s.writesOnB()
@@ -58,8 +58,8 @@ func TestNodeFrozen(t *testing.T) {
 	s.comes("new", corev1.PodSucceeded)
 }
 
-// A node loses its power while a pod writes there. The pod goes on elsewhere, with all that it had made safe, and nobody has to do
-// anything for that.
+// A node loses power under a writing pod. The pod resumes elsewhere with all its durable data,
+// without intervention.
 func TestNodeLost(t *testing.T) {
 	s := newSpace(t)
 	s.writesOnB()
@@ -79,7 +79,8 @@ func TestNodeLost(t *testing.T) {
 	}
 }
 
-// writesOnB has the pod db-0 of a StatefulSet write on the second node. It goes on counting where the one before it ended.
+// writesOnB has the pod db-0 of a StatefulSet write on the second node. The pod continues from its
+// predecessor's last number.
 func (s *space) writesOnB() {
 	s.Helper()
 	s.check(there.waitReady(s.Context(), "vm-b"))
@@ -93,7 +94,8 @@ func (s *space) writesOnB() {
 	s.writes("db-0", "vm-b")
 }
 
-// movesToA waits until the pod runs on the first node: soon after Kubernetes knows that the second one is away.
+// movesToA waits until the pod runs on the first node: soon after Kubernetes knows that the second
+// one is down.
 func (s *space) movesToA() {
 	s.Helper()
 	s.until("node NotReady", func(ctx context.Context) error {

@@ -45,8 +45,8 @@ func TestMain(m *testing.M) {
 	})
 }
 
-// enter makes all that the internet is needed for, and runs the tests again in a network that nobody else is on: there this
-// machine can have addresses for virtual ones.
+// enter prepares everything that needs the internet, then reruns the tests in a private network
+// namespace, where this host can add addresses for the VMs.
 func enter(ctx context.Context) (code int, err error) {
 	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
 	defer stop()

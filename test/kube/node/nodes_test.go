@@ -23,7 +23,7 @@ import (
 	"github.com/gabion-storage/gabion/test/kube/vm"
 )
 
-// address is this machine's for the nodes. Nobody else is on its network.
+// address is the address at which the nodes reach this host, on a private network.
 const address = "10.77.0.1"
 
 // nodes is a lab with virtual machines that run pods.
@@ -64,7 +64,7 @@ func start(ctx context.Context) (*nodes, error) {
 	return n, n.waitReady(ctx, "vm-a")
 }
 
-// serve stands for kube-proxy: it brings pods to the API server.
+// serve replaces kube-proxy: it forwards pods' connections to the API server.
 func (n *nodes) serve() error {
 	l, err := net.Listen("tcp", net.JoinHostPort(lab.ServiceIP, "443"))
 	if err != nil {
@@ -104,7 +104,7 @@ func (n *nodes) boot(ctx context.Context, name, rack string) error {
 	return nil
 }
 
-// waitReady waits until a node takes pods with volumes of ours.
+// waitReady waits until a node accepts pods with Gabion volumes.
 func (n *nodes) waitReady(ctx context.Context, name string) error {
 	err := lab.Until(ctx, patience, func(ctx context.Context) error {
 		node, err := n.Client.CoreV1().Nodes().Get(ctx, name, metav1.GetOptions{})
@@ -163,10 +163,11 @@ func (n *nodes) emptied(ctx context.Context) error {
 	})
 }
 
-// patience is how long an emulated node may take for anything: far longer than it needs, because the machine may be busy.
+// patience is the timeout for every wait on an emulated node. It is generous because the machine
+// may be busy.
 const patience = 3 * time.Minute
 
-// kubelet asks the kubelet of a node for something. What it answers with another code than OK is an error.
+// kubelet sends a request to a node's kubelet. Any status other than OK is an error.
 func (n *nodes) kubelet(ctx context.Context, node, method, path string, query url.Values) (string, error) {
 	client, err := rest.HTTPClientFor(&rest.Config{TLSClientConfig: rest.TLSClientConfig{Insecure: true}})
 	if err != nil {

@@ -18,7 +18,8 @@ import (
 	"github.com/gabion-storage/gabion/test/kube/vm"
 )
 
-// A server that runs as the chart says founds a cluster, and the next pod goes on with what lies on the node. Ready is what its probes say.
+// A server deployed by the chart bootstraps a cluster, and its replacement pod reuses the data on
+// the node. The chart's probes determine readiness.
 func TestServerAsPod(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -54,7 +55,8 @@ func TestServerAsPod(t *testing.T) {
 	}
 }
 
-// serverSet applies the chart with one server, beside what the lab has of it, and takes the pod away in the end.
+// serverSet applies the chart with one server, alongside the lab's installation, and removes the
+// pod at the end.
 func (s *space) serverSet() {
 	s.Helper()
 	image, tag, _ := strings.Cut(vm.Image, ":")

@@ -8,8 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
-// A pod goes on while a snapshot of its volume is taken. A claim that is made of it, larger, has the file as it was then; a
-// clone has it as it is now. All three are mounted on one node at once.
+// A pod keeps running while a snapshot of its volume is taken. A larger claim restored from it has
+// the file as it was then; a clone has it as it is now. All three are mounted on one node at once.
 func TestSnapshotAndClone(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)

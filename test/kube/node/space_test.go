@@ -20,7 +20,7 @@ import (
 	"github.com/gabion-storage/gabion/test/kube/vm"
 )
 
-// space is a namespace of a test's own. It says when each step of the test is done.
+// space is a test's own namespace. It logs the completion of each step.
 type space struct {
 	*testing.T
 	name  string
@@ -56,12 +56,12 @@ func (s *space) check(err error) {
 	}
 }
 
-// done says that a step is.
+// done logs that a step is complete.
 func (s *space) done(what string, args ...any) {
 	fmt.Printf("%6.1f s %s: %s\n", time.Since(s.began).Seconds(), s.Name(), fmt.Sprintf(what, args...))
 }
 
-// until waits for a check that has nothing to complain of.
+// until waits until a check returns no error.
 func (s *space) until(what string, complaint func(context.Context) error) {
 	s.Helper()
 	if err := lab.Until(s.Context(), patience, complaint); err != nil {
@@ -118,7 +118,7 @@ func (s *space) pod(name string, spec corev1.PodSpec) {
 	s.check(err)
 }
 
-// comes waits until a pod is in a phase. One that has failed comes to no other.
+// comes waits until a pod is in a phase. The Failed phase is final.
 func (s *space) comes(name string, phase corev1.PodPhase) {
 	s.Helper()
 	var failed string
@@ -140,7 +140,7 @@ func (s *space) comes(name string, phase corev1.PodPhase) {
 	}
 }
 
-// log is what a pod has said.
+// log returns a pod's output.
 func (s *space) log(name string) string {
 	s.Helper()
 	p, err := there.Client.CoreV1().Pods(s.name).Get(s.Context(), name, metav1.GetOptions{})
@@ -150,7 +150,7 @@ func (s *space) log(name string) string {
 	return strings.TrimSpace(text)
 }
 
-// run runs a script in a pod that runs, and returns what it says.
+// run runs a script in a running pod and returns its output.
 func (s *space) run(name, text string) string {
 	s.Helper()
 	p, err := there.Client.CoreV1().Pods(s.name).Get(s.Context(), name, metav1.GetOptions{})
