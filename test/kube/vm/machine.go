@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/test/vm/host"
 )
 
-// What the guests run besides programs of others.
+// The guests' own scripts and files, as opposed to third-party programs.
 //
 //go:embed guest
 var guest embed.FS
@@ -18,13 +18,15 @@ var guest embed.FS
 // Debian's series of kernels that the nodes run.
 const series = "6.1"
 
-// Programs are what the guests run, each an absolute path: Kubernetes' own, all of a directory that run containers, and ours.
+// Programs holds the absolute paths of the guests' programs: Kubernetes, the container runtime's
+// directory, and Gabion.
 type Programs struct{ Kube, Runtime, Gabion string }
 
 // Machine is what all nodes have in common.
 type Machine struct{ *host.Machine }
 
-// NewMachine lays out in a directory what nodes boot from. The first time on a machine it takes minutes, and the network.
+// NewMachine prepares the nodes' boot files in a directory. The first call on a host takes minutes
+// and needs the network.
 func NewMachine(ctx context.Context, dir string, p Programs) (*Machine, error) {
 	root, kernels, err := host.Prepare(ctx, "", os.Stderr, series)
 	if err != nil {
@@ -60,8 +62,9 @@ const (
 	processors = 2
 )
 
-// Node returns the command line of a node that reaches an API server at a port of this machine's loopback. Whoever connects to the
-// kubelet's port on this machine reaches the node's. Each boot of a node starts from nothing.
+// Node returns the command line of a node that reaches an API server at a port of this machine's
+// loopback. The kubelet's port on this machine is forwarded to the node. Each boot of a node starts
+// with empty state.
 func (m *Machine) Node(ctx context.Context, name, rack string, api, kubelet int) ([]string, error) {
 	own := *m.Machine
 	own.Data = filepath.Join(filepath.Dir(m.Payload), name+".img")
