@@ -51,7 +51,7 @@ func TestB051SameNameDifferentVolume(t *testing.T) {
 	want(t, "other source", err, codes.AlreadyExists)
 }
 
-// The size that is answered, listed, served, and served after a growth, is one.
+// The returned, listed and served sizes agree, also after growth.
 func TestB053SizesAgree(t *testing.T) {
 	r := newRig(t)
 	const asked, rounded = gib + gib/2 + 1, gib + gib/2 + 4096
@@ -417,7 +417,8 @@ func TestB138B139Capacity(t *testing.T) {
 	}
 }
 
-// Room for ten, fifty at once: ten get it, and the rest learn why.
+// Of fifty concurrent creates with capacity for ten, ten succeed and the rest are told why they
+// failed.
 func TestB140FiftyCreatesAtOnce(t *testing.T) {
 	r := newRig(t)
 	for i := 0; r.capacity(&csispec.GetCapacityRequest{}).GetAvailableCapacity() > 64*tib; i++ {
