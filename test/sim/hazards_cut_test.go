@@ -74,8 +74,8 @@ func TestH56SnapshotIsOnePoint(t *testing.T) {
 	}
 }
 
-// TestH57CutOutcomeUnknown: the primary does not hear whether the cut was committed, and clients go
-// on.
+// TestH57CutOutcomeUnknown: the primary does not learn whether the snapshot was committed, and
+// clients continue.
 func TestH57CutOutcomeUnknown(t *testing.T) {
 	for _, f := range []fate{unavailable, lost, unanswered, late} {
 		t.Run(f.String(), func(t *testing.T) {

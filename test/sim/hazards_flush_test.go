@@ -8,7 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// The hazards of flushes, durability and what a takeover must tell.
+// The hazards of flushes, durability and the losses that a takeover must report.
 
 func TestH15FlushAfterNewPrimary(t *testing.T) {
 	s := start(t, 1, setup{})
@@ -260,7 +260,8 @@ func TestH31MemberBlinks(t *testing.T) {
 	s.do(fresh, write(X, blockSize), flush())
 }
 
-// TestH92TakeoverInPieces: whatever becomes of the takeover that follows a loss, the refusal comes.
+// TestH92TakeoverInPieces: whatever the outcome of the takeover that follows a loss, the client is
+// refused.
 func TestH92TakeoverInPieces(t *testing.T) {
 	for f := range fates {
 		for _, end := range []string{"kill", "power", ""} {

@@ -33,8 +33,7 @@ func TestH40HandOver(t *testing.T) {
 	s.same()
 }
 
-// H40, B146: any of the servers, the old one, the next one or a third, dies somewhere in the middle
-// of a hand-over.
+// H40, B146: the old primary, the new primary or a third server dies during a handover.
 func TestH40HandOverInterrupted(t *testing.T) {
 	for at := range 12 {
 		for victim := range 3 {

@@ -331,7 +331,8 @@ func TestH67NoSpaceOnOneOfThree(t *testing.T) {
 	}
 }
 
-// onDifferentDisks has run 0 on disks a and b, run 2 on b and c; n1 is served where a is.
+// onDifferentDisks puts extent group 0 on disks a and b, and group 2 on b and c. The server of disk
+// a serves n1.
 func onDifferentDisks(t *testing.T) (s *sim, n1 *device, a, b, c *disk) {
 	t.Helper()
 	s = start(t, 1, setup{copies: 2, nodes: 3, size: 4 * runSize})

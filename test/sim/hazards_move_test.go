@@ -233,8 +233,8 @@ func TestMoveToANodeThatIsRemoved(t *testing.T) {
 }
 
 // TestH70BackupMadeDuringADrain: the metadata service of the only server is restored from a backup
-// that was made while a disk was drained. It is found out, and with the newer backup everything is
-// there.
+// that was made while a disk was drained. The rollback is detected, and with the newer backup
+// everything is there.
 func TestH70BackupMadeDuringADrain(t *testing.T) {
 	s := start(t, 1, setup{disks: 2, copies: 1, size: 12 * runSize, writeThrough: true})
 	n1 := s.device("n1")
@@ -284,8 +284,8 @@ func TestH70BackupMadeDuringADrain(t *testing.T) {
 	}
 }
 
-// TestMoveToAnUnreachableDisk: one of the disks that could take a run is reached by the metadata
-// service and not by the primary. Another one could take it.
+// TestMoveToAnUnreachableDisk: one candidate disk for an extent group is reachable from the
+// metadata service but not from the primary. Another candidate is available.
 func TestMoveToAnUnreachableDisk(t *testing.T) {
 	for cut := range 2 {
 		t.Run(fmt.Sprint(cut), func(t *testing.T) {

@@ -154,8 +154,8 @@ func TestH05OneOfFourSockets(t *testing.T) {
 	s.do(n1, write(X, blockSize))
 }
 
-// TestH06DeposedWhileServing: a grant that was thought lost makes this server
-// its own successor. The older generation lets its clients go at once.
+// TestH06DeposedWhileServing: a grant that was thought lost makes this server its own successor.
+// The older generation disconnects its clients at once.
 func TestH06DeposedWhileServing(t *testing.T) {
 	s := start(t, 1, setup{})
 	n1 := s.device("n1")

@@ -53,8 +53,8 @@ func TestB158OneSlowMember(t *testing.T) {
 	})
 }
 
-// TestH82ARackVanishes: it costs the metadata service one command for each volume that has a copy
-// there, and none for requests.
+// TestH82ARackVanishes: losing a rack costs the metadata service one command for each volume that
+// has a replica there, and none for requests.
 func TestH82ARackVanishes(t *testing.T) {
 	const volumes = 8
 	s, _ := onThree(t, 1)

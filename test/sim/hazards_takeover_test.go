@@ -7,8 +7,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// The hazards of a primary that was succeeded and lives on. n1 stays connected to
-// it and reads; n2 is the next session of the same attachment, at another server.
+// The hazards of a deposed primary that is still running. n1 stays connected to it and reads; n2 is
+// the next session of the same attachment, at another server.
 
 // goesTo opens the next session at another server, which takes the grant. d stays where it is.
 func (s *sim) goesTo(o *server, d *device) *device {
@@ -18,8 +18,8 @@ func (s *sim) goesTo(o *server, d *device) *device {
 	return next
 }
 
-// keepsReading has a device read a block again and again, on new connections too: the log judges
-// what it is shown.
+// keepsReading has a device read a block again and again, on new connections too: the log checks
+// the results.
 func (s *sim) keepsReading(d *device, at *server, off int64) {
 	if !d.anyUp() && at.up && !at.frozen {
 		d.socks = []*conn{at.dial(d, d.name, 0)}
@@ -30,8 +30,8 @@ func (s *sim) keepsReading(d *device, at *server, off int64) {
 	s.after(5*time.Millisecond, func() { s.keepsReading(d, at, off) })
 }
 
-// TestDeposedPrimaryShowsNothingOld is H06, H12 and H13: whatever keeps a primary from hearing of
-// its successor.
+// TestDeposedPrimaryShowsNothingOld covers H06, H12 and H13, with each fault that keeps a primary
+// from learning of its successor.
 func TestDeposedPrimaryShowsNothingOld(t *testing.T) {
 	restart := func(s *sim) {
 		for _, o := range s.net.servers[1:] {
@@ -76,7 +76,8 @@ func TestDeposedPrimaryShowsNothingOld(t *testing.T) {
 	}
 }
 
-// TestH93FlushOfADeposedPrimary: also if it knows of no copy that would have to sync.
+// TestH93FlushOfADeposedPrimary: it acknowledges no FLUSH, even if it knows of no replica that
+// would have to sync.
 func TestH93FlushOfADeposedPrimary(t *testing.T) {
 	for _, born := range []bool{true, false} {
 		s := start(t, 1, setup{copies: 3})
@@ -100,7 +101,8 @@ func TestH93FlushOfADeposedPrimary(t *testing.T) {
 	}
 }
 
-// onOne has a volume with its only copy on the first of two nodes, which is cut off with n1.
+// onOne creates a volume with its only replica on the first of two nodes, which is partitioned
+// together with n1.
 func onOne(t *testing.T) (s *sim, n1 *device) {
 	s = start(t, 1, setup{copies: 1, nodes: 2})
 	n1 = s.device("n1")
@@ -268,8 +270,8 @@ func TestH43LateCommandOfAnOldPrimary(t *testing.T) {
 	s.unbroken(n2, 1)
 }
 
-// TestH34TakeoverDiesHalfWay: a write lacks one copy, a trim another, and one copy is away when the
-// next primary opens.
+// TestH34TakeoverDiesHalfWay: one replica missed a write, another missed a trim, and one is
+// unreachable when the next primary opens.
 func TestH34TakeoverDiesHalfWay(t *testing.T) {
 	s, n1 := onThree(t, 1)
 	s.do(n1, write(X, blockSize), write(2*X, blockSize))

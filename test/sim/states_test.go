@@ -19,8 +19,8 @@ var rows = []string{
 	"volume: open to open with a new cache epoch",
 }
 
-// TestEveryStateIsMet: random runs of three copies come to every row, the rarest once in some
-// hundred.
+// TestEveryStateIsMet: random runs with three replicas reach every transition, the rarest once in a
+// few hundred runs.
 func TestEveryStateIsMet(t *testing.T) {
 	if *seedFlag != 0 {
 		t.Skip("it takes a minute: run make sim")
