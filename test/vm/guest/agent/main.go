@@ -1,4 +1,5 @@
-// Command agent runs scenarios inside a test VM, as the host asks for them, and tells the host what comes of them.
+// Command agent runs scenarios inside a test VM, as the host asks for them, and reports the
+// results.
 package main
 
 import (
