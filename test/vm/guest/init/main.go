@@ -17,7 +17,7 @@ func main() {
 	fatal(supervise())
 }
 
-// fatal ends the VM if err is not nil: nobody is there to read an exit code.
+// fatal ends the VM if err is not nil, since no parent process would read an exit code.
 func fatal(err error) {
 	if err != nil {
 		fmt.Println("init:", err)
