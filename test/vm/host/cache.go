@@ -79,8 +79,9 @@ func checkTools() error {
 // Close lets the next run go on.
 func (c *Cache) Close() error { return c.lock.Close() }
 
-// build returns the directory name of the cache, made by fill if it is not there. A build that is cut off leaves no
-// trace under the name. Older ones of the same kind with another key stay until the user removes the cache.
+// build returns the named cache directory, calling fill to create it if it is missing. An
+// interrupted build leaves nothing under that name. Older builds with another key stay until the
+// user removes the cache.
 func (c *Cache) build(_ context.Context, name string, fill func(tmp string) error) (string, error) {
 	dir := filepath.Join(c.Dir, name)
 	if _, err := os.Stat(dir); err == nil || !errors.Is(err, fs.ErrNotExist) {

@@ -51,7 +51,8 @@ func (d *Debian) apt(ctx context.Context, tool string, args ...string) (string, 
 	return output(ctx, d.dir, tool, append(d.options(), args...)...)
 }
 
-// Update fetches the package lists unless they are fresh. Old lists do where the archive is out of reach.
+// Update fetches the package lists unless they are fresh. Old lists are used if the archive is
+// unreachable.
 func (d *Debian) Update(ctx context.Context) error {
 	info, err := os.Stat(d.stamp())
 	if err == nil && time.Since(info.ModTime()) < listAge {
@@ -134,8 +135,8 @@ type Package struct {
 
 var kernelName = regexp.MustCompile(`^linux-image-[0-9].*-cloud-amd64$`)
 
-// Kernel finds the newest cloud kernel: of a series such as "6.1", or of all ("latest"). As apt thinks about that for long, an answer
-// counts until the package lists are fetched again.
+// Kernel finds the newest cloud kernel: of a series such as "6.1", or of all ("latest"). The apt
+// query is slow, so its result is cached until the package lists are fetched again.
 func (d *Debian) Kernel(ctx context.Context, series string) (p Package, err error) {
 	answer := filepath.Join(d.dir, "kernel-"+series+".json")
 	if b, err := os.ReadFile(answer); err == nil && json.Unmarshal(b, &p) == nil && d.fetchedBefore(answer) {
@@ -242,7 +243,7 @@ func (d *Debian) Download(ctx context.Context, dir string, names ...string) ([]s
 	return filepath.Glob(filepath.Join(dir, "*.deb"))
 }
 
-// output runs a command and returns its standard output; a failure tells the end of what it said.
+// output runs a command and returns its standard output; an error includes the tail of its output.
 func output(ctx context.Context, dir, name string, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, name, args...)
 	cmd.Dir = dir

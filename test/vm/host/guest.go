@@ -12,7 +12,8 @@ import (
 	"github.com/gabion-storage/gabion/test/vm/lab"
 )
 
-// guest runs the scenarios of a queue, one after the other. It boots anew after a power cut and after a failure.
+// guest runs the scenarios of a queue, one after the other. It reboots after a power cut and after
+// a failure.
 type guest struct {
 	suite   *Suite
 	queue   *queue
@@ -25,8 +26,8 @@ type guest struct {
 	failed bool          // any
 }
 
-// silence is how long a guest may say nothing, besides what its scenario may take by the guest's own clock. This is the
-// host's time, of which the guest gets little if the host is busy.
+// silence is how long a guest may send no event, beyond its scenario's timeout on the guest's
+// clock. It is measured in host time, of which a guest gets little if the host is busy.
 const silence = 5 * time.Minute
 
 // run takes scenarios until none is left. The disk is the guest's own; its console is kept if a scenario failed.
@@ -76,8 +77,8 @@ func (g *guest) scenario(ctx context.Context, sc lab.Scenario) error {
 	}
 }
 
-// bootTries bounds the attempts of one boot: the emulator now and then runs an instruction that the kernel is just
-// replacing, which ends the kernel.
+// bootTries bounds the attempts of one boot: the emulator now and then runs an instruction that the
+// kernel is patching, which crashes the kernel.
 const bootTries = 3
 
 // on boots the guest if it is off.
@@ -109,14 +110,14 @@ func (g *guest) off() {
 	g.vm = nil
 }
 
-// The ends of a guest that nobody asked for.
+// The ways in which a guest can end unexpectedly.
 var (
 	errHangs = errors.New("the guest hangs")
 	errEnded = errors.New("the guest ended")
 )
 
-// await passes on what the guest says until it has booted or ended a scenario, and returns which. An error says that it
-// was silent for longer than the limit, or is gone.
+// await forwards the guest's events until it has booted or ended a scenario, and returns which. An
+// error says that it was silent for longer than the limit, or is gone.
 func (g *guest) await(ctx context.Context, limit time.Duration) (lab.EventKind, error) {
 	deadline := time.NewTimer(limit)
 	defer deadline.Stop()
@@ -140,7 +141,7 @@ func (g *guest) await(ctx context.Context, limit time.Duration) (lab.EventKind, 
 	}
 }
 
-// console is the end of what the guest's kernel has said.
+// console returns the tail of the guest's console output.
 func (g *guest) console() (lines []string) {
 	b, _ := os.ReadFile(g.machine.Console)
 	for line := range strings.Lines(string(b[max(0, len(b)-4000):])) {
@@ -151,7 +152,7 @@ func (g *guest) console() (lines []string) {
 
 func (g *guest) print(lines ...string) { g.suite.print(g.machine, lines...) }
 
-// event prints what is to be seen of an event.
+// event prints the user-visible part of an event.
 func (g *guest) event(e lab.Event) {
 	switch e.Kind {
 	case lab.Booted:

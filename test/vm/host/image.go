@@ -9,7 +9,8 @@ import (
 	"strings"
 )
 
-// packages of the guest besides Debian's minimum: what a storage node has, and what the scenarios look with.
+// packages are installed on top of Debian's minimum: those of a storage node, and the scenarios'
+// inspection tools.
 var packages = []string{
 	"kmod", "udev", "iproute2", "nftables", "procps", "util-linux", "mount", "e2fsprogs", "xfsprogs",
 	"libnbd-bin", "cryptsetup-bin", "dmsetup", "lvm2", "btrfs-progs", "fdisk", "psmisc", "strace",
@@ -123,7 +124,7 @@ func WriteInitrd(file string, k *Kernel, initial string) error {
 	return f.Close()
 }
 
-// WriteDataDisk makes the empty disk that power cuts keep.
+// WriteDataDisk makes the empty disk that survives power cuts.
 func WriteDataDisk(ctx context.Context, file string) error {
 	const size = 16 << 30 // sparse
 	if err := os.WriteFile(file, nil, 0o600); err != nil {

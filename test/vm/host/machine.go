@@ -55,8 +55,8 @@ func build(ctx context.Context, pkg string, args ...string) error {
 	return nil
 }
 
-// NewMachine lays out in a directory what the guests of one kernel share. The first of the binaries is their first program;
-// all are in /gabion/bin. The data disk is not made.
+// NewMachine prepares in a directory the files that the guests of one kernel share. The first of
+// the binaries is their init process; all are in /gabion/bin. The data disk is not made.
 func NewMachine(ctx context.Context, dir, root string, k *Kernel, binaries ...string) (*Machine, error) {
 	at := func(name string) string { return filepath.Join(dir, k.Release+"-"+name) }
 	m := &Machine{

@@ -9,9 +9,10 @@ import (
 // is reached at the ports that the emulator forwards.
 const joinNetwork = "modprobe virtio_net; ip link set eth0 up; ip addr add 10.0.2.15/24 dev eth0; ip route add default via 10.0.2.2; "
 
-// Node is the command line of a boot that runs one shell script, in which there are no double quotes, and ends with it. Its
-// output is that of the script. Whoever connects to one of the TCP ports where the command runs, reaches the guest's.
-// It lives in the host's time, as the nodes around it do. Killing it is a power failure. The memory is in MiB.
+// Node is the command line of a boot that runs one shell script, in which there are no double
+// quotes, and ends with it. Its output is that of the script. The given TCP ports are forwarded to
+// the guest. It uses the host's clock, as the nodes around it do. Killing it is a power failure.
+// The memory is in MiB.
 func (m *Machine) Node(memory, cpus int, ports []int, script string) []string {
 	var forward strings.Builder
 	for _, port := range ports {

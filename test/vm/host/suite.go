@@ -32,7 +32,7 @@ type Suite struct {
 	wide    bool     // one with several processors runs
 }
 
-// tally is what came of the scenarios on one kernel.
+// tally holds the scenario results for one kernel.
 type tally struct {
 	passed int
 	failed []string
@@ -40,7 +40,7 @@ type tally struct {
 	used   time.Duration // of the host's processors
 }
 
-// queue is what is left of the scenarios that can share a guest.
+// queue holds the remaining scenarios that can share a guest.
 type queue struct {
 	machine      *Machine
 	memory, cpus int
@@ -79,9 +79,9 @@ func (s *Suite) Run(ctx context.Context, scenarios []lab.Scenario) error {
 	return err
 }
 
-// queues sorts a machine's scenarios by the guests that they need. What may take longest comes first, so that all guests
-// end together. Those that cut the power come last: they need a boot more, and the next guest has all its code to
-// translate again.
+// queues sorts a machine's scenarios by the guests that they need. Those that may take longest come
+// first, so that all guests end together. Those that cut the power come last: they need an extra
+// boot, after which the emulator must translate all code again.
 func queues(m *Machine, scenarios []lab.Scenario) []*queue {
 	scenarios = slices.SortedStableFunc(slices.Values(scenarios), func(a, b lab.Scenario) int { return cmp.Compare(b.Limit(), a.Limit()) })
 	var all []*queue
@@ -113,12 +113,14 @@ func (s *Suite) work(ctx context.Context) error {
 	return nil
 }
 
-// worthBoot is how many scenarios a further guest of a queue must find: it boots and translates for as long as two take.
+// worthBoot is how many scenarios a queue must have left to justify another guest. Booting and
+// translating take as long as two scenarios.
 const worthBoot = 3
 
-// choose returns the queue for the next guest and that guest's number; nil: none. Each queue gets one, the shortest first;
-// then the longest are shared by all guests, so that these end together. Guests with several processors live in the
-// host's time, and would make each other late: one runs at a time, and takes the next such queue when it ends.
+// choose returns the queue for the next guest and that guest's number, or nil if there is none.
+// Each queue gets one, the shortest first; then the longest are shared by all guests, so that these
+// end together. Guests with several processors use the host's clock, and would delay each other:
+// one runs at a time, and takes the next such queue when it ends.
 func (s *Suite) choose() (*queue, int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -152,7 +154,7 @@ func (s *Suite) leave(q *queue) {
 	s.wide = s.wide && q.cpus <= 1
 }
 
-// next takes a scenario from a queue; false: it is empty.
+// next takes a scenario from a queue, or returns false if it is empty.
 func (s *Suite) next(q *queue) (sc lab.Scenario, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

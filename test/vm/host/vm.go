@@ -54,9 +54,10 @@ func (m *Machine) KeepConsole() (string, error) {
 
 // pace is the command that starts the emulator, and its options for a guest's time.
 //
-// The clock of a guest with one processor counts instructions while it has work, 1 ns each, and follows the host's while
-// it waits: a host that is slow or busy makes a run longer, but no operation late. QEMU 7.2 did not bring up a second
-// processor within minutes that way. Guests with two live in the host's time, and the others let them go first.
+// The clock of a guest with one processor counts instructions while it has work, 1 ns each, and
+// follows the host's while it waits: a host that is slow or busy makes a run longer, but no
+// operation late. QEMU 7.2 did not bring up a second processor within minutes that way. Guests with
+// two use the host's clock, and get priority over the others.
 func pace(cpus int) []string {
 	if cpus == 1 {
 		return []string{"nice", "-n", "5", emulator, "-accel", "tcg", "-icount", "shift=0,sleep=on", "-rtc", "clock=vm"}
@@ -81,7 +82,8 @@ type VM struct {
 // command line.
 func (m *Machine) command(pace []string, memory, cpus int, words ...string) []string {
 	cmdline := append([]string{"console=ttyS0", "loglevel=4", "panic=-1", "net.ifnames=0", "log_buf_len=8M",
-		// The emulator translates code anew wherever else it lies: all processes have the same addresses.
+		// The emulator retranslates code that is mapped at a new address, so all processes use the
+		// same addresses.
 		"mitigations=off", "init_on_alloc=0", "nokaslr", "norandmaps", "apparmor=0", "audit=0", m.Append}, words...)
 	disk := func(file, options string) []string {
 		return []string{"-drive", "if=virtio,format=raw,file=" + file + "," + options}
@@ -142,7 +144,7 @@ func readEvents(out io.Reader, events chan<- lab.Event) {
 	}
 }
 
-// Used is what the emulator took of the host's processors so far.
+// Used returns the host CPU time that the emulator has used so far.
 func (v *VM) Used() time.Duration {
 	select {
 	case <-v.exited:
