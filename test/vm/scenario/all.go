@@ -1,4 +1,5 @@
-// Package scenario is the list of what must hold on a real kernel, each a few lines of the vocabulary of package lab.
+// Package scenario contains the tests that run on a real kernel, written with the helpers of
+// package lab.
 package scenario
 
 import (

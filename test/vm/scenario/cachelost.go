@@ -19,7 +19,7 @@ func openDevice(t *lab.T, v *lab.Volume) *os.File {
 	return f
 }
 
-// put writes a block that is one letter all over; nothing is synced.
+// put writes a block filled with one letter; nothing is synced.
 func put(t *lab.T, f *os.File, off int64, letter byte) {
 	b := lab.AlignedBlock()
 	for i := range b {
@@ -38,11 +38,12 @@ func got(t *lab.T, path string, off int64) string {
 
 const unflushed = 4096 // offset
 
-// onFlush: what is acknowledged is durable after a flush only, unlike what a volume of one copy is by itself.
+// onFlush makes acknowledged writes durable only after a flush, unlike the default for one replica.
 var onFlush = map[string]string{"durability": "flush"}
 
-// cacheLost: the server's disk loses what was acknowledged and not flushed while the client lives on. Its device fails for
-// good and never says that a sync was done (H21), whoever forgets what (H23); a fresh one has all that was flushed.
+// cacheLost: the server's disk loses acknowledged, unflushed writes while the client stays alive.
+// Its device fails permanently and never reports a successful sync (H21), whichever component loses
+// its state (H23). A new device has all flushed data.
 func cacheLost(t *lab.T) {
 	t.LoadDriver()
 	s := t.NewServer()

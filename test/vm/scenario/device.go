@@ -25,7 +25,7 @@ func device() []lab.Scenario {
 	}, deviceAttach()...)
 }
 
-// unsynced writes what nobody has synced.
+// unsynced writes data without syncing it.
 func unsynced(t *lab.T, path string, off int64) *os.File {
 	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE, 0o600)
 	t.Check(err, "a file for dirty pages")
@@ -38,8 +38,9 @@ func dirt(t *lab.T, f *os.File, off int64) {
 	t.Check(err, "dirty pages")
 }
 
-// nodeReturns: a node that was cut off, fenced and used without it comes back with its old mounts, dirty pages and
-// credentials. None of them reaches the volume, and it is served anew only after a clean unstage (H75, B153, B114).
+// nodeReturns: a node is partitioned and fenced, and its volume is used elsewhere. It comes back
+// with its old mounts, dirty pages and credentials. None of them reaches the volume, and the node
+// is served again only after a clean unstage (H75, B153, B114).
 func nodeReturns(t *lab.T) {
 	t.LoadDriver()
 	s := t.Server()
@@ -108,7 +109,7 @@ func nodeReturns(t *lab.T) {
 	}
 }
 
-// useElsewhere lets another node see what was acknowledged to the first, and write.
+// useElsewhere has another node verify the first node's acknowledged writes, and then write.
 func useElsewhere(t *lab.T, s *lab.Server, fs, raw *lab.Volume) {
 	copied := filepath.Join(t.Dir, "elsewhere")
 	defer func() { _ = os.Remove(copied) }()
@@ -132,8 +133,9 @@ func useElsewhere(t *lab.T, s *lab.Server, fs, raw *lab.Volume) {
 	}
 }
 
-// fenced: whoever else wants the volume is refused until it is unpublished; from then on no write of the first node
-// reaches a disk, by its device, by a new connection of its old token, or late (H72, H74, B077, B114).
+// fenced: other nodes are refused until the volume is unpublished. After that no write of the first
+// node reaches a disk, whether it comes from its device, uses a new connection with the old token,
+// or was delayed (H72, H74, B077, B114).
 func fenced(t *lab.T) {
 	t.LoadDriver()
 	s := t.Server(lab.Everywhere()...)
@@ -163,7 +165,8 @@ func fenced(t *lab.T) {
 	t.Expect(v.PublishTo("a"), "first")
 	lateDuplicate(t, s, v)
 
-	// The server is dead, the node's plugin too: the detach ends when there is a server, and holds.
+	// The server and the node plugin are both down. The detach completes once a server is back, and
+	// stays in effect.
 	s.Kill()
 	p.Kill()
 	if err := t.Within(3*time.Second, "unpublish without a server", v.TryUnpublish); err == nil {
@@ -181,7 +184,8 @@ func fenced(t *lab.T) {
 	t.Expect(v.Up("c"), "first")
 }
 
-// lateDuplicate: an unpublish that hangs, and the publishes around it, touch only what they found (H74).
+// lateDuplicate: an unpublish that hangs, and the publishes around it, affect only the attachment
+// that they found (H74).
 func lateDuplicate(t *lab.T, s *lab.Server, v *lab.Volume) {
 	v.UnpublishFrom("a")
 	v.Unstage()
@@ -206,8 +210,8 @@ func lateDuplicate(t *lab.T, s *lab.Server, v *lab.Volume) {
 	t.Write(pod, "first")
 }
 
-// killedAtEachStep: whatever step of stage and unstage the plugin is killed at, the next call finishes or undoes it
-// from the kernel's facts: one device, no residue, nothing lost (H76, B040).
+// killedAtEachStep: whatever step of stage and unstage the plugin is killed at, the next call
+// finishes or undoes it from the kernel's state: one device, no residue, nothing lost (H76, B040).
 func killedAtEachStep(t *lab.T) {
 	t.LoadDriver()
 	t.Server()

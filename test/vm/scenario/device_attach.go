@@ -32,7 +32,8 @@ func deviceAttach() []lab.Scenario {
 	}
 }
 
-// stopFS makes a mounted file system stop as it does itself after an error. It writes that down, and so needs the server.
+// stopFS shuts down a mounted file system, as it would itself after an error. The shutdown is
+// recorded on disk, so it needs the server.
 func stopFS(t *lab.T, v *lab.Volume) {
 	if v.FS == "ext4" {
 		t.Check(os.WriteFile("/sys/fs/ext4/"+v.Device()+"/trigger_fs_error", []byte("for the test"), 0), "stopping %s", v.Name)
@@ -45,8 +46,8 @@ func stopFS(t *lab.T, v *lab.Volume) {
 	t.Check(unix.IoctlSetPointerInt(int(d.Fd()), goingDown, noLogFlush), "stopping %s", v.Name)
 }
 
-// brokenIsLetGo: what cannot be reached can be let go all the same: what is broken at once, what is well not before its
-// data is safe (B078).
+// brokenIsLetGo: an unreachable volume can still be released: at once if it has failed, and
+// otherwise only once its data is durable (B078).
 func brokenIsLetGo(t *lab.T) {
 	s, p := cell(t)
 	ext4 := t.Volume(p, p, lab.VolumeSpec{Name: "ext4", Size: 64 * mib})
@@ -120,8 +121,8 @@ func killedInUnmount(t *lab.T) {
 	}
 }
 
-// randomKills: calls are cut off at random, by a kill of the plugin, by one of the server, or by their deadline. Once
-// each is repeated all is as it was, and all data is there.
+// randomKills: calls are interrupted at random, by a kill of the plugin, by one of the server, or
+// by their deadline. Retrying each call restores the original state, with all data intact.
 func randomKills(t *lab.T) {
 	s, p := cell(t)
 	base := t.Baseline()
@@ -188,7 +189,7 @@ func randomKills(t *lab.T) {
 	}
 }
 
-// attachDevice: people without an orchestrator have the same devices, kept by attachd.
+// attachDevice: users without an orchestrator get the same devices, maintained by attachd.
 func attachDevice(t *lab.T) {
 	t.LoadDriver()
 	t.Sh("rm", "-f", "/run/gabion/node") // another name than the last scenario's
@@ -231,7 +232,7 @@ func attachDevice(t *lab.T) {
 	_, err = gabion("detach", "db", "--node", "desk")
 	t.Check(err, "gabion detach, again")
 
-	// Revoked from elsewhere: a device that nobody uses goes by itself.
+	// When the attachment is revoked remotely, an unused device is removed automatically.
 	path, err = gabion("attach", "db", "--device", "--node", "desk")
 	t.Check(err, "gabion attach --device")
 	s.Detach("db", "desk")
@@ -240,7 +241,7 @@ func attachDevice(t *lab.T) {
 	t.Sh("rm", "-f", "/run/gabion/node")
 }
 
-// openers: while others open and close every device, mkfs and mount find theirs (B042).
+// openers: mkfs and mount succeed while other programs open and close every device (B042).
 func openers(t *lab.T) {
 	_, p := cell(t)
 	stop := opener(t)
@@ -263,7 +264,8 @@ func openers(t *lab.T) {
 	probe()
 }
 
-// lookedUp: no number is remembered (B046), and a mount that only bears a device's name counts for nothing (B082).
+// lookedUp: device numbers are never cached (B046), and a mount that only shares a device's name is
+// ignored (B082).
 func lookedUp(t *lab.T) {
 	_, p := cell(t)
 	var volumes []*lab.Volume
@@ -349,7 +351,7 @@ func sizes(t *lab.T) {
 		for _, size := range []int64{tib, 2*tib - 4096, 2 * tib, 2*tib + 4096, 16 * tib, 64 * tib} {
 			v := t.Volume(p, p, lab.VolumeSpec{Name: fmt.Sprintf("s%d-%d", size, grain), Size: size, Block: true, Parameters: map[string]string{"blockSize": fmt.Sprint(grain)}})
 			v.Create()
-			// Before it is a device: beside one nobody else may connect.
+			// This comes before the device exists, because a device excludes other clients.
 			if got := strings.TrimSpace(t.Elsewhere("nbdinfo", "--size", s.Attach(v.ID, "n1"))); got != fmt.Sprint(size) {
 				t.Errorf("the export has %s bytes, the volume %d", got, size)
 			}
@@ -377,7 +379,8 @@ func sizes(t *lab.T) {
 	}
 }
 
-// attachAndDetach: devices that come and go leave nothing in the plugin, and what a node takes is a constant (B065).
+// attachAndDetach: attaching and detaching leaks nothing in the plugin, and the node's volume limit
+// is constant (B065).
 func attachAndDetach(t *lab.T) {
 	t.LoadDriver()
 	t.Server()
@@ -391,7 +394,7 @@ func attachAndDetach(t *lab.T) {
 	cycles(t, p, volumes[0])
 }
 
-// limit: the number of volumes that a node takes is a constant (B065).
+// limit: a node's volume limit is constant (B065).
 func limit(t *lab.T, p *lab.Plugin) {
 	info, err := p.NodeClient.NodeGetInfo(t.Context(), &csispec.NodeGetInfoRequest{})
 	t.Check(err, "NodeGetInfo")
@@ -421,7 +424,8 @@ func cycles(t *lab.T, p *lab.Plugin, v *lab.Volume) {
 	}
 }
 
-// volumesAtOnce: the last of many devices takes no longer than the first, all come and go at once, and the plugin stays small.
+// volumesAtOnce: the last of many devices takes no longer than the first, all can be attached and
+// detached concurrently, and the plugin uses little memory.
 func volumesAtOnce(t *lab.T) {
 	_, p := cell(t)
 	volumes := raws(t, p, t.Rounds(20, 50), 16*mib)
@@ -455,8 +459,8 @@ func volumesAtOnce(t *lab.T) {
 	together(t, "unstage", volumes, func(ctx context.Context, v *lab.Volume) error { return letGo(ctx, t, v) })
 }
 
-// manyVolumes: a plugin that is killed, ended in order and replaced is not noticed under many volumes, and still
-// handles a server's failure afterwards (B047).
+// manyVolumes: killing, gracefully stopping and replacing the plugin does not disturb I/O on many
+// volumes, and the plugin still handles a server failure afterwards (B047).
 func manyVolumes(t *lab.T) {
 	s, p := cell(t)
 	volumes := raws(t, p, t.Rounds(10, 20), 16*mib)

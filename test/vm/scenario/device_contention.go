@@ -46,7 +46,8 @@ func letGo(ctx context.Context, t *lab.T, v *lab.Volume) error {
 	return t.Repeat(ctx, "unstage of "+v.Name, v.TryUnstage)
 }
 
-// stageUnstageRace: devices that come and go at once leave nothing, and their numbers can be used again (B037).
+// stageUnstageRace: concurrent stages and unstages leak nothing, and the device numbers can be
+// reused (B037).
 func stageUnstageRace(t *lab.T) {
 	_, p := cell(t)
 	volumes := raws(t, p, 9, 16*mib)
@@ -63,7 +64,7 @@ func stageUnstageRace(t *lab.T) {
 		t.Clean("a round", base)
 	}
 	t.Figure("9 volumes at once: %.2f s for stage and unstage", time.Since(began).Seconds()/float64(rounds))
-	// The call that takes it back may come while the first is under way, or before it.
+	// The reverse call may arrive during the first call, or before it.
 	for range rounds {
 		together(t, "stage against unstage", volumes, func(ctx context.Context, v *lab.Volume) error {
 			var stage sync.WaitGroup
@@ -100,8 +101,8 @@ func opener(t *lab.T) (stop func()) {
 	})
 }
 
-// fewNumbers: volumes take turns on few device numbers, while others look at all devices all the time. What is read
-// first after each attach is the volume's own (B038).
+// fewNumbers: volumes reuse a few device numbers while other programs continuously probe all
+// devices. The first read after each attach returns the volume's own data (B038).
 func fewNumbers(t *lab.T) {
 	_, p := cell(t)
 	volumes := raws(t, p, 8, 16*mib)
@@ -151,8 +152,8 @@ func holds(device, text string) error {
 	return nil
 }
 
-// foreignDevices: other programs have devices and take and leave numbers. Theirs are never touched; a number that is
-// taken meanwhile is given up for another (B039).
+// foreignDevices: other programs claim and release device numbers. The plugin never touches their
+// devices, and picks another number if it loses a race for one (B039).
 func foreignDevices(t *lab.T) {
 	t.Sh("modprobe", "-r", "nbd")
 	s, p := cell(t)
@@ -216,7 +217,8 @@ func foreignDevices(t *lab.T) {
 	t.Figure("numbers grabbed and left by another program meanwhile: %d", grabbed.Load())
 }
 
-// inUse: a device that anybody uses stays as it is, with all that is written to it; each call says so, until it is let go.
+// inUse: a device in use is kept, with all data written to it. Every call reports it as in use
+// until it is released.
 func inUse(t *lab.T) {
 	s, p := cell(t)
 	heldOpen(t, p)
@@ -292,7 +294,8 @@ func heldElsewhere(t *lab.T, s *lab.Server, p *lab.Plugin) {
 			t.Fatalf("the device was ended while another namespace had it mounted")
 		}
 	}
-	// The pod's mount went in every namespace, with its directory; the staged one is still there.
+	// The pod's mount was removed from every namespace, with its directory; the staged one is still
+	// there.
 	t.Sh("nsenter", "--mount", "--target", fmt.Sprint(hidden.PID()), "sh", "-c", "echo written elsewhere > "+filepath.Join(fs.Staging(), "file"))
 	hidden.Kill()
 	t.TryUntil(20*time.Second, "unstage", fs.TryUnstage)
@@ -317,7 +320,8 @@ func heldElsewhere(t *lab.T, s *lab.Server, p *lab.Plugin) {
 	t.TryUntil(10*time.Second, "unstage", raw.TryUnstage)
 	t.Expect(raw.Up("b"), "through dm")
 
-	// A loop device shows nowhere, and keeps the last close from writing what nobody has synced. The kubelet has one on each raw volume.
+	// A loop device is not listed as a user, and keeps the last close from writing back unsynced
+	// data. The kubelet has one on each raw volume.
 	t.Sh("modprobe", "loop")
 	loop := strings.TrimSpace(t.Sh("losetup", "--find", "--show", "/dev/"+raw.Device()))
 	t.Check(unsynced(t, raw.Target("b"), 8*mib).Close(), "the raw device")

@@ -44,8 +44,9 @@ func inFlightWhenKilled(t *lab.T) {
 	s.CheckImage(fs)
 }
 
-// staleWrite: a write that the server has held up, and that the kernel has sent again meanwhile, is never done after a
-// newer one was acknowledged: neither when it was parsed and handed on (H01), nor when it was only received (H02).
+// staleWrite: a write that the server has delayed, and that the kernel has sent again meanwhile, is
+// never applied after a newer one was acknowledged: neither when it was parsed and submitted (H01),
+// nor when it was only received (H02).
 func staleWrite(t *lab.T) {
 	t.LoadDriver()
 	s := t.Server(lab.Everywhere()...)
@@ -74,7 +75,7 @@ func staleWrite(t *lab.T) {
 			written <- err
 		}()
 		s.AwaitHit(point)
-		// Until the kernel has sent it again, or its new session waits for the old.
+		// Wait until the kernel has resent the write, or its new session waits for the old one.
 		acknowledged := false
 		select {
 		case err := <-written:
@@ -108,8 +109,8 @@ func staleWrite(t *lab.T) {
 	v.Down()
 }
 
-// oneOfTheSockets: one connection of a device dies without a word, and later an attempt to connect anew comes to its end
-// only after the next one has (H05).
+// oneOfTheSockets: one connection of a device dies silently. Later, a reconnect attempt completes
+// only after the following attempt has (H05).
 func oneOfTheSockets(t *lab.T) {
 	t.LoadDriver()
 	s := t.Server(lab.Everywhere()...)
@@ -172,8 +173,8 @@ func tenMoves(t *lab.T) {
 	v.Down()
 }
 
-// serverAndPluginAway: server and plugin are away together, and the plugin has forgotten all when it is back; and the
-// same with a server that is only silent (B033, H83).
+// serverAndPluginAway: server and plugin are down together, and the plugin restarts without its
+// state. The same is then tested with a server that is only unresponsive (B033, H83).
 func serverAndPluginAway(t *lab.T) {
 	underLoad(t, func(s *lab.Server, p *lab.Plugin, l *lab.Load) {
 		pauses := []time.Duration{8 * time.Second}

@@ -32,8 +32,8 @@ func filesystem() []lab.Scenario {
 // smallest is the size of a file system that is compared byte by byte.
 var smallest = map[string]int64{"ext4": 64 * mib, "xfs": 320 * mib}
 
-// foreign are contents that are somebody else's, made by the tools that make them in earnest in so many MiB, and what the
-// refusal names.
+// foreign lists third-party contents, each with the real tool that creates it, its size in MiB, and
+// the name that the refusal must mention.
 var foreign = []struct {
 	name    string
 	mib     int
@@ -75,8 +75,9 @@ func neverFormatsForeign(t *lab.T) {
 	}
 }
 
-// neverFormatsDamaged: what was formatted once is never formatted again: not when its signature is damaged or gone, not
-// when another type is asked for, and not when it cannot be read (B068, B069).
+// neverFormatsDamaged: a volume that was formatted once is never formatted again: not when its
+// signature is damaged or gone, not when another type is asked for, and not when it cannot be read
+// (B068, B069).
 func neverFormatsDamaged(t *lab.T) {
 	t.LoadDriver()
 	s := t.Server(lab.Everywhere()...)
@@ -124,8 +125,9 @@ func neverFormatsDamaged(t *lab.T) {
 	}
 }
 
-// mkfsKilled: a first mkfs that was killed half-way, alone or with the plugin, is done again, because the volume is known
-// never to have been mounted; and who asks meanwhile does not start a second one (B068).
+// mkfsKilled: a first mkfs that was killed half-way, alone or with the plugin, is done again,
+// because the volume is known never to have been mounted. A concurrent call does not start a second
+// one (B068).
 func mkfsKilled(t *lab.T) {
 	t.LoadDriver()
 	s := t.Server(lab.Everywhere()...)
@@ -164,8 +166,9 @@ func mkfsKilled(t *lab.T) {
 	}
 }
 
-// powerCutUnderLoad: the power of node and server fails while files are written and synced. After the reboot the journal
-// is replayed at the next stage, all files that were synced are there, and nothing of the time before is left (B080).
+// powerCutUnderLoad: the power of node and server fails while files are written and synced. After
+// the reboot the journal is replayed at the next stage, all files that were synced are there, and
+// no stale state remains (B080).
 func powerCutUnderLoad(t *lab.T) {
 	names := []string{"ext4", "xfs"}
 	if t.Boot == 0 {
@@ -202,8 +205,8 @@ func powerCutUnderLoad(t *lab.T) {
 	t.NoIOErrors()
 }
 
-// readOnlyAsItIs: a file system whose journal was not replayed is shown to readers without a single write; a blank one is
-// not formatted for them (B081).
+// readOnlyAsItIs: a file system whose journal was not replayed is published to readers without a
+// single write; a blank one is not formatted for them (B081).
 func readOnlyAsItIs(t *lab.T) {
 	s, p := cell(t)
 	for _, fs := range []string{"ext4", "xfs"} {
@@ -244,8 +247,8 @@ func readOnlyAsItIs(t *lab.T) {
 	}
 }
 
-// rawIsTheUsers: what is shown of a raw volume is its device and nothing else, and nobody but its user writes to it: not
-// when it is staged, not when it grows, though it holds a file system (B071, B072, B093).
+// rawIsTheUsers: a raw volume's target is exactly its device. The driver never writes to it during
+// staging or expansion, even if it holds a file system (B071, B072, B093).
 func rawIsTheUsers(t *lab.T) {
 	s, p := cell(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Block: true})
@@ -272,7 +275,7 @@ func rawIsTheUsers(t *lab.T) {
 	}
 	t.Logf("%s; before: %s", s.Touched(v), touched)
 
-	// What lies where the device will show is never taken for it (B071).
+	// An existing file at the target path is never mistaken for the device (B071).
 	v.Publish()
 	for what, command := range map[string]string{
 		"a file":          "echo content > $1",
@@ -301,8 +304,8 @@ func rawIsTheUsers(t *lab.T) {
 	v.Down()
 }
 
-// stageAgain: the same call again is the same, by whatever path and after whatever restart; another one is refused; and
-// what the plugin remembers may be wrong (B073, B074, B079, B092).
+// stageAgain: staging is idempotent across path spellings and restarts, a conflicting call is
+// refused, and the plugin does not trust its saved state (B073, B074, B079, B092).
 func stageAgain(t *lab.T) {
 	_, p := cell(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "one", Access: csispec.VolumeCapability_AccessMode_SINGLE_NODE_MULTI_WRITER})
@@ -325,11 +328,11 @@ func stageAgain(t *lab.T) {
 	t.RefusedAs(v.TryStage(t.Context()), "stage with other options", lab.AlreadyExists)
 	v.Flags = nil
 
-	// Three pods, one of them read-only; nothing is checked while it is mounted (B079).
+	// Three pods, one of them read-only; fsck does not run while the volume is mounted (B079).
 	v.PublishTo("b")
 	t.Check(v.TryPublishTo(t.Context(), "c", true), "a read-only pod")
 
-	// By any of the paths the file system grows; what is not staged is not touched (B092).
+	// Expansion works through any of the paths, and does not touch an unstaged volume (B092).
 	for i, paths := range [][2]string{{v.Staging(), ""}, {v.Target("a"), ""}, {v.Target("a"), v.Staging()}} {
 		v.Grow(v.Size + gib)
 		t.Check(v.TryNodeExpandAt(t.Context(), paths[0], paths[1]), "expand by %q", paths)
@@ -340,7 +343,7 @@ func stageAgain(t *lab.T) {
 	v.UnpublishFrom("b")
 	v.UnpublishFrom("c")
 
-	// The plugin's files swapped while it is away: every pod keeps its own data (B074).
+	// The plugin's files are swapped while it is down: every pod keeps its own data (B074).
 	p.Kill()
 	t.Logf("swapped pairwise: %q", lab.TakeResidue().State)
 	t.Sh("sh", "-e", "-c", `for dir in $(find /run/gabion -name '*.json' -printf '%h\n' | sort -u); do
@@ -368,8 +371,8 @@ func tryBoth(t *lab.T, volumes ...*lab.Volume) error {
 	return nil
 }
 
-// stagesAtOnce: many equal stages make one file system, and after any mixture of calls the mounts are as the last answer
-// said (B075).
+// stagesAtOnce: concurrent identical stages create one file system, and after any mix of calls the
+// mounts match the last reply (B075).
 func stagesAtOnce(t *lab.T) {
 	t.LoadDriver()
 	s := t.Server(lab.Everywhere()...)
@@ -417,8 +420,8 @@ func stagesAtOnce(t *lab.T) {
 	}
 }
 
-// halfWay: what fails half-way leaves nothing, or is ended by the same call later; no pod gets what is not there (B076,
-// B083, B084).
+// halfWay: a call that fails partway either leaves nothing behind or is completed by a retry. No
+// pod gets a partly staged volume (B076, B083, B084).
 func halfWay(t *lab.T) {
 	t.LoadDriver()
 	s := t.Server(lab.Everywhere()...)
@@ -461,7 +464,7 @@ func halfWay(t *lab.T) {
 	t.Write(filepath.Join(v.PublishTo("a"), "file"), "content 2")
 	v.UnpublishFrom("a")
 
-	// The unmount goes well, the detach does not, and then only publish is called (B076).
+	// The unmount succeeds, the detach fails, and then only publish is called (B076).
 	held := t.Hold("/dev/" + v.Device())
 	t.Refused(v.TryUnstage(t.Context()), "an unstage of a device that is held")
 	t.RefusedAs(v.TryPublishTo(t.Context(), "b", false), "a publish after half an unstage", lab.FailedPrecondition)

@@ -22,7 +22,7 @@ func filesystemPressure() []lab.Scenario {
 	}
 }
 
-// full is a server whose disk has little room, and a ballast on it that can be thrown off.
+// full is a server whose disk is nearly filled by a removable ballast file.
 func full(t *lab.T) (*lab.Server, *lab.Plugin, func()) {
 	t.LoadDriver()
 	t.Sh("modprobe", "loop")
@@ -33,8 +33,8 @@ func full(t *lab.T) (*lab.Server, *lab.Plugin, func()) {
 	return s, t.Plugin(), disk.Free
 }
 
-// fullDiskWaits: on a full disk writes wait, without an error at any file system; what is there can be read and written
-// again; when space is free they go on by themselves (H68, on-full wait).
+// fullDiskWaits: on a full disk, writes wait and no file system sees an error. Existing data can be
+// read and overwritten, and the writes resume once there is space (H68, on-full wait).
 func fullDiskWaits(t *lab.T) {
 	s, p, throwOff := full(t)
 	var copies []<-chan error
@@ -106,8 +106,8 @@ func fullDiskFails(t *lab.T, fs string) {
 	s.CheckImage(v)
 }
 
-// replayed does what a person is asked for: an unmount that could not write all of ext4's journal calls the journal empty
-// all the same (ext4_put_super), and e2fsck does not replay such a one unasked.
+// replayed performs the manual recovery step. An unmount that could not write all of ext4's journal
+// still marks it empty (ext4_put_super), and e2fsck does not replay such a journal unless asked.
 func replayed(t *lab.T, s *lab.Server, v *lab.Volume, why error) {
 	t.Refused(why, "staging", "run e2fsck", "journal has data")
 	v.Unpublish()
@@ -121,8 +121,8 @@ func replayed(t *lab.T, s *lab.Server, v *lab.Volume, why error) {
 	v.Publish()
 }
 
-// shutdown: with the plugin ended first, unmounting flushes and ends; without servers it waits, and ends with their
-// return, or when the device is given up: what was synced is there (B048, H85).
+// shutdown: if the plugin stops first, an unmount still flushes and completes. Without servers it
+// waits until they return or the device is abandoned. Synced data survives (B048, H85).
 func shutdown(t *lab.T) {
 	s, p := cell(t)
 	volumes := []*lab.Volume{t.Volume(p, p, lab.VolumeSpec{Name: "ext4"}), t.Volume(p, p, lab.VolumeSpec{Name: "xfs", FS: "xfs"})}
@@ -217,7 +217,8 @@ func littleMemory(t *lab.T) {
 		}
 	}
 	t.Figure("server: %d MiB resident, plugin: %d MiB; pressure before %q, after %q", lab.RSS(s.Process().PID())>>20, lab.RSS(p.Process().PID())>>20, before, lab.ReadText("/proc/pressure/memory"))
-	// The sender of a request may find the last reserve used up. It says so, waits and goes on.
+	// The sender of a request may find the last reserve used up. It logs a warning, waits and
+	// continues.
 	t.Figure("%d allocations failed in the kernel, and were repeated", t.Tolerate("page allocation failure", "pages reserved"))
 	for _, l := range t.KernelLines(`[Oo]ut of memory|oom-kill|blocked for more`) {
 		t.Errorf("kernel: %s", l)

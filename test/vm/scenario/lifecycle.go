@@ -18,8 +18,8 @@ func lifecycle() []lab.Scenario {
 	}
 }
 
-// fileSystem takes a mounted volume through its life: what was synced is there at the next stage, and calls that come
-// twice change nothing.
+// fileSystem tests a mounted volume's lifecycle: synced data is present at the next stage, and
+// repeated calls change nothing.
 func fileSystem(t *lab.T, fs string) {
 	s, p := cell(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: fs, FS: fs})
@@ -44,7 +44,7 @@ func fileSystem(t *lab.T, fs string) {
 	s.CheckImage(v)
 }
 
-// queue looks at what the kernel made of the export's flags.
+// queue checks the queue settings that the kernel derived from the export's flags.
 func queue(t *lab.T, v *lab.Volume) {
 	for name, want := range map[string]string{"queue/write_cache": "write back", "queue/fua": "1", "queue/logical_block_size": "4096", "queue/rotational": "0"} {
 		if got := v.Queue(name); got != want {
@@ -59,7 +59,7 @@ func queue(t *lab.T, v *lab.Volume) {
 	}
 }
 
-// rawBlock takes a raw volume through its life: nothing writes to it but its user (B072).
+// rawBlock tests a raw volume's lifecycle: only its user writes to it (B072).
 func rawBlock(t *lab.T) {
 	s, p := cell(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Block: true})
@@ -77,7 +77,7 @@ func rawBlock(t *lab.T) {
 	v.Down()
 }
 
-// readOnly shows a file system that may not be written to, by the pod's wish and by the attachment's.
+// readOnly publishes a file system read-only, as requested by the pod and by the attachment.
 func readOnly(t *lab.T) {
 	_, p := cell(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "ro"})

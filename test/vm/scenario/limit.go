@@ -14,8 +14,8 @@ func limits() []lab.Scenario {
 	}
 }
 
-// outageLimit: an outage that is shorter than the devices' limit is a pause and no error; a longer one fails everything
-// that waits, is told, and is over when the volumes have been staged anew (B033).
+// outageLimit: an outage shorter than the devices' limit causes a pause and no error. A longer one
+// fails all waiting requests and is reported; the volumes recover when staged again (B033).
 func outageLimit(t *lab.T) {
 	const limit = 25 * time.Second // several commits of a journal
 	t.LoadDriver()

@@ -12,8 +12,9 @@ func member() []lab.Scenario {
 	}
 }
 
-// memberDisk: the disk of a server that only has a copy fails under load. Nobody sees an error or waits for long, and when
-// the disk is well again the copy gets what it lacks, whatever the disk had said to have written.
+// memberDisk: a disk of a server other than the primary fails under load. Clients see no error or
+// long pause. Once the disk is repaired the replica is resynced, including writes that the disk
+// falsely acknowledged.
 func memberDisk(t *lab.T) {
 	t.LoadDriver()
 	servers := t.NewRacks()
@@ -56,5 +57,5 @@ func memberDisk(t *lab.T) {
 	}
 }
 
-// longestPause is three times what a member may cost that fails.
+// longestPause is three times the pause that a failing member may cause.
 const longestPause = 3 * 2500 * time.Millisecond

@@ -38,8 +38,8 @@ func underLoad(t *lab.T, faults func(s *lab.Server, p *lab.Plugin, l *lab.Load))
 	}
 }
 
-// pluginKilled: nobody notices that the plugin is killed, ended in order, or away (B047, H85), and it takes the devices
-// over when it is back.
+// pluginKilled: I/O is unaffected when the plugin is killed, stopped gracefully or absent (B047,
+// H85). The plugin adopts the devices when it restarts.
 func pluginKilled(t *lab.T) {
 	underLoad(t, func(s *lab.Server, p *lab.Plugin, l *lab.Load) {
 		random := t.Random()
@@ -77,7 +77,8 @@ func serverKilled(t *lab.T) {
 	})
 }
 
-// serverSilent: a server that only stops answering, and a network that only loses packets, send no word (B035, H83).
+// serverSilent covers failures that give no notice: a server that stops answering, and a network
+// that drops packets (B035, H83).
 func serverSilent(t *lab.T) {
 	underLoad(t, func(s *lab.Server, _ *lab.Plugin, l *lab.Load) {
 		pauses := []time.Duration{8 * time.Second}

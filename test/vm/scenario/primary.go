@@ -16,7 +16,7 @@ func primary() []lab.Scenario {
 	}
 }
 
-// served is a volume with three copies on three servers that a loaded file system lies on.
+// served is a volume with replicas on three servers that holds a file system under load.
 type served struct {
 	t       *lab.T
 	servers []*lab.Server
@@ -42,7 +42,7 @@ func threeCopies(t *lab.T) *served {
 	return c
 }
 
-// whole waits until every copy counts, as the one server says that serves the volume.
+// whole waits until the primary reports all replicas in sync.
 func (c *served) whole() {
 	c.t.Eventually(time.Minute, "every copy counts", func() bool {
 		c.t.Pause(200 * time.Millisecond)
@@ -54,7 +54,7 @@ func (c *served) whole() {
 	})
 }
 
-// primary is the server that serves the volume, and a bystander.
+// primary returns the volume's primary and one other server.
 func (c *served) primary() (primary, bystander *lab.Server) {
 	node := c.servers[0].Serves(c.volume)
 	i := slices.IndexFunc(c.servers, func(s *lab.Server) bool { return s.Node() == node })
@@ -64,7 +64,8 @@ func (c *served) primary() (primary, bystander *lab.Server) {
 	return c.servers[i], c.servers[(i+1)%len(c.servers)]
 }
 
-// outlive hits the primary. No write may fail or take more than three times what is promised, and the copies are equal in the end.
+// outlive injects a fault into the primary. No write may fail or take more than three times the
+// documented bound, and the replicas are equal in the end.
 func (c *served) outlive(what string, promised time.Duration, hit func(primary *lab.Server), heal func(primary *lab.Server)) {
 	primary, bystander := c.primary()
 	c.load.Quiet(what, 3*promised, func() {
@@ -93,7 +94,7 @@ func (c *served) end() {
 	c.servers[0].CheckImage(c.volume)
 }
 
-// primaryKilled: the device goes on through another server.
+// primaryKilled: the device continues through another server.
 func primaryKilled(t *lab.T) {
 	c := threeCopies(t)
 	for range t.Rounds(1, 20) {
@@ -102,7 +103,7 @@ func primaryKilled(t *lab.T) {
 	c.end()
 }
 
-// primaryFails: the server that serves a volume is silent (H83), or gives the volume up.
+// primaryFails: the primary stops responding (H83), or gives up the volume.
 func primaryFails(t *lab.T) {
 	c := threeCopies(t)
 	for range t.Rounds(1, 10) {
@@ -112,7 +113,8 @@ func primaryFails(t *lab.T) {
 	c.end()
 }
 
-// primaryAndPluginAway: while the plugin is away the primary dies, and comes back as somebody who only has a copy (H85).
+// primaryAndPluginAway: while the plugin is down, the primary dies and returns as an ordinary
+// replica (H85).
 func primaryAndPluginAway(t *lab.T) {
 	c := threeCopies(t)
 	primary, _ := c.primary()

@@ -85,8 +85,8 @@ func dirty(t *lab.T, path string) {
 	t.Check(os.WriteFile(path, make([]byte, 4*mib), 0o600), "writing %s", path)
 }
 
-// serversGone: no server is there any more. Calls end by their deadline, and an operator who gives the data up frees
-// the device without any server (H86, B044).
+// serversGone: no server is left. Calls end by their deadline, and an operator who abandons the
+// data frees the device without any server (H86, B044).
 func serversGone(t *lab.T) {
 	s, controller, p := splitCell(t)
 	v := t.Volume(controller, p, lab.VolumeSpec{Name: "ext4"})
@@ -122,9 +122,9 @@ func serversGone(t *lab.T) {
 	v.Down()
 }
 
-// fullDisk: the server's disk is full. With on-full=wait writes are parked until nothing more is read from the device's
-// connections, and go on by themselves (H84); with on-full=error they fail; what needs no space, and what frees it, works
-// (H68).
+// fullDisk: the server's disk is full. With on-full=wait writes are parked until nothing more is
+// read from the device's connections, and resume automatically (H84); with on-full=error they fail.
+// Requests that need no space or that free space succeed (H68).
 func fullDisk(t *lab.T) {
 	t.LoadDriver()
 	s := t.NewServer()
@@ -189,8 +189,9 @@ func fullDisk(t *lab.T) {
 	s.CheckImage(wait)
 }
 
-// pluginAway: while the plugin is away the server moves and the volume grows; requests wait, and on its return the plugin
-// knows its devices. Then it is away for good, as when a machine is shut down, and the unmount flushes and ends (H85).
+// pluginAway: while the plugin is down, the server moves and the volume grows. Requests wait, and
+// the restarted plugin recognises its devices. Then it stops permanently, as in a shutdown, and the
+// unmount still flushes and completes (H85).
 func pluginAway(t *lab.T) {
 	s, p := cell(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "ext4"})

@@ -10,8 +10,8 @@ import (
 	"github.com/gabion-storage/gabion/test/vm/lab"
 )
 
-// expandWhileSilent: a volume of which the server answers nothing cannot grow; the call says so by its deadline, and
-// other volumes notice nothing (B031).
+// expandWhileSilent: expanding a volume whose server is unresponsive fails by the call's deadline,
+// and does not affect other volumes (B031).
 func expandWhileSilent(t *lab.T) {
 	t.LoadDriver()
 	s := t.Server(lab.Everywhere()...)
@@ -72,7 +72,8 @@ func retryable(t *lab.T, err error) {
 	}
 }
 
-// expandAndKill: a server that dies while the driver changes a size, for which it holds up the device, costs no error (B031).
+// expandAndKill: the server dies while the driver has paused the device for a resize. No error
+// results (B031).
 func expandAndKill(t *lab.T) {
 	s, p := cell(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "ext4"})
@@ -105,8 +106,8 @@ func expandAndKill(t *lab.T) {
 	s.CheckImage(v)
 }
 
-// idleAndUpgraded: a device that nobody uses stays as it is (B036), and so does one whose plugin comes back with other
-// values, which are those of the next device (B085).
+// idleAndUpgraded: an idle device stays unchanged (B036), as does one whose plugin restarts with
+// other settings. Those apply only to new devices (B085).
 func idleAndUpgraded(t *lab.T) {
 	t.LoadDriver()
 	t.Server()

@@ -18,7 +18,7 @@ func space() []lab.Scenario {
 	}
 }
 
-// spaceReturns: what is trimmed or deleted is free on the server's disk.
+// spaceReturns: trimming and deleting free space on the server's disk.
 func spaceReturns(t *lab.T) {
 	s, p := cell(t)
 	for _, fs := range []string{"ext4", "xfs"} {
