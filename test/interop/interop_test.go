@@ -1,6 +1,5 @@
-// Package interop has foreign NBD clients use a real server: they are the
-// judges of what Gabion advertises. A client that is not installed skips its
-// tests, and fails them where CI=true.
+// Package interop runs third-party NBD clients against a real server, to verify the features that
+// Gabion advertises. A client that is not installed skips its tests, and fails them where CI=true.
 package interop
 
 import (
@@ -49,7 +48,7 @@ func withServer(m *testing.M) (code int) {
 
 func tcpAddress() string { return fmt.Sprintf("127.0.0.1:%d", server.Ports.NBD) }
 
-// need names the foreign programs that a test runs.
+// need names the third-party programs that a test runs.
 func need(t *testing.T, programs ...string) {
 	t.Helper()
 	for _, p := range programs {
@@ -102,10 +101,9 @@ func gabion(t *testing.T, args ...string) string {
 	return out
 }
 
-// run runs a foreign program, which must succeed within a minute, and returns
-// its standard output. A machine so busy that the server was not run for a
-// second makes it close its connections, which these clients do not forgive:
-// then, and only then, the program gets another try.
+// run runs a third-party program, which must succeed within a minute, and returns its standard
+// output. A server that stalls for a second on a busy machine closes its connections, which these
+// clients treat as fatal. Only in that case is the program retried.
 func run(t *testing.T, program string, args ...string) string {
 	t.Helper()
 	for {
@@ -120,7 +118,7 @@ func run(t *testing.T, program string, args ...string) string {
 	}
 }
 
-// stalls is how often the server was held up for so long.
+// stalls counts how often the server stalled long enough to close its connections.
 func stalls(t *testing.T) string {
 	t.Helper()
 	_, metrics, err := server.Get(t.Context(), "/metrics")
@@ -178,7 +176,7 @@ func pattern(seed byte, n int64) []byte {
 	return b
 }
 
-// allocated is how many bytes of a file are real.
+// allocated returns the disk space that a file occupies, in bytes.
 func allocated(t *testing.T, path string) int64 {
 	t.Helper()
 	var st syscall.Stat_t

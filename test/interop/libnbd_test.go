@@ -155,7 +155,8 @@ func TestNBDCopyBothWaysKeepsHoles(t *testing.T) {
 	})
 }
 
-// A full volume is overwritten by a sparse source: what was there reads as zeros and is given back.
+// A full volume is overwritten by a sparse source: the old data reads as zeros and its space is
+// freed.
 func TestNBDCopyOverOldContent(t *testing.T) {
 	need(t, "nbdcopy", "qemu-io")
 	v := newVolume(t, "96MiB")

@@ -6,8 +6,8 @@ import (
 	"testing"
 )
 
-// nbdkit's nbd plugin is a client of ours and a server to nbdinfo and nbdcopy:
-// what they see through it is what the plugin understood of us.
+// nbdkit's nbd plugin proxies between Gabion and nbdinfo or nbdcopy, so their results show how the
+// plugin interpreted Gabion's replies.
 func TestNBDKitPlugin(t *testing.T) {
 	need(t, "nbdkit", "nbdinfo", "nbdcopy")
 	v := newVolume(t, "160MiB")

@@ -120,7 +120,7 @@ func TestQemuIO(t *testing.T) {
 	}
 }
 
-// Flushed data is there after the server was killed, and also what was only acknowledged: the host stayed up.
+// Both flushed and merely acknowledged data survive a server kill, because the host stayed up.
 func TestQemuIOAcrossKill(t *testing.T) {
 	need(t, "qemu-io")
 	v := newVolume(t, "128MiB")
