@@ -32,8 +32,8 @@ func room(ctx context.Context, class, rack string) (free, largest int64, err err
 	return 0, 0, fmt.Errorf("nothing is known of class %s in rack %s", class, rack)
 }
 
-// free waits until the capacity that Kubernetes has recorded for a rack is within 0.1 % of the
-// given size.
+// free waits until the capacity that Kubernetes has recorded for a rack is want, or at most 0.1 %
+// less.
 func (s *space) free(class, rack string, want int64) {
 	s.Helper()
 	s.until("the capacity of "+rack, func(ctx context.Context) error {

@@ -208,7 +208,7 @@ func TestB115ServerIsDown(t *testing.T) {
 	s.write(v, "n5", 0)
 }
 
-// gone fails unless the Gabion cluster has no volume of that name.
+// gone returns an error unless the Gabion cluster has no volume of that name.
 func gone(ctx context.Context, name string) error {
 	_, err := cell(ctx, name)
 	if errors.Is(err, block.ErrNotFound) {
