@@ -175,7 +175,7 @@ func TestB066ModesOnSeveralNodes(t *testing.T) {
 	}
 }
 
-// A node that was forced off cannot write any more, whatever it still has.
+// A force-detached node can no longer write, whatever state it still holds.
 func TestB114ForcedDetach(t *testing.T) {
 	r := newRig(t)
 	id := r.create(wish("v", gib)).GetVolumeId()
@@ -247,8 +247,8 @@ func TestB150SecondNode(t *testing.T) {
 	}
 }
 
-// A publish that was given up and finished behind its caller's back is undone by the unpublish that
-// came after.
+// An abandoned publish that completes without its caller's knowledge is undone by the later
+// unpublish.
 func TestB151LatePublish(t *testing.T) {
 	for _, point := range []string{"metadata.commit", "metadata.log"} {
 		r := newRig(t)

@@ -16,8 +16,8 @@ import (
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
 )
 
-// notYet are the reasons for which a spec may be skipped: what the driver does
-// not announce, because this version does not have it.
+// notYet lists the accepted reasons for skipping a spec: capabilities that this version lacks and
+// does not advertise.
 var notYet = []string{
 	"GetSnapshot not supported", "SNAPSHOT_ACCESSIBILITY_CONSTRAINTS not supported", "GroupControllerService not supported", "VolumeGroupSnapshots not supported",
 	"ControllerModifyVolume not supported", "Modify volume not supported", "Modify Volume not supported", "NodeGetStorageHealth not supported",
