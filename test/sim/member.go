@@ -57,7 +57,7 @@ var _ primary.Poster = far{}
 
 func (far) Post(*block.IO, block.Completion) { panic("sim: nothing is posted") }
 
-// Err says that the link is over.
+// Err reports whether the link has ended.
 func (f far) Err() error {
 	if f.link.broken {
 		return f.link.lost()

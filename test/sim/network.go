@@ -130,7 +130,7 @@ func (n *network) slowDown(s *server, longer time.Duration) {
 }
 
 const (
-	// A link on which an answer is due is given up after so many ticks without a sign of life.
+	// A link with an outstanding call is closed after this many ticks of silence.
 	linkTick    = 250 * time.Millisecond
 	linkSilence = 6
 )

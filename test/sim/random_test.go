@@ -20,8 +20,8 @@ var (
 	copiesFlag = flag.Int("copies", 0, "how many copies volumes have in random runs; 0: as the seed says")
 )
 
-// TestRandom lets random faults strike a random workload and judges everything
-// the clients see. One seed is one run.
+// TestRandom injects random faults into a random workload and checks every reply. Each seed is one
+// run.
 func TestRandom(t *testing.T) {
 	if *seedFlag > 0 {
 		s := randomRun(t, uint64(*seedFlag), *copiesFlag)
@@ -69,7 +69,7 @@ func eachSeed(t *testing.T, few int, scenario func(t *testing.T, seed uint64)) {
 	}
 }
 
-// TestSameSeedSameRun: a run is its seed.
+// TestSameSeedSameRun: the seed fully determines a run.
 func TestSameSeedSameRun(t *testing.T) {
 	for seed := uint64(1); seed <= 5; seed++ {
 		digests := make([]uint64, 2)
@@ -82,7 +82,7 @@ func TestSameSeedSameRun(t *testing.T) {
 	}
 }
 
-// randomRun is the run of a seed; copies 0: as many as the seed says.
+// randomRun executes the run of a seed. If copies is 0, the seed chooses the replica count.
 func randomRun(t *testing.T, seed uint64, copies int) *sim {
 	t.Helper()
 	r := rand.New(rand.NewPCG(seed, 0x73657475))
@@ -164,7 +164,7 @@ func (s *sim) problem() string {
 	return st.Problem
 }
 
-// atRest judges what is left when all is quiet, and again after a power cut.
+// atRest verifies the idle volume, and again after a power cut.
 func (s *sim) atRest(o *owner, losses bool) {
 	s.t.Helper()
 	s.verify(o.dev)

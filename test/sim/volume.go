@@ -319,7 +319,7 @@ func (v *volume) do(a primary.Action) {
 	}
 }
 
-// askCell carries out an action that is for the metadata service.
+// askCell carries out an action addressed to the metadata service.
 func (v *volume) askCell(a primary.Action) {
 	switch a := a.(type) {
 	case primary.Place:
