@@ -64,7 +64,7 @@ func stageUnstageRace(t *lab.T) {
 		t.Clean("a round", base)
 	}
 	t.Figure("9 volumes at once: %.2f s for stage and unstage", time.Since(began).Seconds()/float64(rounds))
-	// The reverse call may arrive during the first call, or before it.
+	// The unstage may arrive during the stage, or before it.
 	for range rounds {
 		together(t, "stage against unstage", volumes, func(ctx context.Context, v *lab.Volume) error {
 			var stage sync.WaitGroup
