@@ -182,7 +182,8 @@ func TestSettledBlocksStaySmall(t *testing.T) {
 	}
 }
 
-// TestConcurrentUse has many clients on one locked device, with overlapping ranges; run it with -race.
+// TestConcurrentUse has many clients on one locked device, with overlapping ranges; run it with
+// -race.
 func TestConcurrentUse(t *testing.T) {
 	const blocks = 16
 	l := New(volume, grain, false)
