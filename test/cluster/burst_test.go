@@ -122,7 +122,8 @@ func TestBurstIsOnlySlow(t *testing.T) {
 	}
 }
 
-// noFailover fails the test if a server's log shows that it gave up on a replica, a server or a volume.
+// noFailover fails the test if a server's log shows that it gave up on a replica, a server or a
+// volume.
 func (r *racks) noFailover(t *testing.T) {
 	t.Helper()
 	for _, s := range r.servers {

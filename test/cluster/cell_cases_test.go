@@ -49,7 +49,8 @@ func TestFieldCasesOfACell(t *testing.T) {
 	})
 }
 
-// ownLogDisk gives a server's metadata a disk of its own, which can be full, hang, or lose what was not synced.
+// ownLogDisk gives a server's metadata a disk of its own, which can be full, hang, or lose what was
+// not synced.
 func ownLogDisk(t *testing.T, o *cluster.Options) {
 	t.Helper()
 	o.Dir = tempDir(t)

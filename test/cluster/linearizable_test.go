@@ -69,7 +69,8 @@ func (w writers) end(a access) {
 	}
 }
 
-// history is what one of several users of a client saw, with depth requests in flight, until stop is closed.
+// history is what one of several users of a client saw, with depth requests in flight, until stop
+// is closed.
 func history(c *client.Client, user int, random *rand.Rand, depth int, w writers, began time.Time, stop <-chan struct{}) (seen []porcupine.Operation, err error) {
 	pending, done := map[*client.Call]porcupine.Operation{}, make(chan *client.Call, depth)
 	for n := uint64(1); ; n++ {

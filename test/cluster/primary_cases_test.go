@@ -78,7 +78,8 @@ func (c *moved) goesOn(t *testing.T) {
 	c.identical(t)
 }
 
-// attachedMeanwhile: with one server dead a volume is attached to a node that never had it, and used.
+// attachedMeanwhile: with one server dead a volume is attached to a node that never had it, and
+// used.
 func (c *moved) attachedMeanwhile(t *testing.T) {
 	primary, other := c.primary(t)
 	cli(t, other, "detach", "v")

@@ -9,7 +9,8 @@ import (
 	"syscall"
 )
 
-// Switch connects racks. It lives in the caller's network namespace, which should be one of its own.
+// Switch connects racks. It lives in the caller's network namespace, which should be one of its
+// own.
 type Switch struct{ racks int }
 
 // Rack is a network namespace with one link to a switch.
@@ -97,7 +98,8 @@ func ip(namespace int, commands ...string) error {
 	return nil
 }
 
-// inNamespace is a command line that runs another one in the network namespace of a process, under the same process id.
+// inNamespace is a command line that runs another one in the network namespace of a process, under
+// the same process id.
 func inNamespace(namespace int, args []string) []string {
 	if namespace == 0 {
 		return args

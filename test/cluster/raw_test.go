@@ -160,7 +160,8 @@ func (r *raw) receiveAny(data func(cookie uint64) []byte) (cookie uint64, err er
 	return cookie, err
 }
 
-// do sends one request and waits for its reply. If the connection breaks it is sent again over a new one.
+// do sends one request and waits for its reply. If the connection breaks it is sent again over a
+// new one.
 func (r *raw) do(command, flags uint16, off int64, length int, payload, data []byte) error {
 	err := r.once(command, flags, off, length, payload, data)
 	for range 5 {

@@ -106,7 +106,8 @@ func (r *racks) losesUnflushedData(t *testing.T, primary, other *cluster.Server)
 	check(t, single.plainAt(t, other).Flush())
 }
 
-// detachedDuringOutage checks that a write which waits in the relay does not outlive its attachment.
+// detachedDuringOutage checks that a write which waits in the relay does not outlive its
+// attachment.
 func (r *racks) detachedDuringOutage(t *testing.T, primary, other *cluster.Server) {
 	c := r.plainAt(t, other)
 	_, err := c.WriteAt(page(1), 0)

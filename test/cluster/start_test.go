@@ -370,7 +370,8 @@ func TestH70MetadataKnowsNothing(t *testing.T) {
 	})
 }
 
-// Within one boot: a killed process keeps the cache epoch, a remounted file system does not prove continuity.
+// Within one boot: a killed process keeps the cache epoch, a remounted file system does not prove
+// continuity.
 func TestH24RemountIsNotContinuity(t *testing.T) {
 	point := mount(t, "ext4", 128<<20)
 	s := startOn(t, point)

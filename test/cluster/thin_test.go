@@ -124,7 +124,8 @@ func TestB142HolesAreHoles(t *testing.T) {
 	}
 }
 
-// Space that another volume had, the added part of a grown volume, and partly written blocks read as zeros.
+// Space that another volume had, the added part of a grown volume, and partly written blocks read
+// as zeros.
 func TestB167OldTenantsData(t *testing.T) {
 	point := mount(t, "ext4", 192<<20)
 	s := startOn(t, point)
