@@ -26,7 +26,8 @@ func TestFioVerify(t *testing.T) {
 	}
 }
 
-// Four writers on four connections, each in its quarter of the volume, then one reader that checks all of it.
+// Four writers on four connections, each in its quarter of the volume, then one reader that checks
+// all of it.
 func TestFioVerifyFourConnections(t *testing.T) {
 	need(t, "fio")
 	v := newVolume(t, "64MiB")
