@@ -40,7 +40,8 @@ func (s *space) takeBack(name string) {
 	})
 }
 
-// B150: a second node is refused with the name of the first, by the storage itself, until the first is detached.
+// B150: a second node is refused with the name of the first, by the storage itself, until the first
+// is detached.
 func TestB150MultiAttach(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -149,7 +150,8 @@ func TestB066ReadOnlyMany(t *testing.T) {
 	}
 }
 
-// A claim for one pod is not shared with a second one, not even on the same node, and the storage keeps other nodes out too.
+// A claim for one pod is not shared with a second one, not even on the same node, and the storage
+// keeps other nodes out too.
 func TestReadWriteOncePod(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -169,7 +171,8 @@ func modes(m ...corev1.PersistentVolumeAccessMode) func(*corev1.PersistentVolume
 	return func(c *corev1.PersistentVolumeClaim) { c.Spec.AccessModes = m }
 }
 
-// A controller of Kubernetes that restarts finds an attachment again, and does not give the volume to a second node. B150 too.
+// A controller of Kubernetes that restarts finds an attachment again, and does not give the volume
+// to a second node. B150 too.
 func TestB150ControllerRestart(t *testing.T) {
 	s := newSpace(t)
 	s.claim("c", s.class(nil), "1Gi")

@@ -91,7 +91,8 @@ func TestB061DeleteInUse(t *testing.T) {
 	check(t, err)
 }
 
-// slowClaim makes a claim whose volume takes a while to be made, and returns that volume's name. Its pod is "p".
+// slowClaim makes a claim whose volume takes a while to be made, and returns that volume's name.
+// Its pod is "p".
 func (s *space) slowClaim(delay time.Duration) string {
 	s.Helper()
 	s.claim("c", s.class(nil, late), "1Gi")
@@ -144,7 +145,8 @@ func TestKilledBeforeVolumeIsKnown(t *testing.T) {
 	}
 }
 
-// forbidVolumes makes the API server refuse new volumes, until the function that it returns is called.
+// forbidVolumes makes the API server refuse new volumes, until the function that it returns is
+// called.
 func (s *space) forbidVolumes() (allow func()) {
 	s.Helper()
 	admission := there.Client.AdmissionregistrationV1()

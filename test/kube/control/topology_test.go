@@ -37,7 +37,8 @@ func allowed(racks ...string) func(*storagev1.StorageClass) {
 // there is one replica.
 var inRack = map[string]string{"access": "rack", "replicas": "1"}
 
-// A volume with access: rack belongs to the rack of its first pod: a pod elsewhere waits, and is told why.
+// A volume with access: rack belongs to the rack of its first pod: a pod elsewhere waits, and is
+// told why.
 func TestAccessRack(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
