@@ -34,7 +34,8 @@ type ControlPlane struct {
 	processes   []*Process
 }
 
-// The static users of the API server. Tokens of a cluster that lives for minutes on loopback are no secrets.
+// The static users of the API server. Tokens of a cluster that lives for minutes on loopback are no
+// secrets.
 const (
 	adminToken      = "admin"
 	controllerToken = "controller"

@@ -11,7 +11,8 @@ import (
 	"time"
 )
 
-// Process is a program that is started again when it ends by itself, as a kubelet does with containers.
+// Process is a program that is started again when it ends by itself, as a kubelet does with
+// containers.
 type Process struct {
 	Name string
 	line []string
@@ -91,7 +92,8 @@ func (p *Process) note(format string, args ...any) {
 	}
 }
 
-// Stop ends the program by SIGKILL and waits for its end. Start runs it again. Harmless if it was never started.
+// Stop ends the program by SIGKILL and waits for its end. Start runs it again. Harmless if it was
+// never started.
 func (p *Process) Stop() {
 	if p.stop != nil {
 		p.stop()

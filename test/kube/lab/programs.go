@@ -40,7 +40,8 @@ var kubernetesPrograms = module{dir: "programs", builds: [][]string{{
 // Programs returns the directory of the programs of Kubernetes: see build.
 func Programs() (string, error) { return kubernetesPrograms.build() }
 
-// build returns the directory of a module's programs. It lies in the user's cache and is keyed by all that goes into them.
+// build returns the directory of a module's programs. It lies in the user's cache and is keyed by
+// all that goes into them.
 func (m module) build() (string, error) {
 	source := filepath.Join(Root(), m.dir)
 	cache, err := os.UserCacheDir()

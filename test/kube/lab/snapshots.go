@@ -61,7 +61,8 @@ func (l *Lab) startSnapshots(ctx context.Context, programs string) error {
 	return nil
 }
 
-// Snapshot takes a snapshot of a claim, of the class that the chart made the default, and waits until it can be used.
+// Snapshot takes a snapshot of a claim, of the class that the chart made the default, and waits
+// until it can be used.
 func (l *Lab) Snapshot(ctx context.Context, namespace, name, claim string) (*snapshotv1.VolumeSnapshot, error) {
 	snapshots := l.Snapshots.SnapshotV1().VolumeSnapshots(namespace)
 	s, err := snapshots.Create(ctx, &snapshotv1.VolumeSnapshot{
