@@ -27,7 +27,8 @@ func TestDataOutlivesPod(t *testing.T) {
 	}
 }
 
-// The pods of a StatefulSet, one on each node, are replaced one after the other, and each finds its own volume again.
+// The pods of a StatefulSet, one on each node, are replaced one after the other, and each finds its
+// own volume again.
 func TestRollingRestart(t *testing.T) {
 	s := newSpace(t)
 	s.check(there.waitReady(s.Context(), "vm-b"))

@@ -95,7 +95,8 @@ func (s *space) volume(claim string) *corev1.PersistentVolume {
 	return v
 }
 
-// script is a pod that runs a script of sh on a node and mounts claims at directories of their names.
+// script is a pod that runs a script of sh on a node and mounts claims at directories of their
+// names.
 func script(node, text string, claims ...string) corev1.PodSpec {
 	no, second := false, int64(1)
 	p := corev1.PodSpec{
