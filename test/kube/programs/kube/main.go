@@ -1,5 +1,5 @@
-// Command kube is the whole of Kubernetes in one binary: its first argument says which program it is. One link instead
-// of five, and a third of the size. Nothing but the tests uses it.
+// Command kube is the whole of Kubernetes in one binary: its first argument says which program it
+// is. One link instead of five, and a third of the size. Nothing but the tests uses it.
 package main
 
 import (
