@@ -1,5 +1,5 @@
-// Package vm runs nodes of Kubernetes in virtual machines: a Debian kernel with its own nbd driver, containerd, runc and a
-// kubelet, on an emulated processor.
+// Package vm runs nodes of Kubernetes in virtual machines: a Debian kernel with its own nbd driver,
+// containerd, runc and a kubelet, on an emulated processor.
 //
 // A guest reaches this machine's loopback listeners at 10.0.2.2, and this machine's other addresses
 // directly. Its containers have the network of the guest, and the guest's root file system in place

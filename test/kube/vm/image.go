@@ -11,7 +11,8 @@ import (
 	"slices"
 )
 
-// Image is the name of the image with all programs of the guest, and with the node plugin as its command.
+// Image is the name of the image with all programs of the guest, and with the node plugin as its
+// command.
 const Image = "localhost/gabion-node:test"
 
 // commands are the images that a guest has, with what they run.
@@ -20,7 +21,8 @@ var commands = map[string][]string{
 	"localhost/pause:test": {"sleep", "infinity"},
 }
 
-// writeImages writes the archive of the images, as `docker save` does. All have the same layer, which is empty.
+// writeImages writes the archive of the images, as `docker save` does. All have the same layer,
+// which is empty.
 func writeImages(path string) error {
 	var layer bytes.Buffer
 	if err := tar.NewWriter(&layer).Close(); err != nil {
