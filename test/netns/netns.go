@@ -12,8 +12,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Do runs f on a thread that is in the network namespace which a file stands for, such as /run/netns/NAME or
-// /proc/PID/ns/net. Sockets that f opens stay there.
+// Do runs f on a thread that is in the network namespace which a file stands for, such as
+// /run/netns/NAME or /proc/PID/ns/net. Sockets that f opens stay there.
 func Do(file string, f func() error) error {
 	there, err := os.Open(file)
 	if err != nil {
