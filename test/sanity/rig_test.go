@@ -65,7 +65,8 @@ type rig struct {
 	node       csispec.NodeClient
 }
 
-// newRig starts both, the server alone in rack r1; three nodes are made known, of which n1 is the driver's own and n3 is in r2.
+// newRig starts both, the server alone in rack r1; three nodes are made known, of which n1 is the
+// driver's own and n3 is in r2.
 func newRig(t *testing.T, flags ...string) *rig {
 	t.Helper()
 	dir, err := filepath.EvalSymlinks(t.TempDir())

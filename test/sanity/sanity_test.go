@@ -26,7 +26,8 @@ var notYet = []string{
 // variant tells a process of this test which suite to run; the suite can run once in a process.
 const variant = "GABION_SANITY"
 
-// endpoint is the socket of a driver that runs already, with nothing faked, for a suite against that one.
+// endpoint is the socket of a driver that runs already, with nothing faked, for a suite against
+// that one.
 const endpoint = "GABION_SANITY_ENDPOINT"
 
 // TestSanity is csi-sanity, for mounted volumes and for raw ones, these with every parameter.
