@@ -19,8 +19,8 @@ const (
 	agent   = "/gabion/bin/agent"
 )
 
-// script is what the guest runs in place of the agent. The kernel makes such words of its command line the environment of
-// its first process.
+// script is what the guest runs in place of the agent. The kernel makes such words of its command
+// line the environment of its first process.
 const script = "GABION_RUN"
 
 // The guest's disks, in the order of the command line that starts it.

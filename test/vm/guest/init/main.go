@@ -1,8 +1,8 @@
 // Command init is the first process of a test VM.
 //
-// The kernel starts it from the initial archive, where it loads the modules of the disks, mounts the root file system
-// and executes itself there. As process 1 of the root file system it reaps orphans, and ends the VM when the agent, its
-// child, does.
+// The kernel starts it from the initial archive, where it loads the modules of the disks, mounts
+// the root file system and executes itself there. As process 1 of the root file system it reaps
+// orphans, and ends the VM when the agent, its child, does.
 package main
 
 import (
