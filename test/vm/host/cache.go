@@ -15,7 +15,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Cache is the directory outside the source tree where kernels and the root image are kept between runs.
+// Cache is the directory outside the source tree where kernels and the root image are kept between
+// runs.
 type Cache struct {
 	Dir    string
 	Out    io.Writer // what takes long is told here

@@ -23,7 +23,8 @@ const (
 func (c *cpio) dir(name string)            { c.entry(name, modeDir, nil) }
 func (c *cpio) file(name string, b []byte) { c.entry(name, modeFile, b) }
 
-// entry is a header of 13 hexadecimal numbers, the name and the content, the last two each padded to four bytes.
+// entry is a header of 13 hexadecimal numbers, the name and the content, the last two each padded
+// to four bytes.
 func (c *cpio) entry(name string, mode int, content []byte) {
 	if c.err != nil {
 		return

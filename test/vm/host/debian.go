@@ -19,15 +19,15 @@ import (
 // Release is the Debian release whose user land the guests run.
 const Release = "bookworm"
 
-// suites are where kernels are looked for; the archive's security suites are added to the stable ones. A suite that
-// the machine's archive does not have is no error.
+// suites are where kernels are looked for; the archive's security suites are added to the stable
+// ones. A suite that the machine's archive does not have is no error.
 var suites = []string{Release, Release + "-backports", "trixie", "trixie-backports", "sid"}
 
 // listAge is how old the package lists may be before they are fetched again.
 const listAge = 24 * time.Hour
 
-// Debian is the package archive that this machine uses, seen through lists of its own: neither the machine's sources
-// nor its installed packages matter or change.
+// Debian is the package archive that this machine uses, seen through lists of its own: neither the
+// machine's sources nor its installed packages matter or change.
 type Debian struct {
 	dir string // of the lists and of what is downloaded
 	out io.Writer
@@ -230,7 +230,8 @@ func (d *Debian) show(ctx context.Context, names ...string) ([]Package, error) {
 
 var kernelPart = regexp.MustCompile(`linux-(?:base|binary|modules)-[0-9][^ ,]*`)
 
-// parts are the packages that hold a kernel: newer ones have the image and the modules in packages of their own.
+// parts are the packages that hold a kernel: newer ones have the image and the modules in packages
+// of their own.
 func (p Package) parts() []string {
 	return append([]string{p.Name}, kernelPart.FindAllString(p.Depends, -1)...)
 }

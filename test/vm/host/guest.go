@@ -30,7 +30,8 @@ type guest struct {
 // clock. It is measured in host time, of which a guest gets little if the host is busy.
 const silence = 5 * time.Minute
 
-// run takes scenarios until none is left. The disk is the guest's own; its console is kept if a scenario failed.
+// run takes scenarios until none is left. The disk is the guest's own; its console is kept if a
+// scenario failed.
 func (g *guest) run(ctx context.Context) error {
 	if err := WriteDataDisk(ctx, g.machine.Data); err != nil {
 		return err

@@ -72,7 +72,8 @@ func trim(tree string) error {
 	return nil
 }
 
-// WritePayload makes the file system image with what changes from run to run: the binaries and the kernel's modules.
+// WritePayload makes the file system image with what changes from run to run: the binaries and the
+// kernel's modules.
 func WritePayload(ctx context.Context, image string, k *Kernel, binaries ...string) error {
 	tree, err := os.MkdirTemp(filepath.Dir(image), "payload")
 	if err != nil {
@@ -96,7 +97,8 @@ func WritePayload(ctx context.Context, image string, k *Kernel, binaries ...stri
 	return err
 }
 
-// WriteInitrd makes the archive with which the kernel starts: the first program and the modules that find its disks.
+// WriteInitrd makes the archive with which the kernel starts: the first program and the modules
+// that find its disks.
 func WriteInitrd(file string, k *Kernel, initial string) error {
 	f, err := os.Create(file)
 	if err != nil {

@@ -11,10 +11,12 @@ import (
 	"strings"
 )
 
-// bootModules are loaded before there is a root file system, in this order with what they depend on.
+// bootModules are loaded before there is a root file system, in this order with what they depend
+// on.
 var bootModules = []string{"virtio_pci", "virtio_blk", "ext4"}
 
-// guestModules is what the scenarios may load. What a kernel has built in or does not know is left out.
+// guestModules is what the scenarios may load. What a kernel has built in or does not know is left
+// out.
 var guestModules = []string{
 	"nbd", "xfs", "loop", "veth", "sch_netem", "nf_tables", "inet_diag", "tcp_diag", "unix_diag", "tls", "virtio_net",
 	"dm_mod", "dm_flakey", "dm_crypt", "af_alg", "algif_skcipher", "algif_hash", "aesni_intel", "xts", "sha256_generic", "sha256_ssse3", "essiv", "cbc",

@@ -10,11 +10,12 @@ import (
 	"runtime"
 )
 
-// CPU is the model of the guests' processors unless a machine says otherwise, as the emulator names it.
+// CPU is the model of the guests' processors unless a machine says otherwise, as the emulator names
+// it.
 const CPU = "Nehalem,+rdrand,+rdtscp"
 
-// Prepare returns the root image and the kernels of some series, fetched and built if the cache lacks them: see OpenCache.
-// Only this has to wait for other runs.
+// Prepare returns the root image and the kernels of some series, fetched and built if the cache
+// lacks them: see OpenCache. Only this has to wait for other runs.
 func Prepare(ctx context.Context, dir string, out io.Writer, series ...string) (root string, kernels []*Kernel, err error) {
 	cache, err := OpenCache(dir, out)
 	if err != nil {

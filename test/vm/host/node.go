@@ -5,8 +5,8 @@ import (
 	"strings"
 )
 
-// A guest that is a node among others has the emulator's own network: it reaches whatever the emulator's process does, and
-// is reached at the ports that the emulator forwards.
+// A guest that is a node among others has the emulator's own network: it reaches whatever the
+// emulator's process does, and is reached at the ports that the emulator forwards.
 const joinNetwork = "modprobe virtio_net; ip link set eth0 up; ip addr add 10.0.2.15/24 dev eth0; ip route add default via 10.0.2.2; "
 
 // Node is the command line of a boot that runs one shell script, in which there are no double

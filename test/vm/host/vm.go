@@ -78,8 +78,8 @@ type VM struct {
 	exited chan struct{}
 }
 
-// command is a command line of the emulator with the machine's disks. The memory is in MiB, words are more of the kernel's
-// command line.
+// command is a command line of the emulator with the machine's disks. The memory is in MiB, words
+// are more of the kernel's command line.
 func (m *Machine) command(pace []string, memory, cpus int, words ...string) []string {
 	cmdline := append([]string{"console=ttyS0", "loglevel=4", "panic=-1", "net.ifnames=0", "log_buf_len=8M",
 		// The emulator retranslates code that is mapped at a new address, so all processes use the
@@ -95,8 +95,8 @@ func (m *Machine) command(pace []string, memory, cpus int, words ...string) []st
 	},
 		disk(m.Root, "snapshot=on,cache=unsafe"),
 		disk(m.Payload, "readonly=on"),
-		// A write that the guest has handed over is kept by the host: the volatile cache that a power cut empties is the
-		// guest's page cache.
+		// A write that the guest has handed over is kept by the host: the volatile cache that a
+		// power cut empties is the guest's page cache.
 		disk(m.Data, "cache=unsafe,discard=unmap"))
 }
 
@@ -130,7 +130,8 @@ func (m *Machine) Boot(ctx context.Context, memory, cpus int) (*VM, error) {
 	return v, nil
 }
 
-// Ask has a guest that has booted run a scenario. One that is gone is noticed by the end of its events.
+// Ask has a guest that has booted run a scenario. One that is gone is noticed by the end of its
+// events.
 func (v *VM) Ask(p lab.Plan) { _ = v.plans.Encode(p) }
 
 func readEvents(out io.Reader, events chan<- lab.Event) {
