@@ -21,8 +21,8 @@ func (s *Server) Fill(v *Volume, file string, flags ...string) {
 	s.Detach(v.ID, "filler")
 }
 
-// File makes a file of a size in MiB below the scenario's directory and runs a shell command on it, which has its path
-// as $1. It is gone after the scenario.
+// File makes a file of a size in MiB below the scenario's directory and runs a shell command on it,
+// which has its path as $1. It is gone after the scenario.
 func (t *T) File(name string, mib int, command string) string {
 	path := filepath.Join(t.Dir, name)
 	t.Check(os.WriteFile(path, nil, 0o600), "%s", name)
@@ -51,7 +51,8 @@ func (t *T) Peek(path string, off int64, n int) []byte {
 	return b
 }
 
-// Holds ends the scenario unless the volume, as the server's disk has it, begins with the content of a file.
+// Holds ends the scenario unless the volume, as the server's disk has it, begins with the content
+// of a file.
 func (s *Server) Holds(v *Volume, file string) {
 	a, b := open(s.t, file), open(s.t, s.Image(v))
 	defer func() { _, _ = a.Close(), b.Close() }()
@@ -80,7 +81,8 @@ func (s *Server) Touched(v *Volume) string {
 	return fmt.Sprintf("written at %d.%09d, %d blocks", st.Mtim.Sec, st.Mtim.Nsec, st.Blocks)
 }
 
-// Born is how much of the volume takes space on the server's disk, in bytes. A volume that was never written to has no image.
+// Born is how much of the volume takes space on the server's disk, in bytes. A volume that was
+// never written to has no image.
 func (s *Server) Born(v *Volume) int64 {
 	var st syscall.Stat_t
 	err := syscall.Stat(s.Image(v), &st)
@@ -91,7 +93,8 @@ func (s *Server) Born(v *Volume) int64 {
 	return st.Blocks * 512
 }
 
-// NotStaged makes sure that a call of the volume is refused with these words, and leaves no device and no mount.
+// NotStaged makes sure that a call of the volume is refused with these words, and leaves no device
+// and no mount.
 func (v *Volume) NotStaged(what string, words ...string) {
 	ctx, cancel := v.t.call()
 	defer cancel()

@@ -44,8 +44,8 @@ func (t *T) format(s *Server, device string, from ...string) *Disk {
 
 func (d *Disk) mount() { d.t.Sh("mount", append(d.from, d.s.Disk)...) }
 
-// LoseUnsynced kills the server and makes its disk what it would be after a power cut: all that was not synced is gone.
-// The server is not started again.
+// LoseUnsynced kills the server and makes its disk what it would be after a power cut: all that was
+// not synced is gone. The server is not started again.
 func (d *Disk) LoseUnsynced() {
 	d.s.Kill()
 	d.t.Sh("xfs_io", "-x", "-c", "shutdown", d.s.Disk)

@@ -13,7 +13,8 @@ type FailingDisk struct {
 	sectors string
 }
 
-// DiskFault is a way in which a disk fails: a target of the device mapper, with %s for the device below it.
+// DiskFault is a way in which a disk fails: a target of the device mapper, with %s for the device
+// below it.
 type DiskFault string
 
 // The faults of a FailingDisk.

@@ -131,7 +131,8 @@ func (n *Network) Destroy() {
 	n.t.Sh("ss", "-KHtn", "dport", "=", fmt.Sprintf(":%d", nbdPort))
 }
 
-// Reconnects is how often the plugin has given the volume's device new connections, counted in its log.
+// Reconnects is how often the plugin has given the volume's device new connections, counted in its
+// log.
 func (p *Plugin) Reconnects(v *Volume) (n int) {
 	for _, l := range lines(p.proc.Log()) {
 		if strings.Contains(l, "device reconnected") && strings.Contains(l, v.ID) {

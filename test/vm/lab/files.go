@@ -19,7 +19,8 @@ func content(text string) []byte {
 	return bytes.Repeat([]byte(text+"\n"), textSize/(len(text)+1)+1)[:textSize]
 }
 
-// Write writes a recognisable content to a file, made if absent, or to the beginning of a device, and syncs it.
+// Write writes a recognisable content to a file, made if absent, or to the beginning of a device,
+// and syncs it.
 func (t *T) Write(path, text string) { t.Check(TryWrite(path, text), "writing %s", path) }
 
 // TryWrite is like Write, but returns the error.
@@ -85,7 +86,8 @@ func (s *Server) Image(v *Volume) string {
 	return filepath.Join(s.Disk, "volumes", v.ID, "head.img")
 }
 
-// CheckImage checks the volume's file system in its image, changing nothing. The volume is not staged.
+// CheckImage checks the volume's file system in its image, changing nothing. The volume is not
+// staged.
 func (s *Server) CheckImage(v *Volume) {
 	if v.Block {
 		return

@@ -154,7 +154,8 @@ func (t *T) TryUntil(limit time.Duration, what string, call func(context.Context
 	}
 }
 
-// Within is a call with a deadline of its own; it fails the scenario if the answer comes later than that.
+// Within is a call with a deadline of its own; it fails the scenario if the answer comes later than
+// that.
 func (t *T) Within(limit time.Duration, what string, call func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(t.ctx, limit)
 	defer cancel()
@@ -168,8 +169,8 @@ func (t *T) Within(limit time.Duration, what string, call func(context.Context) 
 	return err
 }
 
-// Background repeats f until the returned function is called, which waits for its end. It is also called at the
-// scenario's end.
+// Background repeats f until the returned function is called, which waits for its end. It is also
+// called at the scenario's end.
 func (t *T) Background(f func()) (stop func()) {
 	quit := make(chan struct{})
 	var done sync.WaitGroup

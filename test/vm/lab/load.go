@@ -202,7 +202,8 @@ func (l *Load) Stall() time.Duration {
 	return time.Duration(longest)
 }
 
-// requestTimeout is what a request in flight on a dead socket waits before the kernel sends it again.
+// requestTimeout is what a request in flight on a dead socket waits before the kernel sends it
+// again.
 const requestTimeout = 3 * time.Second
 
 // slowness is the allowance beyond the documented bound for a guest on the host's clock, where it

@@ -5,9 +5,10 @@ import (
 	"strings"
 )
 
-// The network of a guest: the consumer node is the guest itself, since Linux 6.1 has nbd's netlink family in the first
-// network namespace only; storage is a namespace behind a veth pair. A server listens on one of the addresses that
-// storage has, and a second consumer, for user-space clients, is one more namespace.
+// The network of a guest: the consumer node is the guest itself, since Linux 6.1 has nbd's netlink
+// family in the first network namespace only; storage is a namespace behind a veth pair. A server
+// listens on one of the addresses that storage has, and a second consumer, for user-space clients,
+// is one more namespace.
 const (
 	storageNS   = "storage"
 	storageFile = "/run/netns/" + storageNS

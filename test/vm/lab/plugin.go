@@ -31,7 +31,8 @@ type Plugin struct {
 	NodeClient csispec.NodeClient
 }
 
-// Plugin starts node and controller plugin in one process on the consumer node, and waits until it answers.
+// Plugin starts node and controller plugin in one process on the consumer node, and waits until it
+// answers.
 func (t *T) Plugin(flags ...string) *Plugin { return t.plugin("all", "", flags) }
 
 // PluginUnder is Plugin run by another command, such as taskset.
@@ -40,7 +41,8 @@ func (t *T) PluginUnder(wrapper ...string) *Plugin { return t.plugin("all", "", 
 // NodePlugin starts a node plugin alone on the consumer node.
 func (t *T) NodePlugin(flags ...string) *Plugin { return t.plugin("node", "", flags) }
 
-// ControllerPlugin starts a controller plugin beside the server: it goes on when the consumer node is cut off.
+// ControllerPlugin starts a controller plugin beside the server: it goes on when the consumer node
+// is cut off.
 func (t *T) ControllerPlugin(flags ...string) *Plugin {
 	return t.plugin("controller", storageNS, flags)
 }

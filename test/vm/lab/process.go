@@ -117,7 +117,8 @@ func (p *Process) Freeze() { p.Signal(syscall.SIGSTOP) }
 // Thaw undoes Freeze.
 func (p *Process) Thaw() { p.Signal(syscall.SIGCONT) }
 
-// Terminate asks the process to end and waits; an exit code other than 0, or none within the limit, fails the scenario.
+// Terminate asks the process to end and waits; an exit code other than 0, or none within the limit,
+// fails the scenario.
 func (p *Process) Terminate(limit time.Duration) time.Duration {
 	began := time.Now()
 	p.Signal(syscall.SIGTERM)

@@ -106,7 +106,8 @@ type Synced struct {
 
 func syncedContent(i int64) []byte { return fmt.Appendf(nil, "file %d, as it was synced\n", i) }
 
-// SyncFiles writes files into a directory until the scenario ends, and notes in a file how many are durable.
+// SyncFiles writes files into a directory until the scenario ends, and notes in a file how many are
+// durable.
 func (t *T) SyncFiles(dir, note string) *Synced {
 	s := &Synced{t: t}
 	f, err := os.Create(note)
@@ -167,7 +168,8 @@ func (s *Synced) Reach(n int64) {
 	})
 }
 
-// CheckSynced ends the scenario unless all files are there that were noted as durable; it returns how many.
+// CheckSynced ends the scenario unless all files are there that were noted as durable; it returns
+// how many.
 func (t *T) CheckSynced(dir, note string) int64 {
 	info, err := os.Stat(note)
 	t.Check(err, "%s", note)

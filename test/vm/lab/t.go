@@ -50,13 +50,15 @@ func (s Scenario) Limit() time.Duration {
 type T struct {
 	// Scenario is the one that runs.
 	Scenario Scenario
-	// Boot counts the boots of this scenario, from 0: a power cut starts it again with the next number.
+	// Boot counts the boots of this scenario, from 0: a power cut starts it again with the next
+	// number.
 	Boot int
 	// Long asks for the longer rounds.
 	Long bool
 	// Seed decides what Random returns; it is printed if the scenario fails.
 	Seed uint64
-	// Dir is the scenario's directory on the persistent disk: what was synced there outlives a power cut.
+	// Dir is the scenario's directory on the persistent disk: what was synced there outlives a
+	// power cut.
 	Dir string
 
 	ctx      context.Context
@@ -176,8 +178,8 @@ func run(ctx context.Context, name string, args ...string) (string, error) {
 	return out.String(), nil
 }
 
-// PowerCut ends the boot as a power failure does: nothing is synced, stopped or unmounted. The scenario starts again
-// with the next Boot.
+// PowerCut ends the boot as a power failure does: nothing is synced, stopped or unmounted. The
+// scenario starts again with the next Boot.
 func (t *T) PowerCut() {
 	t.mu.Lock()
 	t.cut = true
@@ -218,7 +220,8 @@ type Plan struct {
 	Profile  bool   `json:"profile"` // log who has had the guest's processors
 }
 
-// RunScenario runs one scenario, with a directory on the persistent disk below data, and says how it ended.
+// RunScenario runs one scenario, with a directory on the persistent disk below data, and says how
+// it ended.
 func RunScenario(s Scenario, p Plan, data string, events *Events) EventKind {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), s.Limit(), fmt.Errorf("it took longer than %v", s.Limit()))
 	defer cancel()
