@@ -118,7 +118,8 @@ func (o *options) choose() ([]lab.Scenario, error) {
 	return chosen, nil
 }
 
-// build makes the static binaries of the guest: its first process, the agent, gabion, and csi-sanity's suite.
+// build makes the static binaries of the guest: its first process, the agent, gabion, and
+// csi-sanity's suite.
 func (o *options) build(ctx context.Context, dir string) ([]string, error) {
 	at := func(name string) string { return filepath.Join(dir, name) }
 	err := errors.Join(
