@@ -24,7 +24,8 @@ func module(t *lab.T) {
 	}
 }
 
-// serve copies into a volume over the wire between two namespaces and reads it back, before and after a kill.
+// serve copies into a volume over the wire between two namespaces and reads it back, before and
+// after a kill.
 func serve(t *lab.T) {
 	s := t.Server()
 	s.Volume("v", "16MiB")

@@ -112,8 +112,8 @@ func cacheLost(t *lab.T) {
 	s.CheckImage(fs)
 }
 
-// cacheKept: a kill of the server's process loses nothing, nor does a power cut under write-through: the client sees a
-// stall and no more (H22).
+// cacheKept: a kill of the server's process loses nothing, nor does a power cut under
+// write-through: the client sees a stall and no more (H22).
 func cacheKept(t *lab.T) {
 	t.LoadDriver()
 	s := t.NewServer()

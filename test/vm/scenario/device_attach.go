@@ -93,8 +93,9 @@ func brokenIsLetGo(t *lab.T) {
 	}
 }
 
-// killedInUnmount: a plugin whose unmount waits for a server is killed and replaced all the same. The next one gives the
-// device up only when that unmount has ended, and until then serves other volumes (H76).
+// killedInUnmount: a plugin whose unmount waits for a server is killed and replaced all the same.
+// The next one gives the device up only when that unmount has ended, and until then serves other
+// volumes (H76).
 func killedInUnmount(t *lab.T) {
 	s, controller, p := splitCell(t)
 	v := t.Volume(controller, p, lab.VolumeSpec{Name: "v", Size: 64 * mib})
@@ -492,8 +493,8 @@ func manyVolumes(t *lab.T) {
 	}
 }
 
-// flushSurvives: the kernel knows of the write cache, and what was flushed is there after the power of the server's
-// machine failed (B020).
+// flushSurvives: the kernel knows of the write cache, and what was flushed is there after the power
+// of the server's machine failed (B020).
 func flushSurvives(t *lab.T) {
 	t.LoadDriver()
 	s := t.Server()

@@ -41,7 +41,8 @@ func together(t *lab.T, what string, volumes []*lab.Volume, f func(context.Conte
 	}
 }
 
-// letGo unstages a volume whose device others, such as the device manager, may have open for a moment.
+// letGo unstages a volume whose device others, such as the device manager, may have open for a
+// moment.
 func letGo(ctx context.Context, t *lab.T, v *lab.Volume) error {
 	return t.Repeat(ctx, "unstage of "+v.Name, v.TryUnstage)
 }

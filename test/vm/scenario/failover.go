@@ -24,8 +24,8 @@ func failover() []lab.Scenario {
 	}
 }
 
-// inFlightWhenKilled: with 32 requests in flight on a raw device and as many on ext4, the server is killed at random
-// moments (B029).
+// inFlightWhenKilled: with 32 requests in flight on a raw device and as many on ext4, the server is
+// killed at random moments (B029).
 func inFlightWhenKilled(t *lab.T) {
 	s, p := cell(t)
 	raw := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Block: true})
@@ -142,8 +142,8 @@ func oneOfTheSockets(t *lab.T) {
 	v.Down()
 }
 
-// tenMoves: a device is moved ten times within ten seconds, is usable after each, and its requests arrive at the server
-// that the connections show (B030).
+// tenMoves: a device is moved ten times within ten seconds, is usable after each, and its requests
+// arrive at the server that the connections show (B030).
 func tenMoves(t *lab.T) {
 	t.LoadDriver()
 	s := t.Server(lab.Everywhere()...)

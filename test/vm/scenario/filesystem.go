@@ -54,8 +54,8 @@ var foreign = []struct {
 
 const luks = "printf secret | cryptsetup luksFormat -q --pbkdf pbkdf2 --pbkdf-force-iterations 1000 --key-file - "
 
-// neverFormatsForeign: a volume that holds anything is never formatted, whatever it is; the refusal names it, nothing is
-// written and nothing stays attached (B069).
+// neverFormatsForeign: a volume that holds anything is never formatted, whatever it is; the refusal
+// names it, nothing is written and nothing stays attached (B069).
 func neverFormatsForeign(t *lab.T) {
 	s, p := cell(t)
 	for _, c := range foreign {
@@ -99,7 +99,8 @@ func neverFormatsDamaged(t *lab.T) {
 		v.FS = other
 		v.Unpublish()
 
-		// The magic of each superblock, and then all of the first half MiB: a wipe that was stopped half-way.
+		// The magic of each superblock, and then all of the first half MiB: a wipe that was stopped
+		// half-way.
 		head := t.Peek(whole, 0, 512<<10)
 		damaged := bytes.Clone(head)
 		copy(damaged[map[string]int{"ext4": 1024 + 56, "xfs": 0}[v.FS]:], "\x00\x00")

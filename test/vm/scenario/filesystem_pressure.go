@@ -75,15 +75,16 @@ func fullDiskWaits(t *lab.T) {
 	}
 }
 
-// fullDiskFails: a volume that asked for it gets errors on a full disk, and loses nothing that was synced; once there is
-// room again it is unstaged, staged and written to (H68, on-full error).
+// fullDiskFails: a volume that asked for it gets errors on a full disk, and loses nothing that was
+// synced; once there is room again it is unstaged, staged and written to (H68, on-full error).
 func fullDiskFails(t *lab.T, fs string) {
 	s, p, throwOff := full(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: fs, FS: fs, Size: 512 * mib, Parameters: map[string]string{"on-full": "error"}})
 	pod := v.Up("a")
 	t.Write(filepath.Join(pod, "before"), "before")
 	big := filepath.Join(pod, "big")
-	// With its journal aborted Linux 6.1's ext4 may try for ever to write what it cannot, until the writer is killed.
+	// With its journal aborted Linux 6.1's ext4 may try for ever to write what it cannot, until the
+	// writer is killed.
 	_, err := t.Try("timeout", "--signal=KILL", "30", "dd", "if=/dev/zero", "of="+big, "bs=1M", "count=300", "conv=fsync", "status=none")
 	t.Refused(err, "a write that does not fit")
 	if len(t.KernelLines(`returned error \(28\)`)) == 0 {
@@ -188,8 +189,8 @@ func shutdown(t *lab.T) {
 	}
 }
 
-// littleMemory: server and consumer share a machine of 512 MiB; more than that is written through the page cache and
-// synced (H87, B049). What happens is reported; it does not have to pass yet.
+// littleMemory: server and consumer share a machine of 512 MiB; more than that is written through
+// the page cache and synced (H87, B049). What happens is reported; it does not have to pass yet.
 func littleMemory(t *lab.T) {
 	t.LoadDriver()
 	s := t.Server("--io-mode", "direct")

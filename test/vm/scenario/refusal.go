@@ -23,8 +23,8 @@ func refusals() []lab.Scenario {
 	}
 }
 
-// refused: a mounted device with dirty pages whose attachment ends, or whose volume is deleted, fails; it can be unstaged
-// by the deadline of a call, and its number is used again (H86, B044).
+// refused: a mounted device with dirty pages whose attachment ends, or whose volume is deleted,
+// fails; it can be unstaged by the deadline of a call, and its number is used again (H86, B044).
 func refused(t *lab.T) {
 	s, p := cell(t)
 	for _, c := range []struct {

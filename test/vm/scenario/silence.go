@@ -158,7 +158,8 @@ func idleAndUpgraded(t *lab.T) {
 	v.Down()
 }
 
-// statsOfTheSilent: calls about volumes whose server is silent end by their deadline and do not pile up (B086).
+// statsOfTheSilent: calls about volumes whose server is silent end by their deadline and do not
+// pile up (B086).
 func statsOfTheSilent(t *lab.T) {
 	s, controller, p := splitCell(t)
 	var volumes []*lab.Volume

@@ -44,7 +44,8 @@ func spaceReturns(t *lab.T) {
 	}
 }
 
-// growth: volumes grow while they are written to (H64, B091, B092); of a raw one only the device does (B093).
+// growth: volumes grow while they are written to (H64, B091, B092); of a raw one only the device
+// does (B093).
 func growth(t *lab.T) {
 	s, p := cell(t)
 	ext4 := t.Volume(p, p, lab.VolumeSpec{Name: "ext4", Size: 256 * mib})
