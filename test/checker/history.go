@@ -11,11 +11,11 @@ type instant uint64
 
 // entry is a write of one block that may be seen, or that a loss may bring back.
 type entry struct {
-	count uint64 // 0: what was there at first
-	prior uint64 // of the copy that was sent before, which this one repeats; 0: none
+	count uint64 // 0: the initial content
+	prior uint64 // count of the attempt that this one resends; 0: none
 	zero  bool   // reads as zeros
 	begin instant
-	end   instant // 0: it may take effect as yet
+	end   instant // 0: it may still take effect
 	// hidden is the instant from which new reads must not return the entry, or 0 if they may.
 	hidden instant
 	// settled means that not even a cache loss makes the entry visible again.

@@ -24,7 +24,7 @@ type Log struct {
 	blocks  map[int64]*history // by number; missing: never written
 	flushed instant            // when the newest answered flush began
 	reads   []*Read            // not answered, oldest first
-	losses  int                // what began before the last one is over
+	losses  int                // operations begun before the last loss have ended
 }
 
 // New returns the log of a volume that reads as zeros. grain is the size of a block in bytes: 512,
