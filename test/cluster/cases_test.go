@@ -196,7 +196,7 @@ func (r *racks) leavePolitely(t *testing.T) {
 			}
 			check(t, conn.flush())
 		})
-		if len(starts) > 1 { // the majority goes, too
+		if len(starts) > 1 { // the quorum is lost too
 			check(t, other.Stop())
 			check(t, primary.Stop())
 		}
@@ -276,7 +276,7 @@ func (r *racks) oneDownThenTwo(t *testing.T) {
 	primary, other, lost := r.servers[0], r.servers[1], r.servers[2]
 	cli(t, primary, "detach", "v")
 	r.without(t, lost.Kill, func() {})
-	u, err := other.Attach(t.Context(), "v", "--node", "elsewhere") // a consumer that has no copy
+	u, err := other.Attach(t.Context(), "v", "--node", "elsewhere") // a consumer without a replica
 	check(t, err)
 	r.uris = u
 	conn := connect(t, primary, u)

@@ -176,7 +176,7 @@ func TestB147ForeignBytesOnEveryPort(t *testing.T) {
 			for range rounds {
 				c, err := net.Dial("tcp", fmt.Sprintf("127.0.0.1:%d", port))
 				if errors.Is(err, syscall.ECONNREFUSED) && name == "replica" {
-					continue // nobody listens there as long as a volume has one copy
+					continue // nothing listens there while volumes have one replica
 				}
 				if err != nil {
 					t.Fatalf("%s port: %v", name, err)
@@ -359,7 +359,7 @@ func TestH02StoppedServer(t *testing.T) {
 	if _, err := held.send(cmdWrite, 0, 0, 4096, page(2)); err != nil {
 		t.Fatal(err)
 	}
-	<-time.After(2 * time.Second) // longer than the client's patience of one second
+	<-time.After(2 * time.Second) // longer than the client's timeout of one second
 	if err := s.Signal(syscall.SIGCONT); err != nil {
 		t.Fatal(err)
 	}

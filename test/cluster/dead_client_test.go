@@ -81,7 +81,7 @@ func TestB025DeadClient(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	forgotten := connectFrom(t, s, w, "127.0.0.2") // nobody detaches it
+	forgotten := connectFrom(t, s, w, "127.0.0.2") // never detached
 	if err := dead.write(0, page(1)); err != nil {
 		t.Fatal(err)
 	}

@@ -72,7 +72,7 @@ func replace(ctx context.Context, api *client.Client, volume, failed string) err
 		if node := p.GetPrimary().GetNode(); node != failed {
 			return grant(ctx, api, volume, node)
 		}
-		time.Sleep(20 * time.Millisecond) // it had just been heard of: nobody answers there, so ask again
+		time.Sleep(20 * time.Millisecond) // the failed node still counts as alive, so retry
 	}
 }
 

@@ -133,7 +133,7 @@ func TestIdleMemoryAndCPU(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	<-time.After(window) // what is measured is what happens when nothing does
+	<-time.After(window) // the measured idle interval
 	after, err := cluster.CPUTime(s.PID())
 	if err != nil {
 		t.Fatal(err)

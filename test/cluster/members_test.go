@@ -204,8 +204,8 @@ func (l *load) burden(c *client.Client, random *rand.Rand) (stop func() waits) {
 type trouble struct {
 	name       string
 	begin, end func(t *testing.T, s *cluster.Server)
-	stays      bool          // the member is not taken out
-	lasts      time.Duration // after it was taken out
+	stays      bool          // the member is not marked out
+	lasts      time.Duration // after it was marked out
 	rounds     int
 }
 
@@ -253,7 +253,7 @@ func stuff(t *testing.T, disk string) {
 
 // left counts how often a replica was marked out.
 func (r *racks) left() (n int) {
-	for _, s := range r.servers { // whoever serves tells
+	for _, s := range r.servers { // any of them may be the primary
 		n += strings.Count(s.Log(), "MemberLeft")
 	}
 	return n
@@ -316,13 +316,13 @@ func TestLeaderAndMemberKilled(t *testing.T) {
 	for round := range scaled(1, 20) {
 		var victim *cluster.Server
 		eventually(t, time.Minute, "another than the load's server leads, and all vote", func() bool {
-			if victim = r.leader(t); victim == first { // who ends in order hands over
+			if victim = r.leader(t); victim == first { // a graceful stop hands over
 				check(t, first.Stop())
 				ready(t, first)
 			}
 			return victim != first
 		})
-		check(t, connect(t, first, r.uris).zero(0, loadGrain)) // it is served, and all have a copy
+		check(t, connect(t, first, r.uris).zero(0, loadGrain)) // allocates all replicas
 		r.whole(t)
 		if primary, _ := r.primary(t); primary == victim {
 			cli(t, first, "volume", "move", "v", "--to", first.Node)
@@ -371,7 +371,7 @@ const longestPause = 3 * 2500 * time.Millisecond
 // endure injects a fault into a member of a volume under load, and returns the maximum latency.
 func (r *racks) endure(t *testing.T, l *load, random *rand.Rand, victim *cluster.Server, trouble trouble) time.Duration {
 	stop := l.burden(r.dial(t), random)
-	<-time.After(300 * time.Millisecond) // the load is on its way
+	<-time.After(300 * time.Millisecond) // let the load start
 	ended, whole := r.suffer(t, victim, trouble)
 	<-time.After(300 * time.Millisecond)
 	all := stop()

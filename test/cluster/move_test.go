@@ -51,7 +51,7 @@ func TestVolumeMovesUnderLoad(t *testing.T) {
 	}
 	pause, requests := longestRequest(t, e.out)
 	t.Logf("20 moves, the slowest in %v; %d requests, the longest pause %v", slowest, requests, pause)
-	if pause > 2*time.Second { // 0.5 s on a machine that has time
+	if pause > 2*time.Second { // 0.5 s on an idle machine
 		t.Errorf("a pause of %v", pause)
 	}
 	r.identical(t)
@@ -66,7 +66,7 @@ func TestIdleClientsOutliveTheServerBefore(t *testing.T) {
 	r.whole(t)
 	r.survivesAny(t)
 	idle, got := connect(t, r.servers[1], r.uris), make([]byte, 4096)
-	idle.again = nil // it must not need to connect anew
+	idle.again = nil // it must not need to reconnect
 	check(t, idle.write(0, page(7)))
 	cli(t, r.servers[1], "volume", "move", "v", "--to", "n3")
 	r.servers[0].Kill()
@@ -94,7 +94,7 @@ func TestB146HandOverBrokenOff(t *testing.T) {
 		for k, victim := range []string{"the old one", "the next one", "the third"} {
 			t.Run(held.step+", "+victim+" dies", func(t *testing.T) {
 				r.whole(t)
-				leader := r.leader(t) // all vote: any can be missed
+				leader := r.leader(t) // all are voters, so any one may fail
 				old, next := r.primary(t)
 				third := r.servers[slices.IndexFunc(r.servers, func(s *cluster.Server) bool { return s != old && s != next })]
 				at, dies := next, []*cluster.Server{old, next, third}[k]
@@ -136,7 +136,7 @@ func writeUntil(stop <-chan struct{}, c *client.Client) error {
 		select {
 		case <-stop:
 			return nil
-		case <-time.After(time.Millisecond): // one that never pauses is a test of the processor
+		case <-time.After(time.Millisecond): // without a pause the test is CPU-bound
 		}
 		if _, err := c.WriteAt(page(n), 0); err != nil {
 			return err

@@ -86,8 +86,8 @@ func (o outage) pass(t *testing.T, random *rand.Rand) {
 type tenant struct {
 	*racks
 	load   *load
-	copies []*cluster.Server // who has one
-	safe   bool              // what is acknowledged is durable
+	copies []*cluster.Server // the servers with a replica
+	safe   bool              // acknowledged writes are durable
 	idle   bool              // all is flushed, and nothing more is written
 	export string            // with cache epoch and session
 	client *client.Client

@@ -98,7 +98,7 @@ func TestPowerOfMembers(t *testing.T) {
 	}
 	r := threeRacks(t, "24MiB", there)
 	l := newLoad(t, "v", r.uris, false)
-	check(t, connect(t, r.servers[0], r.uris).zero(0, loadGrain)) // all have a copy from the beginning
+	check(t, connect(t, r.servers[0], r.uris).zero(0, loadGrain)) // allocates all replicas
 	r.whole(t)
 	stop := l.calmly(r.dial(t), random, emulatedPause)
 	for range scaled(1, 10) {
@@ -115,7 +115,7 @@ func TestPowerOfMembers(t *testing.T) {
 	}
 	l.settle(t, r.servers[0], 0)
 	check(t, connect(t, r.servers[0], r.uris).flush())
-	tenants := r.tenants(t) // only now: marks are cleared while a volume is served
+	tenants := r.tenants(t) // only now: dirty bits are cleared while a volume is served
 	rest(tenants)
 	for range scaled(1, 10) {
 		survive(t, tenants, random, emulatedPause, outage{unplugged: r.servers})
@@ -143,11 +143,11 @@ func TestPowerOfPrimary(t *testing.T) {
 	r := threeRacks(t, "24MiB", there)
 	emulated := r.servers[0]
 	l, c := newLoad(t, "v", r.uris, false), r.follow(t)
-	check(t, c.Zero(0, loadGrain, true)) // all have a copy from the beginning
+	check(t, c.Zero(0, loadGrain, true)) // allocates all replicas
 	epoch := show(t, emulated, "v").CacheEpoch
 	for round := range scaled(1, 10) {
 		r.whole(t)
-		r.leader(t) // all vote, so that any of them can be missed
+		r.leader(t) // all are voters, so any one may fail
 		if round > 0 {
 			cli(t, emulated, "volume", "move", "v", "--to", emulated.Node)
 		}

@@ -23,7 +23,7 @@ func TestCasesOfPrimaries(t *testing.T) {
 	conn := connect(t, c.servers[0], c.uris)
 	use(t, conn)
 	check(t, conn.Close())
-	c.leader(t) // all vote: any can be missed
+	c.leader(t) // all are voters, so any one may fail
 	inOrder(t, []step{
 		{"H06, H83: a primary that was stopped goes on", c.goesOn},
 		{"B115: attached while the primary is dead", c.attachedMeanwhile},
@@ -204,7 +204,7 @@ func (c *moved) manyVolumes(t *testing.T) {
 				select {
 				case <-stop:
 					return
-				case <-time.After(50 * time.Millisecond): // volumes that never pause are a test of the processor
+				case <-time.After(50 * time.Millisecond): // without a pause the test is CPU-bound
 				}
 				began := time.Now()
 				if _, err := f.WriteAt(page(1), 0); errors.Join(err, f.Flush()) != nil {

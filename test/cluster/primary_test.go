@@ -62,7 +62,7 @@ func (r *racks) granted(t *testing.T, witness *cluster.Server) func() string {
 // blow is a fault of a volume's primary, and its recovery.
 type blow struct {
 	trouble
-	aim time.Duration // the longest pause that is promised
+	aim time.Duration // the documented maximum pause
 }
 
 // ports lists selected ports of every server.
@@ -111,7 +111,7 @@ func TestPrimaryFails(t *testing.T) {
 	r := threeRacks(t, "24MiB", wire(t))
 	l, c := newLoad(t, "v", r.uris, false), r.follow(t)
 	all := r.blows()
-	check(t, c.Zero(0, loadSize, true)) // all have a copy from the beginning
+	check(t, c.Zero(0, loadSize, true)) // allocates all replicas
 	stalls := map[string][]time.Duration{}
 	for round, done := 0, false; !done; round++ {
 		done = true
@@ -144,7 +144,7 @@ func TestPrimaryFails(t *testing.T) {
 // whichever server they reach.
 func (r *racks) staysLinearizable(t *testing.T, c *client.Client, random *rand.Rand) {
 	r.whole(t)
-	r.leader(t) // all vote, so that any of them can be missed
+	r.leader(t) // all are voters, so any one may fail
 	var moves []blow
 	for _, one := range r.blows() {
 		if !one.stays {
@@ -246,13 +246,13 @@ func (r *racks) withoutMetadata(t *testing.T, l *load, c *client.Client, random 
 func (r *racks) outlive(t *testing.T, l *load, c *client.Client, random *rand.Rand, hit blow) (name string, pause time.Duration) {
 	r.whole(t)
 	primary, _ := r.primary(t)
-	leader := r.leader(t) // and all vote, so that any of them can be missed
+	leader := r.leader(t) // all are voters, so any one may fail
 	name = hit.name
 	if hit.name == "killed" && leader == primary {
 		name, hit.aim = name+", and led the metadata service", hit.aim+time.Second
 	}
 	stop := l.burden(c, random)
-	<-time.After(300 * time.Millisecond) // the load is on its way
+	<-time.After(300 * time.Millisecond) // let the load start
 	_, moved, again := r.strike(t, hit)
 	<-time.After(300 * time.Millisecond)
 	_, pause = stop().between(time.Time{}, time.Now())

@@ -22,7 +22,7 @@ type Rack struct {
 
 const (
 	bridge = "switch"
-	mac    = "02:00:00:00:00:01" // of the switch itself: else it has its lowest port's, and another one, which nobody knows, when that is cut
+	mac    = "02:00:00:00:00:01" // fixed, or the switch uses its lowest port's and changes it when that port is cut
 	nobody = "nobody"            // a bridge that nothing else is connected to
 )
 

@@ -20,7 +20,7 @@ func TestRebuildElsewhere(t *testing.T) {
 	for i := range 4 {
 		o := cluster.Options{Node: fmt.Sprint("n", i+1), Rack: fmt.Sprint("r", i+1), Flags: []string{"--rebuild-after", "4s", "--io-mode", "direct"}}
 		if i == 0 {
-			o.Flags = append(o.Flags, "--extent-size", "256KiB") // a volume of six runs
+			o.Flags = append(o.Flags, "--extent-size", "256KiB") // six extent groups
 		} else {
 			o.Join = r.servers[0].MetadataAddress()
 		}
@@ -31,7 +31,7 @@ func TestRebuildElsewhere(t *testing.T) {
 	r.uris = volume(t, r.servers[0], "v", "24MiB", "--replicas", "3", "--durability", "flush")
 	l, c := newLoad(t, "v", r.uris, false), r.follow(t)
 	stop := l.burden(c, random)
-	<-time.After(300 * time.Millisecond) // the load is on its way
+	<-time.After(300 * time.Millisecond) // let the load start
 
 	drained := r.other(t)
 	cli(t, r.servers[0], "node", "drain", drained.Node)

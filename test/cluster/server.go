@@ -29,7 +29,7 @@ type Options struct {
 	Dir    string   // holds data, disks, the NBD socket and the log
 	Node   string   // default: n1
 	Rack   string   // default: r1
-	Join   string   // servers to join; default: it founds a cluster
+	Join   string   // servers to join; default: it bootstraps a cluster
 	Disks  []string // nil: one, Dir/disk; made if absent
 	Flags  []string // added to the command line
 	Env    []string // added to the environment
@@ -132,7 +132,7 @@ func (s *Server) Args() []string {
 	args := []string{"server", "--node", s.Node, "--rack", s.Rack, "--data", s.data(),
 		"--listen", "127.0.0.1", "--nbd-socket", s.Socket}
 	if s.In != nil {
-		args = append(args, "--listen", "0.0.0.0", "--advertise", s.Host(), "--insecure") // nobody else is on its network
+		args = append(args, "--listen", "0.0.0.0", "--advertise", s.Host(), "--insecure") // private network
 	}
 	if len(s.Disks) > 0 {
 		args = append(args, "--disk", strings.Join(s.Disks, ","))

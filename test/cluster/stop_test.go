@@ -19,7 +19,7 @@ func TestStopHandsOver(t *testing.T) {
 	r.settled(t)
 
 	through, idle := connect(t, n2, r.uris), connect(t, n2, r.uris)
-	through.again, idle.again = nil, nil // they must not need to connect anew
+	through.again, idle.again = nil, nil // they must not need to reconnect
 	check(t, idle.write(4096, page(7)))
 	stop, done := make(chan struct{}), make(chan time.Duration)
 	go func() {
