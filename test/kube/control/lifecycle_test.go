@@ -116,7 +116,7 @@ func TestClaimDeletedMeanwhile(t *testing.T) {
 func TestB057TimedOutCreate(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
-	name := s.slowClaim(13 * time.Second) // the provisioner's patience is ten
+	name := s.slowClaim(13 * time.Second) // the provisioner's timeout is 10 s
 	t.Log(s.says("PersistentVolumeClaim", "c", "ProvisioningFailed"))
 	if v := s.bound("c"); v.Name != name {
 		t.Errorf("the claim has %s", v.Name)
