@@ -159,7 +159,7 @@ func (c *ControlPlane) writeFiles() error {
 func (c *ControlPlane) config(token string) *rest.Config {
 	return &rest.Config{
 		Host: fmt.Sprintf("https://127.0.0.1:%d", c.Port), BearerToken: token,
-		TLSClientConfig: rest.TLSClientConfig{Insecure: true}, // its certificate is made anew at every start
+		TLSClientConfig: rest.TLSClientConfig{Insecure: true}, // each start regenerates its certificate
 		QPS:             -1,                                   // no limit
 	}
 }
