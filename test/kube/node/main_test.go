@@ -28,7 +28,7 @@ const inside = "GABION_KUBE_MACHINE"
 
 func TestMain(m *testing.M) {
 	flag.Parse()
-	if err := flag.Set("test.parallel", "8"); err != nil { // those that are mostly wait
+	if err := flag.Set("test.parallel", "8"); err != nil { // the parallel tests mostly wait
 		panic(err)
 	}
 	run := func(context.Context) (int, error) { return test(m) }
