@@ -382,7 +382,7 @@ func TestB138B139Capacity(t *testing.T) {
 	if _, err := r.connect(r.target(v.GetVolumeId(), "n1")).WriteAt(make([]byte, mib), 0); err != nil {
 		t.Fatal(err)
 	}
-	if got := r.capacity(all).GetAvailableCapacity(); got != before-10*gib { // promised is promised, written or not
+	if got := r.capacity(all).GetAvailableCapacity(); got != before-10*gib { // provisioned, written or not
 		t.Errorf("%d after a write", got)
 	}
 	if err := r.unpublish(v.GetVolumeId(), "n1"); err != nil {
