@@ -418,7 +418,7 @@ func TestH41PrimaryIsTheSickOne(t *testing.T) {
 	s.do(n1, w1)
 	sick := s.server
 	s.net.isolate(sick)
-	w2 := n1.submit(write(2*X, blockSize)) // lands on its own copy
+	w2 := n1.submit(write(2*X, blockSize)) // reaches its local replica
 	s.waits(20*time.Second, w2)
 	if n := s.complete(); n < 2 {
 		t.Fatalf("%d members are left by the word of a primary that is cut off", n)

@@ -79,7 +79,7 @@ func TestH82ARackVanishes(t *testing.T) {
 	for _, v := range all {
 		v.leaves(c)
 	}
-	if n := s.cell.index - before; n > volumes+1 { // the volume of the beginning has a copy there, too
+	if n := s.cell.index - before; n > volumes+1 { // the initial volume has a replica there too
 		t.Errorf("%d commands for %d volumes", n, volumes)
 	}
 	c.host.server.start()

@@ -185,7 +185,7 @@ func (s *sim) atRest(o *owner, losses bool) {
 	}
 	for quiet := uint64(0); quiet != s.view().Grant(s.id).GetGeneration(); {
 		quiet = s.view().Grant(s.id).GetGeneration()
-		s.run(40 * time.Second) // the marks are cleared, unless a primary that was given up late has a successor meanwhile
+		s.run(40 * time.Second) // the dirty bits are cleared, unless a late failover intervenes
 	}
 	if err := errors.Join(s.alike(), s.leftovers()); err != nil {
 		s.failf("at rest: %v", err)
