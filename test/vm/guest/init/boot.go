@@ -54,7 +54,7 @@ func enterRoot() error {
 	if err := unix.Mount("/dev", "/root/dev", "", unix.MS_MOVE, ""); err != nil {
 		return err
 	}
-	_ = os.RemoveAll("/modules") // memory is dear in some scenarios
+	_ = os.RemoveAll("/modules") // memory is scarce in some scenarios
 	_ = os.Remove("/init")
 	if err := os.Chdir("/root"); err != nil {
 		return err
