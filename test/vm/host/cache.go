@@ -19,7 +19,7 @@ import (
 // runs.
 type Cache struct {
 	Dir    string
-	Out    io.Writer // what takes long is told here
+	Out    io.Writer // progress of slow steps
 	Debian *Debian
 	lock   *os.File
 }
