@@ -44,7 +44,7 @@ type Load struct {
 	stop    chan struct{}
 	workers []*worker
 	done    sync.WaitGroup
-	late    atomic.Int64 // what naps took too long since the last Stall, in ns
+	late    atomic.Int64 // time overslept since the last Stall, in ns
 }
 
 // worker is one goroutine of a load with a file, or a span of a device, of its own.

@@ -77,7 +77,7 @@ func processes(names ...string) []string {
 			continue
 		}
 		name := strings.TrimSpace(string(comm))
-		if exe, err := os.Readlink(dir + "/exe"); err == nil && name == "exe" { // one that has executed itself anew
+		if exe, err := os.Readlink(dir + "/exe"); err == nil && name == "exe" { // it re-executed itself
 			name = filepath.Base(exe)
 		}
 		if slices.ContainsFunc(names, func(n string) bool { return strings.HasPrefix(name, n) }) {

@@ -34,7 +34,7 @@ type Server struct {
 	Addr  string   // where it listens: AddrA or AddrB
 	Flags []string // added to the command line at the next start
 	Disk  string   // directory of its disk
-	place []string // flags that say what it is in the cell
+	place []string // flags that set its place in the cluster
 	dir   string
 	proc  *Process
 }

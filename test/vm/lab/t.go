@@ -26,7 +26,7 @@ type Scenario struct {
 	CPUs    int           // of the guest; 0: DefaultCPUs
 	Timeout time.Duration // of the guest's time; 0: DefaultTimeout
 	Long    bool          // only with LONG=1
-	Cuts    bool          // the power
+	Cuts    bool          // it cuts the power
 	Once    bool          // on the first kernel of a run alone, unless LONG=1: it is about our code more than about the kernel
 }
 
