@@ -144,7 +144,7 @@ func cacheKept(t *lab.T) {
 	same(flush, "a kill", func() { s.Restart(lab.AddrA) })
 	same(through, "a kill", func() { s.Restart(lab.AddrB) })
 	flush.Down()
-	t.NoIOErrors() // the power cut makes the server's own file system speak
+	t.NoIOErrors() // the power cut makes the server's own file system log errors
 	same(through, "a power cut", func() {
 		disk.LoseUnsynced()
 		s.Start()

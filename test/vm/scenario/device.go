@@ -233,7 +233,7 @@ func killedAtEachStep(t *lab.T) {
 			}
 			p.Start()
 			what := fmt.Sprintf("killed at %s, then %s", step, next)
-			if next == "unstage" { // mkfs goes on without the plugin, and nobody disturbs it
+			if next == "unstage" { // mkfs continues undisturbed without the plugin
 				t.TryUntil(30*time.Second, what, v.TryUnstage)
 			} else {
 				t.TryUntil(30*time.Second, what, v.TryStage)

@@ -197,7 +197,7 @@ func foreignDevices(t *lab.T) {
 		together(t, "unstage", volumes, func(ctx context.Context, v *lab.Volume) error { return letGo(ctx, t, v) })
 	}
 	stop()
-	for i := 6; i < 16; i++ { // where it was refused, a device was made that nobody uses
+	for i := 6; i < 16; i++ { // a refused attempt left an unused device
 		if name := fmt.Sprintf("nbd%d", i); lab.Exists("/sys/block/"+name) && !lab.Exists("/sys/block/"+name+"/pid") {
 			t.TryUntil(5*time.Second, "tidying up for the other program", func(context.Context) error {
 				f, err := t.TryForeign(uri, i, "grabber")

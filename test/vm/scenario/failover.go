@@ -63,7 +63,7 @@ func staleWrite(t *lab.T) {
 		}
 	}
 	fill('0')
-	_, err = f.WriteAt(block, 0) // its extent is born
+	_, err = f.WriteAt(block, 0) // allocates its extent
 	t.Check(err, "writing")
 	for _, point := range []string{"disk.write", "primary.write", "nbd.parse", "nbd.reply"} {
 		s.Arm(lab.Fault{Point: point, Match: v.ID, Hold: true, Count: 1})

@@ -111,7 +111,7 @@ func expandAndKill(t *lab.T) {
 func idleAndUpgraded(t *lab.T) {
 	t.LoadDriver()
 	t.Server()
-	p := t.PluginUnder("taskset", "--cpu-list", "0") // of one processor makes one connection
+	p := t.PluginUnder("taskset", "--cpu-list", "0") // one CPU gives one connection
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "old"})
 	pod := v.Up("pod")
 	t.Write(filepath.Join(pod, "file"), "first")
