@@ -16,7 +16,7 @@ import (
 
 const gib = int64(1) << 30
 
-// B053, B054, B055: what size a range becomes.
+// B053, B054, B055: the size chosen for each capacity range.
 func TestB053B054B055Sizes(t *testing.T) {
 	for _, c := range []struct {
 		name            string
@@ -60,7 +60,8 @@ func TestB053B054B055Sizes(t *testing.T) {
 	}
 }
 
-// B051: the same name with another size or policy is refused; within the range it is the volume.
+// B051: the same name with another size or policy is refused. If the size is within the range, the
+// existing volume is returned.
 func TestB051SameName(t *testing.T) {
 	c := New(newCell())
 	first := create(t, c, "n", gib)
@@ -88,7 +89,7 @@ func TestB051SameName(t *testing.T) {
 	}
 }
 
-// B051: the file system is told apart, whoever names it.
+// B051: a different file system is detected, wherever the request specifies it.
 func TestB051FileSystem(t *testing.T) {
 	for _, c := range []struct {
 		first, second     *csispec.VolumeCapability
@@ -202,7 +203,7 @@ func TestParameters(t *testing.T) {
 	}
 }
 
-// A volume whose file system only the parameters name tells its nodes.
+// A file system named only in the parameters reaches the nodes in the volume context.
 func TestVolumeContext(t *testing.T) {
 	r, err := New(newCell()).CreateVolume(t.Context(), &csispec.CreateVolumeRequest{
 		Name: "v", VolumeCapabilities: caps(mounted("", writer)), Parameters: map[string]string{driver.FSTypeKey: "xfs"},

@@ -114,8 +114,8 @@ func (c *cell) record(w Wish) (Volume, error) {
 	return *v, nil
 }
 
-// recordCopy is record for a wish with a source, which is asked for only if there is no volume of
-// the name.
+// recordCopy is record for a request with a source, which is looked up only if no volume has the
+// name.
 func (c *cell) recordCopy(w Wish) (Volume, error) {
 	for _, v := range c.volumes {
 		if v.Name != w.Name {

@@ -35,8 +35,8 @@ func allModes() (list []csispec.VolumeCapability_AccessMode_Mode) {
 	return append(list, 99)
 }
 
-// B066: all modes × mount and block × reading and writing. What Validate
-// confirms, Create and Publish accept, and nothing else; and then a second node.
+// B066: all modes × mount and block × reading and writing. Create and Publish accept exactly the
+// modes that Validate confirms. Each is then tried with a second node.
 func TestB066EveryModeEverywhere(t *testing.T) {
 	accepted := []string{"SINGLE_NODE_WRITER", "SINGLE_NODE_READER_ONLY", "MULTI_NODE_READER_ONLY", "SINGLE_NODE_SINGLE_WRITER", "SINGLE_NODE_MULTI_WRITER"}
 	for _, m := range allModes() {
@@ -71,7 +71,7 @@ func TestB066EveryModeEverywhere(t *testing.T) {
 	}
 }
 
-// B066, B150: published again it is the same; with the other flag it is refused.
+// B066, B150: a repeated publish returns the same result, and is refused if the flag differs.
 func TestPublishAgain(t *testing.T) {
 	c := New(newCell())
 	v := create(t, c, "v", gib)
@@ -96,7 +96,7 @@ func TestPublishAgain(t *testing.T) {
 	}
 }
 
-// B059, B060: what is not there.
+// B059, B060: calls for objects that do not exist.
 func TestB060WhatIsNotThere(t *testing.T) {
 	service := newCell()
 	c := New(service)

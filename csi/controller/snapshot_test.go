@@ -48,8 +48,7 @@ func clone(ctx context.Context, c *Controller, name string, of *csispec.VolumeCo
 	return r.GetVolume(), err
 }
 
-// B095: calls that end too early and come again, also at once, make one snapshot, whose moment does
-// not change.
+// B095: timed-out, retried and concurrent calls create one snapshot with a fixed point in time.
 func TestB095OneSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		service := newCell()
