@@ -7,7 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// The bytes are those of the message that was taken away, and survive the wire.
+// The encoding matches that of the removed message, and survives a round trip.
 func TestCondition(t *testing.T) {
 	in := &csispec.ListVolumesResponse_VolumeStatus{PublishedNodeIds: []string{"n1"}}
 	if _, _, ok := Condition(in); ok {

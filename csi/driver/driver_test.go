@@ -194,7 +194,7 @@ func TestPanicIsInternal(t *testing.T) {
 	}
 }
 
-// The answer leaves before the caller stops listening; without a deadline there is one.
+// The reply is sent before the caller's deadline. A call without a deadline gets a default.
 func TestDeadlines(t *testing.T) {
 	left := make(chan time.Duration, 1)
 	e := both(t, slog.LevelInfo, func(ctx context.Context, req any) error {
@@ -247,7 +247,7 @@ func TestStop(t *testing.T) {
 	}
 }
 
-// What outlasts the grace is cancelled, and waited for.
+// Stop cancels calls that outlast the grace period, and waits for them.
 func TestStopCancels(t *testing.T) {
 	entered, ended := make(chan struct{}), make(chan struct{})
 	e := both(t, slog.LevelInfo, func(ctx context.Context, _ any) error {

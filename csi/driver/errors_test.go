@@ -60,7 +60,8 @@ func TestCodes(t *testing.T) {
 		{errors.New("a defect"), codes.Internal},
 		{errPanic, codes.Internal},
 		{status.Error(codes.Unimplemented, "no such method"), codes.Unimplemented},
-		// An unknown outcome restricts what may be concluded more than anything else that is said with it.
+		// An unknown outcome takes precedence over any error joined with it, because it permits the
+		// fewest conclusions.
 		{fmt.Errorf("%w: %w: %w", block.ErrUnknown, block.ErrNotFound, context.DeadlineExceeded), codes.Aborted},
 		{fmt.Errorf("%w: %w", block.ErrUnavailable, context.DeadlineExceeded), codes.Unavailable},
 		{fmt.Errorf("stage: %w", context.DeadlineExceeded), codes.DeadlineExceeded},

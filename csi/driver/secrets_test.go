@@ -123,7 +123,7 @@ func TestB166OverTheSocket(t *testing.T) {
 	}
 }
 
-// What is no secret stays readable.
+// Text that is not secret stays readable.
 func TestRedactKeepsSentences(t *testing.T) {
 	id := block.NewUUID().String()
 	req := &csispec.NodeStageVolumeRequest{

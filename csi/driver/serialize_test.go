@@ -19,8 +19,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Calls about one volume go one after the other; one that waits too long is
-// told to come again, and that never sticks.
+// Calls for one volume are serialized. A call that waits too long is told to retry, and the volume
+// does not stay locked.
 func TestTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		turns := newTurns()
@@ -83,7 +83,7 @@ func TestTurnsAreBounded(t *testing.T) {
 	})
 }
 
-// Which calls keep which others waiting.
+// Checks which calls are serialized with each other.
 func TestTurnOf(t *testing.T) {
 	publish := func(v string) string {
 		return turnOf("ControllerPublishVolume", &csispec.ControllerPublishVolumeRequest{VolumeId: v})
@@ -117,7 +117,7 @@ func TestB075OneCallPerVolume(t *testing.T) {
 		mu.Unlock()
 		defer func() { mu.Lock(); running[id]--; mu.Unlock() }()
 		for range 1000 {
-			runtime.Gosched() // whoever may come in does
+			runtime.Gosched() // let any unblocked call enter
 		}
 		if n > 1 {
 			return errors.New("two at once")
