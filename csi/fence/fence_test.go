@@ -73,7 +73,7 @@ func (s *storage) Revoke(_ context.Context, a Attachment) error {
 	return nil
 }
 
-// cell is a cluster of Kubernetes with a storage service, and a clock.
+// cell is a Kubernetes cluster with a storage service and a clock.
 type cell struct {
 	t   *testing.T
 	api *kubetest.API
@@ -95,7 +95,7 @@ func (c *cell) controller() *Fencer {
 	})
 }
 
-// put changes what is said of a node, and leaves its taints and annotations.
+// put changes a node's reported state, and keeps its taints and annotations.
 func (c *cell) put(name, ready string, attached ...string) {
 	n := nodeAs("", false, ready, attached...)
 	n.Metadata.Name, n.Metadata.UID = name, "uid of "+name
@@ -142,7 +142,8 @@ func (c *cell) events() string {
 	return out.String()
 }
 
-// The whole life of a fence, with two controllers of which each looks at everything, and one that starts in the middle.
+// The full fencing lifecycle, with two controllers that both process every node and one that starts
+// midway.
 func TestFence(t *testing.T) {
 	c := newCell(t)
 	mine := kube.Taint{Key: "mine", Effect: "NoSchedule"}
@@ -202,7 +203,7 @@ func TestNoTaintWithoutProof(t *testing.T) {
 	c.want(outOfService, true)
 }
 
-// A node that was silent while storage was, too, is back with all that it had.
+// A node that was silent during a storage outage keeps all its attachments.
 func TestStorageIsDown(t *testing.T) {
 	c := newCell(t)
 	a := c.attach("n1")
@@ -219,7 +220,8 @@ func TestStorageIsDown(t *testing.T) {
 	}
 }
 
-// A volume that nobody can serve holds up no other, and does not keep the node out for ever.
+// A volume that no server can serve blocks no other volume, and does not keep the node fenced
+// forever.
 func TestStrandedVolume(t *testing.T) {
 	c := newCell(t)
 	a := c.attach("n1")
@@ -236,7 +238,8 @@ func TestStrandedVolume(t *testing.T) {
 	c.want("", false)
 }
 
-// A controller that was stopped between looking and acting ends no attachment that was made after the fence.
+// A controller that was stopped between looking and acting ends no attachment that was made after
+// the fence.
 func TestLateStep(t *testing.T) {
 	c := newCell(t)
 	old := c.attach("n1")
@@ -261,7 +264,8 @@ func TestLateStep(t *testing.T) {
 	}
 }
 
-// Most nodes silent is no death of nodes; nor is a silence that the controller could not follow.
+// Nodes are not considered dead if most are silent at once, or if the controller could not observe
+// the silence.
 func TestControlPlaneTrouble(t *testing.T) {
 	c := newCell(t)
 	f := c.controller()
