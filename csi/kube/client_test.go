@@ -85,7 +85,8 @@ func TestServiceAccount(t *testing.T) {
 	}
 }
 
-// A server whose machine has died answers no call on the connection that there is: the next call makes another one.
+// A server whose machine has died answers no call on the connection that there is: the next call
+// makes another one.
 func TestDeadConnection(t *testing.T) {
 	var mu sync.Mutex
 	dead := ""
@@ -131,7 +132,7 @@ func TestDeadConnection(t *testing.T) {
 	}
 }
 
-// What a kubeconfig cannot be used for is said, without a word of its secrets.
+// Errors for an unusable kubeconfig name the cause and contain no secrets.
 func TestKubeconfigErrors(t *testing.T) {
 	const secret = "s3cret"
 	for name, c := range map[string]struct {

@@ -1,4 +1,4 @@
 package kube
 
-// InPod is Connect by a ServiceAccount's files and where the API server is.
+// InPod is Connect with a ServiceAccount's files and the API server's address.
 var InPod = inPod
