@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// What a child answers is what the call would have answered: the text and the sentinel.
+// An error from a child process keeps its text and its sentinel.
 func TestAnswerKeepsErrors(t *testing.T) {
 	for _, kind := range append(kindsOfErrors(), errors.New("another")) {
 		err := fmt.Errorf("%w: device /dev/nbd0: why", kind)
@@ -35,7 +35,7 @@ func TestAnswerKeepsErrors(t *testing.T) {
 	}
 }
 
-// A child that is told what it does not know says so.
+// A child process reports an unknown task.
 func TestUnknownTask(t *testing.T) {
 	for text, code := range map[string]int{"no task": 2, `{"Do":"something else"}`: 0} {
 		var out bytes.Buffer

@@ -43,8 +43,8 @@ func stopped(t *testing.T, l *mount.Linux) (d mounttest.Disk, freeze, thaw func(
 	return d, freeze, thaw
 }
 
-// H76: what waits for a device that does not answer waits in a process that has
-// nothing of the plugin's, so that a plugin can be killed and replaced at any time.
+// H76: calls that block on an unresponsive device do so in a child that holds none of the plugin's
+// resources, so the plugin can be killed and replaced at any time.
 func TestH76NothingWaitsInThePlugin(t *testing.T) {
 	l := needHost(t, "fsfreeze")
 	socket, err := net.Listen("unix", filepath.Join(t.TempDir(), "socket"))
@@ -86,8 +86,8 @@ func TestH76NothingWaitsInThePlugin(t *testing.T) {
 	})
 }
 
-// B046: a device that is held stays, though it was ended, until it is let go or who holds it is killed. Tools and mounts that
-// claim it are not disturbed.
+// B046: a held device persists after a disconnect until it is released or its holder is killed.
+// Tools and mounts can still claim it.
 func TestB046HeldDeviceStays(t *testing.T) {
 	l := needHost(t)
 	for name, hold := range map[string]func(device string) (release func()){
@@ -116,7 +116,7 @@ func TestB046HeldDeviceStays(t *testing.T) {
 			must(t, l.Format(mount.Format{Device: device, Type: mount.Ext4}))
 			must(t, l.Check(device, mount.Ext4))
 			must(t, l.Try(mount.FileSystem{Device: device, Type: mount.Ext4}))
-			mounttest.Sh(t, "losetup", "--detach", device) // which it is when nobody has it open
+			mounttest.Sh(t, "losetup", "--detach", device) // takes effect at the last close
 			there := func() bool {
 				b, err := os.ReadFile("/sys/block/" + filepath.Base(device) + "/loop/backing_file")
 				return err == nil && strings.TrimSpace(string(b)) == file
@@ -178,7 +178,7 @@ func waitsApart(t *testing.T, release func(), call func() error) {
 	must(t, <-ended)
 }
 
-// waitingChild is a child of this process that no signal reaches.
+// waitingChild finds a child of this process that is in uninterruptible sleep.
 func waitingChild() string {
 	files, _ := filepath.Glob("/proc/self/task/*/children")
 	for _, file := range files {
@@ -192,7 +192,7 @@ func waitingChild() string {
 	return ""
 }
 
-// stuck are a process's threads that no signal reaches.
+// stuck finds a process's threads that are in uninterruptible sleep.
 func stuck(pid string) (list []string) {
 	files, _ := filepath.Glob("/proc/" + pid + "/task/*/stat")
 	for _, file := range files {
@@ -204,7 +204,8 @@ func stuck(pid string) (list []string) {
 	return list
 }
 
-// inheritsNothing shows that a child has a process group of its own, and none of this process's sockets.
+// inheritsNothing shows that a child has a process group of its own, and none of this process's
+// sockets.
 func inheritsNothing(t *testing.T, pid string) {
 	t.Helper()
 	id, err := strconv.Atoi(pid)

@@ -9,8 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A tool that lacks an option is asked without it; one that was killed is not
-// run again behind its killer's back (B068).
+// A tool that lacks an option is rerun without it. A tool that was killed is not rerun (B068).
 func TestB068KilledFormatIsNotRepeated(t *testing.T) {
 	lacks := fmt.Errorf("%w: mkfs.ext4: bad option", block.ErrIO)
 	killed := fmt.Errorf("%w: mkfs.ext4 did not end by itself", block.ErrUnavailable)

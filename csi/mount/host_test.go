@@ -122,7 +122,8 @@ func TestLifeOfAFileSystem(t *testing.T) {
 	}
 }
 
-// ext4 counts its errors, and forgets them when it is checked. Some kernels show nowhere else that it has stopped.
+// ext4 counts its errors, and forgets them when it is checked. Some kernels show nowhere else that
+// it has stopped.
 func TestUsageCountsErrors(t *testing.T) {
 	l := needHost(t)
 	d := mounttest.NewDisk(t, 64*MiB)
@@ -168,7 +169,7 @@ func busy(t *testing.T, l *mount.Linux, point string) {
 	must(t, errors.Join(err, f.Sync(), f.Close()))
 }
 
-// grows shows that each tool is given what it takes (B092), twice.
+// grows checks, twice, that each resize tool gets the path it needs (B092).
 func grows(t *testing.T, l *mount.Linux, d mounttest.Disk, fs mount.FS, points ...string) {
 	t.Helper()
 	if fs == mount.Ext4 && !mayResize(t) {

@@ -72,8 +72,8 @@ func TestB080JournalIsReplayed(t *testing.T) {
 	}
 }
 
-// B081: a read-only volume is mounted as it is, on two nodes at once: not one byte is written. Its journal is not
-// replayed, which shows if there was something in it.
+// B081: a read-only volume is mounted as it is, on two nodes at once: not one byte is written. Its
+// journal is not replayed, which shows if there was something in it.
 func TestB081ReadOnlyMountsAsItIs(t *testing.T) {
 	l := needHost(t, "xfs_io")
 	for fs, flags := range map[mount.FS]string{mount.Ext4: "noatime,commit=30,data=writeback,data_err=abort,journal_checksum", mount.XFS: "noatime,logbufs=4"} {
@@ -119,7 +119,7 @@ func readers(t *testing.T, l *mount.Linux, d mounttest.Disk, fs mount.FS, o moun
 	}
 }
 
-// B068: a damaged superblock is never taken for a blank device, and what is wrong is told.
+// B068: a damaged superblock is reported, and never mistaken for a blank device.
 func TestB068DamageIsTold(t *testing.T) {
 	l := needHost(t, "debugfs")
 	t.Run("signature gone", func(t *testing.T) {
@@ -148,7 +148,7 @@ func TestB068DamageIsTold(t *testing.T) {
 	})
 }
 
-// What has been formatted once is formatted again the same way, whatever a first try left.
+// A repeated format gives the same result, whatever the first attempt left.
 func TestFormatAfterAnInterruptedOne(t *testing.T) {
 	l := needHost(t)
 	for _, fs := range []mount.FS{mount.Ext4, mount.XFS} {
@@ -213,7 +213,7 @@ func TestSmallXFSIsRefused(t *testing.T) {
 	refused(t, l.Format(mount.Format{Device: d.File, Type: mount.Ext4}), block.ErrPrecondition, d.File)
 }
 
-// B074, B071: what is bound is what was meant, or nothing.
+// B074, B071: the intended device is bound, or nothing is.
 func TestB074BindComparesTheDevice(t *testing.T) {
 	l := needHost(t)
 	a, b := mounttest.NewDisk(t, 64*MiB), mounttest.NewDisk(t, 64*MiB)
@@ -264,7 +264,7 @@ func TestB074BindComparesTheDevice(t *testing.T) {
 	})
 }
 
-// B071: what is published of a raw volume is its block device.
+// B071: a raw volume is published as its block device.
 func TestB071NodesAreBound(t *testing.T) {
 	l := needHost(t)
 	d, other := mounttest.NewDisk(t, 64*MiB), mounttest.NewDisk(t, 64*MiB)
@@ -295,7 +295,7 @@ func TestB071NodesAreBound(t *testing.T) {
 	must(t, l.Remove(target))
 }
 
-// B073: spellings of one path are one path, and nobody looks behind its last part.
+// B073: different spellings of a path are equal, and its last component is never followed.
 func TestB073PathsAreResolved(t *testing.T) {
 	l := needHost(t)
 	base := dir(t, "real")
@@ -319,7 +319,7 @@ func TestB073PathsAreResolved(t *testing.T) {
 	}
 }
 
-// B078: what is broken is unmounted by the mount table alone.
+// B078: a broken file system is unmounted using only the mount table.
 func TestB078BrokenMountsAreUnmounted(t *testing.T) {
 	l := needHost(t, "xfs_io")
 	for _, fs := range []mount.FS{mount.Ext4, mount.XFS} {
@@ -374,7 +374,7 @@ func TestImmutableRootIsNoError(t *testing.T) {
 	must(t, l.Writable(point))
 }
 
-// What is in the way is named and stays.
+// An obstructing path is reported and left in place.
 func TestPathsInTheWay(t *testing.T) {
 	l := needHost(t)
 	base := dir(t, "base")

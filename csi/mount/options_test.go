@@ -51,7 +51,7 @@ func TestOptions(t *testing.T) {
 	}
 }
 
-// What opens other files, stops the node, or is the driver's own decision is no option of anybody.
+// Options that open other files, halt the node or are reserved for the driver are always refused.
 func TestOptionsNobodyMayGive(t *testing.T) {
 	for _, fs := range []mount.FS{mount.Ext4, mount.XFS} {
 		for _, flag := range []string{

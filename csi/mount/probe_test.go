@@ -14,7 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// B069: whatever a device holds is named.
+// B069: any foreign content on a device is identified.
 func TestB069ForeignContentIsNamed(t *testing.T) {
 	l := needHost(t, "mkswap")
 	tests := []struct {
@@ -35,7 +35,8 @@ func TestB069ForeignContentIsNamed(t *testing.T) {
 			mounttest.Sh(t, "mkfs.ext4", "-q", "-b", "4096", d.Path)
 			d.Write(t, 64<<10, btrfs())
 		}, "several signatures"},
-		// A wipe that stopped half-way, and content that has no signature: nothing is found, which proves nothing.
+		// A wipe that stopped half-way, and content that has no signature: nothing is found, which
+		// proves nothing.
 		{"zeros over an ext4 signature", func(t *testing.T, d mounttest.Disk) {
 			mounttest.Sh(t, "mkfs.ext4", "-q", d.Path)
 			d.Write(t, 0x438, []byte{0, 0})
@@ -131,7 +132,7 @@ func btrfs() []byte {
 	return b
 }
 
-// What cannot be read, or ends early, is not taken for blank.
+// An unreadable or truncated device is not considered blank.
 func TestUnreadableIsNotBlank(t *testing.T) {
 	l := needHost(t)
 	t.Run("input/output error", func(t *testing.T) {
@@ -155,7 +156,7 @@ func TestUnreadableIsNotBlank(t *testing.T) {
 	})
 }
 
-// B071: what is not a block device is told, whatever it is.
+// B071: anything other than a block device is reported.
 func TestB071InspectTakesBlockDevicesOnly(t *testing.T) {
 	l := needHost(t)
 	d := mounttest.NewDisk(t, 64*MiB)
@@ -179,7 +180,7 @@ func TestB071InspectTakesBlockDevicesOnly(t *testing.T) {
 	refused(t, err, block.ErrNotFound)
 }
 
-// A tool of another process works on the device: it is told, and nothing is done.
+// A device claimed by another process's tool is reported and left untouched.
 func TestClaimedDeviceIsLeftAlone(t *testing.T) {
 	l := needHost(t)
 	d := mounttest.NewDisk(t, 512*MiB)
