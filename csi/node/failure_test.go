@@ -20,7 +20,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// B045: an unmount is never lazy: what is busy stays, device and all.
+// B045: an unmount is never lazy. A busy file system keeps its mount and its device.
 func TestB045BusyIsAnError(t *testing.T) {
 	r := newRig(t)
 	s := r.use(r.vols.Add(GiB))
@@ -56,7 +56,7 @@ func TestB076PublishAfterHalfAnUnstage(t *testing.T) {
 			t.Fatal("an empty directory was published")
 		}
 		r.refused(r.unstage(s), block.ErrInUse) // B041: never OK while the kernel has it
-		r.must(r.stage(s))                      // or stage anew, on the same device
+		r.must(r.stage(s))                      // or stage again, on the same device
 		r.must(r.publish(s, r.target("t")))
 		r.must(r.unpublish(s, r.target("t")))
 		r.host.Hold(s.id, false)
@@ -65,8 +65,8 @@ func TestB076PublishAfterHalfAnUnstage(t *testing.T) {
 	}
 }
 
-// B078, H86: the device has failed, or has gone: everything is taken down by
-// the mount table alone, twice; metadata and servers are away.
+// B078, H86: the device has failed or disappeared, and metadata and servers are unreachable.
+// Teardown uses only the mount table, and can be repeated.
 func TestB078BrokenVolumesAreTakenDown(t *testing.T) {
 	for name, breaks := range map[string]func(r *rig, s spec){
 		"device failed": func(r *rig, s spec) {
@@ -99,8 +99,9 @@ func TestB078BrokenVolumesAreTakenDown(t *testing.T) {
 	}
 }
 
-// B078: no server answers, and the file system has stopped after an error: its unmount would wait for a server, and so
-// the device goes first. One that is well is not ended, for a server may come back, nor is one that a server answers.
+// B078: no server answers and the file system has shut down after an error. Its unmount would wait
+// for a server, so the device is ended first. The device is kept if a server answers, or if the
+// file system is healthy, since a server may return.
 func TestB078StoppedFileSystemWithoutServers(t *testing.T) {
 	readOnly := func(r *rig, s spec) {
 		r.host.SetTable(func(all mount.Table) mount.Table {
@@ -165,7 +166,7 @@ func TestB078StoppedFileSystemWithoutServers(t *testing.T) {
 	}
 }
 
-// What a file system says at one path is not taken for what it says at another.
+// A file system's result for one path is not reused for another.
 func TestQuestionsAreOfAPath(t *testing.T) {
 	r := newRig(t)
 	s := r.use(r.vols.Add(GiB))
@@ -210,7 +211,7 @@ func TestH23FreshDeviceBesideAFailedOne(t *testing.T) {
 	}
 }
 
-// What is not there is gone, however odd the call.
+// Tearing down something that does not exist succeeds, however unusual the call.
 func TestUnknownIsGone(t *testing.T) {
 	r := newRig(t)
 	for _, id := range []string{block.NewUUID().String(), "no-uuid"} {
@@ -247,8 +248,9 @@ func TestB079CheckedOnceAndUnmounted(t *testing.T) {
 	}
 }
 
-// B081: a read-only volume is neither checked nor replayed nor formatted; the device refuses writes, too. A pod need not
-// know: a kubelet passes on what the pod says, not that its volume was attached read-only.
+// B081: a read-only volume is neither checked nor replayed nor formatted; the device refuses
+// writes, too. A pod need not know: a kubelet passes on what the pod says, not that its volume was
+// attached read-only.
 func TestB081ReadOnlyVolumes(t *testing.T) {
 	r := newRig(t)
 	s := r.use(r.vols.Add(GiB))
@@ -285,7 +287,8 @@ func TestB081ReadOnlyVolumes(t *testing.T) {
 	}
 }
 
-// B081: whoever reads what a dead node wrote last is told that it may be missing, until somebody has written.
+// B081: readers are warned that a dead node's last writes may be missing, until the volume is used
+// for writing.
 func TestB081UnreplayedJournalIsTold(t *testing.T) {
 	r := newRig(t)
 	s := r.use(r.vols.Add(GiB))
@@ -307,8 +310,8 @@ func TestB081UnreplayedJournalIsTold(t *testing.T) {
 	}
 }
 
-// B083: a file system that turned read-only is published to nobody who writes,
-// is told of, and is mounted anew as soon as nobody uses it.
+// B083: a file system that turned read-only is reported, is not published for writing, and is
+// remounted once it is unused.
 func TestB083TurnedReadOnly(t *testing.T) {
 	for name, turn := range map[string]func(r *rig, s spec){
 		"as the mount table shows": func(r *rig, s spec) {
@@ -349,8 +352,8 @@ func TestB083TurnedReadOnly(t *testing.T) {
 	}
 }
 
-// H75, B153, B077: a node comes back with what an earlier attachment left. The
-// old device is never taken for the new one's.
+// H75, B153, B077: a node returns with leftovers of an earlier attachment. The old device is never
+// used for the new attachment.
 func TestH75EarlierAttachment(t *testing.T) {
 	for _, raw := range []bool{false, true} {
 		r := newRig(t)
@@ -358,7 +361,7 @@ func TestH75EarlierAttachment(t *testing.T) {
 		s.raw = raw
 		r.must(r.stage(s))
 		r.must(r.publish(s, r.target("old")))
-		r.vols.Attach(s.id, nil) // detached, used elsewhere, attached anew
+		r.vols.Attach(s.id, nil) // detached, used elsewhere, reattached
 		r.refused(r.stage(s), block.ErrPrecondition, "unstage")
 		r.refused(r.publish(s, r.target("new")), block.ErrPrecondition, "unstage")
 		r.must(r.unpublish(s, r.target("old")))
@@ -371,8 +374,8 @@ func TestH75EarlierAttachment(t *testing.T) {
 	}
 }
 
-// B077: a kubelet that was restarted between unpublish and unstage never unstages. What is staged still, and used by
-// nobody, goes when the volume comes to the node again.
+// B077: a kubelet that restarts between unpublish and unstage never unstages. The unused staging is
+// removed when the volume returns to the node.
 func TestB077UnstageWasNeverCalled(t *testing.T) {
 	failed := func(r *rig, s spec) {
 		r.host.SetDevice(s.id, func(d *node.Device) { d.Condition = node.Condition{State: node.Failed, Message: "revoked"} })
@@ -428,7 +431,7 @@ func TestH74LateStage(t *testing.T) {
 	r.must(r.stage(s))
 }
 
-// B043: what is mounted elsewhere is not detached, and neither unmounted.
+// B043: a volume that is also mounted elsewhere is neither detached nor unmounted.
 func TestB043UsedElsewhere(t *testing.T) {
 	r := newRig(t)
 	s := r.use(r.vols.Add(GiB))
@@ -448,7 +451,7 @@ func TestB043UsedElsewhere(t *testing.T) {
 	r.must(r.unstage(s))
 }
 
-// B091: the device first; what the kernel does not show yet has not grown.
+// B091: the device grows first, and counts as grown only when the kernel shows the new size.
 func TestB091DeviceBeforeFileSystem(t *testing.T) {
 	r := newRig(t)
 	s := r.use(r.vols.Add(GiB))
@@ -488,7 +491,7 @@ func TestB091DeviceBeforeFileSystem(t *testing.T) {
 	}
 }
 
-// B091: a volume that grows while it is attached read-only has a larger file system for the next who writes.
+// B091: if a volume grows while attached read-only, its file system grows for the next writer.
 func TestB091GrownWhileReadOnly(t *testing.T) {
 	r := newRig(t)
 	s := r.use(r.vols.Add(GiB))
@@ -510,8 +513,8 @@ func TestB091GrownWhileReadOnly(t *testing.T) {
 	})
 }
 
-// B092: each tool gets what it wants, whichever paths the call names. The file system's type may stand in the volume
-// context alone, which this call has not; its options are in the capability.
+// B092: each tool gets what it wants, whichever paths the call names. The file system's type may
+// stand in the volume context alone, which this call has not; its options are in the capability.
 func TestB092PathsOfExpand(t *testing.T) {
 	for fs, option := range map[string]string{"ext4": "commit=30", "xfs": "allocsize=64k"} {
 		r := newRig(t)
@@ -537,7 +540,7 @@ func TestB092PathsOfExpand(t *testing.T) {
 	}
 }
 
-// B093: what a raw volume holds is not looked into.
+// B093: expanding a raw volume does not inspect its content.
 func TestB093RawVolumeGrowsAlone(t *testing.T) {
 	r := newRig(t)
 	s := r.use(r.vols.Add(GiB))
@@ -562,7 +565,7 @@ func TestB093RawVolumeGrowsAlone(t *testing.T) {
 	}
 }
 
-// condition is what the answer about usage says besides, as Kubernetes reads it.
+// condition returns the volume condition in the usage response, as Kubernetes reads it.
 func (r *rig) condition(s spec, path string) (abnormal bool, message string) {
 	r.t.Helper()
 	out, err := r.svc.NodeGetVolumeStats(context.Background(), &csispec.NodeGetVolumeStatsRequest{VolumeId: s.id.String(), VolumePath: path})
@@ -607,7 +610,7 @@ func TestStatsAndHealth(t *testing.T) {
 			t.Fatal(h)
 		}
 	}
-	// What some kernels show nowhere else; it may be full all the same.
+	// Some kernels show this failure nowhere else. The file system may also be full.
 	r.host.SetDevice(s.id, func(d *node.Device) { d.Condition = node.Condition{} })
 	r.host.Do(s.id, func(d *nodetest.Disk) { d.Errors = 3 })
 	if abnormal, message := r.condition(s, r.target("t")); !abnormal || !strings.Contains(message, "errors (3 since") {
@@ -628,7 +631,7 @@ func TestStatsAndHealth(t *testing.T) {
 	r.refused(err, block.ErrNotFound)
 }
 
-// B086: file systems that do not answer park one goroutine each, and hold up nobody.
+// B086: each hung file system blocks one goroutine and no other call.
 func TestB086SilentFileSystems(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t)
@@ -692,7 +695,8 @@ func (h hanging) Writable(point string) error {
 	return h.Plugin.Writable(point)
 }
 
-// B086: a publish whose file system does not answer ends with its caller, and an unpublish, which asks nobody, goes on.
+// B086: a publish on a hung file system ends with its caller's context. An unpublish does not query
+// the file system, and proceeds.
 func TestB086SilentPublish(t *testing.T) {
 	r := newRig(t)
 	s := r.use(r.vols.Add(GiB))
@@ -714,8 +718,8 @@ func TestB086SilentPublish(t *testing.T) {
 	r.must(err)
 }
 
-// B068: a deadline ends no mkfs: it goes on, and the repetition joins it. A
-// call given up before it touched the device is undone.
+// B068: a deadline does not interrupt mkfs, and the retry joins it. A call abandoned before it
+// touched the device is rolled back.
 func TestB068DeadlineEndsNoTool(t *testing.T) {
 	for _, where := range []string{"mkfs", "fsck", "mount", "attach"} {
 		t.Run(where, func(t *testing.T) {
@@ -746,7 +750,7 @@ func TestB068DeadlineEndsNoTool(t *testing.T) {
 			r.refused(err, context.Canceled, s.id.String())
 			if where == "attach" {
 				close(gate)
-				r.must(r.unstage(s)) // waits for the end of what was given up
+				r.must(r.unstage(s)) // waits for the abandoned call to end
 				r.clean(s)
 				r.must(r.stage(s))
 				return
@@ -796,7 +800,7 @@ func TestCloseWaits(t *testing.T) {
 	r.stop()
 }
 
-// A panic is one call's, and tells nobody anything.
+// A panic fails only its own call, and its text does not reach the caller.
 func TestPanicIsOneCalls(t *testing.T) {
 	r := newRig(t)
 	s := r.use(r.vols.Add(GiB))
@@ -814,7 +818,7 @@ func TestPanicIsOneCalls(t *testing.T) {
 	r.must(r.stage(s))
 }
 
-// B166: nothing that a user may have written a secret into is told.
+// B166: no field that may contain a user's secret is disclosed.
 func TestB166NothingIsTold(t *testing.T) {
 	r := newRig(t)
 	const marker = "MARKER-6b1f"

@@ -8,8 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// B068, B069, H76: the whole table of what may be formatted. Only what was
-// never born, and what an mkfs was begun on, ever is.
+// B068, B069, H76: the full table of format decisions. A volume is formatted only if nothing was
+// ever allocated, or if an earlier mkfs was left unfinished.
 func TestB069OnlyProvenBlankIsFormatted(t *testing.T) {
 	const (
 		formats = "formats"
@@ -137,7 +137,7 @@ func TestUnreadableIsNotFormatted(t *testing.T) {
 	}
 }
 
-// What only a person can repair is told, and stays as it is.
+// Damage that needs manual repair is reported and left unchanged.
 func TestDamageIsForAPerson(t *testing.T) {
 	r := newRig(t)
 	s := r.use(r.vols.Add(GiB))

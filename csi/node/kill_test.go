@@ -70,9 +70,9 @@ func lives() map[string]func(r *rig) spec {
 	}
 }
 
-// H76, B084: the plugin is killed before and after every step of every call.
-// The next plugin's repetition succeeds, and so does the opposite call; nothing
-// is formatted that anybody could have written to, and nothing stays.
+// H76, B084: the plugin is killed before and after every step of every call. The next plugin's
+// retry succeeds, and so does the opposite call. No volume that may hold data is formatted, and
+// nothing is left behind.
 func TestH76KilledAtEveryStep(t *testing.T) {
 	for name, build := range lives() {
 		for victim, op := range ops("t") {
@@ -109,7 +109,7 @@ func killed(t *testing.T, build func(*rig) spec, victim, k int, after, repeat bo
 	err := list[victim].do(r, s)
 	happened := r.plugin.Steps() >= k
 	if happened && !errors.Is(err, nodetest.ErrKilled) && err == nil {
-		// Its last words were not needed: fine, as long as what follows works.
+		// The remaining steps were not needed. That is fine if the following calls work.
 		t.Logf("step %d of %s: killed and OK", k, list[victim].name)
 	}
 	r.restart(nil)
@@ -123,7 +123,7 @@ func killed(t *testing.T, build func(*rig) spec, victim, k int, after, repeat bo
 	r.must(r.unstage(s))
 	_ = os.MkdirAll(s.staging, 0o750) // if it had been made for it, it has gone with it
 	r.clean(s, r.target("t"))
-	// And everything works anew.
+	// Everything works again afterwards.
 	for _, op := range list {
 		r.must(op.do(r, s))
 	}
@@ -157,7 +157,8 @@ func TestB084FailedStageLeavesNothing(t *testing.T) {
 					r.must(err)
 					break
 				}
-				// A finished mkfs that is looked at is made again; a file system that does not grow is used as it is.
+				// A finished mkfs that is looked at is made again; a file system that does not grow
+				// is used as it is.
 				if err == nil && failed != "try" && failed != "grow" {
 					t.Fatalf("%s: stage is OK though %s failed", name, failed)
 				}
@@ -177,8 +178,8 @@ func TestB084FailedStageLeavesNothing(t *testing.T) {
 	}
 }
 
-// B046: the device ends at whatever step of a stage, and its number is another volume's at once. That one is neither
-// formatted nor shown as this one.
+// B046: the device ends at whatever step of a stage, and its number is another volume's at once.
+// That one is neither formatted nor shown as this one.
 func TestB046NumberIsAnothersDuringStage(t *testing.T) {
 	for _, raw := range []bool{false, true} {
 		for _, after := range []bool{false, true} {
@@ -224,7 +225,7 @@ func takenOver(t *testing.T, raw, after bool, k int) bool {
 	return true
 }
 
-// B084: an option that is none is refused before anything is attached.
+// B084: an invalid option is refused before anything is attached.
 func TestB084UnknownOption(t *testing.T) {
 	r := newRig(t)
 	s := r.use(r.vols.Add(GiB))
@@ -271,7 +272,7 @@ func TestB075OneMkfsForManyStages(t *testing.T) {
 	r.clean(s)
 }
 
-// B075: whatever meets, the mount table is what the last reply said.
+// B075: however calls interleave, the mount table matches the last reply.
 func TestB075RandomInterleavings(t *testing.T) {
 	const rounds = 200
 	seed := rand.Uint64()

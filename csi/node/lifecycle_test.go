@@ -126,7 +126,7 @@ func TestFileSystemOfTheContext(t *testing.T) {
 	r.refused(r.stage(s), block.ErrInvalid, "zfs")
 }
 
-// B154: once means one node, unless the mode says one pod.
+// B154: exclusive access means one node, unless the mode says one pod.
 func TestB154TwoPodsOneNode(t *testing.T) {
 	for _, raw := range []bool{false, true} {
 		for mode, both := range map[csispec.VolumeCapability_AccessMode_Mode]bool{rwo: true, rwMany: true, rwop: false} {
@@ -227,7 +227,7 @@ func TestStartedFormatThenRawUse(t *testing.T) {
 	r.clean(s)
 }
 
-// B071: what lies in the way in the staging place is never taken for the volume.
+// B071: leftovers at the staging path are never mistaken for the volume.
 func TestB071LeftoversAreNoDevices(t *testing.T) {
 	for name, put := range map[string]func(path string) error{
 		"file with content": func(p string) error { return os.WriteFile(p, []byte("x"), 0o600) },
@@ -320,7 +320,7 @@ func TestB085RestartLeavesTheSessionAlone(t *testing.T) {
 		t.Errorf("step %d: %s", n, step)
 		return nil
 	})
-	r.vols.Away(block.ErrUnavailable) // nor is anybody asked
+	r.vols.Away(block.ErrUnavailable) // and no metadata call is needed
 	r.must(r.stage(s))
 	r.host.SetDevice(s.id, func(d *node.Device) { d.Condition.State = node.Waiting })
 	r.must(r.stage(s))
@@ -328,7 +328,7 @@ func TestB085RestartLeavesTheSessionAlone(t *testing.T) {
 	r.restart(nil)
 }
 
-// B082: mounts of devices that had the name before count as nothing.
+// B082: mounts of earlier devices with the same name are ignored.
 func TestB082OrphansCountAsNothing(t *testing.T) {
 	r := newRig(t)
 	gone := r.use(r.vols.Add(GiB))

@@ -46,7 +46,7 @@ func (h *loops) add(size int64) block.VolumeID {
 	return id
 }
 
-// copy makes a volume of another as it is at this moment.
+// copy clones a volume's current content.
 func (h *loops) copy(of block.VolumeID, size int64) block.VolumeID {
 	h.t.Helper()
 	id := h.add(size)
@@ -60,7 +60,7 @@ func (h *loops) copy(of block.VolumeID, size int64) block.VolumeID {
 	return id
 }
 
-// Describe implements node.Volumes: a file with a written byte is born.
+// Describe implements node.Volumes: a file with any written byte counts as allocated.
 func (h *loops) Describe(_ ctx, id block.VolumeID) (node.Volume, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -138,7 +138,7 @@ func (h *loops) Detach(_ ctx, id block.VolumeID) error {
 	return nil
 }
 
-// Fail implements node.Attacher: a loop device always has its file, so nobody asks.
+// Fail implements node.Attacher. It is never called, since a loop device always has its file.
 func (h *loops) Fail(_ ctx, id block.VolumeID, _ string) error {
 	return fmt.Errorf("%w: volume %s", block.ErrUnsupported, id)
 }
@@ -211,7 +211,7 @@ func (r *rig) leftovers(h *loops) (list []string) {
 
 const MiB = 1 << 20
 
-// The whole life on the real kernel: data is there afterwards.
+// Data survives a volume's full lifecycle on the real kernel.
 func TestRealLife(t *testing.T) {
 	for _, fs := range []string{"ext4", "xfs"} {
 		t.Run(fs, func(t *testing.T) {
@@ -273,8 +273,9 @@ func (r *rig) grows(h *loops, s spec, size int64) {
 	r.must(r.unstage(s))
 }
 
-// B100, B101: a volume, and two that were made of it while it was in use, are used on one node at once, though their file
-// systems have one UUID. Each has the data, and none is formatted; that of the larger one fills it.
+// B100, B101: a volume and two clones taken while it was in use are mounted on one node, despite
+// equal file system UUIDs. Each has the data and none is formatted. The larger clone's file system
+// grows to fill it.
 func TestB101RealCopies(t *testing.T) {
 	for _, fs := range []string{"ext4", "xfs"} {
 		t.Run(fs, func(t *testing.T) {
@@ -337,8 +338,8 @@ func TestRealBlock(t *testing.T) {
 	}
 }
 
-// B083 with a file system that was shut down: nobody gets it to write to, it is
-// told of, and staged anew as soon as nobody uses it.
+// B083 with a file system that was shut down: it is reported, is not published for writing, and is
+// restaged once it is unused.
 func TestRealShutDownFileSystem(t *testing.T) {
 	for _, fs := range []string{"ext4", "xfs"} {
 		t.Run(fs, func(t *testing.T) {
@@ -473,8 +474,8 @@ func (s *stepped) Remove(path string) error {
 	return s.step("remove", func() error { return s.Mounter.Remove(path) })
 }
 
-// H76 on the real kernel: random kills and failures in a volume's life. What a
-// pod wrote is there after each, and at the end nothing is left.
+// H76 on the real kernel: random kills and failures during a volume's lifecycle. A pod's data
+// survives each, and nothing is left at the end.
 func TestH76RealRandomKills(t *testing.T) {
 	rounds := 12
 	if os.Getenv("GABION_SOAK") != "" {
@@ -534,9 +535,8 @@ func TestH76RealRandomKills(t *testing.T) {
 	}
 }
 
-// B068: mkfs and its plugin are killed in the middle. The next plugin is told
-// that the device is in use as long as a tool works on it, and then makes the
-// file system anew, which nobody has used.
+// B068: mkfs and its plugin are killed midway. The next plugin finds the device in use while the
+// tool still holds it, and then recreates the file system, which was never used.
 func TestB068RealMkfsKilled(t *testing.T) {
 	r, h := newRealRig(t)
 	s := r.realUse(h, 512*MiB)
