@@ -12,7 +12,7 @@ import (
 
 func newShare(p *bytePool) *share { return &share{pool: p, limit: 100, reserve: 10} }
 
-// The first bytes are the connection's own, whatever others hold.
+// Each connection has a reserve of bytes, whatever other connections hold.
 func TestShareReserve(t *testing.T) {
 	p := &bytePool{free: 50}
 	a, b := newShare(p), newShare(p)
@@ -29,7 +29,7 @@ func TestShareReserve(t *testing.T) {
 	}
 }
 
-// Who waits is served in order, and a small request does not overtake a large one.
+// Waiters are served in order, and a small request does not overtake a large one.
 func TestShareOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &bytePool{free: 50}
@@ -70,7 +70,8 @@ func TestShareOrder(t *testing.T) {
 	})
 }
 
-// Who has much of the pool gets no more than is left for others, and stands in nobody's way while it waits.
+// A connection that holds much of the pool gets no more than it leaves for others, and does not
+// block them while it waits.
 func TestShareLeavesRoom(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &bytePool{free: 50}
@@ -98,7 +99,7 @@ func TestShareLeavesRoom(t *testing.T) {
 	})
 }
 
-// A connection that ends lets its waiters go, and whoever stood in line behind it.
+// Closing a connection releases its waiters and those queued behind it.
 func TestShareClose(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &bytePool{free: 50}
@@ -125,7 +126,7 @@ func TestShareClose(t *testing.T) {
 	})
 }
 
-// Many connections take and give at random: nobody waits for ever, nothing is lost.
+// Many connections acquire and release at random. None waits forever, and no bytes leak.
 func TestShareRandom(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)

@@ -140,7 +140,8 @@ func TestB011BlockStatusIsBounded(t *testing.T) {
 	}
 }
 
-// Four connections, 32 in flight each, write blocks that hold their own offset, in line and from other goroutines.
+// Four connections with 32 requests in flight each write blocks that contain their own offset.
+// Requests complete both inline and on other goroutines.
 func TestB017ParallelWrites(t *testing.T) {
 	for _, async := range []bool{false, true} {
 		s := serve(t, func(_ *nbd.Config, s *served) { s.volume.Async = async })
@@ -213,7 +214,7 @@ func TestB019ReaderThatStopsReading(t *testing.T) {
 	}
 }
 
-// A client that never takes its replies is closed after StallTimeout, and what it held is given back.
+// A client that never reads its replies is closed after StallTimeout, and its memory is released.
 func TestB019ClientThatNeverReads(t *testing.T) {
 	s := serve(t, func(c *nbd.Config, _ *served) { c.StallTimeout = 50 * time.Millisecond })
 	p := s.enter(t, false)
@@ -224,7 +225,7 @@ func TestB019ClientThatNeverReads(t *testing.T) {
 	eventually(t, "the end of the connection", func() bool { return s.Stats().Connections == 0 })
 }
 
-// The multi-conn flag is the Device's word, and a flush on one connection reaches the same Device.
+// The Device determines the multi-conn flag, and a flush on any connection reaches the same Device.
 func TestB021MultiConn(t *testing.T) {
 	for _, single := range []bool{false, true} {
 		s := serve(t, func(_ *nbd.Config, s *served) { s.volume.Single = single })
@@ -251,7 +252,7 @@ func TestB020Flags(t *testing.T) {
 	must(t, c.Close())
 }
 
-// Connect, read, and leave in every way, many times: nothing stays.
+// Repeatedly connecting, reading and disconnecting in every way leaks nothing.
 func TestB024ConnectionSlots(t *testing.T) {
 	s := serve(t, func(c *nbd.Config, _ *served) { c.MaxConnections = 8 })
 	before, goroutines := heap(), runtime.NumGoroutine()
@@ -280,7 +281,7 @@ func TestB024ConnectionSlots(t *testing.T) {
 	}
 }
 
-// What closes a client that vanished: keepalive and the user timeout, both below 60 s.
+// TCP keepalive and the user timeout, both below 60 s, disconnect a vanished client.
 func TestB025DeadClient(t *testing.T) {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	must(t, err)
@@ -306,7 +307,8 @@ func TestB025DeadClient(t *testing.T) {
 	}
 }
 
-// Sockets stopped before the flags, in mid-option, in mid-payload, and requests in flight, when the server ends.
+// The server shuts down with requests in flight and with clients stalled before the flags, within
+// an option and within a payload.
 func TestB026ShutdownInMidHandshake(t *testing.T) {
 	var n *atomic.Int64
 	s := serve(t, func(c *nbd.Config, s *served) { n = parked(s.volume) })
@@ -390,7 +392,8 @@ func TestB028NeighbouringSectors(t *testing.T) {
 	must(t, c.Close())
 }
 
-// Foreign bytes on the port: each is closed with one line at most, and a running session does not notice.
+// A connection that sends garbage is closed with at most one log line, and does not affect a
+// running session.
 func TestB147ForeignBytes(t *testing.T) {
 	s := serve(t, nil)
 	running := s.enter(t, false)
@@ -426,7 +429,7 @@ func TestB147ForeignBytes(t *testing.T) {
 	}
 }
 
-// Whatever strangers do, the log grows by a line a second (after ten).
+// Invalid clients cause at most one log line a second, after a burst of ten.
 func TestB162LogFlood(t *testing.T) {
 	s := serve(t, func(c *nbd.Config, s *served) {
 		c.Log = slog.New(slog.NewTextHandler(s.log, nil)) // as in production: Info and above
@@ -493,7 +496,7 @@ func TestB166Secrets(t *testing.T) {
 	}
 }
 
-// Strangers that say nothing cost no call, are closed by the deadline, and do not keep out one who speaks.
+// Silent connections cause no call, are closed at the deadline, and do not lock out a real client.
 func TestB169WorkForStrangers(t *testing.T) {
 	s := serve(t, func(c *nbd.Config, _ *served) {
 		c.MaxHandshakes = 16
@@ -533,7 +536,7 @@ func TestB169WorkForStrangers(t *testing.T) {
 	}
 }
 
-// Nor do strangers who ask for what they may not have, or what is not there, however many they are.
+// Any number of requests for forbidden or missing exports cannot lock out a real client.
 func TestRefusedStrangersKeepNobodyOut(t *testing.T) {
 	for _, option := range []string{"6", "7"} { // INFO and GO
 		s := serve(t, func(c *nbd.Config, _ *served) { c.MaxConnections = 4 })
@@ -548,7 +551,7 @@ func TestRefusedStrangersKeepNobodyOut(t *testing.T) {
 	}
 }
 
-// A client that dribbles within one option does not live longer than the deadline.
+// A client that sends an option very slowly is still closed at the deadline.
 func TestB169Dribble(t *testing.T) {
 	s := serve(t, func(c *nbd.Config, _ *served) { c.HandshakeTimeout = 200 * time.Millisecond })
 	nc, err := net.Dial("tcp", s.tcp)

@@ -12,8 +12,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// The whole path with the project's own client: every operation, all sizes, in
-// line and from other goroutines, simple and structured, one and four connections.
+// An end-to-end test with the project's client: every operation and size, inline and asynchronous
+// completion, simple and structured replies, one and four connections.
 func TestOwnClient(t *testing.T) {
 	for _, c := range []struct {
 		name  string
@@ -45,7 +45,7 @@ func (undescribed) Describe(context.Context, string) (block.Info, error) {
 	return block.Info{}, fmt.Errorf("%w: no leader", block.ErrUnavailable)
 }
 
-// Whether a client can ask for the block status does not depend on a moment in which nobody knows the volume.
+// A client can negotiate block status even while the volume briefly cannot be described.
 func TestContextOfAVolumeThatIsAwayForAMoment(t *testing.T) {
 	s := serve(t, func(cfg *nbd.Config, s *served) { cfg.Exports = undescribed{s.exports} })
 	c := s.dial(t, client.Config{})

@@ -20,7 +20,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// handedOff is a Device that completes everything from another goroutine and allocates nothing. Reads bring zeros.
+// handedOff is a Device that completes everything from another goroutine and allocates nothing.
+// Reads bring zeros.
 type handedOff struct {
 	block.Device
 	s    block.Stream
@@ -82,7 +83,7 @@ func (w wrapped) Open(ctx context.Context, name string, s block.Stream) (block.D
 	return w.wrap(d, s), nil
 }
 
-// Nothing is allocated per request: not for reads or writes, small or large, in line or handed off, observed or not.
+// No request allocates: read or write, small or large, inline or handed off, observed or not.
 func TestRequestsAllocateNothing(t *testing.T) {
 	if raceEnabled {
 		t.Skip("the race detector empties pools")
@@ -160,7 +161,7 @@ func TestRequestsAllocateNothing(t *testing.T) {
 	}
 }
 
-// An Observer is told of each request once, and that it ended, however it ends.
+// An Observer sees each request start and end exactly once, whatever its outcome.
 func TestObserver(t *testing.T) {
 	var d *observed
 	s := serve(t, func(c *nbd.Config, s *served) {
@@ -204,7 +205,8 @@ func tool(t *testing.T, name string) string {
 	return path
 }
 
-// System calls of the whole server process per 4 KiB read at depth 32, counted by strace: at most 1.5.
+// System calls of the whole server process per 4 KiB read at depth 32, counted by strace: at most
+// 1.5.
 func TestSystemCallsPerRequest(t *testing.T) {
 	strace := tool(t, "strace")
 	dir, err := os.MkdirTemp("", "nbd")
@@ -301,7 +303,7 @@ func maxRSS(pid int) int64 {
 	return 0
 }
 
-// Whatever clients send and do not read, memory stays within the server's budget.
+// Memory stays within the server's budget, whatever clients send or leave unread.
 func TestMemoryIsBounded(t *testing.T) {
 	dir, err := os.MkdirTemp("", "nbd")
 	must(t, err)

@@ -17,7 +17,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// cell is servers that lead to one volume, which holds what it is told to and notes what it is sent.
+// cell is a set of servers for one volume, which holds requests on demand and records them.
 type cell struct {
 	*nbdtest.Memory
 	servers []*served
@@ -26,7 +26,7 @@ type cell struct {
 	holding bool
 	sent    []byte   // the first byte of each write
 	names   []string // of the exports that were opened
-	refuse  error    // to whoever comes
+	refuse  error    // returned to every client
 }
 
 func newCell(t *testing.T, servers int, names ...string) *cell {
@@ -98,7 +98,7 @@ func write(b byte, done chan *client.Call) *client.Call {
 	return &client.Call{Op: block.OpWrite, Data: bytes.Repeat([]byte{b}, 4096), Done: done}
 }
 
-// What a server had not answered when it ended goes to the next one, in order; what it had answered does not.
+// When a server dies, only its unanswered requests are resent to the next server, in order.
 func TestFollowSendsAgainInOrder(t *testing.T) {
 	c := newCell(t, 2)
 	f := c.follow(t, "v", client.Config{})
@@ -133,7 +133,8 @@ func TestFollowSendsAgainInOrder(t *testing.T) {
 	}
 }
 
-// A server that answers nothing any more is left, each time with a newer session, and one that does not even greet is passed over.
+// The client leaves an unresponsive server, using a newer session each time, and skips a server
+// that sends no greeting.
 func TestFollowLeavesTheSilent(t *testing.T) {
 	var names []string
 	for i := range 5 {

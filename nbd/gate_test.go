@@ -41,8 +41,8 @@ func linked(t *testing.T) (*link, net.Conn) {
 	return lk, peer
 }
 
-// TestGateLosesNoWake: bytes that come before, while and after the gate opens are found, in any order. Sleeping is the
-// only way on here, so that one event that is not passed on ends the test by its deadline.
+// Bytes that arrive before, while or after the gate opens are noticed, in any order. Progress
+// depends on wakeups alone, so one lost event makes the test time out.
 func TestGateLosesNoWake(t *testing.T) {
 	lk, peer := linked(t)
 	_ = lk.SetReadDeadline(time.Now().Add(time.Minute))

@@ -15,8 +15,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// go-nbd's client shakes hands for a kernel device. There need be none: in a process of its own the ioctls of the
-// kernel's nbd driver succeed without doing anything, and the transmission phase is then tried by hand.
+// go-nbd's client performs the handshake for a kernel device. The test needs no device: in a child
+// process the nbd ioctls succeed without effect, and the test then drives the transmission phase
+// directly.
 func TestGoNBDClient(t *testing.T) {
 	s := serve(t, nil)
 	s.volume.WriteAt(block4k(7), 0)

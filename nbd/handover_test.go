@@ -17,7 +17,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A volume moves again and again under a client that uses all of the protocol: it notices nothing.
+// Repeated handovers are invisible to a client that uses the whole protocol.
 func TestMovesUnderLoad(t *testing.T) {
 	for _, c := range []struct {
 		name  string
@@ -53,7 +53,7 @@ func TestMovesUnderLoad(t *testing.T) {
 	}
 }
 
-// What one connection sent for one block is done in the order in which it was sent, wherever the volume moved meanwhile.
+// One connection's requests for a block execute in the order sent, across handovers.
 func TestMovesKeepTheOrder(t *testing.T) {
 	s := serve(t, nil)
 	p := s.enter(t, false)
@@ -76,7 +76,8 @@ func TestMovesKeepTheOrder(t *testing.T) {
 	}
 }
 
-// H14: what waits, for space or a disk, is given back when the volume moves, and is done at the next server.
+// H14: requests parked for space or a disk are returned at a handover and executed by the next
+// primary.
 func TestH14ParkedWritesMove(t *testing.T) {
 	var n *atomic.Int64
 	s := serve(t, func(_ *nbd.Config, s *served) { n = parked(s.volume) })
@@ -94,7 +95,8 @@ func TestH14ParkedWritesMove(t *testing.T) {
 	}
 }
 
-// H01, H02: a device may have sent an old request again on another connection, so the place that it lost is not made up for.
+// H01, H02: a device may already have resent an old request on another connection, so a handover
+// does not resubmit it.
 func TestH01OldRequestsOfDevicesDoNotMove(t *testing.T) {
 	var now atomic.Int64
 	var n *atomic.Int64
@@ -108,7 +110,7 @@ func TestH01OldRequestsOfDevicesDoNotMove(t *testing.T) {
 	p.write(1, 0, block4k(1))
 	eventually(t, "the parked write", func() bool { return n.Load() == 1 })
 	s.volume.Hold = nil
-	now.Add(int64(1100 * time.Millisecond)) // more than any client's patience
+	now.Add(int64(1100 * time.Millisecond)) // longer than any client's timeout
 	s.volume.Move()
 	if n := p.closed(); n != 0 || content(s.volume, 0) != 0 {
 		t.Errorf("%d bytes came, and x=%d", n, content(s.volume, 0))
@@ -140,7 +142,8 @@ func serveReopened(t *testing.T, again func(context.Context) error) (*served, *r
 	return s, g
 }
 
-// While the volume is opened anew the reader reads on, and nothing is answered; then everything is.
+// While the volume is reopened, the reader keeps reading and no request is answered. Afterwards all
+// are.
 func TestReaderReadsOnDuringAMove(t *testing.T) {
 	open := make(chan struct{})
 	s, _ := serveReopened(t, func(context.Context) error { <-open; return nil })
@@ -164,7 +167,7 @@ func TestReaderReadsOnDuringAMove(t *testing.T) {
 	}
 }
 
-// A Device whose volume moved takes every offset; the bounds of the one after it hold again.
+// A Device whose volume moved accepts any offset. The next Device's bounds apply again.
 func TestBoundsAfterAMove(t *testing.T) {
 	s := serve(t, nil)
 	p := s.enter(t, false)
@@ -181,13 +184,13 @@ func TestBoundsAfterAMove(t *testing.T) {
 	}
 }
 
-// A volume that nobody serves in time, or that is refused, costs the connection, as the death of a server does.
+// If the reopen times out or is refused, the connection closes, as when a server dies.
 func TestMoveThatFails(t *testing.T) {
 	for name, again := range map[string]func(context.Context) error{
 		"refused": func(context.Context) error { return block.ErrPermission },
 		"late":    func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() },
 	} {
-		for _, device := range []bool{true, false} { // a plain client, too, may connect anew and ask again: an error would be final
+		for _, device := range []bool{true, false} { // a plain client may also reconnect and resend; an error would be final
 			t.Run(fmt.Sprintf("%s, device %t", name, device), func(t *testing.T) {
 				s, _ := serveReopened(t, again)
 				s.volume.Resends = device
@@ -203,7 +206,7 @@ func TestMoveThatFails(t *testing.T) {
 	}
 }
 
-// The client leaves, or the server is shut down, while the volume is opened anew.
+// The client disconnects, or the server shuts down, while the volume is being reopened.
 func TestEndDuringAMove(t *testing.T) {
 	for _, shutdown := range []bool{false, true} {
 		opening := make(chan struct{})
@@ -264,7 +267,7 @@ func TestMovesTwice(t *testing.T) {
 	}
 }
 
-// A connection that another server passes on does not move: that server hears of it, and moves its client.
+// A relayed connection does not follow a handover. The relay is notified and moves its client.
 func TestRelayedConnectionsSayThatTheVolumeMoved(t *testing.T) {
 	s := serve(t, nil)
 	nc, err := net.Dial("tcp", s.tcp)

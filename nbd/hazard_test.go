@@ -28,7 +28,8 @@ func content(m *nbdtest.Memory, off int64) byte {
 	return p[0]
 }
 
-// parked makes every write with a first byte of 1 wait until it is released or dropped, and counts those that came.
+// parked makes every write with a first byte of 1 wait until it is released or dropped, and counts
+// those that came.
 func parked(m *nbdtest.Memory) *atomic.Int64 {
 	n := new(atomic.Int64)
 	m.Hold = func(r *block.Request) bool {
@@ -52,7 +53,8 @@ func eventually(t testing.TB, what string, is func() bool) {
 	}
 }
 
-// H01: W1(x=1) is parked on a; the client gives a up, sends it again on b, then W2(x=2) and FLUSH.
+// H01: W1(x=1) is parked on a. The client abandons a, resends W1 on b, then sends W2(x=2) and
+// FLUSH.
 func TestH01ParkedWriteAndItsResend(t *testing.T) {
 	var n *atomic.Int64
 	s := serve(t, func(_ *nbd.Config, s *served) { n = parked(s.volume) })
@@ -77,7 +79,7 @@ func TestH01ParkedWriteAndItsResend(t *testing.T) {
 	}
 }
 
-// H02, a process that was stopped: what lay in the sockets meanwhile is never executed, on any connection.
+// H02, a stopped process: requests that sat in any socket during the stop are never executed.
 func TestH02BytesParsedLateAfterAStop(t *testing.T) {
 	var boot atomic.Int64
 	s := serve(t, func(c *nbd.Config, _ *served) {
@@ -89,7 +91,7 @@ func TestH02BytesParsedLateAfterAStop(t *testing.T) {
 		t.Fatalf("before the stop: errno %d", r.errno)
 	}
 	boot.Add(int64(3 * time.Second)) // stopped, or suspended
-	// Written after the clock jumped: the server sees them as what came while it was stopped.
+	// These are written after the clock jumps, so they appear to have arrived during the stop.
 	a.write(2, 0, block4k(1))
 	b.write(3, 4096, block4k(1))
 	if n := a.closed() + b.closed(); n != 0 {
@@ -107,8 +109,9 @@ func TestH02BytesParsedLateAfterAStop(t *testing.T) {
 	}
 }
 
-// H02, a reader that was held up, once for long or again and again: the write behind what held it up is never executed, if
-// its client sends again, or has left, as each does before it sends again.
+// H02, a reader that stalls once for long, or repeatedly: the write queued behind the stall is
+// never executed if its client is one that resends, or has disconnected, as every client does
+// before resending.
 func TestH02BytesParsedLateByAHeldUpReader(t *testing.T) {
 	for name, c := range map[string]struct {
 		resends bool
@@ -153,7 +156,7 @@ func TestH02BytesParsedLateByAHeldUpReader(t *testing.T) {
 	}
 }
 
-// A client that never sends again does not lose its connection to a disk that pauses.
+// A client that never resends keeps its connection while a disk pauses.
 func TestPlainClientOutlivesAPause(t *testing.T) {
 	var now atomic.Int64
 	inside, goOn := make(chan struct{}), make(chan struct{})
@@ -181,7 +184,7 @@ func TestPlainClientOutlivesAPause(t *testing.T) {
 	}
 }
 
-// H02, a reader that was held up when it had read and parsed: what it has is not executed.
+// H02, a reader that stalls after parsing: the parsed requests are not executed.
 func TestH02HeldUpBeforeSubmit(t *testing.T) {
 	var now atomic.Int64
 	var faults fault.Set
@@ -229,7 +232,8 @@ func (d gatedDevice) Disconnect() {
 	d.Device.Disconnect()
 }
 
-// H03: a connection with 1,000 parked writes ends. They are gone before our FIN leaves, and none is executed afterwards.
+// H03: a connection with 1,000 parked writes ends. They are gone before our FIN leaves, and none is
+// executed afterwards.
 func TestH03ClosingDropsWhatWasNotSent(t *testing.T) {
 	for _, how := range []string{"fin", "rst", "garbage", "own close", "disc"} {
 		t.Run(how, func(t *testing.T) {
@@ -298,7 +302,8 @@ func TestH03ClosingDropsWhatWasNotSent(t *testing.T) {
 	}
 }
 
-// What Disconnect dropped: a plain client is told ESHUTDOWN, one that re-sends gets no answer.
+// For requests that Disconnect drops, a plain client gets ESHUTDOWN and a resending client gets no
+// reply.
 func TestDroppedRequests(t *testing.T) {
 	for _, resends := range []bool{false, true} {
 		var n *atomic.Int64
@@ -328,8 +333,8 @@ func TestDroppedRequests(t *testing.T) {
 	}
 }
 
-// H05, the server's side: sockets of one session live side by side; a newer session ends the older ones before it is
-// answered, and then nothing of them can be executed.
+// H05, the server's side: sockets of one session live side by side; a newer session ends the older
+// ones before it is answered, and then nothing of them can be executed.
 func TestH05NewSessionEndsTheOlder(t *testing.T) {
 	var mu sync.Mutex
 	older := map[block.Stream]bool{}
@@ -398,8 +403,8 @@ func TestH14ParkedWritesHoldUpNobody(t *testing.T) {
 	}
 }
 
-// H02, a reader that waits for bytes because the client does not take its replies: when it comes back, what lay behind
-// is not executed.
+// H02, a reader that waits for memory because the client does not read its replies: when it
+// resumes, the requests that sat unread are not executed.
 func TestH02BytesParsedLateForWantOfMemory(t *testing.T) {
 	var now atomic.Int64
 	s := serve(t, func(c *nbd.Config, s *served) { c.ConnectionBytes, s.volume.Resends = block.MaxPayload, true })
@@ -488,7 +493,8 @@ func TestStalledPayload(t *testing.T) {
 	idle.reply()
 }
 
-// A Device that ends lets go of requests before it closes their stream. A kernel would make an error of the workload's of any answer.
+// A Device that shuts down releases its requests before closing their stream. They get no reply,
+// since the kernel would pass it to the workload as an error.
 func TestEndedDeviceAnswersNoErrors(t *testing.T) {
 	s := serve(t, func(_ *nbd.Config, s *served) {
 		s.volume.Resends = true
@@ -501,7 +507,8 @@ func TestEndedDeviceAnswersNoErrors(t *testing.T) {
 	}
 }
 
-// H84: what waits for a full disk leaves every other connection room for the longest write of a device.
+// H84: writes parked for space leave every other connection enough memory for a device's largest
+// write.
 func TestH84ParkedWritesStopNoOthers(t *testing.T) {
 	s := serve(t, func(_ *nbd.Config, s *served) {
 		s.volume.Hold = func(r *block.Request) bool { return r.Op == block.OpWrite }

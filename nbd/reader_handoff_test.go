@@ -12,8 +12,8 @@ import (
 	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
 
-// inline makes a Device that does the write at offset `slow` in line, on the
-// reader's goroutine, and waits for gate before it.
+// inline makes a Device that waits for gate and then performs the write at offset `slow` on the
+// reader's goroutine.
 type inline struct {
 	nbd.Exports
 	slow    int64
@@ -133,8 +133,8 @@ func TestEndWhileAReplacedReaderWaits(t *testing.T) {
 	}
 }
 
-// Again and again, from many connections at once, each reader replaced or not
-// as the scheduler likes: every reply comes once and every block is right.
+// Many connections run concurrently, and scheduling decides which readers are replaced. Every reply
+// arrives once and every block is correct.
 func TestReadersReplacedAtRandom(t *testing.T) {
 	s, x := serveInline(t, 0)
 	x.waiting = make(chan bool, 10_000)

@@ -33,7 +33,8 @@ func untaken(t *testing.T, nc net.Conn) (n int) {
 	return n
 }
 
-// While a large write is done its client can send the next: what came behind its payload has been taken with it.
+// A client can send its next request while a large write executes, because the bytes after the
+// payload were read with it.
 func TestTakesWhatIsBehindAPayload(t *testing.T) {
 	const large, second = 256 << 10, 64 << 10 // the first does not fit into the read buffer with its header
 	var p *peer
