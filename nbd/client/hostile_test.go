@@ -109,7 +109,7 @@ func (f fake) handshake(t *testing.T, nc net.Conn) {
 
 var sane = [3]uint32{512, 4096, 32 << 20}
 
-// B170, the handshake: numbers that cannot be are refused with a clear error.
+// B170, the handshake: impossible values are refused with a clear error.
 func TestB170HostileHandshake(t *testing.T) {
 	giant := be.AppendUint32(optionReply(protocol.NEGOTIATION_ID_OPTION_GO, 3, nil)[:16], 0xffffffff)
 	var endless []byte
@@ -144,7 +144,7 @@ func TestB170HostileHandshake(t *testing.T) {
 	}
 }
 
-// A server that falls silent in the handshake is left when ctx ends.
+// The client abandons a silent handshake when ctx ends.
 func TestB170SilentHandshake(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 50*time.Millisecond)
 	defer cancel()
@@ -272,7 +272,7 @@ func TestB170DuplicateReply(t *testing.T) {
 	}
 }
 
-// A server that takes its time for each write, but less than the timeout, is not given up for all of them together.
+// The timeout applies to each reply, not to the total time of several slow writes.
 func TestTimeoutIsOfOneReply(t *testing.T) {
 	const calls, length = 5, 1 << 20 // more than the socket takes
 	f := fake{size: length, blocks: sane, talk: func(t *testing.T, nc net.Conn) {
@@ -299,7 +299,7 @@ func TestTimeoutIsOfOneReply(t *testing.T) {
 	}
 }
 
-// A late second reply is found out although another request has the first one's place.
+// A late duplicate reply is detected even if another request has reused the slot.
 func TestB170LateDuplicate(t *testing.T) {
 	f := fake{size: 1 << 20, blocks: sane, talk: func(t *testing.T, nc net.Conn) {
 		r := asked(t, nc)
@@ -321,7 +321,8 @@ func TestB170LateDuplicate(t *testing.T) {
 	}
 }
 
-// Block status that does not progress, or describes more than was asked, is refused; a last descriptor may reach further.
+// Block status that does not progress, or describes more than was asked, is refused; a last
+// descriptor may reach further.
 func TestB170HostileStatus(t *testing.T) {
 	describe := func(pairs ...uint32) []byte {
 		p := be.AppendUint32(nil, 5)
@@ -355,7 +356,7 @@ func TestB170HostileStatus(t *testing.T) {
 	}
 }
 
-// A refusal keeps the server's words, without the secret and without what a terminal would obey.
+// A refusal keeps the server's message, without the secret or terminal control characters.
 func TestRefusal(t *testing.T) {
 	text := []byte("no \x1b[31m export v/secret-secret")
 	f := fake{reply: optionReply(protocol.NEGOTIATION_ID_OPTION_GO, wire.RepErrPolicy, text)}
@@ -388,8 +389,8 @@ func TestParseURI(t *testing.T) {
 	}
 }
 
-// TestHandshakeCutOff: a server that ends in the middle of a handshake, or was stopped for so long that it drops the connection,
-// is one that is not there now, whatever was said before.
+// A server that dies during a handshake, or drops the connection after a long stall, counts as
+// temporarily unavailable, whatever it sent before.
 func TestHandshakeCutOff(t *testing.T) {
 	greeting := be.AppendUint64(nil, protocol.NEGOTIATION_MAGIC_OLDSTYLE)
 	greeting = be.AppendUint64(greeting, protocol.NEGOTIATION_MAGIC_OPTION)
