@@ -18,7 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/server/fault"
 )
 
-// slack is what a stall may have beyond the outage, or the driver's timer if that is longer.
+// slack is how far a stall may exceed the outage, or the driver's timer if that is longer.
 const slack = time.Second
 
 // B029: the server is killed under load 20 times, and comes back here or elsewhere.
@@ -74,7 +74,8 @@ func TestB030TrafficMoves(t *testing.T) {
 	})
 }
 
-// B030: metadata names another primary, and both are well: the device moves there without a look at T.
+// B030: the metadata names another primary while both servers are healthy. The device moves without
+// waiting for the timeout T.
 func TestB030PlannedMove(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -92,7 +93,7 @@ func TestB030PlannedMove(t *testing.T) {
 		if err := <-r.f.Start(d.Index); err != nil || r.two.Requests() != before+1 {
 			t.Errorf("a request: %v, %d at the new server", err, r.two.Requests()-before)
 		}
-		// A primary that cannot be reached takes no device away from a server that works.
+		// A device does not leave a working server for an unreachable primary.
 		r.one.Kill()
 		r.attachment(v, oneHost, another)
 		sessions := r.two.Sessions()
@@ -136,7 +137,7 @@ func TestB030TenMoves(t *testing.T) {
 	})
 }
 
-// B033: server and plugin are away together.
+// B033: the server and the plugin are down at the same time.
 func TestB033BothAway(t *testing.T) {
 	for _, away := range []time.Duration{20 * time.Second, time.Minute, 85 * time.Second} {
 		bubble(t, func(t *testing.T, r *rig) {
@@ -198,8 +199,8 @@ func TestB036Idle(t *testing.T) {
 	})
 }
 
-// H05: one of four sockets dies, and the attempts of two managers to mend that
-// get in each other's way: in the end one session has all sockets.
+// H05: one of four sockets dies, and two managers race to reconnect. In the end all sockets belong
+// to one session.
 func TestH05OneOfFourSockets(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -222,7 +223,8 @@ func TestH05OneOfFourSockets(t *testing.T) {
 	})
 }
 
-// H84: the server answers nothing for an hour, but takes sessions: no error, at most one move per T.
+// H84: the server answers nothing for an hour, but takes sessions: no error, at most one move per
+// T.
 func TestH84Parked(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -248,7 +250,7 @@ func TestH84Parked(t *testing.T) {
 	})
 }
 
-// H85: the plugin is away for an hour; the primary moves and the volume grows meanwhile.
+// H85: the plugin is down for an hour, during which the primary changes and the volume grows.
 func TestH85PluginAway(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -279,7 +281,8 @@ func TestH85PluginAway(t *testing.T) {
 	})
 }
 
-// B047: the plugin is killed over and over; nobody notices, and the next one handles a server's failure.
+// B047: repeatedly killing the plugin does not affect I/O, and the next plugin handles a server
+// failure.
 func TestB047PluginRestarts(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -317,7 +320,7 @@ func TestB047PluginRestarts(t *testing.T) {
 	})
 }
 
-// Servers are there and metadata is not, in every way: a device reconnects with what its record says.
+// However the metadata service fails, a device reconnects to the servers by its local record.
 func TestMetadataAway(t *testing.T) {
 	for _, hang := range []bool{false, true} {
 		bubble(t, func(t *testing.T, r *rig) {
@@ -340,7 +343,8 @@ func TestMetadataAway(t *testing.T) {
 	}
 }
 
-// The state is lost: the kernel and metadata are enough. Old sockets end when their server closes them.
+// Lost local state is recovered from the kernel and the metadata. Old sockets end when their server
+// closes them.
 func TestStateLost(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -367,8 +371,8 @@ func TestStateLost(t *testing.T) {
 	})
 }
 
-// The state is lost and the attachment has ended: the device is left alone, and
-// the log names a way to end it that asks for nobody else's attachment.
+// The local state is lost and the attachment has ended. The device is left alone, and the log
+// suggests a way to remove it that involves no other node's attachment.
 func TestStateLostLeftAlone(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -391,7 +395,8 @@ func TestStateLostLeftAlone(t *testing.T) {
 	})
 }
 
-// What happens to a device's record while all is well, and nobody has to do with the device, is noticed before its server ends.
+// A change to the record of a healthy device, with no call in progress, is noticed before its
+// server fails.
 func TestRecordChanges(t *testing.T) {
 	for name, change := range map[string]func(path string) error{
 		"lost": os.Remove,
@@ -425,7 +430,8 @@ func TestRecordChanges(t *testing.T) {
 	}
 }
 
-// The state directory goes while a device is used, and its file system is no place for another.
+// The state directory is removed while a device is in use. The device still reconnects, and its
+// record is recreated.
 func TestStateGoes(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -433,7 +439,7 @@ func TestStateGoes(t *testing.T) {
 		v := r.volume()
 		d := r.attach(m, v)
 		l := r.load(d.Index)
-		time.Sleep(time.Second) // nobody works on the device any more
+		time.Sleep(time.Second) // until no operation on the device is pending
 		if err := os.RemoveAll(r.dir); err != nil {
 			t.Fatal(err)
 		}
@@ -449,7 +455,7 @@ func TestStateGoes(t *testing.T) {
 	})
 }
 
-// The driver is slow to notice that sockets have ended, or says so to nobody.
+// The driver notices closed sockets late, or sends no event for them.
 func TestEventsLost(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -466,7 +472,7 @@ func TestEventsLost(t *testing.T) {
 	})
 }
 
-// What a server says of an export that a device is of already is checked too.
+// A server's export information is also validated for an existing device.
 func TestB170ServerLiesLater(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -497,7 +503,8 @@ func TestB170ServerLiesLater(t *testing.T) {
 	})
 }
 
-// B031: a resize while the server is silent ends with an error to try again on, others go on, and it succeeds later.
+// B031: a resize against a silent server fails retryably, blocks no other device, and succeeds
+// later.
 func TestB031ResizeOfASilentServer(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -569,7 +576,8 @@ func TestResize(t *testing.T) {
 	})
 }
 
-// The process is killed before it has given a device its patience back after a resize: the next one does.
+// The process is killed before it restores a device's timeout after a resize. The next process
+// restores it.
 func TestResizeKilled(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
@@ -596,7 +604,8 @@ func TestResizeKilled(t *testing.T) {
 	})
 }
 
-// The server falls silent in the moment of a resize: the machine hangs, but not for a day, and the caller not at all.
+// The server falls silent during a resize. The machine hangs for a bounded time, not a day, and the
+// caller does not hang.
 func TestResizeMeetsSilence(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -626,21 +635,21 @@ func TestResizeMeetsSilence(t *testing.T) {
 	})
 }
 
-// A driver that receives from the first of its sockets only is given others at once: at an attach, before anybody uses
-// the device, and after a move.
+// If the driver receives on only its first socket, the sockets are replaced at once: during an
+// attach, before the device is used, and after a move.
 func TestDeafDriver(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
 		r.f.Deaf = 1
-		r.f.Before("connect", func() { // a device manager reads what is new
+		r.f.Before("connect", func() { // a device manager reads the new device
 			go func() {
 				eventually(t, "a device", slack, func() bool { places, _ := r.f.Places(); return len(places) == 1 })
 				<-r.f.Start(0)
 			}()
 		})
-		r.f.Before("reconfigure", func() { r.one.CloseOne(v) }) // what replaces the sockets fails, too
+		r.f.Before("reconfigure", func() { r.one.CloseOne(v) }) // replacing the sockets fails, too
 		d := r.attach(m, v)
 		if places, _ := r.f.Places(); len(places) != 1 {
 			t.Errorf("one volume has %d devices", len(places))
@@ -655,7 +664,7 @@ func TestDeafDriver(t *testing.T) {
 		time.Sleep(time.Second)
 		r.one.Serve()
 		time.Sleep(2*timer + slack)
-		l.end(t, 2*timer+slack) // what was sent to a socket waits for its timer, on the deaf one too
+		l.end(t, 2*timer+slack) // a sent request waits for its timer, also on the stalled socket
 		l = r.load(d.Index)
 		time.Sleep(time.Minute)
 		l.end(t, 100*time.Millisecond)
@@ -664,7 +673,8 @@ func TestDeafDriver(t *testing.T) {
 	})
 }
 
-// A device that was made, proved bad and could not be ended is found by the next call; no second one is made.
+// A new device that failed verification and could not be removed is found by the next call, which
+// creates no second one.
 func TestUndoThatFails(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -692,7 +702,7 @@ func TestUndoThatFails(t *testing.T) {
 		time.Sleep(100 * time.Millisecond)
 		r.one.Kill()
 		r.faults.Clear("kernel.connected")
-		time.Sleep(5 * time.Second) // more than an end is waited for
+		time.Sleep(5 * time.Second) // longer than the wait for a disconnect
 		r.one.Serve()
 		release()
 		<-resized
@@ -710,7 +720,7 @@ func TestUndoThatFails(t *testing.T) {
 	})
 }
 
-// A silence that is over when somebody could do something about it is nothing to do anything about.
+// A silence that ends before the manager can react causes no action.
 func TestSilenceThatIsOver(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -723,7 +733,7 @@ func TestSilenceThatIsOver(t *testing.T) {
 		r.md.Slow(timer*3/4 + 1500*time.Millisecond)
 		attached := make(chan error, 1)
 		go func() {
-			_, err := m.Attach(context.Background(), v.Volume, false) // has the volume's turn while metadata thinks
+			_, err := m.Attach(context.Background(), v.Volume, false) // holds the volume's turn while the metadata call waits
 			attached <- err
 		}()
 		time.Sleep(100 * time.Millisecond)
@@ -742,14 +752,14 @@ func TestSilenceThatIsOver(t *testing.T) {
 	})
 }
 
-// A volume whose device has another number than its last one is felt like any other.
+// Silence is also detected when a volume's new device has a different number from its last.
 func TestSilenceAtANewIndex(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume(r.one, r.two)
 		first := r.attach(m, v)
-		time.Sleep(2*time.Second + 100*time.Millisecond) // a scan of all has just been
+		time.Sleep(2*time.Second + 100*time.Millisecond) // just after a full scan
 		r.detach(m, v)
 		r.f.Foreign(first.Index, "other")
 		r.attachment(v, oneHost, another)

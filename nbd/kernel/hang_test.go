@@ -11,7 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// B044: all servers are gone for good, and metadata with them: nothing is ended by itself, and everything by an operator.
+// B044: all servers and the metadata are permanently gone. No device is removed automatically, and
+// an operator can remove all of them.
 func TestB044ServersGoneForGood(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -47,7 +48,8 @@ func TestB044ServersGoneForGood(t *testing.T) {
 	})
 }
 
-// A detach towards a server that takes no bytes: the sockets go first, so the machine's lock is not held.
+// A detach from a server that accepts no data closes the sockets first, so the machine's lock is
+// not held.
 func TestDetachFromASilentServer(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
@@ -65,7 +67,8 @@ func TestDetachFromASilentServer(t *testing.T) {
 	})
 }
 
-// The server falls silent in the moment of a detach: the machine's lock is held until the watchdog ends the sockets.
+// The server falls silent in the moment of a detach: the machine's lock is held until the watchdog
+// ends the sockets.
 func TestDetachMeetsSilence(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
@@ -85,7 +88,8 @@ func TestDetachMeetsSilence(t *testing.T) {
 	})
 }
 
-// The same, and whoever detaches leaves before the watchdog: others wait no longer for that.
+// The same, but the caller of detach gives up before the watchdog fires. That does not prolong
+// other calls' wait.
 func TestDetachLeavesInSilence(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
@@ -113,8 +117,8 @@ func TestDetachLeavesInSilence(t *testing.T) {
 	})
 }
 
-// A call of another program, or of ours, hangs in the driver: callers leave by
-// their deadlines, what waits is not made later, and everything is well when it is over.
+// A call by this or another program hangs in the driver. Callers return by their deadlines, queued
+// calls do not execute later, and the manager recovers afterwards.
 func TestDriverHangs(t *testing.T) {
 	for _, call := range []string{"connect", "reconfigure", "disconnect"} {
 		t.Run(call, func(t *testing.T) {
@@ -172,8 +176,8 @@ func TestDriverHangs(t *testing.T) {
 	}
 }
 
-// A stage is given up while the driver still makes its device, and the volume is
-// detached: that is not done before the device can be seen, and ended.
+// A stage is abandoned while the driver is still creating its device. A detach does not complete
+// until that device is visible and has been removed.
 func TestDetachWaitsForConnect(t *testing.T) {
 	for _, watched := range []bool{false, true} {
 		t.Run(fmt.Sprintf("watched=%v", watched), func(t *testing.T) {
@@ -233,7 +237,7 @@ func TestAttachWaitsForConnect(t *testing.T) {
 	})
 }
 
-// Calls that come and come, and cannot succeed, do not keep a device from being mended.
+// A stream of failing calls does not prevent a device from reconnecting.
 func TestCallsDoNotStopMoves(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()

@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Somebody disconnects our device by hand.
+// An operator disconnects the device manually.
 func TestDisconnectedByAnother(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -80,7 +80,8 @@ func (unread) Node(index int) (kernel.Node, error) {
 	return kernel.Node{}, fmt.Errorf("%w: nbd%d: too many open files", block.ErrUnavailable, index)
 }
 
-// A device that cannot be read is not gone: who was told so would give its volume to another node.
+// An unreadable device is not reported as gone, or the caller would give its volume to another
+// node.
 func TestDeviceThatCannotBeReadIsNotGone(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
@@ -103,8 +104,8 @@ func TestDeviceThatCannotBeReadIsNotGone(t *testing.T) {
 	})
 }
 
-// H76, B039: a device that is to be ended is ended by another program, and its number is another volume's when
-// DISCONNECT has its turn: that one is not touched.
+// H76, B039: another program removes the device first, and another volume has its number by the
+// time DISCONNECT is due. That volume's device is untouched.
 func TestH76NumberIsAnothers(t *testing.T) {
 	for name, end := range map[string]func(m *kernel.Manager, id block.VolumeID) error{
 		"detach": func(m *kernel.Manager, id block.VolumeID) error { return m.Detach(context.Background(), id) },
@@ -143,7 +144,7 @@ func TestH76NumberIsAnothers(t *testing.T) {
 	}
 }
 
-// H76, B039: the same while it is made: what is there by then is not undone.
+// H76, B039: the same during creation: the rollback spares the device that now has the number.
 func TestH76NumberIsAnothersBeforeItIsVerified(t *testing.T) {
 	for _, backend := range []string{"", "vol-a/gen1"} {
 		bubble(t, func(t *testing.T, r *rig) {

@@ -11,7 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// B041: held open, it is not gone, however often one asks; then it is.
+// B041: every detach fails while the device is held open, and succeeds once it is closed.
 func TestB041HeldOpen(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -34,7 +34,7 @@ func TestB041HeldOpen(t *testing.T) {
 	})
 }
 
-// B041: whoever holds it cannot be seen: it becomes a zombie, which is an error until it is gone.
+// B041: a device held by an invisible process becomes a zombie, and detach fails until it is gone.
 func TestB041Zombie(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -90,7 +90,8 @@ func TestB043Mounted(t *testing.T) {
 	}
 }
 
-// B043: nobody shows any more, and what he wrote is still on its way: the device stays until it has arrived.
+// B043: no opener is visible any more, but write-back is in progress. The device stays until it
+// completes.
 func TestB043PagesAreStillWritten(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -114,7 +115,7 @@ func TestB043PagesAreStillWritten(t *testing.T) {
 	})
 }
 
-// B043: whether a device is used elsewhere cannot be found out: it is left alone.
+// B043: a device is left alone if the manager cannot determine whether it is in use.
 func TestB043CannotBeOpened(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()

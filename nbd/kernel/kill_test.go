@@ -19,9 +19,8 @@ var points = map[string][]string{
 	"detach": {"kernel.disconnect", "kernel.disconnected"},
 }
 
-// killAt runs a step of a manager until it is at a point, and leaves it there for
-// good, with the state as it is then. What it has open stays open, which the
-// machine's next process does not mind.
+// killAt runs a manager's step up to a point and blocks it there forever, preserving the state at
+// that moment. Its descriptors stay open, which does not affect the next process.
 func (r *rig) killAt(point string, step func(m *kernel.Manager)) {
 	r.t.Helper()
 	if err := r.faults.Arm(fault.Rule{Point: point, Hold: true, Count: 1}); err != nil {
@@ -35,7 +34,8 @@ func (r *rig) killAt(point string, step func(m *kernel.Manager)) {
 	r.f.Orphan()
 }
 
-// B040, H76: killed at each step of an attach; a new process finds what is there. One device, or none.
+// B040, H76: killed at each step of an attach; a new process finds what is there. One device, or
+// none.
 func TestB040KilledWhileAttaching(t *testing.T) {
 	for _, point := range points["attach"] {
 		for _, retry := range []bool{true, false} {
@@ -125,8 +125,8 @@ func TestH76KilledWhileDetaching(t *testing.T) {
 	}
 }
 
-// H76: a detach got as far as its record and no farther, and the device is used again, or whether it is cannot be found
-// out: it is kept, and goes to a new server as any other.
+// H76: a detach stopped after writing its record, and the device is, or may be, in use again. It is
+// kept, and fails over like any other.
 func TestH76UsedAgainAfterDetachWasCutOff(t *testing.T) {
 	for name, use := range map[string]func(r *rig, d kernel.Device) (leave func()){
 		"mounted":           func(r *rig, d kernel.Device) func() { return r.f.Mount(d.Index, "/mnt") },
@@ -174,7 +174,7 @@ func (r *rig) keeps(m *kernel.Manager, v *kerneltest.Volume, d kernel.Device) {
 	eventually(r.t, "connected", time.Second, func() bool { return health(m, v) == "connected" })
 }
 
-// H76: the driver is not asked, or refuses: the device is what it was.
+// H76: if the driver is never called, or refuses, the device is unchanged.
 func TestH76DetachFailsBeforeDisconnect(t *testing.T) {
 	for name, fail := range map[string]func(r *rig, m *kernel.Manager, v *kerneltest.Volume) error{
 		"an error": func(r *rig, m *kernel.Manager, v *kerneltest.Volume) error {

@@ -18,7 +18,8 @@ import (
 	"github.com/mdlayher/netlink"
 )
 
-// B043, B074: what is mounted from a device, and where its node is bound, also once the node is gone.
+// B043, B074: a device's mounts and the bind mounts of its node are found, even after the node is
+// removed.
 func TestMountsOf(t *testing.T) {
 	table := strings.Join([]string{
 		`22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw`,
@@ -61,7 +62,7 @@ func TestVersionAdvice(t *testing.T) {
 	}
 }
 
-// A kernel that does not keep what a device stands for is refused before a device is made.
+// A kernel without backend identifiers is refused before a device is created.
 func TestCheckBackends(t *testing.T) {
 	for release, ok := range map[string]bool{
 		"4.18.0-553.el8.x86_64": false, "5.4.0-42-generic": false, "5.13.19": false,
@@ -73,7 +74,7 @@ func TestCheckBackends(t *testing.T) {
 	}
 }
 
-// sysfs as Linux lays it out; what is no nbd device is passed over.
+// With the sysfs layout of Linux, entries other than nbd devices are skipped.
 func TestPlaces(t *testing.T) {
 	root := t.TempDir()
 	for name, content := range map[string]string{
@@ -123,7 +124,7 @@ func TestPlaces(t *testing.T) {
 	}
 }
 
-// What sysfs has and cannot be read is not gone.
+// An unreadable sysfs entry does not count as gone.
 func TestNodeCannotBeRead(t *testing.T) {
 	for _, file := range []string{"dev", "backend", "size", "queue/logical_block_size", "ro", "mq", "pid"} {
 		root := t.TempDir()
@@ -170,7 +171,7 @@ func TestOpeners(t *testing.T) {
 	}
 }
 
-// B043: what somebody wrote who still has the device open, and shows nowhere, is written when it is claimed.
+// B043: claiming a device writes back the data of an invisible process that still has it open.
 func TestB043ClaimWritesBack(t *testing.T) {
 	dir := t.TempDir()
 	disk := filepath.Join(dir, "disk")
@@ -239,7 +240,7 @@ func TestParseBackend(t *testing.T) {
 	}
 }
 
-// A token shows itself in no format.
+// No output format reveals a token.
 func TestTokenIsSecret(t *testing.T) {
 	a := Attachment{Token: "geheim"}
 	var log strings.Builder

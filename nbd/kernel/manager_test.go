@@ -43,7 +43,7 @@ func TestAttachAndDetach(t *testing.T) {
 	})
 }
 
-// Whoever asks at once gets one device.
+// Concurrent attaches get the same device.
 func TestAttachRacesWithItself(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
@@ -112,7 +112,8 @@ func TestNotAttached(t *testing.T) {
 	})
 }
 
-// The server's clock was ahead, or this one's state is lost: it knows of a newer session than any that this node would name.
+// After a clock that was ahead, or a loss of local state, the server knows a newer session than any
+// this node would choose.
 func TestSessionNumbersOvertake(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
@@ -124,7 +125,7 @@ func TestSessionNumbersOvertake(t *testing.T) {
 	})
 }
 
-// B170: what a server says is checked, and a device that cannot be is not made.
+// B170: the server's values are validated, and no device is created from impossible ones.
 func TestB170ServerLies(t *testing.T) {
 	for name, lie := range map[string]func(*client.Export){
 		"smaller than metadata says": func(e *client.Export) { e.Size -= 4096 },
@@ -163,8 +164,8 @@ func TestB170ServerLies(t *testing.T) {
 	}
 }
 
-// B069: a server that answers is there, whatever it answers. What cannot be read is
-// found out by who reads, and not taken for a server that is away.
+// B069: any reply proves that a server is reachable. A read error goes to the reader and is not
+// mistaken for an outage.
 func TestB069Unreadable(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -204,7 +205,7 @@ func TestAttachMeetsGrowth(t *testing.T) {
 	})
 }
 
-// B065: every index is busy: an error to try again on, and nothing is left.
+// B065: when every index is busy, attach fails retryably and leaves nothing behind.
 func TestB065NoDeviceFree(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
@@ -220,7 +221,7 @@ func TestB065NoDeviceFree(t *testing.T) {
 	})
 }
 
-// B039: others take numbers; theirs are never touched.
+// B039: other programs take device numbers, and their devices are never touched.
 func TestB039OthersTakeNumbers(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -248,7 +249,8 @@ func TestB039OthersTakeNumbers(t *testing.T) {
 	})
 }
 
-// B039: a device manager that looks at a new device, while it is being connected, costs no index and leaves nothing.
+// B039: a device manager that looks at a new device, while it is being connected, costs no index
+// and leaves nothing.
 func TestB039NewDeviceIsOpenForAMoment(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -265,8 +267,8 @@ func TestB039NewDeviceIsOpenForAMoment(t *testing.T) {
 	})
 }
 
-// H76: a call was cut off when it had made a device and not connected it: the next volume takes its number, and then
-// it is gone. One that another program has left behind is not touched.
+// H76: an interrupted call created a device without connecting it. The next volume reuses that
+// number, and the device is removed afterwards. Another program's leftover device is untouched.
 func TestH76DeviceMadeAndNotConnected(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		killed := r.manager()
@@ -354,7 +356,7 @@ func TestB046NumbersChange(t *testing.T) {
 	})
 }
 
-// B046: the number of a volume's device is another's between the list and the look.
+// B046: another volume takes the device's number between listing and inspection.
 func TestB046NumberIsAnothersWhenItIsLookedAt(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		machine := &between{Kernel: r.f}
@@ -375,7 +377,8 @@ func TestB046NumberIsAnothersWhenItIsLookedAt(t *testing.T) {
 	})
 }
 
-// B037, B038: many at once, over and over, with passers-by that open devices.
+// B037, B038: repeated concurrent attaches and detaches, while other programs briefly open the
+// devices.
 func TestB037AttachAndDetachAtOnce(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		r.log = t.Output()
@@ -415,7 +418,7 @@ func TestB037AttachAndDetachAtOnce(t *testing.T) {
 	})
 }
 
-// B085: what is there keeps what it was made with.
+// B085: an existing device keeps the settings that it was created with.
 func TestB085OtherDefaults(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run(func(c *kernel.Config) { c.Connections, c.DeadTimeout = 2, time.Hour })

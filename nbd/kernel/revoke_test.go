@@ -12,7 +12,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// B077, H86: the attachment is revoked, as the device is idle, in use, or mounted with requests that wait.
+// B077, H86: the attachment is revoked while the device is idle, in use, or mounted with pending
+// requests.
 func TestH86Revoked(t *testing.T) {
 	for name, use := range map[string]struct {
 		mounted, away bool
@@ -79,8 +80,8 @@ func (r *rig) revokeSilent(change func()) {
 	r.f.Change(change)
 }
 
-// H86: a device that was ended for good is held where nobody sees it, for ever: the volume can be detached all the same,
-// also when it has had another device since, but not while the old one is mounted here.
+// H86: an invisible process holds a permanently failed device forever. The volume can still be
+// detached, even if it has had another device since, but not while the old one is mounted here.
 func TestH86FailedAndHeldElsewhere(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -108,8 +109,8 @@ func TestH86FailedAndHeldElsewhere(t *testing.T) {
 	})
 }
 
-// The plugin is rolled out with the servers of another cell, which know nothing of the
-// devices that are there, or of ones that do not say whose word it is: nothing is ended.
+// The plugin is configured with another cluster's servers, which do not know the existing devices,
+// or with servers that do not identify their cluster. No device is ended.
 func TestAnotherCellIsNoProof(t *testing.T) {
 	for name, other := range map[string]*kerneltest.Metadata{
 		"another": {Cluster: block.ClusterID{UUID: block.NewUUID()}},
@@ -151,7 +152,7 @@ func TestAnotherCellIsNoProof(t *testing.T) {
 	}
 }
 
-// A server's word alone that it knows no such attachment ends nothing.
+// An NBD server's claim that an attachment is unknown is not enough to end a device.
 func TestNoAccessIsNoProof(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -173,9 +174,8 @@ func TestNoAccessIsNoProof(t *testing.T) {
 	})
 }
 
-// H23, H86: the cache epoch has risen. The old device is refused for good once
-// metadata says so, also by a process that has forgotten everything; a fresh one
-// is made beside it.
+// H23, H86: the cache epoch has risen. Once the metadata confirms that, the old device is refused
+// permanently, even by a process without local state. A new device is created beside it.
 func TestH86CacheEpoch(t *testing.T) {
 	for _, forgotten := range []bool{false, true} {
 		bubble(t, func(t *testing.T, r *rig) {
@@ -223,7 +223,8 @@ func TestH86CacheEpoch(t *testing.T) {
 	}
 }
 
-// Somebody else has a server's address and refuses for good: metadata knows better, and the other server has the volume.
+// Another process has a server's address and refuses permanently. The metadata overrides it, and
+// the other server serves the volume.
 func TestImpostorRefusesForGood(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -248,7 +249,7 @@ func TestImpostorRefusesForGood(t *testing.T) {
 	})
 }
 
-// H75: the volume was attached anew while the plugin was away: the watch ends the old device.
+// H75: the volume was reattached while the plugin was down. The watch ends the old device.
 func TestH75WatchEndsTheOld(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
@@ -307,7 +308,8 @@ func TestH75NodeReturns(t *testing.T) {
 	})
 }
 
-// H75: what metadata was asked about the old device is answered when the new attachment has its own: that one stays.
+// H75: a metadata reply about the old device arrives after the new attachment has its own device,
+// which is unaffected.
 func TestH75AnswerAboutTheOldDevice(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()

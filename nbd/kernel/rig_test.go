@@ -39,7 +39,7 @@ type rig struct {
 	log      io.Writer
 }
 
-// bubble runs a test on a rig, in time of its own.
+// bubble runs a test on a rig with a fake clock.
 func bubble(t *testing.T, test func(t *testing.T, r *rig)) {
 	t.Helper()
 	dir := stateDir(t)
@@ -52,7 +52,7 @@ func bubble(t *testing.T, test func(t *testing.T, r *rig)) {
 	})
 }
 
-// stateDir is in memory where that can be had, as /run is.
+// stateDir returns a directory that is in memory if possible, like /run.
 func stateDir(t *testing.T) string {
 	dir, err := os.MkdirTemp("/dev/shm", "gabion-test")
 	if err != nil {
@@ -192,8 +192,9 @@ type load struct {
 
 func (r *rig) load(index int) *load { return r.slowLoad(index, 10*time.Millisecond) }
 
-// slowLoad makes a pause between requests, for tests of long times. It begins with half of one: in the bubble's time a manager that moves
-// an idle device does so at multiples of ten milliseconds, and a request of that very moment would wait for the driver's timer.
+// slowLoad makes a pause between requests, for tests of long times. It begins with half of one: in
+// the bubble's time a manager that moves an idle device does so at multiples of ten milliseconds,
+// and a request of that very moment would wait for the driver's timer.
 func (r *rig) slowLoad(index int, every time.Duration) *load {
 	l := &load{stop: make(chan struct{}), done: make(chan struct{})}
 	go func() {
@@ -251,7 +252,7 @@ func eventually(t *testing.T, what string, limit time.Duration, is func() bool) 
 	}
 }
 
-// condition is how the volume's device is.
+// condition returns the condition of the volume's device.
 func condition(m *kernel.Manager, v *kerneltest.Volume) (kernel.Condition, error) {
 	d, err := m.Find(v.Volume)
 	return d.Condition, err
