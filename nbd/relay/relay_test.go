@@ -24,7 +24,7 @@ const (
 	name = id + "/token"
 )
 
-// server is an NBD server with volumes of its own, and a way to those of another one.
+// server is an NBD server that has its own volumes and can relay to another server.
 type server struct {
 	*nbd.Server
 	address   string
@@ -84,7 +84,7 @@ func (s *server) stop(t *testing.T) {
 	must(t, s.Shutdown(ctx))
 }
 
-// pair is two servers, of which the first sends everybody to the second.
+// pair is two servers, of which the first relays every client to the second.
 func pair(t *testing.T) (first, second *server) {
 	second = start(t)
 	first = start(t)
@@ -114,7 +114,7 @@ type stream struct {
 func (s stream) RemoteAddr() net.Addr { return s.from }
 func (stream) Relayed() bool          { return false }
 
-// What another server serves is as good as a Device here.
+// A relayed volume meets the same contract as a local Device.
 func TestConformance(t *testing.T) {
 	for name, async := range map[string]bool{"in line": false, "async": true} {
 		t.Run(name, func(t *testing.T) {
@@ -166,7 +166,7 @@ func TestSeesTheSame(t *testing.T) {
 	}
 }
 
-// Refusals come in the words, and with the code, of who refused.
+// A relayed refusal keeps its original message and code.
 func TestRefusals(t *testing.T) {
 	first, second := pair(t)
 	second.exports.Refuse = map[string]error{}
@@ -193,7 +193,8 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
-// Two servers that each believe the other one to serve a volume do not pass a client round in circles.
+// Two servers that each believe the other one to serve a volume do not pass a client round in
+// circles.
 func TestNoCircles(t *testing.T) {
 	first, second := pair(t)
 	second.elsewhere.Store(&first.address)
@@ -206,8 +207,8 @@ func TestNoCircles(t *testing.T) {
 	must(t, c.Close())
 }
 
-// Each of two servers reads for clients of the other one more than it has memory for. What waits to be taken there must not
-// hold what that one's replies wait for.
+// Two servers each read more for the other's clients than they have memory for. Unread replies must
+// not hold memory that the other server's replies need.
 func TestServersDoNotWaitForEachOther(t *testing.T) {
 	const clients, depth = 4, 4
 	first, second := pair(t)
@@ -246,7 +247,7 @@ func TestServersDoNotWaitForEachOther(t *testing.T) {
 	}
 }
 
-// While nobody can serve, a session waits; the client may leave meanwhile.
+// A session waits while no server can serve the volume. The client may disconnect meanwhile.
 func TestWaitsForTheNextServer(t *testing.T) {
 	first, second := pair(t)
 	first.unknown.Store(true)
@@ -274,7 +275,7 @@ func TestWaitsForTheNextServer(t *testing.T) {
 	}
 }
 
-// What cannot be reached is left to whoever is asked next: here.
+// If the primary is unreachable, the local server is tried next.
 func TestUnreachableIsTriedHere(t *testing.T) {
 	first, second := pair(t)
 	second.stop(t)
@@ -282,7 +283,7 @@ func TestUnreachableIsTriedHere(t *testing.T) {
 	must(t, err)
 	must(t, c.Close())
 
-	// Neither can this server have it: the client waits, and hears in the end what is wrong.
+	// The local server cannot serve it either. The client waits, and finally gets the cause.
 	first.exports.Refuse = map[string]error{name: fmt.Errorf("%w: %w: no copy here", block.ErrUnavailable, block.ErrPrecondition)}
 	began := time.Now()
 	if _, err := first.dial(name); !errors.Is(err, block.ErrUnavailable) || time.Since(began) < 2*time.Second {
@@ -303,7 +304,7 @@ func TestSilentServer(t *testing.T) {
 	must(t, c.Close())
 }
 
-// The other server hears whose session it is: the rules for devices of its own host go by that.
+// The primary receives the client's address, which its rules for same-host devices depend on.
 func TestTheClientsAddressIsPassedOn(t *testing.T) {
 	there := start(t)
 	from := make(chan string, 2)
@@ -347,13 +348,14 @@ func TestGrowth(t *testing.T) {
 		t.Errorf("errno %d beyond the end", got)
 	}
 	second.volume.Grow(64 << 20)
-	first.volume.Grow(64 << 20) // Describe, which asks the cell, is right at any server
+	first.volume.Grow(64 << 20) // Describe queries the cluster, so it is correct on any server
 	if got := errno(); got != 0 {
 		t.Errorf("errno %d after the volume grew", got)
 	}
 }
 
-// H03, H04: a client leaves. What is in flight at the other server is waited for, what is parked there is gone.
+// H03, H04: when a client disconnects, the relay waits for requests in flight at the primary.
+// Parked requests are dropped.
 func TestH04TheEndWaitsForTheOtherServer(t *testing.T) {
 	there := start(t)
 	there.volume.Hold = func(r *block.Request) bool { return r.Op == block.OpWrite }
@@ -374,7 +376,7 @@ func TestH04TheEndWaitsForTheOtherServer(t *testing.T) {
 	}
 }
 
-// A client leaves while the volume's server does not go on: its connection ends all the same.
+// A departed client's connection ends even if the primary is stalled.
 func TestTheEndDoesNotWaitForAStoppedServer(t *testing.T) {
 	first, second := pair(t)
 	inside, goOn := make(chan struct{}), make(chan struct{})
@@ -414,7 +416,8 @@ func TestOnlyDevicesNumberTheirSessions(t *testing.T) {
 	}
 }
 
-// A volume moves from server to server, its client stays where it is: it sees neither an error nor a broken connection.
+// A volume moves from server to server, its client stays where it is: it sees neither an error nor
+// a broken connection.
 func TestMovesFromServerToServer(t *testing.T) {
 	first, second, third := start(t), start(t), start(t)
 	for _, s := range []*server{second, third} {
@@ -452,7 +455,8 @@ func TestMovesFromServerToServer(t *testing.T) {
 	must(t, c.Close())
 }
 
-// A server that handed its volumes over stops. Who is connected through another one stays so, though it asked nothing meanwhile.
+// A server stops after handing over its volumes. Clients relayed by another server stay connected,
+// even if they were idle.
 func TestIdleClientsOutliveAServerThatStops(t *testing.T) {
 	first, second := pair(t)
 	first.exports.Volumes = second.exports.Volumes
