@@ -95,7 +95,7 @@ func serve(t *testing.T, s *script) string {
 	return l.Addr().String()
 }
 
-// dead is an address where nobody listens.
+// dead is an address with no listener.
 func dead(t *testing.T) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -126,7 +126,7 @@ func connected(t *testing.T, address string) *Client {
 	return c
 }
 
-// B122, H80, the client's part: what may be repeated is, what may not is told.
+// B122, H80, the client's part: safe calls are retried, and the others report their error.
 func TestB122WhatIsRepeated(t *testing.T) {
 	create := func(ctx context.Context, c *Client) error {
 		_, err := c.CreateVolume(ctx, &metapb.CreateVolumeRequest{})
@@ -184,7 +184,7 @@ func TestB122WhatIsRepeated(t *testing.T) {
 	}
 }
 
-// What gRPC turns down by itself is not repeated.
+// A call that gRPC itself rejects is not retried.
 func TestRefusedByGRPC(t *testing.T) {
 	c := dial(t, serve(t, &script{}))
 	if _, err := c.Grant(t.Context(), &metapb.GrantRequest{}); !errors.Is(err, block.ErrUnsupported) {
@@ -195,7 +195,7 @@ func TestRefusedByGRPC(t *testing.T) {
 	}
 }
 
-// A name that is no text reaches no server, and is no server's silence.
+// A name that is not valid text is never sent, and is not reported as an unresponsive server.
 func TestRequestThatCannotBeWritten(t *testing.T) {
 	server := &script{}
 	c := dial(t, serve(t, server))
@@ -207,7 +207,7 @@ func TestRequestThatCannotBeWritten(t *testing.T) {
 	}
 }
 
-// The last sentence of a server says more than that the time is up.
+// On a timeout the client reports the server's last error, which is more informative.
 func TestTheReasonSurvivesTheDeadline(t *testing.T) {
 	s := &script{}
 	for range 100 {
@@ -288,7 +288,7 @@ func TestDialChecksAddresses(t *testing.T) {
 	}
 }
 
-// Every method of the API has been thought about.
+// Every method of the API is classified.
 func TestEveryMethodHasAKind(t *testing.T) {
 	for _, m := range metapb.Metadata_ServiceDesc.Methods {
 		if _, ok := kinds["/"+metapb.Metadata_ServiceDesc.ServiceName+"/"+m.MethodName]; !ok {
