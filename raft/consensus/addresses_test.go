@@ -1,14 +1,15 @@
 //go:build !race
 
-// When a member's address changes, hashicorp/raft 1.8.0 replaces a peer's id by an equal one while it may be read
-// (updateLastAppended takes no lock). That does no harm, but the race detector reports it.
+// When a member's address changes, hashicorp/raft 1.8.0 replaces a peer's id by an equal one while
+// it may be read (updateLastAppended takes no lock). That does no harm, but the race detector
+// reports it.
 
 package consensus
 
 import "testing"
 
-// B129: all members are elsewhere at once. They find each other by what they tell
-// each other, and the log learns of it.
+// B129: all members change address at once. They find each other by exchanging addresses, which are
+// then committed to the log.
 func TestB129AllAddressesChanged(t *testing.T) {
 	c := newCluster(t)
 	if _, err := c.do(t.Context(), "a 1"); err != nil {

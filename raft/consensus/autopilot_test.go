@@ -53,7 +53,7 @@ func (r *registry) remove(name string) {
 	delete(r.servers, name)
 }
 
-// newFleet starts n1, n2, ... in these racks; the first founds, the others join.
+// newFleet starts n1, n2, ... in these racks. The first bootstraps, and the others join.
 func newFleet(t testing.TB, racks ...string) *fleet {
 	f := &fleet{
 		cluster: &cluster{t: t, configs: map[string]Config{}, nodes: map[string]*Node{}, lists: map[string]*list{}},
@@ -161,7 +161,7 @@ func (f *fleet) must(command string) {
 	}
 }
 
-// Whoever joins gets the state; votes follow the number of servers: 1, 1, 3, 3, 5.
+// A joining server receives the state. As servers join, the number of voters is 1, 1, 3, 3, 5.
 func TestServersJoin(t *testing.T) {
 	f := newFleet(t, "r1")
 	f.must("a 1")
@@ -182,7 +182,8 @@ func TestServersJoin(t *testing.T) {
 			t.Errorf("%s: origin %v, %v", name, origin, err)
 		}
 	}
-	// A joiner's directory is one to start from, and not one to forget from.
+	// A joined server can restart from its directory, but refuses to start if its log and snapshots
+	// are gone.
 	name := f.voter()
 	f.stop(name)
 	f.start(name)
@@ -200,7 +201,7 @@ func TestServersJoin(t *testing.T) {
 	}
 }
 
-// A joiner is no blank any more as soon as it has received something: it may vote next.
+// A joining server is no longer blank once it has received anything, because it may vote next.
 func TestJoinerIsNotBlank(t *testing.T) {
 	f := newFleet(t, "r1", "r2")
 	f.must("a 1")
@@ -217,8 +218,8 @@ func TestJoinerIsNotBlank(t *testing.T) {
 	}
 }
 
-// B115: votes are restored when voters die, one by one and two at once; who
-// comes back learns, and votes again where that is better. Nothing is lost.
+// B115: dead voters are replaced, singly and two at once. A returning server becomes a learner, and
+// a voter again if that is better. No command is lost.
 func TestB115VotersDie(t *testing.T) {
 	f := newFleet(t, "r1", "r1", "r2", "r2", "r3", "r3")
 	_, spare := f.counted(5, 1)
@@ -255,7 +256,7 @@ func TestH82VotersAreSpreadOverRacks(t *testing.T) {
 	})
 }
 
-// What is not registered any more leaves, a voter too.
+// A server that is no longer registered is removed, even if it is a voter.
 func TestRemovedServerLeaves(t *testing.T) {
 	f := newFleet(t, "r1", "r2", "r3", "r4")
 	f.counted(3, 1)

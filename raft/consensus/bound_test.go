@@ -68,7 +68,7 @@ func timed(t *testing.T, n *Node, key string) time.Duration {
 	return took[len(took)/2]
 }
 
-// A quiet log is cut by age, though neither commands nor bytes suffice.
+// A quiet log is compacted by age, below the command and byte thresholds.
 func TestB125QuietLogIsCutByAge(t *testing.T) {
 	c := single(t, t.TempDir(), newList())
 	c.Policy.Age = 30 * time.Millisecond
@@ -85,7 +85,7 @@ func TestB125QuietLogIsCutByAge(t *testing.T) {
 	}
 }
 
-// And by bytes.
+// The log is also compacted by size.
 func TestLogIsCutByBytes(t *testing.T) {
 	c := single(t, t.TempDir(), newList())
 	c.Policy.Bytes = 100 << 10

@@ -11,8 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// B124: the leader's log disk is full. Another leads and commits, the sick one
-// does not come back to lead, and when there is space it follows by itself.
+// B124: the leader's log disk is full. Another server leads and commits. The full one does not
+// regain leadership, and follows automatically once it has space.
 func TestB124LeaderWithFullDisk(t *testing.T) {
 	c := newCluster(t)
 	if _, err := c.do(t.Context(), "a 1"); err != nil {
@@ -46,7 +46,7 @@ func TestB124LeaderWithFullDisk(t *testing.T) {
 	}
 }
 
-// Who answers at another member's address does not count for it: it would vote for both.
+// A server at another member's address does not count as that member, or it would vote twice.
 func TestOneAddressOneMember(t *testing.T) {
 	c := newCluster(t)
 	n := c.nodes["n1"]
@@ -67,7 +67,8 @@ func TestOneAddressOneMember(t *testing.T) {
 	}
 }
 
-// B132: one failed append leaves a follower behind for a moment only, and what is missing can be seen.
+// B132: one failed append leaves a follower behind for a moment only, and what is missing can be
+// seen.
 func TestB132FollowerAfterOneFailedAppend(t *testing.T) {
 	c := newCluster(t)
 	if _, err := c.do(t.Context(), "a 1"); err != nil {
@@ -100,8 +101,7 @@ func TestB132FollowerAfterOneFailedAppend(t *testing.T) {
 	}
 }
 
-// B131: a member that was away for long, and one that was removed, come back:
-// the leader leads on, in the same term.
+// B131: the return of a long-absent member and of a removed one changes neither leader nor term.
 func TestB131LateMembersDisturbNobody(t *testing.T) {
 	f := newFleet(t, "r1", "r2", "r3", "r4")
 	f.counted(3, 1)

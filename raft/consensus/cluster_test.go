@@ -226,7 +226,7 @@ func TestH79LeaderHangs(t *testing.T) {
 	}
 }
 
-// A voter that was away, or is new, gets a snapshot when the log was cut.
+// A returning or new voter gets a snapshot if the log was compacted.
 func TestSnapshotInstalled(t *testing.T) {
 	c := newCluster(t)
 	away := "n3"
@@ -248,7 +248,7 @@ func TestSnapshotInstalled(t *testing.T) {
 	if got := c.settled(); len(got) != 500 {
 		t.Errorf("%d keys", len(got))
 	}
-	// And its directory is one to start from.
+	// It can also restart from its directory.
 	c.stop(away)
 	c.start(away)
 	if got := c.settled(); len(got) != 500 {
@@ -311,8 +311,7 @@ func TestH78MajorityGone(t *testing.T) {
 	}
 }
 
-// B147: whatever strangers send to the raft port, the cluster goes on and
-// holds none of it.
+// B147: garbage sent to the Raft port neither disturbs the cluster nor is retained.
 func TestB147StrangersOnTheRaftPort(t *testing.T) {
 	c := newCluster(t)
 	leader := c.leader()
@@ -344,7 +343,7 @@ func TestB147StrangersOnTheRaftPort(t *testing.T) {
 			t.Cleanup(func() { _ = conn.Close() })
 		}
 	}
-	// More that say nothing than may be greeted at once: the rest is closed.
+	// Silent connections beyond the handshake limit are closed.
 	for range 3 * greetingAtOnce {
 		conn, err := net.Dial("tcp", leader.Address())
 		if err != nil {
@@ -361,7 +360,7 @@ func TestB147StrangersOnTheRaftPort(t *testing.T) {
 	}
 }
 
-// What the machine of a voter that starts knows may be old until there is a leader.
+// A starting voter's state machine may be stale until there is a leader.
 func TestReplayTakesLeader(t *testing.T) {
 	c := newCluster(t)
 	if _, err := c.do(t.Context(), "a 1"); err != nil {

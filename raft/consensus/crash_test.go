@@ -182,8 +182,8 @@ func TestB128DamagedSnapshot(t *testing.T) {
 	}
 }
 
-// A log that was removed behind a snapshot that is damaged too: what the
-// snapshots prove to have been there is missed.
+// The log is gone and the snapshot is damaged. Entries that the snapshots prove existed are
+// detected as missing.
 func TestB128LogGoneSnapshotDamaged(t *testing.T) {
 	dir := withSnapshots(t, 30)
 	files := snapshotFiles(t, dir)

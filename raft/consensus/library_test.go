@@ -46,8 +46,8 @@ func TestH81RestOfTheBatch(t *testing.T) {
 	}
 }
 
-// A log whose newest entries were taken back, as a deposed leader's are, can be
-// opened again: raft-wal before 0.4.1 lost the way to the ones that stay.
+// A log whose tail was truncated, as a deposed leader's is, can be reopened. raft-wal before 0.4.1
+// lost track of the remaining entries.
 func TestTakenBackEntriesAndRestart(t *testing.T) {
 	dir := t.TempDir()
 	for round := range uint64(3) {

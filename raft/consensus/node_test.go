@@ -156,8 +156,8 @@ func TestB125FullDiskResumes(t *testing.T) {
 	}
 }
 
-// Writes that the WAL itself fails half-way leave it refusing the index for
-// ever; the log is reopened, and what did arrive of them is taken out.
+// After a partly failed append, the WAL rejects that index permanently. The log is therefore
+// reopened and the partial entries are removed.
 func TestFailedAppendIsUndone(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "log")
 	s, err := openLog(dir, 64<<10, testLog(t))

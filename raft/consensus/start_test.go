@@ -13,8 +13,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A supervisor starts what ended again: a start that was refused because only
-// a damaged snapshot covers what was acknowledged must be refused again.
+// Supervisors restart failed servers. A start refused because only a damaged snapshot covers
+// acknowledged entries must be refused every time.
 func TestDamagedSnapshotIsRefusedEachTime(t *testing.T) {
 	dir := t.TempDir()
 	log := slog.New(slog.DiscardHandler)
@@ -46,7 +46,8 @@ func TestDamagedSnapshotIsRefusedEachTime(t *testing.T) {
 	}
 	defer func() { _ = logs.close() }()
 	for start := range 3 {
-		// Beside other servers a backup could elect a leader that lacks what was acknowledged since.
+		// Beside other servers a backup could elect a leader that lacks what was acknowledged
+		// since.
 		if _, err := inspect(snapshots, logs, log); !errors.Is(err, block.ErrCorrupt) || !strings.Contains(err.Error(), "only server, restore") {
 			t.Fatalf("start %d: %v", start, err)
 		}

@@ -13,7 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A server that starts is reached as soon as it listens, and nobody is waited for at the end.
+// A dial succeeds as soon as a starting server listens, and does not delay shutdown.
 func TestDialWaitsForServer(t *testing.T) {
 	own, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -1,6 +1,6 @@
 //go:build !race
 
-// See moved_test.go.
+// See addresses_test.go.
 
 package consensus
 
@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// n3 was away and lacks what was acknowledged. Then all restart, and n3 gets n1's address, which is not up yet.
-// It must not take its own answer at that address for n1's vote.
+// n3 was down and lacks acknowledged entries. All servers restart, and n3 gets the address of n1,
+// which is not up yet. It must not count its own reply at that address as n1's vote.
 func TestStaleMemberAtAnothersAddress(t *testing.T) {
 	for range 2 { // without the check it fails in two of three
 		c := newCluster(t)

@@ -87,7 +87,7 @@ func TestElectorate(t *testing.T) {
 	}
 }
 
-// H82: it is said beforehand which losses are survived.
+// H82: the failures that the cluster tolerates are reported in advance.
 func TestH82Losses(t *testing.T) {
 	for text, want := range map[string]string{
 		"A1*":              "{1 0 [1] [1]}",
@@ -133,7 +133,7 @@ func cell(t *rapid.T) []Elector {
 	return list
 }
 
-// No choice beats the one made: all sets are tried.
+// An exhaustive search finds no better set of voters than the chosen one.
 func TestElectorateIsBest(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		list := cell(t)
@@ -159,7 +159,7 @@ func TestElectorateIsBest(t *testing.T) {
 	})
 }
 
-// judge is what counts, most first: tolerance, racks, and how little changes.
+// judge scores a set of voters by, in order: fault tolerance, racks, and fewest changes.
 func judge(list []Elector, set []string) []int {
 	alive, changes, racks := 0, 0, map[string]int{}
 	for _, e := range list {
@@ -185,9 +185,9 @@ func judge(list []Elector, set []string) []int {
 	return []int{alive - needed, survives, -changes}
 }
 
-// The way there: one change at a time, never less tolerant than before, never
-// without the leader, only what is fit gets a vote; it ends, and where all who
-// vote are well it ends at the choice, which then stays.
+// Voters change one at a time. No step lowers fault tolerance, removes the leader or promotes an
+// unfit server. The steps terminate, and if all voters are healthy they reach the chosen set, which
+// is stable.
 func TestElectorateSteps(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		list := cell(t)
@@ -224,7 +224,7 @@ func TestElectorateSteps(t *testing.T) {
 	})
 }
 
-// The second voter comes with the third: of two, each is needed.
+// The second voter is added only with the third, because two voters tolerate no failure.
 func TestVotersComeInPairs(t *testing.T) {
 	lately := time.Now().Add(-time.Minute)
 	s := &autopilot.State{Servers: map[hraft.ServerID]*autopilot.ServerState{}}
