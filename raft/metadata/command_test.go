@@ -99,7 +99,7 @@ func (s *script) command(verb string, a args) *metapb.Command {
 	case "create":
 		c.Kind = &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{Id: a.id(0), Name: a.str("name", ""),
 			Size: a.size("size", "1GiB"), Policy: a.policy(), Rack: a.str("rack", "")}}
-	case "cut": // cut v2 of=v1 name=x [snapshot]: what is not said is the source's
+	case "cut": // cut v2 of=v1 name=x [snapshot]: omitted values come from the source
 		of := s.View().Volume(volumeID(a.str("of", "v1")))
 		policy := proto.CloneOf(of.GetPolicy())
 		if policy == nil {
@@ -173,7 +173,7 @@ func (s *script) fenced(verb string, a args) *metapb.FencedCommand {
 	return f
 }
 
-// runs are written 0:d1:d2.
+// runs parses extent groups, written 0:d1:d2.
 func (a args) runs(key string) (runs []*metapb.Run) {
 	for _, text := range a.list(key) {
 		parts := strings.Split(text, ":")

@@ -24,7 +24,7 @@ func (g *generator) one(of ...string) string { return of[g.IntN(len(of))] }
 
 func (g *generator) seldom() bool { return g.IntN(8) == 0 }
 
-const generatedExtent = block.MinExtentSize // a run is 4 MiB
+const generatedExtent = block.MinExtentSize // an extent group is 4 MiB
 
 func (g *generator) command(v *View) *metapb.Command {
 	c := &metapb.Command{Level: g.level(v), Time: int64(g.IntN(1000))}
@@ -85,7 +85,7 @@ func (g *generator) any(c *metapb.Command, v *View) {
 	}
 }
 
-// cut is mostly of a volume that is there, on the terms that it has.
+// cut usually clones an existing volume, with that volume's settings.
 func (g *generator) cut(v *View, source string) *metapb.CreateVolume {
 	c := &metapb.CreateVolume{Id: g.volumeID(v), Name: g.one("a", "b", "c", "d", "e", "f", "g"), Policy: g.policy(), Source: source, Snapshot: g.IntN(2) > 0}
 	if of := v.Volume(volumeID(source)); of != nil && !g.seldom() {
@@ -97,7 +97,7 @@ func (g *generator) cut(v *View, source string) *metapb.CreateVolume {
 	return c
 }
 
-// made is mostly a volume that is to be made of another one.
+// made usually returns a pending clone.
 func (g *generator) made(v *View, source block.VolumeID) (id string, generation uint64) {
 	if cuts := v.Map(source).GetCuts(); len(cuts) > 0 && !g.seldom() {
 		c := cuts[g.IntN(len(cuts))]
@@ -106,7 +106,7 @@ func (g *generator) made(v *View, source block.VolumeID) (id string, generation 
 	return g.volume(v), uint64(g.IntN(4))
 }
 
-// level is mostly the cell's.
+// level usually returns the cluster's feature level.
 func (g *generator) level(v *View) uint32 {
 	if g.seldom() {
 		return uint32(1 + g.IntN(Level))
@@ -124,7 +124,7 @@ func (g *generator) rack(v *View) string {
 func (g *generator) putNode() *metapb.Command_PutNode {
 	name := g.one("n1", "n2", "n3")
 	c := &metapb.PutNode{Node: &metapb.Node{Name: name, Rack: g.one("r1", "r2"), Process: g.one("p1", "p1", "p2"), FeatureLevel: uint32(1 + g.IntN(Level))}, Disks: g.disks(name)}
-	if g.IntN(4) > 0 { // else hardly any cell comes to use what is new
+	if g.IntN(4) > 0 { // otherwise few clusters would reach the new features
 		c.Node.FeatureLevel = Level
 	}
 	if g.seldom() {
@@ -232,7 +232,7 @@ func (g *generator) fenced(v *View, vol string) *metapb.FencedCommand {
 	return f
 }
 
-// move is mostly of a run that is there, to one other disk.
+// move usually migrates an existing extent group to one other disk.
 func (g *generator) move(v *View, key block.VolumeID, generation uint64) *metapb.MoveRun {
 	c, disks := &metapb.MoveRun{Run: &metapb.Run{Index: uint32(g.IntN(4))}}, v.Disks()
 	for run := range v.Runs(key) {

@@ -140,8 +140,7 @@ func throughSnapshot(t *testing.T, s *State) *State {
 	return restored
 }
 
-// TestH81NewerCommandOlderVoter (and B127): whatever this binary does not
-// know stops it before it applied anything.
+// A command that this binary does not understand stops it before anything is applied (also B127).
 func TestH81NewerCommandOlderVoter(t *testing.T) {
 	unknown := protowire.AppendVarint(protowire.AppendTag(nil, 250, protowire.VarintType), 1)
 	withUnknown := func(c *metapb.Command, in proto.Message) *metapb.Command {
@@ -203,7 +202,7 @@ func TestCommonLevel(t *testing.T) {
 	}
 }
 
-// TestConsumers are refused what no node could be called.
+// A consumer with an invalid node name is refused.
 func TestConsumers(t *testing.T) {
 	s := prepared(t)
 	put := func(c *metapb.Consumer) error {
@@ -242,7 +241,7 @@ func TestH80RefusalIsNotSuccess(t *testing.T) {
 	}
 }
 
-// TestH66BirthNotCommitted: the commit of an older generation lands after the run was placed elsewhere.
+// An older generation's commit arrives after the extent group was allocated elsewhere.
 func TestH66BirthNotCommitted(t *testing.T) {
 	s := prepared(t, "alpha")
 	s.must(&metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: &metapb.PutDisks{Node: "n1", Disks: []*metapb.Disk{
@@ -299,7 +298,7 @@ func TestH82OneCommandPerVolumeAndDisk(t *testing.T) {
 	}
 }
 
-// TestB140FiftyCreatesAtOnce: each is judged against what the ones before left.
+// Each create is checked against the capacity that the earlier ones left.
 func TestB140FiftyCreatesAtOnce(t *testing.T) {
 	s := prepared(t)
 	const room = (100 << 40) / 10 // ten times 10 TiB of capacity
@@ -350,7 +349,7 @@ func TestB062Names(t *testing.T) {
 			continue
 		}
 		for i, name := range []string{"a" + string(c), string(c), string(c) + long} {
-			if err := at(levelConsumers, "v98", name); !errors.Is(err, block.ErrUnavailable) { // H81: servers of before refuse it
+			if err := at(levelConsumers, "v98", name); !errors.Is(err, block.ErrUnavailable) { // H81: older servers refuse it
 				t.Errorf("%q at level %d: %v", name, levelConsumers, err)
 			}
 			if err := at(Level, fmt.Sprint("v", 100+10*int(c)+i), name); err != nil || s.View().VolumeByName(name) == nil {
@@ -415,7 +414,8 @@ func TestB063Paging(t *testing.T) {
 	}
 }
 
-// TestVolumesBehindATwin: a volume that took the name of the last one seen is behind it if its id is.
+// In a paged list, a volume that reuses the name of the last one seen follows it if its id sorts
+// later.
 func TestVolumesBehindATwin(t *testing.T) {
 	s := prepared(t, "a", "b")
 	after := Position{"a", volumeID("v1")}
@@ -439,7 +439,7 @@ func TestB055LargestVolume(t *testing.T) {
 	}
 }
 
-// TestTokensStayInAttachments: not in events, errors or maps.
+// Tokens appear in no event, error or map.
 func TestTokensStayInAttachments(t *testing.T) {
 	s := prepared(t, "alpha")
 	attach := func(node string) *metapb.Command {
@@ -514,7 +514,7 @@ func TestRestoredViewsGoSeparateWays(t *testing.T) {
 	}
 }
 
-// TestTryChangesNothing: neither a View nor what grows behind it.
+// Try changes neither a View nor its backing arrays.
 func TestTryChangesNothing(t *testing.T) {
 	s := prepared(t, "alpha")
 	v := s.View()
@@ -530,13 +530,13 @@ func TestTryChangesNothing(t *testing.T) {
 	if Hash(v) != before || len(events) != 1 || events[0].VolumeName != "gamma" {
 		t.Errorf("events are %v", events)
 	}
-	// B161: what was done already changes nothing, so it needs no entry.
+	// B161: a repeated command changes nothing, so it needs no log entry.
 	if r := s.View().Try(create("v5", "alpha", 1<<30)); r.Err != nil || r.Changed || r.Value == nil {
 		t.Errorf("%+v", r)
 	}
 }
 
-// TestApplyPanicsOnABrokenLog: an index that does not rise is nothing to go on from.
+// Apply panics if the log index does not increase.
 func TestApplyPanicsOnABrokenLog(t *testing.T) {
 	s := prepared(t)
 	defer func() {

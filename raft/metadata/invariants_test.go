@@ -10,7 +10,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// served is a state with an attached, open volume v1 with two born runs, a deleted one v2 and one never served, v3.
+// served is a state with three volumes: v1 is attached, open and has two allocated extent groups,
+// v2 is deleted, and v3 was never served.
 func served(t failer) *checked {
 	s := prepared(t, "alpha", "beta", "gamma")
 	s.must(&metapb.Command{Kind: &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{Attachment: &metapb.Attachment{
@@ -146,7 +147,8 @@ func TestCheckTransitionSeesWhatWentBackwards(t *testing.T) {
 	}
 }
 
-// TestCheckTransitionSeesWrongMoves: a run goes to one other disk, which takes part, and the one that it left says so.
+// A valid migration moves an extent group to one other disk, which is a member, and is recorded for
+// the old disk.
 func TestCheckTransitionSeesWrongMoves(t *testing.T) {
 	s := prepared(t)
 	member := func(disk string) *metapb.Member {
@@ -208,7 +210,7 @@ func TestH77OldMap(t *testing.T) {
 	}
 }
 
-// TestCheckSeesBrokenCuts: v4 is to be made of v1, and both know.
+// v4 is a pending clone of v1, and both volumes must record that.
 func TestCheckSeesBrokenCuts(t *testing.T) {
 	s := served(t)
 	s.must(&metapb.Command{Level: Level, Kind: &metapb.Command_PutDisks{PutDisks: &metapb.PutDisks{Node: "n1", Disks: []*metapb.Disk{reflinked(s.View().Disks()[0])}}}})

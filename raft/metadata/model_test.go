@@ -26,7 +26,8 @@ func TestAgainstModel(t *testing.T) {
 	})
 }
 
-// TestLongLogsAgainstModel goes where short logs hardly ever come: a volume with runs is made into another, and both go on.
+// TestLongLogsAgainstModel reaches states that short logs rarely do: a volume with allocated data
+// is cloned, and both stay in use.
 func TestLongLogsAgainstModel(t *testing.T) {
 	for range 3 {
 		seed := rand.Uint64()
@@ -353,7 +354,7 @@ func (m *model) mayCut(source *modelVolume, c *metapb.CreateVolume, level uint32
 	return nil
 }
 
-// cuts are the volumes that are to be made of one.
+// cuts returns a volume's pending clones.
 func (m *model) cuts(source string) (all []*modelVolume) {
 	for _, v := range m.volumes {
 		if v.pending && v.source == source {
@@ -437,7 +438,7 @@ func (m *model) count(rack string) (usable, online int) {
 	return usable, online
 }
 
-// fits looks at every set of nodes: what must lie in it may not exceed what it can take.
+// fits checks every set of nodes: the data that must be placed on it may not exceed its capacity.
 func (m *model) fits(extra *modelVolume, bytes int64) bool {
 	capacity := map[string]int64{}
 	for _, d := range m.disks {
@@ -824,7 +825,7 @@ func (v *modelVolume) join(c *metapb.Member) error {
 	return nil
 }
 
-// uses reports whether a run is on a disk.
+// uses reports whether any extent group is on a disk.
 func (v *modelVolume) uses(disk string) bool {
 	return slices.ContainsFunc(slices.Collect(maps.Values(v.runs)), func(d string) bool { return strings.Contains(d, disk) })
 }
@@ -931,7 +932,7 @@ func (m *model) commit(v *modelVolume, c *metapb.CommitRuns, level uint32) error
 	return nil
 }
 
-// firstFault is for a run with both a disk of no node and two on one node.
+// firstFault handles an extent group that has both a disk of no node and two disks on one node.
 func (m *model) firstFault(r *metapb.Run) error {
 	seen := map[string]bool{}
 	for _, d := range r.Disks {

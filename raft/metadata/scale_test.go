@@ -9,9 +9,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// TestH82ManyAtOnce: a hundred thousand runs are born in a few hundred
-// commands, while a snapshot from half-way is stuck in its writer. It neither
-// holds up Apply nor sees anything that came after it.
+// A few hundred commands allocate 100,000 extent groups while a snapshot taken halfway is blocked
+// in its writer. The snapshot neither blocks Apply nor sees later changes.
 func TestH82ManyAtOnce(t *testing.T) {
 	const runs, volumes = 100_000, 4
 	s := prepared(t)
@@ -55,7 +54,7 @@ func TestH82ManyAtOnce(t *testing.T) {
 	if Hash(half) != Hash(stuck) || half.RunCount(volumeID("v1")) >= runs/volumes {
 		t.Errorf("the snapshot has %d runs", half.RunCount(volumeID("v1")))
 	}
-	// Deleting takes the runs along without walking them.
+	// Deletion drops the extent groups without iterating over them.
 	if n := testing.AllocsPerRun(1, func() {
 		index++
 		state.Apply(index, remove("v1"))
@@ -90,7 +89,7 @@ func large(b failer, runs int) *checked {
 	return s
 }
 
-// BenchmarkBirth is one command of 256 births in a cell of many runs.
+// BenchmarkBirth measures a command of 256 allocations in a cluster with many extent groups.
 func BenchmarkBirth(b *testing.B) {
 	s := large(b, 200_000)
 	base, from := s.View(), 50_000
@@ -106,7 +105,7 @@ func BenchmarkBirth(b *testing.B) {
 	}
 }
 
-// BenchmarkCreate is one command in a cell of many volumes, each time with a volume deleted again.
+// BenchmarkCreate measures creating a volume, and deleting one, in a cluster with many volumes.
 func BenchmarkCreate(b *testing.B) {
 	s := prepared(b)
 	for i := range 10_000 {
@@ -124,7 +123,7 @@ func BenchmarkCreate(b *testing.B) {
 	}
 }
 
-// BenchmarkEncode and BenchmarkDecode are of a million runs.
+// BenchmarkEncode and BenchmarkDecode use a million extent groups.
 func BenchmarkEncode(b *testing.B) {
 	v := large(b, 1_000_000).View()
 	for b.Loop() {

@@ -58,7 +58,7 @@ func TestSnapshotRoundTrip(t *testing.T) {
 	}
 }
 
-// TestDamagedSnapshots: cut at, and changed in, every byte: an error, never another state.
+// A snapshot truncated or corrupted at any byte yields an error, never a different state.
 func TestDamagedSnapshots(t *testing.T) {
 	s := busy(t, 60)
 	raw := encoded(t, s.View())
@@ -127,7 +127,7 @@ func TestH81SnapshotsDuringAnUpgrade(t *testing.T) {
 	}
 }
 
-// TestRecordsOfNoState: well-formed, with the right digest, and still no state.
+// Well-formed records with a correct digest are rejected if they describe no valid state.
 func TestRecordsOfNoState(t *testing.T) {
 	head := &metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Head{Head: &metapb.SnapshotHead{Index: 9, Cluster: &metapb.InitCluster{
 		ClusterId: id("c1"), ExtentSize: block.DefaultExtentSize, DefaultReplicas: 1}}}}
