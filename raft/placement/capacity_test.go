@@ -13,7 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// cell makes a cell of nodes with one disk each, written "node rack capacity".
+// cell builds a cluster of nodes with one disk each, written "node rack capacity".
 func cell(overcommit uint32, nodes ...string) Cell {
 	c := Cell{Overcommit: overcommit}
 	for _, text := range nodes {
@@ -83,7 +83,7 @@ func TestCapacityTable(t *testing.T) {
 	}
 }
 
-// TestMaximumIsAcceptedAndNotMore is B139, for any cell and promises, for the cell and each rack.
+// B139, for any cluster and provisioned space, both cluster-wide and per rack.
 func TestMaximumIsAcceptedAndNotMore(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := drawCell(t, 1)
@@ -106,7 +106,7 @@ func TestMaximumIsAcceptedAndNotMore(t *testing.T) {
 	})
 }
 
-// drawPromises promises to volumes that are accepted.
+// drawPromises provisions random volumes that pass the capacity check.
 func drawPromises(t *rapid.T, c Cell) Promises {
 	promised := Promises{Racks: map[string]Demand{}}
 	for range rapid.IntRange(0, 6).Draw(t, "volumes") {
@@ -131,9 +131,8 @@ func promise(p *Promises, rack string, replicas int, size int64) {
 	p.Racks[rack] = d
 }
 
-// TestAcceptedFits: whatever is accepted can be cut into pieces that lie on
-// distinct nodes, those of a rack's volumes in the rack; and a volume that may
-// lie anywhere is refused only if it could not.
+// Accepted volumes can be placed on distinct nodes, within their rack if they have one. An
+// unrestricted volume is refused only if it cannot be placed.
 func TestAcceptedFits(t *testing.T) {
 	const unit = block.SizeQuantum
 	rapid.Check(t, func(t *rapid.T) {
@@ -189,7 +188,7 @@ func placeable(c Cell, volumes []unitVolume) bool {
 				on[v][n] = true
 				return true
 			}
-			for other := range volumes { // make room: move somebody's copy away
+			for other := range volumes { // make room by moving another volume's replica
 				if on[other][n] && place(other, tried) {
 					delete(on[other], n)
 					on[v][n] = true

@@ -14,7 +14,7 @@ import (
 
 const extent = 64 << 20
 
-// TestPlaceKeepsThePromises places in any cell that can be placed in.
+// Placement keeps its guarantees in any cluster where placement is possible.
 func TestPlaceKeepsThePromises(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := drawCell(t, rapid.SampledFrom([]int64{1, extent, extent}).Draw(t, "least"))
@@ -50,7 +50,7 @@ func TestPlaceKeepsThePromises(t *testing.T) {
 		if (err == nil) != (len(nodes) >= MinReplicas(int(p.Replicas)) && len(nodes)+len(down) >= int(p.Replicas)) {
 			t.Fatalf("%d eligible nodes, and %d that are down, for %d replicas: %v", len(nodes), len(down), p.Replicas, err)
 		}
-		present := min(int(p.Replicas), len(nodes)) // copies that find a node that is up: only the others go elsewhere
+		present := min(int(p.Replicas), len(nodes)) // replicas that get a live node; only the rest go elsewhere
 		for i, run := range runs {
 			usedNodes, usedRacks := map[string]bool{}, map[string]bool{}
 			for at, id := range run.Disks {
@@ -78,9 +78,9 @@ func TestPlaceKeepsThePromises(t *testing.T) {
 	})
 }
 
-// TestPlaceEvensOut fills equal disks to 60 % with runs of volumes of several
-// sizes: no disk is off by more than 5 % of the mean, although volumes gather on
-// few disks. Figures are refreshed after every batch.
+// TestPlaceEvensOut fills equal disks to 60 % with volumes of several sizes. No disk deviates from
+// the mean by more than 5 %, although each volume concentrates on few disks. Usage is refreshed
+// after every batch.
 func TestPlaceEvensOut(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		replicas := rapid.Uint32Range(1, 3).Draw(t, "replicas")
@@ -122,13 +122,13 @@ func TestPlaceGathers(t *testing.T) {
 	}
 }
 
-// fill is a cell of equal disks that volumes are written to, one after the other.
+// fill is a cluster of equal disks to which volumes are written in sequence.
 type fill struct {
 	Cell
 	byID     map[string]*metapb.Disk
 	replicas uint32
 	volume   block.VolumeID
-	next     int // run of the volume
+	next     int // the volume's next extent group
 	members  []*metapb.Member
 }
 
@@ -153,7 +153,7 @@ func (f *fill) used() float64 {
 	return 1 - float64(available)/float64(capacity)
 }
 
-// place places the next runs; after so many of one volume the next one begins.
+// place places the next extent groups, and starts a new volume after the given number.
 func (f *fill) place(t interface{ Fatal(args ...any) }, runs, size int) {
 	if f.next >= size {
 		f.next, f.members = 0, nil
@@ -178,9 +178,8 @@ func (f *fill) place(t interface{ Fatal(args ...any) }, runs, size int) {
 	}
 }
 
-// TestPlaceAvoidsWhatIsBehind: a disk that the volume's primary does not reach, or
-// that is out, gets a new run only if there is no other place for a copy, and
-// before one whose node is down.
+// A disk that is out, or unreachable from the primary, gets a new extent group only if no other
+// disk can take the replica. It is still preferred to a disk whose node is down.
 func TestPlaceAvoidsWhatIsBehind(t *testing.T) {
 	c := cell(1, "a r1 1073741824", "b r2 1073741824", "c r3 1073741824", "d r4 1073741824")
 	late, last := c.Disks[1].Id, c.Disks[3].Id
@@ -201,8 +200,8 @@ func TestPlaceAvoidsWhatIsBehind(t *testing.T) {
 	}
 }
 
-// TestPlaceFollowsTheWeights asks with figures that never change: disks that
-// are equally full get runs in proportion to their room.
+// With constant usage figures, equally full disks get extent groups in proportion to their free
+// space.
 func TestPlaceFollowsTheWeights(t *testing.T) {
 	c := Cell{Nodes: []*metapb.Node{{Name: "n", Rack: "r", Up: true}}}
 	for i, size := range []int64{1, 1, 3, 3} {
@@ -224,7 +223,7 @@ func TestPlaceFollowsTheWeights(t *testing.T) {
 	}
 }
 
-// TestPlaceHandlesWhatALargeBatchNeeds: one answer per run, however small the disks are (births take no space).
+// Every extent group is placed, however small the disks are, because allocation takes no space.
 func TestPlaceHandlesWhatALargeBatchNeeds(t *testing.T) {
 	c := cell(1, fmt.Sprint("a r1 ", extent+1))
 	q := Request{Policy: policy(1), ExtentSize: extent}

@@ -67,8 +67,8 @@ func TestPickRack(t *testing.T) {
 	}
 }
 
-// A volume that is reachable from everywhere has a copy in the rack it was
-// wished for, whatever the spread, and the primary's own disks come first.
+// A volume with cluster-wide access has a replica in its preferred rack, whatever the spread, and
+// the primary's own disks come first.
 func TestPlaceWithAWish(t *testing.T) {
 	c := cell(1, "a r1 1073741824", "b r2 1073741824", "c r3 1073741824", "d r3 1073741824")
 	rackOf := map[string]string{}

@@ -12,7 +12,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// TestReplaceDisk has a run on the first disks of a cell. Names are of nodes, each with one disk.
+// TestReplaceDisk starts with an extent group on the cluster's first disks. Names refer to nodes,
+// each with one disk.
 func TestReplaceDisk(t *testing.T) {
 	six := []string{"a r1 1073741824", "b r2 1073741824", "c r3 1073741824", "d r1 1073741824", "e r2 1073741824", "f r3 1073741824"}
 	for _, c := range []struct {
@@ -85,8 +86,8 @@ func TestReplaceDisk(t *testing.T) {
 	}
 }
 
-// TestReplaceDiskEndsDrains: whatever leaves, asking again and again ends with
-// nothing on it, each answer with one other disk and no node twice, or with a refusal.
+// Repeated calls either empty the leaving disks or end in a refusal. Each result replaces one disk
+// and uses no node twice.
 func TestReplaceDiskEndsDrains(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := drawCell(t, extent)
@@ -132,7 +133,7 @@ func TestReplaceDiskEndsDrains(t *testing.T) {
 	})
 }
 
-// TestPlaceAvoidsWhatLeaves: a birth goes to a disk that leaves only if writes would wait else.
+// A leaving disk gets a new allocation only if writes would otherwise block.
 func TestPlaceAvoidsWhatLeaves(t *testing.T) {
 	c := cell(1, "a r1 1073741824", "b r2 1073741824", "c r3 1073741824", "d r4 1073741824")
 	c.Disks[2].Drained, c.Disks[3].Lost = true, true
@@ -162,7 +163,7 @@ func TestPlaceAvoidsWhatLeaves(t *testing.T) {
 	}
 }
 
-// TestRebuildFillsNoDisk is H55: what is full already gets no runs of others.
+// H55: a rebuild places no extent group on a full disk.
 func TestRebuildFillsNoDisk(t *testing.T) {
 	const gib = 1 << 30
 	all := cell(1, "a r1 1099511627776", "b r2 1099511627776", "c r3 1099511627776", "d r3 1099511627776")
