@@ -48,7 +48,7 @@ func TestAttach(t *testing.T) {
 	if err != nil || len(g.Attachments) != 1 || g.Attachments[0].Token != nil || len(g.Attachments[0].TokenDigest) != 32 {
 		t.Errorf("%v, %v", g, err)
 	}
-	for range 2 { // never granted: nobody has to confirm; and absent is done
+	for range 2 { // never granted, so no confirmation is needed; a repeat succeeds
 		if _, err := w.Detach(t.Context(), &metapb.DetachRequest{Volume: byName("v"), Node: "c1"}); err != nil {
 			t.Error(err)
 		}
@@ -61,8 +61,8 @@ func TestAttach(t *testing.T) {
 	}
 }
 
-// H72, API part: a detach is answered when the primary confirmed, and until
-// then nobody else gets in.
+// H72, API part: a detach returns once the primary confirms it. Until then no other node can
+// attach.
 func TestDetachWaitsForThePrimary(t *testing.T) {
 	w := newWorld(t)
 	d := disk(1, 100*gib)
@@ -95,7 +95,7 @@ func TestDetachWaitsForThePrimary(t *testing.T) {
 	w.attach("v", "c2")
 }
 
-// Nobody but a node that is down can confirm a detach: that is a fact that callers can tell from a primary that is merely slow.
+// Callers can distinguish a detach that only a down node could confirm from a merely slow primary.
 func TestStrandedDetach(t *testing.T) {
 	w := newWorld(t)
 	d := disk(2, 100*gib)
@@ -194,7 +194,7 @@ func TestH74LateDuplicates(t *testing.T) {
 		}
 		cancel()
 		<-left
-		w.volume("v") // what was said on the connection before this answer, the server has heard
+		w.volume("v") // the server has now received everything sent earlier on this connection
 	})
 	if !errors.Is(err, block.ErrUnknown) {
 		t.Errorf("cancelled: %v", err)
@@ -224,8 +224,7 @@ func TestDetachByAttachment(t *testing.T) {
 	}
 }
 
-// H80 through the API: what the state machine refuses after the log took it
-// is the caller's error.
+// H80 through the API: the state machine's refusal of a committed command reaches the caller.
 func TestH80RefusalReachesTheCaller(t *testing.T) {
 	w := newWorld(t)
 	d := disk(1, 100*gib)

@@ -49,8 +49,8 @@ func TestConsumers(t *testing.T) {
 	}
 }
 
-// H81: what needs a newer level waits until every server has announced it, and
-// says so; what an older server can do goes on.
+// H81: a call that needs a newer feature level waits until every server has announced it, and says
+// so. Calls that older servers support continue.
 func TestH81OlderServerInTheCluster(t *testing.T) {
 	w := newWorld(t)
 	old := node("n1")
@@ -138,11 +138,12 @@ func TestGetAttachment(t *testing.T) {
 	}
 	ctx, cancel := contextFor(t, 200*time.Millisecond)
 	defer cancel()
-	_, _ = w.Detach(ctx, &metapb.DetachRequest{Volume: byID(v.Id), Node: "k1"}) // nobody confirms
+	_, _ = w.Detach(ctx, &metapb.DetachRequest{Volume: byID(v.Id), Node: "k1"}) // no primary confirms
 	refused("being detached", "k1")
 }
 
-// B068, B069: formatting is allowed while nothing was ever born, or once it began.
+// B068, B069: formatting is allowed if nothing was ever allocated, or if formatting has already
+// begun.
 func TestSetFormat(t *testing.T) {
 	w := newWorld(t)
 	d := disk(1, 100*gib)
@@ -196,14 +197,14 @@ func TestSetFormat(t *testing.T) {
 	}
 }
 
-// B069: formatting begins again after a node's death, but not after anybody had
-// the volume who did not promise to say what he writes.
+// B069: formatting may restart after a node's death, but not after the volume was attached to a
+// writer that does not record its formatting.
 func TestB069BegunAndThenForeign(t *testing.T) {
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	for _, tt := range []struct {
 		name string
-		then *metapb.AttachRequest // before the volume is formatted anew; nil: nobody
+		then *metapb.AttachRequest // before formatting restarts; nil: no attachment
 		want metapb.Volume_Format
 	}{
 		{"nobody", nil, metapb.Volume_STARTED},
@@ -245,7 +246,7 @@ func TestB069BegunAndThenForeign(t *testing.T) {
 	}
 }
 
-// B065: a node takes so many volumes and no more, each of a detach and an attach in its turn.
+// B065: an attach beyond a node's volume limit is refused until another volume is detached.
 func TestB065AttachLimit(t *testing.T) {
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
@@ -273,7 +274,7 @@ func TestB065AttachLimit(t *testing.T) {
 	w.attach("v3", "k1")
 }
 
-// What is wrong with a volume is in the answer about it.
+// A volume's description includes its conditions.
 func TestVolumeConditions(t *testing.T) {
 	w := newWorld(t)
 	d := disk(1, 100*gib)

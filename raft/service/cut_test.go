@@ -46,7 +46,7 @@ func (w *world) creating(ctx context.Context, in *metapb.CutVolumeRequest) <-cha
 	return done
 }
 
-// asked waits until a primary's map has a volume that is to be made.
+// asked waits until the primary's map lists a pending clone.
 func (p *primary) asked() *metapb.Cut {
 	p.w.t.Helper()
 	id, _ := metapb.ParseVolumeID("volume id", p.fence.VolumeId)
@@ -68,7 +68,7 @@ func (p *primary) finish(c *metapb.Cut) {
 	p.must(&metapb.ProposeRequest_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: c.Volume.Id}})
 }
 
-// B095: however many ask for a snapshot, and however often, there is one, and they have it when it can be used.
+// B095: concurrent and repeated requests create one snapshot, and return once it is usable.
 func TestB095OneSnapshot(t *testing.T) {
 	w, p := filled(t)
 	var calls []<-chan answer
@@ -103,7 +103,7 @@ func TestB095OneSnapshot(t *testing.T) {
 	if _, err := w.CutVolume(t.Context(), snapshotOf("other", "snap")); code(err) != codes.AlreadyExists {
 		t.Errorf("the name with another source: %v", err)
 	}
-	// Its source may be gone when somebody asks again.
+	// A retry succeeds even after the source is deleted.
 	if _, err := w.DeleteVolume(t.Context(), &metapb.DeleteVolumeRequest{Volume: byName("db")}); err != nil {
 		t.Fatal(err)
 	}
@@ -148,7 +148,8 @@ func TestCutRefusals(t *testing.T) {
 	}
 }
 
-// Who gives up is told what it waited for, and who asks again waits for the same volume, also at another leader.
+// A call that times out says what it waited for. A retry waits for the same clone, even at another
+// leader.
 func TestCutGoesOn(t *testing.T) {
 	w, p := filled(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
@@ -170,7 +171,7 @@ func TestCutGoesOn(t *testing.T) {
 	}
 }
 
-// A source whose primary is gone is served by another node, which makes the volume.
+// If the source's primary is dead, another node takes over and creates the clone.
 func TestCutOfADeadPrimary(t *testing.T) {
 	w, d, all, v := mates(t, 3)
 	all[1].server.Stop()
@@ -250,7 +251,8 @@ func TestListSnapshots(t *testing.T) {
 	}
 }
 
-// forsaken is a world in which somebody asked for a snapshot of db and left before it was made. A caretaker looks when the test says so.
+// forsaken is a world in which a caller requested a snapshot of db and left before it was created.
+// The test triggers the caretaker's passes.
 func forsaken(t *testing.T) (w *world, look func()) {
 	w, p := filled(t)
 	state, _ := w.node.Leadership()
@@ -266,7 +268,8 @@ func forsaken(t *testing.T) (w *world, look func()) {
 	}
 }
 
-// B152: while a volume is made of it a source stays; what nobody asks for any more is removed, and what is made late says why.
+// B152: a source cannot be deleted while it is cloned. An abandoned clone is removed, and a delayed
+// one reports the cause.
 func TestB152Forsaken(t *testing.T) {
 	w, look := forsaken(t)
 	if _, err := w.DeleteVolume(t.Context(), &metapb.DeleteVolumeRequest{Volume: byName("db")}); code(err) != codes.FailedPrecondition || !strings.Contains(err.Error(), `"snap"`) {
@@ -298,7 +301,7 @@ func TestB152Forsaken(t *testing.T) {
 	}
 }
 
-// H70: a metadata service that was restored from a backup has a volume as not made yet that may be in use since.
+// H70: metadata restored from a backup may list a clone as pending that has since been used.
 func TestOldPendingVolumeIsKept(t *testing.T) {
 	w, look := forsaken(t)
 	w.clock.pass(24 * time.Hour)
@@ -310,7 +313,8 @@ func TestOldPendingVolumeIsKept(t *testing.T) {
 	}
 }
 
-// B152: who is refused for good asks no more, and deletes nothing: so nothing is left to be made.
+// B152: after a permanent refusal the caller neither retries nor deletes, so no pending clone may
+// remain.
 func TestB152FinalRefusal(t *testing.T) {
 	w, p := filled(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
@@ -318,7 +322,7 @@ func TestB152FinalRefusal(t *testing.T) {
 	done := w.creating(ctx, snapshotOf("db", "snap"))
 	p.asked()
 	flat := disk(1, 100*gib)
-	flat.Reflink = false // or a run was born on such a disk since
+	flat.Reflink = false // or an extent group was since allocated on such a disk
 	w.register("n1", flat)
 	if a := <-done; code(a.err) != codes.FailedPrecondition || w.service.machine.View().VolumeByName("snap") != nil {
 		t.Errorf("%v, and there is %v", a.err, w.service.machine.View().VolumeByName("snap"))

@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// H38: an old copy is chosen by an operator only, and only while no complete one is there.
+// H38: only an operator can promote a stale replica, and only if no complete one is available.
 func TestH38WhatMayBeDeclaredLost(t *testing.T) {
 	w, d := cellOf(t, 3)
 	v := w.createCopies("v", 3)
@@ -33,7 +33,7 @@ func TestH38WhatMayBeDeclaredLost(t *testing.T) {
 	refused("no data is lost", declare(d[0]))
 	w.clock.pass(time.Minute)
 	w.beat(d[1], d[2])
-	refused("include it in the replicas to keep", declare(d[2])) // the primary is gone, and another complete copy is there
+	refused("include it in the replicas to keep", declare(d[2])) // the primary is gone, and another complete replica is available
 	w.clock.pass(time.Minute)
 	refused("is unreachable", declare(d[2]))
 	w.beat(d[2])

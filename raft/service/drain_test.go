@@ -41,7 +41,7 @@ func (w *world) status() []*metapb.Condition {
 	return s.Conditions
 }
 
-// replace has a run moved off a disk that leaves, as its primary does.
+// replace migrates an extent group off a leaving disk, as the primary does.
 func (p *primary) replace(run uint32) ([]string, error) {
 	p.w.t.Helper()
 	next, err := p.w.ReplaceDisk(p.w.t.Context(), &metapb.ReplaceDiskRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, Run: run})
@@ -59,7 +59,7 @@ func (p *primary) replace(run uint32) ([]string, error) {
 	return next.Disks, nil
 }
 
-// A node is drained, and in the end taken out.
+// A node is drained and then removed.
 func TestDrain(t *testing.T) {
 	w, d := cellOf(t, 4)
 	v := w.createCopies("v", 3)
@@ -118,7 +118,7 @@ func TestDrain(t *testing.T) {
 	}
 }
 
-// What would never end is refused, with the remedy.
+// A drain that could never finish is refused, with the remedy.
 func TestDrainRefused(t *testing.T) {
 	w, d := cellOf(t, 3)
 	v := w.createCopies("v", 3)

@@ -7,7 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/consensus"
 )
 
-// H82: which losses are survived is said beforehand, and what to do if not.
+// H82: the status reports which failures the cluster tolerates, and the remedy for the others.
 func TestH82Endurance(t *testing.T) {
 	for _, c := range []struct{ servers, sentence, wrong string }{
 		{"", "", ""},

@@ -32,7 +32,8 @@ func (m *mate) HandOver(_ context.Context, in *metapb.HandOverRequest) (*metapb.
 	return &metapb.HandOverResponse{}, metapb.ToStatus(m.resign(in))
 }
 
-// Who gives a volume up is not to serve it any more, though it is up; the next has the grant at once.
+// A primary that resigns is not chosen again although it is up. Its successor gets the grant at
+// once.
 func TestResign(t *testing.T) {
 	w, d, all, v := mates(t, 3)
 	next, err := w.resign(v, "")
@@ -109,8 +110,8 @@ func TestMoveVolume(t *testing.T) {
 	}
 }
 
-// H72: a detach ends though the volume's primary is dead: another node seals its
-// copies and confirms.
+// H72: a detach completes although the primary is dead. Another node seals the replicas and
+// confirms.
 func TestH72DetachFromADeadPrimary(t *testing.T) {
 	w, d, all, v := mates(t, 3)
 	a := w.attach("v", "c1").Attachment

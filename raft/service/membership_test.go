@@ -27,7 +27,7 @@ type peer struct {
 	*client.Client
 }
 
-// startPeer starts a server that founds a cluster, or joins, and does not register.
+// startPeer starts a server that bootstraps or joins a cluster, without registering.
 func startPeer(t *testing.T, name, rack, dir string, founds bool) *peer {
 	t.Helper()
 	log := slog.New(slog.NewTextHandler(&record{}, nil))
@@ -169,7 +169,8 @@ func (p *peer) remove(t *testing.T, node string) {
 	}
 }
 
-// Who takes the name of a voter that was removed a moment ago has forgotten what that one acknowledged.
+// A server that reuses a just-removed voter's name must not inherit its vote, since it lacks the
+// entries that voter acknowledged.
 func TestVoteIsNotInherited(t *testing.T) {
 	n1, n2, n3, end := threeVoters(t)
 	end()
@@ -209,7 +210,8 @@ func TestServersJoinAndLeave(t *testing.T) {
 	}
 }
 
-// A removed server that comes back with its old directory gets nothing that is for the one which has its name now.
+// A removed server that returns with its old directory receives nothing meant for the server that
+// now has its name.
 func TestReplacedServerIsNotLocated(t *testing.T) {
 	n1 := startPeer(t, "n1", "r1", t.TempDir(), true)
 	n2 := startPeer(t, "n2", "r2", t.TempDir(), false)
@@ -230,7 +232,8 @@ func TestReplacedServerIsNotLocated(t *testing.T) {
 	}
 }
 
-// A copy of a machine has its server's directory and disks, and must not take its place while that runs.
+// A copy of a machine has its server's directory and disks, and must not take its place while that
+// runs.
 func TestCopyOfRunningServer(t *testing.T) {
 	n1 := startPeer(t, "n1", "r1", t.TempDir(), true)
 	n2 := startPeer(t, "n2", "r2", t.TempDir(), false)
@@ -257,7 +260,7 @@ func TestCopyOfRunningServer(t *testing.T) {
 	}
 }
 
-// Wrong joins, each with a sentence; none changes anything.
+// Each invalid join is refused with an explanation and changes nothing.
 func TestWrongJoins(t *testing.T) {
 	t.TempDir()
 	n1 := startPeer(t, "n1", "r1", t.TempDir(), true)
@@ -289,8 +292,8 @@ func TestWrongJoins(t *testing.T) {
 	}
 }
 
-// H81: while a server of before is registered the cell stays at its level: a node
-// is not removed, and that one may come and go as it always did.
+// H81: while an older server is registered, the cluster keeps its feature level. Nodes cannot be
+// removed, and the older server can still stop and return.
 func TestH81OlderServerInTheCell(t *testing.T) {
 	w := newWorld(t)
 	old := node("n1")
@@ -320,7 +323,7 @@ func TestH81OlderServerInTheCell(t *testing.T) {
 		t.Errorf("removed at the older level: %v", err)
 	}
 	old.FeatureLevel, old.Directory = metadata.Level, "e1"
-	if err := register(old); err != nil { // upgraded, and with it the cell
+	if err := register(old); err != nil { // upgraded, which raises the cluster's level
 		t.Fatal(err)
 	}
 	if got := w.service.machine.View().Node("n1").GetDirectory(); got != "e1" {
@@ -331,7 +334,7 @@ func TestH81OlderServerInTheCell(t *testing.T) {
 	}
 }
 
-// A server without disks serves no volume.
+// A server without disks cannot become a primary.
 func TestGrantWithoutDisks(t *testing.T) {
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
@@ -342,7 +345,8 @@ func TestGrantWithoutDisks(t *testing.T) {
 	}
 }
 
-// H81: while a server reaches the disks of its own node only, a volume has one copy, all of it there, whatever other disks have room.
+// H81: while any server can reach only its local disks, a volume has one replica, entirely on one
+// node, even if other disks have space.
 func TestH81LocalCopies(t *testing.T) {
 	w := newWorld(t)
 	full := disk(1, 100*gib)
@@ -403,7 +407,8 @@ func TestDisksOfRemovedNodeAreNotMissed(t *testing.T) {
 	}
 }
 
-// A volume without data is anybody's when its primary is down: whoever attaches is not sent there.
+// Any node can serve a volume without data when its primary is down, so Attach does not name that
+// primary.
 func TestEndpointsOfDownPrimary(t *testing.T) {
 	w := newWorld(t)
 	w.register("n1", disk(1, 200*gib))

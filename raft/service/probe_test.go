@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// mate is the server of another node, as far as the leader asks it.
+// mate fakes another node's server for the leader's probes.
 type mate struct {
 	metapb.UnimplementedMetadataServer
 	listener net.Listener
@@ -52,8 +52,8 @@ func newMate(t *testing.T) *mate {
 	return p
 }
 
-// mates are nodes n1, n2, ... with a disk and a server each, and a volume v that has
-// a copy on each and is served by n2: the leader is that of n1.
+// mates are nodes n1, n2, ... with a disk and a server each. Volume v has a replica on each, n2 is
+// its primary, and n1 is the leader.
 func mates(t *testing.T, count int) (w *world, disks []*metapb.Disk, all []*mate, volume string) {
 	t.Helper()
 	w, disks = cellOf(t, count)
@@ -90,8 +90,8 @@ func (w *world) grant(id, node string) error {
 	return err
 }
 
-// A primary that was killed, or whose process is frozen, is not waited for: the
-// leader asks it when somebody wants the volume, and another node may take it then.
+// When a node requests the volume, the leader probes its primary. A killed or frozen primary can
+// then be replaced without waiting.
 func TestDeadPrimaryIsNoticedAtOnce(t *testing.T) {
 	for name, die := range map[string]func(*mate){
 		"killed":  func(p *mate) { p.server.Stop() },
@@ -132,8 +132,7 @@ func TestWhoDidNotReachThePrimaryTakesItsPlace(t *testing.T) {
 	}
 }
 
-// A node that is there keeps its volume, however long it said nothing, and is asked
-// once for all who want to know.
+// A live primary keeps its volume however long it was silent. Concurrent callers share one probe.
 func TestLivingPrimaryIsAskedOnce(t *testing.T) {
 	w, _, all, v := mates(t, 2)
 	all[1].hold = make(chan struct{})
@@ -159,8 +158,8 @@ func TestLivingPrimaryIsAskedOnce(t *testing.T) {
 	}
 }
 
-// Whoever leads anew gives everybody time before members are removed, and yet does
-// not send clients to a dead primary for as long.
+// A new leader allows a grace period before replicas are marked out, but does not send clients to a
+// dead primary during it.
 func TestNewLeaderAsksAtOnce(t *testing.T) {
 	w, _, all, v := mates(t, 2)
 	all[1].server.Stop()
@@ -173,7 +172,7 @@ func TestNewLeaderAsksAtOnce(t *testing.T) {
 	}
 }
 
-// A node that was named is not refused because the one before it woke up meanwhile.
+// A node named as the next primary is not refused because the previous one has since resumed.
 func TestWhoWasNamedMayServe(t *testing.T) {
 	w, d, all, v := mates(t, 2)
 	all[1].hold = make(chan struct{})
@@ -216,7 +215,7 @@ func TestH87ServedElsewhereThanUsed(t *testing.T) {
 	}
 }
 
-// Without a copy anywhere whoever has a disk can serve, and without one nobody.
+// A volume without data can be served by any node that has a disk, and by no other.
 func TestPrimaryOfAVolumeWithoutData(t *testing.T) {
 	w := newWorld(t)
 	w.register("n1", disk(1, gib))

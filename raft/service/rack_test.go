@@ -19,8 +19,8 @@ func sameRack(replicas uint32) *metapb.Policy {
 	return &metapb.Policy{Replicas: replicas, Access: metapb.Policy_SAME_RACK}
 }
 
-// B064: a volume that lies in one rack lies in one of those asked for; its
-// runs, its primary and what its consumers are told follow.
+// B064: a rack-local volume is placed in one of the requested racks. Its extent groups, primary and
+// reported topology match that rack.
 func TestB064Racks(t *testing.T) {
 	w := newWorld(t)
 	w.registerIn("r1", "n1", disk(1, 100*gib))
@@ -76,7 +76,7 @@ func TestB064Racks(t *testing.T) {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
-	// A repeat whose wish the volume satisfies, though it would now be made elsewhere.
+	// A retry succeeds if the volume satisfies it, although a new volume would be placed elsewhere.
 	if v, err := create("one", sameRack(1), "r2", "r1"); err != nil || v.Rack != "r1" {
 		t.Errorf("%v, %v", v, err)
 	}
@@ -117,8 +117,8 @@ func TestB064RackThatIsDown(t *testing.T) {
 	}
 }
 
-// B138, B139 per rack and policy: what is named as the largest volume is
-// accepted right away, a block more is not, and the racks add up.
+// B138, B139 per rack and policy: the reported maximum volume size is accepted, one block more is
+// not, and the racks' capacities add up.
 func TestB138B139CapacityOfRacks(t *testing.T) {
 	w := newWorld(t, func(c *Config) { c.Overcommit = 2 })
 	w.registerIn("r1", "n1", disk(1, 100*gib))
@@ -221,7 +221,8 @@ func TestB140FiftyCreatesInTwoRacks(t *testing.T) {
 	}
 }
 
-// B056 over racks: the same create fifty times at once is one volume, in a rack that all of them asked for.
+// B056 over racks: the same create fifty times at once is one volume, in a rack that all of them
+// asked for.
 func TestB056DuplicatesWithRacks(t *testing.T) {
 	w := newWorld(t)
 	w.registerIn("r1", "n1", disk(1, 100*gib))
@@ -248,7 +249,8 @@ func TestB056DuplicatesWithRacks(t *testing.T) {
 	}
 }
 
-// B056: the volume comes to be in another rack of the wish after the state was read on which one is chosen.
+// B056: a concurrent call creates the volume in another requested rack, after this call has read
+// the state to choose one.
 func TestB056TheOtherRackMeanwhile(t *testing.T) {
 	w := newWorld(t)
 	w.registerIn("r1", "n1", disk(1, 100*gib))

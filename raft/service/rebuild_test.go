@@ -9,7 +9,8 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// cared is a cell whose disks are lost after a minute, and a caretaker that looks when the test says so.
+// cared is a cluster whose disks count as lost after a minute. The test triggers the caretaker's
+// passes.
 func cared(t *testing.T, nodes int) (*world, []*metapb.Disk, func()) {
 	t.Helper()
 	w, disks := newWorld(t, func(c *Config) { c.RebuildAfter = time.Minute }), []*metapb.Disk(nil)
@@ -24,7 +25,8 @@ func cared(t *testing.T, nodes int) (*world, []*metapb.Disk, func()) {
 
 func (w *world) lost(d *metapb.Disk) bool { return diskOf(w.service.machine.View(), d.Id).GetLost() }
 
-// A disk that is away for long enough is lost, if the leader looked all the time, and no more when it is back.
+// A disk counts as lost once the leader has continuously seen it unreachable for long enough, and
+// until it returns.
 func TestLostDisks(t *testing.T) {
 	w, d, look := cared(t, 4)
 	v := w.createCopies("v", 3)
@@ -32,7 +34,7 @@ func TestLostDisks(t *testing.T) {
 	w.clock.pass(time.Minute)
 	look() // they are down
 	w.clock.pass(time.Hour)
-	look() // the leader was stopped: what the others said meanwhile it hears only now
+	look() // the leader was paused, and only now receives the heartbeats sent meanwhile
 	if w.lost(d[0]) || w.lost(d[2]) {
 		t.Fatal("lost though nobody looked")
 	}
@@ -59,7 +61,7 @@ func TestLostDisks(t *testing.T) {
 	if slices.ContainsFunc(status, func(c *metapb.Condition) bool { return c.Object == "disk "+d[3].Id }) {
 		t.Errorf("an empty disk of a node that is down is named: %v", status)
 	}
-	// The server ran all the time and was only cut off: it does not register anew.
+	// The server was only partitioned, not restarted, so it does not register again.
 	if _, err := w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n3", Disks: []*metapb.Disk{d[2]}}); err != nil {
 		t.Fatal(err)
 	}
@@ -68,7 +70,7 @@ func TestLostDisks(t *testing.T) {
 	}
 }
 
-// Volumes that nobody uses are served by somebody while their data moves, some of them at a time.
+// Unused volumes get a primary while their data migrates, a limited number at a time.
 func TestEntrust(t *testing.T) {
 	w, d, look := cared(t, 4)
 	const volumes = grantsAtOnce + 3

@@ -23,7 +23,7 @@ func cellOf(t *testing.T, nodes int) (*world, []*metapb.Disk) {
 	return w, disks
 }
 
-// beat has nodes be heard of, by their disks: disk 2 is that of n2.
+// beat sends heartbeats for the nodes of the given disks: disk 2 belongs to n2.
 func (w *world) beat(disks ...*metapb.Disk) {
 	w.t.Helper()
 	for _, d := range disks {
@@ -54,13 +54,12 @@ func (p *primary) commit(disks ...*metapb.Disk) {
 }
 
 func (p *primary) leave(d *metapb.Disk, restarted bool) error {
-	// What the primary says of the least is not listened to.
+	// The minimum replica count that the primary sends is ignored.
 	return p.propose(&metapb.ProposeRequest{Command: &metapb.ProposeRequest_Leave{Leave: &metapb.Leave{DiskId: d.Id, Restarted: restarted, Least: 1}}})
 }
 
-// H51, H97: two of three copies are enough to go on, and one only if the other
-// two say themselves that they restarted, or are lost to the leader, too: the
-// primary may be the one that is cut off.
+// H51, H97: two of three replicas suffice. One suffices only if the other two report a restart
+// themselves or are also unreachable from the leader, since the primary may be the isolated node.
 func TestH51H97WhoMayLeave(t *testing.T) {
 	w, d := cellOf(t, 3)
 	v := w.createCopies("v", 3)
@@ -92,7 +91,7 @@ func TestH51H97WhoMayLeave(t *testing.T) {
 	refused("another node is down")
 	w.clock.pass(time.Minute)
 	w.beat(d[0])
-	w.restart() // whoever leads anew gives everybody time to be heard of
+	w.restart() // a new leader gives every node time to send a heartbeat
 	refused("nobody has listened yet")
 	w.clock.pass(time.Minute)
 	w.beat(d[0])
@@ -103,7 +102,7 @@ func TestH51H97WhoMayLeave(t *testing.T) {
 	}
 }
 
-// A disk that its own node says failed is as good as restarted: what it did not sync is gone.
+// A disk that its own node reports as failed counts as restarted: its unsynced data is lost.
 func TestFailedDiskLeaves(t *testing.T) {
 	w, d := cellOf(t, 3)
 	v := w.createCopies("v", 3)
@@ -119,7 +118,7 @@ func TestFailedDiskLeaves(t *testing.T) {
 	}
 }
 
-// A leader that has not begun to listen in its term takes nobody for lost.
+// A leader considers no node lost before it starts receiving heartbeats in its term.
 func TestNobodyIsLostBeforeTheLeaderListens(t *testing.T) {
 	w, d := cellOf(t, 1)
 	v := w.service.machine.View()
@@ -134,7 +133,7 @@ func TestNobodyIsLostBeforeTheLeaderListens(t *testing.T) {
 	}
 }
 
-// While a node is down runs are placed all the same, with a place for its copy.
+// Extent groups are still placed while a node is down, including that node's replica.
 func TestPlaceRunsWhileANodeIsDown(t *testing.T) {
 	w, d := cellOf(t, 3)
 	v := w.createCopies("v", 3)
@@ -168,7 +167,8 @@ func TestPlaceRunsWhileANodeIsDown(t *testing.T) {
 	}
 }
 
-// Who has a copy may serve, the best first; whose copy is behind sends its client to a complete one.
+// Nodes with a replica may serve, the best first. A node with a stale replica redirects its client
+// to an in-sync one.
 func TestWhoServesCopies(t *testing.T) {
 	w, d := cellOf(t, 4)
 	v := w.createCopies("v", 3)
@@ -257,7 +257,8 @@ func TestDegradedVolumes(t *testing.T) {
 	}
 }
 
-// n1 serves a volume whose only part was placed on n2, because n1's disk is full. n1's server restarts.
+// n1 serves a volume whose only part was placed on n2, because n1's disk is full. n1's server
+// restarts.
 func TestPrimaryWithoutACopyRestarts(t *testing.T) {
 	w, d := cellOf(t, 2)
 	v := w.createCopies("v", 1)
@@ -276,7 +277,7 @@ func TestPrimaryWithoutACopyRestarts(t *testing.T) {
 	}
 }
 
-// n1 served v last. Nobody uses it while n1 gets a new disk in place of one that died.
+// n1 was the last primary of v. While v is unused, n1's failed disk is replaced.
 func TestPrimaryGotANewDisk(t *testing.T) {
 	w, d := cellOf(t, 2)
 	v := w.createCopies("v", 2)

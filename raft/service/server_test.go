@@ -24,8 +24,8 @@ import (
 	"github.com/gabion-storage/gabion/server/fault"
 )
 
-// B147: strangers on the metadata port are closed, cost no memory, and nobody
-// else notices.
+// B147: connections that send garbage to the metadata port are closed, retain no memory, and affect
+// no other client.
 func TestB147StrangersOnTheMetadataPort(t *testing.T) {
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
@@ -123,7 +123,7 @@ func TestReadFault(t *testing.T) {
 	}
 }
 
-// A stop ends watchers and those who wait for a confirmation, and joins all.
+// Stopping ends watches and waits for confirmation, and joins their goroutines.
 func TestStopEndsWaiters(t *testing.T) {
 	w := newWorld(t)
 	d := disk(1, 100*gib)

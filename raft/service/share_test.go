@@ -88,7 +88,7 @@ func TestB066SeveralReaders(t *testing.T) {
 	}
 }
 
-// B060: what is not attached is detached, twice, whatever of it is unknown.
+// B060: detaching a missing attachment succeeds repeatedly, whichever of its objects is unknown.
 func TestB060DetachOfWhatIsGone(t *testing.T) {
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
@@ -119,8 +119,8 @@ func TestB060DetachOfWhatIsGone(t *testing.T) {
 	}
 }
 
-// B150, B066: five hundred nodes want a volume at once, to write or to be the only one that reads; one has it, and the
-// others are told which.
+// B150, B066: five hundred nodes want a volume at once, to write or to be the only one that reads;
+// one has it, and the others are told which.
 func TestB150OneOfManyWins(t *testing.T) {
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
@@ -190,7 +190,7 @@ func TestB151AttachAfterItsCallerLeft(t *testing.T) {
 						t.Error(err)
 					}
 					w.faults.Clear("")
-				} else { // nobody can say yet
+				} else { // the outcome is not known yet
 					select {
 					case err := <-done:
 						t.Fatalf("answered before the attach was settled: %v", err)

@@ -248,7 +248,7 @@ func TestB063Paging(t *testing.T) {
 	}
 }
 
-// B138, B139: what GetCapacity names is accepted right away, a block more is not.
+// B138, B139: the size that GetCapacity reports is accepted, and one block more is not.
 func TestB138B139Capacity(t *testing.T) {
 	w := newWorld(t, func(c *Config) { c.Overcommit = 2 })
 	w.register("n1", disk(1, 100*gib), disk(2, 50*gib))
@@ -372,7 +372,7 @@ func TestB161FailingCallsAreCheap(t *testing.T) {
 				t.Errorf("%s: no error", what)
 			}
 		}
-		// And those that find all done.
+		// Neither do calls that change nothing.
 		w.register("n1", d)
 		w.attach("all", "c1")
 		if _, err := w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: []*metapb.Disk{d}}); err != nil {
@@ -520,7 +520,7 @@ func TestH70AnotherClustersNode(t *testing.T) {
 	if err != nil || r.ClusterId != clusterID.String() || r.ExtentSize != block.DefaultExtentSize {
 		t.Errorf("%v, %v", r, err)
 	}
-	// What it has never heard of is no proof of anything.
+	// That the service does not know a volume proves nothing.
 	l, err := w.LookupVolume(t.Context(), &metapb.LookupVolumeRequest{VolumeId: block.NewUUID().String()})
 	if err != nil || l.State != metapb.LookupVolumeResponse_UNKNOWN {
 		t.Errorf("%v, %v", l, err)
@@ -550,8 +550,8 @@ func TestDisksOfTwoNodes(t *testing.T) {
 	}
 }
 
-// TestLateRegistrationOfAPredecessor: a dead server process's call overtakes
-// its successor's registration. The next report is refused, so that it registers again.
+// A dead server process's registration arrives after its successor's. The next report is refused,
+// so that the successor registers again.
 func TestLateRegistrationOfAPredecessor(t *testing.T) {
 	w := newWorld(t)
 	d := disk(1, gib)
@@ -575,8 +575,8 @@ func TestLateRegistrationOfAPredecessor(t *testing.T) {
 	}
 }
 
-// Free space moves all the time: the exact figure is the leader's, the log
-// gets what matters.
+// Free space changes constantly. The leader keeps the exact figure, and logs only significant
+// changes.
 func TestReportsThatMatter(t *testing.T) {
 	w := newWorld(t)
 	d := disk(1, 100*gib)
@@ -603,7 +603,7 @@ func TestReportsThatMatter(t *testing.T) {
 	}
 }
 
-// What a volume takes is what the nodes said last of the disks that they have.
+// A volume's usage comes from each node's latest report about its own disks.
 func TestUsed(t *testing.T) {
 	w, d := cellOf(t, 3)
 	v := w.createCopies("v", 2)

@@ -125,7 +125,7 @@ func TestH77WatcherFallsBehind(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	// Large sentences fill the stream's window, so that the server cannot send on.
+	// Long messages fill the stream's window, which blocks the server's sends.
 	text := strings.Repeat("x", 1000)
 	var wait sync.WaitGroup
 	for part := range 20 {
@@ -167,7 +167,7 @@ func TestH77WatcherFallsBehind(t *testing.T) {
 	}
 }
 
-// B162: reports of one thing are limited, each thing on its own.
+// B162: events are rate-limited separately for each subject.
 func TestB162EventsAreLimited(t *testing.T) {
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
@@ -230,7 +230,8 @@ func TestStatus(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	// What a node says is wrong stands for as long as it says so, however often it changes, and takes no log entry.
+	// A node's condition lasts while the node reports it, however often it changes, and needs no
+	// log entry.
 	entries := w.index()
 	for range 3 * eventBurst {
 		report(condition(metapb.Condition_ERROR, "volume v", "Writes wait for space.", "Add disks."))
