@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// The process starts anew once, and keeps what else its runtime was told.
+// The process re-executes itself once, and keeps its other runtime settings.
 func TestStayAwake(t *testing.T) {
 	cmd := exec.Command(os.Args[0])
 	cmd.Env = append(os.Environ(), "GABION_TEST_AWAKE=1", "GODEBUG=madvdontneed=1")

@@ -14,7 +14,7 @@ import (
 
 var quiet = slog.New(slog.DiscardHandler)
 
-// diary is a list of steps that write down what happens to them.
+// diary is a list of steps that record their lifecycle events.
 type diary struct{ lines []string }
 
 func (d *diary) step(name string) Step {
@@ -97,7 +97,8 @@ func TestGroupToldToStopWhileStarting(t *testing.T) {
 	})
 }
 
-// A step that never stops ends the effort after the grace time, and nothing below it is pulled away.
+// If a step never stops, shutdown gives up after the grace period and leaves its dependencies
+// running.
 func TestGroupHungStop(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var d diary
@@ -119,7 +120,7 @@ func TestGroupHungStop(t *testing.T) {
 	})
 }
 
-// A polite step sees its context end and still stops everything below it.
+// If a step returns when its context expires, its dependencies are still stopped.
 func TestGroupStopDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var d diary
@@ -134,7 +135,7 @@ func TestGroupStopDeadline(t *testing.T) {
 	})
 }
 
-// A loop outlives the context that the group was told to end by: its turn comes in the reverse order.
+// A loop outlives the group's context, and stops in reverse order like any other step.
 func TestGroupLoop(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var d diary

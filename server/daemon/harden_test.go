@@ -19,7 +19,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// ballast is what a hardened process takes and gives back again and again, in bytes.
+// ballast is the number of bytes that a hardened process repeatedly allocates and frees.
 const ballast = 64 << 20
 
 func init() {
@@ -61,13 +61,13 @@ func TestMain(m *testing.M) {
 	_, _ = os.Stdin.Read(make([]byte, 1)) // until it is looked at
 }
 
-// comeAndGo returns where ballast bytes were written that nobody uses any more.
+// comeAndGo writes ballast bytes, drops them, and returns their address.
 func comeAndGo() uintptr {
 	return uintptr(unsafe.Pointer(unsafe.SliceData(bytes.Repeat([]byte{1}, ballast))))
 }
 
-// residentPages counts the ballast's pages that are in memory. The size of the
-// whole process would not tell: the race detector keeps a shadow of what is gone.
+// residentPages counts the ballast's resident pages. The process size would mislead, because the
+// race detector keeps shadow memory for freed pages.
 func residentPages(address uintptr) (n int) {
 	pages := make([]byte, ballast/os.Getpagesize())
 	_, _, errno := unix.Syscall(unix.SYS_MINCORE, address, ballast, uintptr(unsafe.Pointer(&pages[0])))
@@ -109,7 +109,7 @@ func harden(t *testing.T) (said string, proc string) {
 	return said, fmt.Sprintf("/proc/%d", cmd.Process.Pid)
 }
 
-// The parts of Harden, each as far as this host lets it: what is not said to be missing is there.
+// Each part of Harden takes effect, unless it is reported as unavailable on this host.
 func TestHarden(t *testing.T) {
 	said, proc := harden(t)
 	has := func(part string) bool { return !strings.Contains(said, part) }
@@ -144,7 +144,7 @@ func TestHarden(t *testing.T) {
 		t.Errorf("%d KiB are locked", locked)
 	}
 	_, kept, _ := strings.Cut(said, "kept ")
-	// What is locked can still be given back. A few new things may lie there since.
+	// Locked memory can still be released. A few pages may have been reused since.
 	if n, err := strconv.Atoi(strings.TrimSpace(kept)); err != nil || n > ballast/os.Getpagesize()/4 {
 		t.Errorf("pages kept of memory that is no longer used: %q, %v", kept, err)
 	}

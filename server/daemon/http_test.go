@@ -113,7 +113,7 @@ func TestHTTPStop(t *testing.T) {
 	http.DefaultClient.CloseIdleConnections()
 }
 
-// B147: what is not HTTP gets nothing, is not news, and disturbs nobody.
+// B147: non-HTTP traffic is not served, is not logged, and disturbs no other client.
 func TestB147ForeignBytesOnTheHTTPPort(t *testing.T) {
 	l, err := ListenTCP("127.0.0.1", 0, "--http-port")
 	if err != nil {

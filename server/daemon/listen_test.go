@@ -71,7 +71,7 @@ func TestB145StaleSocket(t *testing.T) {
 		c.Close()
 	}
 
-	// Somebody takes the path while the first still runs: its end leaves the other's socket alone.
+	// A second listener takes over the path. Closing the first must not remove the new socket.
 	os.Remove(path)
 	second := must("over a path whose socket was removed by hand")
 	first.Close()
