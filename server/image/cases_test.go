@@ -47,7 +47,7 @@ func TestB012StatusAtTheEnd(t *testing.T) {
 		if s := statusOf(t, i, extent, extent, 1); len(s) != 1 || s[0].Hole || s[0].Length > extent {
 			t.Fatalf("%+v", s)
 		}
-		// Appending leaves alone what was there.
+		// Appending preserves the existing entries.
 		before := []block.Status{{Length: 1, Hole: true, Zero: true}}
 		after, err := i.Status(before, 0, extent, 5)
 		ok(t, err)
@@ -258,7 +258,7 @@ func TestB133DamagedMetadataFiles(t *testing.T) {
 					if n := map[string]int{"empty": 32, "half": 16}[damage]; len(lost) != n || lost[n-1] != 31 {
 						t.Fatalf("lost %v", lost)
 					}
-				case indexFile: // cut behind the header and the first page
+				case indexFile: // truncated after the header and the first page
 					if len(lost) > 32 {
 						t.Fatalf("lost %v", lost)
 					}
@@ -272,7 +272,7 @@ func spoil(t *testing.T, m *vfstest.Mem, name string, damage func([]byte) []byte
 	t.Helper()
 	dir, err := m.OpenDir("/disk/volumes/" + volA.String())
 	ok(t, err)
-	if name == imageFile { // too long to read: cut it
+	if name == imageFile { // too long to read: truncate it
 		f, err := dir.Open(name, 0)
 		ok(t, err)
 		info, err := f.Stat()
@@ -294,7 +294,7 @@ func spoil(t *testing.T, m *vfstest.Mem, name string, damage func([]byte) []byte
 	ok(t, vfs.Replace(dir, name, p))
 }
 
-// B142: small writes far apart take what they need and not their surroundings.
+// B142: scattered small writes allocate only the blocks that they touch.
 func TestB142HolesAreHoles(t *testing.T) {
 	forEachDisk(t, func(t *testing.T, d *Disk) {
 		i := newImage(t, d, volA, 16*extent)
@@ -310,7 +310,7 @@ func TestB142HolesAreHoles(t *testing.T) {
 	})
 }
 
-// B160: small trims make no holes in what is allocated, and allocate nothing in holes.
+// B160: small trims neither punch holes in allocated ranges nor allocate space in holes.
 func TestB160SmallTrims(t *testing.T) {
 	forEachDisk(t, func(t *testing.T, d *Disk) {
 		i := newImage(t, d, volA, 2*extent)
@@ -328,8 +328,8 @@ func TestB160SmallTrims(t *testing.T) {
 	})
 }
 
-// B167: a new volume on used space, a grown one, a trimmed one, a partly
-// written block: zeros or one's own data, also after a power cut.
+// B167: a new, grown, trimmed or partly written range reads as zeros or as the volume's own data,
+// also on reused space and after a power cut.
 func TestB167NoOldTenantsData(t *testing.T) {
 	const marker = 0xee
 	m := labFS(t)

@@ -12,7 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// Clients write in all the ways there are while one volume after another is cut off, on a real file system.
+// Clients use every kind of write while clones are created in sequence, on a real file system.
 func TestCutsOnXFS(t *testing.T) {
 	m := mount(t, "xfs")
 	_, err := Init(vfs.OS{}, m.point, labCluster, labConfig().Geometry)
@@ -106,8 +106,8 @@ func TestCutsOnXFS(t *testing.T) {
 	}
 }
 
-// A device fails write-back for a moment (a loop device whose tmpfs is full). The next Sync of the source must say so, and no
-// new volume may lack what was lost, also if a cut has made the kernel write back meanwhile.
+// Write-back fails briefly (a loop device whose tmpfs is full). The source's next Sync must report
+// it, and no clone may lack the lost data, even if cloning triggered the write-back.
 func TestH19WriteBackFailsDuringACut(t *testing.T) {
 	for _, cut := range []bool{false, true} {
 		t.Run(map[bool]string{false: "without a cut", true: "with a cut"}[cut], func(t *testing.T) {

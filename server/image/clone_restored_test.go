@@ -6,7 +6,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// TestH70CutOfWhatIsUsed: a metadata service that was restored from a backup takes a volume for not made yet that was made since, and is used.
+// A metadata service restored from a backup considers a clone pending, although it has since been
+// completed and used.
 func TestH70CutOfWhatIsUsed(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	i := newImage(t, d, volA, extent)

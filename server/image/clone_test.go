@@ -16,7 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
-// into is a cut of all runs of an image.
+// into describes a clone of all extent groups of an image.
 func into(i *Image, volume block.VolumeID, g block.Generation) block.Cut {
 	return block.Cut{Volume: volume, Name: "copy", Size: i.Size(), Generation: g, Runs: allRuns(i)}
 }
@@ -31,7 +31,8 @@ func names(t testing.TB, d *Disk) (list []string) {
 	return list
 }
 
-// A cut has what the image held at its moment, whatever comes before it is finished, and both go their own ways.
+// A clone has the source's content at the clone point, despite writes before it is finished.
+// Afterwards the two are independent.
 func TestCut(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	i := newImage(t, d, volA, 40*extent-4096)
@@ -86,7 +87,7 @@ func TestCut(t *testing.T) {
 	}
 }
 
-// What ends a cut leaves nothing, and is no concern of those who write.
+// An aborted clone leaves no files and does not affect writers.
 func TestCutEnds(t *testing.T) {
 	for name, c := range map[string]struct {
 		end  func(t *testing.T, i *Image)
@@ -117,7 +118,8 @@ func TestCutEnds(t *testing.T) {
 	}
 }
 
-// TestCutFails: a failure ends the cut, not the write that needed the clone, nor the instance.
+// A reflink failure aborts the clone. The write that needed the reflink and the open instance are
+// unaffected.
 func TestCutFails(t *testing.T) {
 	for rule, want := range map[string]error{
 		"clone head.img #2+ enospc":      block.ErrNoSpace,
@@ -171,7 +173,8 @@ func TestCutAgain(t *testing.T) {
 	}
 }
 
-// Nobody waits for a cut that is being finished: no write, no seal, and a close only for what the disk is doing.
+// Finishing a clone blocks neither writes nor seals. Close waits only for the current disk
+// operation.
 func TestCutHoldsNobodyUp(t *testing.T) {
 	for name, end := range map[string]func(t *testing.T, d *Disk, i *Image){
 		"seal": func(t *testing.T, _ *Disk, i *Image) { ok(t, i.Seal(2, 0)) },
@@ -242,7 +245,8 @@ func TestCutIsRefused(t *testing.T) {
 	ok(t, i.FinishCut(t.Context(), volB)) // it went on
 }
 
-// Full disks: an overwrite of what is shared needs space, and is told so before it is begun; a trim frees it even so.
+// On a full disk, overwriting shared blocks needs space and is refused before it starts. A trim
+// still frees space.
 func TestCutFillsTheDisk(t *testing.T) {
 	fs := labFS(t)
 	d := openDisk(t, fs)
@@ -261,7 +265,8 @@ func TestCutFillsTheDisk(t *testing.T) {
 	ok(t, i.Reserve(put(3, 4096, fill(3, 4096))))
 }
 
-// Many write, trim and zero while one volume after another is cut; each must have exactly what was there at its moment (H58, H59).
+// Clones are created during concurrent writes, trims and zero writes. Each must have exactly the
+// content at its clone point (H58, H59).
 func TestCutUnderWrites(t *testing.T) {
 	cutUnderWrites(t, openDisk(t, labFS(t)), 6)
 }
@@ -271,7 +276,7 @@ func cutUnderWrites(t *testing.T, d *Disk, rounds int) {
 	i := newImage(t, d, volA, size)
 	ok(t, i.Birth(1, []block.RunIndex{1}))
 	oracle := make([]byte, size)
-	var moment sync.RWMutex // held shared by each change: nobody changes anything when a cut is made
+	var moment sync.RWMutex // writers hold it shared, so none is active at a clone point
 	stop := make(chan struct{})
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -327,7 +332,8 @@ func cutUnderWrites(t *testing.T, d *Disk, rounds int) {
 	}
 }
 
-// Two cuts begun at one time: the one that is replaced must not become a volume, for nobody clones for it any more.
+// Of two concurrent clones, the replaced one must not become a volume, because writes no longer
+// preserve blocks for it.
 func TestTwoCutsAtOnce(t *testing.T) {
 	held, release := make(chan struct{}), make(chan struct{})
 	var armed atomic.Bool
@@ -353,7 +359,8 @@ func TestTwoCutsAtOnce(t *testing.T) {
 	}
 }
 
-// On a full disk what is allocated can be overwritten. A cut that is under way must not make that fail after it was promised.
+// Allocated blocks can be overwritten on a full disk. A clone in progress must not make such a
+// write fail after its reservation succeeded.
 func TestH67OverwriteBesideACut(t *testing.T) {
 	fs := labFS(t)
 	d := openDisk(t, fs)
@@ -363,14 +370,15 @@ func TestH67OverwriteBesideACut(t *testing.T) {
 	fs.SetCapacity(0)
 	d.space.available.Store(0)
 	w := put(2, 0, fill(2, 4096))
-	if err := i.Reserve(w); err != nil { // told before any copy is written: fair
+	if err := i.Reserve(w); err != nil { // acceptable: refused before any replica is written
 		want(t, err, block.ErrNoSpace)
 		return
 	}
 	ok(t, i.Write(w))
 }
 
-// Any failing sync ends the instance: a device that failed to empty its cache may have lost what other files wrote.
+// Any failing sync ends the instance: a device that failed to empty its cache may have lost what
+// other files wrote.
 func TestSyncOfANewVolumeFails(t *testing.T) {
 	fs, rules := inject(t, labFS(t))
 	d := openDisk(t, fs)
@@ -382,7 +390,8 @@ func TestSyncOfANewVolumeFails(t *testing.T) {
 	want(t, d.Err(), block.ErrIO)
 }
 
-// A server that was restarted while its disk was full makes snapshots again as soon as there is space.
+// A server that was restarted while its disk was full makes snapshots again as soon as there is
+// space.
 func TestDiskOpenedWhileFull(t *testing.T) {
 	fs := labFS(t)
 	d := openDisk(t, fs)
@@ -395,8 +404,9 @@ func TestDiskOpenedWhileFull(t *testing.T) {
 	ok(t, i.Cut(into(i, volB, 1)))
 }
 
-// A sync of the source has failed: the kernel has dropped pages, shows them as clean, and told that once. Until the instance has
-// ended (here its file takes long to remove) a cut shares what lies on the device, and must not become a volume.
+// After a failed sync of the source, the kernel has marked the unwritten pages clean and reported
+// the error once. Until the open instance ends (delayed here by a slow file removal), a clone
+// shares the stale blocks on the device, and must not become a volume.
 func TestH19CutBesideAFailedSync(t *testing.T) {
 	held, release := make(chan struct{}), make(chan struct{})
 	var failing atomic.Bool

@@ -12,7 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
-// digestOf is what Digest has to say, computed from what a reader sees.
+// digestOf computes the expected result of Digest from the data that a reader sees.
 func digestOf(t *testing.T, i *Image, seed uint64, off, length int64) (sums []uint64) {
 	t.Helper()
 	for end := off + length; off < end; off += block.DigestBlock {
@@ -66,7 +66,7 @@ func TestDigestReadsNoHoles(t *testing.T) {
 	if read != block.DigestBlock {
 		t.Errorf("%d bytes were read for one block with data", read)
 	}
-	want(t, i.Digest(1, 15*extent, 2*extent, make([]uint64, 8)), block.ErrCorrupt) // run 1 was never born
+	want(t, i.Digest(1, 15*extent, 2*extent, make([]uint64, 8)), block.ErrCorrupt) // extent group 1 is unallocated
 }
 
 func TestDigestOfABadRange(t *testing.T) {
@@ -81,7 +81,7 @@ func TestDigestOfABadRange(t *testing.T) {
 	ok(t, i.Digest(1, 0, extent, sums))
 }
 
-// A copy that is synced while another one is out forgets what was unflushed and keeps what is behind.
+// Syncing a replica while another is out clears its "unflushed" bits and keeps its "behind" bits.
 func TestBehindOutlivesUnflushed(t *testing.T) {
 	m := labFS(t)
 	i := newImage(t, openDisk(t, m), volA, 40*extent)
@@ -102,7 +102,7 @@ func TestBehindOutlivesUnflushed(t *testing.T) {
 	for seed := range uint64(10) {
 		check(getImage(t, openDisk(t, m.Crash(seed)), volA), fmt.Sprint("after power cut ", seed))
 	}
-	// A write to a region that is only behind is unflushed again, on the disk, before it lands.
+	// A write to a region that is only "behind" durably sets "unflushed" before it changes data.
 	if done, err := i.TryWrite(put(4, 0, fill(2, 512))); done || err != nil {
 		t.Fatalf("written without a mark: %v, %v", done, err)
 	}
@@ -120,8 +120,8 @@ func TestBehindOutlivesUnflushed(t *testing.T) {
 	}
 }
 
-// damagedImage is a volume of 16 written extents, synced and without marks, of which
-// 2 and 3 lost their records and 12 to 15 the end of head.img.
+// damagedImage is a volume of 16 written extents, synced and without dirty bits. Extents 2 and 3
+// have lost their records, and 12 to 15 were truncated from head.img.
 func damagedImage(t *testing.T, m *vfstest.Mem) (lost []block.ExtentIndex) {
 	t.Helper()
 	d := openDisk(t, m)
@@ -147,8 +147,8 @@ func damagedImage(t *testing.T, m *vfstest.Mem) (lost []block.ExtentIndex) {
 	return []block.ExtentIndex{2, 3, 12, 13, 14, 15}
 }
 
-// H49, H26: what a copy lost of a run comes back as zeros that are marked
-// wholly, the rest stays; at every power cut on the way it is lost or that.
+// H49, H26: Restore recreates lost extents as fully dirty zeros and keeps the others. After a power
+// cut at any step, each is either still lost or restored.
 func TestRestoreAfterDamage(t *testing.T) {
 	m := labFS(t)
 	lost := damagedImage(t, m)
@@ -233,8 +233,8 @@ func TestTruncatedExtentsStayLost(t *testing.T) {
 	isAll(t, get(t, i, 12*extent, 4*extent), 0)
 }
 
-// H53: an image that was put back from the past says so at every seal until its marks tell
-// that it may differ everywhere. Whenever the power is cut, one of the two holds.
+// H53: every seal reports a rolled-back image until all its regions are dirty. After a power cut at
+// any step, it is either still reported or fully dirty.
 func TestImageFromThePast(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)

@@ -40,7 +40,7 @@ func TestH49HolesOverOldBytes(t *testing.T) {
 	i, err := d.CreateImage(Description{ID: volA, Name: "v", Size: 20 * extent})
 	ok(t, err)
 	ok(t, i.Seal(3, 0))
-	// Somebody's bytes lie where no extent was ever born.
+	// Old bytes are present in an unallocated range.
 	_, err = i.img.WriteAt(fill(0xee, 3*extent), extent/2)
 	ok(t, err)
 	ok(t, i.img.Sync())
@@ -60,7 +60,8 @@ func TestH49HolesOverOldBytes(t *testing.T) {
 	isAll(t, get(t, i, extent, 4096), 7)
 }
 
-// A punch that finds no space may come after one that went well: the next birth must not take that hole for durable.
+// A hole punch may fail for space after an earlier one succeeded. The next allocation must not
+// assume that the earlier hole is durable.
 func TestH49HoleOfABirthThatFailed(t *testing.T) {
 	m := labFS(t)
 	fs, rules := inject(t, m)
@@ -89,7 +90,7 @@ func TestH65BornAndNeverWritten(t *testing.T) {
 		if lost := i.Lost([]block.RunIndex{0, 2}); len(lost) > 0 {
 			t.Fatalf("%s: lost %v", name, lost)
 		}
-		// The last run ends with the volume; run 1 was never born.
+		// The last extent group ends with the volume; group 1 is unallocated.
 		if lost := i.Lost([]block.RunIndex{1}); len(lost) != block.ExtentsPerRun || lost[0] != 16 {
 			t.Fatalf("%s: run 1 lost %v", name, lost)
 		}
@@ -107,7 +108,7 @@ func TestH66BirthNotCommitted(t *testing.T) {
 	i := newImage(t, openDisk(t, m), volA, 48*extent) // run 0 is committed
 	ok(t, do(i, put(1, 0, fill(1, 4096))))
 	ok(t, i.Birth(1, []block.RunIndex{1})) // never committed
-	// An older birth that was never written is simply born again.
+	// An older allocation that was never written is simply allocated again.
 	ok(t, i.Seal(3, 0))
 	ok(t, i.Birth(3, []block.RunIndex{1}))
 	if lost := i.Lost([]block.RunIndex{1}); len(lost) != 0 {
@@ -148,7 +149,7 @@ func full(t *testing.T, m *vfstest.Mem, d *Disk, left int64) {
 	ok(t, err)
 }
 
-// What an image takes is what was written, and less again after a trim.
+// An image's usage equals the data written, and falls after a trim.
 func TestUsed(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	i := newImage(t, d, volA, 20*extent)
@@ -183,11 +184,11 @@ func TestH68FullAndFreeAgain(t *testing.T) {
 	ok(t, i.Reserve(one))
 	i.Release(one)
 	want(t, i.Reserve(put(2, 3*extent, fill(1, 8193))), block.ErrNoSpace)
-	m.SetCapacity(4096) // whoever else filled it
+	m.SetCapacity(4096) // another program filled the disk
 	want(t, i.Reserve(put(2, 3*extent, fill(1, 512))), block.ErrNoSpace)
 	want(t, i.Birth(1, []block.RunIndex{1}), block.ErrNoSpace)
 
-	// Overwriting works, data or allocated zeros, and a region's first mark as well.
+	// Overwriting data or allocated zeros works, and so does setting a region's first dirty bit.
 	ok(t, do(i, put(3, 0, fill(2, 128<<10))))
 	ok(t, do(i, put(3, extent, fill(2, 64<<10))))
 	ok(t, do(i, erase(block.OpZero, true, 0, 4096)))
@@ -204,7 +205,7 @@ func TestH68FullAndFreeAgain(t *testing.T) {
 	ok(t, d.Err())
 }
 
-// What cannot be written to is not a usable disk; a full one is, since overwriting and trimming work.
+// An unwritable disk is unusable. A full one is usable, since overwrites and trims work.
 func TestOpenOfADiskThatTakesNoFile(t *testing.T) {
 	fs, rules := inject(t, labFS(t))
 	ok(t, rules.Add("open .probe #1 eio"))
@@ -214,7 +215,8 @@ func TestOpenOfADiskThatTakesNoFile(t *testing.T) {
 	openDisk(t, fs)
 }
 
-// Opening an image may take as long as its disk hangs; the look at the others, and whoever waits for that, goes on.
+// Opening an image may block on a hung disk. That must not block the check of other images or its
+// callers.
 func TestCheckDoesNotWaitForAnOpen(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)

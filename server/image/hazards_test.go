@@ -43,7 +43,7 @@ func TestH09NeighbouringSectors(t *testing.T) {
 }
 
 func TestH19FsyncFailsOnce(t *testing.T) {
-	for _, kind := range []string{"eio", "enospc"} { // what a failed sync dropped is gone, whatever it was for
+	for _, kind := range []string{"eio", "enospc"} { // a failed sync loses data, whatever the error
 		t.Run(kind, func(t *testing.T) {
 			m := labFS(t)
 			fs, rules := inject(t, m)
@@ -66,7 +66,7 @@ func TestH19FsyncFailsOnce(t *testing.T) {
 			if errors.Is(d.Err(), block.ErrNoSpace) {
 				t.Fatal("whoever waits for space would wait for ever")
 			}
-			// The next fdatasync would succeed; nobody gets to ask for it.
+			// The next fdatasync would succeed, so it must never be issued.
 			for _, i := range volumes {
 				want(t, i.Sync(), block.ErrIO)
 				want(t, do(i, put(2, 0, fill(9, 4096))), block.ErrIO)
@@ -89,7 +89,8 @@ func TestH19FsyncFailsOnce(t *testing.T) {
 	}
 }
 
-// A sync that fails for a birth consumes the error. Who flushes before the instance has ended does not hear that all is well.
+// A failed sync during allocation consumes the kernel's error. A flush before the open instance
+// ends must not succeed.
 func TestH19FlushBesideAFailedBirth(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		flushed := make(chan error, 1)
@@ -118,7 +119,7 @@ func TestH19FlushBesideAFailedBirth(t *testing.T) {
 	})
 }
 
-// What a failed sync left in the page cache is dropped, whichever process opens the image first.
+// Pages that a failed sync left in the cache are dropped, whichever process opens the image first.
 func TestH19StaleCacheIsDropped(t *testing.T) {
 	dropped := 0
 	fs := vfstest.Inject(labFS(t), func(op vfstest.Op) error {
@@ -151,7 +152,7 @@ func TestH19StaleCacheIsDropped(t *testing.T) {
 	restart(0)
 }
 
-// The proof of continuity is gone before anybody hears of the error.
+// The proof of continuity is removed before any caller sees the error.
 func TestH19NobodyIsToldBeforeTheInstanceEnds(t *testing.T) {
 	m := labFS(t)
 	var d *Disk
@@ -251,7 +252,7 @@ func TestH25FirstWriteToNewFiles(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
 	i := newImage(t, d, volA, 2*extent)
-	ok(t, do(i, put(1, 0, fill(1, 4096)))) // a new image, after birth
+	ok(t, do(i, put(1, 0, fill(1, 4096)))) // a new image, after allocation
 	ok(t, i.Sync())
 	ok(t, do(i, put(2, extent+region, fill(2, 512)))) // a hole
 	ok(t, i.Sync())
@@ -305,14 +306,14 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 	want(t, i.ReadAt(make([]byte, 512), 2*extent), block.ErrCorrupt)
 	want(t, do(i, put(1, 2*extent, fill(1, 512))), block.ErrPrecondition)
 	want(t, i.Birth(1, []block.RunIndex{0}), block.ErrPrecondition) // it may stand for data
-	// The damaged slot may have held any mark.
+	// The damaged slot may have held any dirty bit.
 	if behind, unflushed := marksOf(i, 1); behind != ^uint64(0) || unflushed != ^uint64(0) {
 		t.Fatalf("marks %x %x after damage", behind, unflushed)
 	}
 	if b, u := marksOf(i, 0); b|u != 0 {
 		t.Fatalf("an undamaged record has marks %x %x", b, u)
 	}
-	// A torn header is the older one's turn.
+	// If the header is torn, the older header is used.
 	ok(t, i.Seal(2, 0))
 	ok(t, i.Seal(3, 0))
 	last := i.index.header.offset()
@@ -332,7 +333,8 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 	}
 }
 
-// badPage is a page that cannot be read while it is bad, nor a part of it be written. A write of all of it makes it good.
+// badPage is a page that cannot be read while it is bad, nor a part of it be written. A write of
+// all of it makes it good.
 func badPage(fs vfs.FS, name string, at int64) (_ vfs.FS, bad *bool) {
 	bad = new(bool)
 	return vfstest.Inject(fs, func(op vfstest.Op) error {
@@ -349,7 +351,8 @@ func badPage(fs vfs.FS, name string, at int64) (_ vfs.FS, bad *bool) {
 	}), bad
 }
 
-// H26 on a hard disk, where a torn sector is one that cannot be read: one of each page, as the image is opened and later.
+// H26 on a hard disk, where a torn sector is one that cannot be read: one of each page, as the
+// image is opened and later.
 func TestH26UnreadableSector(t *testing.T) {
 	for _, at := range []int64{0, pageSize, headerSize, headerSize + pageSize} {
 		fs, bad := badPage(labFS(t), indexFile, at)
@@ -373,7 +376,7 @@ func TestH26UnreadableSector(t *testing.T) {
 	}
 }
 
-// A part of a block that cannot be read cannot be written either, which is no reason to end the disk for all its volumes.
+// A partial write to an unreadable block fails, but does not fail the disk for all its volumes.
 func TestPartOfAnUnreadableBlock(t *testing.T) {
 	for _, mode := range []Mode{Buffered, Direct} {
 		fs, bad := badPage(labFS(t), imageFile, 4096)
@@ -420,7 +423,7 @@ func TestH27RecordBeforeData(t *testing.T) {
 			return nil
 		}
 		checked++
-		// What a power cut at this moment leaves for certain already marks the range.
+		// The range's dirty bits must already be durable.
 		i := getImage(t, openDisk(t, m.Crash(0)), volA)
 		for e := i.index.geometry.Extent(op.Offset); e <= i.index.geometry.Extent(op.Offset+op.Length-1); e++ {
 			behind, unflushed := marksOf(i, e)
@@ -487,7 +490,7 @@ func TestH28ClearRacesWithAWrite(t *testing.T) {
 	if !marked(0) || !marked(1) {
 		t.Fatal("cleared after a sync that did not cover the write")
 	}
-	// A power cut now: what is not synced is still marked.
+	// After a power cut now, unsynced regions are still dirty.
 	cut := getImage(t, openDisk(t, m.Crash(1)), volA)
 	if b, u := marksOf(cut, 0); b&u&1 == 0 {
 		t.Fatal("an unsynced write is not marked on the disk")

@@ -72,7 +72,7 @@ func TestUnfinishedImagesGo(t *testing.T) {
 	}
 }
 
-// An image whose directory somebody removed under the running server can be made anew.
+// An image can be recreated after its directory was removed while the server ran.
 func TestRemovedDirectory(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
@@ -174,7 +174,7 @@ func TestSyncsAreShared(t *testing.T) {
 	})
 }
 
-// Concurrent first writers share commits of their marks.
+// Concurrent first writes share commits of their dirty bits.
 func TestFirstWritersShareCommits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		started, proceed := make(chan struct{}), make(chan struct{})
@@ -288,7 +288,7 @@ func TestIdleVolumesAreSmall(t *testing.T) {
 		i, err := d.CreateImage(Description{ID: block.VolumeID{UUID: block.UUID{1, byte(n)}}, Size: block.MaxVolumeSize})
 		ok(t, err)
 		ok(t, i.Seal(1, 0))
-		// A few runs at both ends, written, flushed and gone idle.
+		// A few extent groups at both ends are written and flushed, then go idle.
 		runs := []block.RunIndex{0, 1, 2, 65535}
 		ok(t, i.Birth(1, runs))
 		ok(t, do(i, put(1, block.MaxVolumeSize-4096, fill(1, 4096))))
@@ -406,7 +406,7 @@ func TestHeldOffReadsAreHandedOff(t *testing.T) {
 	tries := func(text string) {
 		t.Helper()
 		rules.Clear()
-		ok(t, do(i, put(1, 0, p))) // marks the region
+		ok(t, do(i, put(1, 0, p))) // sets the region's dirty bits
 		ok(t, rules.Add("tryread * * "+text))
 		ok(t, rules.Add("trywrite * * "+text))
 		if done, err := i.TryReadAt(p, 0); done || err != nil {
@@ -425,7 +425,7 @@ func TestHeldOffReadsAreHandedOff(t *testing.T) {
 	tries("unsupported")
 }
 
-// WriteCached does what only the page cache can hold up, and nothing else.
+// WriteCached accepts only writes that can block on nothing but the page cache.
 func TestWriteCached(t *testing.T) {
 	fs := labFS(t)
 	d := openDisk(t, fs)
@@ -459,7 +459,7 @@ func TestWriteCached(t *testing.T) {
 	ok(t, d.Close())
 }
 
-// Whoever tries a write on an image that was closed meanwhile has its credit back.
+// A write attempted on an image that has been closed releases its credit.
 func TestTriesOnAClosedImageGiveTheirCreditBack(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	i := newImage(t, d, block.VolumeID{UUID: block.NewUUID()}, 4*block.MinExtentSize)
@@ -488,8 +488,8 @@ func (f *later) PostRead(_ []byte, _ int64, c block.Completion) bool {
 	return true
 }
 
-// Whoever hears of one posted operation begins others, and is who tells of all that a
-// disk does: it must not wait for a close, which waits for what it has yet to tell.
+// A completion callback may post more I/O, and runs on the goroutine that delivers all of a disk's
+// completions. It must not wait for Close, which waits for those completions.
 func TestNothingWaitsForClose(t *testing.T) {
 	d := openDisk(t, labFS(t), func(c *Config) { c.Mode = Direct })
 	i := newImage(t, d, volA, 4*extent)

@@ -8,10 +8,9 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
-// TestKillAtEveryOperation kills the process before each file operation, lets
-// a successor do the same work again, and then cuts the power. What the first
-// life had written without a sync is in the page cache: the successor sees it,
-// and must not take it for durable.
+// TestKillAtEveryOperation kills the process before each file operation, lets a successor repeat
+// the work, and then cuts the power. The successor sees the first process's unsynced writes in the
+// page cache, and must not assume that they are durable.
 func TestKillAtEveryOperation(t *testing.T) {
 	for at := 1; ; at += strikeEvery {
 		m := labFS(t)
@@ -24,7 +23,7 @@ func TestKillAtEveryOperation(t *testing.T) {
 		})
 		finished := survives(func() { lifetime(t, dying, true, func() {}) })
 		m.Kill()
-		// What a step has confirmed must hold before the next sync, too.
+		// A step's confirmed result must also hold before the next sync.
 		d := lifetime(t, m, false, func() {
 			d := openDisk(t, m.Crash(0))
 			i := getImage(t, d, volA)
@@ -57,9 +56,8 @@ func survives(f func()) (finished bool) {
 	return true
 }
 
-// lifetime is work that can be repeated. In its first life it finds old bytes
-// where run 1 is to be born and run 2 to be restored. look is called after steps that no sync of the
-// data follows.
+// lifetime is a repeatable workload. The first process finds old bytes where it allocates extent
+// group 1 and restores group 2. look is called after steps that no data sync follows.
 func lifetime(t *testing.T, fs vfs.FS, first bool, look func()) *Disk {
 	d, err := Open(fs, labConfig())
 	ok(t, err)
@@ -98,7 +96,7 @@ func lifetime(t *testing.T, fs vfs.FS, first bool, look func()) *Disk {
 	return d
 }
 
-// judgeCut looks at the volume that was cut off before the last writes.
+// judgeCut checks the clone that was created before the last writes.
 func judgeCut(t *testing.T, at int, d *Disk) {
 	t.Helper()
 	i := getImage(t, d, volC)
@@ -110,7 +108,8 @@ func judgeCut(t *testing.T, at int, d *Disk) {
 	isAll(t, get(t, i, 16*extent, extent), 0)
 }
 
-// comeAndGo has run 0 of a volume move away and run 1 move here, whatever the last life left of both.
+// comeAndGo migrates extent group 0 off the disk and group 1 onto it, whatever state the previous
+// process left.
 func comeAndGo(t *testing.T, d *Disk) {
 	i, err := d.CreateImage(Description{ID: volB, Name: "b", Size: 32 * extent})
 	ok(t, err)

@@ -57,7 +57,7 @@ func openDisk(t testing.TB, fs vfs.FS, change ...func(*Config)) *Disk {
 	return d
 }
 
-// newImage makes an image of size bytes, sealed at 1, with its first run born.
+// newImage creates an image of size bytes, sealed at 1, with its first extent group allocated.
 func newImage(t testing.TB, d *Disk, id block.VolumeID, size int64) *Image {
 	t.Helper()
 	i, err := d.CreateImage(Description{ID: id, Name: "vol", Size: size, Version: 1, Policy: map[string]string{"replicas": "1"}})
@@ -120,7 +120,7 @@ func want(t testing.TB, err, target error) {
 	}
 }
 
-// allRuns is every run of the volume.
+// allRuns lists every extent group of the volume.
 func allRuns(i *Image) (runs []block.RunIndex) {
 	for r := range block.RunIndex(i.index.geometry.Runs(i.Size())) {
 		runs = append(runs, r)
@@ -128,7 +128,7 @@ func allRuns(i *Image) (runs []block.RunIndex) {
 	return runs
 }
 
-// marksOf are an extent's masks as they are in memory now.
+// marksOf returns an extent's in-memory dirty bits.
 func marksOf(i *Image, e block.ExtentIndex) (behind, unflushed uint64) {
 	i.index.mu.Lock()
 	defer i.index.mu.Unlock()

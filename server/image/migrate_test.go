@@ -11,7 +11,8 @@ import (
 
 func runs(list ...block.RunIndex) []block.RunIndex { return list }
 
-// unsettled checks what is unsettled beside committed runs, if up to a generation runs were moved away.
+// unsettled checks which extent groups are unsettled, given the committed groups and the generation
+// up to which groups migrated off the disk.
 func unsettled(t *testing.T, i *Image, committed []block.RunIndex, moved block.Generation, want ...block.RunIndex) {
 	t.Helper()
 	got, strangers, err := i.Unsettled(committed, moved)
@@ -21,7 +22,8 @@ func unsettled(t *testing.T, i *Image, committed []block.RunIndex, moved block.G
 	}
 }
 
-// H50: a run that arrives counts for nothing until it is settled, whatever is done to its records, and the others go on.
+// H50: an incoming extent group does not count until it is settled, whatever happens to its
+// records. Other groups are unaffected.
 func TestH50ArrivingUntilSettled(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
@@ -66,7 +68,8 @@ func TestH50ArrivingUntilSettled(t *testing.T) {
 	ok(t, i.Birth(2, runs(3)))
 }
 
-// H49: a run moves away and comes back, where its old bytes lie. They are gone, and so is what an attempt left that died.
+// H49: an extent group migrates off a disk and back. Neither its old bytes nor those of a failed
+// attempt reappear.
 func TestH49RunComesBack(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
@@ -99,7 +102,7 @@ func TestH49RunComesBack(t *testing.T) {
 	}
 }
 
-// While what a run left is being removed the volume's other runs are written to, also for the first time.
+// Removing a migrated extent group does not block writes to other groups, including first writes.
 func TestRemovalHoldsUpNobody(t *testing.T) {
 	var i *Image
 	hold, held := make(chan struct{}), make(chan struct{})
@@ -129,7 +132,8 @@ func TestRemovalHoldsUpNobody(t *testing.T) {
 	isAll(t, get(t, i, 0, 4096), 2)
 }
 
-// A write that was on its way when its run moved away lands before the run is removed, and not in what comes there next.
+// An in-flight write completes before its migrated extent group is removed, so it cannot reach a
+// later allocation.
 func TestRemovalWaitsForWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		hold, held := make(chan struct{}), make(chan struct{})

@@ -24,37 +24,37 @@ const sectorSize = 512
 // is named by a number; 0 is zeros.
 type model struct {
 	id         block.VolumeID
-	origin     block.VolumeID // of the first of the volumes that it was cut from
+	origin     block.VolumeID // the root of its chain of clones
 	sure, size int64          // size confirmed, size asked for
 	generation [2]block.Generation
 	born       map[block.RunIndex]bool  // confirmed
-	missed     map[block.RunIndex]bool  // restored and not born: whoever began one way goes on that way
+	missed     map[block.RunIndex]bool  // restored rather than allocated; a retry must also restore
 	whole      map[block.RunIndex]bool  // restored, and not cleared since: every region is behind
-	moves      map[block.RunIndex]stage // on the move, or removed since it was last born
+	moves      map[block.RunIndex]stage // migrating, or removed since its last allocation
 	next       uint64
 	sectors    map[int64]*sectorModel
 	names      []string // volume.json may carry any of these
 	exists     [2]bool  // before and after a running creation or deletion
-	attempt    bool     // a cut that is not known to be used: another may replace it
+	attempt    bool     // a clone not known to be in use, which another may replace
 	older      *model   // what it replaces, while it does
 	buf        []byte
 }
 
-// stage is how far a run has come on its way to the disk, or from it.
+// stage is the progress of an extent group's migration to or from the disk.
 type stage uint8
 
 const (
-	comes   stage = iota + 1 // Arrive runs: whatever is there counts for nothing
-	arrived                  // told as unsettled, whatever happens
-	stays                    // Settle runs: it is there, and may be told
-	goes                     // Settle runs: whatever is there counts for nothing
+	comes   stage = iota + 1 // during Arrive: the content is undefined
+	arrived                  // always reported as unsettled
+	stays                    // during Settle: present, and may be reported as unsettled
+	goes                     // during Settle: the content is undefined
 	gone                     // nothing is left
 )
 
-// loose reports whether what is there of a run may be anything, as long as it is told.
+// loose reports whether an extent group may have any content, provided it is reported as unsettled.
 func (m *model) loose(r block.RunIndex) bool { return m.moves[r] == comes || m.moves[r] == goes }
 
-// forget is how a run looks that nothing was ever written to.
+// forget resets an extent group to its unwritten state.
 func (m *model) forget(r block.RunIndex) {
 	delete(m.born, r)
 	delete(m.missed, r)
@@ -118,7 +118,7 @@ type world struct {
 	disk   *Disk
 	vols   map[block.VolumeID]*model
 	made   bool   // the disk's Init has returned
-	making *model // of a cut that is under way
+	making *model // the clone in progress
 	source block.VolumeID
 	cut    func() // called before every file operation
 	busy   bool   // in cut: its own operations are not cut
@@ -185,12 +185,12 @@ func (w *world) birth(id block.VolumeID, r block.RunIndex) {
 	m.born[r] = true
 }
 
-// orphan is a birth that nobody hears of.
+// orphan makes an allocation that is never committed.
 func (w *world) orphan(id block.VolumeID, r block.RunIndex) {
 	ok(w.t, w.image(id).Birth(w.vols[id].generation[0], []block.RunIndex{r}))
 }
 
-// restore brings back a run that the copy missed. Old bytes lie there.
+// restore recreates an extent group that the replica missed, over old bytes.
 func (w *world) restore(id block.VolumeID, r block.RunIndex) {
 	m, i := w.vols[id], w.image(id)
 	delete(m.moves, r)
@@ -203,7 +203,7 @@ func (w *world) restore(id block.VolumeID, r block.RunIndex) {
 	m.born[r] = true
 }
 
-// arrive begins to move a run here, or begins anew.
+// arrive starts or restarts the migration of an extent group to this disk.
 func (w *world) arrive(id block.VolumeID, r block.RunIndex) {
 	m := w.vols[id]
 	m.moves[r] = comes
@@ -212,7 +212,7 @@ func (w *world) arrive(id block.VolumeID, r block.RunIndex) {
 	m.moves[r] = arrived
 }
 
-// keep ends the move of a run that is here.
+// keep ends a migration with the extent group on this disk.
 func (w *world) keep(id block.VolumeID, r block.RunIndex) {
 	m := w.vols[id]
 	m.moves[r], m.born[r] = stays, true
@@ -220,7 +220,7 @@ func (w *world) keep(id block.VolumeID, r block.RunIndex) {
 	delete(m.moves, r)
 }
 
-// remove ends the move of a run that is elsewhere.
+// remove ends a migration with the extent group on another disk.
 func (w *world) remove(id block.VolumeID, r block.RunIndex) {
 	m := w.vols[id]
 	delete(m.born, r)
@@ -260,7 +260,7 @@ func (w *world) sync(id block.VolumeID) {
 	}
 }
 
-// clear is what a primary does when all is quiet. equal: with all members in.
+// clear clears dirty bits as an idle primary does. equal means that all replicas are in sync.
 func (w *world) clear(id block.VolumeID, equal bool) {
 	w.sync(id)
 	m, kinds := w.vols[id], Unflushed
@@ -291,7 +291,7 @@ func (w *world) rename(id block.VolumeID, name string) {
 	m.names = []string{name}
 }
 
-// begin cuts a volume off another. Both have the same numbers up to here, and none from here on.
+// begin starts a clone. Source and clone share the content numbers so far, but no later ones.
 func (w *world) begin(source, id block.VolumeID, g block.Generation) {
 	src, m := w.vols[source], newModel(id)
 	m.origin, m.next, m.names = src.origin, src.next+1<<32, []string{"copy"}
@@ -312,14 +312,14 @@ func (w *world) begin(source, id block.VolumeID, g block.Generation) {
 	w.making, w.source = m, source
 }
 
-// endCut: what happens to a source ends its cut.
+// endCut records that an operation on the source aborted its clone.
 func (w *world) endCut(source block.VolumeID) {
 	if w.source == source {
 		w.making = nil
 	}
 }
 
-// finish makes the new volume whole. Until then there is none, or what an earlier attempt left.
+// finish completes the clone. Until then it is absent, or left from an earlier attempt.
 func (w *world) finish() {
 	m := w.making
 	m.exists, m.older = [2]bool{false, true}, w.vols[m.id]
@@ -420,7 +420,8 @@ func (m *model) check(i *Image, killed, adopt bool) error {
 	return nil
 }
 
-// checkHalfGone looks at runs that are being removed: what is there of them has its data, and not what is left of that.
+// checkHalfGone checks extent groups that are being removed: any part still present has its data
+// intact.
 func (m *model) checkHalfGone(i *Image, killed, adopt bool) error {
 	for r, state := range m.moves {
 		if adopt || state != goes {
@@ -450,7 +451,7 @@ func (m *model) checkExtent(i *Image, e block.ExtentIndex, killed, adopt bool) e
 		}
 	}
 	if m.loose(e.RunOf()) {
-		if !adopt && bytes.Count(p, []byte{0}) != len(p) { // it was removed, and born again
+		if !adopt && bytes.Count(p, []byte{0}) != len(p) { // it was removed and allocated again
 			return fmt.Errorf("extent %d shows what was removed", e)
 		}
 		return nil
@@ -474,7 +475,8 @@ func (m *model) checkExtent(i *Image, e block.ExtentIndex, killed, adopt bool) e
 	return nil
 }
 
-// bearRest checks that births which were not confirmed are in nobody's way. Where the model goes on, nothing is changed.
+// bearRest checks that unconfirmed allocations do not obstruct new ones. It changes nothing if the
+// model continues.
 func (m *model) bearRest(i *Image, adopt bool) error {
 	var known, rest []block.RunIndex
 	for r := range block.RunIndex(i.index.geometry.Runs(i.Size())) {
@@ -492,7 +494,7 @@ func (m *model) bearRest(i *Image, adopt bool) error {
 	return errors.Join(i.Seal(g, 0), i.Settle(g, here, left), i.Birth(g, slices.DeleteFunc(rest, func(r block.RunIndex) bool { return slices.Contains(here, r) })))
 }
 
-// unsettled checks what a seal would be told of runs on the move, and says what becomes of them.
+// unsettled checks which migrating extent groups a seal would report, and decides their outcome.
 func (m *model) unsettled(i *Image, known []block.RunIndex, adopt bool) (here, left []block.RunIndex, err error) {
 	var moved block.Generation
 	if slices.Contains(slices.Collect(maps.Values(m.moves)), goes) {
@@ -561,7 +563,7 @@ func (m *model) checkSector(n int64, p []byte, marks Marks, killed, adopt bool) 
 	switch {
 	case adopt && !killed:
 		s.durable, s.since, s.acked = number, nil, number
-	case adopt && number != s.current(): // what was running when it was killed never landed
+	case adopt && number != s.current(): // a write in flight at the kill never took effect
 		s.since, s.acked = append(s.since, number), number
 	}
 	return nil
@@ -629,7 +631,7 @@ func TestPowerCutAtEveryOperation(t *testing.T) {
 	}
 }
 
-// everything does each mutating operation, and each after each that matters.
+// everything performs each mutating operation, in each order that matters.
 func everything(w *world) {
 	const K, E = 1 << 10, extent
 	w.init()
@@ -645,17 +647,17 @@ func everything(w *world) {
 	w.write(volA, block.OpZero, false, 4*K, 2*K)        // short: zeros in place
 	w.write(volA, block.OpTrim, false, 512, 32*K)       // off the grid
 	w.write(volA, block.OpZero, true, 64*K+512, 20*K)   // allocated zeros
-	w.clear(volA, true)                                 // a flush and clean marks
-	w.write(volA, block.OpWrite, false, 4*K, 4*K)       // marked anew
+	w.clear(volA, true)                                 // a flush that clears the dirty bits
+	w.write(volA, block.OpWrite, false, 4*K, 4*K)       // dirty again
 	w.write(volA, block.OpTrim, false, E, E)            // a whole extent
 	w.create(volB, 3*E)                                 // a neighbour
-	w.seal(volB, 4)                                     // born under its own generation
+	w.seal(volB, 4)                                     // allocated under its own generation
 	w.birth(volB, 0)                                    //
 	w.write(volB, block.OpWrite, false, 0, 16*K)        // same addresses, other content
-	w.grow(volA, 20*E)                                  // into the run and beyond
+	w.grow(volA, 20*E)                                  // within the extent group and beyond
 	w.write(volA, block.OpWrite, false, 15*E, 4*K)      // what growth added
-	w.birth(volA, 1)                                    // a run of its own
-	w.write(volA, block.OpWrite, false, 16*E-4*K, 12*K) // over the border of runs
+	w.birth(volA, 1)                                    // a new extent group
+	w.write(volA, block.OpWrite, false, 16*E-4*K, 12*K) // across two extent groups
 	w.rename(volA, "second")                            // volume.json
 	w.clear(volB, true)                                 //
 	w.seal(volA, 2)                                     // a new primary
@@ -664,21 +666,21 @@ func everything(w *world) {
 	w.delete(volB)                                      //
 	w.write(volA, block.OpWrite, false, 8*K, 4*K)       //
 	w.grow(volA, 34*E)                                  // room for
-	w.restore(volA, 2)                                  // a run that was born while this copy was out
+	w.restore(volA, 2)                                  // a group allocated while this replica was out
 	w.write(volA, block.OpWrite, false, 32*E, 4*K)      // behind, not unflushed
-	w.clear(volA, false)                                // another copy is out
+	w.clear(volA, false)                                // another replica is out
 	w.write(volA, block.OpWrite, false, 0, 8*K)         // behind, and unflushed again
 	w.clear(volA, false)                                //
 	w.clear(volA, true)                                 // all are in again
 	w.write(volA, block.OpWrite, false, 32*E, 4*K)      //
 	w.delete(volA)                                      //
-	w.create(volC, 32*E)                                // with runs that come and go
+	w.create(volC, 32*E)                                // with migrating extent groups
 	w.seal(volC, 1)                                     //
 	w.birth(volC, 0)                                    //
 	w.write(volC, block.OpWrite, false, 0, 4*K)         //
 	w.orphan(volC, 1)                                   // is never committed,
 	w.seal(volC, 2)                                     // since its primary dies
-	w.arrive(volC, 1)                                   // it is moved here, after it was born elsewhere
+	w.arrive(volC, 1)                                   // it migrates here, after allocation elsewhere
 	w.write(volC, block.OpWrite, false, 16*E, 8*K)      // it is copied
 	w.clear(volC, false)                                //
 	w.write(volC, block.OpWrite, false, 16*E+4*K, 8*K)  // and written to
@@ -687,12 +689,12 @@ func everything(w *world) {
 	w.sync(volC)                                        //
 	w.keep(volC, 1)                                     // it has all of it
 	w.write(volC, block.OpWrite, false, 17*E, 4*K)      //
-	w.remove(volC, 0)                                   // a run that was moved away
+	w.remove(volC, 0)                                   // a group that migrated off the disk
 	w.seal(volC, 3)                                     //
 	w.arrive(volC, 0)                                   // comes back,
 	w.write(volC, block.OpWrite, false, E, 4*K)         //
 	w.remove(volC, 0)                                   // but not wholly
-	w.orphan(volC, 0)                                   // a birth that is never committed
+	w.orphan(volC, 0)                                   // an allocation that is never committed
 	w.seal(volC, 4)                                     //
 	w.birth(volC, 0)                                    // and one that is
 	w.write(volC, block.OpWrite, false, E, 4*K)         //
@@ -700,7 +702,7 @@ func everything(w *world) {
 	w.write(volC, block.OpWrite, false, E+2*K, 4*K)     // of part of what it shares,
 	w.write(volC, block.OpTrim, false, 16*E, 32*K)      // of more,
 	w.write(volC, block.OpZero, true, 17*E, 4*K)        //
-	w.remove(volC, 0)                                   // and of a whole run
+	w.remove(volC, 0)                                   // and of a whole extent group
 	w.finish()                                          //
 	w.begin(volC, volD, 2)                              // its primary died before it said so: another one
 	w.write(volC, block.OpWrite, false, 16*E, 4*K)      //
@@ -801,7 +803,7 @@ func life(w *world, rng *rand.Rand) {
 	}
 }
 
-// cutStep has volC made of another volume, sooner or later.
+// cutStep advances the cloning of another volume into volC.
 func cutStep(w *world, rng *rand.Rand) {
 	attempt := w.vols[volC]
 	there := attempt != nil && attempt.exists[0]
@@ -878,7 +880,7 @@ func randomStep(w *world, rng *rand.Rand, id block.VolumeID, m *model) {
 	}
 }
 
-// writeSome does any mutation somewhere in a run.
+// writeSome applies a random mutation within an extent group.
 func (w *world) writeSome(rng *rand.Rand, id block.VolumeID, r block.RunIndex) {
 	op := []block.Op{block.OpWrite, block.OpWrite, block.OpWrite, block.OpTrim, block.OpZero}[rng.IntN(5)]
 	limit := min(w.vols[id].sure, int64(r+1)*16*extent) - int64(r)*16*extent

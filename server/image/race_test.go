@@ -2,5 +2,6 @@
 
 package image
 
-// strikeEvery is which file operations are struck: under the race detector all of them take minutes.
+// strikeEvery is the interval between interrupted file operations. Interrupting all of them takes
+// minutes under the race detector.
 const strikeEvery = 8

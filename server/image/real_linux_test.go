@@ -43,7 +43,8 @@ func mount(t *testing.T, kind string) *mounted {
 
 func (m *mounted) mount() error { return command("mount", "-o", "loop", m.file, m.point) }
 
-// unmount returns when no mount of the file system is left: a process that began its own mount namespace meanwhile keeps a copy.
+// unmount returns when no mount of the file system is left: a process that began its own mount
+// namespace meanwhile keeps a copy.
 func (m *mounted) unmount() {
 	m.t.Helper()
 	ok(m.t, command("umount", m.point))
@@ -87,7 +88,7 @@ func command(args ...string) error {
 	return nil
 }
 
-// TestRealFileSystems runs what only a kernel can answer for on XFS and ext4.
+// TestRealFileSystems tests behaviour that needs a real kernel, on XFS and ext4.
 func TestRealFileSystems(t *testing.T) {
 	for _, kind := range []string{"xfs", "ext4"} {
 		t.Run(kind, func(t *testing.T) {
@@ -169,8 +170,8 @@ type told chan error
 func (c told) Complete(err error) { c <- err }
 func (c told) Settle()            { close(c) }
 
-// realPosted has I/O done that no goroutine waits for: only direct I/O of whole
-// blocks, where nothing has to be marked first and other I/O is under way.
+// realPosted checks asynchronous I/O. It is used only for direct I/O of whole blocks, when no dirty
+// bit must be set first and other I/O is in flight.
 func realPosted(t *testing.T, d *Disk) {
 	const blocks, at = 64, 60 * extent
 	i := getImage(t, d, volA)
@@ -199,7 +200,7 @@ func realPosted(t *testing.T, d *Disk) {
 		}
 		return posted
 	}
-	ok(t, do(i, put(10, at, fill(1, blocks*grain)))) // marks its regions
+	ok(t, do(i, put(10, at, fill(1, blocks*grain)))) // sets its regions' dirty bits
 	if w := put(11, at+512, vfs.AlignedBuffer(grain)); i.Post(w, make(told, 1)) {
 		t.Error("a write was posted that is not of whole blocks")
 	}
@@ -254,8 +255,8 @@ func realHeldUp(t *testing.T, m *mounted, d *Disk) {
 	ok(t, <-write)
 }
 
-// realFrozen: a write to a frozen file system holds up nobody else, not even the garbage collector. The thaw does not
-// hang on this process, which might stand.
+// realFrozen checks that a write to a frozen file system blocks no other goroutine, nor the garbage
+// collector. The thaw does not depend on this process, which might be stalled.
 func realFrozen(t *testing.T, m *mounted, d *Disk) {
 	i := getImage(t, d, volA)
 	w := put(14, 60*extent, vfs.AlignedBuffer(grain))
@@ -298,7 +299,8 @@ func realFull(t *testing.T, d *Disk) {
 		}
 		ok(t, err)
 	}
-	// Without credits the kernel says it: each block is old or new, and the instance goes on.
+	// Without credits, the kernel reports the error. Each block is old or new, and the open
+	// instance survives.
 	err := i.Write(put(2, off-chunk, fill(0x80, 3*chunk)))
 	want(t, err, block.ErrNoSpace)
 	i.disk.space.held.Store(0)
@@ -365,7 +367,7 @@ func realRemount(t *testing.T, m *mounted) {
 	ok(t, d.Close())
 }
 
-// realReadOnly: a file system that an error, or somebody, made read-only is not a usable disk.
+// realReadOnly checks that a file system made read-only by an error or an operator is unusable.
 func realReadOnly(t *testing.T, m *mounted) {
 	ok(t, command("mount", "-o", "remount,ro", m.point))
 	_, err := Open(vfs.OS{}, m.config(Buffered))
@@ -407,7 +409,7 @@ func realHuge(t *testing.T, m *mounted, kind string) {
 	isAll(t, get(t, i, 1000*16*extent, 4096), 1)
 }
 
-// realMountLost: the mount goes away under a running disk; nothing lands below it.
+// realMountLost removes the mount under an open disk. Nothing is written to the mount point.
 func realMountLost(t *testing.T, m *mounted) {
 	c := m.config(Buffered)
 	d := m.open(c)
