@@ -11,7 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
-// Seals take turns on a disk that works. On a dead or hung one they time out together.
+// Seals are queued on a healthy disk. On a dead or hung disk they time out together.
 func TestSealQueue(t *testing.T) {
 	const turns = 20
 	for _, c := range []struct {
@@ -79,7 +79,8 @@ func TestCongestedDiskIsNotHung(t *testing.T) {
 	})
 }
 
-// The first request of a quiet volume waits for a slot, but only a second for volumes that are stuck.
+// An idle volume's first request waits for a slot, but only for a second if stuck volumes hold the
+// slots.
 func TestWakeup(t *testing.T) {
 	for _, c := range []struct{ freed, want time.Duration }{
 		{2 * core.TickEvery, 2 * core.TickEvery},

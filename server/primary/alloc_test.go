@@ -7,7 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// syncStream completes on the spot and counts.
+// syncStream completes requests synchronously and counts them.
 type syncStream struct {
 	n    atomic.Int64
 	wake chan struct{}

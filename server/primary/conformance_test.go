@@ -8,7 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// TestConformance: a disk that does all in line under a flush volume, and one that does nothing in line under a write-through volume.
+// TestConformance covers a flush volume on a disk that completes all I/O inline, and a
+// write-through volume on a disk that completes none inline.
 func TestConformance(t *testing.T) {
 	for _, slow := range []bool{false, true} {
 		t.Run(fmt.Sprintf("slow=%v", slow), func(t *testing.T) {

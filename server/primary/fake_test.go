@@ -35,23 +35,23 @@ type memMember struct {
 	cleared   []block.Sequence
 	full      bool // no credit for writes
 
-	cut      block.Cut // the last one
+	cut      block.Cut // the latest clone
 	cutData  []byte    // the beginning of its content
-	cutWhole bool      // FinishCut was asked for
+	cutWhole bool      // FinishCut was called
 
 	posts     bool          // writes are posted, and complete before TryPost returns
 	submitted bool          // since then
-	slow      bool          // nothing is done in line
+	slow      bool          // no I/O completes inline
 	gate      chan struct{} // not nil: Write, Read, Sync and Digest wait for it
-	gated     string        // not empty: of these and Seal only this one does
-	waiting   int           // how many did
-	frozen    chan struct{} // not nil: what is done in line waits for it, too
+	gated     string        // if set, the only call that waits; may also be Seal
+	waiting   int           // number of calls that waited
+	frozen    chan struct{} // not nil: inline I/O waits for it, too
 	writeErr  error
 	readErr   error
 	syncErr   error
 	writes    int
 	available bool
-	far       bool   // behind a link
+	far       bool   // remote, reached over a link
 	tickets   int    // given out by seals over links
 	exact     bool   // a seal reports missing allocations
 	asked     func() // not nil: called before each Status
@@ -62,7 +62,7 @@ func newMember(disk block.DiskID, g block.Geometry, size int64) *memMember {
 		disk: disk, geometry: g, born: make(map[block.RunIndex]bool), moving: make(map[block.RunIndex]bool), available: true,
 		incarnation: block.Incarnation{Boot: id(0xb0), Process: id(0xc0), Instance: id(0xd0)},
 	}
-	if size > 0 { // mapped, so that it takes memory only where something is written, and the race detector none
+	if size > 0 { // mmap: only written pages use memory, and the race detector adds none
 		data, err := syscall.Mmap(-1, 0, int(size), syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_ANON|syscall.MAP_PRIVATE)
 		if err != nil {
 			panic(err)
@@ -115,7 +115,7 @@ func (m *memMember) Seal(_ context.Context, by block.Seal) (block.Sealed, error)
 	return block.Sealed{Incarnation: m.incarnation, Generation: before, Unflushed: m.unflushed, Lost: m.lost, Unsettled: m.unsettled(by)}, nil
 }
 
-// unsettled lists the runs of interrupted migrations; mu is held.
+// unsettled lists the extent groups of interrupted migrations; mu is held.
 func (m *memMember) unsettled(by block.Seal) (runs []block.RunIndex) {
 	for _, r := range slices.Sorted(maps.Keys(m.born)) {
 		if m.moving[r] || by.Moved > 0 && !slices.Contains(by.Born, r) {
@@ -179,7 +179,7 @@ func (m *memMember) Settle(_ context.Context, g block.Generation, here, gone []b
 	return nil
 }
 
-// remove leaves nothing of a run. Called with mu held.
+// remove deletes an extent group completely. Called with mu held.
 func (m *memMember) remove(r block.RunIndex) {
 	delete(m.born, r)
 	delete(m.moving, r)
@@ -422,8 +422,8 @@ func (m *memMember) ClearMarks(_ context.Context, g block.Generation, upto block
 	return m.stale(g)
 }
 
-// farMember is a copy behind a link. Each seal gives it a ticket, with which what
-// was sent before is refused.
+// farMember is a remote replica. Each seal issues a new ticket, so requests sent before the seal
+// are rejected.
 type farMember struct {
 	*memMember
 	ticket int // guarded by memMember.mu
@@ -591,7 +591,8 @@ func (s *memMetadata) PlaceRuns(_ context.Context, _ block.VolumeID, g block.Gen
 	return placed, nil
 }
 
-// ReplaceDisk has the first disk that leaves replaced by one that place names and the run is not on.
+// ReplaceDisk replaces the first leaving disk with one that place returns and that does not hold
+// the extent group yet.
 func (s *memMetadata) ReplaceDisk(_ context.Context, _ block.VolumeID, _ block.Generation, run block.RunIndex) (Run, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -687,13 +688,13 @@ func (s *memMetadata) edit(f func(*Map)) {
 	s.m.Volume.Version++
 }
 
-// memStream is a client connection that remembers what was completed.
+// memStream is a client connection that records completions.
 type memStream struct {
 	done   chan *block.Request
 	closed chan error
 	moved  atomic.Int32
 	buf    func(r *block.Request) error
-	asked  chan func() // not nil: Submit may wait, and this gets what hands off
+	asked  chan func() // not nil: Submit may block; receives the handoff function
 }
 
 func newStream() *memStream {

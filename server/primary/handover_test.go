@@ -12,8 +12,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// H40: a volume is handed over under load: what ran is answered and synced, the
-// rest comes back, and until the cell knows nobody opens it here.
+// H40: in a handover under load, started requests are answered and synced, and the rest are
+// returned. The volume cannot be reopened here until the cluster has recorded the handover.
 func TestH40HandOver(t *testing.T) {
 	r := newRig(t, nil)
 	volume := r.meta.m.Volume.ID
@@ -83,7 +83,8 @@ func TestH40HandOver(t *testing.T) {
 	}
 }
 
-// H40: a disk that hangs does not let a volume go in order: what is in flight has an unknown end, so its client is let go.
+// H40: a hung disk prevents an orderly handover. The outcome of in-flight requests is unknown, so
+// their client is disconnected.
 func TestH40HandOverThatHangs(t *testing.T) {
 	r := newRig(t, nil)
 	c, idle := r.open("/1/1"), r.open("/1/1")
@@ -111,7 +112,8 @@ func TestH40HandOverThatHangs(t *testing.T) {
 	c.wait()
 }
 
-// H40: the last sync of a disk does not end. The volume is free again when time is over, so that others can go on without that disk.
+// H40: a disk's final sync hangs. The volume is released after the timeout, so that another server
+// can continue without that disk.
 func TestH40LastSyncHangs(t *testing.T) {
 	r := newRig(t, nil)
 	c := r.open("/1/1")
@@ -136,7 +138,7 @@ func TestH40LastSyncHangs(t *testing.T) {
 	close(gate)
 }
 
-// A volume that is closed or unknown is only resigned.
+// For a closed or unknown volume, a handover only resigns the grant.
 func TestHandOverOfAClosedVolume(t *testing.T) {
 	r := newRig(t, nil)
 	told := 0
@@ -152,7 +154,7 @@ func TestHandOverOfAClosedVolume(t *testing.T) {
 	c.must(c.write(0, block4k(1)))
 }
 
-// An operator moves a volume while its server stops: one hand-over is over before the next one begins.
+// An operator moves a volume while its server stops. The two handovers are serialized.
 func TestHandOversAtOnce(t *testing.T) {
 	r := newRig(t, nil)
 	c := r.open("")

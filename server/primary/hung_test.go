@@ -13,7 +13,8 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
-// hang has one kind of call to the disk wait, or with "" each that may, until the returned function is called.
+// hang blocks one kind of disk call, or with "" every kind that may block, until the returned
+// function is called.
 func (m *memMember) hang(call string) (release func()) {
 	gate := make(chan struct{})
 	m.set(func() { m.gate, m.gated = gate, call })
@@ -23,7 +24,8 @@ func (m *memMember) hang(call string) (release func()) {
 	}
 }
 
-// written allocates a run before the volume opens. Its replicas may differ in the first extents.
+// written allocates an extent group before the volume opens. Its replicas may differ in the first
+// extents.
 func (r *rig) written(run block.RunIndex, extents int64, copies ...*memMember) {
 	g := r.disk.geometry
 	r.meta.edit(func(m *Map) {
@@ -50,8 +52,8 @@ func (r *rig) left() (disks []block.DiskID) {
 	return disks
 }
 
-// TestHungComparisonHoldsUpItsRunsOnly: copies are compared, as many stretches at a time as may be, and a disk of theirs
-// answers nothing. Those on other disks are compared all the same, and read.
+// A disk hangs while reconciliation runs at its concurrency limit. Extent groups on other disks are
+// still reconciled and can be read.
 func TestHungComparisonHoldsUpItsRunsOnly(t *testing.T) {
 	r := newRig(t, nil)
 	run := r.disk.geometry.RunSize()
@@ -67,11 +69,11 @@ func TestHungComparisonHoldsUpItsRunsOnly(t *testing.T) {
 	c.must(err)
 }
 
-// TestWhoHangsInAComparisonLeaves: of two copies elsewhere that are compared, the disk of one hangs while its server
-// answers. That one leaves, whatever it was asked for, and the other one serves.
+// While two remote replicas are reconciled, the disk of one hangs although its server responds.
+// That replica is marked out, whichever call hung, and the other serves the volume.
 func TestWhoHangsInAComparisonLeaves(t *testing.T) {
 	for _, c := range []struct {
-		disk int // the second one is given what it lacks
+		disk int // the second disk is the repair target
 		call string
 	}{{0, "Digest"}, {0, "Read"}, {1, "Digest"}} {
 		t.Run(fmt.Sprintf("%s of %d", c.call, c.disk+1), func(t *testing.T) {
@@ -99,8 +101,8 @@ func TestWhoHangsInAComparisonLeaves(t *testing.T) {
 	}
 }
 
-// TestSuccessionDoesNotWaitForAHungCopy: another server serves the volume now, and a write hangs in a copy elsewhere. Its
-// client is let go, to send it there.
+// The primary is deposed while a write hangs on a remote replica. The client is disconnected, so
+// that it can resend the write to the new primary.
 func TestSuccessionDoesNotWaitForAHungCopy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newMembersRig(t)
@@ -118,8 +120,8 @@ func TestSuccessionDoesNotWaitForAHungCopy(t *testing.T) {
 	})
 }
 
-// TestFrozenFileSystemDoesNotStopTheClock: a write that waited for space begins with a tick, in a file system that is
-// frozen. The clock of all volumes does not wait for it.
+// A tick restarts a write that was parked for space, and the file system is frozen. The write must
+// not block the ticker, which all volumes share.
 func TestFrozenFileSystemDoesNotStopTheClock(t *testing.T) {
 	r := newRig(t, nil)
 	c := r.open("/1/1")
@@ -142,8 +144,9 @@ func TestFrozenFileSystemDoesNotStopTheClock(t *testing.T) {
 	c.must(c.wait().Err)
 }
 
-// TestHungDiskIsForAnotherServer: a disk of this node hangs, in a write that others have done or as the volume is opened.
-// Others could serve without it, and whoever gives volumes up is told.
+// A local disk hangs, either in a write that the other replicas completed or while the volume
+// opens. Another server could serve without that disk, so the hang is reported to the component
+// that resigns volumes.
 func TestHungDiskIsForAnotherServer(t *testing.T) {
 	hung := func(t *testing.T, r *rig, within time.Duration) {
 		t.Helper()

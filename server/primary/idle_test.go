@@ -11,7 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
-// A client connects after the core has decided to close, and before the manager has heard of that.
+// A client connects after the core has decided to close, but before the manager knows.
 func TestSessionMeetsClosingVolume(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t, nil)

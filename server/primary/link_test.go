@@ -16,7 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/server/replica/link"
 )
 
-// linkDisks reaches far members over links that can be cut.
+// linkDisks reaches remote replicas over links that a test can break.
 type linkDisks struct {
 	*memDisks
 	dialer link.Dialer
@@ -28,7 +28,7 @@ type linkDisks struct {
 
 var linkCluster = block.ClusterID{UUID: id(0x77)}
 
-// overLinks puts links between a rig and its far members.
+// overLinks puts links between a rig and its remote replicas.
 func overLinks(t testing.TB, r *rig) *linkDisks {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -39,7 +39,7 @@ func overLinks(t testing.TB, r *rig) *linkDisks {
 	})
 }
 
-// overPipes is overLinks for tests with their own time.
+// overPipes is overLinks for tests that use a fake clock.
 func overPipes(t testing.TB, r *rig) *linkDisks {
 	ln := bufconn.Listen(1 << 16)
 	return linkBy(t, r, ln, ln.DialContext)
@@ -85,7 +85,7 @@ func (d *linkDisks) Member(ctx context.Context, v VolumeInfo, disk block.DiskID)
 	return c, nil
 }
 
-// cut ends the last link to a disk.
+// cut breaks the latest link to a disk.
 func (d *linkDisks) cut(disk block.DiskID) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

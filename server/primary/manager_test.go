@@ -61,7 +61,7 @@ func TestH03ClosingDropsWhatWasNotSent(t *testing.T) {
 		t.Fatal("Disconnect returned while a write was in flight")
 	default:
 	}
-	// H04: nor is a newer session answered.
+	// H04: a newer session is not accepted yet either.
 	opened := make(chan *client)
 	go func() { opened <- r.open("/1/2") }()
 	select {
@@ -80,8 +80,8 @@ func TestH03ClosingDropsWhatWasNotSent(t *testing.T) {
 	}
 }
 
-// TestB019StalledReaderHoldsUpItself: a client that takes no data, and some of
-// whose reads are started by others' goroutines, blocks nobody, nor itself.
+// A client that does not read its replies blocks no other client and does not deadlock, even if
+// other clients' goroutines start some of its reads.
 func TestB019StalledReaderHoldsUpItself(t *testing.T) {
 	r := newRig(t, nil)
 	a, b := r.open("/1/1"), r.open("/1/1")
@@ -110,8 +110,8 @@ func TestB019StalledReaderHoldsUpItself(t *testing.T) {
 	}
 }
 
-// TestReportedBeforeItWaits: what a batch has done in line is answered although
-// a later read of it waits for the client.
+// Requests that a batch completed inline are answered even though a later read in the batch waits
+// for the client.
 func TestReportedBeforeItWaits(t *testing.T) {
 	r := newRig(t, nil)
 	c := r.open("")
@@ -147,7 +147,8 @@ func TestPostedAndAnsweredAtOnce(t *testing.T) {
 	})
 }
 
-// newTwoDiskRig is a rig of whose first two runs, which are written, the first is on r.disk and the second on other.
+// newTwoDiskRig returns a rig with two written extent groups: the first on r.disk, the second on
+// other.
 func newTwoDiskRig(t *testing.T) (r *rig, other *memMember, c *client) {
 	r = newRig(t, nil)
 	g := r.m.cfg.Geometry
@@ -161,7 +162,7 @@ func newTwoDiskRig(t *testing.T) (r *rig, other *memMember, c *client) {
 	return r, other, c
 }
 
-// TestHungDiskHoldsUpItsRunsOnly: one of the volume's disks answers nothing.
+// A hung disk blocks only its own extent groups.
 func TestHungDiskHoldsUpItsRunsOnly(t *testing.T) {
 	r, other, c := newTwoDiskRig(t)
 	g := r.m.cfg.Geometry
@@ -181,8 +182,8 @@ func TestHungDiskHoldsUpItsRunsOnly(t *testing.T) {
 	}
 }
 
-// TestHungDiskHoldsUpItsRunsOnlyInLine: one batch has requests for a disk that answers nothing, and its goroutine waits
-// for it in line. All for the other disk are answered, those that may wait as well as soon as the goroutine is replaced.
+// A batch's goroutine blocks inline on a hung disk. All of the batch's requests for the other disk
+// are answered; those that may block are answered once the goroutine has been replaced.
 func TestHungDiskHoldsUpItsRunsOnlyInLine(t *testing.T) {
 	r, other, c := newTwoDiskRig(t)
 	g := r.m.cfg.Geometry
@@ -220,7 +221,7 @@ func TestHungDiskHoldsUpItsRunsOnlyInLine(t *testing.T) {
 	<-submitted
 }
 
-// TestH72DetachIsConfirmedWhenDrained, for an open volume and for one that is not open.
+// A detach is confirmed once its requests have drained, whether or not the volume is open.
 func TestH72DetachIsConfirmedWhenDrained(t *testing.T) {
 	r := newRig(t, nil)
 	c := r.open("")
@@ -265,8 +266,7 @@ func TestIntentOfAClosedVolumeIsConfirmed(t *testing.T) {
 	}
 }
 
-// TestChangeDuringAFailedGrantIsConfirmed: a detach comes while a client's
-// opening is under way, and that fails.
+// A detach that arrives while a client is opening the volume is confirmed even if the open fails.
 func TestChangeDuringAFailedGrantIsConfirmed(t *testing.T) {
 	r := newRig(t, func(m *Map) { m.Generation, m.Node = 3, "n1" })
 	granting, answer := make(chan struct{}), make(chan struct{})
@@ -363,7 +363,8 @@ func TestOpenIsDoneOnce(t *testing.T) {
 	}
 }
 
-// A node that the metadata service does not know (it was restored from before) is no reason to refuse a client for good.
+// A metadata service restored from an old backup may not know this node. That must not refuse a
+// client permanently.
 func TestOpenOnAnUnknownNodeIsNotPermanent(t *testing.T) {
 	r := newRig(t, nil)
 	r.meta.fail = func(call string) error {
@@ -399,7 +400,7 @@ func TestOpenGivesUpWithItsContext(t *testing.T) {
 	r.open("/1/1")
 }
 
-// TestCloseFinishesAndSyncs: what runs is answered, nothing new is accepted, every disk is synced at the end.
+// Close answers in-flight requests, accepts no new ones, and finally syncs every disk.
 func TestCloseFinishesAndSyncs(t *testing.T) {
 	r := newRig(t, nil)
 	c := r.open("")
@@ -452,7 +453,7 @@ func TestDescribe(t *testing.T) {
 	}
 }
 
-// TestNewAttachmentIsFound: the volume is open, the attachment is newer than its map.
+// An open volume accepts an attachment that is newer than its map.
 func TestNewAttachmentIsFound(t *testing.T) {
 	r := newRig(t, nil)
 	r.open("")
@@ -514,7 +515,7 @@ func (c *client) hammer(rnd *rand.Rand, k int64) {
 			clear(model[off : off+n])
 		case op == 4:
 			c.must(c.do(&block.Request{Op: block.OpFlush}))
-		case op == 5: // all write one value each into one place: a read sees one of them, whole
+		case op == 5: // each client fills the same range with its value; a read is never torn
 			c.must(c.write(4096, bytes.Repeat([]byte{byte(k + 1)}, 16384)))
 			got, err := c.read(4096, 16384)
 			c.must(err)

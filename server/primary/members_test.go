@@ -47,8 +47,7 @@ func TestConformanceOfMembers(t *testing.T) {
 	})
 }
 
-// TestMembersComeAndGo has clients hammer a volume while one of its members at a
-// time goes away and comes back; in the end all have the same.
+// Under load, one replica at a time becomes unreachable and returns. All replicas end up identical.
 func TestMembersComeAndGo(t *testing.T) {
 	seeds(t, 2, func(t *testing.T, rnd *rand.Rand) {
 		newMembersRig(t).comeAndGo(t, rnd, func(block.DiskID) {})
@@ -105,7 +104,8 @@ func (r *rig) comeAndGo(t *testing.T, rnd *rand.Rand, cut func(block.DiskID)) {
 	}
 }
 
-// TestRunsMoveUnderLoad drains one disk after the other while clients hammer the volume: each run moves to the disk that was emptied before.
+// TestRunsMoveUnderLoad drains the disks in turn under load. Each extent group migrates to the
+// previously drained disk.
 func TestRunsMoveUnderLoad(t *testing.T) {
 	seeds(t, 1, func(t *testing.T, rnd *rand.Rand) {
 		r := newMembersRig(t)
@@ -179,7 +179,7 @@ func differ(a, b *memMember) string {
 	return ""
 }
 
-// dump is what the core thinks, for a test that failed.
+// dump returns the core's state for a failure message.
 func (r *rig) dump() string {
 	out := ""
 	for _, v := range r.m.volumes {

@@ -11,7 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A run leaves the disk that BLOCK_STATUS is just asking, and is removed there.
+// An extent group migrates, and is removed from its old disk while BLOCK_STATUS is querying that
+// disk.
 func TestStatusOfARunThatMoves(t *testing.T) {
 	r := newRig(t, nil)
 	to := r.addFar(1, 2*rigSize)[0]
@@ -71,7 +72,7 @@ func TestMoveAndHandOver(t *testing.T) {
 	})
 }
 
-// A volume is closed in haste while it asks for another place for a run.
+// A volume is closed abruptly while it is requesting a migration target.
 func TestMoveOfAClosedVolume(t *testing.T) {
 	r := newRig(t, nil)
 	to := r.addFar(1, 2*rigSize)[0]

@@ -20,9 +20,8 @@ import (
 
 var rewrite = flag.Bool("rewrite", false, "write the scripts' output into testdata; look at the diff")
 
-// TestScripts runs testdata/*.txt against a core. A line is a verb with its
-// arguments; the indented lines below it are what came out. The verbs are in
-// script.verb.
+// TestScripts runs testdata/*.txt against a core. A line is a verb with its arguments; the indented
+// lines below it are the expected output. The verbs are in script.verb.
 //
 // Calls to disks and to the metadata service are answered at once unless their
 // kind is on hold ("hold sync"); requests that were started wait for "finish".
@@ -181,7 +180,7 @@ func diskName(d block.DiskID) string { return string(d.UUID[:1]) }
 
 func volumeName(v block.VolumeID) string { return string(v.UUID[:1]) }
 
-// verb does one line of a script.
+// verb executes one line of a script.
 func (s *script) verb(verb string, args []string) {
 	switch verb {
 	case "volume": // [write-through] [on-full=error] [replicas=N] [runs=0:A,2:A+B] [disks=A,B] [out=B]: the state of the metadata
@@ -190,14 +189,14 @@ func (s *script) verb(verb string, args []string) {
 	case "disk": // A [boot=N] [process=N] [instance=N] [unflushed[=false]] [lost=N] [away[=false]] [far]
 		s.disk(args[0], args[1:])
 		return
-	case "place": // A,B+C: where runs are allocated
+	case "place": // A,B+C: where extent groups are allocated
 		disks := strings.Split(args[0], ",")
 		s.meta.place = func(r block.RunIndex) []block.DiskID { return disksOf(disks[int(r)%len(disks)]) }
 		return
 	case "mark": // A extent:region,...: sets dirty bits
 		s.mark(args)
 		return
-	case "fail": // call error...: what the next calls of this kind are answered without being done; "lose": done, but
+	case "fail": // call error...: the next such calls fail without effect; with "lose" they take effect
 		s.fails[args[0]] = append(s.fails[args[0]], args[1:]...)
 		return
 	case "hold":
@@ -205,7 +204,7 @@ func (s *script) verb(verb string, args []string) {
 			s.held[a] = true
 		}
 		return
-	case "grant": // "orderly": the last one gave the volume up, for this one
+	case "grant": // "orderly": the previous primary handed over to this one
 		var before Map
 		if has(args, "orderly") {
 			before = Map{Node: "n1", Generation: s.meta.m.Generation, Orderly: true}
@@ -220,7 +219,7 @@ func (s *script) verb(verb string, args []string) {
 			s.t.Fatal(err)
 		}
 		return
-	case "go": // [kind]: answers what was on hold; [grow:A], [sync:A]: that of one disk, and the rest stays
+	case "go": // [kind]: answers held calls; [grow:A], [sync:A]: only those of one disk
 		s.letGo(args)
 	case "connect": // name [attachment=1] [epoch=1] [session=0] [stream=N attempt=N [generation=N]]
 		cn := &Conn{Attachment: block.AttachmentID{UUID: id(byte(number(args, "attachment", 1)))},
@@ -265,7 +264,7 @@ func (s *script) verb(verb string, args []string) {
 		}
 	case "space":
 		s.core.SpaceChanged()
-	case "back": // A: the disk is there again
+	case "back": // A: the disk is reachable again
 		s.core.DiskChanged(diskID(args[0]))
 	case "hand-over":
 		s.core.HandOver()
@@ -452,7 +451,7 @@ func (s *script) finish(args []string) {
 	}
 }
 
-// settle lets the core go on, answering everything that is not on hold.
+// settle runs the core, answering every call that is not on hold.
 func (s *script) settle() {
 	for {
 		var o Output
@@ -661,7 +660,7 @@ func (s *script) marks(a ReadMarks) {
 	s.core.Marked(a, all, a.Of[0], err)
 }
 
-// equalise fails at its target.
+// equalise performs a repair. A failure is attributed to the target.
 func (s *script) equalise(a Equalise) {
 	err := s.next("fail equalise")
 	s.printf("equalise %s from %s [%dk+%dk]#%d: %s", diskName(a.To.Disk), diskName(a.From.Disk), a.Offset>>10, a.Length>>10, a.Sequence, errorName(err))

@@ -141,7 +141,7 @@ func TestServe(t *testing.T) {
 				t.Error("unborn does not read as zeros")
 			}
 			c.must(c.write(4096, block4k(1)))
-			c.must(c.write(5<<20, bytes.Repeat([]byte{2}, 9<<20))) // spans two unallocated runs
+			c.must(c.write(5<<20, bytes.Repeat([]byte{2}, 9<<20))) // spans two unallocated extent groups
 			c.must(c.do(&block.Request{Op: block.OpTrim, Offset: 6 << 20, Length: 1 << 20}))
 			c.must(c.do(&block.Request{Op: block.OpTrim, Offset: 40 << 20, Length: 20 << 20}))
 			c.must(c.do(&block.Request{Op: block.OpZero, Offset: 30 << 20, Length: 4096, NoHole: true, FUA: true}))
@@ -166,7 +166,7 @@ func TestServe(t *testing.T) {
 	}
 }
 
-// H08: a trim that begins while BLOCK_STATUS is answered, and is not durable, does not show.
+// H08: BLOCK_STATUS does not expose a concurrent trim that is not yet durable.
 func TestStatusWhileTrimming(t *testing.T) {
 	r := newRig(t, nil)
 	c := r.open("/1/1")
