@@ -25,8 +25,8 @@ func seeds(t *testing.T, n int, f func(t *testing.T, r *rand.Rand)) {
 	}
 }
 
-// TestRangeLock compares the lock with the rule in its shortest form: an entry
-// waits for every earlier entry that conflicts with it. A promotion changes which are earlier.
+// TestRangeLock checks the lock against a minimal model: an entry waits for every earlier entry
+// that conflicts with it. A promotion changes the order.
 func TestRangeLock(t *testing.T) {
 	type entry struct {
 		op      *Op
@@ -132,7 +132,8 @@ func TestRunTable(t *testing.T) {
 	}
 }
 
-// BenchmarkLockMany is one arrival and one release among 4,096 entries: scattered, or all in a row.
+// BenchmarkLockMany measures one arrival and one release among 4,096 entries, scattered or all in a
+// row.
 func BenchmarkLockMany(b *testing.B) {
 	for name, stride := range map[string]int64{"scattered": 1 << 30, "in a row": 4096} {
 		b.Run(name, func(b *testing.B) {

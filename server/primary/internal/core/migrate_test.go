@@ -168,7 +168,8 @@ func (m *handled) open() *Conn {
 	return cn
 }
 
-// The new disk's link ends while MoveRun is under way; a write that it had is answered after the command's outcome.
+// The target disk's link breaks while MoveRun is pending. A write sent to that disk completes after
+// the command's outcome is known.
 func TestMoveLosesTheNewDisk(t *testing.T) {
 	m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(3)}}, {1, []block.DiskID{numbered(4)}}}, 3, 4)
 	m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(4)}}, nil }
@@ -204,7 +205,8 @@ func TestMoveLosesTheNewDisk(t *testing.T) {
 	}
 }
 
-// A run is placed on a migration's target disk, which fails while another disk is being sealed.
+// An extent group is allocated on a migration's target disk, which fails while another disk is
+// being sealed.
 func TestMoveAndBirthShareADiskThatFails(t *testing.T) {
 	m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
 	m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil }
@@ -266,7 +268,7 @@ func TestMoveToADiskThatHangs(t *testing.T) {
 	}
 }
 
-// All replicas of a run fail during its migration, which must then free its slot.
+// All replicas of an extent group fail during its migration, which must then free its slot.
 func TestMoveWithoutSources(t *testing.T) {
 	m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
 	m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil }
@@ -286,7 +288,7 @@ func TestMoveWithoutSources(t *testing.T) {
 	}
 }
 
-// There is no place for one run, and there is for the others.
+// One extent group has no migration target. The others still migrate.
 func TestMoveGoesOnWithOtherRuns(t *testing.T) {
 	m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}, {1, []block.DiskID{numbered(1), numbered(4), numbered(3)}}, {2, []block.DiskID{numbered(1), numbered(4), numbered(3)}}}, 1, 2, 3, 4)
 	m.replace = func() (Run, error) {
