@@ -12,7 +12,7 @@ func snapshot(c *Copy, id byte, g block.Generation) block.Cut {
 	return block.Cut{Volume: block.VolumeID{UUID: block.UUID{0xcc, id}}, Name: "snap", Size: c.desc.Size, Generation: g, Runs: []block.RunIndex{0}}
 }
 
-// A cut is made and finished by the copy that was sealed last, and a seal ends it.
+// Only the most recently sealed Copy can start and finish a clone, and a new seal aborts it.
 func TestCut(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -60,7 +60,8 @@ func TestCut(t *testing.T) {
 	n.must(s.Close())
 }
 
-// An attempt may have left its copy on a disk that has nothing of the volume now. That is no sign of a lost map, until somebody used it.
+// An earlier attempt may have left a clone on a disk that is not a member. That indicates a lost
+// map only if the clone was used.
 func TestCutOfAnEarlierAttempt(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -80,8 +81,8 @@ func TestCutOfAnEarlierAttempt(t *testing.T) {
 	n.must(s.Close())
 }
 
-// FinishCut has passed the fence, and its goroutine is held up right there while the next
-// primary seals the copy and begins its own attempt. What goes on then must not complete that: its TakeCut is not committed.
+// FinishCut stalls just after the fence, while the next primary seals the replica and starts its
+// own attempt. The stalled call must not finish that attempt, whose TakeCut is not committed.
 func TestLateFinishCut(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -99,7 +100,8 @@ func TestLateFinishCut(t *testing.T) {
 
 	third, _ := n.copyOf(s, first, 6, 0)
 	n.must(write(third, 6, 1, 'b'))
-	// This disk takes no part in the next attempt, so the new volume has it as a member that is out, admitted in 2.
+	// This disk takes no part in the next attempt, so the new volume has it as a member that is
+	// out, admitted in 2.
 	left := n.copy(s, image.Description{ID: snapshot(first, 1, 2).Volume, Name: "snap", Size: first.desc.Size}, 0)
 	sealed, err := left.Seal(ctx, block.Seal{Generation: 3, Admitted: 2, Size: first.desc.Size, Born: []block.RunIndex{0}})
 	n.must(err)

@@ -18,7 +18,7 @@ func (n *node) copyOf(s *Store, c *Copy, g block.Generation, runs ...block.RunIn
 	return n.admitted(s, c, g, 0, runs...)
 }
 
-// admitted is copyOf for a copy that last became a member in a generation.
+// admitted is copyOf for a replica that was last admitted in the given generation.
 func (n *node) admitted(s *Store, c *Copy, g, admitted block.Generation, runs ...block.RunIndex) (*Copy, block.Sealed) {
 	n.t.Helper()
 	other, err := s.Copy(c.desc, c.Disk())
@@ -28,8 +28,8 @@ func (n *node) admitted(s *Store, c *Copy, g, admitted block.Generation, runs ..
 	return other, sealed
 }
 
-// H29: what came by an older seal is refused, whatever it is. The same
-// generation is asked to try again, since its primary goes on; an older one ends.
+// H29: every operation under an older seal is rejected. The error is retryable within the same
+// generation, whose primary continues, and final for an older one.
 func TestH29OnlyTheLastSealCounts(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -74,8 +74,8 @@ func TestH29OnlyTheLastSealCounts(t *testing.T) {
 	n.must(s.Close())
 }
 
-// H29: a primary gave a seal up and sealed anew, and then the first one arrives: what serves goes on. A newer generation
-// may come by any copy.
+// H29: an abandoned seal that arrives after its retry does not disturb the serving Copy. A newer
+// generation may seal through any Copy.
 func TestH29LateSealOfAnEarlierAttempt(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -142,7 +142,8 @@ func TestH29SealDrainsItsOwnGeneration(t *testing.T) {
 	})
 }
 
-// Whoever seals, and however many write at that time: after a seal has answered nobody else's write lands.
+// Once a seal has returned, no write through another Copy takes effect, however seals and writes
+// race.
 func TestSealsRaceWithWrites(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -173,8 +174,8 @@ func TestSealsRaceWithWrites(t *testing.T) {
 	n.must(s.Close())
 }
 
-// A copy that was out gets the runs that were born meanwhile as zeros that are
-// behind everywhere, and says what else it may lack.
+// A returning replica gets the extent groups allocated in its absence as zeros with all "behind"
+// bits set, and reports what else it may lack.
 func TestComingBack(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -210,8 +211,8 @@ func TestComingBack(t *testing.T) {
 	n.must(s.Close())
 }
 
-// H53: a disk that was put back from the past says a generation below the one it
-// was admitted in, however often it is sealed, until Restore has marked everything.
+// H53: at every seal, a rolled-back disk reports a generation below the one it was admitted in,
+// until Restore has set all dirty bits.
 func TestH53DiskFromThePast(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()

@@ -32,7 +32,7 @@ func TestSealWaitsForAPromise(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		by   block.Seal
-		then func(n *node, c *Copy) // after the promise
+		then func(n *node, c *Copy) // after the read lease is granted
 		want time.Duration
 	}{
 		{"held", block.Seal{Generation: 6}, nil, block.PromiseTime},
@@ -68,7 +68,7 @@ func TestSealWaitsForAPromise(t *testing.T) {
 	}
 }
 
-// TestH13MemberForgetsItsPromise: a process that was just started behaves as if its predecessor had promised.
+// A newly started process assumes that its predecessor granted a read lease.
 func TestH13MemberForgetsItsPromise(t *testing.T) {
 	for _, c := range []struct {
 		name string
@@ -98,7 +98,7 @@ func TestH13MemberForgetsItsPromise(t *testing.T) {
 	}
 }
 
-// A seal that is given up leaves the copy closed, and the promise kept.
+// A cancelled seal leaves the replica closed and honours the read lease.
 func TestSealThatDoesNotOutwaitAPromise(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t, "/a")

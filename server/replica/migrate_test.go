@@ -8,7 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// unsettled seals c anew and checks which runs it wants to be settled.
+// unsettled seals c again and checks which extent groups it reports as unsettled.
 func (n *node) unsettled(s *Store, c *Copy, by block.Seal, want ...block.RunIndex) *Copy {
 	n.t.Helper()
 	other, err := s.Copy(c.desc, c.Disk())
@@ -22,8 +22,9 @@ func (n *node) unsettled(s *Store, c *Copy, by block.Seal, want ...block.RunInde
 	return other
 }
 
-// H50, H70: what was on the move when its primary died is told by the next seal, and is no alarm; nor is a run that left
-// while the disk was away. What is born later than that is.
+// H50, H70: the next seal reports a migration that the primary's death interrupted, without an
+// alarm. Nor does an extent group that migrated while the disk was unreachable raise one. A later
+// allocation does.
 func TestH70MovedRunsAreNoAlarm(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -56,7 +57,7 @@ func TestH70MovedRunsAreNoAlarm(t *testing.T) {
 	n.must(s.Close())
 }
 
-// H53: a disk that was put back from the past may have runs that were moved away since, and that it had forgotten.
+// H53: a rolled-back disk may hold extent groups that had since migrated and been removed from it.
 func TestH53MovedRunsFromThePast(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -72,7 +73,8 @@ func TestH53MovedRunsFromThePast(t *testing.T) {
 	n.must(s.Close())
 }
 
-// A disk that is no member has what arrived there when its primary died. That refuses no volume.
+// Data that an interrupted migration left on a non-member disk does not cause the volume to be
+// refused.
 func TestUnwrittenBesideAMove(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -90,8 +92,9 @@ func TestUnwrittenBesideAMove(t *testing.T) {
 	n.must(s.Close())
 }
 
-// H71: what a move left on a disk that is no member goes when the volume has another primary, and not before; nor if the
-// run was committed there, or that primary moves it here again.
+// H71: migration leftovers on a non-member disk are collected only once the volume has another
+// primary. They stay if the extent group was committed there, or if that primary migrates it there
+// again.
 func TestH71StrandedMove(t *testing.T) {
 	n := newNode(t, "/a")
 	v := volume()
@@ -113,7 +116,7 @@ func TestH71StrandedMove(t *testing.T) {
 	collect(3, false, 1)
 	collect(4, true, 1)
 	n.must(s.Close())
-	s = n.open() // and without anybody who opens the image
+	s = n.open() // also if the image is never opened
 	collect(4, true, 1)
 	collect(4, false, 0)
 	c, err = s.Copy(v, s.Reports()[0].ID)

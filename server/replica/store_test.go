@@ -126,7 +126,7 @@ func volume() image.Description {
 	return image.Description{ID: block.VolumeID{UUID: block.NewUUID()}, Name: "v", Size: 64 * extent}
 }
 
-// copy returns a copy on one of the disks.
+// copy returns a replica on one of the disks.
 func (n *node) copy(s *Store, v image.Description, disk int) *Copy {
 	n.t.Helper()
 	c, err := s.Copy(v, s.Reports()[disk].ID)
@@ -134,7 +134,7 @@ func (n *node) copy(s *Store, v image.Description, disk int) *Copy {
 	return c
 }
 
-// sealed returns a copy that is sealed at g and holds run 0.
+// sealed returns a replica that is sealed at g and holds extent group 0.
 func (n *node) sealed(s *Store, v image.Description, g block.Generation) *Copy {
 	n.t.Helper()
 	c := n.copy(s, v, 0)
@@ -332,7 +332,8 @@ func TestH19FsyncFailsOnce(t *testing.T) {
 	})
 }
 
-// A disk that opens well and fails in service does not take its volumes through ten takeovers a second.
+// A disk that opens well and fails in service does not take its volumes through ten takeovers a
+// second.
 func TestFlappingDiskIsOpenedEverMoreRarely(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t, "/a")
@@ -359,7 +360,7 @@ func TestFlappingDiskIsOpenedEverMoreRarely(t *testing.T) {
 	})
 }
 
-// H24: an instance that ended does not live on because the state directory is sick as well.
+// H24: an open instance ends even if the state directory is failing too.
 func TestH24ProofThatCannotBeRemoved(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t, "/a")
@@ -381,7 +382,7 @@ func TestH24ProofThatCannotBeRemoved(t *testing.T) {
 	})
 }
 
-// volume.json is for readers without the metadata service: a seal mends it and keeps it true.
+// volume.json is for readers without the metadata service. A seal repairs and updates it.
 func TestSealDescribesTheVolume(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -449,8 +450,8 @@ func TestSealFences(t *testing.T) {
 	n.must(s.Close())
 }
 
-// H29, one copy: a write of generation 1 sits in the file system; the seal at 2
-// waits for it, and gives up by its deadline with the fence closed.
+// H29, one replica: a write of generation 1 is blocked in the file system. The seal at 2 waits for
+// it, and times out with the fence closed.
 func TestH29SealDrains(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t, "/a")
@@ -501,8 +502,8 @@ func TestH29SealDrains(t *testing.T) {
 	})
 }
 
-// A seal hangs in its disk. Others of the same copy end with their time, and the connections they came by with them; the
-// collector goes on to other volumes.
+// While a seal hangs on its disk, other seals of the replica time out, so their connections can
+// end. The garbage collector continues with other volumes.
 func TestHungSealHoldsUpNobody(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t, "/a", "/b")
@@ -589,7 +590,8 @@ func TestCollection(t *testing.T) {
 	})
 }
 
-// What was put aside of a damaged copy goes when all copies have the same again, though the volume lives.
+// The files set aside from a damaged replica are collected once all replicas are equal, although
+// the volume still exists.
 func TestCollectionOfAReplacedCopy(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -642,7 +644,7 @@ func (f *flip) Standing(context.Context, block.VolumeID, block.DiskID) (block.Ge
 	return 0, false, nil
 }
 
-// H68: who was refused is told when there is room again.
+// H68: a writer that was refused is notified when space is available again.
 func TestH68SpaceComesBack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t, "/a")
@@ -670,7 +672,7 @@ func TestH68SpaceComesBack(t *testing.T) {
 	})
 }
 
-// H68: room on one disk is nothing to who was refused on another.
+// H68: free space on one disk does not notify a writer that was refused on another.
 func TestH68RoomOnAnotherDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t, "/a", "/b")
@@ -693,9 +695,9 @@ func TestH68RoomOnAnotherDisk(t *testing.T) {
 	})
 }
 
-// B134: the cleaner runs while volumes are being born, against a metadata
-// service that does not know them yet, was emptied, or is another cell's:
-// nothing is deleted, and the births are there afterwards.
+// B134: garbage collection runs while volumes are being created, against a metadata service that
+// does not know them yet, is empty, or belongs to another cluster. It deletes nothing, and the
+// allocations survive.
 func TestB134CleanerMeetsTheUnborn(t *testing.T) {
 	for name, answer := range map[string]struct {
 		fate Fate
@@ -711,7 +713,7 @@ func TestB134CleanerMeetsTheUnborn(t *testing.T) {
 			s := n.open()
 			var copies []*Copy
 			for range 20 {
-				c := n.sealed(s, volume(), 1) // its run is durable here and not committed
+				c := n.sealed(s, volume(), 1) // its allocation is durable here but not committed
 				n.fates.set(c.desc.ID, answer.fate)
 				copies = append(copies, c)
 			}
@@ -728,8 +730,8 @@ func TestB134CleanerMeetsTheUnborn(t *testing.T) {
 	}
 }
 
-// H70: a map from before the runs were committed opens nothing, whatever
-// generation it comes to, and raises none here.
+// H70: a map that predates committed allocations cannot open the replica or raise its generation,
+// whatever generation the map reaches.
 func TestH70MapFromAnOlderBackup(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -755,7 +757,7 @@ func TestH70MapFromAnOlderBackup(t *testing.T) {
 	w.ID = block.VolumeID{UUID: block.UUID{9}}
 	n.must(s.CheckUnwritten(w.ID, nil)) // unknown here
 	n.must(n.sealed(s, w, 1).Birth(t.Context(), 1, []block.RunIndex{0}))
-	n.must(s.CheckUnwritten(w.ID, nil)) // born only
+	n.must(s.CheckUnwritten(w.ID, nil)) // allocated but never written
 	n.must(s.Close())
 	s = n.open() // and with records that are not in memory
 	c, err = s.Copy(v, c.Disk())
