@@ -129,7 +129,7 @@ func benchmark(b *testing.B, op block.Op, size int64, depth int, slow bool) {
 	b.ReportMetric(float64(processors()-used)/float64(b.N), "cpu-ns/op") // both sides; says more than the time on a busy machine
 }
 
-// processors is how long this process has used them.
+// processors returns the CPU time that this process has used.
 func processors() int64 {
 	var u unix.Rusage
 	_ = unix.Getrusage(unix.RUSAGE_SELF, &u)

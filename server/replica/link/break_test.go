@@ -14,7 +14,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A connection that ends completes everything outstanding once, with ErrUnavailable, and whatever comes later too.
+// A connection that ends completes everything outstanding once, with ErrUnavailable, and whatever
+// comes later too.
 func TestBrokenConnection(t *testing.T) {
 	for name, end := range map[string]func(*Client, *Server){
 		"by the server": func(_ *Client, s *Server) {
@@ -55,7 +56,8 @@ func TestBrokenConnection(t *testing.T) {
 	}
 }
 
-// What had begun on a copy is waited for before a connection is forgotten; what had not is dropped, with its credit.
+// A closing connection waits for operations that have started on the replica. It drops the others
+// and releases their credit.
 func TestServerEndsWhatItBegan(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newCopy()
@@ -88,7 +90,7 @@ func TestServerEndsWhatItBegan(t *testing.T) {
 	})
 }
 
-// So is what was posted, which no worker waits for.
+// A closing connection also waits for posted operations, which have no worker.
 func TestServerEndsWhatWasPosted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newCopy()
@@ -119,7 +121,8 @@ func TestServerEndsWhatWasPosted(t *testing.T) {
 	})
 }
 
-// A client that does not read its answers holds up no disk, which tells many of what it has done, and gets them whole later.
+// A client that does not read its replies does not block the disk's completions, which other
+// clients share. It gets the replies intact later.
 func TestAClientThatDoesNotReadHoldsUpNoDisk(t *testing.T) {
 	m := newCopy()
 	m.posts, m.slow = true, true
@@ -145,7 +148,7 @@ func TestAClientThatDoesNotReadHoldsUpNoDisk(t *testing.T) {
 	}
 }
 
-// A primary that asks for nothing hears of a disk that failed, and only who has a copy there.
+// A disk failure is reported even to an idle primary, but only if it has a replica on that disk.
 func TestDiskChanged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := server(t, newCopy())
@@ -162,7 +165,8 @@ func TestDiskChanged(t *testing.T) {
 	})
 }
 
-// held is a connection that stops forwarding to its owner when told so, like a peer behind a broken switch.
+// held is a connection that stops forwarding to its owner when told so, like a peer behind a broken
+// switch.
 type held struct {
 	net.Conn
 	silent atomic.Bool
@@ -213,7 +217,7 @@ func TestSilence(t *testing.T) {
 			t.Error("an idle connection holds memory")
 		}
 
-		// With an answer due it does.
+		// With a reply outstanding, silence means failure.
 		h.silent.Store(true)
 		start := time.Now()
 		if err := c.Sync(t.Context(), 1); !errors.Is(err, block.ErrUnavailable) {
@@ -225,7 +229,7 @@ func TestSilence(t *testing.T) {
 	})
 }
 
-// A disk that hangs is no dead server: signs of life come, whatever waits, also if it is the reader.
+// A hung disk is not mistaken for a dead server: keepalives continue even if the reader is blocked.
 func TestSlowIsNotDead(t *testing.T) {
 	for _, kind := range []struct{ cached, posts bool }{{}, {cached: true}, {posts: true}} {
 		synctest.Test(t, func(t *testing.T) {
@@ -253,7 +257,8 @@ func TestSlowIsNotDead(t *testing.T) {
 	}
 }
 
-// What is allocated is advice: who asks a disk that hangs goes on without, over the same link.
+// Allocation status is advisory. If the disk hangs, the caller continues without it on the same
+// link.
 func TestStatusDoesNotWaitForAHungDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newCopy()
@@ -289,7 +294,7 @@ func (s slowly) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// While a payload travels for longer than silence is borne, the server gives signs of life.
+// The server sends keepalives while a payload takes longer than the silence timeout.
 func TestALongPayloadIsNoSilence(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newCopy()
@@ -306,7 +311,8 @@ func TestALongPayloadIsNoSilence(t *testing.T) {
 	})
 }
 
-// An answer that comes while the payload is still being sent is passed on when the payload is not needed any more.
+// An answer that comes while the payload is still being sent is passed on when the payload is not
+// needed any more.
 func TestDataIsNotNeededAfterComplete(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b := net.Pipe()

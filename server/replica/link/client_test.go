@@ -83,7 +83,7 @@ func TestCalls(t *testing.T) {
 	}
 }
 
-// Whatever is written in whatever sizes, in line or not, is read again.
+// Writes of any size, inline or not, are read back correctly.
 func TestContent(t *testing.T) {
 	for _, kind := range []struct{ slow, cached, posts bool }{{}, {slow: true}, {slow: true, cached: true}, {slow: true, posts: true}} {
 		t.Run(fmt.Sprintf("%+v", kind), func(t *testing.T) {
@@ -173,7 +173,8 @@ func TestErrors(t *testing.T) {
 	must(t, c.Err())
 }
 
-// A call ends with its context, and its late answer is dropped; a seal takes the connection with it, and so does what removes data.
+// A call ends with its context, and its late reply is dropped. Cancelling a seal or a call that
+// removes data also closes the connection.
 func TestCallsEndWithTheirContext(t *testing.T) {
 	m := newCopy()
 	m.gate = make(chan struct{})
@@ -200,7 +201,7 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 	close(m.gate)
 }
 
-// A fault at "link.request" fails a request before the copy sees it.
+// A fault at "link.request" fails a request before it reaches the replica.
 func TestFaults(t *testing.T) {
 	m := newCopy()
 	s := server(t, m)
@@ -256,7 +257,7 @@ func TestSealOfTheLargestVolumeAfterAMove(t *testing.T) {
 	must(t, err)
 }
 
-// A server of before knows no cuts, and is not asked.
+// Clone requests are not sent to an older server that does not support them.
 func TestCutBehindAnOlderServer(t *testing.T) {
 	m := newCopy()
 	c := dial(t, m)

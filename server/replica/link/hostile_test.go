@@ -29,7 +29,7 @@ func raw(tb testing.TB, addr string) net.Conn {
 	return conn
 }
 
-// A server ends the connection of whoever sends what no client sends, and goes on.
+// A server closes a connection that violates the protocol, and keeps serving.
 func TestHostileClients(t *testing.T) {
 	m := newCopy()
 	m.gate = make(chan struct{})
@@ -75,7 +75,7 @@ func TestHostileClients(t *testing.T) {
 	c.Close()
 }
 
-// A client ends the connection to a server that answers what cannot be, and completes each request once.
+// A client closes the connection after an invalid reply, and completes each request once.
 func TestHostileServers(t *testing.T) {
 	good := func(r reply, payload []byte) []byte {
 		p := make([]byte, replySize)
@@ -146,7 +146,7 @@ func (f *flipping) Write(p []byte) (int, error) {
 	return f.Conn.Write(p)
 }
 
-// No damaged frame changes the copy or passes for an answer, wherever the damage is.
+// A corrupt frame never changes the replica or is accepted as a reply, wherever the damage is.
 func TestDamagedFrames(t *testing.T) {
 	m := newCopy()
 	s := server(t, m)
@@ -238,7 +238,7 @@ func FuzzReply(f *testing.F) {
 	})
 }
 
-// Between servers of two releases there are no promises, and nothing else is missing.
+// A link between servers of two releases supports everything except read leases.
 func TestOlderVersion(t *testing.T) {
 	t.Run("server", func(t *testing.T) {
 		a, b := net.Pipe()

@@ -18,15 +18,15 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func id(b byte) block.UUID { return block.UUID{0: b, 15: b} }
 
-var _ Copy = (*Client)(nil) // what is offered is what is reached
+var _ Copy = (*Client)(nil) // the client implements the interface that the server exports
 
 var hello = Hello{
 	Cluster: block.ClusterID{UUID: id(1)}, Disk: block.DiskID{UUID: id(2)}, Volume: block.VolumeID{UUID: id(3)},
 	Name: "data", Size: 64 << 20, Version: 7, Policy: map[string]string{"replicas": "3"},
 }
 
-// memCopy is a copy in memory: quick, slow (nothing is done in line) or held (nothing ends before the gate is closed). It
-// may take writes as a page cache does, or do reads and writes that are posted.
+// memCopy is an in-memory replica: quick, slow (nothing completes inline) or held (nothing
+// completes until the gate is closed). It can accept cached writes, or posted reads and writes.
 type memCopy struct {
 	hello  Hello
 	slow   bool
@@ -293,7 +293,7 @@ func (m *memCopy) Status(dst []block.Status, off, length int64, limit int) ([]bl
 	return append(dst, block.Status{Length: off, Zero: true}, block.Status{Length: length, Hole: true, Zero: true}, block.Status{Length: int64(limit)}), nil
 }
 
-// server is a Server that offers the copy.
+// server returns a Server that exports the replica.
 func server(tb testing.TB, m *memCopy) *Server {
 	s := New(Config{
 		Cluster: hello.Cluster, Log: slog.New(slog.DiscardHandler),
@@ -327,7 +327,7 @@ func listen(tb testing.TB, s *Server) string {
 	return ln.Addr().String()
 }
 
-// dial is a Client of the copy over loopback.
+// dial returns a Client of the replica over loopback.
 func dial(tb testing.TB, m *memCopy) *Client {
 	c, err := new(Dialer).Dial(tb.Context(), listen(tb, server(tb, m)), hello)
 	if err != nil {
@@ -337,7 +337,7 @@ func dial(tb testing.TB, m *memCopy) *Client {
 	return c
 }
 
-// pipe is a Client of the copy over a connection in memory, for tests with their own time.
+// pipe returns a Client over an in-memory connection, for tests that use a fake clock.
 func pipe(tb testing.TB, s *Server) *Client {
 	a, b := net.Pipe()
 	s.accept(b)
