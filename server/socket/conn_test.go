@@ -32,7 +32,8 @@ func must(t *testing.T, err error) {
 	}
 }
 
-// What is tried and then written arrives once and in order, however much of it the socket took at first.
+// Data passed to TryWrite and then Write arrives once and in order, however much the socket
+// accepted at first.
 func TestTryWriteAndWrite(t *testing.T) {
 	c, peer := pair(t)
 	sent := bytes.Repeat([]byte("gabion"), 4<<20) // more than the sockets take
@@ -53,7 +54,7 @@ func TestTryWriteAndWrite(t *testing.T) {
 	}
 }
 
-// Read returns what there is, waits no longer than it may, and tells the end from an error.
+// Read returns the available bytes, honours its deadline, and distinguishes EOF from an error.
 func TestRead(t *testing.T) {
 	c, peer := pair(t)
 	p := make([]byte, 100)
