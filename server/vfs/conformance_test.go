@@ -172,7 +172,7 @@ func testHoles(t *testing.T, d vfs.Dir) {
 	seeks(0, 1<<20, 1<<20+64<<10)
 	seeks(1<<20+100, 1<<20+100, 1<<20+64<<10)
 
-	// A punch off the grid zeroes the edges and frees what lies between.
+	// An unaligned punch zeroes the edges and frees the blocks between them.
 	if err := f.PunchHole(1<<20+512, 32<<10); errors.Is(err, block.ErrUnsupported) {
 		t.Skip("no holes here")
 	} else if err != nil {
@@ -206,7 +206,7 @@ func testHoles(t *testing.T, d vfs.Dir) {
 	}
 }
 
-// A clone has what the source had, takes no space, and goes its own way.
+// A clone has the source's content, takes no space, and is independent of the source.
 func testClone(t *testing.T, d vfs.Dir) {
 	const K = 1 << 10
 	src, f := openFile(t, d, "src", vfs.Create), openFile(t, d, "f", vfs.Create)
@@ -282,7 +282,7 @@ func testReplace(t *testing.T, d vfs.Dir) {
 	ok(t, vfs.Replace(d, "f", make([]byte, 101)))
 	_, err := vfs.ReadFile(d, "f", 100)
 	want(t, err, block.ErrTooLarge)
-	// What an interrupted Replace left is in nobody's way.
+	// Leftovers of an interrupted Replace do no harm.
 	openFile(t, d, "f"+vfs.NewSuffix, vfs.Create)
 	ok(t, vfs.Replace(d, "f", nil))
 	list, err := d.ReadDir()
@@ -345,7 +345,7 @@ type told chan error
 func (c told) Complete(err error) { c <- err }
 func (c told) Settle()            { close(c) }
 
-// What is posted is done, or said not to be.
+// A posted operation either completes or is reported as not performed.
 func testPost(t *testing.T, d vfs.Dir) {
 	f, err := d.Open("f", vfs.Create|vfs.Direct)
 	if errors.Is(err, block.ErrUnsupported) {

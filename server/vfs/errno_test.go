@@ -8,7 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Who could not look, because its cgroup is at its limit, learnt nothing about the disk; a failed sync may have lost data.
+// A call that fails at the cgroup's memory limit says nothing about the disk, but a failed sync may
+// have lost data.
 func TestOutOfMemory(t *testing.T) {
 	if err := wrap("open", "x", syscall.ENOMEM); !errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrIO) {
 		t.Errorf("open: %v is not ErrUnavailable alone", err)
