@@ -18,6 +18,6 @@ func (s *Server) busyWithHandshakes() bool {
 		s.flooded = s.flooded && n > s.cfg.MaxHandshakes/2
 		return false
 	}
-	s.flooded = s.flooded || s.now()-s.halfOpen[0].acceptedAt >= s.cfg.HandshakeTimeout/10
+	s.flooded = s.flooded || time.Since(s.halfOpen[0].acceptedAt) >= s.cfg.HandshakeTimeout/10
 	return !s.flooded && !s.closing
 }

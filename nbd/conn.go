@@ -36,7 +36,7 @@ type request struct {
 
 // conn is one client connection. The reader goroutine owns all fields that mu does not guard.
 type conn struct {
-	acceptedAt time.Duration // by Server.now
+	acceptedAt time.Time
 
 	srv *Server
 	nc  net.Conn

@@ -177,7 +177,7 @@ func (s *Server) accepted(nc net.Conn) {
 		s.noisy(slog.LevelWarn, "cannot serve a connection", "remote", nc.RemoteAddr().String(), "err", err)
 		return
 	}
-	c.acceptedAt = s.now()
+	c.acceptedAt = time.Now()
 	var oldest *conn
 	s.mu.Lock()
 	if len(s.halfOpen) >= s.cfg.MaxHandshakes || len(s.conns) >= s.cfg.MaxConnections && len(s.halfOpen) > 0 {
