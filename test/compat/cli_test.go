@@ -45,6 +45,7 @@ func (c *testCluster) observeCLI(t *testing.T, b *build) surface.Surface {
 	conn := db.dial(t, c.servers[0])
 	check(t, errors.Join(conn.WriteDurable(make([]byte, blockSize), 0), conn.Close()))
 	db.waitInSync(t)
+	c.waitForHeartbeats(t)
 	disks, err := c.api.ListDisks(bounded(t), &metapb.ListDisksRequest{})
 	check(t, err)
 	variables := strings.NewReplacer("$DISK", disks.GetDisks()[0].GetId(), "$DIR", tempDir(t))
@@ -68,6 +69,20 @@ func (c *testCluster) observeCLI(t *testing.T, b *build) surface.Surface {
 		}
 	}
 	return s
+}
+
+// waitForHeartbeats waits until the leader has heard from every node. Until then a new leader omits
+// seen_at.
+func (c *testCluster) waitForHeartbeats(t *testing.T) {
+	eventually(t, func() error {
+		r, err := c.api.ListNodes(bounded(t), &metapb.ListNodesRequest{})
+		for _, n := range r.GetNodes() {
+			if n.GetSeenAt() == 0 {
+				return fmt.Errorf("the leader has not heard from node %s", n.GetName())
+			}
+		}
+		return err
+	})
 }
 
 // lacks reports whether a command line runs a command that was added after the build.
