@@ -40,6 +40,9 @@ const (
 	// LevelFileSizes adds the largest file that a disk can hold, and rewords event messages. A
 	// failed disk prevents a snapshot only if it holds the last in-sync replica of an extent group.
 	LevelFileSizes = 9
+	// LevelPlanner adds planned moves, policy changes, disk types and cordons. A release adds at
+	// most one level, so it shares its number.
+	LevelPlanner = LevelFileSizes
 )
 
 // ErrNewer reports a command or a snapshot of a newer feature level. It wraps block.ErrFormat.

@@ -99,6 +99,11 @@ type Command struct {
 	//	*Command_RemoveNode
 	//	*Command_DeclareLost
 	//	*Command_MarkDisks
+	//	*Command_PlanMoves
+	//	*Command_SetPolicy
+	//	*Command_SetRebalance
+	//	*Command_CordonNode
+	//	*Command_SetDiskType
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -299,6 +304,51 @@ func (x *Command) GetMarkDisks() *MarkDisks {
 	return nil
 }
 
+func (x *Command) GetPlanMoves() *PlanMoves {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_PlanMoves); ok {
+			return x.PlanMoves
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetSetPolicy() *SetPolicy {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_SetPolicy); ok {
+			return x.SetPolicy
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetSetRebalance() *SetRebalance {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_SetRebalance); ok {
+			return x.SetRebalance
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetCordonNode() *CordonNode {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_CordonNode); ok {
+			return x.CordonNode
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetSetDiskType() *SetDiskType {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_SetDiskType); ok {
+			return x.SetDiskType
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -367,6 +417,26 @@ type Command_MarkDisks struct {
 	MarkDisks *MarkDisks `protobuf:"bytes,25,opt,name=mark_disks,json=markDisks,proto3,oneof"`
 }
 
+type Command_PlanMoves struct {
+	PlanMoves *PlanMoves `protobuf:"bytes,26,opt,name=plan_moves,json=planMoves,proto3,oneof"`
+}
+
+type Command_SetPolicy struct {
+	SetPolicy *SetPolicy `protobuf:"bytes,27,opt,name=set_policy,json=setPolicy,proto3,oneof"`
+}
+
+type Command_SetRebalance struct {
+	SetRebalance *SetRebalance `protobuf:"bytes,28,opt,name=set_rebalance,json=setRebalance,proto3,oneof"`
+}
+
+type Command_CordonNode struct {
+	CordonNode *CordonNode `protobuf:"bytes,29,opt,name=cordon_node,json=cordonNode,proto3,oneof"`
+}
+
+type Command_SetDiskType struct {
+	SetDiskType *SetDiskType `protobuf:"bytes,30,opt,name=set_disk_type,json=setDiskType,proto3,oneof"`
+}
+
 func (*Command_InitCluster) isCommand_Kind() {}
 
 func (*Command_PutNode) isCommand_Kind() {}
@@ -398,6 +468,16 @@ func (*Command_RemoveNode) isCommand_Kind() {}
 func (*Command_DeclareLost) isCommand_Kind() {}
 
 func (*Command_MarkDisks) isCommand_Kind() {}
+
+func (*Command_PlanMoves) isCommand_Kind() {}
+
+func (*Command_SetPolicy) isCommand_Kind() {}
+
+func (*Command_SetRebalance) isCommand_Kind() {}
+
+func (*Command_CordonNode) isCommand_Kind() {}
+
+func (*Command_SetDiskType) isCommand_Kind() {}
 
 type InitCluster struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -591,8 +671,11 @@ type CreateVolume struct {
 	Rack   string                 `protobuf:"bytes,5,opt,name=rack,proto3" json:"rack,omitempty"`
 	// The volume to clone. Replicas, spread, access, block size and rack must match it. Since level
 	// 8.
-	Source        string `protobuf:"bytes,6,opt,name=source,proto3" json:"source,omitempty"`
-	Snapshot      bool   `protobuf:"varint,7,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // a snapshot of the source, with the same size. Since level 8
+	Source   string `protobuf:"bytes,6,opt,name=source,proto3" json:"source,omitempty"`
+	Snapshot bool   `protobuf:"varint,7,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // a snapshot of the source, with the same size. Since level 8
+	// The clone starts on its source's disks and converges to policy and rack, so only the block size
+	// must match. Since level 9.
+	Converge      bool `protobuf:"varint,8,opt,name=converge,proto3" json:"converge,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -672,6 +755,13 @@ func (x *CreateVolume) GetSource() string {
 func (x *CreateVolume) GetSnapshot() bool {
 	if x != nil {
 		return x.Snapshot
+	}
+	return false
+}
+
+func (x *CreateVolume) GetConverge() bool {
+	if x != nil {
+		return x.Converge
 	}
 	return false
 }
@@ -978,6 +1068,8 @@ type FencedCommand struct {
 	//	*FencedCommand_MoveRun
 	//	*FencedCommand_TakeCut
 	//	*FencedCommand_FinishCut
+	//	*FencedCommand_DropReplica
+	//	*FencedCommand_ConfirmWriteThrough
 	Kind          isFencedCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1108,6 +1200,24 @@ func (x *FencedCommand) GetFinishCut() *FinishCut {
 	return nil
 }
 
+func (x *FencedCommand) GetDropReplica() *DropReplica {
+	if x != nil {
+		if x, ok := x.Kind.(*FencedCommand_DropReplica); ok {
+			return x.DropReplica
+		}
+	}
+	return nil
+}
+
+func (x *FencedCommand) GetConfirmWriteThrough() *ConfirmWriteThrough {
+	if x != nil {
+		if x, ok := x.Kind.(*FencedCommand_ConfirmWriteThrough); ok {
+			return x.ConfirmWriteThrough
+		}
+	}
+	return nil
+}
+
 type isFencedCommand_Kind interface {
 	isFencedCommand_Kind()
 }
@@ -1148,6 +1258,14 @@ type FencedCommand_FinishCut struct {
 	FinishCut *FinishCut `protobuf:"bytes,10,opt,name=finish_cut,json=finishCut,proto3,oneof"`
 }
 
+type FencedCommand_DropReplica struct {
+	DropReplica *DropReplica `protobuf:"bytes,11,opt,name=drop_replica,json=dropReplica,proto3,oneof"`
+}
+
+type FencedCommand_ConfirmWriteThrough struct {
+	ConfirmWriteThrough *ConfirmWriteThrough `protobuf:"bytes,12,opt,name=confirm_write_through,json=confirmWriteThrough,proto3,oneof"`
+}
+
 func (*FencedCommand_Takeover) isFencedCommand_Kind() {}
 
 func (*FencedCommand_CommitRuns) isFencedCommand_Kind() {}
@@ -1165,6 +1283,10 @@ func (*FencedCommand_MoveRun) isFencedCommand_Kind() {}
 func (*FencedCommand_TakeCut) isFencedCommand_Kind() {}
 
 func (*FencedCommand_FinishCut) isFencedCommand_Kind() {}
+
+func (*FencedCommand_DropReplica) isFencedCommand_Kind() {}
+
+func (*FencedCommand_ConfirmWriteThrough) isFencedCommand_Kind() {}
 
 type SetFormat struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1429,6 +1551,321 @@ func (x *MarkDisks) GetMark() MarkDisks_Mark {
 	return MarkDisks_MARK_UNSPECIFIED
 }
 
+// Starts, replaces or cancels the moves of some volumes. Since level 9, like the next four commands.
+type PlanMoves struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Moves         []*VolumeMove          `protobuf:"bytes,1,rep,name=moves,proto3" json:"moves,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PlanMoves) Reset() {
+	*x = PlanMoves{}
+	mi := &file_command_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PlanMoves) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PlanMoves) ProtoMessage() {}
+
+func (x *PlanMoves) ProtoReflect() protoreflect.Message {
+	mi := &file_command_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PlanMoves.ProtoReflect.Descriptor instead.
+func (*PlanMoves) Descriptor() ([]byte, []int) {
+	return file_command_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *PlanMoves) GetMoves() []*VolumeMove {
+	if x != nil {
+		return x.Moves
+	}
+	return nil
+}
+
+type VolumeMove struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	Move          *Move                  `protobuf:"bytes,2,opt,name=move,proto3" json:"move,omitempty"` // absent: cancel
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VolumeMove) Reset() {
+	*x = VolumeMove{}
+	mi := &file_command_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VolumeMove) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VolumeMove) ProtoMessage() {}
+
+func (x *VolumeMove) ProtoReflect() protoreflect.Message {
+	mi := &file_command_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VolumeMove.ProtoReflect.Descriptor instead.
+func (*VolumeMove) Descriptor() ([]byte, []int) {
+	return file_command_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *VolumeMove) GetVolumeId() string {
+	if x != nil {
+		return x.VolumeId
+	}
+	return ""
+}
+
+func (x *VolumeMove) GetMove() *Move {
+	if x != nil {
+		return x.Move
+	}
+	return nil
+}
+
+// Changes the wanted policy of a volume.
+type SetPolicy struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	Changes       *Policy                `protobuf:"bytes,2,opt,name=changes,proto3" json:"changes,omitempty"`                               // unset fields keep their value
+	AnyDiskType   bool                   `protobuf:"varint,3,opt,name=any_disk_type,json=anyDiskType,proto3" json:"any_disk_type,omitempty"` // clear the disk type
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetPolicy) Reset() {
+	*x = SetPolicy{}
+	mi := &file_command_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetPolicy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetPolicy) ProtoMessage() {}
+
+func (x *SetPolicy) ProtoReflect() protoreflect.Message {
+	mi := &file_command_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetPolicy.ProtoReflect.Descriptor instead.
+func (*SetPolicy) Descriptor() ([]byte, []int) {
+	return file_command_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *SetPolicy) GetVolumeId() string {
+	if x != nil {
+		return x.VolumeId
+	}
+	return ""
+}
+
+func (x *SetPolicy) GetChanges() *Policy {
+	if x != nil {
+		return x.Changes
+	}
+	return nil
+}
+
+func (x *SetPolicy) GetAnyDiskType() bool {
+	if x != nil {
+		return x.AnyDiskType
+	}
+	return false
+}
+
+// Changes the settings that are present.
+type SetRebalance struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Paused        *bool                  `protobuf:"varint,1,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
+	Rate          *int64                 `protobuf:"varint,2,opt,name=rate,proto3,oneof" json:"rate,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetRebalance) Reset() {
+	*x = SetRebalance{}
+	mi := &file_command_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetRebalance) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetRebalance) ProtoMessage() {}
+
+func (x *SetRebalance) ProtoReflect() protoreflect.Message {
+	mi := &file_command_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetRebalance.ProtoReflect.Descriptor instead.
+func (*SetRebalance) Descriptor() ([]byte, []int) {
+	return file_command_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *SetRebalance) GetPaused() bool {
+	if x != nil && x.Paused != nil {
+		return *x.Paused
+	}
+	return false
+}
+
+func (x *SetRebalance) GetRate() int64 {
+	if x != nil && x.Rate != nil {
+		return *x.Rate
+	}
+	return 0
+}
+
+type CordonNode struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Cordoned      bool                   `protobuf:"varint,2,opt,name=cordoned,proto3" json:"cordoned,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CordonNode) Reset() {
+	*x = CordonNode{}
+	mi := &file_command_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CordonNode) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CordonNode) ProtoMessage() {}
+
+func (x *CordonNode) ProtoReflect() protoreflect.Message {
+	mi := &file_command_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CordonNode.ProtoReflect.Descriptor instead.
+func (*CordonNode) Descriptor() ([]byte, []int) {
+	return file_command_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *CordonNode) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *CordonNode) GetCordoned() bool {
+	if x != nil {
+		return x.Cordoned
+	}
+	return false
+}
+
+type SetDiskType struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
+	Type          string                 `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"` // empty: use the reported type
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetDiskType) Reset() {
+	*x = SetDiskType{}
+	mi := &file_command_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetDiskType) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetDiskType) ProtoMessage() {}
+
+func (x *SetDiskType) ProtoReflect() protoreflect.Message {
+	mi := &file_command_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetDiskType.ProtoReflect.Descriptor instead.
+func (*SetDiskType) Descriptor() ([]byte, []int) {
+	return file_command_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *SetDiskType) GetDiskId() string {
+	if x != nil {
+		return x.DiskId
+	}
+	return ""
+}
+
+func (x *SetDiskType) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
 type RecordEvent struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Event         *Event                 `protobuf:"bytes,1,opt,name=event,proto3" json:"event,omitempty"`
@@ -1438,7 +1875,7 @@ type RecordEvent struct {
 
 func (x *RecordEvent) Reset() {
 	*x = RecordEvent{}
-	mi := &file_command_proto_msgTypes[16]
+	mi := &file_command_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1450,7 +1887,7 @@ func (x *RecordEvent) String() string {
 func (*RecordEvent) ProtoMessage() {}
 
 func (x *RecordEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[16]
+	mi := &file_command_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1463,7 +1900,7 @@ func (x *RecordEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordEvent.ProtoReflect.Descriptor instead.
 func (*RecordEvent) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{16}
+	return file_command_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RecordEvent) GetEvent() *Event {
@@ -1477,7 +1914,8 @@ var File_command_proto protoreflect.FileDescriptor
 
 const file_command_proto_rawDesc = "" +
 	"\n" +
-	"\rcommand.proto\x12\tgabion.v1\x1a\robjects.proto\"\xf0\a\n" +
+	"\rcommand.proto\x12\tgabion.v1\x1a\robjects.proto\"\x96\n" +
+	"\n" +
 	"\aCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12;\n" +
@@ -1500,7 +1938,15 @@ const file_command_proto_rawDesc = "" +
 	"removeNode\x12;\n" +
 	"\fdeclare_lost\x18\x18 \x01(\v2\x16.gabion.v1.DeclareLostH\x00R\vdeclareLost\x125\n" +
 	"\n" +
-	"mark_disks\x18\x19 \x01(\v2\x14.gabion.v1.MarkDisksH\x00R\tmarkDisksB\x06\n" +
+	"mark_disks\x18\x19 \x01(\v2\x14.gabion.v1.MarkDisksH\x00R\tmarkDisks\x125\n" +
+	"\n" +
+	"plan_moves\x18\x1a \x01(\v2\x14.gabion.v1.PlanMovesH\x00R\tplanMoves\x125\n" +
+	"\n" +
+	"set_policy\x18\x1b \x01(\v2\x14.gabion.v1.SetPolicyH\x00R\tsetPolicy\x12>\n" +
+	"\rset_rebalance\x18\x1c \x01(\v2\x17.gabion.v1.SetRebalanceH\x00R\fsetRebalance\x128\n" +
+	"\vcordon_node\x18\x1d \x01(\v2\x15.gabion.v1.CordonNodeH\x00R\n" +
+	"cordonNode\x12<\n" +
+	"\rset_disk_type\x18\x1e \x01(\v2\x16.gabion.v1.SetDiskTypeH\x00R\vsetDiskTypeB\x06\n" +
 	"\x04kind\"\x98\x01\n" +
 	"\vInitCluster\x12\x1d\n" +
 	"\n" +
@@ -1518,7 +1964,7 @@ const file_command_proto_rawDesc = "" +
 	"movedDisks\"E\n" +
 	"\bPutDisks\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
-	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\xb9\x01\n" +
+	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\xd5\x01\n" +
 	"\fCreateVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -1526,7 +1972,8 @@ const file_command_proto_rawDesc = "" +
 	"\x06policy\x18\x04 \x01(\v2\x11.gabion.v1.PolicyR\x06policy\x12\x12\n" +
 	"\x04rack\x18\x05 \x01(\tR\x04rack\x12\x16\n" +
 	"\x06source\x18\x06 \x01(\tR\x06source\x12\x1a\n" +
-	"\bsnapshot\x18\a \x01(\bR\bsnapshot\"2\n" +
+	"\bsnapshot\x18\a \x01(\bR\bsnapshot\x12\x1a\n" +
+	"\bconverge\x18\b \x01(\bR\bconverge\"2\n" +
 	"\fResizeVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\"8\n" +
@@ -1546,7 +1993,7 @@ const file_command_proto_rawDesc = "" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x18\n" +
 	"\aprocess\x18\x03 \x01(\tR\aprocess\x12\x10\n" +
 	"\x03why\x18\x04 \x01(\tR\x03why\x12\x1a\n" +
-	"\bresigned\x18\x05 \x01(\x04R\bresigned\"\x96\x04\n" +
+	"\bresigned\x18\x05 \x01(\x04R\bresigned\"\xa9\x05\n" +
 	"\rFencedCommand\x12&\n" +
 	"\x05fence\x18\x01 \x01(\v2\x10.gabion.v1.FenceR\x05fence\x121\n" +
 	"\btakeover\x18\x02 \x01(\v2\x13.gabion.v1.TakeoverH\x00R\btakeover\x128\n" +
@@ -1560,7 +2007,9 @@ const file_command_proto_rawDesc = "" +
 	"\btake_cut\x18\t \x01(\v2\x12.gabion.v1.TakeCutH\x00R\atakeCut\x125\n" +
 	"\n" +
 	"finish_cut\x18\n" +
-	" \x01(\v2\x14.gabion.v1.FinishCutH\x00R\tfinishCutB\x06\n" +
+	" \x01(\v2\x14.gabion.v1.FinishCutH\x00R\tfinishCut\x12;\n" +
+	"\fdrop_replica\x18\v \x01(\v2\x16.gabion.v1.DropReplicaH\x00R\vdropReplica\x12T\n" +
+	"\x15confirm_write_through\x18\f \x01(\v2\x1e.gabion.v1.ConfirmWriteThroughH\x00R\x13confirmWriteThroughB\x06\n" +
 	"\x04kind\"\x7f\n" +
 	"\tSetFormat\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12#\n" +
@@ -1582,7 +2031,29 @@ const file_command_proto_rawDesc = "" +
 	"\x10MARK_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aDRAINED\x10\x01\x12\b\n" +
 	"\x04KEPT\x10\x02\x12\b\n" +
-	"\x04LOST\x10\x03\"5\n" +
+	"\x04LOST\x10\x03\"8\n" +
+	"\tPlanMoves\x12+\n" +
+	"\x05moves\x18\x01 \x03(\v2\x15.gabion.v1.VolumeMoveR\x05moves\"N\n" +
+	"\n" +
+	"VolumeMove\x12\x1b\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12#\n" +
+	"\x04move\x18\x02 \x01(\v2\x0f.gabion.v1.MoveR\x04move\"y\n" +
+	"\tSetPolicy\x12\x1b\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12+\n" +
+	"\achanges\x18\x02 \x01(\v2\x11.gabion.v1.PolicyR\achanges\x12\"\n" +
+	"\rany_disk_type\x18\x03 \x01(\bR\vanyDiskType\"X\n" +
+	"\fSetRebalance\x12\x1b\n" +
+	"\x06paused\x18\x01 \x01(\bH\x00R\x06paused\x88\x01\x01\x12\x17\n" +
+	"\x04rate\x18\x02 \x01(\x03H\x01R\x04rate\x88\x01\x01B\t\n" +
+	"\a_pausedB\a\n" +
+	"\x05_rate\"<\n" +
+	"\n" +
+	"CordonNode\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
+	"\bcordoned\x18\x02 \x01(\bR\bcordoned\":\n" +
+	"\vSetDiskType\x12\x17\n" +
+	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12\x12\n" +
+	"\x04type\x18\x02 \x01(\tR\x04type\"5\n" +
 	"\vRecordEvent\x12&\n" +
 	"\x05event\x18\x01 \x01(\v2\x10.gabion.v1.EventR\x05eventB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
@@ -1599,43 +2070,52 @@ func file_command_proto_rawDescGZIP() []byte {
 }
 
 var file_command_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_command_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_command_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_command_proto_goTypes = []any{
-	(MarkDisks_Mark)(0),   // 0: gabion.v1.MarkDisks.Mark
-	(*Command)(nil),       // 1: gabion.v1.Command
-	(*InitCluster)(nil),   // 2: gabion.v1.InitCluster
-	(*PutNode)(nil),       // 3: gabion.v1.PutNode
-	(*PutDisks)(nil),      // 4: gabion.v1.PutDisks
-	(*CreateVolume)(nil),  // 5: gabion.v1.CreateVolume
-	(*ResizeVolume)(nil),  // 6: gabion.v1.ResizeVolume
-	(*DeleteVolume)(nil),  // 7: gabion.v1.DeleteVolume
-	(*AttachVolume)(nil),  // 8: gabion.v1.AttachVolume
-	(*DetachVolume)(nil),  // 9: gabion.v1.DetachVolume
-	(*GrantPrimary)(nil),  // 10: gabion.v1.GrantPrimary
-	(*FencedCommand)(nil), // 11: gabion.v1.FencedCommand
-	(*SetFormat)(nil),     // 12: gabion.v1.SetFormat
-	(*PutConsumer)(nil),   // 13: gabion.v1.PutConsumer
-	(*RemoveNode)(nil),    // 14: gabion.v1.RemoveNode
-	(*DeclareLost)(nil),   // 15: gabion.v1.DeclareLost
-	(*MarkDisks)(nil),     // 16: gabion.v1.MarkDisks
-	(*RecordEvent)(nil),   // 17: gabion.v1.RecordEvent
-	(*Node)(nil),          // 18: gabion.v1.Node
-	(*Disk)(nil),          // 19: gabion.v1.Disk
-	(*Policy)(nil),        // 20: gabion.v1.Policy
-	(*Attachment)(nil),    // 21: gabion.v1.Attachment
-	(*Fence)(nil),         // 22: gabion.v1.Fence
-	(*Takeover)(nil),      // 23: gabion.v1.Takeover
-	(*CommitRuns)(nil),    // 24: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),   // 25: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil), // 26: gabion.v1.ConfirmDetach
-	(*Leave)(nil),         // 27: gabion.v1.Leave
-	(*Join)(nil),          // 28: gabion.v1.Join
-	(*MoveRun)(nil),       // 29: gabion.v1.MoveRun
-	(*TakeCut)(nil),       // 30: gabion.v1.TakeCut
-	(*FinishCut)(nil),     // 31: gabion.v1.FinishCut
-	(Volume_Format)(0),    // 32: gabion.v1.Volume.Format
-	(*Consumer)(nil),      // 33: gabion.v1.Consumer
-	(*Event)(nil),         // 34: gabion.v1.Event
+	(MarkDisks_Mark)(0),         // 0: gabion.v1.MarkDisks.Mark
+	(*Command)(nil),             // 1: gabion.v1.Command
+	(*InitCluster)(nil),         // 2: gabion.v1.InitCluster
+	(*PutNode)(nil),             // 3: gabion.v1.PutNode
+	(*PutDisks)(nil),            // 4: gabion.v1.PutDisks
+	(*CreateVolume)(nil),        // 5: gabion.v1.CreateVolume
+	(*ResizeVolume)(nil),        // 6: gabion.v1.ResizeVolume
+	(*DeleteVolume)(nil),        // 7: gabion.v1.DeleteVolume
+	(*AttachVolume)(nil),        // 8: gabion.v1.AttachVolume
+	(*DetachVolume)(nil),        // 9: gabion.v1.DetachVolume
+	(*GrantPrimary)(nil),        // 10: gabion.v1.GrantPrimary
+	(*FencedCommand)(nil),       // 11: gabion.v1.FencedCommand
+	(*SetFormat)(nil),           // 12: gabion.v1.SetFormat
+	(*PutConsumer)(nil),         // 13: gabion.v1.PutConsumer
+	(*RemoveNode)(nil),          // 14: gabion.v1.RemoveNode
+	(*DeclareLost)(nil),         // 15: gabion.v1.DeclareLost
+	(*MarkDisks)(nil),           // 16: gabion.v1.MarkDisks
+	(*PlanMoves)(nil),           // 17: gabion.v1.PlanMoves
+	(*VolumeMove)(nil),          // 18: gabion.v1.VolumeMove
+	(*SetPolicy)(nil),           // 19: gabion.v1.SetPolicy
+	(*SetRebalance)(nil),        // 20: gabion.v1.SetRebalance
+	(*CordonNode)(nil),          // 21: gabion.v1.CordonNode
+	(*SetDiskType)(nil),         // 22: gabion.v1.SetDiskType
+	(*RecordEvent)(nil),         // 23: gabion.v1.RecordEvent
+	(*Node)(nil),                // 24: gabion.v1.Node
+	(*Disk)(nil),                // 25: gabion.v1.Disk
+	(*Policy)(nil),              // 26: gabion.v1.Policy
+	(*Attachment)(nil),          // 27: gabion.v1.Attachment
+	(*Fence)(nil),               // 28: gabion.v1.Fence
+	(*Takeover)(nil),            // 29: gabion.v1.Takeover
+	(*CommitRuns)(nil),          // 30: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),         // 31: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 32: gabion.v1.ConfirmDetach
+	(*Leave)(nil),               // 33: gabion.v1.Leave
+	(*Join)(nil),                // 34: gabion.v1.Join
+	(*MoveRun)(nil),             // 35: gabion.v1.MoveRun
+	(*TakeCut)(nil),             // 36: gabion.v1.TakeCut
+	(*FinishCut)(nil),           // 37: gabion.v1.FinishCut
+	(*DropReplica)(nil),         // 38: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 39: gabion.v1.ConfirmWriteThrough
+	(Volume_Format)(0),          // 40: gabion.v1.Volume.Format
+	(*Consumer)(nil),            // 41: gabion.v1.Consumer
+	(*Move)(nil),                // 42: gabion.v1.Move
+	(*Event)(nil),               // 43: gabion.v1.Event
 }
 var file_command_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.Command.init_cluster:type_name -> gabion.v1.InitCluster
@@ -1648,36 +2128,46 @@ var file_command_proto_depIdxs = []int32{
 	9,  // 7: gabion.v1.Command.detach_volume:type_name -> gabion.v1.DetachVolume
 	10, // 8: gabion.v1.Command.grant_primary:type_name -> gabion.v1.GrantPrimary
 	11, // 9: gabion.v1.Command.fenced:type_name -> gabion.v1.FencedCommand
-	17, // 10: gabion.v1.Command.record_event:type_name -> gabion.v1.RecordEvent
+	23, // 10: gabion.v1.Command.record_event:type_name -> gabion.v1.RecordEvent
 	12, // 11: gabion.v1.Command.set_format:type_name -> gabion.v1.SetFormat
 	13, // 12: gabion.v1.Command.put_consumer:type_name -> gabion.v1.PutConsumer
 	14, // 13: gabion.v1.Command.remove_node:type_name -> gabion.v1.RemoveNode
 	15, // 14: gabion.v1.Command.declare_lost:type_name -> gabion.v1.DeclareLost
 	16, // 15: gabion.v1.Command.mark_disks:type_name -> gabion.v1.MarkDisks
-	18, // 16: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
-	19, // 17: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
-	19, // 18: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
-	20, // 19: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
-	21, // 20: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
-	22, // 21: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
-	23, // 22: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
-	24, // 23: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
-	25, // 24: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
-	26, // 25: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	27, // 26: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
-	28, // 27: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
-	29, // 28: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
-	30, // 29: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
-	31, // 30: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
-	32, // 31: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
-	33, // 32: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
-	0,  // 33: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
-	34, // 34: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
-	35, // [35:35] is the sub-list for method output_type
-	35, // [35:35] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	17, // 16: gabion.v1.Command.plan_moves:type_name -> gabion.v1.PlanMoves
+	19, // 17: gabion.v1.Command.set_policy:type_name -> gabion.v1.SetPolicy
+	20, // 18: gabion.v1.Command.set_rebalance:type_name -> gabion.v1.SetRebalance
+	21, // 19: gabion.v1.Command.cordon_node:type_name -> gabion.v1.CordonNode
+	22, // 20: gabion.v1.Command.set_disk_type:type_name -> gabion.v1.SetDiskType
+	24, // 21: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
+	25, // 22: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
+	25, // 23: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
+	26, // 24: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
+	27, // 25: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
+	28, // 26: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
+	29, // 27: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
+	30, // 28: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
+	31, // 29: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
+	32, // 30: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	33, // 31: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
+	34, // 32: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
+	35, // 33: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
+	36, // 34: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
+	37, // 35: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
+	38, // 36: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
+	39, // 37: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	40, // 38: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
+	41, // 39: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
+	0,  // 40: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
+	18, // 41: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
+	42, // 42: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
+	26, // 43: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
+	43, // 44: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
+	45, // [45:45] is the sub-list for method output_type
+	45, // [45:45] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_command_proto_init() }
@@ -1703,6 +2193,11 @@ func file_command_proto_init() {
 		(*Command_RemoveNode)(nil),
 		(*Command_DeclareLost)(nil),
 		(*Command_MarkDisks)(nil),
+		(*Command_PlanMoves)(nil),
+		(*Command_SetPolicy)(nil),
+		(*Command_SetRebalance)(nil),
+		(*Command_CordonNode)(nil),
+		(*Command_SetDiskType)(nil),
 	}
 	file_command_proto_msgTypes[10].OneofWrappers = []any{
 		(*FencedCommand_Takeover)(nil),
@@ -1714,14 +2209,17 @@ func file_command_proto_init() {
 		(*FencedCommand_MoveRun)(nil),
 		(*FencedCommand_TakeCut)(nil),
 		(*FencedCommand_FinishCut)(nil),
+		(*FencedCommand_DropReplica)(nil),
+		(*FencedCommand_ConfirmWriteThrough)(nil),
 	}
+	file_command_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_command_proto_rawDesc), len(file_command_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   17,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

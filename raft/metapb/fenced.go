@@ -20,7 +20,7 @@ func (x *ProposeRequest) FencedCommand() (*FencedCommand, error) {
 	case *ProposeRequest_ConfirmDetach:
 		f.Kind = &FencedCommand_ConfirmDetach{ConfirmDetach: k.ConfirmDetach}
 	case *ProposeRequest_Leave:
-		f.Kind = &FencedCommand_Leave{Leave: &Leave{DiskId: k.Leave.GetDiskId(), Restarted: k.Leave.GetRestarted()}}
+		f.Kind = &FencedCommand_Leave{Leave: &Leave{DiskId: k.Leave.GetDiskId(), Restarted: k.Leave.GetRestarted(), Full: k.Leave.GetFull()}}
 	case *ProposeRequest_Join:
 		f.Kind = &FencedCommand_Join{Join: k.Join}
 	case *ProposeRequest_MoveRun:
@@ -29,6 +29,10 @@ func (x *ProposeRequest) FencedCommand() (*FencedCommand, error) {
 		f.Kind = &FencedCommand_TakeCut{TakeCut: k.TakeCut}
 	case *ProposeRequest_FinishCut:
 		f.Kind = &FencedCommand_FinishCut{FinishCut: k.FinishCut}
+	case *ProposeRequest_DropReplica:
+		f.Kind = &FencedCommand_DropReplica{DropReplica: k.DropReplica}
+	case *ProposeRequest_ConfirmWriteThrough:
+		f.Kind = &FencedCommand_ConfirmWriteThrough{ConfirmWriteThrough: k.ConfirmWriteThrough}
 	default:
 		return nil, fmt.Errorf("%w: the request has no command, or one that this server does not support", block.ErrInvalid)
 	}

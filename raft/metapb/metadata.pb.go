@@ -73,7 +73,7 @@ func (x Condition_Severity) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Condition_Severity.Descriptor instead.
 func (Condition_Severity) EnumDescriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{33, 0}
+	return file_metadata_proto_rawDescGZIP(), []int{34, 0}
 }
 
 type LookupVolumeResponse_State int32
@@ -125,7 +125,7 @@ func (x LookupVolumeResponse_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LookupVolumeResponse_State.Descriptor instead.
 func (LookupVolumeResponse_State) EnumDescriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{53, 0}
+	return file_metadata_proto_rawDescGZIP(), []int{54, 0}
 }
 
 type CreateVolumeRequest struct {
@@ -205,8 +205,10 @@ type CutVolumeRequest struct {
 	// moment during the call, and is independent of its source from then on.
 	Source *VolumeRef `protobuf:"bytes,1,opt,name=source,proto3" json:"source,omitempty"`
 	// A size of 0 and unset policy fields are inherited from the source.
-	Volume        *CreateVolumeRequest `protobuf:"bytes,2,opt,name=volume,proto3" json:"volume,omitempty"`
-	Snapshot      bool                 `protobuf:"varint,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // create a read-only snapshot; size and policy must be unset
+	Volume   *CreateVolumeRequest `protobuf:"bytes,2,opt,name=volume,proto3" json:"volume,omitempty"`
+	Snapshot bool                 `protobuf:"varint,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // create a read-only snapshot; size and policy must be unset
+	// Unset policy fields and the rack are chosen as for a new volume, not inherited.
+	AsNew         bool `protobuf:"varint,4,opt,name=as_new,json=asNew,proto3" json:"as_new,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -258,6 +260,13 @@ func (x *CutVolumeRequest) GetVolume() *CreateVolumeRequest {
 func (x *CutVolumeRequest) GetSnapshot() bool {
 	if x != nil {
 		return x.Snapshot
+	}
+	return false
+}
+
+func (x *CutVolumeRequest) GetAsNew() bool {
+	if x != nil {
+		return x.AsNew
 	}
 	return false
 }
@@ -368,6 +377,7 @@ type GetVolumeResponse struct {
 	Members       []*Member              `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"`
 	Conditions    []*Condition           `protobuf:"bytes,6,rep,name=conditions,proto3" json:"conditions,omitempty"` // the volume's current problems
 	Places        []*Place               `protobuf:"bytes,7,rep,name=places,proto3" json:"places,omitempty"`         // one for each entry of members, in the same order
+	Move          *Move                  `protobuf:"bytes,8,opt,name=move,proto3" json:"move,omitempty"`             // in progress, if any
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -451,6 +461,13 @@ func (x *GetVolumeResponse) GetPlaces() []*Place {
 	return nil
 }
 
+func (x *GetVolumeResponse) GetMove() *Move {
+	if x != nil {
+		return x.Move
+	}
+	return nil
+}
+
 // The location of a replica's disk. All fields are empty if no node has the disk.
 type Place struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -461,6 +478,7 @@ type Place struct {
 	LeftAt        int64                  `protobuf:"varint,5,opt,name=left_at,json=leftAt,proto3" json:"left_at,omitempty"` // when the replica was marked out, if it is out and the time is known
 	Used          int64                  `protobuf:"varint,6,opt,name=used,proto3" json:"used,omitempty"`                   // bytes that the replica uses, as last reported by the node
 	Runs          int64                  `protobuf:"varint,7,opt,name=runs,proto3" json:"runs,omitempty"`                   // number of the volume's extent groups on the disk
+	Exclusive     int64                  `protobuf:"varint,8,opt,name=exclusive,proto3" json:"exclusive,omitempty"`         // the part of used that no other volume shares
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -540,6 +558,13 @@ func (x *Place) GetUsed() int64 {
 func (x *Place) GetRuns() int64 {
 	if x != nil {
 		return x.Runs
+	}
+	return 0
+}
+
+func (x *Place) GetExclusive() int64 {
+	if x != nil {
+		return x.Exclusive
 	}
 	return 0
 }
@@ -725,6 +750,66 @@ func (x *ResizeVolumeRequest) GetSize() int64 {
 	return 0
 }
 
+type SetVolumePolicyRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Volume        *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
+	Changes       *Policy                `protobuf:"bytes,2,opt,name=changes,proto3" json:"changes,omitempty"`                               // unset fields keep their value
+	AnyDiskType   bool                   `protobuf:"varint,3,opt,name=any_disk_type,json=anyDiskType,proto3" json:"any_disk_type,omitempty"` // clear the disk type
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetVolumePolicyRequest) Reset() {
+	*x = SetVolumePolicyRequest{}
+	mi := &file_metadata_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetVolumePolicyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetVolumePolicyRequest) ProtoMessage() {}
+
+func (x *SetVolumePolicyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_metadata_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetVolumePolicyRequest.ProtoReflect.Descriptor instead.
+func (*SetVolumePolicyRequest) Descriptor() ([]byte, []int) {
+	return file_metadata_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *SetVolumePolicyRequest) GetVolume() *VolumeRef {
+	if x != nil {
+		return x.Volume
+	}
+	return nil
+}
+
+func (x *SetVolumePolicyRequest) GetChanges() *Policy {
+	if x != nil {
+		return x.Changes
+	}
+	return nil
+}
+
+func (x *SetVolumePolicyRequest) GetAnyDiskType() bool {
+	if x != nil {
+		return x.AnyDiskType
+	}
+	return false
+}
+
 type DeleteVolumeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Volume        *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
@@ -734,7 +819,7 @@ type DeleteVolumeRequest struct {
 
 func (x *DeleteVolumeRequest) Reset() {
 	*x = DeleteVolumeRequest{}
-	mi := &file_metadata_proto_msgTypes[9]
+	mi := &file_metadata_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -746,7 +831,7 @@ func (x *DeleteVolumeRequest) String() string {
 func (*DeleteVolumeRequest) ProtoMessage() {}
 
 func (x *DeleteVolumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[9]
+	mi := &file_metadata_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -759,7 +844,7 @@ func (x *DeleteVolumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteVolumeRequest.ProtoReflect.Descriptor instead.
 func (*DeleteVolumeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{9}
+	return file_metadata_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DeleteVolumeRequest) GetVolume() *VolumeRef {
@@ -777,7 +862,7 @@ type DeleteVolumeResponse struct {
 
 func (x *DeleteVolumeResponse) Reset() {
 	*x = DeleteVolumeResponse{}
-	mi := &file_metadata_proto_msgTypes[10]
+	mi := &file_metadata_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -789,7 +874,7 @@ func (x *DeleteVolumeResponse) String() string {
 func (*DeleteVolumeResponse) ProtoMessage() {}
 
 func (x *DeleteVolumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[10]
+	mi := &file_metadata_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -802,7 +887,7 @@ func (x *DeleteVolumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteVolumeResponse.ProtoReflect.Descriptor instead.
 func (*DeleteVolumeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{10}
+	return file_metadata_proto_rawDescGZIP(), []int{11}
 }
 
 type MoveVolumeRequest struct {
@@ -815,7 +900,7 @@ type MoveVolumeRequest struct {
 
 func (x *MoveVolumeRequest) Reset() {
 	*x = MoveVolumeRequest{}
-	mi := &file_metadata_proto_msgTypes[11]
+	mi := &file_metadata_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -827,7 +912,7 @@ func (x *MoveVolumeRequest) String() string {
 func (*MoveVolumeRequest) ProtoMessage() {}
 
 func (x *MoveVolumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[11]
+	mi := &file_metadata_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -840,7 +925,7 @@ func (x *MoveVolumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveVolumeRequest.ProtoReflect.Descriptor instead.
 func (*MoveVolumeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{11}
+	return file_metadata_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *MoveVolumeRequest) GetVolume() *VolumeRef {
@@ -866,7 +951,7 @@ type MoveVolumeResponse struct {
 
 func (x *MoveVolumeResponse) Reset() {
 	*x = MoveVolumeResponse{}
-	mi := &file_metadata_proto_msgTypes[12]
+	mi := &file_metadata_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -878,7 +963,7 @@ func (x *MoveVolumeResponse) String() string {
 func (*MoveVolumeResponse) ProtoMessage() {}
 
 func (x *MoveVolumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[12]
+	mi := &file_metadata_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -891,7 +976,7 @@ func (x *MoveVolumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveVolumeResponse.ProtoReflect.Descriptor instead.
 func (*MoveVolumeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{12}
+	return file_metadata_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *MoveVolumeResponse) GetNode() string {
@@ -912,7 +997,7 @@ type DeclareLostRequest struct {
 
 func (x *DeclareLostRequest) Reset() {
 	*x = DeclareLostRequest{}
-	mi := &file_metadata_proto_msgTypes[13]
+	mi := &file_metadata_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -924,7 +1009,7 @@ func (x *DeclareLostRequest) String() string {
 func (*DeclareLostRequest) ProtoMessage() {}
 
 func (x *DeclareLostRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[13]
+	mi := &file_metadata_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -937,7 +1022,7 @@ func (x *DeclareLostRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareLostRequest.ProtoReflect.Descriptor instead.
 func (*DeclareLostRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{13}
+	return file_metadata_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DeclareLostRequest) GetVolume() *VolumeRef {
@@ -978,7 +1063,7 @@ type AttachRequest struct {
 
 func (x *AttachRequest) Reset() {
 	*x = AttachRequest{}
-	mi := &file_metadata_proto_msgTypes[14]
+	mi := &file_metadata_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -990,7 +1075,7 @@ func (x *AttachRequest) String() string {
 func (*AttachRequest) ProtoMessage() {}
 
 func (x *AttachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[14]
+	mi := &file_metadata_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1003,7 +1088,7 @@ func (x *AttachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachRequest.ProtoReflect.Descriptor instead.
 func (*AttachRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{14}
+	return file_metadata_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *AttachRequest) GetVolume() *VolumeRef {
@@ -1060,7 +1145,7 @@ type AttachResponse struct {
 
 func (x *AttachResponse) Reset() {
 	*x = AttachResponse{}
-	mi := &file_metadata_proto_msgTypes[15]
+	mi := &file_metadata_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1072,7 +1157,7 @@ func (x *AttachResponse) String() string {
 func (*AttachResponse) ProtoMessage() {}
 
 func (x *AttachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[15]
+	mi := &file_metadata_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1085,7 +1170,7 @@ func (x *AttachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachResponse.ProtoReflect.Descriptor instead.
 func (*AttachResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{15}
+	return file_metadata_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AttachResponse) GetVolume() *Volume {
@@ -1128,7 +1213,7 @@ type Endpoint struct {
 
 func (x *Endpoint) Reset() {
 	*x = Endpoint{}
-	mi := &file_metadata_proto_msgTypes[16]
+	mi := &file_metadata_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1140,7 +1225,7 @@ func (x *Endpoint) String() string {
 func (*Endpoint) ProtoMessage() {}
 
 func (x *Endpoint) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[16]
+	mi := &file_metadata_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1153,7 +1238,7 @@ func (x *Endpoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Endpoint.ProtoReflect.Descriptor instead.
 func (*Endpoint) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{16}
+	return file_metadata_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Endpoint) GetNode() string {
@@ -1196,7 +1281,7 @@ type DetachRequest struct {
 
 func (x *DetachRequest) Reset() {
 	*x = DetachRequest{}
-	mi := &file_metadata_proto_msgTypes[17]
+	mi := &file_metadata_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1208,7 +1293,7 @@ func (x *DetachRequest) String() string {
 func (*DetachRequest) ProtoMessage() {}
 
 func (x *DetachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[17]
+	mi := &file_metadata_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1221,7 +1306,7 @@ func (x *DetachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetachRequest.ProtoReflect.Descriptor instead.
 func (*DetachRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{17}
+	return file_metadata_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DetachRequest) GetVolume() *VolumeRef {
@@ -1253,7 +1338,7 @@ type DetachResponse struct {
 
 func (x *DetachResponse) Reset() {
 	*x = DetachResponse{}
-	mi := &file_metadata_proto_msgTypes[18]
+	mi := &file_metadata_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1265,7 +1350,7 @@ func (x *DetachResponse) String() string {
 func (*DetachResponse) ProtoMessage() {}
 
 func (x *DetachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[18]
+	mi := &file_metadata_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1278,7 +1363,7 @@ func (x *DetachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetachResponse.ProtoReflect.Descriptor instead.
 func (*DetachResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{18}
+	return file_metadata_proto_rawDescGZIP(), []int{19}
 }
 
 type GetAttachmentRequest struct {
@@ -1291,7 +1376,7 @@ type GetAttachmentRequest struct {
 
 func (x *GetAttachmentRequest) Reset() {
 	*x = GetAttachmentRequest{}
-	mi := &file_metadata_proto_msgTypes[19]
+	mi := &file_metadata_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1303,7 +1388,7 @@ func (x *GetAttachmentRequest) String() string {
 func (*GetAttachmentRequest) ProtoMessage() {}
 
 func (x *GetAttachmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[19]
+	mi := &file_metadata_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1316,7 +1401,7 @@ func (x *GetAttachmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAttachmentRequest.ProtoReflect.Descriptor instead.
 func (*GetAttachmentRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{19}
+	return file_metadata_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *GetAttachmentRequest) GetVolume() *VolumeRef {
@@ -1346,7 +1431,7 @@ type SetFormatRequest struct {
 
 func (x *SetFormatRequest) Reset() {
 	*x = SetFormatRequest{}
-	mi := &file_metadata_proto_msgTypes[20]
+	mi := &file_metadata_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1358,7 +1443,7 @@ func (x *SetFormatRequest) String() string {
 func (*SetFormatRequest) ProtoMessage() {}
 
 func (x *SetFormatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[20]
+	mi := &file_metadata_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1371,7 +1456,7 @@ func (x *SetFormatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetFormatRequest.ProtoReflect.Descriptor instead.
 func (*SetFormatRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{20}
+	return file_metadata_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SetFormatRequest) GetVolume() *VolumeRef {
@@ -1403,7 +1488,7 @@ type RegisterConsumerResponse struct {
 
 func (x *RegisterConsumerResponse) Reset() {
 	*x = RegisterConsumerResponse{}
-	mi := &file_metadata_proto_msgTypes[21]
+	mi := &file_metadata_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1415,7 +1500,7 @@ func (x *RegisterConsumerResponse) String() string {
 func (*RegisterConsumerResponse) ProtoMessage() {}
 
 func (x *RegisterConsumerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[21]
+	mi := &file_metadata_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1428,7 +1513,7 @@ func (x *RegisterConsumerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterConsumerResponse.ProtoReflect.Descriptor instead.
 func (*RegisterConsumerResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{21}
+	return file_metadata_proto_rawDescGZIP(), []int{22}
 }
 
 type GetConsumerRequest struct {
@@ -1440,7 +1525,7 @@ type GetConsumerRequest struct {
 
 func (x *GetConsumerRequest) Reset() {
 	*x = GetConsumerRequest{}
-	mi := &file_metadata_proto_msgTypes[22]
+	mi := &file_metadata_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1452,7 +1537,7 @@ func (x *GetConsumerRequest) String() string {
 func (*GetConsumerRequest) ProtoMessage() {}
 
 func (x *GetConsumerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[22]
+	mi := &file_metadata_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1465,7 +1550,7 @@ func (x *GetConsumerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetConsumerRequest.ProtoReflect.Descriptor instead.
 func (*GetConsumerRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{22}
+	return file_metadata_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetConsumerRequest) GetName() string {
@@ -1483,7 +1568,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_metadata_proto_msgTypes[23]
+	mi := &file_metadata_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1495,7 +1580,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[23]
+	mi := &file_metadata_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1508,7 +1593,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{23}
+	return file_metadata_proto_rawDescGZIP(), []int{24}
 }
 
 type ListNodesResponse struct {
@@ -1520,7 +1605,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_metadata_proto_msgTypes[24]
+	mi := &file_metadata_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1532,7 +1617,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[24]
+	mi := &file_metadata_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1545,7 +1630,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{24}
+	return file_metadata_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListNodesResponse) GetNodes() []*Node {
@@ -1564,7 +1649,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_metadata_proto_msgTypes[25]
+	mi := &file_metadata_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1576,7 +1661,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[25]
+	mi := &file_metadata_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1589,7 +1674,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{25}
+	return file_metadata_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RemoveNodeRequest) GetName() string {
@@ -1607,7 +1692,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_metadata_proto_msgTypes[26]
+	mi := &file_metadata_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1619,7 +1704,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[26]
+	mi := &file_metadata_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1632,7 +1717,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{26}
+	return file_metadata_proto_rawDescGZIP(), []int{27}
 }
 
 // Exactly one of node and disk.
@@ -1647,7 +1732,7 @@ type DrainRequest struct {
 
 func (x *DrainRequest) Reset() {
 	*x = DrainRequest{}
-	mi := &file_metadata_proto_msgTypes[27]
+	mi := &file_metadata_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1659,7 +1744,7 @@ func (x *DrainRequest) String() string {
 func (*DrainRequest) ProtoMessage() {}
 
 func (x *DrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[27]
+	mi := &file_metadata_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1672,7 +1757,7 @@ func (x *DrainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainRequest.ProtoReflect.Descriptor instead.
 func (*DrainRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{27}
+	return file_metadata_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DrainRequest) GetNode() string {
@@ -1705,7 +1790,7 @@ type DrainResponse struct {
 
 func (x *DrainResponse) Reset() {
 	*x = DrainResponse{}
-	mi := &file_metadata_proto_msgTypes[28]
+	mi := &file_metadata_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1717,7 +1802,7 @@ func (x *DrainResponse) String() string {
 func (*DrainResponse) ProtoMessage() {}
 
 func (x *DrainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[28]
+	mi := &file_metadata_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1730,7 +1815,7 @@ func (x *DrainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainResponse.ProtoReflect.Descriptor instead.
 func (*DrainResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{28}
+	return file_metadata_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *DrainResponse) GetDisks() []*Disk {
@@ -1748,7 +1833,7 @@ type ListDisksRequest struct {
 
 func (x *ListDisksRequest) Reset() {
 	*x = ListDisksRequest{}
-	mi := &file_metadata_proto_msgTypes[29]
+	mi := &file_metadata_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1760,7 +1845,7 @@ func (x *ListDisksRequest) String() string {
 func (*ListDisksRequest) ProtoMessage() {}
 
 func (x *ListDisksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[29]
+	mi := &file_metadata_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1773,7 +1858,7 @@ func (x *ListDisksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDisksRequest.ProtoReflect.Descriptor instead.
 func (*ListDisksRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{29}
+	return file_metadata_proto_rawDescGZIP(), []int{30}
 }
 
 type ListDisksResponse struct {
@@ -1785,7 +1870,7 @@ type ListDisksResponse struct {
 
 func (x *ListDisksResponse) Reset() {
 	*x = ListDisksResponse{}
-	mi := &file_metadata_proto_msgTypes[30]
+	mi := &file_metadata_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1797,7 +1882,7 @@ func (x *ListDisksResponse) String() string {
 func (*ListDisksResponse) ProtoMessage() {}
 
 func (x *ListDisksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[30]
+	mi := &file_metadata_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1810,7 +1895,7 @@ func (x *ListDisksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDisksResponse.ProtoReflect.Descriptor instead.
 func (*ListDisksResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{30}
+	return file_metadata_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ListDisksResponse) GetDisks() []*Disk {
@@ -1828,7 +1913,7 @@ type GetStatusRequest struct {
 
 func (x *GetStatusRequest) Reset() {
 	*x = GetStatusRequest{}
-	mi := &file_metadata_proto_msgTypes[31]
+	mi := &file_metadata_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1840,7 +1925,7 @@ func (x *GetStatusRequest) String() string {
 func (*GetStatusRequest) ProtoMessage() {}
 
 func (x *GetStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[31]
+	mi := &file_metadata_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1853,7 +1938,7 @@ func (x *GetStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetStatusRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{31}
+	return file_metadata_proto_rawDescGZIP(), []int{32}
 }
 
 type GetStatusResponse struct {
@@ -1877,14 +1962,15 @@ type GetStatusResponse struct {
 	DisksOnline       int64                  `protobuf:"varint,17,opt,name=disks_online,json=disksOnline,proto3" json:"disks_online,omitempty"`
 	Endurance         string                 `protobuf:"bytes,18,opt,name=endurance,proto3" json:"endurance,omitempty"` // the fault tolerance of the metadata service, in one sentence
 	NodesWithoutDisks int64                  `protobuf:"varint,19,opt,name=nodes_without_disks,json=nodesWithoutDisks,proto3" json:"nodes_without_disks,omitempty"`
-	Snapshots         int64                  `protobuf:"varint,20,opt,name=snapshots,proto3" json:"snapshots,omitempty"` // not counted in volumes
+	Snapshots         int64                  `protobuf:"varint,20,opt,name=snapshots,proto3" json:"snapshots,omitempty"`                 // not counted in volumes
+	DiskTypes         []*TypeCapacity        `protobuf:"bytes,21,rep,name=disk_types,json=diskTypes,proto3" json:"disk_types,omitempty"` // in order of type
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
 
 func (x *GetStatusResponse) Reset() {
 	*x = GetStatusResponse{}
-	mi := &file_metadata_proto_msgTypes[32]
+	mi := &file_metadata_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1896,7 +1982,7 @@ func (x *GetStatusResponse) String() string {
 func (*GetStatusResponse) ProtoMessage() {}
 
 func (x *GetStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[32]
+	mi := &file_metadata_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1909,7 +1995,7 @@ func (x *GetStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetStatusResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{32}
+	return file_metadata_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *GetStatusResponse) GetClusterId() string {
@@ -2052,6 +2138,13 @@ func (x *GetStatusResponse) GetSnapshots() int64 {
 	return 0
 }
 
+func (x *GetStatusResponse) GetDiskTypes() []*TypeCapacity {
+	if x != nil {
+		return x.DiskTypes
+	}
+	return nil
+}
+
 // A problem and its remedy, one sentence each.
 type Condition struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2065,7 +2158,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_metadata_proto_msgTypes[33]
+	mi := &file_metadata_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2077,7 +2170,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[33]
+	mi := &file_metadata_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2090,7 +2183,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{33}
+	return file_metadata_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Condition) GetSeverity() Condition_Severity {
@@ -2134,7 +2227,7 @@ type GetCapacityRequest struct {
 
 func (x *GetCapacityRequest) Reset() {
 	*x = GetCapacityRequest{}
-	mi := &file_metadata_proto_msgTypes[34]
+	mi := &file_metadata_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2146,7 +2239,7 @@ func (x *GetCapacityRequest) String() string {
 func (*GetCapacityRequest) ProtoMessage() {}
 
 func (x *GetCapacityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[34]
+	mi := &file_metadata_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2159,7 +2252,7 @@ func (x *GetCapacityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCapacityRequest.ProtoReflect.Descriptor instead.
 func (*GetCapacityRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{34}
+	return file_metadata_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *GetCapacityRequest) GetRack() string {
@@ -2193,7 +2286,7 @@ type GetCapacityResponse struct {
 
 func (x *GetCapacityResponse) Reset() {
 	*x = GetCapacityResponse{}
-	mi := &file_metadata_proto_msgTypes[35]
+	mi := &file_metadata_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2205,7 +2298,7 @@ func (x *GetCapacityResponse) String() string {
 func (*GetCapacityResponse) ProtoMessage() {}
 
 func (x *GetCapacityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[35]
+	mi := &file_metadata_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2218,7 +2311,7 @@ func (x *GetCapacityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCapacityResponse.ProtoReflect.Descriptor instead.
 func (*GetCapacityResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{35}
+	return file_metadata_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *GetCapacityResponse) GetAvailable() int64 {
@@ -2246,7 +2339,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_metadata_proto_msgTypes[36]
+	mi := &file_metadata_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2258,7 +2351,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[36]
+	mi := &file_metadata_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2271,7 +2364,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{36}
+	return file_metadata_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *WatchRequest) GetAfterIndex() uint64 {
@@ -2301,13 +2394,14 @@ type RegisterNodeRequest struct {
 	Disks         []*Disk                `protobuf:"bytes,2,rep,name=disks,proto3" json:"disks,omitempty"`
 	ClusterId     string                 `protobuf:"bytes,3,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`                                                                                       // cluster of the data directory or the disks; empty: not known yet
 	MaxFileSizes  map[string]int64       `protobuf:"bytes,4,rep,name=max_file_sizes,json=maxFileSizes,proto3" json:"max_file_sizes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // Disk.max_file_size by disk id
+	Traits        map[string]*DiskTraits `protobuf:"bytes,5,rep,name=traits,proto3" json:"traits,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`                                    // by disk id
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RegisterNodeRequest) Reset() {
 	*x = RegisterNodeRequest{}
-	mi := &file_metadata_proto_msgTypes[37]
+	mi := &file_metadata_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2319,7 +2413,7 @@ func (x *RegisterNodeRequest) String() string {
 func (*RegisterNodeRequest) ProtoMessage() {}
 
 func (x *RegisterNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[37]
+	mi := &file_metadata_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2332,7 +2426,7 @@ func (x *RegisterNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterNodeRequest.ProtoReflect.Descriptor instead.
 func (*RegisterNodeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{37}
+	return file_metadata_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *RegisterNodeRequest) GetNode() *Node {
@@ -2363,6 +2457,13 @@ func (x *RegisterNodeRequest) GetMaxFileSizes() map[string]int64 {
 	return nil
 }
 
+func (x *RegisterNodeRequest) GetTraits() map[string]*DiskTraits {
+	if x != nil {
+		return x.Traits
+	}
+	return nil
+}
+
 type RegisterNodeResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -2373,7 +2474,7 @@ type RegisterNodeResponse struct {
 
 func (x *RegisterNodeResponse) Reset() {
 	*x = RegisterNodeResponse{}
-	mi := &file_metadata_proto_msgTypes[38]
+	mi := &file_metadata_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2385,7 +2486,7 @@ func (x *RegisterNodeResponse) String() string {
 func (*RegisterNodeResponse) ProtoMessage() {}
 
 func (x *RegisterNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[38]
+	mi := &file_metadata_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2398,7 +2499,7 @@ func (x *RegisterNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterNodeResponse.ProtoReflect.Descriptor instead.
 func (*RegisterNodeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{38}
+	return file_metadata_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RegisterNodeResponse) GetClusterId() string {
@@ -2426,15 +2527,16 @@ type ReportDisksRequest struct {
 	// With usage_base 0, contents replace the usage of the disks they name. Otherwise they are
 	// changes to the usage of that version (0 bytes removes an entry), and a leader with another
 	// version ignores them.
-	UsageBase     uint64 `protobuf:"varint,7,opt,name=usage_base,json=usageBase,proto3" json:"usage_base,omitempty"`
-	UsageVersion  uint64 `protobuf:"varint,8,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"` // of the node's usage once contents are applied
+	UsageBase     uint64                 `protobuf:"varint,7,opt,name=usage_base,json=usageBase,proto3" json:"usage_base,omitempty"`
+	UsageVersion  uint64                 `protobuf:"varint,8,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"`                                          // of the node's usage once contents are applied
+	Traits        map[string]*DiskTraits `protobuf:"bytes,9,rep,name=traits,proto3" json:"traits,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by disk id
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReportDisksRequest) Reset() {
 	*x = ReportDisksRequest{}
-	mi := &file_metadata_proto_msgTypes[39]
+	mi := &file_metadata_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2446,7 +2548,7 @@ func (x *ReportDisksRequest) String() string {
 func (*ReportDisksRequest) ProtoMessage() {}
 
 func (x *ReportDisksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[39]
+	mi := &file_metadata_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2459,7 +2561,7 @@ func (x *ReportDisksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportDisksRequest.ProtoReflect.Descriptor instead.
 func (*ReportDisksRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{39}
+	return file_metadata_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ReportDisksRequest) GetNode() string {
@@ -2518,18 +2620,26 @@ func (x *ReportDisksRequest) GetUsageVersion() uint64 {
 	return 0
 }
 
+func (x *ReportDisksRequest) GetTraits() map[string]*DiskTraits {
+	if x != nil {
+		return x.Traits
+	}
+	return nil
+}
+
 // The space used by the replicas on a disk.
 type DiskContent struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
-	Used          map[string]int64       `protobuf:"bytes,2,rep,name=used,proto3" json:"used,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // bytes, by volume id
+	Used          map[string]int64       `protobuf:"bytes,2,rep,name=used,proto3" json:"used,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`      // bytes, by volume id
+	Details       map[string]*ImageUsage `protobuf:"bytes,3,rep,name=details,proto3" json:"details,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // of entries in used that have been measured
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DiskContent) Reset() {
 	*x = DiskContent{}
-	mi := &file_metadata_proto_msgTypes[40]
+	mi := &file_metadata_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2541,7 +2651,7 @@ func (x *DiskContent) String() string {
 func (*DiskContent) ProtoMessage() {}
 
 func (x *DiskContent) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[40]
+	mi := &file_metadata_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2554,7 +2664,7 @@ func (x *DiskContent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskContent.ProtoReflect.Descriptor instead.
 func (*DiskContent) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{40}
+	return file_metadata_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DiskContent) GetDiskId() string {
@@ -2571,6 +2681,13 @@ func (x *DiskContent) GetUsed() map[string]int64 {
 	return nil
 }
 
+func (x *DiskContent) GetDetails() map[string]*ImageUsage {
+	if x != nil {
+		return x.Details
+	}
+	return nil
+}
+
 type ReportDisksResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	UsageVersion  uint64                 `protobuf:"varint,1,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"` // the leader's current version; 0: none, or an older leader
@@ -2580,7 +2697,7 @@ type ReportDisksResponse struct {
 
 func (x *ReportDisksResponse) Reset() {
 	*x = ReportDisksResponse{}
-	mi := &file_metadata_proto_msgTypes[41]
+	mi := &file_metadata_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2592,7 +2709,7 @@ func (x *ReportDisksResponse) String() string {
 func (*ReportDisksResponse) ProtoMessage() {}
 
 func (x *ReportDisksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[41]
+	mi := &file_metadata_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2605,7 +2722,7 @@ func (x *ReportDisksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportDisksResponse.ProtoReflect.Descriptor instead.
 func (*ReportDisksResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{41}
+	return file_metadata_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ReportDisksResponse) GetUsageVersion() uint64 {
@@ -2624,7 +2741,7 @@ type ReportEventRequest struct {
 
 func (x *ReportEventRequest) Reset() {
 	*x = ReportEventRequest{}
-	mi := &file_metadata_proto_msgTypes[42]
+	mi := &file_metadata_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2636,7 +2753,7 @@ func (x *ReportEventRequest) String() string {
 func (*ReportEventRequest) ProtoMessage() {}
 
 func (x *ReportEventRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[42]
+	mi := &file_metadata_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2649,7 +2766,7 @@ func (x *ReportEventRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportEventRequest.ProtoReflect.Descriptor instead.
 func (*ReportEventRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{42}
+	return file_metadata_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ReportEventRequest) GetEvent() *Event {
@@ -2667,7 +2784,7 @@ type ReportEventResponse struct {
 
 func (x *ReportEventResponse) Reset() {
 	*x = ReportEventResponse{}
-	mi := &file_metadata_proto_msgTypes[43]
+	mi := &file_metadata_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2679,7 +2796,7 @@ func (x *ReportEventResponse) String() string {
 func (*ReportEventResponse) ProtoMessage() {}
 
 func (x *ReportEventResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[43]
+	mi := &file_metadata_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2692,7 +2809,7 @@ func (x *ReportEventResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportEventResponse.ProtoReflect.Descriptor instead.
 func (*ReportEventResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{43}
+	return file_metadata_proto_rawDescGZIP(), []int{44}
 }
 
 type GetPrimaryRequest struct {
@@ -2705,7 +2822,7 @@ type GetPrimaryRequest struct {
 
 func (x *GetPrimaryRequest) Reset() {
 	*x = GetPrimaryRequest{}
-	mi := &file_metadata_proto_msgTypes[44]
+	mi := &file_metadata_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2717,7 +2834,7 @@ func (x *GetPrimaryRequest) String() string {
 func (*GetPrimaryRequest) ProtoMessage() {}
 
 func (x *GetPrimaryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[44]
+	mi := &file_metadata_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2730,7 +2847,7 @@ func (x *GetPrimaryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPrimaryRequest.ProtoReflect.Descriptor instead.
 func (*GetPrimaryRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{44}
+	return file_metadata_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GetPrimaryRequest) GetVolumeId() string {
@@ -2756,7 +2873,7 @@ type GetPrimaryResponse struct {
 
 func (x *GetPrimaryResponse) Reset() {
 	*x = GetPrimaryResponse{}
-	mi := &file_metadata_proto_msgTypes[45]
+	mi := &file_metadata_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2768,7 +2885,7 @@ func (x *GetPrimaryResponse) String() string {
 func (*GetPrimaryResponse) ProtoMessage() {}
 
 func (x *GetPrimaryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[45]
+	mi := &file_metadata_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2781,7 +2898,7 @@ func (x *GetPrimaryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPrimaryResponse.ProtoReflect.Descriptor instead.
 func (*GetPrimaryResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{45}
+	return file_metadata_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *GetPrimaryResponse) GetPrimary() *Endpoint {
@@ -2802,7 +2919,7 @@ type GrantRequest struct {
 
 func (x *GrantRequest) Reset() {
 	*x = GrantRequest{}
-	mi := &file_metadata_proto_msgTypes[46]
+	mi := &file_metadata_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2814,7 +2931,7 @@ func (x *GrantRequest) String() string {
 func (*GrantRequest) ProtoMessage() {}
 
 func (x *GrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[46]
+	mi := &file_metadata_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2827,7 +2944,7 @@ func (x *GrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRequest.ProtoReflect.Descriptor instead.
 func (*GrantRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{46}
+	return file_metadata_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *GrantRequest) GetVolumeId() string {
@@ -2864,7 +2981,7 @@ type ResignRequest struct {
 
 func (x *ResignRequest) Reset() {
 	*x = ResignRequest{}
-	mi := &file_metadata_proto_msgTypes[47]
+	mi := &file_metadata_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2876,7 +2993,7 @@ func (x *ResignRequest) String() string {
 func (*ResignRequest) ProtoMessage() {}
 
 func (x *ResignRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[47]
+	mi := &file_metadata_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2889,7 +3006,7 @@ func (x *ResignRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResignRequest.ProtoReflect.Descriptor instead.
 func (*ResignRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{47}
+	return file_metadata_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ResignRequest) GetVolumeId() string {
@@ -2936,7 +3053,7 @@ type ResignResponse struct {
 
 func (x *ResignResponse) Reset() {
 	*x = ResignResponse{}
-	mi := &file_metadata_proto_msgTypes[48]
+	mi := &file_metadata_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2948,7 +3065,7 @@ func (x *ResignResponse) String() string {
 func (*ResignResponse) ProtoMessage() {}
 
 func (x *ResignResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[48]
+	mi := &file_metadata_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2961,7 +3078,7 @@ func (x *ResignResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResignResponse.ProtoReflect.Descriptor instead.
 func (*ResignResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{48}
+	return file_metadata_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ResignResponse) GetNode() string {
@@ -2981,7 +3098,7 @@ type HandOverRequest struct {
 
 func (x *HandOverRequest) Reset() {
 	*x = HandOverRequest{}
-	mi := &file_metadata_proto_msgTypes[49]
+	mi := &file_metadata_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2993,7 +3110,7 @@ func (x *HandOverRequest) String() string {
 func (*HandOverRequest) ProtoMessage() {}
 
 func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[49]
+	mi := &file_metadata_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3006,7 +3123,7 @@ func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandOverRequest.ProtoReflect.Descriptor instead.
 func (*HandOverRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{49}
+	return file_metadata_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *HandOverRequest) GetVolumeId() string {
@@ -3031,7 +3148,7 @@ type HandOverResponse struct {
 
 func (x *HandOverResponse) Reset() {
 	*x = HandOverResponse{}
-	mi := &file_metadata_proto_msgTypes[50]
+	mi := &file_metadata_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3043,7 +3160,7 @@ func (x *HandOverResponse) String() string {
 func (*HandOverResponse) ProtoMessage() {}
 
 func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[50]
+	mi := &file_metadata_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3056,7 +3173,7 @@ func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandOverResponse.ProtoReflect.Descriptor instead.
 func (*HandOverResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{50}
+	return file_metadata_proto_rawDescGZIP(), []int{51}
 }
 
 type ReadMapRequest struct {
@@ -3068,7 +3185,7 @@ type ReadMapRequest struct {
 
 func (x *ReadMapRequest) Reset() {
 	*x = ReadMapRequest{}
-	mi := &file_metadata_proto_msgTypes[51]
+	mi := &file_metadata_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3080,7 +3197,7 @@ func (x *ReadMapRequest) String() string {
 func (*ReadMapRequest) ProtoMessage() {}
 
 func (x *ReadMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[51]
+	mi := &file_metadata_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3093,7 +3210,7 @@ func (x *ReadMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadMapRequest.ProtoReflect.Descriptor instead.
 func (*ReadMapRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{51}
+	return file_metadata_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ReadMapRequest) GetVolumeId() string {
@@ -3112,7 +3229,7 @@ type LookupVolumeRequest struct {
 
 func (x *LookupVolumeRequest) Reset() {
 	*x = LookupVolumeRequest{}
-	mi := &file_metadata_proto_msgTypes[52]
+	mi := &file_metadata_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3124,7 +3241,7 @@ func (x *LookupVolumeRequest) String() string {
 func (*LookupVolumeRequest) ProtoMessage() {}
 
 func (x *LookupVolumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[52]
+	mi := &file_metadata_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3137,7 +3254,7 @@ func (x *LookupVolumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupVolumeRequest.ProtoReflect.Descriptor instead.
 func (*LookupVolumeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{52}
+	return file_metadata_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *LookupVolumeRequest) GetVolumeId() string {
@@ -3158,7 +3275,7 @@ type LookupVolumeResponse struct {
 
 func (x *LookupVolumeResponse) Reset() {
 	*x = LookupVolumeResponse{}
-	mi := &file_metadata_proto_msgTypes[53]
+	mi := &file_metadata_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3170,7 +3287,7 @@ func (x *LookupVolumeResponse) String() string {
 func (*LookupVolumeResponse) ProtoMessage() {}
 
 func (x *LookupVolumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[53]
+	mi := &file_metadata_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3183,7 +3300,7 @@ func (x *LookupVolumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupVolumeResponse.ProtoReflect.Descriptor instead.
 func (*LookupVolumeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{53}
+	return file_metadata_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *LookupVolumeResponse) GetClusterId() string {
@@ -3216,13 +3333,15 @@ type VolumeMap struct {
 	Members       []*Member              `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"`
 	Attachments   []*Attachment          `protobuf:"bytes,6,rep,name=attachments,proto3" json:"attachments,omitempty"` // with token digests
 	Cuts          []*Cut                 `protobuf:"bytes,7,rep,name=cuts,proto3" json:"cuts,omitempty"`               // pending snapshots and clones, in the order to create them
+	Move          *Move                  `protobuf:"bytes,8,opt,name=move,proto3" json:"move,omitempty"`               // absent while it is paused
+	Planned       bool                   `protobuf:"varint,9,opt,name=planned,proto3" json:"planned,omitempty"`        // the planner orders all moves, so Member.leaving starts none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *VolumeMap) Reset() {
 	*x = VolumeMap{}
-	mi := &file_metadata_proto_msgTypes[54]
+	mi := &file_metadata_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3234,7 +3353,7 @@ func (x *VolumeMap) String() string {
 func (*VolumeMap) ProtoMessage() {}
 
 func (x *VolumeMap) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[54]
+	mi := &file_metadata_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3247,7 +3366,7 @@ func (x *VolumeMap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VolumeMap.ProtoReflect.Descriptor instead.
 func (*VolumeMap) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{54}
+	return file_metadata_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *VolumeMap) GetIndex() uint64 {
@@ -3299,6 +3418,20 @@ func (x *VolumeMap) GetCuts() []*Cut {
 	return nil
 }
 
+func (x *VolumeMap) GetMove() *Move {
+	if x != nil {
+		return x.Move
+	}
+	return nil
+}
+
+func (x *VolumeMap) GetPlanned() bool {
+	if x != nil {
+		return x.Planned
+	}
+	return false
+}
+
 // A pending snapshot or clone.
 type Cut struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3310,7 +3443,7 @@ type Cut struct {
 
 func (x *Cut) Reset() {
 	*x = Cut{}
-	mi := &file_metadata_proto_msgTypes[55]
+	mi := &file_metadata_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3322,7 +3455,7 @@ func (x *Cut) String() string {
 func (*Cut) ProtoMessage() {}
 
 func (x *Cut) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[55]
+	mi := &file_metadata_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3335,7 +3468,7 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cut.ProtoReflect.Descriptor instead.
 func (*Cut) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{55}
+	return file_metadata_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Cut) GetVolume() *Volume {
@@ -3363,7 +3496,7 @@ type PlaceRunsRequest struct {
 
 func (x *PlaceRunsRequest) Reset() {
 	*x = PlaceRunsRequest{}
-	mi := &file_metadata_proto_msgTypes[56]
+	mi := &file_metadata_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3375,7 +3508,7 @@ func (x *PlaceRunsRequest) String() string {
 func (*PlaceRunsRequest) ProtoMessage() {}
 
 func (x *PlaceRunsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[56]
+	mi := &file_metadata_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3388,7 +3521,7 @@ func (x *PlaceRunsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlaceRunsRequest.ProtoReflect.Descriptor instead.
 func (*PlaceRunsRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{56}
+	return file_metadata_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *PlaceRunsRequest) GetVolumeId() string {
@@ -3421,7 +3554,7 @@ type PlaceRunsResponse struct {
 
 func (x *PlaceRunsResponse) Reset() {
 	*x = PlaceRunsResponse{}
-	mi := &file_metadata_proto_msgTypes[57]
+	mi := &file_metadata_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3433,7 +3566,7 @@ func (x *PlaceRunsResponse) String() string {
 func (*PlaceRunsResponse) ProtoMessage() {}
 
 func (x *PlaceRunsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[57]
+	mi := &file_metadata_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3446,7 +3579,7 @@ func (x *PlaceRunsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlaceRunsResponse.ProtoReflect.Descriptor instead.
 func (*PlaceRunsResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{57}
+	return file_metadata_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *PlaceRunsResponse) GetRuns() []*Run {
@@ -3467,7 +3600,7 @@ type ReplaceDiskRequest struct {
 
 func (x *ReplaceDiskRequest) Reset() {
 	*x = ReplaceDiskRequest{}
-	mi := &file_metadata_proto_msgTypes[58]
+	mi := &file_metadata_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3479,7 +3612,7 @@ func (x *ReplaceDiskRequest) String() string {
 func (*ReplaceDiskRequest) ProtoMessage() {}
 
 func (x *ReplaceDiskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[58]
+	mi := &file_metadata_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3492,7 +3625,7 @@ func (x *ReplaceDiskRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceDiskRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceDiskRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{58}
+	return file_metadata_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ReplaceDiskRequest) GetVolumeId() string {
@@ -3530,6 +3663,8 @@ type ProposeRequest struct {
 	//	*ProposeRequest_MoveRun
 	//	*ProposeRequest_TakeCut
 	//	*ProposeRequest_FinishCut
+	//	*ProposeRequest_DropReplica
+	//	*ProposeRequest_ConfirmWriteThrough
 	Command       isProposeRequest_Command `protobuf_oneof:"command"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3537,7 +3672,7 @@ type ProposeRequest struct {
 
 func (x *ProposeRequest) Reset() {
 	*x = ProposeRequest{}
-	mi := &file_metadata_proto_msgTypes[59]
+	mi := &file_metadata_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3549,7 +3684,7 @@ func (x *ProposeRequest) String() string {
 func (*ProposeRequest) ProtoMessage() {}
 
 func (x *ProposeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[59]
+	mi := &file_metadata_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3562,7 +3697,7 @@ func (x *ProposeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeRequest.ProtoReflect.Descriptor instead.
 func (*ProposeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{59}
+	return file_metadata_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ProposeRequest) GetFence() *Fence {
@@ -3660,6 +3795,24 @@ func (x *ProposeRequest) GetFinishCut() *FinishCut {
 	return nil
 }
 
+func (x *ProposeRequest) GetDropReplica() *DropReplica {
+	if x != nil {
+		if x, ok := x.Command.(*ProposeRequest_DropReplica); ok {
+			return x.DropReplica
+		}
+	}
+	return nil
+}
+
+func (x *ProposeRequest) GetConfirmWriteThrough() *ConfirmWriteThrough {
+	if x != nil {
+		if x, ok := x.Command.(*ProposeRequest_ConfirmWriteThrough); ok {
+			return x.ConfirmWriteThrough
+		}
+	}
+	return nil
+}
+
 type isProposeRequest_Command interface {
 	isProposeRequest_Command()
 }
@@ -3700,6 +3853,14 @@ type ProposeRequest_FinishCut struct {
 	FinishCut *FinishCut `protobuf:"bytes,10,opt,name=finish_cut,json=finishCut,proto3,oneof"`
 }
 
+type ProposeRequest_DropReplica struct {
+	DropReplica *DropReplica `protobuf:"bytes,11,opt,name=drop_replica,json=dropReplica,proto3,oneof"`
+}
+
+type ProposeRequest_ConfirmWriteThrough struct {
+	ConfirmWriteThrough *ConfirmWriteThrough `protobuf:"bytes,12,opt,name=confirm_write_through,json=confirmWriteThrough,proto3,oneof"`
+}
+
 func (*ProposeRequest_Takeover) isProposeRequest_Command() {}
 
 func (*ProposeRequest_CommitRuns) isProposeRequest_Command() {}
@@ -3718,6 +3879,10 @@ func (*ProposeRequest_TakeCut) isProposeRequest_Command() {}
 
 func (*ProposeRequest_FinishCut) isProposeRequest_Command() {}
 
+func (*ProposeRequest_DropReplica) isProposeRequest_Command() {}
+
+func (*ProposeRequest_ConfirmWriteThrough) isProposeRequest_Command() {}
+
 type ProposeResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
@@ -3728,7 +3893,7 @@ type ProposeResponse struct {
 
 func (x *ProposeResponse) Reset() {
 	*x = ProposeResponse{}
-	mi := &file_metadata_proto_msgTypes[60]
+	mi := &file_metadata_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3740,7 +3905,7 @@ func (x *ProposeResponse) String() string {
 func (*ProposeResponse) ProtoMessage() {}
 
 func (x *ProposeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[60]
+	mi := &file_metadata_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3753,7 +3918,7 @@ func (x *ProposeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeResponse.ProtoReflect.Descriptor instead.
 func (*ProposeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{60}
+	return file_metadata_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ProposeResponse) GetIndex() uint64 {
@@ -3779,7 +3944,7 @@ type GetProgressRequest struct {
 
 func (x *GetProgressRequest) Reset() {
 	*x = GetProgressRequest{}
-	mi := &file_metadata_proto_msgTypes[61]
+	mi := &file_metadata_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3791,7 +3956,7 @@ func (x *GetProgressRequest) String() string {
 func (*GetProgressRequest) ProtoMessage() {}
 
 func (x *GetProgressRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[61]
+	mi := &file_metadata_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3804,7 +3969,7 @@ func (x *GetProgressRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetProgressRequest.ProtoReflect.Descriptor instead.
 func (*GetProgressRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{61}
+	return file_metadata_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *GetProgressRequest) GetNode() string {
@@ -3826,7 +3991,7 @@ type GetProgressResponse struct {
 
 func (x *GetProgressResponse) Reset() {
 	*x = GetProgressResponse{}
-	mi := &file_metadata_proto_msgTypes[62]
+	mi := &file_metadata_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3838,7 +4003,7 @@ func (x *GetProgressResponse) String() string {
 func (*GetProgressResponse) ProtoMessage() {}
 
 func (x *GetProgressResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[62]
+	mi := &file_metadata_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3851,7 +4016,7 @@ func (x *GetProgressResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetProgressResponse.ProtoReflect.Descriptor instead.
 func (*GetProgressResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{62}
+	return file_metadata_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *GetProgressResponse) GetLastContact() int64 {
@@ -3895,7 +4060,7 @@ type LocateRequest struct {
 
 func (x *LocateRequest) Reset() {
 	*x = LocateRequest{}
-	mi := &file_metadata_proto_msgTypes[63]
+	mi := &file_metadata_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3907,7 +4072,7 @@ func (x *LocateRequest) String() string {
 func (*LocateRequest) ProtoMessage() {}
 
 func (x *LocateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[63]
+	mi := &file_metadata_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3920,7 +4085,7 @@ func (x *LocateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateRequest.ProtoReflect.Descriptor instead.
 func (*LocateRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{63}
+	return file_metadata_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *LocateRequest) GetClusterId() string {
@@ -3968,7 +4133,7 @@ type LocateResponse struct {
 
 func (x *LocateResponse) Reset() {
 	*x = LocateResponse{}
-	mi := &file_metadata_proto_msgTypes[64]
+	mi := &file_metadata_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3980,7 +4145,7 @@ func (x *LocateResponse) String() string {
 func (*LocateResponse) ProtoMessage() {}
 
 func (x *LocateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[64]
+	mi := &file_metadata_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3993,7 +4158,7 @@ func (x *LocateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateResponse.ProtoReflect.Descriptor instead.
 func (*LocateResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{64}
+	return file_metadata_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *LocateResponse) GetRaftAddresses() map[string]string {
@@ -4007,21 +4172,22 @@ var File_metadata_proto protoreflect.FileDescriptor
 
 const file_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\x0emetadata.proto\x12\tgabion.v1\x1a\robjects.proto\"~\n" +
+	"\x0emetadata.proto\x12\tgabion.v1\x1a\vdisks.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\vusage.proto\"~\n" +
 	"\x13CreateVolumeRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12)\n" +
 	"\x06policy\x18\x03 \x01(\v2\x11.gabion.v1.PolicyR\x06policy\x12\x14\n" +
-	"\x05racks\x18\x04 \x03(\tR\x05racks\"\x94\x01\n" +
+	"\x05racks\x18\x04 \x03(\tR\x05racks\"\xab\x01\n" +
 	"\x10CutVolumeRequest\x12,\n" +
 	"\x06source\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06source\x126\n" +
 	"\x06volume\x18\x02 \x01(\v2\x1e.gabion.v1.CreateVolumeRequestR\x06volume\x12\x1a\n" +
-	"\bsnapshot\x18\x03 \x01(\bR\bsnapshot\"/\n" +
+	"\bsnapshot\x18\x03 \x01(\bR\bsnapshot\x12\x15\n" +
+	"\x06as_new\x18\x04 \x01(\bR\x05asNew\"/\n" +
 	"\tVolumeRef\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"@\n" +
 	"\x10GetVolumeRequest\x12,\n" +
-	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\"\xcf\x02\n" +
+	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\"\xf4\x02\n" +
 	"\x11GetVolumeResponse\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x127\n" +
 	"\vattachments\x18\x02 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\x12&\n" +
@@ -4031,7 +4197,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"conditions\x18\x06 \x03(\v2\x14.gabion.v1.ConditionR\n" +
 	"conditions\x12(\n" +
-	"\x06places\x18\a \x03(\v2\x10.gabion.v1.PlaceR\x06places\"\x98\x01\n" +
+	"\x06places\x18\a \x03(\v2\x10.gabion.v1.PlaceR\x06places\x12#\n" +
+	"\x04move\x18\b \x01(\v2\x0f.gabion.v1.MoveR\x04move\"\xb6\x01\n" +
 	"\x05Place\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04rack\x18\x02 \x01(\tR\x04rack\x12\x12\n" +
@@ -4039,7 +4206,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\x04away\x18\x04 \x01(\bR\x04away\x12\x17\n" +
 	"\aleft_at\x18\x05 \x01(\x03R\x06leftAt\x12\x12\n" +
 	"\x04used\x18\x06 \x01(\x03R\x04used\x12\x12\n" +
-	"\x04runs\x18\a \x01(\x03R\x04runs\"\x97\x01\n" +
+	"\x04runs\x18\a \x01(\x03R\x04runs\x12\x1c\n" +
+	"\texclusive\x18\b \x01(\x03R\texclusive\"\x97\x01\n" +
 	"\x12ListVolumesRequest\x12\x1f\n" +
 	"\vmax_entries\x18\x01 \x01(\x05R\n" +
 	"maxEntries\x12%\n" +
@@ -4053,7 +4221,11 @@ const file_metadata_proto_rawDesc = "" +
 	"\vattachments\x18\x03 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\"W\n" +
 	"\x13ResizeVolumeRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x12\n" +
-	"\x04size\x18\x02 \x01(\x03R\x04size\"C\n" +
+	"\x04size\x18\x02 \x01(\x03R\x04size\"\x97\x01\n" +
+	"\x16SetVolumePolicyRequest\x12,\n" +
+	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12+\n" +
+	"\achanges\x18\x02 \x01(\v2\x11.gabion.v1.PolicyR\achanges\x12\"\n" +
+	"\rany_disk_type\x18\x03 \x01(\bR\vanyDiskType\"C\n" +
 	"\x13DeleteVolumeRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\"\x16\n" +
 	"\x14DeleteVolumeResponse\"U\n" +
@@ -4118,7 +4290,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x10ListDisksRequest\":\n" +
 	"\x11ListDisksResponse\x12%\n" +
 	"\x05disks\x18\x01 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\x12\n" +
-	"\x10GetStatusRequest\"\xfb\x04\n" +
+	"\x10GetStatusRequest\"\xb3\x05\n" +
 	"\x11GetStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4144,7 +4316,9 @@ const file_metadata_proto_rawDesc = "" +
 	"\fdisks_online\x18\x11 \x01(\x03R\vdisksOnline\x12\x1c\n" +
 	"\tendurance\x18\x12 \x01(\tR\tendurance\x12.\n" +
 	"\x13nodes_without_disks\x18\x13 \x01(\x03R\x11nodesWithoutDisks\x12\x1c\n" +
-	"\tsnapshots\x18\x14 \x01(\x03R\tsnapshots\"\xce\x01\n" +
+	"\tsnapshots\x18\x14 \x01(\x03R\tsnapshots\x126\n" +
+	"\n" +
+	"disk_types\x18\x15 \x03(\v2\x17.gabion.v1.TypeCapacityR\tdiskTypes\"\xce\x01\n" +
 	"\tCondition\x129\n" +
 	"\bseverity\x18\x01 \x01(\x0e2\x1d.gabion.v1.Condition.SeverityR\bseverity\x12\x16\n" +
 	"\x06object\x18\x02 \x01(\tR\x06object\x12\x18\n" +
@@ -4165,21 +4339,25 @@ const file_metadata_proto_rawDesc = "" +
 	"\vafter_index\x18\x01 \x01(\x04R\n" +
 	"afterIndex\x12\x18\n" +
 	"\ahistory\x18\x02 \x01(\bR\ahistory\x12\x16\n" +
-	"\x06follow\x18\x03 \x01(\bR\x06follow\"\x99\x02\n" +
+	"\x06follow\x18\x03 \x01(\bR\x06follow\"\xaf\x03\n" +
 	"\x13RegisterNodeRequest\x12#\n" +
 	"\x04node\x18\x01 \x01(\v2\x0f.gabion.v1.NodeR\x04node\x12%\n" +
 	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x03 \x01(\tR\tclusterId\x12V\n" +
-	"\x0emax_file_sizes\x18\x04 \x03(\v20.gabion.v1.RegisterNodeRequest.MaxFileSizesEntryR\fmaxFileSizes\x1a?\n" +
+	"\x0emax_file_sizes\x18\x04 \x03(\v20.gabion.v1.RegisterNodeRequest.MaxFileSizesEntryR\fmaxFileSizes\x12B\n" +
+	"\x06traits\x18\x05 \x03(\v2*.gabion.v1.RegisterNodeRequest.TraitsEntryR\x06traits\x1a?\n" +
 	"\x11MaxFileSizesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"V\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1aP\n" +
+	"\vTraitsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
+	"\x05value\x18\x02 \x01(\v2\x15.gabion.v1.DiskTraitsR\x05value:\x028\x01\"V\n" +
 	"\x14RegisterNodeResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
 	"\vextent_size\x18\x02 \x01(\x03R\n" +
-	"extentSize\"\xaf\x03\n" +
+	"extentSize\"\xc4\x04\n" +
 	"\x12ReportDisksRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
 	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x124\n" +
@@ -4191,16 +4369,24 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0emax_file_sizes\x18\x06 \x03(\v2/.gabion.v1.ReportDisksRequest.MaxFileSizesEntryR\fmaxFileSizes\x12\x1d\n" +
 	"\n" +
 	"usage_base\x18\a \x01(\x04R\tusageBase\x12#\n" +
-	"\rusage_version\x18\b \x01(\x04R\fusageVersion\x1a?\n" +
+	"\rusage_version\x18\b \x01(\x04R\fusageVersion\x12A\n" +
+	"\x06traits\x18\t \x03(\v2).gabion.v1.ReportDisksRequest.TraitsEntryR\x06traits\x1a?\n" +
 	"\x11MaxFileSizesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\x95\x01\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1aP\n" +
+	"\vTraitsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
+	"\x05value\x18\x02 \x01(\v2\x15.gabion.v1.DiskTraitsR\x05value:\x028\x01\"\xa7\x02\n" +
 	"\vDiskContent\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x124\n" +
-	"\x04used\x18\x02 \x03(\v2 .gabion.v1.DiskContent.UsedEntryR\x04used\x1a7\n" +
+	"\x04used\x18\x02 \x03(\v2 .gabion.v1.DiskContent.UsedEntryR\x04used\x12=\n" +
+	"\adetails\x18\x03 \x03(\v2#.gabion.v1.DiskContent.DetailsEntryR\adetails\x1a7\n" +
 	"\tUsedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\":\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1aQ\n" +
+	"\fDetailsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
+	"\x05value\x18\x02 \x01(\v2\x15.gabion.v1.ImageUsageR\x05value:\x028\x01\":\n" +
 	"\x13ReportDisksResponse\x12#\n" +
 	"\rusage_version\x18\x01 \x01(\x04R\fusageVersion\"<\n" +
 	"\x12ReportEventRequest\x12&\n" +
@@ -4242,7 +4428,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04LIVE\x10\x01\x12\r\n" +
 	"\tTOMBSTONE\x10\x02\x12\v\n" +
-	"\aUNKNOWN\x10\x03\"\xa2\x02\n" +
+	"\aUNKNOWN\x10\x03\"\xe1\x02\n" +
 	"\tVolumeMap\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12)\n" +
 	"\x06volume\x18\x02 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12&\n" +
@@ -4250,7 +4436,9 @@ const file_metadata_proto_rawDesc = "" +
 	"\x04runs\x18\x04 \x03(\v2\x0e.gabion.v1.RunR\x04runs\x12+\n" +
 	"\amembers\x18\x05 \x03(\v2\x11.gabion.v1.MemberR\amembers\x127\n" +
 	"\vattachments\x18\x06 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\x12\"\n" +
-	"\x04cuts\x18\a \x03(\v2\x0e.gabion.v1.CutR\x04cuts\"P\n" +
+	"\x04cuts\x18\a \x03(\v2\x0e.gabion.v1.CutR\x04cuts\x12#\n" +
+	"\x04move\x18\b \x01(\v2\x0f.gabion.v1.MoveR\x04move\x12\x18\n" +
+	"\aplanned\x18\t \x01(\bR\aplanned\"P\n" +
 	"\x03Cut\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12\x1e\n" +
 	"\n" +
@@ -4269,7 +4457,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x10\n" +
-	"\x03run\x18\x03 \x01(\rR\x03run\"\x9a\x04\n" +
+	"\x03run\x18\x03 \x01(\rR\x03run\"\xad\x05\n" +
 	"\x0eProposeRequest\x12&\n" +
 	"\x05fence\x18\x01 \x01(\v2\x10.gabion.v1.FenceR\x05fence\x121\n" +
 	"\btakeover\x18\x02 \x01(\v2\x13.gabion.v1.TakeoverH\x00R\btakeover\x128\n" +
@@ -4283,7 +4471,9 @@ const file_metadata_proto_rawDesc = "" +
 	"\btake_cut\x18\t \x01(\v2\x12.gabion.v1.TakeCutH\x00R\atakeCut\x125\n" +
 	"\n" +
 	"finish_cut\x18\n" +
-	" \x01(\v2\x14.gabion.v1.FinishCutH\x00R\tfinishCutB\t\n" +
+	" \x01(\v2\x14.gabion.v1.FinishCutH\x00R\tfinishCut\x12;\n" +
+	"\fdrop_replica\x18\v \x01(\v2\x16.gabion.v1.DropReplicaH\x00R\vdropReplica\x12T\n" +
+	"\x15confirm_write_through\x18\f \x01(\v2\x1e.gabion.v1.ConfirmWriteThroughH\x00R\x13confirmWriteThroughB\t\n" +
 	"\acommand\"A\n" +
 	"\x0fProposeResponse\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x18\n" +
@@ -4307,13 +4497,14 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eraft_addresses\x18\x01 \x03(\v2,.gabion.v1.LocateResponse.RaftAddressesEntryR\rraftAddresses\x1a@\n" +
 	"\x12RaftAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\x92\x13\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xd8\x18\n" +
 	"\bMetadata\x12A\n" +
 	"\fCreateVolume\x12\x1e.gabion.v1.CreateVolumeRequest\x1a\x11.gabion.v1.Volume\x12;\n" +
 	"\tCutVolume\x12\x1b.gabion.v1.CutVolumeRequest\x1a\x11.gabion.v1.Volume\x12F\n" +
 	"\tGetVolume\x12\x1b.gabion.v1.GetVolumeRequest\x1a\x1c.gabion.v1.GetVolumeResponse\x12L\n" +
 	"\vListVolumes\x12\x1d.gabion.v1.ListVolumesRequest\x1a\x1e.gabion.v1.ListVolumesResponse\x12A\n" +
-	"\fResizeVolume\x12\x1e.gabion.v1.ResizeVolumeRequest\x1a\x11.gabion.v1.Volume\x12O\n" +
+	"\fResizeVolume\x12\x1e.gabion.v1.ResizeVolumeRequest\x1a\x11.gabion.v1.Volume\x12G\n" +
+	"\x0fSetVolumePolicy\x12!.gabion.v1.SetVolumePolicyRequest\x1a\x11.gabion.v1.Volume\x12O\n" +
 	"\fDeleteVolume\x12\x1e.gabion.v1.DeleteVolumeRequest\x1a\x1f.gabion.v1.DeleteVolumeResponse\x12I\n" +
 	"\n" +
 	"MoveVolume\x12\x1c.gabion.v1.MoveVolumeRequest\x1a\x1d.gabion.v1.MoveVolumeResponse\x12?\n" +
@@ -4328,7 +4519,14 @@ const file_metadata_proto_rawDesc = "" +
 	"\tListDisks\x12\x1b.gabion.v1.ListDisksRequest\x1a\x1c.gabion.v1.ListDisksResponse\x12I\n" +
 	"\n" +
 	"RemoveNode\x12\x1c.gabion.v1.RemoveNodeRequest\x1a\x1d.gabion.v1.RemoveNodeResponse\x12:\n" +
-	"\x05Drain\x12\x17.gabion.v1.DrainRequest\x1a\x18.gabion.v1.DrainResponse\x12F\n" +
+	"\x05Drain\x12\x17.gabion.v1.DrainRequest\x1a\x18.gabion.v1.DrainResponse\x125\n" +
+	"\aAddDisk\x12\x19.gabion.v1.AddDiskRequest\x1a\x0f.gabion.v1.Disk\x12I\n" +
+	"\n" +
+	"RemoveDisk\x12\x1c.gabion.v1.RemoveDiskRequest\x1a\x1d.gabion.v1.RemoveDiskResponse\x125\n" +
+	"\aSetDisk\x12\x19.gabion.v1.SetDiskRequest\x1a\x0f.gabion.v1.Disk\x123\n" +
+	"\x06Cordon\x12\x18.gabion.v1.CordonRequest\x1a\x0f.gabion.v1.Node\x12O\n" +
+	"\fGetRebalance\x12\x1e.gabion.v1.GetRebalanceRequest\x1a\x1f.gabion.v1.GetRebalanceResponse\x12X\n" +
+	"\x12ConfigureRebalance\x12$.gabion.v1.ConfigureRebalanceRequest\x1a\x1c.gabion.v1.RebalanceSettings\x12F\n" +
 	"\tGetStatus\x12\x1b.gabion.v1.GetStatusRequest\x1a\x1c.gabion.v1.GetStatusResponse\x12L\n" +
 	"\vGetCapacity\x12\x1d.gabion.v1.GetCapacityRequest\x1a\x1e.gabion.v1.GetCapacityResponse\x124\n" +
 	"\x05Watch\x12\x17.gabion.v1.WatchRequest\x1a\x10.gabion.v1.Event0\x01\x12O\n" +
@@ -4343,7 +4541,12 @@ const file_metadata_proto_rawDesc = "" +
 	"\aReadMap\x12\x19.gabion.v1.ReadMapRequest\x1a\x14.gabion.v1.VolumeMap\x12O\n" +
 	"\fLookupVolume\x12\x1e.gabion.v1.LookupVolumeRequest\x1a\x1f.gabion.v1.LookupVolumeResponse\x12F\n" +
 	"\tPlaceRuns\x12\x1b.gabion.v1.PlaceRunsRequest\x1a\x1c.gabion.v1.PlaceRunsResponse\x12<\n" +
-	"\vReplaceDisk\x12\x1d.gabion.v1.ReplaceDiskRequest\x1a\x0e.gabion.v1.Run\x12@\n" +
+	"\vReplaceDisk\x12\x1d.gabion.v1.ReplaceDiskRequest\x1a\x0e.gabion.v1.Run\x12I\n" +
+	"\n" +
+	"ReportFull\x12\x1c.gabion.v1.ReportFullRequest\x1a\x1d.gabion.v1.ReportFullResponse\x12L\n" +
+	"\vReserveCopy\x12\x1d.gabion.v1.ReserveCopyRequest\x1a\x1e.gabion.v1.ReserveCopyResponse\x12I\n" +
+	"\n" +
+	"ChangeDisk\x12\x1c.gabion.v1.ChangeDiskRequest\x1a\x1d.gabion.v1.ChangeDiskResponse\x12@\n" +
 	"\aPropose\x12\x19.gabion.v1.ProposeRequest\x1a\x1a.gabion.v1.ProposeResponse\x12L\n" +
 	"\vGetProgress\x12\x1d.gabion.v1.GetProgressRequest\x1a\x1e.gabion.v1.GetProgressResponse\x12=\n" +
 	"\x06Locate\x12\x18.gabion.v1.LocateRequest\x1a\x19.gabion.v1.LocateResponseB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
@@ -4361,237 +4564,295 @@ func file_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 69)
+var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 73)
 var file_metadata_proto_goTypes = []any{
-	(Condition_Severity)(0),          // 0: gabion.v1.Condition.Severity
-	(LookupVolumeResponse_State)(0),  // 1: gabion.v1.LookupVolumeResponse.State
-	(*CreateVolumeRequest)(nil),      // 2: gabion.v1.CreateVolumeRequest
-	(*CutVolumeRequest)(nil),         // 3: gabion.v1.CutVolumeRequest
-	(*VolumeRef)(nil),                // 4: gabion.v1.VolumeRef
-	(*GetVolumeRequest)(nil),         // 5: gabion.v1.GetVolumeRequest
-	(*GetVolumeResponse)(nil),        // 6: gabion.v1.GetVolumeResponse
-	(*Place)(nil),                    // 7: gabion.v1.Place
-	(*ListVolumesRequest)(nil),       // 8: gabion.v1.ListVolumesRequest
-	(*ListVolumesResponse)(nil),      // 9: gabion.v1.ListVolumesResponse
-	(*ResizeVolumeRequest)(nil),      // 10: gabion.v1.ResizeVolumeRequest
-	(*DeleteVolumeRequest)(nil),      // 11: gabion.v1.DeleteVolumeRequest
-	(*DeleteVolumeResponse)(nil),     // 12: gabion.v1.DeleteVolumeResponse
-	(*MoveVolumeRequest)(nil),        // 13: gabion.v1.MoveVolumeRequest
-	(*MoveVolumeResponse)(nil),       // 14: gabion.v1.MoveVolumeResponse
-	(*DeclareLostRequest)(nil),       // 15: gabion.v1.DeclareLostRequest
-	(*AttachRequest)(nil),            // 16: gabion.v1.AttachRequest
-	(*AttachResponse)(nil),           // 17: gabion.v1.AttachResponse
-	(*Endpoint)(nil),                 // 18: gabion.v1.Endpoint
-	(*DetachRequest)(nil),            // 19: gabion.v1.DetachRequest
-	(*DetachResponse)(nil),           // 20: gabion.v1.DetachResponse
-	(*GetAttachmentRequest)(nil),     // 21: gabion.v1.GetAttachmentRequest
-	(*SetFormatRequest)(nil),         // 22: gabion.v1.SetFormatRequest
-	(*RegisterConsumerResponse)(nil), // 23: gabion.v1.RegisterConsumerResponse
-	(*GetConsumerRequest)(nil),       // 24: gabion.v1.GetConsumerRequest
-	(*ListNodesRequest)(nil),         // 25: gabion.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),        // 26: gabion.v1.ListNodesResponse
-	(*RemoveNodeRequest)(nil),        // 27: gabion.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),       // 28: gabion.v1.RemoveNodeResponse
-	(*DrainRequest)(nil),             // 29: gabion.v1.DrainRequest
-	(*DrainResponse)(nil),            // 30: gabion.v1.DrainResponse
-	(*ListDisksRequest)(nil),         // 31: gabion.v1.ListDisksRequest
-	(*ListDisksResponse)(nil),        // 32: gabion.v1.ListDisksResponse
-	(*GetStatusRequest)(nil),         // 33: gabion.v1.GetStatusRequest
-	(*GetStatusResponse)(nil),        // 34: gabion.v1.GetStatusResponse
-	(*Condition)(nil),                // 35: gabion.v1.Condition
-	(*GetCapacityRequest)(nil),       // 36: gabion.v1.GetCapacityRequest
-	(*GetCapacityResponse)(nil),      // 37: gabion.v1.GetCapacityResponse
-	(*WatchRequest)(nil),             // 38: gabion.v1.WatchRequest
-	(*RegisterNodeRequest)(nil),      // 39: gabion.v1.RegisterNodeRequest
-	(*RegisterNodeResponse)(nil),     // 40: gabion.v1.RegisterNodeResponse
-	(*ReportDisksRequest)(nil),       // 41: gabion.v1.ReportDisksRequest
-	(*DiskContent)(nil),              // 42: gabion.v1.DiskContent
-	(*ReportDisksResponse)(nil),      // 43: gabion.v1.ReportDisksResponse
-	(*ReportEventRequest)(nil),       // 44: gabion.v1.ReportEventRequest
-	(*ReportEventResponse)(nil),      // 45: gabion.v1.ReportEventResponse
-	(*GetPrimaryRequest)(nil),        // 46: gabion.v1.GetPrimaryRequest
-	(*GetPrimaryResponse)(nil),       // 47: gabion.v1.GetPrimaryResponse
-	(*GrantRequest)(nil),             // 48: gabion.v1.GrantRequest
-	(*ResignRequest)(nil),            // 49: gabion.v1.ResignRequest
-	(*ResignResponse)(nil),           // 50: gabion.v1.ResignResponse
-	(*HandOverRequest)(nil),          // 51: gabion.v1.HandOverRequest
-	(*HandOverResponse)(nil),         // 52: gabion.v1.HandOverResponse
-	(*ReadMapRequest)(nil),           // 53: gabion.v1.ReadMapRequest
-	(*LookupVolumeRequest)(nil),      // 54: gabion.v1.LookupVolumeRequest
-	(*LookupVolumeResponse)(nil),     // 55: gabion.v1.LookupVolumeResponse
-	(*VolumeMap)(nil),                // 56: gabion.v1.VolumeMap
-	(*Cut)(nil),                      // 57: gabion.v1.Cut
-	(*PlaceRunsRequest)(nil),         // 58: gabion.v1.PlaceRunsRequest
-	(*PlaceRunsResponse)(nil),        // 59: gabion.v1.PlaceRunsResponse
-	(*ReplaceDiskRequest)(nil),       // 60: gabion.v1.ReplaceDiskRequest
-	(*ProposeRequest)(nil),           // 61: gabion.v1.ProposeRequest
-	(*ProposeResponse)(nil),          // 62: gabion.v1.ProposeResponse
-	(*GetProgressRequest)(nil),       // 63: gabion.v1.GetProgressRequest
-	(*GetProgressResponse)(nil),      // 64: gabion.v1.GetProgressResponse
-	(*LocateRequest)(nil),            // 65: gabion.v1.LocateRequest
-	(*LocateResponse)(nil),           // 66: gabion.v1.LocateResponse
-	nil,                              // 67: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	nil,                              // 68: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	nil,                              // 69: gabion.v1.DiskContent.UsedEntry
-	nil,                              // 70: gabion.v1.LocateResponse.RaftAddressesEntry
-	(*Policy)(nil),                   // 71: gabion.v1.Policy
-	(*Volume)(nil),                   // 72: gabion.v1.Volume
-	(*Attachment)(nil),               // 73: gabion.v1.Attachment
-	(*Grant)(nil),                    // 74: gabion.v1.Grant
-	(*Member)(nil),                   // 75: gabion.v1.Member
-	(Volume_Format)(0),               // 76: gabion.v1.Volume.Format
-	(*Node)(nil),                     // 77: gabion.v1.Node
-	(*Disk)(nil),                     // 78: gabion.v1.Disk
-	(*Event)(nil),                    // 79: gabion.v1.Event
-	(*Run)(nil),                      // 80: gabion.v1.Run
-	(*Fence)(nil),                    // 81: gabion.v1.Fence
-	(*Takeover)(nil),                 // 82: gabion.v1.Takeover
-	(*CommitRuns)(nil),               // 83: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),              // 84: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),            // 85: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                    // 86: gabion.v1.Leave
-	(*Join)(nil),                     // 87: gabion.v1.Join
-	(*MoveRun)(nil),                  // 88: gabion.v1.MoveRun
-	(*TakeCut)(nil),                  // 89: gabion.v1.TakeCut
-	(*FinishCut)(nil),                // 90: gabion.v1.FinishCut
-	(*Consumer)(nil),                 // 91: gabion.v1.Consumer
+	(Condition_Severity)(0),           // 0: gabion.v1.Condition.Severity
+	(LookupVolumeResponse_State)(0),   // 1: gabion.v1.LookupVolumeResponse.State
+	(*CreateVolumeRequest)(nil),       // 2: gabion.v1.CreateVolumeRequest
+	(*CutVolumeRequest)(nil),          // 3: gabion.v1.CutVolumeRequest
+	(*VolumeRef)(nil),                 // 4: gabion.v1.VolumeRef
+	(*GetVolumeRequest)(nil),          // 5: gabion.v1.GetVolumeRequest
+	(*GetVolumeResponse)(nil),         // 6: gabion.v1.GetVolumeResponse
+	(*Place)(nil),                     // 7: gabion.v1.Place
+	(*ListVolumesRequest)(nil),        // 8: gabion.v1.ListVolumesRequest
+	(*ListVolumesResponse)(nil),       // 9: gabion.v1.ListVolumesResponse
+	(*ResizeVolumeRequest)(nil),       // 10: gabion.v1.ResizeVolumeRequest
+	(*SetVolumePolicyRequest)(nil),    // 11: gabion.v1.SetVolumePolicyRequest
+	(*DeleteVolumeRequest)(nil),       // 12: gabion.v1.DeleteVolumeRequest
+	(*DeleteVolumeResponse)(nil),      // 13: gabion.v1.DeleteVolumeResponse
+	(*MoveVolumeRequest)(nil),         // 14: gabion.v1.MoveVolumeRequest
+	(*MoveVolumeResponse)(nil),        // 15: gabion.v1.MoveVolumeResponse
+	(*DeclareLostRequest)(nil),        // 16: gabion.v1.DeclareLostRequest
+	(*AttachRequest)(nil),             // 17: gabion.v1.AttachRequest
+	(*AttachResponse)(nil),            // 18: gabion.v1.AttachResponse
+	(*Endpoint)(nil),                  // 19: gabion.v1.Endpoint
+	(*DetachRequest)(nil),             // 20: gabion.v1.DetachRequest
+	(*DetachResponse)(nil),            // 21: gabion.v1.DetachResponse
+	(*GetAttachmentRequest)(nil),      // 22: gabion.v1.GetAttachmentRequest
+	(*SetFormatRequest)(nil),          // 23: gabion.v1.SetFormatRequest
+	(*RegisterConsumerResponse)(nil),  // 24: gabion.v1.RegisterConsumerResponse
+	(*GetConsumerRequest)(nil),        // 25: gabion.v1.GetConsumerRequest
+	(*ListNodesRequest)(nil),          // 26: gabion.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),         // 27: gabion.v1.ListNodesResponse
+	(*RemoveNodeRequest)(nil),         // 28: gabion.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 29: gabion.v1.RemoveNodeResponse
+	(*DrainRequest)(nil),              // 30: gabion.v1.DrainRequest
+	(*DrainResponse)(nil),             // 31: gabion.v1.DrainResponse
+	(*ListDisksRequest)(nil),          // 32: gabion.v1.ListDisksRequest
+	(*ListDisksResponse)(nil),         // 33: gabion.v1.ListDisksResponse
+	(*GetStatusRequest)(nil),          // 34: gabion.v1.GetStatusRequest
+	(*GetStatusResponse)(nil),         // 35: gabion.v1.GetStatusResponse
+	(*Condition)(nil),                 // 36: gabion.v1.Condition
+	(*GetCapacityRequest)(nil),        // 37: gabion.v1.GetCapacityRequest
+	(*GetCapacityResponse)(nil),       // 38: gabion.v1.GetCapacityResponse
+	(*WatchRequest)(nil),              // 39: gabion.v1.WatchRequest
+	(*RegisterNodeRequest)(nil),       // 40: gabion.v1.RegisterNodeRequest
+	(*RegisterNodeResponse)(nil),      // 41: gabion.v1.RegisterNodeResponse
+	(*ReportDisksRequest)(nil),        // 42: gabion.v1.ReportDisksRequest
+	(*DiskContent)(nil),               // 43: gabion.v1.DiskContent
+	(*ReportDisksResponse)(nil),       // 44: gabion.v1.ReportDisksResponse
+	(*ReportEventRequest)(nil),        // 45: gabion.v1.ReportEventRequest
+	(*ReportEventResponse)(nil),       // 46: gabion.v1.ReportEventResponse
+	(*GetPrimaryRequest)(nil),         // 47: gabion.v1.GetPrimaryRequest
+	(*GetPrimaryResponse)(nil),        // 48: gabion.v1.GetPrimaryResponse
+	(*GrantRequest)(nil),              // 49: gabion.v1.GrantRequest
+	(*ResignRequest)(nil),             // 50: gabion.v1.ResignRequest
+	(*ResignResponse)(nil),            // 51: gabion.v1.ResignResponse
+	(*HandOverRequest)(nil),           // 52: gabion.v1.HandOverRequest
+	(*HandOverResponse)(nil),          // 53: gabion.v1.HandOverResponse
+	(*ReadMapRequest)(nil),            // 54: gabion.v1.ReadMapRequest
+	(*LookupVolumeRequest)(nil),       // 55: gabion.v1.LookupVolumeRequest
+	(*LookupVolumeResponse)(nil),      // 56: gabion.v1.LookupVolumeResponse
+	(*VolumeMap)(nil),                 // 57: gabion.v1.VolumeMap
+	(*Cut)(nil),                       // 58: gabion.v1.Cut
+	(*PlaceRunsRequest)(nil),          // 59: gabion.v1.PlaceRunsRequest
+	(*PlaceRunsResponse)(nil),         // 60: gabion.v1.PlaceRunsResponse
+	(*ReplaceDiskRequest)(nil),        // 61: gabion.v1.ReplaceDiskRequest
+	(*ProposeRequest)(nil),            // 62: gabion.v1.ProposeRequest
+	(*ProposeResponse)(nil),           // 63: gabion.v1.ProposeResponse
+	(*GetProgressRequest)(nil),        // 64: gabion.v1.GetProgressRequest
+	(*GetProgressResponse)(nil),       // 65: gabion.v1.GetProgressResponse
+	(*LocateRequest)(nil),             // 66: gabion.v1.LocateRequest
+	(*LocateResponse)(nil),            // 67: gabion.v1.LocateResponse
+	nil,                               // 68: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	nil,                               // 69: gabion.v1.RegisterNodeRequest.TraitsEntry
+	nil,                               // 70: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	nil,                               // 71: gabion.v1.ReportDisksRequest.TraitsEntry
+	nil,                               // 72: gabion.v1.DiskContent.UsedEntry
+	nil,                               // 73: gabion.v1.DiskContent.DetailsEntry
+	nil,                               // 74: gabion.v1.LocateResponse.RaftAddressesEntry
+	(*Policy)(nil),                    // 75: gabion.v1.Policy
+	(*Volume)(nil),                    // 76: gabion.v1.Volume
+	(*Attachment)(nil),                // 77: gabion.v1.Attachment
+	(*Grant)(nil),                     // 78: gabion.v1.Grant
+	(*Member)(nil),                    // 79: gabion.v1.Member
+	(*Move)(nil),                      // 80: gabion.v1.Move
+	(Volume_Format)(0),                // 81: gabion.v1.Volume.Format
+	(*Node)(nil),                      // 82: gabion.v1.Node
+	(*Disk)(nil),                      // 83: gabion.v1.Disk
+	(*TypeCapacity)(nil),              // 84: gabion.v1.TypeCapacity
+	(*Event)(nil),                     // 85: gabion.v1.Event
+	(*Run)(nil),                       // 86: gabion.v1.Run
+	(*Fence)(nil),                     // 87: gabion.v1.Fence
+	(*Takeover)(nil),                  // 88: gabion.v1.Takeover
+	(*CommitRuns)(nil),                // 89: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),               // 90: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),             // 91: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                     // 92: gabion.v1.Leave
+	(*Join)(nil),                      // 93: gabion.v1.Join
+	(*MoveRun)(nil),                   // 94: gabion.v1.MoveRun
+	(*TakeCut)(nil),                   // 95: gabion.v1.TakeCut
+	(*FinishCut)(nil),                 // 96: gabion.v1.FinishCut
+	(*DropReplica)(nil),               // 97: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),       // 98: gabion.v1.ConfirmWriteThrough
+	(*DiskTraits)(nil),                // 99: gabion.v1.DiskTraits
+	(*ImageUsage)(nil),                // 100: gabion.v1.ImageUsage
+	(*Consumer)(nil),                  // 101: gabion.v1.Consumer
+	(*AddDiskRequest)(nil),            // 102: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),         // 103: gabion.v1.RemoveDiskRequest
+	(*SetDiskRequest)(nil),            // 104: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),             // 105: gabion.v1.CordonRequest
+	(*GetRebalanceRequest)(nil),       // 106: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil), // 107: gabion.v1.ConfigureRebalanceRequest
+	(*ReportFullRequest)(nil),         // 108: gabion.v1.ReportFullRequest
+	(*ReserveCopyRequest)(nil),        // 109: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),         // 110: gabion.v1.ChangeDiskRequest
+	(*RemoveDiskResponse)(nil),        // 111: gabion.v1.RemoveDiskResponse
+	(*GetRebalanceResponse)(nil),      // 112: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),         // 113: gabion.v1.RebalanceSettings
+	(*ReportFullResponse)(nil),        // 114: gabion.v1.ReportFullResponse
+	(*ReserveCopyResponse)(nil),       // 115: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),        // 116: gabion.v1.ChangeDiskResponse
 }
 var file_metadata_proto_depIdxs = []int32{
-	71, // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
-	4,  // 1: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
-	2,  // 2: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
-	4,  // 3: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	72, // 4: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
-	73, // 5: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
-	74, // 6: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
-	75, // 7: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
-	35, // 8: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
-	7,  // 9: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
-	72, // 10: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
-	73, // 11: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
-	4,  // 12: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,  // 13: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,  // 14: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,  // 15: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,  // 16: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
-	72, // 17: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
-	73, // 18: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
-	18, // 19: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
-	4,  // 20: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,  // 21: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,  // 22: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
-	76, // 23: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
-	77, // 24: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
-	78, // 25: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
-	78, // 26: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
-	35, // 27: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
-	0,  // 28: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	71, // 29: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	77, // 30: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	78, // 31: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
-	67, // 32: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	78, // 33: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
-	35, // 34: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
-	42, // 35: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
-	68, // 36: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	69, // 37: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	79, // 38: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	18, // 39: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	1,  // 40: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	72, // 41: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	74, // 42: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	80, // 43: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
-	75, // 44: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
-	73, // 45: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	57, // 46: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
-	72, // 47: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
-	80, // 48: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
-	81, // 49: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	82, // 50: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	83, // 51: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
-	84, // 52: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	85, // 53: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	86, // 54: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
-	87, // 55: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
-	88, // 56: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
-	89, // 57: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
-	90, // 58: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
-	70, // 59: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	2,  // 60: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,  // 61: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	5,  // 62: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	8,  // 63: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	10, // 64: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	11, // 65: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	13, // 66: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	15, // 67: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	16, // 68: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	19, // 69: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	21, // 70: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	22, // 71: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	91, // 72: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	24, // 73: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	25, // 74: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	31, // 75: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	27, // 76: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	29, // 77: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	33, // 78: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	36, // 79: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	38, // 80: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	39, // 81: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	41, // 82: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	44, // 83: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	46, // 84: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	48, // 85: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	49, // 86: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	51, // 87: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	53, // 88: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	54, // 89: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	58, // 90: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	60, // 91: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	61, // 92: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	63, // 93: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	65, // 94: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	72, // 95: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	72, // 96: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	6,  // 97: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	9,  // 98: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	72, // 99: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	12, // 100: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	14, // 101: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	72, // 102: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	17, // 103: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	20, // 104: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	17, // 105: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	72, // 106: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	23, // 107: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	91, // 108: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	26, // 109: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	32, // 110: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	28, // 111: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	30, // 112: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	34, // 113: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	37, // 114: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	79, // 115: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	40, // 116: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	43, // 117: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	45, // 118: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	47, // 119: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	56, // 120: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	50, // 121: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	52, // 122: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	56, // 123: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	55, // 124: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	59, // 125: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	80, // 126: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	62, // 127: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	64, // 128: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	66, // 129: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	95, // [95:130] is the sub-list for method output_type
-	60, // [60:95] is the sub-list for method input_type
-	60, // [60:60] is the sub-list for extension type_name
-	60, // [60:60] is the sub-list for extension extendee
-	0,  // [0:60] is the sub-list for field type_name
+	75,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
+	4,   // 1: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
+	2,   // 2: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
+	4,   // 3: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	76,  // 4: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
+	77,  // 5: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
+	78,  // 6: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
+	79,  // 7: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
+	36,  // 8: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
+	7,   // 9: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
+	80,  // 10: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
+	76,  // 11: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
+	77,  // 12: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
+	4,   // 13: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 14: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
+	75,  // 15: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
+	4,   // 16: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 17: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 18: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 19: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
+	76,  // 20: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
+	77,  // 21: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
+	19,  // 22: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
+	4,   // 23: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 24: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 25: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
+	81,  // 26: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
+	82,  // 27: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
+	83,  // 28: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
+	83,  // 29: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
+	36,  // 30: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
+	84,  // 31: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
+	0,   // 32: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
+	75,  // 33: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	82,  // 34: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	83,  // 35: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	68,  // 36: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	69,  // 37: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
+	83,  // 38: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	36,  // 39: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
+	43,  // 40: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
+	70,  // 41: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	71,  // 42: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
+	72,  // 43: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	73,  // 44: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
+	85,  // 45: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	19,  // 46: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	1,   // 47: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	76,  // 48: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	78,  // 49: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	86,  // 50: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
+	79,  // 51: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
+	77,  // 52: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	58,  // 53: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
+	80,  // 54: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
+	76,  // 55: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
+	86,  // 56: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
+	87,  // 57: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	88,  // 58: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	89,  // 59: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
+	90,  // 60: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	91,  // 61: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	92,  // 62: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
+	93,  // 63: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
+	94,  // 64: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
+	95,  // 65: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
+	96,  // 66: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
+	97,  // 67: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
+	98,  // 68: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	74,  // 69: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	99,  // 70: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	99,  // 71: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	100, // 72: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
+	2,   // 73: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,   // 74: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	5,   // 75: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	8,   // 76: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	10,  // 77: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	11,  // 78: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
+	12,  // 79: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	14,  // 80: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	16,  // 81: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	17,  // 82: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	20,  // 83: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	22,  // 84: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	23,  // 85: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	101, // 86: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	25,  // 87: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	26,  // 88: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	32,  // 89: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	28,  // 90: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	30,  // 91: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	102, // 92: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	103, // 93: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	104, // 94: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	105, // 95: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	106, // 96: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	107, // 97: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	34,  // 98: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	37,  // 99: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	39,  // 100: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	40,  // 101: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	42,  // 102: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	45,  // 103: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	47,  // 104: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	49,  // 105: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	50,  // 106: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	52,  // 107: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	54,  // 108: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	55,  // 109: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	59,  // 110: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	61,  // 111: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	108, // 112: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	109, // 113: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	110, // 114: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	62,  // 115: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	64,  // 116: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	66,  // 117: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	76,  // 118: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	76,  // 119: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	6,   // 120: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	9,   // 121: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	76,  // 122: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	76,  // 123: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	13,  // 124: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	15,  // 125: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	76,  // 126: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	18,  // 127: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	21,  // 128: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	18,  // 129: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	76,  // 130: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	24,  // 131: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	101, // 132: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	27,  // 133: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	33,  // 134: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	29,  // 135: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	31,  // 136: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	83,  // 137: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	111, // 138: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	83,  // 139: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	82,  // 140: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	112, // 141: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	113, // 142: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	35,  // 143: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	38,  // 144: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	85,  // 145: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	41,  // 146: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	44,  // 147: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	46,  // 148: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	48,  // 149: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	57,  // 150: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	51,  // 151: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	53,  // 152: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	57,  // 153: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	56,  // 154: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	60,  // 155: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	86,  // 156: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	114, // 157: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	115, // 158: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	116, // 159: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	63,  // 160: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	65,  // 161: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	67,  // 162: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	118, // [118:163] is the sub-list for method output_type
+	73,  // [73:118] is the sub-list for method input_type
+	73,  // [73:73] is the sub-list for extension type_name
+	73,  // [73:73] is the sub-list for extension extendee
+	0,   // [0:73] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }
@@ -4599,8 +4860,11 @@ func file_metadata_proto_init() {
 	if File_metadata_proto != nil {
 		return
 	}
+	file_disks_proto_init()
 	file_objects_proto_init()
-	file_metadata_proto_msgTypes[59].OneofWrappers = []any{
+	file_rebalance_proto_init()
+	file_usage_proto_init()
+	file_metadata_proto_msgTypes[60].OneofWrappers = []any{
 		(*ProposeRequest_Takeover)(nil),
 		(*ProposeRequest_CommitRuns)(nil),
 		(*ProposeRequest_ConfirmSize)(nil),
@@ -4610,6 +4874,8 @@ func file_metadata_proto_init() {
 		(*ProposeRequest_MoveRun)(nil),
 		(*ProposeRequest_TakeCut)(nil),
 		(*ProposeRequest_FinishCut)(nil),
+		(*ProposeRequest_DropReplica)(nil),
+		(*ProposeRequest_ConfirmWriteThrough)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -4617,7 +4883,7 @@ func file_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_metadata_proto_rawDesc), len(file_metadata_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   69,
+			NumMessages:   73,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -25,41 +25,51 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Metadata_CreateVolume_FullMethodName     = "/gabion.v1.Metadata/CreateVolume"
-	Metadata_CutVolume_FullMethodName        = "/gabion.v1.Metadata/CutVolume"
-	Metadata_GetVolume_FullMethodName        = "/gabion.v1.Metadata/GetVolume"
-	Metadata_ListVolumes_FullMethodName      = "/gabion.v1.Metadata/ListVolumes"
-	Metadata_ResizeVolume_FullMethodName     = "/gabion.v1.Metadata/ResizeVolume"
-	Metadata_DeleteVolume_FullMethodName     = "/gabion.v1.Metadata/DeleteVolume"
-	Metadata_MoveVolume_FullMethodName       = "/gabion.v1.Metadata/MoveVolume"
-	Metadata_DeclareLost_FullMethodName      = "/gabion.v1.Metadata/DeclareLost"
-	Metadata_Attach_FullMethodName           = "/gabion.v1.Metadata/Attach"
-	Metadata_Detach_FullMethodName           = "/gabion.v1.Metadata/Detach"
-	Metadata_GetAttachment_FullMethodName    = "/gabion.v1.Metadata/GetAttachment"
-	Metadata_SetFormat_FullMethodName        = "/gabion.v1.Metadata/SetFormat"
-	Metadata_RegisterConsumer_FullMethodName = "/gabion.v1.Metadata/RegisterConsumer"
-	Metadata_GetConsumer_FullMethodName      = "/gabion.v1.Metadata/GetConsumer"
-	Metadata_ListNodes_FullMethodName        = "/gabion.v1.Metadata/ListNodes"
-	Metadata_ListDisks_FullMethodName        = "/gabion.v1.Metadata/ListDisks"
-	Metadata_RemoveNode_FullMethodName       = "/gabion.v1.Metadata/RemoveNode"
-	Metadata_Drain_FullMethodName            = "/gabion.v1.Metadata/Drain"
-	Metadata_GetStatus_FullMethodName        = "/gabion.v1.Metadata/GetStatus"
-	Metadata_GetCapacity_FullMethodName      = "/gabion.v1.Metadata/GetCapacity"
-	Metadata_Watch_FullMethodName            = "/gabion.v1.Metadata/Watch"
-	Metadata_RegisterNode_FullMethodName     = "/gabion.v1.Metadata/RegisterNode"
-	Metadata_ReportDisks_FullMethodName      = "/gabion.v1.Metadata/ReportDisks"
-	Metadata_ReportEvent_FullMethodName      = "/gabion.v1.Metadata/ReportEvent"
-	Metadata_GetPrimary_FullMethodName       = "/gabion.v1.Metadata/GetPrimary"
-	Metadata_Grant_FullMethodName            = "/gabion.v1.Metadata/Grant"
-	Metadata_Resign_FullMethodName           = "/gabion.v1.Metadata/Resign"
-	Metadata_HandOver_FullMethodName         = "/gabion.v1.Metadata/HandOver"
-	Metadata_ReadMap_FullMethodName          = "/gabion.v1.Metadata/ReadMap"
-	Metadata_LookupVolume_FullMethodName     = "/gabion.v1.Metadata/LookupVolume"
-	Metadata_PlaceRuns_FullMethodName        = "/gabion.v1.Metadata/PlaceRuns"
-	Metadata_ReplaceDisk_FullMethodName      = "/gabion.v1.Metadata/ReplaceDisk"
-	Metadata_Propose_FullMethodName          = "/gabion.v1.Metadata/Propose"
-	Metadata_GetProgress_FullMethodName      = "/gabion.v1.Metadata/GetProgress"
-	Metadata_Locate_FullMethodName           = "/gabion.v1.Metadata/Locate"
+	Metadata_CreateVolume_FullMethodName       = "/gabion.v1.Metadata/CreateVolume"
+	Metadata_CutVolume_FullMethodName          = "/gabion.v1.Metadata/CutVolume"
+	Metadata_GetVolume_FullMethodName          = "/gabion.v1.Metadata/GetVolume"
+	Metadata_ListVolumes_FullMethodName        = "/gabion.v1.Metadata/ListVolumes"
+	Metadata_ResizeVolume_FullMethodName       = "/gabion.v1.Metadata/ResizeVolume"
+	Metadata_SetVolumePolicy_FullMethodName    = "/gabion.v1.Metadata/SetVolumePolicy"
+	Metadata_DeleteVolume_FullMethodName       = "/gabion.v1.Metadata/DeleteVolume"
+	Metadata_MoveVolume_FullMethodName         = "/gabion.v1.Metadata/MoveVolume"
+	Metadata_DeclareLost_FullMethodName        = "/gabion.v1.Metadata/DeclareLost"
+	Metadata_Attach_FullMethodName             = "/gabion.v1.Metadata/Attach"
+	Metadata_Detach_FullMethodName             = "/gabion.v1.Metadata/Detach"
+	Metadata_GetAttachment_FullMethodName      = "/gabion.v1.Metadata/GetAttachment"
+	Metadata_SetFormat_FullMethodName          = "/gabion.v1.Metadata/SetFormat"
+	Metadata_RegisterConsumer_FullMethodName   = "/gabion.v1.Metadata/RegisterConsumer"
+	Metadata_GetConsumer_FullMethodName        = "/gabion.v1.Metadata/GetConsumer"
+	Metadata_ListNodes_FullMethodName          = "/gabion.v1.Metadata/ListNodes"
+	Metadata_ListDisks_FullMethodName          = "/gabion.v1.Metadata/ListDisks"
+	Metadata_RemoveNode_FullMethodName         = "/gabion.v1.Metadata/RemoveNode"
+	Metadata_Drain_FullMethodName              = "/gabion.v1.Metadata/Drain"
+	Metadata_AddDisk_FullMethodName            = "/gabion.v1.Metadata/AddDisk"
+	Metadata_RemoveDisk_FullMethodName         = "/gabion.v1.Metadata/RemoveDisk"
+	Metadata_SetDisk_FullMethodName            = "/gabion.v1.Metadata/SetDisk"
+	Metadata_Cordon_FullMethodName             = "/gabion.v1.Metadata/Cordon"
+	Metadata_GetRebalance_FullMethodName       = "/gabion.v1.Metadata/GetRebalance"
+	Metadata_ConfigureRebalance_FullMethodName = "/gabion.v1.Metadata/ConfigureRebalance"
+	Metadata_GetStatus_FullMethodName          = "/gabion.v1.Metadata/GetStatus"
+	Metadata_GetCapacity_FullMethodName        = "/gabion.v1.Metadata/GetCapacity"
+	Metadata_Watch_FullMethodName              = "/gabion.v1.Metadata/Watch"
+	Metadata_RegisterNode_FullMethodName       = "/gabion.v1.Metadata/RegisterNode"
+	Metadata_ReportDisks_FullMethodName        = "/gabion.v1.Metadata/ReportDisks"
+	Metadata_ReportEvent_FullMethodName        = "/gabion.v1.Metadata/ReportEvent"
+	Metadata_GetPrimary_FullMethodName         = "/gabion.v1.Metadata/GetPrimary"
+	Metadata_Grant_FullMethodName              = "/gabion.v1.Metadata/Grant"
+	Metadata_Resign_FullMethodName             = "/gabion.v1.Metadata/Resign"
+	Metadata_HandOver_FullMethodName           = "/gabion.v1.Metadata/HandOver"
+	Metadata_ReadMap_FullMethodName            = "/gabion.v1.Metadata/ReadMap"
+	Metadata_LookupVolume_FullMethodName       = "/gabion.v1.Metadata/LookupVolume"
+	Metadata_PlaceRuns_FullMethodName          = "/gabion.v1.Metadata/PlaceRuns"
+	Metadata_ReplaceDisk_FullMethodName        = "/gabion.v1.Metadata/ReplaceDisk"
+	Metadata_ReportFull_FullMethodName         = "/gabion.v1.Metadata/ReportFull"
+	Metadata_ReserveCopy_FullMethodName        = "/gabion.v1.Metadata/ReserveCopy"
+	Metadata_ChangeDisk_FullMethodName         = "/gabion.v1.Metadata/ChangeDisk"
+	Metadata_Propose_FullMethodName            = "/gabion.v1.Metadata/Propose"
+	Metadata_GetProgress_FullMethodName        = "/gabion.v1.Metadata/GetProgress"
+	Metadata_Locate_FullMethodName             = "/gabion.v1.Metadata/Locate"
 )
 
 // MetadataClient is the client API for Metadata service.
@@ -77,6 +87,8 @@ type MetadataClient interface {
 	ListVolumes(ctx context.Context, in *ListVolumesRequest, opts ...grpc.CallOption) (*ListVolumesResponse, error)
 	// ResizeVolume returns when the new size is served, or would be by the next open.
 	ResizeVolume(ctx context.Context, in *ResizeVolumeRequest, opts ...grpc.CallOption) (*Volume, error)
+	// SetVolumePolicy changes the wanted policy and returns at once; the volume converges to it.
+	SetVolumePolicy(ctx context.Context, in *SetVolumePolicyRequest, opts ...grpc.CallOption) (*Volume, error)
 	// DeleteVolume succeeds if the volume does not exist, and is refused while it is attached.
 	DeleteVolume(ctx context.Context, in *DeleteVolumeRequest, opts ...grpc.CallOption) (*DeleteVolumeResponse, error)
 	// MoveVolume makes another node the primary. It returns when that node has the grant.
@@ -111,6 +123,18 @@ type MetadataClient interface {
 	// Drain starts or cancels moving all data off a disk or a node. It returns the affected disks at
 	// once; ListDisks and GetStatus report progress. It is refused if too few other nodes have disks.
 	Drain(ctx context.Context, in *DrainRequest, opts ...grpc.CallOption) (*DrainResponse, error)
+	// AddDisk puts a directory of a running node into service, or returns the disk that is there.
+	AddDisk(ctx context.Context, in *AddDiskRequest, opts ...grpc.CallOption) (*Disk, error)
+	// RemoveDisk takes a disk out of service. It succeeds if no node has the disk.
+	RemoveDisk(ctx context.Context, in *RemoveDiskRequest, opts ...grpc.CallOption) (*RemoveDiskResponse, error)
+	// SetDisk assigns a type to a disk.
+	SetDisk(ctx context.Context, in *SetDiskRequest, opts ...grpc.CallOption) (*Disk, error)
+	// Cordon keeps new data and primaries off a node, or allows them again.
+	Cordon(ctx context.Context, in *CordonRequest, opts ...grpc.CallOption) (*Node, error)
+	// GetRebalance returns the planned data movement and its progress.
+	GetRebalance(ctx context.Context, in *GetRebalanceRequest, opts ...grpc.CallOption) (*GetRebalanceResponse, error)
+	// ConfigureRebalance pauses, resumes or limits data movement.
+	ConfigureRebalance(ctx context.Context, in *ConfigureRebalanceRequest, opts ...grpc.CallOption) (*RebalanceSettings, error)
 	GetStatus(ctx context.Context, in *GetStatusRequest, opts ...grpc.CallOption) (*GetStatusResponse, error)
 	// GetCapacity returns the largest size that CreateVolume accepts now and the total space left,
 	// for a rack or the cluster.
@@ -143,10 +167,17 @@ type MetadataClient interface {
 	LookupVolume(ctx context.Context, in *LookupVolumeRequest, opts ...grpc.CallOption) (*LookupVolumeResponse, error)
 	// PlaceRuns chooses disks for unallocated extent groups by current usage. It commits nothing.
 	PlaceRuns(ctx context.Context, in *PlaceRunsRequest, opts ...grpc.CallOption) (*PlaceRunsResponse, error)
-	// ReplaceDisk chooses a replacement for one drained or lost disk of an extent group, or returns
-	// the group unchanged if it has none. It commits nothing. RESOURCE_EXHAUSTED: no disk qualifies
-	// now; the message gives the remedy.
+	// ReplaceDisk returns an extent group's placement after the volume's move. Without a move it
+	// chooses a replacement for one drained or lost disk, or returns the group unchanged. It commits
+	// nothing. RESOURCE_EXHAUSTED: no disk qualifies now; the message gives the remedy.
 	ReplaceDisk(ctx context.Context, in *ReplaceDiskRequest, opts ...grpc.CallOption) (*Run, error)
+	// ReportFull tells the planner that a disk refuses a volume's writes, and returns what the
+	// primary should do. The primary repeats it while writes wait.
+	ReportFull(ctx context.Context, in *ReportFullRequest, opts ...grpc.CallOption) (*ReportFullResponse, error)
+	// ReserveCopy takes a share of the cluster's rate limit for background copying.
+	ReserveCopy(ctx context.Context, in *ReserveCopyRequest, opts ...grpc.CallOption) (*ReserveCopyResponse, error)
+	// ChangeDisk makes a server open or release one of its disks. It is not forwarded.
+	ChangeDisk(ctx context.Context, in *ChangeDiskRequest, opts ...grpc.CallOption) (*ChangeDiskResponse, error)
 	// Propose commits one fenced command of a primary and returns its outcome.
 	// Deadline or leadership lost: the outcome is unknown (ABORTED with reason UNKNOWN_OUTCOME).
 	Propose(ctx context.Context, in *ProposeRequest, opts ...grpc.CallOption) (*ProposeResponse, error)
@@ -210,6 +241,16 @@ func (c *metadataClient) ResizeVolume(ctx context.Context, in *ResizeVolumeReque
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Volume)
 	err := c.cc.Invoke(ctx, Metadata_ResizeVolume_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) SetVolumePolicy(ctx context.Context, in *SetVolumePolicyRequest, opts ...grpc.CallOption) (*Volume, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Volume)
+	err := c.cc.Invoke(ctx, Metadata_SetVolumePolicy_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -340,6 +381,66 @@ func (c *metadataClient) Drain(ctx context.Context, in *DrainRequest, opts ...gr
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DrainResponse)
 	err := c.cc.Invoke(ctx, Metadata_Drain_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) AddDisk(ctx context.Context, in *AddDiskRequest, opts ...grpc.CallOption) (*Disk, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Disk)
+	err := c.cc.Invoke(ctx, Metadata_AddDisk_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) RemoveDisk(ctx context.Context, in *RemoveDiskRequest, opts ...grpc.CallOption) (*RemoveDiskResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RemoveDiskResponse)
+	err := c.cc.Invoke(ctx, Metadata_RemoveDisk_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) SetDisk(ctx context.Context, in *SetDiskRequest, opts ...grpc.CallOption) (*Disk, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Disk)
+	err := c.cc.Invoke(ctx, Metadata_SetDisk_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) Cordon(ctx context.Context, in *CordonRequest, opts ...grpc.CallOption) (*Node, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Node)
+	err := c.cc.Invoke(ctx, Metadata_Cordon_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) GetRebalance(ctx context.Context, in *GetRebalanceRequest, opts ...grpc.CallOption) (*GetRebalanceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetRebalanceResponse)
+	err := c.cc.Invoke(ctx, Metadata_GetRebalance_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) ConfigureRebalance(ctx context.Context, in *ConfigureRebalanceRequest, opts ...grpc.CallOption) (*RebalanceSettings, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RebalanceSettings)
+	err := c.cc.Invoke(ctx, Metadata_ConfigureRebalance_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -495,6 +596,36 @@ func (c *metadataClient) ReplaceDisk(ctx context.Context, in *ReplaceDiskRequest
 	return out, nil
 }
 
+func (c *metadataClient) ReportFull(ctx context.Context, in *ReportFullRequest, opts ...grpc.CallOption) (*ReportFullResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportFullResponse)
+	err := c.cc.Invoke(ctx, Metadata_ReportFull_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) ReserveCopy(ctx context.Context, in *ReserveCopyRequest, opts ...grpc.CallOption) (*ReserveCopyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReserveCopyResponse)
+	err := c.cc.Invoke(ctx, Metadata_ReserveCopy_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) ChangeDisk(ctx context.Context, in *ChangeDiskRequest, opts ...grpc.CallOption) (*ChangeDiskResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ChangeDiskResponse)
+	err := c.cc.Invoke(ctx, Metadata_ChangeDisk_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *metadataClient) Propose(ctx context.Context, in *ProposeRequest, opts ...grpc.CallOption) (*ProposeResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ProposeResponse)
@@ -540,6 +671,8 @@ type MetadataServer interface {
 	ListVolumes(context.Context, *ListVolumesRequest) (*ListVolumesResponse, error)
 	// ResizeVolume returns when the new size is served, or would be by the next open.
 	ResizeVolume(context.Context, *ResizeVolumeRequest) (*Volume, error)
+	// SetVolumePolicy changes the wanted policy and returns at once; the volume converges to it.
+	SetVolumePolicy(context.Context, *SetVolumePolicyRequest) (*Volume, error)
 	// DeleteVolume succeeds if the volume does not exist, and is refused while it is attached.
 	DeleteVolume(context.Context, *DeleteVolumeRequest) (*DeleteVolumeResponse, error)
 	// MoveVolume makes another node the primary. It returns when that node has the grant.
@@ -574,6 +707,18 @@ type MetadataServer interface {
 	// Drain starts or cancels moving all data off a disk or a node. It returns the affected disks at
 	// once; ListDisks and GetStatus report progress. It is refused if too few other nodes have disks.
 	Drain(context.Context, *DrainRequest) (*DrainResponse, error)
+	// AddDisk puts a directory of a running node into service, or returns the disk that is there.
+	AddDisk(context.Context, *AddDiskRequest) (*Disk, error)
+	// RemoveDisk takes a disk out of service. It succeeds if no node has the disk.
+	RemoveDisk(context.Context, *RemoveDiskRequest) (*RemoveDiskResponse, error)
+	// SetDisk assigns a type to a disk.
+	SetDisk(context.Context, *SetDiskRequest) (*Disk, error)
+	// Cordon keeps new data and primaries off a node, or allows them again.
+	Cordon(context.Context, *CordonRequest) (*Node, error)
+	// GetRebalance returns the planned data movement and its progress.
+	GetRebalance(context.Context, *GetRebalanceRequest) (*GetRebalanceResponse, error)
+	// ConfigureRebalance pauses, resumes or limits data movement.
+	ConfigureRebalance(context.Context, *ConfigureRebalanceRequest) (*RebalanceSettings, error)
 	GetStatus(context.Context, *GetStatusRequest) (*GetStatusResponse, error)
 	// GetCapacity returns the largest size that CreateVolume accepts now and the total space left,
 	// for a rack or the cluster.
@@ -606,10 +751,17 @@ type MetadataServer interface {
 	LookupVolume(context.Context, *LookupVolumeRequest) (*LookupVolumeResponse, error)
 	// PlaceRuns chooses disks for unallocated extent groups by current usage. It commits nothing.
 	PlaceRuns(context.Context, *PlaceRunsRequest) (*PlaceRunsResponse, error)
-	// ReplaceDisk chooses a replacement for one drained or lost disk of an extent group, or returns
-	// the group unchanged if it has none. It commits nothing. RESOURCE_EXHAUSTED: no disk qualifies
-	// now; the message gives the remedy.
+	// ReplaceDisk returns an extent group's placement after the volume's move. Without a move it
+	// chooses a replacement for one drained or lost disk, or returns the group unchanged. It commits
+	// nothing. RESOURCE_EXHAUSTED: no disk qualifies now; the message gives the remedy.
 	ReplaceDisk(context.Context, *ReplaceDiskRequest) (*Run, error)
+	// ReportFull tells the planner that a disk refuses a volume's writes, and returns what the
+	// primary should do. The primary repeats it while writes wait.
+	ReportFull(context.Context, *ReportFullRequest) (*ReportFullResponse, error)
+	// ReserveCopy takes a share of the cluster's rate limit for background copying.
+	ReserveCopy(context.Context, *ReserveCopyRequest) (*ReserveCopyResponse, error)
+	// ChangeDisk makes a server open or release one of its disks. It is not forwarded.
+	ChangeDisk(context.Context, *ChangeDiskRequest) (*ChangeDiskResponse, error)
 	// Propose commits one fenced command of a primary and returns its outcome.
 	// Deadline or leadership lost: the outcome is unknown (ABORTED with reason UNKNOWN_OUTCOME).
 	Propose(context.Context, *ProposeRequest) (*ProposeResponse, error)
@@ -643,6 +795,9 @@ func (UnimplementedMetadataServer) ListVolumes(context.Context, *ListVolumesRequ
 }
 func (UnimplementedMetadataServer) ResizeVolume(context.Context, *ResizeVolumeRequest) (*Volume, error) {
 	return nil, status.Error(codes.Unimplemented, "method ResizeVolume not implemented")
+}
+func (UnimplementedMetadataServer) SetVolumePolicy(context.Context, *SetVolumePolicyRequest) (*Volume, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetVolumePolicy not implemented")
 }
 func (UnimplementedMetadataServer) DeleteVolume(context.Context, *DeleteVolumeRequest) (*DeleteVolumeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteVolume not implemented")
@@ -682,6 +837,24 @@ func (UnimplementedMetadataServer) RemoveNode(context.Context, *RemoveNodeReques
 }
 func (UnimplementedMetadataServer) Drain(context.Context, *DrainRequest) (*DrainResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Drain not implemented")
+}
+func (UnimplementedMetadataServer) AddDisk(context.Context, *AddDiskRequest) (*Disk, error) {
+	return nil, status.Error(codes.Unimplemented, "method AddDisk not implemented")
+}
+func (UnimplementedMetadataServer) RemoveDisk(context.Context, *RemoveDiskRequest) (*RemoveDiskResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RemoveDisk not implemented")
+}
+func (UnimplementedMetadataServer) SetDisk(context.Context, *SetDiskRequest) (*Disk, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetDisk not implemented")
+}
+func (UnimplementedMetadataServer) Cordon(context.Context, *CordonRequest) (*Node, error) {
+	return nil, status.Error(codes.Unimplemented, "method Cordon not implemented")
+}
+func (UnimplementedMetadataServer) GetRebalance(context.Context, *GetRebalanceRequest) (*GetRebalanceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetRebalance not implemented")
+}
+func (UnimplementedMetadataServer) ConfigureRebalance(context.Context, *ConfigureRebalanceRequest) (*RebalanceSettings, error) {
+	return nil, status.Error(codes.Unimplemented, "method ConfigureRebalance not implemented")
 }
 func (UnimplementedMetadataServer) GetStatus(context.Context, *GetStatusRequest) (*GetStatusResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetStatus not implemented")
@@ -724,6 +897,15 @@ func (UnimplementedMetadataServer) PlaceRuns(context.Context, *PlaceRunsRequest)
 }
 func (UnimplementedMetadataServer) ReplaceDisk(context.Context, *ReplaceDiskRequest) (*Run, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReplaceDisk not implemented")
+}
+func (UnimplementedMetadataServer) ReportFull(context.Context, *ReportFullRequest) (*ReportFullResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportFull not implemented")
+}
+func (UnimplementedMetadataServer) ReserveCopy(context.Context, *ReserveCopyRequest) (*ReserveCopyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReserveCopy not implemented")
+}
+func (UnimplementedMetadataServer) ChangeDisk(context.Context, *ChangeDiskRequest) (*ChangeDiskResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ChangeDisk not implemented")
 }
 func (UnimplementedMetadataServer) Propose(context.Context, *ProposeRequest) (*ProposeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Propose not implemented")
@@ -841,6 +1023,24 @@ func _Metadata_ResizeVolume_Handler(srv interface{}, ctx context.Context, dec fu
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(MetadataServer).ResizeVolume(ctx, req.(*ResizeVolumeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_SetVolumePolicy_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetVolumePolicyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).SetVolumePolicy(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_SetVolumePolicy_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).SetVolumePolicy(ctx, req.(*SetVolumePolicyRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1075,6 +1275,114 @@ func _Metadata_Drain_Handler(srv interface{}, ctx context.Context, dec func(inte
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(MetadataServer).Drain(ctx, req.(*DrainRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_AddDisk_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AddDiskRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).AddDisk(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_AddDisk_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).AddDisk(ctx, req.(*AddDiskRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_RemoveDisk_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RemoveDiskRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).RemoveDisk(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_RemoveDisk_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).RemoveDisk(ctx, req.(*RemoveDiskRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_SetDisk_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetDiskRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).SetDisk(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_SetDisk_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).SetDisk(ctx, req.(*SetDiskRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_Cordon_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CordonRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).Cordon(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_Cordon_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).Cordon(ctx, req.(*CordonRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_GetRebalance_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetRebalanceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).GetRebalance(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_GetRebalance_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).GetRebalance(ctx, req.(*GetRebalanceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_ConfigureRebalance_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ConfigureRebalanceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ConfigureRebalance(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ConfigureRebalance_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ConfigureRebalance(ctx, req.(*ConfigureRebalanceRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1324,6 +1632,60 @@ func _Metadata_ReplaceDisk_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Metadata_ReportFull_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportFullRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ReportFull(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ReportFull_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ReportFull(ctx, req.(*ReportFullRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_ReserveCopy_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReserveCopyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ReserveCopy(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ReserveCopy_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ReserveCopy(ctx, req.(*ReserveCopyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_ChangeDisk_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ChangeDiskRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ChangeDisk(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ChangeDisk_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ChangeDisk(ctx, req.(*ChangeDiskRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Metadata_Propose_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ProposeRequest)
 	if err := dec(in); err != nil {
@@ -1406,6 +1768,10 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Metadata_ResizeVolume_Handler,
 		},
 		{
+			MethodName: "SetVolumePolicy",
+			Handler:    _Metadata_SetVolumePolicy_Handler,
+		},
+		{
 			MethodName: "DeleteVolume",
 			Handler:    _Metadata_DeleteVolume_Handler,
 		},
@@ -1458,6 +1824,30 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Metadata_Drain_Handler,
 		},
 		{
+			MethodName: "AddDisk",
+			Handler:    _Metadata_AddDisk_Handler,
+		},
+		{
+			MethodName: "RemoveDisk",
+			Handler:    _Metadata_RemoveDisk_Handler,
+		},
+		{
+			MethodName: "SetDisk",
+			Handler:    _Metadata_SetDisk_Handler,
+		},
+		{
+			MethodName: "Cordon",
+			Handler:    _Metadata_Cordon_Handler,
+		},
+		{
+			MethodName: "GetRebalance",
+			Handler:    _Metadata_GetRebalance_Handler,
+		},
+		{
+			MethodName: "ConfigureRebalance",
+			Handler:    _Metadata_ConfigureRebalance_Handler,
+		},
+		{
 			MethodName: "GetStatus",
 			Handler:    _Metadata_GetStatus_Handler,
 		},
@@ -1508,6 +1898,18 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReplaceDisk",
 			Handler:    _Metadata_ReplaceDisk_Handler,
+		},
+		{
+			MethodName: "ReportFull",
+			Handler:    _Metadata_ReportFull_Handler,
+		},
+		{
+			MethodName: "ReserveCopy",
+			Handler:    _Metadata_ReserveCopy_Handler,
+		},
+		{
+			MethodName: "ChangeDisk",
+			Handler:    _Metadata_ChangeDisk_Handler,
 		},
 		{
 			MethodName: "Propose",

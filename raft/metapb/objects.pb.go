@@ -273,6 +273,65 @@ func (Volume_Format) EnumDescriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{1, 0}
 }
 
+// In order of priority.
+type Move_Reason int32
+
+const (
+	Move_REASON_UNSPECIFIED Move_Reason = 0
+	Move_REBUILD            Move_Reason = 1
+	Move_DRAIN              Move_Reason = 2
+	Move_POLICY             Move_Reason = 3
+	Move_RELIEF             Move_Reason = 4
+	Move_BALANCE            Move_Reason = 5
+)
+
+// Enum value maps for Move_Reason.
+var (
+	Move_Reason_name = map[int32]string{
+		0: "REASON_UNSPECIFIED",
+		1: "REBUILD",
+		2: "DRAIN",
+		3: "POLICY",
+		4: "RELIEF",
+		5: "BALANCE",
+	}
+	Move_Reason_value = map[string]int32{
+		"REASON_UNSPECIFIED": 0,
+		"REBUILD":            1,
+		"DRAIN":              2,
+		"POLICY":             3,
+		"RELIEF":             4,
+		"BALANCE":            5,
+	}
+)
+
+func (x Move_Reason) Enum() *Move_Reason {
+	p := new(Move_Reason)
+	*p = x
+	return p
+}
+
+func (x Move_Reason) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Move_Reason) Descriptor() protoreflect.EnumDescriptor {
+	return file_objects_proto_enumTypes[5].Descriptor()
+}
+
+func (Move_Reason) Type() protoreflect.EnumType {
+	return &file_objects_proto_enumTypes[5]
+}
+
+func (x Move_Reason) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Move_Reason.Descriptor instead.
+func (Move_Reason) EnumDescriptor() ([]byte, []int) {
+	return file_objects_proto_rawDescGZIP(), []int{2, 0}
+}
+
 type Member_State int32
 
 const (
@@ -306,11 +365,11 @@ func (x Member_State) String() string {
 }
 
 func (Member_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_objects_proto_enumTypes[5].Descriptor()
+	return file_objects_proto_enumTypes[6].Descriptor()
 }
 
 func (Member_State) Type() protoreflect.EnumType {
-	return &file_objects_proto_enumTypes[5]
+	return &file_objects_proto_enumTypes[6]
 }
 
 func (x Member_State) Number() protoreflect.EnumNumber {
@@ -319,7 +378,7 @@ func (x Member_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Member_State.Descriptor instead.
 func (Member_State) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{8, 0}
+	return file_objects_proto_rawDescGZIP(), []int{10, 0}
 }
 
 type Node_Role int32
@@ -358,11 +417,11 @@ func (x Node_Role) String() string {
 }
 
 func (Node_Role) Descriptor() protoreflect.EnumDescriptor {
-	return file_objects_proto_enumTypes[6].Descriptor()
+	return file_objects_proto_enumTypes[7].Descriptor()
 }
 
 func (Node_Role) Type() protoreflect.EnumType {
-	return &file_objects_proto_enumTypes[6]
+	return &file_objects_proto_enumTypes[7]
 }
 
 func (x Node_Role) Number() protoreflect.EnumNumber {
@@ -371,7 +430,7 @@ func (x Node_Role) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Node_Role.Descriptor instead.
 func (Node_Role) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{9, 0}
+	return file_objects_proto_rawDescGZIP(), []int{11, 0}
 }
 
 type Disk_State int32
@@ -410,11 +469,11 @@ func (x Disk_State) String() string {
 }
 
 func (Disk_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_objects_proto_enumTypes[7].Descriptor()
+	return file_objects_proto_enumTypes[8].Descriptor()
 }
 
 func (Disk_State) Type() protoreflect.EnumType {
-	return &file_objects_proto_enumTypes[7]
+	return &file_objects_proto_enumTypes[8]
 }
 
 func (x Disk_State) Number() protoreflect.EnumNumber {
@@ -423,7 +482,7 @@ func (x Disk_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Disk_State.Descriptor instead.
 func (Disk_State) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{10, 0}
+	return file_objects_proto_rawDescGZIP(), []int{12, 0}
 }
 
 // Every field has a row in the table in policy.go.
@@ -438,6 +497,7 @@ type Policy struct {
 	// The file system that consumers create: ext4, xfs, or empty for any. It is stored so that a
 	// repeated create can be compared.
 	FsType        string `protobuf:"bytes,7,opt,name=fs_type,json=fsType,proto3" json:"fs_type,omitempty"`
+	DiskType      string `protobuf:"bytes,8,opt,name=disk_type,json=diskType,proto3" json:"disk_type,omitempty"` // the type of disk that holds the replicas; empty: any. Since level 9
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -521,24 +581,38 @@ func (x *Policy) GetFsType() string {
 	return ""
 }
 
+func (x *Policy) GetDiskType() string {
+	if x != nil {
+		return x.DiskType
+	}
+	return ""
+}
+
 type Volume struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Id         string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	Name       string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	Size       int64                  `protobuf:"varint,3,opt,name=size,proto3" json:"size,omitempty"`                               // size being served
 	WantedSize int64                  `protobuf:"varint,4,opt,name=wanted_size,json=wantedSize,proto3" json:"wanted_size,omitempty"` // requested size; greater than size while a resize is in progress
-	Policy     *Policy                `protobuf:"bytes,5,opt,name=policy,proto3" json:"policy,omitempty"`                            // with defaults applied
+	Policy     *Policy                `protobuf:"bytes,5,opt,name=policy,proto3" json:"policy,omitempty"`                            // in effect now, with defaults applied
 	Version    uint64                 `protobuf:"varint,6,opt,name=version,proto3" json:"version,omitempty"`
 	CacheEpoch uint64                 `protobuf:"varint,7,opt,name=cache_epoch,json=cacheEpoch,proto3" json:"cache_epoch,omitempty"`
 	CreatedAt  int64                  `protobuf:"varint,8,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	// With access SAME_RACK, the rack of all replicas; otherwise the preferred rack of the first
 	// replica. Empty: no preference.
-	Rack          string        `protobuf:"bytes,9,opt,name=rack,proto3" json:"rack,omitempty"`
-	Format        Volume_Format `protobuf:"varint,10,opt,name=format,proto3,enum=gabion.v1.Volume_Format" json:"format,omitempty"`
-	Used          int64         `protobuf:"varint,11,opt,name=used,proto3" json:"used,omitempty"`         // bytes used by all replicas; set by the leader in listings, not replicated
-	Source        *Source       `protobuf:"bytes,12,opt,name=source,proto3" json:"source,omitempty"`      // absent if created empty. Since level 8, like the next two fields
-	Snapshot      bool          `protobuf:"varint,13,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // read-only and not resizable
-	Cuts          []string      `protobuf:"bytes,14,rep,name=cuts,proto3" json:"cuts,omitempty"`          // ids of its pending snapshots and clones, oldest first
+	Rack     string        `protobuf:"bytes,9,opt,name=rack,proto3" json:"rack,omitempty"`
+	Format   Volume_Format `protobuf:"varint,10,opt,name=format,proto3,enum=gabion.v1.Volume_Format" json:"format,omitempty"`
+	Used     int64         `protobuf:"varint,11,opt,name=used,proto3" json:"used,omitempty"`         // bytes used by all replicas; set by the leader in listings, not replicated
+	Source   *Source       `protobuf:"bytes,12,opt,name=source,proto3" json:"source,omitempty"`      // absent if created empty. Since level 8, like the next two fields
+	Snapshot bool          `protobuf:"varint,13,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // read-only and not resizable
+	Cuts     []string      `protobuf:"bytes,14,rep,name=cuts,proto3" json:"cuts,omitempty"`          // ids of its pending snapshots and clones, oldest first
+	// The policy that the volume converges to; absent: the same as policy. Since level 9, like the
+	// next two fields.
+	WantedPolicy *Policy `protobuf:"bytes,15,opt,name=wanted_policy,json=wantedPolicy,proto3" json:"wanted_policy,omitempty"`
+	// The id of the volume that its chain of sources began with. Empty if it has no source, or was
+	// created below level 9.
+	Family        string `protobuf:"bytes,16,opt,name=family,proto3" json:"family,omitempty"`
+	Exclusive     int64  `protobuf:"varint,17,opt,name=exclusive,proto3" json:"exclusive,omitempty"` // the part of used that no other volume shares; not replicated
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -671,6 +745,166 @@ func (x *Volume) GetCuts() []string {
 	return nil
 }
 
+func (x *Volume) GetWantedPolicy() *Policy {
+	if x != nil {
+		return x.WantedPolicy
+	}
+	return nil
+}
+
+func (x *Volume) GetFamily() string {
+	if x != nil {
+		return x.Family
+	}
+	return ""
+}
+
+func (x *Volume) GetExclusive() int64 {
+	if x != nil {
+		return x.Exclusive
+	}
+	return 0
+}
+
+// The planner's order to a volume's primary: replace, add or drop one replica of some extent
+// groups. A volume has at most one. Since level 9.
+type Move struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	FromDisk      string                 `protobuf:"bytes,1,opt,name=from_disk,json=fromDisk,proto3" json:"from_disk,omitempty"` // empty: add a replica
+	ToDisk        string                 `protobuf:"bytes,2,opt,name=to_disk,json=toDisk,proto3" json:"to_disk,omitempty"`       // empty: drop a replica
+	Runs          []uint32               `protobuf:"varint,3,rep,packed,name=runs,proto3" json:"runs,omitempty"`                 // the extent groups that are left, in the order to move them
+	Reason        Move_Reason            `protobuf:"varint,4,opt,name=reason,proto3,enum=gabion.v1.Move_Reason" json:"reason,omitempty"`
+	Urgent        bool                   `protobuf:"varint,5,opt,name=urgent,proto3" json:"urgent,omitempty"` // a write waits for it
+	Bytes         int64                  `protobuf:"varint,6,opt,name=bytes,proto3" json:"bytes,omitempty"`   // the estimated size of the whole move, when it was planned
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Move) Reset() {
+	*x = Move{}
+	mi := &file_objects_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Move) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Move) ProtoMessage() {}
+
+func (x *Move) ProtoReflect() protoreflect.Message {
+	mi := &file_objects_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Move.ProtoReflect.Descriptor instead.
+func (*Move) Descriptor() ([]byte, []int) {
+	return file_objects_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Move) GetFromDisk() string {
+	if x != nil {
+		return x.FromDisk
+	}
+	return ""
+}
+
+func (x *Move) GetToDisk() string {
+	if x != nil {
+		return x.ToDisk
+	}
+	return ""
+}
+
+func (x *Move) GetRuns() []uint32 {
+	if x != nil {
+		return x.Runs
+	}
+	return nil
+}
+
+func (x *Move) GetReason() Move_Reason {
+	if x != nil {
+		return x.Reason
+	}
+	return Move_REASON_UNSPECIFIED
+}
+
+func (x *Move) GetUrgent() bool {
+	if x != nil {
+		return x.Urgent
+	}
+	return false
+}
+
+func (x *Move) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+// The operator's settings for background copying. Since level 9.
+type RebalanceSettings struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Paused        bool                   `protobuf:"varint,1,opt,name=paused,proto3" json:"paused,omitempty"` // only rebuilds and urgent moves run
+	Rate          int64                  `protobuf:"varint,2,opt,name=rate,proto3" json:"rate,omitempty"`     // bytes per second for the whole cluster; 0: no limit
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RebalanceSettings) Reset() {
+	*x = RebalanceSettings{}
+	mi := &file_objects_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RebalanceSettings) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RebalanceSettings) ProtoMessage() {}
+
+func (x *RebalanceSettings) ProtoReflect() protoreflect.Message {
+	mi := &file_objects_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RebalanceSettings.ProtoReflect.Descriptor instead.
+func (*RebalanceSettings) Descriptor() ([]byte, []int) {
+	return file_objects_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *RebalanceSettings) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
+func (x *RebalanceSettings) GetRate() int64 {
+	if x != nil {
+		return x.Rate
+	}
+	return 0
+}
+
 // The origin of a snapshot or clone: another volume at one point in time.
 type Source struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -684,7 +918,7 @@ type Source struct {
 
 func (x *Source) Reset() {
 	*x = Source{}
-	mi := &file_objects_proto_msgTypes[2]
+	mi := &file_objects_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -696,7 +930,7 @@ func (x *Source) String() string {
 func (*Source) ProtoMessage() {}
 
 func (x *Source) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[2]
+	mi := &file_objects_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -709,7 +943,7 @@ func (x *Source) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Source.ProtoReflect.Descriptor instead.
 func (*Source) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{2}
+	return file_objects_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Source) GetVolumeId() string {
@@ -761,7 +995,7 @@ type Attachment struct {
 
 func (x *Attachment) Reset() {
 	*x = Attachment{}
-	mi := &file_objects_proto_msgTypes[3]
+	mi := &file_objects_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -773,7 +1007,7 @@ func (x *Attachment) String() string {
 func (*Attachment) ProtoMessage() {}
 
 func (x *Attachment) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[3]
+	mi := &file_objects_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -786,7 +1020,7 @@ func (x *Attachment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attachment.ProtoReflect.Descriptor instead.
 func (*Attachment) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{3}
+	return file_objects_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Attachment) GetId() string {
@@ -879,7 +1113,7 @@ type Consumer struct {
 
 func (x *Consumer) Reset() {
 	*x = Consumer{}
-	mi := &file_objects_proto_msgTypes[4]
+	mi := &file_objects_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -891,7 +1125,7 @@ func (x *Consumer) String() string {
 func (*Consumer) ProtoMessage() {}
 
 func (x *Consumer) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[4]
+	mi := &file_objects_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -904,7 +1138,7 @@ func (x *Consumer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
 func (*Consumer) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{4}
+	return file_objects_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Consumer) GetName() string {
@@ -951,7 +1185,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_objects_proto_msgTypes[5]
+	mi := &file_objects_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -963,7 +1197,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[5]
+	mi := &file_objects_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -976,7 +1210,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{5}
+	return file_objects_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Grant) GetGeneration() uint64 {
@@ -1025,7 +1259,7 @@ type Run struct {
 
 func (x *Run) Reset() {
 	*x = Run{}
-	mi := &file_objects_proto_msgTypes[6]
+	mi := &file_objects_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1037,7 +1271,7 @@ func (x *Run) String() string {
 func (*Run) ProtoMessage() {}
 
 func (x *Run) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[6]
+	mi := &file_objects_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1050,7 +1284,7 @@ func (x *Run) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Run.ProtoReflect.Descriptor instead.
 func (*Run) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{6}
+	return file_objects_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Run) GetIndex() uint32 {
@@ -1078,7 +1312,7 @@ type Incarnation struct {
 
 func (x *Incarnation) Reset() {
 	*x = Incarnation{}
-	mi := &file_objects_proto_msgTypes[7]
+	mi := &file_objects_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1090,7 +1324,7 @@ func (x *Incarnation) String() string {
 func (*Incarnation) ProtoMessage() {}
 
 func (x *Incarnation) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[7]
+	mi := &file_objects_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1103,7 +1337,7 @@ func (x *Incarnation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Incarnation.ProtoReflect.Descriptor instead.
 func (*Incarnation) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{7}
+	return file_objects_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Incarnation) GetBoot() string {
@@ -1140,16 +1374,17 @@ type Member struct {
 	// The generation in which an extent group last moved off the disk, until a Join confirms that the
 	// disk has discarded the leftover data. 0: no leftover data. Since level 7.
 	MovedGeneration uint64 `protobuf:"varint,6,opt,name=moved_generation,json=movedGeneration,proto3" json:"moved_generation,omitempty"`
-	// The next two fields are computed for responses and never stored.
+	// The remaining fields are computed for responses and never stored.
 	Leaving       bool `protobuf:"varint,7,opt,name=leaving,proto3" json:"leaving,omitempty"`   // the disk is drained or lost, and still has extent groups to move
 	Leftover      bool `protobuf:"varint,8,opt,name=leftover,proto3" json:"leftover,omitempty"` // the disk is reachable and may hold data for the primary to discard
+	Full          bool `protobuf:"varint,9,opt,name=full,proto3" json:"full,omitempty"`         // the disk is above its high-water mark. Since level 9
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_objects_proto_msgTypes[8]
+	mi := &file_objects_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1161,7 +1396,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[8]
+	mi := &file_objects_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1174,7 +1409,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{8}
+	return file_objects_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Member) GetDiskId() string {
@@ -1233,6 +1468,13 @@ func (x *Member) GetLeftover() bool {
 	return false
 }
 
+func (x *Member) GetFull() bool {
+	if x != nil {
+		return x.Full
+	}
+	return false
+}
+
 type Node struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	Name            string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -1252,13 +1494,14 @@ type Node struct {
 	Directory     string    `protobuf:"bytes,13,opt,name=directory,proto3" json:"directory,omitempty"`
 	Role          Node_Role `protobuf:"varint,14,opt,name=role,proto3,enum=gabion.v1.Node_Role" json:"role,omitempty"` // Raft role; set by the leader, not replicated
 	Outdated      int64     `protobuf:"varint,15,opt,name=outdated,proto3" json:"outdated,omitempty"`                  // number of out-of-sync replicas; set by the leader, not replicated
+	Cordoned      bool      `protobuf:"varint,16,opt,name=cordoned,proto3" json:"cordoned,omitempty"`                  // it gets no new data or primaries; nodes do not report it. Since level 9
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_objects_proto_msgTypes[9]
+	mi := &file_objects_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1270,7 +1513,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[9]
+	mi := &file_objects_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1283,7 +1526,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{9}
+	return file_objects_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Node) GetName() string {
@@ -1391,6 +1634,13 @@ func (x *Node) GetOutdated() int64 {
 	return 0
 }
 
+func (x *Node) GetCordoned() bool {
+	if x != nil {
+		return x.Cordoned
+	}
+	return false
+}
+
 type Disk struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Id          string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1411,14 +1661,18 @@ type Disk struct {
 	Runs int64 `protobuf:"varint,13,opt,name=runs,proto3" json:"runs,omitempty"`
 	// The largest image file that its file system can hold, at most 64 TiB; 0: unknown. Nodes send it
 	// in max_file_sizes, because an older leader refuses a Disk with this field. Since level 9.
-	MaxFileSize   int64 `protobuf:"varint,14,opt,name=max_file_size,json=maxFileSize,proto3" json:"max_file_size,omitempty"`
+	MaxFileSize int64 `protobuf:"varint,14,opt,name=max_file_size,json=maxFileSize,proto3" json:"max_file_size,omitempty"`
+	// The next two fields reach the leader in DiskTraits, for the same reason. Since level 9.
+	ReportedType  string `protobuf:"bytes,15,opt,name=reported_type,json=reportedType,proto3" json:"reported_type,omitempty"`
+	FileSystem    string `protobuf:"bytes,16,opt,name=file_system,json=fileSystem,proto3" json:"file_system,omitempty"`
+	AssignedType  string `protobuf:"bytes,17,opt,name=assigned_type,json=assignedType,proto3" json:"assigned_type,omitempty"` // set by an operator; overrides reported_type. Since level 9
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Disk) Reset() {
 	*x = Disk{}
-	mi := &file_objects_proto_msgTypes[10]
+	mi := &file_objects_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1430,7 +1684,7 @@ func (x *Disk) String() string {
 func (*Disk) ProtoMessage() {}
 
 func (x *Disk) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[10]
+	mi := &file_objects_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1443,7 +1697,7 @@ func (x *Disk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Disk.ProtoReflect.Descriptor instead.
 func (*Disk) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{10}
+	return file_objects_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Disk) GetId() string {
@@ -1544,6 +1798,27 @@ func (x *Disk) GetMaxFileSize() int64 {
 	return 0
 }
 
+func (x *Disk) GetReportedType() string {
+	if x != nil {
+		return x.ReportedType
+	}
+	return ""
+}
+
+func (x *Disk) GetFileSystem() string {
+	if x != nil {
+		return x.FileSystem
+	}
+	return ""
+}
+
+func (x *Disk) GetAssignedType() string {
+	if x != nil {
+		return x.AssignedType
+	}
+	return ""
+}
+
 // An entry in the cluster's history, for operators and watchers.
 type Event struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1562,7 +1837,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_objects_proto_msgTypes[11]
+	mi := &file_objects_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1574,7 +1849,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[11]
+	mi := &file_objects_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1587,7 +1862,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{11}
+	return file_objects_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Event) GetIndex() uint64 {
@@ -1665,7 +1940,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_objects_proto_msgTypes[12]
+	mi := &file_objects_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1677,7 +1952,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[12]
+	mi := &file_objects_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1690,7 +1965,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{12}
+	return file_objects_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Fence) GetVolumeId() string {
@@ -1725,7 +2000,7 @@ type Takeover struct {
 
 func (x *Takeover) Reset() {
 	*x = Takeover{}
-	mi := &file_objects_proto_msgTypes[13]
+	mi := &file_objects_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1737,7 +2012,7 @@ func (x *Takeover) String() string {
 func (*Takeover) ProtoMessage() {}
 
 func (x *Takeover) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[13]
+	mi := &file_objects_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1750,7 +2025,7 @@ func (x *Takeover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Takeover.ProtoReflect.Descriptor instead.
 func (*Takeover) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{13}
+	return file_objects_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Takeover) GetMembers() []*Member {
@@ -1782,7 +2057,7 @@ type CommitRuns struct {
 
 func (x *CommitRuns) Reset() {
 	*x = CommitRuns{}
-	mi := &file_objects_proto_msgTypes[14]
+	mi := &file_objects_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1794,7 +2069,7 @@ func (x *CommitRuns) String() string {
 func (*CommitRuns) ProtoMessage() {}
 
 func (x *CommitRuns) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[14]
+	mi := &file_objects_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1807,7 +2082,7 @@ func (x *CommitRuns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRuns.ProtoReflect.Descriptor instead.
 func (*CommitRuns) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{14}
+	return file_objects_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CommitRuns) GetRuns() []*Run {
@@ -1832,13 +2107,14 @@ type Leave struct {
 	// How many replicas of each of those extent groups must stay in sync; 0 means 1. Only the leader
 	// can decide this, so it overwrites the primary's value.
 	Least         uint32 `protobuf:"varint,3,opt,name=least,proto3" json:"least,omitempty"`
+	Full          bool   `protobuf:"varint,4,opt,name=full,proto3" json:"full,omitempty"` // the replica works, but its disk has no room. Since level 9
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Leave) Reset() {
 	*x = Leave{}
-	mi := &file_objects_proto_msgTypes[15]
+	mi := &file_objects_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1850,7 +2126,7 @@ func (x *Leave) String() string {
 func (*Leave) ProtoMessage() {}
 
 func (x *Leave) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[15]
+	mi := &file_objects_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1863,7 +2139,7 @@ func (x *Leave) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Leave.ProtoReflect.Descriptor instead.
 func (*Leave) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{15}
+	return file_objects_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Leave) GetDiskId() string {
@@ -1887,6 +2163,13 @@ func (x *Leave) GetLeast() uint32 {
 	return 0
 }
 
+func (x *Leave) GetFull() bool {
+	if x != nil {
+		return x.Full
+	}
+	return false
+}
+
 // Marks a resynced replica in, admitted in the fence's generation. Since level 5.
 type Join struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1897,7 +2180,7 @@ type Join struct {
 
 func (x *Join) Reset() {
 	*x = Join{}
-	mi := &file_objects_proto_msgTypes[16]
+	mi := &file_objects_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1909,7 +2192,7 @@ func (x *Join) String() string {
 func (*Join) ProtoMessage() {}
 
 func (x *Join) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[16]
+	mi := &file_objects_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1922,7 +2205,7 @@ func (x *Join) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Join.ProtoReflect.Descriptor instead.
 func (*Join) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{16}
+	return file_objects_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Join) GetMember() *Member {
@@ -1934,16 +2217,17 @@ func (x *Join) GetMember() *Member {
 
 // Moves an extent group to another disk, which already holds all of it durably. Since level 7.
 type MoveRun struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Run           *Run                   `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`         // the new placement: one disk replaced, the order unchanged
-	Members       []*Member              `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"` // the newly sealed replica, if the disk had no extent group yet
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The new placement: one disk replaced in its position, or (since level 9) one appended.
+	Run           *Run      `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`
+	Members       []*Member `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"` // the newly sealed replica, if the disk had no extent group yet
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *MoveRun) Reset() {
 	*x = MoveRun{}
-	mi := &file_objects_proto_msgTypes[17]
+	mi := &file_objects_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1955,7 +2239,7 @@ func (x *MoveRun) String() string {
 func (*MoveRun) ProtoMessage() {}
 
 func (x *MoveRun) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[17]
+	mi := &file_objects_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1968,7 +2252,7 @@ func (x *MoveRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveRun.ProtoReflect.Descriptor instead.
 func (*MoveRun) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{17}
+	return file_objects_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *MoveRun) GetRun() *Run {
@@ -1985,6 +2269,97 @@ func (x *MoveRun) GetMembers() []*Member {
 	return nil
 }
 
+// Removes a disk from extent groups that have more replicas than the volume wants. Their other
+// replicas are in sync, identical and flushed. Since level 9.
+type DropReplica struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
+	Runs          []uint32               `protobuf:"varint,2,rep,packed,name=runs,proto3" json:"runs,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DropReplica) Reset() {
+	*x = DropReplica{}
+	mi := &file_objects_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DropReplica) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DropReplica) ProtoMessage() {}
+
+func (x *DropReplica) ProtoReflect() protoreflect.Message {
+	mi := &file_objects_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DropReplica.ProtoReflect.Descriptor instead.
+func (*DropReplica) Descriptor() ([]byte, []int) {
+	return file_objects_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *DropReplica) GetDiskId() string {
+	if x != nil {
+		return x.DiskId
+	}
+	return ""
+}
+
+func (x *DropReplica) GetRuns() []uint32 {
+	if x != nil {
+		return x.Runs
+	}
+	return nil
+}
+
+// The primary syncs every write, and has synced every replica since it began to. Since level 9.
+type ConfirmWriteThrough struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConfirmWriteThrough) Reset() {
+	*x = ConfirmWriteThrough{}
+	mi := &file_objects_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConfirmWriteThrough) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConfirmWriteThrough) ProtoMessage() {}
+
+func (x *ConfirmWriteThrough) ProtoReflect() protoreflect.Message {
+	mi := &file_objects_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConfirmWriteThrough.ProtoReflect.Descriptor instead.
+func (*ConfirmWriteThrough) Descriptor() ([]byte, []int) {
+	return file_objects_proto_rawDescGZIP(), []int{21}
+}
+
 // Starts a snapshot or clone: it gets the extent groups and disks that the fence's volume has at
 // this version. Its replicas are still incomplete. Since level 8.
 type TakeCut struct {
@@ -1998,7 +2373,7 @@ type TakeCut struct {
 
 func (x *TakeCut) Reset() {
 	*x = TakeCut{}
-	mi := &file_objects_proto_msgTypes[18]
+	mi := &file_objects_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2010,7 +2385,7 @@ func (x *TakeCut) String() string {
 func (*TakeCut) ProtoMessage() {}
 
 func (x *TakeCut) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[18]
+	mi := &file_objects_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2023,7 +2398,7 @@ func (x *TakeCut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeCut.ProtoReflect.Descriptor instead.
 func (*TakeCut) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{18}
+	return file_objects_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *TakeCut) GetVolumeId() string {
@@ -2057,7 +2432,7 @@ type FinishCut struct {
 
 func (x *FinishCut) Reset() {
 	*x = FinishCut{}
-	mi := &file_objects_proto_msgTypes[19]
+	mi := &file_objects_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2069,7 +2444,7 @@ func (x *FinishCut) String() string {
 func (*FinishCut) ProtoMessage() {}
 
 func (x *FinishCut) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[19]
+	mi := &file_objects_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2082,7 +2457,7 @@ func (x *FinishCut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishCut.ProtoReflect.Descriptor instead.
 func (*FinishCut) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{19}
+	return file_objects_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FinishCut) GetVolumeId() string {
@@ -2102,7 +2477,7 @@ type ConfirmSize struct {
 
 func (x *ConfirmSize) Reset() {
 	*x = ConfirmSize{}
-	mi := &file_objects_proto_msgTypes[20]
+	mi := &file_objects_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2114,7 +2489,7 @@ func (x *ConfirmSize) String() string {
 func (*ConfirmSize) ProtoMessage() {}
 
 func (x *ConfirmSize) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[20]
+	mi := &file_objects_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2127,7 +2502,7 @@ func (x *ConfirmSize) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmSize.ProtoReflect.Descriptor instead.
 func (*ConfirmSize) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{20}
+	return file_objects_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ConfirmSize) GetSize() int64 {
@@ -2147,7 +2522,7 @@ type ConfirmDetach struct {
 
 func (x *ConfirmDetach) Reset() {
 	*x = ConfirmDetach{}
-	mi := &file_objects_proto_msgTypes[21]
+	mi := &file_objects_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2159,7 +2534,7 @@ func (x *ConfirmDetach) String() string {
 func (*ConfirmDetach) ProtoMessage() {}
 
 func (x *ConfirmDetach) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[21]
+	mi := &file_objects_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2172,7 +2547,7 @@ func (x *ConfirmDetach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmDetach.ProtoReflect.Descriptor instead.
 func (*ConfirmDetach) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{21}
+	return file_objects_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ConfirmDetach) GetAttachmentId() string {
@@ -2186,7 +2561,7 @@ var File_objects_proto protoreflect.FileDescriptor
 
 const file_objects_proto_rawDesc = "" +
 	"\n" +
-	"\robjects.proto\x12\tgabion.v1\"\xa5\x04\n" +
+	"\robjects.proto\x12\tgabion.v1\"\xc2\x04\n" +
 	"\x06Policy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x120\n" +
 	"\x06spread\x18\x02 \x01(\x0e2\x18.gabion.v1.Policy.SpreadR\x06spread\x120\n" +
@@ -2197,7 +2572,8 @@ const file_objects_proto_rawDesc = "" +
 	"\aon_full\x18\x05 \x01(\x0e2\x18.gabion.v1.Policy.OnFullR\x06onFull\x12\x1d\n" +
 	"\n" +
 	"block_size\x18\x06 \x01(\rR\tblockSize\x12\x17\n" +
-	"\afs_type\x18\a \x01(\tR\x06fsType\"4\n" +
+	"\afs_type\x18\a \x01(\tR\x06fsType\x12\x1b\n" +
+	"\tdisk_type\x18\b \x01(\tR\bdiskType\"4\n" +
 	"\x06Spread\x12\x16\n" +
 	"\x12SPREAD_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04RACK\x10\x01\x12\b\n" +
@@ -2214,7 +2590,7 @@ const file_objects_proto_rawDesc = "" +
 	"\x06OnFull\x12\x17\n" +
 	"\x13ON_FULL_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04WAIT\x10\x01\x12\t\n" +
-	"\x05ERROR\x10\x02\"\xde\x03\n" +
+	"\x05ERROR\x10\x02\"\xcc\x04\n" +
 	"\x06Volume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -2233,12 +2609,34 @@ const file_objects_proto_rawDesc = "" +
 	"\x04used\x18\v \x01(\x03R\x04used\x12)\n" +
 	"\x06source\x18\f \x01(\v2\x11.gabion.v1.SourceR\x06source\x12\x1a\n" +
 	"\bsnapshot\x18\r \x01(\bR\bsnapshot\x12\x12\n" +
-	"\x04cuts\x18\x0e \x03(\tR\x04cuts\"A\n" +
+	"\x04cuts\x18\x0e \x03(\tR\x04cuts\x126\n" +
+	"\rwanted_policy\x18\x0f \x01(\v2\x11.gabion.v1.PolicyR\fwantedPolicy\x12\x16\n" +
+	"\x06family\x18\x10 \x01(\tR\x06family\x12\x1c\n" +
+	"\texclusive\x18\x11 \x01(\x03R\texclusive\"A\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04NONE\x10\x01\x12\v\n" +
 	"\aSTARTED\x10\x02\x12\b\n" +
-	"\x04DONE\x10\x03\"{\n" +
+	"\x04DONE\x10\x03\"\x8d\x02\n" +
+	"\x04Move\x12\x1b\n" +
+	"\tfrom_disk\x18\x01 \x01(\tR\bfromDisk\x12\x17\n" +
+	"\ato_disk\x18\x02 \x01(\tR\x06toDisk\x12\x12\n" +
+	"\x04runs\x18\x03 \x03(\rR\x04runs\x12.\n" +
+	"\x06reason\x18\x04 \x01(\x0e2\x16.gabion.v1.Move.ReasonR\x06reason\x12\x16\n" +
+	"\x06urgent\x18\x05 \x01(\bR\x06urgent\x12\x14\n" +
+	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"]\n" +
+	"\x06Reason\x12\x16\n" +
+	"\x12REASON_UNSPECIFIED\x10\x00\x12\v\n" +
+	"\aREBUILD\x10\x01\x12\t\n" +
+	"\x05DRAIN\x10\x02\x12\n" +
+	"\n" +
+	"\x06POLICY\x10\x03\x12\n" +
+	"\n" +
+	"\x06RELIEF\x10\x04\x12\v\n" +
+	"\aBALANCE\x10\x05\"?\n" +
+	"\x11RebalanceSettings\x12\x16\n" +
+	"\x06paused\x18\x01 \x01(\bR\x06paused\x12\x12\n" +
+	"\x04rate\x18\x02 \x01(\x03R\x04rate\"{\n" +
 	"\x06Source\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1f\n" +
 	"\vvolume_name\x18\x02 \x01(\tR\n" +
@@ -2280,7 +2678,7 @@ const file_objects_proto_rawDesc = "" +
 	"\vIncarnation\x12\x12\n" +
 	"\x04boot\x18\x01 \x01(\tR\x04boot\x12\x18\n" +
 	"\aprocess\x18\x02 \x01(\tR\aprocess\x12\x1a\n" +
-	"\binstance\x18\x03 \x01(\tR\binstance\"\xe5\x02\n" +
+	"\binstance\x18\x03 \x01(\tR\binstance\"\xf9\x02\n" +
 	"\x06Member\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12-\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x17.gabion.v1.Member.StateR\x05state\x128\n" +
@@ -2289,11 +2687,12 @@ const file_objects_proto_rawDesc = "" +
 	"\x06chosen\x18\x05 \x01(\bR\x06chosen\x12)\n" +
 	"\x10moved_generation\x18\x06 \x01(\x04R\x0fmovedGeneration\x12\x18\n" +
 	"\aleaving\x18\a \x01(\bR\aleaving\x12\x1a\n" +
-	"\bleftover\x18\b \x01(\bR\bleftover\"/\n" +
+	"\bleftover\x18\b \x01(\bR\bleftover\x12\x12\n" +
+	"\x04full\x18\t \x01(\bR\x04full\"/\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\x06\n" +
 	"\x02IN\x10\x01\x12\a\n" +
-	"\x03OUT\x10\x02\"\x8d\x04\n" +
+	"\x03OUT\x10\x02\"\xa9\x04\n" +
 	"\x04Node\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04rack\x18\x02 \x01(\tR\x04rack\x12)\n" +
@@ -2312,13 +2711,14 @@ const file_objects_proto_rawDesc = "" +
 	"\x02up\x18\f \x01(\bR\x02up\x12\x1c\n" +
 	"\tdirectory\x18\r \x01(\tR\tdirectory\x12(\n" +
 	"\x04role\x18\x0e \x01(\x0e2\x14.gabion.v1.Node.RoleR\x04role\x12\x1a\n" +
-	"\boutdated\x18\x0f \x01(\x03R\boutdated\"@\n" +
+	"\boutdated\x18\x0f \x01(\x03R\boutdated\x12\x1a\n" +
+	"\bcordoned\x18\x10 \x01(\bR\bcordoned\"@\n" +
 	"\x04Role\x12\x14\n" +
 	"\x10ROLE_UNSPECIFIED\x10\x00\x12\n" +
 	"\n" +
 	"\x06LEADER\x10\x01\x12\t\n" +
 	"\x05VOTER\x10\x02\x12\v\n" +
-	"\aLEARNER\x10\x03\"\xd4\x03\n" +
+	"\aLEARNER\x10\x03\"\xbf\x04\n" +
 	"\x04Disk\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x12\n" +
@@ -2334,7 +2734,11 @@ const file_objects_proto_rawDesc = "" +
 	"\adrained\x18\v \x01(\bR\adrained\x12\x12\n" +
 	"\x04lost\x18\f \x01(\bR\x04lost\x12\x12\n" +
 	"\x04runs\x18\r \x01(\x03R\x04runs\x12\"\n" +
-	"\rmax_file_size\x18\x0e \x01(\x03R\vmaxFileSize\"@\n" +
+	"\rmax_file_size\x18\x0e \x01(\x03R\vmaxFileSize\x12#\n" +
+	"\rreported_type\x18\x0f \x01(\tR\freportedType\x12\x1f\n" +
+	"\vfile_system\x18\x10 \x01(\tR\n" +
+	"fileSystem\x12#\n" +
+	"\rassigned_type\x18\x11 \x01(\tR\fassignedType\"@\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\n" +
 	"\n" +
@@ -2365,16 +2769,21 @@ const file_objects_proto_rawDesc = "" +
 	"\n" +
 	"CommitRuns\x12\"\n" +
 	"\x04runs\x18\x01 \x03(\v2\x0e.gabion.v1.RunR\x04runs\x12+\n" +
-	"\amembers\x18\x02 \x03(\v2\x11.gabion.v1.MemberR\amembers\"T\n" +
+	"\amembers\x18\x02 \x03(\v2\x11.gabion.v1.MemberR\amembers\"h\n" +
 	"\x05Leave\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12\x1c\n" +
 	"\trestarted\x18\x02 \x01(\bR\trestarted\x12\x14\n" +
-	"\x05least\x18\x03 \x01(\rR\x05least\"1\n" +
+	"\x05least\x18\x03 \x01(\rR\x05least\x12\x12\n" +
+	"\x04full\x18\x04 \x01(\bR\x04full\"1\n" +
 	"\x04Join\x12)\n" +
 	"\x06member\x18\x01 \x01(\v2\x11.gabion.v1.MemberR\x06member\"X\n" +
 	"\aMoveRun\x12 \n" +
 	"\x03run\x18\x01 \x01(\v2\x0e.gabion.v1.RunR\x03run\x12+\n" +
-	"\amembers\x18\x02 \x03(\v2\x11.gabion.v1.MemberR\amembers\"X\n" +
+	"\amembers\x18\x02 \x03(\v2\x11.gabion.v1.MemberR\amembers\":\n" +
+	"\vDropReplica\x12\x17\n" +
+	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12\x12\n" +
+	"\x04runs\x18\x02 \x03(\rR\x04runs\"\x15\n" +
+	"\x13ConfirmWriteThrough\"X\n" +
 	"\aTakeCut\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1e\n" +
 	"\n" +
@@ -2400,64 +2809,71 @@ func file_objects_proto_rawDescGZIP() []byte {
 	return file_objects_proto_rawDescData
 }
 
-var file_objects_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_objects_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_objects_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
+var file_objects_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_objects_proto_goTypes = []any{
-	(Policy_Spread)(0),     // 0: gabion.v1.Policy.Spread
-	(Policy_Access)(0),     // 1: gabion.v1.Policy.Access
-	(Policy_Durability)(0), // 2: gabion.v1.Policy.Durability
-	(Policy_OnFull)(0),     // 3: gabion.v1.Policy.OnFull
-	(Volume_Format)(0),     // 4: gabion.v1.Volume.Format
-	(Member_State)(0),      // 5: gabion.v1.Member.State
-	(Node_Role)(0),         // 6: gabion.v1.Node.Role
-	(Disk_State)(0),        // 7: gabion.v1.Disk.State
-	(*Policy)(nil),         // 8: gabion.v1.Policy
-	(*Volume)(nil),         // 9: gabion.v1.Volume
-	(*Source)(nil),         // 10: gabion.v1.Source
-	(*Attachment)(nil),     // 11: gabion.v1.Attachment
-	(*Consumer)(nil),       // 12: gabion.v1.Consumer
-	(*Grant)(nil),          // 13: gabion.v1.Grant
-	(*Run)(nil),            // 14: gabion.v1.Run
-	(*Incarnation)(nil),    // 15: gabion.v1.Incarnation
-	(*Member)(nil),         // 16: gabion.v1.Member
-	(*Node)(nil),           // 17: gabion.v1.Node
-	(*Disk)(nil),           // 18: gabion.v1.Disk
-	(*Event)(nil),          // 19: gabion.v1.Event
-	(*Fence)(nil),          // 20: gabion.v1.Fence
-	(*Takeover)(nil),       // 21: gabion.v1.Takeover
-	(*CommitRuns)(nil),     // 22: gabion.v1.CommitRuns
-	(*Leave)(nil),          // 23: gabion.v1.Leave
-	(*Join)(nil),           // 24: gabion.v1.Join
-	(*MoveRun)(nil),        // 25: gabion.v1.MoveRun
-	(*TakeCut)(nil),        // 26: gabion.v1.TakeCut
-	(*FinishCut)(nil),      // 27: gabion.v1.FinishCut
-	(*ConfirmSize)(nil),    // 28: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),  // 29: gabion.v1.ConfirmDetach
+	(Policy_Spread)(0),          // 0: gabion.v1.Policy.Spread
+	(Policy_Access)(0),          // 1: gabion.v1.Policy.Access
+	(Policy_Durability)(0),      // 2: gabion.v1.Policy.Durability
+	(Policy_OnFull)(0),          // 3: gabion.v1.Policy.OnFull
+	(Volume_Format)(0),          // 4: gabion.v1.Volume.Format
+	(Move_Reason)(0),            // 5: gabion.v1.Move.Reason
+	(Member_State)(0),           // 6: gabion.v1.Member.State
+	(Node_Role)(0),              // 7: gabion.v1.Node.Role
+	(Disk_State)(0),             // 8: gabion.v1.Disk.State
+	(*Policy)(nil),              // 9: gabion.v1.Policy
+	(*Volume)(nil),              // 10: gabion.v1.Volume
+	(*Move)(nil),                // 11: gabion.v1.Move
+	(*RebalanceSettings)(nil),   // 12: gabion.v1.RebalanceSettings
+	(*Source)(nil),              // 13: gabion.v1.Source
+	(*Attachment)(nil),          // 14: gabion.v1.Attachment
+	(*Consumer)(nil),            // 15: gabion.v1.Consumer
+	(*Grant)(nil),               // 16: gabion.v1.Grant
+	(*Run)(nil),                 // 17: gabion.v1.Run
+	(*Incarnation)(nil),         // 18: gabion.v1.Incarnation
+	(*Member)(nil),              // 19: gabion.v1.Member
+	(*Node)(nil),                // 20: gabion.v1.Node
+	(*Disk)(nil),                // 21: gabion.v1.Disk
+	(*Event)(nil),               // 22: gabion.v1.Event
+	(*Fence)(nil),               // 23: gabion.v1.Fence
+	(*Takeover)(nil),            // 24: gabion.v1.Takeover
+	(*CommitRuns)(nil),          // 25: gabion.v1.CommitRuns
+	(*Leave)(nil),               // 26: gabion.v1.Leave
+	(*Join)(nil),                // 27: gabion.v1.Join
+	(*MoveRun)(nil),             // 28: gabion.v1.MoveRun
+	(*DropReplica)(nil),         // 29: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 30: gabion.v1.ConfirmWriteThrough
+	(*TakeCut)(nil),             // 31: gabion.v1.TakeCut
+	(*FinishCut)(nil),           // 32: gabion.v1.FinishCut
+	(*ConfirmSize)(nil),         // 33: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 34: gabion.v1.ConfirmDetach
 }
 var file_objects_proto_depIdxs = []int32{
 	0,  // 0: gabion.v1.Policy.spread:type_name -> gabion.v1.Policy.Spread
 	1,  // 1: gabion.v1.Policy.access:type_name -> gabion.v1.Policy.Access
 	2,  // 2: gabion.v1.Policy.durability:type_name -> gabion.v1.Policy.Durability
 	3,  // 3: gabion.v1.Policy.on_full:type_name -> gabion.v1.Policy.OnFull
-	8,  // 4: gabion.v1.Volume.policy:type_name -> gabion.v1.Policy
+	9,  // 4: gabion.v1.Volume.policy:type_name -> gabion.v1.Policy
 	4,  // 5: gabion.v1.Volume.format:type_name -> gabion.v1.Volume.Format
-	10, // 6: gabion.v1.Volume.source:type_name -> gabion.v1.Source
-	5,  // 7: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
-	15, // 8: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
-	6,  // 9: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
-	7,  // 10: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
-	15, // 11: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
-	16, // 12: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
-	14, // 13: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
-	16, // 14: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
-	16, // 15: gabion.v1.Join.member:type_name -> gabion.v1.Member
-	14, // 16: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
-	16, // 17: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
-	18, // [18:18] is the sub-list for method output_type
-	18, // [18:18] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	13, // 6: gabion.v1.Volume.source:type_name -> gabion.v1.Source
+	9,  // 7: gabion.v1.Volume.wanted_policy:type_name -> gabion.v1.Policy
+	5,  // 8: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
+	6,  // 9: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
+	18, // 10: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
+	7,  // 11: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
+	8,  // 12: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
+	18, // 13: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
+	19, // 14: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
+	17, // 15: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
+	19, // 16: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
+	19, // 17: gabion.v1.Join.member:type_name -> gabion.v1.Member
+	17, // 18: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
+	19, // 19: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
+	20, // [20:20] is the sub-list for method output_type
+	20, // [20:20] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_objects_proto_init() }
@@ -2470,8 +2886,8 @@ func file_objects_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_objects_proto_rawDesc), len(file_objects_proto_rawDesc)),
-			NumEnums:      8,
-			NumMessages:   22,
+			NumEnums:      9,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

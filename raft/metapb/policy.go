@@ -164,6 +164,9 @@ func parameterOf(flag string) PolicyParameter {
 	panic(fmt.Sprintf("no policy parameter has the flag %q", flag))
 }
 
+// Wanted returns the policy that the volume converges to. It governs placement.
+func (x *Volume) Wanted() *Policy { return cmp.Or(x.GetWantedPolicy(), x.GetPolicy()) }
+
 // WithDefaults returns a copy of the policy, which may be nil, with defaults in its unset fields.
 func (x *Policy) WithDefaults(cluster *InitCluster) *Policy {
 	p := proto.CloneOf(cmp.Or(x, &Policy{}))

@@ -223,6 +223,7 @@ type SnapshotHead struct {
 	Index           uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"` // of the last command applied
 	Cluster         *InitCluster           `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	ForgottenEvents uint64                 `protobuf:"varint,3,opt,name=forgotten_events,json=forgottenEvents,proto3" json:"forgotten_events,omitempty"` // index of the newest event no longer kept
+	Rebalance       *RebalanceSettings     `protobuf:"bytes,4,opt,name=rebalance,proto3" json:"rebalance,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -278,12 +279,20 @@ func (x *SnapshotHead) GetForgottenEvents() uint64 {
 	return 0
 }
 
+func (x *SnapshotHead) GetRebalance() *RebalanceSettings {
+	if x != nil {
+		return x.Rebalance
+	}
+	return nil
+}
+
 type SnapshotVolume struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Volume        *Volume                `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
 	Grant         *Grant                 `protobuf:"bytes,2,opt,name=grant,proto3" json:"grant,omitempty"`
 	Members       []*Member              `protobuf:"bytes,3,rep,name=members,proto3" json:"members,omitempty"`
 	Attachments   []*Attachment          `protobuf:"bytes,4,rep,name=attachments,proto3" json:"attachments,omitempty"`
+	Move          *Move                  `protobuf:"bytes,5,opt,name=move,proto3" json:"move,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -342,6 +351,13 @@ func (x *SnapshotVolume) GetMembers() []*Member {
 func (x *SnapshotVolume) GetAttachments() []*Attachment {
 	if x != nil {
 		return x.Attachments
+	}
+	return nil
+}
+
+func (x *SnapshotVolume) GetMove() *Move {
+	if x != nil {
+		return x.Move
 	}
 	return nil
 }
@@ -518,16 +534,18 @@ const file_snapshot_proto_rawDesc = "" +
 	"\x05event\x18\a \x01(\v2\x10.gabion.v1.EventH\x00R\x05event\x121\n" +
 	"\bconsumer\x18\b \x01(\v2\x13.gabion.v1.ConsumerH\x00R\bconsumer\x12-\n" +
 	"\x04tail\x18\x0f \x01(\v2\x17.gabion.v1.SnapshotTailH\x00R\x04tailB\x06\n" +
-	"\x04kind\"\x81\x01\n" +
+	"\x04kind\"\xbd\x01\n" +
 	"\fSnapshotHead\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x120\n" +
 	"\acluster\x18\x02 \x01(\v2\x16.gabion.v1.InitClusterR\acluster\x12)\n" +
-	"\x10forgotten_events\x18\x03 \x01(\x04R\x0fforgottenEvents\"\xc9\x01\n" +
+	"\x10forgotten_events\x18\x03 \x01(\x04R\x0fforgottenEvents\x12:\n" +
+	"\trebalance\x18\x04 \x01(\v2\x1c.gabion.v1.RebalanceSettingsR\trebalance\"\xee\x01\n" +
 	"\x0eSnapshotVolume\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12&\n" +
 	"\x05grant\x18\x02 \x01(\v2\x10.gabion.v1.GrantR\x05grant\x12+\n" +
 	"\amembers\x18\x03 \x03(\v2\x11.gabion.v1.MemberR\amembers\x127\n" +
-	"\vattachments\x18\x04 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\"8\n" +
+	"\vattachments\x18\x04 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\x12#\n" +
+	"\x04move\x18\x05 \x01(\v2\x0f.gabion.v1.MoveR\x04move\"8\n" +
 	"\fSnapshotRuns\x12\x14\n" +
 	"\x05index\x18\x01 \x03(\rR\x05index\x12\x12\n" +
 	"\x04disk\x18\x02 \x03(\rR\x04disk\"F\n" +
@@ -563,10 +581,12 @@ var file_snapshot_proto_goTypes = []any{
 	(*Event)(nil),             // 8: gabion.v1.Event
 	(*Consumer)(nil),          // 9: gabion.v1.Consumer
 	(*InitCluster)(nil),       // 10: gabion.v1.InitCluster
-	(*Volume)(nil),            // 11: gabion.v1.Volume
-	(*Grant)(nil),             // 12: gabion.v1.Grant
-	(*Member)(nil),            // 13: gabion.v1.Member
-	(*Attachment)(nil),        // 14: gabion.v1.Attachment
+	(*RebalanceSettings)(nil), // 11: gabion.v1.RebalanceSettings
+	(*Volume)(nil),            // 12: gabion.v1.Volume
+	(*Grant)(nil),             // 13: gabion.v1.Grant
+	(*Member)(nil),            // 14: gabion.v1.Member
+	(*Attachment)(nil),        // 15: gabion.v1.Attachment
+	(*Move)(nil),              // 16: gabion.v1.Move
 }
 var file_snapshot_proto_depIdxs = []int32{
 	1,  // 0: gabion.v1.SnapshotRecord.head:type_name -> gabion.v1.SnapshotHead
@@ -579,15 +599,17 @@ var file_snapshot_proto_depIdxs = []int32{
 	9,  // 7: gabion.v1.SnapshotRecord.consumer:type_name -> gabion.v1.Consumer
 	5,  // 8: gabion.v1.SnapshotRecord.tail:type_name -> gabion.v1.SnapshotTail
 	10, // 9: gabion.v1.SnapshotHead.cluster:type_name -> gabion.v1.InitCluster
-	11, // 10: gabion.v1.SnapshotVolume.volume:type_name -> gabion.v1.Volume
-	12, // 11: gabion.v1.SnapshotVolume.grant:type_name -> gabion.v1.Grant
-	13, // 12: gabion.v1.SnapshotVolume.members:type_name -> gabion.v1.Member
-	14, // 13: gabion.v1.SnapshotVolume.attachments:type_name -> gabion.v1.Attachment
-	14, // [14:14] is the sub-list for method output_type
-	14, // [14:14] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	11, // 10: gabion.v1.SnapshotHead.rebalance:type_name -> gabion.v1.RebalanceSettings
+	12, // 11: gabion.v1.SnapshotVolume.volume:type_name -> gabion.v1.Volume
+	13, // 12: gabion.v1.SnapshotVolume.grant:type_name -> gabion.v1.Grant
+	14, // 13: gabion.v1.SnapshotVolume.members:type_name -> gabion.v1.Member
+	15, // 14: gabion.v1.SnapshotVolume.attachments:type_name -> gabion.v1.Attachment
+	16, // 15: gabion.v1.SnapshotVolume.move:type_name -> gabion.v1.Move
+	16, // [16:16] is the sub-list for method output_type
+	16, // [16:16] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_snapshot_proto_init() }

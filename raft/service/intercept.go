@@ -52,7 +52,8 @@ func (s *Service) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo
 		defer cancel()
 	}
 	switch info.FullMethod {
-	case metapb.Metadata_GetProgress_FullMethodName, metapb.Metadata_Locate_FullMethodName, metapb.Metadata_HandOver_FullMethodName:
+	case metapb.Metadata_GetProgress_FullMethodName, metapb.Metadata_Locate_FullMethodName, metapb.Metadata_HandOver_FullMethodName,
+		metapb.Metadata_ChangeDisk_FullMethodName:
 		return handler(ctx, req) // about this server
 	}
 	if info.FullMethod != metapb.Metadata_GetStatus_FullMethodName {
