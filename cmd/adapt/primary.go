@@ -27,6 +27,11 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 		Node:       m.Grant.GetNode(),
 		Opened:     m.Grant.GetOpened(),
 		Orderly:    m.Grant.GetOrderly(),
+		Planned:    m.Planned,
+	}
+	out.Volume.WantsWriteThrough = !out.Volume.WriteThrough && v.Wanted().GetDurability() == metapb.Policy_WRITE_THROUGH
+	if out.Move, err = moveFrom(m.Move); err != nil {
+		return primary.Map{}, err
 	}
 	if out.Runs, err = Runs(m.Runs); err != nil {
 		return primary.Map{}, err
@@ -59,6 +64,46 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 	return out, nil
 }
 
+// moveFrom converts a planned move, which may be nil.
+func moveFrom(m *metapb.Move) (out primary.Move, err error) {
+	out.Urgent = m.GetUrgent()
+	for _, r := range m.GetRuns() {
+		out.Runs = append(out.Runs, block.RunIndex(r))
+	}
+	if out.From, err = optionalDisk(m.GetFromDisk()); err != nil {
+		return out, err
+	}
+	out.To, err = optionalDisk(m.GetToDisk())
+	return out, err
+}
+
+// optionalDisk parses a disk id. An empty one is zero.
+func optionalDisk(s string) (d block.DiskID, err error) {
+	if s != "" {
+		d.UUID, err = block.ParseUUID(s)
+	}
+	return d, err
+}
+
+func runIndexesTo(runs []block.RunIndex) (out []uint32) {
+	for _, r := range runs {
+		out = append(out, uint32(r))
+	}
+	return out
+}
+
+// Remedy converts the answer to ReportFull. An unknown one leaves the decision to the on-full
+// policy.
+func Remedy(r metapb.ReportFullResponse_Remedy) primary.Remedy {
+	switch r {
+	case metapb.ReportFullResponse_MOVE:
+		return primary.RemedyMove
+	case metapb.ReportFullResponse_MARK_OUT:
+		return primary.RemedyMarkOut
+	}
+	return primary.RemedyNone
+}
+
 // ProposeRequest converts a primary's fenced command to its API request.
 func ProposeRequest(f primary.Fence, c primary.Command) *metapb.ProposeRequest {
 	req := &metapb.ProposeRequest{Fence: &metapb.Fence{
@@ -74,11 +119,15 @@ func ProposeRequest(f primary.Fence, c primary.Command) *metapb.ProposeRequest {
 	case primary.ConfirmDetach:
 		req.Command = &metapb.ProposeRequest_ConfirmDetach{ConfirmDetach: &metapb.ConfirmDetach{AttachmentId: c.Attachment.String()}}
 	case primary.Leave:
-		req.Command = &metapb.ProposeRequest_Leave{Leave: &metapb.Leave{DiskId: c.Disk.String(), Restarted: c.Restarted}}
+		req.Command = &metapb.ProposeRequest_Leave{Leave: &metapb.Leave{DiskId: c.Disk.String(), Restarted: c.Restarted, Full: c.Full}}
 	case primary.Join:
 		req.Command = &metapb.ProposeRequest_Join{Join: &metapb.Join{Member: MemberTo(c.Member)}}
 	case primary.MoveRun:
 		req.Command = &metapb.ProposeRequest_MoveRun{MoveRun: MoveRunTo(c)}
+	case primary.DropReplica:
+		req.Command = &metapb.ProposeRequest_DropReplica{DropReplica: &metapb.DropReplica{DiskId: c.Disk.String(), Runs: runIndexesTo(c.Runs)}}
+	case primary.ConfirmWriteThrough:
+		req.Command = &metapb.ProposeRequest_ConfirmWriteThrough{ConfirmWriteThrough: &metapb.ConfirmWriteThrough{}}
 	case primary.TakeCut:
 		req.Command = &metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: c.Volume.String(), Generation: uint64(c.Generation), Age: int64(c.Age)}}
 	case primary.FinishCut:
@@ -137,7 +186,7 @@ func memberFrom(m *metapb.Member) (primary.Membership, error) {
 	return primary.Membership{
 		Disk: block.DiskID{UUID: id}, In: m.State == metapb.Member_IN,
 		Incarnation: inc, Admitted: block.Generation(m.AdmittedGeneration), Chosen: m.Chosen,
-		Moved: block.Generation(m.MovedGeneration), Leaving: m.Leaving, Leftover: m.Leftover,
+		Moved: block.Generation(m.MovedGeneration), Leaving: m.Leaving, Leftover: m.Leftover, Full: m.Full,
 	}, err
 }
 

@@ -41,10 +41,7 @@ func (m Metadata) ReadMap(ctx context.Context, id block.VolumeID) (primary.Map, 
 
 // PlaceRuns implements primary.Metadata.
 func (m Metadata) PlaceRuns(ctx context.Context, id block.VolumeID, g block.Generation, runs []block.RunIndex) ([]primary.Run, error) {
-	req := &metapb.PlaceRunsRequest{VolumeId: id.String(), Generation: uint64(g)}
-	for _, r := range runs {
-		req.Runs = append(req.Runs, uint32(r))
-	}
+	req := &metapb.PlaceRunsRequest{VolumeId: id.String(), Generation: uint64(g), Runs: runIndexesTo(runs)}
 	r, err := m.API.PlaceRuns(ctx, req)
 	if err != nil {
 		return nil, err
@@ -63,6 +60,16 @@ func (m Metadata) ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Ge
 		return primary.Run{}, err
 	}
 	return runs[0], nil
+}
+
+// ReportFull implements primary.FullReporter.
+func (m Metadata) ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, runs []block.RunIndex) (primary.Remedy, error) {
+	req := &metapb.ReportFullRequest{VolumeId: id.String(), Generation: uint64(g), Runs: runIndexesTo(runs)}
+	if !disk.IsZero() {
+		req.DiskId = disk.String()
+	}
+	r, err := m.API.ReportFull(ctx, req)
+	return Remedy(r.GetRemedy()), err
 }
 
 // Propose implements primary.Metadata.

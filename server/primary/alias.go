@@ -37,6 +37,8 @@ type (
 	Replicas = core.Replicas
 	// Metadata is the primary's view of the metadata service.
 	Metadata = core.Metadata
+	// FullReporter is a Metadata whose planner can make room on full disks.
+	FullReporter = core.FullReporter
 )
 
 // Metadata records.
@@ -47,6 +49,10 @@ type (
 	VolumeInfo = core.VolumeInfo
 	// Run is the placement of one extent group.
 	Run = core.Run
+	// Move is the planner's order to replace, add or drop a replica.
+	Move = core.Move
+	// Remedy is the planner's answer to a full disk.
+	Remedy = core.Remedy
 	// Membership is the metadata record of one replica.
 	Membership = core.Membership
 	// PendingCut is a snapshot or clone that is still to be created.
@@ -81,6 +87,10 @@ type (
 	ConfirmSize = core.ConfirmSize
 	// ConfirmDetach completes a detach.
 	ConfirmDetach = core.ConfirmDetach
+	// DropReplica removes a surplus replica from extent groups.
+	DropReplica = core.DropReplica
+	// ConfirmWriteThrough completes a change to write-through.
+	ConfirmWriteThrough = core.ConfirmWriteThrough
 )
 
 // Actions that a Core asks of its driver.
@@ -125,6 +135,8 @@ type (
 	Replace = core.Replace
 	// MoveOver reports the end of a migration.
 	MoveOver = core.MoveOver
+	// ReportFull asks the planner what to do about a full disk.
+	ReportFull = core.ReportFull
 	// Send proposes a Command.
 	Send = core.Send
 	// ReadMap reads the volume's Map.
@@ -155,6 +167,13 @@ const (
 	MemberAway    = core.MemberAway    // in sync but not serving; requests wait for it
 	MemberJoining = core.MemberJoining // marked out and resyncing
 	MemberOut     = core.MemberOut     // marked out and not resyncing
+)
+
+// The remedies for a full disk.
+const (
+	RemedyNone    = core.RemedyNone    // the on-full policy decides
+	RemedyMove    = core.RemedyMove    // a move will make room
+	RemedyMarkOut = core.RemedyMarkOut // the full replica is marked out
 )
 
 // MaxRunsPerBirth is the largest number of extent groups in one allocation.

@@ -109,6 +109,13 @@ type Replace struct{ Run block.RunIndex }
 // MoveOver frees the migration slot that Replace took.
 type MoveOver struct{}
 
+// ReportFull calls FullReporter.ReportFull. The result goes to FullReported. A core asks for it
+// only if Map.Planned is set.
+type ReportFull struct {
+	Disk block.DiskID
+	Runs []block.RunIndex
+}
+
 // Send proposes a metadata command. The result goes to Proposed.
 type Send struct {
 	Fence   Fence
@@ -162,3 +169,4 @@ func (CloseConn) action()   {}
 func (Answer) action()      {}
 func (Report) action()      {}
 func (Retire) action()      {}
+func (ReportFull) action()  {}

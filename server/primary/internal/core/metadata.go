@@ -25,8 +25,8 @@ type Metadata interface {
 	ReadMap(ctx context.Context, id block.VolumeID) (Map, error)
 	// PlaceRuns chooses disks for at most MaxRunsPerBirth unallocated runs. It commits nothing.
 	PlaceRuns(ctx context.Context, id block.VolumeID, g block.Generation, runs []block.RunIndex) ([]Run, error)
-	// ReplaceDisk returns a new placement for a committed run, in which one disk with
-	// Membership.Leaving is replaced. If there is no such disk, the placement is unchanged.
+	// ReplaceDisk returns a new placement for a committed run, as Map.Move orders or, without a
+	// planner, with one Leaving disk replaced. If there is nothing to move, it is unchanged.
 	// ErrNoSpace and ErrUnavailable mean that no target is available now. It commits nothing.
 	ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Generation, run block.RunIndex) (Run, error)
 	// Propose commits one fenced command and returns the volume's new version.
@@ -34,6 +34,23 @@ type Metadata interface {
 	// ReportEvent adds an event to the cluster's event history.
 	ReportEvent(ctx context.Context, e Event) error
 }
+
+// FullReporter is a Metadata whose planner can make room on full disks.
+type FullReporter interface {
+	// ReportFull says that a disk refuses writes to at most MaxRunsPerBirth runs, and returns what
+	// to do about it. The disk is zero if PlaceRuns found no room. An error counts as RemedyNone.
+	ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, runs []block.RunIndex) (Remedy, error)
+}
+
+// Remedy is the planner's answer to a full disk.
+type Remedy uint8
+
+// The remedies for a full disk.
+const (
+	RemedyNone    Remedy = iota // the on-full policy decides
+	RemedyMove                  // a move will make room, so writes wait under either policy
+	RemedyMarkOut               // the other replicas suffice, so the full one is marked out
+)
 
 // MaxRunsPerBirth is the largest number of runs in one allocation.
 const MaxRunsPerBirth = 256
@@ -50,9 +67,11 @@ type VolumeInfo struct {
 	// WaitWhenFull means that a write waits for space instead of failing with ErrNoSpace.
 	WaitWhenFull bool
 	BlockSize    int64 // preferred block size announced to clients: 4096 or 512 bytes
-	Replicas     int
+	Replicas     int   // the fewest disks that any run has; some runs may have more
 	Version      block.Version
 	CacheEpoch   block.CacheEpoch
+	// WantsWriteThrough means that a change to write-through waits for ConfirmWriteThrough.
+	WantsWriteThrough bool
 }
 
 // minReplicas returns how many replicas new data needs while the others are unreachable.
@@ -74,6 +93,16 @@ type Map struct {
 	Members     []Membership     // in order of Disk
 	Attachments []Attachment     // in order of ID
 	Cuts        []PendingCut     // snapshots and clones to create, in this order
+	Move        Move             // has no runs if there is none, or it is paused
+	Planned     bool             // the planner orders all moves, so Membership.Leaving starts none
+}
+
+// Move is the planner's order to replace, add or drop one replica of some runs.
+type Move struct {
+	From   block.DiskID     // zero: add a replica
+	To     block.DiskID     // zero: drop a replica
+	Runs   []block.RunIndex // those that are left, in the order to move them
+	Urgent bool             // a write waits for it, perhaps of another volume
 }
 
 // Waits reports whether the volume has work that only a primary can finish: a growth, a clone, a
@@ -117,6 +146,9 @@ type Membership struct {
 	Leaving bool
 	// Leftover means that Moved is set and the disk is reachable. It is ignored in commands.
 	Leftover bool
+	// Full means that the disk was last reported above its high-water mark. It is ignored in
+	// commands.
+	Full bool
 }
 
 // PendingCut is a snapshot or clone that is still to be created from this volume.
@@ -144,8 +176,8 @@ type Fence struct {
 	Version    block.Version
 }
 
-// Command is a Takeover, CommitRuns, Leave, Join, MoveRun, TakeCut, FinishCut, ConfirmSize or
-// ConfirmDetach.
+// Command is a Takeover, CommitRuns, Leave, Join, MoveRun, DropReplica, TakeCut, FinishCut,
+// ConfirmSize, ConfirmDetach or ConfirmWriteThrough.
 type Command interface{ command() }
 
 // Takeover atomically records which replicas are in sync, with which incarnations, and whether
@@ -169,6 +201,7 @@ type CommitRuns struct {
 type Leave struct {
 	Disk      block.DiskID
 	Restarted bool
+	Full      bool // the replica works but has no room; rejected unless RemedyMarkOut still applies
 }
 
 // Join marks a resynced replica in, with the incarnation that its seal returned.
@@ -178,9 +211,20 @@ type Join struct{ Member Membership }
 // The old disk's Membership.Moved is set to this generation until a Join confirms that the run was
 // deleted there.
 type MoveRun struct {
-	Run     Run          // the new placement, which differs in one disk
+	Run     Run          // the new placement, with one disk replaced or appended
 	Members []Membership // the target as sealed, if it is new to the volume
 }
+
+// DropReplica removes a disk from runs whose other replicas are in sync, identical and flushed. It
+// sets Membership.Moved like MoveRun.
+type DropReplica struct {
+	Disk block.DiskID
+	Runs []block.RunIndex // at most MaxRunsPerBirth
+}
+
+// ConfirmWriteThrough records that the primary syncs every write, and that all earlier writes are
+// durable on every in-sync replica.
+type ConfirmWriteThrough struct{}
 
 // TakeCut records the point in time of a snapshot or clone. The new volume gets the runs and
 // replicas that this volume has at the expected version. The primary must not have changed them
@@ -200,15 +244,17 @@ type ConfirmSize struct{ Size int64 }
 // ConfirmDetach records that the attachment's sessions are closed and drained.
 type ConfirmDetach struct{ Attachment block.AttachmentID }
 
-func (Takeover) command()      {}
-func (CommitRuns) command()    {}
-func (Leave) command()         {}
-func (Join) command()          {}
-func (MoveRun) command()       {}
-func (TakeCut) command()       {}
-func (FinishCut) command()     {}
-func (ConfirmSize) command()   {}
-func (ConfirmDetach) command() {}
+func (Takeover) command()            {}
+func (CommitRuns) command()          {}
+func (Leave) command()               {}
+func (Join) command()                {}
+func (MoveRun) command()             {}
+func (TakeCut) command()             {}
+func (FinishCut) command()           {}
+func (ConfirmSize) command()         {}
+func (ConfirmDetach) command()       {}
+func (DropReplica) command()         {}
+func (ConfirmWriteThrough) command() {}
 
 // Event is an entry for the cluster's event history.
 type Event struct {

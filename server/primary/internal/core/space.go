@@ -56,3 +56,6 @@ func (c *Core) waitingForSpace() int {
 	}
 	return n
 }
+
+// FullReported takes the result of ReportFull.
+func (c *Core) FullReported(a ReportFull, remedy Remedy, err error) {}
