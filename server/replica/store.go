@@ -21,7 +21,6 @@ import (
 
 const (
 	checkEvery    = 2 * time.Second        // identity and space of each disk
-	measureEvery  = 5 * time.Second        // space used by each volume
 	starvedEvery  = 250 * time.Millisecond // free space, while a write waits for it
 	collectEvery  = time.Minute
 	reopenFirst   = 100 * time.Millisecond
@@ -50,6 +49,10 @@ type Config struct {
 	// an out-of-space error. Run calls both; they must not block.
 	Changed func(block.DiskID)
 	Space   func()
+
+	// Relatives returns the volumes that may share blocks with a volume, the most likely first. It
+	// must not block. Open replaces nil with a function that returns none.
+	Relatives func(block.VolumeID) []block.VolumeID
 }
 
 // Report is the state of one disk, as sent to the metadata service.
@@ -100,7 +103,7 @@ type slot struct {
 	problem error
 	ended   bool // an instance ended since the start
 	usage   image.Usage
-	used    map[block.VolumeID]int64 // replaced as a whole
+	images  measured
 	unknown []block.VolumeID
 }
 
@@ -116,6 +119,9 @@ func Open(cfg Config) (*Store, error) {
 	}
 	if cfg.Clock == nil {
 		cfg.Clock = machine{}
+	}
+	if cfg.Relatives == nil {
+		cfg.Relatives = func(block.VolumeID) []block.VolumeID { return nil }
 	}
 	s := &Store{cfg: cfg, started: cfg.Clock.Now(), seats: map[key]*seat{}}
 	known, err := s.readKnown()
@@ -329,7 +335,8 @@ func (s *Store) Reports() []Report {
 			r.Full = r.Available < r.Capacity/100
 			r.MaxFileSize = sl.disk.MaxFileSize()
 			r.Mode, r.Reflink, r.Incarnation = sl.disk.Mode().String(), sl.disk.Reflink(), sl.disk.Incarnation()
-			r.TrimsWritten, r.Used = sl.disk.Counters().TrimsWritten, sl.used
+			r.TrimsWritten = sl.disk.Counters().TrimsWritten
+			sl.images.addTo(&r)
 		}
 		out = append(out, r)
 	}
@@ -448,22 +455,6 @@ func (s *Store) spaceLoop(ctx context.Context, sl *slot) {
 		}
 		if u, err := d.Usage(); err == nil && u.Available > 0 && sl.starved.CompareAndSwap(true, false) {
 			s.cfg.Space()
-		}
-	}
-}
-
-// measureLoop tracks the space that each volume uses on the disk. The interval grows with the
-// duration of a pass, up to a minute.
-func (s *Store) measureLoop(ctx context.Context, sl *slot) {
-	const pausePerPass = 50
-	for pause := measureEvery; sleep(ctx, pause); {
-		if d := s.current(sl); d != nil {
-			began := time.Now()
-			used := d.Used()
-			pause = min(max(pausePerPass*time.Since(began), measureEvery), time.Minute)
-			s.mu.Lock()
-			sl.used = used
-			s.mu.Unlock()
 		}
 	}
 }
