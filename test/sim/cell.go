@@ -122,7 +122,7 @@ func (c *cell) apply(kind string, cmd *metapb.Command) metadata.Result {
 	if l := cmd.GetFenced().GetLeave(); l != nil {
 		l.Least = c.least(before, cmd.GetFenced().GetFence().GetVolumeId(), l)
 	}
-	cmd.Level, cmd.Time = metadata.Level, int64(c.now)
+	cmd.Level, cmd.Time = max(before.Level(), 1), int64(c.now)
 	r := c.state.Apply(c.index, cmd)
 	after := c.state.View()
 	if err := errors.Join(metadata.Check(after), metadata.CheckTransition(before, after), c.judge(before, after)); err != nil {

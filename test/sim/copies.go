@@ -162,7 +162,7 @@ func (s *sim) leftovers() error {
 				if errors.Is(err, block.ErrNotFound) || slices.Contains(s.holders(run), d) {
 					continue
 				}
-				if err != nil || bytes.ContainsFunc(p, func(r rune) bool { return r != 0 }) {
+				if err != nil || bytes.Count(p, []byte{0}) < len(p) {
 					return fmt.Errorf("disk %d has something of run %d, which is not there: %v", d.n, run, err)
 				}
 			}

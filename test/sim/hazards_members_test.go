@@ -268,25 +268,9 @@ func outBeforeAcknowledged(t *testing.T, f fate, late bool) {
 func TestH51RemovalCountsPerRun(t *testing.T) {
 	s := start(t, 1, setup{copies: 3, disks: 2, size: 4 * runSize})
 	n1 := s.device("n1")
-	s.do(n1, write(0, blockSize), flush())
-	b, c := s.holders(0)[1], s.holders(0)[2]
-	b.leave(32*blockSize - reserve)
-	b.host.server.kill()
-	b.host.server.start()
-	s.run(time.Second)
-	s.do(n1, write(2*runSize, blockSize), flush())
-	b.roomAgain()
-	s.until("all members are in", s.whole)
-	at := s.holders(2)
-	var d *disk
-	for _, x := range at {
-		if x.host == b.host && x != b {
-			d = x
-		}
-	}
-	if d == nil || at[1] != c && at[2] != c {
-		t.Skipf("run 2 was not placed as the hazard needs it")
-	}
+	a, b, c, d := s.on(0), s.on(1), s.on(2), s.on(1).host.disks[1]
+	s.allocate(n1, 0, a, b, c)
+	s.allocate(n1, 2, a, d, c)
 	d.missing = true
 	d.host.server.kill()
 	d.host.server.start()
@@ -337,20 +321,9 @@ func onDifferentDisks(t *testing.T) (s *sim, n1 *device, a, b, c *disk) {
 	t.Helper()
 	s = start(t, 1, setup{copies: 2, nodes: 3, size: 4 * runSize})
 	n1 = s.device("n1")
-	s.do(n1, write(0, blockSize), flush())
-	a, b = s.disk(0), s.holders(0)[1]
-	a.leave(32*blockSize - reserve)
-	s.killed()
-	s.do(n1, write(2*runSize, blockSize), flush())
-	a.roomAgain()
-	for _, d := range s.holders(2) {
-		if d != a && d != b {
-			c = d
-		}
-	}
-	if c == nil || len(s.holders(2)) != 2 || s.holders(2)[0] == a || s.holders(2)[1] == a {
-		t.Fatalf("run 2 was placed on %d and %d", s.holders(2)[0].n, s.holders(2)[1].n)
-	}
+	a, b, c = s.on(0), s.on(1), s.on(2)
+	s.allocate(n1, 0, a, b)
+	s.allocate(n1, 2, b, c)
 	s.run(time.Minute)
 	return s, n1, a, b, c
 }

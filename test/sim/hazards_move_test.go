@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
 )
 
 // The hazards of moving extent groups off drained or lost disks.
@@ -16,6 +17,9 @@ func onFour(t *testing.T, seed uint64) (s *sim, n1 *device) {
 	t.Helper()
 	s = start(t, seed, setup{nodes: 4, copies: 3, size: 6 * runSize})
 	n1 = s.device("n1")
+	for run := range 6 {
+		s.allocate(n1, block.RunIndex(run), s.on(0), s.on(1+run%3), s.on(1+(run+1)%3))
+	}
 	for off := int64(0); off < s.size; off += runSize / 4 {
 		s.do(n1, write(off, 4*blockSize))
 	}

@@ -240,15 +240,10 @@ func TestH10RequestAcrossExtents(t *testing.T) {
 func onTwoDisks(t *testing.T) (s *sim, d *device, first, third *disk) {
 	s = start(t, 1, setup{disks: 2, size: 4 * runSize})
 	d = s.device("n1")
+	first, third = s.disk(0), s.disk(1)
+	s.allocate(d, 0, first)
 	s.do(d, write(runSize-blockSize, blockSize))
-	first = s.holders(0)[0]
-	first.leave(32*blockSize - reserve) // the next run goes elsewhere
-	s.killed()
-	s.do(d, write(2*runSize, blockSize), flush())
-	first.roomAgain()
-	if third = s.holders(2)[0]; third == first {
-		t.Fatal("both runs are on one disk")
-	}
+	s.allocate(d, 2, third)
 	return s, d, first, third
 }
 

@@ -11,7 +11,6 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/replica"
-	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -19,12 +18,14 @@ import (
 // runs one server process at a time.
 type host struct {
 	*world
-	server *server
-	boot   block.UUID
-	mode   image.Mode
-	disks  []*disk
-	dead   bool // between the fault and its discovery: nothing works any more
-	off    bool // without power
+	server   *server
+	number   int
+	stateDir func() string // creates a directory for the state of a store
+	boot     block.UUID
+	mode     image.Mode
+	disks    []*disk
+	dead     bool // between the fault and its discovery: nothing works any more
+	off      bool // without power
 
 	// Countdown of file operations until a fault strikes.
 	faultIn int
@@ -35,6 +36,7 @@ type host struct {
 
 // disk is a drive with the store of the running process on it.
 type disk struct {
+	model
 	host    *host
 	n       int // cluster-wide number; the second node has 10, 11, ...
 	mem     *vfstest.Mem
@@ -73,17 +75,19 @@ const (
 
 const diskPath = "disk"
 
-func newHost(w *world, node, disks int, state func() string) *host {
-	h := &host{world: w, boot: block.NewUUID(), mode: image.Buffered}
-	for n := range disks {
-		d := &disk{host: h, n: 10*node + n, mem: vfstest.NewMem(), state: state()}
-		if err := errors.Join(d.mem.MkdirAll(diskPath), d.mem.MkdirAll(d.state)); err != nil {
-			w.failf("disk %d: %v", d.n, err)
-		}
-		d.roomAgain()
-		h.disks = append(h.disks, d)
+func newHost(w *world, number int, stateDir func() string) *host {
+	return &host{world: w, number: number, stateDir: stateDir, boot: block.NewUUID(), mode: image.Buffered}
+}
+
+// install adds an empty disk, which no process has opened yet.
+func (h *host) install(m model) *disk {
+	d := &disk{model: m, host: h, n: 10*h.number + len(h.disks), mem: vfstest.NewMem(), state: h.stateDir()}
+	if err := errors.Join(d.mem.MkdirAll(diskPath), d.mem.MkdirAll(d.state)); err != nil {
+		h.failf("disk %d: %v", d.n, err)
 	}
-	return h
+	d.roomAgain()
+	h.disks = append(h.disks, d)
+	return d
 }
 
 var errDead = fmt.Errorf("%w: the host is gone", block.ErrIO)
@@ -134,6 +138,8 @@ func (d *disk) open(cluster block.ClusterID, g block.Geometry, process block.UUI
 	if d.torn {
 		d.mem, d.torn = d.mem.Crash(d.host.rand.Uint64()|2), false
 	}
+	defer d.mem.SetCapacity(d.space().Capacity)
+	d.mem.SetCapacity(d.capacity) // the store derives its reserve from it
 	s, err := replica.Open(replica.Config{
 		FS: vfstest.Inject(d.mem, d.hook), Paths: []string{diskPath}, StateDir: d.state, Cluster: cluster, Geometry: g,
 		Mode: d.host.mode, Boot: d.host.boot, Process: process, Registry: nobody{}, Log: slog.New(slog.DiscardHandler),
@@ -284,32 +290,3 @@ func (d *disk) forget() {
 
 // reopenAfter is the pause before an ended instance is followed by another.
 const reopenAfter = 150 * time.Millisecond
-
-// leave sets the disk's free space, in addition to the store's reserve.
-func (d *disk) leave(free int64) {
-	sp := d.space()
-	d.mem.SetCapacity(sp.Capacity - sp.Available + reserve + free)
-	d.host.tracef("disk %d: %d bytes are left", d.n, free)
-}
-
-const (
-	// diskCapacity is small enough for the store to ask the file system for every credit.
-	diskCapacity = 512 << 20
-	// reserve is the space that the store sets aside when it opens the disk.
-	reserve = diskCapacity / 50
-)
-
-func (d *disk) roomAgain() { d.mem.SetCapacity(diskCapacity) }
-
-func (d *disk) space() vfs.Space {
-	dir, err := d.mem.OpenDir(diskPath)
-	if err != nil {
-		d.host.failf("disk %d: %v", d.n, err)
-	}
-	defer dir.Close()
-	sp, err := dir.Space()
-	if err != nil {
-		d.host.failf("disk %d: %v", d.n, err)
-	}
-	return sp
-}

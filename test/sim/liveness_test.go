@@ -148,13 +148,8 @@ func (s *stalled) handOver() {
 
 func (s *stalled) restartPrimary() {
 	p := s.primary()
-	d := p.host.disks[0]
 	p.kill()
-	d.roomAgain() // the store derives its reserve from the capacity when it opens the disk
 	p.start()
-	if slices.Contains(s.full, d) {
-		d.leave(overfull)
-	}
 	s.reconnect(s.dev)
 }
 

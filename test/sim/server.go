@@ -5,7 +5,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -21,6 +20,7 @@ type server struct {
 	host     *host
 	node     string
 	rack     string
+	level    uint32 // the feature level that it announces
 	cluster  block.ClusterID
 	geometry block.Geometry
 	switches *switches
@@ -155,22 +155,11 @@ func (s *server) report() {
 
 // registration describes the server and its disks to the metadata service.
 func (s *server) registration() *metapb.PutNode {
-	cmd := &metapb.PutNode{Node: &metapb.Node{Name: s.node, Rack: s.rack, Process: s.process.String(), FeatureLevel: metadata.Level}}
+	cmd := &metapb.PutNode{Node: &metapb.Node{Name: s.node, Rack: s.rack, Process: s.process.String(), FeatureLevel: s.level}}
 	for _, d := range s.host.disks {
-		if d.store == nil {
-			continue
+		if d.store != nil {
+			cmd.Disks = append(cmd.Disks, d.report())
 		}
-		r := d.store.Reports()[0]
-		state := metapb.Disk_ONLINE
-		switch {
-		case !r.Online:
-			state = metapb.Disk_FAILED
-		case r.Full:
-			state = metapb.Disk_FULL
-		}
-		cmd.Disks = append(cmd.Disks, &metapb.Disk{
-			Id: r.ID.String(), Path: r.Path, Capacity: r.Capacity, Available: r.Available, State: state, Reflink: r.Reflink, Incarnation: adapt.IncarnationTo(r.Incarnation),
-		})
 	}
 	return cmd
 }

@@ -86,11 +86,15 @@ func start(t *testing.T, seed uint64, c setup) *sim {
 	}
 	cluster := block.ClusterID{UUID: block.NewUUID()}
 	for n := range s.nodes {
-		h := newHost(w, n, s.disks, func() string { return stateDir(t) })
+		h := newHost(w, n, func() string { return stateDir(t) })
+		for range s.disks {
+			h.install(model{capacity: diskCapacity})
+		}
 		if s.direct {
 			h.mode = image.Direct
 		}
-		newServer(s.cell, s.net, h, cluster, geometry).switches = s.switches
+		o := newServer(s.cell, s.net, h, cluster, geometry)
+		o.switches, o.level = s.switches, metadata.LevelCuts
 	}
 	s.cell.judge, s.cell.fenced = s.net.judgeEpochs, s.net.taken
 	s.server = s.net.servers[0]

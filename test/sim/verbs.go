@@ -131,13 +131,26 @@ func (s *sim) status() primary.VolumeStatus {
 // on is the first disk of a node; the volume's primary is on node 0.
 func (s *sim) on(node int) *disk { return s.net.servers[node].host.disks[0] }
 
+// allocate writes and flushes the first block of a new extent group, and places the group on the
+// given disks. The production placement would keep a volume on one set of disks.
+func (s *sim) allocate(d *device, run block.RunIndex, disks ...*disk) {
+	s.t.Helper()
+	s.cell.layout = func(block.RunIndex) []string { return idsOf(disks) }
+	s.do(d, write(int64(run)*runSize, blockSize), flush())
+	s.cell.layout = nil
+}
+
+func idsOf(disks []*disk) (ids []string) {
+	for _, d := range disks {
+		ids = append(ids, d.id.String())
+	}
+	return ids
+}
+
 // mark starts or cancels moving data off disks.
 func (s *sim) mark(m metapb.MarkDisks_Mark, disks ...*disk) {
 	s.t.Helper()
-	c := &metapb.MarkDisks{Mark: m}
-	for _, d := range disks {
-		c.Disks = append(c.Disks, d.id.String())
-	}
+	c := &metapb.MarkDisks{Mark: m, Disks: idsOf(disks)}
 	s.must("mark", &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: c}})
 }
 
