@@ -2530,6 +2530,7 @@ type ReportDisksRequest struct {
 	UsageBase     uint64                 `protobuf:"varint,7,opt,name=usage_base,json=usageBase,proto3" json:"usage_base,omitempty"`
 	UsageVersion  uint64                 `protobuf:"varint,8,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"`                                          // of the node's usage once contents are applied
 	Traits        map[string]*DiskTraits `protobuf:"bytes,9,rep,name=traits,proto3" json:"traits,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by disk id
+	BusyDisks     []string               `protobuf:"bytes,10,rep,name=busy_disks,json=busyDisks,proto3" json:"busy_disks,omitempty"`                                                   // of any node, that this node's clients use now; at most 1,024
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2623,6 +2624,13 @@ func (x *ReportDisksRequest) GetUsageVersion() uint64 {
 func (x *ReportDisksRequest) GetTraits() map[string]*DiskTraits {
 	if x != nil {
 		return x.Traits
+	}
+	return nil
+}
+
+func (x *ReportDisksRequest) GetBusyDisks() []string {
+	if x != nil {
+		return x.BusyDisks
 	}
 	return nil
 }
@@ -4357,7 +4365,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
 	"\vextent_size\x18\x02 \x01(\x03R\n" +
-	"extentSize\"\xc4\x04\n" +
+	"extentSize\"\xe3\x04\n" +
 	"\x12ReportDisksRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
 	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x124\n" +
@@ -4370,7 +4378,10 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"usage_base\x18\a \x01(\x04R\tusageBase\x12#\n" +
 	"\rusage_version\x18\b \x01(\x04R\fusageVersion\x12A\n" +
-	"\x06traits\x18\t \x03(\v2).gabion.v1.ReportDisksRequest.TraitsEntryR\x06traits\x1a?\n" +
+	"\x06traits\x18\t \x03(\v2).gabion.v1.ReportDisksRequest.TraitsEntryR\x06traits\x12\x1d\n" +
+	"\n" +
+	"busy_disks\x18\n" +
+	" \x03(\tR\tbusyDisks\x1a?\n" +
 	"\x11MaxFileSizesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1aP\n" +

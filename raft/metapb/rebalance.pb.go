@@ -346,6 +346,10 @@ func (x *ReportFullResponse) GetRemedy() ReportFullResponse_Remedy {
 
 type ReserveCopyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"` // the server that copies
+	FromDisk      string                 `protobuf:"bytes,2,opt,name=from_disk,json=fromDisk,proto3" json:"from_disk,omitempty"`
+	ToDisk        string                 `protobuf:"bytes,3,opt,name=to_disk,json=toDisk,proto3" json:"to_disk,omitempty"`
+	Reserve       bool                   `protobuf:"varint,4,opt,name=reserve,proto3" json:"reserve,omitempty"` // false: only ask for advice
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -380,10 +384,41 @@ func (*ReserveCopyRequest) Descriptor() ([]byte, []int) {
 	return file_rebalance_proto_rawDescGZIP(), []int{5}
 }
 
+func (x *ReserveCopyRequest) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+func (x *ReserveCopyRequest) GetFromDisk() string {
+	if x != nil {
+		return x.FromDisk
+	}
+	return ""
+}
+
+func (x *ReserveCopyRequest) GetToDisk() string {
+	if x != nil {
+		return x.ToDisk
+	}
+	return ""
+}
+
+func (x *ReserveCopyRequest) GetReserve() bool {
+	if x != nil {
+		return x.Reserve
+	}
+	return false
+}
+
 type ReserveCopyResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Bytes         int64                  `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"` // that the caller may copy after the delay; 0: ask again then
-	Delay         int64                  `protobuf:"varint,2,opt,name=delay,proto3" json:"delay,omitempty"` // nanoseconds
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Bytes   int64                  `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"`     // that the caller may copy after the delay; 0: ask again then
+	Delay   int64                  `protobuf:"varint,2,opt,name=delay,proto3" json:"delay,omitempty"`     // nanoseconds
+	Limited bool                   `protobuf:"varint,3,opt,name=limited,proto3" json:"limited,omitempty"` // the cluster has a rate limit
+	// How many streams of copying compete with clients on one of the nodes; 0: no client is active.
+	Contenders    uint32 `protobuf:"varint,4,opt,name=contenders,proto3" json:"contenders,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -432,6 +467,20 @@ func (x *ReserveCopyResponse) GetDelay() int64 {
 	return 0
 }
 
+func (x *ReserveCopyResponse) GetLimited() bool {
+	if x != nil {
+		return x.Limited
+	}
+	return false
+}
+
+func (x *ReserveCopyResponse) GetContenders() uint32 {
+	if x != nil {
+		return x.Contenders
+	}
+	return 0
+}
+
 var File_rebalance_proto protoreflect.FileDescriptor
 
 const file_rebalance_proto_rawDesc = "" +
@@ -466,11 +515,19 @@ const file_rebalance_proto_rawDesc = "" +
 	"\x12REMEDY_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04NONE\x10\x01\x12\b\n" +
 	"\x04MOVE\x10\x02\x12\f\n" +
-	"\bMARK_OUT\x10\x03\"\x14\n" +
-	"\x12ReserveCopyRequest\"A\n" +
+	"\bMARK_OUT\x10\x03\"x\n" +
+	"\x12ReserveCopyRequest\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1b\n" +
+	"\tfrom_disk\x18\x02 \x01(\tR\bfromDisk\x12\x17\n" +
+	"\ato_disk\x18\x03 \x01(\tR\x06toDisk\x12\x18\n" +
+	"\areserve\x18\x04 \x01(\bR\areserve\"{\n" +
 	"\x13ReserveCopyResponse\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x03R\x05bytes\x12\x14\n" +
-	"\x05delay\x18\x02 \x01(\x03R\x05delayB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"\x05delay\x18\x02 \x01(\x03R\x05delay\x12\x18\n" +
+	"\alimited\x18\x03 \x01(\bR\alimited\x12\x1e\n" +
+	"\n" +
+	"contenders\x18\x04 \x01(\rR\n" +
+	"contendersB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_rebalance_proto_rawDescOnce sync.Once

@@ -4,8 +4,10 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
 // This file executes a core's calls to replicas and to the metadata service, each on its own
@@ -61,8 +63,12 @@ func (v *volume) call(a Action) {
 	case ReadMarks:
 		dirtyBits, of, err := v.readDirtyBits(a)
 		v.event(func(c *Core) { c.Marked(a, dirtyBits, of, err) })
+	case core.AskTurn:
+		v.awaitTurn(a)
 	case Equalise:
+		began := time.Now()
 		copied, of, err := v.repair(a)
+		v.endTurn(a, copied, time.Since(began))
 		v.event(func(c *Core) { c.Equalised(a, copied, of, err) })
 	case HangUp:
 		a.Member.(Poster).Close()
@@ -168,18 +174,23 @@ func (v *volume) finishClone(a FinishCopy) {
 	v.event(func(c *Core) { c.CopyFinished(a, err) })
 }
 
-// replace requests a new placement for a run once a migration slot is free.
+// replace requests a new placement for a run once a migration slot is free. An urgent migration
+// needs none.
 func (v *volume) replace(a Replace) {
+	slot := false
 	select {
 	case v.m.migrations <- struct{}{}:
-	case <-v.ctx.Done(): // the core has ended
-		return
+		slot = true
+	case <-v.untilUrgent().Done():
+		if v.ctx.Err() != nil { // the core has ended
+			return
+		}
 	}
 	ctx, cancel := context.WithTimeout(v.ctx, metadataTimeout)
 	run, err := v.m.cfg.Metadata.ReplaceDisk(ctx, v.id, v.core.Generation(), a.Run)
 	cancel()
 	v.event(func(c *Core) {
-		v.migrating = true
+		v.migrating = slot
 		c.Replaced(run, err)
 	})
 }

@@ -39,6 +39,7 @@ type Manager struct {
 
 	lookups, grants, queries, commands callQueue
 	waking                             *workQueue
+	pacer                              pacer
 
 	// pairs maps two disks to a chan struct{} that limits their concurrent repair steps, so that a
 	// hung disk blocks only its own repairs.
@@ -69,7 +70,7 @@ type opening struct {
 
 const (
 	maxChecks      = 8
-	maxMigrations  = 2
+	maxMigrations  = 8
 	maxRepairSteps = 8
 	eventsKept     = 256
 	openTimeout    = 30 * time.Second

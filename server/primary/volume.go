@@ -23,6 +23,7 @@ type volume struct {
 	mu     sync.Mutex
 	core   *Core
 	wakeup wakeup
+	pacing pacing
 	idle   chan struct{} // created by drain; closed when no request is running
 	// resizing is closed when the pending ConfirmSize returns. It is nil if none is pending.
 	resizing  chan struct{}
@@ -71,6 +72,7 @@ func (s *scratch) submit(wait bool) {
 // newVolume returns a volume that starts working at its first event.
 func newVolume(m *Manager, mp, before Map) *volume {
 	v := &volume{m: m, id: mp.Volume.ID, name: mp.Volume.ID.String(), core: NewCore(m.cfg.Geometry, mp, clock.Boot(), before)}
+	v.core.TakeTurns()
 	v.ctx, v.cancel = context.WithCancel(context.Background())
 	v.scratchPool.New = func() any {
 		s := new(scratch)
@@ -202,6 +204,7 @@ func (v *volume) tick(now time.Duration) {
 			}
 		}
 		c.Tick(now)
+		v.tickPacing(now)
 		for _, cp := range c.Copies() {
 			if p, remote := cp.Member.(Poster); remote {
 				if err := p.Err(); err != nil {

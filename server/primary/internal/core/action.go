@@ -95,6 +95,7 @@ type Equalise struct {
 	Sequence       block.Sequence
 	From, To       *Copy
 	All            bool // write the blocks that are equal too, which sets their dirty bits on To
+	Paced          bool // it waited for its turn; see AskTurn
 }
 
 // HangUp closes the link to a remote replica, which fails its outstanding calls.

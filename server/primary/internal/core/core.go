@@ -68,6 +68,8 @@ type Core struct {
 	short   shortage
 	problem string // why an allocation that requests wait for is failing
 
+	takesTurns bool // see turn.go
+
 	requests int64 // answered
 	copied   int64 // bytes copied by repairs
 	diverged bool  // a repair was abandoned, so the replicas may differ

@@ -34,6 +34,7 @@ type repair struct {
 	waits []*Copy // targets that have not answered
 	again bool    // one failed
 	full  *Copy   // an in-sync target that had no room
+	paced bool    // it waited for its turn
 }
 
 // whole is the repair's range in whole blocks, which the lock's grain covers.
@@ -160,7 +161,7 @@ func (c *Core) planRepair(op *Op) (work []Equalise, found obstacle) {
 		all := m.resyncing != nil && m.resyncing.host != nil && c.mayDiffer(m, set, off, stop)
 		for _, cp := range targets {
 			if cp != from {
-				work = append(work, Equalise{Op: op, Offset: off, Length: stop - off, From: from, To: cp, All: all})
+				work = append(work, Equalise{Op: op, Offset: off, Length: stop - off, From: from, To: cp, All: all, Paced: m.paced})
 			}
 		}
 	}

@@ -187,7 +187,7 @@ func (c *Core) compareAhead(cp *Copy) {
 			continue
 		}
 		j.running++
-		c.startRepair(&repair{off: off, length: length, resyncing: cp, life: cp.life})
+		c.startStep(&repair{off: off, length: length, resyncing: cp, life: cp.life})
 	}
 	// A required replica must be large enough for every write.
 	if j.next == len(j.dirtyBits) && j.running == 0 && cp.size >= c.wantedSize {

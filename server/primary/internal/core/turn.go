@@ -1,0 +1,49 @@
+package core
+
+import "github.com/gabion-storage/gabion/server/block"
+
+// AskTurn waits until a resync or migration may compare and copy a range. The range is not locked
+// meanwhile. The result goes to TurnCame.
+type AskTurn struct {
+	From, To block.DiskID // From is the likely source
+	Length   int64
+
+	repair *repair
+}
+
+func (AskTurn) action() {}
+
+// TakeTurns makes the core precede each step of a resync or migration with AskTurn.
+func (c *Core) TakeTurns() { c.takesTurns = true }
+
+// startStep starts one repair of a resync or migration, when its turn comes.
+func (c *Core) startStep(m *repair) {
+	if !c.takesTurns {
+		c.startRepair(m)
+		return
+	}
+	a := AskTurn{To: m.resyncing.Disk, Length: m.length, repair: m}
+	for _, cp := range c.runs.set(c.runs.at(block.RunIndex(m.off >> c.runShift))).replicas {
+		if cp.inSync() && isComplete(cp) && (a.From.IsZero() || cp.local) {
+			a.From = cp.Disk
+		}
+	}
+	c.act(a)
+}
+
+// TurnCame takes the result of AskTurn. paced becomes Equalise.Paced.
+func (c *Core) TurnCame(a AskTurn, paced bool) {
+	if m := a.repair; c.over == nil && m.life == m.resyncing.life {
+		m.paced = paced
+		c.startRepair(m)
+	}
+}
+
+// CopyIsUrgent reports whether writes wait for the volume's migration, which then must not be paced.
+func (c *Core) CopyIsUrgent() bool { return c.short.on }
+
+// Answered returns the number of requests that the core has answered.
+func (c *Core) Answered() int64 { return c.requests }
+
+// Migrates reports whether the repair is a step of a migration.
+func (a Equalise) Migrates() bool { return a.To.host != nil }

@@ -1,0 +1,145 @@
+// Package pace decides when background copying may take its next step, so that it yields to clients
+// and obeys the cluster's rate limit. See "Pacing" in server/primary/DESIGN.md.
+package pace
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	adviceLife = 500 * time.Millisecond
+	// maxRest bounds the pause after one step, so that copying advances under any load. It is also
+	// how long a step that never reports back delays the next.
+	maxRest = 100 * time.Millisecond
+)
+
+// Advice is the metadata leader's answer about one stream of copying.
+type Advice struct {
+	// Contenders is the number of streams, this one included, that compete with clients for the
+	// same node. It is 0 if no client is active there.
+	Contenders int
+	Limited    bool          // the cluster has a rate limit
+	Bytes      int64         // reserved under that limit
+	Delay      time.Duration // before the bytes may be copied, or before asking again
+}
+
+// Ask fetches advice for copying between disks, and reserves bytes if reserve is set.
+type Ask func(ctx context.Context, from, to block.DiskID, reserve bool) (Advice, error)
+
+// Step is one comparison and copy of a range.
+type Step struct {
+	From  block.DiskID
+	Bytes int64 // the length of the range
+	Busy  bool  // clients are active on this server, which the leader may not know yet
+}
+
+// Stream paces all copying from one server to one disk. It is safe for concurrent use.
+type Stream struct {
+	to       block.DiskID
+	ask      Ask
+	turn     chan struct{} // held by the first waiter; guards advice and askedAt
+	advice   Advice
+	askedAt  time.Time
+	finished chan struct{} // wakes the first waiter
+
+	mu         sync.Mutex
+	credit     int64 // reserved bytes, less those of admitted steps
+	contenders int   // when the last step was admitted
+	restUntil  time.Time
+}
+
+// NewStream returns the stream to a disk.
+func NewStream(to block.DiskID, ask Ask) *Stream {
+	return &Stream{to: to, ask: ask, turn: make(chan struct{}, 1), finished: make(chan struct{}, 1)}
+}
+
+// Wait blocks until the step may start or ctx ends, and reports whether the step was admitted.
+// Waiters are admitted in order.
+func (s *Stream) Wait(ctx context.Context, step Step) bool {
+	select {
+	case s.turn <- struct{}{}:
+		defer func() { <-s.turn }()
+	case <-ctx.Done():
+		return false
+	}
+	for ctx.Err() == nil {
+		if time.Since(s.askedAt) >= adviceLife || s.needsCredit() {
+			s.refresh(ctx, step.From)
+			continue
+		}
+		rest := s.admit(step)
+		if rest <= 0 {
+			return true
+		}
+		sleep(ctx, rest, s.finished)
+	}
+	return false
+}
+
+// Done ends an admitted step. unused is the part of its range that needed no copying. While clients
+// are active, the next step waits for rest, multiplied by the number of contending streams.
+func (s *Stream) Done(unused int64, rest time.Duration) {
+	s.mu.Lock()
+	s.credit += unused
+	s.restUntil = time.Now().Add(min(rest*time.Duration(s.contenders), maxRest))
+	s.mu.Unlock()
+	select {
+	case s.finished <- struct{}{}:
+	default:
+	}
+}
+
+func (s *Stream) needsCredit() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.advice.Limited && s.credit <= 0
+}
+
+// refresh fetches advice and waits out its delay. Without an answer, the last advice still holds.
+func (s *Stream) refresh(ctx context.Context, from block.DiskID) {
+	reserve := s.needsCredit()
+	advice, err := s.ask(ctx, from, s.to, reserve)
+	if err != nil {
+		advice = Advice{Contenders: s.advice.Contenders, Limited: s.advice.Limited}
+		if reserve {
+			advice.Delay = adviceLife
+		}
+	}
+	sleep(ctx, advice.Delay, nil)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.advice.Limited { // a new limit does not charge for earlier copying
+		s.credit = 0
+	}
+	s.credit += advice.Bytes
+	s.advice, s.askedAt = advice, time.Now()
+}
+
+// admit starts a step, or returns how long it must still wait.
+func (s *Stream) admit(step Step) time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.contenders = s.advice.Contenders; step.Busy {
+		s.contenders = max(s.contenders, 1)
+	}
+	if s.contenders > 0 {
+		if rest := time.Until(s.restUntil); rest > 0 {
+			return rest
+		}
+		s.restUntil = time.Now().Add(maxRest) // one step at a time
+	}
+	s.credit -= step.Bytes
+	return 0
+}
+
+func sleep(ctx context.Context, d time.Duration, wake <-chan struct{}) {
+	select {
+	case <-time.After(d):
+	case <-wake:
+	case <-ctx.Done():
+	}
+}

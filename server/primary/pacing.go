@@ -1,0 +1,147 @@
+package primary
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/clock"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/server/primary/internal/pace"
+)
+
+// While clients are active, copying rests after each step for this multiple of the step's duration.
+// A resync yields less, because it is short and restores redundancy.
+const (
+	migrationRest = 7
+	resyncRest    = 1
+)
+
+const (
+	// A volume that answers busyRequests within one tick makes its disks busy for busyFor.
+	busyRequests = 4
+	busyFor      = time.Second
+
+	adviceTimeout = time.Second
+)
+
+// CopyAdvice tells a server how fast to copy in the background.
+type CopyAdvice = pace.Advice
+
+// CopyAdviser is a Metadata that coordinates background copying across the cluster.
+type CopyAdviser interface {
+	// ReserveCopy returns advice for copying between two disks. With reserve set, it also takes a
+	// share of the cluster's rate limit.
+	ReserveCopy(ctx context.Context, from, to block.DiskID, reserve bool) (CopyAdvice, error)
+}
+
+// pacer is a server's state for pacing. The zero value is ready.
+type pacer struct {
+	mu        sync.Mutex
+	streams   map[block.DiskID]*pace.Stream
+	busyUntil map[block.DiskID]time.Duration
+}
+
+// BusyDisks returns the disks, local or remote, that this server's clients are using now.
+func (m *Manager) BusyDisks() []block.DiskID {
+	p, now := &m.pacer, clock.Boot()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	maps.DeleteFunc(p.busyUntil, func(_ block.DiskID, until time.Duration) bool { return until < now })
+	return slices.Collect(maps.Keys(p.busyUntil))
+}
+
+func (p *pacer) markBusy(replicas []*Copy, now time.Duration) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.busyUntil == nil {
+		p.busyUntil = map[block.DiskID]time.Duration{}
+	}
+	for _, cp := range replicas {
+		if cp.IsSealed() {
+			p.busyUntil[cp.Disk] = now + busyFor
+		}
+	}
+}
+
+func (m *Manager) streamTo(disk block.DiskID) *pace.Stream {
+	p := &m.pacer
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.streams == nil {
+		p.streams = map[block.DiskID]*pace.Stream{}
+	}
+	if p.streams[disk] == nil {
+		p.streams[disk] = pace.NewStream(disk, m.askAdvice)
+	}
+	return p.streams[disk]
+}
+
+func (m *Manager) askAdvice(ctx context.Context, from, to block.DiskID, reserve bool) (CopyAdvice, error) {
+	adviser, ok := m.cfg.Metadata.(CopyAdviser)
+	if !ok {
+		return CopyAdvice{}, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, adviceTimeout)
+	defer cancel()
+	return adviser.ReserveCopy(ctx, from, to, reserve)
+}
+
+// pacing is a volume's state for pacing. The volume's mu guards it.
+type pacing struct {
+	answered int64 // requests, at the last tick
+	// calm ends when the volume's copying becomes urgent. It is nil until a step waits.
+	calm  context.Context
+	hurry context.CancelFunc
+}
+
+// tickPacing notes client activity, and releases waiting steps that became urgent; mu is held.
+func (v *volume) tickPacing(now time.Duration) {
+	p, answered := &v.pacing, v.core.Answered()
+	if answered-p.answered >= busyRequests {
+		v.m.pacer.markBusy(v.core.Copies(), now)
+	}
+	p.answered = answered
+	v.hurryIfUrgent()
+}
+
+func (v *volume) hurryIfUrgent() {
+	if p := &v.pacing; p.calm != nil && v.core.CopyIsUrgent() {
+		p.hurry()
+		p.calm = nil
+	}
+}
+
+// untilUrgent returns a context that ends when the volume closes or its copying is urgent.
+func (v *volume) untilUrgent() context.Context {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	p := &v.pacing
+	if p.calm == nil {
+		p.calm, p.hurry = context.WithCancel(v.ctx)
+	}
+	calm := p.calm
+	v.hurryIfUrgent()
+	return calm
+}
+
+func (v *volume) awaitTurn(a core.AskTurn) {
+	step := pace.Step{From: a.From, Bytes: a.Length, Busy: len(v.m.BusyDisks()) > 0}
+	paced := v.m.streamTo(a.To).Wait(v.untilUrgent(), step)
+	v.event(func(c *Core) { c.TurnCame(a, paced) })
+}
+
+// endTurn accounts for a finished repair.
+func (v *volume) endTurn(a Equalise, copied int64, took time.Duration) {
+	if !a.Paced {
+		return
+	}
+	rest := took * resyncRest
+	if a.Migrates() && copied > 0 {
+		rest = took * migrationRest
+	}
+	v.m.streamTo(a.To.Disk).Done(a.Length-copied, rest)
+}
