@@ -1,0 +1,62 @@
+package cli
+
+import (
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// Nodes and disks as -o json shows them; see app.print for the rules.
+type (
+	nodeView struct {
+		Name            string    `json:"name"`
+		Rack            string    `json:"rack"`
+		Up              bool      `json:"up"`
+		Role            string    `json:"role,omitempty"` // in the metadata service
+		SeenAt          time.Time `json:"seen_at,omitzero"`
+		MetadataAddress string    `json:"metadata_address"`
+		RaftAddress     string    `json:"raft_address"`
+		ReplicaAddress  string    `json:"replica_address"`
+		NBDAddress      string    `json:"nbd_address"`
+		NBDSocket       string    `json:"nbd_socket,omitempty"`
+		FeatureLevel    uint32    `json:"feature_level"`
+		Version         string    `json:"version"`
+		Outdated        int64     `json:"outdated"` // replicas on its disks that are missing writes
+		Drained         bool      `json:"drained"`  // true if set on any of its disks
+		Lost            bool      `json:"lost"`     // true if set on any of its disks
+		Left            int64     `json:"left"`     // sum over its disks
+	}
+	diskView struct {
+		ID        string `json:"id"`
+		Node      string `json:"node"`
+		Path      string `json:"path"`
+		State     string `json:"state"`
+		Problem   string `json:"problem,omitempty"`
+		Capacity  int64  `json:"capacity"`
+		Available int64  `json:"available"`
+		IOMode    string `json:"io_mode"`
+		Reflink   bool   `json:"reflink"`
+		Drained   bool   `json:"drained"` // a drain was requested; complete when Left is 0
+		Lost      bool   `json:"lost"`    // unavailable for longer than --rebuild-after
+		Left      int64  `json:"left"`    // extent groups still to move off the disk
+
+		MaxFileSize int64 `json:"max_file_size,omitempty"` // bytes; absent: unknown
+	}
+)
+
+func viewNode(n *metapb.Node) nodeView {
+	return nodeView{
+		Name: n.GetName(), Rack: n.GetRack(), Up: n.GetUp(), Role: roles[n.GetRole()], SeenAt: unixTime(n.GetSeenAt()),
+		MetadataAddress: n.GetMetadataAddress(), RaftAddress: n.GetRaftAddress(), ReplicaAddress: n.GetReplicaAddress(),
+		NBDAddress: n.GetNbdAddress(), NBDSocket: n.GetNbdSocket(), FeatureLevel: n.GetFeatureLevel(), Version: n.GetVersion(),
+		Outdated: n.GetOutdated(),
+	}
+}
+
+func viewDisk(d *metapb.Disk) diskView {
+	return diskView{
+		ID: d.GetId(), Node: d.GetNode(), Path: d.GetPath(), State: diskStates[d.GetState()], Problem: d.GetProblem(),
+		Capacity: d.GetCapacity(), Available: d.GetAvailable(), IOMode: d.GetIoMode(), Reflink: d.GetReflink(),
+		Drained: d.GetDrained(), Lost: d.GetLost(), Left: d.GetRuns(), MaxFileSize: d.GetMaxFileSize(),
+	}
+}
