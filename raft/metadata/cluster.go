@@ -157,6 +157,9 @@ func checkDisk(d *metapb.Disk) error {
 // or if the leader found its old node down (moved).
 func (d *draft) storeDisk(id block.DiskID, next *metapb.Disk, moved bool) error {
 	old, known := d.disks.Get(id)
+	if next.Removed = old.GetRemoved(); next.Removed {
+		return nil // its server has yet to learn of the removal
+	}
 	KeepMarks(old.Disk, next)
 	if known && old.Node != next.Node && old.Node != "" && !moved {
 		return fmt.Errorf("%w: disk %s at %q of node %q is already registered at %q of node %q, so one may be a copy of the other: "+

@@ -20,6 +20,7 @@ const (
 	NodeRemoved           = "NodeRemoved"
 	DiskOnline            = "DiskOnline"
 	DiskFailed            = "DiskFailed"
+	DiskRemoved           = "DiskRemoved"
 	DiskFull              = "DiskFull"
 	DiskDrained           = "DiskDrained"
 	DiskKept              = "DiskKept"

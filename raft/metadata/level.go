@@ -106,6 +106,9 @@ var features = []feature{
 		v, f := c.GetCreateVolume(), c.GetFenced()
 		return v.GetSource() != "" || v.GetSnapshot() || f.GetTakeCut() != nil || f.GetFinishCut() != nil || c.GetDeleteVolume().GetVersion() != 0
 	}},
+	{LevelPlanner, "adding and removing disks online", func(c *metapb.Command) bool {
+		return c.GetAddDisk() != nil || c.GetRemoveDisk() != nil || slices.ContainsFunc(disksIn(c), (*metapb.Disk).GetRemoved)
+	}},
 	{LevelFileSizes, "file size limits", func(c *metapb.Command) bool {
 		return slices.ContainsFunc(disksIn(c), func(d *metapb.Disk) bool { return d.GetMaxFileSize() != 0 })
 	}},

@@ -137,6 +137,10 @@ func (d *draft) apply(c *metapb.Command) (proto.Message, error) {
 		return result(d.setFormat(k.SetFormat))
 	case *metapb.Command_PutConsumer:
 		return nil, d.putConsumer(k.PutConsumer)
+	case *metapb.Command_AddDisk:
+		return nil, d.addDisk(k.AddDisk)
+	case *metapb.Command_RemoveDisk:
+		return nil, d.removeDisk(k.RemoveDisk)
 	case *metapb.Command_RemoveNode:
 		return nil, d.removeNode(k.RemoveNode)
 	case *metapb.Command_DeclareLost:

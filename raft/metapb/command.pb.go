@@ -104,6 +104,8 @@ type Command struct {
 	//	*Command_SetRebalance
 	//	*Command_CordonNode
 	//	*Command_SetDiskType
+	//	*Command_AddDisk
+	//	*Command_RemoveDisk
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -349,6 +351,24 @@ func (x *Command) GetSetDiskType() *SetDiskType {
 	return nil
 }
 
+func (x *Command) GetAddDisk() *AddDisk {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_AddDisk); ok {
+			return x.AddDisk
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetRemoveDisk() *RemoveDisk {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_RemoveDisk); ok {
+			return x.RemoveDisk
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -437,6 +457,14 @@ type Command_SetDiskType struct {
 	SetDiskType *SetDiskType `protobuf:"bytes,30,opt,name=set_disk_type,json=setDiskType,proto3,oneof"`
 }
 
+type Command_AddDisk struct {
+	AddDisk *AddDisk `protobuf:"bytes,31,opt,name=add_disk,json=addDisk,proto3,oneof"`
+}
+
+type Command_RemoveDisk struct {
+	RemoveDisk *RemoveDisk `protobuf:"bytes,32,opt,name=remove_disk,json=removeDisk,proto3,oneof"`
+}
+
 func (*Command_InitCluster) isCommand_Kind() {}
 
 func (*Command_PutNode) isCommand_Kind() {}
@@ -478,6 +506,10 @@ func (*Command_SetRebalance) isCommand_Kind() {}
 func (*Command_CordonNode) isCommand_Kind() {}
 
 func (*Command_SetDiskType) isCommand_Kind() {}
+
+func (*Command_AddDisk) isCommand_Kind() {}
+
+func (*Command_RemoveDisk) isCommand_Kind() {}
 
 type InitCluster struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -1866,6 +1898,120 @@ func (x *SetDiskType) GetType() string {
 	return ""
 }
 
+// Announces a disk that a node is about to report, and revokes its removal. Since level 9.
+type AddDisk struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
+	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
+	Path          string                 `protobuf:"bytes,3,opt,name=path,proto3" json:"path,omitempty"`
+	Type          string                 `protobuf:"bytes,4,opt,name=type,proto3" json:"type,omitempty"` // to assign; empty: no change
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AddDisk) Reset() {
+	*x = AddDisk{}
+	mi := &file_command_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AddDisk) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AddDisk) ProtoMessage() {}
+
+func (x *AddDisk) ProtoReflect() protoreflect.Message {
+	mi := &file_command_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AddDisk.ProtoReflect.Descriptor instead.
+func (*AddDisk) Descriptor() ([]byte, []int) {
+	return file_command_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *AddDisk) GetDiskId() string {
+	if x != nil {
+		return x.DiskId
+	}
+	return ""
+}
+
+func (x *AddDisk) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+func (x *AddDisk) GetPath() string {
+	if x != nil {
+		return x.Path
+	}
+	return ""
+}
+
+func (x *AddDisk) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
+// Takes a disk away from its node, unless a volume depends on it. Since level 9.
+type RemoveDisk struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RemoveDisk) Reset() {
+	*x = RemoveDisk{}
+	mi := &file_command_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RemoveDisk) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RemoveDisk) ProtoMessage() {}
+
+func (x *RemoveDisk) ProtoReflect() protoreflect.Message {
+	mi := &file_command_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RemoveDisk.ProtoReflect.Descriptor instead.
+func (*RemoveDisk) Descriptor() ([]byte, []int) {
+	return file_command_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *RemoveDisk) GetDiskId() string {
+	if x != nil {
+		return x.DiskId
+	}
+	return ""
+}
+
 type RecordEvent struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Event         *Event                 `protobuf:"bytes,1,opt,name=event,proto3" json:"event,omitempty"`
@@ -1875,7 +2021,7 @@ type RecordEvent struct {
 
 func (x *RecordEvent) Reset() {
 	*x = RecordEvent{}
-	mi := &file_command_proto_msgTypes[22]
+	mi := &file_command_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1887,7 +2033,7 @@ func (x *RecordEvent) String() string {
 func (*RecordEvent) ProtoMessage() {}
 
 func (x *RecordEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[22]
+	mi := &file_command_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1900,7 +2046,7 @@ func (x *RecordEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordEvent.ProtoReflect.Descriptor instead.
 func (*RecordEvent) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{22}
+	return file_command_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RecordEvent) GetEvent() *Event {
@@ -1914,8 +2060,7 @@ var File_command_proto protoreflect.FileDescriptor
 
 const file_command_proto_rawDesc = "" +
 	"\n" +
-	"\rcommand.proto\x12\tgabion.v1\x1a\robjects.proto\"\x96\n" +
-	"\n" +
+	"\rcommand.proto\x12\tgabion.v1\x1a\robjects.proto\"\x81\v\n" +
 	"\aCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12;\n" +
@@ -1946,7 +2091,10 @@ const file_command_proto_rawDesc = "" +
 	"\rset_rebalance\x18\x1c \x01(\v2\x17.gabion.v1.SetRebalanceH\x00R\fsetRebalance\x128\n" +
 	"\vcordon_node\x18\x1d \x01(\v2\x15.gabion.v1.CordonNodeH\x00R\n" +
 	"cordonNode\x12<\n" +
-	"\rset_disk_type\x18\x1e \x01(\v2\x16.gabion.v1.SetDiskTypeH\x00R\vsetDiskTypeB\x06\n" +
+	"\rset_disk_type\x18\x1e \x01(\v2\x16.gabion.v1.SetDiskTypeH\x00R\vsetDiskType\x12/\n" +
+	"\badd_disk\x18\x1f \x01(\v2\x12.gabion.v1.AddDiskH\x00R\aaddDisk\x128\n" +
+	"\vremove_disk\x18  \x01(\v2\x15.gabion.v1.RemoveDiskH\x00R\n" +
+	"removeDiskB\x06\n" +
 	"\x04kind\"\x98\x01\n" +
 	"\vInitCluster\x12\x1d\n" +
 	"\n" +
@@ -2053,7 +2201,15 @@ const file_command_proto_rawDesc = "" +
 	"\bcordoned\x18\x02 \x01(\bR\bcordoned\":\n" +
 	"\vSetDiskType\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12\x12\n" +
-	"\x04type\x18\x02 \x01(\tR\x04type\"5\n" +
+	"\x04type\x18\x02 \x01(\tR\x04type\"^\n" +
+	"\aAddDisk\x12\x17\n" +
+	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12\x12\n" +
+	"\x04node\x18\x02 \x01(\tR\x04node\x12\x12\n" +
+	"\x04path\x18\x03 \x01(\tR\x04path\x12\x12\n" +
+	"\x04type\x18\x04 \x01(\tR\x04type\"%\n" +
+	"\n" +
+	"RemoveDisk\x12\x17\n" +
+	"\adisk_id\x18\x01 \x01(\tR\x06diskId\"5\n" +
 	"\vRecordEvent\x12&\n" +
 	"\x05event\x18\x01 \x01(\v2\x10.gabion.v1.EventR\x05eventB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
@@ -2070,7 +2226,7 @@ func file_command_proto_rawDescGZIP() []byte {
 }
 
 var file_command_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_command_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_command_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_command_proto_goTypes = []any{
 	(MarkDisks_Mark)(0),         // 0: gabion.v1.MarkDisks.Mark
 	(*Command)(nil),             // 1: gabion.v1.Command
@@ -2095,27 +2251,29 @@ var file_command_proto_goTypes = []any{
 	(*SetRebalance)(nil),        // 20: gabion.v1.SetRebalance
 	(*CordonNode)(nil),          // 21: gabion.v1.CordonNode
 	(*SetDiskType)(nil),         // 22: gabion.v1.SetDiskType
-	(*RecordEvent)(nil),         // 23: gabion.v1.RecordEvent
-	(*Node)(nil),                // 24: gabion.v1.Node
-	(*Disk)(nil),                // 25: gabion.v1.Disk
-	(*Policy)(nil),              // 26: gabion.v1.Policy
-	(*Attachment)(nil),          // 27: gabion.v1.Attachment
-	(*Fence)(nil),               // 28: gabion.v1.Fence
-	(*Takeover)(nil),            // 29: gabion.v1.Takeover
-	(*CommitRuns)(nil),          // 30: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),         // 31: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),       // 32: gabion.v1.ConfirmDetach
-	(*Leave)(nil),               // 33: gabion.v1.Leave
-	(*Join)(nil),                // 34: gabion.v1.Join
-	(*MoveRun)(nil),             // 35: gabion.v1.MoveRun
-	(*TakeCut)(nil),             // 36: gabion.v1.TakeCut
-	(*FinishCut)(nil),           // 37: gabion.v1.FinishCut
-	(*DropReplica)(nil),         // 38: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil), // 39: gabion.v1.ConfirmWriteThrough
-	(Volume_Format)(0),          // 40: gabion.v1.Volume.Format
-	(*Consumer)(nil),            // 41: gabion.v1.Consumer
-	(*Move)(nil),                // 42: gabion.v1.Move
-	(*Event)(nil),               // 43: gabion.v1.Event
+	(*AddDisk)(nil),             // 23: gabion.v1.AddDisk
+	(*RemoveDisk)(nil),          // 24: gabion.v1.RemoveDisk
+	(*RecordEvent)(nil),         // 25: gabion.v1.RecordEvent
+	(*Node)(nil),                // 26: gabion.v1.Node
+	(*Disk)(nil),                // 27: gabion.v1.Disk
+	(*Policy)(nil),              // 28: gabion.v1.Policy
+	(*Attachment)(nil),          // 29: gabion.v1.Attachment
+	(*Fence)(nil),               // 30: gabion.v1.Fence
+	(*Takeover)(nil),            // 31: gabion.v1.Takeover
+	(*CommitRuns)(nil),          // 32: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),         // 33: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 34: gabion.v1.ConfirmDetach
+	(*Leave)(nil),               // 35: gabion.v1.Leave
+	(*Join)(nil),                // 36: gabion.v1.Join
+	(*MoveRun)(nil),             // 37: gabion.v1.MoveRun
+	(*TakeCut)(nil),             // 38: gabion.v1.TakeCut
+	(*FinishCut)(nil),           // 39: gabion.v1.FinishCut
+	(*DropReplica)(nil),         // 40: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 41: gabion.v1.ConfirmWriteThrough
+	(Volume_Format)(0),          // 42: gabion.v1.Volume.Format
+	(*Consumer)(nil),            // 43: gabion.v1.Consumer
+	(*Move)(nil),                // 44: gabion.v1.Move
+	(*Event)(nil),               // 45: gabion.v1.Event
 }
 var file_command_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.Command.init_cluster:type_name -> gabion.v1.InitCluster
@@ -2128,7 +2286,7 @@ var file_command_proto_depIdxs = []int32{
 	9,  // 7: gabion.v1.Command.detach_volume:type_name -> gabion.v1.DetachVolume
 	10, // 8: gabion.v1.Command.grant_primary:type_name -> gabion.v1.GrantPrimary
 	11, // 9: gabion.v1.Command.fenced:type_name -> gabion.v1.FencedCommand
-	23, // 10: gabion.v1.Command.record_event:type_name -> gabion.v1.RecordEvent
+	25, // 10: gabion.v1.Command.record_event:type_name -> gabion.v1.RecordEvent
 	12, // 11: gabion.v1.Command.set_format:type_name -> gabion.v1.SetFormat
 	13, // 12: gabion.v1.Command.put_consumer:type_name -> gabion.v1.PutConsumer
 	14, // 13: gabion.v1.Command.remove_node:type_name -> gabion.v1.RemoveNode
@@ -2139,35 +2297,37 @@ var file_command_proto_depIdxs = []int32{
 	20, // 18: gabion.v1.Command.set_rebalance:type_name -> gabion.v1.SetRebalance
 	21, // 19: gabion.v1.Command.cordon_node:type_name -> gabion.v1.CordonNode
 	22, // 20: gabion.v1.Command.set_disk_type:type_name -> gabion.v1.SetDiskType
-	24, // 21: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
-	25, // 22: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
-	25, // 23: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
-	26, // 24: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
-	27, // 25: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
-	28, // 26: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
-	29, // 27: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
-	30, // 28: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
-	31, // 29: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
-	32, // 30: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	33, // 31: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
-	34, // 32: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
-	35, // 33: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
-	36, // 34: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
-	37, // 35: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
-	38, // 36: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
-	39, // 37: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	40, // 38: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
-	41, // 39: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
-	0,  // 40: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
-	18, // 41: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
-	42, // 42: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
-	26, // 43: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
-	43, // 44: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
-	45, // [45:45] is the sub-list for method output_type
-	45, // [45:45] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	23, // 21: gabion.v1.Command.add_disk:type_name -> gabion.v1.AddDisk
+	24, // 22: gabion.v1.Command.remove_disk:type_name -> gabion.v1.RemoveDisk
+	26, // 23: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
+	27, // 24: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
+	27, // 25: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
+	28, // 26: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
+	29, // 27: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
+	30, // 28: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
+	31, // 29: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
+	32, // 30: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
+	33, // 31: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
+	34, // 32: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	35, // 33: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
+	36, // 34: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
+	37, // 35: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
+	38, // 36: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
+	39, // 37: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
+	40, // 38: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
+	41, // 39: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	42, // 40: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
+	43, // 41: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
+	0,  // 42: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
+	18, // 43: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
+	44, // 44: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
+	28, // 45: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
+	45, // 46: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
+	47, // [47:47] is the sub-list for method output_type
+	47, // [47:47] is the sub-list for method input_type
+	47, // [47:47] is the sub-list for extension type_name
+	47, // [47:47] is the sub-list for extension extendee
+	0,  // [0:47] is the sub-list for field type_name
 }
 
 func init() { file_command_proto_init() }
@@ -2198,6 +2358,8 @@ func file_command_proto_init() {
 		(*Command_SetRebalance)(nil),
 		(*Command_CordonNode)(nil),
 		(*Command_SetDiskType)(nil),
+		(*Command_AddDisk)(nil),
+		(*Command_RemoveDisk)(nil),
 	}
 	file_command_proto_msgTypes[10].OneofWrappers = []any{
 		(*FencedCommand_Takeover)(nil),
@@ -2219,7 +2381,7 @@ func file_command_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_command_proto_rawDesc), len(file_command_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   23,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -27,7 +27,7 @@ const (
 type DiskTraits struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Type          string                 `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`                               // detected or configured; empty: unknown
-	FileSystem    string                 `protobuf:"bytes,2,opt,name=file_system,json=fileSystem,proto3" json:"file_system,omitempty"` // equal for disks that share a file system; empty: unknown
+	FileSystem    string                 `protobuf:"bytes,2,opt,name=file_system,json=fileSystem,proto3" json:"file_system,omitempty"` // equal for disks of a node that share a file system; empty: unknown
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -394,6 +394,7 @@ type ChangeDiskRequest struct {
 	Node  string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"` // NOT_FOUND if the server is another node
 	// Types that are valid to be assigned to Change:
 	//
+	//	*ChangeDiskRequest_PreparePath
 	//	*ChangeDiskRequest_AddPath
 	//	*ChangeDiskRequest_RemoveDisk
 	Change        isChangeDiskRequest_Change `protobuf_oneof:"change"`
@@ -445,6 +446,15 @@ func (x *ChangeDiskRequest) GetChange() isChangeDiskRequest_Change {
 	return nil
 }
 
+func (x *ChangeDiskRequest) GetPreparePath() string {
+	if x != nil {
+		if x, ok := x.Change.(*ChangeDiskRequest_PreparePath); ok {
+			return x.PreparePath
+		}
+	}
+	return ""
+}
+
 func (x *ChangeDiskRequest) GetAddPath() string {
 	if x != nil {
 		if x, ok := x.Change.(*ChangeDiskRequest_AddPath); ok {
@@ -467,13 +477,19 @@ type isChangeDiskRequest_Change interface {
 	isChangeDiskRequest_Change()
 }
 
+type ChangeDiskRequest_PreparePath struct {
+	PreparePath string `protobuf:"bytes,4,opt,name=prepare_path,json=preparePath,proto3,oneof"` // check a directory, and format it if it is empty
+}
+
 type ChangeDiskRequest_AddPath struct {
-	AddPath string `protobuf:"bytes,2,opt,name=add_path,json=addPath,proto3,oneof"`
+	AddPath string `protobuf:"bytes,2,opt,name=add_path,json=addPath,proto3,oneof"` // put a prepared directory into service
 }
 
 type ChangeDiskRequest_RemoveDisk struct {
-	RemoveDisk string `protobuf:"bytes,3,opt,name=remove_disk,json=removeDisk,proto3,oneof"`
+	RemoveDisk string `protobuf:"bytes,3,opt,name=remove_disk,json=removeDisk,proto3,oneof"` // close a disk whose removal is committed
 }
+
+func (*ChangeDiskRequest_PreparePath) isChangeDiskRequest_Change() {}
 
 func (*ChangeDiskRequest_AddPath) isChangeDiskRequest_Change() {}
 
@@ -550,9 +566,10 @@ const file_disks_proto_rawDesc = "" +
 	"\x04type\x18\x02 \x01(\tR\x04type\"7\n" +
 	"\rCordonRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
-	"\x04undo\x18\x02 \x01(\bR\x04undo\"q\n" +
+	"\x04undo\x18\x02 \x01(\bR\x04undo\"\x96\x01\n" +
 	"\x11ChangeDiskRequest\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1b\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12#\n" +
+	"\fprepare_path\x18\x04 \x01(\tH\x00R\vpreparePath\x12\x1b\n" +
 	"\badd_path\x18\x02 \x01(\tH\x00R\aaddPath\x12!\n" +
 	"\vremove_disk\x18\x03 \x01(\tH\x00R\n" +
 	"removeDiskB\b\n" +
@@ -598,6 +615,7 @@ func file_disks_proto_init() {
 		return
 	}
 	file_disks_proto_msgTypes[7].OneofWrappers = []any{
+		(*ChangeDiskRequest_PreparePath)(nil),
 		(*ChangeDiskRequest_AddPath)(nil),
 		(*ChangeDiskRequest_RemoveDisk)(nil),
 	}

@@ -1663,9 +1663,11 @@ type Disk struct {
 	// in max_file_sizes, because an older leader refuses a Disk with this field. Since level 9.
 	MaxFileSize int64 `protobuf:"varint,14,opt,name=max_file_size,json=maxFileSize,proto3" json:"max_file_size,omitempty"`
 	// The next two fields reach the leader in DiskTraits, for the same reason. Since level 9.
-	ReportedType  string `protobuf:"bytes,15,opt,name=reported_type,json=reportedType,proto3" json:"reported_type,omitempty"`
-	FileSystem    string `protobuf:"bytes,16,opt,name=file_system,json=fileSystem,proto3" json:"file_system,omitempty"`
-	AssignedType  string `protobuf:"bytes,17,opt,name=assigned_type,json=assignedType,proto3" json:"assigned_type,omitempty"` // set by an operator; overrides reported_type. Since level 9
+	ReportedType string `protobuf:"bytes,15,opt,name=reported_type,json=reportedType,proto3" json:"reported_type,omitempty"`
+	FileSystem   string `protobuf:"bytes,16,opt,name=file_system,json=fileSystem,proto3" json:"file_system,omitempty"`
+	AssignedType string `protobuf:"bytes,17,opt,name=assigned_type,json=assignedType,proto3" json:"assigned_type,omitempty"` // set by an operator; overrides reported_type. Since level 9
+	// An operator removed it: it is lost and has no node, whatever nodes report. Since level 9.
+	Removed       bool `protobuf:"varint,18,opt,name=removed,proto3" json:"removed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1817,6 +1819,13 @@ func (x *Disk) GetAssignedType() string {
 		return x.AssignedType
 	}
 	return ""
+}
+
+func (x *Disk) GetRemoved() bool {
+	if x != nil {
+		return x.Removed
+	}
+	return false
 }
 
 // An entry in the cluster's history, for operators and watchers.
@@ -2718,7 +2727,7 @@ const file_objects_proto_rawDesc = "" +
 	"\n" +
 	"\x06LEADER\x10\x01\x12\t\n" +
 	"\x05VOTER\x10\x02\x12\v\n" +
-	"\aLEARNER\x10\x03\"\xbf\x04\n" +
+	"\aLEARNER\x10\x03\"\xd9\x04\n" +
 	"\x04Disk\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x12\n" +
@@ -2738,7 +2747,8 @@ const file_objects_proto_rawDesc = "" +
 	"\rreported_type\x18\x0f \x01(\tR\freportedType\x12\x1f\n" +
 	"\vfile_system\x18\x10 \x01(\tR\n" +
 	"fileSystem\x12#\n" +
-	"\rassigned_type\x18\x11 \x01(\tR\fassignedType\"@\n" +
+	"\rassigned_type\x18\x11 \x01(\tR\fassignedType\x12\x18\n" +
+	"\aremoved\x18\x12 \x01(\bR\aremoved\"@\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\n" +
 	"\n" +

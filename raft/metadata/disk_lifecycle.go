@@ -1,0 +1,93 @@
+package metadata
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// addDisk records a disk before its node reports it, so that it has its type before it can receive
+// data. Until that report it belongs to no node.
+func (d *draft) addDisk(c *metapb.AddDisk) error {
+	id, err := parseDisk(c.DiskId)
+	if err != nil {
+		return err
+	}
+	old, known := d.disks.Get(id)
+	next := proto.CloneOf(cmp.Or(old.Disk, &metapb.Disk{Id: id.String(), State: metapb.Disk_FAILED}))
+	switch next.Node {
+	case "":
+		next.Path, next.Removed, next.Drained = c.Path, false, false
+		next.Problem = fmt.Sprintf("node %q has not opened it yet; if this lasts, repeat `gabion disk add`", c.Node)
+	case c.Node:
+	default:
+		return fmt.Errorf("%w: %q holds disk %s, or a copy of it: if the disk was moved, run `gabion disk remove %s` first",
+			block.ErrInUse, c.Path, id, id)
+	}
+	next.AssignedType = cmp.Or(c.Type, next.AssignedType)
+	if err := checkDisk(next); err != nil || proto.Equal(old.Disk, next) {
+		return err
+	}
+	if !known {
+		d.numbered = append(d.numbered, id)
+		old.number = diskNumber(len(d.numbered))
+	}
+	d.disks = d.disks.Set(id, disk{Disk: next, number: old.number})
+	return nil
+}
+
+// removeDisk takes a disk away from its node. No later allocation or move can use it, because both
+// refuse a disk without a node. It counts as lost, so its remaining replicas are rebuilt at once.
+func (d *draft) removeDisk(c *metapb.RemoveDisk) error {
+	id, err := parseDisk(c.DiskId)
+	if err != nil {
+		return err
+	}
+	old, known := d.disks.Get(id)
+	if !known || old.Removed {
+		return nil
+	}
+	switch names := d.dependents(old); {
+	case names == nil:
+	case inService(old.Disk):
+		return fmt.Errorf("%w: disk %s holds data of %s: move it first with `gabion disk drain %s --wait`, or use `gabion disk replace`",
+			block.ErrInUse, id, someOf(names), id)
+	default:
+		return fmt.Errorf("%w: disk %s holds data of %s that no working disk has in sync: bring a replica back; "+
+			"if none will return, see `gabion volume declare-lost`, or delete the volume", block.ErrInUse, id, someOf(names))
+	}
+	next := proto.CloneOf(old.Disk)
+	next.Node, next.State, next.Available, next.Problem = "", metapb.Disk_FAILED, 0, "it was removed"
+	next.Removed, next.Lost, next.Drained = true, true, false
+	d.disks = d.disks.Set(id, disk{Disk: next, number: old.number})
+	d.emit(&metapb.Event{Type: DiskRemoved, Node: old.Node, DiskId: old.Id}, "disk %s at %q of node %q was removed", id, old.Path, old.Node)
+	return nil
+}
+
+func inService(d *metapb.Disk) bool { return d.State != metapb.Disk_FAILED && !d.Lost }
+
+// dependents returns the names of the volumes that would lose data or redundancy without a disk.
+func (v *View) dependents(d disk) (names []string) {
+	for vol := range values(v.volumes) {
+		if vol.member(d.Id) == nil {
+			continue
+		}
+		survives := func(n diskNumber) bool {
+			other := v.Disk(v.numbered[n-1])
+			return inService(other) && !isOut(vol.member(other.Id))
+		}
+		for _, r := range entries(vol.runs) {
+			on := r[:r.count()]
+			if slices.Contains(on, d.number) && (inService(d.Disk) || !slices.ContainsFunc(on, survives)) {
+				names = append(names, vol.Name)
+				break
+			}
+		}
+	}
+	return names
+}
