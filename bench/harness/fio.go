@@ -119,13 +119,17 @@ func fill(ctx context.Context, uri string, size int64) error {
 	return err
 }
 
+// errEnough, as the cause of a cancellation, makes fio stop early and report.
+var errEnough = errors.New("the measured period is over")
+
 // fio runs one fio process and returns its report and the CPU time that it used.
 func fio(ctx context.Context, uri string, length time.Duration, args ...string) (*fioReport, time.Duration, error) {
 	cmd := exec.CommandContext(ctx, "fio", append([]string{"--output-format=json"}, args...)...)
 	cmd.Env = append(os.Environ(), "BENCH_URI="+uri, fmt.Sprintf("BENCH_SECONDS=%d", int(length.Seconds())))
 	var out, diagnostics bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &diagnostics
-	if err := cmd.Run(); err != nil {
+	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(os.Interrupt) }, 10*time.Second
+	if err := cmd.Run(); err != nil && !errors.Is(context.Cause(ctx), errEnough) {
 		return nil, 0, fmt.Errorf("fio: %w: %s", err, diagnostics.String())
 	}
 	var r fioReport

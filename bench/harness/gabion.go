@@ -28,30 +28,36 @@ func (g *gabion) Version() string { return firstLine(g.binary, "version") }
 func (g *gabion) Start(ctx context.Context, dir string, size int64) (Target, error) {
 	var t Target
 	for i := range g.copies {
-		o := cluster.Options{
-			Binary: g.binary, Dir: filepath.Join(dir, fmt.Sprint("n", i+1)), Node: fmt.Sprint("n", i+1), Rack: fmt.Sprint("r", i+1),
-			Flags: []string{"--io-mode", g.mode},
-		}
-		if g.memory {
-			mount, err := g.mount(ctx, filepath.Join(o.Dir, "disk"), size)
-			if err != nil {
-				return t, err
-			}
-			o.Disks = []string{filepath.Join(mount, "gabion")}
-		}
-		if i > 0 {
-			o.Join = g.servers[0].MetadataAddress()
-		}
-		s, err := cluster.Start(ctx, o)
+		s, err := g.addServer(ctx, dir, fmt.Sprint("r", i+1), size)
 		if err != nil {
 			return t, err
 		}
-		g.servers = append(g.servers, s)
 		t.PIDs = append(t.PIDs, s.PID())
 	}
 	uris, err := g.servers[0].Volume(ctx, "bench", fmt.Sprint(size), "--replicas", fmt.Sprint(g.copies), "--rack", "r1", "--durability", "flush")
 	t.URI = uris.Socket
 	return t, err
+}
+
+// addServer starts the next server, with room for a volume of size bytes.
+func (g *gabion) addServer(ctx context.Context, dir, rack string, size int64) (*cluster.Server, error) {
+	node := fmt.Sprint("n", len(g.servers)+1)
+	o := cluster.Options{Binary: g.binary, Dir: filepath.Join(dir, node), Node: node, Rack: rack, Flags: []string{"--io-mode", g.mode}}
+	if g.memory {
+		mount, err := g.mount(ctx, filepath.Join(o.Dir, "disk"), size)
+		if err != nil {
+			return nil, err
+		}
+		o.Disks = []string{filepath.Join(mount, "gabion")}
+	}
+	if len(g.servers) > 0 {
+		o.Join = g.servers[0].MetadataAddress()
+	}
+	s, err := cluster.Start(ctx, o)
+	if err == nil {
+		g.servers = append(g.servers, s)
+	}
+	return s, err
 }
 
 // mount mounts at dir a new XFS that has room for a volume of size bytes.

@@ -29,6 +29,7 @@ type config struct {
 	length  time.Duration
 	size    int64
 	calls   bool
+	rebuild bool
 	save    string
 	jobsDir string
 }
@@ -49,6 +50,7 @@ func main() {
 	flag.Int64Var(&c.size, "size", 1<<30, "size of the volume, in `bytes`")
 	flag.BoolVar(&c.calls, "syscalls", false, "also count system calls per request, in one more, slower round under strace")
 	flag.StringVar(&c.save, "save", "", "also write the result to this JSON `file`")
+	flag.BoolVar(&c.rebuild, "rebuild", false, "measure a rebuild instead: its speed against cp, and its effect on write latency; requires root")
 	flag.Parse()
 	if c.peers == "" {
 		c.peers = defaultPeers(c)
@@ -90,7 +92,13 @@ func run(ctx context.Context, c config) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+	if c.rebuild {
+		return runRebuild(ctx, c, dir)
+	}
+	return comparePeers(ctx, c, dir, jobs, peers)
+}
 
+func comparePeers(ctx context.Context, c config, dir string, jobs []job, peers []Peer) (err error) {
 	result := Result{Host: describeHost(), Copies: c.copies, Mode: c.mode, Size: c.size, Seconds: c.length.Seconds()}
 	for _, p := range peers {
 		defer func() { err = errors.Join(err, p.Stop()) }() // also cleans up after a failed start
