@@ -23,6 +23,58 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type Transfer_State int32
+
+const (
+	Transfer_STATE_UNSPECIFIED Transfer_State = 0
+	Transfer_RUNNING           Transfer_State = 1
+	Transfer_QUEUED            Transfer_State = 2
+	Transfer_PAUSED            Transfer_State = 3
+)
+
+// Enum value maps for Transfer_State.
+var (
+	Transfer_State_name = map[int32]string{
+		0: "STATE_UNSPECIFIED",
+		1: "RUNNING",
+		2: "QUEUED",
+		3: "PAUSED",
+	}
+	Transfer_State_value = map[string]int32{
+		"STATE_UNSPECIFIED": 0,
+		"RUNNING":           1,
+		"QUEUED":            2,
+		"PAUSED":            3,
+	}
+)
+
+func (x Transfer_State) Enum() *Transfer_State {
+	p := new(Transfer_State)
+	*p = x
+	return p
+}
+
+func (x Transfer_State) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Transfer_State) Descriptor() protoreflect.EnumDescriptor {
+	return file_rebalance_proto_enumTypes[0].Descriptor()
+}
+
+func (Transfer_State) Type() protoreflect.EnumType {
+	return &file_rebalance_proto_enumTypes[0]
+}
+
+func (x Transfer_State) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Transfer_State.Descriptor instead.
+func (Transfer_State) EnumDescriptor() ([]byte, []int) {
+	return file_rebalance_proto_rawDescGZIP(), []int{2, 0}
+}
+
 type ReportFullResponse_Remedy int32
 
 const (
@@ -59,11 +111,11 @@ func (x ReportFullResponse_Remedy) String() string {
 }
 
 func (ReportFullResponse_Remedy) Descriptor() protoreflect.EnumDescriptor {
-	return file_rebalance_proto_enumTypes[0].Descriptor()
+	return file_rebalance_proto_enumTypes[1].Descriptor()
 }
 
 func (ReportFullResponse_Remedy) Type() protoreflect.EnumType {
-	return &file_rebalance_proto_enumTypes[0]
+	return &file_rebalance_proto_enumTypes[1]
 }
 
 func (x ReportFullResponse_Remedy) Number() protoreflect.EnumNumber {
@@ -72,7 +124,7 @@ func (x ReportFullResponse_Remedy) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ReportFullResponse_Remedy.Descriptor instead.
 func (ReportFullResponse_Remedy) EnumDescriptor() ([]byte, []int) {
-	return file_rebalance_proto_rawDescGZIP(), []int{4, 0}
+	return file_rebalance_proto_rawDescGZIP(), []int{6, 0}
 }
 
 type GetRebalanceRequest struct {
@@ -117,6 +169,11 @@ type GetRebalanceResponse struct {
 	BytesDone     int64                  `protobuf:"varint,2,opt,name=bytes_done,json=bytesDone,proto3" json:"bytes_done,omitempty"` // since the plan was last empty
 	BytesLeft     int64                  `protobuf:"varint,3,opt,name=bytes_left,json=bytesLeft,proto3" json:"bytes_left,omitempty"`
 	LeavingBytes  map[string]int64       `protobuf:"bytes,4,rep,name=leaving_bytes,json=leavingBytes,proto3" json:"leaving_bytes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // volume data left on each draining or lost disk, by id
+	Transfers     []*Transfer            `protobuf:"bytes,5,rep,name=transfers,proto3" json:"transfers,omitempty"`                                                                                                      // those that have started, then the queued ones; at most 1,000
+	Running       int64                  `protobuf:"varint,6,opt,name=running,proto3" json:"running,omitempty"`                                                                                                         // number of transfers, listed or not
+	Queued        int64                  `protobuf:"varint,7,opt,name=queued,proto3" json:"queued,omitempty"`                                                                                                           // likewise, including paused ones
+	Obstacles     []*Obstacle            `protobuf:"bytes,8,rep,name=obstacles,proto3" json:"obstacles,omitempty"`                                                                                                      // at most 100
+	Blocked       int64                  `protobuf:"varint,9,opt,name=blocked,proto3" json:"blocked,omitempty"`                                                                                                         // number of obstacles, listed or not
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -179,6 +236,235 @@ func (x *GetRebalanceResponse) GetLeavingBytes() map[string]int64 {
 	return nil
 }
 
+func (x *GetRebalanceResponse) GetTransfers() []*Transfer {
+	if x != nil {
+		return x.Transfers
+	}
+	return nil
+}
+
+func (x *GetRebalanceResponse) GetRunning() int64 {
+	if x != nil {
+		return x.Running
+	}
+	return 0
+}
+
+func (x *GetRebalanceResponse) GetQueued() int64 {
+	if x != nil {
+		return x.Queued
+	}
+	return 0
+}
+
+func (x *GetRebalanceResponse) GetObstacles() []*Obstacle {
+	if x != nil {
+		return x.Obstacles
+	}
+	return nil
+}
+
+func (x *GetRebalanceResponse) GetBlocked() int64 {
+	if x != nil {
+		return x.Blocked
+	}
+	return 0
+}
+
+// A planned move of one volume's data.
+type Transfer struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	VolumeName    string                 `protobuf:"bytes,2,opt,name=volume_name,json=volumeName,proto3" json:"volume_name,omitempty"`
+	FromDisk      string                 `protobuf:"bytes,3,opt,name=from_disk,json=fromDisk,proto3" json:"from_disk,omitempty"` // empty: it adds a replica
+	ToDisk        string                 `protobuf:"bytes,4,opt,name=to_disk,json=toDisk,proto3" json:"to_disk,omitempty"`       // empty: it drops a replica. Provisional while queued
+	Reason        Move_Reason            `protobuf:"varint,5,opt,name=reason,proto3,enum=gabion.v1.Move_Reason" json:"reason,omitempty"`
+	Urgent        bool                   `protobuf:"varint,6,opt,name=urgent,proto3" json:"urgent,omitempty"`
+	State         Transfer_State         `protobuf:"varint,7,opt,name=state,proto3,enum=gabion.v1.Transfer_State" json:"state,omitempty"`
+	BytesDone     int64                  `protobuf:"varint,8,opt,name=bytes_done,json=bytesDone,proto3" json:"bytes_done,omitempty"`
+	BytesLeft     int64                  `protobuf:"varint,9,opt,name=bytes_left,json=bytesLeft,proto3" json:"bytes_left,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Transfer) Reset() {
+	*x = Transfer{}
+	mi := &file_rebalance_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Transfer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Transfer) ProtoMessage() {}
+
+func (x *Transfer) ProtoReflect() protoreflect.Message {
+	mi := &file_rebalance_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Transfer.ProtoReflect.Descriptor instead.
+func (*Transfer) Descriptor() ([]byte, []int) {
+	return file_rebalance_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Transfer) GetVolumeId() string {
+	if x != nil {
+		return x.VolumeId
+	}
+	return ""
+}
+
+func (x *Transfer) GetVolumeName() string {
+	if x != nil {
+		return x.VolumeName
+	}
+	return ""
+}
+
+func (x *Transfer) GetFromDisk() string {
+	if x != nil {
+		return x.FromDisk
+	}
+	return ""
+}
+
+func (x *Transfer) GetToDisk() string {
+	if x != nil {
+		return x.ToDisk
+	}
+	return ""
+}
+
+func (x *Transfer) GetReason() Move_Reason {
+	if x != nil {
+		return x.Reason
+	}
+	return Move_REASON_UNSPECIFIED
+}
+
+func (x *Transfer) GetUrgent() bool {
+	if x != nil {
+		return x.Urgent
+	}
+	return false
+}
+
+func (x *Transfer) GetState() Transfer_State {
+	if x != nil {
+		return x.State
+	}
+	return Transfer_STATE_UNSPECIFIED
+}
+
+func (x *Transfer) GetBytesDone() int64 {
+	if x != nil {
+		return x.BytesDone
+	}
+	return 0
+}
+
+func (x *Transfer) GetBytesLeft() int64 {
+	if x != nil {
+		return x.BytesLeft
+	}
+	return 0
+}
+
+// The reason why a necessary move cannot start, and its remedy.
+type Obstacle struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	VolumeName    string                 `protobuf:"bytes,2,opt,name=volume_name,json=volumeName,proto3" json:"volume_name,omitempty"`
+	DiskId        string                 `protobuf:"bytes,3,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"` // the disk that the data must leave, if any
+	Reason        Move_Reason            `protobuf:"varint,4,opt,name=reason,proto3,enum=gabion.v1.Move_Reason" json:"reason,omitempty"`
+	Problem       string                 `protobuf:"bytes,5,opt,name=problem,proto3" json:"problem,omitempty"`
+	Remedy        string                 `protobuf:"bytes,6,opt,name=remedy,proto3" json:"remedy,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Obstacle) Reset() {
+	*x = Obstacle{}
+	mi := &file_rebalance_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Obstacle) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Obstacle) ProtoMessage() {}
+
+func (x *Obstacle) ProtoReflect() protoreflect.Message {
+	mi := &file_rebalance_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Obstacle.ProtoReflect.Descriptor instead.
+func (*Obstacle) Descriptor() ([]byte, []int) {
+	return file_rebalance_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Obstacle) GetVolumeId() string {
+	if x != nil {
+		return x.VolumeId
+	}
+	return ""
+}
+
+func (x *Obstacle) GetVolumeName() string {
+	if x != nil {
+		return x.VolumeName
+	}
+	return ""
+}
+
+func (x *Obstacle) GetDiskId() string {
+	if x != nil {
+		return x.DiskId
+	}
+	return ""
+}
+
+func (x *Obstacle) GetReason() Move_Reason {
+	if x != nil {
+		return x.Reason
+	}
+	return Move_REASON_UNSPECIFIED
+}
+
+func (x *Obstacle) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
+func (x *Obstacle) GetRemedy() string {
+	if x != nil {
+		return x.Remedy
+	}
+	return ""
+}
+
 // Changes the settings that are present.
 type ConfigureRebalanceRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -190,7 +476,7 @@ type ConfigureRebalanceRequest struct {
 
 func (x *ConfigureRebalanceRequest) Reset() {
 	*x = ConfigureRebalanceRequest{}
-	mi := &file_rebalance_proto_msgTypes[2]
+	mi := &file_rebalance_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -202,7 +488,7 @@ func (x *ConfigureRebalanceRequest) String() string {
 func (*ConfigureRebalanceRequest) ProtoMessage() {}
 
 func (x *ConfigureRebalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rebalance_proto_msgTypes[2]
+	mi := &file_rebalance_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -215,7 +501,7 @@ func (x *ConfigureRebalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureRebalanceRequest.ProtoReflect.Descriptor instead.
 func (*ConfigureRebalanceRequest) Descriptor() ([]byte, []int) {
-	return file_rebalance_proto_rawDescGZIP(), []int{2}
+	return file_rebalance_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ConfigureRebalanceRequest) GetPaused() bool {
@@ -244,7 +530,7 @@ type ReportFullRequest struct {
 
 func (x *ReportFullRequest) Reset() {
 	*x = ReportFullRequest{}
-	mi := &file_rebalance_proto_msgTypes[3]
+	mi := &file_rebalance_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -256,7 +542,7 @@ func (x *ReportFullRequest) String() string {
 func (*ReportFullRequest) ProtoMessage() {}
 
 func (x *ReportFullRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rebalance_proto_msgTypes[3]
+	mi := &file_rebalance_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -269,7 +555,7 @@ func (x *ReportFullRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportFullRequest.ProtoReflect.Descriptor instead.
 func (*ReportFullRequest) Descriptor() ([]byte, []int) {
-	return file_rebalance_proto_rawDescGZIP(), []int{3}
+	return file_rebalance_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ReportFullRequest) GetVolumeId() string {
@@ -309,7 +595,7 @@ type ReportFullResponse struct {
 
 func (x *ReportFullResponse) Reset() {
 	*x = ReportFullResponse{}
-	mi := &file_rebalance_proto_msgTypes[4]
+	mi := &file_rebalance_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -321,7 +607,7 @@ func (x *ReportFullResponse) String() string {
 func (*ReportFullResponse) ProtoMessage() {}
 
 func (x *ReportFullResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rebalance_proto_msgTypes[4]
+	mi := &file_rebalance_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -334,7 +620,7 @@ func (x *ReportFullResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportFullResponse.ProtoReflect.Descriptor instead.
 func (*ReportFullResponse) Descriptor() ([]byte, []int) {
-	return file_rebalance_proto_rawDescGZIP(), []int{4}
+	return file_rebalance_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ReportFullResponse) GetRemedy() ReportFullResponse_Remedy {
@@ -356,7 +642,7 @@ type ReserveCopyRequest struct {
 
 func (x *ReserveCopyRequest) Reset() {
 	*x = ReserveCopyRequest{}
-	mi := &file_rebalance_proto_msgTypes[5]
+	mi := &file_rebalance_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -368,7 +654,7 @@ func (x *ReserveCopyRequest) String() string {
 func (*ReserveCopyRequest) ProtoMessage() {}
 
 func (x *ReserveCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rebalance_proto_msgTypes[5]
+	mi := &file_rebalance_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -381,7 +667,7 @@ func (x *ReserveCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveCopyRequest.ProtoReflect.Descriptor instead.
 func (*ReserveCopyRequest) Descriptor() ([]byte, []int) {
-	return file_rebalance_proto_rawDescGZIP(), []int{5}
+	return file_rebalance_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ReserveCopyRequest) GetNode() string {
@@ -425,7 +711,7 @@ type ReserveCopyResponse struct {
 
 func (x *ReserveCopyResponse) Reset() {
 	*x = ReserveCopyResponse{}
-	mi := &file_rebalance_proto_msgTypes[6]
+	mi := &file_rebalance_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -437,7 +723,7 @@ func (x *ReserveCopyResponse) String() string {
 func (*ReserveCopyResponse) ProtoMessage() {}
 
 func (x *ReserveCopyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rebalance_proto_msgTypes[6]
+	mi := &file_rebalance_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -450,7 +736,7 @@ func (x *ReserveCopyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveCopyResponse.ProtoReflect.Descriptor instead.
 func (*ReserveCopyResponse) Descriptor() ([]byte, []int) {
-	return file_rebalance_proto_rawDescGZIP(), []int{6}
+	return file_rebalance_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ReserveCopyResponse) GetBytes() int64 {
@@ -486,17 +772,50 @@ var File_rebalance_proto protoreflect.FileDescriptor
 const file_rebalance_proto_rawDesc = "" +
 	"\n" +
 	"\x0frebalance.proto\x12\tgabion.v1\x1a\robjects.proto\"\x15\n" +
-	"\x13GetRebalanceRequest\"\xa7\x02\n" +
+	"\x13GetRebalanceRequest\"\xd9\x03\n" +
 	"\x14GetRebalanceResponse\x128\n" +
 	"\bsettings\x18\x01 \x01(\v2\x1c.gabion.v1.RebalanceSettingsR\bsettings\x12\x1d\n" +
 	"\n" +
 	"bytes_done\x18\x02 \x01(\x03R\tbytesDone\x12\x1d\n" +
 	"\n" +
 	"bytes_left\x18\x03 \x01(\x03R\tbytesLeft\x12V\n" +
-	"\rleaving_bytes\x18\x04 \x03(\v21.gabion.v1.GetRebalanceResponse.LeavingBytesEntryR\fleavingBytes\x1a?\n" +
+	"\rleaving_bytes\x18\x04 \x03(\v21.gabion.v1.GetRebalanceResponse.LeavingBytesEntryR\fleavingBytes\x121\n" +
+	"\ttransfers\x18\x05 \x03(\v2\x13.gabion.v1.TransferR\ttransfers\x12\x18\n" +
+	"\arunning\x18\x06 \x01(\x03R\arunning\x12\x16\n" +
+	"\x06queued\x18\a \x01(\x03R\x06queued\x121\n" +
+	"\tobstacles\x18\b \x03(\v2\x13.gabion.v1.ObstacleR\tobstacles\x12\x18\n" +
+	"\ablocked\x18\t \x01(\x03R\ablocked\x1a?\n" +
 	"\x11LeavingBytesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"e\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xfa\x02\n" +
+	"\bTransfer\x12\x1b\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1f\n" +
+	"\vvolume_name\x18\x02 \x01(\tR\n" +
+	"volumeName\x12\x1b\n" +
+	"\tfrom_disk\x18\x03 \x01(\tR\bfromDisk\x12\x17\n" +
+	"\ato_disk\x18\x04 \x01(\tR\x06toDisk\x12.\n" +
+	"\x06reason\x18\x05 \x01(\x0e2\x16.gabion.v1.Move.ReasonR\x06reason\x12\x16\n" +
+	"\x06urgent\x18\x06 \x01(\bR\x06urgent\x12/\n" +
+	"\x05state\x18\a \x01(\x0e2\x19.gabion.v1.Transfer.StateR\x05state\x12\x1d\n" +
+	"\n" +
+	"bytes_done\x18\b \x01(\x03R\tbytesDone\x12\x1d\n" +
+	"\n" +
+	"bytes_left\x18\t \x01(\x03R\tbytesLeft\"C\n" +
+	"\x05State\x12\x15\n" +
+	"\x11STATE_UNSPECIFIED\x10\x00\x12\v\n" +
+	"\aRUNNING\x10\x01\x12\n" +
+	"\n" +
+	"\x06QUEUED\x10\x02\x12\n" +
+	"\n" +
+	"\x06PAUSED\x10\x03\"\xc3\x01\n" +
+	"\bObstacle\x12\x1b\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1f\n" +
+	"\vvolume_name\x18\x02 \x01(\tR\n" +
+	"volumeName\x12\x17\n" +
+	"\adisk_id\x18\x03 \x01(\tR\x06diskId\x12.\n" +
+	"\x06reason\x18\x04 \x01(\x0e2\x16.gabion.v1.Move.ReasonR\x06reason\x12\x18\n" +
+	"\aproblem\x18\x05 \x01(\tR\aproblem\x12\x16\n" +
+	"\x06remedy\x18\x06 \x01(\tR\x06remedy\"e\n" +
 	"\x19ConfigureRebalanceRequest\x12\x1b\n" +
 	"\x06paused\x18\x01 \x01(\bH\x00R\x06paused\x88\x01\x01\x12\x17\n" +
 	"\x04rate\x18\x02 \x01(\x03H\x01R\x04rate\x88\x01\x01B\t\n" +
@@ -541,29 +860,38 @@ func file_rebalance_proto_rawDescGZIP() []byte {
 	return file_rebalance_proto_rawDescData
 }
 
-var file_rebalance_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_rebalance_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_rebalance_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_rebalance_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_rebalance_proto_goTypes = []any{
-	(ReportFullResponse_Remedy)(0),    // 0: gabion.v1.ReportFullResponse.Remedy
-	(*GetRebalanceRequest)(nil),       // 1: gabion.v1.GetRebalanceRequest
-	(*GetRebalanceResponse)(nil),      // 2: gabion.v1.GetRebalanceResponse
-	(*ConfigureRebalanceRequest)(nil), // 3: gabion.v1.ConfigureRebalanceRequest
-	(*ReportFullRequest)(nil),         // 4: gabion.v1.ReportFullRequest
-	(*ReportFullResponse)(nil),        // 5: gabion.v1.ReportFullResponse
-	(*ReserveCopyRequest)(nil),        // 6: gabion.v1.ReserveCopyRequest
-	(*ReserveCopyResponse)(nil),       // 7: gabion.v1.ReserveCopyResponse
-	nil,                               // 8: gabion.v1.GetRebalanceResponse.LeavingBytesEntry
-	(*RebalanceSettings)(nil),         // 9: gabion.v1.RebalanceSettings
+	(Transfer_State)(0),               // 0: gabion.v1.Transfer.State
+	(ReportFullResponse_Remedy)(0),    // 1: gabion.v1.ReportFullResponse.Remedy
+	(*GetRebalanceRequest)(nil),       // 2: gabion.v1.GetRebalanceRequest
+	(*GetRebalanceResponse)(nil),      // 3: gabion.v1.GetRebalanceResponse
+	(*Transfer)(nil),                  // 4: gabion.v1.Transfer
+	(*Obstacle)(nil),                  // 5: gabion.v1.Obstacle
+	(*ConfigureRebalanceRequest)(nil), // 6: gabion.v1.ConfigureRebalanceRequest
+	(*ReportFullRequest)(nil),         // 7: gabion.v1.ReportFullRequest
+	(*ReportFullResponse)(nil),        // 8: gabion.v1.ReportFullResponse
+	(*ReserveCopyRequest)(nil),        // 9: gabion.v1.ReserveCopyRequest
+	(*ReserveCopyResponse)(nil),       // 10: gabion.v1.ReserveCopyResponse
+	nil,                               // 11: gabion.v1.GetRebalanceResponse.LeavingBytesEntry
+	(*RebalanceSettings)(nil),         // 12: gabion.v1.RebalanceSettings
+	(Move_Reason)(0),                  // 13: gabion.v1.Move.Reason
 }
 var file_rebalance_proto_depIdxs = []int32{
-	9, // 0: gabion.v1.GetRebalanceResponse.settings:type_name -> gabion.v1.RebalanceSettings
-	8, // 1: gabion.v1.GetRebalanceResponse.leaving_bytes:type_name -> gabion.v1.GetRebalanceResponse.LeavingBytesEntry
-	0, // 2: gabion.v1.ReportFullResponse.remedy:type_name -> gabion.v1.ReportFullResponse.Remedy
-	3, // [3:3] is the sub-list for method output_type
-	3, // [3:3] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	12, // 0: gabion.v1.GetRebalanceResponse.settings:type_name -> gabion.v1.RebalanceSettings
+	11, // 1: gabion.v1.GetRebalanceResponse.leaving_bytes:type_name -> gabion.v1.GetRebalanceResponse.LeavingBytesEntry
+	4,  // 2: gabion.v1.GetRebalanceResponse.transfers:type_name -> gabion.v1.Transfer
+	5,  // 3: gabion.v1.GetRebalanceResponse.obstacles:type_name -> gabion.v1.Obstacle
+	13, // 4: gabion.v1.Transfer.reason:type_name -> gabion.v1.Move.Reason
+	0,  // 5: gabion.v1.Transfer.state:type_name -> gabion.v1.Transfer.State
+	13, // 6: gabion.v1.Obstacle.reason:type_name -> gabion.v1.Move.Reason
+	1,  // 7: gabion.v1.ReportFullResponse.remedy:type_name -> gabion.v1.ReportFullResponse.Remedy
+	8,  // [8:8] is the sub-list for method output_type
+	8,  // [8:8] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_rebalance_proto_init() }
@@ -572,14 +900,14 @@ func file_rebalance_proto_init() {
 		return
 	}
 	file_objects_proto_init()
-	file_rebalance_proto_msgTypes[2].OneofWrappers = []any{}
+	file_rebalance_proto_msgTypes[4].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_rebalance_proto_rawDesc), len(file_rebalance_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   8,
+			NumEnums:      2,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
