@@ -20,7 +20,8 @@ func Leaves(d *metapb.Disk) bool { return d.GetDrained() || d.GetLost() }
 const spared = 0.1
 
 // ReplaceDisk returns the run with one draining or lost disk replaced at the same position, or the
-// run itself if it has none. It ignores q.Runs.
+// run itself if it has none. It ignores q.Runs. It serves clusters whose feature level has no
+// planner.
 //
 // An out-of-sync or unreachable replica is replaced first. The target is chosen as Place would
 // choose the last replica, among the disks available now. With spread RACK it must be in a rack
@@ -48,7 +49,7 @@ func (c Cell) ReplaceDisk(q Request, run *metapb.Run) (*metapb.Run, error) {
 	if len(p.disks) == 0 {
 		return nil, p.withFileSize(c.noPlace(p.rack, fits, apart))
 	}
-	from := p.candidates(others)
+	from := p.candidates(p.disks, others)
 	next := proto.CloneOf(run)
 	next.Disks[place] = gather(from, p.draw(from, block.RunIndex(run.Index), place)).id
 	return next, nil
