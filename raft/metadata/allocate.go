@@ -6,6 +6,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -66,18 +67,30 @@ func (d *draft) commitRun(v *volume, run *metapb.Run, named map[string]*metapb.M
 	if !taken {
 		return fmt.Errorf("%w: all disks of extent group %d are marked out of volume %q: place it on other disks", block.ErrPrecondition, index, v.Name)
 	}
+	if v.runs.Len() == 0 || r.count() < int(v.Policy.Replicas) {
+		v.setEffective(r.count(), v.Policy.Durability)
+	}
 	v.runs = v.runs.Set(index, r)
 	return nil
 }
 
-// replicas translates the disks of a run and checks that they are as many as
-// the policy says, on distinct nodes. Racks are the leader's choice: which of
-// them have a node that is up is not part of the state.
+// checkWidth checks the number of a run's disks. From LevelPlanner on it need not match the policy,
+// which may have changed since the run was placed.
+func (d *draft) checkWidth(v *volume, run *metapb.Run) error {
+	n := len(run.GetDisks())
+	if n < 1 || n > placement.MaxReplicas || d.at < LevelPlanner && n != int(v.Policy.Replicas) {
+		return fmt.Errorf("%w: extent group %d of volume %q is on %d disks, but its policy requires %d",
+			block.ErrInvalid, run.GetIndex(), v.Name, n, v.Wanted().Replicas)
+	}
+	return nil
+}
+
+// replicas translates the disks of a run and checks that they are on distinct nodes. Racks are the
+// leader's choice: which of them have a node that is up is not part of the state.
 func (d *draft) replicas(v *volume, run *metapb.Run) (replicas, error) {
 	var r replicas
-	if len(run.Disks) != int(v.Policy.Replicas) {
-		return r, fmt.Errorf("%w: extent group %d of volume %q is on %d disks, but its policy requires %d",
-			block.ErrInvalid, run.Index, v.Name, len(run.Disks), v.Policy.Replicas)
+	if err := d.checkWidth(v, run); err != nil {
+		return r, err
 	}
 	nodes := make([]string, 0, len(r))
 	for i, text := range run.Disks {

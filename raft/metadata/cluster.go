@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -46,6 +47,7 @@ func (d *draft) putNode(c *metapb.PutNode) error {
 		return err
 	}
 	old := d.Node(n.Name)
+	n.Cordoned = old.GetCordoned()
 	if err := keepDirectory(old, n, d.at); err != nil {
 		return err
 	}
@@ -149,7 +151,10 @@ func checkDisk(d *metapb.Disk) error {
 			return fmt.Errorf("disk %s of node %q: %w", d.Id, d.Node, err)
 		}
 	}
-	return checkText("disk "+d.Id, d.Path, d.Problem, d.IoMode)
+	if err := cmp.Or(metapb.ValidateDiskType(d.ReportedType), metapb.ValidateDiskType(d.AssignedType)); err != nil {
+		return fmt.Errorf("disk %s of node %q: %w", d.Id, d.Node, err)
+	}
+	return checkText("disk "+d.Id, d.Path, d.Problem, d.IoMode, d.FileSystem)
 }
 
 // storeDisk stores one disk. It refuses a disk of another node, because one id in two places means
@@ -177,6 +182,9 @@ func (d *draft) storeDisk(id block.DiskID, next *metapb.Disk, moved bool) error 
 	d.disks = d.disks.Set(id, disk{Disk: next, number: number})
 	if !known || old.State != next.State || old.Node != next.Node || old.Lost && !next.Lost {
 		d.emitDisk(next)
+	} else if d.at >= LevelPlanner && filled(old.Disk) && !filled(next) { // wakes the primaries that wait for room
+		d.emit(&metapb.Event{Type: DiskRelieved, Node: next.Node, DiskId: next.Id},
+			"disk %s at %q of node %q is below its high-water mark again", next.Id, next.Path, next.Node)
 	}
 	if known && old.Lost && !next.Lost && next.State == metapb.Disk_FULL { // primaries delete leftover data on DiskOnline
 		d.emit(&metapb.Event{Type: DiskOnline, Node: next.Node, DiskId: next.Id}, "disk %s at %q of node %q is reachable again", next.Id, next.Path, next.Node)

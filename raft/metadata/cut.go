@@ -48,7 +48,7 @@ func (d *draft) sourceOf(c *metapb.CreateVolume) (*volume, error) {
 	return source, err
 }
 
-// sameAsSource checks that a clone's size, policy and rack let it share its source's disks.
+// sameAsSource checks that a clone's size, policy and rack let it start on its source's disks.
 func sameAsSource(source *volume, c *metapb.CreateVolume) error {
 	switch size := cmp.Or(c.Size, source.WantedSize); {
 	case size < source.WantedSize:
@@ -56,13 +56,22 @@ func sameAsSource(source *volume, c *metapb.CreateVolume) error {
 	case c.Snapshot && size != source.WantedSize:
 		return fmt.Errorf("%w: a snapshot must have the size of its source, volume %q: %d bytes, not %d", block.ErrInvalid, source.Name, source.WantedSize, size)
 	}
-	var differs differences
-	differs.addPolicy(source.Policy.CloneConflicts(c.Policy))
-	differs.add("rack", cmp.Or(source.Rack, "any"), cmp.Or(c.Rack, "any"))
+	differs := source.placementDifferences(c.Policy, c.Rack)
+	if c.Converge && !c.Snapshot {
+		differs = nil
+		differs.add("block size", fmt.Sprint(source.Policy.BlockSize), fmt.Sprint(c.Policy.BlockSize))
+	}
 	if differs == nil {
 		return nil
 	}
 	return fmt.Errorf("%w: a clone shares the disks of its source, volume %q, so it must have %s", block.ErrInvalid, source.Name, differs)
+}
+
+// placementDifferences lists why a clone with a policy and a rack cannot stay on the volume's disks.
+func (v *volume) placementDifferences(p *metapb.Policy, rack string) (differs differences) {
+	differs.addPolicy(v.Wanted().CloneConflicts(p))
+	differs.add("rack", cmp.Or(v.Rack, "any"), cmp.Or(rack, "any"))
+	return differs
 }
 
 // mayCut refuses a source with data on a disk that cannot share blocks between files.
@@ -149,7 +158,11 @@ func (d *draft) takeCut(v *volume, c *metapb.TakeCut) error {
 	next.Version = max(next.Version, c.Generation+1)
 	next.grant = &metapb.Grant{Generation: c.Generation, Node: v.grant.Node, Process: v.grant.Process}
 	next.Format, next.Source.TakenAt = v.Format, d.time-min(max(c.Age, 0), d.time)
-	next.runs, next.members = v.runs, nil
+	next.runs, next.members, next.move = v.runs, nil, nil
+	next.recountReplicas()
+	if v.placementDifferences(next.Wanted(), next.Rack) == nil { // it follows its source, to keep sharing blocks
+		next.move = v.move
+	}
 	for _, m := range v.members {
 		if v.lies(d.number(m.DiskId)) {
 			next.members = append(next.members, cutMember(m, c.Generation))

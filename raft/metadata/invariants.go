@@ -39,7 +39,13 @@ func checkCluster(v *View) error {
 	if err := d.initCluster(v.cluster); err != nil {
 		return broken("cluster: %v", err)
 	}
+	if v.rebalance != nil && (v.level < LevelPlanner || v.rebalance.Rate < 0) {
+		return broken("the rebalance settings are %v at level %d", v.rebalance, v.level)
+	}
 	for name, n := range entries(v.nodes) {
+		if n.Cordoned && v.level < LevelPlanner {
+			return broken("node %q is cordoned at level %d", name, v.level)
+		}
 		if n.Directory != "" && v.level < LevelServers {
 			return broken("node %q has a directory at level %d", name, v.level)
 		}
@@ -65,6 +71,9 @@ func checkDisks(v *View) error {
 		if d.MaxFileSize != 0 && v.level < LevelFileSizes {
 			return broken("disk %s has a file size limit at level %d", id, v.level)
 		}
+		if hasTraits(d.Disk) && v.level < LevelPlanner {
+			return broken("disk %s has a type or a file system at level %d", id, v.level)
+		}
 		if d.Runs != 0 || (d.Drained || d.Lost) && v.level < LevelMoves {
 			return broken("disk %s has drained %t, lost %t and a stored run count of %d at level %d", id, d.Drained, d.Lost, d.Runs, v.level)
 		}
@@ -87,18 +96,21 @@ func checkVolumes(v *View) error {
 		if _, dead := v.Tombstone(id); dead {
 			return broken("volume %q uses the deleted id %s", vol.Name, id)
 		}
-		for _, check := range []func(*View, *volume) error{checkVolume, checkCuts, checkAttachments, checkMembers, checkRuns} {
+		for _, check := range []func(*View, *volume) error{checkVolume, checkCuts, checkAttachments, checkMembers, checkRuns, checkPolicies, checkFamily, checkMove} {
 			if err := check(v, vol); err != nil {
 				return err
 			}
 		}
+		sums.joinFamily(vol)
 		sums.promise(vol.Volume, vol.WantedSize)
 		for _, a := range vol.attachments {
 			sums.countAttachment(a.Node, 1)
 		}
 	}
 	switch {
-	case sums.demand != v.demand || !sameTree(sums.pinned, v.pinned):
+	case !sameTree(sums.descents, v.descents):
+		return broken("the family index does not match the volumes")
+	case sums.demand != v.demand || !sameTree(sums.pinned, v.pinned) || !sameTree(sums.typed, v.typed):
 		return broken("the provisioned total is %v, but the volumes add up to %v", v.Promises(), sums.Promises())
 	case sums.attachments != v.attachments || !sameTree(sums.loads, v.loads):
 		return broken("the attachment count is %d, but the volumes have %d, or the counts per node differ", v.attachments, sums.attachments)
@@ -219,7 +231,7 @@ func checkMembers(v *View, vol *volume) error {
 			return broken("member %s of volume %q is %s", id, vol.Name, m.State)
 		case m.Chosen && (m.State != metapb.Member_IN || v.level < LevelLosses):
 			return broken("member %s of volume %q was chosen and is %s at level %d", id, vol.Name, m.State, v.level)
-		case m.Leaving, m.Leftover, m.MovedGeneration > vol.grant.GetGeneration(), m.MovedGeneration > 0 && v.level < LevelMoves:
+		case m.Leaving, m.Leftover, m.Full, m.MovedGeneration > vol.grant.GetGeneration(), m.MovedGeneration > 0 && v.level < LevelMoves:
 			return broken("member %s of volume %q had runs moved in generation %d of %d at level %d", id, vol.Name, m.MovedGeneration, vol.grant.GetGeneration(), v.level)
 		case m.AdmittedGeneration > vol.grant.GetGeneration(),
 			m.AdmittedGeneration == 0 && (m.State == metapb.Member_IN || m.Incarnation != nil || v.level < LevelCopies):
@@ -242,7 +254,8 @@ func checkRuns(v *View, vol *volume) error {
 		if int64(index) >= all {
 			return broken("volume %q has run %d of %d", vol.Name, index, all)
 		}
-		if r.count() != int(vol.Policy.Replicas) || slices.ContainsFunc(r[r.count():], func(n diskNumber) bool { return n != 0 }) {
+		extra := r.count() - int(vol.Policy.Replicas)
+		if extra < 0 || extra > 0 && v.level < LevelPlanner || slices.ContainsFunc(r[r.count():], func(n diskNumber) bool { return n != 0 }) {
 			return broken("run %d of volume %q has %d replicas", index, vol.Name, r.count())
 		}
 		someIn := false
@@ -255,6 +268,43 @@ func checkRuns(v *View, vol *volume) error {
 		}
 		if !someIn {
 			return broken("run %d of volume %q has no in-sync replica", index, vol.Name)
+		}
+	}
+	return nil
+}
+
+// checkPolicies checks that the effective policy is what the wanted one and the runs imply.
+func checkPolicies(v *View, vol *volume) error {
+	if err := ValidatePolicy(vol.Wanted()); err != nil {
+		return broken("volume %q: %v", vol.Name, err)
+	}
+	implied := vol.changed()
+	implied.recountReplicas()
+	switch {
+	case v.level < LevelPlanner && (vol.WantedPolicy != nil || vol.Policy.DiskType != ""):
+		return broken("volume %q has a wanted policy or a disk type at level %d", vol.Name, v.level)
+	case !proto.Equal(implied.Policy, vol.Policy), !proto.Equal(implied.WantedPolicy, vol.WantedPolicy),
+		vol.awaitsWriteThrough() && (vol.Policy.Durability != metapb.Policy_FLUSH || vol.runs.Len() == 0):
+		return broken("volume %q with %d replicas has the policy %v and wants %v", vol.Name, vol.fewestReplicas(), vol.Policy, vol.WantedPolicy)
+	}
+	return nil
+}
+
+func checkFamily(v *View, vol *volume) error {
+	_, indexed := vol.descent()
+	if indexed != (vol.Source != nil) || vol.Family != "" && (!indexed || v.level < LevelPlanner) || v.family(vol).IsZero() {
+		return broken("volume %q has the family %q and the source %v at level %d", vol.Name, vol.Family, vol.Source, v.level)
+	}
+	return nil
+}
+
+func checkMove(v *View, vol *volume) error {
+	if err := validateMove(vol.move); err != nil || vol.move != nil && v.level < LevelPlanner {
+		return broken("volume %q has a move at level %d: %v", vol.Name, v.level, err)
+	}
+	for _, index := range vol.move.GetRuns() {
+		if _, ok := v.afterMove(vol, vol.move, index); !ok {
+			return broken("the move of volume %q does not apply to run %d", vol.Name, index)
 		}
 	}
 	return nil
@@ -282,7 +332,7 @@ func checkConsumers(v *View) error {
 }
 
 // sameTree reports whether two trees have the same entries.
-func sameTree[V comparable](a, b *immutable.SortedMap[string, V]) bool {
+func sameTree[K, V comparable](a, b *immutable.SortedMap[K, V]) bool {
 	for k, v := range entries(a) {
 		if w, ok := b.Get(k); !ok || w != v {
 			return false
@@ -304,157 +354,6 @@ func checkEvents(v *View) error {
 			return broken("event of index %d has type %q", e.Index, e.Type)
 		}
 		index, ordinal = e.Index, int64(e.Ordinal)
-	}
-	return nil
-}
-
-// CheckTransition returns an error that names the first invariant broken by a change from one state
-// to a later one. It is for tests and takes time in proportion to the states.
-func CheckTransition(from, to *View) error {
-	if to.index < from.index {
-		return broken("index went from %d to %d", from.index, to.index)
-	}
-	if from.cluster != nil && !proto.Equal(from.cluster, to.cluster) {
-		return broken("the cluster changed")
-	}
-	if len(to.numbered) < len(from.numbered) || !slices.Equal(to.numbered[:len(from.numbered)], from.numbered) {
-		return broken("disks changed their numbers")
-	}
-	if to.level < from.level {
-		return broken("the level went from %d to %d", from.level, to.level)
-	}
-	for name := range entries(from.consumers) {
-		if to.Consumer(name) == nil {
-			return broken("consumer %q is gone", name)
-		}
-	}
-	for id, index := range entries(from.tombstones) {
-		if now, ok := to.Tombstone(id); !ok || now != index {
-			return broken("the tombstone of %s changed", id)
-		}
-	}
-	for id, old := range entries(from.volumes) {
-		now, alive := to.volumes.Get(id)
-		if _, dead := to.Tombstone(id); !alive && !dead {
-			return broken("volume %q is gone without a tombstone", old.Name)
-		}
-		if alive {
-			err := checkVolumeTransition(old, now)
-			if err == nil && !old.pending() { // each attempt replaces a pending clone's runs
-				err = checkMoves(to, old, now)
-			}
-			if err != nil {
-				return err
-			}
-		}
-	}
-	return checkNewRuns(from, to)
-}
-
-func checkVolumeTransition(old, now *volume) error {
-	switch {
-	case now.Name != old.Name || !proto.Equal(now.Policy, old.Policy) || now.CreatedAt != old.CreatedAt || now.Rack != old.Rack:
-		return broken("volume %q became %q or got another policy or rack", old.Name, now.Name)
-	case now.Snapshot != old.Snapshot, now.GetSource().GetVolumeId() != old.GetSource().GetVolumeId(), now.pending() && !old.pending(),
-		!old.pending() && now.GetSource().GetTakenAt() != old.GetSource().GetTakenAt():
-		return broken("the source of volume %q changed from %v to %v", old.Name, old.Source, now.Source)
-	case now.Format < old.Format, now.Format != old.Format && now.Format == metapb.Volume_STARTED && old.runs.Len() > 0:
-		return broken("the format of volume %q went from %s to %s with %d runs", old.Name, old.Format, now.Format, old.runs.Len())
-	case now.Version < old.Version, now.CacheEpoch < old.CacheEpoch, now.Size < old.Size, now.WantedSize < old.WantedSize,
-		now.grant.GetGeneration() < old.grant.GetGeneration():
-		return broken("volume %q went backwards: %v to %v", old.Name, old.Volume, now.Volume)
-	case now.Version == old.Version && !old.same(now):
-		return broken("volume %q changed at version %d", old.Name, old.Version)
-	case now.grant.GetGeneration() == old.grant.GetGeneration() && old.grant.GetOpened() && !now.grant.GetOpened():
-		return broken("volume %q was closed in generation %d", old.Name, old.grant.Generation)
-	}
-	for _, a := range old.attachments {
-		if i := now.attachment(a.Id); i >= 0 && (a.Foreign && !now.attachments[i].Foreign || a.Alone && !now.attachments[i].Alone) {
-			return broken("attachment %s of volume %q lost its foreign or alone flag", a.Id, old.Name)
-		}
-	}
-	for _, m := range old.members {
-		next := now.member(m.DiskId)
-		switch {
-		case next == nil:
-			return broken("disk %s is no longer a member of volume %q", m.DiskId, old.Name)
-		case next.AdmittedGeneration < m.AdmittedGeneration,
-			m.State == metapb.Member_OUT && next.State == metapb.Member_IN && next.AdmittedGeneration != now.grant.GetGeneration() && !declared(old, now):
-			return broken("member %s of volume %q went from %s, admitted in %d, to %s in %d",
-				m.DiskId, old.Name, m.State, m.AdmittedGeneration, next.State, next.AdmittedGeneration)
-		case next.MovedGeneration < m.MovedGeneration && (next.MovedGeneration > 0 || !admittedNow(now, next)),
-			next.MovedGeneration > m.MovedGeneration && next.MovedGeneration != now.grant.GetGeneration():
-			return broken("member %s of volume %q had runs moved in generation %d, and then in %d", m.DiskId, old.Name, m.MovedGeneration, next.MovedGeneration)
-		}
-	}
-	return nil
-}
-
-// checkMoves checks existing runs: one command moves at most one replica of one run, to a disk that
-// is admitted in the current generation.
-func checkMoves(to *View, old, now *volume) error {
-	moves := 0
-	for index, was := range entries(old.runs) {
-		is, allocated := now.runs.Get(index)
-		if is == was {
-			continue
-		}
-		place := was.difference(is)
-		if moves++; !allocated || moves > 1 || now.Version == old.Version || place < 0 || was[place] == 0 || is[place] == 0 {
-			return broken("run %d of volume %q is no longer allocated, or more than one disk changed", index, old.Name)
-		}
-		left, took := now.member(to.numbered[was[place]-1].String()), now.member(to.numbered[is[place]-1].String())
-		if left.GetMovedGeneration() != now.grant.GetGeneration() || took == nil || !now.grant.Opened || !admittedNow(now, took) {
-			return broken("run %d of volume %q moved from %v to %v in generation %d", index, old.Name, left, took, now.grant.GetGeneration())
-		}
-		node := to.diskOf(took).GetNode()
-		for i, n := range is[:is.count()] {
-			if i != place && to.Disk(to.numbered[n-1]).Node == node {
-				return broken("run %d of volume %q moved to node %q, which has it already", index, old.Name, node)
-			}
-		}
-	}
-	return nil
-}
-
-// declared reports whether an operator declared a loss between two states.
-func declared(old, now *volume) bool {
-	return now.CacheEpoch > old.CacheEpoch && now.grant.GetGeneration() > old.grant.GetGeneration() && !now.grant.GetOpened()
-}
-
-// same reports whether two states of a volume are equal.
-func (v *volume) same(o *volume) bool {
-	return proto.Equal(v.Volume, o.Volume) && proto.Equal(v.grant, o.grant) && v.runs.Len() == o.runs.Len() &&
-		slices.EqualFunc(v.members, o.members, func(a, b *metapb.Member) bool { return proto.Equal(a, b) }) &&
-		slices.EqualFunc(v.attachments, o.attachments, func(a, b *metapb.Attachment) bool { return proto.Equal(a, b) })
-}
-
-// checkNewRuns checks that new runs are on distinct nodes. Older runs need not be, because a disk
-// can be moved to a node that has another replica.
-func checkNewRuns(from, to *View) error {
-	for id, vol := range entries(to.volumes) {
-		var allocated *runs
-		if old, ok := from.volumes.Get(id); ok {
-			allocated = old.runs
-		} else {
-			allocated = newRuns()
-		}
-		if allocated.Len() == vol.runs.Len() || vol.pending() { // a clone inherits its placement
-			continue
-		}
-		for index, r := range entries(vol.runs) {
-			if _, ok := allocated.Get(index); ok {
-				continue
-			}
-			nodes := map[string]bool{}
-			for _, n := range r[:r.count()] {
-				node := to.Disk(to.numbered[n-1]).Node
-				if node == "" || nodes[node] {
-					return broken("run %d of volume %q was allocated on node %q twice", index, vol.Name, node)
-				}
-				nodes[node] = true
-			}
-		}
 	}
 	return nil
 }

@@ -112,6 +112,20 @@ var features = []feature{
 	{LevelFileSizes, "file size limits", func(c *metapb.Command) bool {
 		return slices.ContainsFunc(disksIn(c), func(d *metapb.Disk) bool { return d.GetMaxFileSize() != 0 })
 	}},
+	{LevelPlanner, "rebalancing", func(c *metapb.Command) bool {
+		return c.GetPlanMoves() != nil || c.GetSetRebalance() != nil || c.GetFenced().GetLeave().GetFull() ||
+			slices.ContainsFunc(slices.Concat(membersIn(c), c.GetFenced().GetMoveRun().GetMembers()), (*metapb.Member).GetFull)
+	}},
+	{LevelPlanner, "policy changes", func(c *metapb.Command) bool {
+		f := c.GetFenced()
+		return c.GetSetPolicy() != nil || c.GetCreateVolume().GetConverge() || f.GetDropReplica() != nil || f.GetConfirmWriteThrough() != nil
+	}},
+	{LevelPlanner, "cordons", func(c *metapb.Command) bool {
+		return c.GetCordonNode() != nil || c.GetPutNode().GetNode().GetCordoned()
+	}},
+	{LevelPlanner, "disk types", func(c *metapb.Command) bool {
+		return c.GetSetDiskType() != nil || c.GetCreateVolume().GetPolicy().GetDiskType() != "" || slices.ContainsFunc(disksIn(c), hasTraits)
+	}},
 }
 
 // needs returns the newest feature that a command uses, or the zero feature if it uses none.
@@ -127,10 +141,17 @@ func needs(c *metapb.Command) feature {
 // setsMigrationFields reports whether a command sets fields that only the metadata service derives.
 // Apply ignores them, but an older voter would halt at them.
 func setsMigrationFields(c *metapb.Command) bool {
-	f := c.GetFenced()
-	members := slices.Concat(f.GetTakeover().GetMembers(), f.GetCommitRuns().GetMembers(), []*metapb.Member{f.GetJoin().GetMember()})
-	return slices.ContainsFunc(members, func(m *metapb.Member) bool { return m.GetMovedGeneration() > 0 || m.GetLeaving() || m.GetLeftover() }) ||
+	return slices.ContainsFunc(membersIn(c), func(m *metapb.Member) bool { return m.GetMovedGeneration() > 0 || m.GetLeaving() || m.GetLeftover() }) ||
 		slices.ContainsFunc(disksIn(c), func(d *metapb.Disk) bool { return d.GetDrained() || d.GetLost() || d.GetRuns() != 0 })
+}
+
+func membersIn(c *metapb.Command) []*metapb.Member {
+	f := c.GetFenced()
+	return slices.Concat(f.GetTakeover().GetMembers(), f.GetCommitRuns().GetMembers(), []*metapb.Member{f.GetJoin().GetMember()})
+}
+
+func hasTraits(d *metapb.Disk) bool {
+	return d.GetReportedType() != "" || d.GetAssignedType() != "" || d.GetFileSystem() != ""
 }
 
 func disksIn(c *metapb.Command) []*metapb.Disk {

@@ -24,12 +24,15 @@ func (d *draft) leave(v *volume, c *metapb.Leave) error {
 	m = proto.CloneOf(m)
 	m.State, m.Chosen = metapb.Member_OUT, false
 	v.setMember(m)
-	if err := d.checkWithout(v, m.DiskId, max(int(c.Least), 1)); err != nil {
-		return err
-	}
-	why := "the disk is unreachable"
-	if c.Restarted {
+	least, why := 1, "the disk is unreachable"
+	switch {
+	case c.Full: // the replica is intact, so giving it up must leave redundancy
+		least, why = 2, "the disk is full"
+	case c.Restarted:
 		why = "the disk was reopened and may have lost unflushed writes"
+	}
+	if err := d.checkWithout(v, m.DiskId, max(int(c.Least), least)); err != nil {
+		return err
 	}
 	d.emitMember(MemberLeft, v, m, why)
 	return nil
@@ -119,6 +122,19 @@ func (v *volume) setMember(m *metapb.Member) {
 	}
 }
 
+// pruneMembers forgets the members that have neither runs nor leftover data, which moves would
+// otherwise accumulate. Only a new grant may do this, because a primary assumes that no one else
+// changes the members during its generation.
+func (d *draft) pruneMembers(v *volume) {
+	if d.at >= LevelPlanner && v.runs.Len() > 0 {
+		v.members = slices.DeleteFunc(slices.Clone(v.members), func(m *metapb.Member) bool { return d.vacated(v, m) })
+	}
+}
+
+func (v *View) vacated(vol *volume, m *metapb.Member) bool {
+	return m.MovedGeneration == 0 && !vol.lies(v.number(m.DiskId))
+}
+
 // sortMembers sorts members by disk id and refuses duplicates.
 func sortMembers(v *volume, members []*metapb.Member) error {
 	slices.SortFunc(members, func(a, b *metapb.Member) int { return strings.Compare(a.DiskId, b.DiskId) })
@@ -143,11 +159,11 @@ func (d *draft) checkInMembers(v *volume) error {
 }
 
 // disksIn returns the disks of the in-sync members.
-func (d *draft) disksIn(v *volume) map[diskNumber]bool {
-	in := make(map[diskNumber]bool, len(v.members))
-	for _, m := range v.members {
+func (v *View) disksIn(vol *volume) map[diskNumber]bool {
+	in := make(map[diskNumber]bool, len(vol.members))
+	for _, m := range vol.members {
 		if m.State == metapb.Member_IN {
-			in[d.number(m.DiskId)] = true
+			in[v.number(m.DiskId)] = true
 		}
 	}
 	return in

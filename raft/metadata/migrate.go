@@ -54,15 +54,15 @@ func (d *draft) markDisks(c *metapb.MarkDisks) error {
 	return nil
 }
 
-// KeepMarks copies the Drained and Lost flags, which reports do not carry, from the stored disk to
-// the reported one. It clears Lost unless the disk is reported as failed.
+// KeepMarks copies Drained, Lost and AssignedType, which reports do not carry, from the stored disk
+// to the reported one. It clears Lost unless the disk is reported as failed.
 func KeepMarks(old, reported *metapb.Disk) {
 	reported.Drained, reported.Lost, reported.Runs = old.GetDrained(), old.GetLost() && reported.State == metapb.Disk_FAILED, 0
+	reported.AssignedType = old.GetAssignedType()
 }
 
-// moveRun replaces one disk of a run. The new disk is admitted in the current generation, so
-// redundancy never drops. The old disk's member records leftover data until the primary confirms
-// its deletion.
+// moveRun replaces one disk of a run, or adds one. The new disk is admitted in the current
+// generation, so redundancy never drops, whether or not the volume's move ordered this.
 func (d *draft) moveRun(v *volume, c *metapb.MoveRun) error {
 	index := block.RunIndex(c.GetRun().GetIndex())
 	was, allocated := v.runs.Get(index)
@@ -74,7 +74,7 @@ func (d *draft) moveRun(v *volume, c *metapb.MoveRun) error {
 		return err
 	}
 	place := was.difference(next)
-	if place < 0 {
+	if place < 0 || next[place] == 0 {
 		return fmt.Errorf("%w: extent group %d of volume %q cannot move from %v to %v: only one disk may change at a time",
 			block.ErrInvalid, index, v.Name, d.run(index, was).Disks, c.Run.Disks)
 	}
@@ -82,21 +82,32 @@ func (d *draft) moveRun(v *volume, c *metapb.MoveRun) error {
 		return fmt.Errorf("extent group %d of volume %q: %w", index, v.Name, err)
 	}
 	v.runs = v.runs.Set(index, next)
-	left := proto.CloneOf(v.member(d.numbered[was[place]-1].String()))
-	left.MovedGeneration = v.grant.Generation
-	v.setMember(left)
-	if !v.lies(was[place]) {
-		d.emit(&metapb.Event{Type: CopyMoved, VolumeId: v.Id, VolumeName: v.Name, Node: d.diskOf(left).GetNode(), DiskId: left.DiskId},
-			"all data of volume %q has moved from disk %s of node %q to other disks", v.Name, left.DiskId, d.diskOf(left).GetNode())
+	if from := was[place]; from == 0 {
+		v.recountReplicas()
+	} else {
+		left := v.member(d.numbered[from-1].String())
+		v.recordLeftover(left)
+		if !v.lies(from) {
+			d.emit(&metapb.Event{Type: CopyMoved, VolumeId: v.Id, VolumeName: v.Name, Node: d.diskOf(left).GetNode(), DiskId: left.DiskId},
+				"all data of volume %q has moved from disk %s of node %q to other disks", v.Name, left.DiskId, d.diskOf(left).GetNode())
+		}
 	}
+	d.strikeOff(v, uint32(index))
 	return nil
+}
+
+// recordLeftover records that a member has data of runs that left it, until the primary confirms
+// its deletion.
+func (v *volume) recordLeftover(m *metapb.Member) {
+	m = proto.CloneOf(m)
+	m.MovedGeneration = v.grant.Generation
+	v.setMember(m)
 }
 
 // numbers translates the disks of a run.
 func (d *draft) numbers(v *volume, run *metapb.Run) (r replicas, err error) {
-	if len(run.GetDisks()) != int(v.Policy.Replicas) {
-		return r, fmt.Errorf("%w: extent group %d of volume %q would be on %d disks, but its policy requires %d",
-			block.ErrInvalid, run.GetIndex(), v.Name, len(run.GetDisks()), v.Policy.Replicas)
+	if err := d.checkWidth(v, run); err != nil {
+		return r, err
 	}
 	for i, text := range run.Disks {
 		id, err := parseDisk(text)
@@ -124,6 +135,15 @@ func (r replicas) difference(o replicas) int {
 		}
 	}
 	return place
+}
+
+// has reports whether a run is on a disk.
+func (r replicas) has(disk diskNumber) bool { return disk != 0 && slices.Contains(r[:], disk) }
+
+// without returns the other disks of a run, in their order.
+func (r replicas) without(disk diskNumber) (rest replicas) {
+	copy(rest[:], slices.DeleteFunc(r[:], func(n diskNumber) bool { return n == disk }))
+	return rest
 }
 
 // mayTake refuses the target of a move unless its node has no other replica of the run and it is
@@ -158,7 +178,7 @@ func (d *draft) mayTake(v *volume, was, next replicas, place int, sealed []*meta
 // record copies a member from a command, resetting the fields that a primary may not set.
 func record(m *metapb.Member, moved uint64) *metapb.Member {
 	m = proto.CloneOf(m)
-	m.MovedGeneration, m.Leaving, m.Leftover = moved, false, false
+	m.MovedGeneration, m.Leaving, m.Leftover, m.Full = moved, false, false, false
 	return m
 }
 
@@ -185,7 +205,7 @@ func (v *View) diskOf(m *metapb.Member) *metapb.Disk {
 	return v.Disk(id)
 }
 
-// tell returns a volume's members with the derived flags Leaving and Leftover.
+// tell returns a volume's members with the derived flags Leaving, Leftover and Full.
 func (v *View) tell(vol *volume) []*metapb.Member {
 	members := slices.Clone(vol.members)
 	if vol.pending() { // no primary could act on the flags
@@ -194,17 +214,24 @@ func (v *View) tell(vol *volume) []*metapb.Member {
 	for i, m := range members {
 		d := v.diskOf(m)
 		leaving := placement.Leaves(d) && vol.lies(v.number(m.DiskId))
-		leftover := m.MovedGeneration > 0 && d.GetState() != metapb.Disk_FAILED && !d.GetLost()
-		if leaving || leftover {
+		leftover := m.MovedGeneration > 0 && available(d)
+		full := filled(d) && v.planned()
+		if leaving || leftover || full {
 			members[i] = proto.CloneOf(m)
-			members[i].Leaving, members[i].Leftover = leaving, leftover
+			members[i].Leaving, members[i].Leftover, members[i].Full = leaving, leftover, full
 		}
 	}
 	return members
 }
 
-// Copies returns a volume's replicas: the members that hold runs, sorted by disk id, with Leaving
-// and Leftover set.
+// available reports whether a disk works, as far as the replicated state knows.
+func available(d *metapb.Disk) bool { return d.GetState() != metapb.Disk_FAILED && !d.GetLost() }
+
+// filled reports whether a working disk is above its high-water mark.
+func filled(d *metapb.Disk) bool { return available(d) && placement.AboveHighWater(d) }
+
+// Copies returns a volume's replicas: the members that hold runs, sorted by disk id, with the
+// derived flags set.
 func (v *View) Copies(id block.VolumeID) []*metapb.Member {
 	vol, ok := v.volumes.Get(id)
 	if !ok {
@@ -213,14 +240,19 @@ func (v *View) Copies(id block.VolumeID) []*metapb.Member {
 	return slices.DeleteFunc(v.tell(vol), func(m *metapb.Member) bool { return !vol.lies(v.number(m.DiskId)) })
 }
 
-// Unsettled yields the volumes whose primaries have background work: runs to move off a disk,
-// leftover data on an available disk, or a replica that was never created. It scans all volumes.
+// Unsettled yields the volumes whose primaries have background work: a move, runs on a leaving
+// disk, write-through to confirm, leftover data or an out-of-sync replica on an available disk, or
+// a replica that was never created. It scans all volumes.
 func (v *View) Unsettled() iter.Seq[block.VolumeID] {
 	return func(yield func(block.VolumeID) bool) {
+		planned := v.planned()
 		for id, vol := range entries(v.volumes) {
-			unopened := vol.grant != nil && !vol.grant.Opened && !vol.pending()
-			wanting := func(m *metapb.Member) bool { return m.Leaving || m.Leftover || unopened && v.behind(vol, m) }
-			if slices.ContainsFunc(v.tell(vol), wanting) && !yield(id) {
+			unopened := vol.grant != nil && !vol.grant.Opened
+			wanting := func(m *metapb.Member) bool {
+				return m.Leaving || m.Leftover || v.behind(vol, m) && (unopened || planned && available(v.diskOf(m)))
+			}
+			busy := v.activeMove(vol) != nil || vol.awaitsWriteThrough() || slices.ContainsFunc(v.tell(vol), wanting)
+			if busy && !yield(id) {
 				return
 			}
 		}

@@ -29,6 +29,7 @@ func (d *draft) grantPrimary(c *metapb.GrantPrimary) (*metapb.Grant, error) {
 	}
 	next := v.changed()
 	next.grant = &metapb.Grant{Generation: v.grant.GetGeneration() + 1, Node: c.Node, Process: c.Process, Orderly: c.Resigned > 0}
+	d.pruneMembers(next)
 	d.store(next)
 	why := ""
 	if c.Why != "" {
@@ -75,6 +76,10 @@ func (d *draft) applyFenced(c *metapb.FencedCommand) (*metapb.Volume, error) {
 		err = d.takeCut(next, k.TakeCut)
 	case *metapb.FencedCommand_FinishCut:
 		err = d.finishCut(next, k.FinishCut)
+	case *metapb.FencedCommand_DropReplica:
+		err = d.dropReplica(next, k.DropReplica)
+	case *metapb.FencedCommand_ConfirmWriteThrough:
+		err = d.confirmWriteThrough(next)
 	}
 	if err != nil {
 		return nil, err

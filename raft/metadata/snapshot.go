@@ -89,7 +89,7 @@ func (e *encoder) put(r *metapb.SnapshotRecord) {
 
 func (e *encoder) state(v *View) {
 	e.put(&metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Head{Head: &metapb.SnapshotHead{
-		Index: v.index, Cluster: v.cluster, ForgottenEvents: v.events.forgotten}}})
+		Index: v.index, Cluster: v.cluster, ForgottenEvents: v.events.forgotten, Rebalance: v.rebalance}}})
 	for n := range values(v.nodes) {
 		e.put(&metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Node{Node: n}})
 	}
@@ -98,7 +98,7 @@ func (e *encoder) state(v *View) {
 	}
 	for vol := range values(v.volumes) {
 		e.put(&metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Volume{Volume: &metapb.SnapshotVolume{
-			Volume: atLevel(vol.Volume, v.level), Grant: vol.grant, Members: vol.members, Attachments: vol.attachments}}})
+			Volume: atLevel(vol.Volume, v.level), Grant: vol.grant, Members: vol.members, Attachments: vol.attachments, Move: vol.move}}})
 		e.runs(vol.runs)
 	}
 	for id, index := range entries(v.tombstones) {

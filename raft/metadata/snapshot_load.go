@@ -49,7 +49,7 @@ func (l *loader) add(record *metapb.SnapshotRecord) error {
 		if l.stage != stageNone {
 			return corrupt("it has two heads")
 		}
-		l.v.index, l.v.cluster = k.Head.Index, k.Head.Cluster
+		l.v.index, l.v.cluster, l.v.rebalance = k.Head.Index, k.Head.Cluster, k.Head.Rebalance
 		l.v.events.forgotten = k.Head.ForgottenEvents
 		return l.enter(stageHead)
 	case *metapb.SnapshotRecord_Node:
@@ -115,14 +115,14 @@ func (l *loader) addVolume(r *metapb.SnapshotVolume) error {
 	if err != nil {
 		return corrupt("%v", err)
 	}
-	v := &volume{id: id, Volume: r.Volume, grant: r.Grant, members: r.Members, attachments: r.Attachments}
+	v := &volume{id: id, Volume: r.Volume, grant: r.Grant, members: r.Members, attachments: r.Attachments, move: r.Move}
 	if _, ok := l.volumes.Get(id); ok {
 		return corrupt("volume %s is listed twice", id)
 	}
 	if _, ok := l.names.Get(v.Name); ok {
 		return corrupt("two volumes are called %q", v.Name)
 	}
-	if err := ValidatePolicy(v.Policy); err != nil {
+	if err := ValidatePolicy(v.Wanted()); err != nil {
 		return corrupt("volume %q: %v", v.Name, err)
 	}
 	if v.Format == metapb.Volume_FORMAT_UNSPECIFIED {
@@ -131,6 +131,7 @@ func (l *loader) addVolume(r *metapb.SnapshotVolume) error {
 	l.volumes.Set(id, v)
 	l.names.Set(v.Name, id)
 	sums := draft{View: *l.v}
+	sums.joinFamily(v)
 	sums.promise(v.Volume, v.WantedSize)
 	for _, a := range v.attachments {
 		sums.countAttachment(a.Node, 1)

@@ -35,8 +35,9 @@ type Result struct {
 	// wraps ErrNewer, no later command may be applied and the server must halt.
 	Err error
 	// Value is the affected object after the command: *metapb.Volume (CreateVolume, ResizeVolume,
-	// SetFormat, DeclareLost and all fenced commands), *metapb.Attachment (AttachVolume, with its
-	// token; DetachVolume, while revoking), *metapb.Grant, or nil.
+	// SetPolicy, SetFormat, DeclareLost and all fenced commands), *metapb.Attachment (AttachVolume,
+	// with its token; DetachVolume, while revoking), *metapb.Grant, *metapb.RebalanceSettings,
+	// *metapb.Node (CordonNode), *metapb.Disk (SetDiskType), or nil.
 	Value proto.Message
 	// Events are the events that the command emitted, in order. The View has them too.
 	Events []*metapb.Event
@@ -147,6 +148,16 @@ func (d *draft) apply(c *metapb.Command) (proto.Message, error) {
 		return result(d.declareLost(k.DeclareLost))
 	case *metapb.Command_MarkDisks:
 		return nil, d.markDisks(k.MarkDisks)
+	case *metapb.Command_PlanMoves:
+		return nil, d.planMoves(k.PlanMoves)
+	case *metapb.Command_SetPolicy:
+		return result(d.setPolicy(k.SetPolicy))
+	case *metapb.Command_SetRebalance:
+		return result(d.setRebalance(k.SetRebalance))
+	case *metapb.Command_CordonNode:
+		return result(d.cordonNode(k.CordonNode))
+	case *metapb.Command_SetDiskType:
+		return result(d.setDiskType(k.SetDiskType))
 	}
 	panic(fmt.Sprintf("metadata: Validate let %T pass", c.GetKind()))
 }

@@ -13,16 +13,26 @@ import (
 
 // The orders of the trees.
 type (
-	byString struct{}
-	byRun    struct{}
-	byDisk   struct{}
-	byVolume struct{}
+	byString    struct{}
+	byRun       struct{}
+	byDisk      struct{}
+	byVolume    struct{}
+	byDescent   struct{}
+	byTypedRack struct{}
 )
 
 func (byString) Compare(a, b string) int         { return cmp.Compare(a, b) }
 func (byRun) Compare(a, b block.RunIndex) int    { return cmp.Compare(a, b) }
 func (byDisk) Compare(a, b block.DiskID) int     { return a.Compare(b.UUID) }
 func (byVolume) Compare(a, b block.VolumeID) int { return a.Compare(b.UUID) }
+
+func (byDescent) Compare(a, b descent) int {
+	return cmp.Or(a.ancestor.Compare(b.ancestor.UUID), a.volume.Compare(b.volume.UUID))
+}
+
+func (byTypedRack) Compare(a, b typedRack) int {
+	return cmp.Or(cmp.Compare(a.diskType, b.diskType), cmp.Compare(a.rack, b.rack))
+}
 
 func newRuns() *runs { return immutable.NewSortedMap[block.RunIndex, replicas](byRun{}) }
 
@@ -32,9 +42,11 @@ func emptyView() *View {
 		disks:      immutable.NewSortedMap[block.DiskID, disk](byDisk{}),
 		volumes:    immutable.NewSortedMap[block.VolumeID, *volume](byVolume{}),
 		names:      immutable.NewSortedMap[string, block.VolumeID](byString{}),
+		descents:   immutable.NewSortedMap[descent, struct{}](byDescent{}),
 		tombstones: immutable.NewSortedMap[block.VolumeID, uint64](byVolume{}),
 		consumers:  immutable.NewSortedMap[string, *metapb.Consumer](byString{}),
 		pinned:     immutable.NewSortedMap[string, placement.Demand](byString{}),
+		typed:      immutable.NewSortedMap[typedRack, placement.Demand](byTypedRack{}),
 		loads:      immutable.NewSortedMap[string, int](byString{}),
 		level:      levelFirst,
 	}

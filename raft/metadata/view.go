@@ -15,25 +15,31 @@ import (
 // View is the whole state at one log index. It is immutable and safe for concurrent readers.
 // Holding it keeps that version of the state in memory.
 type View struct {
-	index   uint64
-	cluster *metapb.InitCluster
+	index     uint64
+	cluster   *metapb.InitCluster
+	rebalance *metapb.RebalanceSettings // nil until an operator changes them
 
 	nodes      *immutable.SortedMap[string, *metapb.Node]
 	disks      *immutable.SortedMap[block.DiskID, disk]
 	numbered   []block.DiskID // the disk with number n at n-1; only grows
 	volumes    *immutable.SortedMap[block.VolumeID, *volume]
 	names      *immutable.SortedMap[string, block.VolumeID] // of exactly the volumes
+	descents   *immutable.SortedMap[descent, struct{}]      // of exactly the volumes with a source
 	tombstones *immutable.SortedMap[block.VolumeID, uint64]
 	consumers  *immutable.SortedMap[string, *metapb.Consumer]
 	events     ring
 	level      uint32 // the highest of the commands that made this state
 
 	// Sums over the volumes.
-	demand      placement.Demand                               // of volumes not restricted to a rack
-	pinned      *immutable.SortedMap[string, placement.Demand] // of restricted volumes, by rack; never zero
-	loads       *immutable.SortedMap[string, int]              // attachments by node; none is zero
+	demand      placement.Demand                                  // of volumes not restricted to a rack
+	pinned      *immutable.SortedMap[string, placement.Demand]    // of restricted volumes, by rack; never zero
+	typed       *immutable.SortedMap[typedRack, placement.Demand] // the part of both that needs a disk type; never zero
+	loads       *immutable.SortedMap[string, int]                 // attachments by node; none is zero
 	attachments int
 }
+
+// typedRack is the disks of one type in a rack or, if rack is empty, in the cluster.
+type typedRack struct{ diskType, rack string }
 
 // disk is a disk with its number.
 type disk struct {
@@ -60,6 +66,7 @@ type volume struct {
 	members     []*metapb.Member     // by disk id
 	attachments []*metapb.Attachment // by node
 	runs        *runs
+	move        *metapb.Move // nil: none; it applies to every run that it lists
 }
 
 // unserved reports whether a volume has no primary that could confirm anything:
@@ -325,7 +332,7 @@ func (v *View) Map(id block.VolumeID) *metapb.VolumeMap {
 	if !ok {
 		return nil
 	}
-	m := &metapb.VolumeMap{Index: v.index, Volume: vol.Volume, Grant: vol.grant, Members: v.tell(vol)}
+	m := &metapb.VolumeMap{Index: v.index, Volume: vol.Volume, Grant: vol.grant, Members: v.tell(vol), Move: v.activeMove(vol), Planned: v.planned()}
 	m.Runs = slices.AppendSeq(make([]*metapb.Run, 0, vol.runs.Len()), v.Runs(id))
 	for _, a := range vol.attachments {
 		m.Attachments = append(m.Attachments, WithoutToken(a))
@@ -349,11 +356,24 @@ func (v *View) ForgottenEvents() uint64 { return v.events.forgotten }
 // Provisioned is the total size of all volumes in bytes, counting every replica.
 func (v *View) Provisioned() int64 { return v.Promises().Total() }
 
-// Promises returns the provisioned sizes by replica count and rack.
+// Promises returns the provisioned sizes by replica count, rack and disk type.
 func (v *View) Promises() placement.Promises {
 	p := placement.Promises{Free: v.demand, Racks: make(map[string]placement.Demand, v.pinned.Len())}
 	for rack, d := range entries(v.pinned) {
 		p.Racks[rack] = d
+	}
+	p.Types = map[string]placement.Promises{}
+	for key, d := range entries(v.typed) {
+		of, ok := p.Types[key.diskType]
+		if !ok {
+			of.Racks = map[string]placement.Demand{}
+		}
+		if key.rack == "" {
+			of.Free = d
+		} else {
+			of.Racks[key.rack] = d
+		}
+		p.Types[key.diskType] = of
 	}
 	return p
 }
@@ -368,6 +388,12 @@ func (v *View) Capacity(rack string, replicas int) placement.Capacity {
 // racks.
 func (v *View) CapacityOfRacks(replicas int) placement.Capacity {
 	return v.cell().CapacityOfRacks(v.Promises(), replicas)
+}
+
+// CapacityFor is the space that can still be provisioned under a policy: in a rack or, if rack is
+// empty, wherever the policy allows.
+func (v *View) CapacityFor(p *metapb.Policy, rack string) placement.Capacity {
+	return v.cell().CapacityFor(v.Promises(), p, rack)
 }
 
 // RackOf is a volume's rack, placement.Request.Rack: the one it was created

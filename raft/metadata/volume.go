@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/benbjohnson/immutable"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -51,6 +52,9 @@ func (d *draft) createVolume(c *metapb.CreateVolume) (*metapb.Volume, error) {
 	if source != nil {
 		v.Size = cmp.Or(c.Size, source.WantedSize)
 		v.WantedSize, v.Source = v.Size, &metapb.Source{VolumeId: source.Id, VolumeName: source.Name, Pending: true}
+		if d.at >= LevelPlanner {
+			v.Family = d.family(source).String()
+		}
 	}
 	if !v.Snapshot {
 		if err := d.cell().CheckCreate(d.Promises(), v.Policy, pinnedTo(v.Policy, v.Rack), v.Size); err != nil {
@@ -59,6 +63,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume) (*metapb.Volume, error) {
 	}
 	d.names = d.names.Set(v.Name, id)
 	d.store(v)
+	d.joinFamily(v)
 	d.promise(v.Volume, v.WantedSize)
 	d.emitVolume(VolumeCreated, v, "", "%s %q of %d bytes was created", kindOf(v.Volume), v.Name, v.Size)
 	if source != nil {
@@ -89,18 +94,24 @@ func (d *draft) promise(v *metapb.Volume, bytes int64) {
 	if v.Snapshot {
 		return
 	}
-	rack := pinnedTo(v.Policy, v.Rack)
+	p := v.Wanted()
+	rack := pinnedTo(p, v.Rack)
 	if rack == "" {
-		d.demand[v.Policy.Replicas] += bytes
-		return
-	}
-	of, _ := d.pinned.Get(rack)
-	of[v.Policy.Replicas] += bytes
-	if of == (placement.Demand{}) {
-		d.pinned = d.pinned.Delete(rack)
+		d.demand[p.Replicas] += bytes
 	} else {
-		d.pinned = d.pinned.Set(rack, of)
+		d.pinned = addDemand(d.pinned, rack, p.Replicas, bytes)
 	}
+	if p.DiskType != "" {
+		d.typed = addDemand(d.typed, typedRack{p.DiskType, rack}, p.Replicas, bytes)
+	}
+}
+
+func addDemand[K comparable](sums *immutable.SortedMap[K, placement.Demand], key K, replicas uint32, bytes int64) *immutable.SortedMap[K, placement.Demand] {
+	sum, _ := sums.Get(key)
+	if sum[replicas] += bytes; sum == (placement.Demand{}) {
+		return sums.Delete(key)
+	}
+	return sums.Set(key, sum)
 }
 
 // sameVolume returns ErrExists, naming each difference, unless an existing volume matches a create
@@ -112,7 +123,7 @@ func sameVolume(v *metapb.Volume, c *metapb.CreateVolume) error {
 	if c.Size != 0 || c.Source == "" {
 		differs.add("size", fmt.Sprint(v.WantedSize), fmt.Sprint(c.Size))
 	}
-	differs.addPolicy(v.Policy.Differences(c.Policy))
+	differs.addPolicy(v.Wanted().Differences(c.Policy))
 	if c.Rack != "" && v.Policy.Access == metapb.Policy_SAME_RACK {
 		differs.add("rack", v.Rack, c.Rack)
 	}
@@ -148,7 +159,7 @@ func (d *draft) resizeVolume(c *metapb.ResizeVolume) (*metapb.Volume, error) {
 		return nil, err
 	}
 	more := c.Size - v.WantedSize
-	if err := d.cell().CheckGrowth(d.Promises(), v.Policy, pinnedTo(v.Policy, v.Rack), more); err != nil {
+	if err := d.cell().CheckGrowth(d.Promises(), v.Wanted(), pinnedTo(v.Policy, v.Rack), more); err != nil {
 		return nil, fmt.Errorf("growing volume %q: %w", v.Name, err)
 	}
 	next := v.changed()
@@ -191,6 +202,7 @@ func (d *draft) deleteVolume(c *metapb.DeleteVolume) error {
 		d.countAttachment(a.Node, -1)
 	}
 	d.dropCut(v)
+	d.leaveFamily(v)
 	d.volumes, d.names = d.volumes.Delete(id), d.names.Delete(v.Name)
 	d.tombstones = d.tombstones.Set(id, d.index)
 	d.promise(v.Volume, -v.WantedSize)

@@ -23,6 +23,7 @@ var policyTable = []PolicyParameter{
 		Name: "replicas", Flag: "replicas", Key: "replicas",
 		Values:      []string{"1", "2", "3"},
 		Change:      ChangeNever,
+		Online:      true,
 		help:        "number of replicas, each on a different node; 0 uses the cluster's default",
 		defaultFunc: func(_ *Policy, c *InitCluster) string { return formatNumber(c.GetDefaultReplicas()) },
 		field:       numberField(func(p *Policy) *uint32 { return &p.Replicas }),
@@ -31,6 +32,7 @@ var policyTable = []PolicyParameter{
 		Name: "spread", Flag: "spread", Key: "spread",
 		Values:       []string{"rack", "node"},
 		Change:       ChangeNever,
+		Online:       true,
 		help:         "failure domain to spread the replicas across",
 		defaultValue: "rack",
 		field:        enumField(func(p *Policy) *Policy_Spread { return &p.Spread }),
@@ -47,6 +49,7 @@ var policyTable = []PolicyParameter{
 		Name: "durability", Flag: "durability", Key: "durability",
 		Values: []string{"flush", "write-through"},
 		Change: ChangeInClone,
+		Online: true,
 		help: "when a write is durable: after a flush, or when it is acknowledged\n" +
 			"(default write-through for one replica, otherwise flush)",
 		defaultFunc: defaultDurability,
@@ -56,6 +59,7 @@ var policyTable = []PolicyParameter{
 		Name: "on-full", Flag: "on-full", Key: "on-full",
 		Values:       []string{"wait", "error"},
 		Change:       ChangeInClone,
+		Online:       true,
 		help:         "whether a write waits or fails when the disks are full",
 		defaultValue: "wait",
 		field:        enumField(func(p *Policy) *Policy_OnFull { return &p.OnFull }),
@@ -76,6 +80,37 @@ var policyTable = []PolicyParameter{
 		optional: true,
 		field:    stringField(func(p *Policy) *string { return &p.FsType }),
 	},
+	{
+		Name: "disk type", Flag: "type", Key: "type",
+		Change:   ChangeNever,
+		Online:   true,
+		help:     "type of the disks that hold the replicas, such as nvme, ssd or hdd",
+		optional: true,
+		field:    stringField(func(p *Policy) *string { return &p.DiskType }),
+	},
+}
+
+// AnyDiskType is how users say that a volume needs no particular disk type. No disk can have it.
+const AnyDiskType = "any"
+
+const (
+	maxLabel    = 32
+	labelSyntax = `a name of up to 32 lower-case letters, digits, "-", "_" and "." that starts with a letter or digit, other than "any"`
+)
+
+// isLabel reports whether s is a valid value of a parameter without a list of Values.
+func isLabel(s string) bool {
+	const punctuation = "-_."
+	return s != "" && len(s) <= maxLabel && s != AnyDiskType && !strings.Contains(punctuation, s[:1]) &&
+		strings.Trim(s, "abcdefghijklmnopqrstuvwxyz0123456789"+punctuation) == ""
+}
+
+// ValidateDiskType returns ErrInvalid unless name is empty or can be the type of a disk.
+func ValidateDiskType(name string) error {
+	if name != "" && !isLabel(name) {
+		return fmt.Errorf("%w: the disk type %.40q is not %s", block.ErrInvalid, name, labelSyntax)
+	}
+	return nil
 }
 
 func defaultDurability(p *Policy, _ *InitCluster) string {
@@ -91,8 +126,9 @@ type PolicyParameter struct {
 	Name   string   // in messages
 	Flag   string   // of `gabion volume create`; empty if there is none
 	Key    string   // in a StorageClass
-	Values []string // the accepted values; for an enum, in the order of its numbers from 1
+	Values []string // the accepted values, for an enum in the order of its numbers from 1; nil: a name
 	Change PolicyChange
+	Online bool // it can change on an existing volume
 
 	help         string
 	defaultValue string
@@ -101,12 +137,11 @@ type PolicyParameter struct {
 	field        policyField
 }
 
-// PolicyChange says when a parameter can take another value. No parameter can change on an existing
-// volume.
+// PolicyChange says whether a clone that stays on its source's disks can have another value.
 type PolicyChange int
 
 const (
-	// ChangeNever means that a clone keeps its source's value, because they share blocks on disk.
+	// ChangeNever means that it keeps its source's value, because they share blocks on disk.
 	ChangeNever PolicyChange = iota
 	// ChangeInClone means that a clone may be created with another value than its source.
 	ChangeInClone
@@ -124,10 +159,15 @@ func (r PolicyParameter) Usage() string {
 }
 
 // Accepts reports whether value is valid for the parameter.
-func (r PolicyParameter) Accepts(value string) bool { return slices.Contains(r.Values, value) }
+func (r PolicyParameter) Accepts(value string) bool {
+	return slices.Contains(r.Values, value) || r.Values == nil && isLabel(value)
+}
 
 // Choices lists the accepted values for a message, such as "1, 2 or 3".
 func (r PolicyParameter) Choices() string {
+	if r.Values == nil {
+		return labelSyntax
+	}
 	last := len(r.Values) - 1
 	if last == 0 {
 		return r.Values[0]

@@ -36,8 +36,9 @@ func (d Demand) beyond(k int) int64 {
 
 // Promises is the provisioned space of all volumes.
 type Promises struct {
-	Free  Demand            // of volumes not restricted to a rack
-	Racks map[string]Demand // of volumes restricted to one rack, by rack
+	Free  Demand              // of volumes not restricted to a rack
+	Racks map[string]Demand   // of volumes restricted to one rack, by rack
+	Types map[string]Promises // the part of both that is restricted to a disk type, by type
 }
 
 // Total is the bytes of all replicas together, as if every volume were full.
@@ -93,10 +94,14 @@ func (c Cell) CapacityOfRacks(promised Promises, replicas int) Capacity {
 
 // CheckCreate returns ErrPrecondition or ErrNoSpace unless a new volume of size bytes fits under
 // the policy. A non-empty rack restricts the volume to it, and the error is then always ErrNoSpace.
-// Node liveness is ignored, so the result depends only on replicated state.
+// Node liveness is ignored, so the result depends only on replicated state. An unknown disk type is
+// ErrInvalid.
 func (c Cell) CheckCreate(promised Promises, p *metapb.Policy, rack string, size int64) error {
-	if err := c.feasible(p, rack); err != nil {
+	if err := c.checkDiskType(p); err != nil {
 		return err
+	}
+	if err := c.withDisksFor(p).feasible(p, rack); err != nil {
+		return countingType(p, err)
 	}
 	return c.CheckGrowth(promised, p, rack, size)
 }
@@ -105,7 +110,16 @@ func (c Cell) CheckCreate(promised Promises, p *metapb.Policy, rack string, size
 // rack or, if rack is empty, anywhere.
 func (c Cell) CheckGrowth(promised Promises, p *metapb.Policy, rack string, size int64) error {
 	replicas := int(p.GetReplicas())
-	if left := c.room(promised).left(replicas, rack); size > left {
+	if p.GetDiskType() != "" {
+		if err := c.withDisksFor(p).room(promised.Types[p.DiskType]).check(replicas, rack, size); err != nil {
+			return countingType(p, err)
+		}
+	}
+	return c.room(promised).check(replicas, rack, size)
+}
+
+func (r room) check(replicas int, rack string, size int64) error {
+	if left := r.left(replicas, rack); size > left {
 		return fmt.Errorf("%w: %s requested with replicas %d, but at most %s more can be provisioned%s: "+
 			"add disks, delete volumes or request a smaller size", block.ErrNoSpace, block.FormatSize(size), replicas, block.FormatSize(left), inRack(rack))
 	}
@@ -132,13 +146,7 @@ func (c Cell) room(promised Promises) room {
 	if ratio == 0 {
 		ratio, floor = defaultOvercommit, block.MaxVolumeSize
 	}
-	capacity := map[string]int64{}
-	for _, d := range c.Disks {
-		if usable(d) {
-			capacity[d.Node] = add(capacity[d.Node], d.Capacity)
-		}
-	}
-	limits := map[string][]int64{}
+	capacity, limits := c.capacityByNode(), map[string][]int64{}
 	for _, n := range c.Nodes {
 		if bytes := capacity[n.Name]; bytes > 0 {
 			limits[n.Rack] = append(limits[n.Rack], max(mul(bytes, ratio), floor))
@@ -159,6 +167,25 @@ func (c Cell) room(promised Promises) room {
 	}
 	slices.SortFunc(r.racks, func(a, b rackRoom) int { return strings.Compare(a.name, b.name) })
 	return r
+}
+
+// capacityByNode sums the usable disks of each node. Of disks that share a file system, only the
+// largest counts.
+func (c Cell) capacityByNode() map[string]int64 {
+	type fileSystem struct{ node, id string }
+	capacity, counted := map[string]int64{}, map[fileSystem]int64{}
+	for _, d := range c.Disks {
+		if !usable(d) {
+			continue
+		}
+		more := d.Capacity
+		if fs := (fileSystem{d.Node, d.FileSystem}); fs.id != "" {
+			more = max(more-counted[fs], 0)
+			counted[fs] += more
+		}
+		capacity[d.Node] = add(capacity[d.Node], more)
+	}
+	return capacity
 }
 
 func (c Cell) capacity(r room, replicas int, rack string) Capacity {

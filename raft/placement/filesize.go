@@ -17,7 +17,7 @@ func MaxFileSize(d *metapb.Disk) int64 { return cmp.Or(d.GetMaxFileSize(), block
 // CheckFileSize returns ErrTooLarge if too few nodes (of the rack, unless it is empty) have a disk
 // whose file system can hold a file of size bytes. Drained disks do not count.
 func (c Cell) CheckFileSize(p *metapb.Policy, rack string, size int64) error {
-	return checkFileSize(p, rack, size, c.maxFileSize(int(p.GetReplicas()), rack, false))
+	return checkFileSize(p, rack, size, c.withDisksFor(p).maxFileSize(int(p.GetReplicas()), rack, false))
 }
 
 func checkFileSize(p *metapb.Policy, rack string, size, limit int64) error {
@@ -62,7 +62,7 @@ func (p *placer) refusal(c Cell, shortage error) error {
 	if !p.limited {
 		return shortage
 	}
-	limit := c.maxFileSize(int(p.q.Policy.GetReplicas()), p.rack, true)
+	limit := c.withDisksFor(p.q.Policy).maxFileSize(int(p.q.Policy.GetReplicas()), p.rack, true)
 	if err := checkFileSize(p.q.Policy, p.rack, p.q.FileSize, limit); err != nil {
 		return err
 	}

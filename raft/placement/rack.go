@@ -20,7 +20,11 @@ import (
 // With access CLUSTER it returns the first rack of wish with a node that can take a replica now, or
 // "".
 func (c Cell) PickRack(promised Promises, p *metapb.Policy, size int64, wish []string) (string, error) {
-	ready := c.ready()
+	if err := c.checkDiskType(p); err != nil {
+		return "", err
+	}
+	eligible := c.withDisksFor(p)
+	ready := eligible.ready()
 	if p.GetAccess() != metapb.Policy_SAME_RACK {
 		for _, rack := range wish {
 			if ready[rack] > 0 {
@@ -31,7 +35,7 @@ func (c Cell) PickRack(promised Promises, p *metapb.Policy, size int64, wish []s
 	}
 	racks := slices.Clone(wish)
 	if len(racks) == 0 {
-		racks = c.roomiest(promised, int(p.GetReplicas()))
+		racks = eligible.roomiest(promised.ofType(p), int(p.GetReplicas()))
 	}
 	picked, found := "", false
 	var refusals []error
@@ -49,8 +53,8 @@ func (c Cell) PickRack(promised Promises, p *metapb.Policy, size int64, wish []s
 	case found:
 		return picked, nil
 	case len(wish) == 0:
-		if err := c.feasible(p, ""); err != nil {
-			return "", err
+		if err := eligible.feasible(p, ""); err != nil {
+			return "", countingType(p, err)
 		}
 		return "", refusals[0] // of the roomiest
 	case len(refusals) == 1:
@@ -83,7 +87,7 @@ func (c Cell) ready() map[string]int {
 	}
 	racks := map[string]int{}
 	for _, n := range c.Nodes {
-		if n.Up && room[n.Name] {
+		if n.Up && !n.Cordoned && room[n.Name] {
 			racks[n.Rack]++
 		}
 	}

@@ -1,0 +1,71 @@
+package metadata
+
+import (
+	"iter"
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Layout says where a volume's data is. Its messages belong to the View and must not be modified.
+type Layout struct {
+	ID, Family block.VolumeID
+	Volume     *metapb.Volume
+	Grant      *metapb.Grant
+	Move       *metapb.Move     // paused or not; nil: none
+	Members    []*metapb.Member // by disk id, without the derived flags; some may hold no data
+	Sets       []ReplicaSet     // in order of their first runs
+}
+
+// ReplicaSet is the runs of one volume that are on the same disks.
+type ReplicaSet struct {
+	Disks []string // ids, in the order that the first run has them
+	Runs  []uint32 // ascending
+}
+
+// Layouts yields the layouts of all volumes that have data, by id, except pending clones. Callers
+// may keep them.
+func (v *View) Layouts() iter.Seq[Layout] {
+	return func(yield func(Layout) bool) {
+		ids := make([]string, len(v.numbered)+1)
+		for d := range values(v.disks) {
+			ids[d.number] = d.Id
+		}
+		diskID := func(n diskNumber) string { return ids[n] }
+		for vol := range values(v.volumes) {
+			if vol.runs.Len() > 0 && !vol.pending() && !yield(v.layout(vol, diskID)) {
+				return
+			}
+		}
+	}
+}
+
+// Layout returns the layout of one volume, or the zero Layout if it is not live.
+func (v *View) Layout(id block.VolumeID) Layout {
+	vol, ok := v.volumes.Get(id)
+	if !ok {
+		return Layout{}
+	}
+	return v.layout(vol, func(n diskNumber) string { return v.Disk(v.numbered[n-1]).Id })
+}
+
+func (v *View) layout(vol *volume, diskID func(diskNumber) string) Layout {
+	l := Layout{ID: vol.id, Family: v.family(vol), Volume: vol.Volume, Grant: vol.grant, Move: vol.ordered(), Members: vol.members}
+	positions := map[replicas]int{}
+	for index, r := range entries(vol.runs) {
+		sorted := r
+		slices.Sort(sorted[:])
+		i, seen := positions[sorted]
+		if !seen {
+			disks := make([]string, r.count())
+			for j := range disks {
+				disks[j] = diskID(r[j])
+			}
+			i = len(l.Sets)
+			positions[sorted], l.Sets = i, append(l.Sets, ReplicaSet{Disks: disks})
+		}
+		l.Sets[i].Runs = append(l.Sets[i].Runs, uint32(index))
+	}
+	return l
+}

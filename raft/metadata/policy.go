@@ -1,0 +1,186 @@
+package metadata
+
+import (
+	"cmp"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// setPolicy changes a volume's wanted policy. Its snapshots follow in the parameters that govern
+// placement, so that they stay on the same disks and keep sharing blocks.
+func (d *draft) setPolicy(c *metapb.SetPolicy) (*metapb.Volume, error) {
+	v, err := d.find(c.VolumeId)
+	if err != nil {
+		return nil, err
+	}
+	if err := v.finished(); err != nil {
+		return nil, err
+	}
+	if c.AnyDiskType && c.Changes.GetDiskType() != "" {
+		return nil, fmt.Errorf("%w: the request both sets and clears the disk type of volume %q", block.ErrInvalid, v.Name)
+	}
+	wanted := withChanges(v.Wanted(), c.Changes, c.AnyDiskType)
+	if err := d.checkPolicy(v, wanted); err != nil {
+		return nil, fmt.Errorf("volume %q: %w", v.Name, err)
+	}
+	d.want(v, wanted)
+	shared := &metapb.Policy{Replicas: c.Changes.GetReplicas(), Spread: c.Changes.GetSpread(), DiskType: c.Changes.GetDiskType()}
+	for _, s := range d.snapshotsOf(v) {
+		d.want(s, withChanges(s.Wanted(), shared, c.AnyDiskType))
+	}
+	return d.Volume(v.id), nil
+}
+
+func withChanges(p, changes *metapb.Policy, anyDiskType bool) *metapb.Policy {
+	p = proto.CloneOf(p)
+	proto.Merge(p, changes)
+	if anyDiskType {
+		p.DiskType = ""
+	}
+	return p
+}
+
+// checkPolicy refuses a policy that a volume cannot change to. A change that needs no more space
+// passes even in a cluster that is short of nodes or capacity, because it may be the remedy.
+func (d *draft) checkPolicy(v *volume, wanted *metapb.Policy) error {
+	if err := ValidatePolicy(wanted); err != nil {
+		return err
+	}
+	old := v.Wanted()
+	for _, p := range old.Differences(wanted) {
+		if !p.Online {
+			return fmt.Errorf("%w: its %s cannot change: create a new volume and copy the data", block.ErrInvalid, p.Name)
+		}
+	}
+	if wanted.Replicas <= old.Replicas && (wanted.DiskType == "" || wanted.DiskType == old.DiskType) {
+		return nil
+	}
+	others, size := draft{View: d.View}, v.WantedSize
+	others.promise(v.Volume, -size)
+	if v.Snapshot {
+		size = 0
+	}
+	return d.cell().CheckCreate(others.Promises(), wanted, pinnedTo(wanted, v.Rack), size)
+}
+
+// want stores a volume's wanted policy, and puts in effect what needs no work of its primary.
+func (d *draft) want(v *volume, wanted *metapb.Policy) {
+	var changes differences
+	for _, p := range v.Wanted().Differences(wanted) {
+		changes.add(p.Name, cmp.Or(p.Requested, "any"), cmp.Or(p.Actual, "any"))
+	}
+	if changes == nil {
+		return
+	}
+	next := v.changed()
+	next.WantedPolicy = wanted
+	durability := wanted.Durability
+	// Without data there is nothing to sync, and the primary must read this version before it can
+	// allocate any.
+	if durability == metapb.Policy_WRITE_THROUGH && v.runs.Len() > 0 && !v.Snapshot {
+		durability = v.Policy.Durability
+	}
+	next.setEffective(next.fewestReplicas(), durability)
+	next.move = d.applicable(next, v.move)
+	d.promise(v.Volume, -v.WantedSize)
+	d.promise(next.Volume, v.WantedSize)
+	d.store(next)
+	d.emitVolume(PolicyChanged, v, v.grant.GetNode(), "the policy of %s %q was set to %s", kindOf(v.Volume), v.Name, changes)
+	if v.ordered() != nil && next.move == nil {
+		d.emitMove(MoveCancelled, v, "was cancelled")
+	}
+}
+
+// setEffective sets the two parameters in which the effective policy can lag behind the wanted one.
+func (v *volume) setEffective(replicas int, durability metapb.Policy_Durability) {
+	wanted := v.Wanted()
+	v.Policy, v.WantedPolicy = wanted, nil
+	if int(wanted.Replicas) != replicas || wanted.Durability != durability {
+		v.Policy, v.WantedPolicy = proto.CloneOf(wanted), wanted
+		v.Policy.Replicas, v.Policy.Durability = uint32(replicas), durability
+	}
+}
+
+// fewestReplicas is the replica count of the run that has fewest; without runs, the wanted count.
+func (v *volume) fewestReplicas() int {
+	if v.runs.Len() == 0 {
+		return int(v.Wanted().Replicas)
+	}
+	fewest := placement.MaxReplicas
+	for r := range values(v.runs) {
+		fewest = min(fewest, r.count())
+	}
+	return fewest
+}
+
+// recountReplicas updates the effective policy after runs gained or lost replicas.
+func (v *volume) recountReplicas() { v.setEffective(v.fewestReplicas(), v.Policy.Durability) }
+
+func (v *volume) awaitsWriteThrough() bool { return v.Policy.Durability != v.Wanted().Durability }
+
+// confirmWriteThrough puts write-through in effect. From then on a takeover trusts that no in-sync
+// replica has unsynced writes, so the primary must have reached all of them.
+func (d *draft) confirmWriteThrough(v *volume) error {
+	if v.Wanted().Durability != metapb.Policy_WRITE_THROUGH {
+		return fmt.Errorf("%w: write-through was not requested for volume %q", block.ErrPrecondition, v.Name)
+	}
+	if !v.awaitsWriteThrough() {
+		return nil
+	}
+	for _, m := range v.members {
+		if !isOut(m) && !admittedNow(v, m) && v.lies(d.number(m.DiskId)) {
+			return fmt.Errorf("%w: disk %s of volume %q is not admitted in generation %d, so it may have unsynced writes",
+				block.ErrPrecondition, m.DiskId, v.Name, v.grant.Generation)
+		}
+	}
+	v.setEffective(int(v.Policy.Replicas), metapb.Policy_WRITE_THROUGH)
+	d.emitVolume(WriteThroughConfirmed, v, v.grant.Node, "volume %q is write-through now", v.Name)
+	return nil
+}
+
+// dropReplica removes a disk from runs that have more replicas than the volume wants.
+func (d *draft) dropReplica(v *volume, c *metapb.DropReplica) error {
+	if len(c.Runs) > MaxPlannedRuns {
+		return fmt.Errorf("%w: %d extent groups of volume %q in one command; at most %d are allowed", block.ErrTooLarge, len(c.Runs), v.Name, MaxPlannedRuns)
+	}
+	m := v.member(c.DiskId)
+	if m == nil {
+		return noMember(v, c.DiskId)
+	}
+	before, disk, admitted := v.runs, d.number(c.DiskId), d.admittedDisks(v)
+	for _, index := range c.Runs {
+		r, _ := v.runs.Get(block.RunIndex(index))
+		if !r.has(disk) {
+			continue
+		}
+		rest, needed := r.without(disk), int(v.Wanted().Replicas)
+		if !isOut(m) { // out-of-sync replicas must go first
+			needed = max(needed, rest.count())
+		}
+		if have := rest.among(admitted); have < needed {
+			return fmt.Errorf("%w: disk %s cannot be dropped from volume %q: extent group %d would have %d of the %d in-sync replicas it needs",
+				block.ErrPrecondition, c.DiskId, v.Name, index, have, needed)
+		}
+		v.runs = v.runs.Set(block.RunIndex(index), rest)
+	}
+	if v.runs != before {
+		v.recordLeftover(m)
+		v.recountReplicas()
+		d.strikeOff(v, c.Runs...)
+	}
+	return nil
+}
+
+// admittedDisks returns the disks of the members that are in sync and admitted in this generation.
+func (v *View) admittedDisks(vol *volume) map[diskNumber]bool {
+	admitted := make(map[diskNumber]bool, len(vol.members))
+	for _, m := range vol.members {
+		admitted[v.number(m.DiskId)] = admittedNow(vol, m)
+	}
+	return admitted
+}
