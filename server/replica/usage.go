@@ -5,14 +5,23 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/replica/internal/meter"
 )
 
-// measureEvery is the shortest interval between two measurements of a disk's images.
-const measureEvery = 5 * time.Second
+const (
+	measureEvery = time.Second           // the shortest pause between two passes over a disk's images
+	pausePerPass = 50                    // the pause as a multiple of the pass's duration
+	scanPerPass  = 40 * time.Millisecond // for reading extent maps
+)
 
-// measured is the space that the images of a disk took at the last measurement.
+// ImageSpace is the space of an image, taking shared blocks into account.
+type ImageSpace = meter.Space
+
+// measured is the space that the images of a disk took at the last measurement. The maps are
+// replaced as a whole.
 type measured struct {
-	used map[block.VolumeID]int64 // replaced as a whole
+	used   map[block.VolumeID]int64
+	spaces map[block.VolumeID]*ImageSpace
 }
 
 // addTo completes the report of an online disk.
@@ -21,14 +30,14 @@ func (m *measured) addTo(r *Report) { r.Used = m.used }
 // measureLoop tracks the space that each volume uses on the disk. The interval grows with the
 // duration of a pass, up to a minute.
 func (s *Store) measureLoop(ctx context.Context, sl *slot) {
-	const pausePerPass = 50
+	m := meter.New(s.cfg.Geometry, s.cfg.Relatives)
 	for pause := measureEvery; sleep(ctx, pause); {
 		if d := s.current(sl); d != nil {
 			began := time.Now()
-			used := d.Used()
+			used, spaces := m.Measure(d, scanPerPass)
 			pause = min(max(pausePerPass*time.Since(began), measureEvery), time.Minute)
 			s.mu.Lock()
-			sl.images.used = used
+			sl.images = measured{used, spaces}
 			s.mu.Unlock()
 		}
 	}

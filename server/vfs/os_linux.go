@@ -165,6 +165,7 @@ func info(st *unix.Stat_t) Info {
 	return Info{
 		Size: st.Size, Allocated: st.Blocks * 512, Inode: st.Ino, Device: uint64(st.Dev), //nolint:unconvert // width differs by platform
 		Links: uint64(st.Nlink), Dir: st.Mode&unix.S_IFMT == unix.S_IFDIR, //nolint:unconvert // likewise
+		Changed: st.Ctim.Nano(),
 	}
 }
 

@@ -120,6 +120,22 @@ type File interface {
 	Close() error
 }
 
+// ExtentMapper is a File that can tell where its data is stored.
+type ExtentMapper interface {
+	// Extents fills dst with the file's extents from off on, in order, and returns their number. It
+	// returns fewer than len(dst) only at the end of the file. It writes nothing back, so a shared
+	// block that was overwritten in the page cache may still appear as shared. ErrUnsupported: the
+	// file system has no extent map.
+	Extents(dst []Extent, off int64) (int, error)
+}
+
+// Extent is a range of a file that takes space, written back or not. Its unit is the byte.
+type Extent struct {
+	Offset, Length int64
+	Shared         bool  // another file has the same blocks
+	Physical       int64 // the address in the file system; set only if Shared
+}
+
 // Info describes a file or directory.
 type Info struct {
 	Size      int64 // bytes
@@ -128,6 +144,7 @@ type Info struct {
 	Device    uint64
 	Links     uint64 // 0: unlinked
 	Dir       bool
+	Changed   int64 // time of the last change, in Unix nanoseconds, but coarser; 0: unknown
 }
 
 // Entry is a name in a directory.
