@@ -61,6 +61,7 @@ type Service struct {
 	machine   *Machine
 	nodes     *nodes
 	events    *limiter
+	copying   copying
 	forward   *forwarder
 	server    *grpc.Server
 	attaches  *underway

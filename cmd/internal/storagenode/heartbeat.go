@@ -21,6 +21,9 @@ const heartbeatInterval = 2 * time.Second
 // with the most disks and conditions still has room for usage.
 const maxDiskTexts = 128 << 10
 
+// maxBusyDisks bounds the disks that a heartbeat reports as used by clients.
+const maxBusyDisks = 1024
+
 // registrar registers this node and its disks with the metadata service, and sends heartbeats.
 type registrar struct {
 	client     metapb.MetadataClient
@@ -28,6 +31,7 @@ type registrar struct {
 	cluster    block.ClusterID
 	disks      func() []replica.Report
 	conditions func() []*metapb.Condition // called by run only
+	busy       func() []block.DiskID      // likewise; may be nil
 	log        *slog.Logger
 	changed    chan struct{} // capacity 1: report now
 	usage      usageReport   // used by run only
@@ -112,6 +116,7 @@ func (r *registrar) send(ctx context.Context) error {
 	disks := r.disks()
 	in := &metapb.ReportDisksRequest{Node: r.node.GetName(), Process: r.node.GetProcess(), Conditions: r.conditions()}
 	in.Disks, in.MaxFileSizes = describeDisks(disks)
+	in.BusyDisks = r.busyDisks()
 	r.usage.addTo(in, disks)
 	out, err := r.client.ReportDisks(ctx, in)
 	if err == nil && r.usage.answered(out.GetUsageVersion()) {
@@ -121,6 +126,16 @@ func (r *registrar) send(ctx context.Context) error {
 		err = r.announce(ctx)
 	}
 	return err
+}
+
+func (r *registrar) busyDisks() (ids []string) {
+	if r.busy == nil {
+		return nil
+	}
+	for _, id := range r.busy() {
+		ids = append(ids, id.String())
+	}
+	return ids[:min(len(ids), maxBusyDisks)]
 }
 
 // diskTo converts a disk report for the API. The leader fills in the node.

@@ -254,6 +254,7 @@ func (s *Server) startVolumes(context.Context) (err error) {
 		return err
 	}
 	s.registry.MustRegister(s.volumeMetrics(), s.linkMetrics(), &s.traffic)
+	s.registrar.busy = s.manager.BusyDisks
 	s.registrar.conditions = (&conditionTracker{disks: s.store.Reports, volumes: s.manager.Status}).current
 	s.follower = &follower{
 		client: s.client, changed: s.manager.Changed, tracked: s.trackedVolumes, log: s.log,

@@ -1,0 +1,124 @@
+package service
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	// The rate limit is handed out in slices of time, at most copyHorizon ahead, so that a new limit
+	// takes effect within that time.
+	copySlice   = 50 * time.Millisecond
+	copyHorizon = time.Second
+	// How long a heartbeat's report of client activity, and a stream's last call, count.
+	busyLife   = 5 * time.Second
+	streamLife = 1500 * time.Millisecond
+)
+
+// copying is the leader's knowledge of background copying and of the clients that it must yield to.
+// See "Pacing" in server/primary/DESIGN.md. The zero value is empty.
+type copying struct {
+	mu       sync.Mutex
+	reserved time.Time                           // the end of the last slice handed out
+	busy     map[string]map[string]time.Time     // by the node in use and the node that reported it
+	reported map[string][]string                 // the nodes in use, by the node that reported them
+	streams  map[string]map[copyStream]time.Time // last calls, by each node involved
+}
+
+// copyStream is all copying from one server to one disk.
+type copyStream struct{ node, disk string }
+
+// ReserveCopy implements the API. It only advises, so it needs no linearizable read.
+func (s *Service) ReserveCopy(_ context.Context, in *metapb.ReserveCopyRequest) (*metapb.ReserveCopyResponse, error) {
+	if state, _ := s.consensus.Leadership(); !state.Leads {
+		return nil, fmt.Errorf("%w: the metadata service has no leader", block.ErrUnavailable)
+	}
+	v, now := s.machine.View(), s.config.Clock()
+	to := diskOf(v, in.GetToDisk())
+	if to == nil || v.Node(in.GetNode()) == nil {
+		return nil, fmt.Errorf("%w: node %.300q or disk %.80q is not registered", block.ErrNotFound, in.GetNode(), in.GetToDisk())
+	}
+	rate := v.Rebalance().GetRate()
+	involved := []string{in.GetNode(), to.GetNode(), diskOf(v, in.GetFromDisk()).GetNode()}
+	out := &metapb.ReserveCopyResponse{
+		Limited: rate > 0, Contenders: uint32(s.copying.contenders(copyStream{in.GetNode(), to.GetId()}, involved, now)),
+	}
+	if rate > 0 && in.GetReserve() {
+		bytes, delay := s.copying.reserve(rate, now)
+		out.Bytes, out.Delay = bytes, int64(delay)
+	}
+	return out, nil
+}
+
+// busyNodes returns the nodes that a heartbeat shows to be working for clients.
+func busyNodes(v *metadata.View, in *metapb.ReportDisksRequest) (nodes []string) {
+	for _, id := range in.GetBusyDisks() {
+		if node := diskOf(v, id).GetNode(); node != "" {
+			nodes = append(nodes, node)
+		}
+	}
+	return nodes
+}
+
+// heard replaces the nodes that the clients of one server use.
+func (c *copying) heard(reporter string, nodes []string, now time.Time) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.busy == nil {
+		c.busy, c.reported = map[string]map[string]time.Time{}, map[string][]string{}
+	}
+	for _, node := range c.reported[reporter] {
+		delete(c.busy[node], reporter)
+	}
+	c.reported[reporter] = nodes
+	for _, node := range nodes {
+		stamp(c.busy, node, reporter, now)
+	}
+}
+
+// contenders records a stream, and returns the most streams on any of its nodes that is busy.
+func (c *copying) contenders(stream copyStream, nodes []string, now time.Time) (most int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.streams == nil {
+		c.streams = map[string]map[copyStream]time.Time{}
+	}
+	for _, node := range nodes {
+		stamp(c.streams, node, stream, now)
+		if n := countSince(c.streams[node], now.Add(-streamLife)); countSince(c.busy[node], now.Add(-busyLife)) > 0 {
+			most = max(most, n)
+		}
+	}
+	return most
+}
+
+// reserve hands out the next free slice of the rate limit, if one starts within copyHorizon.
+func (c *copying) reserve(rate int64, now time.Time) (bytes int64, delay time.Duration) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if delay = max(c.reserved.Sub(now), 0); delay > copyHorizon {
+		return 0, copyHorizon
+	}
+	c.reserved = now.Add(delay + copySlice)
+	return max(rate/int64(time.Second/copySlice), 1), delay
+}
+
+func stamp[K comparable](byNode map[string]map[K]time.Time, node string, key K, now time.Time) {
+	if byNode[node] == nil {
+		byNode[node] = map[K]time.Time{}
+	}
+	byNode[node][key] = now
+}
+
+// countSince deletes the entries that are older than since, and counts the rest.
+func countSince[K comparable](times map[K]time.Time, since time.Time) int {
+	maps.DeleteFunc(times, func(_ K, at time.Time) bool { return at.Before(since) })
+	return len(times)
+}
