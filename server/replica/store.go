@@ -66,9 +66,10 @@ type Report struct {
 	Reflink             bool
 	MaxFileSize         int64 // bytes of the largest image file; 0: unknown
 	Incarnation         block.Incarnation
-	Unknown             []block.VolumeID         // local volumes unknown to the metadata service
-	Used                map[block.VolumeID]int64 // bytes that each volume takes; not to be changed
-	TrimsWritten        uint64                   // trims that wrote zeros, in this open instance
+	Unknown             []block.VolumeID               // local volumes unknown to the metadata service
+	Used                map[block.VolumeID]int64       // bytes that each volume takes; not to be changed
+	Spaces              map[block.VolumeID]*ImageSpace // of the measured images in Used; not to be changed
+	TrimsWritten        uint64                         // trims that wrote zeros, in this open instance
 }
 
 // Store manages the disks of a node. It is safe for concurrent use.

@@ -25,7 +25,7 @@ type measured struct {
 }
 
 // addTo completes the report of an online disk.
-func (m *measured) addTo(r *Report) { r.Used = m.used }
+func (m *measured) addTo(r *Report) { r.Used, r.Spaces = m.used, m.spaces }
 
 // measureLoop tracks the space that each volume uses on the disk. The interval grows with the
 // duration of a pass, up to a minute.
