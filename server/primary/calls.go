@@ -79,6 +79,8 @@ func (v *volume) call(a Action) {
 		v.event(func(c *Core) { c.Placed(runs, err) })
 	case Replace:
 		v.replace(a)
+	case ReportFull:
+		v.reportFull(a)
 	case Send:
 		v.send(a)
 	case ReadMap:
@@ -94,6 +96,16 @@ func (v *volume) readMap() {
 		return v.m.cfg.Metadata.ReadMap(ctx, v.id)
 	})
 	v.event(func(c *Core) { c.MapRead(m, err) })
+}
+
+func (v *volume) reportFull(a ReportFull) {
+	remedy, err := queued(v.ctx, v.m.queries, func(ctx context.Context) (Remedy, error) {
+		if planner, ok := v.m.cfg.Metadata.(FullReporter); ok {
+			return planner.ReportFull(ctx, v.id, v.core.Generation(), a.Disk, a.Runs)
+		}
+		return RemedyNone, nil
+	})
+	v.event(func(c *Core) { c.FullReported(a, remedy, err) })
 }
 
 func (v *volume) seal(a SealCopy) {
@@ -224,7 +236,7 @@ func (v *volume) send(a Send) {
 		switch a.Command.(type) {
 		case CommitRuns:
 			err = v.hit("primary.birth-committed")
-		case MoveRun:
+		case MoveRun, DropReplica:
 			err = v.hit("primary.moved")
 		case TakeCut:
 			err = v.hit("primary.cut-taken")

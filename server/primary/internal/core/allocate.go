@@ -15,12 +15,14 @@ type allocation struct {
 	phase        allocPhase
 	batch        []block.RunIndex
 	placed       []Run
-	replicas     []*Copy // the distinct replicas in placed
-	participants []*Copy // those of them that allocate now
-	left         int     // outstanding BirthRuns
-	err          error   // from a failed BirthRuns
-	deferred     bool    // the next batch waits for a retry
-	full         bool    // the last batch found no room
+	replicas     []*Copy      // the distinct replicas in placed
+	participants []*Copy      // those of them that allocate now
+	left         int          // outstanding BirthRuns
+	err          error        // from a failed BirthRuns
+	deferred     bool         // the next batch waits for a retry
+	full         bool         // the last batch found no room
+	fullDisk     block.DiskID // the disk that caused err; zero if the placement failed
+	refusal      refusal      // of placements that find no room
 
 	singly        int  // number of upcoming batches with one run each; see allocationTooLarge
 	limitReported bool // the FileSizeLimit event was sent
@@ -65,7 +67,7 @@ func (c *Core) settleAllocation() {
 			}
 			b.batch = append(b.batch[:0], b.wanted[:n]...)
 			b.wanted = slices.Delete(b.wanted, 0, n)
-			b.phase = allocPlacing
+			b.phase, b.fullDisk = allocPlacing, block.DiskID{}
 			c.act(Place{Runs: slices.Clone(b.batch)})
 		}
 	case allocSealing:
@@ -132,7 +134,7 @@ func (c *Core) startAllocation() {
 		case cp.state != replicaUnreachable || !cp.deferred || cp.inSync() && !cp.leaveRefused &&
 			c.coveredElsewhere(cp, isComplete):
 			return // a seal, a Takeover or a Leave comes first
-		case cp.inSync() || c.info.Replicas < 2:
+		case cp.inSync() || len(b.replicas) < 2:
 			c.allocationFailed(fmt.Errorf("%w: disk %s: %s", block.ErrUnavailable, cp.Disk, cp.problem))
 			return
 		}
@@ -166,7 +168,7 @@ func (c *Core) minParticipants(r Run) int {
 			n++
 		}
 	}
-	return max(1, min(n, c.info.minReplicas()))
+	return max(1, min(n, r.minReplicas()))
 }
 
 // dropParticipant drops a failed replica from the batch, if it is not required and enough others
@@ -198,7 +200,7 @@ func (c *Core) Born(cp *Copy, err error) {
 		c.answered(cp, &cp.allocate, "allocate", nil)
 		b.err = err
 	} else if !c.answered(cp, &cp.allocate, "allocate", err) && !c.dropParticipant(cp) && b.err == nil {
-		b.err = err
+		b.err, b.fullDisk = err, cp.Disk
 		if err == nil {
 			b.err = fmt.Errorf("%w: disk %s became unreachable", block.ErrUnavailable, cp.Disk)
 		}
@@ -276,8 +278,8 @@ func (c *Core) commitRun(r Run) {
 	c.runs.put(r.Index, c.runs.setOf(replicas))
 }
 
-// allocationFailed abandons the batch. Waiting requests fail if space is short and the on-full
-// policy says so. Otherwise they are retried.
+// allocationFailed abandons the batch. Waiting requests are retried, unless space is short and they
+// may not wait for it.
 func (c *Core) allocationFailed(err error) {
 	if errors.Is(err, block.ErrTooLarge) {
 		c.allocationTooLarge(err)
@@ -286,17 +288,21 @@ func (c *Core) allocationFailed(err error) {
 	b := &c.allocation
 	full := errors.Is(err, block.ErrNoSpace)
 	b.deferred, b.full = true, full
-	if full && !c.info.WaitWhenFull {
-		c.returnBatch(err)
-	} else {
-		c.returnBatch(nil)
+	if full {
+		for op := c.lists[opAllocating].head; op != nil; op = op.next {
+			if op.Req.Op.Mutates() && c.touches(op, b.batch) {
+				c.noteRefusal(op, b.fullDisk, err)
+			}
+		}
+		c.failRefused()
 	}
+	c.returnBatch(nil)
 	if c.count[opAllocating] == 0 {
 		return
 	}
 	c.problem = "allocation failed: " + err.Error()
-	if full && c.info.WaitWhenFull {
-		c.spaceShort(block.DiskID{})
+	if full && (c.info.WaitWhenFull || c.planned) {
+		c.spaceShort(b.fullDisk)
 	}
 }
 

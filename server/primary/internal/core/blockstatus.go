@@ -37,7 +37,7 @@ func (c *Core) Look(off, end int64) Stretch {
 func (c *Core) Stable(off, length int64, on Member) int64 {
 	changing, stop := c.locks.changes(off, off+length)
 	set, stop := c.stretch(off, stop)
-	if changing || !slices.ContainsFunc(c.runs.set(set).replicas, func(cp *Copy) bool { return cp.Member == on }) {
+	if changing || !slices.ContainsFunc(c.runs.set(set).replicas, func(cp *Copy) bool { return cp.Member == on && cp.host == nil }) {
 		return 0
 	}
 	return stop - off

@@ -1,6 +1,10 @@
 package core
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
 
 // enterEpoch counts a starting request or repair in the current migration epoch.
 func (c *Core) enterEpoch(op *Op) {
@@ -17,6 +21,22 @@ func (c *Core) epochDrained(epoch uint64) bool {
 	return c.epoch > epoch+1 || c.epoch == epoch+1 && c.begun[epoch%2] == 0
 }
 
+// vacate schedules the deletion of runs that have left a replica, and retries the writes for which
+// it had no room.
+func (c *Core) vacate(from *Copy, runs ...block.RunIndex) {
+	from.membership.Moved = c.generation
+	if from.state >= replicaSealed {
+		from.unsettled, from.since = append(from.unsettled, runs...), c.epoch
+		// A later resync must not restore them.
+		from.sealed.Lost = slices.DeleteFunc(slices.Clone(from.sealed.Lost), func(x block.ExtentIndex) bool {
+			return slices.Contains(runs, x.RunOf())
+		})
+	} else {
+		c.reseal(from) // its seal may be under way
+	}
+	c.wake(opSpace)
+}
+
 // cleanupBatch bounds the runs in one SettleRuns. Deleting runs takes time, and a slow call would
 // time the replica out.
 const cleanupBatch = 4
@@ -24,6 +44,9 @@ const cleanupBatch = 4
 // startCleanup tells a replica which migrated runs to keep and which to delete.
 func (c *Core) startCleanup(cp *Copy) {
 	if len(cp.unsettled) == 0 || cp.settle.running || cp.deferred || c.migrationPending(cp) || !c.epochDrained(cp.since) {
+		return
+	}
+	if cp.resync != nil && cp.resync.phase == resyncRestoring { // Restore could recreate a deleted run
 		return
 	}
 	a := SettleRuns{Copy: cp}
@@ -52,9 +75,9 @@ func (c *Core) Settled(a SettleRuns, err error) {
 }
 
 // cleanupUnconfirmed reports whether the metadata service awaits confirmation that an in-sync
-// replica has deleted the runs that migrated off it.
-func (cp *Copy) cleanupUnconfirmed() bool {
-	return cp.inSync() && cp.membership.Moved > 0 && (cp.runs == 0 || !cp.leaving)
+// replica has deleted the runs that migrated off it. One confirmation follows the last run.
+func (c *Core) cleanupUnconfirmed(cp *Copy) bool {
+	return cp.inSync() && cp.membership.Moved > 0 && (cp.runs == 0 || !cp.leaving && cp.Disk != c.migration.plan.From)
 }
 
 // cleanedUp reports whether a replica has no migration left to clean up.

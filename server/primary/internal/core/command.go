@@ -76,6 +76,12 @@ func (c *Core) due() (Command, block.CacheEpoch) {
 	if j := c.joinCommand(); j != nil {
 		return j, epoch
 	}
+	if c.writeThroughReady() {
+		return ConfirmWriteThrough{}, epoch
+	}
+	if d, ok := c.dropCommand(); ok {
+		return d, epoch
+	}
 	if c.grown() {
 		return ConfirmSize{Size: c.wantedSize}, epoch
 	}
@@ -147,18 +153,9 @@ func (c *Core) adopt(m Map) {
 	c.info.Size, c.info.CacheEpoch = size, epoch
 	c.wantedSize = max(c.wantedSize, m.Volume.WantedSize)
 	c.adoptAttachments(m.Attachments)
-	c.adoptLeaving(m.Members)
+	c.adoptPlan(m)
 	c.cloning.wanted = m.Cuts
-}
-
-// adoptLeaving records which replicas must migrate to other disks.
-func (c *Core) adoptLeaving(members []Membership) {
-	c.migration.due = false
-	for _, mb := range members {
-		cp := c.replicaOn(mb.Disk)
-		cp.leaving, cp.leftover = mb.Leaving, mb.Leftover
-		c.migration.due = c.migration.due || mb.Leaving && cp.runs > 0
-	}
+	c.failRefused() // the on-full policy may have changed
 }
 
 // decide resolves a command in doubt. If the map's version is higher than expected, the command can
@@ -206,6 +203,10 @@ func (k *command) in(m Map) bool {
 		return m.has(cmd.Member) && !slices.ContainsFunc(m.Members, func(mb Membership) bool { return mb.Disk == cmd.Member.Disk && mb.Moved > 0 })
 	case MoveRun:
 		return m.places(cmd.Run)
+	case DropReplica: // it applies to all its runs or to none
+		return !slices.Contains(m.disksOf(cmd.Runs[0]), cmd.Disk)
+	case ConfirmWriteThrough:
+		return m.Volume.WriteThrough
 	case TakeCut:
 		return slices.ContainsFunc(m.Cuts, func(p PendingCut) bool { return p.Volume == cmd.Volume && p.Generation == cmd.Generation })
 	case FinishCut:
@@ -227,9 +228,15 @@ func (m *Map) has(mb Membership) bool {
 }
 
 // places reports whether a run is committed on these disks.
-func (m *Map) places(r Run) bool {
-	i, ok := slices.BinarySearchFunc(m.Runs, r.Index, func(x Run, i block.RunIndex) int { return int(x.Index) - int(i) })
-	return ok && slices.Equal(m.Runs[i].Disks, r.Disks)
+func (m *Map) places(r Run) bool { return slices.Equal(m.disksOf(r.Index), r.Disks) }
+
+// disksOf returns the disks of a run, or nil if it is unallocated.
+func (m *Map) disksOf(run block.RunIndex) []block.DiskID {
+	i, ok := slices.BinarySearchFunc(m.Runs, run, func(x Run, i block.RunIndex) int { return int(x.Index) - int(i) })
+	if !ok {
+		return nil
+	}
+	return m.Runs[i].Disks
 }
 
 // applied updates the core after the pending command was committed.
@@ -242,11 +249,15 @@ func (c *Core) applied() {
 	case CommitRuns:
 		c.allocationCommitted(cmd)
 	case Leave:
-		c.markedOut(cmd.Disk)
+		c.markedOut(cmd)
 	case Join:
 		c.markedIn(cmd.Member)
 	case MoveRun:
 		c.migrated(cmd)
+	case DropReplica:
+		c.dropped(cmd)
+	case ConfirmWriteThrough:
+		c.writeThroughConfirmed(k)
 	case TakeCut:
 		c.cloneCommitted(cmd)
 	case FinishCut:
@@ -292,5 +303,7 @@ func (c *Core) refused(err error) {
 	case MoveRun:
 		c.lose(c.migration.to, err)
 		c.clearCommitPending(c.migration.to)
+	case DropReplica:
+		c.migrationFailed(err.Error())
 	}
 }

@@ -24,6 +24,7 @@ type Core struct {
 	paused      bool           // requests wait for admission; see admission.go
 	serving     bool           // the first takeover is done, so sessions are accepted
 	opened      bool           // a takeover was committed in this generation
+	planned     bool           // the cluster has a planner; see Map.Planned
 	attachments []*attachment  // in order of ID
 
 	replicas []*Copy // in order of first mention; never removed
@@ -43,6 +44,7 @@ type Core struct {
 	reconciliation reconciliation
 	migration      migration
 	cloning        clone
+	barrier        barrier
 	cmd            *command // sent, outcome not yet known
 	reads          mapReads
 
@@ -114,7 +116,7 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 		c.commitRun(r)
 	}
 	c.adoptAttachments(m.Attachments)
-	c.adoptLeaving(m.Members)
+	c.adoptPlan(m)
 	c.cloning.wanted = m.Cuts
 	return c
 }
@@ -141,6 +143,7 @@ func (c *Core) settle() {
 		c.settleReconciliation()
 		c.settleResyncs()
 		c.settleMigration()
+		c.settleBarrier()
 		c.settleClone()
 		c.settleLock()
 	}
@@ -199,6 +202,10 @@ func (c *Core) Tick(now time.Duration) {
 		return
 	}
 	c.countStranded()
+	c.failRefused()
+	if c.ticks%roomPollTicks == 0 && slices.ContainsFunc(c.replicas, (*Copy).waitsForRoom) {
+		c.reads.want()
+	}
 	if c.tickSeq != c.sequence {
 		c.tickSeq, c.lastWrite = c.sequence, now
 	}
@@ -238,6 +245,10 @@ func (c *Core) Learn(m Map) {
 	case m.Generation > c.generation:
 		c.depose(fmt.Errorf("%w: generation %d was granted", block.ErrStale, m.Generation))
 	case m.Generation == c.generation && m.Volume.Version >= c.info.Version:
+		// A pause changes the move but not the version, so this map may be the older one.
+		if m.Volume.Version == c.info.Version && len(m.Move.Runs) != len(c.migration.plan.Runs) {
+			c.reads.want()
+		}
 		c.adopt(m)
 	}
 }

@@ -7,7 +7,7 @@ import (
 )
 
 // leaveCommand returns the command that marks out a replica which blocks requests and whose runs
-// are all served by others. The replica is unreachable, has restarted or has lost extents. Dirty
+// are all served by others. The replica is unreachable, restarted, full or has lost extents. Dirty
 // bits record the writes that it misses until it resyncs.
 func (c *Core) leaveCommand() (cmd Leave, ok bool) {
 	for _, cp := range c.replicas {
@@ -17,6 +17,11 @@ func (c *Core) leaveCommand() (cmd Leave, ok bool) {
 		restarted := cp.state == replicaSealed || cp.state == replicaLive
 		if restarted || !cp.leaveRefused {
 			return Leave{Disk: cp.Disk, Restarted: restarted}, true
+		}
+	}
+	for _, cp := range c.replicas {
+		if c.leavesFull(cp) {
+			return Leave{Disk: cp.Disk, Full: true}, true
 		}
 	}
 	return Leave{}, false
@@ -42,9 +47,16 @@ func (c *Core) leavePending(cp *Copy) bool {
 }
 
 // markedOut applies a committed Leave and unblocks the requests that waited for the replica.
-func (c *Core) markedOut(disk block.DiskID) {
-	cp := c.replicaOn(disk)
+func (c *Core) markedOut(cmd Leave) {
+	cp := c.replicaOn(cmd.Disk)
 	cp.membership.In, cp.reconciled, cp.leaveRefused = false, 0, false
+	if cmd.Full {
+		if cp.state == replicaLive {
+			c.lose(cp, errFull)
+		}
+		cp.room.ranOut(c.now)
+		c.SpaceChanged()
+	}
 	c.reportMarkedOut(cp)
 	if cp.state == replicaLive { // it has lost extents, which a resync will restore
 		c.lose(cp, errLostExtents)

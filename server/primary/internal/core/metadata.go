@@ -74,14 +74,6 @@ type VolumeInfo struct {
 	WantsWriteThrough bool
 }
 
-// minReplicas returns how many replicas new data needs while the others are unreachable.
-func (v *VolumeInfo) minReplicas() int {
-	if v.Replicas >= 3 {
-		return 2
-	}
-	return 1
-}
-
 // Map is all the metadata that a primary needs about its volume.
 type Map struct {
 	Volume      VolumeInfo
@@ -106,11 +98,12 @@ type Move struct {
 }
 
 // Waits reports whether the volume has work that only a primary can finish: a growth, a clone, a
-// detach, a migration, the cleanup of a disk that has returned, or a resync.
+// detach, a migration, a change to write-through, the cleanup of a disk, or a resync.
 func (m *Map) Waits() bool {
 	return m.needsResync() || m.Volume.WantedSize > m.Volume.Size || len(m.Cuts) > 0 ||
+		len(m.Move.Runs) > 0 || m.Volume.WantsWriteThrough ||
 		slices.ContainsFunc(m.Attachments, func(a Attachment) bool { return a.Revoking }) ||
-		slices.ContainsFunc(m.Members, func(mb Membership) bool { return mb.Leaving || mb.Leftover })
+		slices.ContainsFunc(m.Members, func(mb Membership) bool { return mb.Leaving && !m.Planned || mb.Leftover })
 }
 
 // needsResync reports whether a replica that should hold data is out. Only an open volume is
@@ -127,6 +120,14 @@ func (m *Map) needsResync() bool {
 type Run struct {
 	Index block.RunIndex
 	Disks []block.DiskID
+}
+
+// minReplicas returns how many replicas a new run needs while the others are unreachable.
+func (r Run) minReplicas() int {
+	if len(r.Disks) >= 3 {
+		return 2
+	}
+	return 1
 }
 
 // Membership is the metadata record of one replica. It applies to all of the volume's runs on that

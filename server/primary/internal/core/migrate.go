@@ -1,6 +1,7 @@
 package core
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -8,16 +9,20 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// migration is the progress of moving one run off a drained or lost disk. One runs at a time. It is
+// migration is the progress of replacing, adding or dropping a replica. One runs at a time. It is
 // recorded only when the new replica is complete: after an interruption the placement is unchanged,
 // and the target disk deletes its partial data.
 type migration struct {
 	phase migrationPhase
 	run   Run   // the new placement
 	was   Run   // the current placement
-	from  *Copy // the replica being replaced
+	from  *Copy // the replica being replaced or dropped; nil if one is added
 	to    *Copy // the guest on the new disk
 
+	dropping  []block.RunIndex // the runs of a drop
+	cancelled bool             // the plan no longer includes this migration
+
+	plan        Move          // the planner's order, less the runs that are done
 	due         bool          // some replica has runs to migrate
 	notBefore   time.Duration // earliest start of the next attempt
 	attempts    int           // consecutive failures
@@ -32,22 +37,23 @@ const (
 	migrationSealing                   // the target disk is being sealed
 	migrationAllocating                // Arrive is under way
 	migrationCopying                   // the guest resyncs, or MoveRun is pending
+	migrationDropping                  // the other replicas are being flushed, or DropReplica is pending
 )
+
+var errCancelled = errors.New("the move was cancelled")
 
 // settleMigration advances the current migration or starts the next.
 func (c *Core) settleMigration() {
 	m := &c.migration
 	switch m.phase {
-	case migrationIdle:
-		// Reconciliation goes first, unless it may be waiting for the space that the migration
-		// frees.
-		if m.due && c.serving && c.handover == handoverNone && c.now >= m.notBefore &&
-			(c.reconciliation.finished() || c.short.on) {
-			c.startMigration()
-		}
+	case migrationDropping:
+		c.settleDrop()
 	case migrationSealing:
 		c.allocateTarget()
 	case migrationCopying:
+		if m.cancelled && !c.migrationPending(m.to) {
+			c.lose(m.to, errCancelled)
+		}
 		// Without a source, give up and free the slot for other volumes.
 		if !m.to.commitPending && !c.coveredElsewhere(m.to, isComplete) {
 			c.lose(m.to, errNoSource)
@@ -57,34 +63,29 @@ func (c *Core) settleMigration() {
 			c.migrationFailed(m.to.problem)
 		}
 	}
+	// Reconciliation goes first, unless it may be waiting for the space that the migration frees.
+	if m.phase == migrationIdle && m.due && c.serving && c.handover == handoverNone && c.now >= m.notBefore &&
+		(c.reconciliation.finished() || c.short.on) {
+		c.startMigration()
+	}
 }
 
-// startMigration requests a new placement for the run with the fewest live replicas, among those
-// that must migrate.
+// startMigration starts a drop, or requests a new placement for the next run.
 func (c *Core) startMigration() {
 	m := &c.migration
-	best, fewest := block.RunIndex(0), 0
-	for r, set := range c.runs.all() {
-		live := 0
-		for _, cp := range set.replicas {
-			if cp.inSync() && isComplete(cp) {
-				live++
-			}
-		}
-		if live == 0 || !slices.ContainsFunc(set.replicas, func(cp *Copy) bool { return cp.leaving }) {
-			continue
-		}
-		// After a failure, try the next run: it may have a target.
-		next := m.attempts > 0 && r > m.was.Index
-		if next || fewest == 0 || live < fewest {
-			best, fewest = r, live
-		}
-		if next {
-			break
-		}
-	}
-	if fewest == 0 { // no such run has a live source
+	var best block.RunIndex
+	var ok bool
+	switch {
+	case len(m.plan.Runs) == 0:
+		best, ok = c.nextLeaving()
 		m.due = slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.leaving && cp.runs > 0 })
+	case m.plan.To.IsZero():
+		c.startDrop()
+		return
+	default:
+		best, ok = c.nextPlanned()
+	}
+	if !ok { // no run has a live source
 		m.notBefore = c.now + resyncBackoff
 		return
 	}
@@ -107,25 +108,42 @@ func (c *Core) Replaced(run Run, err error) {
 		c.migrationFailed(err.Error())
 		return
 	}
-	// An unchanged placement means that the run no longer needs to migrate.
-	if run.Index == m.was.Index && slices.Equal(run.Disks, m.was.Disks) {
-		m.due, m.phase = false, migrationIdle
+	from, to, ok := change(m.was, run)
+	if !ok {
+		c.migrationFailed(fmt.Sprintf("the new placement of extent group %d does not replace or add exactly one disk", m.was.Index))
+		return
+	}
+	// The run no longer needs to migrate, or the plan has changed.
+	if to.IsZero() || c.planned && !m.plan.orders(from, to, run.Index) {
+		m.due, m.phase, m.notBefore = false, migrationIdle, c.now+TickEvery
 		c.act(MoveOver{})
 		c.reads.want()
 		return
 	}
-	from, to := difference(m.was.Disks, run.Disks), difference(run.Disks, m.was.Disks)
-	if run.Index != m.was.Index || len(run.Disks) != len(m.was.Disks) || len(from) != 1 || len(to) != 1 {
-		c.migrationFailed(fmt.Sprintf("the new placement of extent group %d does not replace exactly one disk", m.was.Index))
-		return
-	}
-	host := c.replicaOn(to[0])
+	host := c.replicaOn(to)
 	host.deferred = false
 	if host.guest == nil {
 		host.guest = &Copy{Disk: host.Disk, host: host, life: 1}
 		c.replicas = append(c.replicas, host.guest)
 	}
-	m.run, m.from, m.to, m.phase = run, c.replicaOn(from[0]), host.guest, migrationSealing
+	m.run, m.to, m.phase = run, host.guest, migrationSealing
+	if !from.IsZero() {
+		m.from = c.replicaOn(from)
+	}
+}
+
+// change returns the disk that a new placement removes and the one that it adds. Either may be
+// zero. ok is false if the placements differ in more than that.
+func change(was, next Run) (from, to block.DiskID, ok bool) {
+	removed, added := difference(was.Disks, next.Disks), difference(next.Disks, was.Disks)
+	if len(removed) > 0 {
+		from = removed[0]
+	}
+	if len(added) > 0 {
+		to = added[0]
+	}
+	return from, to, next.Index == was.Index && len(removed) <= 1 && len(added) <= 1 &&
+		len(next.Disks) == len(was.Disks)-len(removed)+len(added)
 }
 
 // difference returns the disks that are in a but not in b.
@@ -138,6 +156,8 @@ func (c *Core) allocateTarget() {
 	to := c.migration.to
 	host := to.host
 	switch {
+	case c.migration.cancelled:
+		c.endMigration()
 	case host.state == replicaUnreachable && host.deferred:
 		c.migrationFailed(host.problem)
 	case host.recorded && !host.inSync(): // it must resync first
@@ -221,14 +241,11 @@ func (c *Core) migrated(cmd MoveRun) {
 		to.adopted, to.hostLife = to.life-1, host.life-1
 		c.reseal(host)
 	}
-	from.membership.Moved = c.generation
-	if from.state >= replicaSealed {
-		from.unsettled, from.since = append(from.unsettled, cmd.Run.Index), c.epoch
-	} else {
-		c.reseal(from) // its seal may be under way
+	if from != nil {
+		c.vacate(from, cmd.Run.Index)
 	}
 	c.endMigration()
-	m.attempts, m.lastFailure, m.notBefore = 0, "", c.now
+	c.strikeOff()
 }
 
 // migrationFailed abandons a migration and keeps the run's old placement.
@@ -237,12 +254,14 @@ func (c *Core) migrationFailed(why string) {
 	if m.phase == migrationCopying {
 		c.commitRun(m.was)
 		if host := m.to.host; host.state >= replicaSealed {
-			host.unsettled = append(host.unsettled, m.was.Index)
+			host.unsettled, host.since = append(host.unsettled, m.was.Index), c.epoch
 		}
 	}
+	if !m.cancelled {
+		m.lastFailure, m.notBefore = why, c.now+resyncBackoff<<min(m.attempts, maxBackoffDoublings)
+		m.attempts++
+	}
 	c.endMigration()
-	m.lastFailure, m.notBefore = why, c.now+resyncBackoff<<min(m.attempts, maxBackoffDoublings)
-	m.attempts++
 }
 
 func (c *Core) endMigration() {
@@ -252,8 +271,10 @@ func (c *Core) endMigration() {
 		to.life++
 		c.examineSyncing(to)
 	}
-	m.phase, m.from, m.to = migrationIdle, nil, nil
-	c.act(MoveOver{})
+	if m.phase != migrationDropping { // a drop takes no slot
+		c.act(MoveOver{})
+	}
+	m.phase, m.from, m.to, m.dropping, m.cancelled = migrationIdle, nil, nil, nil, false
 	c.wake(opBlocked)
 }
 

@@ -1,6 +1,10 @@
 package core
 
-import "github.com/gabion-storage/gabion/server/block"
+import (
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
 
 // Op is one request or repair inside a core. While it runs, from Take to the last Finished, the
 // driver may read Req and IOs and write IO.Err, IO.Data and Err without its lock. All other fields
@@ -33,6 +37,9 @@ type Op struct {
 	listed   bool           // in the running list, because it is remote or a mutation
 	repair   *repair        // set for a repair; Req is nil if it has no request to answer
 	one      [1]IO          // backing array for IOs, enough for most requests
+
+	refusal   *refusal      // of the disk or placement that last had no room for it, or nil
+	refusedAt time.Duration // when it was first refused
 
 	next, prev         *Op // links in its state's list, or in the free list
 	nextConn, prevConn *Op // links in its connection's list

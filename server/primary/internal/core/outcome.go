@@ -73,6 +73,9 @@ func (c *Core) evaluateIO(io *IO) outcome {
 	case errors.Is(err, block.ErrCorrupt): // a partial write to an unreadable block
 		return c.unreadable(io)
 	case errors.Is(err, block.ErrNoSpace):
+		if !c.runs.committed(block.RunIndex(io.Offset >> c.runShift)).on(cp.Disk) { // it has moved since
+			return outcomeAgain
+		}
 		return outcomeNoSpace
 	case errors.Is(err, block.ErrInvalid), errors.Is(err, block.ErrTooLarge):
 		return outcomeFailed
@@ -114,7 +117,8 @@ func (c *Core) unreadable(io *IO) outcome {
 
 // divisible reports whether a read that no replica can serve whole may succeed in parts.
 func (c *Core) divisible(op *Op) bool {
-	return op.Req.Op == block.OpRead && c.info.Replicas > 1 && op.window.blocks() > 1
+	return op.Req.Op == block.OpRead && op.window.blocks() > 1 &&
+		c.runs.some(func(replicas []*Copy) bool { return len(replicas) > 1 })
 }
 
 // Resumed reports whether a read has part of its data in its buffer already.

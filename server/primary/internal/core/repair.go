@@ -270,8 +270,10 @@ func (c *Core) Equalised(a Equalise, copied int64, of *Copy, err error) {
 		m.bad, m.again = append(m.bad, of), true
 	case errors.Is(err, block.ErrNoSpace) && of == a.To && reversible(a):
 		m.from, m.reversed, m.again = of, true, true
-	case errors.Is(err, block.ErrNoSpace) && of.required(): // a full replica is not marked out
+	case errors.Is(err, block.ErrNoSpace) && of.required(): // only the planner may have it marked out
 		m.again, m.full = true, of
+	case errors.Is(err, block.ErrNoSpace) && c.planned && of == m.resyncing && of.host == nil && of.life == m.life:
+		of.resync.noRoom = true
 	default:
 		c.callFailed(of, err)
 		m.again = true
@@ -294,8 +296,7 @@ func (c *Core) Equalised(a Equalise, copied int64, of *Copy, err error) {
 		c.splitOff(op)
 		c.windowRepaired(op)
 	default:
-		c.spaceShort(m.full.Disk)
-		c.setState(op, opSpace)
+		c.waitForSpace(op, m.full.Disk, errFull)
 	}
 }
 
@@ -325,7 +326,7 @@ func reversible(a Equalise) bool {
 func (c *Core) syncRepair(op *Op) {
 	m := op.repair
 	// A resync has its own final sync.
-	if !c.info.WriteThrough && !op.durable || m.resyncing != nil {
+	if !c.syncsWrites() && !op.durable || m.resyncing != nil {
 		c.repaired(op)
 		return
 	}

@@ -53,7 +53,7 @@ type Copy struct {
 	leaveRefused bool          // a Leave was rejected; reset at the next retry
 	resync       *resync       // progress of its resync, or nil
 	leftover     bool          // runs that migrated away must be deleted from its disk
-	leaving      bool          // its runs must migrate to other disks
+	leaving      bool          // its runs must migrate, and there is no planner
 	// The target of a migration is a guest: a separate Copy that resyncs the one run. It uses the
 	// Member of its host, the Copy that keeps serving the disk's other runs.
 	guest, host *Copy
@@ -67,6 +67,10 @@ type Copy struct {
 	// diskChanged means that the disk's open instance may have ended since the last sync began.
 	diskChanged bool
 	toSync      int // syncs that a clone still waits for
+
+	barrier uint64 // the barrier's number when its last completed sync began
+	refusal refusal
+	room    room
 
 	strandedFor int              // ticks for which it could neither serve nor be marked out
 	lastServed  block.Generation // in which it was last admitted, before this one
@@ -102,7 +106,8 @@ type call struct {
 	life    uint64
 	upto    block.Sequence // the last mutation before the call
 	covers  bool
-	ticks   int // ticks since the call began
+	barrier uint64 // the barrier's number when the call began
+	ticks   int    // ticks since the call began
 }
 
 // progress is the sequence number that an activity has reached in the replica's current life.

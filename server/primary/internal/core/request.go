@@ -119,6 +119,8 @@ func (c *Core) plan(op *Op, set *replicaSet, off, end int64) bool {
 			found = found || cp.required()
 		case cp.required():
 			return false
+		case op.Req.Op != block.OpWrite && !op.Req.NoHole:
+			cp.room.trimmed = true
 		}
 	}
 	return found
@@ -213,16 +215,16 @@ func (c *Core) returned(op *Op) {
 		if o.outcome > outcomeFailed { // it may be retried
 			op.bad = nil
 		}
-		op.unsynced = c.info.WriteThrough && op.Err == nil
+		op.durable = op.durable || c.syncsWrites() // the barrier covers writes that were in flight
+		op.unsynced = c.syncsWrites() && op.Err == nil
 	}
 	switch {
 	case c.over != nil || cn.state == connClosed && o.outcome != outcomeOK:
 		c.finish(op, ErrConnClosed)
 	case o.outcome == outcomeAgain:
 		c.setState(op, opReady) // examine will block it
-	case o.outcome == outcomeNoSpace && c.info.WaitWhenFull:
-		c.spaceShort(o.replica.Disk)
-		c.setState(op, opSpace)
+	case o.outcome == outcomeNoSpace:
+		c.waitForSpace(op, o.replica.Disk, o.err)
 	case o.outcome != outcomeOK:
 		c.finish(op, o.err)
 	case op.durable && cn.state == connClosed:
@@ -289,6 +291,7 @@ func (c *Core) drop(op *Op) {
 		op.IOs = op.one[:0]
 	}
 	op.repair, op.old, op.bad, op.partial, op.unsynced, op.durable = nil, nil, nil, false, false, false
+	op.refusal = nil
 	op.next, c.free = c.free, op
 }
 

@@ -20,6 +20,9 @@ type resync struct {
 	// Repairs in progress, regions in total, regions started, and bytes copied.
 	running, total, done int
 	copied               int64
+	// noRoom means that a region did not fit. The attempt goes on before it fails, because later
+	// regions may have been trimmed, and copying those frees space.
+	noRoom bool
 }
 
 type resyncPhase uint8
@@ -51,6 +54,10 @@ func (c *Core) resyncFailed(cp *Copy, err error) {
 	if errors.Is(err, errMissedAllocation) {
 		return
 	}
+	if errors.Is(err, block.ErrNoSpace) && c.planned && cp.host == nil {
+		cp.room.ranOut(c.now)
+		return
+	}
 	cp.notBefore, cp.lastFailure = c.now+resyncBackoff<<min(cp.attempts, maxBackoffDoublings), err.Error()
 	cp.attempts++
 }
@@ -72,10 +79,13 @@ func (c *Core) share(a, b *Copy) bool {
 
 // startResync starts a resync if every run of the replica has a source.
 func (c *Core) startResync(cp *Copy) {
+	if cp.waitsForRoom() && !cp.room.expected(c.now) {
+		return
+	}
 	if !c.coveredElsewhere(cp, isComplete) || !c.serving || cp.resync != nil {
 		return
 	}
-	cp.resync = new(resync)
+	cp.resync, cp.room.lacking = new(resync), false
 	if len(cp.sealed.Lost) == 0 && !cp.rolledBack() {
 		c.mirror(cp)
 		return
@@ -189,8 +199,11 @@ func (c *Core) compareAhead(cp *Copy) {
 		j.running++
 		c.startStep(&repair{off: off, length: length, resyncing: cp, life: cp.life})
 	}
-	// A required replica must be large enough for every write.
-	if j.next == len(j.dirtyBits) && j.running == 0 && cp.size >= c.wantedSize {
+	switch {
+	case j.next < len(j.dirtyBits) || j.running > 0:
+	case j.noRoom:
+		c.lose(cp, errFull)
+	case cp.size >= c.wantedSize: // a required replica must be large enough for every write
 		j.phase, cp.commitPending = resyncSyncing, true
 		c.startSync(cp)
 	}
@@ -216,7 +229,7 @@ func (c *Core) joinCommand() Command {
 		switch {
 		case whole && cp.host != nil:
 			return c.migrationCommand()
-		case (whole || cp.state == replicaLive && cp.cleanupUnconfirmed()) && cp.cleanedUp():
+		case (whole || cp.state == replicaLive && c.cleanupUnconfirmed(cp)) && cp.cleanedUp():
 			return Join{Membership{Disk: cp.Disk, In: true, Incarnation: cp.sealed.Incarnation, Admitted: c.generation}}
 		}
 	}

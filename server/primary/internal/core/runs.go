@@ -32,6 +32,29 @@ type replicaSet struct {
 	runs     int // number of runs with this set
 }
 
+// on reports whether one of the replicas is on a disk.
+func (s *replicaSet) on(disk block.DiskID) bool {
+	return slices.ContainsFunc(s.replicas, func(cp *Copy) bool { return cp.Disk == disk })
+}
+
+// sources counts the replicas from which a run can be copied.
+func (s *replicaSet) sources() (n int) {
+	for _, cp := range s.replicas {
+		if cp.inSync() && isComplete(cp) {
+			n++
+		}
+	}
+	return n
+}
+
+// committed returns a run's replicas, or nil if it is unallocated.
+func (t *runTable) committed(r block.RunIndex) *replicaSet {
+	if s := t.at(r); s >= firstSet {
+		return t.set(s)
+	}
+	return nil
+}
+
 func (t *runTable) at(r block.RunIndex) setIndex {
 	if p := int(r / runPage); p < len(t.pages) && t.pages[p] != nil {
 		return t.pages[p][r%runPage]
@@ -92,6 +115,9 @@ func (t *runTable) setOf(replicas []*Copy) setIndex {
 	var key []byte
 	for _, c := range replicas {
 		key = append(key, c.Disk.UUID[:]...)
+		if c.host != nil { // an added replica has the same position as a guest and afterwards
+			key = append(key, 0)
+		}
 	}
 	if s, ok := t.known[string(key)]; ok {
 		return s

@@ -28,12 +28,17 @@ func (c *Core) spaceShort(disk block.DiskID) {
 	c.short.last = c.now
 }
 
-// settleSpace reports a shortage once it has lasted a while, and later its end. The end requires a
-// period without refusals, because no request is waiting while all are being retried.
+// settleSpace tells the planner of refusals. It announces a shortage once it has lasted a while,
+// and later its end. The end requires a period without refusals, because no request is waiting
+// while all are being retried.
 func (c *Core) settleSpace() {
 	s := &c.short
 	if !s.on {
 		return
+	}
+	c.reportRefusal(&c.allocation.refusal)
+	for _, cp := range c.replicas {
+		c.reportRefusal(&cp.refusal)
 	}
 	waiting := c.waitingForSpace() > 0
 	switch {
@@ -56,6 +61,3 @@ func (c *Core) waitingForSpace() int {
 	}
 	return n
 }
-
-// FullReported takes the result of ReportFull.
-func (c *Core) FullReported(a ReportFull, remedy Remedy, err error) {}

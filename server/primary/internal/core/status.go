@@ -136,6 +136,10 @@ func (c *Core) degraded() (problem, remedy string) {
 			return fmt.Sprintf("The replica on disk %s is resyncing: %d MiB left to compare.", cp.Disk, (m.Left+1<<20-1)>>20),
 				"No action is required."
 		}
+		if cp.waitsForRoom() && cp.state == replicaSealed {
+			return fmt.Sprintf("The replica on disk %s is marked out because the disk is full.", cp.Disk),
+				"Free space on the disk, or add a disk; the replica resyncs or moves automatically."
+		}
 		if cp.lastFailure != "" {
 			return fmt.Sprintf("The replica on disk %s is marked out, and its resync failed: %s.", cp.Disk, cp.lastFailure),
 				"Fix the cause; the resync is retried automatically."
@@ -144,6 +148,10 @@ func (c *Core) degraded() (problem, remedy string) {
 			"Bring the disk back online; the replica resyncs automatically."
 	}
 	if m := &c.migration; m.due && m.lastFailure != "" {
+		if c.planned {
+			return fmt.Sprintf("A replica cannot be moved, added or dropped as planned: %s.", m.lastFailure),
+				"Fix the cause; the move is retried automatically."
+		}
 		return fmt.Sprintf("A replica on a draining or lost disk cannot be rebuilt on another disk: %s.", m.lastFailure),
 			"Fix the cause; the rebuild is retried automatically."
 	}

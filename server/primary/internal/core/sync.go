@@ -74,7 +74,7 @@ func (c *Core) startSync(cp *Copy) {
 	}
 	cp.diskChanged = false
 	cp.syncing, cp.nextSync = cp.nextSync, cp.syncing[:0]
-	cp.sync = call{running: true, life: cp.life, upto: c.sequence, covers: c.mutating == 0}
+	cp.sync = call{running: true, life: cp.life, upto: c.sequence, covers: c.mutating == 0, barrier: c.barrier.number}
 	cp.busy++
 	c.act(SyncCopy{Copy: cp})
 }
@@ -84,7 +84,7 @@ func (c *Core) Synced(cp *Copy, err error) {
 	if !c.answered(cp, &cp.sync, "sync", err) {
 		return
 	}
-	cp.toSync = max(0, cp.toSync-1)
+	cp.toSync, cp.barrier = max(0, cp.toSync-1), cp.sync.barrier
 	if cp.sync.covers {
 		cp.quiet = progress{cp.sync.upto, true}
 	}

@@ -1,0 +1,50 @@
+package core
+
+import "slices"
+
+// barrier makes all acknowledged data durable, and keeps it so, without pausing writes. While it is
+// raised, every mutation that completes is synced before it is answered. One sync per replica
+// covers the mutations that completed earlier.
+type barrier struct {
+	raised bool
+	number uint64 // how often it was raised; each sync records the number at its start
+}
+
+// syncsWrites reports whether a mutation that completes now must be synced before it is answered.
+func (c *Core) syncsWrites() bool { return c.info.WriteThrough || c.barrier.raised }
+
+// settleBarrier holds the barrier raised during a change to write-through and during a drop.
+func (c *Core) settleBarrier() {
+	b := &c.barrier
+	needed := c.info.WantsWriteThrough || c.migration.phase == migrationDropping
+	if needed && !b.raised {
+		b.number++
+	}
+	if b.raised = needed; !needed {
+		return
+	}
+	for _, cp := range c.replicas {
+		if cp.needsFlush() && cp.syncable() && !c.flushed(cp) {
+			c.startSync(cp)
+		}
+	}
+}
+
+// flushed reports whether the barrier guarantees that a replica has all acknowledged data durably.
+func (c *Core) flushed(cp *Copy) bool {
+	return c.barrier.raised && cp.syncable() && cp.barrier == c.barrier.number
+}
+
+// writeThroughReady reports whether a wanted write-through can be confirmed.
+func (c *Core) writeThroughReady() bool {
+	return c.info.WantsWriteThrough &&
+		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.needsFlush() && !c.flushed(cp) })
+}
+
+// writeThroughConfirmed applies a committed ConfirmWriteThrough, unless the core has already read a
+// later map, in which the policy may have changed again.
+func (c *Core) writeThroughConfirmed(k *command) {
+	if c.info.Version <= k.version+1 {
+		c.info.WriteThrough, c.info.WantsWriteThrough = true, false
+	}
+}
