@@ -1,17 +1,13 @@
 package replica
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"log/slog"
-	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"github.com/cenkalti/backoff/v5"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
@@ -143,133 +139,6 @@ func Open(cfg Config) (*Store, error) {
 	return s, nil
 }
 
-var errHangs = fmt.Errorf("%w: the disk is not responding; it will be used when it responds", block.ErrUnavailable)
-
-// openAll opens the disks and returns the errors that need the operator.
-func (s *Store) openAll() error {
-	var wg sync.WaitGroup
-	for _, sl := range s.slots {
-		opened := make(chan error, 1)
-		sl.late = opened
-		wg.Go(func() { opened <- s.openSlot(sl) })
-	}
-	within(openLimit, &wg)
-	var errs []error
-	for _, sl := range s.slots {
-		select {
-		case err := <-sl.late:
-			sl.late = nil
-			if err != nil && !transient(err) {
-				errs = append(errs, err)
-			}
-		default:
-			s.cfg.Log.Error("disk cannot be used", "path", sl.path, "err", errHangs)
-		}
-	}
-	return errors.Join(errs...)
-}
-
-// within waits for goroutines that may hang on a disk forever. It returns false on timeout.
-func within(limit time.Duration, wg *sync.WaitGroup) bool {
-	ended := make(chan struct{})
-	go func() { wg.Wait(); close(ended) }()
-	select {
-	case <-ended:
-		return true
-	case <-time.After(limit):
-		return false
-	}
-}
-
-// transient reports whether a disk may become usable without a restart.
-func transient(err error) bool {
-	return errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrUnavailable)
-}
-
-// openSlot opens the disk at the slot's path as the slot's current instance.
-func (s *Store) openSlot(sl *slot) error {
-	d, err := s.openDisk(sl)
-	var u image.Usage
-	if err == nil {
-		u, err = d.Usage()
-		if err != nil {
-			err = errors.Join(fmt.Errorf("disk %s: %w", sl.path, err), d.Close())
-			d = nil
-		}
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	sl.disk, sl.problem, sl.usage = d, err, u
-	if err != nil {
-		sl.claimed = block.DiskID{}
-		s.cfg.Log.Error("disk cannot be used", "path", sl.path, "err", err)
-		return err
-	}
-	sl.id = d.ID()
-	s.cfg.Log.Info("disk opened", "disk_id", d.ID().String(), "path", sl.path, "instance", d.Incarnation().Instance.String())
-	return nil
-}
-
-func (s *Store) openDisk(sl *slot) (*image.Disk, error) {
-	if err := s.cfg.Fault.Hit("disk.open", sl.path); err != nil {
-		return nil, fmt.Errorf("disk %s: %w", sl.path, err)
-	}
-	id, err := image.Probe(s.cfg.FS, sl.path)
-	switch {
-	case errors.Is(err, block.ErrNotFound) && !sl.id.IsZero():
-		return nil, fmt.Errorf("disk %s: %w: expected disk %s here, but found no disk; mount its file system there (the server "+
-			"then opens it automatically), or remove its line from %s if it is permanently lost",
-			sl.path, block.ErrUnavailable, sl.id, filepath.Join(s.cfg.StateDir, knownFile))
-	case errors.Is(err, block.ErrNotFound):
-		id, err = image.Init(s.cfg.FS, sl.path, s.cfg.Cluster, s.cfg.Geometry)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("disk %s: %w", sl.path, err)
-	}
-	if other := s.claim(sl, id.Disk); other != "" {
-		return nil, fmt.Errorf("disk %s: %w: %s is also disk %s; name each disk once, and never copy one onto another",
-			sl.path, block.ErrInUse, other, id.Disk)
-	}
-	reserve, err := s.reserve(sl.path)
-	if err != nil {
-		return nil, fmt.Errorf("disk %s: %w", sl.path, err)
-	}
-	d, err := image.Open(s.cfg.FS, image.Config{
-		Path: sl.path, Cluster: s.cfg.Cluster, Geometry: s.cfg.Geometry, Mode: s.cfg.Mode,
-		Reserve: reserve, InstanceFile: filepath.Join(s.cfg.StateDir, "disk-"+id.Disk.String()+".json"),
-		Ended: sl.ended, Boot: s.cfg.Boot, Process: s.cfg.Process, Log: s.cfg.Log, Fault: s.cfg.Fault,
-	})
-	if err != nil {
-		return nil, fmt.Errorf("disk %s: %w", sl.path, err)
-	}
-	return d, nil
-}
-
-// claim assigns a disk to the slot, or returns the path of another slot that already has it.
-func (s *Store) claim(sl *slot, id block.DiskID) string {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, other := range s.slots {
-		if other != sl && other.claimed == id {
-			return other.path
-		}
-	}
-	sl.claimed = id
-	return ""
-}
-
-// reserve keeps 2 % of a disk, at most 1 GiB, for index records, renames and operations that free
-// space, all of which must work on a full disk.
-func (s *Store) reserve(path string) (int64, error) {
-	dir, err := s.cfg.FS.OpenDir(path)
-	if err != nil {
-		return 0, err
-	}
-	defer dir.Close()
-	sp, err := dir.Space()
-	return min(sp.Capacity/50, 1<<30), err
-}
-
 // Copy returns a handle to a volume's replica, bound to the disk's current open instance. No file
 // is created until it is sealed. ErrUnavailable means that the disk is not on this node or has
 // failed.
@@ -354,112 +223,6 @@ func (s *Store) Collect() {
 	}
 }
 
-// Run monitors the disks, reopens failed ones and collects garbage until ctx ends. A hanging disk
-// blocks only its own goroutines. Run abandons those at shutdown, so that volumes on the other
-// disks can still be closed.
-func (s *Store) Run(ctx context.Context) error {
-	var wg sync.WaitGroup
-	for _, sl := range s.slots {
-		wg.Go(func() { s.watch(ctx, sl) })
-		wg.Go(func() { s.collectLoop(ctx, sl) })
-		wg.Go(func() { s.spaceLoop(ctx, sl) })
-		wg.Go(func() { s.measureLoop(ctx, sl) })
-		wg.Go(func() { s.closeIdleLoop(ctx, sl) })
-	}
-	<-ctx.Done()
-	if !within(leaveLimit, &wg) {
-		s.cfg.Log.Warn("a disk is not responding; stopping without waiting for it")
-	}
-	return nil
-}
-
-// watch keeps one disk open. The backoff also applies to a disk that opens but fails on first use,
-// because every reopening causes a takeover of its volumes.
-func (s *Store) watch(ctx context.Context, sl *slot) {
-	if sl.late != nil && <-sl.late == nil {
-		s.announce(sl)
-	}
-	delays := backoff.ExponentialBackOff{InitialInterval: reopenFirst, Multiplier: 2, MaxInterval: reopenLongest}
-	for ctx.Err() == nil {
-		if d := s.current(sl); d != nil {
-			opened := time.Now()
-			s.guard(ctx, sl, d)
-			if time.Since(opened) >= soundAfter {
-				delays.Reset()
-			}
-			continue
-		}
-		if !sleep(ctx, delays.NextBackOff()) {
-			return
-		}
-		if s.openSlot(sl) == nil {
-			s.announce(sl)
-		}
-	}
-}
-
-// announce reports a disk that was opened after start-up.
-func (s *Store) announce(sl *slot) {
-	if err := s.remember(); err != nil {
-		s.cfg.Log.Error("cannot record the disks' paths", "path", sl.path, "err", err)
-	}
-	s.cfg.Changed(sl.id)
-}
-
-// guard monitors an instance until it has failed and is closed, or until ctx ends.
-func (s *Store) guard(ctx context.Context, sl *slot, d *image.Disk) {
-	tick := time.NewTicker(checkEvery)
-	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-d.Failed():
-			s.retire(sl, d)
-			return
-		case <-tick.C:
-			if d.Check() == nil {
-				s.refresh(sl, d)
-			}
-		}
-	}
-}
-
-// retire closes an instance that has ended.
-func (s *Store) retire(sl *slot, d *image.Disk) {
-	err := d.Err()
-	s.cfg.Log.Error("disk failed; it will be reopened", "disk_id", d.ID().String(), "path", sl.path, "err", err)
-	s.mu.Lock()
-	sl.disk, sl.claimed, sl.problem, sl.ended = nil, block.DiskID{}, err, true
-	s.mu.Unlock()
-	s.cfg.Changed(sl.id)
-	if err := d.Close(); err != nil {
-		s.cfg.Log.Debug("cannot close a failed disk", "path", sl.path, "err", err)
-	}
-}
-
-func (s *Store) refresh(sl *slot, d *image.Disk) {
-	if u, err := d.Usage(); err == nil {
-		s.mu.Lock()
-		sl.usage = u
-		s.mu.Unlock()
-	}
-}
-
-// spaceLoop signals when the disk has free space again. It polls often, but only after an
-// out-of-space error, and at least once after each.
-func (s *Store) spaceLoop(ctx context.Context, sl *slot) {
-	for sleep(ctx, starvedEvery) {
-		d := s.current(sl)
-		if d == nil || !sl.starved.Load() {
-			continue
-		}
-		if u, err := d.Usage(); err == nil && u.Available > 0 && sl.starved.CompareAndSwap(true, false) {
-			s.cfg.Space()
-		}
-	}
-}
-
 func (s *Store) current(sl *slot) *image.Disk {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -487,16 +250,4 @@ func (s *Store) Close() error {
 		}
 	}
 	return errors.Join(errs...)
-}
-
-// sleep reports false if ctx ended first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }

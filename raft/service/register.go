@@ -1,0 +1,177 @@
+package service
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// RegisterNode implements the API. It returns once the node is also in the Raft configuration.
+func (s *Service) RegisterNode(ctx context.Context, in *metapb.RegisterNodeRequest) (*metapb.RegisterNodeResponse, error) {
+	v, err := s.cluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	name := in.GetNode().GetName()
+	if has, says := v.Cluster().GetClusterId(), in.GetClusterId(); says != "" && has != says {
+		return nil, fmt.Errorf("%w: the server of node %q, or one of its disks, belongs to cluster %s, but this is cluster %s: "+
+			"start it with --join of its own cluster, or with an empty --data and empty disks", block.ErrPrecondition, name, says, has)
+	}
+	if err := s.mayRegister(ctx, v, in.GetNode()); err != nil {
+		return nil, err
+	}
+	if err := s.register(ctx, in); err != nil {
+		return nil, err
+	}
+	s.nodes.heard(s.machine.View(), name, in.GetDisks())
+	if address := in.GetNode().GetRaftAddress(); address != "" {
+		if err := s.consensus.Admit(ctx, name, address); err != nil {
+			return nil, fmt.Errorf("node %q is registered, but not a member of the metadata service yet: %w", name, err)
+		}
+	}
+	return &metapb.RegisterNodeResponse{ClusterId: v.Cluster().GetClusterId(), ExtentSize: v.Cluster().GetExtentSize()}, nil
+}
+
+// mayRegister refuses a clone of a running server, a binary too old for the log, and a name or Raft
+// address that still belongs to another server.
+func (s *Service) mayRegister(ctx context.Context, v *metadata.View, n *metapb.Node) error {
+	if old := v.Node(n.GetName()); old.GetDirectory() == n.GetDirectory() { // the state machine refuses a different directory
+		if err := s.checkClone(ctx, old, n.GetProcess()); err != nil {
+			return err
+		}
+	}
+	if v.Node(n.GetName()) == nil && n.GetFeatureLevel() < v.Level() {
+		return fmt.Errorf("%w: node %q has feature level %d, but the cluster is at %d: start a newer binary", block.ErrFormat, n.GetName(), n.GetFeatureLevel(), v.Level())
+	}
+	if voters, _ := s.consensus.Members(); v.Node(n.GetName()) == nil && n.GetName() != s.consensus.Name() && slices.Contains(voters, n.GetName()) {
+		return fmt.Errorf("%w: the removed server named %q is still a Raft voter: try again in a few seconds", block.ErrUnavailable, n.GetName())
+	}
+	for _, other := range v.Nodes() {
+		if a := n.GetRaftAddress(); a != "" && a == other.GetRaftAddress() && other.GetName() != n.GetName() && s.stays(ctx, other) {
+			return fmt.Errorf("%w: the Raft address %s of node %q is in use by node %q: choose another address or, if that node is permanently gone, run `gabion node remove %s` first",
+				block.ErrInUse, a, n.GetName(), other.GetName(), other.GetName())
+		}
+	}
+	return nil
+}
+
+// stays reports whether a node's server is still at its registered address; restarted pods may swap
+// addresses. An answer from another node proves that it has moved.
+func (s *Service) stays(ctx context.Context, n *metapb.Node) bool {
+	if n.GetName() == s.consensus.Name() {
+		return n.GetRaftAddress() == s.consensus.Address()
+	}
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	err := ask(ctx, n)
+	return err == nil || !isNotFound(err) && s.nodes.lately(n.GetName())
+}
+
+// register commits a registration if it changes anything. If that raises the cluster's feature
+// level, it repeats with the fields that the new level allows.
+func (s *Service) register(ctx context.Context, in *metapb.RegisterNodeRequest) error {
+	for {
+		v, node := s.machine.View(), in.GetNode()
+		setMaxFileSizes(v, in.GetDisks(), in.GetMaxFileSizes())
+		if node != nil {
+			node = proto.CloneOf(node)
+			node.Up, node.SeenAt, node.Role = false, 0, metapb.Node_ROLE_UNSPECIFIED
+			if v.Level() < metadata.LevelServers {
+				node.Directory = ""
+			}
+		}
+		put := &metapb.PutNode{Node: node, Disks: in.GetDisks(), MovedDisks: s.moved(v, node.GetName(), in.GetDisks())}
+		if !sameNode(v, put) {
+			if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutNode{PutNode: put}}); err != nil {
+				return err
+			}
+		}
+		if s.machine.View().Level() <= v.Level() {
+			return nil
+		}
+	}
+}
+
+// moved returns the disks that may change nodes because their previous node is down.
+func (s *Service) moved(v *metadata.View, node string, disks []*metapb.Disk) []string {
+	var ids []string
+	for _, d := range disks {
+		if old := diskOf(v, d.GetId()).GetNode(); old != "" && old != node && !s.nodes.lately(old) {
+			ids = append(ids, d.GetId())
+		}
+	}
+	return ids
+}
+
+// sameNode reports whether a registration contains no significant change.
+func sameNode(v *metadata.View, put *metapb.PutNode) bool {
+	node := put.GetNode()
+	if node == nil {
+		return false
+	}
+	if !proto.Equal(v.Node(node.GetName()), node) {
+		return false
+	}
+	known := 0
+	for _, d := range v.Disks() {
+		if d.GetNode() == node.GetName() {
+			known++
+		}
+	}
+	return known == len(put.GetDisks()) && sameDisks(v, node.GetName(), put.GetDisks())
+}
+
+// sameDisks reports whether the disks are unchanged, ignoring changes in free space below 1% of
+// capacity.
+func sameDisks(v *metadata.View, node string, disks []*metapb.Disk) bool {
+	for _, d := range disks {
+		old := diskOf(v, d.GetId())
+		if old == nil {
+			return false
+		}
+		next := proto.CloneOf(d)
+		next.Node = node
+		metadata.KeepMarks(old, next) // the return of a lost disk is a change
+		moved := next.GetAvailable() - old.GetAvailable()
+		if max(moved, -moved) < old.GetCapacity()/100 {
+			next.Available = old.GetAvailable()
+		}
+		if !proto.Equal(old, next) {
+			return false
+		}
+	}
+	return true
+}
+
+// ReportDisks implements the API; it is a node's heartbeat, too.
+func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest) (*metapb.ReportDisksResponse, error) {
+	v, err := s.cluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	node := v.Node(in.GetNode())
+	if node == nil {
+		return nil, fmt.Errorf("%w: node %.300q is not registered", block.ErrNotFound, in.GetNode())
+	}
+	if p := in.GetProcess(); p != "" && p != node.GetProcess() {
+		return nil, fmt.Errorf("%w: server process %.300q of node %q is not the registered one", block.ErrNotFound, p, in.GetNode())
+	}
+	setMaxFileSizes(v, in.GetDisks(), in.GetMaxFileSizes())
+	if !sameDisks(v, in.GetNode(), in.GetDisks()) {
+		put := &metapb.PutDisks{Node: in.GetNode(), Disks: in.GetDisks()}
+		if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: put}}); err != nil {
+			return nil, err
+		}
+	}
+	v = s.machine.View()
+	s.nodes.heard(v, in.GetNode(), in.GetDisks())
+	s.nodes.complains(v, in.GetNode(), in.GetConditions())
+	s.copying.heard(in.GetNode(), busyNodes(v, in), s.config.Clock())
+	return &metapb.ReportDisksResponse{UsageVersion: s.nodes.usage.apply(v, in)}, nil
+}

@@ -1,0 +1,139 @@
+package replica
+
+import (
+	"errors"
+	"fmt"
+	"path/filepath"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image"
+)
+
+var errHangs = fmt.Errorf("%w: the disk is not responding; it will be used when it responds", block.ErrUnavailable)
+
+// openAll opens the disks and returns the errors that need the operator.
+func (s *Store) openAll() error {
+	var wg sync.WaitGroup
+	for _, sl := range s.slots {
+		opened := make(chan error, 1)
+		sl.late = opened
+		wg.Go(func() { opened <- s.openSlot(sl) })
+	}
+	within(openLimit, &wg)
+	var errs []error
+	for _, sl := range s.slots {
+		select {
+		case err := <-sl.late:
+			sl.late = nil
+			if err != nil && !transient(err) {
+				errs = append(errs, err)
+			}
+		default:
+			s.cfg.Log.Error("disk cannot be used", "path", sl.path, "err", errHangs)
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// within waits for goroutines that may hang on a disk forever. It returns false on timeout.
+func within(limit time.Duration, wg *sync.WaitGroup) bool {
+	ended := make(chan struct{})
+	go func() { wg.Wait(); close(ended) }()
+	select {
+	case <-ended:
+		return true
+	case <-time.After(limit):
+		return false
+	}
+}
+
+// transient reports whether a disk may become usable without a restart.
+func transient(err error) bool {
+	return errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrUnavailable)
+}
+
+// openSlot opens the disk at the slot's path as the slot's current instance.
+func (s *Store) openSlot(sl *slot) error {
+	d, err := s.openDisk(sl)
+	var u image.Usage
+	if err == nil {
+		u, err = d.Usage()
+		if err != nil {
+			err = errors.Join(fmt.Errorf("disk %s: %w", sl.path, err), d.Close())
+			d = nil
+		}
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	sl.disk, sl.problem, sl.usage = d, err, u
+	if err != nil {
+		sl.claimed = block.DiskID{}
+		s.cfg.Log.Error("disk cannot be used", "path", sl.path, "err", err)
+		return err
+	}
+	sl.id = d.ID()
+	s.cfg.Log.Info("disk opened", "disk_id", d.ID().String(), "path", sl.path, "instance", d.Incarnation().Instance.String())
+	return nil
+}
+
+func (s *Store) openDisk(sl *slot) (*image.Disk, error) {
+	if err := s.cfg.Fault.Hit("disk.open", sl.path); err != nil {
+		return nil, fmt.Errorf("disk %s: %w", sl.path, err)
+	}
+	id, err := image.Probe(s.cfg.FS, sl.path)
+	switch {
+	case errors.Is(err, block.ErrNotFound) && !sl.id.IsZero():
+		return nil, fmt.Errorf("disk %s: %w: expected disk %s here, but found no disk; mount its file system there (the server "+
+			"then opens it automatically), or remove its line from %s if it is permanently lost",
+			sl.path, block.ErrUnavailable, sl.id, filepath.Join(s.cfg.StateDir, knownFile))
+	case errors.Is(err, block.ErrNotFound):
+		id, err = image.Init(s.cfg.FS, sl.path, s.cfg.Cluster, s.cfg.Geometry)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("disk %s: %w", sl.path, err)
+	}
+	if other := s.claim(sl, id.Disk); other != "" {
+		return nil, fmt.Errorf("disk %s: %w: %s is also disk %s; name each disk once, and never copy one onto another",
+			sl.path, block.ErrInUse, other, id.Disk)
+	}
+	reserve, err := s.reserve(sl.path)
+	if err != nil {
+		return nil, fmt.Errorf("disk %s: %w", sl.path, err)
+	}
+	d, err := image.Open(s.cfg.FS, image.Config{
+		Path: sl.path, Cluster: s.cfg.Cluster, Geometry: s.cfg.Geometry, Mode: s.cfg.Mode,
+		Reserve: reserve, InstanceFile: filepath.Join(s.cfg.StateDir, "disk-"+id.Disk.String()+".json"),
+		Ended: sl.ended, Boot: s.cfg.Boot, Process: s.cfg.Process, Log: s.cfg.Log, Fault: s.cfg.Fault,
+	})
+	if err != nil {
+		return nil, fmt.Errorf("disk %s: %w", sl.path, err)
+	}
+	return d, nil
+}
+
+// claim assigns a disk to the slot, or returns the path of another slot that already has it.
+func (s *Store) claim(sl *slot, id block.DiskID) string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, other := range s.slots {
+		if other != sl && other.claimed == id {
+			return other.path
+		}
+	}
+	sl.claimed = id
+	return ""
+}
+
+// reserve keeps 2 % of a disk, at most 1 GiB, for index records, renames and operations that free
+// space, all of which must work on a full disk.
+func (s *Store) reserve(path string) (int64, error) {
+	dir, err := s.cfg.FS.OpenDir(path)
+	if err != nil {
+		return 0, err
+	}
+	defer dir.Close()
+	sp, err := dir.Space()
+	return min(sp.Capacity/50, 1<<30), err
+}
