@@ -143,6 +143,8 @@ func checkVolume(v *View, vol *volume) error {
 		return broken("volume %q has format %s and rack %q at level %d", vol.Name, vol.Format, vol.Rack, v.level)
 	case v.level < LevelTerms && strings.ContainsAny(vol.Name, space):
 		return broken("the name of volume %q is not allowed at level %d", vol.Name, v.level)
+	case v.level < LevelPlanner && g.GetPinned():
+		return broken("the primary of volume %q is pinned at level %d", vol.Name, v.level)
 	case vol.Size > vol.WantedSize:
 		return broken("volume %q has %d bytes and wants only %d", vol.Name, vol.Size, vol.WantedSize)
 	case vol.Version == 0 || vol.CacheEpoch == 0:

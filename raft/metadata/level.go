@@ -113,7 +113,7 @@ var features = []feature{
 		return slices.ContainsFunc(disksIn(c), func(d *metapb.Disk) bool { return d.GetMaxFileSize() != 0 })
 	}},
 	{LevelPlanner, "rebalancing", func(c *metapb.Command) bool {
-		return c.GetPlanMoves() != nil || c.GetSetRebalance() != nil || c.GetFenced().GetLeave().GetFull() ||
+		return c.GetPlanMoves() != nil || c.GetSetRebalance() != nil || c.GetPinPrimary() != nil || c.GetFenced().GetLeave().GetFull() ||
 			slices.ContainsFunc(slices.Concat(membersIn(c), c.GetFenced().GetMoveRun().GetMembers()), (*metapb.Member).GetFull)
 	}},
 	{LevelPlanner, "policy changes", func(c *metapb.Command) bool {

@@ -29,6 +29,7 @@ func (d *draft) grantPrimary(c *metapb.GrantPrimary) (*metapb.Grant, error) {
 	}
 	next := v.changed()
 	next.grant = &metapb.Grant{Generation: v.grant.GetGeneration() + 1, Node: c.Node, Process: c.Process, Orderly: c.Resigned > 0}
+	next.grant.Pinned = v.grant.GetPinned() && v.grant.Node == c.Node
 	d.pruneMembers(next)
 	d.store(next)
 	why := ""
@@ -37,6 +38,28 @@ func (d *draft) grantPrimary(c *metapb.GrantPrimary) (*metapb.Grant, error) {
 	}
 	d.emitVolume(PrimaryGranted, next, c.Node, "node %q is the primary of volume %q in generation %d%s", c.Node, v.Name, next.grant.Generation, why)
 	return next.grant, nil
+}
+
+// pinPrimary records that an operator chose a volume's primary. The pin ends with a grant to
+// another node.
+func (d *draft) pinPrimary(c *metapb.PinPrimary) (*metapb.Grant, error) {
+	v, err := d.find(c.VolumeId)
+	if err != nil {
+		return nil, err
+	}
+	if err := v.finished(); err != nil {
+		return nil, err
+	}
+	if v.unserved() || v.grant.Node != c.Node {
+		return nil, fmt.Errorf("%w: node %.300q is not the primary of volume %q", block.ErrStale, c.Node, v.Name)
+	}
+	if !v.grant.Pinned {
+		v = v.changed()
+		v.grant = proto.CloneOf(v.grant)
+		v.grant.Pinned = true
+		d.store(v)
+	}
+	return v.grant, nil
 }
 
 // applyFenced applies a primary's command. Each success raises the version, so

@@ -130,6 +130,8 @@ func (d *draft) apply(c *metapb.Command) (proto.Message, error) {
 		return result(d.detachVolume(k.DetachVolume))
 	case *metapb.Command_GrantPrimary:
 		return result(d.grantPrimary(k.GrantPrimary))
+	case *metapb.Command_PinPrimary:
+		return result(d.pinPrimary(k.PinPrimary))
 	case *metapb.Command_Fenced:
 		return result(d.applyFenced(k.Fenced))
 	case *metapb.Command_RecordEvent:

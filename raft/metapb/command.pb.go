@@ -106,6 +106,7 @@ type Command struct {
 	//	*Command_SetDiskType
 	//	*Command_AddDisk
 	//	*Command_RemoveDisk
+	//	*Command_PinPrimary
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -369,6 +370,15 @@ func (x *Command) GetRemoveDisk() *RemoveDisk {
 	return nil
 }
 
+func (x *Command) GetPinPrimary() *PinPrimary {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_PinPrimary); ok {
+			return x.PinPrimary
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -465,6 +475,10 @@ type Command_RemoveDisk struct {
 	RemoveDisk *RemoveDisk `protobuf:"bytes,32,opt,name=remove_disk,json=removeDisk,proto3,oneof"`
 }
 
+type Command_PinPrimary struct {
+	PinPrimary *PinPrimary `protobuf:"bytes,33,opt,name=pin_primary,json=pinPrimary,proto3,oneof"`
+}
+
 func (*Command_InitCluster) isCommand_Kind() {}
 
 func (*Command_PutNode) isCommand_Kind() {}
@@ -510,6 +524,8 @@ func (*Command_SetDiskType) isCommand_Kind() {}
 func (*Command_AddDisk) isCommand_Kind() {}
 
 func (*Command_RemoveDisk) isCommand_Kind() {}
+
+func (*Command_PinPrimary) isCommand_Kind() {}
 
 type InitCluster struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -2012,6 +2028,59 @@ func (x *RemoveDisk) GetDiskId() string {
 	return ""
 }
 
+// Pins the grant, which must be that of the node. Since level 9.
+type PinPrimary struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PinPrimary) Reset() {
+	*x = PinPrimary{}
+	mi := &file_command_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PinPrimary) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PinPrimary) ProtoMessage() {}
+
+func (x *PinPrimary) ProtoReflect() protoreflect.Message {
+	mi := &file_command_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PinPrimary.ProtoReflect.Descriptor instead.
+func (*PinPrimary) Descriptor() ([]byte, []int) {
+	return file_command_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *PinPrimary) GetVolumeId() string {
+	if x != nil {
+		return x.VolumeId
+	}
+	return ""
+}
+
+func (x *PinPrimary) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
 type RecordEvent struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Event         *Event                 `protobuf:"bytes,1,opt,name=event,proto3" json:"event,omitempty"`
@@ -2021,7 +2090,7 @@ type RecordEvent struct {
 
 func (x *RecordEvent) Reset() {
 	*x = RecordEvent{}
-	mi := &file_command_proto_msgTypes[24]
+	mi := &file_command_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2033,7 +2102,7 @@ func (x *RecordEvent) String() string {
 func (*RecordEvent) ProtoMessage() {}
 
 func (x *RecordEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[24]
+	mi := &file_command_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2046,7 +2115,7 @@ func (x *RecordEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordEvent.ProtoReflect.Descriptor instead.
 func (*RecordEvent) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{24}
+	return file_command_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RecordEvent) GetEvent() *Event {
@@ -2060,7 +2129,7 @@ var File_command_proto protoreflect.FileDescriptor
 
 const file_command_proto_rawDesc = "" +
 	"\n" +
-	"\rcommand.proto\x12\tgabion.v1\x1a\robjects.proto\"\x81\v\n" +
+	"\rcommand.proto\x12\tgabion.v1\x1a\robjects.proto\"\xbb\v\n" +
 	"\aCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12;\n" +
@@ -2094,7 +2163,9 @@ const file_command_proto_rawDesc = "" +
 	"\rset_disk_type\x18\x1e \x01(\v2\x16.gabion.v1.SetDiskTypeH\x00R\vsetDiskType\x12/\n" +
 	"\badd_disk\x18\x1f \x01(\v2\x12.gabion.v1.AddDiskH\x00R\aaddDisk\x128\n" +
 	"\vremove_disk\x18  \x01(\v2\x15.gabion.v1.RemoveDiskH\x00R\n" +
-	"removeDiskB\x06\n" +
+	"removeDisk\x128\n" +
+	"\vpin_primary\x18! \x01(\v2\x15.gabion.v1.PinPrimaryH\x00R\n" +
+	"pinPrimaryB\x06\n" +
 	"\x04kind\"\x98\x01\n" +
 	"\vInitCluster\x12\x1d\n" +
 	"\n" +
@@ -2209,7 +2280,11 @@ const file_command_proto_rawDesc = "" +
 	"\x04type\x18\x04 \x01(\tR\x04type\"%\n" +
 	"\n" +
 	"RemoveDisk\x12\x17\n" +
-	"\adisk_id\x18\x01 \x01(\tR\x06diskId\"5\n" +
+	"\adisk_id\x18\x01 \x01(\tR\x06diskId\"=\n" +
+	"\n" +
+	"PinPrimary\x12\x1b\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x12\n" +
+	"\x04node\x18\x02 \x01(\tR\x04node\"5\n" +
 	"\vRecordEvent\x12&\n" +
 	"\x05event\x18\x01 \x01(\v2\x10.gabion.v1.EventR\x05eventB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
@@ -2226,7 +2301,7 @@ func file_command_proto_rawDescGZIP() []byte {
 }
 
 var file_command_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_command_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_command_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_command_proto_goTypes = []any{
 	(MarkDisks_Mark)(0),         // 0: gabion.v1.MarkDisks.Mark
 	(*Command)(nil),             // 1: gabion.v1.Command
@@ -2253,27 +2328,28 @@ var file_command_proto_goTypes = []any{
 	(*SetDiskType)(nil),         // 22: gabion.v1.SetDiskType
 	(*AddDisk)(nil),             // 23: gabion.v1.AddDisk
 	(*RemoveDisk)(nil),          // 24: gabion.v1.RemoveDisk
-	(*RecordEvent)(nil),         // 25: gabion.v1.RecordEvent
-	(*Node)(nil),                // 26: gabion.v1.Node
-	(*Disk)(nil),                // 27: gabion.v1.Disk
-	(*Policy)(nil),              // 28: gabion.v1.Policy
-	(*Attachment)(nil),          // 29: gabion.v1.Attachment
-	(*Fence)(nil),               // 30: gabion.v1.Fence
-	(*Takeover)(nil),            // 31: gabion.v1.Takeover
-	(*CommitRuns)(nil),          // 32: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),         // 33: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),       // 34: gabion.v1.ConfirmDetach
-	(*Leave)(nil),               // 35: gabion.v1.Leave
-	(*Join)(nil),                // 36: gabion.v1.Join
-	(*MoveRun)(nil),             // 37: gabion.v1.MoveRun
-	(*TakeCut)(nil),             // 38: gabion.v1.TakeCut
-	(*FinishCut)(nil),           // 39: gabion.v1.FinishCut
-	(*DropReplica)(nil),         // 40: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil), // 41: gabion.v1.ConfirmWriteThrough
-	(Volume_Format)(0),          // 42: gabion.v1.Volume.Format
-	(*Consumer)(nil),            // 43: gabion.v1.Consumer
-	(*Move)(nil),                // 44: gabion.v1.Move
-	(*Event)(nil),               // 45: gabion.v1.Event
+	(*PinPrimary)(nil),          // 25: gabion.v1.PinPrimary
+	(*RecordEvent)(nil),         // 26: gabion.v1.RecordEvent
+	(*Node)(nil),                // 27: gabion.v1.Node
+	(*Disk)(nil),                // 28: gabion.v1.Disk
+	(*Policy)(nil),              // 29: gabion.v1.Policy
+	(*Attachment)(nil),          // 30: gabion.v1.Attachment
+	(*Fence)(nil),               // 31: gabion.v1.Fence
+	(*Takeover)(nil),            // 32: gabion.v1.Takeover
+	(*CommitRuns)(nil),          // 33: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),         // 34: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 35: gabion.v1.ConfirmDetach
+	(*Leave)(nil),               // 36: gabion.v1.Leave
+	(*Join)(nil),                // 37: gabion.v1.Join
+	(*MoveRun)(nil),             // 38: gabion.v1.MoveRun
+	(*TakeCut)(nil),             // 39: gabion.v1.TakeCut
+	(*FinishCut)(nil),           // 40: gabion.v1.FinishCut
+	(*DropReplica)(nil),         // 41: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 42: gabion.v1.ConfirmWriteThrough
+	(Volume_Format)(0),          // 43: gabion.v1.Volume.Format
+	(*Consumer)(nil),            // 44: gabion.v1.Consumer
+	(*Move)(nil),                // 45: gabion.v1.Move
+	(*Event)(nil),               // 46: gabion.v1.Event
 }
 var file_command_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.Command.init_cluster:type_name -> gabion.v1.InitCluster
@@ -2286,7 +2362,7 @@ var file_command_proto_depIdxs = []int32{
 	9,  // 7: gabion.v1.Command.detach_volume:type_name -> gabion.v1.DetachVolume
 	10, // 8: gabion.v1.Command.grant_primary:type_name -> gabion.v1.GrantPrimary
 	11, // 9: gabion.v1.Command.fenced:type_name -> gabion.v1.FencedCommand
-	25, // 10: gabion.v1.Command.record_event:type_name -> gabion.v1.RecordEvent
+	26, // 10: gabion.v1.Command.record_event:type_name -> gabion.v1.RecordEvent
 	12, // 11: gabion.v1.Command.set_format:type_name -> gabion.v1.SetFormat
 	13, // 12: gabion.v1.Command.put_consumer:type_name -> gabion.v1.PutConsumer
 	14, // 13: gabion.v1.Command.remove_node:type_name -> gabion.v1.RemoveNode
@@ -2299,35 +2375,36 @@ var file_command_proto_depIdxs = []int32{
 	22, // 20: gabion.v1.Command.set_disk_type:type_name -> gabion.v1.SetDiskType
 	23, // 21: gabion.v1.Command.add_disk:type_name -> gabion.v1.AddDisk
 	24, // 22: gabion.v1.Command.remove_disk:type_name -> gabion.v1.RemoveDisk
-	26, // 23: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
-	27, // 24: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
-	27, // 25: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
-	28, // 26: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
-	29, // 27: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
-	30, // 28: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
-	31, // 29: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
-	32, // 30: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
-	33, // 31: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
-	34, // 32: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	35, // 33: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
-	36, // 34: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
-	37, // 35: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
-	38, // 36: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
-	39, // 37: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
-	40, // 38: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
-	41, // 39: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	42, // 40: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
-	43, // 41: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
-	0,  // 42: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
-	18, // 43: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
-	44, // 44: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
-	28, // 45: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
-	45, // 46: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
-	47, // [47:47] is the sub-list for method output_type
-	47, // [47:47] is the sub-list for method input_type
-	47, // [47:47] is the sub-list for extension type_name
-	47, // [47:47] is the sub-list for extension extendee
-	0,  // [0:47] is the sub-list for field type_name
+	25, // 23: gabion.v1.Command.pin_primary:type_name -> gabion.v1.PinPrimary
+	27, // 24: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
+	28, // 25: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
+	28, // 26: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
+	29, // 27: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
+	30, // 28: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
+	31, // 29: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
+	32, // 30: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
+	33, // 31: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
+	34, // 32: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
+	35, // 33: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	36, // 34: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
+	37, // 35: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
+	38, // 36: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
+	39, // 37: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
+	40, // 38: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
+	41, // 39: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
+	42, // 40: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	43, // 41: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
+	44, // 42: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
+	0,  // 43: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
+	18, // 44: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
+	45, // 45: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
+	29, // 46: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
+	46, // 47: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
+	48, // [48:48] is the sub-list for method output_type
+	48, // [48:48] is the sub-list for method input_type
+	48, // [48:48] is the sub-list for extension type_name
+	48, // [48:48] is the sub-list for extension extendee
+	0,  // [0:48] is the sub-list for field type_name
 }
 
 func init() { file_command_proto_init() }
@@ -2360,6 +2437,7 @@ func file_command_proto_init() {
 		(*Command_SetDiskType)(nil),
 		(*Command_AddDisk)(nil),
 		(*Command_RemoveDisk)(nil),
+		(*Command_PinPrimary)(nil),
 	}
 	file_command_proto_msgTypes[10].OneofWrappers = []any{
 		(*FencedCommand_Takeover)(nil),
@@ -2381,7 +2459,7 @@ func file_command_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_command_proto_rawDesc), len(file_command_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   25,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -207,8 +207,10 @@ type CutVolumeRequest struct {
 	// A size of 0 and unset policy fields are inherited from the source.
 	Volume   *CreateVolumeRequest `protobuf:"bytes,2,opt,name=volume,proto3" json:"volume,omitempty"`
 	Snapshot bool                 `protobuf:"varint,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // create a read-only snapshot; size and policy must be unset
-	// Unset policy fields and the rack are chosen as for a new volume, not inherited.
+	// Unset policy fields and the rack are chosen as for a new volume. Only the block size and the
+	// file system are inherited. Ignored for snapshots, and below level 9.
 	AsNew         bool `protobuf:"varint,4,opt,name=as_new,json=asNew,proto3" json:"as_new,omitempty"`
+	AnyDiskType   bool `protobuf:"varint,5,opt,name=any_disk_type,json=anyDiskType,proto3" json:"any_disk_type,omitempty"` // a clone does not inherit its source's disk type
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -267,6 +269,13 @@ func (x *CutVolumeRequest) GetSnapshot() bool {
 func (x *CutVolumeRequest) GetAsNew() bool {
 	if x != nil {
 		return x.AsNew
+	}
+	return false
+}
+
+func (x *CutVolumeRequest) GetAnyDiskType() bool {
+	if x != nil {
+		return x.AnyDiskType
 	}
 	return false
 }
@@ -478,7 +487,7 @@ type Place struct {
 	LeftAt        int64                  `protobuf:"varint,5,opt,name=left_at,json=leftAt,proto3" json:"left_at,omitempty"` // when the replica was marked out, if it is out and the time is known
 	Used          int64                  `protobuf:"varint,6,opt,name=used,proto3" json:"used,omitempty"`                   // bytes that the replica uses, as last reported by the node
 	Runs          int64                  `protobuf:"varint,7,opt,name=runs,proto3" json:"runs,omitempty"`                   // number of the volume's extent groups on the disk
-	Exclusive     int64                  `protobuf:"varint,8,opt,name=exclusive,proto3" json:"exclusive,omitempty"`         // the part of used that no other volume shares
+	Exclusive     *int64                 `protobuf:"varint,8,opt,name=exclusive,proto3,oneof" json:"exclusive,omitempty"`   // the part of used that no other volume shares, if measured
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -563,8 +572,8 @@ func (x *Place) GetRuns() int64 {
 }
 
 func (x *Place) GetExclusive() int64 {
-	if x != nil {
-		return x.Exclusive
+	if x != nil && x.Exclusive != nil {
+		return *x.Exclusive
 	}
 	return 0
 }
@@ -2531,6 +2540,7 @@ type ReportDisksRequest struct {
 	UsageVersion  uint64                 `protobuf:"varint,8,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"`                                          // of the node's usage once contents are applied
 	Traits        map[string]*DiskTraits `protobuf:"bytes,9,rep,name=traits,proto3" json:"traits,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by disk id
 	BusyDisks     []string               `protobuf:"bytes,10,rep,name=busy_disks,json=busyDisks,proto3" json:"busy_disks,omitempty"`                                                   // of any node, that this node's clients use now; at most 1,024
+	Unready       bool                   `protobuf:"varint,11,opt,name=unready,proto3" json:"unready,omitempty"`                                                                       // the server is starting or stopping
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2633,6 +2643,13 @@ func (x *ReportDisksRequest) GetBusyDisks() []string {
 		return x.BusyDisks
 	}
 	return nil
+}
+
+func (x *ReportDisksRequest) GetUnready() bool {
+	if x != nil {
+		return x.Unready
+	}
+	return false
 }
 
 // The space used by the replicas on a disk.
@@ -3099,7 +3116,9 @@ func (x *ResignResponse) GetNode() string {
 type HandOverRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
-	To            string                 `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"` // as in ResignRequest
+	To            string                 `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"`                              // as in ResignRequest
+	Why           string                 `protobuf:"bytes,3,opt,name=why,proto3" json:"why,omitempty"`                            // as in ResignRequest
+	IfSmooth      bool                   `protobuf:"varint,4,opt,name=if_smooth,json=ifSmooth,proto3" json:"if_smooth,omitempty"` // decline if clients might notice more than a short pause
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3146,6 +3165,20 @@ func (x *HandOverRequest) GetTo() string {
 		return x.To
 	}
 	return ""
+}
+
+func (x *HandOverRequest) GetWhy() string {
+	if x != nil {
+		return x.Why
+	}
+	return ""
+}
+
+func (x *HandOverRequest) GetIfSmooth() bool {
+	if x != nil {
+		return x.IfSmooth
+	}
+	return false
 }
 
 type HandOverResponse struct {
@@ -4185,12 +4218,13 @@ const file_metadata_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12)\n" +
 	"\x06policy\x18\x03 \x01(\v2\x11.gabion.v1.PolicyR\x06policy\x12\x14\n" +
-	"\x05racks\x18\x04 \x03(\tR\x05racks\"\xab\x01\n" +
+	"\x05racks\x18\x04 \x03(\tR\x05racks\"\xcf\x01\n" +
 	"\x10CutVolumeRequest\x12,\n" +
 	"\x06source\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06source\x126\n" +
 	"\x06volume\x18\x02 \x01(\v2\x1e.gabion.v1.CreateVolumeRequestR\x06volume\x12\x1a\n" +
 	"\bsnapshot\x18\x03 \x01(\bR\bsnapshot\x12\x15\n" +
-	"\x06as_new\x18\x04 \x01(\bR\x05asNew\"/\n" +
+	"\x06as_new\x18\x04 \x01(\bR\x05asNew\x12\"\n" +
+	"\rany_disk_type\x18\x05 \x01(\bR\vanyDiskType\"/\n" +
 	"\tVolumeRef\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"@\n" +
@@ -4206,7 +4240,7 @@ const file_metadata_proto_rawDesc = "" +
 	"conditions\x18\x06 \x03(\v2\x14.gabion.v1.ConditionR\n" +
 	"conditions\x12(\n" +
 	"\x06places\x18\a \x03(\v2\x10.gabion.v1.PlaceR\x06places\x12#\n" +
-	"\x04move\x18\b \x01(\v2\x0f.gabion.v1.MoveR\x04move\"\xb6\x01\n" +
+	"\x04move\x18\b \x01(\v2\x0f.gabion.v1.MoveR\x04move\"\xc9\x01\n" +
 	"\x05Place\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04rack\x18\x02 \x01(\tR\x04rack\x12\x12\n" +
@@ -4214,8 +4248,10 @@ const file_metadata_proto_rawDesc = "" +
 	"\x04away\x18\x04 \x01(\bR\x04away\x12\x17\n" +
 	"\aleft_at\x18\x05 \x01(\x03R\x06leftAt\x12\x12\n" +
 	"\x04used\x18\x06 \x01(\x03R\x04used\x12\x12\n" +
-	"\x04runs\x18\a \x01(\x03R\x04runs\x12\x1c\n" +
-	"\texclusive\x18\b \x01(\x03R\texclusive\"\x97\x01\n" +
+	"\x04runs\x18\a \x01(\x03R\x04runs\x12!\n" +
+	"\texclusive\x18\b \x01(\x03H\x00R\texclusive\x88\x01\x01B\f\n" +
+	"\n" +
+	"_exclusive\"\x97\x01\n" +
 	"\x12ListVolumesRequest\x12\x1f\n" +
 	"\vmax_entries\x18\x01 \x01(\x05R\n" +
 	"maxEntries\x12%\n" +
@@ -4365,7 +4401,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
 	"\vextent_size\x18\x02 \x01(\x03R\n" +
-	"extentSize\"\xe3\x04\n" +
+	"extentSize\"\xfd\x04\n" +
 	"\x12ReportDisksRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
 	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x124\n" +
@@ -4381,7 +4417,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\x06traits\x18\t \x03(\v2).gabion.v1.ReportDisksRequest.TraitsEntryR\x06traits\x12\x1d\n" +
 	"\n" +
 	"busy_disks\x18\n" +
-	" \x03(\tR\tbusyDisks\x1a?\n" +
+	" \x03(\tR\tbusyDisks\x12\x18\n" +
+	"\aunready\x18\v \x01(\bR\aunready\x1a?\n" +
 	"\x11MaxFileSizesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1aP\n" +
@@ -4421,10 +4458,12 @@ const file_metadata_proto_rawDesc = "" +
 	"\x03why\x18\x04 \x01(\tR\x03why\x12\x18\n" +
 	"\aorderly\x18\x05 \x01(\bR\aorderly\"$\n" +
 	"\x0eResignResponse\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\">\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\"m\n" +
 	"\x0fHandOverRequest\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x0e\n" +
-	"\x02to\x18\x02 \x01(\tR\x02to\"\x12\n" +
+	"\x02to\x18\x02 \x01(\tR\x02to\x12\x10\n" +
+	"\x03why\x18\x03 \x01(\tR\x03why\x12\x1b\n" +
+	"\tif_smooth\x18\x04 \x01(\bR\bifSmooth\"\x12\n" +
 	"\x10HandOverResponse\"-\n" +
 	"\x0eReadMapRequest\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\"2\n" +
@@ -4875,6 +4914,7 @@ func file_metadata_proto_init() {
 	file_objects_proto_init()
 	file_rebalance_proto_init()
 	file_usage_proto_init()
+	file_metadata_proto_msgTypes[5].OneofWrappers = []any{}
 	file_metadata_proto_msgTypes[60].OneofWrappers = []any{
 		(*ProposeRequest_Takeover)(nil),
 		(*ProposeRequest_CommitRuns)(nil),

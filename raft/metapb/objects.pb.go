@@ -611,8 +611,10 @@ type Volume struct {
 	WantedPolicy *Policy `protobuf:"bytes,15,opt,name=wanted_policy,json=wantedPolicy,proto3" json:"wanted_policy,omitempty"`
 	// The id of the volume that its chain of sources began with. Empty if it has no source, or was
 	// created below level 9.
-	Family        string `protobuf:"bytes,16,opt,name=family,proto3" json:"family,omitempty"`
-	Exclusive     int64  `protobuf:"varint,17,opt,name=exclusive,proto3" json:"exclusive,omitempty"` // the part of used that no other volume shares; not replicated
+	Family string `protobuf:"bytes,16,opt,name=family,proto3" json:"family,omitempty"`
+	// The part of used that no other volume shares; not replicated. Absent unless it has been
+	// measured for every replica.
+	Exclusive     *int64 `protobuf:"varint,17,opt,name=exclusive,proto3,oneof" json:"exclusive,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -760,8 +762,8 @@ func (x *Volume) GetFamily() string {
 }
 
 func (x *Volume) GetExclusive() int64 {
-	if x != nil {
-		return x.Exclusive
+	if x != nil && x.Exclusive != nil {
+		return *x.Exclusive
 	}
 	return 0
 }
@@ -1179,6 +1181,7 @@ type Grant struct {
 	// The previous primary handed over in order, and no earlier primary can still serve reads. Since
 	// level 6.
 	Orderly       bool `protobuf:"varint,5,opt,name=orderly,proto3" json:"orderly,omitempty"`
+	Pinned        bool `protobuf:"varint,6,opt,name=pinned,proto3" json:"pinned,omitempty"` // an operator chose this node, so the balancer leaves it. Since level 9
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1244,6 +1247,13 @@ func (x *Grant) GetOpened() bool {
 func (x *Grant) GetOrderly() bool {
 	if x != nil {
 		return x.Orderly
+	}
+	return false
+}
+
+func (x *Grant) GetPinned() bool {
+	if x != nil {
+		return x.Pinned
 	}
 	return false
 }
@@ -2599,7 +2609,7 @@ const file_objects_proto_rawDesc = "" +
 	"\x06OnFull\x12\x17\n" +
 	"\x13ON_FULL_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04WAIT\x10\x01\x12\t\n" +
-	"\x05ERROR\x10\x02\"\xcc\x04\n" +
+	"\x05ERROR\x10\x02\"\xdf\x04\n" +
 	"\x06Volume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -2620,13 +2630,15 @@ const file_objects_proto_rawDesc = "" +
 	"\bsnapshot\x18\r \x01(\bR\bsnapshot\x12\x12\n" +
 	"\x04cuts\x18\x0e \x03(\tR\x04cuts\x126\n" +
 	"\rwanted_policy\x18\x0f \x01(\v2\x11.gabion.v1.PolicyR\fwantedPolicy\x12\x16\n" +
-	"\x06family\x18\x10 \x01(\tR\x06family\x12\x1c\n" +
-	"\texclusive\x18\x11 \x01(\x03R\texclusive\"A\n" +
+	"\x06family\x18\x10 \x01(\tR\x06family\x12!\n" +
+	"\texclusive\x18\x11 \x01(\x03H\x00R\texclusive\x88\x01\x01\"A\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04NONE\x10\x01\x12\v\n" +
 	"\aSTARTED\x10\x02\x12\b\n" +
-	"\x04DONE\x10\x03\"\x8d\x02\n" +
+	"\x04DONE\x10\x03B\f\n" +
+	"\n" +
+	"_exclusive\"\x8d\x02\n" +
 	"\x04Move\x12\x1b\n" +
 	"\tfrom_disk\x18\x01 \x01(\tR\bfromDisk\x12\x17\n" +
 	"\ato_disk\x18\x02 \x01(\tR\x06toDisk\x12\x12\n" +
@@ -2672,7 +2684,7 @@ const file_objects_proto_rawDesc = "" +
 	"\x04rack\x18\x02 \x01(\tR\x04rack\x12\x1f\n" +
 	"\vmax_volumes\x18\x03 \x01(\rR\n" +
 	"maxVolumes\x12#\n" +
-	"\rregistered_at\x18\x04 \x01(\x03R\fregisteredAt\"\x87\x01\n" +
+	"\rregistered_at\x18\x04 \x01(\x03R\fregisteredAt\"\x9f\x01\n" +
 	"\x05Grant\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x01 \x01(\x04R\n" +
@@ -2680,7 +2692,8 @@ const file_objects_proto_rawDesc = "" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x18\n" +
 	"\aprocess\x18\x03 \x01(\tR\aprocess\x12\x16\n" +
 	"\x06opened\x18\x04 \x01(\bR\x06opened\x12\x18\n" +
-	"\aorderly\x18\x05 \x01(\bR\aorderly\"1\n" +
+	"\aorderly\x18\x05 \x01(\bR\aorderly\x12\x16\n" +
+	"\x06pinned\x18\x06 \x01(\bR\x06pinned\"1\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x12\x14\n" +
 	"\x05disks\x18\x02 \x03(\tR\x05disks\"W\n" +
@@ -2891,6 +2904,7 @@ func file_objects_proto_init() {
 	if File_objects_proto != nil {
 		return
 	}
+	file_objects_proto_msgTypes[1].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
