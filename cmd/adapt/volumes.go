@@ -28,7 +28,7 @@ func (v Volumes) CreateVolume(ctx context.Context, w controller.Wish) (controlle
 	if w.Source.IsZero() {
 		r, err = v.API.CreateVolume(ctx, in)
 	} else {
-		r, err = v.API.CutVolume(ctx, &metapb.CutVolumeRequest{Source: byID(w.Source), Volume: in, Snapshot: w.Snapshot})
+		r, err = v.API.CutVolume(ctx, &metapb.CutVolumeRequest{Source: byID(w.Source), Volume: in, Snapshot: w.Snapshot, AsNew: !w.Snapshot})
 	}
 	if err != nil {
 		return controller.Volume{}, err
@@ -89,6 +89,11 @@ func (v Volumes) ListVolumes(ctx context.Context, q controller.Query) (controlle
 		}
 		out.Nodes = nodesOf(r.GetAttachments(), vol.GetId())
 		out.Trouble = trouble["volume "+vol.GetName()]
+		if have, want := vol.GetPolicy().GetReplicas(), vol.Wanted().GetReplicas(); have < want && out.Trouble == nil { // the status names only some volumes
+			out.Trouble = append(out.Trouble, troubleFrom(&metapb.Condition{
+				Problem: fmt.Sprintf("It is degraded: it has %d of %d replicas.", have, want), Remedy: "`gabion rebalance` shows the progress of the others.",
+			}))
+		}
 		page.Volumes = append(page.Volumes, out)
 	}
 	return page, nil
@@ -146,7 +151,7 @@ func volumeFrom(v *metapb.Volume) (controller.Volume, error) {
 	if err != nil {
 		return controller.Volume{}, fmt.Errorf("%w: invalid response from the metadata service: %w", block.ErrCorrupt, err)
 	}
-	out := controller.Volume{ID: id, Name: v.GetName(), Size: v.GetWantedSize(), Policy: controller.PolicyFromProto(v.GetPolicy()), Rack: v.GetRack(), Snapshot: v.GetSnapshot()}
+	out := controller.Volume{ID: id, Name: v.GetName(), Size: v.GetWantedSize(), Policy: controller.PolicyFromProto(v.Wanted()), Rack: v.GetRack(), Snapshot: v.GetSnapshot()}
 	if s := v.GetSource(); s != nil {
 		out.Source = controller.Source{TakenAt: time.Unix(0, s.GetTakenAt()), Pending: s.GetPending()}
 		if out.Source.Volume, err = metapb.ParseVolumeID("source", s.GetVolumeId()); err != nil {

@@ -40,7 +40,7 @@ func parse(given map[string]string) (parameters, error) {
 	policy := &metapb.Policy{}
 	for _, key := range slices.Sorted(maps.Keys(given)) {
 		value := given[key]
-		if slices.Contains(metadataKeys, key) {
+		if slices.Contains(metadataKeys, key) || key == "type" && value == metapb.AnyDiskType {
 			continue
 		}
 		if slices.Contains(reserved, key) {

@@ -1,6 +1,7 @@
 package controller
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 
@@ -17,6 +18,7 @@ type Policy struct {
 	OnFull     OnFull
 	BlockSize  uint32 // 512 or 4096
 	FSType     string // empty if unspecified; the service only compares it in a repeated create
+	DiskType   string // empty: any
 }
 
 // Types of the enumerated parameters; "" selects the default.
@@ -41,7 +43,7 @@ const (
 
 // Proto converts the policy to the form that the policy table and the metadata API use.
 func (p Policy) Proto() *metapb.Policy {
-	out := &metapb.Policy{Replicas: p.Replicas, BlockSize: p.BlockSize, FsType: p.FSType}
+	out := &metapb.Policy{Replicas: p.Replicas, BlockSize: p.BlockSize, FsType: p.FSType, DiskType: p.DiskType}
 	out.SetText("spread", string(p.Spread))
 	out.SetText("access", string(p.Access))
 	out.SetText("durability", string(p.Durability))
@@ -59,6 +61,7 @@ func PolicyFromProto(p *metapb.Policy) Policy {
 		OnFull:     OnFull(p.Text("on-full")),
 		BlockSize:  p.GetBlockSize(),
 		FSType:     p.GetFsType(),
+		DiskType:   p.GetDiskType(),
 	}
 }
 
@@ -66,16 +69,10 @@ func PolicyFromProto(p *metapb.Policy) Policy {
 // ignores the file system, which a volume capability may also name.
 func (p Policy) differs(actual Policy) string {
 	p.FSType = ""
-	return describeUnmet(actual.Proto().Differences(p.Proto()))
-}
-
-// describeUnmet formats differences with their StorageClass keys, skipping the parameters that the
-// request leaves unset.
-func describeUnmet(differences []metapb.PolicyDifference) string {
 	var list []string
-	for _, d := range differences {
+	for _, d := range actual.Proto().Differences(p.Proto()) {
 		if d.Requested != "" {
-			list = append(list, fmt.Sprintf("%s is %s, not %s", d.Key, d.Actual, d.Requested))
+			list = append(list, fmt.Sprintf("%s is %s, not %s", d.Key, cmp.Or(d.Actual, "any"), d.Requested))
 		}
 	}
 	return strings.Join(list, ", ")

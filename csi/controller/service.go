@@ -50,8 +50,9 @@ type Wish struct {
 	Policy Policy
 	// Racks lists the racks to reach the volume from, in order of preference; empty means any.
 	Racks []string
-	// Source is the volume or snapshot to clone, or zero. A clone inherits Size and the fields of
-	// Policy that are unset.
+	// Source is the volume or snapshot to clone, or zero. A clone inherits Size, BlockSize and FSType
+	// if they are unset, and otherwise converges to the policy and rack of a new volume. A service
+	// that cannot move its data inherits all unset fields, and refuses another placement.
 	Source   block.VolumeID
 	Snapshot bool // read-only; requires Source, and takes no Size or Policy
 }
@@ -60,8 +61,8 @@ type Wish struct {
 type Volume struct {
 	ID      block.VolumeID
 	Name    string
-	Size    int64 // last requested size in bytes; a resize may be in progress
-	Policy  Policy
+	Size    int64    // last requested size in bytes; a resize may be in progress
+	Policy  Policy   // last requested; the volume may still be converging to it
 	Rack    string   // with AccessRack, the only rack that can use the volume
 	Nodes   []string // attached nodes
 	Trouble []Trouble

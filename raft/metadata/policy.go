@@ -57,7 +57,7 @@ func (d *draft) checkPolicy(v *volume, wanted *metapb.Policy) error {
 			return fmt.Errorf("%w: its %s cannot change: create a new volume and copy the data", block.ErrInvalid, p.Name)
 		}
 	}
-	if wanted.Replicas <= old.Replicas && (wanted.DiskType == "" || wanted.DiskType == old.DiskType) {
+	if !wanted.NeedsMoreThan(old) {
 		return nil
 	}
 	others, size := draft{View: d.View}, v.WantedSize

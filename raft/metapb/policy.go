@@ -24,7 +24,8 @@ var policyTable = []PolicyParameter{
 		Values:      []string{"1", "2", "3"},
 		Change:      ChangeNever,
 		Online:      true,
-		help:        "number of replicas, each on a different node; 0 uses the cluster's default",
+		help:        "number of replicas, each on a different node",
+		defaultHelp: "; 0 uses the cluster's default",
 		defaultFunc: func(_ *Policy, c *InitCluster) string { return formatNumber(c.GetDefaultReplicas()) },
 		field:       numberField(func(p *Policy) *uint32 { return &p.Replicas }),
 	},
@@ -47,11 +48,11 @@ var policyTable = []PolicyParameter{
 	},
 	{
 		Name: "durability", Flag: "durability", Key: "durability",
-		Values: []string{"flush", "write-through"},
-		Change: ChangeInClone,
-		Online: true,
-		help: "when a write is durable: after a flush, or when it is acknowledged\n" +
-			"(default write-through for one replica, otherwise flush)",
+		Values:      []string{"flush", "write-through"},
+		Change:      ChangeInClone,
+		Online:      true,
+		help:        "when a write is durable: after a flush, or when it is acknowledged",
+		defaultHelp: "\n(default write-through for one replica, otherwise flush)",
 		defaultFunc: defaultDurability,
 		field:       enumField(func(p *Policy) *Policy_Durability { return &p.Durability }),
 	},
@@ -84,7 +85,7 @@ var policyTable = []PolicyParameter{
 		Name: "disk type", Flag: "type", Key: "type",
 		Change:   ChangeNever,
 		Online:   true,
-		help:     "type of the disks that hold the replicas, such as nvme, ssd or hdd",
+		help:     "`TYPE` of the disks that hold the replicas, such as nvme, ssd or hdd; or any",
 		optional: true,
 		field:    stringField(func(p *Policy) *string { return &p.DiskType }),
 	},
@@ -132,6 +133,7 @@ type PolicyParameter struct {
 
 	help         string
 	defaultValue string
+	defaultHelp  string                             // follows help, and describes defaultFunc
 	defaultFunc  func(*Policy, *InitCluster) string // sees the defaults of earlier rows
 	optional     bool                               // a stored volume may leave it unset
 	field        policyField
@@ -150,10 +152,13 @@ const (
 // PolicyParameters returns the rows of the policy table. Callers must not modify their Values.
 func PolicyParameters() []PolicyParameter { return slices.Clone(policyTable) }
 
+// Help returns the parameter's help text without its default.
+func (r PolicyParameter) Help() string { return r.help }
+
 // Usage returns the parameter's help text, including its default.
 func (r PolicyParameter) Usage() string {
 	if r.defaultValue == "" {
-		return r.help
+		return r.help + r.defaultHelp
 	}
 	return fmt.Sprintf("%s (default %s)", r.help, r.defaultValue)
 }
@@ -255,6 +260,12 @@ func (x *Policy) Differences(requested *Policy) (list []PolicyDifference) {
 // CloneConflicts returns the Differences that a clone of a volume with this policy cannot have.
 func (x *Policy) CloneConflicts(clone *Policy) []PolicyDifference {
 	return slices.DeleteFunc(x.Differences(clone), func(d PolicyDifference) bool { return d.Change != ChangeNever })
+}
+
+// NeedsMoreThan reports whether the policy needs space that an old one does not: for more replicas,
+// or on disks of another type.
+func (x *Policy) NeedsMoreThan(old *Policy) bool {
+	return x.GetReplicas() > old.GetReplicas() || x.GetDiskType() != "" && x.GetDiskType() != old.GetDiskType()
 }
 
 // policyField converts one field of Policy to and from text. names are its row's Values.

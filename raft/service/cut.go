@@ -3,6 +3,7 @@ package service
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -28,18 +29,10 @@ func (s *Service) CutVolume(ctx context.Context, in *metapb.CutVolumeRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	c, err := cutOf(v, in)
-	if err != nil {
-		return nil, fmt.Errorf("volume %q: %w", in.GetVolume().GetName(), err)
-	}
 	if err := s.config.Faults.Hit("metadata.create", in.GetVolume().GetName()); err != nil {
 		return nil, err
 	}
-	r, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
-	if err != nil {
-		return nil, err
-	}
-	vol, err := value[*metapb.Volume](r)
+	vol, err := s.requestCut(ctx, v, in)
 	if err != nil || !vol.GetSource().GetPending() {
 		return vol, err
 	}
@@ -47,8 +40,28 @@ func (s *Service) CutVolume(ctx context.Context, in *metapb.CutVolumeRequest) (*
 	return s.made(ctx, vol)
 }
 
-// cutOf builds the command that creates a snapshot or clone. Unset fields come from the source.
-func cutOf(v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.CreateVolume, error) {
+// requestCut commits a snapshot or clone as pending, or returns the one that exists. Its policy and
+// rack depend on the state, so a refused command is retried if a newer state yields another one.
+func (s *Service) requestCut(ctx context.Context, v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.Volume, error) {
+	c, err := s.cutOf(v, in)
+	for err == nil {
+		r, refusal := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
+		if refusal == nil {
+			return value[*metapb.Volume](r)
+		}
+		if !errors.Is(refusal, block.ErrInvalid) && !errors.Is(refusal, block.ErrNoSpace) && !errors.Is(refusal, block.ErrExists) {
+			return nil, refusal
+		}
+		refused := c
+		if c, err = s.cutOf(s.machine.View(), in); err == nil && c.Rack == refused.Rack && proto.Equal(c.Policy, refused.Policy) {
+			return nil, refusal
+		}
+	}
+	return nil, fmt.Errorf("volume %q: %w", in.GetVolume().GetName(), err)
+}
+
+// cutOf builds the command that creates a snapshot or clone.
+func (s *Service) cutOf(v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.CreateVolume, error) {
 	if in.GetSource() == nil {
 		return nil, fmt.Errorf("%w: the request names no source volume", block.ErrInvalid)
 	}
@@ -59,30 +72,24 @@ func cutOf(v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.CreateVolume,
 	if err != nil {
 		return nil, err
 	}
-	policy, rack := proto.CloneOf(like.GetPolicy()), like.GetRack()
-	if in.GetVolume().GetPolicy() != nil {
-		proto.Merge(policy, in.GetVolume().GetPolicy())
+	c := &metapb.CreateVolume{
+		Id: block.NewUUID().String(), Name: in.GetVolume().GetName(), Size: in.GetVolume().GetSize(), Source: id, Snapshot: in.GetSnapshot(),
 	}
-	requested, err := racksOf(in.GetVolume().GetRacks())
-	if err != nil {
-		return nil, err
-	}
-	if policy.GetAccess() == metapb.Policy_SAME_RACK && len(requested) > 0 && !slices.Contains(requested, rack) {
-		return nil, fmt.Errorf("%w: the clone cannot be used in rack %s, because all replicas of volume %q are in rack %q: request that rack", block.ErrNoSpace, rackNames(requested, " or "), like.GetName(), rack)
-	}
-	return &metapb.CreateVolume{
-		Id: block.NewUUID().String(), Name: in.GetVolume().GetName(), Size: in.GetVolume().GetSize(), Policy: policy, Rack: rack, Source: id, Snapshot: in.GetSnapshot(),
-	}, nil
+	return c, s.setClonePolicy(v, c, in, like)
 }
 
 // sourceOf returns the source's id and the volume to inherit the policy from. That is the source
-// itself or, if it has been deleted, its existing clone with the requested name.
+// itself, or its existing clone with the requested name: if the source has been deleted, or if the
+// request leaves the policy to the cluster, which might choose another one now.
 func sourceOf(v *metadata.View, in *metapb.CutVolumeRequest) (like *metapb.Volume, id string, err error) {
-	like, _, err = find(v, in.GetSource())
-	if !isNotFound(err) {
-		return like, like.GetId(), err
-	}
+	source, _, err := find(v, in.GetSource())
 	old := v.VolumeByName(in.GetVolume().GetName())
+	if err == nil && old.GetSource().GetVolumeId() == source.GetId() && (in.GetSnapshot() || in.GetAsNew()) {
+		return old, source.GetId(), nil
+	}
+	if !isNotFound(err) {
+		return source, source.GetId(), err
+	}
 	if from := old.GetSource(); from != nil && (from.GetVolumeId() == in.GetSource().GetId() || from.GetVolumeName() == in.GetSource().GetName()) {
 		return old, from.GetVolumeId(), nil
 	}

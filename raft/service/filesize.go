@@ -37,7 +37,7 @@ func requiredRack(vol *metapb.Volume) string {
 
 // checkFileSize refuses a volume whose wanted size is beyond the largest file of the disks.
 func checkFileSize(v *metadata.View, vol *metapb.Volume) error {
-	return placement.Cell{Nodes: v.Nodes(), Disks: v.Disks()}.CheckFileSize(vol.GetPolicy(), requiredRack(vol), vol.GetWantedSize())
+	return placement.Cell{Nodes: v.Nodes(), Disks: v.Disks()}.CheckFileSize(vol.Wanted(), requiredRack(vol), vol.GetWantedSize())
 }
 
 // checkLastRun refuses growth to size bytes if the volume's last run, which grows where it is, would

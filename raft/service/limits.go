@@ -45,6 +45,8 @@ func checkLimits(v *metadata.View, c *metapb.Command, r metadata.Result) error {
 		return checkVolume(v, r, checkCreation)
 	case *metapb.Command_ResizeVolume:
 		return checkVolume(v, r, checkGrowth)
+	case *metapb.Command_SetPolicy:
+		return checkVolume(v, r, checkPolicyChange)
 	}
 	return nil
 }
@@ -94,7 +96,8 @@ func checkCreation(v *metadata.View, vol *metapb.Volume) error {
 		return fmt.Errorf("%w: volume %q can have at most %d unfinished snapshots and clones: wait for them, or delete some",
 			block.ErrNoSpace, source.GetName(), maxPendingCuts)
 	}
-	if vol.GetSize() > source.GetWantedSize() { // an existing volume can be copied whatever its size
+	// An existing volume can be cloned on its own disks whatever its size.
+	if vol.GetSize() > source.GetWantedSize() || vol.Wanted().NeedsMoreThan(source.Wanted()) {
 		err = checkSize(v, vol)
 	}
 	return cmp.Or(err, checkSourceDisks(v, id, vol.GetSize()))
@@ -106,6 +109,13 @@ func checkGrowth(v *metadata.View, vol *metapb.Volume) error {
 		return err
 	}
 	return cmp.Or(checkSize(v, vol), checkLastRun(v, id, vol.GetWantedSize()))
+}
+
+func checkPolicyChange(v *metadata.View, vol *metapb.Volume) error {
+	if vol.Wanted().NeedsMoreThan(v.VolumeByName(vol.GetName()).Wanted()) {
+		return checkFileSize(v, vol)
+	}
+	return nil
 }
 
 // checkSize refuses a volume that could not be filled to its wanted size.

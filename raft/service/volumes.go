@@ -103,7 +103,7 @@ func (s *Service) rackFor(v *metadata.View, c *metapb.CreateVolume, requested []
 		return old.GetRack(), nil
 	case v.Level() < 2 && len(requested) > 0 && oneRack:
 		return requested[0], nil // refused until all servers support racks
-	case v.Level() < 2:
+	case v.Level() < 2, v.Level() < metadata.LevelPlanner && c.GetPolicy().GetDiskType() != "":
 		return "", nil
 	}
 	if len(requested) > 0 && !slices.ContainsFunc(requested, v.KnowsRack) {
@@ -184,7 +184,7 @@ func (s *Service) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	out := &metapb.GetVolumeResponse{Volume: vol, Grant: v.Grant(id), BornExtents: v.BornExtents(id), Members: v.Copies(id)}
+	out := &metapb.GetVolumeResponse{Volume: vol, Grant: v.Grant(id), BornExtents: v.BornExtents(id), Members: v.Copies(id), Move: v.Move(id)}
 	out.Attachments = shown(v.Attachments(id))
 	out.Conditions = boundConditions(s.volumeConditions(v, vol, id))
 	runs := map[string]int64{}
@@ -195,10 +195,24 @@ func (s *Service) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) (*
 	}
 	for _, m := range out.Members {
 		p := s.place(v, id, m)
-		p.Runs = runs[m.GetDiskId()]
+		p.Runs, p.Exclusive = runs[m.GetDiskId()], s.exclusive(vol, m)
 		out.Places = append(out.Places, p)
 	}
 	return out, nil
+}
+
+// exclusive returns the bytes of some replicas of a volume that no other volume shares, or nil
+// unless all of them have been measured.
+func (s *Service) exclusive(vol *metapb.Volume, replicas ...*metapb.Member) *int64 {
+	var sum int64
+	for _, m := range replicas {
+		measured := s.nodes.usage.detail(vol.GetId(), m.GetDiskId())
+		if measured == nil {
+			return nil
+		}
+		sum += measured.GetExclusive()
+	}
+	return &sum
 }
 
 // shown returns the attachments without their tokens.
@@ -282,6 +296,7 @@ func (s *Service) listPage(v *metadata.View, volumes []*metapb.Volume, limit int
 			return out, err
 		}
 		vol = proto.CloneOf(vol)
+		vol.Exclusive = s.exclusive(vol, v.Copies(id)...)
 		for _, m := range v.Members(id) {
 			vol.Used += s.nodes.usage.of(vol.GetId(), m.GetDiskId())
 		}

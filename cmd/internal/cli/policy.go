@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"strings"
 
 	"github.com/spf13/pflag"
@@ -15,6 +16,7 @@ type policyFlags struct {
 	choices  map[string]*string // by flag; an empty value means that the flag was not given
 }
 
+// addPolicyFlags adds the flags of a new volume.
 func addPolicyFlags(f *pflag.FlagSet) *policyFlags {
 	flags := &policyFlags{choices: map[string]*string{}}
 	for _, p := range metapb.PolicyParameters() {
@@ -23,18 +25,41 @@ func addPolicyFlags(f *pflag.FlagSet) *policyFlags {
 		case "replicas":
 			f.Uint32Var(&flags.replicas, p.Flag, 0, p.Usage())
 		default:
-			flags.choices[p.Flag] = new(string)
-			f.Var(newOptionalChoice(flags.choices[p.Flag], p.Values...), p.Flag, p.Usage())
+			flags.add(f, p, p.Usage())
 		}
 	}
 	return flags
 }
 
+// addPolicyChangeFlags adds the flags of the parameters that can change on an existing volume.
+func addPolicyChangeFlags(f *pflag.FlagSet) *policyFlags {
+	flags := &policyFlags{choices: map[string]*string{}}
+	for _, p := range metapb.PolicyParameters() {
+		if p.Online {
+			flags.add(f, p, p.Help())
+		}
+	}
+	return flags
+}
+
+func (f *policyFlags) add(set *pflag.FlagSet, p metapb.PolicyParameter, usage string) {
+	value := new(string)
+	f.choices[p.Flag] = value
+	if p.Values == nil {
+		set.StringVar(value, p.Flag, "", usage)
+	} else {
+		set.Var(newOptionalChoice(value, p.Values...), p.Flag, usage)
+	}
+}
+
+// anyDiskType reports whether the user lifts the restriction to a disk type.
+func (f *policyFlags) anyDiskType() bool { return *f.choices["type"] == metapb.AnyDiskType }
+
 // policy returns the requested policy. The metadata service fills in the parameters left unset.
 func (f *policyFlags) policy() (*metapb.Policy, error) {
 	policy := &metapb.Policy{Replicas: f.replicas}
 	for _, p := range metapb.PolicyParameters() {
-		if value := f.choices[p.Flag]; value != nil {
+		if value := f.choices[p.Flag]; value != nil && *value != metapb.AnyDiskType {
 			p.Set(policy, *value)
 		}
 		if value := p.Get(policy); value != "" && !p.Accepts(value) {
@@ -51,6 +76,15 @@ func describePolicy(policy *metapb.Policy) string {
 		if value := p.Get(policy); value != "" {
 			parts = append(parts, p.Name+" "+value)
 		}
+	}
+	return strings.Join(parts, ", ")
+}
+
+// describeChanges lists the parameters of wanted that differ from old, like describePolicy.
+func describeChanges(old, wanted *metapb.Policy) string {
+	var parts []string
+	for _, d := range old.Differences(wanted) {
+		parts = append(parts, d.Name+" "+cmp.Or(d.Requested, "any"))
 	}
 	return strings.Join(parts, ", ")
 }

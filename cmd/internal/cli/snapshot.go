@@ -55,8 +55,7 @@ func (a *app) snapshotListCommand() *cobra.Command {
 	var volume string
 	cmd := &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List snapshots by name", Args: cobra.NoArgs,
-		Long: `List snapshots by name. USED is the disk space of all replicas of a snapshot and
-may be a few seconds old. Blocks shared with the volume are counted for both.`,
+		Long: "List snapshots by name.\n\n" + usageHelp,
 		RunE: a.action(func(ctx context.Context, _ []string) error {
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
 				in := &metapb.ListVolumesRequest{Snapshots: true}
@@ -75,13 +74,13 @@ may be a few seconds old. Blocks shared with the volume are counted for both.`,
 				snapshots = slices.DeleteFunc(snapshots, func(v *metapb.Volume) bool { return !v.GetSnapshot() })
 				views := viewAll(viewVolume, snapshots)
 				return a.print(views, func(t *table) {
-					t.row("NAME", "VOLUME", "SIZE", "USED", "AGE", "ID")
+					t.row("NAME", "VOLUME", "SIZE", "USED", "AGE", "ID", "EXCLUSIVE")
 					for _, v := range views {
 						taken := age(v.Source.TakenAt)
 						if v.Source.Pending {
 							taken = "pending"
 						}
-						t.row(process.Quote(v.Name), process.Quote(v.Source.VolumeName), block.FormatSize(v.Size), block.FormatSize(v.Used), taken, v.ID)
+						t.row(process.Quote(v.Name), process.Quote(v.Source.VolumeName), block.FormatSize(v.Size), block.FormatSize(v.Used), taken, v.ID, measuredSize(v.Exclusive))
 					}
 				})
 			})

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -9,24 +10,30 @@ import (
 // The objects as -o json shows them; see app.print for the rules.
 type (
 	volumeView struct {
-		ID         string      `json:"id"`
-		Name       string      `json:"name"`
-		Size       int64       `json:"size"`
-		WantedSize int64       `json:"wanted_size,omitempty"` // while it grows
-		Used       int64       `json:"used,omitempty"`        // bytes on disk, all replicas; list and show only
-		Replicas   uint32      `json:"replicas"`
-		Spread     string      `json:"spread"`
-		Access     string      `json:"access"`
-		Durability string      `json:"durability"`
-		OnFull     string      `json:"on_full"`
-		BlockSize  uint32      `json:"block_size"`
-		Rack       string      `json:"rack,omitempty"`   // required (access rack) or preferred rack
-		Format     string      `json:"format,omitempty"` // state of mkfs: started or done
-		Version    uint64      `json:"version"`
-		CacheEpoch uint64      `json:"cache_epoch"`
-		CreatedAt  time.Time   `json:"created_at,omitzero"`
-		Snapshot   bool        `json:"snapshot,omitempty"`
-		Source     *sourceView `json:"source,omitempty"`
+		ID           string      `json:"id"`
+		Name         string      `json:"name"`
+		Size         int64       `json:"size"`
+		WantedSize   int64       `json:"wanted_size,omitempty"` // while it grows
+		Used         int64       `json:"used,omitempty"`        // bytes on disk, all replicas; list and show only
+		Exclusive    *int64      `json:"exclusive,omitempty"`   // the part of Used that is not shared, if measured
+		policyView               // in effect
+		WantedPolicy *policyView `json:"wanted_policy,omitempty"` // while it differs
+		Rack         string      `json:"rack,omitempty"`          // required (access rack) or preferred rack
+		Format       string      `json:"format,omitempty"`        // state of mkfs: started or done
+		Version      uint64      `json:"version"`
+		CacheEpoch   uint64      `json:"cache_epoch"`
+		CreatedAt    time.Time   `json:"created_at,omitzero"`
+		Snapshot     bool        `json:"snapshot,omitempty"`
+		Source       *sourceView `json:"source,omitempty"`
+	}
+	policyView struct {
+		Replicas   uint32 `json:"replicas"`
+		Spread     string `json:"spread"`
+		Access     string `json:"access"`
+		Durability string `json:"durability"`
+		OnFull     string `json:"on_full"`
+		BlockSize  uint32 `json:"block_size"`
+		Type       string `json:"type,omitempty"` // of the disks; absent: any
 	}
 	// sourceView is the volume that a snapshot or clone was created from.
 	sourceView struct {
@@ -42,8 +49,17 @@ type (
 		Primary     *primaryView     `json:"primary,omitempty"`
 		Members     []memberView     `json:"members"`
 		Conditions  []conditionView  `json:"conditions"`
+		Move        *replicaMoveView `json:"move,omitempty"`
 
-		policy *metapb.Policy
+		volume *metapb.Volume
+	}
+	// replicaMoveView is the planned change to one replica of a volume.
+	replicaMoveView struct {
+		FromDisk string `json:"from_disk,omitempty"` // absent: a replica is added
+		ToDisk   string `json:"to_disk,omitempty"`   // absent: a replica is dropped
+		Runs     int64  `json:"runs"`                // extent groups left
+		Reason   string `json:"reason"`
+		Urgent   bool   `json:"urgent,omitempty"` // a write waits for it
 	}
 	// movedView has the primary's node at the same JSON path as volumeDetails.
 	movedView struct {
@@ -63,14 +79,16 @@ type (
 		Node       string `json:"node"`
 		Generation uint64 `json:"generation"`
 		Opened     bool   `json:"opened"`
+		Pinned     bool   `json:"pinned,omitempty"` // an operator chose the node
 	}
 	memberView struct {
-		DiskID string `json:"disk_id"`
-		Node   string `json:"node,omitempty"` // absent: no server has the disk
-		Rack   string `json:"rack,omitempty"`
-		State  string `json:"state"`          // in: in sync; out: missing writes
-		Away   bool   `json:"away,omitempty"` // its server is down or its disk failed
-		Used   int64  `json:"used"`           // bytes on disk
+		DiskID    string `json:"disk_id"`
+		Node      string `json:"node,omitempty"` // absent: no server has the disk
+		Rack      string `json:"rack,omitempty"`
+		State     string `json:"state"`               // in: in sync; out: missing writes
+		Away      bool   `json:"away,omitempty"`      // its server is down or its disk failed
+		Used      int64  `json:"used"`                // bytes on disk
+		Exclusive *int64 `json:"exclusive,omitempty"` // the part of Used that is not shared, if measured
 		// Generation is the last primary generation in which the replica was in sync.
 		Generation uint64    `json:"generation"`
 		LeftAt     time.Time `json:"left_at,omitzero"`  // when it was marked out, if known
@@ -107,17 +125,25 @@ var (
 
 type words[E comparable] map[E]string
 
-func viewVolume(v *metapb.Volume) volumeView {
-	p := v.GetPolicy()
-	view := volumeView{
-		ID: v.GetId(), Name: v.GetName(), Size: v.GetSize(), Used: v.GetUsed(),
+func viewPolicy(p *metapb.Policy) policyView {
+	return policyView{
 		Replicas: p.GetReplicas(), Spread: p.Text("spread"), Access: p.Text("access"),
-		Durability: p.Text("durability"), OnFull: p.Text("on-full"), BlockSize: p.GetBlockSize(),
+		Durability: p.Text("durability"), OnFull: p.Text("on-full"), BlockSize: p.GetBlockSize(), Type: p.GetDiskType(),
+	}
+}
+
+func viewVolume(v *metapb.Volume) volumeView {
+	view := volumeView{
+		ID: v.GetId(), Name: v.GetName(), Size: v.GetSize(), Used: v.GetUsed(), Exclusive: v.Exclusive, policyView: viewPolicy(v.GetPolicy()),
 		Rack: v.GetRack(), Format: formats[v.GetFormat()],
 		Version: v.GetVersion(), CacheEpoch: v.GetCacheEpoch(), CreatedAt: unixTime(v.GetCreatedAt()),
 	}
 	if v.GetWantedSize() > v.GetSize() {
 		view.WantedSize = v.GetWantedSize()
+	}
+	if p := v.GetWantedPolicy(); p != nil {
+		wanted := viewPolicy(p)
+		view.WantedPolicy = &wanted
 	}
 	view.Snapshot = v.GetSnapshot()
 	if s := v.GetSource(); s != nil {
@@ -136,25 +162,41 @@ func (m *sourceView) when() string {
 
 func viewDetails(r *metapb.GetVolumeResponse) volumeDetails {
 	d := volumeDetails{
-		volumeView: viewVolume(r.GetVolume()), BornExtents: r.GetBornExtents(), policy: r.GetVolume().GetPolicy(),
+		volumeView: viewVolume(r.GetVolume()), BornExtents: r.GetBornExtents(), volume: r.GetVolume(),
 		Attachments: []attachmentView{}, Members: []memberView{}, Conditions: viewAll(viewCondition, r.GetConditions()),
 	}
 	for _, t := range r.GetAttachments() {
 		d.Attachments = append(d.Attachments, attachmentView{t.GetId(), t.GetNode(), t.GetReadOnly(), t.GetRevoking(), unixTime(t.GetCreatedAt())})
 	}
 	if g := r.GetGrant(); g.GetNode() != "" {
-		d.Primary = &primaryView{g.GetNode(), g.GetGeneration(), g.GetOpened()}
+		d.Primary = &primaryView{g.GetNode(), g.GetGeneration(), g.GetOpened(), g.GetPinned()}
+	}
+	if m := r.GetMove(); m != nil {
+		d.Move = &replicaMoveView{m.GetFromDisk(), m.GetToDisk(), int64(len(m.GetRuns())), strings.ToLower(m.GetReason().String()), m.GetUrgent()}
 	}
 	for i, m := range r.GetMembers() {
 		view := memberView{DiskID: m.GetDiskId(), State: memberStates[m.GetState()], Generation: m.GetAdmittedGeneration()}
 		if at := r.GetPlaces(); i < len(at) { // an older server sends no places
 			view.Node, view.Rack, view.Away, view.LeftAt = at[i].GetNode(), at[i].GetRack(), at[i].GetAway(), unixTime(at[i].GetLeftAt())
-			view.Used, view.Leaving, view.Runs = at[i].GetUsed(), m.GetLeaving(), at[i].GetRuns()
+			view.Used, view.Exclusive, view.Leaving, view.Runs = at[i].GetUsed(), at[i].Exclusive, m.GetLeaving(), at[i].GetRuns()
 			d.Used += view.Used
 		}
 		d.Members = append(d.Members, view)
 	}
+	d.Exclusive = totalExclusive(d.Members)
 	return d
+}
+
+// totalExclusive returns nil unless all replicas have been measured.
+func totalExclusive(replicas []memberView) *int64 {
+	var sum int64
+	for _, m := range replicas {
+		if m.Exclusive == nil {
+			return nil
+		}
+		sum += *m.Exclusive
+	}
+	return &sum
 }
 
 func viewCondition(c *metapb.Condition) conditionView {

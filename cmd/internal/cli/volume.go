@@ -17,9 +17,9 @@ import (
 )
 
 func (a *app) volumeCommand() *cobra.Command {
-	return group("volume", "Create, list, show, resize, move and delete volumes",
+	return group("volume", "Create, list, show, resize, change, move and delete volumes",
 		a.volumeCreateCommand(), a.volumeListCommand(), a.withVolumeArg(a.volumeShowCommand()), a.withVolumeArg(a.volumeResizeCommand()),
-		a.withVolumeArg(a.volumeMapCommand()), a.withVolumeArg(a.volumeMoveCommand()),
+		a.withVolumeArg(a.volumeSetCommand()), a.withVolumeArg(a.volumeMapCommand()), a.withVolumeArg(a.volumeMoveCommand()),
 		a.withVolumeArg(a.volumeDeclareLostCommand()), a.withVolumeArg(a.volumeDeleteCommand()))
 }
 
@@ -39,7 +39,8 @@ func (a *app) volumeCreateCommand() *cobra.Command {
 			"same size and policy succeeds and changes nothing.\n\n" +
 			"With --from, the volume is a clone of another volume or of a snapshot, and shares\n" +
 			"its blocks until either is written. Size and policy default to those of the\n" +
-			"source; --size may be larger.\n\n" + sizeHelp,
+			"source; --size may be larger. If flags ask for other replicas, disks or racks,\n" +
+			"the clone is usable at once and its data moves in the background.\n\n" + sizeHelp,
 		Example: "  gabion volume create db --size 10GiB --replicas 1\n  gabion volume create restored --from before-upgrade",
 		Args:    oneVolume,
 		RunE: a.action(func(ctx context.Context, args []string) error {
@@ -60,7 +61,7 @@ func (a *app) volumeCreateCommand() *cobra.Command {
 				if source == nil {
 					v, err = c.CreateVolume(ctx, in)
 				} else {
-					v, err = c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: source, Volume: in})
+					v, err = c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: source, Volume: in, AnyDiskType: flags.anyDiskType()})
 				}
 				if err != nil {
 					return err
@@ -76,109 +77,6 @@ func (a *app) volumeCreateCommand() *cobra.Command {
 	f.StringSliceVar(&racks, "rack", nil, "`RACK[,...]` where the volume will be used, in order of preference. With --access rack, one\n"+
 		"of them holds all replicas; otherwise they are preferred for the first replica (default any)")
 	return cmd
-}
-
-func (a *app) volumeListCommand() *cobra.Command {
-	return &cobra.Command{
-		Use: "list", Aliases: []string{"ls"}, Short: "List volumes by name", Args: cobra.NoArgs,
-		Long: "List volumes by name. USED is the disk space of all replicas of a volume and may\nbe a few seconds old.",
-		RunE: a.action(func(ctx context.Context, _ []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				volumes, err := process.ListVolumes(ctx, c, &metapb.ListVolumesRequest{})
-				if err != nil {
-					return err
-				}
-				views := viewAll(viewVolume, volumes)
-				return a.print(views, func(t *table) {
-					t.row("NAME", "SIZE", "USED", "REPLICAS", "SPREAD", "ACCESS", "DURABILITY", "AGE", "ID")
-					for _, v := range views {
-						t.row(process.Quote(v.Name), block.FormatSize(v.Size), block.FormatSize(v.Used), fmt.Sprint(v.Replicas), v.Spread, v.Access, v.Durability, age(v.CreatedAt), v.ID)
-					}
-				})
-			})
-		}),
-	}
-}
-
-func (a *app) volumeShowCommand() *cobra.Command {
-	return &cobra.Command{
-		Use: "show NAME", Short: "Show one volume, by name or id",
-		RunE: a.action(func(ctx context.Context, args []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				r, err := a.findVolume(ctx, c, args[0])
-				if err != nil {
-					return err
-				}
-				d := viewDetails(r)
-				return a.print(d, func(t *table) { showVolume(t, d, diskNamer(ctx, c)) })
-			})
-		}),
-	}
-}
-
-func showVolume(t *table, d volumeDetails, diskName func(string) string) {
-	size := fmt.Sprintf("%s (%d bytes)", block.FormatSize(d.Size), d.Size)
-	if d.WantedSize > 0 {
-		size += ", growing to " + block.FormatSize(d.WantedSize)
-	}
-	primary := "none yet: it has never been opened"
-	if p := d.Primary; p != nil {
-		primary = fmt.Sprintf("%s, generation %d", p.Node, p.Generation)
-		if !p.Opened {
-			primary += ", not open yet"
-		}
-	}
-	var attached []string
-	for _, t := range d.Attachments {
-		line := t.Node
-		if t.ReadOnly {
-			line += " (read-only)"
-		}
-		if t.Detaching {
-			line += " (being detached)"
-		}
-		attached = append(attached, line)
-	}
-	t.row("name", process.Quote(d.Name))
-	t.row("id", d.ID)
-	if s := d.Source; s != nil {
-		t.row(choose(d.Snapshot, "snapshot of", "clone of"), process.Quote(s.VolumeName)+", "+s.when())
-	}
-	t.row("size", size)
-	t.row("policy", describePolicy(d.policy))
-	if d.Rack != "" {
-		t.row("rack", d.Rack)
-	}
-	if d.Format != "" {
-		t.row("formatting", d.Format)
-	}
-	t.row("attached to", strings.Join(attached, ", "))
-	t.row("primary", primary)
-	t.row("allocated", count(d.BornExtents, "extent"))
-	t.row("version", fmt.Sprintf("%d, cache epoch %d", d.Version, d.CacheEpoch))
-	for _, m := range d.Members {
-		t.row("replica", diskName(m.DiskID)+": "+describeReplica(m))
-	}
-	for _, c := range d.Conditions {
-		t.row(c.Severity, c.Problem+" "+c.Remedy)
-	}
-}
-
-func describeReplica(m memberView) string {
-	text := choose(m.State == memberStates[metapb.Member_IN], "in sync", "marked out")
-	if m.Away {
-		text += ", unreachable"
-	}
-	if m.Rack != "" {
-		text += ", rack " + m.Rack
-	}
-	if m.Used > 0 {
-		text += ", " + block.FormatSize(m.Used) + " used"
-	}
-	if m.Leaving {
-		text += ", " + count(m.Runs, "extent group") + " left to move"
-	}
-	return text
 }
 
 func (a *app) volumeResizeCommand() *cobra.Command {

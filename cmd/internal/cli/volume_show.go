@@ -1,0 +1,173 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const usageHelp = `USED is the disk space of all replicas, including blocks that snapshots or clones
+share. EXCLUSIVE is the part that nothing else shares, which deletion would free;
+it is "-" until every replica has been measured. Both lag behind recent writes.`
+
+func (a *app) volumeListCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "list", Aliases: []string{"ls"}, Short: "List volumes by name", Args: cobra.NoArgs,
+		Long: "List volumes by name.\n\n" + usageHelp,
+		RunE: a.action(func(ctx context.Context, _ []string) error {
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				volumes, err := process.ListVolumes(ctx, c, &metapb.ListVolumesRequest{})
+				if err != nil {
+					return err
+				}
+				views := viewAll(viewVolume, volumes)
+				return a.print(views, func(t *table) {
+					t.row("NAME", "SIZE", "USED", "REPLICAS", "SPREAD", "ACCESS", "DURABILITY", "AGE", "ID", "TYPE", "EXCLUSIVE")
+					for _, v := range views {
+						wanted := cmp.Or(v.WantedPolicy, &v.policyView)
+						t.row(process.Quote(v.Name), block.FormatSize(v.Size), block.FormatSize(v.Used), converging(v.Replicas, wanted.Replicas), v.Spread, v.Access,
+							converging(v.Durability, wanted.Durability), age(v.CreatedAt), v.ID, cmp.Or(v.Type, metapb.AnyDiskType), measuredSize(v.Exclusive))
+					}
+				})
+			})
+		}),
+	}
+}
+
+func (a *app) volumeShowCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "show NAME", Short: "Show one volume, by name or id",
+		RunE: a.action(func(ctx context.Context, args []string) error {
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				r, err := a.findVolume(ctx, c, args[0])
+				if err != nil {
+					return err
+				}
+				d := viewDetails(r)
+				return a.print(d, func(t *table) { showVolume(t, d, diskNamer(ctx, c)) })
+			})
+		}),
+	}
+}
+
+func showVolume(t *table, d volumeDetails, diskName func(string) string) {
+	size := fmt.Sprintf("%s (%d bytes)", block.FormatSize(d.Size), d.Size)
+	if d.WantedSize > 0 {
+		size += ", growing to " + block.FormatSize(d.WantedSize)
+	}
+	primary := "none yet: it has never been opened"
+	if p := d.Primary; p != nil {
+		primary = fmt.Sprintf("%s, generation %d", p.Node, p.Generation)
+		if p.Pinned {
+			primary += ", pinned"
+		}
+		if !p.Opened {
+			primary += ", not open yet"
+		}
+	}
+	var attached []string
+	for _, t := range d.Attachments {
+		line := t.Node
+		if t.ReadOnly {
+			line += " (read-only)"
+		}
+		if t.Detaching {
+			line += " (being detached)"
+		}
+		attached = append(attached, line)
+	}
+	t.row("name", process.Quote(d.Name))
+	t.row("id", d.ID)
+	if s := d.Source; s != nil {
+		t.row(choose(d.Snapshot, "snapshot of", "clone of"), process.Quote(s.VolumeName)+", "+s.when())
+	}
+	t.row("size", size)
+	t.row("policy", describePolicy(d.volume.GetPolicy()))
+	if d.WantedPolicy != nil {
+		t.row("changing to", describeChanges(d.volume.GetPolicy(), d.volume.Wanted()))
+	}
+	if d.Rack != "" {
+		t.row("rack", d.Rack)
+	}
+	if d.Format != "" {
+		t.row("formatting", d.Format)
+	}
+	t.row("attached to", strings.Join(attached, ", "))
+	t.row("primary", primary)
+	t.row("allocated", count(d.BornExtents, "extent"))
+	if d.Used > 0 {
+		t.row("space", describeUsage(d.Used, d.Exclusive))
+	}
+	t.row("version", fmt.Sprintf("%d, cache epoch %d", d.Version, d.CacheEpoch))
+	for _, m := range d.Members {
+		t.row("replica", diskName(m.DiskID)+": "+describeReplica(m))
+	}
+	if d.Move != nil {
+		t.row("move", describeReplicaMove(d.Move, diskName))
+	}
+	for _, c := range d.Conditions {
+		t.row(c.Severity, c.Problem+" "+c.Remedy)
+	}
+}
+
+func describeReplica(m memberView) string {
+	text := choose(m.State == memberStates[metapb.Member_IN], "in sync", "marked out")
+	if m.Away {
+		text += ", unreachable"
+	}
+	if m.Rack != "" {
+		text += ", rack " + m.Rack
+	}
+	if m.Used > 0 {
+		text += ", " + describeUsage(m.Used, m.Exclusive)
+	}
+	if m.Leaving {
+		text += ", " + count(m.Runs, "extent group") + " left to move"
+	}
+	return text
+}
+
+func describeReplicaMove(m *replicaMoveView, diskName func(string) string) string {
+	var text string
+	switch {
+	case m.FromDisk == "":
+		text = "add a replica on " + diskName(m.ToDisk)
+	case m.ToDisk == "":
+		text = "drop the replica on " + diskName(m.FromDisk)
+	default:
+		text = "from " + diskName(m.FromDisk) + " to " + diskName(m.ToDisk)
+	}
+	return fmt.Sprintf("%s: %s, %s left", m.Reason+choose(m.Urgent, " (urgent)", ""), text, count(m.Runs, "extent group"))
+}
+
+// converging shows a parameter as "1->3" while its wanted value is not in effect.
+func converging[T comparable](effective, wanted T) string {
+	if effective == wanted {
+		return fmt.Sprint(effective)
+	}
+	return fmt.Sprintf("%v->%v", effective, wanted)
+}
+
+// measuredSize formats a size that may not have been measured.
+func measuredSize(bytes *int64) string {
+	if bytes == nil {
+		return "-"
+	}
+	return block.FormatSize(*bytes)
+}
+
+func describeUsage(used int64, exclusive *int64) string {
+	text := block.FormatSize(used) + " used"
+	if exclusive != nil {
+		text += ", " + block.FormatSize(*exclusive) + " exclusive"
+	}
+	return text
+}
