@@ -109,16 +109,13 @@ func (s *Service) GetCapacity(ctx context.Context, in *metapb.GetCapacityRequest
 
 // capacityOf is the room for volumes of a policy that a consumer in a rack can reach.
 func capacityOf(v *metadata.View, p *metapb.Policy, rack string) placement.Capacity {
-	replicas := int(p.GetReplicas())
-	switch oneRack := p.GetAccess() == metapb.Policy_SAME_RACK; {
-	case rack != "" && !v.KnowsRack(rack):
+	if rack != "" && !v.KnowsRack(rack) {
 		return placement.Capacity{}
-	case oneRack && rack == "":
-		return v.CapacityOfRacks(replicas)
-	case oneRack:
-		return v.Capacity(rack, replicas)
 	}
-	return v.Capacity("", replicas)
+	if p.GetAccess() != metapb.Policy_SAME_RACK {
+		rack = ""
+	}
+	return v.CapacityFor(p, rack)
 }
 
 func capacity(v *metadata.View, c placement.Capacity) *metapb.GetCapacityResponse {
