@@ -604,6 +604,9 @@ func (s *memMetadata) ReplaceDisk(_ context.Context, _ block.VolumeID, _ block.G
 		return Run{}, fmt.Errorf("%w: run %d", block.ErrNotFound, run)
 	}
 	r := Run{Index: run, Disks: slices.Clone(s.m.Runs[i].Disks)}
+	if s.m.Planned {
+		return s.plannedPlacement(r), nil
+	}
 	leaves := func(d block.DiskID) bool {
 		return slices.ContainsFunc(s.m.Members, func(m Membership) bool { return m.Disk == d && m.Leaving })
 	}
@@ -648,14 +651,16 @@ func (s *memMetadata) Propose(_ context.Context, f Fence, c Command) (block.Vers
 		i := slices.IndexFunc(s.m.Members, func(m Membership) bool { return m.Disk == c.Member.Disk })
 		s.m.Members[i] = c.Member
 	case MoveRun:
-		i := slices.IndexFunc(s.m.Runs, func(r Run) bool { return r.Index == c.Run.Index })
-		for n, m := range s.m.Members {
-			if slices.Contains(s.m.Runs[i].Disks, m.Disk) && !slices.Contains(c.Run.Disks, m.Disk) {
-				s.m.Members[n].Moved = s.m.Generation
+		s.moveRun(c.Run)
+		s.m.Members = append(s.m.Members, c.Members...)
+	case DropReplica:
+		for _, r := range s.m.Runs {
+			if slices.Contains(c.Runs, r.Index) {
+				s.moveRun(Run{Index: r.Index, Disks: without(r.Disks, c.Disk)})
 			}
 		}
-		s.m.Runs[i] = c.Run
-		s.m.Members = append(s.m.Members, c.Members...)
+	case ConfirmWriteThrough:
+		s.m.Volume.WriteThrough, s.m.Volume.WantsWriteThrough = true, false
 	case TakeCut:
 		i := slices.IndexFunc(s.m.Cuts, func(p PendingCut) bool { return p.Volume == c.Volume && p.Generation < c.Generation })
 		if i < 0 {

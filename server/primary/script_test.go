@@ -21,7 +21,7 @@ import (
 var rewrite = flag.Bool("rewrite", false, "write the scripts' output into testdata; look at the diff")
 
 // TestScripts runs testdata/*.txt against a core. A line is a verb with its arguments; the indented
-// lines below it are the expected output. The verbs are in script.verb.
+// lines below it are the expected output. The verbs are in script.verb and script.planVerb.
 //
 // Calls to disks and to the metadata service are answered at once unless their
 // kind is on hold ("hold sync"); requests that were started wait for "finish".
@@ -91,6 +91,9 @@ type script struct {
 	held  map[string]bool
 	wait  []Action // on hold
 	fails map[string][]string
+
+	remedy Remedy
+	quiet  bool
 }
 
 const (
@@ -99,6 +102,9 @@ const (
 )
 
 func (s *script) printf(format string, args ...any) {
+	if s.quiet {
+		return
+	}
 	s.out.WriteString("\t" + fmt.Sprintf(format, args...) + "\n")
 }
 
@@ -183,7 +189,7 @@ func volumeName(v block.VolumeID) string { return string(v.UUID[:1]) }
 // verb executes one line of a script.
 func (s *script) verb(verb string, args []string) {
 	switch verb {
-	case "volume": // [write-through] [on-full=error] [replicas=N] [runs=0:A,2:A+B] [disks=A,B] [out=B]: the state of the metadata
+	case "volume": // [planned] [write-through] [on-full=error] [replicas=N] [runs=0:A,2:A+B] [disks=A,B] [out=B]: the state of the metadata
 		s.volume(args)
 		return
 	case "disk": // A [boot=N] [process=N] [instance=N] [unflushed[=false]] [lost=N] [away[=false]] [far]
@@ -198,6 +204,11 @@ func (s *script) verb(verb string, args []string) {
 		return
 	case "fail": // call error...: the next such calls fail without effect; with "lose" they take effect
 		s.fails[args[0]] = append(s.fails[args[0]], args[1:]...)
+		return
+	case "quietly": // verb...: hides its output
+		s.quiet = true
+		s.verb(args[0], args[1:])
+		s.quiet = false
 		return
 	case "hold":
 		for _, a := range args {
@@ -296,7 +307,8 @@ func (s *script) verb(verb string, args []string) {
 		}
 		return
 	default:
-		s.t.Fatalf("no such verb: %s", verb)
+		s.planVerb(verb, args)
+		return
 	}
 	s.settle()
 }
@@ -311,6 +323,7 @@ func (s *script) volume(args []string) {
 		ID: block.VolumeID{UUID: id(0xee)}, Name: "v", Size: size, WantedSize: size, WriteThrough: has(args, "write-through"),
 		WaitWhenFull: onFull != "error", BlockSize: 4096, Replicas: int(number(args, "replicas", 1)), Version: 1, CacheEpoch: 1,
 	}}
+	s.meta.m.Planned = has(args, "planned")
 	s.attachment(1)
 	list, _ := option(args, "disks")
 	for _, d := range strings.Split(list, ",") {
@@ -516,6 +529,14 @@ func kind(a Action) string {
 		return "finish-cut"
 	case Place:
 		return "place"
+	case Replace:
+		return "replace"
+	case ArriveRun:
+		return "arrive"
+	case SettleRuns:
+		return "settle"
+	case ReportFull:
+		return "full"
 	case Send:
 		return strings.TrimPrefix(fmt.Sprintf("%T", a.Command), "core.")
 	case ReadMap:
@@ -643,6 +664,8 @@ func (s *script) answer(a Action) {
 		s.printf("event %s", a.Event.Type)
 	case Retire:
 		s.printf("retire: %s", errorName(a.Reason))
+	default:
+		s.answerPlan(a)
 	}
 }
 
@@ -663,7 +686,9 @@ func (s *script) marks(a ReadMarks) {
 // equalise performs a repair. A failure is attributed to the target.
 func (s *script) equalise(a Equalise) {
 	err := s.next("fail equalise")
-	s.printf("equalise %s from %s [%dk+%dk]#%d: %s", diskName(a.To.Disk), diskName(a.From.Disk), a.Offset>>10, a.Length>>10, a.Sequence, errorName(err))
+	if !a.Migrates() || a.Offset%scriptRun == 0 || err != nil { // one step stands for a migration
+		s.printf("equalise %s from %s [%dk+%dk]#%d: %s", diskName(a.To.Disk), diskName(a.From.Disk), a.Offset>>10, a.Length>>10, a.Sequence, errorName(err))
+	}
 	s.core.Equalised(a, a.Length, a.To, err)
 }
 
@@ -697,12 +722,21 @@ func describeCommand(c Command) string {
 		}
 		return "commit" + b.String()
 	case Leave:
+		if c.Full {
+			return "leave " + diskName(c.Disk) + " full"
+		}
 		if c.Restarted {
 			return "leave " + diskName(c.Disk) + " restarted"
 		}
 		return "leave " + diskName(c.Disk)
 	case Join:
 		return "join " + diskName(c.Member.Disk)
+	case MoveRun:
+		return fmt.Sprintf("move %d:%s", c.Run.Index, diskNames(c.Run.Disks))
+	case DropReplica:
+		return fmt.Sprintf("drop %s from %v", diskName(c.Disk), c.Runs)
+	case ConfirmWriteThrough:
+		return "confirm write-through"
 	case TakeCut:
 		return fmt.Sprintf("take %s@%d", volumeName(c.Volume), c.Generation)
 	case FinishCut:

@@ -203,7 +203,7 @@ func (c *Core) Tick(now time.Duration) {
 	}
 	c.countStranded()
 	c.failRefused()
-	if c.ticks%roomPollTicks == 0 && slices.ContainsFunc(c.replicas, (*Copy).waitsForRoom) {
+	if c.ticks%roomPollTicks == 0 && slices.ContainsFunc(c.replicas, (*Copy).awaitsFullFlag) {
 		c.reads.want()
 	}
 	if c.tickSeq != c.sequence {

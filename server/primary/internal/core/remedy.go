@@ -82,6 +82,9 @@ func (c *Core) failRefused() {
 		for op := c.lists[s].head; op != nil; op = next {
 			if next = op.next; c.givesUp(op) {
 				c.finish(op, op.refusal.err)
+				if !c.short.announced && c.waitingForSpace() == 0 { // it only waited for the answer
+					c.short = shortage{}
+				}
 			}
 		}
 	}

@@ -140,6 +140,7 @@ func (c *Core) settleResyncs() {
 			}
 			if j.phase = resyncReading; cp.host != nil {
 				c.resyncRegions(cp, c.allRegions())
+				c.compareAhead(cp)
 			} else {
 				c.readDirtyBits(cp, append(of, cp))
 			}

@@ -18,7 +18,7 @@ type room struct {
 }
 
 const (
-	roomPollTicks    = 10 // 2 s between map reads: no event announces a change of Membership.Full
+	roomPollTicks    = 10 // 2 s between map reads; see awaitsFullFlag
 	roomBackoff      = 2 * time.Second
 	fullBackoff      = time.Minute
 	maxRoomDoublings = 4
@@ -61,3 +61,7 @@ func (r *room) expected(now time.Duration) bool {
 
 // waitsForRoom reports whether a replica's resync is held back because its disk was full.
 func (cp *Copy) waitsForRoom() bool { return cp.room.lacking && cp.runs > 0 }
+
+// awaitsFullFlag reports whether the map has to be polled. An event announces that a disk has
+// fallen below its high-water mark, but none that it has risen above it.
+func (cp *Copy) awaitsFullFlag() bool { return cp.waitsForRoom() && !cp.room.full }

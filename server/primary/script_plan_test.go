@@ -1,0 +1,120 @@
+package primary
+
+import (
+	"context"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// planVerb executes a verb that stands for the planner or an operator. The core learns of the
+// result at the next "changed".
+func (s *script) planVerb(verb string, args []string) {
+	switch verb {
+	case "move": // [from=A] [to=B] [runs=1,0]; without arguments, cancels the move
+		s.meta.edit(func(m *Map) { m.Move = moveOf(args) })
+	case "set": // write-through | flush | on-full=error | on-full=wait
+		s.meta.edit(func(m *Map) {
+			v := &m.Volume
+			if onFull, ok := option(args, "on-full"); ok {
+				v.WaitWhenFull = onFull == "wait"
+			} else {
+				v.WriteThrough, v.WantsWriteThrough = false, has(args, "write-through")
+			}
+		})
+	case "remedy": // none | move | mark-out: the answer to ReportFull
+		s.remedy = Remedy(slices.Index(remedyNames, args[0]))
+	case "flag": // A [full] [leaving]: sets the computed fields of a membership
+		for i := range s.meta.m.Members {
+			if m := &s.meta.m.Members[i]; m.Disk == diskID(args[0]) {
+				m.Full, m.Leaving = has(args, "full"), has(args, "leaving")
+			}
+		}
+	case "waits": // whether the map opens a closed volume
+		s.printf("%v", s.meta.m.Waits())
+	default:
+		s.t.Fatalf("no such verb: %s", verb)
+	}
+}
+
+var remedyNames = []string{RemedyNone: "none", RemedyMove: "move", RemedyMarkOut: "mark-out"}
+
+func moveOf(args []string) (m Move) {
+	if name, ok := option(args, "from"); ok {
+		m.From = diskID(name)
+	}
+	if name, ok := option(args, "to"); ok {
+		m.To = diskID(name)
+	}
+	runs, _ := option(args, "runs")
+	for text := range strings.SplitSeq(runs, ",") {
+		if n, err := strconv.Atoi(text); err == nil {
+			m.Runs = append(m.Runs, block.RunIndex(n))
+		}
+	}
+	return m
+}
+
+// answerPlan makes the calls that concern moves and full disks.
+func (s *script) answerPlan(a Action) {
+	c := s.core
+	switch a := a.(type) {
+	case Replace:
+		run, err := s.meta.ReplaceDisk(context.Background(), s.meta.m.Volume.ID, c.Generation(), a.Run)
+		s.printf("replace %d:%s: %s", a.Run, diskNames(run.Disks), errorName(err))
+		c.Replaced(run, err)
+	case ArriveRun:
+		err := s.next("fail arrive")
+		s.printf("arrive %d on %s: %s", a.Run, diskName(a.Copy.Disk), errorName(err))
+		c.Arrived(a.Copy, err)
+	case SettleRuns:
+		s.printf("settle %s keep %v delete %v", diskName(a.Copy.Disk), a.Here, a.Gone)
+		c.Settled(a, nil)
+	case ReportFull:
+		name, err := "placement", s.next("fail full")
+		if !a.Disk.IsZero() {
+			name = diskName(a.Disk)
+		}
+		s.printf("report full %s %v: %s %s", name, a.Runs, remedyNames[s.remedy], errorName(err))
+		c.FullReported(a, s.remedy, err)
+	}
+}
+
+func diskNames(disks []block.DiskID) (names string) {
+	for _, d := range disks {
+		names += diskName(d)
+	}
+	return names
+}
+
+// plannedPlacement applies the stored move to a run.
+func (s *memMetadata) plannedPlacement(r Run) Run {
+	switch m := s.m.Move; {
+	case !slices.Contains(m.Runs, r.Index) || m.To.IsZero():
+	case m.From.IsZero():
+		r.Disks = append(r.Disks, m.To)
+	default:
+		r.Disks[slices.Index(r.Disks, m.From)] = m.To
+	}
+	return r
+}
+
+// moveRun changes the placement of a run, and strikes it off the stored move.
+func (s *memMetadata) moveRun(next Run) {
+	i := slices.IndexFunc(s.m.Runs, func(r Run) bool { return r.Index == next.Index })
+	for n, m := range s.m.Members {
+		if slices.Contains(s.m.Runs[i].Disks, m.Disk) && !slices.Contains(next.Disks, m.Disk) {
+			s.m.Members[n].Moved = s.m.Generation
+		}
+	}
+	s.m.Runs[i] = next
+	if s.m.Move.Runs = without(s.m.Move.Runs, next.Index); len(s.m.Move.Runs) == 0 {
+		s.m.Move = Move{}
+	}
+}
+
+func without[T comparable](list []T, x T) []T {
+	return slices.DeleteFunc(slices.Clone(list), func(y T) bool { return x == y })
+}
