@@ -13,17 +13,25 @@ import (
 const (
 	maxHeartbeat = consensus.MaxCommand // the metadata service's request limit
 	contentBytes = 42                   // at most, of a DiskContent without entries
-	entryBytes   = 50                   // at most, of one entry
+	entryBytes   = 50                   // at most, of one map entry without its ImageUsage
 )
 
 // usageReport tracks which image sizes the leader has, so that a heartbeat carries only changes,
 // and only as many as fit. See "Usage reports" in raft/service/DESIGN.md. The zero value is ready.
 type usageReport struct {
-	sent    map[block.DiskID]map[block.VolumeID]int64 // the leader's usage at version
-	changes []*metapb.DiskContent                     // from base to version, until the leader answers
-	base    uint64                                    // acknowledged by the leader; 0: nothing
+	sent    map[block.DiskID]map[block.VolumeID]usageEntry // the leader's usage at version
+	changes []*metapb.DiskContent                          // from base to version, until the leader answers
+	base    uint64                                         // acknowledged by the leader; 0: nothing
 	version uint64
 	more    bool // not all changes fitted
+	room    int  // bytes left in the heartbeat being built
+	// The leader knows no versions, and so no details. They would only displace other entries.
+	olderLeader bool
+}
+
+type usageEntry struct {
+	used  int64
+	space *replica.ImageSpace // nil: not measured
 }
 
 // addTo adds usage to a heartbeat that is otherwise complete.
@@ -35,46 +43,90 @@ func (u *usageReport) addTo(in *metapb.ReportDisksRequest, disks []replica.Repor
 		}
 		u.base = 0
 	}
-	if u.base == 0 {
-		u.sent = map[block.DiskID]map[block.VolumeID]int64{}
+	if u.base == 0 || u.lostDisk(disks) {
+		u.base, u.sent = 0, map[block.DiskID]map[block.VolumeID]usageEntry{}
 	}
 	u.version++
 	in.Contents, in.UsageBase, in.UsageVersion = nil, u.base, u.version
-	room := (maxHeartbeat - proto.Size(in) - len(disks)*contentBytes) / entryBytes
+	u.room, u.more = maxHeartbeat-proto.Size(in)-len(disks)*contentBytes, false
 	for _, d := range disks {
-		if d.ID.IsZero() {
-			continue
+		if !d.ID.IsZero() {
+			in.Contents = append(in.Contents, u.diff(d))
 		}
-		changed := u.diff(d, room)
-		room -= len(changed)
-		in.Contents = append(in.Contents, &metapb.DiskContent{DiskId: d.ID.String(), Used: changed})
 	}
-	u.changes, u.more = in.Contents, room == 0
+	u.changes = in.Contents
 }
 
-// diff returns up to limit entries in which a disk differs from sent, and records them there.
-func (u *usageReport) diff(d replica.Report, limit int) map[string]int64 {
-	if u.sent[d.ID] == nil {
-		u.sent[d.ID] = map[block.VolumeID]int64{}
+// lostDisk reports whether a disk was removed since its usage was sent.
+func (u *usageReport) lostDisk(disks []replica.Report) bool {
+	kept := 0
+	for _, d := range disks {
+		if u.sent[d.ID] != nil {
+			kept++
+		}
 	}
-	sent, changed := u.sent[d.ID], map[string]int64{}
+	return kept < len(u.sent)
+}
+
+// diff returns the entries in which a disk differs from sent, as many as fit, and records them there.
+func (u *usageReport) diff(d replica.Report) *metapb.DiskContent {
+	if u.sent[d.ID] == nil {
+		u.sent[d.ID] = map[block.VolumeID]usageEntry{}
+	}
+	sent := u.sent[d.ID]
+	c := &metapb.DiskContent{DiskId: d.ID.String(), Used: map[string]int64{}, Details: map[string]*metapb.ImageUsage{}}
 	for id := range sent {
-		if len(changed) < limit && d.Used[id] == 0 {
-			changed[id.String()] = 0
+		if d.Used[id] == 0 && u.add(c, id, usageEntry{}) {
 			delete(sent, id)
 		}
 	}
 	for id, bytes := range d.Used {
-		if len(changed) < limit && sent[id] != bytes {
-			changed[id.String()], sent[id] = bytes, bytes
+		old, now := sent[id], usageEntry{used: bytes}
+		if bytes != 0 && !u.olderLeader {
+			now.space = d.Spaces[id]
+		}
+		if (old.used != now.used || !old.space.Equal(now.space)) && u.add(c, id, now) {
+			sent[id] = now
 		}
 	}
-	return changed
+	return c
+}
+
+// add adds an image's entry to c, unless the heartbeat is full.
+func (u *usageReport) add(c *metapb.DiskContent, id block.VolumeID, usage usageEntry) bool {
+	if u.more {
+		return false
+	}
+	u.room -= entryBytes
+	detail := imageSpaceTo(usage.space)
+	if detail != nil {
+		u.room -= entryBytes + proto.Size(detail)
+	}
+	if u.more = u.room < 0; u.more {
+		return false
+	}
+	c.Used[id.String()] = usage.used
+	if detail != nil {
+		c.Details[id.String()] = detail
+	}
+	return true
+}
+
+func imageSpaceTo(s *replica.ImageSpace) *metapb.ImageUsage {
+	if s == nil {
+		return nil
+	}
+	out := &metapb.ImageUsage{Exclusive: s.Exclusive, Charged: s.Charged}
+	for _, r := range s.Runs {
+		out.Runs, out.RunCharged = append(out.Runs, uint32(r.Run)), append(out.RunCharged, r.Charged)
+	}
+	return out
 }
 
 // answered takes the version that the leader has, and reports whether the next heartbeat should
 // follow at once. Any other version than the one sent restarts the report.
 func (u *usageReport) answered(version uint64) (more bool) {
+	u.olderLeader = u.base == 0 && version == 0
 	u.changes, u.base = nil, 0
 	if version != u.version {
 		return false

@@ -25,6 +25,7 @@ type usageLeader struct {
 	loseAnswer bool
 	version    uint64
 	used       map[string]int64
+	details    map[string]*metapb.ImageUsage
 	size       int // of the last heartbeat
 }
 
@@ -34,11 +35,12 @@ func (l *usageLeader) ReportDisks(_ context.Context, in *metapb.ReportDisksReque
 	}
 	replace := l.older || in.UsageBase == 0
 	if replace {
-		l.used = map[string]int64{}
+		l.used, l.details = map[string]int64{}, map[string]*metapb.ImageUsage{}
 	}
 	if replace || in.UsageBase == l.version {
 		for _, c := range in.Contents {
 			maps.Copy(l.used, c.Used)
+			maps.Copy(l.details, c.Details)
 		}
 		maps.DeleteFunc(l.used, func(_ string, bytes int64) bool { return bytes == 0 })
 		if !l.older {
@@ -111,6 +113,56 @@ func TestUsageOfManyImages(t *testing.T) {
 	*l = usageLeader{older: true}
 	if n := heartbeats(t, r) + heartbeats(t, r); n != 2 || len(l.used) < 20_000 {
 		t.Errorf("an older leader has %d images after %d heartbeats", len(l.used), n)
+	}
+}
+
+func TestUsageDetails(t *testing.T) {
+	const images = 200
+	l := &usageLeader{}
+	r, disks := registrarWith(l, 1, images)
+	largest := replica.ImageSpace{Charged: math.MaxInt64}
+	largest.Runs = slices.Grow(largest.Runs, 4096)[:4096]
+	for i := range largest.Runs {
+		largest.Runs[i].Run, largest.Runs[i].Charged = math.MaxUint32, math.MaxInt64
+	}
+	measure := func() {
+		disks[0].Spaces = map[block.VolumeID]*replica.ImageSpace{}
+		for id := range disks[0].Used {
+			space := largest
+			disks[0].Spaces[id] = &space
+		}
+	}
+	measure()
+	if heartbeats(t, r); len(l.details) != images {
+		t.Fatalf("%d images have details", len(l.details))
+	}
+	measure()
+	disks[0].Spaces[imageID(1)] = &replica.ImageSpace{Exclusive: 7, Charged: 7}
+	if n := heartbeats(t, r); n != 1 || l.size > 1024 || l.details[imageID(1).String()].Exclusive != 7 {
+		t.Errorf("one change took %d heartbeats, the last of %d bytes", n, l.size)
+	}
+	*l = usageLeader{older: true}
+	for range 3 {
+		heartbeats(t, r)
+	}
+	if len(l.used) != images {
+		t.Errorf("an older leader has %d images", len(l.used))
+	}
+	*l = usageLeader{}
+	heartbeats(t, r)
+	if heartbeats(t, r); len(l.details) != images {
+		t.Errorf("an upgraded leader has %d details", len(l.details))
+	}
+}
+
+func TestUsageOfDiskThatReturns(t *testing.T) {
+	l := &usageLeader{}
+	r, disks := registrarWith(l, 2, 2)
+	for _, n := range []int{2, 1, 2} {
+		r.disks = func() []replica.Report { return disks[:n] }
+		if heartbeats(t, r); len(l.used) != n {
+			t.Errorf("%d disks have %d images", n, len(l.used))
+		}
 	}
 }
 

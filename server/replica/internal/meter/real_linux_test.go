@@ -1,0 +1,106 @@
+package meter
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+	imagestore "github.com/gabion-storage/gabion/server/image"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+const mib = 1 << 20
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// mountXFS returns a small file system. Where that is not possible it skips the test, except in CI.
+func mountXFS(t *testing.T) string {
+	t.Helper()
+	file, point := filepath.Join(t.TempDir(), "fs.img"), t.TempDir()
+	for _, args := range [][]string{{"truncate", "-s", "310M", file}, {"mkfs.xfs", "-q", file}, {"mount", "-o", "loop", file, point}} {
+		out, err := exec.Command(args[0], args[1:]...).CombinedOutput()
+		if err != nil && os.Getenv("CI") != "true" {
+			t.Skipf("%v: %v: %s", args, err, out)
+		}
+		check(t, err)
+	}
+	t.Cleanup(func() { check(t, exec.Command("umount", "-l", point).Run()) })
+	return point
+}
+
+// dataFile creates an image and opens its data file.
+func dataFile(t *testing.T, d *imagestore.Disk, path string, n byte) vfs.File {
+	t.Helper()
+	_, err := d.CreateImage(imagestore.Description{ID: id(n), Size: 128 * mib})
+	check(t, err)
+	dir, err := vfs.OS{}.OpenDir(filepath.Join(path, "volumes", id(n).String()))
+	check(t, err)
+	defer dir.Close()
+	f, err := dir.Open("head.img", 0)
+	check(t, err)
+	t.Cleanup(func() { _ = f.Close() })
+	return f
+}
+
+func TestRealXFS(t *testing.T) {
+	c := imagestore.Config{Path: mountXFS(t), Cluster: block.ClusterID{UUID: block.UUID{1}}, Geometry: block.Geometry{ExtentSize: 4 * mib}}
+	_, err := imagestore.Init(vfs.OS{}, c.Path, c.Cluster, c.Geometry)
+	check(t, err)
+	d, err := imagestore.Open(vfs.OS{}, c)
+	check(t, err)
+	defer d.Close()
+	source, snapshot := dataFile(t, d, c.Path, 1), dataFile(t, d, c.Path, 2)
+	empty, err := d.Usage()
+	check(t, err)
+	m := New(c.Geometry, func(block.VolumeID) []block.VolumeID { return d.Images() })
+	measure := func(when string) (ofSource, ofSnapshot *Space) {
+		t.Helper()
+		m.Measure(d, time.Hour)
+		_, spaces := m.Measure(d, time.Hour)
+		now, err := d.Usage()
+		check(t, err)
+		ofSource, ofSnapshot = spaces[id(1)], spaces[id(2)]
+		taken, charged := empty.Available-now.Available, ofSource.Charged+ofSnapshot.Charged
+		t.Logf("%s: %d bytes taken, %d charged: %+v, %+v", when, taken, charged, ofSource, ofSnapshot)
+		if charged < taken*97/100 || charged > taken*103/100 {
+			t.Error("the charges differ from the file system's figure")
+		}
+		return ofSource, ofSnapshot
+	}
+	write := func(off int64, n int) {
+		_, err := source.WriteAt(make([]byte, n), off)
+		check(t, err)
+	}
+
+	write(48*mib, 48*mib)
+	want := &Space{48 * mib, 48 * mib, []RunSpace{{0, 16 * mib}, {1, 32 * mib}}}
+	if got, _ := measure("before write-back"); !got.Equal(want) {
+		t.Errorf("want %+v", want)
+	}
+	check(t, snapshot.CloneRange(source, 0, 128*mib))
+	want = &Space{0, 24 * mib, []RunSpace{{0, 8 * mib}, {1, 16 * mib}}}
+	if a, b := measure("cloned"); !a.Equal(want) || !b.Equal(want) {
+		t.Errorf("want %+v", want)
+	}
+	const overwritten = 4 * batchExtents
+	for i := range int64(overwritten) {
+		write(48*mib+i*8*page, page)
+	}
+	measure("with copy-on-write reservations")
+	check(t, source.Sync())
+	if a, b := measure("written back"); a.Exclusive < overwritten*page || b.Exclusive != overwritten*page {
+		t.Errorf("want %d exclusive bytes", overwritten*page)
+	}
+	check(t, source.PunchHole(0, 128*mib))
+	if _, b := measure("trimmed"); b.Exclusive != 48*mib {
+		t.Error("want all of the snapshot exclusive")
+	}
+}
