@@ -53,10 +53,10 @@ func (c Cell) Place(q Request) ([]*metapb.Run, error) {
 	}
 	p := c.placer(q)
 	var set []*candidate
-	if err := p.shortage(c); err == nil {
+	if err := p.shortage(c.withDisksFor(q.Policy)); err == nil {
 		set = p.chooseSet(int(want))
 	} else if set = p.setWithFullDisk(); set == nil {
-		return nil, p.refusal(c, err)
+		return nil, countingType(q.Policy, p.refusal(c, err))
 	}
 	runs := make([]*metapb.Run, 0, len(q.Runs))
 	for _, index := range q.Runs {
