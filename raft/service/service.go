@@ -66,6 +66,7 @@ type Service struct {
 	server    *grpc.Server
 	attaches  *underway
 	asked     asked
+	serving   serving
 	questions singleflight.Group // probes in flight, by node
 
 	life context.Context // for work that outlives its caller; ends with Stop
