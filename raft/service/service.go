@@ -38,6 +38,8 @@ type Config struct {
 	// HandOver hands a volume that this server serves over to the named node, or to any if to is
 	// empty. It is nil if the server serves no volumes.
 	HandOver func(ctx context.Context, id block.VolumeID, to string) error
+	// HandOverIfSmooth is like HandOver, but declines if clients might notice more than a short pause.
+	HandOverIfSmooth func(ctx context.Context, id block.VolumeID, to, why string) error
 	// ChangeDisk prepares, opens or releases a disk of this server. It is nil if the server cannot
 	// have disks.
 	ChangeDisk func(context.Context, *metapb.ChangeDiskRequest) (block.DiskID, error)
