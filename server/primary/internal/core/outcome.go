@@ -76,6 +76,7 @@ func (c *Core) evaluateIO(io *IO) outcome {
 		if !c.runs.committed(block.RunIndex(io.Offset >> c.runShift)).on(cp.Disk) { // it has moved since
 			return outcomeAgain
 		}
+		cp.refusal.refuses(err, c.now)
 		return outcomeNoSpace
 	case errors.Is(err, block.ErrInvalid), errors.Is(err, block.ErrTooLarge):
 		return outcomeFailed

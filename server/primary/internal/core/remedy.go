@@ -24,12 +24,19 @@ type refusal struct {
 	due     bool         // an op was refused since the last report
 	asking  bool         // ReportFull is under way
 	askedAt time.Duration
+	lastAt  time.Duration // of the last refusal
 	remedy  Remedy        // the last answer
 	expires time.Duration // until then, the answer holds and no report is sent
 }
 
 // advises reports whether r is the planner's current answer.
 func (f *refusal) advises(r Remedy, now time.Duration) bool { return f.remedy == r && now < f.expires }
+
+// refuses records that the disk had no room.
+func (f *refusal) refuses(err error, now time.Duration) { f.err, f.lastAt = err, now }
+
+// recent reports whether the disk refused a write in the last two rounds of retries.
+func (f *refusal) recent(now time.Duration) bool { return f.err != nil && now-f.lastAt <= 2*RetryEvery }
 
 // refusalOf returns the state for a disk, or for the placement if the disk is zero.
 func (c *Core) refusalOf(disk block.DiskID) *refusal {
@@ -42,7 +49,8 @@ func (c *Core) refusalOf(disk block.DiskID) *refusal {
 // noteRefusal records that a disk, or the placement, had no room for an op.
 func (c *Core) noteRefusal(op *Op, disk block.DiskID, err error) {
 	f := c.refusalOf(disk)
-	f.disk, f.err, f.due = disk, err, c.planned
+	f.refuses(err, c.now)
+	f.disk, f.due = disk, c.planned
 	if op.refusal == nil {
 		op.refusedAt = c.now
 	}
@@ -134,7 +142,7 @@ func (c *Core) FullReported(a ReportFull, remedy Remedy, err error) {
 }
 
 // leavesFull reports whether a working replica is to be marked out because it is full. The primary
-// may know of a failure before the planner does, so it counts the remaining replicas too.
+// may know before the planner that another has failed or is full, so it counts the rest too.
 func (c *Core) leavesFull(cp *Copy) bool {
 	if !cp.refusal.advises(RemedyMarkOut, c.now) || !cp.holdsData() || cp.state != replicaLive || cp.leaveRefused {
 		return false
@@ -142,7 +150,7 @@ func (c *Core) leavesFull(cp *Copy) bool {
 	return !c.runs.some(func(replicas []*Copy) bool {
 		rest := 0
 		for _, o := range replicas {
-			if o != cp && isCurrent(o) {
+			if o != cp && isCurrent(o) && !o.refusal.recent(c.now) {
 				rest++
 			}
 		}

@@ -370,6 +370,7 @@ func (c *Core) answered(cp *Copy, k *call, what string, err error) bool {
 		return true
 	case errors.Is(err, block.ErrNoSpace) && k != &cp.sync:
 		cp.deferred = true
+		cp.refusal.refuses(err, c.now)
 	case errors.Is(err, block.ErrNoSpace): // a failed sync may have dropped written data
 		c.lose(cp, fmt.Errorf("%s: %w: %v", what, block.ErrIO, err))
 	default:
