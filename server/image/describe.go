@@ -62,7 +62,7 @@ type Description struct {
 	Name    string
 	Size    int64 // bytes; replaced by the image's own size when the file is written
 	Version block.Version
-	Policy  map[string]string // as the volume was created: "replicas", "durability", …
+	Policy  map[string]string // in effect: "replicas", "durability", …
 }
 
 type volumeJSON struct {

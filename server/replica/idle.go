@@ -21,6 +21,7 @@ func (c *Copy) Abandon() {
 func (s *Store) closeIdleLoop(ctx context.Context, sl *slot) {
 	for sleep(ctx, closeIdleEvery) {
 		if d := s.current(sl); d != nil {
+			s.redescribe(d)
 			s.closeIdle(d)
 		}
 	}

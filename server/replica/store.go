@@ -49,6 +49,9 @@ type Config struct {
 	// Relatives returns the volumes that may share blocks with a volume, the most likely first. It
 	// must not block. Open replaces nil with a function that returns none.
 	Relatives func(block.VolumeID) []block.VolumeID
+	// Describe returns a volume's current description, if it is known. It must not block. If it is
+	// nil, only seals update volume.json.
+	Describe func(block.VolumeID) (d image.Description, ok bool)
 }
 
 // Report is the state of one disk, as sent to the metadata service.

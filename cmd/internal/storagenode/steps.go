@@ -190,6 +190,7 @@ func (s *Server) openDisks(context.Context) (err error) {
 	s.store, err = replica.Open(replica.Config{
 		FS: s.fs, Paths: s.Disks, StateDir: s.Data, Cluster: s.cluster, Geometry: s.geometry,
 		Mode: s.ImageMode(), Boot: s.boot, Process: s.process, Registry: adapt.LocalRegistry{Registry: s.metadata(), View: s.machine.View}, Log: s.log, Fault: s.Faults,
+		Describe: describer(s.machine.View),
 		Changed: func(id block.DiskID) {
 			s.registrar.reportNow()
 			s.replicaServer.DiskChanged(id)
