@@ -111,28 +111,12 @@ func TestCutsOnXFS(t *testing.T) {
 func TestH19WriteBackFailsDuringACut(t *testing.T) {
 	for _, cut := range []bool{false, true} {
 		t.Run(map[bool]string{false: "without a cut", true: "with a cut"}[cut], func(t *testing.T) {
-			dir := t.TempDir()
-			back := filepath.Join(dir, "back")
-			ok(t, os.Mkdir(back, 0o700))
-			if err := command("mount", "-t", "tmpfs", "-o", "size=400m", "tmpfs", back); err != nil {
-				unavailable(t, err)
-			}
-			t.Cleanup(func() { _ = command("umount", "-l", back) })
-			m := &mounted{t: t, file: filepath.Join(back, "fs.img"), point: filepath.Join(dir, "mnt"), state: filepath.Join(dir, "state.json")}
-			ok(t, os.WriteFile(m.file, nil, 0o600))
-			ok(t, os.Truncate(m.file, 310<<20))
-			ok(t, os.Mkdir(m.point, 0o700))
-			ok(t, command("mkfs.xfs", "-q", "-K", m.file))
-			ok(t, m.mount())
-			t.Cleanup(func() { _ = command("umount", "-l", m.point) })
-			_, err := Init(vfs.OS{}, m.point, labCluster, labConfig().Geometry)
-			ok(t, err)
+			m, stuffing := mountOverTmpfs(t)
 			d := m.open(m.config(Buffered))
 			defer d.Close()
 			i := newImage(t, d, volA, 4*extent)
 			ok(t, do(i, put(1, extent, fill(2, extent)))) // acknowledged, not synced
 
-			stuffing := filepath.Join(back, "stuffing")
 			_ = command("dd", "if=/dev/zero", "of="+stuffing, "bs=64k", "status=none") // the device begins to fail
 			if cut {
 				ok(t, i.Cut(into(i, volB, 1)))
@@ -147,4 +131,54 @@ func TestH19WriteBackFailsDuringACut(t *testing.T) {
 			want(t, i.Sync(), block.ErrIO)
 		})
 	}
+}
+
+// A relative's cached pages match, but never reach the device. The fill must not succeed with the
+// stale blocks, and must not swallow the relative's error.
+func TestH19WriteBackOfARelativeFails(t *testing.T) {
+	for _, earlier := range []bool{false, true} {
+		t.Run(map[bool]string{false: "during the fill", true: "before the fill"}[earlier], func(t *testing.T) {
+			m, stuffing := mountOverTmpfs(t)
+			d := m.open(m.config(Buffered))
+			defer d.Close()
+			relative, i := newImage(t, d, volA, 4*extent), newImage(t, d, volB, 4*extent)
+			ok(t, do(relative, put(1, 0, fill(2, extent))))
+			_, err := i.Fill(&block.Fill{Length: extent, Dirty: true}, nil)
+			ok(t, err)
+
+			_ = command("dd", "if=/dev/zero", "of="+stuffing, "bs=64k", "status=none")
+			if earlier {
+				_ = command("sync", "-d", filepath.Join(m.point, volumesDir, volA.String(), imageFile))
+				ok(t, os.Remove(stuffing))
+			}
+			if _, err = i.Fill(fillOf(0, fill(2, extent)), []block.VolumeID{volA}); err == nil && i.Sync() == nil {
+				ok(t, i.img.Evict())
+				isAll(t, get(t, i, 0, extent), 2)
+			}
+			want(t, relative.Sync(), block.ErrIO)
+		})
+	}
+}
+
+// mountOverTmpfs formats a disk whose device cannot write new blocks while the file stuffing fills
+// the tmpfs beneath it.
+func mountOverTmpfs(t *testing.T) (m *mounted, stuffing string) {
+	t.Helper()
+	dir := t.TempDir()
+	back := filepath.Join(dir, "back")
+	ok(t, os.Mkdir(back, 0o700))
+	if err := command("mount", "-t", "tmpfs", "-o", "size=400m", "tmpfs", back); err != nil {
+		unavailable(t, err)
+	}
+	t.Cleanup(func() { _ = command("umount", "-l", back) })
+	m = &mounted{t: t, file: filepath.Join(back, "fs.img"), point: filepath.Join(dir, "mnt"), state: filepath.Join(dir, "state.json")}
+	ok(t, os.WriteFile(m.file, nil, 0o600))
+	ok(t, os.Truncate(m.file, 310<<20))
+	ok(t, os.Mkdir(m.point, 0o700))
+	ok(t, command("mkfs.xfs", "-q", "-K", m.file))
+	ok(t, m.mount())
+	t.Cleanup(func() { _ = command("umount", "-l", m.point) })
+	_, err := Init(vfs.OS{}, m.point, labCluster, labConfig().Geometry)
+	ok(t, err)
+	return m, filepath.Join(back, "stuffing")
 }

@@ -52,22 +52,22 @@ func (i *Image) Digest(seed uint64, off, length int64, sums []uint64) error {
 }
 
 // blocks returns the end of the digest blocks from off that are entirely holes. If the first block
-// has data, it returns the end of the next read instead: up to the next hole, at most one buffer.
+// has data, it returns the end of the next read instead: up to the next such block, at most one
+// buffer. It avoids SeekHole, which may scan all the remaining fragments of a dense file.
 func (i *Image) blocks(off, end int64) (next int64, hole bool, err error) {
-	next, hole, err = i.piece(off, end)
-	if err != nil {
-		return 0, false, i.readFailed(off, end-off, err)
+	data := dataFinder{file: i.img}
+	for next = off; next < end && (hole || next-off < bounceSize); {
+		at, err := data.from(next)
+		if err != nil {
+			return 0, false, i.readFailed(off, end-off, err)
+		}
+		stop := min(next+block.DigestBlock, end)
+		if next > off && hole != (at >= stop) {
+			break
+		}
+		next, hole = stop, at >= stop
 	}
-	whole := (next - off) / block.DigestBlock * block.DigestBlock
-	switch {
-	case next == end && hole:
-		return end, true, nil
-	case whole > 0 && hole:
-		return off + whole, true, nil
-	case off+whole < next:
-		whole += block.DigestBlock
-	}
-	return min(end, off+min(whole, bounceSize)), false, nil
+	return next, hole, nil
 }
 
 // summer computes the sums of one digest.

@@ -88,11 +88,38 @@ func (x *index) want(off, length int64) {
 		if need == 0 {
 			continue
 		}
-		r.wanted |= need | ahead(r.behind&r.unflushed|need, need)
-		if !r.queued {
-			r.queued = true
-			x.queue = append(x.queue, r)
-		}
+		x.enqueue(r, need|ahead(r.behind&r.unflushed|need, need))
+	}
+}
+
+// wantBacklog requests dirty bits for the regions that a copy will reach after this range, so that
+// it waits for one commit per extent: all of a migrating extent, and otherwise those marked behind.
+// If it returns true, commit must follow.
+func (x *index) wantBacklog(off, length int64) bool {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	e := x.geometry.Extent(off)
+	r, need := x.record(e), x.geometry.Regions(e, off, length)
+	if r == nil || need&^(r.behind&r.unflushed) == 0 {
+		return false
+	}
+	backlog := r.behind
+	if r.flags&arriving != 0 {
+		backlog = everywhere
+	}
+	if need&^backlog != 0 {
+		return false
+	}
+	x.enqueue(r, backlog)
+	return true
+}
+
+// enqueue adds regions to the next commit. Called with mu held.
+func (x *index) enqueue(r *record, regions uint64) {
+	r.wanted |= regions
+	if !r.queued {
+		r.queued = true
+		x.queue = append(x.queue, r)
 	}
 }
 

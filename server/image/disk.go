@@ -34,6 +34,14 @@ const (
 // String is the mode's name in flags and logs.
 func (m Mode) String() string { return [...]string{"auto", "direct", "buffered"}[m] }
 
+// flag returns the flag with which head.img is opened in this mode.
+func (m Mode) flag() vfs.Flag {
+	if m == Direct {
+		return vfs.Direct
+	}
+	return 0
+}
+
 // Config configures Open.
 type Config struct {
 	Path     string          // the disk's directory
@@ -80,7 +88,8 @@ type Disk struct {
 	space    space
 	queue    *syncQueue
 	buffers  *buffers
-	digests  *buffers // a separate pool, so that client I/O never waits for a digest
+	digests  *buffers // a separate pool, so that client I/O never waits for a digest or a fill
+	sharing  sharing
 
 	dir, volumes, quarantine vfs.Dir
 	where                    vfs.Identity // of dir
@@ -111,6 +120,8 @@ type holder struct {
 	exists atomic.Bool // the directory exists; changed with mu held
 	img    *Image      // nil: not open
 	looked bool        // Arriving need not open the image, even if img is nil
+	// proven is the last value of sharing.searches at which it supplied blocks as a distant relative.
+	proven atomic.Uint64
 }
 
 func newHolder() *holder { return &holder{mu: newTurn()} }

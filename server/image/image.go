@@ -138,11 +138,7 @@ func openImage(d *Disk, id block.VolumeID) (_ *Image, err error) {
 		return nil, missingIsCorrupt(err)
 	}
 	defer dir.Close()
-	var flag vfs.Flag
-	if d.mode == Direct {
-		flag = vfs.Direct
-	}
-	if i.img, err = dir.Open(imageFile, flag); err != nil {
+	if i.img, err = dir.Open(imageFile, d.mode.flag()); err != nil {
 		return nil, missingIsCorrupt(err)
 	}
 	if i.index.file, err = dir.Open(indexFile, 0); err != nil {

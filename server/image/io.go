@@ -162,7 +162,7 @@ func (i *Image) prepare(w *block.IO) error {
 		case err != nil:
 			return err
 		case state == missing:
-			return fmt.Errorf("%w: extent %d has no record on disk %s; it must be allocated first", block.ErrPrecondition, e, i.disk.name)
+			return i.errNoRecord(e)
 		case state == owed:
 			i.give(e, x.geometry.Regions(e, w.Offset, w.Length))
 		case state == unloaded:
@@ -174,6 +174,10 @@ func (i *Image) prepare(w *block.IO) error {
 			err = x.commit()
 		}
 	}
+}
+
+func (i *Image) errNoRecord(e block.ExtentIndex) error {
+	return fmt.Errorf("%w: extent %d has no record on disk %s; it must be allocated first", block.ErrPrecondition, e, i.disk.name)
 }
 
 func (i *Image) apply(w *block.IO) error {

@@ -1,0 +1,214 @@
+package image
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// readGap is the longest gap, in bytes, that a comparison reads through to save a request.
+const readGap = 64 << 10
+
+// Fill executes f and returns the blocks that it had to write; see block.Fill. relatives lists the
+// volumes that may have equal blocks, the most likely first. They need not be on this disk, and may
+// change at any time. Fill takes its own space credit, and is durable after the next Sync. It
+// returns the errors of Reserve and Write.
+func (i *Image) Fill(f *block.Fill, relatives []block.VolumeID) (written block.BlockSet, err error) {
+	zeros := i.disk.buffers.zeros()[:block.FillBlock]
+	s := filling{image: i, Fill: f, write: true, wanted: func(at int64, p []byte) bool {
+		if f.Data == nil {
+			return bytes.Equal(p, zeros)
+		}
+		return bytes.Equal(p, f.Data[at:at+block.FillBlock])
+	}}
+	return s.run(relatives)
+}
+
+// Offer is a Fill that knows only the XXH64 of each block under seed, and ignores f.Data. It
+// returns the blocks that this disk does not have, which the caller must then pass to Fill.
+func (i *Image) Offer(f *block.Fill, seed uint64, sums []uint64, relatives []block.VolumeID) (missing block.BlockSet, err error) {
+	if int64(len(sums))*block.FillBlock != f.Length {
+		return missing, i.errorAt("fill", f.Offset, f.Length, fmt.Errorf("%w: %d checksums", block.ErrInvalid, len(sums)))
+	}
+	hash := summer{seed: seed}
+	s := filling{image: i, Fill: f, wanted: func(at int64, p []byte) bool { return hash.sum(p) == sums[at/block.FillBlock] }}
+	return s.run(relatives)
+}
+
+// IsHole reports whether a range has no allocated data. It returns the errors of ReadAt.
+func (i *Image) IsHole(off, length int64) (bool, error) {
+	if err := i.enter(); err != nil {
+		return false, err
+	}
+	defer i.leave()
+	if err := i.checkRead("read", off, length); err != nil {
+		return false, err
+	}
+	hole, err := isHole(i.img, off, length)
+	if err != nil {
+		return false, i.readFailed(off, length, err)
+	}
+	return hole, nil
+}
+
+func isHole(f vfs.File, off, length int64) (bool, error) {
+	at, err := (&dataFinder{file: f}).from(off)
+	return err == nil && at >= off+length, err
+}
+
+// filling is a Fill or Offer in progress. Positions are relative to the start of its range.
+type filling struct {
+	*block.Fill
+	image  *Image
+	wanted func(at int64, p []byte) bool // reports whether p is the right content for a block
+	write  bool                          // write the blocks that the disk does not have
+
+	missing  block.BlockSet // blocks that do not have the right content yet
+	occupied bool           // the range had data before
+}
+
+func (s *filling) run(relatives []block.VolumeID) (block.BlockSet, error) {
+	i := s.image
+	if err := i.enter(); err != nil {
+		return block.BlockSet{}, err
+	}
+	defer i.leave()
+	if err := s.execute(relatives); err != nil {
+		return block.BlockSet{}, i.errorAt("fill", s.Offset, s.Length, err)
+	}
+	return s.missing, nil
+}
+
+func (s *filling) execute(relatives []block.VolumeID) error {
+	i := s.image
+	if err := errors.Join(s.Validate(), i.checkRange("fill", s.Offset, s.Length)); err != nil {
+		return err
+	}
+	if e, ok := i.index.absent(s.Offset, s.Length); !ok {
+		return i.errNoRecord(e)
+	}
+	zeros := s.survey()
+	if s.missing.Empty() && zeros.Empty() && !s.Dirty {
+		return nil
+	}
+	if i.index.wantBacklog(s.Offset, s.Length) {
+		if err := i.index.commit(); err != nil {
+			return err
+		}
+	}
+	// For dirty bits, pending clones and syncs, all that follows is one write to the whole range.
+	if err := i.prepare(s.request(0, s.Length)); err != nil {
+		return err
+	}
+	defer i.index.finish(s.Offset, s.Length)
+	if err := i.disk.fault.Hit("disk.write", i.name); err != nil {
+		return i.disk.judge(err)
+	}
+	if err := s.punch(zeros); err != nil {
+		return err
+	}
+	if i.disk.reflink && len(relatives) > 0 && !s.missing.Empty() {
+		defer i.disk.sharing.lock(i.id, relatives, s.Offset, s.Length)()
+		if err := s.share(relatives); err != nil {
+			return err
+		}
+	}
+	if !s.write || s.missing.Empty() {
+		return nil
+	}
+	return s.writeMissing()
+}
+
+// survey finds the blocks that must change. It returns those that must become zeros, and leaves the
+// others in s.missing.
+func (s *filling) survey() (zeros block.BlockSet) {
+	i := s.image
+	differing := s.Blocks()
+	hole, _ := isHole(i.img, s.Offset, s.Length) // after an error, the comparison decides
+	if s.occupied = !hole; s.occupied {
+		differing = differing.Without(s.matching(i.img, differing))
+	}
+	zero := i.disk.buffers.zeros()[:block.FillBlock]
+	for at := int64(0); at < s.Length; at += block.FillBlock {
+		switch {
+		case !differing.Has(at):
+		case !s.wanted(at, zero):
+			s.missing.Add(at)
+		case s.occupied:
+			zeros.Add(at)
+		}
+	}
+	return zeros
+}
+
+// matching returns those of the given blocks that have the right content in a file. A block that
+// cannot be read does not match.
+func (s *filling) matching(f vfs.File, among block.BlockSet) (found block.BlockSet) {
+	d := s.image.disk
+	buf := d.digests.get()
+	defer d.digests.put(buf)
+	for start, end := range among.Spans(readGap) {
+		n, err := f.ReadAt((*buf)[start:end], s.Offset+start)
+		if err != nil && !errors.Is(err, io.EOF) { // a relative may be smaller
+			d.doubt(err)
+			continue
+		}
+		for at := start; at+block.FillBlock <= start+int64(n); at += block.FillBlock {
+			if among.Has(at) && s.wanted(at, (*buf)[at:at+block.FillBlock]) {
+				found.Add(at)
+			}
+		}
+	}
+	return found
+}
+
+// request describes a write to [start, end), without its data.
+func (s *filling) request(start, end int64) *block.IO {
+	return &block.IO{Op: block.OpWrite, Sequence: s.Sequence, Offset: s.Offset + start, Length: end - start}
+}
+
+func (s *filling) punch(blocks block.BlockSet) error {
+	for start, end := range blocks.Ranges() {
+		if err := s.image.trim(s.Offset+start, end-start); err != nil {
+			return s.image.disk.judge(err)
+		}
+	}
+	return nil
+}
+
+func (s *filling) writeMissing() error {
+	i := s.image
+	for start, end := range s.missing.Ranges() {
+		w := s.request(start, end)
+		if err := i.Reserve(w); err != nil {
+			return err
+		}
+		err := s.unshare(w.Offset, w.Length)
+		if err == nil {
+			err = i.writeData(s.Data[start:end], w.Offset)
+		}
+		i.disk.space.give(credit(w), err == nil)
+		if err != nil {
+			return i.disk.judge(err)
+		}
+	}
+	vfs.StartWriteBack(i.img, s.Offset, s.Length)
+	return nil
+}
+
+// unshare punches out a range that is about to be written, if it may have shared blocks. XFS would
+// otherwise reserve 128 KiB around each of them, and keep the excess for minutes.
+func (s *filling) unshare(off, length int64) error {
+	i := s.image
+	if !s.occupied || !i.disk.reflink {
+		return nil
+	}
+	if exclusive, err := i.img.Mapped(off, length); err == nil && exclusive {
+		return nil
+	}
+	return i.trim(off, length)
+}

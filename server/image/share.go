@@ -1,0 +1,163 @@
+package image
+
+import (
+	"cmp"
+	"errors"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// The number of relatives that one fill reads, however large the family is; see DESIGN.md.
+const (
+	nearRelatives   = 8 // the first in the caller's order
+	provenRelatives = 4 // the distant ones that most recently had blocks which the near ones lacked
+	randomRelatives = 4 // other distant ones, to discover such relatives
+)
+
+// sharing coordinates the fills of related volumes on one disk.
+type sharing struct {
+	searches atomic.Uint64 // counts the fills that went beyond the near relatives
+
+	mu     sync.Mutex
+	claims []*claim // in order of arrival
+}
+
+// claim is a range that a fill has locked or is waiting for.
+type claim struct {
+	volume   block.VolumeID
+	off, end int64
+	released chan struct{}
+}
+
+// lock waits for the earlier fills of relatives that overlap a range. Without it, two relatives
+// could each miss a block in the other, and both write it.
+func (s *sharing) lock(volume block.VolumeID, relatives []block.VolumeID, off, length int64) (unlock func()) {
+	own := &claim{volume: volume, off: off, end: off + length, released: make(chan struct{})}
+	s.mu.Lock()
+	earlier := slices.Clone(s.claims)
+	s.claims = append(s.claims, own)
+	s.mu.Unlock()
+	for _, c := range earlier {
+		if c.off < own.end && own.off < c.end && slices.Contains(relatives, c.volume) {
+			<-c.released
+		}
+	}
+	return func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.claims = slices.DeleteFunc(s.claims, func(c *claim) bool { return c == own })
+		close(own.released)
+	}
+}
+
+// relative is a related volume that has an image on this disk.
+type relative struct {
+	id     block.VolumeID
+	holder *holder
+	proven uint64 // holder.proven when the fill began
+}
+
+// relativesHere returns those of the volumes that are on this disk, in the same order.
+func (d *Disk) relativesHere(ids []block.VolumeID) (here []relative) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, id := range ids {
+		if h := d.holders[id]; h != nil && h.exists.Load() {
+			here = append(here, relative{id: id, holder: h, proven: h.proven.Load()})
+		}
+	}
+	return here
+}
+
+// share reflinks as many of the missing blocks as it finds in relatives.
+func (s *filling) share(ids []block.VolumeID) error {
+	d := s.image.disk
+	distant, err := s.search(d.relativesHere(ids), nearRelatives, func(relative) {})
+	if err != nil || s.missing.Empty() || len(distant) == 0 {
+		return err
+	}
+	now := d.sharing.searches.Add(1)
+	remember := func(r relative) { r.holder.proven.Store(now) }
+	slices.SortStableFunc(distant, func(a, b relative) int { return cmp.Compare(b.proven, a.proven) })
+	if distant, err = s.search(distant, provenRelatives, remember); err != nil {
+		return err
+	}
+	random := rand.New(rand.NewPCG(now, 0)) // repeatable, for the simulator
+	random.Shuffle(len(distant), func(a, b int) { distant[a], distant[b] = distant[b], distant[a] })
+	_, err = s.search(distant, randomRelatives, remember)
+	return err
+}
+
+// search takes missing blocks from the first limit relatives that have data in the range, and calls
+// found for each that supplied any. It returns the relatives that it did not reach.
+func (s *filling) search(list []relative, limit int, found func(relative)) (rest []relative, err error) {
+	for ; len(list) > 0 && limit > 0 && !s.missing.Empty(); list = list[1:] {
+		source := s.openRelative(list[0].id)
+		if source == nil {
+			continue
+		}
+		limit--
+		before := s.missing
+		err := s.reflink(source, s.matching(source, s.missing))
+		_ = source.Close()
+		if err != nil {
+			return nil, err
+		}
+		if s.missing != before {
+			found(list[0])
+		}
+	}
+	return list, nil
+}
+
+// openRelative returns a relative's head.img, or nil if it is unavailable or has no data in the
+// range. Only its content matters, so this needs neither its index nor any of its locks.
+func (s *filling) openRelative(id block.VolumeID) vfs.File {
+	d := s.image.disk
+	dir, err := d.volumes.OpenDir(id.String())
+	if err != nil {
+		return nil
+	}
+	defer dir.Close()
+	f, err := dir.Open(imageFile, d.mode.flag()|vfs.ReadOnly)
+	if err != nil {
+		return nil
+	}
+	if hole, err := isHole(f, s.Offset, s.Length); hole || err != nil {
+		_ = f.Close()
+		return nil
+	}
+	return f
+}
+
+// reflink shares blocks of source with the image, and verifies the result: the source may have
+// changed since it was compared, or its cached pages may never have reached the device. Blocks that
+// turn out wrong are punched out and stay missing.
+func (s *filling) reflink(source vfs.File, blocks block.BlockSet) error {
+	if blocks.Empty() {
+		return nil
+	}
+	i := s.image
+	fits := i.disk.space.take(grain) // for the file system's extent maps
+	defer i.disk.space.give(grain, fits)
+	if !fits {
+		return nil
+	}
+	for start, end := range blocks.Ranges() {
+		err := i.img.CloneRange(source, s.Offset+start, end-start)
+		if errors.Is(err, block.ErrIO) { // possibly the only report of the source's failed write-back
+			return i.disk.fail(err)
+		}
+		if err != nil {
+			break // the verification shows how far it got
+		}
+	}
+	verified := s.matching(i.img, blocks)
+	s.missing = s.missing.Without(verified)
+	return s.punch(blocks.Without(verified))
+}
