@@ -37,6 +37,8 @@ type Copy struct {
 	// number orders the seat's handles. A primary abandons one before it gets the next.
 	number uint64
 	ticket atomic.Pointer[ticket] // of its last Seal; nil: never sealed
+
+	suggested atomic.Pointer[[]block.VolumeID] // see SuggestRelatives
 }
 
 // Disk returns the disk that holds the replica.

@@ -29,6 +29,7 @@ type Client struct {
 	last     block.Completion // the batch's last completion, to be settled; nil if none
 
 	congested atomic.Bool // the last reply had flagCongested
+	neededAll atomic.Bool // the replica wrote every block of the last fill with data
 
 	out  output // owned by the sender
 	send func() // sendAll, stored so that starting a goroutine does not allocate

@@ -33,6 +33,9 @@ const (
 	opCut
 	opFinishCut
 	opEndCut
+	opFill
+	opOffer
+	opIsHole
 	opEnd // no opcode; one more than the last
 )
 
@@ -42,6 +45,7 @@ const (
 	flagEqual              // for opClearMarks
 	flagRenew              // for opSeal
 	flagHeir               // for opSeal
+	flagDirty              // for opFill and opOffer
 )
 
 const (
@@ -61,6 +65,8 @@ const (
 	volumeSize = 16 // bytes of a volume's id
 	statusSize = 16 // bytes of a descriptor
 	marksSize  = 12 // bytes of an extent's dirty-bit entry
+
+	blockSetSize = 32 // bytes of a block.BlockSet
 )
 
 var (
@@ -75,7 +81,7 @@ type request struct {
 	payload    int    // bytes that follow
 	cookie     uint64 // echoed in the reply; 0 for pings only
 	generation block.Generation
-	// number is the sequence for write, trim, zero and ClearMarks, the limit for status, the seed
+	// number is the sequence for mutations and ClearMarks, the limit for status, the seed
 	// for digest, Seal.Admitted for seal, the count of extent groups to keep for settle, and the
 	// new volume's generation for Cut.
 	number uint64
@@ -140,7 +146,11 @@ func (r *request) check() error {
 		ok = r.payload == 0 && r.length > 0 && r.length <= block.MaxPayload
 	case opWrite:
 		ok = int64(r.payload) == r.length && r.length > 0 && r.length <= block.MaxPayload
-	case opTrim, opZero:
+	case opFill:
+		ok = r.fill().Validate() == nil && int64(r.payload) <= r.length
+	case opOffer:
+		ok = r.fill().Validate() == nil && r.payload == offerSize(r.length)
+	case opTrim, opZero, opIsHole:
 		ok = r.payload == 0 && r.length > 0
 	case opSeal, opBirth, opRestore, opArrive:
 		ok = r.payload%4 == 0 && r.payload <= block.MaxPayload
@@ -181,6 +191,10 @@ func (r *request) maxAnswer() int {
 		return int(r.number) * statusSize
 	case opDigest:
 		return digests(r.length) * 8
+	case opFill, opOffer:
+		return blockSetSize
+	case opIsHole:
+		return 1
 	case opSeal, opMarks:
 		return block.MaxPayload
 	}

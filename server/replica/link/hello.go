@@ -19,7 +19,12 @@ type Hello struct {
 	Version block.Version   `json:"version"`
 	// Policy holds the volume's settings at creation, such as "replicas" and "durability".
 	Policy map[string]string `json:"policy,omitempty"`
+	// Relatives lists at most MaxRelatives volumes that may share blocks with it, the nearest first.
+	Relatives []block.VolumeID `json:"relatives,omitempty"`
 }
+
+// MaxRelatives limits Hello.Relatives, so that a greeting stays small.
+const MaxRelatives = 256
 
 // Each side first sends a greeting: the magic, its newest and oldest version (the server sends its
 // choice twice), a status (0 from the client), the payload length, and a checksum of header and
@@ -29,12 +34,13 @@ const (
 	helloSize = 24       // bytes of the header
 	maxHello  = 64 << 10 // maximum payload, in bytes
 
-	newestVersion = 4
+	newestVersion = 5
 	oldestVersion = 1
 
 	promiseVersion = 2 // adds read leases, which seals wait for
 	moveVersion    = 3 // adds migration of extent groups, whose leftovers seals report
 	cutVersion     = 4 // adds snapshots and clones
+	fillVersion    = 5 // adds fills, which share blocks between related volumes
 )
 
 type greeting struct {
@@ -120,6 +126,7 @@ func welcome(conn io.Reader) (h Hello, version uint16, err error) {
 	if h.Cluster.IsZero() || h.Disk.IsZero() || h.Volume.IsZero() {
 		return h, version, fmt.Errorf("%w: hello without a cluster, a disk or a volume", block.ErrInvalid)
 	}
+	h.Relatives = h.Relatives[:min(len(h.Relatives), MaxRelatives)]
 	return h, version, block.ValidateSize(h.Size)
 }
 

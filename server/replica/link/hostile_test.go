@@ -190,6 +190,8 @@ func FuzzServer(f *testing.F) {
 	cut := block.Cut{Name: "copy", Runs: []block.RunIndex{0, 7}}
 	f.Add(frame(request{op: opCut, cookie: 1, generation: 1, offset: 4, length: 4096}, putCut(cut)))
 	f.Add(frame(request{op: opFinishCut, cookie: 1, generation: 1}, make([]byte, volumeSize)))
+	f.Add(frame(request{op: opOffer, cookie: 1, generation: 1, length: 4096}, putOffer(make([]byte, 4096), 7)))
+	f.Add(frame(request{op: opFill, cookie: 1, generation: 1, length: 8192}, putSums([]uint64{2, 0, 0, 0})))
 	f.Fuzz(func(t *testing.T, p []byte) {
 		for at := 0; at+requestSize <= len(p); { // so that the fuzzer need not guess checksums
 			q := p[at:]
@@ -232,6 +234,8 @@ func FuzzReply(f *testing.F) {
 			}
 		case opStatus:
 			_, _ = decodeStatus(p, nil)
+		case opFill, opOffer:
+			_, _ = decodeBlockSet(p, block.MaxFill/2)
 		case opDigest:
 			_ = decodeSums(p, make([]uint64, len(p)/8))
 		}

@@ -276,6 +276,8 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 		sums := make([]uint64, digests(j.length))
 		err = c.copy.Digest(c.ctx, g, j.number, j.offset, j.length, sums)
 		answer = putSums(sums)
+	case opFill, opOffer, opIsHole:
+		answer, err = c.fill(j)
 	}
 	if err == nil && len(answer) > j.maxAnswer() {
 		err = fmt.Errorf("%w: a reply of %d bytes", block.ErrTooLarge, len(answer))
