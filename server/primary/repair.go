@@ -32,6 +32,17 @@ func (v *volume) repairStep(a Equalise, off, length int64) (copied int64, of *Co
 	slots, _ := v.m.pairs.LoadOrStore([2]block.DiskID{a.From.Disk, a.To.Disk}, make(chan struct{}, maxRepairSteps))
 	slots.(chan struct{}) <- struct{}{}
 	defer func() { <-slots.(chan struct{}) }()
+	// The target of a migration is empty, so a comparison would only read the source twice.
+	if a.Resyncs() && a.Migrates() {
+		if copied, of, err = v.fillRange(a, off, length); !errors.Is(err, block.ErrUnsupported) {
+			return copied, of, err
+		}
+	}
+	return v.copyDifferences(a, off, length)
+}
+
+// copyDifferences compares the checksums of one step's chunks, and copies those that differ.
+func (v *volume) copyDifferences(a Equalise, off, length int64) (copied int64, of *Copy, err error) {
 	blocks := int((length + block.DigestBlock - 1) / block.DigestBlock)
 	var sums [2][core.RepairStep / block.DigestBlock]uint64
 	seed := rand.Uint64()
@@ -69,8 +80,19 @@ func (v *volume) repairStep(a Equalise, off, length int64) (copied int64, of *Co
 	return copied, nil, nil
 }
 
-// copyRange copies at most core.RepairStep bytes from a.From to a.To. Blocks of zeros become holes.
+// copyRange copies at most core.RepairStep bytes from a.From to a.To.
 func (v *volume) copyRange(a Equalise, off, length int64) (copied int64, of *Copy, err error) {
+	if a.Resyncs() && !a.Migrates() { // a migration has already tried to fill
+		if copied, of, err = v.fillRange(a, off, length); !errors.Is(err, block.ErrUnsupported) {
+			return copied, of, err
+		}
+	}
+	return v.writeRange(a, off, length)
+}
+
+// writeRange copies with plain writes, which are safe on an in-sync replica and known to every
+// server. Chunks of zeros become holes.
+func (v *volume) writeRange(a Equalise, off, length int64) (copied int64, of *Copy, err error) {
 	buf := repairBuffers.Get().(*[core.RepairStep]byte)
 	defer repairBuffers.Put(buf)
 	p := buf[:length]

@@ -24,6 +24,13 @@ type replicaConnector struct {
 	view    func() *metadata.View // the local state, which is available without a quorum
 }
 
+// Without these optional interfaces, copies would silently lose their sharing.
+var (
+	_ primary.Filler = (*replica.Copy)(nil)
+	_ primary.Filler = (*link.Client)(nil)
+	_ link.Filler    = (*replica.Copy)(nil)
+)
+
 // dialTimeout bounds how long an unresponsive node delays the opening of a volume.
 const dialTimeout = time.Second
 
@@ -41,9 +48,10 @@ func (c replicaConnector) Member(ctx context.Context, v primary.VolumeInfo, disk
 	if address == "" {
 		return nil, fmt.Errorf("%w: no node is known to have disk %s", block.ErrUnavailable, disk)
 	}
-	d := description(v)
+	d, relatives := description(v), view.Relatives(v.ID)
 	remote, err := c.dialer.DialWithin(ctx, address, link.Hello{
 		Cluster: c.cluster, Disk: disk, Volume: d.ID, Name: d.Name, Size: d.Size, Version: d.Version, Policy: d.Policy,
+		Relatives: relatives[:min(len(relatives), link.MaxRelatives)],
 	}, dialTimeout)
 	if err != nil {
 		return nil, fmt.Errorf("node %q: %w", node, err)
@@ -94,6 +102,7 @@ func localReplicaOpener(store *replica.Store) func(context.Context, link.Hello) 
 		if err != nil {
 			return nil, err
 		}
+		cp.SuggestRelatives(h.Relatives)
 		return cp, nil
 	}
 }
