@@ -1,0 +1,183 @@
+package planner
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+)
+
+// Fill levels, as fractions of a disk's capacity. placement.HighWater lies between the last two.
+const (
+	lowWater = 0.80 // relief aims for it, and targets that stay below it are preferred
+	ceiling  = 0.88 // relief and balance fill no target beyond it
+	brim     = 0.98 // urgent moves and drains stop short of the state FULL
+)
+
+// A disk takes part in maxTransfers at once, or in maxSmallTransfers within smallBytes in total.
+const (
+	maxTransfers      = 4
+	maxSmallTransfers = 64
+	smallBytes        = 256 << 20
+)
+
+// disk is a disk during a round.
+type disk struct {
+	*metapb.Disk
+	*space
+	class
+	number    int       // position in the order of ids
+	reachable bool      // its node is up and it has not failed
+	cordoned  bool      // its node is
+	pool      *pool     // nil: it takes no data
+	families  []*family // that have a share on it
+}
+
+// class is the part of a disk's eligibility that it has in common with many others.
+type class struct {
+	rack, diskType string
+	reflink        bool
+}
+
+// space is the account of one file system, in bytes.
+type space struct {
+	disks          []*disk
+	capacity, used int64
+	full           bool // it reports the state FULL, or refuses a write
+
+	arriving  int64 // planned, in flight or recently copied; used may include some
+	committed int64 // the part of arriving that is in flight, and that used cannot include yet
+	leaving   int64 // planned, in flight or recently moved away; used may exclude some
+	reserved  bool  // a job waits for room here, so lower priorities must not take it
+
+	transfers     int // active, to or from it
+	transferBytes int64
+}
+
+// level returns the bytes that fill the space to a fraction.
+func (s *space) level(fraction float64) int64 { return int64(fraction * float64(s.capacity)) }
+
+func (s *space) fraction(n int64) float64 { return float64(n) / float64(max(s.capacity, 1)) }
+
+// most and least bound the usage once all transfers have finished and been reported.
+func (s *space) most() int64  { return s.used + s.arriving }
+func (s *space) least() int64 { return s.used - s.leaving }
+
+// room is the number of bytes that certainly fit below a fill level.
+func (s *space) room(limit float64) int64 {
+	if s.full {
+		return -1
+	}
+	return s.level(limit) - s.most()
+}
+
+// futureRoom is the number of bytes that may fit once the figures have settled.
+func (s *space) futureRoom(limit float64) int64 { return s.level(limit) - s.least() - s.committed }
+
+func (s *space) aboveHighWater() bool { return s.full || s.used > s.level(placement.HighWater) }
+
+func (s *space) hasSlot(size int64) bool {
+	return s.transfers < maxTransfers || s.transfers < maxSmallTransfers && s.transferBytes+size <= smallBytes
+}
+
+// expect accounts for arriving bytes, and keeps the pools in order.
+func (s *space) expect(size int64) {
+	for _, d := range s.disks {
+		if p := d.pool; p != nil {
+			i, _ := slices.BinarySearchFunc(p.disks, d, emptierFirst)
+			p.disks = slices.Delete(p.disks, i, i+1)
+		}
+	}
+	s.arriving += size
+	for _, d := range s.disks {
+		if d.pool != nil {
+			d.pool.insert(d)
+		}
+	}
+}
+
+// pool holds the disks of one class that take data.
+type pool struct {
+	class
+	disks []*disk // sorted by emptierFirst
+}
+
+func (p *pool) insert(d *disk) {
+	i, _ := slices.BinarySearchFunc(p.disks, d, emptierFirst)
+	p.disks, d.pool = slices.Insert(p.disks, i, d), p
+}
+
+func emptierFirst(a, b *disk) int {
+	return cmp.Or(cmp.Compare(a.fraction(a.most()), b.fraction(b.most())), a.number-b.number)
+}
+
+func fullerFirst(a, b *disk) int {
+	return cmp.Or(cmp.Compare(b.fraction(b.least()), a.fraction(a.least())), a.number-b.number)
+}
+
+// id returns the disk's id, or "" for the missing end of a move that adds or drops a replica.
+func (d *disk) id() string {
+	if d == nil {
+		return ""
+	}
+	return d.Id
+}
+
+func (r *round) loadDisks() {
+	nodes := make(map[string]*metapb.Node, len(r.Cell.Nodes))
+	for _, n := range r.Cell.Nodes {
+		nodes[n.Name] = n
+	}
+	type fileSystem struct{ node, id string }
+	spaces := map[fileSystem]*space{}
+	byID := func(a, b *metapb.Disk) int { return cmp.Compare(a.Id, b.Id) }
+	for _, reported := range slices.SortedFunc(slices.Values(r.Cell.Disks), byID) {
+		d, node := r.disk(reported.Id), nodes[reported.Node]
+		d.Disk, d.class = reported, class{node.GetRack(), placement.DiskType(reported), reported.Reflink}
+		d.reachable, d.cordoned = node.GetUp() && d.State != metapb.Disk_FAILED, node.GetCordoned()
+		if key := (fileSystem{d.Node, d.FileSystem}); d.reachable && key.id != "" {
+			d.space = cmp.Or(spaces[key], d.space)
+			spaces[key] = d.space
+		}
+		d.disks = append(d.disks, d)
+		d.capacity, d.used = max(d.capacity, d.Capacity), max(d.used, d.Capacity-d.Available)
+		d.full = d.full || d.State == metapb.Disk_FULL
+		if node != nil && !d.Drained {
+			r.addRack("", d.rack)
+			r.addRack(d.diskType, d.rack)
+		}
+	}
+}
+
+// disk returns the disk with an id, or nil for "". A disk that the cell lacks is unreachable.
+func (r *round) disk(id string) *disk {
+	d := r.diskByID[id]
+	if d == nil && id != "" {
+		d = &disk{Disk: &metapb.Disk{Id: id}, space: new(space), number: len(r.disks)}
+		r.disks, r.diskByID[id] = append(r.disks, d), d
+	}
+	return d
+}
+
+func (r *round) addRack(diskType, rack string) {
+	if r.racks[diskType] == nil {
+		r.racks[diskType] = map[string]bool{}
+	}
+	r.racks[diskType][rack] = true
+}
+
+// buildPools pools the disks that take data. Afterwards only expect may change their order.
+func (r *round) buildPools() {
+	pools := map[class]*pool{}
+	for _, d := range r.disks {
+		if !d.reachable || d.cordoned || placement.Leaves(d.Disk) || d.capacity == 0 {
+			continue
+		}
+		if pools[d.class] == nil {
+			pools[d.class] = &pool{class: d.class}
+			r.pools = append(r.pools, pools[d.class])
+		}
+		pools[d.class].insert(d)
+	}
+}

@@ -1,0 +1,205 @@
+package planner
+
+import (
+	"cmp"
+	"maps"
+	"math"
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// footprint is the bytes that some data takes on a disk with reflinks, and on one without.
+type footprint struct{ shared, unshared int64 }
+
+func (f *footprint) add(o footprint) {
+	f.shared += o.shared
+	f.unshared += o.unshared
+}
+
+// size is the footprint on a target, which may be nil.
+func (f footprint) size(to *disk) int64 {
+	if to == nil || to.reflink {
+		return f.shared
+	}
+	return f.unshared
+}
+
+// group is one extent group of all volumes of a job.
+type group struct {
+	run uint32
+	footprint
+}
+
+// estimate is the size of a job.
+type estimate struct {
+	footprint
+	groups  []group // ascending
+	charged []int64 // to each volume, in the order of the parts
+	guessed bool    // an image is unreported, or may share blocks and is unmeasured
+}
+
+// measure estimates the size of parts from the reports of their live replicas.
+func (r *round) measure(parts []part, from *disk) (e estimate) {
+	var largest int64
+	var sources []*disk
+	for v, own := range byVolume(parts) {
+		var total footprint
+		for _, p := range own {
+			source := p.source(from)
+			if !slices.Contains(sources, source) {
+				sources = append(sources, source)
+			}
+			img := r.image(v, source)
+			e.guessed = e.guessed || img.detail == nil && (img.used == 0 || source.reflink && len(v.family.volumes) > 1)
+			for _, run := range p.runs {
+				g := group{run, img.footprint(run, r.span(v, run))}
+				e.groups = append(e.groups, g)
+				total.add(g.footprint)
+			}
+		}
+		e.add(total)
+		e.charged, largest = append(e.charged, total.shared), max(largest, total.unshared)
+	}
+	e.mergeGroups()
+	var onSources int64
+	for _, d := range sources {
+		onSources += d.used
+	}
+	switch {
+	case e.guessed && e.shared > onSources:
+		e.shrink(onSources, len(e.charged) == 1 || !sources[0].reflink)
+	case e.shared < largest: // the rest is charged to relatives that stay
+		for i := range e.groups {
+			e.groups[i].shared += (largest - e.shared) / int64(len(e.groups))
+		}
+		e.shared = largest
+	}
+	return e
+}
+
+func (e *estimate) mergeGroups() {
+	slices.SortFunc(e.groups, func(a, b group) int { return cmp.Compare(a.run, b.run) })
+	merged := e.groups[:1]
+	for _, g := range e.groups[1:] {
+		if last := &merged[len(merged)-1]; last.run == g.run {
+			last.add(g.footprint)
+		} else {
+			merged = append(merged, g)
+		}
+	}
+	e.groups = merged
+}
+
+// shrink scales a guess down to a total. If the data shares no blocks, that bounds both figures.
+func (e *estimate) shrink(total int64, sharesNothing bool) {
+	guess := e.shared
+	e.footprint = footprint{}
+	for i := range e.groups {
+		g := &e.groups[i]
+		if g.shared = portion(total, g.shared, guess); sharesNothing {
+			g.unshared = g.shared
+		}
+		e.add(g.footprint)
+	}
+}
+
+// portion returns n · part / whole without overflow.
+func portion(n, part, whole int64) int64 {
+	return int64(math.Round(float64(n) * float64(part) / float64(max(whole, 1))))
+}
+
+// span is the length of an extent group; a volume's last one may be short.
+func (r *round) span(v *volume, run uint32) int64 {
+	return max(min(r.runSize, v.WantedSize-int64(run)*r.runSize), 0)
+}
+
+// image is the reported usage of a volume on one disk.
+type image struct {
+	used   int64
+	detail *metapb.ImageUsage
+	groups int64
+}
+
+func (r *round) image(v *volume, d *disk) image {
+	img := image{groups: int64(v.groupsOn(d))}
+	if r.Usage != nil {
+		img.used, img.detail = r.Usage(v.Id, d.Id)
+	}
+	return img
+}
+
+// footprint estimates one extent group. Bytes that the report attributes to no group are spread
+// evenly.
+func (img image) footprint(run uint32, span int64) footprint {
+	if img.detail == nil {
+		if img.used > 0 {
+			span = min(span, img.used/img.groups)
+		}
+		return footprint{span, span}
+	}
+	var charged int64
+	if runs := img.detail.Runs; len(runs) == 0 || len(runs) != len(img.detail.RunCharged) {
+		charged = img.detail.Charged / img.groups
+	} else if i, found := slices.BinarySearch(runs, run); found {
+		charged = img.detail.RunCharged[i]
+	}
+	return footprint{charged, charged + max(img.used-img.detail.Charged, 0)/img.groups}
+}
+
+// pricing estimates the room that a job's groups need on one target.
+type pricing struct {
+	round   *round
+	job     *job
+	to      *disk
+	present runSet // the groups that a relative has there, or is moving there
+	wary    bool   // the target has recently run out of room for the family
+}
+
+func (r *round) pricing(j *job, to *disk) pricing {
+	p := pricing{round: r, job: j, to: to}
+	_, p.wary = r.next.overflows[volumeDisk{j.family.id, to.Id}]
+	if !p.wary && j.goal != freeSpace && to.reflink && len(j.family.volumes) > 1 {
+		p.present = runsOf(j.family.share(to))
+		for _, t := range j.family.active {
+			if t.to == to {
+				maps.Copy(p.present, runsOf(t.parts))
+			}
+		}
+	}
+	return p
+}
+
+// now is the room that a group needs in order to move.
+func (p pricing) now(g group) int64 {
+	size := g.size(p.to)
+	switch {
+	case p.wary && p.job.waiting[g.run]: // or a large write could send the group back and forth
+		return max(size, p.round.span(p.job.writer, g.run))
+	case p.wary && p.job.goal != freeSpace:
+		return size + size/8
+	case p.present[g.run]:
+		return max(size-p.round.runSize, 0)
+	}
+	return size
+}
+
+// grown is the room that a group needs if the waiting writer fills it. A writer that has filled a
+// disk is usually ahead of its reports.
+func (p pricing) grown(g group) int64 {
+	if p.job.writer == nil {
+		return p.now(g)
+	}
+	return max(p.now(g), p.round.span(p.job.writer, g.run))
+}
+
+// total is the room that the whole job needs.
+func (p pricing) total() (size int64) {
+	if !p.wary && len(p.present) == 0 && p.job.writer == nil {
+		return p.job.size(p.to)
+	}
+	for _, g := range p.job.groups {
+		size += p.grown(g)
+	}
+	return size
+}

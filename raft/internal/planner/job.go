@@ -1,0 +1,156 @@
+package planner
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+)
+
+// MaxMembers is the number of disks that a volume may have used. From then on it moves only among
+// those.
+const MaxMembers = 4096
+
+// goal is what a job does to its replica sets. It determines the eligible racks.
+type goal uint8
+
+const (
+	dropReplica goal = iota
+	addReplica
+	replaceDisk // the disk is leaving, or the policy does not allow it
+	spreadRacks // the replica shares its rack with another
+	reachHome   // no replica is in the volume's rack
+	freeSpace   // relief, balance and gathering
+)
+
+// need is a reason to change one replica of a replica set.
+type need struct {
+	reason metapb.Move_Reason
+	goal   goal
+	from   *disk // nil with addReplica
+}
+
+// job is the extent groups of one family that have the same need.
+type job struct {
+	need
+	estimate
+	family *family
+	parts  []part // those of a volume are adjacent
+
+	urgent  bool
+	writer  *volume // whose writes wait, if it is of this family
+	waiting runSet  // the groups that they wait for
+}
+
+func (r *round) newJob(n need, parts []part) *job { return r.withParts(&job{need: n}, parts) }
+
+// withParts returns a job like j for other extent groups.
+func (r *round) withParts(j *job, parts []part) *job {
+	next := *j
+	next.family, next.parts, next.estimate = parts[0].family, parts, r.measure(parts, j.from)
+	return &next
+}
+
+// claimed reports whether one of the job's volumes already has its move for this round.
+func (j *job) claimed() bool {
+	return slices.ContainsFunc(j.parts, func(p part) bool { return p.transfer != nil })
+}
+
+// redundancy is the number of live replicas of the least redundant group.
+func (j *job) redundancy() int {
+	least := placement.MaxReplicas
+	for _, p := range j.parts {
+		least = min(least, p.redundancy())
+	}
+	return least
+}
+
+func (j *job) source() *disk { return j.parts[0].source(j.from) }
+
+// limit is the level to which the job may fill a target.
+func (j *job) limit() float64 {
+	switch {
+	case j.urgent, j.reason == metapb.Move_DRAIN:
+		return brim
+	case j.goal == freeSpace, j.goal == reachHome:
+		return ceiling
+	}
+	return placement.HighWater
+}
+
+// needsOwnRack reports whether the new replica of a part must be in a rack without another.
+func (j *job) needsOwnRack(p part) bool {
+	switch {
+	case !p.spreads():
+		return false
+	case j.goal == addReplica:
+		return len(p.racks) > len(p.disks)
+	case j.goal == replaceDisk:
+		return len(p.racks) >= len(p.disks)
+	}
+	return j.goal == spreadRacks || !p.inRack(j.from.rack, j.from)
+}
+
+// admitsClass reports whether a part may move to disks of a class.
+func (j *job) admitsClass(p part, c class) bool {
+	switch {
+	case !p.allows(c), j.needsOwnRack(p) && p.inRack(c.rack, j.from):
+		return false
+	case j.goal == reachHome:
+		return c.rack == p.home
+	case j.goal != freeSpace, j.urgent:
+		return true
+	}
+	leavesHome := j.from.rack == p.home && c.rack != p.home && !p.inRack(p.home, j.from)
+	needsReflink := j.from.reflink && (j.reason == metapb.Move_BALANCE || len(j.family.volumes) > 1)
+	return !leavesHome && (c.reflink || !needsReflink)
+}
+
+// suits reports whether a disk's location and type suit a part, whatever its present state.
+func (j *job) suits(p part, d *disk) bool {
+	return (j.from == nil || j.from.space != d.space) && j.admitsClass(p, d.class) &&
+		p.count(j.from, func(o *disk) bool { return o.Node == d.Node }) == 0
+}
+
+// accepts reports whether the volume's primary can put more extent groups on a disk.
+func (v *volume) accepts(d *disk) bool {
+	if m := v.member(d); m != nil {
+		return m.State == metapb.Member_IN || v.groupsOn(d) == 0
+	}
+	return len(v.members) < MaxMembers
+}
+
+// admits reports whether a part may move to a disk, apart from sizes.
+func (j *job) admits(p part, d *disk) bool { return d.pool != nil && j.suits(p, d) && p.accepts(d) }
+
+// withinFile reports whether a disk can hold an image file that includes an extent group.
+func (r *round) withinFile(v *volume, run uint32, d *disk) bool {
+	return min((int64(run)+1)*r.runSize, v.WantedSize) <= placement.MaxFileSize(d.Disk)
+}
+
+// admitsAll reports whether a whole job may move to a disk that has the room.
+func (r *round) admitsAll(j *job, d *disk) bool {
+	return !slices.ContainsFunc(j.parts, func(p part) bool {
+		return !j.admits(p, d) || !r.withinFile(p.volume, p.runs[len(p.runs)-1], d)
+	})
+}
+
+// admitted returns the groups of a job that may move to a disk for all volumes that have them:
+// those with waiting writes, then the highest, which a sequential writer has yet to fill.
+func (r *round) admitted(j *job, d *disk) []group {
+	barred := runSet{}
+	for _, p := range j.parts {
+		ok := j.admits(p, d)
+		for _, run := range p.runs {
+			if !ok || !r.withinFile(p.volume, run, d) {
+				barred[run] = true
+			}
+		}
+	}
+	groups := slices.DeleteFunc(slices.Clone(j.groups), func(g group) bool { return barred[g.run] })
+	slices.SortFunc(groups, func(a, b group) int {
+		return cmp.Or(trueFirst(j.waiting[a.run], j.waiting[b.run]), cmp.Compare(b.run, a.run))
+	})
+	return groups
+}

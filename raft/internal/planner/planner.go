@@ -1,0 +1,100 @@
+// Package planner decides all data movement: rebuild, drain, policy repair, relief of filling disks
+// and balance. Its functions are pure and deterministic. See DESIGN.md.
+package planner
+
+import (
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Observed is what the leader knows beyond the replicated state. The planner modifies none of it.
+type Observed struct {
+	Cell placement.Cell // nodes with their liveness, and disks with their latest figures
+	// Usage returns the bytes that an image takes, and how it shares them. Zero and nil mean that
+	// the figure has not been reported.
+	Usage   func(volume, disk string) (used int64, detail *metapb.ImageUsage)
+	Waiting []Waiting // in any order
+	Stalled []Stall   // in any order
+
+	Now     time.Duration // on any monotonic clock
+	History History       // from the previous Result; zero in a leader's first round
+}
+
+// Waiting describes writes that a disk has refused for lack of space.
+type Waiting struct {
+	Volume block.VolumeID
+	Disk   string   // empty: no disk has room for a new extent group
+	Runs   []uint32 // the extent groups that the writes are for
+}
+
+// Stall names a target disk towards which a volume's move has recently made no progress.
+type Stall struct {
+	Volume block.VolumeID
+	Disk   string
+}
+
+// Result is the outcome of one round of planning.
+type Result struct {
+	Changes *metapb.PlanMoves // to commit; it fits one command. Nil: no change
+	Active  []Work            // the moves that are stored once Changes is committed
+	// Queued is the work that later rounds will start, in order of priority. Its targets are
+	// provisional, and a volume can appear more than once.
+	Queued   []Work
+	Problems []Problem // in order of priority
+	History  History   // for the next round
+}
+
+// Work is a move of one volume.
+type Work struct {
+	Volume   block.VolumeID
+	From, To string // disk ids, as in metapb.Move
+	Reason   metapb.Move_Reason
+	Urgent   bool
+	Runs     int   // extent groups left
+	Bytes    int64 // estimated bytes left to copy
+}
+
+// Problem is a layout that violates a volume's policy, or a necessary move that cannot start.
+type Problem struct {
+	Volume  block.VolumeID
+	Disk    string // the disk that data must leave, if any
+	Reason  metapb.Move_Reason
+	Blocked bool   // no move can solve it now; otherwise one is active or queued
+	Cause   string // one sentence, for Condition.problem
+	Remedy  string // one sentence, for Condition.remedy
+}
+
+// Plan reviews the stored moves and starts new ones.
+func Plan(v *metadata.View, o Observed) Result {
+	r := newRound(v, o)
+	r.unblockWrites()
+	r.repair()
+	r.review(metapb.Move_RELIEF)
+	if r.warm() {
+		r.relieve()
+	}
+	r.review(metapb.Move_BALANCE)
+	if r.warm() {
+		r.balance()
+		r.gather()
+	}
+	return r.result()
+}
+
+// Remedy returns what a primary should do about writes that wait for space. It answers MOVE exactly
+// if Plan, given the same writes, makes room for them. w need not be among o.Waiting.
+func Remedy(v *metadata.View, o Observed, w Waiting) metapb.ReportFullResponse_Remedy {
+	key := volumeDisk{w.Volume, w.Disk}
+	if remedy, ok := o.History.recentRemedy(key, v.Index(), o.Now); ok {
+		return remedy
+	}
+	o.Waiting = append(slices.Clip(o.Waiting), w)
+	r := newRound(v, o)
+	r.unblockWrites()
+	return r.next.remedies[key]
+}

@@ -1,0 +1,161 @@
+package planner
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// maxExplained bounds the problems whose obstacle is looked for, which takes a pass over all disks.
+const maxExplained = 1024
+
+// report records the problems of a job's volumes. A rebuild or drain that proceeds is none.
+func (r *round) report(j *job, proceeds bool) {
+	if proceeds && j.reason != metapb.Move_POLICY {
+		return
+	}
+	for v, parts := range byVolume(j.parts) {
+		p := Problem{Volume: v.id, Disk: j.from.id(), Reason: j.reason, Blocked: !proceeds, Cause: j.cause(parts[0])}
+		switch {
+		case !proceeds:
+			p.Remedy = fmt.Sprintf("Volume %s cannot move: %s.", v.Name, r.obstacle(j, parts[0]))
+		case r.paused(j):
+			p.Remedy = "Data movement is paused: run `gabion rebalance resume`."
+		default:
+			p.Remedy = "The data moves automatically; see `gabion rebalance`."
+		}
+		r.problems = append(r.problems, p)
+	}
+}
+
+func (j *job) cause(p part) string {
+	var what string
+	switch policy := p.Wanted(); {
+	case j.goal == addReplica:
+		what = fmt.Sprintf("is degraded: it has data with %d of %d replicas", len(p.disks), policy.Replicas)
+	case j.goal == dropReplica:
+		what = fmt.Sprintf("has data with %d replicas, but its policy asks for %d", len(p.disks), policy.Replicas)
+	case j.goal == spreadRacks:
+		what = fmt.Sprintf("has more than one replica in rack %q, but its policy spreads them over racks", j.from.rack)
+	case j.goal == reachHome:
+		what = fmt.Sprintf("has data with no replica in its rack %q", p.home)
+	case j.from.Lost:
+		what = "has a replica on lost disk " + j.from.Id
+	case j.reason == metapb.Move_REBUILD:
+		what = "has an out-of-sync replica on full disk " + j.from.Id
+	case j.reason == metapb.Move_DRAIN:
+		what = "has a replica on draining disk " + j.from.Id
+	case !placement.OfType(j.from.Disk, policy):
+		what = fmt.Sprintf("has a replica on disk %s, which is not of type %q", j.from.Id, policy.DiskType)
+	default:
+		what = fmt.Sprintf("has a replica on disk %s, outside its rack %q", j.from.Id, p.home)
+	}
+	return "Volume " + p.Name + " " + what + "."
+}
+
+// hindrance is why a suitable disk is no target. Those closest to being one come first.
+type hindrance int
+
+const (
+	targetStalled hindrance = iota
+	targetOutOfSync
+	targetFull
+	targetCordoned
+	targetDown
+	targetFileTooLarge
+	tooManyMembers
+	noTarget
+)
+
+func (r *round) hindrance(j *job, p part, d *disk) hindrance {
+	switch {
+	case d.Node == "", d.Drained, d.State == metapb.Disk_FAILED, d != j.from && !j.suits(p, d), d == j.from && !d.Lost:
+		return noTarget
+	case !r.withinFile(p.volume, p.runs[0], d):
+		return targetFileTooLarge
+	case !d.reachable, d.Lost:
+		return targetDown
+	case d.cordoned:
+		return targetCordoned
+	case slices.Contains(p.stalls, d):
+		return targetStalled
+	case p.accepts(d):
+		return targetFull
+	case p.member(d) == nil:
+		return tooManyMembers
+	}
+	return targetOutOfSync
+}
+
+// obstacle explains why a part of a job is blocked, with the remedy.
+func (r *round) obstacle(j *job, p part) string {
+	switch {
+	case p.redundancy() == 0:
+		return fmt.Sprintf("part of it has no reachable in-sync replica to copy from: bring one back; "+
+			"if none will return, see `gabion volume declare-lost %s`, or delete the volume", p.Id)
+	case j.goal == dropReplica:
+		return "a replica is dropped only while the others are reachable and in sync: start their nodes"
+	case len(r.problems) >= maxExplained:
+		return "no eligible disk has room for it: start the nodes that are down, or add disks"
+	}
+	nearest, nodes := r.nearestMiss(j, p)
+	wanted, giveUp := j.describeTarget(p), ""
+	if j.needsOwnRack(p) {
+		giveUp = "; run `gabion node drain` for nodes that will not return"
+	}
+	switch nearest {
+	case targetStalled:
+		return fmt.Sprintf("copying to node %s made no progress and will be retried: check that node's log and network", nodes)
+	case targetOutOfSync:
+		return fmt.Sprintf("its replica on node %s must resync before it takes more data", nodes)
+	case targetFull:
+		return fmt.Sprintf("no %s has enough free space: add disks to node %s, or delete data", wanted, nodes)
+	case targetCordoned:
+		return fmt.Sprintf("no %s takes new data: undo the cordon of node %s, or add a node", wanted, nodes)
+	case targetDown:
+		return fmt.Sprintf("no %s can be reached: start node %s, or add one%s", wanted, nodes, giveUp)
+	case targetFileTooLarge:
+		return fmt.Sprintf("no %s can hold a file of %s: add a disk with XFS", wanted, block.FormatSize(p.WantedSize))
+	case tooManyMembers:
+		return fmt.Sprintf("it has used the maximum of %d disks: free space on those, or copy it to a new volume", MaxMembers)
+	}
+	return fmt.Sprintf("there is no %s: add a node or a disk%s", wanted, giveUp)
+}
+
+// nearestMiss returns the least hindrance of any disk, and names some of the nodes that have it.
+func (r *round) nearestMiss(j *job, p part) (hindrance, string) {
+	const named = 3
+	nearest := noTarget
+	var nodes []string
+	for _, d := range r.disks {
+		h := r.hindrance(j, p, d)
+		if h < nearest {
+			nearest, nodes = h, nil
+		}
+		if h == nearest && len(nodes) <= named && !slices.Contains(nodes, d.Node) {
+			nodes = append(nodes, d.Node)
+		}
+	}
+	if slices.Sort(nodes); len(nodes) > named {
+		nodes[named] = "others"
+	}
+	return nearest, strings.Join(nodes, " or ")
+}
+
+func (j *job) describeTarget(p part) string {
+	what := "disk"
+	if diskType := p.Wanted().DiskType; diskType != "" {
+		what = fmt.Sprintf("disk of type %q", diskType)
+	}
+	switch {
+	case p.restricted(), j.goal == reachHome:
+		return fmt.Sprintf("%s on a node without another replica in rack %q", what, p.home)
+	case j.needsOwnRack(p):
+		return what + " in a rack without another replica"
+	}
+	return what + " on a node without another replica"
+}

@@ -1,0 +1,171 @@
+package planner
+
+import (
+	"cmp"
+	"math"
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+)
+
+const (
+	// maxSearches bounds the searches for room in one round, which are costly in a full cluster.
+	// Jobs beyond it count as blocked until those before them are done.
+	maxSearches = 1024
+	// roomAttempts is the number of disks on which one job tries to make room.
+	roomAttempts = 8
+)
+
+// relieve moves data off the disks above the high-water mark, the fullest first.
+func (r *round) relieve() {
+	for _, d := range r.sourcesAbove(placement.HighWater) {
+		shares := r.movableShares(d, nil, false)
+		for d.least() > d.level(ceiling) {
+			t := r.evict(shares, d.least()-d.level(lowWater))
+			if t == nil {
+				break
+			}
+			r.submit(t)
+		}
+	}
+}
+
+// sourcesAbove returns the disks in service that stay above a fill level, the fullest first.
+func (r *round) sourcesAbove(level float64) []*disk {
+	sources := slices.DeleteFunc(slices.Clone(r.disks), func(d *disk) bool {
+		return !d.reachable || placement.Leaves(d.Disk) || d.least() <= d.level(level)
+	})
+	slices.SortFunc(sources, fullerFirst)
+	return sources
+}
+
+// movableShares returns a relief job for each share on a disk's file system, the largest first.
+func (r *round) movableShares(on *disk, except *family, urgent bool) (jobs []*job) {
+	if !r.anyRoom((&job{need: need{goal: freeSpace}, urgent: urgent}).limit()) {
+		return nil
+	}
+	for _, d := range on.disks {
+		for _, f := range d.families {
+			if f == except || !f.idle() || f.unsettled && !urgent || f.rebuilds() {
+				continue
+			}
+			j := r.newJob(need{metapb.Move_RELIEF, freeSpace, d}, f.share(d))
+			if j.urgent = urgent; j.redundancy() > 0 && j.shared > 0 {
+				jobs = append(jobs, j)
+			}
+		}
+	}
+	slices.SortStableFunc(jobs, func(a, b *job) int { return cmp.Compare(b.shared, a.shared) })
+	return jobs
+}
+
+func (r *round) anyRoom(limit float64) bool {
+	return slices.ContainsFunc(r.pools, func(p *pool) bool { return p.disks[0].most() < p.disks[0].level(limit) })
+}
+
+func (f *family) rebuilds() bool {
+	return slices.ContainsFunc(f.volumes, func(v *volume) bool { return v.move.GetReason() == metapb.Move_REBUILD })
+}
+
+// evict chooses a transfer towards freeing some bytes, from shares in descending order of size: the
+// smallest whole share that suffices, or the largest that fits anywhere, or part of one.
+func (r *round) evict(shares []*job, wanted int64) *transfer {
+	order := slices.DeleteFunc(slices.Clone(shares), func(j *job) bool { return !j.family.idle() })
+	sufficient := 0
+	for sufficient < len(order) && order[sufficient].shared >= wanted {
+		sufficient++
+	}
+	slices.Reverse(order[:sufficient])
+	for _, j := range order {
+		if j.shared < shares[0].shared/negligible {
+			break
+		}
+		if t := r.placeWhole(j, ceiling); t != nil {
+			return t
+		}
+	}
+	for _, j := range order {
+		if t := r.placeSome(j, wanted); t != nil {
+			return t
+		}
+	}
+	return nil
+}
+
+// makeRoomFor reports whether a job that fits nowhere now will find room on an eligible disk. If
+// necessary, it moves other families off one.
+func (r *round) makeRoomFor(j *job) bool {
+	type prospect struct {
+		*disk
+		needed int64
+	}
+	var prospects []prospect
+	for p := range r.poolsFor(j) {
+		if r.searches++; r.searches > maxSearches {
+			return false
+		}
+		for _, d := range p.disks {
+			if needed, ok := r.leastNeeded(j, d); ok {
+				prospects = append(prospects, prospect{d, needed})
+			}
+		}
+	}
+	missing := func(p prospect) int64 { return p.needed - p.futureRoom(j.limit()) }
+	slices.SortStableFunc(prospects, func(a, b prospect) int { return cmp.Compare(missing(a), missing(b)) })
+	for _, p := range prospects[:min(len(prospects), roomAttempts)] {
+		r.keepDepartures(p.disk, j.urgent)
+		settling := p.arriving > 0 || p.leaving > 0
+		if missing(p) <= 0 && settling || missing(p) > 0 && r.vacate(p.disk, missing(p), j.family, j.urgent) {
+			p.reserved = true
+			return true
+		}
+	}
+	return false
+}
+
+// leastNeeded is the room that a disk needs for the smallest useful group of a job, if it can ever
+// take one.
+func (r *round) leastNeeded(j *job, d *disk) (needed int64, ok bool) {
+	if (&transfer{job: j, to: d}).stalled() {
+		return 0, false
+	}
+	needed, price := math.MaxInt64, r.pricing(j, d)
+	for _, g := range r.admitted(j, d) {
+		if j.helps(g.run, g.shared) {
+			needed = min(needed, price.now(g))
+		}
+	}
+	return needed, needed <= d.level(j.limit())
+}
+
+// keepDepartures reviews the stored transfers off a disk ahead of their phases, because a job of
+// higher priority depends on them.
+func (r *round) keepDepartures(d *disk, urgent bool) {
+	for _, t := range r.storedFrom[d.space] {
+		if r.keep(t) && urgent {
+			t.urgent = true
+		}
+	}
+}
+
+// vacate moves at least the wanted bytes off a disk, or nothing. The family except stays.
+func (r *round) vacate(d *disk, wanted int64, except *family, urgent bool) bool {
+	shares := r.movableShares(d, except, urgent)
+	var chosen []*transfer
+	for wanted > 0 {
+		t := r.evict(shares, wanted)
+		if t == nil {
+			break
+		}
+		shares = slices.DeleteFunc(shares, func(j *job) bool { return j.family == t.family })
+		chosen, wanted = append(chosen, t), wanted-t.shared
+		t.to.expect(t.size(t.to)) // tentatively
+	}
+	for _, t := range chosen {
+		if t.to.expect(-t.size(t.to)); wanted <= 0 {
+			r.submit(t)
+		}
+	}
+	return wanted <= 0
+}

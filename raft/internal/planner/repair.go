@@ -1,0 +1,229 @@
+package planner
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+)
+
+// needs lists what is wrong with a replica set, most pressing first.
+func (p part) needs() (needs []need) {
+	wanted := int(p.Wanted().Replicas)
+	if len(p.disks) > wanted {
+		d := p.leastValuable()
+		needs = append(needs, need{cmp.Or(p.mustLeave(d), metapb.Move_POLICY), dropReplica, d})
+		if p.mayDrop(d) {
+			return needs
+		}
+	}
+	if len(p.disks) < wanted {
+		needs = append(needs, need{metapb.Move_POLICY, addReplica, nil})
+	}
+	for _, d := range p.disks {
+		if reason := p.mustLeave(d); reason != metapb.Move_REASON_UNSPECIFIED {
+			needs = append(needs, need{reason, replaceDisk, d})
+		}
+	}
+	switch {
+	case len(needs) > 0: // their targets may put the racks right
+	case p.spreads() && p.rackCount() < min(len(p.disks), len(p.racks)):
+		crowded := p
+		crowded.disks = slices.DeleteFunc(slices.Clone(p.disks), func(d *disk) bool { return !p.inRack(d.rack, d) })
+		needs = append(needs, need{metapb.Move_POLICY, spreadRacks, crowded.leastValuable()})
+	case p.home != "" && p.racks[p.home] && !p.inRack(p.home, nil):
+		needs = append(needs, need{metapb.Move_POLICY, reachHome, p.leastValuable()})
+	}
+	return needs
+}
+
+// mustLeave returns why the volume's replica cannot stay on a disk, if it cannot.
+func (v *volume) mustLeave(d *disk) metapb.Move_Reason {
+	switch {
+	case d.Lost, d.reachable && d.aboveHighWater() && !v.live(d):
+		return metapb.Move_REBUILD
+	case d.Drained:
+		return metapb.Move_DRAIN
+	case d.Node != "" && !v.allows(d.class):
+		return metapb.Move_POLICY
+	}
+	return metapb.Move_REASON_UNSPECIFIED
+}
+
+// leastValuable returns the replica to give up first. The choice ignores usage, so that it is the
+// same in every round and for all relatives. Of equals it is the last: placement puts the first
+// replica near the primary.
+func (p part) leastValuable() *disk {
+	return slices.MinFunc(p.disks, func(a, b *disk) int {
+		by := func(bad func(*disk) bool) int { return trueFirst(bad(a), bad(b)) }
+		return cmp.Or(
+			by(func(d *disk) bool { return !p.live(d) }),
+			by(func(d *disk) bool { return placement.Leaves(d.Disk) }),
+			by(func(d *disk) bool { return !p.allows(d.class) }),
+			by(func(d *disk) bool { return p.inRack(d.rack, d) }),
+			by(func(d *disk) bool { return d.rack != p.home }),
+			slices.Index(p.disks, b)-slices.Index(p.disks, a),
+		)
+	})
+}
+
+// mayDrop reports whether enough live replicas would remain: the wanted number if the dropped one
+// is out, and otherwise all.
+func (p part) mayDrop(d *disk) bool {
+	if p.member(d).GetState() == metapb.Member_OUT {
+		return p.count(d, p.live) >= int(p.Wanted().Replicas)
+	}
+	return p.count(d, p.live) == len(p.disks)-1
+}
+
+// ready reports whether a part has the live replicas that it takes to meet a need.
+func (p part) ready(n need) bool {
+	if n.goal == dropReplica {
+		return p.mayDrop(n.from)
+	}
+	return p.redundancy() > 0
+}
+
+// repair runs the phases that redundancy, drains and policy require.
+func (r *round) repair() {
+	jobs := r.repairJobs()
+	for _, reason := range []metapb.Move_Reason{metapb.Move_REBUILD, metapb.Move_DRAIN, metapb.Move_POLICY} {
+		r.review(reason)
+		for _, j := range jobs {
+			if j.reason == reason {
+				r.report(j.job, r.pursue(j.job))
+			}
+		}
+	}
+}
+
+// rankedJob is a job that is not measured yet, with the keys of its priority.
+type rankedJob struct {
+	*job
+	live     int
+	restores bool // it adds a live replica
+}
+
+// repairJobs gathers the needs of each family into jobs, the least redundant first.
+func (r *round) repairJobs() (jobs []rankedJob) {
+	type kind struct {
+		need
+		ready          bool
+		diskType, rack string // relatives whose policies lead to different disks part ways
+	}
+	byKind := map[kind]*job{}
+	for _, f := range r.families {
+		clear(byKind)
+		for _, v := range f.volumes {
+			for _, p := range v.layout {
+				for _, n := range p.needs() {
+					k := kind{need: n, ready: p.ready(n)}
+					if n.reason == metapb.Move_POLICY {
+						if k.diskType = v.Wanted().DiskType; v.restricted() || n.goal == reachHome {
+							k.rack = v.home
+						}
+					}
+					if byKind[k] == nil {
+						byKind[k] = &job{need: n, family: f}
+						jobs = append(jobs, rankedJob{job: byKind[k], restores: n.from == nil || !v.live(n.from)})
+					}
+					byKind[k].parts = append(byKind[k].parts, p)
+				}
+			}
+		}
+	}
+	for i := range jobs {
+		jobs[i].live = jobs[i].redundancy()
+	}
+	slices.SortStableFunc(jobs, func(a, b rankedJob) int { return cmp.Or(a.live-b.live, trueFirst(a.restores, b.restores)) })
+	return jobs
+}
+
+// pursue starts or queues a job. It returns false if the job is blocked.
+func (r *round) pursue(j *job) bool {
+	if !j.parts[0].ready(j.need) {
+		return false
+	}
+	if j.goal == addReplica {
+		defer r.queueFurtherReplica(j)
+	}
+	parts := j.uncovered()
+	if len(parts) == 0 {
+		return true
+	}
+	j = r.withParts(j, parts)
+	if j.goal == dropReplica {
+		r.submit(&transfer{job: j})
+		return true
+	}
+	t := r.place(j)
+	if t == nil && (j.claimed() || j.goal != reachHome && r.makeRoomFor(j)) {
+		r.enqueue(&transfer{job: j})
+		return true
+	}
+	if t == nil && j.goal != reachHome && (!j.guessed || r.warm()) {
+		t = r.placeAlone(j)
+	}
+	if t == nil {
+		return false
+	}
+	r.submit(t)
+	if rest := without(j.parts, func(*volume) *transfer { return t }); len(rest) > 0 {
+		r.enqueue(&transfer{job: r.withParts(j, rest)})
+	}
+	return true
+}
+
+// queueFurtherReplica accounts for the second of two missing replicas while the first is under way.
+func (r *round) queueFurtherReplica(j *job) {
+	parts := slices.DeleteFunc(slices.Clone(j.parts), func(p part) bool {
+		return len(p.disks)+1 == int(p.Wanted().Replicas) || p.transfer == nil && !p.queued
+	})
+	if len(parts) > 0 {
+		r.enqueue(&transfer{job: r.withParts(j, parts)})
+	}
+}
+
+// uncovered returns the parts of a job that no active transfer takes care of.
+func (j *job) uncovered() []part {
+	return without(j.parts, func(v *volume) *transfer {
+		if t := v.transfer; t != nil && t.from == j.from {
+			return t
+		}
+		return nil
+	})
+}
+
+// without returns parts less the groups that each volume has in a transfer, which may be nil.
+func without(parts []part, transferOf func(*volume) *transfer) (rest []part) {
+	for v, own := range byVolume(parts) {
+		if t := transferOf(v); t != nil {
+			_, own = runsOf(t.partsOf(v)).divide(own...)
+		}
+		rest = append(rest, own...)
+	}
+	return rest
+}
+
+func (j *job) partsOf(v *volume) []part {
+	for other, own := range byVolume(j.parts) {
+		if other == v {
+			return own
+		}
+	}
+	return nil
+}
+
+// placeAlone finds a target for one volume of a job whose family fits nowhere.
+func (r *round) placeAlone(j *job) *transfer {
+	for _, own := range byVolume(j.parts) {
+		if len(own) == len(j.parts) {
+			break
+		}
+		if t := r.place(r.withParts(j, own)); t != nil {
+			return t
+		}
+	}
+	return nil
+}

@@ -1,0 +1,133 @@
+package planner
+
+import (
+	"cmp"
+	"iter"
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// command collects changes up to the limits of one PlanMoves. At three bytes for an extent group
+// and 150 for a move, these keep it below 1 MiB.
+type command struct {
+	changes []*metapb.VolumeMove
+	runs    int
+}
+
+// add appends all of the changes, or none if they do not fit.
+func (c *command) add(changes ...*metapb.VolumeMove) bool {
+	runs := c.runs
+	for _, change := range changes {
+		runs += len(change.GetMove().GetRuns())
+	}
+	if len(c.changes)+len(changes) > metadata.MaxPlannedMoves || runs > metadata.MaxPlannedRuns {
+		return false
+	}
+	c.changes, c.runs = append(c.changes, changes...), runs
+	return true
+}
+
+// result turns the round's decisions into changes of the stored moves.
+func (r *round) result() Result {
+	out := Result{Problems: r.problems}
+	var c command
+	for _, f := range r.families {
+		for _, v := range f.volumes {
+			// Cancellations leave half of the command to new moves, which may be urgent.
+			if v.move != nil && v.transfer == nil && len(c.changes) < metadata.MaxPlannedMoves/2 {
+				c.add(&metapb.VolumeMove{VolumeId: v.Id})
+			}
+		}
+	}
+	for _, t := range r.active {
+		r.emit(t, &c, &out)
+	}
+	for _, t := range r.queued {
+		for w := range t.work() {
+			out.Queued = append(out.Queued, t.toCopy(w))
+		}
+	}
+	slices.SortStableFunc(out.Queued, func(a, b Work) int { return cmp.Or(trueFirst(a.Urgent, b.Urgent), cmp.Compare(a.Reason, b.Reason)) })
+	if len(c.changes) > 0 {
+		out.Changes = &metapb.PlanMoves{Moves: c.changes}
+	}
+	out.History = r.next
+	return out
+}
+
+// emit adds an active transfer to the command. A family that does not fit waits for the next round,
+// unless it would fit no command; then the rest of it follows.
+func (r *round) emit(t *transfer, c *command, out *Result) {
+	var moves []activeMove
+	var changes []*metapb.VolumeMove
+	for w, parts := range t.work() {
+		move := t.moveOf(parts, t.toCopy(w).Bytes)
+		moves = append(moves, activeMove{w, t.groups, move.Runs})
+		if move != parts[0].move {
+			changes = append(changes, &metapb.VolumeMove{VolumeId: parts[0].Id, Move: move})
+		}
+	}
+	deferred := map[string]bool{}
+	if !c.add(changes...) {
+		oversized := !new(command).add(changes...)
+		for _, change := range changes {
+			deferred[change.VolumeId] = !oversized || !c.add(change)
+		}
+	}
+	for _, m := range moves {
+		if deferred[r.volumeByID[m.Volume].Id] {
+			out.Queued = append(out.Queued, t.toCopy(m.Work))
+		} else {
+			out.Active, r.next.active = append(out.Active, t.toCopy(m.Work)), append(r.next.active, m)
+		}
+	}
+}
+
+// work yields each volume's portion of a transfer, with its parts.
+func (t *transfer) work() iter.Seq2[Work, []part] {
+	return func(yield func(Work, []part) bool) {
+		var total int64 // each volume counts one byte more, so that it is not zero
+		for _, charged := range t.charged {
+			total += charged + 1
+		}
+		i := 0
+		for v, parts := range byVolume(t.parts) {
+			w := Work{Volume: v.id, From: t.from.id(), To: t.to.id(), Reason: t.reason, Urgent: t.urgent}
+			w.Bytes = portion(t.size(t.to), t.charged[i]+1, total)
+			for _, p := range parts {
+				w.Runs += len(p.runs)
+			}
+			if i++; !yield(w, parts) {
+				return
+			}
+		}
+	}
+}
+
+// toCopy returns work with the bytes that it copies: none for a drop.
+func (t *transfer) toCopy(w Work) Work {
+	if t.goal == dropReplica {
+		w.Bytes = 0
+	}
+	return w
+}
+
+// moveOf returns the move for one volume's parts: the stored one, if that needs no change. Groups
+// with waiting writes go first, then the least redundant.
+func (t *transfer) moveOf(parts []part, size int64) *metapb.Move {
+	move := &metapb.Move{FromDisk: t.from.id(), ToDisk: t.to.id(), Reason: t.reason, Urgent: t.urgent, Bytes: size}
+	for _, p := range slices.SortedStableFunc(slices.Values(parts), func(a, b part) int { return a.redundancy() - b.redundancy() }) {
+		move.Runs = append(move.Runs, p.runs...)
+	}
+	stored := parts[0].move
+	if t.kept && len(stored.GetRuns()) == len(move.Runs) {
+		if stored.Urgent == t.urgent {
+			return stored
+		}
+		move.Runs, move.Bytes = slices.Clone(stored.Runs), stored.Bytes
+	}
+	slices.SortStableFunc(move.Runs, func(a, b uint32) int { return trueFirst(t.waiting[a], t.waiting[b]) })
+	return move
+}

@@ -1,0 +1,137 @@
+package planner
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+)
+
+// loadMoves gathers the stored moves of each family into transfers.
+func (r *round) loadMoves() {
+	for _, f := range r.families {
+		first := len(r.stored)
+		for _, v := range f.volumes {
+			if v.move == nil {
+				continue
+			}
+			from, to := r.disk(v.move.FromDisk), r.disk(v.move.ToDisk)
+			i := slices.IndexFunc(r.stored[first:], func(t *transfer) bool {
+				return t.from == from && t.to == to && t.reason == v.move.Reason && t.urgent == v.move.Urgent
+			})
+			if i < 0 {
+				t := &transfer{job: &job{need: need{v.move.Reason, freeSpace, from}, family: f, urgent: v.move.Urgent}, to: to}
+				i, r.stored = len(r.stored)-first, append(r.stored, t)
+				if from != nil {
+					r.storedFrom[from.space] = append(r.storedFrom[from.space], t)
+				}
+				if to != nil {
+					f.targets = append(f.targets, to)
+				}
+			}
+			parts, _ := runSet{}.add(v.move.Runs).divide(v.layout...)
+			r.stored[first+i].parts = append(r.stored[first+i].parts, parts...)
+		}
+	}
+}
+
+// review keeps the stored transfers of one phase that are still of use. The others are cancelled,
+// unless the round gives their volumes new moves.
+func (r *round) review(reason metapb.Move_Reason) {
+	for _, t := range r.stored {
+		if t.reason == reason {
+			r.keep(t)
+		}
+	}
+}
+
+// keep reviews a stored transfer, unless that has been done, and reports whether it goes on.
+func (r *round) keep(t *transfer) bool {
+	if t.reviewed {
+		return t.kept
+	}
+	t.reviewed = true
+	parts := slices.DeleteFunc(t.parts, func(p part) bool { return p.transfer != nil || !t.serves(p) })
+	if len(parts) == 0 {
+		return false
+	}
+	t.job = r.withParts(t.job, parts)
+	var uncopied int64
+	if t.to != nil {
+		if uncopied = t.uncopied(); !r.keepsTarget(t, uncopied) {
+			return false
+		}
+		r.addFollowers(t)
+	}
+	t.kept = true
+	r.activate(t, uncopied)
+	return true
+}
+
+// serves reports whether a part still needs a stored transfer. It also recovers the transfer's
+// goal, which a move does not record.
+func (t *transfer) serves(p part) bool {
+	if t.reason >= metapb.Move_RELIEF {
+		return t.to != nil && p.on(t.from) && p.ready(t.need)
+	}
+	for _, n := range p.needs() {
+		if n.reason == t.reason && n.from == t.from && (n.goal == dropReplica) == (t.to == nil) {
+			t.goal = n.goal
+			return p.ready(n)
+		}
+	}
+	return false
+}
+
+// uncopied is the size of the groups that the target has no data of yet, from any relative.
+func (t *transfer) uncopied() (size int64) {
+	begun := runsOf(t.family.share(t.to))
+	for v := range byVolume(t.parts) {
+		begun[v.move.Runs[0]] = true
+	}
+	for _, g := range t.groups {
+		if !begun[g.run] {
+			size += g.size(t.to)
+		}
+	}
+	return size
+}
+
+// keepsTarget reports whether the target of a stored transfer will still do. Its limits are looser
+// than those for a new transfer, so that a little growth cancels nothing.
+func (r *round) keepsTarget(t *transfer, uncopied int64) bool {
+	limit, optional := 1.0, t.reason == metapb.Move_BALANCE && !t.urgent
+	if optional {
+		limit = placement.HighWater
+	}
+	if t.guessed { // a new leader has no reports yet
+		uncopied = 0
+	}
+	switch {
+	case !r.admitsAll(t.job, t.to):
+		return false
+	case t.to.full, t.to.used+t.to.committed+uncopied > t.to.level(limit):
+		r.next.overflows[volumeDisk{t.family.id, t.to.Id}] = r.Now
+		return false
+	}
+	return !t.stalled() || !optional && r.place(t.job) == nil
+}
+
+// addFollowers extends relief or balance to relatives that it would leave behind, such as those
+// that did not fit into its command. In other phases those have needs of their own.
+func (r *round) addFollowers(t *transfer) {
+	if t.goal != freeSpace || len(t.family.volumes) == len(t.charged) {
+		return
+	}
+	behind := slices.DeleteFunc(t.family.share(t.from), func(p part) bool {
+		return p.move != nil || p.transfer != nil || !p.ready(t.need)
+	})
+	followers, _ := runsOf(append(t.family.share(t.to), t.parts...)).divide(behind...)
+	if len(followers) == 0 {
+		return
+	}
+	all := r.withParts(t.job, slices.Concat(t.parts, followers))
+	if r.admitsAll(all, t.to) && all.size(t.to)-t.size(t.to)+t.uncopied() <= t.to.futureRoom(ceiling) {
+		t.job = all
+	}
+}

@@ -1,0 +1,139 @@
+package planner
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// round is the working state of one call. Decisions iterate over its slices, never its maps, so
+// that they are deterministic.
+type round struct {
+	Observed
+	view    *metadata.View
+	runSize int64
+
+	disks      []*disk
+	diskByID   map[string]*disk
+	pools      []*pool
+	racks      map[string]map[string]bool // with undrained disks, up or down, by type ("": any)
+	families   []*family
+	volumeByID map[block.VolumeID]*volume
+	stored     []*transfer // the moves in the view
+	storedFrom map[*space][]*transfer
+
+	active, queued []*transfer // in order of priority
+	problems       []Problem
+	next           History
+
+	searches int // costly searches made, up to maxSearches
+}
+
+func newRound(v *metadata.View, o Observed) *round {
+	r := &round{
+		Observed: o, view: v, runSize: v.Geometry().RunSize(),
+		diskByID:   make(map[string]*disk, len(o.Cell.Disks)),
+		racks:      map[string]map[string]bool{},
+		volumeByID: make(map[block.VolumeID]*volume, v.VolumeCount()),
+		storedFrom: map[*space][]*transfer{},
+	}
+	r.loadDisks()
+	r.loadVolumes()
+	r.loadMoves()
+	r.loadHistory()
+	r.loadWaiting()
+	r.buildPools()
+	return r
+}
+
+// transfer is a job with its target.
+type transfer struct {
+	*job
+	to       *disk // nil: a replica is dropped, or the target of queued work is still open
+	kept     bool  // it is stored, and has passed its review
+	reviewed bool
+}
+
+// submit starts a transfer if it can start now, and otherwise queues it.
+func (r *round) submit(t *transfer) {
+	if r.mayStart(t) {
+		r.activate(t, t.size(t.to))
+	} else {
+		r.enqueue(t)
+	}
+}
+
+func (r *round) mayStart(t *transfer) bool {
+	switch {
+	case t.claimed():
+		return false
+	case t.urgent:
+		return true
+	case r.paused(t.job), slices.ContainsFunc(t.parts, func(p part) bool { return p.queued }):
+		return false
+	case t.reason != metapb.Move_REBUILD && t.family.movesOtherThan(t.from):
+		return false // relatives stay in step, so that they get the same targets
+	}
+	return t.to == nil || t.to.hasSlot(t.size(t.to)) && t.source().hasSlot(t.size(t.to))
+}
+
+func (r *round) paused(j *job) bool {
+	return r.view.Rebalance().GetPaused() && !j.urgent && j.reason != metapb.Move_REBUILD
+}
+
+// activate makes a transfer part of the plan. uncopied is the part of it that the target's report
+// cannot include yet.
+func (r *round) activate(t *transfer, uncopied int64) {
+	r.active = append(r.active, t)
+	for _, p := range t.parts {
+		p.transfer = t
+	}
+	if t.stalled() { // it must not hold up other work
+		return
+	}
+	t.family.active = append(t.family.active, t)
+	t.reserve()
+	if t.to != nil {
+		t.to.committed += uncopied
+		for _, d := range []*disk{t.to, t.source()} {
+			d.transfers++
+			d.transferBytes += t.size(t.to)
+		}
+	}
+}
+
+func (r *round) enqueue(t *transfer) {
+	r.queued = append(r.queued, t)
+	for _, p := range t.parts {
+		p.queued = true
+	}
+	if t.to != nil || t.goal == dropReplica {
+		t.reserve()
+	}
+}
+
+func (t *transfer) reserve() {
+	if t.to != nil {
+		t.to.expect(t.size(t.to))
+	}
+	if t.from != nil {
+		t.from.leaving += t.shared
+	}
+}
+
+func (t *transfer) stalled() bool {
+	return slices.ContainsFunc(t.parts, func(p part) bool { return slices.Contains(p.stalls, t.to) })
+}
+
+// trueFirst orders true before false.
+func trueFirst(a, b bool) int {
+	switch {
+	case a == b:
+		return 0
+	case a:
+		return -1
+	}
+	return 1
+}

@@ -1,0 +1,154 @@
+package planner
+
+import (
+	"cmp"
+	"iter"
+	"math"
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/placement"
+)
+
+const (
+	// offersPerPool is how many fitting disks of a pool are compared, beginning with the emptiest.
+	offersPerPool = 8
+	// worthMoving is the least that a move must free to count as making room.
+	worthMoving = 1 << 20
+)
+
+// offer is a disk that can take a job, or some of its groups.
+type offer struct {
+	to   *disk
+	size int64
+	runs runSet // nil: all
+}
+
+// bestOffer returns the preferred offer among the family's own disks and the emptiest of each pool,
+// as a transfer. It returns nil if no disk below the limit makes one.
+func (r *round) bestOffer(j *job, limit float64, ask func(*disk) (offer, bool)) *transfer {
+	var best offer
+	consider := func(d *disk) bool {
+		if d == nil || !j.mayTry(d) || d.room(limit) < 0 {
+			return false
+		}
+		o, ok := ask(d)
+		if ok && (best.to == nil || j.compare(o, best) < 0) {
+			best = o
+		}
+		return ok
+	}
+	for _, d := range j.family.disks {
+		consider(d)
+	}
+	for _, d := range j.family.targets {
+		consider(d)
+	}
+	for p := range r.poolsFor(j) {
+		offers := 0
+		for _, d := range p.disks {
+			if offers == offersPerPool || d.most() > d.level(limit) {
+				break
+			}
+			if consider(d) {
+				offers++
+			}
+		}
+	}
+	if best.to == nil {
+		return nil
+	}
+	if best.runs != nil {
+		parts, _ := best.runs.divide(j.parts...)
+		j = r.withParts(j, parts)
+	}
+	return &transfer{job: j, to: best.to}
+}
+
+// poolsFor yields the pools that some part of a job may move to.
+func (r *round) poolsFor(j *job) iter.Seq[*pool] {
+	return func(yield func(*pool) bool) {
+		for _, pl := range r.pools {
+			if slices.ContainsFunc(j.parts, func(p part) bool { return j.admitsClass(p, pl.class) }) && !yield(pl) {
+				return
+			}
+		}
+	}
+}
+
+// mayTry reports whether a disk is open to a new transfer of the job.
+func (j *job) mayTry(d *disk) bool {
+	return d.pool != nil && !(&transfer{job: j, to: d}).stalled() && (!d.reserved || j.goal != freeSpace)
+}
+
+// compare orders offers by preference.
+func (j *job) compare(a, b offer) int {
+	p := j.parts[0]
+	by := func(good func(offer) bool) int { return trueFirst(good(a), good(b)) }
+	fill := func(o offer) float64 { return o.to.fraction(o.to.most() + o.size) }
+	return cmp.Or(
+		by(func(o offer) bool { return p.spreads() && !p.inRack(o.to.rack, j.from) }),
+		by(func(o offer) bool { return o.to.rack == p.home && !p.inRack(p.home, j.from) }),
+		by(func(o offer) bool { return o.to.reflink && cmp.Or(j.from, p.disks[0]).reflink }),
+		by(func(o offer) bool { return slices.Contains(j.family.targets, o.to) }),
+		by(func(o offer) bool { return fill(o) <= placement.HighWater }),
+		by(func(o offer) bool { return slices.Contains(j.family.disks, o.to) }),
+		by(func(o offer) bool { return fill(o) <= lowWater }),
+		len(b.runs)-len(a.runs),
+		by(func(o offer) bool { return o.to.hasSlot(o.size) }),
+		cmp.Compare(fill(a), fill(b)),
+		a.to.number-b.to.number,
+	)
+}
+
+// placeWhole finds a target for all of a job.
+func (r *round) placeWhole(j *job, limit float64) *transfer {
+	return r.bestOffer(j, limit, func(d *disk) (offer, bool) {
+		size := r.pricing(j, d).total()
+		return offer{to: d, size: size}, size <= d.room(limit) && r.admitsAll(j, d)
+	})
+}
+
+// placeSome finds a target for some groups of a job. It takes no more once they free enough bytes.
+func (r *round) placeSome(j *job, enough int64) *transfer {
+	return r.bestOffer(j, j.limit(), func(d *disk) (offer, bool) {
+		price := r.pricing(j, d)
+		if !slices.ContainsFunc(j.groups, func(g group) bool { return price.now(g) <= d.room(j.limit()) }) {
+			return offer{}, false
+		}
+		o, useful := offer{to: d, runs: runSet{}}, false
+		var freed, grown int64
+		for _, g := range r.admitted(j, d) {
+			if useful && freed >= enough && !j.waiting[g.run] {
+				break
+			}
+			// An urgent move goes beyond the ceiling only as far as it must.
+			if o.size+price.now(g) > d.room(j.limit()) || useful && j.urgent && grown+price.grown(g) > d.room(ceiling) {
+				continue
+			}
+			o.runs[g.run] = true
+			o.size, grown, freed = o.size+price.now(g), grown+price.grown(g), freed+g.shared
+			useful = useful || j.helps(g.run, freed)
+		}
+		return o, useful
+	})
+}
+
+// helps reports whether moving a group, which frees some bytes, serves the job's goal.
+func (j *job) helps(run uint32, freed int64) bool {
+	return j.goal != freeSpace || j.waiting[run] || freed >= min(worthMoving, j.from.capacity/100)
+}
+
+// place finds a target for all of a job, or else for as much as it takes.
+func (r *round) place(j *job) *transfer {
+	limit, enough := j.limit(), int64(math.MaxInt64)
+	if j.goal == freeSpace {
+		limit, enough = ceiling, j.from.least()-j.from.level(lowWater)
+		if len(j.waiting) == 0 && !j.helps(0, j.shared) {
+			return nil
+		}
+	}
+	if t := r.placeWhole(j, limit); t != nil || j.goal == reachHome {
+		return t
+	}
+	return r.placeSome(j, enough)
+}

@@ -1,0 +1,229 @@
+package planner
+
+import (
+	"iter"
+	"slices"
+	"strings"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// volume is a volume with allocated extent groups, during a round.
+type volume struct {
+	*metapb.Volume
+	id      block.VolumeID
+	family  *family
+	members []*metapb.Member // by disk id
+	layout  []part           // one for each replica set
+	home    string           // the rack that should hold a replica, or all with access SAME_RACK
+	racks   map[string]bool  // that have undrained disks of its type
+	move    *metapb.Move     // stored
+	stalls  []*disk
+
+	transfer *transfer // active in this round
+	queued   bool      // it has queued work, which work of lower priority must not overtake
+}
+
+// part is some extent groups of a volume that have the same replica set.
+type part struct {
+	*volume
+	disks []*disk
+	runs  []uint32 // ascending, not empty
+}
+
+// family is the volumes that may share blocks.
+type family struct {
+	id        block.VolumeID
+	volumes   []*volume
+	disks     []*disk
+	targets   []*disk // of its stored moves
+	active    []*transfer
+	unsettled bool // it has a pending clone or has just moved, so its figures are unreliable
+}
+
+func (r *round) loadVolumes() {
+	families := make(map[block.VolumeID]*family, r.view.VolumeCount())
+	for l := range r.view.Layouts() {
+		f := families[l.Family]
+		if f == nil {
+			f = &family{id: l.Family}
+			r.families, families[f.id] = append(r.families, f), f
+		}
+		v := &volume{Volume: l.Volume, id: l.ID, family: f, members: l.Members, move: l.Move, home: l.Volume.Rack}
+		v.racks = r.racks[v.Wanted().DiskType]
+		for _, set := range l.Sets {
+			p := part{v, make([]*disk, len(set.Disks)), set.Runs}
+			for i, id := range set.Disks {
+				p.disks[i] = r.disk(id)
+			}
+			v.layout = append(v.layout, p)
+			f.occupy(p.disks)
+		}
+		if v.restricted() && v.home == "" {
+			v.home = r.view.RackOf(v.id)
+		}
+		f.unsettled = f.unsettled || len(v.Cuts) > 0
+		f.volumes, r.volumeByID[v.id] = append(f.volumes, v), v
+	}
+	for _, s := range r.Stalled {
+		if v, d := r.volumeByID[s.Volume], r.diskByID[s.Disk]; v != nil && d != nil {
+			v.stalls = append(v.stalls, d)
+		}
+	}
+}
+
+func (f *family) occupy(disks []*disk) {
+	f.disks = slices.Grow(f.disks, len(disks))
+	for _, d := range disks {
+		if !slices.Contains(f.disks, d) {
+			f.disks, d.families = append(f.disks, d), append(d.families, f)
+		}
+	}
+}
+
+// share returns the family's extent groups on a disk.
+func (f *family) share(d *disk) (parts []part) {
+	for _, v := range f.volumes {
+		for _, p := range v.layout {
+			if p.on(d) {
+				parts = append(parts, p)
+			}
+		}
+	}
+	return parts
+}
+
+// idle reports whether the round has no work for the family so far.
+func (f *family) idle() bool {
+	return !slices.ContainsFunc(f.volumes, func(v *volume) bool { return v.transfer != nil || v.queued })
+}
+
+func (f *family) movesOtherThan(from *disk) bool {
+	return slices.ContainsFunc(f.active, func(t *transfer) bool { return t.from != from })
+}
+
+func (v *volume) restricted() bool { return v.Wanted().Access == metapb.Policy_SAME_RACK }
+
+func (v *volume) spreads() bool { return v.Wanted().Spread == metapb.Policy_RACK && !v.restricted() }
+
+// allows reports whether the volume's disk type and access allow a class of disks.
+func (v *volume) allows(c class) bool {
+	wanted := v.Wanted().DiskType
+	return (wanted == "" || wanted == c.diskType) && (!v.restricted() || v.home == c.rack)
+}
+
+func (v *volume) member(d *disk) *metapb.Member {
+	i, found := slices.BinarySearchFunc(v.members, d.Id, func(m *metapb.Member, id string) int { return strings.Compare(m.DiskId, id) })
+	if !found {
+		return nil
+	}
+	return v.members[i]
+}
+
+// live reports whether the volume's replica on a disk is reachable and in sync.
+func (v *volume) live(d *disk) bool { return d.reachable && v.member(d).GetState() == metapb.Member_IN }
+
+func (v *volume) groupsOn(d *disk) (n int) {
+	for _, p := range v.layout {
+		if p.on(d) {
+			n += len(p.runs)
+		}
+	}
+	return n
+}
+
+func (p part) on(d *disk) bool { return slices.Contains(p.disks, d) }
+
+func (p part) has(run uint32) bool {
+	_, found := slices.BinarySearch(p.runs, run)
+	return found
+}
+
+// count returns how many of the part's disks, other than except, match.
+func (p part) count(except *disk, match func(*disk) bool) (n int) {
+	for _, d := range p.disks {
+		if d != except && match(d) {
+			n++
+		}
+	}
+	return n
+}
+
+// redundancy is the number of live replicas.
+func (p part) redundancy() int { return p.count(nil, p.live) }
+
+// inRack reports whether a replica other than the one on except is in a rack.
+func (p part) inRack(rack string, except *disk) bool {
+	return p.count(except, func(d *disk) bool { return d.rack == rack }) > 0
+}
+
+func (p part) rackCount() (n int) {
+	for i, d := range p.disks {
+		if !slices.ContainsFunc(p.disks[:i], func(o *disk) bool { return o.rack == d.rack }) {
+			n++
+		}
+	}
+	return n
+}
+
+// source returns a replica to copy from: preferred if that is live, or else a live one if any.
+func (p part) source(preferred *disk) *disk {
+	if preferred != nil && p.live(preferred) {
+		return preferred
+	}
+	return p.disks[max(slices.IndexFunc(p.disks, p.live), 0)]
+}
+
+// runSet is a set of extent groups.
+type runSet map[uint32]bool
+
+func (s runSet) add(runs []uint32) runSet {
+	for _, run := range runs {
+		s[run] = true
+	}
+	return s
+}
+
+func runsOf(parts []part) runSet {
+	s := runSet{}
+	for _, p := range parts {
+		s.add(p.runs)
+	}
+	return s
+}
+
+// divide splits parts into the extent groups that are in the set and the others.
+func (s runSet) divide(parts ...part) (in, out []part) {
+	for _, p := range parts {
+		var inside, outside []uint32
+		for _, run := range p.runs {
+			if s[run] {
+				inside = append(inside, run)
+			} else {
+				outside = append(outside, run)
+			}
+		}
+		if inside != nil {
+			in = append(in, part{p.volume, p.disks, inside})
+		}
+		if outside != nil {
+			out = append(out, part{p.volume, p.disks, outside})
+		}
+	}
+	return in, out
+}
+
+// byVolume yields the parts of each volume, which must be adjacent.
+func byVolume(parts []part) iter.Seq2[*volume, []part] {
+	return func(yield func(*volume, []part) bool) {
+		for start, end := 0, 0; start < len(parts); start = end {
+			for end < len(parts) && parts[end].volume == parts[start].volume {
+				end++
+			}
+			if !yield(parts[start].volume, parts[start:end]) {
+				return
+			}
+		}
+	}
+}

@@ -1,0 +1,60 @@
+package service
+
+import (
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/internal/planner"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Planner makes a leader's decisions about data movement without a Service, for the simulator. The
+// zero value is a leader at the start of its term. Times are on any monotonic clock. It is not safe
+// for concurrent use.
+type Planner struct {
+	// Usage returns the bytes that an image takes, and how it shares them. It may be nil.
+	Usage func(volume, disk string) (int64, *metapb.ImageUsage)
+
+	history planner.History
+	reports []timedReport
+}
+
+type timedReport struct {
+	planner.Waiting
+	expires time.Duration
+}
+
+// Plan runs one round, and returns the changes to commit, or nil.
+func (p *Planner) Plan(v *metadata.View, cell placement.Cell, now time.Duration) *metapb.PlanMoves {
+	result := planner.Plan(v, p.observe(cell, now))
+	p.history = result.History
+	return result.Changes
+}
+
+// ReportFull answers like the call of that name. The writes count as waiting for two seconds.
+func (p *Planner) ReportFull(v *metadata.View, cell placement.Cell, now time.Duration, in *metapb.ReportFullRequest) metapb.ReportFullResponse_Remedy {
+	id, err := metapb.ParseVolumeID("volume id", in.GetVolumeId())
+	if err != nil {
+		return metapb.ReportFullResponse_NONE
+	}
+	w := planner.Waiting{Volume: id, Disk: in.GetDiskId(), Runs: in.GetRuns()}
+	p.reports = append(p.reports, timedReport{w, now + 2*time.Second})
+	return planner.Remedy(v, p.observe(cell, now), w)
+}
+
+// MayMarkOut reports whether the leader accepts a Leave for a replica whose disk is full.
+func (p *Planner) MayMarkOut(v *metadata.View, cell placement.Cell, now time.Duration, volume block.VolumeID, disk string) bool {
+	return planner.Remedy(v, p.observe(cell, now), planner.Waiting{Volume: volume, Disk: disk}) == metapb.ReportFullResponse_MARK_OUT
+}
+
+func (p *Planner) observe(cell placement.Cell, now time.Duration) planner.Observed {
+	p.reports = slices.DeleteFunc(p.reports, func(r timedReport) bool { return r.expires <= now })
+	o := planner.Observed{Cell: cell, Usage: p.Usage, Now: now, History: p.history}
+	for _, r := range p.reports {
+		o.Waiting = append(o.Waiting, r.Waiting)
+	}
+	return o
+}
