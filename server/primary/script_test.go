@@ -92,6 +92,7 @@ type script struct {
 	wait  []Action // on hold
 	fails map[string][]string
 
+	reply  func() // delivers the result of the last command; "hold reply" delays it
 	remedy Remedy
 	quiet  bool
 }
@@ -555,6 +556,9 @@ func (s *script) action(a Action) {
 }
 
 func (s *script) letGo(kinds []string) {
+	if slices.Contains(kinds, "reply") {
+		s.reply()
+	}
 	waiting := s.wait
 	s.wait = nil
 	for _, a := range waiting {
@@ -648,7 +652,9 @@ func (s *script) answer(a Action) {
 	case Send:
 		v, err := s.meta.Propose(ctx, a.Fence, a.Command)
 		s.printf("send %s at %d: %s", describeCommand(a.Command), a.Fence.Version, errorName(err))
-		c.Proposed(v, err)
+		if s.reply = func() { c.Proposed(v, err) }; !s.held["reply"] {
+			s.reply()
+		}
 	case ReadMap:
 		m, err := s.meta.ReadMap(ctx, s.meta.m.Volume.ID)
 		s.printf("read map: version %d %s", m.Volume.Version, errorName(err))
