@@ -16,14 +16,23 @@ import (
 // disks can still be closed.
 func (s *Store) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
-	for _, sl := range s.slots {
-		wg.Go(func() { s.watch(ctx, sl) })
-		wg.Go(func() { s.collectLoop(ctx, sl) })
-		wg.Go(func() { s.spaceLoop(ctx, sl) })
-		wg.Go(func() { s.measureLoop(ctx, sl) })
-		wg.Go(func() { s.closeIdleLoop(ctx, sl) })
+	s.mu.Lock()
+	s.monitor = func(sl *slot) {
+		ctx, stop := context.WithCancel(ctx)
+		sl.stop = stop
+		for _, task := range []func(context.Context, *slot){s.watch, s.collectLoop, s.spaceLoop, s.measureLoop, s.closeIdleLoop} {
+			sl.tasks.Go(func() { task(ctx, sl) })
+		}
+		wg.Go(sl.tasks.Wait)
 	}
+	for _, sl := range s.slots {
+		s.monitor(sl)
+	}
+	s.mu.Unlock()
 	<-ctx.Done()
+	s.mu.Lock()
+	s.monitor = nil
+	s.mu.Unlock()
 	if !within(leaveLimit, &wg) {
 		s.cfg.Log.Warn("a disk is not responding; stopping without waiting for it")
 	}
@@ -75,9 +84,7 @@ func (s *Store) guard(ctx context.Context, sl *slot, d *image.Disk) {
 			s.retire(sl, d)
 			return
 		case <-tick.C:
-			if d.Check() == nil {
-				s.refresh(sl, d)
-			}
+			_ = d.Check() // a failure closes d.Failed
 		}
 	}
 }
@@ -95,26 +102,38 @@ func (s *Store) retire(sl *slot, d *image.Disk) {
 	}
 }
 
-func (s *Store) refresh(sl *slot, d *image.Disk) {
-	if u, err := d.Usage(); err == nil {
-		s.mu.Lock()
-		sl.usage = u
-		s.mu.Unlock()
+// spaceLoop keeps a disk's free space up to date.
+func (s *Store) spaceLoop(ctx context.Context, sl *slot) {
+	for sleep(ctx, starvedEvery) {
+		if d := s.current(sl); d != nil {
+			s.refresh(sl, d)
+		}
 	}
 }
 
-// spaceLoop signals when the disk has free space again. It polls often, but only after an
-// out-of-space error, and at least once after each.
-func (s *Store) spaceLoop(ctx context.Context, sl *slot) {
-	for sleep(ctx, starvedEvery) {
-		d := s.current(sl)
-		if d == nil || !sl.starved.Load() {
-			continue
-		}
-		if u, err := d.Usage(); err == nil && u.Available > 0 && sl.starved.CompareAndSwap(true, false) {
-			s.cfg.Space()
-		}
+// refresh measures free space, and then signals a crossed threshold, and free space after an
+// out-of-space error.
+func (s *Store) refresh(sl *slot, d *image.Disk) {
+	now, err := d.Usage()
+	if err != nil {
+		return
 	}
+	s.mu.Lock()
+	before := sl.usage
+	sl.usage = now
+	s.mu.Unlock()
+	if s.cfg.Filled != nil && (full(before) != full(now) || s.aboveHighWater(before) != s.aboveHighWater(now)) {
+		s.cfg.Filled()
+	}
+	if now.Available > 0 && sl.starved.CompareAndSwap(true, false) {
+		s.cfg.Space()
+	}
+}
+
+func full(u image.Usage) bool { return u.Available < u.Capacity/100 }
+
+func (s *Store) aboveHighWater(u image.Usage) bool {
+	return float64(u.Capacity-u.Available) > s.cfg.HighWater*float64(u.Capacity)
 }
 
 // sleep reports false if ctx ended first.

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"sync"
 	"time"
 
@@ -19,7 +20,11 @@ func (s *Store) openAll() error {
 	for _, sl := range s.slots {
 		opened := make(chan error, 1)
 		sl.late = opened
-		wg.Go(func() { opened <- s.openSlot(sl) })
+		sl.tasks.Add(1)
+		wg.Go(func() {
+			defer sl.tasks.Done()
+			opened <- s.openSlot(sl)
+		})
 	}
 	within(openLimit, &wg)
 	var errs []error
@@ -27,7 +32,7 @@ func (s *Store) openAll() error {
 		select {
 		case err := <-sl.late:
 			sl.late = nil
-			if err != nil && !transient(err) {
+			if err != nil && !transient(err) && slices.Contains(s.cfg.Paths, sl.path) {
 				errs = append(errs, err)
 			}
 		default:
@@ -51,15 +56,18 @@ func within(limit time.Duration, wg *sync.WaitGroup) bool {
 
 // transient reports whether a disk may become usable without a restart.
 func transient(err error) bool {
-	return errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrUnavailable)
+	return errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrUnavailable) || errors.Is(err, errNotFormatted)
 }
 
 // openSlot opens the disk at the slot's path as the slot's current instance.
 func (s *Store) openSlot(sl *slot) error {
 	d, err := s.openDisk(sl)
 	var u image.Usage
+	var hw hardware
 	if err == nil {
-		u, err = d.Usage()
+		if u, err = d.Usage(); err == nil {
+			hw, err = s.inspect(sl.path)
+		}
 		if err != nil {
 			err = errors.Join(fmt.Errorf("disk %s: %w", sl.path, err), d.Close())
 			d = nil
@@ -67,7 +75,7 @@ func (s *Store) openSlot(sl *slot) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	sl.disk, sl.problem, sl.usage = d, err, u
+	sl.disk, sl.problem, sl.usage, sl.hardware = d, err, u, hw
 	if err != nil {
 		sl.claimed = block.DiskID{}
 		s.cfg.Log.Error("disk cannot be used", "path", sl.path, "err", err)
@@ -86,13 +94,13 @@ func (s *Store) openDisk(sl *slot) (*image.Disk, error) {
 	switch {
 	case errors.Is(err, block.ErrNotFound) && !sl.id.IsZero():
 		return nil, fmt.Errorf("disk %s: %w: expected disk %s here, but found no disk; mount its file system there (the server "+
-			"then opens it automatically), or remove its line from %s if it is permanently lost",
-			sl.path, block.ErrUnavailable, sl.id, filepath.Join(s.cfg.StateDir, knownFile))
+			"then opens it automatically), or run `gabion disk replace %s` if it was swapped for an empty one",
+			sl.path, block.ErrUnavailable, sl.id, sl.id)
 	case errors.Is(err, block.ErrNotFound):
-		id, err = image.Init(s.cfg.FS, sl.path, s.cfg.Cluster, s.cfg.Geometry)
+		id, err = s.format(sl.path)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("disk %s: %w", sl.path, err)
+		return nil, err
 	}
 	if other := s.claim(sl, id.Disk); other != "" {
 		return nil, fmt.Errorf("disk %s: %w: %s is also disk %s; name each disk once, and never copy one onto another",
@@ -111,6 +119,31 @@ func (s *Store) openDisk(sl *slot) (*image.Disk, error) {
 		return nil, fmt.Errorf("disk %s: %w", sl.path, err)
 	}
 	return d, nil
+}
+
+// errNotFormatted marks a refusal by Config.MayFormat, which a later mount can resolve.
+var errNotFormatted = errors.New("not formatted")
+
+func (s *Store) format(path string) (image.Identity, error) {
+	if s.cfg.MayFormat != nil {
+		if err := s.cfg.MayFormat(path); err != nil {
+			return image.Identity{}, fmt.Errorf("disk %s: %w: %w", path, errNotFormatted, err)
+		}
+	}
+	return image.Init(s.cfg.FS, path, s.cfg.Cluster, s.cfg.Geometry)
+}
+
+func (s *Store) inspect(path string) (hardware, error) {
+	dir, err := s.cfg.FS.OpenDir(path)
+	if err != nil {
+		return hardware{}, err
+	}
+	defer dir.Close()
+	where, err := dir.Identity()
+	if err != nil || s.cfg.TypeOf == nil {
+		return hardware{device: where.Device}, err
+	}
+	return hardware{where.Device, s.cfg.TypeOf(where.Device)}, nil
 }
 
 // claim assigns a disk to the slot, or returns the path of another slot that already has it.

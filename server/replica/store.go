@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	checkEvery    = 2 * time.Second        // identity and space of each disk
-	starvedEvery  = 250 * time.Millisecond // free space, while a write waits for it
+	checkEvery    = 2 * time.Second        // identity of each disk
+	starvedEvery  = 250 * time.Millisecond // free space of each disk
 	collectEvery  = time.Minute
 	reopenFirst   = 100 * time.Millisecond
 	reopenLongest = 5 * time.Second
@@ -29,7 +29,7 @@ const (
 // Config configures a Store.
 type Config struct {
 	FS       vfs.FS
-	Paths    []string // the disks' directories, as the operator named them
+	Paths    []string // the disks' directories, as named at start-up; Add and Remove override it
 	StateDir string   // of this server; must exist
 	Cluster  block.ClusterID
 	Geometry block.Geometry
@@ -42,9 +42,19 @@ type Config struct {
 	Clock    Clock // nil: the system clock
 
 	// Changed is called when a disk fails or recovers, and Space when space may be available after
-	// an out-of-space error. Run calls both; they must not block.
+	// an out-of-space error. Add and Remove call Changed too. Neither may block.
 	Changed func(block.DiskID)
 	Space   func()
+
+	// Filled, if set, is called when a disk's used fraction crosses HighWater, or the disk becomes
+	// full or ceases to be. Reports then has the new figures. It must not block.
+	Filled    func()
+	HighWater float64
+
+	// MayFormat, if set, can refuse to turn an empty directory into a disk.
+	MayFormat func(path string) error
+	// TypeOf, if set, returns the type of a disk that is being opened, given its device number.
+	TypeOf func(device uint64) string
 
 	// Relatives returns the volumes that may share blocks with a volume, the most likely first. It
 	// must not block. Open replaces nil with a function that returns none.
@@ -62,6 +72,8 @@ type Report struct {
 	Online, Full        bool
 	Problem             string // why the disk is not online
 	Mode                string
+	Type                string // empty: unknown
+	Device              uint64 // of its file system
 	Reflink             bool
 	MaxFileSize         int64 // bytes of the largest image file; 0: unknown
 	Incarnation         block.Incarnation
@@ -76,12 +88,15 @@ type Store struct {
 	cfg     Config
 	started time.Duration // on the clock; leases granted earlier are unknown
 
-	mu    sync.Mutex
-	slots []*slot // in order of path
-	seats map[key]*seat
+	mu      sync.Mutex
+	slots   []*slot                        // in the order of Config.Paths, then the added ones
+	closing map[block.DiskID]chan struct{} // removed disks, until their files are closed
+	monitor func(*slot)                    // starts a slot's tasks; nil outside Run
+	seats   map[key]*seat
 
-	knownMu sync.Mutex
-	known   map[string]block.DiskID // the content of knownFile
+	knownMu sync.Mutex // taken before mu, and held to change slots
+	known   knownDisks
+	closed  bool
 }
 
 type key struct {
@@ -95,16 +110,29 @@ type slot struct {
 	late    chan error    // result of the first open, for watch; nil if Open waited for it
 	collect chan struct{} // capacity 1: look for deleted volumes now
 	starved atomic.Bool   // an operation failed for lack of space
+	tasks   sync.WaitGroup
 
 	// Guarded by Store.mu.
-	id      block.DiskID
-	claimed block.DiskID // open here, or being opened
-	disk    *image.Disk  // nil: failed
-	problem error
-	ended   bool // an instance ended since the start
-	usage   image.Usage
-	images  measured
-	unknown []block.VolumeID
+	stop     func() // ends the tasks
+	hardware hardware
+	id       block.DiskID
+	claimed  block.DiskID // open here, or being opened
+	disk     *image.Disk  // nil: failed
+	problem  error
+	ended    bool // an instance ended since the start
+	usage    image.Usage
+	images   measured
+	unknown  []block.VolumeID
+}
+
+// hardware describes the device below a disk.
+type hardware struct {
+	device   uint64
+	diskType string
+}
+
+func newSlot(path string, id block.DiskID) *slot {
+	return &slot{path: path, id: id, collect: make(chan struct{}, 1), problem: errHangs, stop: func() {}}
 }
 
 // Open opens all disks concurrently. It formats an empty directory as a disk of the cluster, unless
@@ -113,6 +141,7 @@ type slot struct {
 // A disk with a transient failure (I/O error, missing mount) is reported, and Run retries it. A
 // disk that hangs is reported, and Run waits for it. A problem that needs the operator is an error:
 // another cluster's disk, a newer format, a disk in use or named twice, or a non-empty directory.
+// For a disk that only Add named it is merely reported, because Remove needs a running store.
 func Open(cfg Config) (*Store, error) {
 	if err := cfg.Geometry.Validate(); err != nil {
 		return nil, err
@@ -123,18 +152,18 @@ func Open(cfg Config) (*Store, error) {
 	if cfg.Relatives == nil {
 		cfg.Relatives = func(block.VolumeID) []block.VolumeID { return nil }
 	}
-	s := &Store{cfg: cfg, started: cfg.Clock.Now(), seats: map[key]*seat{}}
-	known, err := s.readKnown()
+	s := &Store{cfg: cfg, started: cfg.Clock.Now(), seats: map[key]*seat{}, closing: map[block.DiskID]chan struct{}{}}
+	known, err := readKnown(cfg.FS, cfg.StateDir)
 	if err != nil {
 		return nil, err
 	}
 	s.known = known
-	for _, path := range cfg.Paths {
-		s.slots = append(s.slots, &slot{path: path, id: known[path], collect: make(chan struct{}, 1), problem: errHangs})
+	for _, path := range s.pathsInService() {
+		s.slots = append(s.slots, newSlot(path, known[path].Disk))
 	}
 	err = s.openAll()
 	if err == nil {
-		err = s.remember()
+		err = errors.Join(s.forgetObsolete(), s.remember())
 	}
 	if err != nil {
 		return nil, errors.Join(err, s.Close())
@@ -190,7 +219,7 @@ func (s *Store) CheckUnwritten(id block.VolumeID, members []block.DiskID) error 
 	return nil
 }
 
-// Reports describes all disks, in order of path.
+// Reports describes all disks: those of Config.Paths in order, then the added ones.
 func (s *Store) Reports() []Report {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -205,7 +234,8 @@ func (s *Store) Reports() []Report {
 		default:
 			r.Online = true
 			r.Capacity, r.Available = sl.usage.Capacity, max(0, sl.usage.Available)
-			r.Full = r.Available < r.Capacity/100
+			r.Full = full(sl.usage)
+			r.Type, r.Device = sl.hardware.diskType, sl.hardware.device
 			r.MaxFileSize = sl.disk.MaxFileSize()
 			r.Mode, r.Reflink, r.Incarnation = sl.disk.Mode().String(), sl.disk.Reflink(), sl.disk.Incarnation()
 			r.TrimsWritten = sl.disk.Counters().TrimsWritten
@@ -218,6 +248,8 @@ func (s *Store) Reports() []Report {
 
 // Collect triggers garbage collection on all disks. Call it after a volume is deleted.
 func (s *Store) Collect() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	for _, sl := range s.slots {
 		select {
 		case sl.collect <- struct{}{}:
@@ -246,6 +278,9 @@ func (s *Store) online() []*image.Disk {
 
 // Close closes all disks after Run has returned and every operation has ended.
 func (s *Store) Close() error {
+	s.knownMu.Lock()
+	defer s.knownMu.Unlock()
+	s.closed = true
 	var errs []error
 	for _, sl := range s.slots {
 		if d := s.current(sl); d != nil {
