@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -226,9 +227,9 @@ func (n *nodes) asReported(list []*metapb.Disk) []*metapb.Disk {
 	defer n.mu.Unlock()
 	for i, d := range list {
 		if r := n.reports[d.GetId()]; r != nil && r.GetNode() == d.GetNode() {
-			if placement.Leaves(d) { // reports do not carry these flags
+			if placement.Leaves(d) || d.GetAssignedType() != "" { // reports do not carry these
 				r = proto.CloneOf(r)
-				r.Drained, r.Lost = d.GetDrained(), d.GetLost()
+				r.Drained, r.Lost, r.AssignedType = d.GetDrained(), d.GetLost(), d.GetAssignedType()
 			}
 			list[i] = r
 		}
@@ -272,13 +273,14 @@ func outdated(v *metadata.View) map[string]int64 {
 	return count
 }
 
-// ListDisks implements the API.
+// ListDisks implements the API. It lists a removed disk until its replicas are rebuilt.
 func (s *Service) ListDisks(ctx context.Context, _ *metapb.ListDisksRequest) (*metapb.ListDisksResponse, error) {
 	v, err := s.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
-	return &metapb.ListDisksResponse{Disks: s.shownDisks(v, s.nodes.disks(v))}, nil
+	gone := func(d *metapb.Disk) bool { return d.GetRemoved() && d.GetRuns() == 0 }
+	return &metapb.ListDisksResponse{Disks: slices.DeleteFunc(s.shownDisks(v, s.nodes.disks(v)), gone)}, nil
 }
 
 // shownDisks adds derived fields to disks: the runs left to move, and whether the node is down.

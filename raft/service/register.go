@@ -1,6 +1,7 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -78,10 +80,10 @@ func (s *Service) stays(ctx context.Context, n *metapb.Node) bool {
 func (s *Service) register(ctx context.Context, in *metapb.RegisterNodeRequest) error {
 	for {
 		v, node := s.machine.View(), in.GetNode()
-		setMaxFileSizes(v, in.GetDisks(), in.GetMaxFileSizes())
+		in.Disks = reportedDisks(v, node.GetName(), in)
 		if node != nil {
 			node = proto.CloneOf(node)
-			node.Up, node.SeenAt, node.Role = false, 0, metapb.Node_ROLE_UNSPECIFIED
+			node.Up, node.SeenAt, node.Role, node.Cordoned = false, 0, metapb.Node_ROLE_UNSPECIFIED, false
 			if v.Level() < metadata.LevelServers {
 				node.Directory = ""
 			}
@@ -96,6 +98,34 @@ func (s *Service) register(ctx context.Context, in *metapb.RegisterNodeRequest) 
 			return nil
 		}
 	}
+}
+
+// diskReport is a registration or a heartbeat.
+type diskReport interface {
+	GetDisks() []*metapb.Disk
+	GetMaxFileSizes() map[string]int64
+	GetTraits() map[string]*metapb.DiskTraits
+}
+
+// reportedDisks returns the disks of a report, with their traits once every server can store those.
+// A failed disk reports no traits and keeps its last ones. Disks that the node has yet to release
+// are left out: removed ones, and failed ones that have moved to another node.
+func reportedDisks(v *metadata.View, node string, in diskReport) (disks []*metapb.Disk) {
+	storesTraits := v.Level() >= metadata.LevelPlanner
+	for _, d := range in.GetDisks() {
+		old := diskOf(v, d.GetId())
+		if old.GetRemoved() || d.GetState() == metapb.Disk_FAILED && cmp.Or(old.GetNode(), node) != node {
+			continue
+		}
+		d.ReportedType, d.FileSystem, d.AssignedType, d.Removed = "", "", "", false
+		if storesTraits {
+			t := cmp.Or(in.GetTraits()[d.GetId()], &metapb.DiskTraits{Type: old.GetReportedType(), FileSystem: old.GetFileSystem()})
+			d.ReportedType, d.FileSystem = t.GetType(), t.GetFileSystem()
+		}
+		disks = append(disks, d)
+	}
+	setMaxFileSizes(v, disks, in.GetMaxFileSizes())
+	return disks
 }
 
 // moved returns the disks that may change nodes because their previous node is down.
@@ -115,7 +145,8 @@ func sameNode(v *metadata.View, put *metapb.PutNode) bool {
 	if node == nil {
 		return false
 	}
-	if !proto.Equal(v.Node(node.GetName()), node) {
+	old, node := v.Node(node.GetName()), proto.CloneOf(node)
+	if node.Cordoned = old.GetCordoned(); !proto.Equal(old, node) {
 		return false
 	}
 	known := 0
@@ -128,7 +159,7 @@ func sameNode(v *metadata.View, put *metapb.PutNode) bool {
 }
 
 // sameDisks reports whether the disks are unchanged, ignoring changes in free space below 1% of
-// capacity.
+// capacity that do not cross the high-water mark.
 func sameDisks(v *metadata.View, node string, disks []*metapb.Disk) bool {
 	for _, d := range disks {
 		old := diskOf(v, d.GetId())
@@ -139,7 +170,7 @@ func sameDisks(v *metadata.View, node string, disks []*metapb.Disk) bool {
 		next.Node = node
 		metadata.KeepMarks(old, next) // the return of a lost disk is a change
 		moved := next.GetAvailable() - old.GetAvailable()
-		if max(moved, -moved) < old.GetCapacity()/100 {
+		if max(moved, -moved) < old.GetCapacity()/100 && placement.AboveHighWater(old) == placement.AboveHighWater(next) {
 			next.Available = old.GetAvailable()
 		}
 		if !proto.Equal(old, next) {
@@ -162,7 +193,7 @@ func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 	if p := in.GetProcess(); p != "" && p != node.GetProcess() {
 		return nil, fmt.Errorf("%w: server process %.300q of node %q is not the registered one", block.ErrNotFound, p, in.GetNode())
 	}
-	setMaxFileSizes(v, in.GetDisks(), in.GetMaxFileSizes())
+	in.Disks = reportedDisks(v, node.GetName(), in)
 	if !sameDisks(v, in.GetNode(), in.GetDisks()) {
 		put := &metapb.PutDisks{Node: in.GetNode(), Disks: in.GetDisks()}
 		if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: put}}); err != nil {

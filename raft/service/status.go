@@ -53,11 +53,8 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 		if d.GetState() == metapb.Disk_ONLINE && s.nodes.up(d.GetNode()) {
 			out.DisksOnline++
 		}
-		if d.GetState() != metapb.Disk_FAILED {
-			out.Capacity += d.GetCapacity()
-			out.Used += d.GetCapacity() - d.GetAvailable()
-		}
 	}
+	addCapacity(out, disks)
 	switch {
 	case err != nil: // only the leader knows which nodes are up
 		out.Conditions = append(out.Conditions, condition(metapb.Condition_ERROR, "metadata",
@@ -65,7 +62,7 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 			"Check that a majority of the voters are running, can reach each other and can write to --data. Open volumes keep serving I/O meanwhile."))
 		out.Conditions = append(out.Conditions, diskConditions(disks)...)
 	case v.Cluster() != nil:
-		out.Conditions = s.conditions(v, disks)
+		out.Conditions = slices.Concat(s.conditions(v, disks), sharedFileSystems(disks), cordonConditions(v))
 		var wrong *metapb.Condition
 		if out.Endurance, wrong = faultTolerance(s.electors(v)); wrong != nil {
 			out.Conditions = append(out.Conditions, wrong)

@@ -1,0 +1,93 @@
+package service
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func (w *world) removeDisk(d *metapb.Disk) error {
+	_, err := w.RemoveDisk(w.t.Context(), &metapb.RemoveDiskRequest{Disk: d.Id})
+	return err
+}
+
+func TestRemoveDiskKeepsDataAndRedundancy(t *testing.T) {
+	w, d := cellOf(t, 3)
+	w.serve(w.createCopies("v", 2).Id, "n1", d[:2]...).commit(d[:2]...)
+	if err := w.removeDisk(d[1]); !errors.Is(err, block.ErrInUse) {
+		t.Errorf("removing a working replica: %v", err)
+	}
+	d[1].State = metapb.Disk_FAILED
+	w.beat(d[1])
+	w.clock.pass(time.Minute)
+	if err := w.removeDisk(d[1]); !errors.Is(err, block.ErrInUse) {
+		t.Errorf("removing a failed replica while the other one's server is down: %v", err)
+	}
+	w.beat(d[0])
+	if err := errors.Join(w.removeDisk(d[1]), w.removeDisk(d[1])); err != nil {
+		t.Errorf("removing a failed replica, twice: %v", err)
+	}
+	d[0].State = metapb.Disk_FAILED
+	w.beat(d[0])
+	last := &metapb.Command{Kind: &metapb.Command_RemoveDisk{RemoveDisk: &metapb.RemoveDisk{DiskId: d[0].Id}}}
+	if _, err := w.service.propose(t.Context(), last); !errors.Is(err, block.ErrInUse) {
+		t.Errorf("the state machine, on removing the last replica: %v", err)
+	}
+}
+
+func TestAnAllocationThatRacesWithARemovalFails(t *testing.T) {
+	w, d := cellOf(t, 2)
+	p := w.serve(w.createCopies("v", 2).Id, "n1", d...)
+	w.clock.pass(time.Minute) // so that the leader does not ask n2 to close the disk
+	if err := w.removeDisk(d[1]); err != nil {
+		t.Fatal(err)
+	}
+	late := &metapb.PutDisks{Node: "n2", Disks: d[1:]}
+	if _, err := w.service.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: late}}); err != nil {
+		t.Fatal(err)
+	}
+	c := &metapb.CommitRuns{Runs: []*metapb.Run{{Disks: []string{d[0].Id, d[1].Id}}}}
+	if err := p.propose(&metapb.ProposeRequest{Command: &metapb.ProposeRequest_CommitRuns{CommitRuns: c}}); !errors.Is(err, block.ErrPrecondition) {
+		t.Errorf("allocating on a removed disk: %v", err)
+	}
+}
+
+func TestTraitsAreStoredOnceEveryServerIsUpgraded(t *testing.T) {
+	w, n := newWorld(t), node("n1")
+	d := []*metapb.Disk{disk(1, 1<<30), disk(2, 1<<30), disk(3, 4<<30)}
+	shared := &metapb.DiskTraits{Type: "ssd", FileSystem: "a"}
+	traits := map[string]*metapb.DiskTraits{d[0].Id: shared, d[1].Id: shared, d[2].Id: {Type: "hdd", FileSystem: "b"}}
+	for i, want := range []string{`6 GiB, 6 on 3 ""`, `5 GiB, 4 on 1 "hdd", 1 on 2 "ssd"`} {
+		n.FeatureLevel = uint32(metadata.LevelPlanner - 1 + i)
+		if _, err := w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: n, Disks: d, Traits: traits}); err != nil {
+			t.Fatal(err)
+		}
+		s, err := w.GetStatus(t.Context(), &metapb.GetStatusRequest{})
+		got := fmt.Sprint(s.GetCapacity()>>30, " GiB")
+		for _, c := range s.GetDiskTypes() {
+			got += fmt.Sprintf(", %d on %d %q", c.Capacity>>30, c.Disks, c.Type)
+		}
+		if got != want {
+			t.Errorf("at level %d: %s, want %s (%v)", n.FeatureLevel, got, want, err)
+		}
+		if _, err := w.Cordon(t.Context(), &metapb.CordonRequest{Node: "n1"}); errors.Is(err, block.ErrPrecondition) != (i == 0) {
+			t.Errorf("a cordon at level %d: %v", n.FeatureLevel, err)
+		}
+	}
+	says(t, w.status(), "node n1", "2 disks share a file system", "/disk1, /disk2")
+}
+
+func TestCrossingTheHighWaterMarkIsCommitted(t *testing.T) {
+	w, d := cellOf(t, 1)
+	for _, offset := range []int64{4096, -4096, 4096} {
+		d[0].Available = d[0].Capacity/10 + offset
+		if w.beat(d[0]); diskOf(w.service.machine.View(), d[0].Id).Available != d[0].Available {
+			t.Errorf("%d bytes from the mark were not committed", offset)
+		}
+	}
+}
