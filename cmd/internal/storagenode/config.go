@@ -13,6 +13,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/daemon"
 	"github.com/gabion-storage/gabion/server/image"
+	"github.com/gabion-storage/gabion/server/replica"
+	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 // Config holds the options of `gabion server`.
@@ -22,6 +24,9 @@ type Config struct {
 	KubeNode string   // this machine's name in Kubernetes
 	Data     string   // absolute
 	Disks    []string // absolute
+
+	DiskType      string // of all disks; empty: detect it
+	RequireMounts bool   // format only mount points
 
 	Listen    string // host to bind
 	Advertise string // host at which clients and peers reach this server
@@ -60,7 +65,7 @@ func (c *Config) Complete() error {
 	if c.Data == "" {
 		return process.Usagef("the server needs a directory for its state: add --data DIR")
 	}
-	if len(c.Disks) == 0 && c.Join == "" {
+	if len(c.Disks) == 0 && c.Join == "" && !replica.ChangedOnline(vfs.OS{}, c.Data) {
 		return process.Usagef("the server needs a disk: add --disk DIR, or use --join to run a metadata-only server")
 	}
 	if err := (block.Geometry{ExtentSize: c.ExtentSize}).Validate(); err != nil {

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"sync"
+	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/nbd"
@@ -20,7 +22,8 @@ import (
 // volume's next extent group. User-space clients have no such pages and are allowed.
 type localDeviceGuard struct {
 	nbd.Exports
-	disks func() []replica.Report
+	disks   func() []replica.Report
+	devices *localDevices
 }
 
 // Open implements nbd.Exports.
@@ -29,14 +32,64 @@ func (e localDeviceGuard) Open(ctx context.Context, name string, s block.Stream)
 	if !known || !relay.OfDevice(name) {
 		return e.Exports.Open(ctx, name, s)
 	}
-	path, here := e.buffered(), false
-	if path != "" {
-		var err error
-		if here, err = onThisHost(client.RemoteAddr()); err != nil {
-			return nil, err
-		}
+	switch here, err := onThisHost(client.RemoteAddr()); {
+	case err != nil:
+		return nil, err
+	case !here:
+		return e.Exports.Open(ctx, name, s)
+	case !e.devices.enter():
+		return nil, fmt.Errorf("%w: the server is adding a disk", block.ErrUnavailable)
 	}
-	if !here {
+	d, err := e.openLocal(ctx, name, s)
+	if err != nil {
+		e.devices.leave()
+		return nil, err
+	}
+	return localDevice{d, sync.OnceFunc(e.devices.leave)}, nil
+}
+
+// localDevices keeps a buffered disk from being added while localDeviceGuard has admitted a device,
+// and the reverse.
+type localDevices struct{ open, adding atomic.Int64 }
+
+// enter counts a device until leave, unless a disk is being added.
+func (l *localDevices) enter() bool {
+	if l.open.Add(1); l.adding.Load() > 0 {
+		l.leave()
+		return false
+	}
+	return true
+}
+
+func (l *localDevices) leave() { l.open.Add(-1) }
+
+// exclude keeps devices out until allow, unless one is open.
+func (l *localDevices) exclude() error {
+	if l.adding.Add(1); l.open.Load() > 0 {
+		l.allow()
+		return fmt.Errorf("%w: the server's own host uses a volume as a device, which can deadlock with a buffered disk: "+
+			"detach the device, or restart the server with --io-mode direct", block.ErrPrecondition)
+	}
+	return nil
+}
+
+func (l *localDevices) allow() { l.adding.Add(-1) }
+
+// localDevice is a session of a kernel device on this host.
+type localDevice struct {
+	block.Device
+	release func()
+}
+
+// Disconnect implements block.Device.
+func (d localDevice) Disconnect() {
+	d.Device.Disconnect()
+	d.release()
+}
+
+func (e localDeviceGuard) openLocal(ctx context.Context, name string, s block.Stream) (block.Device, error) {
+	path := e.buffered()
+	if path == "" {
 		return e.Exports.Open(ctx, name, s)
 	}
 	if _, err := e.Describe(ctx, name); err != nil { // reveal nothing without a valid token

@@ -1,8 +1,14 @@
 package storagenode
 
 import (
+	"context"
+	"errors"
 	"net"
 	"testing"
+
+	"github.com/gabion-storage/gabion/nbd"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/replica"
 )
 
 func TestOnThisHost(t *testing.T) {
@@ -32,5 +38,40 @@ func TestOnThisHost(t *testing.T) {
 				t.Errorf("%v is not here: %v", n.IP, err)
 			}
 		}
+	}
+}
+
+type (
+	anyExport   struct{ nbd.Exports }
+	idleDevice  struct{ block.Device }
+	localClient struct {
+		block.Stream
+		nbd.Client
+	}
+)
+
+func (anyExport) Open(context.Context, string, block.Stream) (block.Device, error) {
+	return idleDevice{}, nil
+}
+func (idleDevice) Disconnect()           {}
+func (localClient) RemoteAddr() net.Addr { return &net.UnixAddr{Net: "unix"} }
+
+func TestLocalDevicesAndNewBufferedDisksExcludeEachOther(t *testing.T) {
+	const export = "volume/token/1/1"
+	var s Server
+	guard := localDeviceGuard{anyExport{}, func() []replica.Report { return nil }, &s.localDevices}
+	d, err := guard.Open(t.Context(), export, localClient{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := s.openPath(t.Context(), t.TempDir(), nil); !errors.Is(err, block.ErrPrecondition) {
+		t.Errorf("adding a disk under a device: %v", err)
+	}
+	d.Disconnect()
+	if err := s.localDevices.exclude(); err != nil {
+		t.Errorf("adding a disk after the device has gone: %v", err)
+	}
+	if _, err := guard.Open(t.Context(), export, localClient{}); !errors.Is(err, block.ErrUnavailable) {
+		t.Errorf("opening a device while a disk is being added: %v", err)
 	}
 }

@@ -69,6 +69,7 @@ func (r *registrar) announce(ctx context.Context) error {
 	}
 	in := &metapb.RegisterNodeRequest{Node: r.node, ClusterId: r.cluster.String()}
 	in.Disks, in.MaxFileSizes = describeDisks(disks)
+	in.Traits = traitsOf(r.node.GetName(), disks)
 	_, err := r.client.RegisterNode(ctx, in)
 	return err
 }
@@ -88,6 +89,17 @@ func describeDisks(disks []replica.Report) (list []*metapb.Disk, maxFileSizes ma
 		}
 	}
 	return list, maxFileSizes
+}
+
+// traitsOf returns the traits of the online disks, by id.
+func traitsOf(node string, disks []replica.Report) map[string]*metapb.DiskTraits {
+	traits := map[string]*metapb.DiskTraits{}
+	for _, d := range disks {
+		if d.Online {
+			traits[d.ID.String()] = &metapb.DiskTraits{Type: d.Type, FileSystem: fileSystemID(node, d.Device)}
+		}
+	}
+	return traits
 }
 
 // run sends heartbeats until ctx ends.
@@ -116,6 +128,7 @@ func (r *registrar) send(ctx context.Context) error {
 	disks := r.disks()
 	in := &metapb.ReportDisksRequest{Node: r.node.GetName(), Process: r.node.GetProcess(), Conditions: r.conditions()}
 	in.Disks, in.MaxFileSizes = describeDisks(disks)
+	in.Traits = traitsOf(r.node.GetName(), disks)
 	in.BusyDisks = r.busyDisks()
 	r.usage.addTo(in, disks)
 	out, err := r.client.ReportDisks(ctx, in)

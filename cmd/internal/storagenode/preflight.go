@@ -79,18 +79,21 @@ func (s *Server) warnShared() {
 	}
 }
 
-// requireUsableDisk fails if every disk has failed, so that such a server does not look healthy. A
-// metadata-only server has no disks and passes.
+// requireUsableDisk fails if every disk of a cluster's only server has failed. In a larger cluster
+// the server still votes, and has to run so that its disks can be replaced.
 func (s *Server) requireUsableDisk() error {
-	if len(s.Disks) == 0 {
-		return nil
-	}
+	view := s.machine.View()
 	var problems []string
 	for _, r := range s.store.Reports() {
 		if r.Online {
 			return nil
 		}
-		problems = append(problems, r.Problem)
+		if !view.Disk(r.ID).GetRemoved() {
+			problems = append(problems, r.Problem)
+		}
+	}
+	if problems == nil || s.Join != "" || len(view.Nodes()) > 1 {
+		return nil
 	}
 	return fmt.Errorf("%w: no disk can be used: %s", block.ErrUnavailable, strings.Join(problems, "; "))
 }

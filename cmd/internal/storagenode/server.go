@@ -77,6 +77,8 @@ type Server struct {
 	geometry  block.Geometry
 
 	store         *replica.Store
+	releasing     sync.Mutex // held by releaseDisks
+	localDevices  localDevices
 	replicaServer *link.Server // serves local replicas to remote primaries
 	dialer        link.Dialer  // connects to remote replicas
 	registrar     *registrar
@@ -112,6 +114,7 @@ func (s *Server) steps() []daemon.Step {
 		// sync).
 		{Name: "volumes", Start: s.startVolumes, Stop: s.stopVolumes},
 		daemon.Loop("disk watch", func(ctx context.Context) { _ = s.store.Run(ctx) }),
+		daemon.Loop("disk removal", s.followRemovals),
 		daemon.Loop("heartbeats", func(ctx context.Context) { s.registrar.run(ctx) }),
 		daemon.Loop("metadata watch", func(ctx context.Context) { s.follower.run(ctx) }),
 		daemon.Loop("recheck", s.recheckRestartedDisks),

@@ -21,9 +21,11 @@ import (
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/raft/service"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/daemon"
+	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/server/replica"
 	"github.com/gabion-storage/gabion/server/replica/link"
@@ -128,6 +130,7 @@ func (s *Server) startService(ctx context.Context) (err error) {
 	s.service = service.New(service.Config{
 		Consensus: s.consensus, Machine: s.machine, Process: s.process.String(), Log: s.log, Faults: s.Faults,
 		ExtentSize: s.ExtentSize, DefaultReplicas: s.DefaultReplicas, HandOver: s.handOverOnRequest, RebuildAfter: s.RebuildAfter,
+		ChangeDisk: s.changeDisk,
 	})
 	s.serving.Go(func() {
 		if err := s.service.Serve(s.listeners.metadata); err != nil {
@@ -196,7 +199,10 @@ func (s *Server) openDisks(context.Context) (err error) {
 			s.replicaServer.DiskChanged(id)
 			s.manager.DiskChanged(id)
 		},
-		Space: func() { s.registrar.reportNow(); s.manager.SpaceChanged() },
+		Space:  func() { s.registrar.reportNow(); s.manager.SpaceChanged() },
+		Filled: func() { s.registrar.reportNow() }, HighWater: placement.HighWater,
+		MayFormat: s.checkMount, TypeOf: s.diskType,
+		Relatives: func(id block.VolumeID) []block.VolumeID { return s.machine.View().Relatives(id) },
 	})
 	if err != nil {
 		return err
@@ -288,8 +294,8 @@ func (s *Server) stopVolumes(ctx context.Context) error { return s.manager.Close
 
 func (s *Server) startNBD(context.Context) (err error) {
 	var exports nbd.Exports = s.manager
-	if !s.AllowLocalDevices {
-		exports = localDeviceGuard{exports, s.store.Reports}
+	if !s.AllowLocalDevices && s.ImageMode() != image.Direct {
+		exports = localDeviceGuard{exports, s.store.Reports, &s.localDevices}
 	}
 	exports = countedExports{relay.New(exports, s.primaryAddress), &s.traffic}
 	config := nbd.Config{Exports: exports, Log: s.log, Fault: s.Faults}

@@ -1,0 +1,105 @@
+package storagenode
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/replica"
+)
+
+// changeDisk carries out one step of the leader's AddDisk or RemoveDisk.
+func (s *Server) changeDisk(ctx context.Context, in *metapb.ChangeDiskRequest) (block.DiskID, error) {
+	if err := s.Readiness(); err != nil {
+		return block.DiskID{}, err
+	}
+	if err := s.releaseDisks(ctx); err != nil { // also frees the path of a replaced disk
+		return block.DiskID{}, err
+	}
+	switch c := in.GetChange().(type) {
+	case *metapb.ChangeDiskRequest_PreparePath:
+		return s.openPath(ctx, c.PreparePath, s.store.Prepare)
+	case *metapb.ChangeDiskRequest_AddPath:
+		return s.openPath(ctx, c.AddPath, s.store.Add)
+	case *metapb.ChangeDiskRequest_RemoveDisk:
+		u, err := block.ParseUUID(c.RemoveDisk)
+		id := block.DiskID{UUID: u}
+		if err != nil {
+			return id, err
+		}
+		return id, s.store.AwaitClosed(ctx, id)
+	}
+	return block.DiskID{}, fmt.Errorf("%w: the request has no change, or one that this server does not support", block.ErrInvalid)
+}
+
+// openPath calls open if the path may become a disk. It abandons a disk that hangs.
+func (s *Server) openPath(ctx context.Context, path string, open func(string) (block.DiskID, error)) (block.DiskID, error) {
+	if err := s.localDevices.exclude(); err != nil {
+		return block.DiskID{}, err
+	}
+	var id block.DiskID
+	opened := make(chan error, 1)
+	go func() {
+		err := s.checkNewPath(path, s.store.Reports())
+		if err == nil {
+			id, err = open(path)
+		}
+		s.localDevices.allow()
+		opened <- err
+	}()
+	select {
+	case err := <-opened:
+		return id, err
+	case <-ctx.Done():
+		return block.DiskID{}, ctx.Err()
+	}
+}
+
+// followRemovals releases the disks whose removal this server missed, until ctx ends.
+func (s *Server) followRemovals(ctx context.Context) {
+	for ; ctx.Err() == nil; process.Sleep(ctx, heartbeatInterval) {
+		view := s.machine.View()
+		if !slices.ContainsFunc(s.store.Reports(), func(r replica.Report) bool { return s.disowned(r, view.Disk(r.ID)) }) {
+			continue
+		}
+		if err := s.releaseDisks(ctx); err != nil && ctx.Err() == nil {
+			s.log.Warn("cannot release a removed disk; will retry", "err", err)
+		}
+	}
+}
+
+// disowned reports whether a local disk was removed, or has failed here and moved to another node.
+func (s *Server) disowned(local replica.Report, d *metapb.Disk) bool {
+	return d.GetRemoved() || !local.Online && cmp.Or(d.GetNode(), s.Node) != s.Node
+}
+
+// releaseDisks takes the disowned disks out of service. It relies on a linearizable read, because
+// the local state may show a removal that was revoked since.
+func (s *Server) releaseDisks(ctx context.Context) error {
+	s.releasing.Lock()
+	defer s.releasing.Unlock()
+	ctx, cancel := context.WithTimeout(ctx, process.CallTimeout)
+	defer cancel()
+	disks, view := s.store.Reports(), s.machine.View()
+	r, err := s.client.ListDisks(ctx, &metapb.ListDisksRequest{})
+	if err != nil {
+		return err
+	}
+	listed := map[string]*metapb.Disk{}
+	for _, d := range r.GetDisks() {
+		listed[d.GetId()] = d
+	}
+	for _, local := range disks {
+		d := listed[local.ID.String()]
+		// The list omits only disks that were never registered, or are removed and empty.
+		if s.disowned(local, d) || d == nil && view.Disk(local.ID) != nil {
+			err = errors.Join(err, s.store.Remove(local.ID))
+		}
+	}
+	return err
+}
