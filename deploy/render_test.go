@@ -27,7 +27,7 @@ const everything = `
 imagePullSecrets: [{name: pull}]
 networkPolicy: {nodeCIDRs: [10.0.0.0/8], metricsFrom: [{namespaceSelector: {}}]}
 servers: ["10.0.0.1:7400", "10.0.0.2:7400"]
-server: {hostNetwork: true, nodeSelector: {gabion.dev/server: null}, tolerations: [{operator: Exists}], extraArgs: [--log-level=debug]}
+server: {hostNetwork: true, diskType: fast, requireMounts: true, nodeSelector: {gabion.dev/server: null}, tolerations: [{operator: Exists}], extraArgs: [--log-level=debug]}
 controller: {nodeSelector: {a: b}, tolerations: [{operator: Exists}], extraArgs: [--log-level=debug], fenceDeadNodes: {enabled: true}}
 node: {nodeSelector: {a: b}, extraArgs: [--log-level=debug]}
 storageClasses:
@@ -291,6 +291,15 @@ func TestLint(t *testing.T) {
 	for _, m := range lint.All("helm/gabion", nil, "gabion", true).Messages {
 		if m.Severity > support.InfoSev {
 			t.Error(m)
+		}
+	}
+}
+
+func TestDiskValuesBecomeFlags(t *testing.T) {
+	manifests, _, err := deploy.Render("server: {diskType: fast, requireMounts: true}")
+	for _, flag := range []string{"- --disk-type=fast\n", "- --require-mounts\n"} {
+		if !strings.Contains(manifests, flag) {
+			t.Errorf("no %q: %v", flag, err)
 		}
 	}
 }

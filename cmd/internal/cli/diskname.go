@@ -45,22 +45,28 @@ func resolveDisk(ctx context.Context, c metapb.MetadataClient, text string) (str
 	if _, err := block.ParseUUID(text); err == nil {
 		return text, nil
 	}
+	d, err := findDisk(ctx, c, text)
+	return d.GetId(), err
+}
+
+// findDisk returns the listed disk that is given as NODE:PATH, or as a unique id prefix.
+func findDisk(ctx context.Context, c metapb.MetadataClient, text string) (found *metapb.Disk, err error) {
 	r, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
 	if err != nil {
-		return "", err
+		return nil, err
 	}
 	var ids []string
 	for _, d := range r.GetDisks() {
 		path, onNode := strings.CutPrefix(text, d.GetNode()+":")
 		if onNode && filepath.Clean(path) == d.GetPath() || text != "" && strings.HasPrefix(d.GetId(), text) {
-			ids = append(ids, d.GetId())
+			found, ids = d, append(ids, d.GetId())
 		}
 	}
 	switch len(ids) {
 	case 0:
-		return "", fmt.Errorf("%w: there is no disk %.80q: see `gabion disk list`, and give NODE:PATH or an id", block.ErrNotFound, text)
+		return nil, fmt.Errorf("%w: there is no disk %.80q: see `gabion disk list`, and give NODE:PATH or an id", block.ErrNotFound, text)
 	case 1:
-		return ids[0], nil
+		return found, nil
 	}
-	return "", fmt.Errorf("%w: %.80q matches %d disks: use one of the ids %s", block.ErrInvalid, text, len(ids), strings.Join(ids, ", "))
+	return nil, fmt.Errorf("%w: %.80q matches %d disks: use one of the ids %s", block.ErrInvalid, text, len(ids), strings.Join(ids, ", "))
 }

@@ -8,14 +8,15 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-const drainHelp = `The command returns immediately, and the data moves in the background while
-volumes stay in use. No new data is placed on a draining disk. Do not remove the
-hardware until "gabion status" reports that the drain is complete; it also shows
-progress and obstacles. --undo cancels the drain and moves no data back.`
+const drainHelp = `The data moves in the background while volumes stay in use. Without --wait the
+command returns immediately: do not remove the hardware until "gabion status"
+reports that the drain is complete. Interrupting --wait does not stop the drain.
+--undo cancels it.`
 
 func (a *app) nodeDrainCommand() *cobra.Command {
 	return a.drainCommand("node", &cobra.Command{
@@ -29,22 +30,21 @@ func (a *app) diskDrainCommand() *cobra.Command {
 	return a.drainCommand("disk", &cobra.Command{
 		Use: "drain DISK", Short: "Move all data from a disk to other disks",
 		Long: "Move all data from a disk to other disks. This also works if the disk has failed.\n" +
-			"DISK is NODE:PATH, a disk id, or a unique prefix of an id: see \"gabion disk list\".\n\n" + drainHelp,
-		Args: func(cmd *cobra.Command, args []string) error {
-			if len(args) != 1 {
-				return fmt.Errorf("name one disk, as NODE:PATH or by its id: %s DISK", cmd.CommandPath())
-			}
-			return nil
-		},
+			diskArgumentHelp + "\n\n" + drainHelp,
+		Args: diskArgument,
 	})
 }
 
 // drainCommand completes the drain command for a kind, "node" or "disk".
 func (a *app) drainCommand(kind string, cmd *cobra.Command) *cobra.Command {
-	var undo bool
+	var undo, wait bool
 	cmd.RunE = a.action(func(ctx context.Context, args []string) error {
-		return a.withClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
-			in, name := &metapb.DrainRequest{Undo: undo}, args[0]
+		if undo && wait {
+			return process.Usagef("--undo takes effect at once: omit --wait")
+		}
+		var disks []*metapb.Disk
+		in, name := &metapb.DrainRequest{Undo: undo}, args[0]
+		err := a.withClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
 			if kind == "disk" {
 				if in.Disk, err = resolveDisk(ctx, c, name); err != nil {
 					return err
@@ -54,14 +54,20 @@ func (a *app) drainCommand(kind string, cmd *cobra.Command) *cobra.Command {
 				in.Node = name
 			}
 			r, err := c.Drain(ctx, in)
-			if err != nil {
-				return err
-			}
-			views := viewAll(viewDisk, r.GetDisks())
-			return a.print(views, func(t *table) { t.line(kind + " " + name + " " + drainSummary(undo, views)) })
+			disks = r.GetDisks()
+			return err
 		})
+		if err == nil && wait {
+			disks, err = a.awaitDrain(ctx, cmd, disks)
+		}
+		if err != nil {
+			return err
+		}
+		views := viewAll(viewDisk, disks)
+		return a.print(views, func(t *table) { t.line(kind + " " + name + " " + drainSummary(undo, views)) })
 	})
 	cmd.Flags().BoolVar(&undo, "undo", false, "cancel the drain")
+	cmd.Flags().BoolVar(&wait, "wait", false, "show progress until the drain is complete; has no time limit unless --timeout is given")
 	return cmd
 }
 

@@ -13,7 +13,12 @@ import (
 )
 
 func (a *app) nodeCommand() *cobra.Command {
-	return group("node", "List, drain and remove the servers of the cluster", a.nodeReadyCommand(), a.nodeDrainCommand(), a.nodeRemoveCommand(), &cobra.Command{
+	return group("node", "List, cordon, drain and remove the servers of the cluster",
+		a.nodeListCommand(), a.nodeReadyCommand(), a.cordonCommand(), a.uncordonCommand(), a.nodeDrainCommand(), a.nodeRemoveCommand())
+}
+
+func (a *app) nodeListCommand() *cobra.Command {
+	return &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List nodes by name", Args: cobra.NoArgs,
 		Long: "List nodes by name. SEEN is the age of the last heartbeat, and OUTDATED the number\nof stale replicas.\n\n" + drainColumnsHelp,
 		RunE: a.action(func(ctx context.Context, _ []string) error {
@@ -34,11 +39,43 @@ func (a *app) nodeCommand() *cobra.Command {
 					t.row("NAME", "RACK", "STATE", "ROLE", "SEEN", "OUTDATED", "NBD", "SOCKET", "VERSION", "LEAVING", "LEFT")
 					for _, n := range views {
 						leaving, left := n.drainColumns(disks.GetDisks())
-						t.row(n.Name, n.Rack, upOrDown(n.Up), n.Role, age(n.SeenAt), strconv.FormatInt(n.Outdated, 10), n.NBDAddress, n.NBDSocket, n.Version, leaving, left)
+						t.row(n.Name, n.Rack, upOrDown(n.Up)+choose(n.Cordoned, ",cordoned", ""), n.Role, age(n.SeenAt), strconv.FormatInt(n.Outdated, 10), n.NBDAddress, n.NBDSocket, n.Version, leaving, left)
 					}
 				})
 			})
 		}),
+	}
+}
+
+func (a *app) cordonCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "cordon NAME", Short: "Keep new data and primaries off a node", Args: nodeArgument,
+		Long: `Keep new data and primaries off a node, for example before maintenance. Its
+replicas stay and keep receiving writes; "gabion node drain" moves them.`,
+		RunE: a.action(func(ctx context.Context, args []string) error {
+			return a.cordon(ctx, &metapb.CordonRequest{Node: args[0]})
+		}),
+	}
+}
+
+func (a *app) uncordonCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "uncordon NAME", Short: "Allow new data and primaries on a cordoned node", Args: nodeArgument,
+		RunE: a.action(func(ctx context.Context, args []string) error {
+			return a.cordon(ctx, &metapb.CordonRequest{Node: args[0], Undo: true})
+		}),
+	}
+}
+
+func (a *app) cordon(ctx context.Context, in *metapb.CordonRequest) error {
+	return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+		n, err := c.Cordon(ctx, in)
+		if err != nil {
+			return err
+		}
+		return a.print(viewNode(n), func(t *table) {
+			t.line("node " + n.GetName() + choose(n.GetCordoned(), " is cordoned", " is no longer cordoned"))
+		})
 	})
 }
 

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
 )
 
 // Nodes and disks as -o json shows them; see app.print for the rules.
@@ -25,6 +26,7 @@ type (
 		Drained         bool      `json:"drained"`  // true if set on any of its disks
 		Lost            bool      `json:"lost"`     // true if set on any of its disks
 		Left            int64     `json:"left"`     // sum over its disks
+		Cordoned        bool      `json:"cordoned"`
 	}
 	diskView struct {
 		ID        string `json:"id"`
@@ -40,7 +42,9 @@ type (
 		Lost      bool   `json:"lost"`    // unavailable for longer than --rebuild-after
 		Left      int64  `json:"left"`    // extent groups still to move off the disk
 
-		MaxFileSize int64 `json:"max_file_size,omitempty"` // bytes; absent: unknown
+		MaxFileSize int64  `json:"max_file_size,omitempty"` // bytes; absent: unknown
+		Type        string `json:"type,omitempty"`          // absent: unknown
+		Removed     bool   `json:"removed,omitempty"`       // listed until its replicas are rebuilt
 	}
 )
 
@@ -49,7 +53,7 @@ func viewNode(n *metapb.Node) nodeView {
 		Name: n.GetName(), Rack: n.GetRack(), Up: n.GetUp(), Role: roles[n.GetRole()], SeenAt: unixTime(n.GetSeenAt()),
 		MetadataAddress: n.GetMetadataAddress(), RaftAddress: n.GetRaftAddress(), ReplicaAddress: n.GetReplicaAddress(),
 		NBDAddress: n.GetNbdAddress(), NBDSocket: n.GetNbdSocket(), FeatureLevel: n.GetFeatureLevel(), Version: n.GetVersion(),
-		Outdated: n.GetOutdated(),
+		Outdated: n.GetOutdated(), Cordoned: n.GetCordoned(),
 	}
 }
 
@@ -58,5 +62,6 @@ func viewDisk(d *metapb.Disk) diskView {
 		ID: d.GetId(), Node: d.GetNode(), Path: d.GetPath(), State: diskStates[d.GetState()], Problem: d.GetProblem(),
 		Capacity: d.GetCapacity(), Available: d.GetAvailable(), IOMode: d.GetIoMode(), Reflink: d.GetReflink(),
 		Drained: d.GetDrained(), Lost: d.GetLost(), Left: d.GetRuns(), MaxFileSize: d.GetMaxFileSize(),
+		Type: placement.DiskType(d), Removed: d.GetRemoved(),
 	}
 }

@@ -20,6 +20,8 @@ func addServerFlags(f *pflag.FlagSet, c *storagenode.Config) {
 	f.StringVar(&c.KubeNode, "kube-node", "", "with --rack-label: `NAME` of the Kubernetes node that this server runs on (default --node)")
 	f.StringVar(&c.Data, "data", "", "`DIR` for the server's own state")
 	f.StringSliceVar(&c.Disks, "disk", nil, "`DIR[,...]` with one directory per disk, each the root of a dedicated file system")
+	f.Var(diskTypeFlag{&c.DiskType}, "disk-type", "type of this server's disks; auto detects nvme, ssd or hdd for each")
+	f.BoolVar(&c.RequireMounts, "require-mounts", false, "turn an empty directory into a disk only if it is a mount point")
 	f.StringVar(&c.Listen, "listen", "127.0.0.1", "`ADDR` to listen on")
 	f.StringVar(&c.Advertise, "advertise", "", "`HOST` at which clients and other servers reach this server (default from --listen)")
 	f.IntVar(&c.Ports.Metadata, "metadata-port", 7400, "`PORT` for the metadata API")
@@ -57,7 +59,8 @@ least three racks. A server with --join and no --disk stores only metadata.
 
 A disk is the root directory of a dedicated local file system (XFS in
 production). The server initializes an empty disk and refuses one with unknown
-contents.
+contents. "gabion disk add" and "gabion disk remove" override --disk, also after
+a restart.
 
 SIGTERM or SIGINT starts a graceful shutdown; a second signal exits immediately.`
 

@@ -37,6 +37,19 @@ type statusView struct {
 	Capacity        int64           `json:"capacity"`
 	Used            int64           `json:"used"`
 	ProvisionedSize int64           `json:"provisioned"`
+	DiskTypes       []diskTypeView  `json:"disk_types"`
+}
+
+// diskTypeView is the space of the working disks of one type.
+type diskTypeView struct {
+	Type     string `json:"type,omitempty"` // absent: unknown
+	Disks    int64  `json:"disks"`
+	Capacity int64  `json:"capacity"`
+	Used     int64  `json:"used"`
+}
+
+func viewDiskType(c *metapb.TypeCapacity) diskTypeView {
+	return diskTypeView{c.GetType(), c.GetDisks(), c.GetCapacity(), c.GetUsed()}
 }
 
 func (a *app) statusCommand() *cobra.Command {
@@ -67,6 +80,7 @@ func readStatus(ctx context.Context, c *client.Client) (statusView, error) {
 		Nodes: r.GetNodes(), NodesUp: r.GetNodesUp(), Disks: r.GetDisks(), DisksOnline: r.GetDisksOnline(),
 		Volumes: r.GetVolumes(), Snapshots: r.GetSnapshots(), Attachments: r.GetAttachments(),
 		Capacity: r.GetCapacity(), Used: r.GetUsed(), ProvisionedSize: r.GetProvisioned(),
+		DiskTypes: viewAll(viewDiskType, r.GetDiskTypes()),
 	}
 	return s, nil
 }
@@ -97,6 +111,11 @@ func showStatus(t *table, s statusView, diskName func(string) string) {
 	t.row("nodes", nodes)
 	t.row("disks", fmt.Sprintf("%d of %d online", s.DisksOnline, s.Disks))
 	t.row("space", fmt.Sprintf("%s free of %s", block.FormatSize(s.Capacity-s.Used), block.FormatSize(s.Capacity)))
+	for _, c := range s.DiskTypes {
+		if c.Type != "" || len(s.DiskTypes) > 1 {
+			t.row("  "+cmp.Or(c.Type, "no type"), fmt.Sprintf("%s free of %s on %s", block.FormatSize(c.Capacity-c.Used), block.FormatSize(c.Capacity), count(c.Disks, "disk")))
+		}
+	}
 	t.row("volumes", fmt.Sprintf("%d (%d attached), %s provisioned counting all replicas", s.Volumes, s.Attachments, block.FormatSize(s.ProvisionedSize)))
 	if s.Snapshots > 0 {
 		t.row("snapshots", strconv.FormatInt(s.Snapshots, 10))

@@ -45,6 +45,12 @@ server:
   # disks/ is a disk: a separate XFS file system that the node mounts there, under any name. Nodes
   # may have different disks; a server without disks stores only metadata.
   directory: /var/lib/gabion
+  # true is recommended: an empty directory in disks/ then becomes a disk only once it is a mount
+  # point, so that a failed mount cannot put volumes on the root file system.
+  requireMounts: false
+  # The type of all disks, which the StorageClass parameter `type` selects. Empty detects nvme, ssd
+  # or hdd for each. `gabion disk set` overrides it for one disk.
+  diskType: ""
   # Replicas of a volume that specifies no count: 1, 2 or 3. Fixed when the cluster is bootstrapped.
   defaultReplicas: 3
   # direct, buffered or auto. With buffered or auto, pods that use volumes must not run on server

@@ -69,6 +69,12 @@ spec:
             {{- with .Values.rackLabel }}
             - --rack-label={{ . }}
             {{- end }}
+            {{- with $s.diskType }}
+            - --disk-type={{ . }}
+            {{- end }}
+            {{- if $s.requireMounts }}
+            - --require-mounts
+            {{- end }}
             - --io-mode={{ $s.ioMode }}
             - --default-replicas={{ $s.defaultReplicas }}
             - {{ printf "--listen=%s" .Values.listen | quote }}
