@@ -127,6 +127,8 @@ type (
 	ReadMarks = core.ReadMarks
 	// Equalise repairs a range of one replica from another.
 	Equalise = core.Equalise
+	// AskTurn waits until a resync or migration may take its next step.
+	AskTurn = core.AskTurn
 	// HangUp closes the link to a remote replica.
 	HangUp = core.HangUp
 	// Place asks where to allocate extent groups.
