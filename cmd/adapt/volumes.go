@@ -15,7 +15,10 @@ import (
 // Volumes is controller.VolumeService over the metadata API.
 type Volumes struct{ API metapb.MetadataClient }
 
-var _ controller.VolumeService = Volumes{}
+var _ controller.CloneMover = Volumes{}
+
+// MovesClones implements controller.CloneMover.
+func (Volumes) MovesClones() {}
 
 // CreateVolume implements controller.VolumeService.
 func (v Volumes) CreateVolume(ctx context.Context, w controller.Wish) (controller.Volume, error) {

@@ -69,8 +69,14 @@ func PolicyFromProto(p *metapb.Policy) Policy {
 // ignores the file system, which a volume capability may also name.
 func (p Policy) differs(actual Policy) string {
 	p.FSType = ""
+	return describeUnmet(actual.Proto().Differences(p.Proto()))
+}
+
+// describeUnmet formats differences with their StorageClass keys, skipping the parameters that the
+// request leaves unset.
+func describeUnmet(differences []metapb.PolicyDifference) string {
 	var list []string
-	for _, d := range actual.Proto().Differences(p.Proto()) {
+	for _, d := range differences {
 		if d.Requested != "" {
 			list = append(list, fmt.Sprintf("%s is %s, not %s", d.Key, cmp.Or(d.Actual, "any"), d.Requested))
 		}

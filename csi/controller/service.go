@@ -43,6 +43,15 @@ type VolumeService interface {
 	Capacity(ctx context.Context, p Policy, rack string) (Capacity, error)
 }
 
+// CloneMover is a VolumeService whose clones converge to the policy and rack that a new volume
+// would get, and inherit only Size, BlockSize and FSType. It refuses a placement that it cannot
+// provide. For other services, the controller refuses any placement but the source's.
+type CloneMover interface {
+	VolumeService
+	// MovesClones only marks the implementation.
+	MovesClones()
+}
+
 // Wish is a request to create a volume.
 type Wish struct {
 	Name   string
@@ -50,9 +59,8 @@ type Wish struct {
 	Policy Policy
 	// Racks lists the racks to reach the volume from, in order of preference; empty means any.
 	Racks []string
-	// Source is the volume or snapshot to clone, or zero. A clone inherits Size, BlockSize and FSType
-	// if they are unset, and otherwise converges to the policy and rack of a new volume. A service
-	// that cannot move its data inherits all unset fields, and refuses another placement.
+	// Source is the volume or snapshot to clone, or zero. A clone inherits Size and the fields of
+	// Policy that are unset, but see CloneMover.
 	Source   block.VolumeID
 	Snapshot bool // read-only; requires Source, and takes no Size or Policy
 }

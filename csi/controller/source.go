@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
@@ -33,7 +34,11 @@ func (c *Controller) copied(ctx context.Context, w Wish, s span, source *csispec
 	if w.Size < from.Size || !s.has(w.Size) {
 		return w, outOfRange("%s %q has %s, and a clone cannot be smaller: request at least that size", k, from.Name, block.FormatSize(from.Size))
 	}
-	return w, w.fits(k, from)
+	fixed := w
+	if _, ok := c.volumes.(CloneMover); ok { // only what the content depends on
+		fixed = Wish{Policy: Policy{BlockSize: w.Policy.BlockSize, FSType: w.Policy.FSType}}
+	}
+	return w, fixed.fits(k, from)
 }
 
 // sourceOf returns the kind and id of a content source.
@@ -47,14 +52,16 @@ func sourceOf(s *csispec.VolumeContentSource) (k kind, id string, err error) {
 	return "", "", fmt.Errorf("%w: volume_content_source names neither a snapshot nor a volume", block.ErrInvalid)
 }
 
-// fits checks the parameters that the source's content depends on. The service decides whether the
-// clone can have another placement.
+// fits checks that the requested clone can share its source's blocks, which are on the same disks.
 func (w Wish) fits(k kind, from Volume) error {
-	if d := (Policy{BlockSize: w.Policy.BlockSize}).differs(from.Policy); d != "" {
-		return fmt.Errorf("%w: a clone must match %s %q, where %s: use a StorageClass that sets the same value or omits it", block.ErrInvalid, k, from.Name, d)
+	if d := describeUnmet(from.Policy.Proto().CloneConflicts(w.Policy.Proto())); d != "" {
+		return fmt.Errorf("%w: a clone must match %s %q, where %s: use a StorageClass that sets the same values or omits them", block.ErrInvalid, k, from.Name, d)
 	}
 	if fs := from.Policy.FSType; fs != "" && w.Policy.FSType != "" && fs != w.Policy.FSType {
 		return fmt.Errorf("%w: %s %q has the file system %s, not %s, and a clone keeps it: request the same file system", block.ErrInvalid, k, from.Name, fs, w.Policy.FSType)
+	}
+	if from.Policy.Access == AccessRack && len(w.Racks) > 0 && !slices.Contains(w.Racks, from.Rack) {
+		return fmt.Errorf("%w: %s %q and its clones are confined to rack %s (access: rack) and cannot be used in %q: schedule the pod in the source's rack", block.ErrNoSpace, k, from.Name, from.Rack, w.Racks)
 	}
 	return nil
 }
