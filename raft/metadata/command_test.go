@@ -101,13 +101,14 @@ func (s *script) command(verb string, a args) *metapb.Command {
 			Size: a.size("size", "1GiB"), Policy: a.policy(), Rack: a.str("rack", "")}}
 	case "cut": // cut v2 of=v1 name=x [snapshot]: omitted values come from the source
 		of := s.View().Volume(volumeID(a.str("of", "v1")))
-		policy := proto.CloneOf(of.GetPolicy())
+		policy := proto.CloneOf(of.Wanted())
 		if policy == nil {
 			policy = a.policy()
 		}
+		policy.BlockSize = uint32(a.num("block-size", int(policy.BlockSize)))
 		policy.Replicas = uint32(a.num("replicas", int(policy.Replicas)))
 		c.Kind = &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{Id: a.id(0), Name: a.str("name", ""), Source: id(a.str("of", "")), Snapshot: a.flag("snapshot"),
-			Size: a.size("size", "0"), Policy: policy, Rack: a.str("rack", of.GetRack())}}
+			Size: a.size("size", "0"), Policy: policy, Rack: a.str("rack", of.GetRack()), Converge: a.flag("converge")}}
 	case "resize":
 		c.Kind = &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{Id: a.id(0), Size: a.size("size", "0")}}
 	case "delete":
@@ -134,6 +135,8 @@ func (s *script) command(verb string, a args) *metapb.Command {
 	case "consumer":
 		c.Kind = &metapb.Command_PutConsumer{PutConsumer: &metapb.PutConsumer{Consumer: &metapb.Consumer{
 			Name: a.positional()[0], Rack: a.str("rack", "r1"), MaxVolumes: uint32(a.num("max", 0)), RegisteredAt: 7}}}
+	case "plan", "cancel", "set", "pause", "limit", "cordon", "assign", "pin":
+		a.planning(verb, c)
 	case "record":
 		c.Kind = &metapb.Command_RecordEvent{RecordEvent: &metapb.RecordEvent{Event: &metapb.Event{Type: a.str("type", ""),
 			Message: a.str("message", ""), VolumeId: id(a.str("volume", ""))}}}
@@ -155,12 +158,16 @@ func (s *script) fenced(verb string, a args) *metapb.FencedCommand {
 		f.Kind = &metapb.FencedCommand_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: a.runs("runs"), Members: a.members("sealed", generation)}}
 	case "move":
 		f.Kind = &metapb.FencedCommand_MoveRun{MoveRun: &metapb.MoveRun{Run: a.runs("run")[0], Members: a.members("sealed", generation)}}
+	case "drop":
+		f.Kind = &metapb.FencedCommand_DropReplica{DropReplica: &metapb.DropReplica{DiskId: a.id(1), Runs: a.indexes("runs")}}
+	case "confirm-write-through":
+		f.Kind = &metapb.FencedCommand_ConfirmWriteThrough{ConfirmWriteThrough: &metapb.ConfirmWriteThrough{}}
 	case "take-cut":
 		f.Kind = &metapb.FencedCommand_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: a.id(1), Generation: uint64(a.num("as", 1))}}
 	case "finish-cut":
 		f.Kind = &metapb.FencedCommand_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: a.id(1)}}
 	case "leave":
-		f.Kind = &metapb.FencedCommand_Leave{Leave: &metapb.Leave{DiskId: a.id(1), Restarted: a.flag("restarted"), Least: uint32(a.num("least", 0))}}
+		f.Kind = &metapb.FencedCommand_Leave{Leave: &metapb.Leave{DiskId: a.id(1), Restarted: a.flag("restarted"), Full: a.flag("full"), Least: uint32(a.num("least", 0))}}
 	case "join":
 		f.Kind = &metapb.FencedCommand_Join{Join: &metapb.Join{Member: a.members("member", generation)[0]}}
 	case "confirm-size":
@@ -211,6 +218,7 @@ func (a args) disks() []*metapb.Disk {
 	for _, text := range a.list("disks") {
 		parts := strings.Split(text+":::", ":")
 		d := &metapb.Disk{Id: id(parts[0]), Path: "/" + parts[0], Capacity: parseSize(a.t, parts[1]), State: metapb.Disk_ONLINE, IoMode: "direct", Reflink: !a.flag("ext4"),
+			ReportedType: a.str("type", ""), FileSystem: a.str("file-system", ""),
 			Incarnation: &metapb.Incarnation{Boot: id("b1"), Process: id(a.str("process", "p1")), Instance: id("i1")}}
 		if parts[2] != "" {
 			d.State = metapb.Disk_State(metapb.Disk_State_value[parts[2]])
@@ -238,5 +246,6 @@ func (a args) policy() *metapb.Policy {
 		OnFull:     metapb.Policy_OnFull(enum("on-full", "wait", metapb.Policy_OnFull_value)),
 		BlockSize:  uint32(a.num("block-size", 4096)),
 		FsType:     a.str("fs", ""),
+		DiskType:   a.str("type", ""),
 	}
 }

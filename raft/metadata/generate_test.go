@@ -17,7 +17,8 @@ var _ source = (*rand.Rand)(nil)
 // repeat, some come late, some contradict.
 type generator struct {
 	source
-	ids int // drawn so far, for new volumes and attachments
+	ids    int  // drawn so far, for new volumes and attachments
+	moving bool // most commands are about moves and policies
 }
 
 func (g *generator) one(of ...string) string { return of[g.IntN(len(of))] }
@@ -33,6 +34,8 @@ func (g *generator) command(v *View) *metapb.Command {
 		c.Kind = &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{ClusterId: id("c1"), ExtentSize: generatedExtent, DefaultReplicas: 1, Overcommit: 1}}
 	case len(v.Nodes()) == 0:
 		c.Kind = g.putNode()
+	case g.moving != g.seldom():
+		g.planning(c, v)
 	default:
 		g.any(c, v)
 	}
@@ -89,8 +92,9 @@ func (g *generator) any(c *metapb.Command, v *View) {
 func (g *generator) cut(v *View, source string) *metapb.CreateVolume {
 	c := &metapb.CreateVolume{Id: g.volumeID(v), Name: g.one("a", "b", "c", "d", "e", "f", "g"), Policy: g.policy(), Source: source, Snapshot: g.IntN(2) > 0}
 	if of := v.Volume(volumeID(source)); of != nil && !g.seldom() {
-		c.Policy, c.Rack = of.Policy, of.Rack
+		c.Policy, c.Rack = of.Wanted(), of.Rack
 	}
+	c.Converge = g.moving && g.IntN(2) == 0
 	if g.IntN(4) == 0 {
 		c.Size = g.size()
 	}
@@ -155,6 +159,9 @@ func (g *generator) disks(node string) []*metapb.Disk {
 		if g.seldom() {
 			d.State = metapb.Disk_State(1 + g.IntN(3))
 		}
+		if g.moving {
+			d.Capacity *= 4
+		}
 		d.Available = d.Capacity / int64(1+g.IntN(3))
 		d.Reflink = !g.seldom()
 		disks = append(disks, d)
@@ -217,7 +224,7 @@ func (g *generator) fenced(v *View, vol string) *metapb.FencedCommand {
 		sizes := []int64{now.GetSize(), now.GetWantedSize(), now.GetWantedSize(), g.size()}
 		f.Kind = &metapb.FencedCommand_ConfirmSize{ConfirmSize: &metapb.ConfirmSize{Size: sizes[g.IntN(len(sizes))]}}
 	case k < 11:
-		f.Kind = &metapb.FencedCommand_Leave{Leave: &metapb.Leave{DiskId: g.memberDisk(v, key), Restarted: g.seldom(), Least: uint32(g.IntN(3))}}
+		f.Kind = &metapb.FencedCommand_Leave{Leave: &metapb.Leave{DiskId: g.memberDisk(v, key), Restarted: g.seldom(), Full: g.seldom(), Least: uint32(g.IntN(3))}}
 	case k < 13:
 		m := g.member(g.memberDisk(v, key), grant.GetGeneration())
 		if g.seldom() {

@@ -119,7 +119,7 @@ func checkMoves(to *View, old, now *volume) error {
 		case dropped:
 		case !now.grant.Opened || !admitted[is[place]] || is.among(to.disksIn(now)) < was.among(to.disksIn(old)):
 			return broken("run %d of volume %q moved from %v to %v, which lowers its redundancy", index, old.Name, was, is)
-		case !to.aloneOnNode(is, is[place]):
+		case was.has(is[place]) || !to.aloneOnNode(is, is[place]):
 			return broken("run %d of volume %q moved to a node which has it already", index, old.Name)
 		}
 	}

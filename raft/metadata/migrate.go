@@ -75,7 +75,7 @@ func (d *draft) moveRun(v *volume, c *metapb.MoveRun) error {
 	}
 	place := was.difference(next)
 	if place < 0 || next[place] == 0 {
-		return fmt.Errorf("%w: extent group %d of volume %q cannot move from %v to %v: only one disk may change at a time",
+		return fmt.Errorf("%w: extent group %d of volume %q cannot move from %v to %v: only one disk may be replaced or added at a time",
 			block.ErrInvalid, index, v.Name, d.run(index, was).Disks, c.Run.Disks)
 	}
 	if err := d.mayTake(v, was, next, place, c.Members); err != nil {

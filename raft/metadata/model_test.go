@@ -62,6 +62,7 @@ type model struct {
 	volumes   map[string]*modelVolume // by id
 	dead      map[string]bool         // ids of deleted volumes
 	consumers map[string]modelConsumer
+	paused    bool
 }
 
 type modelNode struct{ process, rack, directory string }
@@ -82,7 +83,11 @@ type modelDisk struct {
 type modelVolume struct {
 	name         string
 	size, wanted int64
-	replicas     uint32
+	replicas     uint32 // wanted, like durability
+	durability   metapb.Policy_Durability
+	unconfirmed  bool // write-through is not in effect yet
+	move         modelMove
+	ancestor     string
 	version      uint64
 	epoch        uint64
 	generation   uint64
@@ -112,6 +117,10 @@ type modelMember struct {
 }
 
 func (m *model) apply(c *metapb.Command) error {
+	if f := c.GetFenced(); c.Level < 9 && (c.GetPlanMoves() != nil || c.GetSetPolicy() != nil || c.GetSetRebalance() != nil || c.GetCreateVolume().GetConverge() ||
+		f.GetDropReplica() != nil || f.GetConfirmWriteThrough() != nil || f.GetLeave().GetFull()) {
+		return block.ErrUnavailable
+	}
 	if c.Level < 8 && (c.GetCreateVolume().GetSource() != "" || c.GetFenced().GetTakeCut() != nil || c.GetFenced().GetFinishCut() != nil) {
 		return block.ErrUnavailable
 	}
@@ -139,6 +148,13 @@ func (m *model) apply(c *metapb.Command) error {
 		return nil
 	case *metapb.Command_PutConsumer:
 		m.consumers[k.PutConsumer.Consumer.Name] = modelConsumer{k.PutConsumer.Consumer.Rack, k.PutConsumer.Consumer.MaxVolumes}
+		return nil
+	case *metapb.Command_PlanMoves:
+		return m.plan(k.PlanMoves.Moves[0])
+	case *metapb.Command_SetPolicy:
+		return m.setPolicy(k.SetPolicy)
+	case *metapb.Command_SetRebalance:
+		m.paused = k.SetRebalance.GetPaused()
 		return nil
 	case *metapb.Command_SetFormat:
 		return m.setFormat(k.SetFormat)
@@ -171,6 +187,9 @@ func (m *model) apply(c *metapb.Command) error {
 			if v.pending {
 				m.volumes[v.source].version++
 			}
+			if c.Level >= 9 {
+				m.keepFamily(k.DeleteVolume.Id)
+			}
 			delete(m.volumes, k.DeleteVolume.Id)
 			m.dead[k.DeleteVolume.Id] = true
 		}
@@ -181,7 +200,7 @@ func (m *model) apply(c *metapb.Command) error {
 		m.detach(k.DetachVolume)
 		return nil
 	case *metapb.Command_GrantPrimary:
-		return m.grant(k.GrantPrimary)
+		return m.grant(k.GrantPrimary, c.Level)
 	case *metapb.Command_DeclareLost:
 		return m.declareLost(k.DeclareLost)
 	case *metapb.Command_Fenced:
@@ -283,7 +302,7 @@ func (m *model) create(c *metapb.CreateVolume, level uint32) error {
 	oneRack := c.Policy.Access == metapb.Policy_SAME_RACK
 	for _, v := range m.volumes {
 		if v.name == c.Name {
-			if (v.wanted == c.Size || c.Source != "" && c.Size == 0) && v.source == c.Source && v.snapshot == c.Snapshot && v.replicas == c.Policy.Replicas && v.oneRack == oneRack && (!oneRack || c.Rack == "" || c.Rack == v.rack) {
+			if (v.wanted == c.Size || c.Source != "" && c.Size == 0) && v.source == c.Source && v.snapshot == c.Snapshot && v.replicas == c.Policy.Replicas && v.durability == c.Policy.Durability && v.oneRack == oneRack && (!oneRack || c.Rack == "" || c.Rack == v.rack) {
 				return nil
 			}
 			return block.ErrExists
@@ -301,25 +320,12 @@ func (m *model) create(c *metapb.CreateVolume, level uint32) error {
 	}
 	v := &modelVolume{name: c.Name, size: size, wanted: size, source: c.Source, snapshot: c.Snapshot, pending: c.Source != "", replicas: c.Policy.Replicas, version: 1, epoch: 1,
 		members: map[string]modelMember{}, runs: map[uint32]string{}, attached: map[string]modelAttachment{},
-		format: metapb.Volume_NONE, oneRack: oneRack, rack: c.Rack}
-	var usable, online int
-	racks := []string{""}
-	switch {
-	case v.pin() != "":
-		racks = []string{v.pin()}
-	case oneRack:
-		racks = []string{"r1", "r2"}
+		format: metapb.Volume_NONE, oneRack: oneRack, rack: c.Rack, durability: c.Policy.Durability, ancestor: c.Source}
+	if level >= 9 {
+		v.ancestor = m.family(c.Source)
 	}
-	for _, rack := range racks {
-		u, o := m.count(rack)
-		usable, online = max(usable, u), max(online, o)
-	}
-	switch {
-	case v.snapshot: // takes what its source has
-	case usable < int(v.replicas) && v.pin() == "":
-		return block.ErrPrecondition
-	case online < int(v.replicas) || !m.fits(v, v.wanted):
-		return block.ErrNoSpace
+	if err := m.provision(v); err != nil && !v.snapshot { // a snapshot takes what its source has
+		return err
 	}
 	m.volumes[c.Id] = v
 	if source != nil && source.primary == "" {
@@ -331,14 +337,36 @@ func (m *model) create(c *metapb.CreateVolume, level uint32) error {
 	return nil
 }
 
+func (m *model) provision(v *modelVolume) error {
+	var usable, online int
+	racks := []string{""}
+	switch {
+	case v.pin() != "":
+		racks = []string{v.pin()}
+	case v.oneRack:
+		racks = []string{"r1", "r2"}
+	}
+	for _, rack := range racks {
+		u, o := m.count(rack)
+		usable, online = max(usable, u), max(online, o)
+	}
+	switch {
+	case usable < int(v.replicas) && v.pin() == "":
+		return block.ErrPrecondition
+	case online < int(v.replicas) || !v.snapshot && !m.fits(v, v.wanted):
+		return block.ErrNoSpace
+	}
+	return nil
+}
+
 func (m *model) mayCut(source *modelVolume, c *metapb.CreateVolume, level uint32) error {
 	switch {
 	case source == nil:
 		return block.ErrNotFound
 	case source.pending:
 		return block.ErrUnavailable
-	case c.Size != 0 && (c.Size < source.wanted || c.Snapshot && c.Size > source.wanted), c.Policy.Replicas != source.replicas,
-		(c.Policy.Access == metapb.Policy_SAME_RACK) != source.oneRack, c.Rack != source.rack:
+	case c.Size != 0 && (c.Size < source.wanted || c.Snapshot && c.Size > source.wanted),
+		(c.Snapshot || !c.Converge) && (c.Policy.Replicas != source.replicas || (c.Policy.Access == metapb.Policy_SAME_RACK) != source.oneRack || c.Rack != source.rack):
 		return block.ErrInvalid
 	}
 	works := func(d string) bool { return source.members[d].in && m.disks[d].state != metapb.Disk_FAILED }
@@ -383,6 +411,9 @@ func (m *model) takeCut(v *modelVolume, source string, c *metapb.TakeCut) error 
 		}
 	}
 	made.members, made.runs, made.format = members, maps.Clone(v.runs), v.format
+	made.move = v.move.only(func(uint32) bool {
+		return made.replicas == v.replicas && made.oneRack == v.oneRack && made.rack == v.rack
+	})
 	made.generation, made.primary, made.version = c.Generation, v.primary, max(made.version, c.Generation)+1
 	return nil
 }
@@ -400,7 +431,7 @@ func (m *model) finishCut(source, id string) error {
 		return block.ErrPrecondition
 	}
 	for d, member := range made.members {
-		if member.in && m.disks[d].node == "" {
+		if disk := m.disks[d]; member.in && (disk.node == "" || (disk.drained || disk.lost) && !m.volumes[source].uses(d)) {
 			return block.ErrPrecondition
 		}
 	}
@@ -652,7 +683,7 @@ func (m *model) setFormat(c *metapb.SetFormat) error {
 	return nil
 }
 
-func (m *model) grant(c *metapb.GrantPrimary) error {
+func (m *model) grant(c *metapb.GrantPrimary, level uint32) error {
 	v := m.volumes[c.VolumeId]
 	node, known := m.nodes[c.Node]
 	switch {
@@ -666,6 +697,9 @@ func (m *model) grant(c *metapb.GrantPrimary) error {
 	v.generation++
 	v.version++
 	v.opened, v.primary = false, c.Node
+	if level >= 9 && len(v.runs) > 0 {
+		maps.DeleteFunc(v.members, func(d string, member modelMember) bool { return member.moved == 0 && !v.uses(d) })
+	}
 	return nil
 }
 
@@ -730,7 +764,11 @@ func (m *model) fenced(c *metapb.FencedCommand, level uint32) error {
 	case *metapb.FencedCommand_Join:
 		err = v.join(k.Join.Member)
 	case *metapb.FencedCommand_MoveRun:
-		err = m.move(v, k.MoveRun)
+		err = m.move(v, k.MoveRun, level)
+	case *metapb.FencedCommand_DropReplica:
+		err = v.drop(k.DropReplica)
+	case *metapb.FencedCommand_ConfirmWriteThrough:
+		err = v.confirmWriteThrough()
 	case *metapb.FencedCommand_ConfirmSize:
 		if k.ConfirmSize.Size < v.size || k.ConfirmSize.Size > v.wanted {
 			return block.ErrInvalid
@@ -745,6 +783,7 @@ func (m *model) fenced(c *metapb.FencedCommand, level uint32) error {
 		}
 	}
 	if err == nil {
+		v.move = v.unfinished(v.move)
 		v.version++
 	}
 	return err
@@ -804,7 +843,7 @@ func (v *modelVolume) leave(c *metapb.Leave) error {
 				others++
 			}
 		}
-		if strings.Contains(run, c.DiskId) && (others == 0 || others < c.Least) {
+		if strings.Contains(run, c.DiskId) && (others == 0 || others < c.Least || c.Full && others < 2) {
 			return block.ErrPrecondition
 		}
 	}
@@ -830,16 +869,17 @@ func (v *modelVolume) uses(disk string) bool {
 	return slices.ContainsFunc(slices.Collect(maps.Values(v.runs)), func(d string) bool { return strings.Contains(d, disk) })
 }
 
-func (m *model) move(v *modelVolume, c *metapb.MoveRun) error {
+func (m *model) move(v *modelVolume, c *metapb.MoveRun, level uint32) error {
 	was := strings.Fields(v.runs[c.Run.Index])
 	switch {
 	case len(was) == 0:
 		return block.ErrPrecondition
-	case len(c.Run.Disks) != len(was):
+	case len(c.Run.Disks) < len(was) || !v.allowsWidth(len(c.Run.Disks), level):
 		return block.ErrInvalid
 	case slices.Equal(was, c.Run.Disks):
 		return nil
 	}
+	was = append(was, "") // the position of an added replica
 	var from, to string
 	for i, d := range c.Run.Disks {
 		switch {
@@ -870,9 +910,10 @@ func (m *model) move(v *modelVolume, c *metapb.MoveRun) error {
 		return block.ErrPrecondition
 	}
 	v.members[to] = member
-	left := v.members[from]
-	left.moved = v.generation
-	v.members[from] = left
+	if left, ok := v.members[from]; ok {
+		left.moved = v.generation
+		v.members[from] = left
+	}
 	v.runs[c.Run.Index] = strings.Join(c.Run.Disks, " ")
 	return nil
 }
@@ -893,7 +934,7 @@ func (m *model) commit(v *modelVolume, c *metapb.CommitRuns, level uint32) error
 		}
 		disks := strings.Join(r.Disks, " ")
 		switch {
-		case int64(r.Index) > last || len(r.Disks) != int(v.replicas):
+		case int64(r.Index) > last || !v.allowsWidth(len(r.Disks), level):
 			return block.ErrInvalid
 		case nodes[""]:
 			// Either error is right; which comes first is not worth a rule.
@@ -951,7 +992,7 @@ func (m *model) firstFault(r *metapb.Run) error {
 func (m *model) describe() string {
 	var lines []string
 	for id, v := range m.volumes {
-		var parts []string
+		parts := []string{m.describePlan(id)}
 		for d, mem := range v.members {
 			there := !v.pending && mem.moved > 0 && m.disks[d].state != metapb.Disk_FAILED && !m.disks[d].lost
 			leaves := !v.pending && (m.disks[d].drained || m.disks[d].lost) && v.uses(d)
@@ -983,8 +1024,8 @@ func (m *model) describe() string {
 func describe(view *View) string {
 	var lines []string
 	for _, v := range view.Volumes(Position{}, 0) {
-		var parts []string
 		id := volumeID(v.Id)
+		parts := []string{describePlan(view, id)}
 		m := view.Map(id)
 		for _, mem := range m.Members {
 			parts = append(parts, fmt.Sprintf("member %s %t %d %s %d %t %t", mem.DiskId, mem.State == metapb.Member_IN, mem.AdmittedGeneration, mem.Incarnation.GetInstance(),
@@ -997,7 +1038,7 @@ func describe(view *View) string {
 			parts = append(parts, fmt.Sprintf("attached %q %q %t %t %t %t %t", a.Id, a.Node, a.ReadOnly, a.Revoking, a.Foreign, a.Alone, a.Device))
 		}
 		sort.Strings(parts)
-		lines = append(lines, fmt.Sprintf("%s %s %d %d %d v%d e%d g%d %t %s %q %q %t %t\n  %s", v.Id, v.Name, v.Size, v.WantedSize, v.Policy.Replicas, v.Version,
+		lines = append(lines, fmt.Sprintf("%s %s %d %d %d v%d e%d g%d %t %s %q %q %t %t\n  %s", v.Id, v.Name, v.Size, v.WantedSize, v.Wanted().Replicas, v.Version,
 			v.CacheEpoch, m.Grant.GetGeneration(), m.Grant.GetOpened(), v.Format, v.Rack, v.GetSource().GetVolumeId(), v.GetSource().GetPending(), v.Snapshot, strings.Join(parts, "\n  ")))
 	}
 	for _, c := range view.Consumers() {

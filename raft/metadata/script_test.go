@@ -48,12 +48,28 @@ func (s *script) run(t *testing.T, d *datadriven.TestData) string {
 			fmt.Fprintf(&b, "%q %s\n", v.Name, v.Id)
 		}
 		return named(b.String())
+	case "layouts":
+		return named(s.showLayouts())
+	case "family":
+		return named(fmt.Sprintln(s.View().Family(volumeID(a.id(0))), s.View().Relatives(volumeID(a.id(0)))))
+	case "setup": // the lines that follow are commands that must succeed
+		for line := range strings.Lines(d.Input) {
+			verb, list, err := datadriven.ParseLine(strings.TrimSpace(line))
+			if err != nil {
+				d.Fatalf(t, "%v", err)
+			}
+			s.must(s.command(verb, args{t, &datadriven.TestData{Pos: d.Pos, CmdArgs: list}}))
+		}
+		return "ok\n"
 	case "consumers":
 		return s.showConsumers()
 	case "nodes":
 		return named(s.showNodes())
 	case "capacity":
 		c := s.View().Capacity(a.str("rack", ""), a.num("replicas", 1))
+		if d.HasArg("type") {
+			c = s.View().CapacityFor(a.policy(), a.str("rack", ""))
+		}
 		if a.flag("of-racks") {
 			c = s.View().CapacityOfRacks(a.num("replicas", 1))
 		}
@@ -94,7 +110,10 @@ func (s *script) answer(r Result) string {
 		fmt.Fprintf(&b, "ok, %s\n", showAttachment(v))
 	case *metapb.Grant:
 		fmt.Fprintf(&b, "ok, generation %d\n", v.Generation)
-	case nil:
+		if v.Pinned {
+			b.WriteString("pinned\n")
+		}
+	default:
 		if r.Err == nil {
 			b.WriteString("ok\n")
 		}
@@ -154,6 +173,9 @@ func showMoves(m *metapb.Member) (text string) {
 	}
 	if m.Leftover {
 		text += ", to forget that"
+	}
+	if m.Full {
+		text += ", full"
 	}
 	if m.Leaving {
 		text += ", leaving"

@@ -1,0 +1,235 @@
+package metadata
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// TestMovesAgainstModel keeps a few volumes open, so that plans, policy changes, snapshots and the
+// steps of primaries interleave.
+func TestMovesAgainstModel(t *testing.T) {
+	for i := range uint64(5) {
+		t.Run(fmt.Sprint("seed=", *seed, ",", i), func(t *testing.T) {
+			againstModel(t, &generator{source: rand.New(rand.NewPCG(*seed, i)), moving: true}, 1000)
+		})
+	}
+}
+
+// planning makes a command about moves or policies, or one that prepares for them.
+func (g *generator) planning(c *metapb.Command, v *View) {
+	vol := g.volume(v)
+	key := volumeID(vol)
+	generation, run := v.Grant(key).GetGeneration(), uint32(g.IntN(3))
+	f := &metapb.FencedCommand{}
+	c.Kind = fenced(v, vol, f).Kind
+	switch k := g.IntN(20); {
+	case len(v.Nodes()) < 3 || v.Level() < LevelPlanner:
+		c.Kind = g.putNode()
+	case v.Volume(key) == nil:
+		g.any(c, v)
+	case generation == 0:
+		c.Kind = &metapb.Command_GrantPrimary{GrantPrimary: &metapb.GrantPrimary{VolumeId: vol, Node: "n1", Process: v.Node("n1").GetProcess()}}
+	case !v.Grant(key).Opened || v.RunCount(key) == 0 || k < 4:
+		c.Kind = &metapb.Command_Fenced{Fenced: g.fenced(v, vol)}
+	case k < 5:
+		paused := g.IntN(3) == 0
+		c.Kind = &metapb.Command_SetRebalance{SetRebalance: &metapb.SetRebalance{Paused: &paused}}
+	case k < 6:
+		c.Kind = &metapb.Command_CreateVolume{CreateVolume: g.cut(v, vol)}
+	case k < 9:
+		changes := &metapb.Policy{Replicas: uint32(g.IntN(4)), Durability: metapb.Policy_Durability(g.IntN(3))}
+		c.Kind = &metapb.Command_SetPolicy{SetPolicy: &metapb.SetPolicy{VolumeId: vol, Changes: changes}}
+	case k < 13:
+		e := &metapb.VolumeMove{VolumeId: vol}
+		if !g.seldom() {
+			e.Move = &metapb.Move{FromDisk: g.one("", g.memberDisk(v, key)), ToDisk: g.one("", id(fmt.Sprint("d", 2+g.IntN(7)))),
+				Runs: []uint32{run, (run + 1) % 3}, Reason: metapb.Move_Reason(1 + g.IntN(5))}
+		}
+		c.Kind = &metapb.Command_PlanMoves{PlanMoves: &metapb.PlanMoves{Moves: []*metapb.VolumeMove{e}}}
+	case k < 14:
+		f.Kind = &metapb.FencedCommand_ConfirmWriteThrough{ConfirmWriteThrough: &metapb.ConfirmWriteThrough{}}
+	case k < 18 && v.Map(key).Move.GetToDisk() != "":
+		m := v.Move(key)
+		f.Kind = &metapb.FencedCommand_MoveRun{MoveRun: &metapb.MoveRun{
+			Run: v.NextPlacement(key, block.RunIndex(m.Runs[0])), Members: []*metapb.Member{g.member(m.ToDisk, generation)}}}
+	default:
+		f.Kind = &metapb.FencedCommand_DropReplica{DropReplica: &metapb.DropReplica{DiskId: g.memberDisk(v, key), Runs: []uint32{run, 0}}}
+	}
+}
+
+// modelMove is a volume's move if it has runs.
+type modelMove struct {
+	from, to string
+	reason   metapb.Move_Reason
+	runs     []uint32
+}
+
+func (o modelMove) only(keep func(run uint32) bool) modelMove {
+	if o.runs = slices.DeleteFunc(slices.Clone(o.runs), func(run uint32) bool { return !keep(run) }); len(o.runs) == 0 {
+		return modelMove{}
+	}
+	return o
+}
+
+func moveOf(m *metapb.Move) modelMove {
+	return modelMove{m.GetFromDisk(), m.GetToDisk(), m.GetReason(), m.GetRuns()}
+}
+
+// unfinished keeps the runs that a move would still change.
+func (v *modelVolume) unfinished(o modelMove) modelMove {
+	return o.only(func(run uint32) bool {
+		disks := strings.Fields(v.runs[run])
+		surplus := len(disks) - int(v.replicas)
+		return len(disks) > 0 && !slices.Contains(disks, o.to) && (o.to != "" || surplus > 0) &&
+			(slices.Contains(disks, o.from) || o.from == "" && surplus < 0)
+	})
+}
+
+// possible also requires a target on a node of its own.
+func (m *model) possible(v *modelVolume, o modelMove) modelMove {
+	node := m.disks[o.to].node
+	return v.unfinished(o).only(func(run uint32) bool {
+		return o.to == "" || node != "" && !slices.ContainsFunc(strings.Fields(v.runs[run]), func(d string) bool { return d != o.from && m.disks[d].node == node })
+	})
+}
+
+func (m *model) plan(e *metapb.VolumeMove) error {
+	if e.Move != nil && e.Move.FromDisk == e.Move.ToDisk {
+		return block.ErrInvalid
+	}
+	v := m.volumes[e.VolumeId]
+	if next := m.possible(v, moveOf(e.Move)); (e.Move == nil || next.runs != nil) && fmt.Sprint(next) != fmt.Sprint(v.move) {
+		v.move = next
+		v.version++
+	}
+	return nil
+}
+
+func (m *model) setPolicy(c *metapb.SetPolicy) error {
+	v := m.volumes[c.VolumeId]
+	if wider := *v; c.Changes.Replicas > v.replicas {
+		wider.replicas = c.Changes.Replicas
+		delete(m.volumes, c.VolumeId)
+		err := m.provision(&wider)
+		if m.volumes[c.VolumeId] = v; err != nil {
+			return err
+		}
+	}
+	m.want(c.VolumeId, c.Changes.Replicas, c.Changes.Durability)
+	return nil
+}
+
+func (m *model) want(id string, replicas uint32, durability metapb.Policy_Durability) {
+	for other, s := range m.volumes {
+		if s.snapshot && s.source == id && m.family(other) == m.family(id) {
+			m.want(other, replicas, 0)
+		}
+	}
+	v := m.volumes[id]
+	replicas, durability = cmp.Or(replicas, v.replicas), cmp.Or(durability, v.durability)
+	if replicas == v.replicas && durability == v.durability {
+		return
+	}
+	if durability != v.durability {
+		v.unconfirmed = durability == metapb.Policy_WRITE_THROUGH && len(v.runs) > 0 && !v.snapshot
+	}
+	v.replicas, v.durability = replicas, durability
+	v.move = m.possible(v, v.move)
+	v.version++
+}
+
+func (v *modelVolume) confirmWriteThrough() error {
+	for d, member := range v.members {
+		if v.unconfirmed && member.in && member.admitted != v.generation && v.uses(d) {
+			return block.ErrPrecondition
+		}
+	}
+	if v.durability != metapb.Policy_WRITE_THROUGH {
+		return block.ErrPrecondition
+	}
+	v.unconfirmed = false
+	return nil
+}
+
+func (v *modelVolume) drop(c *metapb.DropReplica) error {
+	dropped, ok := v.members[c.DiskId]
+	if !ok {
+		return block.ErrInvalid
+	}
+	runs := maps.Clone(v.runs)
+	for _, run := range c.Runs {
+		if !strings.Contains(runs[run], c.DiskId) {
+			continue
+		}
+		rest, good := strings.Fields(strings.Replace(runs[run], c.DiskId, "", 1)), 0
+		for _, d := range rest {
+			if v.members[d].in && v.members[d].admitted == v.generation {
+				good++
+			}
+		}
+		if good < int(v.replicas) || dropped.in && good < len(rest) {
+			return block.ErrPrecondition
+		}
+		runs[run], dropped.moved = strings.Join(rest, " "), v.generation
+	}
+	v.runs, v.members[c.DiskId] = runs, dropped
+	return nil
+}
+
+// width is the effective number of replicas.
+func (v *modelVolume) width() int {
+	var widths []int
+	for _, disks := range v.runs {
+		widths = append(widths, len(strings.Fields(disks)))
+	}
+	if widths == nil {
+		return int(v.replicas)
+	}
+	return slices.Min(widths)
+}
+
+func (v *modelVolume) allowsWidth(n int, level uint32) bool {
+	return n == v.width() || level >= 9 && n >= 1 && n <= 3
+}
+
+func (m *model) family(id string) string {
+	if v := m.volumes[id]; v != nil && v.source != "" {
+		return m.family(v.ancestor)
+	}
+	return id
+}
+
+// keepFamily links the clones of a volume that is about to be deleted to their family.
+func (m *model) keepFamily(id string) {
+	for _, v := range m.volumes {
+		if v.ancestor == id && m.family(id) != id {
+			v.ancestor = m.family(id)
+			v.version++
+		}
+	}
+}
+
+func (m *model) describePlan(id string) string {
+	v, relatives := m.volumes[id], 0
+	for other, o := range m.volumes {
+		if other != id && !o.pending && m.family(other) == m.family(id) {
+			relatives++
+		}
+	}
+	move := v.move.only(func(uint32) bool { return !v.pending && (!m.paused || v.move.reason == metapb.Move_REBUILD) })
+	return fmt.Sprintln("plan", move, v.width(), v.durability, v.unconfirmed, m.family(id), relatives)
+}
+
+func describePlan(view *View, id block.VolumeID) string {
+	effective, wanted := view.Volume(id).Policy, view.Volume(id).Wanted()
+	return fmt.Sprintln("plan", moveOf(view.Map(id).Move), effective.Replicas, wanted.Durability, effective.Durability != wanted.Durability,
+		view.Family(id).String(), len(view.Relatives(id)))
+}
