@@ -11,6 +11,9 @@ import (
 // A parameter that Policy lacks would be accepted in a StorageClass and then ignored.
 func TestPolicyConversionKeepsEveryValue(t *testing.T) {
 	for _, row := range metapb.PolicyParameters() {
+		if row.Values == nil { // any name
+			row.Values = []string{"nvme"}
+		}
 		for _, value := range row.Values {
 			want := &metapb.Policy{}
 			row.Set(want, value)

@@ -160,7 +160,7 @@ func TestCheckTransitionSeesWrongMoves(t *testing.T) {
 			Disks: []*metapb.Disk{{Id: id(disk), Capacity: 10 << 40, Available: 10 << 40, State: metapb.Disk_ONLINE}}}}})
 	}
 	c := create("v1", "alpha", 4<<30)
-	c.GetCreateVolume().Policy.Replicas = 2
+	c.GetCreateVolume().Policy.Replicas, c.GetCreateVolume().Policy.Durability = 2, metapb.Policy_FLUSH
 	s.must(c)
 	s.open("v1")
 	s.must(fenced(s.View(), "v1", &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitRuns{CommitRuns: &metapb.CommitRuns{
@@ -172,13 +172,15 @@ func TestCheckTransitionSeesWrongMoves(t *testing.T) {
 	s.must(move) // checked, and right
 	good, _ := s.View().volumes.Get(volumeID("v1"))
 	for name, change := range map[string]func(v *volume){
-		"two at once":              func(v *volume) { v.runs = v.runs.Set(1, replicas{3, 2}) },
-		"two disks at once":        func(v *volume) { v.runs = v.runs.Set(0, replicas{3, 1}) },
-		"nothing left over":        func(v *volume) { v.members[0].MovedGeneration = 0 },
-		"to one that is out":       func(v *volume) { v.members[2].State = metapb.Member_OUT },
-		"to one of an older grant": func(v *volume) { v.members[2].AdmittedGeneration = 0 },
-		"to no member":             func(v *volume) { v.members = v.members[:2] },
-		"at the same version":      func(v *volume) { v.Version-- },
+		"two at once":               func(v *volume) { v.runs = v.runs.Set(1, replicas{3, 2}) },
+		"two disks at once":         func(v *volume) { v.runs = v.runs.Set(0, replicas{3, 1}) },
+		"nothing left over":         func(v *volume) { v.members[0].MovedGeneration = 0 },
+		"to one that is out":        func(v *volume) { v.members[2].State = metapb.Member_OUT },
+		"to one of an older grant":  func(v *volume) { v.members[2].AdmittedGeneration = 0 },
+		"dropped below the policy":  func(v *volume) { v.runs = v.runs.Set(0, replicas{2}) },
+		"unconfirmed write-through": func(v *volume) { v.Policy.Durability = metapb.Policy_WRITE_THROUGH },
+		"to no member":              func(v *volume) { v.members = v.members[:2] },
+		"at the same version":       func(v *volume) { v.Version-- },
 	} {
 		w, next := *s.View(), *good
 		next.Volume, next.members = proto.CloneOf(good.Volume), nil
@@ -232,10 +234,15 @@ func TestCheckSeesBrokenCuts(t *testing.T) {
 		"another is to be made":      alter(good, func(v *volume) { v.Cuts = append(v.Cuts, id("v3")) }),
 		"it is done, and to be made": made(func(v *volume) { v.Source.Pending = false }),
 		"it has no source":           made(func(v *volume) { v.Source = nil }),
-		"it grows":                   made(func(v *volume) { v.WantedSize *= 2 }),
-		"it is smaller":              made(func(v *volume) { v.Size, v.WantedSize = 1<<20, 1<<20 }),
-		"it is served":               made(func(v *volume) { v.grant = &metapb.Grant{Generation: 1, Node: "n1", Opened: true} }),
-		"it is of another level":     func() *View { w := *good; w.level = LevelMoves; return &w }(),
+		"it is its own ancestor":     made(func(v *volume) { v.Family = v.Id }),
+		"it wants what it has":       made(func(v *volume) { v.WantedPolicy = v.Policy }),
+		"it moves what it lacks": made(func(v *volume) {
+			v.move = &metapb.Move{FromDisk: id("d1"), Runs: []uint32{0}, Reason: metapb.Move_POLICY}
+		}),
+		"it grows":               made(func(v *volume) { v.WantedSize *= 2 }),
+		"it is smaller":          made(func(v *volume) { v.Size, v.WantedSize = 1<<20, 1<<20 }),
+		"it is served":           made(func(v *volume) { v.grant = &metapb.Grant{Generation: 1, Node: "n1", Opened: true} }),
+		"it is of another level": func() *View { w := *good; w.level = LevelMoves; return &w }(),
 	} {
 		if err := Check(v); err == nil {
 			t.Errorf("%s: nothing is broken", name)

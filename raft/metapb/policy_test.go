@@ -2,6 +2,7 @@ package metapb_test
 
 import (
 	"errors"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -25,7 +26,7 @@ func defaultPolicy() *metapb.Policy {
 func otherPolicy() *metapb.Policy {
 	return &metapb.Policy{
 		Replicas: 2, Spread: metapb.Policy_NODE, Access: metapb.Policy_SAME_RACK,
-		Durability: metapb.Policy_WRITE_THROUGH, OnFull: metapb.Policy_ERROR, BlockSize: 512, FsType: "xfs",
+		Durability: metapb.Policy_WRITE_THROUGH, OnFull: metapb.Policy_ERROR, BlockSize: 512, FsType: "xfs", DiskType: "ssd",
 	}
 }
 
@@ -33,6 +34,9 @@ func TestEveryPolicyFieldHasARow(t *testing.T) {
 	rows := map[protoreflect.Name]int{}
 	for _, row := range metapb.PolicyParameters() {
 		p := &metapb.Policy{}
+		if row.Values == nil { // any name
+			row.Values = []string{"nvme"}
+		}
 		for _, value := range row.Values {
 			if row.Set(p, value); row.Get(p) != value {
 				t.Errorf("%s: %q reads back as %q", row.Name, value, row.Get(p))
@@ -124,6 +128,20 @@ func TestPolicyComparison(t *testing.T) {
 	p := defaultPolicy()
 	check(p.Differences(defaultPolicy()))
 	check(p.Differences(otherPolicy()), "replicas 3>2", "spread rack>node", "access cluster>rack",
-		"durability flush>write-through", "on-full wait>error", "block size 4096>512", "file system >xfs")
-	check(p.CloneConflicts(otherPolicy()), "replicas 3>2", "spread rack>node", "access cluster>rack", "block size 4096>512")
+		"durability flush>write-through", "on-full wait>error", "block size 4096>512", "file system >xfs", "disk type >ssd")
+	check(p.CloneConflicts(otherPolicy()), "replicas 3>2", "spread rack>node", "access cluster>rack", "block size 4096>512", "disk type >ssd")
+}
+
+func FuzzDiskType(f *testing.F) {
+	for _, name := range []string{"", "nvme", "gp3.fast-1_a", "any", "-x", "aBc", "a b", "a\xffb", strings.Repeat("a", 32), strings.Repeat("a", 33)} {
+		f.Add(name)
+	}
+	syntax := regexp.MustCompile(`^([a-z0-9][-_.a-z0-9]{0,31})?$`)
+	f.Fuzz(func(t *testing.T, name string) {
+		p, valid := defaultPolicy(), syntax.MatchString(name) && name != metapb.AnyDiskType
+		p.DiskType = name
+		if ofDisk, ofPolicy := metapb.ValidateDiskType(name), p.Validate(); (ofDisk == nil) != valid || (ofPolicy == nil) != valid {
+			t.Errorf("%q: %v, %v", name, ofDisk, ofPolicy)
+		}
+	})
 }

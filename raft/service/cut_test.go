@@ -133,10 +133,10 @@ func TestCutRefusals(t *testing.T) {
 		"no source":    {&metapb.CutVolumeRequest{Volume: &metapb.CreateVolumeRequest{Name: "x"}, Snapshot: true}, codes.InvalidArgument, "names no source volume"},
 		"a size":       {&metapb.CutVolumeRequest{Source: byName("db"), Volume: &metapb.CreateVolumeRequest{Name: "x", Size: gib}, Snapshot: true}, codes.InvalidArgument, "inherits the size and policy"},
 		"smaller":      {&metapb.CutVolumeRequest{Source: byName("db"), Volume: &metapb.CreateVolumeRequest{Name: "x", Size: gib / 2}}, codes.InvalidArgument, "has 1073741824"},
-		"other copies": {&metapb.CutVolumeRequest{Source: byName("db"), Volume: &metapb.CreateVolumeRequest{Name: "x", Policy: &metapb.Policy{Replicas: 2}}}, codes.InvalidArgument, "replicas 1 instead of 2"},
+		"other copies": {&metapb.CutVolumeRequest{Source: byName("db"), Volume: &metapb.CreateVolumeRequest{Name: "x", Policy: &metapb.Policy{Replicas: 3}}}, codes.FailedPrecondition, "only 2 nodes"},
 		"absent":       {snapshotOf("nothing", "x"), codes.NotFound, "nothing"},
 		"no reflink":   {snapshotOf("flat", "x"), codes.FailedPrecondition, "/disk2"},
-		"another rack": {&metapb.CutVolumeRequest{Source: byID(local.Id), Volume: &metapb.CreateVolumeRequest{Name: "x", Racks: []string{"r1"}}}, codes.ResourceExhausted, `rack "r2"`},
+		"another rack": {&metapb.CutVolumeRequest{Source: byID(local.Id), Volume: &metapb.CreateVolumeRequest{Name: "x", Racks: []string{"r9"}}}, codes.ResourceExhausted, `no such rack "r9"`},
 	} {
 		if _, err := w.CutVolume(t.Context(), c.in); code(err) != c.code || !strings.Contains(err.Error(), c.says) {
 			t.Errorf("%s: %v", name, err)

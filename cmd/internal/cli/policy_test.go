@@ -16,6 +16,9 @@ func TestPolicyFlagsAndViewsFollowTheTable(t *testing.T) {
 		if p.Flag == "" {
 			continue
 		}
+		if p.Values == nil { // any name
+			p.Values = []string{"nvme"}
+		}
 		for _, value := range p.Values {
 			f := pflag.NewFlagSet("create", pflag.ContinueOnError)
 			flags := addPolicyFlags(f)
