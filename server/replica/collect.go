@@ -42,6 +42,16 @@ func (s *Store) collectLoop(ctx context.Context, sl *slot) {
 	}
 }
 
+// CollectNow runs one garbage collection pass over all disks. Run does this periodically.
+func (s *Store) CollectNow(ctx context.Context) {
+	s.mu.Lock()
+	slots := slices.Clone(s.slots)
+	s.mu.Unlock()
+	for _, sl := range slots {
+		s.collectAll(ctx, sl)
+	}
+}
+
 // collectAll runs one garbage collection pass over a disk, if the disk is online.
 func (s *Store) collectAll(ctx context.Context, sl *slot) {
 	d := s.current(sl)
