@@ -1,6 +1,7 @@
 package service
 
 import (
+	"maps"
 	"slices"
 	"time"
 
@@ -20,6 +21,7 @@ type Planner struct {
 
 	history planner.History
 	reports []timedReport
+	stalls  map[planner.Stall]time.Duration // when each expires
 }
 
 type timedReport struct {
@@ -45,6 +47,14 @@ func (p *Planner) ReportFull(v *metadata.View, cell placement.Cell, now time.Dur
 	return planner.Remedy(v, p.observe(cell, now), w)
 }
 
+// Stall records for a minute that a volume's move to a disk makes no progress.
+func (p *Planner) Stall(now time.Duration, volume block.VolumeID, disk string) {
+	if p.stalls == nil {
+		p.stalls = map[planner.Stall]time.Duration{}
+	}
+	p.stalls[planner.Stall{Volume: volume, Disk: disk}] = now + time.Minute
+}
+
 // MayMarkOut reports whether the leader accepts a Leave for a replica whose disk is full.
 func (p *Planner) MayMarkOut(v *metadata.View, cell placement.Cell, now time.Duration, volume block.VolumeID, disk string) bool {
 	return planner.Remedy(v, p.observe(cell, now), planner.Waiting{Volume: volume, Disk: disk}) == metapb.ReportFullResponse_MARK_OUT
@@ -56,5 +66,7 @@ func (p *Planner) observe(cell placement.Cell, now time.Duration) planner.Observ
 	for _, r := range p.reports {
 		o.Waiting = append(o.Waiting, r.Waiting)
 	}
+	maps.DeleteFunc(p.stalls, func(_ planner.Stall, expires time.Duration) bool { return expires <= now })
+	o.Stalled = slices.Collect(maps.Keys(p.stalls))
 	return o
 }

@@ -64,8 +64,7 @@ func (r *round) balanceShare(f *family, from *disk) *transfer {
 			if j.guessed || j.shared <= from.used/int64(len(from.families))/negligible {
 				return nil
 			}
-			overshoot := from.fraction(j.shared) + d.fraction(j.size(d)) - gap
-			if overshoot <= gap/3 && r.fitsOptional(j, d, ceiling) {
+			if narrows(gap, j.footprint, from, d) && r.fitsOptional(j, d, ceiling) {
 				best = d
 			}
 		}
@@ -74,6 +73,12 @@ func (r *round) balanceShare(f *family, from *disk) *transfer {
 		return nil
 	}
 	return &transfer{job: j, to: best}
+}
+
+// narrows reports whether a gap in fill is worth closing, and moving some data would overshoot by
+// at most a third of it.
+func narrows(gap float64, data footprint, from, to *disk) bool {
+	return gap > balanceGap && from.fraction(data.shared)+to.fraction(data.size(to)) <= gap*4/3
 }
 
 // fitsOptional reports whether a job that need not happen can move to a disk without risk.
@@ -126,9 +131,23 @@ func (r *round) gatherFamily(f *family) *transfer {
 			}
 			parts, _ := eligible.divide(shares[from]...)
 			if j := r.withParts(jobs[from], parts); !j.guessed && r.fitsOptional(j, to, lowWater) {
-				return &transfer{job: j, to: to}
+				return r.orReverse(&transfer{job: j, to: to})
 			}
 		}
 	}
 	return nil
+}
+
+// orReverse returns a gathering transfer, unless balance could then move the joined share back to
+// its source. In that case the target's share moves instead.
+func (r *round) orReverse(t *transfer) *transfer {
+	back := r.newJob(need{metapb.Move_BALANCE, freeSpace, t.to}, t.family.share(t.to))
+	fill := t.to.fraction(t.to.most() + t.size(t.to))
+	gap := fill - t.from.fraction(t.from.least()-t.shared)
+	joined := t.footprint
+	joined.add(back.footprint)
+	if fill > balanceFloor && narrows(gap, joined, t.to, t.from) && r.fitsOptional(back, t.from, ceiling) {
+		return &transfer{job: back, to: t.from}
+	}
+	return t
 }

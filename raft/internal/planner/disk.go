@@ -49,6 +49,7 @@ type space struct {
 	arriving  int64 // planned, in flight or recently copied; used may include some
 	committed int64 // the part of arriving that is in flight, and that used cannot include yet
 	leaving   int64 // planned, in flight or recently moved away; used may exclude some
+	contested bool  // this round has started a transfer to it
 	reserved  bool  // a job waits for room here, so lower priorities must not take it
 
 	transfers     int // active, to or from it

@@ -46,7 +46,7 @@ func (r *round) measure(parts []part, from *disk) (e estimate) {
 	for v, own := range byVolume(parts) {
 		var total footprint
 		for _, p := range own {
-			source := p.source(from)
+			source := p.witness(from)
 			if !slices.Contains(sources, source) {
 				sources = append(sources, source)
 			}
@@ -64,18 +64,32 @@ func (r *round) measure(parts []part, from *disk) (e estimate) {
 	e.mergeGroups()
 	var onSources int64
 	for _, d := range sources {
-		onSources += d.used
+		onSources += d.most()
 	}
 	switch {
 	case e.guessed && e.shared > onSources:
 		e.shrink(onSources, len(e.charged) == 1 || !sources[0].reflink)
 	case e.shared < largest: // the rest is charged to relatives that stay
-		for i := range e.groups {
-			e.groups[i].shared += (largest - e.shared) / int64(len(e.groups))
+		for i, g := range e.groups {
+			e.groups[i].shared += portion(largest-e.shared, g.unshared-g.shared, e.unshared-e.shared)
 		}
 		e.shared = largest
 	}
 	return e
+}
+
+// witness returns the replica whose report gives a part's size: its source, unless that has just
+// received data and another has not.
+func (p part) witness(from *disk) *disk {
+	source := p.source(from)
+	if slices.Contains(p.arrived, source) {
+		for _, d := range p.disks {
+			if p.live(d) && !slices.Contains(p.arrived, d) {
+				return d
+			}
+		}
+	}
+	return source
 }
 
 func (e *estimate) mergeGroups() {
@@ -123,14 +137,14 @@ type image struct {
 
 func (r *round) image(v *volume, d *disk) image {
 	img := image{groups: int64(v.groupsOn(d))}
-	if r.Usage != nil {
+	if r.Usage != nil && !slices.Contains(v.arrived, d) {
 		img.used, img.detail = r.Usage(v.Id, d.Id)
 	}
 	return img
 }
 
-// footprint estimates one extent group. Bytes that the report attributes to no group are spread
-// evenly.
+// footprint estimates one extent group. Bytes charged to relatives are spread like the image's own,
+// and those written since it was measured are spread evenly.
 func (img image) footprint(run uint32, span int64) footprint {
 	if img.detail == nil {
 		if img.used > 0 {
@@ -144,7 +158,11 @@ func (img image) footprint(run uint32, span int64) footprint {
 	} else if i, found := slices.BinarySearch(runs, run); found {
 		charged = img.detail.RunCharged[i]
 	}
-	return footprint{charged, charged + max(img.used-img.detail.Charged, 0)/img.groups}
+	rest := max(img.used-img.detail.Charged, 0)
+	if img.detail.Exclusive < img.detail.Charged {
+		return footprint{charged, charged + portion(rest, charged, img.detail.Charged)}
+	}
+	return footprint{charged, charged + rest/img.groups}
 }
 
 // pricing estimates the room that a job's groups need on one target.
@@ -153,6 +171,7 @@ type pricing struct {
 	job     *job
 	to      *disk
 	present runSet // the groups that a relative has there, or is moving there
+	own     int64  // bytes of the job that are known to be shared with no relative
 	wary    bool   // the target has recently run out of room for the family
 }
 
@@ -167,7 +186,32 @@ func (r *round) pricing(j *job, to *disk) pricing {
 			}
 		}
 	}
+	if len(p.present) > 0 {
+		p.own = min(r.exclusive(j), j.shared)
+	}
 	return p
+}
+
+// exclusive returns the bytes that a job's volumes hold alone. Only a disk that also holds a
+// relative outside the job can tell.
+func (r *round) exclusive(j *job) (size int64) {
+	inJob := map[*volume]bool{}
+	for _, p := range j.parts {
+		inJob[p.volume] = true
+	}
+	others := slices.DeleteFunc(slices.Clone(j.family.volumes), func(v *volume) bool { return inJob[v] })
+	for v, parts := range byVolume(j.parts) {
+		var reported []int64
+		for _, d := range parts[0].disks {
+			if v.live(d) && slices.ContainsFunc(others, func(o *volume) bool { return o.groupsOn(d) > 0 }) {
+				reported = append(reported, r.image(v, d).detail.GetExclusive())
+			}
+		}
+		if len(reported) > 0 {
+			size += slices.Min(reported)
+		}
+	}
+	return size
 }
 
 // now is the room that a group needs in order to move.
@@ -179,7 +223,7 @@ func (p pricing) now(g group) int64 {
 	case p.wary && p.job.goal != freeSpace:
 		return size + size/8
 	case p.present[g.run]:
-		return max(size-p.round.runSize, 0)
+		return max(size-p.round.runSize, portion(size, p.own, p.job.shared))
 	}
 	return size
 }

@@ -111,6 +111,7 @@ func (r *round) recall(m movedData) {
 	}
 	if to != nil && r.Now-m.at < reportLag {
 		to.arriving += m.Bytes
+		v.arrived = append(v.arrived, to)
 	}
 }
 

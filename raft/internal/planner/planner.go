@@ -3,6 +3,7 @@
 package planner
 
 import (
+	"iter"
 	"slices"
 	"time"
 
@@ -11,6 +12,17 @@ import (
 	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/server/block"
 )
+
+// State is the part of a *metadata.View that the planner reads.
+type State interface {
+	Index() uint64
+	Geometry() block.Geometry
+	Rebalance() *metapb.RebalanceSettings
+	VolumeCount() int
+	Layouts() iter.Seq[metadata.Layout]
+	Volume(block.VolumeID) *metapb.Volume
+	RackOf(block.VolumeID) string
+}
 
 // Observed is what the leader knows beyond the replicated state. The planner modifies none of it.
 type Observed struct {
@@ -70,7 +82,7 @@ type Problem struct {
 }
 
 // Plan reviews the stored moves and starts new ones.
-func Plan(v *metadata.View, o Observed) Result {
+func Plan(v State, o Observed) Result {
 	r := newRound(v, o)
 	r.unblockWrites()
 	r.repair()
@@ -88,7 +100,7 @@ func Plan(v *metadata.View, o Observed) Result {
 
 // Remedy returns what a primary should do about writes that wait for space. It answers MOVE exactly
 // if Plan, given the same writes, makes room for them. w need not be among o.Waiting.
-func Remedy(v *metadata.View, o Observed, w Waiting) metapb.ReportFullResponse_Remedy {
+func Remedy(v State, o Observed, w Waiting) metapb.ReportFullResponse_Remedy {
 	key := volumeDisk{w.Volume, w.Disk}
 	if remedy, ok := o.History.recentRemedy(key, v.Index(), o.Now); ok {
 		return remedy

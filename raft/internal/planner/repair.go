@@ -12,7 +12,7 @@ import (
 func (p part) needs() (needs []need) {
 	wanted := int(p.Wanted().Replicas)
 	if len(p.disks) > wanted {
-		d := p.leastValuable()
+		d := p.surplus()
 		needs = append(needs, need{cmp.Or(p.mustLeave(d), metapb.Move_POLICY), dropReplica, d})
 		if p.mayDrop(d) {
 			return needs
@@ -29,9 +29,7 @@ func (p part) needs() (needs []need) {
 	switch {
 	case len(needs) > 0: // their targets may put the racks right
 	case p.spreads() && p.rackCount() < min(len(p.disks), len(p.racks)):
-		crowded := p
-		crowded.disks = slices.DeleteFunc(slices.Clone(p.disks), func(d *disk) bool { return !p.inRack(d.rack, d) })
-		needs = append(needs, need{metapb.Move_POLICY, spreadRacks, crowded.leastValuable()})
+		needs = append(needs, need{metapb.Move_POLICY, spreadRacks, p.crowded().leastValuable()})
 	case p.home != "" && p.racks[p.home] && !p.inRack(p.home, nil):
 		needs = append(needs, need{metapb.Move_POLICY, reachHome, p.leastValuable()})
 	}
@@ -49,6 +47,21 @@ func (v *volume) mustLeave(d *disk) metapb.Move_Reason {
 		return metapb.Move_POLICY
 	}
 	return metapb.Move_REASON_UNSPECIFIED
+}
+
+// crowded returns the part with only the replicas that share their rack.
+func (p part) crowded() part {
+	return part{p.volume, slices.DeleteFunc(slices.Clone(p.disks), func(d *disk) bool { return !p.inRack(d.rack, d) }), p.runs}
+}
+
+// surplus returns the replica to drop. It keeps a rack that the policy still needs, even if the
+// drop must then wait for a resync there.
+func (p part) surplus() *disk {
+	d, crowded := p.leastValuable(), p.crowded()
+	if p.spreads() && p.Wanted().Replicas > 1 && len(p.racks) > 1 && len(crowded.disks) > 0 && !d.Lost {
+		return crowded.leastValuable()
+	}
+	return d
 }
 
 // leastValuable returns the replica to give up first. The choice ignores usage, so that it is the

@@ -104,11 +104,16 @@ func (r *round) keepsTarget(t *transfer, uncopied int64) bool {
 	if optional {
 		limit = placement.HighWater
 	}
-	if t.guessed { // a new leader has no reports yet
+	switch {
+	case t.guessed: // a new leader has no reports yet
 		uncopied = 0
+	case t.stalled(): // a target that overflows discards the group, so its reports may never show it
+		uncopied = t.size(t.to) + r.runSize
 	}
 	switch {
 	case !r.admitsAll(t.job, t.to):
+		return false
+	case t.to.contested && t.size(t.to) > t.to.room(limit): // a higher priority has taken its room
 		return false
 	case t.to.full, t.to.used+t.to.committed+uncopied > t.to.level(limit):
 		r.next.overflows[volumeDisk{t.family.id, t.to.Id}] = r.Now

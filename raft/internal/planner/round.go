@@ -3,7 +3,6 @@ package planner
 import (
 	"slices"
 
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -12,7 +11,7 @@ import (
 // that they are deterministic.
 type round struct {
 	Observed
-	view    *metadata.View
+	view    State
 	runSize int64
 
 	disks      []*disk
@@ -31,7 +30,7 @@ type round struct {
 	searches int // costly searches made, up to maxSearches
 }
 
-func newRound(v *metadata.View, o Observed) *round {
+func newRound(v State, o Observed) *round {
 	r := &round{
 		Observed: o, view: v, runSize: v.Geometry().RunSize(),
 		diskByID:   make(map[string]*disk, len(o.Cell.Disks)),
@@ -97,6 +96,7 @@ func (r *round) activate(t *transfer, uncopied int64) {
 	t.reserve()
 	if t.to != nil {
 		t.to.committed += uncopied
+		t.to.contested = t.to.contested || !t.kept
 		for _, d := range []*disk{t.to, t.source()} {
 			d.transfers++
 			d.transferBytes += t.size(t.to)

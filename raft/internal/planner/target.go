@@ -5,8 +5,6 @@ import (
 	"iter"
 	"math"
 	"slices"
-
-	"github.com/gabion-storage/gabion/raft/placement"
 )
 
 const (
@@ -90,8 +88,7 @@ func (j *job) compare(a, b offer) int {
 		by(func(o offer) bool { return o.to.rack == p.home && !p.inRack(p.home, j.from) }),
 		by(func(o offer) bool { return o.to.reflink && cmp.Or(j.from, p.disks[0]).reflink }),
 		by(func(o offer) bool { return slices.Contains(j.family.targets, o.to) }),
-		by(func(o offer) bool { return fill(o) <= placement.HighWater }),
-		by(func(o offer) bool { return slices.Contains(j.family.disks, o.to) }),
+		by(func(o offer) bool { return slices.Contains(j.family.disks, o.to) && (!j.urgent || fill(o) <= ceiling) }),
 		by(func(o offer) bool { return fill(o) <= lowWater }),
 		len(b.runs)-len(a.runs),
 		by(func(o offer) bool { return o.to.hasSlot(o.size) }),

@@ -20,6 +20,7 @@ type volume struct {
 	racks   map[string]bool  // that have undrained disks of its type
 	move    *metapb.Move     // stored
 	stalls  []*disk
+	arrived []*disk // whose reports may lack groups that have just moved there
 
 	transfer *transfer // active in this round
 	queued   bool      // it has queued work, which work of lower priority must not overtake

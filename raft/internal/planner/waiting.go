@@ -132,9 +132,6 @@ func (r *round) placeWriterAlone(j *job) *transfer {
 // unblockAllocation reports whether moves will give enough nodes room for a new extent group.
 func (r *round) unblockAllocation(w Waiting) bool {
 	v := &volume{Volume: r.view.Volume(w.Volume), home: r.view.RackOf(w.Volume)}
-	if v.home == "" {
-		v.home = r.view.Node(r.view.Grant(w.Volume).GetNode()).GetRack()
-	}
 	var full []*disk
 	withRoom := map[string]bool{} // by node
 	for _, d := range r.disks {
