@@ -155,6 +155,9 @@ func TestH19WriteBackOfARelativeFails(t *testing.T) {
 				ok(t, i.img.Evict())
 				isAll(t, get(t, i, 0, extent), 2)
 			}
+			if !earlier {
+				want(t, err, block.ErrIO)
+			}
 			want(t, relative.Sync(), block.ErrIO)
 		})
 	}

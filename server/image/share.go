@@ -150,12 +150,15 @@ func (s *filling) reflink(source vfs.File, blocks block.BlockSet) error {
 	}
 	for start, end := range blocks.Ranges() {
 		err := i.img.CloneRange(source, s.Offset+start, end-start)
-		if errors.Is(err, block.ErrIO) { // possibly the only report of the source's failed write-back
-			return i.disk.fail(err)
+		if err == nil {
+			continue
 		}
-		if err != nil {
-			break // the verification shows how far it got
+		// The cause may be a failed write-back of the source, even for ErrNoSpace. The kernel will
+		// not report that again to an image that is opened later.
+		if syncErr := source.Datasync(); syncErr != nil || errors.Is(err, block.ErrIO) {
+			return i.disk.fail(errors.Join(err, syncErr))
 		}
+		break // the verification shows how far it got
 	}
 	verified := s.matching(i.img, blocks)
 	s.missing = s.missing.Without(verified)
