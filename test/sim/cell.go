@@ -7,10 +7,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
 )
@@ -45,10 +43,20 @@ type cell struct {
 	watch   []func(block.VolumeID)
 	seen    map[string]time.Duration // when each node was last heard
 
+	leader      *leader
+	lastOrder   time.Duration // when moves were last proposed
+	manualUntil time.Duration // the planner is suspended until then
+
+	// scatter hides random disks from the placement, so that a volume has several replica sets.
+	scatter bool
 	// layout, if set, chooses the disks of a new extent group instead of the real placement.
 	layout func(block.RunIndex) []string
 	// judge checks each state transition.
 	judge func(before, after *metadata.View) error
+	// proposed, if set, is called when a command is submitted.
+	proposed func(kind string)
+	// ordering is called for each PlanMoves when it is proposed.
+	ordering func(*metadata.View, *metapb.PlanMoves)
 	// fenced is called for each fenced command that succeeds.
 	fenced func(*metapb.FencedCommand)
 }
@@ -59,7 +67,10 @@ const downAfter = 10 * time.Second
 func (c *cell) isUp(node string) bool { return c.now-c.seen[node] < downAfter }
 
 func newCell(w *world) *cell {
-	return &cell{world: w, state: metadata.New(), fates: map[string][]fate{}, seen: map[string]time.Duration{}}
+	c := &cell{world: w, state: metadata.New(), fates: map[string][]fate{}, seen: map[string]time.Duration{}}
+	c.elect()
+	c.keepPlanning()
+	return c
 }
 
 // next sets the fates of the next calls of a kind.
@@ -88,6 +99,9 @@ var (
 func (c *cell) submit(kind string, cmd *metapb.Command, done func(metadata.Result, error)) {
 	f := c.fate(kind)
 	c.tracef("cell: %s is %s", kind, f)
+	if c.proposed != nil {
+		c.proposed(kind)
+	}
 	there, back := c.between(time.Millisecond, 6*time.Millisecond), c.between(time.Millisecond, 6*time.Millisecond)
 	silence := c.between(50*time.Millisecond, 12*time.Second)
 	nothing := func() { done(metadata.Result{}, errNoAnswer) }
@@ -120,7 +134,10 @@ func (c *cell) apply(kind string, cmd *metapb.Command) metadata.Result {
 	before := c.state.View()
 	cmd = proto.CloneOf(cmd)
 	if l := cmd.GetFenced().GetLeave(); l != nil {
-		l.Least = c.least(before, cmd.GetFenced().GetFence().GetVolumeId(), l)
+		if err := c.checkLeave(before, volumeID(cmd.GetFenced().Fence.VolumeId), l); err != nil {
+			c.tracef("leader: %v", err)
+			return metadata.Result{Err: err}
+		}
 	}
 	cmd.Level, cmd.Time = max(before.Level(), 1), int64(c.now)
 	r := c.state.Apply(c.index, cmd)
@@ -132,6 +149,8 @@ func (c *cell) apply(kind string, cmd *metapb.Command) metadata.Result {
 	c.look(before, after)
 	if r.Err == nil {
 		c.fenced(cmd.GetFenced())
+		c.leader.noteProgress(cmd.GetFenced())
+		c.countCommand(before, cmd)
 	}
 	for _, e := range r.Events {
 		if id, err := block.ParseUUID(e.VolumeId); err == nil {
@@ -150,16 +169,6 @@ func (c *cell) tell(id block.VolumeID) {
 	for _, f := range c.watch {
 		f(id)
 	}
-}
-
-// least returns how many replicas must stay in sync when one is marked out. Only the leader can
-// decide this, from the heartbeats it receives.
-func (c *cell) least(v *metadata.View, volume string, l *metapb.Leave) uint32 {
-	d := v.Disk(block.DiskID{UUID: mustUUID(l.DiskId)})
-	if l.Restarted || !c.isUp(d.GetNode()) {
-		return 1
-	}
-	return uint32(placement.MinReplicas(int(v.Volume(block.VolumeID{UUID: mustUUID(volume)}).GetPolicy().GetReplicas())))
 }
 
 // outcome returns an error's kind for the trace. The full text may differ between runs of one seed.
@@ -189,72 +198,15 @@ func (c *cell) read(kind string, id block.VolumeID, done func(primary.Map, error
 	}
 	c.after(c.between(time.Millisecond, 5*time.Millisecond), func() {
 		m, err := mapOf(c.state.View(), id)
-		// A delayed response is stale: the caller may have newer information by then.
-		back := c.between(time.Millisecond, 5*time.Millisecond)
-		if c.chance(c.trouble) {
-			back = c.between(0, 3*time.Second)
-		}
-		c.after(back, func() { done(m, err) })
+		c.after(c.replyDelay(), func() { done(m, err) })
 	})
 }
 
-// place answers PlaceRuns.
-func (c *cell) place(node string, id block.VolumeID, runs []block.RunIndex, done func([]primary.Run, error)) {
-	c.choose("place", id, func(v *metadata.View, vol *metapb.Volume, nodes placement.Cell) ([]*metapb.Run, error) {
-		if c.layout != nil {
-			var placed []*metapb.Run
-			for _, r := range runs {
-				placed = append(placed, &metapb.Run{Index: uint32(r), Disks: c.layout(r)})
-			}
-			return placed, nil
-		}
-		return nodes.Place(placement.Request{
-			Volume: id, Policy: vol.Policy, Runs: runs, ExtentSize: v.Geometry().ExtentSize, Near: node, Members: v.Members(id),
-		})
-	}, done)
-}
-
-// replace answers ReplaceDisk.
-func (c *cell) replace(id block.VolumeID, run block.RunIndex, done func(primary.Run, error)) {
-	c.choose("replace", id, func(v *metadata.View, vol *metapb.Volume, nodes placement.Cell) ([]*metapb.Run, error) {
-		r, err := nodes.ReplaceDisk(placement.Request{
-			Volume: id, Policy: vol.Policy, ExtentSize: v.Geometry().ExtentSize, Members: v.Members(id), Generation: v.Grant(id).GetGeneration(), Salt: c.rand.Uint64(),
-		}, v.Run(id, run))
-		return []*metapb.Run{r}, err
-	}, func(runs []primary.Run, err error) {
-		if err != nil {
-			done(primary.Run{}, err)
-			return
-		}
-		done(runs[0], nil)
-	})
-}
-
-// choose answers a placement request.
-func (c *cell) choose(kind string, id block.VolumeID, f func(*metadata.View, *metapb.Volume, placement.Cell) ([]*metapb.Run, error), done func([]primary.Run, error)) {
-	if f := c.fate(kind); f != answered {
-		c.tracef("cell: %s is %s", kind, f)
-		c.after(c.between(time.Millisecond, time.Second), func() { done(nil, errNoLeader) })
-		return
+// replyDelay is the time that a response travels. A delayed one is stale: the caller may have newer
+// information by then.
+func (c *cell) replyDelay() time.Duration {
+	if c.chance(c.trouble) {
+		return c.between(0, 3*time.Second)
 	}
-	c.after(c.between(time.Millisecond, 10*time.Millisecond), func() {
-		v := c.state.View()
-		vol := v.Volume(id)
-		if vol == nil {
-			done(nil, block.ErrNotFound)
-			return
-		}
-		var nodes []*metapb.Node
-		for _, n := range v.Nodes() {
-			n = proto.CloneOf(n)
-			n.Up = c.isUp(n.Name)
-			nodes = append(nodes, n)
-		}
-		runs, err := f(v, vol, placement.Cell{Nodes: nodes, Disks: v.Disks()})
-		if err != nil {
-			done(nil, err)
-			return
-		}
-		done(adapt.Runs(runs))
-	})
+	return c.between(time.Millisecond, 5*time.Millisecond)
 }

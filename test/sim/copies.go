@@ -2,7 +2,6 @@ package sim
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -18,7 +17,7 @@ import (
 func (s *sim) holders(run block.RunIndex) []*disk {
 	var list []*disk
 	for _, id := range s.view().Run(s.id, run).GetDisks() {
-		list = append(list, s.net.disk(block.DiskID{UUID: mustUUID(id)}))
+		list = append(list, s.net.disk(diskID(id)))
 	}
 	return list
 }
@@ -76,7 +75,7 @@ func (s *sim) hasRuns(disk string) bool {
 
 // incarnation returns the current incarnation of a replica's disk, or false if it is not open.
 func (n *network) incarnation(m *metapb.Member) (block.Incarnation, bool) {
-	d := n.disk(block.DiskID{UUID: mustUUID(m.DiskId)})
+	d := n.disk(diskID(m.DiskId))
 	if d == nil || d.store == nil || d.ended || d.host.dead {
 		return block.Incarnation{}, false
 	}
@@ -87,7 +86,7 @@ func (n *network) incarnation(m *metapb.Member) (block.Incarnation, bool) {
 // lost no data.
 func (n *network) judgeEpochs(before, after *metadata.View) error {
 	for _, v := range after.Volumes(metadata.Position{}, 0) {
-		id := block.VolumeID{UUID: mustUUID(v.Id)}
+		id := volumeID(v.Id)
 		if old := before.Volume(id); old != nil && old.CacheEpoch < v.CacheEpoch && !n.mayHaveLost(before.Map(id), n.named(before.Grant(id).GetNode())) {
 			return fmt.Errorf("the cache epoch of %q rose to %d, and each run has a copy that lost nothing", v.Name, v.CacheEpoch)
 		}
@@ -105,7 +104,7 @@ func (n *network) mayHaveLost(m *metapb.VolumeMap, primary *server) bool {
 		if !ok {
 			continue
 		}
-		at := n.disk(block.DiskID{UUID: mustUUID(mb.DiskId)})
+		at := n.disk(diskID(mb.DiskId))
 		way := n.route(primary, at.host.server)
 		safe[mb.DiskId] = way.within(n.now, at.opened) > 1500*time.Millisecond && !way.tooLong(n.now, primary.began) &&
 			mb.State == metapb.Member_IN && now.Since(incarnationOf(mb.Incarnation)) != block.Rebooted
@@ -147,22 +146,23 @@ func (s *sim) alike() error {
 	return nil
 }
 
-// leftovers looks for data outside the extent groups that a replica's disk should hold. Disks
-// without a replica are left to the garbage collector, which is not simulated.
+// leftovers collects garbage, and then looks for data outside the extent groups that a disk should
+// hold.
 func (s *sim) leftovers() error {
 	p := make([]byte, runSize)
 	for _, n := range s.net.servers {
+		n.collect()
 		for _, d := range n.host.disks {
-			if !slices.ContainsFunc(s.view().Members(s.id), func(m *metapb.Member) bool { return m.DiskId == d.id.String() }) {
+			if d.broken || d.allocated(s.id) == 0 {
 				continue
 			}
 			for run := block.RunIndex(0); int64(run)*runSize < s.volume().Size; run++ {
-				clear(p)
-				err := s.readImage(d.id.UUID, p, int64(run)*runSize)
-				if errors.Is(err, block.ErrNotFound) || slices.Contains(s.holders(run), d) {
+				if slices.Contains(s.holders(run), d) {
 					continue
 				}
-				if err != nil || bytes.Count(p, []byte{0}) < len(p) {
+				clear(p)
+				err := s.readImage(d.id.UUID, p, int64(run)*runSize)
+				if err != nil || !isZero(p) {
 					return fmt.Errorf("disk %d has something of run %d, which is not there: %v", d.n, run, err)
 				}
 			}

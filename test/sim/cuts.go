@@ -24,14 +24,24 @@ type moments struct {
 // the request was refused.
 func (s *sim) cut(name string, snapshot bool) *sim {
 	s.t.Helper()
+	return s.cutAs(&metapb.CreateVolume{Name: name, Policy: s.volume().Wanted(), Snapshot: snapshot})
+}
+
+// restore is like cut, for a clone that converges to its own policy.
+func (s *sim) restore(name string, p *metapb.Policy) *sim {
+	s.t.Helper()
+	return s.cutAs(&metapb.CreateVolume{Name: name, Policy: p, Converge: true})
+}
+
+func (s *sim) cutAs(c *metapb.CreateVolume) *sim {
+	s.t.Helper()
 	o := *s
 	o.id, o.epochKnown, o.turned, o.log = block.VolumeID{UUID: block.NewUUID()}, 1, nil, nil
 	s.net.moments[o.id] = &moments{
 		of: &o, by: map[block.Generation]*checker.Log{}, now: func() *checker.Log { return s.log.Cut(s.epoch() > s.epochKnown) },
 	}
-	r := s.cell.apply("cut", &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{
-		Id: o.id.String(), Name: name, Size: s.volume().WantedSize, Policy: s.volume().Policy, Source: s.id.String(), Snapshot: snapshot,
-	}}})
+	c.Id, c.Size, c.Source = o.id.String(), s.volume().WantedSize, s.id.String()
+	r := s.cell.apply("cut", &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
 	if r.Err != nil {
 		return nil
 	}
@@ -44,7 +54,8 @@ func (s *sim) cut(name string, snapshot bool) *sim {
 // taken records a committed TakeCut. The primary makes no other attempt until it knows the outcome.
 func (n *network) taken(f *metapb.FencedCommand) {
 	if t := f.GetTakeCut(); t != nil {
-		m := n.moments[block.VolumeID{UUID: mustUUID(t.VolumeId)}]
+		n.inheritOrders(volumeID(f.Fence.VolumeId), volumeID(t.VolumeId))
+		m := n.moments[volumeID(t.VolumeId)]
 		if m.of.log = m.by[block.Generation(f.Fence.Generation)]; m.of.log == nil { // no data yet
 			m.of.log = m.now()
 		}
@@ -94,6 +105,10 @@ func (s *sim) judgeCut() {
 		s.failf("the files of volume %q: %v", s.volume().Name, err)
 	}
 	s.until("all of its members are in", s.whole)
+	s.forgotten()
+	if err := s.leftovers(); err != nil {
+		s.failf("volume %q: %v", s.volume().Name, err)
+	}
 	s.detach(a.Id)
 	s.until("it is detached", func() bool { return !s.attached(a.Id) })
 	d.end()

@@ -6,7 +6,9 @@ import (
 	"errors"
 	"maps"
 	"slices"
+	"time"
 
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
 )
@@ -69,6 +71,10 @@ func (e *equaliser) step(off int64) {
 		e.end(nil, nil)
 		return
 	}
+	if e.fills() && e.Migrates() { // the target is empty, so there is nothing to compare
+		e.copyBlocks([]int64{off}, off+min(length, block.DigestBlock))
+		return
+	}
 	blocks := (length + block.DigestBlock - 1) / block.DigestBlock
 	seed, g := e.rand.Uint64(), e.core.Generation()
 	var sums [2][]uint64
@@ -118,24 +124,60 @@ func (e *equaliser) copyBlocks(at []int64, end int64) {
 			e.end(e.From, err)
 			return
 		}
-		io := block.IO{Generation: g, Sequence: e.Sequence, Op: block.OpWrite, Offset: off, Length: int64(len(p)), Data: p}
-		if bytes.Equal(p, make([]byte, len(p))) {
-			io.Op, io.Data = block.OpZero, nil
+		store, written := e.write, int64(0)
+		if e.fills() {
+			store = e.fill
 		}
-		e.call(repairs, e.to, func() error {
-			err := e.to.Reserve(&io)
-			if err == nil {
-				err = e.to.Write(&io)
+		e.call(repairs, e.to, func() (err error) {
+			if written, err = store(p, off); written > 0 || err != nil {
+				e.tracef("disk %d: copy of [%d, +%d) seq %d: %s", diskOf(e.to), off, len(p), e.Sequence, outcome(err))
 			}
-			e.tracef("disk %d: copy of [%d, +%d) seq %d: %s", diskOf(e.to), off, len(p), io.Sequence, outcome(err))
 			return err
 		}, func(err error) {
 			if err != nil {
 				e.end(e.To, err)
 				return
 			}
-			e.moved += int64(len(p))
+			e.moved += written
 			e.copyBlocks(at[1:], end)
 		})
 	})
+}
+
+// fills reports whether the target takes the data with Fill, which older servers lack.
+func (e *equaliser) fills() bool {
+	return e.Resyncs() && memberOf(e.to).disk.host.server.level >= metadata.LevelPlanner
+}
+
+// fill lets the target keep equal blocks and share those of relatives.
+func (e *equaliser) fill(p []byte, off int64) (int64, error) {
+	f := block.Fill{Generation: e.core.Generation(), Sequence: e.Sequence, Offset: off, Length: int64(len(p)), Dirty: e.All}
+	if !isZero(p) {
+		f.Data = p
+	}
+	written, err := memberOf(e.to).Fill(&f)
+	return written.Bytes(), err
+}
+
+func (e *equaliser) write(p []byte, off int64) (int64, error) {
+	io := block.IO{Generation: e.core.Generation(), Sequence: e.Sequence, Op: block.OpWrite, Offset: off, Length: int64(len(p)), Data: p}
+	if isZero(p) {
+		io.Op, io.Data = block.OpZero, nil
+	}
+	if err := e.to.Reserve(&io); err != nil {
+		return 0, err
+	}
+	return io.Length, e.to.Write(&io)
+}
+
+func isZero(p []byte) bool { return bytes.Count(p, []byte{0}) == len(p) }
+
+// takeTurn models pacing: now and then a step of a resync or migration waits before it locks its
+// range.
+func (v *volume) takeTurn(a primary.AskTurn) {
+	var wait time.Duration
+	if v.chance(5) {
+		wait = v.between(0, 100*time.Millisecond)
+	}
+	v.later(wait, func() { v.event(func(c *primary.Core) { c.TurnCame(a, wait > 0) }) })
 }

@@ -22,6 +22,7 @@ type faults struct {
 	pause     time.Duration // between two faults, on average
 	until     time.Duration
 	full      int // disks that are full now
+	ambushes  int // that are left
 	victim    *server
 	bold      bool
 	blackouts bool
@@ -29,7 +30,7 @@ type faults struct {
 }
 
 func newFaults(o *owner) *faults {
-	f := &faults{owner: o, pause: o.between(300*time.Millisecond, 5*time.Second)}
+	f := &faults{owner: o, pause: o.between(300*time.Millisecond, 4*time.Second)}
 	kinds := []func(){
 		f.kill, f.powerCut, f.missing, f.strike, f.hang, f.badSync, f.badWrite, f.badRead, f.fill, f.metadataTrouble, f.metadataDown,
 		f.badConn, f.badConn, f.stopServer, f.newSession, f.grow, f.moveAway, f.grantAnew, f.drain, f.drain, f.copyVolume,
@@ -37,6 +38,11 @@ func newFaults(o *owner) *faults {
 	if o.nodes > 1 {
 		kinds = append(kinds, f.cutOff, f.slowDown, f.muteLinks, f.kill, f.powerCut, f.succeed, f.succeed, f.handOver)
 		f.bold = o.chance(30)
+	}
+	if !o.legacy {
+		kinds = append(kinds, f.plannerKinds()...)
+	} else if o.chance(25) {
+		f.kinds = append(f.kinds, f.upgrade)
 	}
 	for _, k := range kinds {
 		if o.chance(45) {
@@ -52,8 +58,31 @@ func newFaults(o *owner) *faults {
 // work injects faults until the given time.
 func (f *faults) work(until time.Duration) {
 	f.until = until
-	if len(f.kinds) > 0 {
-		f.after(f.between(0, 2*f.pause), f.next)
+	if len(f.kinds) == 0 {
+		return
+	}
+	f.after(f.between(0, 2*f.pause), f.next)
+	if f.chance(60) {
+		f.ambushes, f.cell.proposed = maxAmbushes, f.ambush
+	}
+}
+
+const maxAmbushes = 20
+
+// ambush aims a fault at a move or a policy change. They are short, so that faults at random times
+// rarely meet them.
+func (f *faults) ambush(kind string) {
+	window := 10 * time.Millisecond
+	switch kind {
+	case "plan":
+		window = 300 * time.Millisecond
+	case "move", "drop-replica", "confirm-write-through":
+	default:
+		return
+	}
+	if f.ambushes > 0 && f.now+window < f.until && f.chance(50) {
+		f.ambushes--
+		f.after(f.between(0, window), oneOf(f.rand, f.kinds...))
 	}
 }
 
@@ -70,13 +99,13 @@ func (f *faults) anyServer() *server { return f.net.servers[f.rand.IntN(len(f.ne
 // weak returns a server that may lose data or become unreachable.
 func (f *faults) weak() *server {
 	if f.copies == 1 {
-		return f.anyServer()
+		return f.anyDisk().host.server
 	}
 	if f.victim == nil || f.whole() {
 		if f.victim != nil {
 			f.victim.host.calm()
 		}
-		f.victim = f.anyServer()
+		f.victim = f.anyDisk().host.server
 		f.tracef("faults: %s is in for it", f.victim.node)
 	}
 	return f.victim
@@ -93,7 +122,10 @@ func (f *faults) frail() *server {
 
 func (f *faults) weakDisk() *disk {
 	disks := f.weak().host.disks
-	return disks[f.rand.IntN(len(disks))]
+	if d := oneOf(f.rand, disks...); f.hasRuns(d.id.String()) {
+		return d
+	}
+	return oneOf(f.rand, disks...) // a second draw favours the disks in use
 }
 
 func (f *faults) startAgain(s *server) {
@@ -177,13 +209,15 @@ func (f *faults) badRead() {
 	d.badReads++
 }
 
-// fill leaves a disk with next to no room for a while.
+// fill leaves a disk with next to no room for a while. A bold run fills several at once.
 func (f *faults) fill() {
-	if f.full > 0 {
+	d := f.weakDisk()
+	if f.bold {
+		d = f.anyDisk()
+	} else if f.full > 0 {
 		return
 	}
 	f.full++
-	d := f.weakDisk()
 	d.leave(max(0, f.rand.Int64N(64)-32) * blockSize)
 	f.after(f.between(100*time.Millisecond, 10*time.Second), func() {
 		f.full--
@@ -320,7 +354,12 @@ func (f *faults) copyVolume() {
 	if len(f.made) == maxMade {
 		return
 	}
-	o := f.cut(fmt.Sprint("made-", len(f.made)), f.chance(50))
+	var o *sim
+	if name, p := fmt.Sprint("made-", len(f.made)), f.clonePolicy(); p != nil {
+		o = f.restore(name, p)
+	} else {
+		o = f.cut(name, f.chance(60))
+	}
 	if o == nil { // not enough space or nodes
 		return
 	}
@@ -337,12 +376,11 @@ const maxMade = 3
 // drain moves extent groups off a disk, temporarily or permanently. Marking an unreachable disk
 // lost has the same effect.
 func (f *faults) drain() {
-	s := f.anyServer()
-	d := s.host.disks[f.rand.IntN(len(s.host.disks))]
-	if d.id.IsZero() || f.view().Disk(d.id) == nil { // never opened
+	d := f.anyDisk()
+	if !f.registered(d) {
 		return
 	}
-	if !s.up {
+	if !d.host.server.up {
 		f.mark(metapb.MarkDisks_LOST, d)
 		return
 	}
@@ -361,7 +399,7 @@ func (f *faults) heal() {
 		f.net.join(s)
 		f.after(5*time.Second, s.start)
 		for _, d := range s.host.disks {
-			if !d.id.IsZero() && f.view().Disk(d.id).GetDrained() {
+			if !d.retired && f.view().Disk(d.id).GetDrained() {
 				f.mark(metapb.MarkDisks_KEPT, d)
 			}
 		}

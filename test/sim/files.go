@@ -17,7 +17,7 @@ func (s *sim) ReadAt(p []byte, off int64) (int, error) {
 		part := p[done:min(int64(len(p)), done+runSize-at%runSize)]
 		clear(part)
 		if run := s.view().Run(s.id, geometry.Run(at)); run != nil {
-			i := slices.IndexFunc(run.Disks, func(id string) bool { return s.isIn(s.net.disk(block.DiskID{UUID: mustUUID(id)})) })
+			i := slices.IndexFunc(run.Disks, func(id string) bool { return s.isIn(s.net.disk(diskID(id))) })
 			if err := s.readImage(mustUUID(run.Disks[i]), part, at); err != nil {
 				return int(done), err
 			}

@@ -54,6 +54,7 @@ func (v *volume) lastSyncs(live []primary.Member) {
 	for _, m := range live {
 		v.call(syncs, m, func() error {
 			err := m.Sync(ctx, g)
+			v.noteSync(m, err)
 			if err == nil {
 				err = m.ClearMarks(ctx, g, math.MaxUint64, false)
 			}

@@ -109,7 +109,7 @@ func TestH80RefusalIsNotSuccess(t *testing.T) {
 	for _, kind := range []string{"grant", "takeover", "commit", "confirm-size", "confirm-detach", "map", "granted", "place"} {
 		for f := unavailable; f < fates; f++ {
 			t.Run(fmt.Sprintf("%s %s", kind, f), func(t *testing.T) {
-				s := start(t, 5, setup{disks: 2})
+				s := start(t, 5, setup{disks: 2, scatter: true})
 				s.cell.next(kind, f, f, answered, f)
 				n1 := s.device("n1")
 				w := write(X, blockSize)

@@ -127,7 +127,7 @@ func TestH66BirthNotCommitted(t *testing.T) {
 		for _, delay := range []time.Duration{time.Nanosecond, 500 * time.Millisecond, 5 * time.Second} {
 			for _, killed := range []bool{false, true} {
 				t.Run(fmt.Sprintf("%s by %v, killed %t", fate, delay, killed), func(t *testing.T) {
-					s := start(t, 3, setup{disks: 3})
+					s := start(t, 3, setup{disks: 3, scatter: true})
 					n1 := s.device("n1")
 					s.cell.delay = delay
 					s.cell.next("commit", fate)

@@ -24,7 +24,7 @@ func TestH15FlushAfterNewPrimary(t *testing.T) {
 
 func TestH16FlushCoversAllConnections(t *testing.T) {
 	t.Run("flush", func(t *testing.T) {
-		s := start(t, 1, setup{sockets: 5, disks: 2})
+		s := start(t, 1, setup{sockets: 5, disks: 2, scatter: true})
 		n1 := s.device("n1")
 		var all []*call
 		for i := range 100 {

@@ -379,7 +379,7 @@ func TestH66BirthOnThreeNotCommitted(t *testing.T) {
 	for _, fate := range []fate{lost, late, unanswered, unavailable} {
 		for _, away := range []int{0, 1} { // nodes that miss the second attempt
 			t.Run(fmt.Sprintf("%s, %d away", fate, away), func(t *testing.T) {
-				s := start(t, 3, setup{copies: 3, disks: 2})
+				s := start(t, 3, setup{copies: 3, disks: 2, scatter: true})
 				n1 := s.device("n1")
 				s.cell.delay = 500 * time.Millisecond
 				s.cell.next("commit", fate)

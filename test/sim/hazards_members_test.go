@@ -290,12 +290,13 @@ func TestH51RemovalCountsPerRun(t *testing.T) {
 	s.unbroken(n1, 1)
 }
 
+// TestH67NoSpaceOnOneOfThree: without the planner, no replica is marked out for lack of space.
 func TestH67NoSpaceOnOneOfThree(t *testing.T) {
 	for _, rule := range []string{"write head.img #1 enospc", "write head.img #1 enospc short=8192"} {
 		for _, node := range []int{0, 1} {
 			for _, failing := range []bool{false, true} {
 				t.Run(fmt.Sprintf("%s on node %d, on-full error %t", rule, node, failing), func(t *testing.T) {
-					s := start(t, 1, setup{copies: 3, errorOnFull: failing})
+					s := start(t, 1, setup{copies: 3, errorOnFull: failing, legacy: true})
 					n1 := s.device("n1")
 					s.do(n1, write(X, 4*blockSize))
 					w := n1.submit(write(X, 4*blockSize))

@@ -12,10 +12,11 @@ import (
 
 // The hazards of moving extent groups off drained or lost disks.
 
-// onFour creates a volume of six extent groups, each with three replicas, on four nodes.
+// onFour creates a volume of six extent groups, each with three replicas, on four nodes. With an
+// even seed the cluster has no planner.
 func onFour(t *testing.T, seed uint64) (s *sim, n1 *device) {
 	t.Helper()
-	s = start(t, seed, setup{nodes: 4, copies: 3, size: 6 * runSize})
+	s = start(t, seed, setup{nodes: 4, copies: 3, size: 6 * runSize, legacy: seed%2 == 0})
 	n1 = s.device("n1")
 	for run := range 6 {
 		s.allocate(n1, block.RunIndex(run), s.on(0), s.on(1+run%3), s.on(1+(run+1)%3))
@@ -30,6 +31,7 @@ func onFour(t *testing.T, seed uint64) (s *sim, n1 *device) {
 func (s *sim) drain(disks ...*disk) {
 	s.t.Helper()
 	s.mark(metapb.MarkDisks_DRAINED, disks...)
+	s.setPaused(false)
 }
 
 // emptied waits until a disk holds no extent group.
@@ -127,9 +129,9 @@ func TestH49RunMovesBack(t *testing.T) {
 // TestH52LostDiskReturns: its extent groups have moved elsewhere. Its stale data is neither served
 // nor mistaken for a sign of rolled-back metadata (H70).
 func TestH52LostDiskReturns(t *testing.T) {
-	for _, end := range []string{"kill", "power"} {
-		t.Run(end, func(t *testing.T) {
-			s, n1 := onFour(t, 1)
+	for seed, end := range []string{"kill", "kill", "power", "power"} {
+		t.Run(fmt.Sprintf("%s, seed %d", end, seed), func(t *testing.T) {
+			s, n1 := onFour(t, uint64(seed))
 			lost := s.on(3)
 			if end == "kill" {
 				lost.host.server.kill()
@@ -155,9 +157,9 @@ func TestH52LostDiskReturns(t *testing.T) {
 // disk meanwhile.
 func TestH44MoveOfUnknownOutcome(t *testing.T) {
 	for f := range fates {
-		for _, dies := range []bool{false, true} {
-			t.Run(fmt.Sprintf("%s, the new disk's server dies %t", f, dies), func(t *testing.T) {
-				s, n1 := onFour(t, 1)
+		for seed, dies := range []bool{false, false, true, true} {
+			t.Run(fmt.Sprintf("%s, the new disk's server dies %t, seed %d", f, dies, seed), func(t *testing.T) {
+				s, n1 := onFour(t, uint64(seed))
 				s.run(40 * time.Second)
 				from := s.on(3)
 				s.cell.next("move", f, f)
@@ -291,9 +293,10 @@ func TestH70BackupMadeDuringADrain(t *testing.T) {
 // TestMoveToAnUnreachableDisk: one candidate disk for an extent group is reachable from the
 // metadata service but not from the primary. Another candidate is available.
 func TestMoveToAnUnreachableDisk(t *testing.T) {
-	for cut := range 2 {
-		t.Run(fmt.Sprint(cut), func(t *testing.T) {
-			s := start(t, 1, setup{nodes: 5, copies: 3, size: runSize})
+	for n := range 4 {
+		cut, legacy := n%2, n >= 2
+		t.Run(fmt.Sprintf("%d, legacy %t", cut, legacy), func(t *testing.T) {
+			s := start(t, 1, setup{nodes: 5, copies: 3, size: runSize, legacy: legacy})
 			n1 := s.device("n1")
 			s.do(n1, write(0, 4*blockSize), flush())
 			var from *disk
@@ -327,4 +330,36 @@ func TestMoveKeepsTheDirtyBitsOfATrim(t *testing.T) {
 	s.emptied(moved)
 	late.host.server.start()
 	s.settled()
+}
+
+// TestFamilyStaysThin: a volume and its snapshots share their blocks on the target of a drain,
+// although that server loses power at a random moment.
+func TestFamilyStaysThin(t *testing.T) {
+	eachSeed(t, 4, func(t *testing.T, seed uint64) {
+		s := start(t, seed, setup{nodes: 3, copies: 2, size: runSize})
+		n1 := s.device("n1")
+		from, to := s.on(1), s.on(2)
+		s.allocate(n1, 0, s.on(0), from)
+		s.do(n1, write(0, runSize/2), flush())
+		var snapshots []*sim
+		for i := range int64(3) {
+			o := s.cut(fmt.Sprint("snapshot-", i), true)
+			s.until("the snapshot is taken", func() bool { return !o.pending() })
+			s.do(n1, write(i*X, blockSize), flush())
+			snapshots = append(snapshots, o)
+		}
+		before := from.capacity - from.space().Available
+		s.drain(from)
+		s.run(s.between(0, 3*time.Second))
+		to.host.server.cutPower()
+		to.host.server.start()
+		s.converge()
+		if after := to.capacity - to.space().Available; after > before*11/10 {
+			s.failf("the family took %d bytes and now takes %d", before, after)
+		}
+		s.settled()
+		for _, o := range snapshots {
+			o.judgeCut()
+		}
+	})
 }

@@ -47,8 +47,12 @@ type disk struct {
 	opened  time.Duration  // time of the last open
 	ended   bool           // its instance ended: a new one is to be opened
 	missing bool           // it cannot be opened now
+	retired bool           // it is drained or broken for good, and has a successor
+	broken  bool           // it cannot be opened, even after the faults stop
 	tears   bool           // an armed error may lose unsynced data
 	torn    bool           // that error occurred; the next open decides which data survived
+
+	unsynced map[block.VolumeID]time.Duration // time of the oldest client write since the last sync
 
 	badReads  int     // number of injected read errors
 	badBlocks []int64 // offsets of image blocks that cannot be read until they are overwritten
@@ -81,7 +85,10 @@ func newHost(w *world, number int, stateDir func() string) *host {
 
 // install adds an empty disk, which no process has opened yet.
 func (h *host) install(m model) *disk {
-	d := &disk{model: m, host: h, n: 10*h.number + len(h.disks), mem: vfstest.NewMem(), state: h.stateDir()}
+	d := &disk{
+		model: m, host: h, n: 10*h.number + len(h.disks), mem: vfstest.NewMem(), state: h.stateDir(),
+		unsynced: map[block.VolumeID]time.Duration{},
+	}
 	if err := errors.Join(d.mem.MkdirAll(diskPath), d.mem.MkdirAll(d.state)); err != nil {
 		h.failf("disk %d: %v", d.n, err)
 	}
@@ -132,7 +139,7 @@ func (d *disk) meetBadBlocks(op vfstest.Op) error {
 
 // open opens the disk for a process.
 func (d *disk) open(cluster block.ClusterID, g block.Geometry, process block.UUID) error {
-	if d.missing {
+	if d.missing || d.broken {
 		return fmt.Errorf("%w: disk %d is missing", block.ErrUnavailable, d.n)
 	}
 	if d.torn {
@@ -142,8 +149,9 @@ func (d *disk) open(cluster block.ClusterID, g block.Geometry, process block.UUI
 	d.mem.SetCapacity(d.capacity) // the store derives its reserve from it
 	s, err := replica.Open(replica.Config{
 		FS: vfstest.Inject(d.mem, d.hook), Paths: []string{diskPath}, StateDir: d.state, Cluster: cluster, Geometry: g,
-		Mode: d.host.mode, Boot: d.host.boot, Process: process, Registry: nobody{}, Log: slog.New(slog.DiscardHandler),
+		Mode: d.host.mode, Boot: d.host.boot, Process: process, Registry: registry{d.host.server.cell}, Log: slog.New(slog.DiscardHandler),
 		Changed: func(block.DiskID) {}, Space: func() {}, Clock: promises{d.host.world},
+		Relatives: func(id block.VolumeID) []block.VolumeID { return d.host.server.cell.state.View().Relatives(id) },
 	})
 	if err != nil {
 		return err
@@ -165,17 +173,6 @@ var errPromised = errors.New("sim: promised to another primary")
 func (p promises) Now() time.Duration { return p.now }
 
 func (promises) Wait(context.Context, time.Duration, <-chan struct{}) error { return errPromised }
-
-// nobody is a stub registry, since the garbage collector is not simulated.
-type nobody struct{}
-
-func (nobody) Fate(context.Context, block.ClusterID, block.VolumeID) (replica.Fate, error) {
-	return replica.Live, nil
-}
-
-func (nobody) Standing(context.Context, block.VolumeID, block.DiskID) (block.Generation, bool, error) {
-	return 0, false, nil
-}
 
 // check finds out whether the instance has ended; the server then opens the disk again.
 func (d *disk) check() (ended bool) {

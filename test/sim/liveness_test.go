@@ -51,6 +51,7 @@ func TestLivenessWithFullDisks(t *testing.T) {
 		s.waits(time.Second, s.parked[0])
 
 		session := s.dev.name.session
+		s.cordonAll(false)
 		s.drain(s.full...)
 		for _, d := range s.full {
 			s.emptied(d)
@@ -83,7 +84,7 @@ func newStalled(t *testing.T, seed uint64) *stalled {
 	full := 1 + r.IntN(copies)
 	s := &stalled{sim: start(t, seed, setup{
 		nodes: copies + full, copies: copies, size: runSize, timeout: never,
-		writeThrough: r.IntN(4) == 0, direct: r.IntN(4) == 0,
+		writeThrough: r.IntN(4) == 0, direct: r.IntN(4) == 0, legacy: r.IntN(3) == 0,
 	})}
 	s.dev = s.device("n1")
 	for i := range int64(strides) {
@@ -94,6 +95,11 @@ func newStalled(t *testing.T, seed uint64) *stalled {
 	disks := s.holders(0)
 	r.Shuffle(len(disks), func(i, k int) { disks[i], disks[k] = disks[k], disks[i] })
 	s.full, s.roomy = disks[:full], disks[full:]
+	s.cordonAll(true) // no move can help
+	for _, d := range disks {
+		d.crowd() // nor can a full replica be marked out
+	}
+	s.run(reportEvery)
 	s.full[0].leave(overfull)
 	for _, d := range s.full[1:] {
 		d.leave(r.Int64N(4) * blockSize) // these accept some of the writes
@@ -107,6 +113,15 @@ func newStalled(t *testing.T, seed uint64) *stalled {
 		}
 	}
 	return s
+}
+
+func (s *stalled) cordonAll(cordoned bool) {
+	if s.legacy {
+		return
+	}
+	for _, n := range s.net.servers {
+		s.cordon(n, cordoned)
+	}
 }
 
 // useNeighbours reads and overwrites the blocks between the waiting writes.
@@ -217,6 +232,7 @@ func scattered(t *testing.T, seed uint64) (*sim, *device) {
 		nodes: 5, copies: 2 + int(seed%2), size: scatteredRuns * runSize,
 		moves: true, timeout: never, writeThrough: seed%3 == 0,
 	})
+	s.setPaused(true) // or the planner would gather them
 	s.cell.layout = func(run block.RunIndex) (disks []string) {
 		for i := range s.copies {
 			disks = append(disks, s.on((int(run)+i)%s.nodes).id.String())

@@ -15,10 +15,11 @@ type network struct {
 	servers []*server
 	routes  map[[2]*server]*route
 	moments map[block.VolumeID]*moments // of snapshots and clones
+	orders  map[transfer]order
 }
 
 func newNetwork(w *world) *network {
-	return &network{world: w, routes: map[[2]*server]*route{}, moments: map[block.VolumeID]*moments{}}
+	return &network{world: w, routes: map[[2]*server]*route{}, moments: map[block.VolumeID]*moments{}, orders: map[transfer]order{}}
 }
 
 // disk finds a disk by its identity, on whatever node it is; nil: no server has opened it yet.

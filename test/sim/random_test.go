@@ -15,6 +15,7 @@ var (
 	seedFlag = flag.Int64("seed", -1, "repeat this random run; 0: -runs new ones; -1: the same few every time")
 	runsFlag = flag.Int("runs", 300, "with -seed 0 or -base: how many random runs")
 	baseFlag = flag.Uint64("base", 0, "with -runs: the first seed; 0: a new one")
+	allFlag  = flag.Bool("all", false, "go on with the other seeds after a failure")
 
 	movesFlag  = flag.Bool("moves", false, "let the primary move in random runs")
 	copiesFlag = flag.Int("copies", 0, "how many copies volumes have in random runs; 0: as the seed says")
@@ -32,7 +33,7 @@ func TestRandom(t *testing.T) {
 	}
 	base, runs := seedRange(fixedRuns, *runsFlag)
 	t.Logf("%d runs from seed %d", runs, base)
-	for seed := base; seed < base+uint64(runs) && !t.Failed(); seed++ {
+	for seed := base; seed < base+uint64(runs) && (*allFlag || !t.Failed()); seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			defer func() {
 				if t.Failed() {
@@ -62,7 +63,7 @@ func seedRange(few, many int) (base uint64, runs int) {
 func eachSeed(t *testing.T, few int, scenario func(t *testing.T, seed uint64)) {
 	t.Helper()
 	base, runs := seedRange(few, max(1, *runsFlag/10))
-	for seed := base; seed < base+uint64(runs) && !t.Failed(); seed++ {
+	for seed := base; seed < base+uint64(runs) && (*allFlag || !t.Failed()); seed++ {
 		if !t.Run(fmt.Sprint(seed), func(t *testing.T) { scenario(t, seed) }) {
 			t.Logf("repeat with: go test -count=1 ./test/sim -run '^%s$' -seed %d", t.Name(), seed)
 		}
@@ -89,12 +90,10 @@ func randomRun(t *testing.T, seed uint64, copies int) *sim {
 	if drawn := []int{1, 1, 2, 3, 3}[r.IntN(5)]; copies == 0 {
 		copies = drawn
 	}
-	nodes := copies
-	if copies > 1 {
-		nodes += r.IntN(2) // one to spare, for runs that move
-	}
+	nodes := copies + r.IntN(4)
 	s := start(t, seed, setup{
-		nodes: nodes, copies: copies, moves: *movesFlag, disks: 1 + r.IntN(4-copies), sockets: 1 + r.IntN(4), size: (1 + r.Int64N(5)) * runSize,
+		nodes: nodes, racks: oneOf(r, 0, 2, 3, 3), disks: 1 + r.IntN(3), unequal: r.IntN(4) > 0, scatter: r.IntN(3) == 0, legacy: r.IntN(6) == 0,
+		copies: copies, moves: *movesFlag, sockets: 1 + r.IntN(4), size: (1 + r.Int64N(5)) * runSize,
 		writeThrough: r.IntN(5) == 0, errorOnFull: r.IntN(5) == 0, direct: r.IntN(4) == 0,
 		timeout: 1500*time.Millisecond + time.Duration(r.Int64N(int64(2*time.Second))),
 		relayed: r.IntN(4) == 0 || *relayedFlag,
@@ -114,6 +113,8 @@ func randomRun(t *testing.T, seed uint64, copies int) *sim {
 	s.run(end - s.now)
 	f.heal()
 	s.settle(o)
+	s.converge()
+	s.settle(o) // a late grant may have replaced the primary
 	for _, c := range o.made {
 		if c.volume() != nil {
 			c.judgeCut()
@@ -155,7 +156,7 @@ func (s *sim) problem() string {
 	if st.Generation == 0 {
 		return "not open"
 	}
-	if s.copies > 1 && !s.whole() {
+	if s.volume().Policy.Replicas > 1 && !s.whole() {
 		return "not all members are in"
 	}
 	if n := st.InFlight + st.Queued + st.Blocked + st.Births + st.Space + st.Syncing; n > 0 {
@@ -167,6 +168,7 @@ func (s *sim) problem() string {
 // atRest verifies the idle volume, and again after a power cut.
 func (s *sim) atRest(o *owner, losses bool) {
 	s.t.Helper()
+	began := s.now
 	s.verify(o.dev)
 	if err := s.log.Verify(s, s.volume().Size); err != nil {
 		s.failf("the files themselves: %v", err)
@@ -189,6 +191,9 @@ func (s *sim) atRest(o *owner, losses bool) {
 	}
 	if err := errors.Join(s.alike(), s.leftovers()); err != nil {
 		s.failf("at rest: %v", err)
+	}
+	if s.cell.lastOrder > began {
+		s.failf("the planner ordered a move at %v, after its plan was empty", s.cell.lastOrder)
 	}
 	s.blackout()
 	o.dev.connect()

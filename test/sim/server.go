@@ -7,6 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
 )
@@ -131,7 +132,7 @@ func (s *server) start() {
 			return
 		}
 	}
-	s.cell.seen[s.node] = s.now
+	s.cell.hear(s)
 	s.register()
 	s.later(reportEvery, s.report)
 	s.tick()
@@ -143,12 +144,17 @@ const reportEvery = 5 * time.Second
 // report is the heartbeat. It registers again if a delayed registration has replaced this
 // process's. Until then the process gets no grants, and its disks no new data.
 func (s *server) report() {
-	s.cell.seen[s.node] = s.now
+	s.cell.hear(s)
 	v, now := s.cell.state.View(), s.registration()
 	if n := v.Node(s.node); n != nil && (n.Process != s.process.String() || slices.ContainsFunc(now.Disks, func(d *metapb.Disk) bool {
-		return v.Disk(block.DiskID{UUID: mustUUID(d.Id)}).GetState() != d.State
+		old := v.Disk(diskID(d.Id))
+		return old.GetState() != d.State || old.ReportedType != d.ReportedType || old.Lost && d.State != metapb.Disk_FAILED ||
+			placement.AboveHighWater(old) != placement.AboveHighWater(d)
 	})) {
 		s.register()
+	}
+	if s.chance(20) {
+		s.later(s.between(0, reportEvery), s.collect)
 	}
 	s.later(reportEvery, s.report)
 }
@@ -173,7 +179,7 @@ func (s *server) register() {
 				return
 			}
 			for _, v := range s.cell.state.View().Volumes(metadata.Position{}, 0) {
-				s.changed(block.VolumeID{UUID: mustUUID(v.Id)})
+				s.changed(volumeID(v.Id))
 			}
 		})
 	})
@@ -190,6 +196,10 @@ func (s *server) tick() {
 // reopen tries until an ended instance has a successor.
 func (s *server) reopen(d *disk) {
 	s.later(reopenAfter, func() {
+		if d.broken { // keep the attempts out of the trace
+			s.reopen(d)
+			return
+		}
 		d.close()
 		if err := d.open(s.cluster, s.geometry, s.process); err != nil {
 			s.tracef("disk %d: cannot be opened again: %s", d.n, outcome(err))
@@ -201,6 +211,16 @@ func (s *server) reopen(d *disk) {
 		s.register()
 		s.allCores(func(c *primary.Core) { c.DiskChanged(d.id) })
 	})
+}
+
+// addDisk installs a disk. A running server opens it without a restart.
+func (s *server) addDisk(m model) *disk {
+	d := s.host.install(m)
+	s.tracef("disk %d: added", d.n)
+	if s.up {
+		s.reopen(d)
+	}
+	return d
 }
 
 // kill ends the process at once. The kernel keeps what it wrote and closes its connections.

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"encoding/binary"
+	"errors"
 	"flag"
 	"fmt"
 	"os"
@@ -26,8 +27,12 @@ type switches struct {
 
 // setup configures a run.
 type setup struct {
-	nodes        int   // each in its own rack; 0: one per replica
+	nodes        int   // 0: one per replica
+	racks        int   // that the nodes are dealt to in turn; 0: one per node
 	disks        int   // of each node
+	unequal      bool  // the disks have random sizes, types and ballast
+	scatter      bool  // extent groups are placed on different sets of disks
+	legacy       bool  // the cluster is at feature level 8, without the planner
 	copies       int   // replicas of the volume; 0: 1
 	moves        bool  // clients fail over to an in-sync node when the primary is unreachable
 	size         int64 // of the volume, bytes
@@ -85,18 +90,13 @@ func start(t *testing.T, seed uint64, c setup) *sim {
 		s.size = 2 * runSize
 	}
 	cluster := block.ClusterID{UUID: block.NewUUID()}
-	for n := range s.nodes {
-		h := newHost(w, n, func() string { return stateDir(t) })
-		for range s.disks {
-			h.install(model{capacity: diskCapacity})
-		}
-		if s.direct {
-			h.mode = image.Direct
-		}
-		o := newServer(s.cell, s.net, h, cluster, geometry)
-		o.switches, o.level = s.switches, metadata.LevelCuts
+	for range s.nodes {
+		s.addNode(t, cluster)
 	}
-	s.cell.judge, s.cell.fenced = s.net.judgeEpochs, s.net.taken
+	s.cell.scatter, s.cell.fenced, s.cell.ordering = s.scatter, s.net.taken, s.net.noteOrders
+	s.cell.judge = func(before, after *metadata.View) error {
+		return errors.Join(s.net.judgeEpochs(before, after), s.net.judgeMoves(before, after), judgeWriteThrough(before, after))
+	}
 	s.server = s.net.servers[0]
 	s.host = s.server.host
 	s.must("init", &metapb.Command{Kind: &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{
@@ -107,6 +107,29 @@ func start(t *testing.T, seed uint64, c setup) *sim {
 	}
 	s.until("the servers are registered", func() bool { return len(s.view().Nodes()) == s.nodes })
 	return s.another("data")
+}
+
+// addNode adds a node whose server has not started.
+func (s *sim) addNode(t *testing.T, cluster block.ClusterID) {
+	h := newHost(s.world, len(s.net.servers), func() string { return stateDir(t) })
+	for range s.disks {
+		if s.unequal {
+			h.install(randomModel(s.rand))
+		} else {
+			h.install(model{capacity: diskCapacity})
+		}
+	}
+	if s.direct {
+		h.mode = image.Direct
+	}
+	o := newServer(s.cell, s.net, h, cluster, geometry)
+	o.switches, o.level = s.switches, metadata.Level
+	if s.legacy {
+		o.level = metadata.LevelCuts
+	}
+	if s.racks > 0 {
+		o.rack = fmt.Sprintf("rack-%d", 1+h.number%s.racks)
+	}
 }
 
 // stateDir returns a directory for a store's state, in memory if possible: its syncs are real.
@@ -128,8 +151,8 @@ func (s *sim) another(name string) *sim {
 	s.t.Helper()
 	o := *s
 	o.id, o.epochKnown = s.create(name), 1
-	s.last = func() string { return fmt.Sprintf("%+v", o.status()) }
-	o.log = checker.New(o.id, grain, s.writeThrough)
+	s.last = func() string { return fmt.Sprintf("%+v\n%s", o.status(), o.describeLayout()) }
+	o.log = checker.New(o.id, grain, false) // durability can change; see judgeWriteThrough
 	return &o
 }
 
@@ -143,8 +166,8 @@ func (s *sim) must(kind string, cmd *metapb.Command) metadata.Result {
 	return r
 }
 
-func (s *sim) create(name string) block.VolumeID {
-	s.t.Helper()
+// policy returns the policy of a new volume.
+func (s *sim) policy() *metapb.Policy {
 	p := &metapb.Policy{
 		Replicas: uint32(s.copies), Spread: metapb.Policy_RACK, Access: metapb.Policy_CLUSTER, BlockSize: blockSize,
 		Durability: metapb.Policy_FLUSH, OnFull: metapb.Policy_WAIT,
@@ -155,9 +178,14 @@ func (s *sim) create(name string) block.VolumeID {
 	if s.errorOnFull {
 		p.OnFull = metapb.Policy_ERROR
 	}
+	return p
+}
+
+func (s *sim) create(name string) block.VolumeID {
+	s.t.Helper()
 	id := block.VolumeID{UUID: block.NewUUID()}
 	s.must("create", &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{
-		Id: id.String(), Name: name, Size: s.size, Policy: p,
+		Id: id.String(), Name: name, Size: s.size, Policy: s.policy(),
 	}}})
 	return id
 }

@@ -1,8 +1,11 @@
 package sim
 
 import (
+	"math/rand/v2"
+
 	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -19,6 +22,12 @@ type model struct {
 // diskCapacity is the default, and small enough for the store to ask the file system for every
 // credit.
 const diskCapacity = 512 << 20
+
+func randomModel(r *rand.Rand) model {
+	m := model{capacity: diskCapacity >> r.IntN(3), diskType: oneOf(r, "ssd", "ssd", "hdd")}
+	m.ballast = m.capacity / 100 * oneOf[int64](r, 0, 0, 0, 20, 60)
+	return m
+}
 
 // reserve is the space that the store sets aside when it opens the disk.
 func (m model) reserve() int64 { return m.capacity / 50 }
@@ -54,6 +63,9 @@ func (d *disk) report() *metapb.Disk {
 	out := &metapb.Disk{
 		Id: r.ID.String(), Path: r.Path, State: metapb.Disk_FAILED, Reflink: r.Reflink, Incarnation: adapt.IncarnationTo(r.Incarnation),
 	}
+	if d.host.server.cell.planned() {
+		out.ReportedType = d.diskType
+	}
 	if r.Online {
 		out.Capacity, out.Available = d.capacity-d.reserve(), max(0, d.space().Available-d.reserve())
 		if out.State = metapb.Disk_ONLINE; out.Available < out.Capacity/100 {
@@ -61,4 +73,15 @@ func (d *disk) report() *metapb.Disk {
 		}
 	}
 	return out
+}
+
+// allocated returns the bytes that a volume's image takes on the disk, including shared blocks.
+func (d *disk) allocated(id block.VolumeID) int64 {
+	dir, err := d.mem.OpenDir(diskPath + "/volumes/" + id.String())
+	if err != nil {
+		return 0
+	}
+	defer dir.Close()
+	info, _ := dir.Stat("head.img") // a missing image takes no space
+	return info.Allocated
 }

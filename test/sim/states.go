@@ -9,7 +9,6 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
@@ -17,8 +16,69 @@ import (
 // raft/metadata/DESIGN.md (replica records, volumes, extent groups), so that a test can tell which
 // ones random runs never reach.
 
-func (w *world) moved(what, from, to string) {
-	w.transitions[fmt.Sprintf("%s: %s to %s", what, from, to)]++
+func (w *world) count(format string, args ...any) { w.transitions[fmt.Sprintf(format, args...)]++ }
+
+func (w *world) moved(what, from, to string) { w.count("%s: %s to %s", what, from, to) }
+
+func lower(s fmt.Stringer) string { return strings.ToLower(s.String()) }
+
+func shape(from, to string) string {
+	switch {
+	case from == "":
+		return "add"
+	case to == "":
+		return "drop"
+	}
+	return "replace"
+}
+
+// countOrder counts a decision of the planner.
+func (w *world) countOrder(m *metapb.Move) {
+	switch {
+	case m == nil:
+		w.count("planner: cancel")
+	case m.Urgent:
+		w.count("planner: urgent")
+	default:
+		w.count("planner: %s for %s", shape(m.FromDisk, m.ToDisk), lower(m.Reason))
+	}
+}
+
+// countMove counts an extent group that has moved, by the state of the plan at that moment.
+func (w *world) countMove(before *metadata.View, t transfer) {
+	switch m := before.Move(t.volume); {
+	case before.Level() < metadata.LevelPlanner:
+		w.count("moved: without the planner")
+	case m.GetFromDisk() != t.from || m.GetToDisk() != t.to:
+		w.count("moved: after the plan changed")
+	default:
+		w.count("moved: %s for %s", shape(t.from, t.to), lower(m.Reason))
+		if before.Rebalance().GetPaused() {
+			w.count("moved: during a pause")
+		}
+	}
+	if vol := before.Volume(t.volume); vol.Snapshot {
+		w.count("moved: %s in a snapshot", shape(t.from, t.to))
+	} else if vol.Source != nil {
+		w.count("moved: %s in a clone", shape(t.from, t.to))
+	}
+}
+
+// countCommand counts successful commands whose effect the other counts do not show.
+func (w *world) countCommand(before *metadata.View, cmd *metapb.Command) {
+	switch f := cmd.GetFenced(); {
+	case f.GetLeave().GetFull():
+		w.count("member: out because it is full")
+	case f.GetConfirmWriteThrough() != nil:
+		w.count("volume: write-through confirmed")
+	case f.GetCommitRuns() != nil:
+		for r := range before.Runs(volumeID(f.Fence.VolumeId)) {
+			if onlyIn(f.GetCommitRuns().Runs[0], r) != "" {
+				w.count("run: allocated on another replica set")
+				break
+			}
+		}
+	}
 }
 
 // look counts the replicas' state transitions.
@@ -41,7 +101,7 @@ func (v *volume) look() {
 // look counts a command's changes to each volume's replicas, extent groups and cache epoch.
 func (c *cell) look(before, after *metadata.View) {
 	for _, vol := range after.Volumes(metadata.Position{}, 0) {
-		id := block.VolumeID{UUID: mustUUID(vol.Id)}
+		id := volumeID(vol.Id)
 		was, is := before.Map(id), after.Map(id)
 		if was == nil || was.Volume.Version == is.Volume.Version && was.Grant.GetGeneration() == is.Grant.GetGeneration() {
 			continue
@@ -72,7 +132,7 @@ func (c *cell) look(before, after *metadata.View) {
 	}
 }
 
-func standing(m *metapb.Member) string { return strings.ToLower(m.State.String()) }
+func standing(m *metapb.Member) string { return lower(m.State) }
 
 func grantedTo(g *metapb.Grant) string {
 	switch {

@@ -16,7 +16,16 @@ var rows = []string{
 	"member: none to in", "member: none to out", "member: in to out", "member: out to in", "member: in to in as another incarnation",
 	"run: unborn to born",
 	"volume: idle to granted", "volume: granted to open", "volume: granted to granted", "volume: open to granted",
-	"volume: open to open with a new cache epoch",
+	"volume: open to open with a new cache epoch", "volume: write-through confirmed",
+	"run: allocated on another replica set",
+	"remedy: none", "remedy: move", "remedy: mark_out", "member: out because it is full",
+	"planner: replace for rebuild", "planner: replace for drain", "planner: replace for relief", "planner: replace for balance",
+	"planner: replace for policy", "planner: add for policy", "planner: drop for policy", "planner: urgent", "planner: cancel",
+	"moved: replace for rebuild", "moved: replace for drain", "moved: replace for relief", "moved: replace for balance",
+	"moved: replace for policy", "moved: add for policy", "moved: drop for policy",
+	"moved: replace in a snapshot", "moved: add in a snapshot", "moved: drop in a snapshot",
+	"moved: replace in a clone", "moved: add in a clone", "moved: drop in a clone",
+	"moved: during a pause", "moved: after the plan changed", "moved: without the planner",
 }
 
 // TestEveryStateIsMet: random runs with three replicas reach every transition, the rarest once in a

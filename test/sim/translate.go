@@ -3,6 +3,7 @@ package sim
 import (
 	"cmp"
 	"fmt"
+	"iter"
 	"strings"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
@@ -21,6 +22,20 @@ func mustUUID(s string) block.UUID {
 		panic(fmt.Sprintf("sim: %v", err))
 	}
 	return u
+}
+
+func diskID(s string) block.DiskID     { return block.DiskID{UUID: mustUUID(s)} }
+func volumeID(s string) block.VolumeID { return block.VolumeID{UUID: mustUUID(s)} }
+
+// volumesOf yields all volumes, including snapshots and pending clones.
+func volumesOf(v *metadata.View) iter.Seq2[block.VolumeID, *metapb.Volume] {
+	return func(yield func(block.VolumeID, *metapb.Volume) bool) {
+		for _, vol := range v.Volumes(metadata.Position{}, 0) {
+			if !yield(volumeID(vol.Id), vol) {
+				return
+			}
+		}
+	}
 }
 
 func mapOf(v *metadata.View, id block.VolumeID) (primary.Map, error) {

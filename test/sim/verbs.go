@@ -132,9 +132,10 @@ func (s *sim) status() primary.VolumeStatus {
 func (s *sim) on(node int) *disk { return s.net.servers[node].host.disks[0] }
 
 // allocate writes and flushes the first block of a new extent group, and places the group on the
-// given disks. The production placement would keep a volume on one set of disks.
+// given disks. It pauses rebalancing, which would gather the volume on one set of disks.
 func (s *sim) allocate(d *device, run block.RunIndex, disks ...*disk) {
 	s.t.Helper()
+	s.setPaused(true)
 	s.cell.layout = func(block.RunIndex) []string { return idsOf(disks) }
 	s.do(d, write(int64(run)*runSize, blockSize), flush())
 	s.cell.layout = nil
@@ -150,15 +151,58 @@ func idsOf(disks []*disk) (ids []string) {
 // mark starts or cancels moving data off disks.
 func (s *sim) mark(m metapb.MarkDisks_Mark, disks ...*disk) {
 	s.t.Helper()
+	for _, d := range disks {
+		s.tracef("disk %d: marked %s", d.n, m)
+	}
 	c := &metapb.MarkDisks{Mark: m, Disks: idsOf(disks)}
 	s.must("mark", &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: c}})
 }
 
-// forgotten waits until every disk has discarded the extent groups that moved off it.
+// trySet changes the volume's wanted policy and does not wait. The setup keeps the weakest
+// guarantees that the volume has had, since a primary may act on an outdated policy.
+func (s *sim) trySet(changes *metapb.Policy) error {
+	s.tracef("operator: set replicas %d, %s, %s, %s, type %q", changes.Replicas, changes.Durability, changes.OnFull, changes.Spread, changes.DiskType)
+	if isWriteThrough(s.volume()) && s.epoch() == s.epochKnown {
+		s.log.Flush().Acked() // the writes acknowledged so far stay durable under any later policy
+	}
+	err := s.cell.apply("set", &metapb.Command{Kind: &metapb.Command_SetPolicy{SetPolicy: &metapb.SetPolicy{
+		VolumeId: s.id.String(), Changes: changes,
+	}}}).Err
+	p := s.volume().Wanted()
+	s.copies = min(s.copies, int(p.Replicas))
+	s.writeThrough = s.writeThrough && p.Durability == metapb.Policy_WRITE_THROUGH
+	s.errorOnFull = s.errorOnFull || p.OnFull == metapb.Policy_ERROR
+	return err
+}
+
+// order proposes a move of the volume in place of the planner. Nil cancels the current one.
+func (s *sim) order(m *metapb.Move) {
+	s.cell.order(&metapb.PlanMoves{Moves: []*metapb.VolumeMove{{VolumeId: s.id.String(), Move: m}}}, func() {})
+}
+
+func (s *sim) cordon(n *server, cordoned bool) {
+	s.t.Helper()
+	s.tracef("operator: cordon %s: %t", n.node, cordoned)
+	s.must("cordon", &metapb.Command{Kind: &metapb.Command_CordonNode{CordonNode: &metapb.CordonNode{Name: n.node, Cordoned: cordoned}}})
+}
+
+// setPaused pauses or resumes rebalancing, if the cluster has the planner.
+func (s *sim) setPaused(paused bool) {
+	s.t.Helper()
+	if !s.cell.planned() {
+		return
+	}
+	s.tracef("operator: pause: %t", paused)
+	s.must("pause", &metapb.Command{Kind: &metapb.Command_SetRebalance{SetRebalance: &metapb.SetRebalance{Paused: &paused}}})
+}
+
+// forgotten waits until every working disk has discarded the extent groups that moved off it.
 func (s *sim) forgotten() {
 	s.t.Helper()
 	s.until("nothing is left over", func() bool {
-		return !slices.ContainsFunc(s.view().Members(s.id), func(m *metapb.Member) bool { return m.MovedGeneration > 0 })
+		return !slices.ContainsFunc(s.view().Members(s.id), func(m *metapb.Member) bool {
+			return m.MovedGeneration > 0 && !s.net.disk(diskID(m.DiskId)).broken
+		})
 	})
 }
 

@@ -39,6 +39,7 @@ func (v *volume) opened(m, before primary.Map, err error) {
 		}
 	} else {
 		v.core = primary.NewCore(v.geometry, m, v.now, before)
+		v.core.TakeTurns()
 		v.tracef("volume: opened in generation %d, cache epoch %d", m.Generation, m.Volume.CacheEpoch)
 		v.event(func(c *primary.Core) {
 			c.Tick(v.now)
@@ -246,6 +247,7 @@ func (v *volume) write(io *primary.IO, done func(error)) {
 	v.call(writes, m, func() error {
 		err := m.Write(&w)
 		v.effects++
+		v.noteWrite(m, err)
 		v.tracef("disk %d: %s [%d, +%d) seq %d: %s", diskOf(m), w.Op, w.Offset, w.Length, w.Sequence, outcome(err))
 		return err
 	}, done)
@@ -264,6 +266,7 @@ func (v *volume) do(a primary.Action) {
 		m := a.Copy.Member
 		v.call(syncs, m, func() error {
 			err := m.Sync(ctx, g)
+			v.noteSync(m, err)
 			v.tracef("disk %d: sync: %s", diskOf(m), outcome(err))
 			return err
 		}, func(err error) { v.event(func(c *primary.Core) { c.Synced(a.Copy, err) }) })
@@ -332,6 +335,13 @@ func (v *volume) askCell(a primary.Action) {
 		v.cell.replace(v.id, a.Run, func(run primary.Run, err error) {
 			v.post(life, func() { v.event(func(c *primary.Core) { c.Replaced(run, err) }) })
 		})
+	case primary.ReportFull:
+		life := v.life
+		v.cell.reportFull(v.id, a, func(r primary.Remedy, err error) {
+			v.post(life, func() { v.event(func(c *primary.Core) { c.FullReported(a, r, err) }) })
+		})
+	case primary.AskTurn:
+		v.takeTurn(a)
 	case primary.MoveOver: // nothing limits moves here
 	case primary.Send:
 		v.send(a)

@@ -166,7 +166,7 @@ func (o *owner) unreadable(k *call) bool {
 	for run := geometry.Run(k.off); run <= geometry.Run(k.off+k.length-1); run++ {
 		r := o.view().Run(o.id, run)
 		if r != nil && !slices.ContainsFunc(r.Disks, func(id string) bool {
-			d := o.net.disk(block.DiskID{UUID: mustUUID(id)})
+			d := o.net.disk(diskID(id))
 			return d.badReads == 0 && o.isIn(d)
 		}) {
 			return true

@@ -115,6 +115,8 @@ func (w *world) between(lo, hi time.Duration) time.Duration {
 // chance is true in p of 100 cases.
 func (w *world) chance(p int) bool { return w.rand.IntN(100) < p }
 
+func oneOf[T any](r *rand.Rand, choices ...T) T { return choices[r.IntN(len(choices))] }
+
 // The trace describes a run in text. Two runs of one seed have the same digest.
 
 const (

@@ -1,0 +1,239 @@
+package sim
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/raft/service"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary"
+)
+
+// leader is the unreplicated state of the metadata leader. It lasts for one term.
+type leader struct {
+	planner  service.Planner
+	reported map[string]diskReport // from the latest heartbeats, by disk id
+	attempts map[transfer]int      // to copy to a target, since it last received an extent group
+	busy     bool                  // it awaits the outcome of a PlanMoves
+}
+
+type diskReport struct {
+	available int64
+	used      map[string]int64 // by volume id
+}
+
+const (
+	planEvery     = time.Second
+	stallAttempts = 3 // after which the planner looks for another target
+)
+
+// elect starts a term. A PlanMoves of the previous leader may still be applied.
+func (c *cell) elect() {
+	c.tracef("leader: a term begins")
+	l := &leader{reported: map[string]diskReport{}, attempts: map[transfer]int{}}
+	l.planner.Usage = func(volume, disk string) (int64, *metapb.ImageUsage) { return l.reported[disk].used[volume], nil }
+	c.leader = l
+}
+
+// hear records a server's heartbeat.
+func (c *cell) hear(s *server) {
+	c.seen[s.node] = c.now
+	if s.blind || c.down {
+		return
+	}
+	for _, d := range s.host.disks {
+		if d.store == nil || d.ended {
+			continue
+		}
+		r := diskReport{available: d.report().Available, used: map[string]int64{}}
+		for id := range volumesOf(c.state.View()) {
+			r.used[id.String()] = d.allocated(id)
+		}
+		c.leader.reported[d.id.String()] = r
+	}
+}
+
+// observed returns the nodes and disks as the leader last heard of them.
+func (c *cell) observed() (out placement.Cell) {
+	v := c.state.View()
+	for _, n := range v.Nodes() {
+		n = proto.CloneOf(n)
+		n.Up = c.isUp(n.Name)
+		out.Nodes = append(out.Nodes, n)
+	}
+	for _, d := range v.Disks() {
+		if r, ok := c.leader.reported[d.Id]; ok && d.State != metapb.Disk_FAILED {
+			d = proto.CloneOf(d)
+			d.Available = r.available
+		}
+		out.Disks = append(out.Disks, d)
+	}
+	return out
+}
+
+// planned reports whether the cluster's feature level has the planner.
+func (c *cell) planned() bool { return c.state.View().Level() >= metadata.LevelPlanner }
+
+// keepPlanning runs the planner periodically.
+func (c *cell) keepPlanning() {
+	c.plan()
+	c.after(planEvery, c.keepPlanning)
+}
+
+// plan runs one round of the production planner and proposes its changes.
+func (c *cell) plan() {
+	l := c.leader
+	if !c.planned() || c.down || l.busy || c.now < c.manualUntil {
+		return
+	}
+	if changes := l.planner.Plan(c.state.View(), c.observed(), c.now); changes != nil {
+		l.busy = true
+		for _, m := range changes.Moves {
+			c.countOrder(m.Move)
+		}
+		c.order(changes, func() { l.busy = false })
+	}
+}
+
+// order proposes moves. The command can be late or lost like any other.
+func (c *cell) order(p *metapb.PlanMoves, done func()) {
+	c.lastOrder = c.now
+	c.ordering(c.state.View(), p)
+	c.submit("plan", &metapb.Command{Kind: &metapb.Command_PlanMoves{PlanMoves: p}}, func(metadata.Result, error) { done() })
+}
+
+// answer runs a call that commits nothing, or fails it.
+func (c *cell) answer(kind string, id block.VolumeID, call func(*metadata.View), fail func(error)) {
+	if f := c.fate(kind); f != answered {
+		c.tracef("cell: %s is %s", kind, f)
+		c.after(c.between(time.Millisecond, time.Second), func() { fail(errNoLeader) })
+		return
+	}
+	c.after(c.between(time.Millisecond, 10*time.Millisecond), func() {
+		if v := c.state.View(); v.Volume(id) != nil {
+			call(v)
+		} else {
+			fail(block.ErrNotFound)
+		}
+	})
+}
+
+// reportFull answers ReportFull.
+func (c *cell) reportFull(id block.VolumeID, a primary.ReportFull, done func(primary.Remedy, error)) {
+	in := &metapb.ReportFullRequest{VolumeId: id.String()}
+	if !a.Disk.IsZero() {
+		in.DiskId = a.Disk.String()
+	}
+	for _, r := range a.Runs {
+		in.Runs = append(in.Runs, uint32(r))
+	}
+	c.answer("full", id, func(v *metadata.View) {
+		remedy := c.leader.planner.ReportFull(v, c.observed(), c.now, in)
+		c.tracef("leader: disk %.8s is full in %v of volume %q: %s", in.DiskId, in.Runs, v.Volume(id).Name, remedy)
+		c.count("remedy: %s", lower(remedy))
+		c.plan()
+		c.after(c.replyDelay(), func() { done(adapt.Remedy(remedy), nil) })
+	}, func(err error) { done(primary.RemedyNone, err) })
+}
+
+// checkLeave is the leader's part of a Leave. It sets how many replicas must stay in sync, from the
+// heartbeats that it receives, and asks the planner again about a replica that is only full.
+func (c *cell) checkLeave(v *metadata.View, id block.VolumeID, l *metapb.Leave) error {
+	switch {
+	case l.Full && !c.leader.planner.MayMarkOut(v, c.observed(), c.now, id, l.DiskId):
+		return fmt.Errorf("%w: the full replica is needed", block.ErrPrecondition)
+	case l.Full:
+		l.Least = 2
+	case l.Restarted || !c.isUp(v.Disk(diskID(l.DiskId)).GetNode()):
+		l.Least = 1
+	default:
+		l.Least = uint32(placement.MinReplicas(int(v.Volume(id).GetPolicy().GetReplicas())))
+	}
+	return nil
+}
+
+func placing(v *metadata.View, id block.VolumeID) placement.Request {
+	return placement.Request{
+		Volume: id, Policy: v.Volume(id).Wanted(), ExtentSize: v.Geometry().ExtentSize,
+		Members: v.Members(id), Generation: v.Grant(id).GetGeneration(),
+		Sets: v.ReplicaSets(id), Size: v.Volume(id).WantedSize, AllowFull: v.Level() >= metadata.LevelPlanner,
+	}
+}
+
+// place answers PlaceRuns.
+func (c *cell) place(node string, id block.VolumeID, runs []block.RunIndex, done func([]primary.Run, error)) {
+	c.answer("place", id, func(v *metadata.View) {
+		q := placing(v, id)
+		q.Runs, q.Near = runs, node
+		if placed, err := c.chooseDisks(q); err != nil {
+			done(nil, err)
+		} else {
+			done(adapt.Runs(placed))
+		}
+	}, func(err error) { done(nil, err) })
+}
+
+func (c *cell) chooseDisks(q placement.Request) (placed []*metapb.Run, err error) {
+	if c.layout != nil {
+		for _, r := range q.Runs {
+			placed = append(placed, &metapb.Run{Index: uint32(r), Disks: c.layout(r)})
+		}
+		return placed, nil
+	}
+	for try := 0; c.scatter && try < 4; try++ {
+		some := c.observed()
+		some.Disks = slices.DeleteFunc(some.Disks, func(*metapb.Disk) bool { return c.chance(50) })
+		if placed, err := some.Place(q); err == nil {
+			return placed, nil
+		}
+	}
+	return c.observed().Place(q)
+}
+
+// replace answers ReplaceDisk.
+func (c *cell) replace(id block.VolumeID, run block.RunIndex, done func(primary.Run, error)) {
+	fail := func(err error) { done(primary.Run{}, err) }
+	c.answer("replace", id, func(v *metadata.View) {
+		next, err := c.nextPlacement(v, id, run)
+		if err != nil {
+			fail(err)
+			return
+		}
+		runs, err := adapt.Runs([]*metapb.Run{next})
+		if err != nil {
+			c.failf("sim: %v", err)
+		}
+		c.after(c.replyDelay(), func() { done(runs[0], nil) })
+	}, fail)
+}
+
+func (c *cell) nextPlacement(v *metadata.View, id block.VolumeID, run block.RunIndex) (*metapb.Run, error) {
+	if !c.planned() {
+		q := placing(v, id)
+		q.Salt = c.rand.Uint64()
+		return c.observed().ReplaceDisk(q, v.Run(id, run))
+	}
+	next := v.NextPlacement(id, run)
+	if next == nil {
+		return v.Run(id, run), nil
+	}
+	t := transfer{volume: id, to: v.Move(id).ToDisk}
+	if c.leader.attempts[t]++; c.leader.attempts[t] >= stallAttempts {
+		c.leader.planner.Stall(c.now, id, t.to)
+	}
+	return next, nil
+}
+
+// noteProgress forgets the attempts that led to a committed MoveRun.
+func (l *leader) noteProgress(f *metapb.FencedCommand) {
+	for _, disk := range f.GetMoveRun().GetRun().GetDisks() {
+		delete(l.attempts, transfer{volume: volumeID(f.Fence.VolumeId), to: disk})
+	}
+}

@@ -1,0 +1,219 @@
+package sim
+
+import (
+	"cmp"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// The events of a random run that give the planner work. Each leaves a cluster in which every
+// volume can meet its policy once the faults have stopped.
+
+func (f *faults) plannerKinds() []func() {
+	return []func(){
+		f.changeReplicas, f.changeReplicas, f.changeDurability, f.changeOnFull, f.changeSpread, f.changeType,
+		f.fill, f.crowd, f.addDisk, f.swapDisk, f.breakDisk, f.cordonNode, f.pauseMoves, f.cell.elect, f.meddle, f.meddle,
+	}
+}
+
+// upgrade makes the servers announce the level of the planner, while moves may be in progress.
+func (f *faults) upgrade() {
+	for _, s := range f.net.servers {
+		s.level = metadata.Level
+		if s.up {
+			s.later(f.between(0, time.Second), s.register)
+		}
+	}
+}
+
+func (f *faults) changeReplicas() { f.change(&metapb.Policy{Replicas: 1 + f.rand.Uint32N(3)}) }
+
+func (f *faults) changeDurability() {
+	f.change(&metapb.Policy{Durability: oneOf(f.rand, metapb.Policy_FLUSH, metapb.Policy_WRITE_THROUGH)})
+}
+
+func (f *faults) changeOnFull() {
+	f.change(&metapb.Policy{OnFull: oneOf(f.rand, metapb.Policy_WAIT, metapb.Policy_ERROR)})
+}
+
+func (f *faults) changeSpread() {
+	f.change(&metapb.Policy{Spread: oneOf(f.rand, metapb.Policy_RACK, metapb.Policy_NODE)})
+}
+
+func (f *faults) changeType() { f.change(&metapb.Policy{DiskType: f.anyDisk().diskType}) }
+
+func (f *faults) change(p *metapb.Policy) {
+	was := f.volume().Wanted()
+	if !f.canHold(cmp.Or(p.Replicas, was.Replicas), cmp.Or(p.DiskType, was.DiskType)) {
+		return
+	}
+	// A fault may make the cluster look too small for the policy.
+	if err := f.trySet(p); err != nil && !errors.Is(err, block.ErrPrecondition) && !errors.Is(err, block.ErrNoSpace) && p.DiskType == "" {
+		f.failf("set policy {%v}: %v", p, err)
+	}
+}
+
+// canHold reports whether enough nodes have a disk of a type. An empty type matches every disk.
+func (f *faults) canHold(replicas uint32, diskType string) bool {
+	var nodes uint32
+	for _, s := range f.net.servers {
+		if slices.ContainsFunc(s.host.disks, func(d *disk) bool { return diskType == "" || d.diskType == diskType }) {
+			nodes++
+		}
+	}
+	return nodes >= replicas
+}
+
+// clonePolicy returns a policy for a clone to converge to, or nil if it inherits its source's.
+func (f *faults) clonePolicy() *metapb.Policy {
+	p := f.policy()
+	p.Replicas, p.DiskType = 1+f.rand.Uint32N(3), oneOf(f.rand, "", f.anyDisk().diskType)
+	if !f.cell.planned() || !f.canHold(p.Replicas, p.DiskType) || f.chance(60) {
+		return nil
+	}
+	return p
+}
+
+// anyDisk returns a random disk, and prefers those that hold the volume.
+func (f *faults) anyDisk() *disk {
+	if used := f.view().Copies(f.id); len(used) > 0 && f.chance(60) {
+		return f.net.disk(diskID(oneOf(f.rand, used...).DiskId))
+	}
+	return oneOf(f.rand, f.anyServer().host.disks...)
+}
+
+func (f *faults) registered(d *disk) bool { return f.view().Disk(d.id) != nil }
+
+// crowd keeps a disk above its high-water mark for a while.
+func (f *faults) crowd() {
+	d := f.anyDisk()
+	d.crowd()
+	f.after(f.between(time.Second, 20*time.Second), d.roomAgain)
+}
+
+const maxDisks = 4 // of a node
+
+func (f *faults) addDisk() {
+	if s := f.anyServer(); len(s.host.disks) < maxDisks {
+		s.addDisk(randomModel(f.rand))
+	}
+}
+
+// retire installs the successor of a disk that leaves for good, unless the node has no free bay.
+func (f *faults) retire(d *disk) bool {
+	if d.retired || !f.registered(d) || len(d.host.disks) == maxDisks {
+		return false
+	}
+	d.retired = true
+	d.host.server.addDisk(d.model)
+	return true
+}
+
+// swapDisk drains a disk for good.
+func (f *faults) swapDisk() {
+	if d := f.anyDisk(); f.retire(d) {
+		f.mark(metapb.MarkDisks_DRAINED, d)
+	}
+}
+
+// breakDisk restarts a server without one of its disks, which does not return when the faults stop.
+func (f *faults) breakDisk() {
+	d := f.weakDisk()
+	if !f.retire(d) {
+		return
+	}
+	f.tracef("disk %d: breaks", d.n)
+	d.broken = true
+	d.host.server.kill()
+	f.startAgain(d.host.server)
+	f.after(f.between(time.Second, 10*time.Second), func() { f.watchBroken(d) })
+}
+
+// watchBroken keeps a broken disk marked lost, as the leader does. If other faults have left no
+// other in-sync replica of some data, the operator repairs the disk.
+func (f *faults) watchBroken(d *disk) {
+	v := f.view()
+	for id := range volumesOf(v) {
+		for r := range v.Runs(id) {
+			in := inSync(v, id, r)
+			if slices.Contains(in, d.id.String()) && !slices.ContainsFunc(in, func(o string) bool { return !f.net.disk(diskID(o)).broken }) {
+				f.tracef("disk %d: is repaired", d.n)
+				d.broken = false
+				return
+			}
+		}
+	}
+	if !v.Disk(d.id).Lost {
+		f.mark(metapb.MarkDisks_LOST, d)
+	}
+	f.after(3*time.Second, func() { f.watchBroken(d) })
+}
+
+func (f *faults) cordonNode() {
+	s := f.anyServer()
+	f.cordon(s, true)
+	f.after(f.between(0, 10*time.Second), func() { f.cordon(s, false) })
+}
+
+func (f *faults) pauseMoves() {
+	f.setPaused(true)
+	f.after(f.between(0, 10*time.Second), func() { f.setPaused(false) })
+}
+
+// meddle suspends the planner and orders arbitrary moves, each of which replaces or cancels the
+// previous one. Safety must not depend on the plan.
+func (f *faults) meddle() {
+	lasts := f.between(0, min(5*time.Second, f.until-f.now))
+	f.cell.manualUntil = f.now + lasts
+	for range 1 + f.rand.IntN(4) {
+		f.after(f.between(0, lasts), func() {
+			of := f.sim
+			if len(f.made) > 0 && f.chance(30) {
+				of = oneOf(f.rand, f.made...)
+			}
+			of.order(f.arbitraryMove(of.id))
+		})
+	}
+}
+
+// arbitraryMove returns a move that is legal now, however useless, or nil.
+func (f *faults) arbitraryMove(id block.VolumeID) *metapb.Move {
+	runs := slices.Collect(f.view().Runs(id))
+	for try := 0; try < 5 && len(runs) > 0; try++ {
+		m := &metapb.Move{Reason: oneOf(f.rand, metapb.Move_REBUILD, metapb.Move_POLICY, metapb.Move_BALANCE), Urgent: f.chance(20)}
+		if f.chance(75) {
+			m.FromDisk = oneOf(f.rand, oneOf(f.rand, runs...).Disks...)
+		}
+		if to := oneOf(f.rand, f.view().Disks()...); m.FromDisk == "" || f.chance(75) {
+			m.ToDisk = to.Id
+		}
+		for _, i := range f.rand.Perm(len(runs)) {
+			if f.legal(m, runs[i]) && f.chance(70) {
+				m.Runs = append(m.Runs, runs[i].Index)
+			}
+		}
+		if len(m.Runs) > 0 {
+			return m
+		}
+	}
+	return nil
+}
+
+// legal reports whether a move leaves an extent group on one to three nodes, in as many racks as
+// before.
+func (f *faults) legal(m *metapb.Move, r *metapb.Run) bool {
+	if m.FromDisk != "" && !slices.Contains(r.Disks, m.FromDisk) || slices.Contains(r.Disks, m.ToDisk) {
+		return false
+	}
+	next := slices.DeleteFunc(append(slices.Clone(r.Disks), m.ToDisk), func(d string) bool { return d == "" || d == m.FromDisk })
+	hosts := map[*host]bool{}
+	for _, d := range next {
+		hosts[f.net.disk(diskID(d)).host] = true
+	}
+	return len(next) >= 1 && len(next) <= 3 && len(hosts) == len(next) && f.net.racks(next) >= min(f.net.racks(r.Disks), len(next))
+}

@@ -1,0 +1,193 @@
+package sim
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary"
+)
+
+// The invariants of moves and policy changes, checked at every command.
+
+// transfer identifies the moves of a volume between two disks. Either disk id may be empty.
+type transfer struct {
+	volume   block.VolumeID
+	from, to string
+}
+
+// order is what held when a transfer was ordered. A primary may finish an extent group after the
+// reason for its move has gone.
+type order struct {
+	first       time.Duration
+	mayLoseRack bool
+}
+
+// noteOrders records moves that are being proposed.
+func (n *network) noteOrders(v *metadata.View, p *metapb.PlanMoves) {
+	for _, vm := range p.Moves {
+		id, m := volumeID(vm.VolumeId), vm.Move
+		if m == nil {
+			n.tracef("leader: cancel the move of %q", v.Volume(id).GetName())
+			continue
+		}
+		n.tracef("leader: move %v of %q from %s to %s: %s, urgent %t",
+			m.Runs, v.Volume(id).GetName(), n.label(m.FromDisk), n.label(m.ToDisk), m.Reason, m.Urgent)
+		t := transfer{id, m.FromDisk, m.ToDisk}
+		o, known := n.orders[t]
+		if !known {
+			o.first = n.now
+		}
+		o.mayLoseRack = o.mayLoseRack || mayLoseRack(v, t)
+		n.orders[t] = o
+	}
+}
+
+// inheritOrders records that a clone takes over the move of its source.
+func (n *network) inheritOrders(source, clone block.VolumeID) {
+	for t, o := range n.orders {
+		if t.volume == source {
+			n.orders[transfer{clone, t.from, t.to}] = o
+		}
+	}
+}
+
+// label names a disk as the trace does.
+func (n *network) label(disk string) string {
+	if disk == "" {
+		return "nowhere"
+	}
+	return fmt.Sprint("disk ", n.disk(diskID(disk)).n)
+}
+
+// mayLoseRack reports whether the policy needs only one rack, or the operator forces data off a
+// disk although too few racks remain.
+func mayLoseRack(v *metadata.View, t transfer) bool {
+	p := v.Volume(t.volume).Wanted()
+	if p.GetSpread() != metapb.Policy_RACK || p.Replicas == 1 {
+		return true
+	}
+	racks := map[string]bool{}
+	for _, d := range v.Disks() {
+		if d.Node != "" && !d.Drained && placement.OfType(d, p) {
+			racks[v.Node(d.Node).Rack] = true
+		}
+	}
+	return t.from != "" && v.Disk(diskID(t.from)).Drained && len(racks) < int(p.Replicas)
+}
+
+// racks counts the racks of some disks.
+func (n *network) racks(disks []string) int {
+	racks := map[string]bool{}
+	for _, id := range disks {
+		racks[n.disk(diskID(id)).host.server.rack] = true
+	}
+	return len(racks)
+}
+
+// inSync returns the disks of an extent group whose replicas are marked in.
+func inSync(v *metadata.View, id block.VolumeID, run *metapb.Run) (disks []string) {
+	for _, m := range v.Members(id) {
+		if m.State == metapb.Member_IN && slices.Contains(run.Disks, m.DiskId) {
+			disks = append(disks, m.DiskId)
+		}
+	}
+	return disks
+}
+
+// onlyIn returns the first disk of a that b lacks, or "".
+func onlyIn(a, b *metapb.Run) string {
+	for _, d := range a.Disks {
+		if !slices.Contains(b.Disks, d) {
+			return d
+		}
+	}
+	return ""
+}
+
+// judgeMoves checks every extent group whose disks a command changed.
+func (n *network) judgeMoves(before, after *metadata.View) error {
+	for id, vol := range volumesOf(before) {
+		if vol.GetSource().GetPending() || after.Volume(id) == nil {
+			continue
+		}
+		for was := range before.Runs(id) {
+			is := after.Run(id, block.RunIndex(was.Index))
+			if slices.Equal(was.Disks, is.Disks) {
+				continue
+			}
+			t, judge := transfer{id, onlyIn(was, is), onlyIn(is, was)}, n.judgeMove
+			if t.to == "" {
+				judge = n.judgeDrop
+			}
+			if err := judge(before, after, t, was, is); err != nil {
+				return fmt.Errorf("extent group %d of %q moved from %s to %s: %w", was.Index, vol.Name, n.label(t.from), n.label(t.to), err)
+			}
+			n.countMove(before, t)
+		}
+	}
+	return nil
+}
+
+func (n *network) judgeMove(before, after *metadata.View, t transfer, was, is *metapb.Run) error {
+	if had, has := len(inSync(before, t.volume, was)), len(inSync(after, t.volume, is)); has < had {
+		return fmt.Errorf("%d of %d in-sync replicas are left", has, had)
+	}
+	return n.judgeRacks(before, t, was, is)
+}
+
+func (n *network) judgeRacks(v *metadata.View, t transfer, was, is *metapb.Run) error {
+	o, planned := n.orders[t]
+	had, has := n.racks(was.Disks), n.racks(is.Disks)
+	if planned && has < min(had, len(is.Disks)) && !o.mayLoseRack && !mayLoseRack(v, t) {
+		return fmt.Errorf("%d of %d racks are left", has, had)
+	}
+	return nil
+}
+
+// judgeDrop requires the wanted number of replicas in sync, each flushed since the drop was ordered.
+func (n *network) judgeDrop(before, after *metadata.View, t transfer, was, is *metapb.Run) error {
+	left := inSync(after, t.volume, is)
+	if want := int(after.Volume(t.volume).Wanted().Replicas); len(left) < want {
+		return fmt.Errorf("%d in-sync replicas are left, and the volume wants %d", len(left), want)
+	}
+	for _, id := range left {
+		if since, dirty := n.disk(diskID(id)).unsynced[t.volume]; dirty && since < n.orders[t].first {
+			return fmt.Errorf("%s has not synced a write made at %v", n.label(id), since)
+		}
+	}
+	return n.judgeRacks(before, t, was, is)
+}
+
+// noteWrite and noteSync track the oldest client write that a replica has not synced.
+func (v *volume) noteWrite(m primary.Member, err error) {
+	d := memberOf(m).disk
+	if _, dirty := d.unsynced[v.id]; err == nil && !dirty {
+		d.unsynced[v.id] = v.now
+	}
+}
+
+func (v *volume) noteSync(m primary.Member, err error) {
+	if err == nil {
+		delete(memberOf(m).disk.unsynced, v.id)
+	}
+}
+
+// judgeWriteThrough fails if the cache epoch rises while write-through is in effect. The write
+// history excuses a lost write only after such a rise, so every acknowledged write must survive.
+func judgeWriteThrough(before, after *metadata.View) error {
+	for id, vol := range volumesOf(before) {
+		if isWriteThrough(vol) && after.Volume(id).GetCacheEpoch() > vol.CacheEpoch {
+			return fmt.Errorf("the cache epoch of write-through volume %q rose", vol.Name)
+		}
+	}
+	return nil
+}
+
+func isWriteThrough(v *metapb.Volume) bool {
+	return v.GetPolicy().GetDurability() == metapb.Policy_WRITE_THROUGH
+}
