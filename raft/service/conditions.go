@@ -9,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -18,11 +19,13 @@ func condition(severity metapb.Condition_Severity, object, problem, remedy strin
 
 // conditions lists the cluster's problems: nodes, disks, the nodes' own reports, then volumes.
 func (s *Service) conditions(v *metadata.View, disks []*metapb.Disk) []*metapb.Condition {
+	p, _ := s.currentPlan(v)
 	list := s.nodeConditions(v)
 	list = append(list, diskConditions(disks)...)
-	list = append(list, s.leavingConditions(v, disks)...)
+	list = append(list, s.leavingConditions(v, p, disks)...)
 	list = append(list, s.nodes.complaints(v)...)
-	list = append(list, s.degraded(v)...)
+	list = append(list, s.degraded(v, p)...)
+	list = append(list, planConditions(v, p)...)
 	return append(list, s.slowCuts(v)...)
 }
 
@@ -30,14 +33,14 @@ func (s *Service) conditions(v *metadata.View, disks []*metapb.Disk) []*metapb.C
 const degradedNamed = 20
 
 // degraded are the volumes that have replicas which are out or unreachable.
-func (s *Service) degraded(v *metadata.View) (list []*metapb.Condition) {
+func (s *Service) degraded(v *metadata.View, p *plan) (list []*metapb.Condition) {
 	more := 0
 	for vol := range s.degradedVolumes(v) {
 		if len(list) == degradedNamed {
 			more++
 			continue
 		}
-		list = append(list, s.degradation(v, vol)...)
+		list = append(list, s.degradation(v, p, vol)...)
 	}
 	if more > 0 {
 		list = append(list, condition(metapb.Condition_WARNING, "cluster",
@@ -54,7 +57,7 @@ func moreVolumes(n int) string {
 }
 
 // degradation says which disks of a volume are out, as one condition, if any is.
-func (s *Service) degradation(v *metadata.View, vol *metapb.Volume) []*metapb.Condition {
+func (s *Service) degradation(v *metadata.View, p *plan, vol *metapb.Volume) []*metapb.Condition {
 	id, err := metapb.ParseVolumeID("volume id", vol.GetId())
 	if err != nil {
 		return nil
@@ -72,7 +75,7 @@ func (s *Service) degradation(v *metadata.View, vol *metapb.Volume) []*metapb.Co
 		}
 		out = append(out, where)
 		if obstacle == "" {
-			obstacle = s.recoveryObstacle(v, id, m)
+			obstacle = s.recoveryObstacle(v, p, id, m)
 		}
 		moves = moves && m.GetLeaving()
 		if !s.nodes.up(node) {
@@ -102,12 +105,14 @@ func (s *Service) degradation(v *metadata.View, vol *metapb.Volume) []*metapb.Co
 
 // recoveryObstacle says what keeps a replica that is out from being rebuilt, or from resyncing on a
 // node that is up; empty: nothing that the leader knows of.
-func (s *Service) recoveryObstacle(v *metadata.View, id block.VolumeID, m *metapb.Member) string {
+func (s *Service) recoveryObstacle(v *metadata.View, p *plan, id block.VolumeID, m *metapb.Member) string {
 	switch d := diskOf(v, m.GetDiskId()); {
 	case m.GetLeaving():
-		return s.hindrance(s.nodes.cell(v), v, id, d.GetId())
+		return s.hindrance(v, p, id, d.GetId())
 	case s.nodes.up(d.GetNode()) && s.nodes.failed(v, d.GetId()):
 		return fmt.Sprintf("The replica cannot resync, because its disk has failed: repair it, or rebuild elsewhere with `gabion disk drain %s`.", d.GetId())
+	case s.nodes.up(d.GetNode()) && m.GetFull():
+		return "Its disk is short of space. The replica resyncs when the disk has room, or moves when another disk can take it. " + spaceRemedy
 	}
 	return ""
 }
@@ -140,7 +145,7 @@ func (s *Service) nodeConditions(v *metadata.View) (list []*metapb.Condition) {
 			"Upgrade them, or create volumes with --replicas 1."))
 	case len(serving) == 0:
 		list = append(list, condition(metapb.Condition_ERROR, "cluster",
-			"No disk is registered, so no volume can be created.", "Start a server with --disk DIR."))
+			"No disk is registered, so no volume can be created.", "Start a server with --disk DIR, or run `gabion disk add NODE PATH`."))
 	case len(serving) < want:
 		list = append(list, condition(metapb.Condition_WARNING, "cluster",
 			fmt.Sprintf("New volumes get %d replicas by default, but only %s disks.", want, nodesHave(len(serving))),
@@ -165,24 +170,25 @@ func (s *Service) silence(node string) string {
 	return s.config.Clock().Sub(at).Round(time.Second).String()
 }
 
+const spaceRemedy = "To make room, add a disk (`gabion disk add NODE PATH`), delete or trim volumes, or grow the file system."
+
 func diskConditions(disks []*metapb.Disk) (list []*metapb.Condition) {
 	for _, d := range disks {
 		object := "disk " + d.GetId()
-		switch d.GetState() {
-		case metapb.Disk_FAILED:
+		switch {
+		case d.GetRemoved():
+		case d.GetState() == metapb.Disk_FAILED:
 			list = append(list, condition(metapb.Condition_ERROR, object,
 				fmt.Sprintf("Disk %s failed: %s.", d.GetId(), cmp.Or(d.GetProblem(), "no reason was given")),
-				"Check the kernel log and the mount. The server reopens the disk automatically once it works."))
-		case metapb.Disk_FULL:
+				fmt.Sprintf("Check the kernel log and the mount. The server reopens the disk automatically once it works. If it is broken, see `gabion disk replace %s`.", d.GetId())))
+		case d.GetState() == metapb.Disk_FULL:
 			list = append(list, condition(metapb.Condition_ERROR, object,
 				fmt.Sprintf("Disk %s is full.", d.GetId()),
-				"Delete or trim volumes, or grow the file system. Blocked writes then resume automatically."))
-		case metapb.Disk_ONLINE:
-			if left := d.GetAvailable(); left < d.GetCapacity()/10 {
-				list = append(list, condition(metapb.Condition_WARNING, object,
-					fmt.Sprintf("Disk %s is nearly full: %s of %s is free.", d.GetId(), block.FormatSize(left), block.FormatSize(d.GetCapacity())),
-					"Delete or trim volumes, or grow the file system, before writes run out of space."))
-			}
+				spaceRemedy+" Blocked writes then resume automatically."))
+		case placement.AboveHighWater(d):
+			list = append(list, condition(metapb.Condition_WARNING, object,
+				fmt.Sprintf("Disk %s is nearly full: %s of %s is free.", d.GetId(), block.FormatSize(d.GetAvailable()), block.FormatSize(d.GetCapacity())),
+				"`gabion rebalance` shows whether data is moving to other disks. "+spaceRemedy))
 		}
 	}
 	return list
@@ -206,8 +212,10 @@ func (s *Service) volumeConditions(v *metadata.View, vol *metapb.Volume, id bloc
 		}
 	}
 	list = append(list, s.memberConditions(v, id, grant.GetNode())...)
-	list = append(list, s.moving(v, vol, id)...)
-	list = append(list, s.degradation(v, vol)...)
+	p, _ := s.currentPlan(v)
+	list = append(list, policyConditions(v, p, id)...)
+	list = append(list, s.moving(v, p, vol, id)...)
+	list = append(list, s.degradation(v, p, vol)...)
 	list = append(list, slices.DeleteFunc(s.nodes.complaints(v), func(c *metapb.Condition) bool { return c.GetObject() != object })...)
 	for _, a := range v.Attachments(id) {
 		if a.GetRevoking() {

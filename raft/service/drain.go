@@ -34,6 +34,7 @@ func (s *Service) Drain(ctx context.Context, in *metapb.DrainRequest) (*metapb.D
 			return nil, err
 		}
 	}
+	s.movement.wake()
 	v = s.machine.View()
 	marked := slices.DeleteFunc(s.nodes.disks(v), func(d *metapb.Disk) bool { return !slices.Contains(disks, d.GetId()) })
 	return &metapb.DrainResponse{Disks: s.shownDisks(v, marked)}, nil
@@ -61,24 +62,29 @@ func toDrain(v *metadata.View, in *metapb.DrainRequest) (ids []string, err error
 }
 
 // mayDrain refuses a drain that could never finish: a volume on these disks has more replicas than
-// nodes with disks would remain, or needs a larger file than those can hold. It ignores free space
-// and node liveness, which can change.
+// nodes with disks of its type would remain, or needs a larger file than those can hold. It ignores
+// free space and node liveness, which can change.
 func mayDrain(v *metadata.View, disks []string) error {
 	leaves := func(d *metapb.Disk) bool { return slices.Contains(disks, d.GetId()) }
-	left := placement.Cell{Nodes: v.Nodes(), Disks: slices.DeleteFunc(v.Disks(), leaves)}
+	nodes, remaining := v.Nodes(), slices.DeleteFunc(v.Disks(), leaves)
 	for disk, content := range v.Contents(func(d *metapb.Disk) bool { return leaves(d) && !d.GetDrained() }) {
 		for _, id := range content.Volumes {
 			vol, rack, where := v.Volume(id), "", ""
-			if vol.GetPolicy().GetAccess() == metapb.Policy_SAME_RACK {
+			if vol.Wanted().GetAccess() == metapb.Policy_SAME_RACK {
 				rack = v.RackOf(id)
 				where = fmt.Sprintf(" in rack %q", rack)
 			}
-			if n := left.Equipped(rack); n < int(vol.GetPolicy().GetReplicas()) {
+			left := placement.Cell{Nodes: nodes, Disks: remaining}
+			if diskType := vol.Wanted().GetDiskType(); diskType != "" {
+				left.Disks = slices.DeleteFunc(slices.Clone(remaining), func(d *metapb.Disk) bool { return !placement.OfType(d, vol.Wanted()) })
+				where = fmt.Sprintf(" of type %q%s", diskType, where)
+			}
+			if n := left.Equipped(rack); n < int(vol.Wanted().GetReplicas()) {
 				return fmt.Errorf("%w: volume %q needs %s with a usable disk%s (one per replica), but this drain would leave %d: add a node with a disk%s first",
-					block.ErrPrecondition, vol.GetName(), count(int(vol.GetPolicy().GetReplicas()), "node"), where, n, where)
+					block.ErrPrecondition, vol.GetName(), count(int(vol.Wanted().GetReplicas()), "node"), where, n, where)
 			}
 			size := fileSizeFor(v, lastRunOn(v, id, disk).GetIndex(), vol.GetWantedSize())
-			if left.CheckFileSize(vol.GetPolicy(), rack, size) != nil {
+			if left.CheckFileSize(vol.Wanted(), rack, size) != nil {
 				return fmt.Errorf("%w: volume %q needs a file of %s, and too few of the remaining disks%s have a file system that can hold one: add a disk with XFS first",
 					block.ErrPrecondition, vol.GetName(), block.FormatSize(size), where)
 			}
@@ -88,8 +94,8 @@ func mayDrain(v *metadata.View, disks []string) error {
 }
 
 // leavingConditions reports the progress of draining and lost disks, and any obstacles.
-func (s *Service) leavingConditions(v *metadata.View, disks []*metapb.Disk) (list []*metapb.Condition) {
-	contents, cell, more := v.Contents(placement.Leaves), s.nodes.cell(v), 0
+func (s *Service) leavingConditions(v *metadata.View, p *plan, disks []*metapb.Disk) (list []*metapb.Condition) {
+	contents, more := v.Contents(placement.Leaves), 0
 	for _, d := range disks {
 		left := contents[d.GetId()]
 		switch {
@@ -97,7 +103,7 @@ func (s *Service) leavingConditions(v *metadata.View, disks []*metapb.Disk) (lis
 		case len(list) == leavingNamed:
 			more++
 		default:
-			list = append(list, s.leavingCondition(cell, v, d, left))
+			list = append(list, s.leavingCondition(v, p, d, left))
 		}
 	}
 	if more > 0 {
@@ -110,7 +116,7 @@ func (s *Service) leavingConditions(v *metadata.View, disks []*metapb.Disk) (lis
 // leavingNamed bounds the leaving disks in a status; a long rack outage affects all of its disks.
 const leavingNamed = 20
 
-func (s *Service) leavingCondition(c placement.Cell, v *metadata.View, d *metapb.Disk, left metadata.Content) *metapb.Condition {
+func (s *Service) leavingCondition(v *metadata.View, p *plan, d *metapb.Disk, left metadata.Content) *metapb.Condition {
 	object, what := "disk "+d.GetId(), "Disk "+d.GetId()+" "+whyLeaves(d, left.Runs == 0)
 	if left.Runs == 0 {
 		return condition(metapb.Condition_WARNING, object, what+" and holds no volume data: it can be removed.", removal(d))
@@ -119,8 +125,11 @@ func (s *Service) leavingCondition(c placement.Cell, v *metadata.View, d *metapb
 	if d.GetDrained() {
 		remedy += " Do not remove the disk yet."
 	}
-	for _, id := range left.Volumes[:min(len(left.Volumes), hindrancesSought)] {
-		if in := s.hindrance(c, v, id, d.GetId()); in != "" {
+	for i, id := range left.Volumes {
+		if i >= hindrancesSought && p.obstacle(v, id, d.GetId()) == "" {
+			continue
+		}
+		if in := s.hindrance(v, p, id, d.GetId()); in != "" {
 			remedy = in
 			break
 		}
@@ -129,14 +138,16 @@ func (s *Service) leavingCondition(c placement.Cell, v *metadata.View, d *metapb
 		fmt.Sprintf("%s and still holds %s of %s.", what, count(int(left.Runs), "extent group"), count(len(left.Volumes), "volume")), remedy)
 }
 
-// hindrancesSought is how many of a disk's volumes are checked for obstacles, which are usually the
-// same for all.
+// hindrancesSought is how many of a disk's volumes are checked for obstacles that the plan does not
+// list. They are usually the same for all.
 const hindrancesSought = 3
 
 // whyLeaves describes a leaving disk. It says "drained" only of an empty one, because an operator
 // may pull the disk on reading that.
 func whyLeaves(d *metapb.Disk, empty bool) string {
 	switch {
+	case d.GetRemoved():
+		return "was removed"
 	case d.GetDrained() && empty:
 		return "is drained"
 	case d.GetDrained():
@@ -147,27 +158,30 @@ func whyLeaves(d *metapb.Disk, empty bool) string {
 
 // removal is the remedy for a leaving disk that is empty.
 func removal(d *metapb.Disk) string {
-	remedy := fmt.Sprintf("Restart the server of node %s without it. If the node's other disks are not needed either, stop the server and run `gabion node remove %s`.", d.GetNode(), d.GetNode())
+	remedy := fmt.Sprintf("Run `gabion disk remove %s`. If the node's other disks are not needed either, stop the server and run `gabion node remove %s`.", d.GetId(), d.GetNode())
 	if d.GetDrained() {
 		remedy += fmt.Sprintf(" To use it again: `gabion disk drain %s --undo`.", d.GetId())
 	}
 	return remedy
 }
 
-// hindrance is why a volume cannot be moved off a disk now, empty if it can. It tries the first run,
-// which needs the most space, and the last, which needs the largest file.
-func (s *Service) hindrance(c placement.Cell, v *metadata.View, id block.VolumeID, disk string) string {
+// hindrance is why a volume cannot be moved off a disk now, empty if it can. Without the planner
+// it tries the first run, which needs the most space, and the last, which needs the largest file.
+func (s *Service) hindrance(v *metadata.View, p *plan, id block.VolumeID, disk string) string {
 	name := v.Volume(id).GetName()
 	if s.blocked(v, id) {
 		return fmt.Sprintf("Volume %s cannot move: part of it has no reachable in-sync replica to copy from. "+
 			"Bring one back; if none will return, see `gabion volume declare-lost %s`, or delete the volume.", name, id)
+	}
+	if plansMoves(v) {
+		return p.obstacle(v, id, disk)
 	}
 	for run := range v.Runs(id) {
 		if !slices.Contains(run.GetDisks(), disk) {
 			continue
 		}
 		for _, r := range []*metapb.Run{run, lastRunOn(v, id, disk)} {
-			if _, err := replaceDisk(c, v, id, r); err != nil {
+			if _, err := replaceDisk(s.nodes.cell(v), v, id, r); err != nil {
 				return fmt.Sprintf("Volume %s cannot move: %s.", name, strings.TrimPrefix(err.Error(), block.ErrNoSpace.Error()+": "))
 			}
 		}
@@ -177,13 +191,13 @@ func (s *Service) hindrance(c placement.Cell, v *metadata.View, id block.VolumeI
 }
 
 // moving reports a volume's draining and lost disks, and any obstacles.
-func (s *Service) moving(v *metadata.View, vol *metapb.Volume, id block.VolumeID) (list []*metapb.Condition) {
+func (s *Service) moving(v *metadata.View, p *plan, vol *metapb.Volume, id block.VolumeID) (list []*metapb.Condition) {
 	for _, m := range v.Copies(id) {
 		if !m.GetLeaving() {
 			continue
 		}
 		d := diskOf(v, m.GetDiskId())
-		remedy := s.hindrance(s.nodes.cell(v), v, id, d.GetId())
+		remedy := s.hindrance(v, p, id, d.GetId())
 		if remedy == "" {
 			remedy = "The data moves automatically."
 		}

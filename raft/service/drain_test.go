@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -44,6 +45,7 @@ func (w *world) status() []*metapb.Condition {
 // replace migrates an extent group off a leaving disk, as the primary does.
 func (p *primary) replace(run uint32) ([]string, error) {
 	p.w.t.Helper()
+	p.w.plan()
 	next, err := p.w.ReplaceDisk(p.w.t.Context(), &metapb.ReplaceDiskRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, Run: run})
 	if err != nil {
 		return nil, err
@@ -68,6 +70,7 @@ func TestDrain(t *testing.T) {
 	if got := w.drain(&metapb.DrainRequest{Node: "n3"}); len(got) != 1 || got[0].Id != d[2].Id || !got[0].Drained || got[0].Runs != 1 {
 		t.Fatalf("drained: %v", got)
 	}
+	w.plan()
 	before := w.index()
 	d[2].Available -= 1 << 20
 	w.beat(d[2]) // what a node reports says nothing of it
@@ -83,10 +86,13 @@ func TestDrain(t *testing.T) {
 
 	d[3].State, d[3].Available = metapb.Disk_FULL, 0
 	w.beat(d[3])
-	if _, err := p.replace(0); !errors.Is(err, block.ErrNoSpace) || !strings.Contains(err.Error(), "add disks to node n4") {
-		t.Fatalf("there is no place: %v", err)
+	if disks, err := p.replace(0); err != nil || disks[2] != d[2].Id {
+		t.Fatalf("moved to %v although no disk has room: %v", disks, err)
 	}
 	says(t, w.status(), "disk "+d[2].Id, "Volume v cannot move: no disk in a rack", "add disks to node n4")
+	if r := w.rebalance(); r.Blocked != 1 || r.Obstacles[0].DiskId != d[2].Id || !strings.Contains(r.Obstacles[0].Remedy, "node n4") {
+		t.Errorf("obstacles: %v", r)
+	}
 	d[3].State, d[3].Available = metapb.Disk_ONLINE, d[3].Capacity
 	w.beat(d[3])
 	if disks, err := p.replace(0); err != nil || !slices.Equal(disks, []string{d[0].Id, d[1].Id, d[3].Id}) {
@@ -143,6 +149,7 @@ func TestDrainRefused(t *testing.T) {
 	if got := w.drain(&metapb.DrainRequest{Disk: d[1].Id}); len(got) != 1 || !got[0].Drained {
 		t.Errorf("drained: %v", got)
 	}
+	w.plan()
 	before := w.index()
 	w.drain(&metapb.DrainRequest{Disk: d[1].Id})
 	if w.index() != before {
@@ -154,5 +161,49 @@ func TestDrainRefused(t *testing.T) {
 	w.register("n8")
 	if got := w.drain(&metapb.DrainRequest{Node: "n8"}); len(got) != 0 {
 		t.Errorf("a node without disks: %v", got)
+	}
+}
+
+func TestDrainNeedsADiskOfTheType(t *testing.T) {
+	w, d := cellOf(t, 2)
+	makeFast := func(d *metapb.Disk) {
+		if _, err := w.SetDisk(t.Context(), &metapb.SetDiskRequest{Disk: d.Id, Type: "fast"}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	makeFast(d[0])
+	v, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "v", Size: gib, Policy: &metapb.Policy{DiskType: "fast"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	w.serve(v.Id, "n1", d[0]).commit(d[0])
+	if _, err := w.Drain(t.Context(), &metapb.DrainRequest{Node: "n1"}); !errors.Is(err, block.ErrPrecondition) || !strings.Contains(err.Error(), `of type "fast"`) {
+		t.Errorf("draining the only disk of a type: %v", err)
+	}
+	makeFast(d[1])
+	w.drain(&metapb.DrainRequest{Node: "n1"})
+}
+
+// While an older server is registered there are no plans, and ReplaceDisk chooses the target.
+func TestDrainDuringAnUpgrade(t *testing.T) {
+	w, old := newWorld(t), node("old")
+	old.FeatureLevel = metadata.LevelPlanner - 1
+	if _, err := w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: old}); err != nil {
+		t.Fatal(err)
+	}
+	from, to := disk(1, 100*gib), disk(2, 100*gib)
+	to.State = metapb.Disk_FULL
+	w.beat(from, to)
+	p := w.serve(w.create("v", gib).Id, "n1", from)
+	p.commit(from)
+	w.drain(&metapb.DrainRequest{Node: "n1"})
+	if _, err := p.replace(0); !errors.Is(err, block.ErrNoSpace) {
+		t.Errorf("no disk has room: %v", err)
+	}
+	says(t, w.status(), "disk "+from.Id, "Volume v cannot move: no disk", "add disks to node n2")
+	to.State = metapb.Disk_ONLINE
+	w.beat(to)
+	if disks, err := p.replace(0); err != nil || disks[0] != to.Id {
+		t.Errorf("moved to %v, %v", disks, err)
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
-	"slices"
 
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -66,48 +65,6 @@ func (s *Service) granted(ctx context.Context, volume string, g uint64) (v *meta
 	return v, vol, id, nil
 }
 
-const maxRuns = 256
-
-// PlaceRuns implements the API. An extent group that is already allocated keeps its placement.
-func (s *Service) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest) (*metapb.PlaceRunsResponse, error) {
-	if n := len(in.GetRuns()); n == 0 || n > maxRuns {
-		return nil, fmt.Errorf("%w: %d extent groups were requested; one call can place 1 to %d", block.ErrInvalid, n, maxRuns)
-	}
-	v, vol, id, err := s.granted(ctx, in.GetVolumeId(), in.GetGeneration())
-	if err != nil {
-		return nil, err
-	}
-	out, q := &metapb.PlaceRunsResponse{}, placing(v, id, v.Cluster().GetExtentSize())
-	for _, r := range in.GetRuns() {
-		if int64(r) >= v.Geometry().Runs(vol.GetWantedSize()) {
-			return nil, fmt.Errorf("%w: volume %q of %d bytes has no extent group %d", block.ErrInvalid, vol.GetName(), vol.GetWantedSize(), r)
-		}
-		if allocated := v.Run(id, block.RunIndex(r)); allocated != nil {
-			out.Runs = append(out.Runs, allocated)
-			continue
-		}
-		q.Runs = append(q.Runs, block.RunIndex(r))
-		q.FileSize = max(q.FileSize, fileSizeFor(v, r, vol.GetWantedSize()))
-	}
-	if len(q.Runs) > 0 {
-		placed, err := withinMemberLimit(s.placesFor(v, v.Grant(id).GetNode()), q.Members).Place(q)
-		if err != nil {
-			return nil, fmt.Errorf("volume %q: %w", vol.GetName(), err)
-		}
-		out.Runs = append(out.Runs, placed...)
-	}
-	return out, nil
-}
-
-// placing builds a placement request for disks that each have room for the given bytes.
-func placing(v *metadata.View, id block.VolumeID, bytes int64) placement.Request {
-	grant := v.Grant(id)
-	return placement.Request{
-		Volume: id, Policy: v.Volume(id).GetPolicy(), ExtentSize: bytes, Near: grant.GetNode(), Rack: v.RackOf(id),
-		Members: v.Members(id), Generation: grant.GetGeneration(),
-	}
-}
-
 // ReplaceDisk implements the API.
 func (s *Service) ReplaceDisk(ctx context.Context, in *metapb.ReplaceDiskRequest) (*metapb.Run, error) {
 	v, vol, id, err := s.granted(ctx, in.GetVolumeId(), in.GetGeneration())
@@ -118,6 +75,14 @@ func (s *Service) ReplaceDisk(ctx context.Context, in *metapb.ReplaceDiskRequest
 	if run == nil {
 		return nil, fmt.Errorf("%w: extent group %d of volume %q is not allocated", block.ErrPrecondition, in.GetRun(), vol.GetName())
 	}
+	if plansMoves(v) {
+		next := v.NextPlacement(id, block.RunIndex(in.GetRun()))
+		if next == nil {
+			return run, nil
+		}
+		s.movement.attempted(replicaID{id, v.Move(id).GetToDisk()})
+		return next, nil
+	}
 	next, err := replaceDisk(s.nodes.cell(v), v, id, run)
 	if err != nil {
 		return nil, fmt.Errorf("volume %q: %w", vol.GetName(), err)
@@ -126,7 +91,7 @@ func (s *Service) ReplaceDisk(ctx context.Context, in *metapb.ReplaceDiskRequest
 }
 
 // replaceDisk returns an extent group's placement with one drained or lost disk replaced by a disk
-// that has room for the whole group.
+// that has room for the whole group. It stands in for the planner during a rolling upgrade.
 func replaceDisk(c placement.Cell, v *metadata.View, id block.VolumeID, run *metapb.Run) (*metapb.Run, error) {
 	whole := v.Cluster().GetExtentSize() * block.ExtentsPerRun
 	left := v.Volume(id).GetWantedSize() - int64(run.GetIndex())*whole // the last one may be short
@@ -134,19 +99,6 @@ func replaceDisk(c placement.Cell, v *metadata.View, id block.VolumeID, run *met
 	q.Salt, q.FileSize = rand.Uint64(), fileSizeFor(v, run.GetIndex(), v.Volume(id).GetWantedSize())
 	return withinMemberLimit(c, q.Members).ReplaceDisk(q, run)
 }
-
-// placesFor returns the part of the cluster that a primary on the node can reach.
-func (s *Service) placesFor(v *metadata.View, node string) placement.Cell {
-	cell := s.nodes.cell(v)
-	if localOnly(v) {
-		cell.Disks = slices.DeleteFunc(cell.Disks, func(d *metapb.Disk) bool { return d.GetNode() != node })
-	}
-	return cell
-}
-
-// localOnly reports whether the cluster has servers below LevelCopies. They reach only their own
-// disks, so until they are upgraded every volume has one replica, on its primary's node.
-func localOnly(v *metadata.View) bool { return v.Level() < metadata.LevelCopies }
 
 // Propose implements the API.
 func (s *Service) Propose(ctx context.Context, in *metapb.ProposeRequest) (*metapb.ProposeResponse, error) {
@@ -158,7 +110,13 @@ func (s *Service) Propose(ctx context.Context, in *metapb.ProposeRequest) (*meta
 	if err != nil {
 		return nil, err
 	}
-	if leave := f.GetLeave(); leave != nil {
+	switch leave := f.GetLeave(); {
+	case leave.GetFull():
+		if err := s.checkFullLeave(v, f.GetFence(), leave.GetDiskId()); err != nil {
+			return nil, err
+		}
+		leave.Least = placement.MaxReplicas - 1
+	case leave != nil:
 		leave.Least = s.least(v, f.GetFence().GetVolumeId(), leave)
 	}
 	r, index, err := s.commit(ctx, &metapb.Command{Kind: &metapb.Command_Fenced{Fenced: f}})
@@ -169,7 +127,23 @@ func (s *Service) Propose(ctx context.Context, in *metapb.ProposeRequest) (*meta
 	if err != nil {
 		return nil, err
 	}
+	s.trackMove(v, f)
 	return &metapb.ProposeResponse{Index: index, Version: vol.GetVersion()}, nil
+}
+
+// trackMove records the progress that a committed command made on its volume's move, if any. The
+// end of a move makes way for the next.
+func (s *Service) trackMove(before *metadata.View, f *metapb.FencedCommand) {
+	_, id, err := findID(before, f.GetFence().GetVolumeId())
+	if err != nil || before.Move(id) == nil {
+		return
+	}
+	if f.GetMoveRun() != nil {
+		s.movement.copied(replicaID{id, before.Move(id).GetToDisk()})
+	}
+	if s.machine.View().Move(id) == nil {
+		s.movement.wake()
+	}
 }
 
 // least returns how many replicas must stay in sync when one is marked out. To a partitioned

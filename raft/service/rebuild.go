@@ -44,6 +44,7 @@ func (s *Service) care() {
 		if state, _ := s.consensus.Leadership(); state.Leads {
 			s.beginTerm()
 			c.round(state.Term)
+			s.growth.refresh(s.machine.View(), s.nodes.usage.of)
 		}
 	}
 }
@@ -117,22 +118,32 @@ func (c *caretaker) trackOutages(v *metadata.View, term uint64, passed time.Dura
 // running primary opens such volumes by itself.
 func (c *caretaker) replacePrimaries(ctx context.Context, v *metadata.View) {
 	tried := 0
+	for id := range v.Moves() { // these come first, because other moves queue behind them
+		if tried < grantsAtOnce && !c.nodes.lately(v.Grant(id).GetNode()) && c.replacePrimary(ctx, v, id) {
+			tried++
+		}
+	}
 	for id := range v.Unsettled() {
-		holder := v.Grant(id).GetNode()
-		if id.Compare(c.behind.UUID) <= 0 || c.nodes.lately(holder) {
+		if id.Compare(c.behind.UUID) <= 0 || v.Move(id) != nil || c.nodes.lately(v.Grant(id).GetNode()) {
 			continue
 		}
 		if tried == grantsAtOnce {
 			return
 		}
 		tried, c.behind = tried+1, id
-		next, err := c.next(v, id, "", c.nodes.up)
-		if err == nil {
-			err = c.grant(ctx, grantTo(next, id, fmt.Sprintf("its data must move to other disks and node %q does not answer", holder)))
-		}
-		if err != nil {
-			c.log.Debug("no node can replace the unreachable primary to move the volume's data", "volume_id", id, "node", holder, "err", err)
-		}
+		c.replacePrimary(ctx, v, id)
 	}
 	c.behind = block.VolumeID{}
+}
+
+func (c *caretaker) replacePrimary(ctx context.Context, v *metadata.View, id block.VolumeID) (replaced bool) {
+	holder := v.Grant(id).GetNode()
+	next, err := c.next(v, id, "", c.nodes.up)
+	if err == nil {
+		err = c.grant(ctx, grantTo(next, id, fmt.Sprintf("its data must move to other disks and node %q does not answer", holder)))
+	}
+	if err != nil {
+		c.log.Debug("no node can replace the unreachable primary to move the volume's data", "volume_id", id, "node", holder, "err", err)
+	}
+	return err == nil
 }

@@ -62,6 +62,8 @@ type Service struct {
 	consensus *consensus.Node
 	machine   *Machine
 	nodes     *nodes
+	movement  *movement
+	growth    growth
 	events    *limiter
 	copying   copying
 	forward   *forwarder
@@ -87,12 +89,14 @@ func New(c Config) *Service {
 	s := &Service{
 		config: c, log: c.Log.With("component", "metadata"), consensus: c.Consensus, machine: c.Machine,
 		nodes: newNodes(c.DownAfter, c.Clock), events: newLimiter(), forward: newForwarder(), attaches: newUnderway(),
+		movement: newMovement(c.Clock),
 	}
 	s.server = s.newServer()
 	metapb.RegisterMetadataServer(s.server, s)
 	s.life, s.stop = context.WithCancel(context.Background())
 	s.wait.Go(s.lead)
 	s.wait.Go(s.care)
+	s.wait.Go(s.planLoop)
 	s.wait.Go(func() { s.consensus.Pilot(s.life, fleet{s}) })
 	return s
 }
@@ -169,11 +173,12 @@ func (s *Service) initialise() error {
 	return err
 }
 
-// beginTerm starts failure detection for the current term. It is idempotent, so readers call it too
-// instead of waiting for lead.
+// beginTerm starts failure detection and planning for the current term. It is idempotent, so
+// readers call it too instead of waiting for lead.
 func (s *Service) beginTerm() {
 	if state, _ := s.consensus.Leadership(); state.Leads {
 		s.nodes.begin(s.machine.View(), state.Term)
+		s.movement.begin(state.Term)
 	}
 }
 
