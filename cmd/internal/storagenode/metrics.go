@@ -72,6 +72,24 @@ func (s *Server) raftMetrics() daemon.Samples {
 	})
 }
 
+func (s *Server) rebalanceMetrics() daemon.Samples {
+	d := process.Descs{}.
+		Metric("rebalance_moves", "Planned moves by state: running, queued (or paused), blocked. Only the leader reports it.", "state").
+		Metric("rebalance_left_bytes", "Estimated bytes that running and queued moves have yet to copy.").
+		Metric("rebalance_paused", "1 if rebalancing is paused.")
+	return d.Collector(func(emit process.Emit) {
+		r := s.service.RebalanceTotals()
+		if r == nil {
+			return
+		}
+		for state, n := range map[string]int64{"running": r.GetRunning(), "queued": r.GetQueued(), "blocked": r.GetBlocked()} {
+			emit(d["rebalance_moves"], process.Gauge, float64(n), state)
+		}
+		emit(d["rebalance_left_bytes"], process.Gauge, float64(r.GetBytesLeft()))
+		emit(d["rebalance_paused"], process.Gauge, boolValue(r.GetSettings().GetPaused()))
+	})
+}
+
 func (s *Server) volumeMetrics() daemon.Samples {
 	d := process.Descs{}.
 		Metric("volume_info", "Always 1; maps a volume's id to its name.", "volume_id", "volume").
