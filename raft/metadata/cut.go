@@ -67,7 +67,7 @@ func sameAsSource(source *volume, c *metapb.CreateVolume) error {
 	return fmt.Errorf("%w: a clone shares the disks of its source, volume %q, so it must have %s", block.ErrInvalid, source.Name, differs)
 }
 
-// placementDifferences lists why a clone with a policy and a rack cannot stay on the volume's disks.
+// placementDifferences lists why a clone with this policy and rack cannot stay on v's disks.
 func (v *volume) placementDifferences(p *metapb.Policy, rack string) (differs differences) {
 	differs.addPolicy(v.Wanted().CloneConflicts(p))
 	differs.add("rack", cmp.Or(v.Rack, "any"), cmp.Or(rack, "any"))

@@ -214,7 +214,7 @@ func (v *View) tell(vol *volume) []*metapb.Member {
 	for i, m := range members {
 		d := v.diskOf(m)
 		leaving := placement.Leaves(d) && vol.lies(v.number(m.DiskId))
-		leftover := m.MovedGeneration > 0 && available(d)
+		leftover := m.MovedGeneration > 0 && inService(d)
 		full := filled(d) && v.planned()
 		if leaving || leftover || full {
 			members[i] = proto.CloneOf(m)
@@ -224,11 +224,8 @@ func (v *View) tell(vol *volume) []*metapb.Member {
 	return members
 }
 
-// available reports whether a disk works, as far as the replicated state knows.
-func available(d *metapb.Disk) bool { return d.GetState() != metapb.Disk_FAILED && !d.GetLost() }
-
 // filled reports whether a working disk is above its high-water mark.
-func filled(d *metapb.Disk) bool { return available(d) && placement.AboveHighWater(d) }
+func filled(d *metapb.Disk) bool { return inService(d) && placement.AboveHighWater(d) }
 
 // Copies returns a volume's replicas: the members that hold runs, sorted by disk id, with the
 // derived flags set.
@@ -249,7 +246,7 @@ func (v *View) Unsettled() iter.Seq[block.VolumeID] {
 		for id, vol := range entries(v.volumes) {
 			unopened := vol.grant != nil && !vol.grant.Opened
 			wanting := func(m *metapb.Member) bool {
-				return m.Leaving || m.Leftover || v.behind(vol, m) && (unopened || planned && available(v.diskOf(m)))
+				return m.Leaving || m.Leftover || v.behind(vol, m) && (unopened || planned && inService(v.diskOf(m)))
 			}
 			busy := v.activeMove(vol) != nil || vol.awaitsWriteThrough() || slices.ContainsFunc(v.tell(vol), wanting)
 			if busy && !yield(id) {
