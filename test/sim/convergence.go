@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -61,6 +62,9 @@ func (s *sim) violation(id block.VolumeID, r *metapb.Run) error {
 	p := s.view().Volume(id).Wanted()
 	if in := len(inSync(s.view(), id, r)); len(r.Disks) != int(p.Replicas) || in < len(r.Disks) {
 		return fmt.Errorf("has %d replicas, %d of them in sync, and wants %d", len(r.Disks), in, p.Replicas)
+	}
+	if !s.net.onDistinctNodes(r.Disks) {
+		return errors.New("has two replicas on one node")
 	}
 	var eligible []string
 	for _, d := range s.view().Disks() {

@@ -211,9 +211,5 @@ func (f *faults) legal(m *metapb.Move, r *metapb.Run) bool {
 		return false
 	}
 	next := slices.DeleteFunc(append(slices.Clone(r.Disks), m.ToDisk), func(d string) bool { return d == "" || d == m.FromDisk })
-	hosts := map[*host]bool{}
-	for _, d := range next {
-		hosts[f.net.disk(diskID(d)).host] = true
-	}
-	return len(next) >= 1 && len(next) <= 3 && len(hosts) == len(next) && f.net.racks(next) >= min(f.net.racks(r.Disks), len(next))
+	return len(next) >= 1 && len(next) <= 3 && f.net.onDistinctNodes(next) && f.net.racks(next) >= min(f.net.racks(r.Disks), len(next))
 }

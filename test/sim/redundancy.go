@@ -25,6 +25,7 @@ type transfer struct {
 type order struct {
 	first       time.Duration
 	mayLoseRack bool
+	lost        []string // disks
 }
 
 // noteOrders records moves that are being proposed.
@@ -43,6 +44,11 @@ func (n *network) noteOrders(v *metadata.View, p *metapb.PlanMoves) {
 			o.first = n.now
 		}
 		o.mayLoseRack = o.mayLoseRack || mayLoseRack(v, t)
+		for _, member := range v.Members(id) {
+			if v.Disk(diskID(member.DiskId)).Lost {
+				o.lost = append(o.lost, member.DiskId)
+			}
+		}
 		n.orders[t] = o
 	}
 }
@@ -65,11 +71,14 @@ func (n *network) label(disk string) string {
 }
 
 // mayLoseRack reports whether the policy needs only one rack, or the operator forces data off a
-// disk although too few racks remain.
+// disk, by a drain or a change of type, although too few racks remain.
 func mayLoseRack(v *metadata.View, t transfer) bool {
 	p := v.Volume(t.volume).Wanted()
 	if p.GetSpread() != metapb.Policy_RACK || p.Replicas == 1 {
 		return true
+	}
+	if t.from == "" {
+		return false
 	}
 	racks := map[string]bool{}
 	for _, d := range v.Disks() {
@@ -77,7 +86,8 @@ func mayLoseRack(v *metadata.View, t transfer) bool {
 			racks[v.Node(d.Node).Rack] = true
 		}
 	}
-	return t.from != "" && v.Disk(diskID(t.from)).Drained && len(racks) < int(p.Replicas)
+	from := v.Disk(diskID(t.from))
+	return (from.Drained || !placement.OfType(from, p)) && len(racks) < int(p.Replicas)
 }
 
 // racks counts the racks of some disks.
@@ -87,6 +97,15 @@ func (n *network) racks(disks []string) int {
 		racks[n.disk(diskID(id)).host.server.rack] = true
 	}
 	return len(racks)
+}
+
+// onDistinctNodes reports whether no two of the disks share a node.
+func (n *network) onDistinctNodes(disks []string) bool {
+	hosts := map[*host]bool{}
+	for _, id := range disks {
+		hosts[n.disk(diskID(id)).host] = true
+	}
+	return len(hosts) == len(disks)
 }
 
 // inSync returns the disks of an extent group whose replicas are marked in.
@@ -142,7 +161,9 @@ func (n *network) judgeMove(before, after *metadata.View, t transfer, was, is *m
 
 func (n *network) judgeRacks(v *metadata.View, t transfer, was, is *metapb.Run) error {
 	o, planned := n.orders[t]
-	had, has := n.racks(was.Disks), n.racks(is.Disks)
+	// A lost disk protects no rack.
+	lost := func(d string) bool { return v.Disk(diskID(d)).Lost || slices.Contains(o.lost, d) }
+	had, has := n.racks(slices.DeleteFunc(slices.Clone(was.Disks), lost)), n.racks(is.Disks)
 	if planned && has < min(had, len(is.Disks)) && !o.mayLoseRack && !mayLoseRack(v, t) {
 		return fmt.Errorf("%d of %d racks are left", has, had)
 	}
