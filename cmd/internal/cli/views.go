@@ -134,9 +134,12 @@ func viewPolicy(p *metapb.Policy) policyView {
 
 func viewVolume(v *metapb.Volume) volumeView {
 	view := volumeView{
-		ID: v.GetId(), Name: v.GetName(), Size: v.GetSize(), Used: v.GetUsed(), Exclusive: v.Exclusive, policyView: viewPolicy(v.GetPolicy()),
+		ID: v.GetId(), Name: v.GetName(), Size: v.GetSize(), Used: v.GetUsed(), policyView: viewPolicy(v.GetPolicy()),
 		Rack: v.GetRack(), Format: formats[v.GetFormat()],
 		Version: v.GetVersion(), CacheEpoch: v.GetCacheEpoch(), CreatedAt: unixTime(v.GetCreatedAt()),
+	}
+	if v != nil { // the getter cannot tell zero from not measured
+		view.Exclusive = v.Exclusive
 	}
 	if v.GetWantedSize() > v.GetSize() {
 		view.WantedSize = v.GetWantedSize()
