@@ -260,7 +260,7 @@ func (s *Server) startVolumes(context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	s.registry.MustRegister(s.volumeMetrics(), s.linkMetrics(), &s.traffic)
+	s.registry.MustRegister(s.volumeMetrics(), s.rebalanceMetrics(), s.linkMetrics(), &s.traffic)
 	s.registrar.busy = s.manager.BusyDisks
 	s.registrar.conditions = (&conditionTracker{disks: s.store.Reports, volumes: s.manager.Status}).current
 	s.follower = &follower{
