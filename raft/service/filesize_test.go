@@ -104,15 +104,19 @@ func TestFileSizeLimitsDrain(t *testing.T) {
 	wantError(t, second(w.Drain(t.Context(), &metapb.DrainRequest{Node: "n1"})), block.ErrPrecondition, "17TiB", "XFS")
 	w.reportLimits(d, xfsLimit, ext4Limit, xfsLimit)
 	w.drain(&metapb.DrainRequest{Node: "n1"})
-	for range 20 { // the choice is random
-		r := must(w.ReplaceDisk(t.Context(), &metapb.ReplaceDiskRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, Run: highRun}))
-		if r.Disks[0] != d[2].Id {
-			t.Fatalf("the run moves to %v", r.Disks)
-		}
+	w.plan()
+	r := must(w.ReplaceDisk(t.Context(), &metapb.ReplaceDiskRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, Run: highRun}))
+	if r.Disks[0] != d[2].Id {
+		t.Fatalf("the run moves to %v", r.Disks)
 	}
 	d[2].State, d[2].Available = metapb.Disk_FULL, 0
 	w.beat(d[2])
-	says(t, w.status(), "disk "+d[0].Id, "Volume v cannot move", "17TiB")
+	w.plan()
+	low := must(w.ReplaceDisk(t.Context(), &metapb.ReplaceDiskRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation})) // ext4 can hold it
+	p.refresh()
+	p.must(&metapb.ProposeRequest_MoveRun{MoveRun: &metapb.MoveRun{Run: low, Members: []*metapb.Member{p.member(d[1])}}})
+	w.plan()
+	says(t, w.status(), "disk "+d[0].Id, "Volume v cannot move", "free space", "node n3")
 }
 
 // Allocated data stays on its disks when the volume grows or is cloned, whatever other disks can hold.
