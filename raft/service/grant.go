@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -43,15 +42,20 @@ func (s *Service) Grant(ctx context.Context, in *metapb.GrantRequest) (*metapb.V
 
 // grant makes a node the primary of a volume.
 func (s *Service) grant(ctx context.Context, c *metapb.GrantPrimary) error {
-	if s.machine.View().Level() < metadata.LevelLosses {
+	before := s.machine.View()
+	if before.Level() < metadata.LevelLosses {
 		c.Why, c.Resigned = "", 0
 	}
 	_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: c}})
-	if err == nil {
-		s.nodes.heard(s.machine.View(), c.GetNode(), nil)
-		s.nodes.settled(c.GetNode())
+	if err != nil {
+		return err
 	}
-	return err
+	s.nodes.heard(s.machine.View(), c.GetNode(), nil)
+	s.nodes.settled(c.GetNode())
+	if _, id, err := findID(before, c.GetVolumeId()); err == nil && len(before.Attachments(id)) > 0 {
+		s.serving.count(id, c.GetNode())
+	}
+	return nil
 }
 
 // grantTo is a grant to a node that did not ask for it.
@@ -147,6 +151,9 @@ func (s *Service) GetPrimary(ctx context.Context, in *metapb.GetPrimaryRequest) 
 	if err != nil {
 		return nil, err
 	}
+	if v.Node(in.GetNode()) != nil {
+		s.serving.entered(id, in.GetNode())
+	}
 	list := s.endpoints(ctx, v, id, in.GetNode())
 	if len(list) == 0 {
 		return nil, fmt.Errorf("%w: no node can serve volume %q now", block.ErrUnavailable, vol.GetName())
@@ -161,94 +168,13 @@ func (s *Service) endpoints(ctx context.Context, v *metadata.View, id block.Volu
 	for len(list) > 0 && list[0].GetUp() && !s.answers(ctx, v, list[0].GetName()) {
 		list = s.candidates(v, id, near)
 	}
+	if len(list) > 0 && len(v.Attachments(id)) > 0 { // so that a burst of clients spreads out
+		s.serving.count(id, list[0].GetName())
+	}
 	for _, n := range list {
 		out = append(out, &metapb.Endpoint{Node: n.GetName(), NbdAddress: n.GetNbdAddress(), NbdSocket: n.GetNbdSocket(), Away: !n.GetUp()})
 	}
 	return out
-}
-
-// candidates returns the nodes that can serve a volume, ranked by: being up, being the primary,
-// having an in-sync replica, having any replica, not consuming the volume, being in its rack, being
-// near, and free space. It omits nodes without a disk, without a replica of a volume that has data,
-// or outside the volume's required rack.
-func (s *Service) candidates(v *metadata.View, id block.VolumeID, near string) []*metapb.Node {
-	nodes, disks := s.eligible(v, id)
-	room := map[string]int64{}
-	for _, d := range disks {
-		if d.GetNode() != "" && d.GetState() != metapb.Disk_FAILED {
-			room[d.GetNode()] += d.GetAvailable()
-		}
-	}
-	has, vol, primary, consumes := copiesOf(v, id), v.Volume(id), v.Grant(id).GetNode(), s.consumes(v, id)
-	stays := func(n *metapb.Node) bool {
-		return n.GetName() == primary && !consumes[primary] && s.nodes.upFor(primary, returns)
-	}
-	list := slices.DeleteFunc(nodes, func(n *metapb.Node) bool {
-		_, hasDisk := room[n.GetName()]
-		holds := has[n.GetName()] != noCopy
-		return !(hasDisk && (holds || len(has) == 0 && mayLie(vol, n))) && !(n.GetName() == primary && (holds || n.GetUp()))
-	})
-	slices.SortStableFunc(list, func(a, b *metapb.Node) int {
-		return cmp.Or(
-			first(a.GetUp(), b.GetUp()),
-			first(stays(a), stays(b)),
-			cmp.Compare(has[b.GetName()], has[a.GetName()]),
-			first(!consumes[a.GetName()], !consumes[b.GetName()]),
-			first(a.GetRack() == vol.GetRack(), b.GetRack() == vol.GetRack()),
-			first(a.GetName() == near, b.GetName() == near),
-			cmp.Compare(room[b.GetName()], room[a.GetName()]))
-	})
-	return list
-}
-
-// eligible returns a volume's nodes and disks, so that the cost of a failover does not grow with
-// the cluster. For a volume without replicas it returns all of them.
-func (s *Service) eligible(v *metadata.View, id block.VolumeID) (nodes []*metapb.Node, disks []*metapb.Disk) {
-	members := v.Copies(id)
-	if len(members) == 0 {
-		return s.nodes.all(v), s.nodes.disks(v)
-	}
-	names := []string{v.Grant(id).GetNode()}
-	for _, m := range members {
-		d := diskOf(v, m.GetDiskId())
-		disks, names = append(disks, d), append(names, d.GetNode())
-	}
-	slices.Sort(names)
-	for _, name := range slices.Compact(names) {
-		if n := v.Node(name); n != nil {
-			nodes = append(nodes, n)
-		}
-	}
-	return s.nodes.asHeard(nodes), s.nodes.asReported(disks)
-}
-
-// consumes returns the nodes that have the volume attached as a device and have a buffered disk.
-// They serve it only as a last resort: writing back the device's pages would need page cache for
-// the image file, which can deadlock.
-func (s *Service) consumes(v *metadata.View, id block.VolumeID) map[string]bool {
-	attached, nodes := v.Attachments(id), map[string]bool{}
-	if len(attached) == 0 {
-		return nodes
-	}
-	_, disks := s.eligible(v, id)
-	for _, d := range disks {
-		uses := func(a *metapb.Attachment) bool { return a.GetDevice() && a.GetNode() == d.GetNode() }
-		if d.GetIoMode() == "buffered" && slices.ContainsFunc(attached, uses) {
-			nodes[d.GetNode()] = true
-		}
-	}
-	return nodes
-}
-
-// first orders true before false.
-func first(a, b bool) int {
-	switch {
-	case a == b:
-		return 0
-	case a:
-		return -1
-	}
-	return 1
 }
 
 // mayLie reports whether a volume's policy allows a replica on a node.

@@ -13,11 +13,18 @@ import (
 // maxWhy bounds a reason that a node gives, in bytes.
 const maxWhy = 200
 
+func checkWhy(why string) error {
+	if len(why) > maxWhy {
+		return fmt.Errorf("%w: the reason has %d bytes; at most %d are allowed", block.ErrInvalid, len(why), maxWhy)
+	}
+	return nil
+}
+
 // Resign implements the API. It grants the volume to a successor immediately, so that no leader has
 // to remember which node resigned.
 func (s *Service) Resign(ctx context.Context, in *metapb.ResignRequest) (*metapb.ResignResponse, error) {
-	if len(in.GetWhy()) > maxWhy {
-		return nil, fmt.Errorf("%w: the reason has %d bytes; at most %d are allowed", block.ErrInvalid, len(in.GetWhy()), maxWhy)
+	if err := checkWhy(in.GetWhy()); err != nil {
+		return nil, err
 	}
 	v, _, id, err := s.granted(ctx, in.GetVolumeId(), in.GetGeneration())
 	if err != nil {
@@ -26,6 +33,9 @@ func (s *Service) Resign(ctx context.Context, in *metapb.ResignRequest) (*metapb
 	next, err := s.successor(ctx, v, id, in.GetTo())
 	if err != nil {
 		return nil, err
+	}
+	if in.GetTo() == "" && !in.GetOrderly() {
+		s.serving.setGaveUp(v.Node(v.Grant(id).GetNode()), s.config.Clock())
 	}
 	why := in.GetWhy()
 	if why == "" {
@@ -66,7 +76,7 @@ func (s *Service) next(v *metadata.View, id block.VolumeID, to string, there fun
 }
 
 // MoveVolume implements the API. It asks the primary to hand the volume over, or replaces a primary
-// that is unreachable.
+// that is unreachable. Then it pins the new primary.
 func (s *Service) MoveVolume(ctx context.Context, in *metapb.MoveVolumeRequest) (*metapb.MoveVolumeResponse, error) {
 	ctx, cancel := s.pending(ctx)
 	defer cancel()
@@ -80,7 +90,7 @@ func (s *Service) MoveVolume(ctx context.Context, in *metapb.MoveVolumeRequest) 
 	}
 	holder := v.Grant(id).GetNode()
 	if holder != "" && holder == in.GetNode() && s.answers(ctx, v, holder) {
-		return &metapb.MoveVolumeResponse{Node: holder}, nil
+		return s.pin(ctx, id, holder)
 	}
 	next, err := s.successor(ctx, v, id, in.GetNode())
 	if err != nil {
@@ -95,9 +105,20 @@ func (s *Service) MoveVolume(ctx context.Context, in *metapb.MoveVolumeRequest) 
 		return nil, err
 	}
 	if now := s.machine.View().Grant(id).GetNode(); now != holder {
-		return &metapb.MoveVolumeResponse{Node: now}, nil
+		return s.pin(ctx, id, now)
 	}
 	return nil, fmt.Errorf("%w: node %q reopened volume %q for a client during the handover: try again", block.ErrUnavailable, holder, vol.GetName())
+}
+
+// pin completes an operator's move, by keeping the balancer from undoing it.
+func (s *Service) pin(ctx context.Context, id block.VolumeID, node string) (*metapb.MoveVolumeResponse, error) {
+	if s.machine.View().Level() >= metadata.LevelPlanner {
+		c := &metapb.PinPrimary{VolumeId: id.String(), Node: node}
+		if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PinPrimary{PinPrimary: c}}); err != nil {
+			return nil, err
+		}
+	}
+	return &metapb.MoveVolumeResponse{Node: node}, nil
 }
 
 func (s *Service) askToHandOver(ctx context.Context, n *metapb.Node, in *metapb.HandOverRequest) error {
@@ -122,7 +143,13 @@ func (s *Service) HandOver(ctx context.Context, in *metapb.HandOverRequest) (*me
 	if err != nil {
 		return nil, err
 	}
-	if s.config.HandOver == nil {
+	if err := checkWhy(in.GetWhy()); err != nil {
+		return nil, err
+	}
+	if in.GetIfSmooth() && s.config.HandOverIfSmooth != nil {
+		return &metapb.HandOverResponse{}, s.config.HandOverIfSmooth(ctx, id, in.GetTo(), in.GetWhy())
+	}
+	if in.GetIfSmooth() || s.config.HandOver == nil {
 		return nil, fmt.Errorf("%w: this server serves no volumes", block.ErrPrecondition)
 	}
 	return &metapb.HandOverResponse{}, s.config.HandOver(ctx, id, in.GetTo())

@@ -1,6 +1,7 @@
 package service
 
 import (
+	"cmp"
 	"maps"
 	"sync"
 	"time"
@@ -15,8 +16,9 @@ import (
 // their choice, so it may lag. The zero value is empty.
 type serving struct {
 	mu sync.Mutex
-	// Attached volumes by primary. The balancer counts them, and grants adjust them in between.
-	loads   map[string]int
+	// The primary of each attached volume or, if it has none, the node that its client was sent to.
+	counted map[block.VolumeID]string
+	loads   map[string]int // entries of counted, by node
 	weight  primaries.Weight
 	entries map[block.VolumeID]string // the server that last looked up the primary for a client
 	servers map[string]serverHealth   // by node
@@ -31,31 +33,46 @@ type serverHealth struct {
 
 // recount counts the loads anew, and forgets detached volumes and ended processes.
 func (s *serving) recount(v *metadata.View, attached []block.VolumeID) {
-	loads, weight := map[string]int{}, primaries.WeightFor(len(attached), len(nodesWithDisks(v)))
+	counted, loads := make(map[block.VolumeID]string, len(attached)), map[string]int{}
 	for _, id := range attached {
-		loads[v.Grant(id).GetNode()]++
+		counted[id] = cmp.Or(v.Grant(id).GetNode(), s.countedOn(id))
+		loads[counted[id]]++
 	}
+	weight := primaries.WeightFor(len(attached), len(nodesWithDisks(v)))
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.loads, s.weight = loads, weight
+	s.counted, s.loads, s.weight = counted, loads, weight
 	maps.DeleteFunc(s.entries, func(id block.VolumeID, _ string) bool { return len(v.Attachments(id)) == 0 })
 	maps.DeleteFunc(s.servers, func(node string, h serverHealth) bool { return v.Node(node).GetProcess() != h.process })
 }
 
-// granted records that an attached volume has changed its primary.
-func (s *serving) granted(from, to string) {
+// count adds an attached volume to a node's load, ahead of the next recount.
+func (s *serving) count(id block.VolumeID, node string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.loads == nil {
-		s.loads = map[string]int{}
+	if s.counted == nil {
+		s.counted, s.loads = map[block.VolumeID]string{}, map[string]int{}
 	}
-	s.loads[from]--
-	s.loads[to]++
+	if previous, ok := s.counted[id]; ok {
+		s.loads[previous]--
+	}
+	s.counted[id] = node
+	s.loads[node]++
 }
 
-func (s *serving) load(node string) int {
+func (s *serving) countedOn(id block.VolumeID) string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	return s.counted[id]
+}
+
+// load returns how many attached volumes a node serves besides the given one.
+func (s *serving) load(node string, besides block.VolumeID) int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.counted[besides] == node {
+		return s.loads[node] - 1
+	}
 	return s.loads[node]
 }
 

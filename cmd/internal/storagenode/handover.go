@@ -34,6 +34,23 @@ func (s *Server) handOverOnRequest(ctx context.Context, id block.VolumeID, to st
 	return s.handOver(ctx, id, to, "it was moved there")
 }
 
+// handOverIfSmooth hands a volume over for the balancer, unless its clients might notice more than a
+// short pause.
+func (s *Server) handOverIfSmooth(ctx context.Context, id block.VolumeID, to, why string) error {
+	if err := s.Readiness(); err != nil {
+		return err
+	}
+	wasPinned := s.machine.View().Grant(id).GetPinned()
+	if err := s.manager.PrepareHandOver(ctx, id); err != nil {
+		return err
+	}
+	if !wasPinned && s.machine.View().Grant(id).GetPinned() {
+		return fmt.Errorf("%w: an operator has pinned the primary of volume %s", block.ErrPrecondition, id)
+	}
+	// An interrupted handover disconnects clients, so it goes on even if the leader stops waiting.
+	return s.handOver(context.WithoutCancel(ctx), id, to, why)
+}
+
 // handOver gracefully ends this server's role as a volume's primary. If that fails, the next server
 // that a client contacts serves the volume, which may be this one.
 func (s *Server) handOver(ctx context.Context, id block.VolumeID, to, why string) error {
@@ -61,6 +78,7 @@ func (s *Server) handOverAll(ctx context.Context) error {
 	if leader, _ := s.consensus.Leader(); leader == "" {
 		return nil // without a leader, no new primary can be granted
 	}
+	s.registrar.reportNow() // so that the leader sends no more volumes here
 	deadline, _ := ctx.Deadline()
 	ctx, cancel := context.WithTimeout(ctx, time.Until(deadline)*2/3) // leave time for the remaining steps
 	defer cancel()
