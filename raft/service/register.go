@@ -203,6 +203,7 @@ func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 	v = s.machine.View()
 	s.nodes.heard(v, in.GetNode(), in.GetDisks())
 	s.nodes.complains(v, in.GetNode(), in.GetConditions())
+	s.serving.setUnready(node, in.GetUnready())
 	s.copying.heard(in.GetNode(), busyNodes(v, in), s.config.Clock())
 	return &metapb.ReportDisksResponse{UsageVersion: s.nodes.usage.apply(v, in)}, nil
 }

@@ -95,6 +95,7 @@ func New(c Config) *Service {
 	metapb.RegisterMetadataServer(s.server, s)
 	s.life, s.stop = context.WithCancel(context.Background())
 	s.wait.Go(s.lead)
+	s.wait.Go(s.balancePrimaries)
 	s.wait.Go(s.care)
 	s.wait.Go(s.planLoop)
 	s.wait.Go(func() { s.consensus.Pilot(s.life, fleet{s}) })

@@ -30,6 +30,7 @@ type registrar struct {
 	node       *metapb.Node
 	cluster    block.ClusterID
 	disks      func() []replica.Report
+	readiness  func() error               // nil: always ready
 	conditions func() []*metapb.Condition // called by run only
 	busy       func() []block.DiskID      // likewise; may be nil
 	log        *slog.Logger
@@ -130,6 +131,7 @@ func (r *registrar) send(ctx context.Context) error {
 	in.Disks, in.MaxFileSizes = describeDisks(disks)
 	in.Traits = traitsOf(r.node.GetName(), disks)
 	in.BusyDisks = r.busyDisks()
+	in.Unready = r.readiness != nil && r.readiness() != nil
 	r.usage.addTo(in, disks)
 	out, err := r.client.ReportDisks(ctx, in)
 	if err == nil && r.usage.answered(out.GetUsageVersion()) {

@@ -130,7 +130,8 @@ func (s *Server) startService(ctx context.Context) (err error) {
 	s.service = service.New(service.Config{
 		Consensus: s.consensus, Machine: s.machine, Process: s.process.String(), Log: s.log, Faults: s.Faults,
 		ExtentSize: s.ExtentSize, DefaultReplicas: s.DefaultReplicas, HandOver: s.handOverOnRequest, RebuildAfter: s.RebuildAfter,
-		ChangeDisk: s.changeDisk,
+		ChangeDisk:       s.changeDisk,
+		HandOverIfSmooth: s.handOverIfSmooth,
 	})
 	s.serving.Go(func() {
 		if err := s.service.Serve(s.listeners.metadata); err != nil {
@@ -262,6 +263,7 @@ func (s *Server) startVolumes(context.Context) (err error) {
 	}
 	s.registry.MustRegister(s.volumeMetrics(), s.rebalanceMetrics(), s.linkMetrics(), &s.traffic)
 	s.registrar.busy = s.manager.BusyDisks
+	s.registrar.readiness = s.Readiness
 	s.registrar.conditions = (&conditionTracker{disks: s.store.Reports, volumes: s.manager.Status}).current
 	s.follower = &follower{
 		client: s.client, changed: s.manager.Changed, tracked: s.trackedVolumes, log: s.log,
