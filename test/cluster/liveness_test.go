@@ -68,8 +68,21 @@ func TestDamageStaysLocal(t *testing.T) {
 	u := volume(t, n1, "v", "64GiB", "--replicas", "3")
 	content := func(group int) []byte { return bytes.Repeat([]byte{byte(group + 1)}, 4096) }
 	c := connect(t, n1, u)
+	// Six cordons, in each rack in turn, spread the volume over seven overlapping replica sets.
+	cli(t, n1, "rebalance", "pause")
+	var cordoned []string
 	for group := range groups {
 		check(t, c.write(int64(group)*groupSize, content(group)))
+		if group%10 == 9 {
+			ranges, rack := volumeMap(t, n1), fmt.Sprint("r", len(cordoned)%3+1)
+			set := ranges[len(cordoned)].Nodes
+			node := set[slices.IndexFunc(set, func(n string) bool { return servers[n].Rack == rack })]
+			cli(t, n1, "node", "cordon", node)
+			cordoned = append(cordoned, node)
+		}
+	}
+	for _, node := range cordoned {
+		cli(t, n1, "node", "uncordon", node)
 	}
 	check(t, c.flush())
 	check(t, c.disconnect())
