@@ -88,6 +88,9 @@ func (x *index) want(off, length int64) {
 		if need == 0 {
 			continue
 		}
+		if r.flags&arriving != 0 { // clients wait once per extent of a migration, not once per region
+			need = everywhere
+		}
 		x.enqueue(r, need|ahead(r.behind&r.unflushed|need, need))
 	}
 }

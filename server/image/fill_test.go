@@ -208,6 +208,19 @@ func TestFillDirtyBits(t *testing.T) {
 	}
 }
 
+func TestWritesToAMigratingExtentShareOneCommit(t *testing.T) {
+	d := openDisk(t, labFS(t))
+	i := newImage(t, d, volA, 32*extent)
+	ok(t, i.Arrive(1, []block.RunIndex{1}))
+	before := d.Counters().RecordSyncs
+	for off := int64(16 * extent); off < 17*extent; off += 2 * region {
+		ok(t, do(i, put(2, off, blocksOf("a"))))
+	}
+	if n := d.Counters().RecordSyncs - before; n != 1 {
+		t.Errorf("the writes took %d index syncs, want 1", n)
+	}
+}
+
 // The relative is never synced, and changes just before the reflink.
 func TestPowerCutDuringAFill(t *testing.T) {
 	const old, content = "kxxxx..k", "k.abnc.k"

@@ -18,10 +18,14 @@ import (
 const (
 	migrationRest = 7
 	resyncRest    = 1
+	// A step counts as no faster than this many bytes a second, because the page cache hides the
+	// cost of write-back.
+	fastestCopy = 500 << 20
 )
 
 const (
-	// A volume that answers busyRequests within one tick makes its disks busy for busyFor.
+	// A volume makes its disks busy for busyFor if it answers busyRequests within one tick, or fewer
+	// only because they are slow.
 	busyRequests = 4
 	busyFor      = time.Second
 
@@ -100,8 +104,8 @@ type pacing struct {
 
 // tickPacing notes client activity, and releases waiting steps that became urgent; mu is held.
 func (v *volume) tickPacing(now time.Duration) {
-	p, answered := &v.pacing, v.core.Answered()
-	if answered-p.answered >= busyRequests {
+	p, answered := &v.pacing, v.core.Requests()
+	if n := answered - p.answered; n >= busyRequests || n > 0 && v.core.Running() > 0 {
 		v.m.pacer.markBusy(v.core.Copies(), now)
 	}
 	p.answered = answered
@@ -141,7 +145,7 @@ func (v *volume) endTurn(a Equalise, copied int64, took time.Duration) {
 	}
 	rest := took * resyncRest
 	if a.Migrates() && copied > 0 {
-		rest = took * migrationRest
+		rest = max(took, time.Duration(copied)*time.Second/fastestCopy) * migrationRest
 	}
 	v.m.streamTo(a.To.Disk).Done(a.Length-copied, rest)
 }

@@ -16,7 +16,7 @@ import (
 const smallestXFS = 300 * mib
 
 // site is a cluster whose disks are small XFS file systems. Its servers are n1, n2 and so on, in
-// the racks r1, r2 and r3 in turn. An extent group has 64 MiB, and a volume three replicas.
+// the racks r1, r2 and r3 in turn. An extent group has 64 MiB.
 type site struct{ servers []*cluster.Server }
 
 // newSite starts n servers that each have disks of the given sizes.

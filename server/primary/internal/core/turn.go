@@ -42,8 +42,5 @@ func (c *Core) TurnCame(a AskTurn, paced bool) {
 // CopyIsUrgent reports whether writes wait for the volume's migration, which then must not be paced.
 func (c *Core) CopyIsUrgent() bool { return c.short.on || c.migration.plan.Urgent }
 
-// Answered returns the number of requests that the core has answered.
-func (c *Core) Answered() int64 { return c.requests }
-
 // Migrates reports whether the repair is a step of a migration.
 func (a Equalise) Migrates() bool { return a.To.host != nil }
