@@ -40,16 +40,7 @@ func (v *volume) call(a Action) {
 		err := a.Copy.Member.Restore(v.ctx, v.core.Generation(), a.Runs)
 		v.event(func(c *Core) { c.Restored(a.Copy, err) })
 	case ArriveRun:
-		err := v.hit("primary.arrive")
-		if err == nil {
-			err = a.Copy.Member.Arrive(v.ctx, v.core.Generation(), []block.RunIndex{a.Run})
-		}
-		v.event(func(c *Core) {
-			if a.Copy.Tag == nil {
-				a.Copy.Tag = newLane(v, a.Copy)
-			}
-			c.Arrived(a.Copy, err)
-		})
+		v.arrive(a)
 	case SettleRuns:
 		err := v.hit("primary.settle")
 		if err == nil {
@@ -166,6 +157,19 @@ func (v *volume) restoreChosen(ctx context.Context, member Member, a SealCopy, s
 	}
 	s.Lost, s.Generation = nil, g
 	return err
+}
+
+func (v *volume) arrive(a ArriveRun) {
+	err := v.hit("primary.arrive")
+	if err == nil {
+		err = a.Copy.Member.Arrive(v.ctx, v.core.Generation(), []block.RunIndex{a.Run})
+	}
+	v.event(func(c *Core) {
+		if a.Copy.Tag == nil {
+			a.Copy.Tag = newLane(v, a.Copy)
+		}
+		c.Arrived(a.Copy, err)
+	})
 }
 
 func (v *volume) startClone(a CutCopy) {

@@ -71,7 +71,7 @@ func (s *script) answerPlan(a Action) {
 		c.Arrived(a.Copy, err)
 	case SettleRuns:
 		s.printf("settle %s keep %v delete %v", diskName(a.Copy.Disk), a.Here, a.Gone)
-		c.Settled(a, nil)
+		c.Settled(a, s.next("fail settle"))
 	case ReportFull:
 		name, err := "placement", s.next("fail full")
 		if !a.Disk.IsZero() {

@@ -193,7 +193,7 @@ func (s *script) verb(verb string, args []string) {
 	case "volume": // [planned] [write-through] [on-full=error] [replicas=N] [runs=0:A,2:A+B] [disks=A,B] [out=B]: the state of the metadata
 		s.volume(args)
 		return
-	case "disk": // A [boot=N] [process=N] [instance=N] [unflushed[=false]] [lost=N] [away[=false]] [far]
+	case "disk": // A [boot=N] [process=N] [instance=N] [unflushed[=false]] [lost=N] [arriving=N] [away[=false]] [far]
 		s.disk(args[0], args[1:])
 		return
 	case "place": // A,B+C: where extent groups are allocated
@@ -380,6 +380,10 @@ func (s *script) disk(name string, args []string) {
 	}
 	if v, ok := option(args, "unflushed"); ok {
 		m.unflushed = v != "false"
+	}
+	if has(args, "arriving") {
+		r := block.RunIndex(number(args, "arriving", 0))
+		m.born[r], m.moving[r] = true, true
 	}
 	if has(args, "lost") {
 		m.lost = []block.ExtentIndex{block.ExtentIndex(number(args, "lost", 0))}

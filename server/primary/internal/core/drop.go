@@ -36,8 +36,8 @@ func (c *Core) mayDrop() bool { return c.reconciliation.finished() && !c.info.Wa
 // isCurrent reports whether a replica is in sync and can be read everywhere.
 func isCurrent(cp *Copy) bool { return cp.inSync() && isComplete(cp) && cp.reconciled > 0 }
 
-// restAre reports whether a set has replicas besides the dropped one, and all of them satisfy ok. If
-// the dropped one is out, others may be out too: neither could supply data to the other.
+// restAre reports whether a set has replicas besides the dropped one, and all of them satisfy ok.
+// If the dropped one is out, others may be out too: neither could supply data to the other.
 func (s *replicaSet) restAre(dropped *Copy, ok func(*Copy) bool) bool {
 	return len(s.replicas) > 1 && !slices.ContainsFunc(s.replicas, func(cp *Copy) bool {
 		return cp != dropped && (cp.required() || dropped.required()) && !ok(cp)

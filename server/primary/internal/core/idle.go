@@ -12,6 +12,10 @@ import (
 // attach does not cost a grant.
 const idleBeforeClose = 5 * time.Second
 
+// cleanupWait is how long a volume stays open for the unreachable target of an abandoned migration.
+// The metadata does not record its partial run, so no map would reopen the volume.
+const cleanupWait = 10 * time.Minute
+
 // ErrIdle is the result of Over for a core that CloseIfIdle retired.
 var ErrIdle = fmt.Errorf("%w: the volume was closed because it is idle", block.ErrUnavailable)
 
@@ -32,13 +36,15 @@ func (c *Core) Unused() bool {
 		c.cmd == nil && max(c.wantedSize, c.info.WantedSize) == c.info.Size && c.ReplicasEqual() &&
 		c.allocation.phase == allocIdle && c.migration.phase == migrationIdle && !c.migration.due &&
 		c.cloning.phase == cloneIdle && len(c.cloning.wanted) == 0 && !c.info.WantsWriteThrough &&
-		!slices.ContainsFunc(c.replicas, needsPrimary)
+		!slices.ContainsFunc(c.replicas, c.needsPrimary)
 }
 
 // needsPrimary reports whether a replica has to be resynced, moved or cleaned up. A former
 // replica on a lost disk does not: the map reopens the volume when the disk returns.
-func needsPrimary(cp *Copy) bool {
+func (c *Core) needsPrimary(cp *Copy) bool {
 	switch {
+	case cp.hosted && c.now-c.migration.abandonedAt < cleanupWait:
+		return true
 	case cp.leftover && cp.membership.Moved > 0:
 		return true
 	case !cp.recorded || cp.runs == 0 && cp.state <= replicaSealing:

@@ -25,6 +25,7 @@ type migration struct {
 	plan        Move          // the planner's order, less the runs that are done
 	due         bool          // some replica has runs to migrate
 	notBefore   time.Duration // earliest start of the next attempt
+	abandonedAt time.Duration // when a migration last left a partial run on its target
 	attempts    int           // consecutive failures
 	lastFailure string        // why the last attempt failed
 }
@@ -168,7 +169,7 @@ func (c *Core) allocateTarget() {
 		to.sealed.Incarnation = host.sealed.Incarnation
 		to.allocate = call{running: true, life: to.life}
 		to.busy++
-		c.migration.phase = migrationAllocating
+		c.migration.phase, host.hosted = migrationAllocating, true
 		c.act(ArriveRun{Copy: to, Run: c.migration.run.Index})
 	}
 }
@@ -253,6 +254,7 @@ func (c *Core) migrationFailed(why string) {
 	m := &c.migration
 	if m.phase == migrationCopying {
 		c.commitRun(m.was)
+		m.abandonedAt = c.now
 		if host := m.to.host; host.state >= replicaSealed {
 			host.unsettled, host.since = append(host.unsettled, m.was.Index), c.epoch
 		}

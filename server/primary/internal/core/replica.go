@@ -61,6 +61,7 @@ type Copy struct {
 	hostLife    uint64           // the host's life at that time
 	unsettled   []block.RunIndex // migrated runs that the disk must keep or delete
 	since       uint64           // migration epoch in which the last of them left
+	hosted      bool             // it was a migration's target, and may hold a partial run
 	// commitPending means that the replica has caught up and the command that marks it in may be
 	// committed. Until the outcome is known, every acknowledgement requires it.
 	commitPending bool
@@ -196,10 +197,13 @@ func (cp *Copy) serves(g block.Geometry, off, end int64) bool {
 // reconnected even if they are marked out or no request waits for them.
 func (c *Core) settleReplicas() {
 	for _, cp := range c.replicas {
+		if cp.hosted && cp.state >= replicaSealed && cp.cleanedUp() && cp.guest != c.migration.to {
+			cp.hosted = false
+		}
 		switch cp.state {
 		case replicaUnreachable:
 			if cp.busy == 0 && !cp.deferred && c.now >= cp.notBefore &&
-				(cp.recorded || cp.wanted || cp.guest != nil && cp.guest == c.migration.to) {
+				(cp.recorded || cp.wanted || cp.hosted || cp.guest != nil && cp.guest == c.migration.to) {
 				cp.state, cp.sealOutdated, cp.sealedAt = replicaSealing, false, c.ticks
 				cp.busy++
 				cp.requestedSize = c.wantedSize

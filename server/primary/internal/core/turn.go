@@ -39,7 +39,7 @@ func (c *Core) TurnCame(a AskTurn, paced bool) {
 	}
 }
 
-// CopyIsUrgent reports whether writes wait for the volume's migration, which then must not be paced.
+// CopyIsUrgent reports whether writes wait for the volume's migration, which is then not paced.
 func (c *Core) CopyIsUrgent() bool { return c.short.on || c.migration.plan.Urgent }
 
 // Migrates reports whether the repair is a step of a migration.
