@@ -105,6 +105,9 @@ func TestB146HandOverBrokenOff(t *testing.T) {
 				arm(t, at, fmt.Sprintf(`{"point":%q,"hold":true}`, held.point))
 				stop := make(chan struct{})
 				written := running(func() error { return writeUntil(stop, c) })
+				if held.point == "primary.write" {
+					eventually(t, patience, "a write is held", func() bool { return hits(t, at) > 0 })
+				}
 				moved := running(func() error {
 					_, err := third.CLI(t.Context(), "volume", "move", "v", "--to", next.Node, "--timeout", "5s")
 					return err
