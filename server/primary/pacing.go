@@ -65,7 +65,7 @@ func (p *pacer) markBusy(replicas []*Copy, now time.Duration) {
 		p.busyUntil = map[block.DiskID]time.Duration{}
 	}
 	for _, cp := range replicas {
-		if cp.IsSealed() {
+		if cp.ServesClients() {
 			p.busyUntil[cp.Disk] = now + busyFor
 		}
 	}

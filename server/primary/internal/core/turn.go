@@ -44,3 +44,6 @@ func (c *Core) CopyIsUrgent() bool { return c.short.on || c.migration.plan.Urgen
 
 // Migrates reports whether the repair is a step of a migration.
 func (a Equalise) Migrates() bool { return a.To.host != nil }
+
+// ServesClients reports whether requests go to the replica.
+func (cp *Copy) ServesClients() bool { return cp.state == replicaLive && cp.runs > 0 }
