@@ -87,15 +87,25 @@ func (j *job) needsOwnRack(p part) bool {
 	case j.goal == addReplica:
 		return len(p.racks) > len(p.disks)
 	case j.goal == replaceDisk:
-		return len(p.racks) >= len(p.disks)
+		return len(p.racks) >= len(p.disks) || p.holdsRack(j.from) && len(p.racks) >= p.rackCount()
 	}
 	return j.goal == spreadRacks || !p.inRack(j.from.rack, j.from)
+}
+
+// holdsRack reports whether a part would lose a rack with the replica on a disk.
+func (p part) holdsRack(d *disk) bool { return !d.Lost && !p.inRack(d.rack, d) }
+
+// staysInRack reports whether a replica may move only within its rack. Any other rack could be
+// that of an orphaned disk, whose location is unknown until it returns.
+func (j *job) staysInRack(p part) bool {
+	return p.spreads() && j.from != nil && j.from.Node != "" && p.holdsRack(j.from) &&
+		p.count(j.from, func(d *disk) bool { return d.Node == "" && !d.Lost }) > 0
 }
 
 // admitsClass reports whether a part may move to disks of a class.
 func (j *job) admitsClass(p part, c class) bool {
 	switch {
-	case !p.allows(c), j.needsOwnRack(p) && p.inRack(c.rack, j.from):
+	case !p.allows(c), j.needsOwnRack(p) && p.inRack(c.rack, j.from), j.staysInRack(p) && c.rack != j.from.rack:
 		return false
 	case j.goal == reachHome:
 		return c.rack == p.home

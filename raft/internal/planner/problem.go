@@ -49,6 +49,8 @@ func (j *job) cause(p part) string {
 		what = "has an out-of-sync replica on full disk " + j.from.Id
 	case j.reason == metapb.Move_DRAIN:
 		what = "has a replica on draining disk " + j.from.Id
+	case j.from == p.doubled():
+		what = "has two replicas on node " + j.from.Node
 	case !placement.OfType(j.from.Disk, policy):
 		what = fmt.Sprintf("has a replica on disk %s, which is not of type %q", j.from.Id, policy.DiskType)
 	default:
@@ -99,6 +101,9 @@ func (r *round) obstacle(j *job, p part) string {
 			"if none will return, see `gabion volume declare-lost %s`, or delete the volume", p.Id)
 	case j.goal == dropReplica:
 		return "a replica is dropped only while the others are reachable and in sync: start their nodes"
+	case j.staysInRack(p):
+		return fmt.Sprintf("no disk in rack %q can take it, and it stays in that rack while the disk of another replica is missing: "+
+			"bring that disk back or drain it, or add a disk in the rack", j.from.rack)
 	case len(r.problems) >= maxExplained:
 		return "no eligible disk has room for it: start the nodes that are down, or add disks"
 	}

@@ -28,6 +28,8 @@ func (p part) needs() (needs []need) {
 	}
 	switch {
 	case len(needs) > 0: // their targets may put the racks right
+	case p.doubled() != nil:
+		needs = append(needs, need{metapb.Move_POLICY, replaceDisk, p.doubled()})
 	case p.spreads() && p.rackCount() < min(len(p.disks), len(p.racks)):
 		needs = append(needs, need{metapb.Move_POLICY, spreadRacks, p.crowded().leastValuable()})
 	case p.home != "" && p.racks[p.home] && !p.inRack(p.home, nil):
@@ -47,6 +49,19 @@ func (v *volume) mustLeave(d *disk) metapb.Move_Reason {
 		return metapb.Move_POLICY
 	}
 	return metapb.Move_REASON_UNSPECIFIED
+}
+
+// doubled returns a replica that shares its node with another, or nil. A disk that was orphaned can
+// return to such a node.
+func (p part) doubled() *disk {
+	for i, d := range p.disks {
+		for _, o := range p.disks[:i] {
+			if d.Node != "" && d.Node == o.Node {
+				return part{p.volume, []*disk{o, d}, p.runs}.leastValuable()
+			}
+		}
+	}
+	return nil
 }
 
 // crowded returns the part with only the replicas that share their rack.
