@@ -3,6 +3,7 @@ package sim
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -41,6 +42,9 @@ func newFaults(o *owner) *faults {
 	}
 	if !o.legacy {
 		kinds = append(kinds, f.plannerKinds()...)
+		for range 2 { // some events are frequent, so that they meet their own consequences
+			f.kinds = append(f.kinds, slices.Repeat([]func(){oneOf(f.rand, f.plannerKinds()...)}, 4)...)
+		}
 	} else if o.chance(25) {
 		f.kinds = append(f.kinds, f.upgrade)
 	}
@@ -49,7 +53,7 @@ func newFaults(o *owner) *faults {
 			f.kinds = append(f.kinds, k)
 		}
 	}
-	if f.blackouts = o.copies > 1 && o.chance(8); f.blackouts {
+	if o.copies > 1 && o.chance(8) {
 		f.kinds = append(f.kinds, f.blackout)
 	}
 	return f
@@ -72,17 +76,21 @@ const maxAmbushes = 20
 // ambush aims a fault at a move or a policy change. They are short, so that faults at random times
 // rarely meet them.
 func (f *faults) ambush(kind string) {
-	window := 10 * time.Millisecond
+	window, fault := 10*time.Millisecond, oneOf(f.rand, f.kinds...)
 	switch kind {
 	case "plan":
 		window = 300 * time.Millisecond
-	case "move", "drop-replica", "confirm-write-through":
+	case "drop-replica", "confirm-write-through": // both promise durability
+		if f.chance(30) {
+			fault = f.blackout
+		}
+	case "move":
 	default:
 		return
 	}
 	if f.ambushes > 0 && f.now+window < f.until && f.chance(50) {
 		f.ambushes--
-		f.after(f.between(0, window), oneOf(f.rand, f.kinds...))
+		f.after(f.between(0, window), fault)
 	}
 }
 
@@ -159,6 +167,7 @@ func (f *faults) powerCut() {
 }
 
 func (f *faults) blackout() {
+	f.blackouts = true
 	for _, s := range f.net.servers {
 		s.cutPower()
 		f.startAgain(s)
@@ -218,7 +227,7 @@ func (f *faults) fill() {
 		return
 	}
 	f.full++
-	d.leave(max(0, f.rand.Int64N(64)-32) * blockSize)
+	d.leave((f.rand.Int64N(64) - 40) * blockSize)
 	f.after(f.between(100*time.Millisecond, 10*time.Second), func() {
 		f.full--
 		d.roomAgain()

@@ -363,3 +363,27 @@ func TestFamilyStaysThin(t *testing.T) {
 		}
 	})
 }
+
+// TestCancelledMoveFreesItsTarget: the partial copy is deleted under the same grant, even if the
+// target was down when the move was cancelled.
+func TestCancelledMoveFreesItsTarget(t *testing.T) {
+	for _, down := range []bool{false, true} {
+		t.Run(fmt.Sprintf("down %t", down), func(t *testing.T) {
+			s := start(t, 1, setup{nodes: 2, size: runSize})
+			n1 := s.device("n1")
+			s.do(n1, write(0, runSize/2), flush())
+			from, to := s.on(0), s.on(1)
+			s.cell.manualUntil = never
+			s.order(&metapb.Move{FromDisk: from.id.String(), ToDisk: to.id.String(), Runs: []uint32{0}, Reason: metapb.Move_BALANCE})
+			s.until("the copy has begun", func() bool { return to.allocated(s.id) > 0 })
+			if down {
+				to.host.server.kill()
+			}
+			s.order(nil)
+			s.run(20 * time.Second)
+			to.host.server.start()
+			s.until("the target is empty", func() bool { return to.allocated(s.id) == 0 })
+			s.settled()
+		})
+	}
+}

@@ -75,9 +75,6 @@ const (
 	strides = 24
 )
 
-// overfull is the free space of a disk that stays full when a repair frees some blocks.
-const overfull = -64 * blockSize
-
 func newStalled(t *testing.T, seed uint64) *stalled {
 	r := rand.New(rand.NewPCG(seed, 0x66756c6c))
 	copies := 1 + r.IntN(3)

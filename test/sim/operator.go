@@ -17,7 +17,7 @@ import (
 func (f *faults) plannerKinds() []func() {
 	return []func(){
 		f.changeReplicas, f.changeReplicas, f.changeDurability, f.changeOnFull, f.changeSpread, f.changeType,
-		f.fill, f.crowd, f.addDisk, f.swapDisk, f.breakDisk, f.cordonNode, f.pauseMoves, f.cell.elect, f.meddle, f.meddle,
+		f.fill, f.exhaust, f.exhaust, f.crowd, f.addDisk, f.swapDisk, f.breakDisk, f.cordonNode, f.pauseMoves, f.cell.elect, f.meddle, f.meddle,
 	}
 }
 
@@ -34,7 +34,11 @@ func (f *faults) upgrade() {
 func (f *faults) changeReplicas() { f.change(&metapb.Policy{Replicas: 1 + f.rand.Uint32N(3)}) }
 
 func (f *faults) changeDurability() {
-	f.change(&metapb.Policy{Durability: oneOf(f.rand, metapb.Policy_FLUSH, metapb.Policy_WRITE_THROUGH)})
+	next := metapb.Policy_WRITE_THROUGH
+	if f.volume().Wanted().Durability == next {
+		next = metapb.Policy_FLUSH
+	}
+	f.change(&metapb.Policy{Durability: next})
 }
 
 func (f *faults) changeOnFull() {
@@ -94,6 +98,20 @@ func (f *faults) crowd() {
 	d := f.anyDisk()
 	d.crowd()
 	f.after(f.between(time.Second, 20*time.Second), d.roomAgain)
+}
+
+// exhaust fills the disks of one node and all that the volume does not use, so that no move helps.
+func (f *faults) exhaust() {
+	victim, lasts := f.weak(), f.between(time.Second, 15*time.Second)
+	for _, s := range f.net.servers {
+		for _, d := range s.host.disks {
+			if s == victim || !f.hasRuns(d.id.String()) {
+				d.leave(overfull)
+				f.after(f.between(lasts/2, lasts), d.roomAgain)
+			}
+		}
+	}
+	f.after(lasts, f.spaceChanged)
 }
 
 const maxDisks = 4 // of a node

@@ -113,6 +113,7 @@ func randomRun(t *testing.T, seed uint64, copies int) *sim {
 	s.run(end - s.now)
 	f.heal()
 	s.settle(o)
+	s.settle(o) // a growth may have added extent groups
 	s.converge()
 	s.settle(o) // a late grant may have replaced the primary
 	for _, c := range o.made {

@@ -32,6 +32,9 @@ func randomModel(r *rand.Rand) model {
 // reserve is the space that the store sets aside when it opens the disk.
 func (m model) reserve() int64 { return m.capacity / 50 }
 
+// overfull is the free space of a disk that stays full when a repair frees some blocks.
+const overfull = -64 * blockSize
+
 // leave sets the disk's free space, in addition to the store's reserve.
 func (d *disk) leave(free int64) {
 	d.mem.SetCapacity(d.capacity)

@@ -24,6 +24,7 @@ type owner struct {
 
 	depth   int // requests under way
 	overlap bool
+	lazy    bool // it rarely flushes, so that caches hold much to lose
 	hot     []int64
 	until   time.Duration // no new requests from then on
 	asked   int
@@ -32,6 +33,7 @@ type owner struct {
 
 func newOwner(s *sim) *owner {
 	o := &owner{sim: s, depth: 1 + s.rand.IntN(12), overlap: s.chance(40), think: s.between(time.Millisecond, 60*time.Millisecond)}
+	o.lazy = s.chance(30)
 	for _, at := range []int64{0, geometry.ExtentSize, runSize} { // and both sides of every boundary
 		o.hot = append(o.hot, at, max(at, blockSize)-blockSize, at+geometry.RegionSize())
 	}
@@ -202,7 +204,7 @@ func (o *owner) choose() *call {
 		off = max(0, end-length)
 	}
 	k := o.kind(off, length)
-	k.fua = k.op.Mutates() && o.chance(8)
+	k.fua = k.op.Mutates() && !o.lazy && o.chance(8)
 	return k
 }
 
@@ -220,6 +222,8 @@ func (o *owner) kind(off, length int64) *call {
 		k := zero(off, length)
 		k.noHole = true
 		return k
+	case o.lazy && o.chance(98):
+		return write(off, length)
 	}
 	return flush()
 }
