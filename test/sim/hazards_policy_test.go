@@ -200,3 +200,38 @@ func TestAllocationDuringARackOutage(t *testing.T) {
 	s.converge()
 	s.settled()
 }
+
+// TestDrainBesideAMissingDisk: a node restarts without a disk, whose rack is then unknown. A drain
+// of another replica must not take that rack, or at least not stay on that node.
+func TestDrainBesideAMissingDisk(t *testing.T) {
+	for _, spread := range []metapb.Policy_Spread{metapb.Policy_RACK, metapb.Policy_NODE} {
+		t.Run(spread.String(), func(t *testing.T) {
+			s, _ := withData(t, 1, setup{copies: 2, disks: 2})
+			drained, missing := s.holders(0)[0], s.holders(0)[1]
+			s.set(&metapb.Policy{Spread: spread})
+			missing.missing = true
+			missing.host.server.kill()
+			missing.host.server.start()
+			s.cordon(s.server, true)
+			s.drain(drained)
+			s.run(time.Minute)
+			missing.missing = false
+			s.cordon(s.server, false)
+			s.converge()
+			s.settled()
+		})
+	}
+}
+
+// TestDrainKeepsTheSecondOfTwoRacks: the replica waits for room in its rack.
+func TestDrainKeepsTheSecondOfTwoRacks(t *testing.T) {
+	s := start(t, 1, setup{copies: 3, nodes: 5, racks: 2})
+	alone, neighbour := s.on(1), s.on(3)
+	s.allocate(s.device("n1"), 0, s.on(0), alone, s.on(2))
+	neighbour.leave(0)
+	s.run(2 * reportEvery)
+	s.drain(alone)
+	s.run(time.Minute)
+	neighbour.roomAgain()
+	s.converge()
+}

@@ -23,9 +23,9 @@ type transfer struct {
 // order is what held when a transfer was ordered. A primary may finish an extent group after the
 // reason for its move has gone.
 type order struct {
-	first       time.Duration
-	mayLoseRack bool
-	lost        []string // disks
+	first time.Duration
+	racks int      // the lowest result of racksToKeep
+	lost  []string // disks
 }
 
 // noteOrders records moves that are being proposed.
@@ -41,9 +41,9 @@ func (n *network) noteOrders(v *metadata.View, p *metapb.PlanMoves) {
 		t := transfer{id, m.FromDisk, m.ToDisk}
 		o, known := n.orders[t]
 		if !known {
-			o.first = n.now
+			o = order{first: n.now, racks: placement.MaxReplicas}
 		}
-		o.mayLoseRack = o.mayLoseRack || mayLoseRack(v, t)
+		o.racks = min(o.racks, racksToKeep(v, t))
 		for _, member := range v.Members(id) {
 			if v.Disk(diskID(member.DiskId)).Lost {
 				o.lost = append(o.lost, member.DiskId)
@@ -70,15 +70,15 @@ func (n *network) label(disk string) string {
 	return fmt.Sprint("disk ", n.disk(diskID(disk)).n)
 }
 
-// mayLoseRack reports whether the policy needs only one rack, or the operator forces data off a
-// disk, by a drain or a change of type, although too few racks remain.
-func mayLoseRack(v *metadata.View, t transfer) bool {
+// racksToKeep returns how many of a group's racks a transfer has to keep: one for each wanted
+// replica, unless a drain or a change of type forces data off a disk and leaves fewer.
+func racksToKeep(v *metadata.View, t transfer) int {
 	p := v.Volume(t.volume).Wanted()
-	if p.GetSpread() != metapb.Policy_RACK || p.Replicas == 1 {
-		return true
+	if p.GetSpread() != metapb.Policy_RACK {
+		return 1
 	}
-	if t.from == "" {
-		return false
+	if t.from == "" || !v.Disk(diskID(t.from)).Drained && placement.OfType(v.Disk(diskID(t.from)), p) {
+		return int(p.Replicas)
 	}
 	racks := map[string]bool{}
 	for _, d := range v.Disks() {
@@ -86,8 +86,7 @@ func mayLoseRack(v *metadata.View, t transfer) bool {
 			racks[v.Node(d.Node).Rack] = true
 		}
 	}
-	from := v.Disk(diskID(t.from))
-	return (from.Drained || !placement.OfType(from, p)) && len(racks) < int(p.Replicas)
+	return min(len(racks), int(p.Replicas))
 }
 
 // racks counts the racks of some disks.
@@ -164,7 +163,7 @@ func (n *network) judgeRacks(v *metadata.View, t transfer, was, is *metapb.Run) 
 	// A lost disk protects no rack.
 	lost := func(d string) bool { return v.Disk(diskID(d)).Lost || slices.Contains(o.lost, d) }
 	had, has := n.racks(slices.DeleteFunc(slices.Clone(was.Disks), lost)), n.racks(is.Disks)
-	if planned && has < min(had, len(is.Disks)) && !o.mayLoseRack && !mayLoseRack(v, t) {
+	if planned && has < min(had, o.racks, racksToKeep(v, t)) {
 		return fmt.Errorf("%d of %d racks are left", has, had)
 	}
 	return nil
