@@ -85,13 +85,21 @@ func (s *Service) RemoveDisk(ctx context.Context, in *metapb.RemoveDiskRequest) 
 	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_RemoveDisk{RemoveDisk: c}}); err != nil {
 		return nil, err
 	}
-	if n := v.Node(diskOf(v, c.DiskId).GetNode()); n != nil && s.answers(ctx, v, n.GetName()) {
-		_, err := s.askToChangeDisk(ctx, n, &metapb.ChangeDiskRequest{Change: &metapb.ChangeDiskRequest_RemoveDisk{RemoveDisk: c.DiskId}})
-		if err != nil { // not wrapped: a client would retry, and find nothing left to wait for
-			return nil, fmt.Errorf("%w: disk %s is removed, but may stay open until its server logs \"disk removed\": %v", block.ErrInUse, c.DiskId, err)
-		}
+	return &metapb.RemoveDiskResponse{}, s.awaitRelease(ctx, v.Node(diskOf(v, c.DiskId).GetNode()), c.DiskId)
+}
+
+// awaitRelease waits until a node, if there is one and it answers, has closed a removed disk.
+func (s *Service) awaitRelease(ctx context.Context, n *metapb.Node, disk string) error {
+	probe, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	if running := n != nil && ask(probe, n) == nil; !running {
+		return nil
 	}
-	return &metapb.RemoveDiskResponse{}, nil
+	_, err := s.askToChangeDisk(ctx, n, &metapb.ChangeDiskRequest{Change: &metapb.ChangeDiskRequest_RemoveDisk{RemoveDisk: disk}})
+	if err != nil { // not wrapped: a client would retry, and find nothing left to wait for
+		return fmt.Errorf("%w: disk %s is removed, but may stay open until its server logs \"disk removed\": %v", block.ErrInUse, disk, err)
+	}
+	return nil
 }
 
 // mayRemoveDisk keeps a disk whose volumes have no other replica on a server that is up. The state

@@ -3,9 +3,11 @@ package cli
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -53,8 +55,11 @@ func (f diskTypeFlag) Set(s string) error {
 		*f.name = ""
 		return nil
 	}
+	if err := metapb.ValidateDiskType(s); err != nil {
+		return errors.New(strings.TrimPrefix(err.Error(), block.ErrInvalid.Error()+": "))
+	}
 	*f.name = s
-	return metapb.ValidateDiskType(s)
+	return nil
 }
 
 func (a *app) diskListCommand() *cobra.Command {

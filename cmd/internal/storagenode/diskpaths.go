@@ -33,6 +33,9 @@ func (c *Config) checkNewPath(path string, disks []replica.Report) error {
 	if within(resolved(c.Data), target) {
 		return fmt.Errorf("%w: the server's --data %s is inside %s: choose another directory", block.ErrPrecondition, c.Data, path)
 	}
+	if within(target, resolved(c.raftDir())) {
+		return fmt.Errorf("%w: %s belongs to the server's Raft log: choose another directory", block.ErrPrecondition, path)
+	}
 	for _, d := range disks {
 		if d.Path == path {
 			return nil

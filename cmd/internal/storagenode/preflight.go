@@ -60,7 +60,7 @@ func (s *Server) checkDisks() error {
 	return nil
 }
 
-func (s *Server) raftDir() string { return filepath.Join(s.Data, "raft") }
+func (c *Config) raftDir() string { return filepath.Join(c.Data, "raft") }
 
 // warnShared warns about disks that share a file system with each other or with --data. That is
 // fine for a trial, but they fill up together, and a mount that is missing at the first start looks
