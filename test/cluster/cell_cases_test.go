@@ -138,10 +138,11 @@ func (c *tried) equal(t *testing.T, u cluster.URIs) {
 	})
 }
 
-// fullDisk checks that new extent groups avoid a full disk, and use it again once it has space.
+// fullDisk checks that new extent groups avoid a full disk. A volume that needs the disk starts with
+// that replica out, and resyncs it once the disk has space.
 func (c *tried) fullDisk(t *testing.T) {
 	n1, n2 := c.servers[0], c.servers[1]
-	three := connect(t, n1, c.volume(t, "three", "64MiB", 3))
+	three := c.volume(t, "three", "64MiB", 3)
 	stuff(t, n2.Disks[0])
 	full := func() bool { return strings.Contains(cli(t, n1, "disk", "list"), "full") }
 	eventually(t, 10*time.Second, "the cell knows that the disk is full", full)
@@ -154,14 +155,11 @@ func (c *tried) fullDisk(t *testing.T) {
 	if len(shown.Members) != 2 || slices.ContainsFunc(shown.Members, func(m struct{ Node string }) bool { return m.Node == n2.Node }) {
 		t.Errorf("the copies are on %v", shown.Members)
 	}
-	_, err := three.send(cmdWrite, 0, 0, 4096, make([]byte, 4096))
-	check(t, err)
-	eventually(t, 20*time.Second, "the status tells of the write that waits for a third disk", func() bool { return waitsForSpace(t, n1) })
+	use(t, connect(t, n1, three))
+	mentions(t, cli(t, n1, "volume", "show", "three"), "degraded", "resyncs when the disk has room")
 	check(t, os.Remove(ballast(n2.Disks[0])))
-	_ = three.SetDeadline(time.Now().Add(time.Minute))
-	if _, err := three.receive(nil); err != nil {
-		t.Errorf("the write that waited: %v", err)
-	}
+	c.equal(t, three)
+	(&racks{servers: c.servers, uris: three}).identical(t)
 	for _, name := range []string{"two", "three", "holes"} {
 		cli(t, n1, "detach", name)
 		cli(t, n1, "volume", "delete", name)

@@ -14,13 +14,13 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// A write waits for a full disk. Draining that disk's server finishes, and completes the write on
-// the connection that sent it.
+// A write waits for two full disks, so that neither is marked out. Draining their servers finishes,
+// and the write completes on the connection that sent it.
 func TestDrainCompletesAWaitingWrite(t *testing.T) {
 	t.Parallel()
-	small := mount(t, "ext4", 160*mib)
-	r := threeRacks(t, "96MiB", []cluster.Options{{}, {}, {Disks: []string{small}}}, "--extent-size", "1MiB")
-	n1, n3 := r.servers[0], r.servers[2]
+	small := func() cluster.Options { return cluster.Options{Disks: []string{mount(t, "ext4", 160*mib)}} }
+	r := threeRacks(t, "96MiB", []cluster.Options{{}, small(), small()}, "--extent-size", "1MiB")
+	n1, n2, n3 := r.servers[0], r.servers[1], r.servers[2]
 	c := connect(t, n1, r.uris)
 	data := bytes.Repeat([]byte{7}, mib)
 	for off := int64(0); off < 96*mib; off += 16 * mib {
@@ -28,16 +28,20 @@ func TestDrainCompletesAWaitingWrite(t *testing.T) {
 	}
 	check(t, c.flush())
 
-	stuff(t, small)
+	stuff(t, n2.Disks[0])
+	stuff(t, n3.Disks[0])
 	_, err := c.send(cmdWrite, 0, mib, len(data), data)
 	check(t, err)
 	eventually(t, time.Minute, "the write waits for space", func() bool { return waitsForSpace(t, n1) })
 
-	n4 := layout(t, cluster.Options{Node: "n4", Rack: "r4", Join: n1.MetadataAddress()})
-	ready(t, n4)
-	r.servers = append(r.servers, n4)
-	cli(t, n1, "node", "drain", "n3")
-	t.Logf("the drain took %v", r.only(t, n3))
+	r.servers = []*cluster.Server{n1}
+	for i, full := range []*cluster.Server{n2, n3} {
+		s := layout(t, cluster.Options{Node: fmt.Sprint("n", i+4), Rack: fmt.Sprint("r", i+4), Join: n1.MetadataAddress()})
+		ready(t, s)
+		r.servers = append(r.servers, s)
+		cli(t, n1, "node", "drain", full.Node)
+	}
+	t.Logf("the drain took %v", r.only(t, n2)+r.only(t, n3))
 
 	check(t, c.SetDeadline(time.Now().Add(time.Minute)))
 	if _, err := c.receive(nil); err != nil {
@@ -45,7 +49,6 @@ func TestDrainCompletesAWaitingWrite(t *testing.T) {
 	}
 	checkFilled(t, c, 2*mib, data)
 	check(t, c.flush())
-	r.servers = slices.Delete(r.servers, 2, 3)
 	r.identical(t)
 }
 
