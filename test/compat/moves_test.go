@@ -1,0 +1,66 @@
+package compat
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/gabion-storage/gabion/test/cluster"
+)
+
+// Drains work between the builds, a drain that the upgrade interrupts finishes, and the release's
+// volumes can then change their policy.
+func TestMovesAcrossAnUpgrade(t *testing.T) {
+	t.Parallel()
+	eachRelease(t, func(t *testing.T, released *build) {
+		random, c := seeded(t), newCluster(t, released, "--extent-size", fmt.Sprint(extentSize))
+		n1, n2, n3 := c.servers[0], c.servers[1], c.servers[2]
+		v := c.create(t, "pair", "--replicas", "2")
+		v.write(t, n1, random, volumeSize)
+		family := []*volume{v, v.snapshot(t, "snapshot")}
+		v.write(t, n1, random, groupSize)
+
+		c.upgrade(t, n1)
+		// Each drain leaves one possible target. The replica that stays is the primary.
+		for _, step := range [][2]*cluster.Server{{n3, n1}, {n2, n3}, {n1, n3}, {n2, n1}} {
+			drained, nextPrimary := step[0], step[1]
+			check(t, c.try(t, "node", "drain", drained.Node))
+			c.finishDrain(t, drained, family)
+			v.move(t, nextPrimary)
+		}
+
+		c.upgrade(t, n3)
+		check(t, n2.Stop())
+		eventually(t, func() error { return c.try(t, "node", "drain", n3.Node) })
+		c.startCurrent(t, n2)
+		c.waitCurrentLevel(t)
+		c.finishDrain(t, n3, family)
+
+		_, err := n1.CLI(bounded(t), "volume", "set", v.name, "--replicas", "3")
+		check(t, err)
+		for _, v := range family {
+			eventually(t, func() error {
+				if n := v.state(t).GetVolume().GetPolicy().GetReplicas(); n != 3 {
+					return fmt.Errorf("%s has %d replicas, want 3", v.name, n)
+				}
+				return nil
+			})
+			v.verify(t)
+		}
+	})
+}
+
+// finishDrain waits until the volumes have left a server, verifies them, and ends the drain.
+func (c *testCluster) finishDrain(t *testing.T, drained *cluster.Server, volumes []*volume) {
+	t.Helper()
+	for _, v := range volumes {
+		eventually(t, func() error {
+			if slices.Contains(v.waitInSync(t), drained) {
+				return fmt.Errorf("%s is still on %s", v.name, drained.Node)
+			}
+			return nil
+		})
+		v.verify(t)
+	}
+	check(t, c.try(t, "node", "drain", drained.Node, "--undo"))
+}
