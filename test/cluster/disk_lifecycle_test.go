@@ -1,0 +1,151 @@
+package cluster_test
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/test/cluster"
+)
+
+// siteWithData returns three servers with one disk each, and an open volume with 8 MiB of noise.
+func siteWithData(t *testing.T) (*site, *raw) {
+	t.Helper()
+	c := newSite(t, 3, smallestXFS)
+	r := connect(t, c.servers[0], volume(t, c.servers[0], "v", "128MiB", "--replicas", "3"))
+	writeNoise(t, r, 1, 0, 8*mib)
+	return c, r
+}
+
+// holdsNoise checks that a disk's only image has the noise of siteWithData.
+func holdsNoise(t *testing.T, disk string) {
+	t.Helper()
+	images, _ := filepath.Glob(filepath.Join(disk, "volumes", "*", "head.img"))
+	if len(images) != 1 {
+		t.Fatalf("images on %s: %v", disk, images)
+	}
+	data, err := os.ReadFile(images[0])
+	check(t, err)
+	for off := int64(0); off < 8*mib; off += mib {
+		if !bytes.Equal(data[off:off+mib], noise(1, off, mib)) {
+			t.Fatalf("%s has wrong data at %d MiB", disk, off/mib)
+		}
+	}
+}
+
+// writeAndFlush writes to the second extent group until stop is called. No request may fail.
+func writeAndFlush(t *testing.T, r *raw) (stop func()) {
+	var stopped atomic.Bool
+	done := make(chan error, 1)
+	go func() {
+		var err error
+		for err == nil && !stopped.Load() {
+			err = errors.Join(r.write(64*mib, noise(2, 0, 4096)), r.flush())
+		}
+		done <- err
+	}()
+	return func() {
+		stopped.Store(true)
+		check(t, <-done)
+	}
+}
+
+func TestReplaceAWorkingDiskUnderWrites(t *testing.T) {
+	c, r := siteWithData(t)
+	stop := writeAndFlush(t, r)
+	for _, s := range c.servers { // one of them is the primary
+		old, fresh := s.Node+":"+s.Disks[0], mount(t, "xfs", smallestXFS)
+		t.Cleanup(s.Kill) // before the new disk is unmounted
+		mentions(t, cliRefuses(t, s, 1, "disk", "remove", old), `holds data of volume "v"`)
+		cli(t, s, "rebalance", "pause")
+		mentions(t, cliRefuses(t, s, 1, "disk", "replace", old, fresh, "--timeout", "2s"), "draining: ", "repeat the command")
+		cli(t, s, "rebalance", "resume")
+		mentions(t, cli(t, s, "disk", "replace", old, fresh, "--timeout", "1m"), "can be unmounted")
+		system(t, "umount", s.Disks[0])
+		holdsNoise(t, fresh)
+		if metric(t, s, "gabion_disk_online") != 1 || metric(t, s, "gabion_disk_online", fresh) != 1 {
+			t.Errorf("the metrics of %s do not show just the new disk", s.Node)
+		}
+	}
+	stop()
+	verifyNoise(t, r, 1, 0, 8*mib)
+	c.servers[2].Kill()
+	ready(t, c.servers[2])
+	c.awaitHealthy(t)
+	mentions(t, cli(t, c.servers[0], "status"), "3 of 3 online")
+}
+
+func TestReplaceADeadDiskInPlace(t *testing.T) {
+	for _, restart := range []bool{false, true} {
+		t.Run(fmt.Sprint("restart=", restart), func(t *testing.T) {
+			c, r := siteWithData(t)
+			n1, n3 := c.servers[0], c.servers[2]
+			cli(t, n1, "volume", "move", "v", "--to", "n1")
+			path := n3.Disks[0]
+			cli(t, n1, "disk", "set", "n3:"+path, "--type", "gold")
+			system(t, "umount", "--lazy", path)
+			if restart {
+				n3.Kill()
+				ready(t, n3)
+			}
+			eventually(t, time.Minute, "the disk has failed", func() bool { return strings.Contains(cli(t, n1, "disk", "list"), "failed") })
+			mentions(t, cliRefuses(t, n1, 1, "disk", "replace", "n3:"+path), "not a mount point", "gabion disk add n3")
+			mentions(t, cli(t, n1, "status"), "was removed")
+
+			system(t, "mount", "--bind", mount(t, "xfs", smallestXFS), path)
+			mentions(t, cli(t, n1, "disk", "replace", "n3:"+path, "-o", "json"), `"type": "gold"`)
+			t.Logf("rebuilt after %v", c.awaitHealthy(t))
+			holdsNoise(t, path)
+			verifyNoise(t, r, 1, 0, 8*mib)
+		})
+	}
+}
+
+func TestAServerLearnsOfARemovalWhenItReturns(t *testing.T) {
+	first := mount(t, "xfs", smallestXFS)
+	c := newSite(t, 1, smallestXFS)
+	n1, n2 := c.servers[0], c.addServer(t)
+	cli(t, n1, "disk", "add", "n2", first)
+	n2.Kill()
+	cli(t, n1, "disk", "remove", "n2:"+first)
+	ready(t, n2)
+	eventually(t, time.Minute, "n2 has closed the disk", func() bool { return strings.Contains(n2.Log(), "disk removed") })
+	remount(t, first)
+	cli(t, n1, "disk", "add", "n1", first)
+
+	clone := tempDir(t)
+	check(t, os.CopyFS(clone, os.DirFS(first)))
+	mentions(t, cliRefuses(t, n1, 1, "disk", "add", "n2", clone), "or a copy of it")
+	mentions(t, cli(t, n1, "status"), "2 of 2 up, 1 without disks", "2 of 2 online")
+}
+
+func TestRequireMountsWaitsForTheMount(t *testing.T) {
+	late := tempDir(t)
+	t.Cleanup(func() { unmount(late) })
+	fresh := mount(t, "xfs", smallestXFS)
+	s := layout(t, cluster.Options{Disks: []string{mount(t, "xfs", smallestXFS), late}, Flags: []string{"--require-mounts"}})
+	ready(t, s)
+	eventually(t, time.Minute, "the status names the cause", func() bool { return strings.Contains(cli(t, s, "status"), "not a mount point") })
+	mentions(t, cliRefuses(t, s, 1, "disk", "add", "n1", tempDir(t)), "not a mount point")
+	system(t, "mount", "--bind", fresh, late)
+	eventually(t, time.Minute, "the disk is used", func() bool { return strings.Contains(cli(t, s, "status"), "2 of 2 online") })
+}
+
+func TestDrainWaitSaysWhyItIsStuck(t *testing.T) {
+	c, _ := siteWithData(t)
+	n1, n4 := c.servers[0], c.addServer(t, smallestXFS)
+	cli(t, n1, "node", "cordon", n4.Node)
+	mentions(t, cliRefuses(t, n1, 1, "node", "drain", "n1", "--wait", "--timeout", "12s"), "MiB in 1 extent group left", "waiting: ")
+	cli(t, n1, "node", "uncordon", n4.Node)
+	if out := cli(t, n1, "node", "drain", "n1", "--wait", "--timeout", "1m", "-o", "json"); !json.Valid([]byte(out)) {
+		t.Errorf("not JSON: %s", out)
+	}
+	holdsNoise(t, n4.Disks[0])
+}
