@@ -29,12 +29,27 @@ func (s *Service) ReportFull(ctx context.Context, in *metapb.ReportFullRequest) 
 	}
 	w := planner.Waiting{Volume: id, Disk: disk.GetId(), Runs: in.GetRuns()}
 	fresh := s.peersHeardSince(v, w, s.movement.writesWait(w))
-	remedy := planner.Remedy(v, s.observe(v), w)
+	remedy := s.remedy(v, w)
 	if remedy == metapb.ReportFullResponse_MARK_OUT && !fresh {
 		// Equal disks fill up together, so the writes wait for the others' next heartbeats.
 		remedy = metapb.ReportFullResponse_MOVE
 	}
 	return &metapb.ReportFullResponse{Remedy: remedy}, nil
+}
+
+// remedy returns the planner's answer to waiting writes. In a large cluster, where a pass for each
+// report would swamp the leader, they wait for the next round to decide.
+func (s *Service) remedy(v *metadata.View, w planner.Waiting) metapb.ReportFullResponse_Remedy {
+	last := s.movement.lastPlan()
+	if cheapToPlan(v, last) {
+		return planner.Remedy(v, s.observe(v), w)
+	}
+	if last != nil {
+		if remedy, ok := last.History.LastRemedy(w); ok {
+			return remedy
+		}
+	}
+	return metapb.ReportFullResponse_MOVE
 }
 
 // peersHeardSince reports whether the running nodes of a volume's other replicas were heard from

@@ -114,12 +114,17 @@ func newPlan(v *metadata.View, o planner.Observed) *plan {
 	return p
 }
 
+// cheapToPlan reports whether a call can afford to run the planner itself.
+func cheapToPlan(v *metadata.View, last *plan) bool {
+	return v.VolumeCount() <= freshPlanVolumes && (last == nil || last.cost <= freshPlanCost)
+}
+
 // currentPlan returns the plan to report. In a large cluster that is the last round's, and may name
 // deleted volumes. If there is none yet, the plan is empty and ok is false.
 func (s *Service) currentPlan(v *metadata.View) (p *plan, ok bool) {
 	switch last := s.movement.lastPlan(); {
 	case !plansMoves(v):
-	case v.VolumeCount() <= freshPlanVolumes && (last == nil || last.cost <= freshPlanCost):
+	case cheapToPlan(v, last):
 		return newPlan(v, s.observe(v)), true
 	case last != nil:
 		return last, true

@@ -2,6 +2,7 @@ package service
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 	"testing"
 	"time"
@@ -173,6 +174,28 @@ func TestFullDiskRemedies(t *testing.T) {
 				says(t, w.status(), "volume v", "degraded", "resyncs when the disk has room")
 			}
 		})
+	}
+}
+
+func TestLargeClusterTakesRemediesFromTheLastRound(t *testing.T) {
+	w, d, p := placedVolume(t, 3)
+	for i := range freshPlanVolumes {
+		if _, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: fmt.Sprint("v", i), Size: 1 << 20}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for _, full := range d {
+		full.State, full.Available = metapb.Disk_FULL, 0
+	}
+	w.beat(d...)
+	for _, want := range []metapb.ReportFullResponse_Remedy{metapb.ReportFullResponse_MOVE, metapb.ReportFullResponse_NONE} {
+		w.service.movement.round.Lock() // no round may overtake the call
+		r, err := w.ReportFull(t.Context(), &metapb.ReportFullRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, DiskId: d[0].Id})
+		w.service.movement.round.Unlock()
+		if err != nil || r.Remedy != want {
+			t.Fatalf("the remedy is %v, %v; want %v", r, err, want)
+		}
+		w.plan()
 	}
 }
 

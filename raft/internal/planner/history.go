@@ -123,6 +123,12 @@ func (r *round) overflowedLately(f *family, d *disk) bool {
 	return ok && r.Now-at < overflowPause
 }
 
+// LastRemedy returns the round's remedy for waiting writes, if it knew of them.
+func (h History) LastRemedy(w Waiting) (remedy metapb.ReportFullResponse_Remedy, ok bool) {
+	remedy, ok = h.remedies[volumeDisk{w.Volume, w.Disk}]
+	return remedy, ok
+}
+
 // recentRemedy returns the last round's remedy if it is still current. Primaries repeat their
 // reports, and each would otherwise cost a pass over all volumes. MARK_OUT gives up redundancy, so
 // it is always decided from the latest figures.
