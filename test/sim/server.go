@@ -146,7 +146,7 @@ const reportEvery = 5 * time.Second
 func (s *server) report() {
 	s.cell.hear(s)
 	v, now := s.cell.state.View(), s.registration()
-	if n := v.Node(s.node); n != nil && (n.Process != s.process.String() || slices.ContainsFunc(now.Disks, func(d *metapb.Disk) bool {
+	if n := v.Node(s.node); n != nil && (n.Process != s.process.String() || n.FeatureLevel != s.level || slices.ContainsFunc(now.Disks, func(d *metapb.Disk) bool {
 		old := v.Disk(diskID(d.Id))
 		return old.GetState() != d.State || old.ReportedType != d.ReportedType || old.Lost && d.State != metapb.Disk_FAILED ||
 			placement.AboveHighWater(old) != placement.AboveHighWater(d)
