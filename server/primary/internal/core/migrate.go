@@ -174,7 +174,7 @@ func (c *Core) allocateTarget() {
 	}
 }
 
-// Arrived takes the result of ArriveRun. From now on the guest receives every write and resyncs the
+// Arrived takes the result of ArriveRun. From now on the guest receives new writes and resyncs the
 // older data.
 func (c *Core) Arrived(cp *Copy, err error) {
 	m := &c.migration
@@ -203,6 +203,18 @@ func (c *Core) allRegions() (dirtyBits []block.ExtentMarks) {
 		dirtyBits = append(dirtyBits, block.ExtentMarks{Extent: x, Regions: ^uint64(0)})
 	}
 	return dirtyBits
+}
+
+// copiesLater reports whether a replica is a guest that has not begun to copy any part of a range.
+// It needs no write there: the repair will queue behind the write, and copy its data.
+func (c *Core) copiesLater(cp *Copy, off, end int64) bool {
+	if cp.host == nil || cp.state != replicaResyncing || cp.resync.phase != resyncComparing {
+		return false
+	}
+	x := c.geometry.Extent(off)
+	return x == c.geometry.Extent(end-1) && slices.ContainsFunc(cp.resync.dirtyBits, func(left block.ExtentMarks) bool {
+		return left.Extent == x && c.geometry.Regions(x, off, end-off)&^left.Regions == 0
+	})
 }
 
 // mayDiffer reports whether the replicas that a migration leaves in place may differ from its

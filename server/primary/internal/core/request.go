@@ -114,6 +114,7 @@ func (c *Core) plan(op *Op, set *replicaSet, off, end int64) bool {
 	found := false
 	for _, cp := range set.replicas {
 		switch {
+		case op.Req.Op == block.OpWrite && c.copiesLater(cp, off, end):
 		case cp.writable(c.geometry, off, end):
 			op.add(cp, off, end)
 			found = found || cp.required()
