@@ -172,11 +172,16 @@ func (c *Core) minParticipants(r Run) int {
 }
 
 // dropParticipant drops a failed replica from the batch, if it is not required and enough others
-// remain.
-func (c *Core) dropParticipant(cp *Copy) bool {
+// remain. A disk that is only full must leave two, as when it is marked out.
+func (c *Core) dropParticipant(cp *Copy, cause error) bool {
 	b := &c.allocation
 	left := slices.DeleteFunc(slices.Clone(b.participants), func(o *Copy) bool { return o == cp })
-	if cp.required() || slices.ContainsFunc(b.placed, func(r Run) bool { return count(left, r) < c.minParticipants(r) }) {
+	newAndFull := !cp.recorded && errors.Is(cause, block.ErrNoSpace)
+	tooFew := func(r Run) bool {
+		n := count(left, r)
+		return n < c.minParticipants(r) || newAndFull && n < 2
+	}
+	if cp.required() || slices.ContainsFunc(b.placed, tooFew) {
 		return false
 	}
 	b.participants = left
@@ -199,7 +204,7 @@ func (c *Core) Born(cp *Copy, err error) {
 	if errors.Is(err, block.ErrTooLarge) { // the replica stays in service
 		c.answered(cp, &cp.allocate, "allocate", nil)
 		b.err = err
-	} else if !c.answered(cp, &cp.allocate, "allocate", err) && !c.dropParticipant(cp) && b.err == nil {
+	} else if !c.answered(cp, &cp.allocate, "allocate", err) && !c.dropParticipant(cp, err) && b.err == nil {
 		b.err, b.fullDisk = err, cp.Disk
 		if err == nil {
 			b.err = fmt.Errorf("%w: disk %s became unreachable", block.ErrUnavailable, cp.Disk)
