@@ -162,6 +162,8 @@ func (s *stalled) restartPrimary() {
 	p := s.primary()
 	p.kill()
 	p.start()
+	// The device would not redial a single socket that is refused before then.
+	s.until("the server is registered", func() bool { return s.view().Node(p.node).Process == p.process.String() })
 	s.reconnect(s.dev)
 }
 
