@@ -129,7 +129,7 @@ func (m *movement) observed() planner.Observed {
 	maps.DeleteFunc(m.stalled, func(_ replicaID, at time.Time) bool { return now.Sub(at) > stalledFor })
 	o := planner.Observed{Now: now.Sub(m.began), History: m.history}
 	for id, w := range m.waiting {
-		o.Waiting = append(o.Waiting, planner.Waiting{Volume: id.volume, Disk: id.disk, Runs: w.runs})
+		o.Waiting = append(o.Waiting, planner.Waiting{Volume: id.volume, Disk: id.disk, Runs: w.runs, At: w.last.Sub(m.began)})
 	}
 	for id := range m.stalled {
 		o.Stalled = append(o.Stalled, planner.Stall{Volume: id.volume, Disk: id.disk})

@@ -20,13 +20,8 @@ type Planner struct {
 	Usage func(volume, disk string) (int64, *metapb.ImageUsage)
 
 	history planner.History
-	reports []timedReport
+	reports []planner.Waiting
 	stalls  map[planner.Stall]time.Duration // when each expires
-}
-
-type timedReport struct {
-	planner.Waiting
-	expires time.Duration
 }
 
 // Plan runs one round, and returns the changes to commit, or nil.
@@ -42,8 +37,8 @@ func (p *Planner) ReportFull(v *metadata.View, cell placement.Cell, now time.Dur
 	if err != nil {
 		return metapb.ReportFullResponse_NONE
 	}
-	w := planner.Waiting{Volume: id, Disk: in.GetDiskId(), Runs: in.GetRuns()}
-	p.reports = append(p.reports, timedReport{w, now + 2*time.Second})
+	w := planner.Waiting{Volume: id, Disk: in.GetDiskId(), Runs: in.GetRuns(), At: now}
+	p.reports = append(p.reports, w)
 	return planner.Remedy(v, p.observe(cell, now), w)
 }
 
@@ -52,7 +47,7 @@ func (p *Planner) Stall(now time.Duration, volume block.VolumeID, disk string) {
 	if p.stalls == nil {
 		p.stalls = map[planner.Stall]time.Duration{}
 	}
-	p.stalls[planner.Stall{Volume: volume, Disk: disk}] = now + time.Minute
+	p.stalls[planner.Stall{Volume: volume, Disk: disk}] = now + stalledFor
 }
 
 // MayMarkOut reports whether the leader accepts a Leave for a replica whose disk is full.
@@ -61,11 +56,8 @@ func (p *Planner) MayMarkOut(v *metadata.View, cell placement.Cell, now time.Dur
 }
 
 func (p *Planner) observe(cell placement.Cell, now time.Duration) planner.Observed {
-	p.reports = slices.DeleteFunc(p.reports, func(r timedReport) bool { return r.expires <= now })
-	o := planner.Observed{Cell: cell, Usage: p.Usage, Now: now, History: p.history}
-	for _, r := range p.reports {
-		o.Waiting = append(o.Waiting, r.Waiting)
-	}
+	p.reports = slices.DeleteFunc(p.reports, func(w planner.Waiting) bool { return w.At+waitingFor <= now })
+	o := planner.Observed{Cell: cell, Usage: p.Usage, Now: now, History: p.history, Waiting: p.reports}
 	maps.DeleteFunc(p.stalls, func(_ planner.Stall, expires time.Duration) bool { return expires <= now })
 	o.Stalled = slices.Collect(maps.Keys(p.stalls))
 	return o

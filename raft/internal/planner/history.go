@@ -9,10 +9,11 @@ import (
 )
 
 const (
-	reportLag      = 5 * time.Second // until reports show the effect of a move
-	discardTimeout = time.Minute     // for a source to discard moved data
-	overflowPause  = time.Minute     // before balance uses a disk that ran out of room for a family
-	overflowMemory = time.Hour       // until estimates for that disk are trusted again
+	reportLag      = 5 * time.Second        // until reports show the effect of a move
+	discardTimeout = time.Minute            // for a source to discard moved data
+	overflowPause  = time.Minute            // before balance uses a disk that ran out of room for a family
+	overflowMemory = time.Hour              // until estimates for that disk are trusted again
+	refusalLag     = 500 * time.Millisecond // until a report of waiting writes reflects discarded data
 	remedyLifetime = time.Second
 )
 
@@ -105,8 +106,10 @@ func (r *round) recall(m movedData) {
 	if r.Now-m.discarded >= reportLag {
 		return
 	}
-	r.next.moved, v.family.unsettled = append(r.next.moved, m), true
-	if from != nil {
+	r.next.moved = append(r.next.moved, m)
+	v.family.unsettled = append(v.family.unsettled, from, to)
+	refilled := slices.ContainsFunc(r.Waiting, func(w Waiting) bool { return w.Disk == m.From && w.At > m.discarded+refusalLag })
+	if from != nil && !refilled {
 		from.leaving += m.Bytes
 	}
 	if to != nil && r.Now-m.at < reportLag {

@@ -40,8 +40,9 @@ type Observed struct {
 // Waiting describes writes that a disk has refused for lack of space.
 type Waiting struct {
 	Volume block.VolumeID
-	Disk   string   // empty: no disk has room for a new extent group
-	Runs   []uint32 // the extent groups that the writes are for
+	Disk   string        // empty: no disk has room for a new extent group
+	Runs   []uint32      // the extent groups that the writes are for
+	At     time.Duration // of the last report
 }
 
 // Stall names a target disk towards which a volume's move has recently made no progress.

@@ -47,7 +47,8 @@ func (r *round) movableShares(on *disk, except *family, urgent bool) (jobs []*jo
 	}
 	for _, d := range on.disks {
 		for _, f := range d.families {
-			if f == except || !f.idle() || f.unsettled && !urgent || f.rebuilds() {
+			unsettled := f.cloning || slices.Contains(f.unsettled, d)
+			if f == except || !f.idle() || unsettled && !urgent || f.rebuilds() {
 				continue
 			}
 			j := r.newJob(need{metapb.Move_RELIEF, freeSpace, d}, f.share(d))

@@ -33,6 +33,23 @@ func TestRelief(t *testing.T) {
 			w.fillTo(920, "a1")
 			w.expectSettled("v [a2][0 1]; u [a1][0 1]")
 		}},
+		{"goes on at once with the family's other disks", "a1 a2 b1 b2", func(w *world) {
+			w.volume("v", "a1 b1", 60)
+			w.fillTo(920, "a1 b1")
+			w.step()
+			w.expectMoves("v b1>b2 [0] RELIEF")
+		}},
+		{"moves more when a writer has used up the freed space", "a1 a2", func(w *world) {
+			v := w.volume("v", "a1", times(15, 61)...)
+			for range 3 {
+				w.step()
+			}
+			w.fillTo(1000, "a1")
+			w.wait(v, "a1", 0)
+			if w.plan(); w.moves() == "" {
+				w.t.Error("the write waits for space that is already used again")
+			}
+		}},
 		{"keeps racks apart unless the policy spreads over nodes", "a1 b1 b2", func(w *world) {
 			v := w.volume("v", "a1 b1", 60)
 			w.fillTo(950, "a1")

@@ -40,7 +40,8 @@ type family struct {
 	disks     []*disk
 	targets   []*disk // of its stored moves
 	active    []*transfer
-	unsettled bool // it has a pending clone or has just moved, so its figures are unreliable
+	cloning   bool    // it has a pending clone
+	unsettled []*disk // it has just moved from or to these, so its figures there are unreliable
 }
 
 func (r *round) loadVolumes() {
@@ -64,7 +65,7 @@ func (r *round) loadVolumes() {
 		if v.restricted() && v.home == "" {
 			v.home = r.view.RackOf(v.id)
 		}
-		f.unsettled = f.unsettled || len(v.Cuts) > 0
+		f.cloning = f.cloning || len(v.Cuts) > 0
 		f.volumes, r.volumeByID[v.id] = append(f.volumes, v), v
 	}
 	for _, s := range r.Stalled {

@@ -156,7 +156,7 @@ func (w *world) fillTo(used int64, disks string) {
 }
 
 func (w *world) wait(v *testVolume, disk string, runs ...uint32) {
-	w.waiting = append(w.waiting, Waiting{v.id, disk, runs})
+	w.waiting = append(w.waiting, Waiting{v.id, disk, runs, w.now})
 }
 
 func (w *world) eachChunk(visit func(v *testVolume, run uint32, disk string, chunk *int64)) {
