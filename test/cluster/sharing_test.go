@@ -1,0 +1,235 @@
+package cluster_test
+
+import (
+	"bytes"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/cluster"
+)
+
+const (
+	lineageSize  = 48 * mib
+	lineageBlock = 4096
+	// imageOverhead allows for an image's index, description and extent map.
+	imageOverhead = 32 << 10
+)
+
+// lineage is the volume "v" with its snapshots and clones, and what each must contain.
+type lineage struct {
+	*site
+	members map[string]*lineageMember
+	writes  uint64
+}
+
+type lineageMember struct {
+	id     string
+	conn   *raw             // nil for a snapshot
+	blocks map[int64]uint64 // by offset: the seed of the block's noise
+}
+
+// newLineage starts three servers and writes the first dense bytes of a new volume.
+func newLineage(t *testing.T, dense int64) *lineage {
+	t.Helper()
+	l := &lineage{site: newSite(t, 3, 500*mib)}
+	l.awaitVoters(t)
+	u := volume(t, l.servers[0], "v", "48MiB", "--replicas", "3")
+	l.members = map[string]*lineageMember{"v": {id: u.VolumeID(), conn: connect(t, l.servers[0], u), blocks: map[int64]uint64{}}}
+	for off := int64(0); off < dense; off += mib {
+		check(t, l.write("v", off, mib))
+	}
+	check(t, l.members["v"].conn.flush())
+	l.awaitHealthy(t)
+	return l
+}
+
+func (l *lineage) write(name string, off, length int64) error {
+	l.writes++
+	m, p := l.members[name], make([]byte, 0, length)
+	for at := off; at < off+length; at += lineageBlock {
+		m.blocks[at] = l.writes
+		p = append(p, noise(l.writes, at, lineageBlock)...)
+	}
+	return m.conn.write(off, p)
+}
+
+// scatter overwrites 300 random blocks, and returns their offsets.
+func (l *lineage) scatter(t *testing.T, name string, random *rand.Rand) (offsets []int64) {
+	t.Helper()
+	for range 300 {
+		off := random.Int64N(lineageSize/lineageBlock) * lineageBlock
+		check(t, l.write(name, off, lineageBlock))
+		offsets = append(offsets, off)
+	}
+	check(t, l.members[name].conn.flush())
+	return offsets
+}
+
+func (l *lineage) snapshot(t *testing.T, source, name string) {
+	t.Helper()
+	cli(t, l.servers[0], "snapshot", "create", source, name)
+	v, err := api(t, l.servers[0]).GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
+	check(t, err)
+	l.members[name] = &lineageMember{id: v.Volume.Id, blocks: maps.Clone(l.members[source].blocks)}
+}
+
+func (l *lineage) clone(t *testing.T, source, name string) {
+	t.Helper()
+	u := volume(t, l.servers[0], name, "48MiB", "--from", source, "--replicas", "3")
+	l.members[name] = &lineageMember{id: u.VolumeID(), conn: connect(t, l.servers[0], u), blocks: maps.Clone(l.members[source].blocks)}
+}
+
+// leastSpace returns the space of the family when every block is stored once. No replica took less
+// before a move, whereas statfs would also count XFS's temporary copy-on-write reservations.
+func (l *lineage) leastSpace() int64 {
+	distinct := map[[2]uint64]bool{}
+	for _, m := range l.members {
+		for off, seed := range m.blocks {
+			distinct[[2]uint64{uint64(off), seed}] = true
+		}
+	}
+	return int64(len(distinct)*lineageBlock + len(l.members)*imageOverhead)
+}
+
+// awaitOn waits until a server has in-sync replicas of all members, and returns the most space that
+// its disk was seen to use.
+func (l *lineage) awaitOn(t *testing.T, s *cluster.Server) (peak int64) {
+	t.Helper()
+	service := api(t, l.servers[0])
+	defer func() {
+		if t.Failed() {
+			t.Log(cli(t, l.servers[0], "status"), cli(t, l.servers[0], "volume", "show", "v"))
+		}
+	}()
+	took := eventually(t, time.Minute, "the family is on "+s.Node, func() bool {
+		defer func() { peak = max(peak, fileSystemUsed(t, s.Disks[0])) }()
+		for _, m := range l.members {
+			v, err := service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: m.id}})
+			if err != nil || !isInSyncOn(v, s.Node) {
+				return false
+			}
+		}
+		return true
+	})
+	t.Logf("the family reached %s in %v", s.Node, took)
+	return peak
+}
+
+func isInSyncOn(v *metapb.GetVolumeResponse, node string) bool {
+	i := slices.IndexFunc(v.Places, func(p *metapb.Place) bool { return p.Node == node && p.Runs > 0 })
+	return i >= 0 && v.Members[i].State == metapb.Member_IN
+}
+
+// verifyOn checks the space that the family took on a server, and every byte of its images there.
+func (l *lineage) verifyOn(t *testing.T, s *cluster.Server, space int64) {
+	t.Helper()
+	ratio := float64(space) / float64(l.leastSpace())
+	if t.Logf("%d members took at most %.1f MiB on %s, %.3f times the minimum", len(l.members), float64(space)/mib, s.Node, ratio); ratio > 1.1 {
+		t.Error("the family lost its sharing")
+	}
+	for name, m := range l.members {
+		want := make([]byte, lineageSize)
+		for off, seed := range m.blocks {
+			copy(want[off:], noise(seed, off, lineageBlock))
+		}
+		got, err := os.ReadFile(filepath.Join(s.Disks[0], "volumes", m.id, "head.img"))
+		if err != nil || !bytes.Equal(got, want) {
+			t.Errorf("the image of %s on %s is wrong: %v", name, s.Node, err)
+		}
+	}
+}
+
+// keepWriting rewrites blocks of "v" until stop is called.
+func (l *lineage) keepWriting(t *testing.T, offsets []int64) (stop func()) {
+	var writer sync.WaitGroup
+	done := make(chan struct{})
+	writer.Go(func() {
+		for n := 0; ; n++ {
+			select {
+			case <-done:
+				return
+			case <-time.After(time.Millisecond):
+			}
+			if err := l.write("v", offsets[n%len(offsets)], lineageBlock); err != nil {
+				t.Errorf("writing during the copy: %v", err)
+				return
+			}
+		}
+	})
+	stop = sync.OnceFunc(func() { close(done); writer.Wait() })
+	t.Cleanup(stop)
+	return stop
+}
+
+func TestSnapshotsStayThinAfterAResync(t *testing.T) {
+	l := newLineage(t, lineageSize)
+	n3 := l.servers[2]
+	empty := fileSystemUsed(t, n3.Disks[0]) - lineageSize
+	check(t, n3.Stop())
+	for n := range 10 {
+		l.snapshot(t, "v", fmt.Sprint("s", n))
+	}
+	ready(t, n3)
+	l.verifyOn(t, n3, l.awaitOn(t, n3)-empty)
+	check(t, l.write("v", 0, mib))
+}
+
+func TestSnapshotsStayThinAfterADrain(t *testing.T) {
+	l := newLineage(t, lineageSize)
+	for n := range 12 {
+		l.snapshot(t, "v", fmt.Sprint("s", n))
+	}
+	empty := fileSystemUsed(t, l.servers[0].Disks[0]) - l.leastSpace()
+	n4 := l.addServer(t, 500*mib)
+	cli(t, n4, "node", "drain", "n1") // in the same rack
+	l.verifyOn(t, n4, l.awaitOn(t, n4)-empty)
+}
+
+// The family is partly sparse, has random overwrites between snapshots, clones on another primary
+// and deleted ancestors. It is resynced and then drained, both under writes.
+func TestAgedFamilyStaysThin(t *testing.T) {
+	const dense = 16 * mib
+	random := seeded(t)
+	l := newLineage(t, dense)
+	n3 := l.servers[2]
+	empty := fileSystemUsed(t, n3.Disks[0]) - dense
+	l.snapshot(t, "v", "base")
+	check(t, n3.Stop())
+	for n := range 14 {
+		l.scatter(t, "v", random)
+		l.snapshot(t, "v", fmt.Sprint("s", n))
+	}
+	for _, source := range []string{"s3", "s9"} {
+		name := "from-" + source
+		l.clone(t, source, name)
+		cli(t, l.servers[0], "volume", "move", name, "--to", "n2")
+		for n := range 2 {
+			l.snapshot(t, name, fmt.Sprint(name, "-", n))
+			l.scatter(t, name, random)
+		}
+		cli(t, l.servers[0], "snapshot", "delete", source)
+		delete(l.members, source)
+	}
+	hot := l.scatter(t, "v", random)
+
+	stop := l.keepWriting(t, hot)
+	ready(t, n3)
+	peak := l.awaitOn(t, n3)
+	stop()
+	l.verifyOn(t, n3, peak-empty)
+
+	stop = l.keepWriting(t, hot)
+	n4 := l.addServer(t, 500*mib)
+	cli(t, n4, "node", "drain", "n1")
+	peak = l.awaitOn(t, n4)
+	stop()
+	l.verifyOn(t, n4, peak-empty)
+}

@@ -1,0 +1,134 @@
+package cluster_test
+
+import (
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// mixVolume is a volume, snapshot or clone, with the content that it should have.
+type mixVolume struct {
+	name  string
+	size  int64
+	conn  *raw             // nil for a snapshot
+	seeds map[int64]uint64 // of the noise in each written piece, by offset
+}
+
+// mixPiece is the unit in which a mix writes.
+const mixPiece = 4 * mib
+
+// mix is a random population of volumes, snapshots and clones with three replicas.
+type mix struct {
+	*site
+	random        *rand.Rand
+	all, writable []*mixVolume
+}
+
+// stored is the bytes of one replica of everything, counting shared pieces once.
+func (m *mix) stored() int64 {
+	pieces := map[uint64]bool{}
+	for _, v := range m.all {
+		for _, seed := range v.seeds {
+			pieces[seed] = true
+		}
+	}
+	return int64(len(pieces)) * mixPiece
+}
+
+func (m *mix) attach(t *testing.T, v *mixVolume, flags ...string) {
+	t.Helper()
+	s := m.servers[m.random.IntN(len(m.servers))]
+	u, err := s.Attach(t.Context(), v.name, flags...)
+	check(t, err)
+	v.conn = connect(t, s, u)
+}
+
+// add creates a volume, or a snapshot or a clone of an earlier one.
+func (m *mix) add(t *testing.T) {
+	t.Helper()
+	v := &mixVolume{name: fmt.Sprint("v", len(m.all)), size: (4 + m.random.Int64N(80)) * mixPiece, seeds: map[int64]uint64{}}
+	inherit := func(from []*mixVolume) string {
+		source := from[m.random.IntN(len(from))]
+		v.size, v.seeds = source.size, maps.Clone(source.seeds)
+		return source.name
+	}
+	switch len(m.all) % 3 {
+	case 0:
+		cli(t, m.servers[0], "volume", "create", v.name, "--size", fmt.Sprint(v.size))
+	case 1:
+		cli(t, m.servers[0], "snapshot", "create", inherit(m.writable), v.name)
+		m.all = append(m.all, v)
+		return
+	case 2:
+		cli(t, m.servers[0], "volume", "create", v.name, "--from", inherit(m.all))
+	}
+	m.attach(t, v)
+	m.all, m.writable = append(m.all, v), append(m.writable, v)
+}
+
+func (m *mix) write(t *testing.T) {
+	t.Helper()
+	v := m.writable[m.random.IntN(len(m.writable))]
+	off := m.random.Int64N(v.size/mixPiece) * mixPiece
+	v.seeds[off] = m.random.Uint64()
+	writeNoise(t, v.conn, v.seeds[off], off, off+mixPiece)
+}
+
+// usable is the free space of the smallest rack, since each rack holds one replica of everything.
+func (m *mix) usable(t *testing.T) int64 {
+	t.Helper()
+	list, err := api(t, m.servers[0]).ListDisks(t.Context(), &metapb.ListDisksRequest{})
+	check(t, err)
+	racks := map[string]int64{}
+	for _, s := range m.servers {
+		for _, d := range list.GetDisks() {
+			if d.GetNode() == s.Node {
+				racks[s.Rack] += d.GetAvailable()
+			}
+		}
+	}
+	return slices.Min(slices.Collect(maps.Values(racks)))
+}
+
+func TestRandomMixReaches85PercentOfUsableCapacity(t *testing.T) {
+	m := &mix{site: new(site), random: seeded(t)}
+	// The racks are equal in total, so that none has room to spare for another.
+	for _, extra := range []int64{0, 20, 200, 60, 160, 0, 180, 60, 40} {
+		m.addServer(t, smallestXFS+extra*mib)
+	}
+	usable := m.usable(t)
+	defer func() {
+		if s := m.servers[0]; t.Failed() {
+			t.Logf("at %d%%:\n%s%s%s", 100*m.stored()/usable, cli(t, s, "disk", "list"), cli(t, s, "rebalance"), cli(t, s, "status"))
+		}
+	}()
+	var slowest time.Duration
+	for m.add(t); m.stored() < usable*85/100; {
+		if m.random.IntN(14) == 0 {
+			m.add(t)
+		}
+		began := time.Now()
+		m.write(t)
+		slowest = max(slowest, time.Since(began))
+	}
+	metadata := api(t, m.servers[0])
+	eventually(t, time.Minute, "all replicas are in sync", func() bool {
+		list, err := metadata.ListNodes(t.Context(), &metapb.ListNodesRequest{})
+		return err == nil && !slices.ContainsFunc(list.GetNodes(), func(n *metapb.Node) bool { return n.GetOutdated() > 0 })
+	})
+	t.Logf("%d volumes, snapshots and clones hold %d of %d MiB; the slowest write took %v\n%s",
+		len(m.all), m.stored()/mib, usable/mib, slowest, cli(t, m.servers[0], "disk", "list"))
+	for _, v := range m.all {
+		if v.conn == nil {
+			m.attach(t, v, "--read-only")
+		}
+		for off, seed := range v.seeds {
+			verifyNoise(t, v.conn, seed, off, off+mixPiece)
+		}
+	}
+}
