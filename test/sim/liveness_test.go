@@ -160,6 +160,9 @@ func (s *stalled) handOver() {
 
 func (s *stalled) restartPrimary() {
 	p := s.primary()
+	if p.host.disks[0].badReads > 0 {
+		return // after an I/O error it would count as a reboot, and mark the replica out
+	}
 	p.kill()
 	p.start()
 	// The device would not redial a single socket that is refused before then.
@@ -173,6 +176,7 @@ func (s *stalled) repairOnRead() {
 		return
 	}
 	d.badBlocks = []int64{stride}
+	d.badReads++
 	s.do(s.dev, read(stride, blockSize))
 	s.until("the bad block is rewritten", func() bool { return len(d.badBlocks) == 0 })
 }
