@@ -194,7 +194,8 @@ func TestSnapshotsStayThinAfterADrain(t *testing.T) {
 }
 
 // The family is partly sparse, has random overwrites between snapshots, clones on another primary
-// and deleted ancestors. It is resynced and then drained, both under writes.
+// and deleted ancestors. It is resynced, and then drained under writes. Writes during the resync
+// would hit blocks that n3 still shares, for which XFS reserves space with or without a copy.
 func TestAgedFamilyStaysThin(t *testing.T) {
 	const dense = 16 * mib
 	random := seeded(t)
@@ -220,16 +221,13 @@ func TestAgedFamilyStaysThin(t *testing.T) {
 	}
 	hot := l.scatter(t, "v", random)
 
-	stop := l.keepWriting(t, hot)
 	ready(t, n3)
-	peak := l.awaitOn(t, n3)
-	stop()
-	l.verifyOn(t, n3, peak-empty)
+	l.verifyOn(t, n3, l.awaitOn(t, n3)-empty)
 
-	stop = l.keepWriting(t, hot)
+	stop := l.keepWriting(t, hot)
 	n4 := l.addServer(t, 500*mib)
 	cli(t, n4, "node", "drain", "n1")
-	peak = l.awaitOn(t, n4)
+	peak := l.awaitOn(t, n4)
 	stop()
 	l.verifyOn(t, n4, peak-empty)
 }
