@@ -16,7 +16,7 @@ import (
 // While clients are active, copying rests after each step for this multiple of the step's duration.
 // A resync yields less, because it is short and restores redundancy.
 const (
-	migrationRest = 7
+	migrationRest = 15
 	resyncRest    = 1
 	// A step counts as no faster than this many bytes a second, because the page cache hides the
 	// cost of write-back.

@@ -12,9 +12,12 @@ import (
 
 const (
 	adviceLife = 500 * time.Millisecond
-	// maxRest bounds the pause after one step, so that copying advances under any load. It is also
+	// burst is how many steps start together while clients are active. They overlap, and so disturb
+	// clients for little longer than one.
+	burst = 4
+	// maxRest bounds the pause after a burst, so that copying advances under any load. It is also
 	// how long a step that never reports back delays the next.
-	maxRest = 100 * time.Millisecond
+	maxRest = 200 * time.Millisecond
 )
 
 // Advice is the metadata leader's answer about one stream of copying.
@@ -49,6 +52,7 @@ type Stream struct {
 	mu         sync.Mutex
 	credit     int64 // reserved bytes, less those of admitted steps
 	contenders int   // when the last step was admitted
+	burstLeft  int   // steps that may still join the current burst
 	restUntil  time.Time
 }
 
@@ -84,7 +88,7 @@ func (s *Stream) Wait(ctx context.Context, step Step) bool {
 // are active, the next step waits for rest, multiplied by the number of contending streams.
 func (s *Stream) Done(unused int64, rest time.Duration) {
 	s.mu.Lock()
-	s.credit += unused
+	s.credit, s.burstLeft = s.credit+unused, 0
 	s.restUntil = time.Now().Add(min(rest*time.Duration(s.contenders), maxRest))
 	s.mu.Unlock()
 	select {
@@ -126,11 +130,13 @@ func (s *Stream) admit(step Step) time.Duration {
 	if s.contenders = s.advice.Contenders; step.Busy {
 		s.contenders = max(s.contenders, 1)
 	}
-	if s.contenders > 0 {
+	if s.burstLeft > 0 {
+		s.burstLeft--
+	} else if s.contenders > 0 {
 		if rest := time.Until(s.restUntil); rest > 0 {
 			return rest
 		}
-		s.restUntil = time.Now().Add(maxRest) // one step at a time
+		s.burstLeft, s.restUntil = burst-1, time.Now().Add(maxRest)
 	}
 	s.credit -= step.Bytes
 	return 0

@@ -51,9 +51,9 @@ func TestPace(t *testing.T) {
 	}{
 		{"idle: steps overlap", always(Advice{}, nil), false, 0, 25 * ms, 25 * ms},
 		{"older leader", always(Advice{}, block.ErrUnsupported), false, 0, 25 * ms, 25 * ms},
-		{"local clients", always(Advice{}, nil), true, 0, 990 * ms, 1000 * ms},
-		{"three streams share the time", always(Advice{Contenders: 3}, nil), false, 0, 2700 * ms, 2800 * ms},
-		{"many streams still advance", always(Advice{Contenders: 1000}, nil), false, 0, 9900 * ms, 10100 * ms},
+		{"local clients", always(Advice{}, nil), true, 0, 240 * ms, 250 * ms},
+		{"three streams share the time", always(Advice{Contenders: 3}, nil), false, 0, 670 * ms, 700 * ms},
+		{"many streams still advance", always(Advice{Contenders: 1000}, nil), false, 0, 4800 * ms, 5000 * ms},
 		{"rate limit", tenPerSecond, false, 0, 10000 * ms, 10100 * ms},
 		{"equal ranges use none of the limit", tenPerSecond, false, mib, 25 * ms, 500 * ms},
 	} {
