@@ -128,9 +128,13 @@ func (m *model) setPolicy(c *metapb.SetPolicy) error {
 }
 
 func (m *model) want(id string, replicas uint32, durability metapb.Policy_Durability) {
+	var inherited metapb.Policy_Durability
+	if replicas == 1 {
+		inherited = cmp.Or(durability, m.volumes[id].durability)
+	}
 	for other, s := range m.volumes {
 		if s.snapshot && s.source == id && m.family(other) == m.family(id) {
-			m.want(other, replicas, 0)
+			m.want(other, replicas, inherited)
 		}
 	}
 	v := m.volumes[id]
@@ -159,7 +163,7 @@ func (v *modelVolume) confirmWriteThrough() error {
 	return nil
 }
 
-func (v *modelVolume) drop(c *metapb.DropReplica) error {
+func (m *model) dropReplica(v *modelVolume, c *metapb.DropReplica) error {
 	dropped, ok := v.members[c.DiskId]
 	if !ok {
 		return block.ErrInvalid
@@ -171,7 +175,7 @@ func (v *modelVolume) drop(c *metapb.DropReplica) error {
 		}
 		rest, good := strings.Fields(strings.Replace(runs[run], c.DiskId, "", 1)), 0
 		for _, d := range rest {
-			if v.members[d].in && v.members[d].admitted == v.generation {
+			if v.members[d].in && v.members[d].admitted == v.generation && m.disks[d].state != metapb.Disk_FAILED && !m.disks[d].lost {
 				good++
 			}
 		}

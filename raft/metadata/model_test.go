@@ -766,7 +766,7 @@ func (m *model) fenced(c *metapb.FencedCommand, level uint32) error {
 	case *metapb.FencedCommand_MoveRun:
 		err = m.move(v, k.MoveRun, level)
 	case *metapb.FencedCommand_DropReplica:
-		err = v.drop(k.DropReplica)
+		err = m.dropReplica(v, k.DropReplica)
 	case *metapb.FencedCommand_ConfirmWriteThrough:
 		err = v.confirmWriteThrough()
 	case *metapb.FencedCommand_ConfirmSize:

@@ -30,6 +30,9 @@ func (d *draft) setPolicy(c *metapb.SetPolicy) (*metapb.Volume, error) {
 	}
 	d.want(v, wanted)
 	shared := &metapb.Policy{Replicas: c.Changes.GetReplicas(), Spread: c.Changes.GetSpread(), DiskType: c.Changes.GetDiskType()}
+	if shared.Replicas == 1 { // their clones inherit the single replica, and need its durability too
+		shared.Durability = wanted.Durability
+	}
 	for _, s := range d.snapshotsOf(v) {
 		d.want(s, withChanges(s.Wanted(), shared, c.AnyDiskType))
 	}
@@ -153,6 +156,9 @@ func (d *draft) dropReplica(v *volume, c *metapb.DropReplica) error {
 		return noMember(v, c.DiskId)
 	}
 	before, disk, admitted := v.runs, d.number(c.DiskId), d.admittedDisks(v)
+	for n := range admitted { // the primary may not have noticed a failure yet
+		admitted[n] = admitted[n] && inService(d.Disk(d.numbered[n-1]))
+	}
 	for _, index := range c.Runs {
 		r, _ := v.runs.Get(block.RunIndex(index))
 		if !r.has(disk) {
