@@ -14,7 +14,7 @@ import (
 )
 
 // While clients are active, copying rests after each step for this multiple of the step's duration.
-// A resync yields less, because it is short and restores redundancy.
+// A resync, or a rebuild from the last replica, yields less: redundancy matters more.
 const (
 	migrationRest = 15
 	resyncRest    = 1
@@ -144,7 +144,7 @@ func (v *volume) endTurn(a Equalise, copied int64, took time.Duration) {
 		return
 	}
 	rest := took * resyncRest
-	if a.Migrates() && copied > 0 {
+	if a.MayBeSlow && copied > 0 {
 		rest = max(took, time.Duration(copied)*time.Second/fastestCopy) * migrationRest
 	}
 	v.m.streamTo(a.To.Disk).Done(a.Length-copied, rest)

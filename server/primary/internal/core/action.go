@@ -96,6 +96,7 @@ type Equalise struct {
 	From, To       *Copy
 	All            bool // write the blocks that are equal too, which sets their dirty bits on To
 	Paced          bool // it waited for its turn; see AskTurn
+	MayBeSlow      bool // it should yield to clients as far as possible
 }
 
 // HangUp closes the link to a remote replica, which fails its outstanding calls.

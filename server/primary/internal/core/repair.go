@@ -161,7 +161,7 @@ func (c *Core) planRepair(op *Op) (work []Equalise, found obstacle) {
 		all := m.resyncing != nil && m.resyncing.host != nil && c.mayDiffer(m, set, off, stop)
 		for _, cp := range targets {
 			if cp != from {
-				work = append(work, Equalise{Op: op, Offset: off, Length: stop - off, From: from, To: cp, All: all, Paced: m.paced})
+				work = append(work, Equalise{Op: op, Offset: off, Length: stop - off, From: from, To: cp, All: all, Paced: m.paced, MayBeSlow: m.mayBeSlow(set)})
 			}
 		}
 	}

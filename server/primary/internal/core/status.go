@@ -145,7 +145,7 @@ func (c *Core) degraded() (problem, remedy string) {
 				"Fix the cause; the resync is retried automatically."
 		}
 		return fmt.Sprintf("The replica on disk %s is marked out, and the disk is unreachable: %s.", cp.Disk, cp.problem),
-			"Bring the disk back online; the replica resyncs automatically."
+			"Bring the disk back online or replace it; the replica recovers automatically."
 	}
 	if m := &c.migration; m.due && m.lastFailure != "" {
 		if c.planned {

@@ -45,5 +45,20 @@ func (c *Core) CopyIsUrgent() bool { return c.short.on || c.migration.plan.Urgen
 // Migrates reports whether the repair is a step of a migration.
 func (a Equalise) Migrates() bool { return a.To.host != nil }
 
+// mayBeSlow reports whether a repair is a step of a migration, other than the rebuild of a run that
+// is down to its last replica.
+func (m *repair) mayBeSlow(set *replicaSet) bool {
+	if m.resyncing == nil || m.resyncing.host == nil {
+		return false
+	}
+	current := 0
+	for _, cp := range set.replicas {
+		if isCurrent(cp) {
+			current++
+		}
+	}
+	return current >= min(2, len(set.replicas)-1) // the set includes the guest
+}
+
 // ServesClients reports whether requests go to the replica.
 func (cp *Copy) ServesClients() bool { return cp.state == replicaLive && cp.runs > 0 }
