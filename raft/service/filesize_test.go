@@ -116,7 +116,7 @@ func TestFileSizeLimitsDrain(t *testing.T) {
 	p.refresh()
 	p.must(&metapb.ProposeRequest_MoveRun{MoveRun: &metapb.MoveRun{Run: low, Members: []*metapb.Member{p.member(d[1])}}})
 	w.plan()
-	says(t, w.status(), "disk "+d[0].Id, "Volume v cannot move", "free space", "node n3")
+	says(t, w.status(), "disk "+d[0].Id, "Volume v cannot move", "free space", "node n3", "XFS")
 }
 
 // Allocated data stays on its disks when the volume grows or is cloned, whatever other disks can hold.

@@ -118,6 +118,9 @@ func (r *round) obstacle(j *job, p part) string {
 	case targetOutOfSync:
 		return fmt.Sprintf("its replica on node %s must resync before it takes more data", nodes)
 	case targetFull:
+		if slices.ContainsFunc(r.disks, func(d *disk) bool { return r.hindrance(j, p, d) == targetFileTooLarge }) {
+			wanted += fmt.Sprintf(" that can hold a file of %s (XFS can)", block.FormatSize(p.WantedSize))
+		}
 		return fmt.Sprintf("no %s has enough free space: add disks to node %s, or delete data", wanted, nodes)
 	case targetCordoned:
 		return fmt.Sprintf("no %s takes new data: undo the cordon of node %s, or add a node", wanted, nodes)
