@@ -244,7 +244,7 @@ func stuff(t *testing.T, disk string) {
 	for off, step := int64(0), int64(16*mib); step >= 4096; {
 		if err := unix.Fallocate(int(f.Fd()), 0, off, step); errors.Is(err, unix.ENOSPC) {
 			step /= 2
-		} else {
+		} else if !errors.Is(err, unix.EINTR) {
 			check(t, err)
 			off += step
 		}

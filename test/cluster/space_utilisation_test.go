@@ -96,6 +96,7 @@ func (m *mix) usable(t *testing.T) int64 {
 }
 
 func TestRandomMixReaches85PercentOfUsableCapacity(t *testing.T) {
+	t.Parallel()
 	m := &mix{site: new(site), random: seeded(t)}
 	// The racks are equal in total, so that none has room to spare for another.
 	for _, extra := range []int64{0, 20, 200, 60, 160, 0, 180, 60, 40} {

@@ -9,6 +9,7 @@ import (
 
 // A snapshot's own files never change, but the space that it holds alone does.
 func TestExclusiveSpaceOfSnapshot(t *testing.T) {
+	t.Parallel()
 	s := newSite(t, 1, smallestXFS).servers[0]
 	service, c := api(t, s), connect(t, s, volume(t, s, "v", "64MiB", "--replicas", "1"))
 	holds := func(name string, want int64, when string) {

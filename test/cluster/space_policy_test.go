@@ -87,6 +87,7 @@ func rewriteVerified(t *testing.T, r *raw) (stop func() uint64) {
 }
 
 func TestPolicyChangesUnderWrites(t *testing.T) {
+	t.Parallel()
 	c := newSite(t, 3, smallestXFS, smallestXFS)
 	s := c.servers[0]
 	disks, err := api(t, s).ListDisks(t.Context(), &metapb.ListDisksRequest{})
@@ -135,6 +136,7 @@ func verifyOriginalData(t *testing.T, s *cluster.Server, name string) {
 
 // A snapshot with one replica is restored into the stock class, and into a class of another rack.
 func TestRestoreConvergesToItsClass(t *testing.T) {
+	t.Parallel()
 	c := newSite(t, 3, smallestXFS)
 	s, ctx := c.servers[0], t.Context()
 	u := volume(t, s, "db", "128MiB", "--replicas", "1", "--access", "rack", "--rack", "r3")

@@ -170,6 +170,7 @@ func (l *lineage) keepWriting(t *testing.T, offsets []int64) (stop func()) {
 }
 
 func TestSnapshotsStayThinAfterAResync(t *testing.T) {
+	t.Parallel()
 	l := newLineage(t, lineageSize)
 	n3 := l.servers[2]
 	empty := fileSystemUsed(t, n3.Disks[0]) - lineageSize
@@ -183,6 +184,7 @@ func TestSnapshotsStayThinAfterAResync(t *testing.T) {
 }
 
 func TestSnapshotsStayThinAfterADrain(t *testing.T) {
+	t.Parallel()
 	l := newLineage(t, lineageSize)
 	for n := range 12 {
 		l.snapshot(t, "v", fmt.Sprint("s", n))
@@ -197,6 +199,7 @@ func TestSnapshotsStayThinAfterADrain(t *testing.T) {
 // and deleted ancestors. It is resynced, and then drained under writes. Writes during the resync
 // would hit blocks that n3 still shares, for which XFS reserves space with or without a copy.
 func TestAgedFamilyStaysThin(t *testing.T) {
+	t.Parallel()
 	const dense = 16 * mib
 	random := seeded(t)
 	l := newLineage(t, dense)

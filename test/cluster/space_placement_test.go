@@ -20,6 +20,7 @@ const siteGroup = 64 * mib
 // Like mkfs.ext4, the client allocates every extent group while all disks are empty. The volume is
 // larger than any of them.
 func TestPreallocatedVolumeFills(t *testing.T) {
+	t.Parallel()
 	const size = 512 * mib
 	c := newSite(t, 6, smallestXFS, smallestXFS)
 	c.explainFailure(t)
@@ -35,6 +36,7 @@ func TestPreallocatedVolumeFills(t *testing.T) {
 }
 
 func TestWaitingWriteResumesOnNewCapacity(t *testing.T) {
+	t.Parallel()
 	for name, grow := range map[string]func(t *testing.T, c *site, i int){
 		"servers": func(t *testing.T, c *site, _ int) { c.addServer(t, smallestXFS) },
 		"disks": func(t *testing.T, c *site, i int) {
@@ -70,6 +72,7 @@ func TestWaitingWriteResumesOnNewCapacity(t *testing.T) {
 }
 
 func TestRackSpreadIsRestored(t *testing.T) {
+	t.Parallel()
 	c := newSite(t, 4, smallestXFS)
 	c.explainFailure(t)
 	c.awaitVoters(t)
@@ -95,6 +98,7 @@ func TestRackSpreadIsRestored(t *testing.T) {
 }
 
 func TestSparseVolumeHasThreeWholeImages(t *testing.T) {
+	t.Parallel()
 	const size, stride = 64 << 30, 4 * siteGroup
 	c := newSite(t, 9, smallestXFS)
 	u := volume(t, c.servers[0], "v", "64GiB", "--replicas", "3")
@@ -129,6 +133,7 @@ func TestSparseVolumeHasThreeWholeImages(t *testing.T) {
 // A new server gets half of its rack's data, but not while rebalancing is paused. The volumes are
 // detached, so only the plan makes their primaries work.
 func TestBalanceAfterResume(t *testing.T) {
+	t.Parallel()
 	const size = 24 * mib
 	names := []string{"a", "b", "c", "d"}
 	c := newSite(t, 3, smallestXFS)

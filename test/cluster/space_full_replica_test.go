@@ -6,7 +6,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -17,19 +16,8 @@ import (
 // exhaust takes every free block of a server's first disk, as another program could.
 func exhaust(t *testing.T, s *cluster.Server) (release func()) {
 	t.Helper()
-	f, err := os.Create(filepath.Join(s.Disks[0], "ballast"))
-	check(t, err)
-	defer f.Close()
-	for off, step := int64(0), int64(64*mib); step >= 4096; {
-		switch err := syscall.Fallocate(int(f.Fd()), 0, off, step); {
-		case errors.Is(err, syscall.ENOSPC):
-			step /= 2
-		case !errors.Is(err, syscall.EINTR):
-			check(t, err)
-			off += step
-		}
-	}
-	return func() { check(t, os.Truncate(f.Name(), 0)) }
+	stuff(t, s.Disks[0])
+	return func() { check(t, os.Truncate(ballast(s.Disks[0]), 0)) }
 }
 
 // nodesInSync names the nodes with in-sync replicas of volume v, such as "n1 n3".
@@ -59,6 +47,7 @@ func partlyWritten(t *testing.T, flags ...string) (*site, *racks, *raw) {
 
 // With nowhere to move, a full replica is marked out, and resyncs when its disk has room.
 func TestH67FullReplicaIsMarkedOut(t *testing.T) {
+	t.Parallel()
 	for _, k := range []struct {
 		name, onFull, rest string
 		server             int
@@ -92,6 +81,7 @@ func TestH67FullReplicaIsMarkedOut(t *testing.T) {
 
 // A volume fills its smallest disk. Trimming it frees that disk too, although the replica is out.
 func TestH67TrimReachesAFullReplica(t *testing.T) {
+	t.Parallel()
 	c := newSite(t, 2, 2*smallestXFS)
 	c.addServer(t, smallestXFS)
 	u := volume(t, c.servers[0], "v", "256MiB", "--replicas", "3", "--durability", "flush")
@@ -110,6 +100,7 @@ func TestH67TrimReachesAFullReplica(t *testing.T) {
 
 // A replica moves off a disk without a free block, and even on-full=error sees no error.
 func TestH67FullReplicaMoves(t *testing.T) {
+	t.Parallel()
 	c, _, r := partlyWritten(t, "--on-full", "error")
 	cli(t, c.servers[0], "rebalance", "pause") // only the waiting write may cause the move
 	c.addServer(t, smallestXFS)
@@ -132,6 +123,7 @@ func TestH67FullReplicaMoves(t *testing.T) {
 // With two of three disks full, no replica is marked out and on-full decides. A change of that
 // policy reaches the write that already waits, and the replicas' descriptions.
 func TestH67TwoFullReplicasStayIn(t *testing.T) {
+	t.Parallel()
 	c, v, r := partlyWritten(t, "--on-full", "wait")
 	s := c.servers[0]
 	release := []func(){exhaust(t, c.servers[1]), exhaust(t, c.servers[2])}

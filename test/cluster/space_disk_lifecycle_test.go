@@ -58,6 +58,7 @@ func writeAndFlush(t *testing.T, r *raw) (stop func()) {
 }
 
 func TestReplaceAWorkingDiskUnderWrites(t *testing.T) {
+	t.Parallel()
 	c, r := siteWithData(t)
 	stop := writeAndFlush(t, r)
 	for _, s := range c.servers { // one of them is the primary
@@ -83,6 +84,7 @@ func TestReplaceAWorkingDiskUnderWrites(t *testing.T) {
 }
 
 func TestReplaceADeadDiskInPlace(t *testing.T) {
+	t.Parallel()
 	for _, restart := range []bool{false, true} {
 		t.Run(fmt.Sprint("restart=", restart), func(t *testing.T) {
 			c, r := siteWithData(t)
@@ -109,6 +111,7 @@ func TestReplaceADeadDiskInPlace(t *testing.T) {
 }
 
 func TestAServerLearnsOfARemovalWhenItReturns(t *testing.T) {
+	t.Parallel()
 	first := mount(t, "xfs", smallestXFS)
 	c := newSite(t, 1, smallestXFS)
 	n1, n2 := c.servers[0], c.addServer(t)
@@ -127,6 +130,7 @@ func TestAServerLearnsOfARemovalWhenItReturns(t *testing.T) {
 }
 
 func TestRequireMountsWaitsForTheMount(t *testing.T) {
+	t.Parallel()
 	late := tempDir(t)
 	t.Cleanup(func() { unmount(late) })
 	fresh := mount(t, "xfs", smallestXFS)
@@ -139,6 +143,7 @@ func TestRequireMountsWaitsForTheMount(t *testing.T) {
 }
 
 func TestDrainWaitSaysWhyItIsStuck(t *testing.T) {
+	t.Parallel()
 	c, _ := siteWithData(t)
 	n1, n4 := c.servers[0], c.addServer(t, smallestXFS)
 	cli(t, n1, "node", "cordon", n4.Node)

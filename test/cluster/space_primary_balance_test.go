@@ -55,6 +55,7 @@ func primaryCounts(t *testing.T, service metapb.MetadataClient, all []*volumeUse
 }
 
 func TestPrimariesBalanceAfterRollingRestart(t *testing.T) {
+	t.Parallel()
 	r := threeRacks(t, "24MiB", nil)
 	(&site{r.servers}).awaitVoters(t)
 	all := r.volumeUsers(t, 60)
@@ -94,6 +95,7 @@ func (v *volumeUser) connectTo(s *cluster.Server) error {
 // Primaries return to their consumer's node or rack after its server restarts, unless an operator
 // has moved them.
 func TestPrimariesFollowConsumers(t *testing.T) {
+	t.Parallel()
 	r := threeRacks(t, "24MiB", nil)
 	(&site{r.servers}).awaitVoters(t)
 	entry, near, service := r.servers[0], r.servers[2], api(t, r.servers[0])
