@@ -193,11 +193,11 @@ func (v *volume) finishClone(a FinishCopy) {
 // replace requests a new placement for a run once a migration slot is free. An urgent migration
 // needs none.
 func (v *volume) replace(a Replace) {
-	slot := false
+	slots := v.slotsFor(a.Run)
 	select {
-	case v.m.migrations <- struct{}{}:
-		slot = true
+	case slots <- struct{}{}:
 	case <-v.untilUrgent().Done():
+		slots = nil
 		if v.ctx.Err() != nil { // the core has ended
 			return
 		}
@@ -206,7 +206,7 @@ func (v *volume) replace(a Replace) {
 	run, err := v.m.cfg.Metadata.ReplaceDisk(ctx, v.id, v.core.Generation(), a.Run)
 	cancel()
 	v.event(func(c *Core) {
-		v.migrating = slot
+		v.slotIn = slots
 		c.Replaced(run, err)
 	})
 }
@@ -214,11 +214,11 @@ func (v *volume) replace(a Replace) {
 // endMigration frees the volume's migration slot, if it holds one.
 func (v *volume) endMigration() {
 	v.mu.Lock()
-	was := v.migrating
-	v.migrating = false
+	slots := v.slotIn
+	v.slotIn = nil
 	v.mu.Unlock()
-	if was {
-		<-v.m.migrations
+	if slots != nil {
+		<-slots
 	}
 }
 

@@ -36,6 +36,7 @@ type Manager struct {
 	events     chan Event     // queue for the reporter; events that overflow are only logged
 	checks     chan struct{}  // limits how many maps of closed volumes are read at once
 	migrations chan struct{}  // limits concurrent migrations
+	rebuilds   chan struct{}  // likewise, for runs that lack a replica
 
 	lookups, grants, queries, commands callQueue
 	waking                             *workQueue
@@ -83,7 +84,8 @@ func New(cfg Config) (*Manager, error) {
 	}
 	m := &Manager{
 		cfg: cfg, log: cfg.Log,
-		events: make(chan Event, eventsKept), checks: make(chan struct{}, maxChecks), migrations: make(chan struct{}, maxMigrations),
+		events: make(chan Event, eventsKept), checks: make(chan struct{}, maxChecks),
+		migrations: make(chan struct{}, maxMigrations), rebuilds: make(chan struct{}, maxMigrations),
 		volumes: make(map[block.VolumeID]*opening), toCheck: make(map[block.VolumeID]*workCheck),
 		lookups: make(callQueue, maxLookups), grants: make(callQueue, maxGrants),
 		queries: make(callQueue, maxQueries), commands: make(callQueue, maxCommands),

@@ -134,8 +134,24 @@ func (v *volume) untilUrgent() context.Context {
 
 func (v *volume) awaitTurn(a core.AskTurn) {
 	step := pace.Step{From: a.From, Bytes: a.Length, Busy: len(v.m.BusyDisks()) > 0}
-	paced := v.m.streamTo(a.To).Wait(v.untilUrgent(), step)
-	v.event(func(c *Core) { c.TurnCame(a, paced) })
+	stream := v.m.streamTo(a.To)
+	paced := stream.Wait(v.untilUrgent(), step)
+	v.event(func(c *Core) {
+		if !c.TurnCame(a, paced) && paced {
+			stream.Done(a.Length, 0)
+		}
+	})
+}
+
+// slotsFor returns the slots that limit the migration of a run. Rebuilds have their own, so that
+// they do not queue behind balancing.
+func (v *volume) slotsFor(run block.RunIndex) chan struct{} {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if v.core.Degraded(run) {
+		return v.m.rebuilds
+	}
+	return v.m.migrations
 }
 
 // endTurn accounts for a finished repair.

@@ -26,10 +26,10 @@ type volume struct {
 	pacing pacing
 	idle   chan struct{} // created by drain; closed when no request is running
 	// resizing is closed when the pending ConfirmSize returns. It is nil if none is pending.
-	resizing  chan struct{}
-	callDone  chan struct{} // closed when a call returns; nil unless locate is waiting
-	migrating bool          // the volume holds one of the manager's migration slots
-	durable   bool          // set by close if all acknowledged writes were synced
+	resizing chan struct{}
+	callDone chan struct{} // closed when a call returns; nil unless locate is waiting
+	slotIn   chan struct{} // where the volume holds a migration slot, or nil
+	durable  bool          // set by close if all acknowledged writes were synced
 }
 
 const (

@@ -244,14 +244,21 @@ func TestMoveToADiskThatHangs(t *testing.T) {
 	m.hold = func(a Action) bool {
 		e, repair := a.(Equalise)
 		s, settle := a.(SettleRuns)
-		return repair && e.To.host != nil || settle && s.Copy.Disk == numbered(4)
+		return repair && e.To.host != nil && e.Offset > 0 || settle && s.Copy.Disk == numbered(4)
 	}
 	m.pump()
 	cn := m.open()
 	m.tick(20)
-	off := m.c.geometry.RunSize() - 4096 // not being compared yet
 	m.ops = nil
-	m.write(cn, off)
+	m.write(cn, m.c.geometry.RunSize()-4096)
+	if len(m.ops) != 1 || len(m.ops[0].IOs) != 3 {
+		t.Fatal("the target gets a write to a region that it has yet to copy", m.log)
+	}
+	for i := range 3 {
+		m.c.Finished(&m.ops[0].IOs[i])
+	}
+	m.ops = nil
+	m.write(cn, 0) // already copied
 	if len(m.ops) != 1 || len(m.ops[0].IOs) != 4 {
 		t.Fatal("the write does not go to four copies", m.log)
 	}

@@ -104,6 +104,7 @@ func (c *Core) examineRepair(op *Op) {
 	op.first = c.sequence
 	c.mutating++
 	m.waits, m.again, m.full = m.waits[:0], false, nil
+	m.paced = false // its turn covers one attempt
 	c.enterEpoch(op)
 	c.setState(op, opRepairing)
 	for _, a := range work {

@@ -1,6 +1,10 @@
 package core
 
-import "github.com/gabion-storage/gabion/server/block"
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
 
 // AskTurn waits until a resync or migration may compare and copy a range. The range is not locked
 // meanwhile. The result goes to TurnCame.
@@ -31,12 +35,21 @@ func (c *Core) startStep(m *repair) {
 	c.act(a)
 }
 
-// TurnCame takes the result of AskTurn. paced becomes Equalise.Paced.
-func (c *Core) TurnCame(a AskTurn, paced bool) {
-	if m := a.repair; c.over == nil && m.life == m.resyncing.life {
-		m.paced = paced
-		c.startRepair(m)
+// TurnCame takes the result of AskTurn. paced becomes Equalise.Paced. It returns false if the step
+// is no longer needed.
+func (c *Core) TurnCame(a AskTurn, paced bool) bool {
+	m := a.repair
+	if c.over != nil || m.life != m.resyncing.life {
+		return false
 	}
+	m.paced = paced
+	c.startRepair(m)
+	return true
+}
+
+// Degraded reports whether a committed run has a replica that is out of sync or out of service.
+func (c *Core) Degraded(run block.RunIndex) bool {
+	return slices.ContainsFunc(c.runs.committed(run).replicas, func(cp *Copy) bool { return !isCurrent(cp) })
 }
 
 // CopyIsUrgent reports whether writes wait for the volume's migration, which is then not paced.

@@ -50,9 +50,10 @@ type Stream struct {
 	finished chan struct{} // wakes the first waiter
 
 	mu         sync.Mutex
-	credit     int64 // reserved bytes, less those of admitted steps
-	contenders int   // when the last step was admitted
-	burstLeft  int   // steps that may still join the current burst
+	credit     int64         // reserved bytes, less those of admitted steps
+	contenders int           // when the last step was admitted
+	burstLeft  int           // steps that may still join the current burst
+	rest       time.Duration // the longest that a step of the current burst asked for
 	restUntil  time.Time
 }
 
@@ -89,7 +90,8 @@ func (s *Stream) Wait(ctx context.Context, step Step) bool {
 func (s *Stream) Done(unused int64, rest time.Duration) {
 	s.mu.Lock()
 	s.credit, s.burstLeft = s.credit+unused, 0
-	s.restUntil = time.Now().Add(min(rest*time.Duration(s.contenders), maxRest))
+	s.rest = max(s.rest, rest)
+	s.restUntil = time.Now().Add(min(s.rest*time.Duration(s.contenders), maxRest))
 	s.mu.Unlock()
 	select {
 	case s.finished <- struct{}{}:
@@ -136,7 +138,7 @@ func (s *Stream) admit(step Step) time.Duration {
 		if rest := time.Until(s.restUntil); rest > 0 {
 			return rest
 		}
-		s.burstLeft, s.restUntil = burst-1, time.Now().Add(maxRest)
+		s.burstLeft, s.rest, s.restUntil = burst-1, 0, time.Now().Add(maxRest)
 	}
 	s.credit -= step.Bytes
 	return 0

@@ -86,3 +86,17 @@ func TestLimitOutlastsTheLeaderUntilLifted(t *testing.T) {
 		}
 	})
 }
+
+func TestACheapStepDoesNotShortenTheRest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const rest = 50 * time.Millisecond
+		s, step, began := NewStream(block.DiskID{}, always(Advice{}, nil)), Step{Bytes: mib, Busy: true}, time.Now()
+		s.Wait(t.Context(), step)
+		s.Wait(t.Context(), step)
+		s.Done(0, rest)
+		s.Done(mib, 0)
+		if s.Wait(t.Context(), step); time.Since(began) != rest {
+			t.Errorf("rested for %v, want %v", time.Since(began), rest)
+		}
+	})
+}
