@@ -115,6 +115,9 @@ func (c *Core) diagnose() (problem, remedy string) {
 	switch {
 	case c.short.announced || c.short.on && c.waitingForSpace() > 0:
 		// A reported shortage stays visible during retries.
+		if c.refusalOf(c.short.disk).remedy == RemedyMove {
+			return "Writes wait for space.", "Data is moving to make room; see `gabion rebalance`."
+		}
 		return "Writes wait for space.",
 			"Delete or trim data, or add a disk; the writes resume automatically."
 	case c.problem != "":
