@@ -12,7 +12,7 @@ import (
 const (
 	lowWater = 0.80 // relief aims for it, and targets that stay below it are preferred
 	ceiling  = 0.88 // relief and balance fill no target beyond it
-	brim     = 0.98 // urgent moves and drains stop short of the state FULL
+	brim     = 0.98 // urgent moves, drains and rebuilds stop short of the state FULL
 )
 
 // A disk takes part in maxTransfers at once, or in maxSmallTransfers within smallBytes in total.

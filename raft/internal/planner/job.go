@@ -71,7 +71,7 @@ func (j *job) source() *disk { return j.parts[0].source(j.from) }
 // limit is the level to which the job may fill a target.
 func (j *job) limit() float64 {
 	switch {
-	case j.urgent, j.reason == metapb.Move_DRAIN:
+	case j.urgent, j.from != nil && placement.Leaves(j.from.Disk):
 		return brim
 	case j.goal == freeSpace, j.goal == reachHome:
 		return ceiling

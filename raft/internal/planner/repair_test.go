@@ -40,10 +40,15 @@ func TestRebuild(t *testing.T) {
 		{"gives the last room to the least redundant volume", "a1 a2 b1 c1", func(w *world) {
 			w.volume("three", "a1 b1 c1", 60)
 			w.volume("two", "a1 b1", 60)
-			w.fillTo(800, "a2")
-			w.fillTo(890, "c1")
+			w.fillTo(880, "a2")
+			w.fillTo(970, "c1")
 			w.lose("a1")
 			w.expectMoves("two a1>a2 [0] REBUILD")
+		}},
+		{"fills a replacement disk beyond the high-water mark", "a1 a2 b1", func(w *world) {
+			w.volume("v", "a1 b1", times(15, 63)...)
+			w.lose("a1")
+			w.expectMoves("v a1>a2 [0 1 2 3 4 5 6 7 8 9 10 11 12 13 14] REBUILD")
 		}},
 		{"moves a replica that is out on a full disk", "a1 b1 c1", func(w *world) {
 			w.volume("v", "a1 b1 c1", 10).out["a1"] = true

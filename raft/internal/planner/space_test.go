@@ -50,6 +50,15 @@ func TestRelief(t *testing.T) {
 				w.t.Error("the write waits for space that is already used again")
 			}
 		}},
+		{"is not kept urgent by an unrelated write", "a1 a2 b1", func(w *world) {
+			v, stuck := w.volume("v", "a1", 60), w.volume("stuck", "a2 b1", 60)
+			v.move = &metapb.Move{FromDisk: "a1", ToDisk: "a2", Runs: []uint32{0}, Reason: metapb.Move_RELIEF, Urgent: true}
+			w.fillTo(1000, "b1")
+			w.wait(stuck, "b1", 0)
+			if w.plan(); v.move == nil || v.move.Urgent {
+				w.t.Errorf("the move is %v", v.move)
+			}
+		}},
 		{"keeps racks apart unless the policy spreads over nodes", "a1 b1 b2", func(w *world) {
 			v := w.volume("v", "a1 b1", 60)
 			w.fillTo(950, "a1")

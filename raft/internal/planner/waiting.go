@@ -42,7 +42,7 @@ func (v *volume) hasLeft(d *disk, runs []uint32) bool {
 func (r *round) unblockWrites() {
 	for _, t := range r.stored {
 		// Writes resume with the first group that moves, and would soon wait again.
-		if t.urgent = t.urgent && t.from != nil && (len(r.Waiting) > 0 || t.from.aboveHighWater()); t.urgent {
+		if t.urgent = t.urgent && t.from != nil && (r.awaited(t) || t.from.aboveHighWater()); t.urgent {
 			r.keep(t)
 		}
 	}
@@ -59,6 +59,14 @@ func (r *round) unblockWrites() {
 		r.next.remedies[volumeDisk{w.Volume, w.Disk}] = remedy
 	}
 	r.searches = 0
+}
+
+// awaited reports whether writes of a transfer's family wait, or an allocation does.
+func (r *round) awaited(t *transfer) bool {
+	return slices.ContainsFunc(r.Waiting, func(w Waiting) bool {
+		v := r.volumeByID[w.Volume]
+		return w.Disk == "" || v != nil && v.family == t.family
+	})
 }
 
 // unblockDisk reports whether moves will let a volume's writes to a full disk go on. v is nil if
