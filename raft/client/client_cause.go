@@ -60,16 +60,22 @@ func (f *failures) note(s *server, err error) {
 		if f.from == s && !ended(err) {
 			f.answer = nil // outdated: the server has gone since
 		}
-	case answered(err) && !ended(err):
+	case answered(err) && !ended(err) && (f.answer == nil || !expiredThere(err)):
 		f.answer, f.from = err, s
 	}
+}
+
+// expiredThere reports whether a server gave up at the call's deadline. Only the text of that cause
+// crosses the wire.
+func expiredThere(err error) bool {
+	return errors.Is(err, block.ErrUnavailable) && strings.HasSuffix(err.Error(), context.DeadlineExceeded.Error())
 }
 
 // cause explains why a call ran out of time or of servers; last is its last attempt's error. The
 // answer of a live server says more than the deadline, or than the absence of another server.
 func (f *failures) cause(last error) error {
 	unreachable := errors.Is(last, errUnreachable)
-	if f.answer != nil && (unreachable || ended(last)) {
+	if f.answer != nil && (unreachable || ended(last) || expiredThere(last)) {
 		return f.answer
 	}
 	if !unreachable {

@@ -109,3 +109,16 @@ func TestUnusableAddresses(t *testing.T) {
 		t.Errorf("one valid port: %v", err)
 	}
 }
+
+func TestALastAttemptThatExpiresKeepsTheCause(t *testing.T) {
+	answer := func(text string) error {
+		return metapb.FromStatus(metapb.ToStatus(fmt.Errorf("%w: %s", block.ErrUnavailable, text)))
+	}
+	telling, expired := answer("node n1 has not confirmed"), answer("leadership not confirmed: context deadline exceeded")
+	var f failures
+	f.note(nil, telling)
+	f.note(nil, expired)
+	if got := f.cause(expired); got.Error() != telling.Error() {
+		t.Errorf("the cause is %q, want %q", got, telling)
+	}
+}
