@@ -111,8 +111,8 @@ func showStatus(t *table, s statusView, diskName func(string) string) {
 	t.row("nodes", nodes)
 	t.row("disks", fmt.Sprintf("%d of %d online", s.DisksOnline, s.Disks))
 	t.row("space", fmt.Sprintf("%s free of %s", block.FormatSize(s.Capacity-s.Used), block.FormatSize(s.Capacity)))
-	for _, c := range s.DiskTypes {
-		if c.Type != "" || len(s.DiskTypes) > 1 {
+	if len(s.DiskTypes) > 1 {
+		for _, c := range s.DiskTypes {
 			t.row("  "+cmp.Or(c.Type, "no type"), fmt.Sprintf("%s free of %s on %s", block.FormatSize(c.Capacity-c.Used), block.FormatSize(c.Capacity), count(c.Disks, "disk")))
 		}
 	}
