@@ -31,7 +31,7 @@ type serverHealth struct {
 	gaveUp  time.Time // when it last resigned from a volume that it could not serve
 }
 
-// recount counts the loads anew, and forgets detached volumes and ended processes.
+// recount counts the loads again, and forgets detached volumes and ended processes.
 func (s *serving) recount(v *metadata.View, attached []block.VolumeID) {
 	counted, loads := make(map[block.VolumeID]string, len(attached)), map[string]int{}
 	for _, id := range attached {

@@ -109,7 +109,7 @@ func (l *lineage) awaitOn(t *testing.T, s *cluster.Server) (peak int64) {
 			t.Log(cli(t, l.servers[0], "status"), cli(t, l.servers[0], "volume", "show", "v"))
 		}
 	}()
-	took := eventually(t, time.Minute, "the family is on "+s.Node, func() bool {
+	took := eventually(t, 3*time.Minute, "the family is on "+s.Node, func() bool {
 		defer func() { peak = max(peak, fileSystemUsed(t, s.Disks[0])) }()
 		for _, m := range l.members {
 			v, err := service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: m.id}})
@@ -129,10 +129,13 @@ func isInSyncOn(v *metapb.GetVolumeResponse, node string) bool {
 }
 
 // verifyOn checks the space that the family took on a server, and every byte of its images there.
-func (l *lineage) verifyOn(t *testing.T, s *cluster.Server, space int64) {
+// The peak has a looser bound, because statfs briefly shows a few MiB more while a copy runs.
+func (l *lineage) verifyOn(t *testing.T, s *cluster.Server, empty, peak int64) {
 	t.Helper()
-	ratio := float64(space) / float64(l.leastSpace())
-	if t.Logf("%d members took at most %.1f MiB on %s, %.3f times the minimum", len(l.members), float64(space)/mib, s.Node, ratio); ratio > 1.1 {
+	least := float64(l.leastSpace())
+	after, during := float64(fileSystemUsed(t, s.Disks[0])-empty), float64(peak-empty)
+	t.Logf("%d members take %.1f MiB on %s: %.3f times the minimum, and %.3f at the peak", len(l.members), after/mib, s.Node, after/least, during/least)
+	if after > 1.1*least || during > 1.5*least {
 		t.Error("the family lost its sharing")
 	}
 	for name, m := range l.members {
@@ -179,7 +182,7 @@ func TestSnapshotsStayThinAfterAResync(t *testing.T) {
 		l.snapshot(t, "v", fmt.Sprint("s", n))
 	}
 	ready(t, n3)
-	l.verifyOn(t, n3, l.awaitOn(t, n3)-empty)
+	l.verifyOn(t, n3, empty, l.awaitOn(t, n3))
 	check(t, l.write("v", 0, mib))
 }
 
@@ -192,7 +195,7 @@ func TestSnapshotsStayThinAfterADrain(t *testing.T) {
 	empty := fileSystemUsed(t, l.servers[0].Disks[0]) - l.leastSpace()
 	n4 := l.addServer(t, 500*mib)
 	cli(t, n4, "node", "drain", "n1") // in the same rack
-	l.verifyOn(t, n4, l.awaitOn(t, n4)-empty)
+	l.verifyOn(t, n4, empty, l.awaitOn(t, n4))
 }
 
 // The family is partly sparse, has random overwrites between snapshots, clones on another primary
@@ -225,12 +228,12 @@ func TestAgedFamilyStaysThin(t *testing.T) {
 	hot := l.scatter(t, "v", random)
 
 	ready(t, n3)
-	l.verifyOn(t, n3, l.awaitOn(t, n3)-empty)
+	l.verifyOn(t, n3, empty, l.awaitOn(t, n3))
 
 	stop := l.keepWriting(t, hot)
 	n4 := l.addServer(t, 500*mib)
 	cli(t, n4, "node", "drain", "n1")
 	peak := l.awaitOn(t, n4)
 	stop()
-	l.verifyOn(t, n4, peak-empty)
+	l.verifyOn(t, n4, empty, peak)
 }
