@@ -81,6 +81,7 @@ type Command struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Level uint32                 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"` // the feature level needed to apply it
 	Time  int64                  `protobuf:"varint,2,opt,name=time,proto3" json:"time,omitempty"`   // the leader's clock; informational only
+	Actor string                 `protobuf:"bytes,3,opt,name=actor,proto3" json:"actor,omitempty"`  // copied to the events of the command. Since level 9
 	// Types that are valid to be assigned to Kind:
 	//
 	//	*Command_InitCluster
@@ -154,6 +155,13 @@ func (x *Command) GetTime() int64 {
 		return x.Time
 	}
 	return 0
+}
+
+func (x *Command) GetActor() string {
+	if x != nil {
+		return x.Actor
+	}
+	return ""
 }
 
 func (x *Command) GetKind() isCommand_Kind {
@@ -2129,10 +2137,11 @@ var File_command_proto protoreflect.FileDescriptor
 
 const file_command_proto_rawDesc = "" +
 	"\n" +
-	"\rcommand.proto\x12\tgabion.v1\x1a\robjects.proto\"\xbb\v\n" +
+	"\rcommand.proto\x12\tgabion.v1\x1a\robjects.proto\"\xd1\v\n" +
 	"\aCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x12\n" +
-	"\x04time\x18\x02 \x01(\x03R\x04time\x12;\n" +
+	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x14\n" +
+	"\x05actor\x18\x03 \x01(\tR\x05actor\x12;\n" +
 	"\finit_cluster\x18\n" +
 	" \x01(\v2\x16.gabion.v1.InitClusterH\x00R\vinitCluster\x12/\n" +
 	"\bput_node\x18\v \x01(\v2\x12.gabion.v1.PutNodeH\x00R\aputNode\x122\n" +

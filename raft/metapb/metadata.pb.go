@@ -1973,6 +1973,8 @@ type GetStatusResponse struct {
 	NodesWithoutDisks int64                  `protobuf:"varint,19,opt,name=nodes_without_disks,json=nodesWithoutDisks,proto3" json:"nodes_without_disks,omitempty"`
 	Snapshots         int64                  `protobuf:"varint,20,opt,name=snapshots,proto3" json:"snapshots,omitempty"`                 // not counted in volumes
 	DiskTypes         []*TypeCapacity        `protobuf:"bytes,21,rep,name=disk_types,json=diskTypes,proto3" json:"disk_types,omitempty"` // in order of type
+	TlsMode           TLSMode                `protobuf:"varint,22,opt,name=tls_mode,json=tlsMode,proto3,enum=gabion.v1.TLSMode" json:"tls_mode,omitempty"`
+	PlainNbd          bool                   `protobuf:"varint,23,opt,name=plain_nbd,json=plainNbd,proto3" json:"plain_nbd,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -2152,6 +2154,20 @@ func (x *GetStatusResponse) GetDiskTypes() []*TypeCapacity {
 		return x.DiskTypes
 	}
 	return nil
+}
+
+func (x *GetStatusResponse) GetTlsMode() TLSMode {
+	if x != nil {
+		return x.TlsMode
+	}
+	return TLSMode_TLS_OFF
+}
+
+func (x *GetStatusResponse) GetPlainNbd() bool {
+	if x != nil {
+		return x.PlainNbd
+	}
+	return false
 }
 
 // A problem and its remedy, one sentence each.
@@ -4213,7 +4229,7 @@ var File_metadata_proto protoreflect.FileDescriptor
 
 const file_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\x0emetadata.proto\x12\tgabion.v1\x1a\vdisks.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\vusage.proto\"~\n" +
+	"\x0emetadata.proto\x12\tgabion.v1\x1a\vdisks.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0esecurity.proto\x1a\vusage.proto\"~\n" +
 	"\x13CreateVolumeRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12)\n" +
@@ -4334,7 +4350,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x10ListDisksRequest\":\n" +
 	"\x11ListDisksResponse\x12%\n" +
 	"\x05disks\x18\x01 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\x12\n" +
-	"\x10GetStatusRequest\"\xb3\x05\n" +
+	"\x10GetStatusRequest\"\xff\x05\n" +
 	"\x11GetStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4362,7 +4378,9 @@ const file_metadata_proto_rawDesc = "" +
 	"\x13nodes_without_disks\x18\x13 \x01(\x03R\x11nodesWithoutDisks\x12\x1c\n" +
 	"\tsnapshots\x18\x14 \x01(\x03R\tsnapshots\x126\n" +
 	"\n" +
-	"disk_types\x18\x15 \x03(\v2\x17.gabion.v1.TypeCapacityR\tdiskTypes\"\xce\x01\n" +
+	"disk_types\x18\x15 \x03(\v2\x17.gabion.v1.TypeCapacityR\tdiskTypes\x12-\n" +
+	"\btls_mode\x18\x16 \x01(\x0e2\x12.gabion.v1.TLSModeR\atlsMode\x12\x1b\n" +
+	"\tplain_nbd\x18\x17 \x01(\bR\bplainNbd\"\xce\x01\n" +
 	"\tCondition\x129\n" +
 	"\bseverity\x18\x01 \x01(\x0e2\x1d.gabion.v1.Condition.SeverityR\bseverity\x12\x16\n" +
 	"\x06object\x18\x02 \x01(\tR\x06object\x12\x18\n" +
@@ -4547,7 +4565,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eraft_addresses\x18\x01 \x03(\v2,.gabion.v1.LocateResponse.RaftAddressesEntryR\rraftAddresses\x1a@\n" +
 	"\x12RaftAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xd8\x18\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xd4\x1e\n" +
 	"\bMetadata\x12A\n" +
 	"\fCreateVolume\x12\x1e.gabion.v1.CreateVolumeRequest\x1a\x11.gabion.v1.Volume\x12;\n" +
 	"\tCutVolume\x12\x1b.gabion.v1.CutVolumeRequest\x1a\x11.gabion.v1.Volume\x12F\n" +
@@ -4579,7 +4597,17 @@ const file_metadata_proto_rawDesc = "" +
 	"\x12ConfigureRebalance\x12$.gabion.v1.ConfigureRebalanceRequest\x1a\x1c.gabion.v1.RebalanceSettings\x12F\n" +
 	"\tGetStatus\x12\x1b.gabion.v1.GetStatusRequest\x1a\x1c.gabion.v1.GetStatusResponse\x12L\n" +
 	"\vGetCapacity\x12\x1d.gabion.v1.GetCapacityRequest\x1a\x1e.gabion.v1.GetCapacityResponse\x124\n" +
-	"\x05Watch\x12\x17.gabion.v1.WatchRequest\x1a\x10.gabion.v1.Event0\x01\x12O\n" +
+	"\x05Watch\x12\x17.gabion.v1.WatchRequest\x1a\x10.gabion.v1.Event0\x01\x12=\n" +
+	"\x06GetTLS\x12\x18.gabion.v1.GetTLSRequest\x1a\x19.gabion.v1.GetTLSResponse\x12@\n" +
+	"\fConfigureTLS\x12\x1e.gabion.v1.ConfigureTLSRequest\x1a\x10.gabion.v1.Trust\x128\n" +
+	"\bRotateCA\x12\x1a.gabion.v1.RotateCARequest\x1a\x10.gabion.v1.Trust\x12X\n" +
+	"\x0fCreateJoinToken\x12!.gabion.v1.CreateJoinTokenRequest\x1a\".gabion.v1.CreateJoinTokenResponse\x12[\n" +
+	"\x10RevokeJoinTokens\x12\".gabion.v1.RevokeJoinTokensRequest\x1a#.gabion.v1.RevokeJoinTokensResponse\x12=\n" +
+	"\x06Enroll\x12\x18.gabion.v1.EnrollRequest\x1a\x19.gabion.v1.EnrollResponse\x12R\n" +
+	"\x0fIssueCredential\x12!.gabion.v1.IssueCredentialRequest\x1a\x1c.gabion.v1.IssuedCertificate\x12R\n" +
+	"\x0fRenewCredential\x12!.gabion.v1.RenewCredentialRequest\x1a\x1c.gabion.v1.IssuedCertificate\x12[\n" +
+	"\x10RevokeCredential\x12\".gabion.v1.RevokeCredentialRequest\x1a#.gabion.v1.RevokeCredentialResponse\x12D\n" +
+	"\fGetServerTLS\x12\x1e.gabion.v1.GetServerTLSRequest\x1a\x14.gabion.v1.ServerTLS\x12O\n" +
 	"\fRegisterNode\x12\x1e.gabion.v1.RegisterNodeRequest\x1a\x1f.gabion.v1.RegisterNodeResponse\x12L\n" +
 	"\vReportDisks\x12\x1d.gabion.v1.ReportDisksRequest\x1a\x1e.gabion.v1.ReportDisksResponse\x12L\n" +
 	"\vReportEvent\x12\x1d.gabion.v1.ReportEventRequest\x1a\x1e.gabion.v1.ReportEventResponse\x12I\n" +
@@ -4701,38 +4729,57 @@ var file_metadata_proto_goTypes = []any{
 	(*Node)(nil),                      // 82: gabion.v1.Node
 	(*Disk)(nil),                      // 83: gabion.v1.Disk
 	(*TypeCapacity)(nil),              // 84: gabion.v1.TypeCapacity
-	(*Event)(nil),                     // 85: gabion.v1.Event
-	(*Run)(nil),                       // 86: gabion.v1.Run
-	(*Fence)(nil),                     // 87: gabion.v1.Fence
-	(*Takeover)(nil),                  // 88: gabion.v1.Takeover
-	(*CommitRuns)(nil),                // 89: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),               // 90: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),             // 91: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                     // 92: gabion.v1.Leave
-	(*Join)(nil),                      // 93: gabion.v1.Join
-	(*MoveRun)(nil),                   // 94: gabion.v1.MoveRun
-	(*TakeCut)(nil),                   // 95: gabion.v1.TakeCut
-	(*FinishCut)(nil),                 // 96: gabion.v1.FinishCut
-	(*DropReplica)(nil),               // 97: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),       // 98: gabion.v1.ConfirmWriteThrough
-	(*DiskTraits)(nil),                // 99: gabion.v1.DiskTraits
-	(*ImageUsage)(nil),                // 100: gabion.v1.ImageUsage
-	(*Consumer)(nil),                  // 101: gabion.v1.Consumer
-	(*AddDiskRequest)(nil),            // 102: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),         // 103: gabion.v1.RemoveDiskRequest
-	(*SetDiskRequest)(nil),            // 104: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),             // 105: gabion.v1.CordonRequest
-	(*GetRebalanceRequest)(nil),       // 106: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil), // 107: gabion.v1.ConfigureRebalanceRequest
-	(*ReportFullRequest)(nil),         // 108: gabion.v1.ReportFullRequest
-	(*ReserveCopyRequest)(nil),        // 109: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),         // 110: gabion.v1.ChangeDiskRequest
-	(*RemoveDiskResponse)(nil),        // 111: gabion.v1.RemoveDiskResponse
-	(*GetRebalanceResponse)(nil),      // 112: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),         // 113: gabion.v1.RebalanceSettings
-	(*ReportFullResponse)(nil),        // 114: gabion.v1.ReportFullResponse
-	(*ReserveCopyResponse)(nil),       // 115: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),        // 116: gabion.v1.ChangeDiskResponse
+	(TLSMode)(0),                      // 85: gabion.v1.TLSMode
+	(*Event)(nil),                     // 86: gabion.v1.Event
+	(*Run)(nil),                       // 87: gabion.v1.Run
+	(*Fence)(nil),                     // 88: gabion.v1.Fence
+	(*Takeover)(nil),                  // 89: gabion.v1.Takeover
+	(*CommitRuns)(nil),                // 90: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),               // 91: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),             // 92: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                     // 93: gabion.v1.Leave
+	(*Join)(nil),                      // 94: gabion.v1.Join
+	(*MoveRun)(nil),                   // 95: gabion.v1.MoveRun
+	(*TakeCut)(nil),                   // 96: gabion.v1.TakeCut
+	(*FinishCut)(nil),                 // 97: gabion.v1.FinishCut
+	(*DropReplica)(nil),               // 98: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),       // 99: gabion.v1.ConfirmWriteThrough
+	(*DiskTraits)(nil),                // 100: gabion.v1.DiskTraits
+	(*ImageUsage)(nil),                // 101: gabion.v1.ImageUsage
+	(*Consumer)(nil),                  // 102: gabion.v1.Consumer
+	(*AddDiskRequest)(nil),            // 103: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),         // 104: gabion.v1.RemoveDiskRequest
+	(*SetDiskRequest)(nil),            // 105: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),             // 106: gabion.v1.CordonRequest
+	(*GetRebalanceRequest)(nil),       // 107: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil), // 108: gabion.v1.ConfigureRebalanceRequest
+	(*GetTLSRequest)(nil),             // 109: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),       // 110: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),           // 111: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),    // 112: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),   // 113: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),             // 114: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),    // 115: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),    // 116: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),   // 117: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),       // 118: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),         // 119: gabion.v1.ReportFullRequest
+	(*ReserveCopyRequest)(nil),        // 120: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),         // 121: gabion.v1.ChangeDiskRequest
+	(*RemoveDiskResponse)(nil),        // 122: gabion.v1.RemoveDiskResponse
+	(*GetRebalanceResponse)(nil),      // 123: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),         // 124: gabion.v1.RebalanceSettings
+	(*GetTLSResponse)(nil),            // 125: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                     // 126: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),   // 127: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),  // 128: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),            // 129: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),         // 130: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),  // 131: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                 // 132: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),        // 133: gabion.v1.ReportFullResponse
+	(*ReserveCopyResponse)(nil),       // 134: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),        // 135: gabion.v1.ChangeDiskResponse
 }
 var file_metadata_proto_depIdxs = []int32{
 	75,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
@@ -4767,142 +4814,163 @@ var file_metadata_proto_depIdxs = []int32{
 	83,  // 29: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
 	36,  // 30: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
 	84,  // 31: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
-	0,   // 32: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	75,  // 33: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	82,  // 34: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	83,  // 35: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
-	68,  // 36: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	69,  // 37: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
-	83,  // 38: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
-	36,  // 39: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
-	43,  // 40: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
-	70,  // 41: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	71,  // 42: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
-	72,  // 43: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	73,  // 44: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
-	85,  // 45: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	19,  // 46: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	1,   // 47: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	76,  // 48: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	78,  // 49: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	86,  // 50: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
-	79,  // 51: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
-	77,  // 52: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	58,  // 53: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
-	80,  // 54: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
-	76,  // 55: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
-	86,  // 56: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
-	87,  // 57: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	88,  // 58: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	89,  // 59: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
-	90,  // 60: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	91,  // 61: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	92,  // 62: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
-	93,  // 63: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
-	94,  // 64: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
-	95,  // 65: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
-	96,  // 66: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
-	97,  // 67: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
-	98,  // 68: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	74,  // 69: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	99,  // 70: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	99,  // 71: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	100, // 72: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
-	2,   // 73: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,   // 74: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	5,   // 75: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	8,   // 76: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	10,  // 77: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	11,  // 78: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
-	12,  // 79: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	14,  // 80: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	16,  // 81: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	17,  // 82: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	20,  // 83: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	22,  // 84: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	23,  // 85: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	101, // 86: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	25,  // 87: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	26,  // 88: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	32,  // 89: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	28,  // 90: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	30,  // 91: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	102, // 92: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
-	103, // 93: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
-	104, // 94: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
-	105, // 95: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
-	106, // 96: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	107, // 97: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	34,  // 98: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	37,  // 99: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	39,  // 100: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	40,  // 101: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	42,  // 102: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	45,  // 103: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	47,  // 104: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	49,  // 105: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	50,  // 106: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	52,  // 107: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	54,  // 108: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	55,  // 109: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	59,  // 110: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	61,  // 111: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	108, // 112: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	109, // 113: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	110, // 114: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	62,  // 115: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	64,  // 116: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	66,  // 117: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	76,  // 118: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	76,  // 119: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	6,   // 120: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	9,   // 121: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	76,  // 122: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	76,  // 123: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	13,  // 124: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	15,  // 125: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	76,  // 126: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	18,  // 127: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	21,  // 128: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	18,  // 129: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	76,  // 130: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	24,  // 131: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	101, // 132: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	27,  // 133: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	33,  // 134: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	29,  // 135: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	31,  // 136: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	83,  // 137: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	111, // 138: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	83,  // 139: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	82,  // 140: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	112, // 141: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	113, // 142: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	35,  // 143: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	38,  // 144: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	85,  // 145: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	41,  // 146: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	44,  // 147: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	46,  // 148: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	48,  // 149: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	57,  // 150: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	51,  // 151: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	53,  // 152: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	57,  // 153: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	56,  // 154: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	60,  // 155: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	86,  // 156: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	114, // 157: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	115, // 158: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	116, // 159: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	63,  // 160: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	65,  // 161: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	67,  // 162: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	118, // [118:163] is the sub-list for method output_type
-	73,  // [73:118] is the sub-list for method input_type
-	73,  // [73:73] is the sub-list for extension type_name
-	73,  // [73:73] is the sub-list for extension extendee
-	0,   // [0:73] is the sub-list for field type_name
+	85,  // 32: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
+	0,   // 33: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
+	75,  // 34: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	82,  // 35: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	83,  // 36: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	68,  // 37: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	69,  // 38: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
+	83,  // 39: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	36,  // 40: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
+	43,  // 41: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
+	70,  // 42: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	71,  // 43: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
+	72,  // 44: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	73,  // 45: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
+	86,  // 46: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	19,  // 47: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	1,   // 48: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	76,  // 49: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	78,  // 50: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	87,  // 51: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
+	79,  // 52: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
+	77,  // 53: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	58,  // 54: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
+	80,  // 55: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
+	76,  // 56: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
+	87,  // 57: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
+	88,  // 58: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	89,  // 59: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	90,  // 60: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
+	91,  // 61: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	92,  // 62: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	93,  // 63: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
+	94,  // 64: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
+	95,  // 65: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
+	96,  // 66: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
+	97,  // 67: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
+	98,  // 68: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
+	99,  // 69: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	74,  // 70: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	100, // 71: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	100, // 72: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	101, // 73: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
+	2,   // 74: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,   // 75: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	5,   // 76: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	8,   // 77: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	10,  // 78: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	11,  // 79: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
+	12,  // 80: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	14,  // 81: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	16,  // 82: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	17,  // 83: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	20,  // 84: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	22,  // 85: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	23,  // 86: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	102, // 87: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	25,  // 88: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	26,  // 89: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	32,  // 90: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	28,  // 91: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	30,  // 92: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	103, // 93: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	104, // 94: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	105, // 95: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	106, // 96: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	107, // 97: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	108, // 98: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	34,  // 99: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	37,  // 100: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	39,  // 101: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	109, // 102: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	110, // 103: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	111, // 104: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	112, // 105: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	113, // 106: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	114, // 107: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	115, // 108: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	116, // 109: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	117, // 110: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	118, // 111: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	40,  // 112: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	42,  // 113: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	45,  // 114: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	47,  // 115: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	49,  // 116: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	50,  // 117: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	52,  // 118: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	54,  // 119: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	55,  // 120: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	59,  // 121: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	61,  // 122: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	119, // 123: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	120, // 124: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	121, // 125: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	62,  // 126: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	64,  // 127: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	66,  // 128: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	76,  // 129: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	76,  // 130: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	6,   // 131: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	9,   // 132: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	76,  // 133: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	76,  // 134: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	13,  // 135: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	15,  // 136: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	76,  // 137: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	18,  // 138: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	21,  // 139: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	18,  // 140: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	76,  // 141: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	24,  // 142: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	102, // 143: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	27,  // 144: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	33,  // 145: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	29,  // 146: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	31,  // 147: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	83,  // 148: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	122, // 149: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	83,  // 150: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	82,  // 151: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	123, // 152: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	124, // 153: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	35,  // 154: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	38,  // 155: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	86,  // 156: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	125, // 157: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	126, // 158: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	126, // 159: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	127, // 160: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	128, // 161: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	129, // 162: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	130, // 163: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	130, // 164: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	131, // 165: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	132, // 166: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	41,  // 167: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	44,  // 168: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	46,  // 169: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	48,  // 170: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	57,  // 171: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	51,  // 172: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	53,  // 173: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	57,  // 174: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	56,  // 175: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	60,  // 176: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	87,  // 177: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	133, // 178: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	134, // 179: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	135, // 180: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	63,  // 181: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	65,  // 182: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	67,  // 183: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	129, // [129:184] is the sub-list for method output_type
+	74,  // [74:129] is the sub-list for method input_type
+	74,  // [74:74] is the sub-list for extension type_name
+	74,  // [74:74] is the sub-list for extension extendee
+	0,   // [0:74] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }
@@ -4913,6 +4981,7 @@ func file_metadata_proto_init() {
 	file_disks_proto_init()
 	file_objects_proto_init()
 	file_rebalance_proto_init()
+	file_security_proto_init()
 	file_usage_proto_init()
 	file_metadata_proto_msgTypes[5].OneofWrappers = []any{}
 	file_metadata_proto_msgTypes[60].OneofWrappers = []any{

@@ -53,6 +53,16 @@ const (
 	Metadata_GetStatus_FullMethodName          = "/gabion.v1.Metadata/GetStatus"
 	Metadata_GetCapacity_FullMethodName        = "/gabion.v1.Metadata/GetCapacity"
 	Metadata_Watch_FullMethodName              = "/gabion.v1.Metadata/Watch"
+	Metadata_GetTLS_FullMethodName             = "/gabion.v1.Metadata/GetTLS"
+	Metadata_ConfigureTLS_FullMethodName       = "/gabion.v1.Metadata/ConfigureTLS"
+	Metadata_RotateCA_FullMethodName           = "/gabion.v1.Metadata/RotateCA"
+	Metadata_CreateJoinToken_FullMethodName    = "/gabion.v1.Metadata/CreateJoinToken"
+	Metadata_RevokeJoinTokens_FullMethodName   = "/gabion.v1.Metadata/RevokeJoinTokens"
+	Metadata_Enroll_FullMethodName             = "/gabion.v1.Metadata/Enroll"
+	Metadata_IssueCredential_FullMethodName    = "/gabion.v1.Metadata/IssueCredential"
+	Metadata_RenewCredential_FullMethodName    = "/gabion.v1.Metadata/RenewCredential"
+	Metadata_RevokeCredential_FullMethodName   = "/gabion.v1.Metadata/RevokeCredential"
+	Metadata_GetServerTLS_FullMethodName       = "/gabion.v1.Metadata/GetServerTLS"
 	Metadata_RegisterNode_FullMethodName       = "/gabion.v1.Metadata/RegisterNode"
 	Metadata_ReportDisks_FullMethodName        = "/gabion.v1.Metadata/ReportDisks"
 	Metadata_ReportEvent_FullMethodName        = "/gabion.v1.Metadata/ReportEvent"
@@ -142,6 +152,27 @@ type MetadataClient interface {
 	// Watch streams events after an index, in order and without gaps. OUT_OF_RANGE: the index is
 	// older than the retained history; read the state again, then watch.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Event], error)
+	// GetTLS returns the TLS settings, the credentials and each server's progress.
+	GetTLS(ctx context.Context, in *GetTLSRequest, opts ...grpc.CallOption) (*GetTLSResponse, error)
+	// ConfigureTLS enables or requires TLS, or changes its settings. GetTLS reports progress.
+	ConfigureTLS(ctx context.Context, in *ConfigureTLSRequest, opts ...grpc.CallOption) (*Trust, error)
+	// RotateCA replaces the cluster CA. The old one is trusted until its certificates are replaced.
+	RotateCA(ctx context.Context, in *RotateCARequest, opts ...grpc.CallOption) (*Trust, error)
+	// CreateJoinToken lets servers enroll with a secret, for a limited time.
+	CreateJoinToken(ctx context.Context, in *CreateJoinTokenRequest, opts ...grpc.CallOption) (*CreateJoinTokenResponse, error)
+	// RevokeJoinTokens invalidates all join tokens.
+	RevokeJoinTokens(ctx context.Context, in *RevokeJoinTokensRequest, opts ...grpc.CallOption) (*RevokeJoinTokensResponse, error)
+	// Enroll registers a key in exchange for a join token or a Kubernetes token. It needs TLS, but no
+	// client certificate.
+	Enroll(ctx context.Context, in *EnrollRequest, opts ...grpc.CallOption) (*EnrollResponse, error)
+	// IssueCredential registers a client's key and returns its certificate.
+	IssueCredential(ctx context.Context, in *IssueCredentialRequest, opts ...grpc.CallOption) (*IssuedCertificate, error)
+	// RenewCredential returns the current trust, and a new certificate for the caller if one is due.
+	RenewCredential(ctx context.Context, in *RenewCredentialRequest, opts ...grpc.CallOption) (*IssuedCertificate, error)
+	// RevokeCredential locks out all keys of an identity, and closes their connections.
+	RevokeCredential(ctx context.Context, in *RevokeCredentialRequest, opts ...grpc.CallOption) (*RevokeCredentialResponse, error)
+	// GetServerTLS returns a server's keys and TLS state. It is not forwarded.
+	GetServerTLS(ctx context.Context, in *GetServerTLSRequest, opts ...grpc.CallOption) (*ServerTLS, error)
 	// RegisterNode announces a server process and its disks; repeated at every start and change.
 	RegisterNode(ctx context.Context, in *RegisterNodeRequest, opts ...grpc.CallOption) (*RegisterNodeResponse, error)
 	// ReportDisks updates disk usage and state. Only significant changes reach the log.
@@ -486,6 +517,106 @@ func (c *metadataClient) Watch(ctx context.Context, in *WatchRequest, opts ...gr
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Metadata_WatchClient = grpc.ServerStreamingClient[Event]
 
+func (c *metadataClient) GetTLS(ctx context.Context, in *GetTLSRequest, opts ...grpc.CallOption) (*GetTLSResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetTLSResponse)
+	err := c.cc.Invoke(ctx, Metadata_GetTLS_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) ConfigureTLS(ctx context.Context, in *ConfigureTLSRequest, opts ...grpc.CallOption) (*Trust, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Trust)
+	err := c.cc.Invoke(ctx, Metadata_ConfigureTLS_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) RotateCA(ctx context.Context, in *RotateCARequest, opts ...grpc.CallOption) (*Trust, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Trust)
+	err := c.cc.Invoke(ctx, Metadata_RotateCA_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) CreateJoinToken(ctx context.Context, in *CreateJoinTokenRequest, opts ...grpc.CallOption) (*CreateJoinTokenResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CreateJoinTokenResponse)
+	err := c.cc.Invoke(ctx, Metadata_CreateJoinToken_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) RevokeJoinTokens(ctx context.Context, in *RevokeJoinTokensRequest, opts ...grpc.CallOption) (*RevokeJoinTokensResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RevokeJoinTokensResponse)
+	err := c.cc.Invoke(ctx, Metadata_RevokeJoinTokens_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) Enroll(ctx context.Context, in *EnrollRequest, opts ...grpc.CallOption) (*EnrollResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(EnrollResponse)
+	err := c.cc.Invoke(ctx, Metadata_Enroll_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) IssueCredential(ctx context.Context, in *IssueCredentialRequest, opts ...grpc.CallOption) (*IssuedCertificate, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(IssuedCertificate)
+	err := c.cc.Invoke(ctx, Metadata_IssueCredential_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) RenewCredential(ctx context.Context, in *RenewCredentialRequest, opts ...grpc.CallOption) (*IssuedCertificate, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(IssuedCertificate)
+	err := c.cc.Invoke(ctx, Metadata_RenewCredential_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) RevokeCredential(ctx context.Context, in *RevokeCredentialRequest, opts ...grpc.CallOption) (*RevokeCredentialResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RevokeCredentialResponse)
+	err := c.cc.Invoke(ctx, Metadata_RevokeCredential_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) GetServerTLS(ctx context.Context, in *GetServerTLSRequest, opts ...grpc.CallOption) (*ServerTLS, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ServerTLS)
+	err := c.cc.Invoke(ctx, Metadata_GetServerTLS_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *metadataClient) RegisterNode(ctx context.Context, in *RegisterNodeRequest, opts ...grpc.CallOption) (*RegisterNodeResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RegisterNodeResponse)
@@ -726,6 +857,27 @@ type MetadataServer interface {
 	// Watch streams events after an index, in order and without gaps. OUT_OF_RANGE: the index is
 	// older than the retained history; read the state again, then watch.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[Event]) error
+	// GetTLS returns the TLS settings, the credentials and each server's progress.
+	GetTLS(context.Context, *GetTLSRequest) (*GetTLSResponse, error)
+	// ConfigureTLS enables or requires TLS, or changes its settings. GetTLS reports progress.
+	ConfigureTLS(context.Context, *ConfigureTLSRequest) (*Trust, error)
+	// RotateCA replaces the cluster CA. The old one is trusted until its certificates are replaced.
+	RotateCA(context.Context, *RotateCARequest) (*Trust, error)
+	// CreateJoinToken lets servers enroll with a secret, for a limited time.
+	CreateJoinToken(context.Context, *CreateJoinTokenRequest) (*CreateJoinTokenResponse, error)
+	// RevokeJoinTokens invalidates all join tokens.
+	RevokeJoinTokens(context.Context, *RevokeJoinTokensRequest) (*RevokeJoinTokensResponse, error)
+	// Enroll registers a key in exchange for a join token or a Kubernetes token. It needs TLS, but no
+	// client certificate.
+	Enroll(context.Context, *EnrollRequest) (*EnrollResponse, error)
+	// IssueCredential registers a client's key and returns its certificate.
+	IssueCredential(context.Context, *IssueCredentialRequest) (*IssuedCertificate, error)
+	// RenewCredential returns the current trust, and a new certificate for the caller if one is due.
+	RenewCredential(context.Context, *RenewCredentialRequest) (*IssuedCertificate, error)
+	// RevokeCredential locks out all keys of an identity, and closes their connections.
+	RevokeCredential(context.Context, *RevokeCredentialRequest) (*RevokeCredentialResponse, error)
+	// GetServerTLS returns a server's keys and TLS state. It is not forwarded.
+	GetServerTLS(context.Context, *GetServerTLSRequest) (*ServerTLS, error)
 	// RegisterNode announces a server process and its disks; repeated at every start and change.
 	RegisterNode(context.Context, *RegisterNodeRequest) (*RegisterNodeResponse, error)
 	// ReportDisks updates disk usage and state. Only significant changes reach the log.
@@ -864,6 +1016,36 @@ func (UnimplementedMetadataServer) GetCapacity(context.Context, *GetCapacityRequ
 }
 func (UnimplementedMetadataServer) Watch(*WatchRequest, grpc.ServerStreamingServer[Event]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
+}
+func (UnimplementedMetadataServer) GetTLS(context.Context, *GetTLSRequest) (*GetTLSResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetTLS not implemented")
+}
+func (UnimplementedMetadataServer) ConfigureTLS(context.Context, *ConfigureTLSRequest) (*Trust, error) {
+	return nil, status.Error(codes.Unimplemented, "method ConfigureTLS not implemented")
+}
+func (UnimplementedMetadataServer) RotateCA(context.Context, *RotateCARequest) (*Trust, error) {
+	return nil, status.Error(codes.Unimplemented, "method RotateCA not implemented")
+}
+func (UnimplementedMetadataServer) CreateJoinToken(context.Context, *CreateJoinTokenRequest) (*CreateJoinTokenResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CreateJoinToken not implemented")
+}
+func (UnimplementedMetadataServer) RevokeJoinTokens(context.Context, *RevokeJoinTokensRequest) (*RevokeJoinTokensResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RevokeJoinTokens not implemented")
+}
+func (UnimplementedMetadataServer) Enroll(context.Context, *EnrollRequest) (*EnrollResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Enroll not implemented")
+}
+func (UnimplementedMetadataServer) IssueCredential(context.Context, *IssueCredentialRequest) (*IssuedCertificate, error) {
+	return nil, status.Error(codes.Unimplemented, "method IssueCredential not implemented")
+}
+func (UnimplementedMetadataServer) RenewCredential(context.Context, *RenewCredentialRequest) (*IssuedCertificate, error) {
+	return nil, status.Error(codes.Unimplemented, "method RenewCredential not implemented")
+}
+func (UnimplementedMetadataServer) RevokeCredential(context.Context, *RevokeCredentialRequest) (*RevokeCredentialResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RevokeCredential not implemented")
+}
+func (UnimplementedMetadataServer) GetServerTLS(context.Context, *GetServerTLSRequest) (*ServerTLS, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetServerTLS not implemented")
 }
 func (UnimplementedMetadataServer) RegisterNode(context.Context, *RegisterNodeRequest) (*RegisterNodeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RegisterNode not implemented")
@@ -1434,6 +1616,186 @@ func _Metadata_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Metadata_WatchServer = grpc.ServerStreamingServer[Event]
 
+func _Metadata_GetTLS_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetTLSRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).GetTLS(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_GetTLS_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).GetTLS(ctx, req.(*GetTLSRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_ConfigureTLS_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ConfigureTLSRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ConfigureTLS(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ConfigureTLS_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ConfigureTLS(ctx, req.(*ConfigureTLSRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_RotateCA_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RotateCARequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).RotateCA(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_RotateCA_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).RotateCA(ctx, req.(*RotateCARequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_CreateJoinToken_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CreateJoinTokenRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).CreateJoinToken(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_CreateJoinToken_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).CreateJoinToken(ctx, req.(*CreateJoinTokenRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_RevokeJoinTokens_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RevokeJoinTokensRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).RevokeJoinTokens(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_RevokeJoinTokens_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).RevokeJoinTokens(ctx, req.(*RevokeJoinTokensRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_Enroll_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(EnrollRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).Enroll(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_Enroll_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).Enroll(ctx, req.(*EnrollRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_IssueCredential_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(IssueCredentialRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).IssueCredential(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_IssueCredential_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).IssueCredential(ctx, req.(*IssueCredentialRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_RenewCredential_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RenewCredentialRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).RenewCredential(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_RenewCredential_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).RenewCredential(ctx, req.(*RenewCredentialRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_RevokeCredential_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RevokeCredentialRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).RevokeCredential(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_RevokeCredential_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).RevokeCredential(ctx, req.(*RevokeCredentialRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_GetServerTLS_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetServerTLSRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).GetServerTLS(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_GetServerTLS_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).GetServerTLS(ctx, req.(*GetServerTLSRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Metadata_RegisterNode_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RegisterNodeRequest)
 	if err := dec(in); err != nil {
@@ -1854,6 +2216,46 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetCapacity",
 			Handler:    _Metadata_GetCapacity_Handler,
+		},
+		{
+			MethodName: "GetTLS",
+			Handler:    _Metadata_GetTLS_Handler,
+		},
+		{
+			MethodName: "ConfigureTLS",
+			Handler:    _Metadata_ConfigureTLS_Handler,
+		},
+		{
+			MethodName: "RotateCA",
+			Handler:    _Metadata_RotateCA_Handler,
+		},
+		{
+			MethodName: "CreateJoinToken",
+			Handler:    _Metadata_CreateJoinToken_Handler,
+		},
+		{
+			MethodName: "RevokeJoinTokens",
+			Handler:    _Metadata_RevokeJoinTokens_Handler,
+		},
+		{
+			MethodName: "Enroll",
+			Handler:    _Metadata_Enroll_Handler,
+		},
+		{
+			MethodName: "IssueCredential",
+			Handler:    _Metadata_IssueCredential_Handler,
+		},
+		{
+			MethodName: "RenewCredential",
+			Handler:    _Metadata_RenewCredential_Handler,
+		},
+		{
+			MethodName: "RevokeCredential",
+			Handler:    _Metadata_RevokeCredential_Handler,
+		},
+		{
+			MethodName: "GetServerTLS",
+			Handler:    _Metadata_GetServerTLS_Handler,
 		},
 		{
 			MethodName: "RegisterNode",

@@ -1850,6 +1850,7 @@ type Event struct {
 	DiskId        string                 `protobuf:"bytes,7,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
 	Message       string                 `protobuf:"bytes,8,opt,name=message,proto3" json:"message,omitempty"`  // one sentence
 	Ordinal       uint32                 `protobuf:"varint,9,opt,name=ordinal,proto3" json:"ordinal,omitempty"` // position among the events of one index
+	Actor         string                 `protobuf:"bytes,10,opt,name=actor,proto3" json:"actor,omitempty"`     // ROLE:NAME of the caller that caused it, if recorded. Since level 9
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1945,6 +1946,13 @@ func (x *Event) GetOrdinal() uint32 {
 		return x.Ordinal
 	}
 	return 0
+}
+
+func (x *Event) GetActor() string {
+	if x != nil {
+		return x.Actor
+	}
+	return ""
 }
 
 // Accompanies every command of a primary. The command is refused unless all three fields match.
@@ -2768,7 +2776,7 @@ const file_objects_proto_rawDesc = "" +
 	"\x06ONLINE\x10\x01\x12\n" +
 	"\n" +
 	"\x06FAILED\x10\x02\x12\b\n" +
-	"\x04FULL\x10\x03\"\xe4\x01\n" +
+	"\x04FULL\x10\x03\"\xfa\x01\n" +
 	"\x05Event\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x12\n" +
@@ -2779,7 +2787,9 @@ const file_objects_proto_rawDesc = "" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
 	"\adisk_id\x18\a \x01(\tR\x06diskId\x12\x18\n" +
 	"\amessage\x18\b \x01(\tR\amessage\x12\x18\n" +
-	"\aordinal\x18\t \x01(\rR\aordinal\"^\n" +
+	"\aordinal\x18\t \x01(\rR\aordinal\x12\x14\n" +
+	"\x05actor\x18\n" +
+	" \x01(\tR\x05actor\"^\n" +
 	"\x05Fence\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1e\n" +
 	"\n" +

@@ -1,0 +1,22 @@
+package socket
+
+import "crypto/tls"
+
+// DialPolicy decides how outgoing connections are secured. It is safe for concurrent use.
+type DialPolicy interface {
+	// ClientTLS returns the configuration of a new connection, which the caller may modify. Nil
+	// means a plain connection. After an error, no connection may be made.
+	ClientTLS() (*tls.Config, error)
+	// Changed returns a channel that is closed when the policy's answers may have changed.
+	Changed() <-chan struct{}
+}
+
+// Policy decides which connections a server's port makes and accepts.
+type Policy interface {
+	DialPolicy
+	// ServerTLS returns the configuration of an incoming handshake, or nil while TLS is off.
+	ServerTLS() *tls.Config
+	// Admit returns why a connection must not be used, or no longer. The state of a plain
+	// connection is nil. Admit does not block.
+	Admit(state *tls.ConnectionState) error
+}
