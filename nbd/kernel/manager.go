@@ -16,6 +16,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // Config configures a Manager. Zero durations and numbers select the defaults.
@@ -27,6 +28,9 @@ type Config struct {
 	Metadata Metadata
 	Log      *slog.Logger
 	Faults   *fault.Set // may be nil
+	// TLS secures the devices' connections; see PlainNBDPolicy. Nil means that new devices are
+	// plain. ClientTLS must not block.
+	TLS socket.DialPolicy
 
 	// Parameters of new devices. Existing devices keep theirs.
 	Connections int           // sockets, default min(4, CPUs); more would be idle
