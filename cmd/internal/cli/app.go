@@ -23,10 +23,11 @@ type app struct {
 	tuning   process.Tuning
 	machine  plugin.Machine // replaced in tests
 
-	servers string        // --server
-	output  string        // -o
-	timeout time.Duration // --timeout; 0: none
-	byID    bool          // --id
+	servers     string        // --server
+	credentials string        // --credentials
+	output      string        // -o
+	timeout     time.Duration // --timeout; 0: none
+	byID        bool          // --id
 
 	// parsed is set once arguments and flags are accepted. Any earlier error is a usage error.
 	parsed bool
@@ -86,6 +87,7 @@ func (a *app) rootCommand() *cobra.Command {
 	root.SetErr(a.err)
 	f := root.PersistentFlags()
 	f.StringVar(&a.servers, "server", cmp.Or(os.Getenv("GABION_SERVER"), defaultServer), "metadata servers, `HOST:PORT[,...]`; the environment variable GABION_SERVER sets the default")
+	f.StringVar(&a.credentials, "credentials", os.Getenv("GABION_CREDENTIALS"), "`PATH` of a credentials file or directory; the environment variable GABION_CREDENTIALS sets the default")
 	f.VarP(newChoice(&a.output, "table", "json"), "output", "o", "output format")
 	f.DurationVar(&a.timeout, "timeout", 30*time.Second, "time limit for the command; 0 means no limit")
 	root.SetFlagErrorFunc(badFlag)
