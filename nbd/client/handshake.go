@@ -49,38 +49,43 @@ func (e Export) MultiConn() bool {
 // Handshake opens t.Export on conn, which the caller owns. On success conn is in the transmission
 // phase. Pass structured = false for a kernel device, which needs simple replies. ctx bounds the
 // handshake; conn has no deadline afterwards. Errors wrap *RefusedError, ErrProtocol, or
-// block.ErrUnavailable together with conn's error.
+// block.ErrUnavailable together with conn's error. A target that uses TLS needs Negotiate.
 func Handshake(ctx context.Context, conn net.Conn, t Target, structured bool) (Export, error) {
-	h := handshake{conn: conn, target: t, greeted: func() {}}
-	return h.do(ctx, structured)
+	_, export, err := Negotiate(ctx, conn, t, structured, nil)
+	return export, err
 }
 
 type handshake struct {
-	conn    net.Conn
+	conn    net.Conn // replaced by STARTTLS
+	upgrade Upgrade
 	target  Target
 	export  Export
 	greeted func() // called once the server has greeted
 	follows bool   // the client resends at another server when this one fails
 }
 
-func (h *handshake) do(ctx context.Context, structured bool) (Export, error) {
+func (h *handshake) do(ctx context.Context, structured bool) (net.Conn, Export, error) {
+	raw := h.conn
 	cancelled := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
 		defer close(cancelled)
-		_ = h.conn.SetDeadline(time.Unix(1, 0))
+		_ = raw.SetDeadline(time.Unix(1, 0))
 	})
-	export, err := h.run(structured)
+	export, err := h.run(ctx, structured)
+	if h.target.TLS != nil && refusedWith(err, wire.RepErrTLS) { // the policy may lag behind the server
+		err = tlsFailure(err)
+	}
 	if !stop() {
 		<-cancelled
 		err = context.Cause(ctx)
 	}
 	if err != nil {
-		return Export{}, fmt.Errorf("nbd handshake for %s: %w", h.target, err)
+		return nil, Export{}, fmt.Errorf("nbd handshake for %s: %w", h.target, err)
 	}
-	return export, h.conn.SetDeadline(time.Time{})
+	return h.conn, export, raw.SetDeadline(time.Time{})
 }
 
-func (h *handshake) run(structured bool) (Export, error) {
+func (h *handshake) run(ctx context.Context, structured bool) (Export, error) {
 	if len(h.target.Export) > wire.MaxString {
 		return Export{}, fmt.Errorf("%w: an export name of %d bytes; at most %d are allowed", block.ErrInvalid, len(h.target.Export), wire.MaxString)
 	}
@@ -88,6 +93,9 @@ func (h *handshake) run(structured bool) (Export, error) {
 		return Export{}, err
 	}
 	h.greeted()
+	if err := h.startTLS(ctx); err != nil {
+		return Export{}, err
+	}
 	if err := h.introduce(); err != nil {
 		return Export{}, err
 	}
@@ -143,9 +151,13 @@ func (h *handshake) introduce() error {
 			// An older server accepts only the address.
 			err = h.option(wire.OptRelay, []byte(t.Client), nothing)
 		}
+		if refusedWith(err, wire.RepErrTLS) || refusedWith(err, wire.RepErrPlatform) {
+			// The server refuses the relay itself, which says nothing about the relay's client.
+			return tlsFailure(err)
+		}
 		return err
 	case h.follows && strings.Count(t.Export, "/") == 1: // no server resends for a numbered session
-		if err := h.option(relaywire.OptNoResend, nil, nothing); !refused(err) {
+		if err := h.option(relaywire.OptNoResend, nil, nothing); !declined(err) {
 			return err
 		}
 	}
@@ -156,7 +168,7 @@ func (h *handshake) introduce() error {
 // server refuses them.
 func (h *handshake) askStructured() error {
 	err := h.option(wire.OptStructuredReply, nil, nothing)
-	if refused(err) {
+	if declined(err) {
 		return nil
 	}
 	if err != nil {
@@ -177,16 +189,18 @@ func (h *handshake) askStructured() error {
 		}
 		return nil
 	})
-	if refused(err) { // GO will either report the cause or succeed without the context
+	if declined(err) { // GO will either report the cause or succeed without the context
 		h.export.Allocation = false
 		return nil
 	}
 	return err
 }
 
-func refused(err error) bool {
+// declined reports whether the server refused only this option. A demand for TLS ends the handshake
+// instead, before the export's token is sent in the clear.
+func declined(err error) bool {
 	var r *RefusedError
-	return errors.As(err, &r)
+	return errors.As(err, &r) && r.Code != wire.RepErrTLS
 }
 
 func nothing(kind uint32, data []byte) error {

@@ -380,8 +380,8 @@ func TestParseURI(t *testing.T) {
 		}
 	}
 	for uri, want := range map[string]error{
-		"nbds://h/a": block.ErrUnsupported, "http://h/a": block.ErrInvalid, "nbd+unix:///a": block.ErrInvalid,
-		"nbd:///a": block.ErrInvalid, "%zz": block.ErrInvalid, "": block.ErrInvalid,
+		"nbds://h/a?tls-verify-peer=false": block.ErrUnsupported, "http://h/a": block.ErrInvalid, "nbd+unix:///a": block.ErrInvalid,
+		"nbd://h/a?tls-certificates=d": block.ErrInvalid, "nbd:///a": block.ErrInvalid, "%zz": block.ErrInvalid, "": block.ErrInvalid,
 	} {
 		if _, err := client.ParseURI(uri); !errors.Is(err, want) {
 			t.Errorf("%s: %v", uri, err)

@@ -42,7 +42,7 @@ func openSession(ctx context.Context, t Target, cfg Config, follows bool) (*sess
 }
 
 func open(ctx context.Context, t Target, structured, follows bool) (net.Conn, Export, error) {
-	h := handshake{target: t, greeted: func() {}, follows: follows}
+	h := handshake{target: t, greeted: func() {}, follows: follows, upgrade: secure}
 	if follows {
 		limited, cancel := context.WithCancelCause(ctx)
 		defer cancel(nil)
@@ -56,12 +56,12 @@ func open(ctx context.Context, t Target, structured, follows bool) (net.Conn, Ex
 		return nil, Export{}, fmt.Errorf("nbd: %w: %w", block.ErrUnavailable, err)
 	}
 	h.conn = nc
-	export, err := h.do(ctx, structured)
+	conn, export, err := h.do(ctx, structured)
 	if err != nil {
 		_ = nc.Close()
 		return nil, Export{}, err
 	}
-	return nc, export, nil
+	return conn, export, nil
 }
 
 // Export implements carrier.

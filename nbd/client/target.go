@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // Target says where an export is.
@@ -23,18 +24,26 @@ type Target struct {
 	Client  string
 	// Attempt, if not zero, asks for a relayed session that can be resumed; see Export.Served.
 	Attempt block.Attempt
+
+	// TLS decides for each connection whether it uses STARTTLS. Nil means never.
+	TLS socket.DialPolicy
 }
 
-// ParseURI reads nbd://host[:port]/export and nbd+unix:///export?socket=path.
+// ParseURI reads nbd://host[:port]/export and nbd+unix:///export?socket=path. The schemes nbds and
+// nbds+unix set Target.TLS from the parameters tls-certificates and tls-hostname, as libnbd does.
 // An error does not repeat the URI, because it carries a token.
 func ParseURI(uri string) (Target, error) {
 	u, err := url.Parse(uri)
 	if err != nil { // do not wrap err: it quotes the URI
 		return Target{}, fmt.Errorf("%w: not a URI; expected nbd://host:port/export or nbd+unix:///export?socket=path", block.ErrInvalid)
 	}
+	policy, err := policyOf(u)
+	if err != nil {
+		return Target{}, err
+	}
 	export := strings.TrimPrefix(u.Path, "/")
 	switch u.Scheme {
-	case "nbd":
+	case "nbd", "nbds":
 		if u.Hostname() == "" {
 			return Target{}, fmt.Errorf("%w: the URI names no host", block.ErrInvalid)
 		}
@@ -42,17 +51,15 @@ func ParseURI(uri string) (Target, error) {
 		if port == "" {
 			port = "10809"
 		}
-		return Target{Network: "tcp", Address: net.JoinHostPort(u.Hostname(), port), Export: export}, nil
-	case "nbd+unix":
-		socket := u.Query().Get("socket")
-		if socket == "" || u.Host != "" {
+		return Target{Network: "tcp", Address: net.JoinHostPort(u.Hostname(), port), Export: export, TLS: policy}, nil
+	case "nbd+unix", "nbds+unix":
+		path := u.Query().Get("socket")
+		if path == "" || u.Host != "" {
 			return Target{}, fmt.Errorf("%w: an nbd+unix URI must have ?socket=path and no host", block.ErrInvalid)
 		}
-		return Target{Network: "unix", Address: socket, Export: export}, nil
-	case "nbds", "nbds+unix":
-		return Target{}, fmt.Errorf("%w: NBD over TLS", block.ErrUnsupported)
+		return Target{Network: "unix", Address: path, Export: export, TLS: policy}, nil
 	}
-	return Target{}, fmt.Errorf("%w: the URI's scheme is neither nbd nor nbd+unix", block.ErrInvalid)
+	return Target{}, fmt.Errorf("%w: the URI's scheme must be nbd, nbds, nbd+unix or nbds+unix", block.ErrInvalid)
 }
 
 // String names the target without the secret part of its export.
