@@ -17,6 +17,9 @@ const (
 	// ServerName is in every server certificate of a cluster CA. A client that sends it asks for
 	// that certificate, even if the server also has an external one.
 	ServerName = "cluster.gabion.internal"
+	// ExternalServerName asks for the external certificate, which need not contain this name.
+	ExternalServerName = "external.gabion.internal"
+
 	rolePrefix = "gabion:"
 )
 
@@ -98,7 +101,7 @@ func DialTLS(serverName string, verify func(chain []*x509.Certificate) error) *t
 
 // AnonymousTLS returns a client configuration without a certificate, for the servers of some CAs.
 func AnonymousTLS(cas []*x509.Certificate) *tls.Config {
-	name := ""
+	name := ExternalServerName
 	if slices.ContainsFunc(cas, Managed) {
 		name = ServerName
 	}

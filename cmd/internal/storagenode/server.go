@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/cmd/internal/trust"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"
@@ -67,6 +68,8 @@ type Server struct {
 	registry  *prometheus.Registry
 	traffic   daemon.TrafficTable
 	http      *daemon.HTTP
+
+	trust *trust.Keeper
 
 	origin    consensus.Origin // of the data directory, at the start
 	machine   *service.Machine
