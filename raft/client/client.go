@@ -19,11 +19,11 @@ import (
 	"google.golang.org/grpc"
 	grpcbackoff "google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -44,19 +44,24 @@ type Client struct {
 }
 
 // Dial checks the addresses (HOST:PORT, at least one) and returns a client. No
-// connection is made before the first call. Further options are for tests.
-func Dial(addresses []string, options ...grpc.DialOption) (*Client, error) {
+// connection is made before the first call. See WithTLS and OnBehalfOf for options.
+func Dial(addresses []string, options ...grpc.DialOption) (_ *Client, err error) {
 	l := &list{}
+	defer func() {
+		if err != nil {
+			l.close()
+		}
+	}()
 	for _, a := range addresses {
 		a = strings.TrimSpace(a)
 		if _, _, err := net.SplitHostPort(a); err != nil {
-			return nil, errors.Join(fmt.Errorf("%w: metadata server %q: want HOST:PORT, such as 127.0.0.1:7400", block.ErrInvalid, a), l.close())
+			return nil, fmt.Errorf("%w: metadata server %q: want HOST:PORT, such as 127.0.0.1:7400", block.ErrInvalid, a)
 		}
 		s := &server{address: a}
 		own := append(DialOptions(), grpc.WithContextDialer(s.dial))
-		conn, err := grpc.NewClient("passthrough:///"+a, append(own, options...)...)
+		conn, err := channel.New(a, policyOf(options), append(own, options...)...)
 		if err != nil {
-			return nil, errors.Join(fmt.Errorf("%w: metadata server %q: %w", block.ErrInvalid, a, err), l.close())
+			return nil, fmt.Errorf("%w: metadata server %q: %w", block.ErrInvalid, a, err)
 		}
 		s.conn = conn
 		l.servers = append(l.servers, s)
@@ -65,13 +70,16 @@ func Dial(addresses []string, options ...grpc.DialOption) (*Client, error) {
 		return nil, fmt.Errorf("%w: no metadata server given", block.ErrInvalid)
 	}
 	if !slices.ContainsFunc(l.servers, (*server).hasValidPort) {
-		return nil, errors.Join(fmt.Errorf("%w: metadata server %q: the port must be a number up to 65535", block.ErrInvalid, l.servers[0].address), l.close())
+		return nil, fmt.Errorf("%w: metadata server %q: the port must be a number up to 65535", block.ErrInvalid, l.servers[0].address)
 	}
 	return &Client{MetadataClient: metapb.NewMetadataClient(l), list: l}, nil
 }
 
 // Close ends all connections; calls in progress fail.
-func (c *Client) Close() error { return c.list.close() }
+func (c *Client) Close() error {
+	c.list.close()
+	return nil
+}
 
 // DialOptions are those of every connection to a metadata server: one that falls
 // silent is noticed, and one that comes back is found within a second.
@@ -91,28 +99,22 @@ func DialOptions() []grpc.DialOption {
 // server is one address. Its connection is made when first needed.
 type server struct {
 	address string
-	conn    *grpc.ClientConn
+	conn    *channel.Channel
 	dialErr atomic.Pointer[error] // of the last dial
 }
 
 // ready returns when the connection can carry a call. An error means that no
 // call was sent: the caller may conclude that nothing happened.
 func (s *server) ready(ctx context.Context) error {
-	s.conn.Connect()
-	for {
-		state := s.conn.GetState()
-		switch state {
-		case connectivity.Ready:
-			return nil
-		case connectivity.TransientFailure, connectivity.Shutdown:
-			return errUnreachable
-		case connectivity.Idle:
-			s.conn.Connect()
-		}
-		if !s.conn.WaitForStateChange(ctx, state) {
-			return fmt.Errorf("%w: %w", errUnreachable, ctx.Err())
-		}
+	switch err := s.conn.Ready(ctx); {
+	case err == nil || channel.IsRefusal(err):
+		return metapb.FromStatus(err)
+	case errors.As(err, new(*channel.HandshakeError)):
+		s.noteHandshake(err)
+	case ended(err):
+		return fmt.Errorf("%w: %w", errUnreachable, err)
 	}
+	return errUnreachable
 }
 
 // list is the servers as one connection.
@@ -122,12 +124,10 @@ type list struct {
 	current int // the one that answered last
 }
 
-func (l *list) close() error {
-	var errs []error
+func (l *list) close() {
 	for _, s := range l.servers {
-		errs = append(errs, s.conn.Close())
+		s.conn.Close()
 	}
-	return errors.Join(errs...)
 }
 
 func (l *list) pick() (*server, int) {
@@ -148,6 +148,9 @@ func (l *list) pass(from int) {
 const (
 	firstPause = 20 * time.Millisecond
 	lastPause  = time.Second
+	// refusalRounds is how often every server must refuse a caller, or be unreachable, before the
+	// call fails. The pauses, 0.3 s at most, let a follower learn of a new credential.
+	refusalRounds = 5
 )
 
 // Invoke implements grpc.ClientConnInterface.
@@ -167,7 +170,7 @@ func (l *list) Invoke(ctx context.Context, method string, args, reply any, opts 
 			return err
 		}
 		failed.note(s, err)
-		if !again(err, kind) {
+		if !again(err, kind) || failed.refusal != nil && failed.shutOut >= refusalRounds*len(l.servers) {
 			return failed.cause(err)
 		}
 		l.pass(at)
@@ -220,6 +223,8 @@ func answered(err error) bool {
 // again reports whether repeating a call after err is right.
 func again(err error, kind kind) bool {
 	switch {
+	case channel.IsRefusal(err):
+		return true
 	case errors.Is(err, block.ErrUnknown):
 		return kind != once && !ended(err)
 	case errors.Is(err, block.ErrUnavailable), errors.Is(err, block.ErrShutdown):
@@ -232,31 +237,6 @@ func again(err error, kind kind) bool {
 func ended(err error) bool {
 	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)
 }
-
-// NewStream implements grpc.ClientConnInterface. A stream that breaks ends
-// with an error; the caller resumes by index.
-func (l *list) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-	var last error
-	var failed failures
-	for range l.servers {
-		s, at := l.pick()
-		if last = s.ready(ctx); last == nil {
-			stream, err := s.conn.NewStream(ctx, desc, method, opts...)
-			if err == nil {
-				return sentinels{stream}, nil
-			}
-			last = metapb.FromStatus(err)
-		}
-		failed.note(s, last)
-		l.pass(at)
-	}
-	return nil, failed.cause(last)
-}
-
-// sentinels is a stream whose errors wrap the sentinels of block.
-type sentinels struct{ grpc.ClientStream }
-
-func (s sentinels) RecvMsg(m any) error { return metapb.FromStatus(s.ClientStream.RecvMsg(m)) }
 
 func sleep(ctx context.Context, d time.Duration) bool {
 	t := time.NewTimer(d)

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -20,6 +21,14 @@ func (s *server) dial(ctx context.Context, address string) (net.Conn, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
 	s.dialErr.Store(&err)
 	return conn, err
+}
+
+// noteHandshake records a failed handshake as the outcome of the last dial, if that connected.
+func (s *server) noteHandshake(cause error) {
+	if last := s.dialErr.Load(); last == nil || *last == nil {
+		var err error = &net.OpError{Op: "dial", Err: cause}
+		s.dialErr.CompareAndSwap(last, &err)
+	}
 }
 
 // hasValidPort reports whether a dial could ever succeed. A host name may start to resolve later.
@@ -49,9 +58,17 @@ type failures struct {
 	answer      error   // the latest error that a server returned
 	from        *server // that server
 	unreachable []*server
+	shutOut     int   // consecutive attempts that were refused or reached no server
+	refusal     error // the latest refusal among them
 }
 
 func (f *failures) note(s *server, err error) {
+	f.shutOut++
+	if channel.IsRefusal(err) {
+		f.refusal = err
+	} else if !errors.Is(err, errUnreachable) && !ended(err) {
+		f.shutOut, f.refusal = 0, nil
+	}
 	switch {
 	case errors.Is(err, errUnreachable):
 		if !slices.Contains(f.unreachable, s) {
@@ -77,6 +94,9 @@ func (f *failures) cause(last error) error {
 	unreachable := errors.Is(last, errUnreachable)
 	if f.answer != nil && (unreachable || ended(last) || expiredThere(last)) {
 		return f.answer
+	}
+	if f.refusal != nil && unreachable {
+		return f.refusal
 	}
 	if !unreachable {
 		return last

@@ -72,6 +72,16 @@ var kinds = map[string]kind{
 	metapb.Metadata_ReportFull_FullMethodName:         keyed,
 	metapb.Metadata_GetRebalance_FullMethodName:       reads,
 	metapb.Metadata_ReserveCopy_FullMethodName:        keyed, // a lost share only delays copying
+	metapb.Metadata_GetTLS_FullMethodName:             reads,
+	metapb.Metadata_ConfigureTLS_FullMethodName:       keyed,
+	metapb.Metadata_RotateCA_FullMethodName:           keyed,
+	metapb.Metadata_CreateJoinToken_FullMethodName:    keyed,
+	metapb.Metadata_RevokeJoinTokens_FullMethodName:   keyed,
+	metapb.Metadata_Enroll_FullMethodName:             keyed,
+	metapb.Metadata_IssueCredential_FullMethodName:    keyed,
+	metapb.Metadata_RenewCredential_FullMethodName:    keyed,
+	metapb.Metadata_RevokeCredential_FullMethodName:   keyed,
+	metapb.Metadata_GetServerTLS_FullMethodName:       reads,
 }
 
 func kindOf(method string) kind { return kinds[method] }
