@@ -20,12 +20,13 @@ type Conn struct {
 
 // transfer is one Read or Write.
 type transfer struct {
-	call func(fd int, p []byte) (int, syscall.Errno)
-	p    []byte // the remaining bytes
-	all  bool   // continue until p is empty
-	wait bool   // wait for the socket to become ready
-	err  error
-	step func(fd uintptr) bool // made once, so that nothing is allocated
+	call  func(fd int, p []byte) (int, syscall.Errno)
+	limit int    // bytes per call
+	p     []byte // the remaining bytes
+	all   bool   // continue until p is empty
+	wait  bool   // wait for the socket to become ready
+	err   error
+	step  func(fd uintptr) bool // made once, so that nothing is allocated
 }
 
 // rawLimit bounds the bytes per raw system call, because the garbage collector must wait for it.
@@ -37,7 +38,7 @@ func NewConn(tcp *net.TCPConn) (*Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Conn{TCPConn: tcp, raw: raw, in: transfer{call: read, wait: true}, out: transfer{call: write, all: true}}
+	c := &Conn{TCPConn: tcp, raw: raw, in: transfer{call: read, limit: rawLimit, wait: true}, out: transfer{call: write, limit: rawLimit, all: true}}
 	c.in.step, c.out.step = c.in.try, c.out.try
 	return c, nil
 }
@@ -53,18 +54,18 @@ func (c *Conn) Read(p []byte) (int, error) {
 }
 
 // Write implements io.Writer.
-func (c *Conn) Write(p []byte) (int, error) { return c.write(p, true) }
+func (c *Conn) Write(p []byte) (int, error) { return c.out.send(c.raw, p, true) }
 
 // TryWrite writes as much as it can without blocking. The caller passes the rest to Write, which
 // also reports any error.
 func (c *Conn) TryWrite(p []byte) int {
-	n, _ := c.write(p, false)
+	n, _ := c.out.send(c.raw, p, false)
 	return n
 }
 
-func (c *Conn) write(p []byte, wait bool) (int, error) {
-	c.out.p, c.out.err, c.out.wait = p, nil, wait
-	return c.out.outcome(p, c.raw.Write(c.out.step))
+func (t *transfer) send(raw syscall.RawConn, p []byte, wait bool) (int, error) {
+	t.p, t.err, t.wait = p, nil, wait
+	return t.outcome(p, raw.Write(t.step))
 }
 
 // outcome ends a transfer of p and returns its result. err is the error from polling the socket.
@@ -80,7 +81,7 @@ func (t *transfer) outcome(p []byte, err error) (int, error) {
 // try transfers data without blocking. It returns false to be retried when the socket is ready.
 func (t *transfer) try(fd uintptr) bool {
 	for len(t.p) > 0 {
-		p := t.p[:min(len(t.p), rawLimit)]
+		p := t.p[:min(len(t.p), t.limit)]
 		n, errno := t.call(int(fd), p)
 		switch errno {
 		case 0:

@@ -1,0 +1,165 @@
+package socket
+
+import (
+	"errors"
+	"log/slog"
+	"maps"
+	"net"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+const (
+	// maxPending limits a port's connections that are not admitted yet. They also get at most one
+	// pendingShare-th of the process's file descriptors.
+	maxPending   = 2048
+	pendingShare = 16
+	pendingTime  = 10 * time.Second // from the accept until the admission
+	logInterval  = time.Second      // between two logged refusals
+)
+
+var (
+	errEvicted = errors.New("too many connections are waiting to authenticate")
+	errLate    = errors.New("the peer did not authenticate in time")
+)
+
+// Guard applies a Policy to the incoming connections of one port. It bounds those that are not
+// admitted yet, and closes admitted ones when the policy turns against them. It is safe for
+// concurrent use. A nil Guard admits every connection and offers no TLS.
+type Guard struct {
+	policy   Policy
+	log      *slog.Logger
+	limit    int
+	timeout  time.Duration
+	stop     func()
+	refusals atomic.Uint64
+
+	mu       sync.Mutex
+	pending  pendingSet
+	admitted map[*Entry]struct{}
+	loggedAt time.Time
+}
+
+// NewGuard returns a Guard, which the caller must close, or nil if the policy is nil.
+func NewGuard(policy Policy, log *slog.Logger) *Guard {
+	if policy == nil {
+		return nil
+	}
+	g := &Guard{policy: policy, log: log, limit: maxPending, timeout: pendingTime, admitted: map[*Entry]struct{}{}}
+	var files unix.Rlimit
+	if unix.Getrlimit(unix.RLIMIT_NOFILE, &files) == nil {
+		g.limit = int(min(maxPending, files.Cur/pendingShare))
+	}
+	g.stop = Watch(policy, g.review)
+	return g
+}
+
+// Close stops following the policy. The port closes its own connections.
+func (g *Guard) Close() {
+	if g != nil {
+		g.stop()
+	}
+}
+
+// Policy returns the policy, or nil.
+func (g *Guard) Policy() Policy {
+	if g == nil {
+		return nil
+	}
+	return g.policy
+}
+
+// OffersTLS reports whether the port accepts TLS handshakes now.
+func (g *Guard) OffersTLS() bool { return g != nil && g.policy.ServerTLS() != nil }
+
+// Refusals returns how many connections the Guard has refused or closed.
+func (g *Guard) Refusals() uint64 {
+	if g == nil {
+		return 0
+	}
+	return g.refusals.Load()
+}
+
+// Plain returns the number of admitted connections without TLS, and their distinct hosts in order.
+func (g *Guard) Plain() (count int, hosts []string) {
+	if g == nil {
+		return 0, nil
+	}
+	for _, e := range g.entries() {
+		if e.State() == nil {
+			hosts = append(hosts, e.host)
+		}
+	}
+	slices.Sort(hosts)
+	return len(hosts), slices.Compact(hosts)
+}
+
+// Enter registers a newly accepted connection as pending, without blocking. Unless it is admitted,
+// the Guard closes it after ten seconds, or earlier to make room. The caller must call Leave.
+func (g *Guard) Enter(conn net.Conn) *Entry {
+	e := &Entry{guard: g, conn: conn}
+	if g == nil {
+		return e
+	}
+	e.host, _, _ = net.SplitHostPort(conn.RemoteAddr().String())
+	var evicted *Entry
+	g.mu.Lock()
+	e.entered, e.timer = time.Now(), time.AfterFunc(g.timeout, e.expire)
+	if g.pending.add(e); g.pending.count > g.limit {
+		evicted = g.pending.evict()
+	}
+	g.mu.Unlock()
+	if evicted != nil {
+		evicted.expel(errEvicted)
+	}
+	return e
+}
+
+func (g *Guard) entries() []*Entry {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return slices.Collect(maps.Keys(g.admitted))
+}
+
+// review closes the connections that the policy no longer admits.
+func (g *Guard) review() {
+	for _, e := range g.entries() {
+		if err := g.policy.Admit(e.State()); err != nil {
+			e.expel(err)
+		}
+	}
+}
+
+// admit moves a connection from pending to admitted. It asks the policy under the lock, so that a
+// review cannot miss a connection that was admitted just before a change.
+func (g *Guard) admit(e *Entry) error {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if err := g.policy.Admit(e.State()); err != nil {
+		return err
+	}
+	if _, again := g.admitted[e]; !again && !g.pending.remove(e) {
+		return net.ErrClosed
+	}
+	e.timer.Stop()
+	g.admitted[e] = struct{}{}
+	return nil
+}
+
+func (g *Guard) refused(conn net.Conn, reason error) {
+	total := g.refusals.Add(1)
+	g.mu.Lock()
+	due := time.Since(g.loggedAt) >= logInterval
+	if due {
+		g.loggedAt = time.Now()
+	}
+	g.mu.Unlock()
+	if due {
+		g.log.Warn("refused a connection", "local", conn.LocalAddr().String(), "remote", conn.RemoteAddr().String(),
+			"refusals", total, "err", reason)
+	}
+}

@@ -1,0 +1,66 @@
+package socket
+
+import (
+	"context"
+	"net"
+	"sync"
+)
+
+// Secure applies a policy to an outgoing connection, which it closes on failure. It returns a
+// *TLSConn, or conn itself if the policy is nil or asks for a plain connection.
+//
+// If the policy is a Policy, it must also admit the TLS peer, and the connection ends when it no
+// longer does.
+func Secure(ctx context.Context, conn net.Conn, policy DialPolicy) (_ net.Conn, err error) {
+	if policy == nil {
+		return conn, nil
+	}
+	defer func() {
+		if err != nil {
+			_ = conn.Close()
+		}
+	}()
+	config, err := policy.ClientTLS()
+	if err != nil {
+		return nil, err
+	}
+	if config == nil {
+		return conn, nil
+	}
+	secured, err := handshake(ctx, conn, config, clientSide)
+	if err != nil {
+		return nil, err
+	}
+	if port, ok := policy.(Policy); ok {
+		if err := port.Admit(secured.State()); err != nil {
+			return nil, err
+		}
+		secured.unwatch = Watch(port, func() {
+			if port.Admit(secured.State()) != nil {
+				_ = conn.Close()
+			}
+		})
+	}
+	return secured, nil
+}
+
+// Watch calls check on a new goroutine, at once and after every change of the policy. The function
+// stop waits for that goroutine, and may be called again.
+func Watch(policy DialPolicy, check func()) (stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	running.Go(func() {
+		for ctx.Err() == nil {
+			changed := policy.Changed()
+			check()
+			select {
+			case <-changed:
+			case <-ctx.Done():
+			}
+		}
+	})
+	return func() {
+		cancel()
+		running.Wait()
+	}
+}
