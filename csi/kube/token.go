@@ -1,0 +1,45 @@
+package kube
+
+import (
+	"context"
+	"net/http"
+)
+
+// TokenStatus is the API server's verdict on a token.
+type TokenStatus struct {
+	Authenticated bool
+	// Audiences lists the requested audiences for which the token is valid. An authenticator that
+	// ignores audiences leaves it empty.
+	Audiences []string
+	User      struct {
+		Username string
+		Extra    map[string][]string
+	}
+	Error string
+}
+
+// ReviewToken asks who holds a token. An error means that the API server gave no verdict.
+func (c *Client) ReviewToken(ctx context.Context, token, audience string) (TokenStatus, error) {
+	type spec struct {
+		Token     string   `json:"token"`
+		Audiences []string `json:"audiences"`
+	}
+	var review struct{ Status TokenStatus }
+	err := c.do(ctx, request{
+		method: http.MethodPost, path: []string{"apis", "authentication.k8s.io", "v1", "tokenreviews"}, media: "application/json",
+		body: map[string]spec{"spec": {token, []string{audience}}},
+	}, &review)
+	return review.Status, err
+}
+
+// Pod holds the fields of a Kubernetes Pod that identify it and its node.
+type Pod struct {
+	Metadata Metadata
+	Spec     struct{ NodeName string }
+}
+
+// Pod returns the current version of a pod.
+func (c *Client) Pod(ctx context.Context, namespace, name string) (p Pod, err error) {
+	err = c.do(ctx, request{method: http.MethodGet, path: namespaced(namespace, "pods", name)}, &p)
+	return p, err
+}
