@@ -16,6 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // Machine provides the kernel's NBD devices and their connections. Tests substitute fakes.
@@ -29,7 +30,8 @@ type Machine struct {
 type Devices struct {
 	State       string
 	Node        string
-	OutageLimit time.Duration // for new devices; 0: the default
+	OutageLimit time.Duration     // for new devices; 0: the default
+	TLS         socket.DialPolicy // of NBD connections; nil: plain
 	Log         *slog.Logger
 	faults      *fault.Set // may be nil
 	Machine                // the zero value is the real machine
@@ -70,7 +72,7 @@ func (d *Devices) Open(api metapb.MetadataClient) (err error) {
 	}
 	d.Manager, err = kernel.New(kernel.Config{
 		State: filepath.Join(d.State, "nbd"), Kernel: d.Kernel, Dialer: d.Dialer, Metadata: adapt.Node{API: api, Name: d.Node}, Log: d.Log, Faults: d.faults,
-		DeadTimeout: d.OutageLimit,
+		DeadTimeout: d.OutageLimit, TLS: d.TLS,
 	})
 	return err
 }
