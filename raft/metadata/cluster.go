@@ -13,8 +13,10 @@ import (
 )
 
 func (d *draft) initCluster(c *metapb.InitCluster) error {
+	parameters := proto.CloneOf(c)
+	parameters.Security = nil
 	if d.cluster != nil {
-		if proto.Equal(d.cluster, c) {
+		if proto.Equal(d.cluster, parameters) {
 			return nil
 		}
 		return fmt.Errorf("%w: cluster %s is already initialised, with extents of %d bytes, %d default replicas and overcommit %d",
@@ -33,7 +35,10 @@ func (d *draft) initCluster(c *metapb.InitCluster) error {
 	if c.Overcommit > placement.MaxOvercommit {
 		return fmt.Errorf("%w: the overcommit ratio must be at most %d, not %d", block.ErrInvalid, placement.MaxOvercommit, c.Overcommit)
 	}
-	d.cluster = proto.CloneOf(c)
+	d.cluster = parameters
+	if c.Security != nil {
+		return d.startSecurity(c.Security)
+	}
 	return nil
 }
 
@@ -49,6 +54,9 @@ func (d *draft) putNode(c *metapb.PutNode) error {
 	old := d.Node(n.Name)
 	n.Cordoned = old.GetCordoned()
 	if err := keepDirectory(old, n, d.at); err != nil {
+		return err
+	}
+	if err := d.completeEnrollment(n.Name); err != nil {
 		return err
 	}
 	if !proto.Equal(old, n) {

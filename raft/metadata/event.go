@@ -58,6 +58,15 @@ const (
 	FormatStarted         = "FormatStarted"
 	FormatDone            = "FormatDone"
 	ConsumerRegistered    = "ConsumerRegistered"
+	TLSChanged            = "TLSChanged"
+	CARotationStarted     = "CARotationStarted"
+	CARotationForced      = "CARotationForced"
+	CARotationFinished    = "CARotationFinished"
+	JoinTokenCreated      = "JoinTokenCreated"
+	JoinTokensRevoked     = "JoinTokensRevoked"
+	CredentialIssued      = "CredentialIssued"
+	CredentialRevoked     = "CredentialRevoked"
+	RevocationUndone      = "RevocationUndone"
 )
 
 // EventsKept is how many events the state remembers.
@@ -104,7 +113,7 @@ func (v *View) own() *View {
 // emit records an event of the command that is being applied. The message is replicated state: see
 // wording before changing one.
 func (d *draft) emit(e *metapb.Event, format string, args ...any) {
-	e.Index, e.Time, e.Ordinal = d.index, d.time, uint32(len(d.emitted))
+	e.Index, e.Time, e.Ordinal, e.Actor = d.index, d.time, uint32(len(d.emitted)), d.actor
 	if format != "" {
 		e.Message = fmt.Sprintf(d.wording(format), args...)
 	}

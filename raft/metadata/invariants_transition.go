@@ -23,6 +23,9 @@ func CheckTransition(from, to *View) error {
 	if to.level < from.level {
 		return broken("the level went from %d to %d", from.level, to.level)
 	}
+	if err := checkSecurityTransition(from.security, to.security); err != nil {
+		return err
+	}
 	for name := range entries(from.consumers) {
 		if to.Consumer(name) == nil {
 			return broken("consumer %q is gone", name)

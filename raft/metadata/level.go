@@ -43,6 +43,8 @@ const (
 	// LevelPlanner adds planned moves, policy changes, disk types and cordons. A release adds at
 	// most one level, so it shares its number.
 	LevelPlanner = LevelFileSizes
+	// LevelSecurity adds TLS, the actors of events, and encrypted volumes.
+	LevelSecurity = LevelFileSizes
 )
 
 // ErrNewer reports a command or a snapshot of a newer feature level. It wraps block.ErrFormat.
@@ -60,7 +62,7 @@ func Validate(c *metapb.Command) error {
 	if name := unknownIn(c.ProtoReflect()); name != "" {
 		return fmt.Errorf("%w: the command has an unknown field or value in %s: upgrade this server", ErrNewer, name)
 	}
-	if c.GetKind() == nil {
+	if c.GetKind() == nil || c.GetSecurity() != nil && c.GetSecurity().GetKind() == nil {
 		return fmt.Errorf("%w: the command is of an unknown kind: upgrade this server", ErrNewer)
 	}
 	if f := c.GetFenced(); f != nil && f.GetKind() == nil {
@@ -125,6 +127,12 @@ var features = []feature{
 	}},
 	{LevelPlanner, "disk types", func(c *metapb.Command) bool {
 		return c.GetSetDiskType() != nil || c.GetCreateVolume().GetPolicy().GetDiskType() != "" || slices.ContainsFunc(disksIn(c), hasTraits)
+	}},
+	{LevelSecurity, "TLS", func(c *metapb.Command) bool {
+		return c.GetSecurity() != nil || c.GetInitCluster().GetSecurity() != nil || c.GetActor() != "" || c.GetRecordEvent().GetEvent().GetActor() != ""
+	}},
+	{LevelSecurity, "encrypted volumes", func(c *metapb.Command) bool {
+		return c.GetCreateVolume().GetPolicy().GetEncrypted()
 	}},
 }
 

@@ -33,6 +33,9 @@ func (d *draft) removeNode(c *metapb.RemoveNode) error {
 	}
 	d.orphanDisks(c.Name, nil, fmt.Sprintf("node %q was removed", c.Name))
 	d.emit(&metapb.Event{Type: NodeRemoved, Node: c.Name}, "node %q of rack %q was removed", c.Name, old.Rack)
+	if d.security != nil {
+		return d.revoke(serverIdentity(c.Name))
+	}
 	return nil
 }
 

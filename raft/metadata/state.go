@@ -72,7 +72,7 @@ func (v *View) step(index uint64, c *metapb.Command) (*View, Result) {
 	if index <= v.index {
 		panic(fmt.Sprintf("metadata: entry %d applied after entry %d", index, v.index))
 	}
-	d := &draft{View: *v, time: c.GetTime(), at: c.GetLevel()}
+	d := &draft{View: *v, time: c.GetTime(), at: c.GetLevel(), actor: c.GetActor()}
 	d.index = index
 	value, err := d.apply(c)
 	if err != nil {
@@ -92,6 +92,7 @@ func (v *View) step(index uint64, c *metapb.Command) (*View, Result) {
 type draft struct {
 	View
 	time    int64
+	actor   string
 	at      uint32 // the command's feature level; the result must match an older voter's
 	emitted []*metapb.Event
 }
@@ -100,20 +101,22 @@ type draft struct {
 // keep their identity, so comparing pointers suffices.
 func (d *draft) changes(from *View) bool {
 	return d.cluster != from.cluster || d.nodes != from.nodes || d.disks != from.disks || d.volumes != from.volumes ||
-		d.names != from.names || d.tombstones != from.tombstones || d.consumers != from.consumers || len(d.emitted) > 0
+		d.names != from.names || d.tombstones != from.tombstones || d.consumers != from.consumers ||
+		d.security != from.security || len(d.emitted) > 0
 }
 
 func (d *draft) apply(c *metapb.Command) (proto.Message, error) {
-	if init := c.GetInitCluster(); init != nil {
-		return nil, d.initCluster(init)
-	}
-	if d.cluster == nil {
+	if d.cluster == nil && c.GetInitCluster() == nil {
 		return nil, fmt.Errorf("%w: the cluster is not initialised: start a server with --bootstrap", block.ErrPrecondition)
 	}
 	if err := checkLevel(c); err != nil {
 		return nil, err
 	}
 	switch k := c.GetKind().(type) {
+	case *metapb.Command_InitCluster:
+		return nil, d.initCluster(k.InitCluster)
+	case *metapb.Command_Security:
+		return nil, d.applySecurity(k.Security)
 	case *metapb.Command_PutNode:
 		return nil, d.putNode(k.PutNode)
 	case *metapb.Command_PutDisks:

@@ -18,6 +18,7 @@ type View struct {
 	index     uint64
 	cluster   *metapb.InitCluster
 	rebalance *metapb.RebalanceSettings // nil until an operator changes them
+	security  *metapb.Security          // nil while TLS is off
 
 	nodes      *immutable.SortedMap[string, *metapb.Node]
 	disks      *immutable.SortedMap[block.DiskID, disk]

@@ -108,6 +108,7 @@ type Command struct {
 	//	*Command_AddDisk
 	//	*Command_RemoveDisk
 	//	*Command_PinPrimary
+	//	*Command_Security
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -387,6 +388,15 @@ func (x *Command) GetPinPrimary() *PinPrimary {
 	return nil
 }
 
+func (x *Command) GetSecurity() *SecurityCommand {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_Security); ok {
+			return x.Security
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -487,6 +497,10 @@ type Command_PinPrimary struct {
 	PinPrimary *PinPrimary `protobuf:"bytes,33,opt,name=pin_primary,json=pinPrimary,proto3,oneof"`
 }
 
+type Command_Security struct {
+	Security *SecurityCommand `protobuf:"bytes,34,opt,name=security,proto3,oneof"`
+}
+
 func (*Command_InitCluster) isCommand_Kind() {}
 
 func (*Command_PutNode) isCommand_Kind() {}
@@ -535,12 +549,15 @@ func (*Command_RemoveDisk) isCommand_Kind() {}
 
 func (*Command_PinPrimary) isCommand_Kind() {}
 
+func (*Command_Security) isCommand_Kind() {}
+
 type InitCluster struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId       string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	ExtentSize      int64                  `protobuf:"varint,2,opt,name=extent_size,json=extentSize,proto3" json:"extent_size,omitempty"`
 	DefaultReplicas uint32                 `protobuf:"varint,3,opt,name=default_replicas,json=defaultReplicas,proto3" json:"default_replicas,omitempty"`
 	Overcommit      uint32                 `protobuf:"varint,4,opt,name=overcommit,proto3" json:"overcommit,omitempty"` // provisioned bytes per byte of capacity; 0: the default of raft/placement
+	Security        *Security              `protobuf:"bytes,5,opt,name=security,proto3" json:"security,omitempty"`      // of a cluster that starts with TLS; only in the command. Since level 9
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -601,6 +618,13 @@ func (x *InitCluster) GetOvercommit() uint32 {
 		return x.Overcommit
 	}
 	return 0
+}
+
+func (x *InitCluster) GetSecurity() *Security {
+	if x != nil {
+		return x.Security
+	}
+	return nil
 }
 
 // Registers a server that has started, with all its disks.
@@ -2137,7 +2161,7 @@ var File_command_proto protoreflect.FileDescriptor
 
 const file_command_proto_rawDesc = "" +
 	"\n" +
-	"\rcommand.proto\x12\tgabion.v1\x1a\robjects.proto\"\xd1\v\n" +
+	"\rcommand.proto\x12\tgabion.v1\x1a\robjects.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\"\x8b\f\n" +
 	"\aCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x14\n" +
@@ -2174,8 +2198,9 @@ const file_command_proto_rawDesc = "" +
 	"\vremove_disk\x18  \x01(\v2\x15.gabion.v1.RemoveDiskH\x00R\n" +
 	"removeDisk\x128\n" +
 	"\vpin_primary\x18! \x01(\v2\x15.gabion.v1.PinPrimaryH\x00R\n" +
-	"pinPrimaryB\x06\n" +
-	"\x04kind\"\x98\x01\n" +
+	"pinPrimary\x128\n" +
+	"\bsecurity\x18\" \x01(\v2\x1a.gabion.v1.SecurityCommandH\x00R\bsecurityB\x06\n" +
+	"\x04kind\"\xc9\x01\n" +
 	"\vInitCluster\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -2184,7 +2209,8 @@ const file_command_proto_rawDesc = "" +
 	"\x10default_replicas\x18\x03 \x01(\rR\x0fdefaultReplicas\x12\x1e\n" +
 	"\n" +
 	"overcommit\x18\x04 \x01(\rR\n" +
-	"overcommit\"v\n" +
+	"overcommit\x12/\n" +
+	"\bsecurity\x18\x05 \x01(\v2\x13.gabion.v1.SecurityR\bsecurity\"v\n" +
 	"\aPutNode\x12#\n" +
 	"\x04node\x18\x01 \x01(\v2\x0f.gabion.v1.NodeR\x04node\x12%\n" +
 	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x12\x1f\n" +
@@ -2339,26 +2365,28 @@ var file_command_proto_goTypes = []any{
 	(*RemoveDisk)(nil),          // 24: gabion.v1.RemoveDisk
 	(*PinPrimary)(nil),          // 25: gabion.v1.PinPrimary
 	(*RecordEvent)(nil),         // 26: gabion.v1.RecordEvent
-	(*Node)(nil),                // 27: gabion.v1.Node
-	(*Disk)(nil),                // 28: gabion.v1.Disk
-	(*Policy)(nil),              // 29: gabion.v1.Policy
-	(*Attachment)(nil),          // 30: gabion.v1.Attachment
-	(*Fence)(nil),               // 31: gabion.v1.Fence
-	(*Takeover)(nil),            // 32: gabion.v1.Takeover
-	(*CommitRuns)(nil),          // 33: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),         // 34: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),       // 35: gabion.v1.ConfirmDetach
-	(*Leave)(nil),               // 36: gabion.v1.Leave
-	(*Join)(nil),                // 37: gabion.v1.Join
-	(*MoveRun)(nil),             // 38: gabion.v1.MoveRun
-	(*TakeCut)(nil),             // 39: gabion.v1.TakeCut
-	(*FinishCut)(nil),           // 40: gabion.v1.FinishCut
-	(*DropReplica)(nil),         // 41: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil), // 42: gabion.v1.ConfirmWriteThrough
-	(Volume_Format)(0),          // 43: gabion.v1.Volume.Format
-	(*Consumer)(nil),            // 44: gabion.v1.Consumer
-	(*Move)(nil),                // 45: gabion.v1.Move
-	(*Event)(nil),               // 46: gabion.v1.Event
+	(*SecurityCommand)(nil),     // 27: gabion.v1.SecurityCommand
+	(*Security)(nil),            // 28: gabion.v1.Security
+	(*Node)(nil),                // 29: gabion.v1.Node
+	(*Disk)(nil),                // 30: gabion.v1.Disk
+	(*Policy)(nil),              // 31: gabion.v1.Policy
+	(*Attachment)(nil),          // 32: gabion.v1.Attachment
+	(*Fence)(nil),               // 33: gabion.v1.Fence
+	(*Takeover)(nil),            // 34: gabion.v1.Takeover
+	(*CommitRuns)(nil),          // 35: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),         // 36: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 37: gabion.v1.ConfirmDetach
+	(*Leave)(nil),               // 38: gabion.v1.Leave
+	(*Join)(nil),                // 39: gabion.v1.Join
+	(*MoveRun)(nil),             // 40: gabion.v1.MoveRun
+	(*TakeCut)(nil),             // 41: gabion.v1.TakeCut
+	(*FinishCut)(nil),           // 42: gabion.v1.FinishCut
+	(*DropReplica)(nil),         // 43: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 44: gabion.v1.ConfirmWriteThrough
+	(Volume_Format)(0),          // 45: gabion.v1.Volume.Format
+	(*Consumer)(nil),            // 46: gabion.v1.Consumer
+	(*Move)(nil),                // 47: gabion.v1.Move
+	(*Event)(nil),               // 48: gabion.v1.Event
 }
 var file_command_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.Command.init_cluster:type_name -> gabion.v1.InitCluster
@@ -2385,35 +2413,37 @@ var file_command_proto_depIdxs = []int32{
 	23, // 21: gabion.v1.Command.add_disk:type_name -> gabion.v1.AddDisk
 	24, // 22: gabion.v1.Command.remove_disk:type_name -> gabion.v1.RemoveDisk
 	25, // 23: gabion.v1.Command.pin_primary:type_name -> gabion.v1.PinPrimary
-	27, // 24: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
-	28, // 25: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
-	28, // 26: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
-	29, // 27: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
-	30, // 28: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
-	31, // 29: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
-	32, // 30: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
-	33, // 31: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
-	34, // 32: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
-	35, // 33: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	36, // 34: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
-	37, // 35: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
-	38, // 36: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
-	39, // 37: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
-	40, // 38: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
-	41, // 39: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
-	42, // 40: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	43, // 41: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
-	44, // 42: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
-	0,  // 43: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
-	18, // 44: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
-	45, // 45: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
-	29, // 46: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
-	46, // 47: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
-	48, // [48:48] is the sub-list for method output_type
-	48, // [48:48] is the sub-list for method input_type
-	48, // [48:48] is the sub-list for extension type_name
-	48, // [48:48] is the sub-list for extension extendee
-	0,  // [0:48] is the sub-list for field type_name
+	27, // 24: gabion.v1.Command.security:type_name -> gabion.v1.SecurityCommand
+	28, // 25: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
+	29, // 26: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
+	30, // 27: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
+	30, // 28: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
+	31, // 29: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
+	32, // 30: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
+	33, // 31: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
+	34, // 32: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
+	35, // 33: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
+	36, // 34: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
+	37, // 35: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	38, // 36: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
+	39, // 37: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
+	40, // 38: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
+	41, // 39: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
+	42, // 40: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
+	43, // 41: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
+	44, // 42: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	45, // 43: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
+	46, // 44: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
+	0,  // 45: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
+	18, // 46: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
+	47, // 47: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
+	31, // 48: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
+	48, // 49: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
+	50, // [50:50] is the sub-list for method output_type
+	50, // [50:50] is the sub-list for method input_type
+	50, // [50:50] is the sub-list for extension type_name
+	50, // [50:50] is the sub-list for extension extendee
+	0,  // [0:50] is the sub-list for field type_name
 }
 
 func init() { file_command_proto_init() }
@@ -2422,6 +2452,8 @@ func file_command_proto_init() {
 		return
 	}
 	file_objects_proto_init()
+	file_security_proto_init()
+	file_security_command_proto_init()
 	file_command_proto_msgTypes[0].OneofWrappers = []any{
 		(*Command_InitCluster)(nil),
 		(*Command_PutNode)(nil),
@@ -2447,6 +2479,7 @@ func file_command_proto_init() {
 		(*Command_AddDisk)(nil),
 		(*Command_RemoveDisk)(nil),
 		(*Command_PinPrimary)(nil),
+		(*Command_Security)(nil),
 	}
 	file_command_proto_msgTypes[10].OneofWrappers = []any{
 		(*FencedCommand_Takeover)(nil),

@@ -498,6 +498,7 @@ type Policy struct {
 	// repeated create can be compared.
 	FsType        string `protobuf:"bytes,7,opt,name=fs_type,json=fsType,proto3" json:"fs_type,omitempty"`
 	DiskType      string `protobuf:"bytes,8,opt,name=disk_type,json=diskType,proto3" json:"disk_type,omitempty"` // the type of disk that holds the replicas; empty: any. Since level 9
+	Encrypted     bool   `protobuf:"varint,9,opt,name=encrypted,proto3" json:"encrypted,omitempty"`              // consumers keep a LUKS2 container on the volume. Since level 9
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -586,6 +587,13 @@ func (x *Policy) GetDiskType() string {
 		return x.DiskType
 	}
 	return ""
+}
+
+func (x *Policy) GetEncrypted() bool {
+	if x != nil {
+		return x.Encrypted
+	}
+	return false
 }
 
 type Volume struct {
@@ -2588,7 +2596,7 @@ var File_objects_proto protoreflect.FileDescriptor
 
 const file_objects_proto_rawDesc = "" +
 	"\n" +
-	"\robjects.proto\x12\tgabion.v1\"\xc2\x04\n" +
+	"\robjects.proto\x12\tgabion.v1\"\xe0\x04\n" +
 	"\x06Policy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x120\n" +
 	"\x06spread\x18\x02 \x01(\x0e2\x18.gabion.v1.Policy.SpreadR\x06spread\x120\n" +
@@ -2600,7 +2608,8 @@ const file_objects_proto_rawDesc = "" +
 	"\n" +
 	"block_size\x18\x06 \x01(\rR\tblockSize\x12\x17\n" +
 	"\afs_type\x18\a \x01(\tR\x06fsType\x12\x1b\n" +
-	"\tdisk_type\x18\b \x01(\tR\bdiskType\"4\n" +
+	"\tdisk_type\x18\b \x01(\tR\bdiskType\x12\x1c\n" +
+	"\tencrypted\x18\t \x01(\bR\tencrypted\"4\n" +
 	"\x06Spread\x12\x16\n" +
 	"\x12SPREAD_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04RACK\x10\x01\x12\b\n" +

@@ -329,9 +329,10 @@ type Security struct {
 	Trust               *Trust                 `protobuf:"bytes,2,opt,name=trust,proto3" json:"trust,omitempty"`
 	CertificateLifetime int64                  `protobuf:"varint,3,opt,name=certificate_lifetime,json=certificateLifetime,proto3" json:"certificate_lifetime,omitempty"` // nanoseconds
 	RotatedAt           int64                  `protobuf:"varint,4,opt,name=rotated_at,json=rotatedAt,proto3" json:"rotated_at,omitempty"`                               // start of the latest CA rotation
-	Credentials         []*Credential          `protobuf:"bytes,5,rep,name=credentials,proto3" json:"credentials,omitempty"`
+	Credentials         []*Credential          `protobuf:"bytes,5,rep,name=credentials,proto3" json:"credentials,omitempty"`                                             // in order of fingerprint
 	Tokens              []*JoinToken           `protobuf:"bytes,6,rep,name=tokens,proto3" json:"tokens,omitempty"`
-	Revoked             []*Identity            `protobuf:"bytes,7,rep,name=revoked,proto3" json:"revoked,omitempty"` // refused if an external CA or Kubernetes vouches for them
+	Revoked             []*Identity            `protobuf:"bytes,7,rep,name=revoked,proto3" json:"revoked,omitempty"`                                      // refused if an external CA or Kubernetes vouches for them
+	RotationForced      bool                   `protobuf:"varint,8,opt,name=rotation_forced,json=rotationForced,proto3" json:"rotation_forced,omitempty"` // the rotation in progress does not wait for clients
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -415,6 +416,13 @@ func (x *Security) GetRevoked() []*Identity {
 	return nil
 }
 
+func (x *Security) GetRotationForced() bool {
+	if x != nil {
+		return x.RotationForced
+	}
+	return false
+}
+
 // A key that may present certificates of the cluster CA.
 type Credential struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -422,9 +430,9 @@ type Credential struct {
 	Fingerprint   []byte                 `protobuf:"bytes,2,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
 	SealingKey    []byte                 `protobuf:"bytes,3,opt,name=sealing_key,json=sealingKey,proto3" json:"sealing_key,omitempty"`      // servers: the public HPKE key
 	SealedCaKey   []byte                 `protobuf:"bytes,4,opt,name=sealed_ca_key,json=sealedCaKey,proto3" json:"sealed_ca_key,omitempty"` // servers: the private key of Trust.ca, encrypted to sealing_key
-	ExpiresAt     int64                  `protobuf:"varint,5,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`        // clients: the end of the latest certificate
+	ExpiresAt     int64                  `protobuf:"varint,5,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`        // clients: the end of the latest certificate; servers: 0 once joined
 	Lifetime      int64                  `protobuf:"varint,6,opt,name=lifetime,proto3" json:"lifetime,omitempty"`                           // clients: nanoseconds; 0: Security.certificate_lifetime
-	Outdated      bool                   `protobuf:"varint,7,opt,name=outdated,proto3" json:"outdated,omitempty"`                           // clients: has not confirmed a certificate of Trust.ca yet
+	Outdated      bool                   `protobuf:"varint,7,opt,name=outdated,proto3" json:"outdated,omitempty"`                           // a client or joining server that may not know Trust.ca yet
 	Kubernetes    bool                   `protobuf:"varint,8,opt,name=kubernetes,proto3" json:"kubernetes,omitempty"`                       // enrolled with a ServiceAccount token, so it can enroll again
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -965,6 +973,7 @@ type EnrollRequest struct {
 	//	*EnrollRequest_JoinSecret
 	//	*EnrollRequest_KubernetesToken
 	Proof         isEnrollRequest_Proof `protobuf_oneof:"proof"`
+	Directory     string                `protobuf:"bytes,6,opt,name=directory,proto3" json:"directory,omitempty"` // Node.directory; a registered server needs it to replace lost keys
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1041,6 +1050,13 @@ func (x *EnrollRequest) GetKubernetesToken() string {
 		if x, ok := x.Proof.(*EnrollRequest_KubernetesToken); ok {
 			return x.KubernetesToken
 		}
+	}
+	return ""
+}
+
+func (x *EnrollRequest) GetDirectory() string {
+	if x != nil {
+		return x.Directory
 	}
 	return ""
 }
@@ -1624,7 +1640,7 @@ const file_security_proto_rawDesc = "" +
 	"\x02ca\x18\x03 \x01(\fR\x02ca\x12\x1f\n" +
 	"\vprevious_ca\x18\x04 \x01(\fR\n" +
 	"previousCa\x12+\n" +
-	"\x11cross_certificate\x18\x05 \x01(\fR\x10crossCertificate\"\xb4\x02\n" +
+	"\x11cross_certificate\x18\x05 \x01(\fR\x10crossCertificate\"\xdd\x02\n" +
 	"\bSecurity\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12&\n" +
 	"\x05trust\x18\x02 \x01(\v2\x10.gabion.v1.TrustR\x05trust\x121\n" +
@@ -1633,7 +1649,8 @@ const file_security_proto_rawDesc = "" +
 	"rotated_at\x18\x04 \x01(\x03R\trotatedAt\x127\n" +
 	"\vcredentials\x18\x05 \x03(\v2\x15.gabion.v1.CredentialR\vcredentials\x12,\n" +
 	"\x06tokens\x18\x06 \x03(\v2\x14.gabion.v1.JoinTokenR\x06tokens\x12-\n" +
-	"\arevoked\x18\a \x03(\v2\x13.gabion.v1.IdentityR\arevoked\"\x9b\x02\n" +
+	"\arevoked\x18\a \x03(\v2\x13.gabion.v1.IdentityR\arevoked\x12'\n" +
+	"\x0frotation_forced\x18\b \x01(\bR\x0erotationForced\"\x9b\x02\n" +
 	"\n" +
 	"Credential\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.gabion.v1.IdentityR\bidentity\x12 \n" +
@@ -1676,7 +1693,7 @@ const file_security_proto_rawDesc = "" +
 	"\n" +
 	"expires_at\x18\x02 \x01(\x03R\texpiresAt\"\x19\n" +
 	"\x17RevokeJoinTokensRequest\"\x1a\n" +
-	"\x18RevokeJoinTokensResponse\"\xd9\x01\n" +
+	"\x18RevokeJoinTokensResponse\"\xf7\x01\n" +
 	"\rEnrollRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.gabion.v1.IdentityR\bidentity\x12\x1d\n" +
 	"\n" +
@@ -1685,7 +1702,8 @@ const file_security_proto_rawDesc = "" +
 	"sealingKey\x12!\n" +
 	"\vjoin_secret\x18\x04 \x01(\fH\x00R\n" +
 	"joinSecret\x12+\n" +
-	"\x10kubernetes_token\x18\x05 \x01(\tH\x00R\x0fkubernetesTokenB\a\n" +
+	"\x10kubernetes_token\x18\x05 \x01(\tH\x00R\x0fkubernetesToken\x12\x1c\n" +
+	"\tdirectory\x18\x06 \x01(\tR\tdirectoryB\a\n" +
 	"\x05proof\"\x83\x01\n" +
 	"\x0eEnrollResponse\x126\n" +
 	"\x06issued\x18\x01 \x01(\v2\x1c.gabion.v1.IssuedCertificateH\x00R\x06issued\x121\n" +

@@ -224,6 +224,7 @@ type SnapshotHead struct {
 	Cluster         *InitCluster           `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	ForgottenEvents uint64                 `protobuf:"varint,3,opt,name=forgotten_events,json=forgottenEvents,proto3" json:"forgotten_events,omitempty"` // index of the newest event no longer kept
 	Rebalance       *RebalanceSettings     `protobuf:"bytes,4,opt,name=rebalance,proto3" json:"rebalance,omitempty"`
+	Security        *Security              `protobuf:"bytes,5,opt,name=security,proto3" json:"security,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -282,6 +283,13 @@ func (x *SnapshotHead) GetForgottenEvents() uint64 {
 func (x *SnapshotHead) GetRebalance() *RebalanceSettings {
 	if x != nil {
 		return x.Rebalance
+	}
+	return nil
+}
+
+func (x *SnapshotHead) GetSecurity() *Security {
+	if x != nil {
+		return x.Security
 	}
 	return nil
 }
@@ -523,7 +531,7 @@ var File_snapshot_proto protoreflect.FileDescriptor
 
 const file_snapshot_proto_rawDesc = "" +
 	"\n" +
-	"\x0esnapshot.proto\x12\tgabion.v1\x1a\rcommand.proto\x1a\robjects.proto\"\xc3\x03\n" +
+	"\x0esnapshot.proto\x12\tgabion.v1\x1a\rcommand.proto\x1a\robjects.proto\x1a\x0esecurity.proto\"\xc3\x03\n" +
 	"\x0eSnapshotRecord\x12-\n" +
 	"\x04head\x18\x01 \x01(\v2\x17.gabion.v1.SnapshotHeadH\x00R\x04head\x12%\n" +
 	"\x04node\x18\x02 \x01(\v2\x0f.gabion.v1.NodeH\x00R\x04node\x12%\n" +
@@ -534,12 +542,13 @@ const file_snapshot_proto_rawDesc = "" +
 	"\x05event\x18\a \x01(\v2\x10.gabion.v1.EventH\x00R\x05event\x121\n" +
 	"\bconsumer\x18\b \x01(\v2\x13.gabion.v1.ConsumerH\x00R\bconsumer\x12-\n" +
 	"\x04tail\x18\x0f \x01(\v2\x17.gabion.v1.SnapshotTailH\x00R\x04tailB\x06\n" +
-	"\x04kind\"\xbd\x01\n" +
+	"\x04kind\"\xee\x01\n" +
 	"\fSnapshotHead\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x120\n" +
 	"\acluster\x18\x02 \x01(\v2\x16.gabion.v1.InitClusterR\acluster\x12)\n" +
 	"\x10forgotten_events\x18\x03 \x01(\x04R\x0fforgottenEvents\x12:\n" +
-	"\trebalance\x18\x04 \x01(\v2\x1c.gabion.v1.RebalanceSettingsR\trebalance\"\xee\x01\n" +
+	"\trebalance\x18\x04 \x01(\v2\x1c.gabion.v1.RebalanceSettingsR\trebalance\x12/\n" +
+	"\bsecurity\x18\x05 \x01(\v2\x13.gabion.v1.SecurityR\bsecurity\"\xee\x01\n" +
 	"\x0eSnapshotVolume\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12&\n" +
 	"\x05grant\x18\x02 \x01(\v2\x10.gabion.v1.GrantR\x05grant\x12+\n" +
@@ -582,11 +591,12 @@ var file_snapshot_proto_goTypes = []any{
 	(*Consumer)(nil),          // 9: gabion.v1.Consumer
 	(*InitCluster)(nil),       // 10: gabion.v1.InitCluster
 	(*RebalanceSettings)(nil), // 11: gabion.v1.RebalanceSettings
-	(*Volume)(nil),            // 12: gabion.v1.Volume
-	(*Grant)(nil),             // 13: gabion.v1.Grant
-	(*Member)(nil),            // 14: gabion.v1.Member
-	(*Attachment)(nil),        // 15: gabion.v1.Attachment
-	(*Move)(nil),              // 16: gabion.v1.Move
+	(*Security)(nil),          // 12: gabion.v1.Security
+	(*Volume)(nil),            // 13: gabion.v1.Volume
+	(*Grant)(nil),             // 14: gabion.v1.Grant
+	(*Member)(nil),            // 15: gabion.v1.Member
+	(*Attachment)(nil),        // 16: gabion.v1.Attachment
+	(*Move)(nil),              // 17: gabion.v1.Move
 }
 var file_snapshot_proto_depIdxs = []int32{
 	1,  // 0: gabion.v1.SnapshotRecord.head:type_name -> gabion.v1.SnapshotHead
@@ -600,16 +610,17 @@ var file_snapshot_proto_depIdxs = []int32{
 	5,  // 8: gabion.v1.SnapshotRecord.tail:type_name -> gabion.v1.SnapshotTail
 	10, // 9: gabion.v1.SnapshotHead.cluster:type_name -> gabion.v1.InitCluster
 	11, // 10: gabion.v1.SnapshotHead.rebalance:type_name -> gabion.v1.RebalanceSettings
-	12, // 11: gabion.v1.SnapshotVolume.volume:type_name -> gabion.v1.Volume
-	13, // 12: gabion.v1.SnapshotVolume.grant:type_name -> gabion.v1.Grant
-	14, // 13: gabion.v1.SnapshotVolume.members:type_name -> gabion.v1.Member
-	15, // 14: gabion.v1.SnapshotVolume.attachments:type_name -> gabion.v1.Attachment
-	16, // 15: gabion.v1.SnapshotVolume.move:type_name -> gabion.v1.Move
-	16, // [16:16] is the sub-list for method output_type
-	16, // [16:16] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	12, // 11: gabion.v1.SnapshotHead.security:type_name -> gabion.v1.Security
+	13, // 12: gabion.v1.SnapshotVolume.volume:type_name -> gabion.v1.Volume
+	14, // 13: gabion.v1.SnapshotVolume.grant:type_name -> gabion.v1.Grant
+	15, // 14: gabion.v1.SnapshotVolume.members:type_name -> gabion.v1.Member
+	16, // 15: gabion.v1.SnapshotVolume.attachments:type_name -> gabion.v1.Attachment
+	17, // 16: gabion.v1.SnapshotVolume.move:type_name -> gabion.v1.Move
+	17, // [17:17] is the sub-list for method output_type
+	17, // [17:17] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_snapshot_proto_init() }
@@ -619,6 +630,7 @@ func file_snapshot_proto_init() {
 	}
 	file_command_proto_init()
 	file_objects_proto_init()
+	file_security_proto_init()
 	file_snapshot_proto_msgTypes[0].OneofWrappers = []any{
 		(*SnapshotRecord_Head)(nil),
 		(*SnapshotRecord_Node)(nil),

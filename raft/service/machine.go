@@ -79,6 +79,13 @@ func (m *Machine) watch() (*metadata.View, <-chan struct{}) {
 	return m.state.View(), changed // in this order: a change in between closes changed
 }
 
+// Security returns the security state as this server knows it, and a channel that is closed when it
+// may have changed. An unchanged state keeps its pointer.
+func (m *Machine) Security() (*metapb.Security, <-chan struct{}) {
+	v, changed := m.watch()
+	return v.Security(), changed
+}
+
 // until waits for a state of which ok holds. It returns the newest state, and
 // ctx's error if ctx ended before.
 func (m *Machine) until(ctx context.Context, ok func(*metadata.View) bool) (*metadata.View, error) {

@@ -20,6 +20,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // Config is what New needs.
@@ -29,6 +30,12 @@ type Config struct {
 	Process   string   // this server's registered process id; empty: probes accept any
 	Log       *slog.Logger
 	Faults    *fault.Set // may be nil
+
+	// Without these, the server supports only plain connections.
+	Guard         *socket.Guard
+	Authenticator Authenticator
+	Authority     Authority
+	TokenReviewer TokenReviewer // nil outside Kubernetes
 
 	// Parameters of a new cluster. An existing cluster ignores them.
 	ExtentSize      int64  // bytes; 0: block.DefaultExtentSize

@@ -1,0 +1,59 @@
+package metadata
+
+import (
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func (v *View) revoked(id *metapb.Identity) bool {
+	return slices.ContainsFunc(v.security.Revoked, id.Equal)
+}
+
+// revoke deletes the keys of an identity, and stops Kubernetes and external CAs from vouching for
+// it. A server may still hold a join token, so those are revoked with it.
+func (d *draft) revoke(id *metapb.Identity) error {
+	if err := ValidateIdentity(id); err != nil {
+		return err
+	}
+	server := id.Role == metapb.Identity_SERVER
+	if server && d.Node(id.Name) != nil {
+		return fmt.Errorf("%w: %s is a node of the cluster: stop it and run `gabion node remove %s`, which also revokes it", block.ErrInUse, id.Text(), id.Name)
+	}
+	hadKeys, listed := d.deleteCredentials(ownedBy(id)), d.revoked(id)
+	if !listed {
+		if len(d.security.Revoked) >= maxRevoked {
+			return fmt.Errorf("%w: a cluster lists at most %d revoked identities: run `gabion credentials revoke ROLE:NAME --undo` for one that no longer exists",
+				block.ErrTooLarge, maxRevoked)
+		}
+		s := d.editSecurity()
+		s.Revoked = append(s.Revoked, proto.CloneOf(id))
+	}
+	switch {
+	case server && hadKeys:
+		d.emitServerLockedOut(id.Name, "was revoked")
+		d.revokeJoinTokens()
+	case hadKeys || !listed:
+		d.emit(&metapb.Event{Type: CredentialRevoked}, "%s was revoked", id.Text())
+	}
+	return nil
+}
+
+func (d *draft) emitServerLockedOut(node, why string) {
+	d.emit(&metapb.Event{Type: CredentialRevoked, Node: node},
+		"server:%s %s; it is locked out, but knows the CA key: unless its data directory was destroyed, run `gabion tls rotate-ca`", node, why)
+}
+
+func (d *draft) undoRevocation(id *metapb.Identity) error {
+	if err := ValidateIdentity(id); err != nil || !d.revoked(id) {
+		return err
+	}
+	s := d.editSecurity()
+	s.Revoked = slices.DeleteFunc(s.Revoked, id.Equal)
+	d.emit(&metapb.Event{Type: RevocationUndone}, "Kubernetes and external CAs may vouch for %s again", id.Text())
+	return nil
+}
