@@ -19,6 +19,7 @@ type memory struct {
 	shown    Condition // the last one reported
 	trouble  string    // why the last attempt failed
 	nextLook time.Time // time of the next metadata check
+	warned   time.Time // when a failure to replace working sockets was last logged
 	settled  bool      // no work is needed until the next check
 	phase    phase     // the record's phase at the last scan
 
@@ -51,6 +52,25 @@ func (c *conditions) hasten(id block.VolumeID) (found bool) {
 		}
 	}
 	return found
+}
+
+// lookWithin makes a device's metadata check due after at most delay.
+func (c *conditions) lookWithin(r *record, delay time.Duration) {
+	c.with(r.Backend(), func(m *memory) {
+		if latest := time.Now().Add(delay); m.nextLook.After(latest) {
+			m.nextLook = latest
+		}
+	})
+}
+
+// mayWarn returns true at most once per tellAgain for each device.
+func (c *conditions) mayWarn(r *record) (yes bool) {
+	c.with(r.Backend(), func(m *memory) {
+		if yes = time.Since(m.warned) >= tellAgain; yes {
+			m.warned = time.Now()
+		}
+	})
+	return yes
 }
 
 // moved records a reconnect. Requests in flight may have been sent on the old sockets, and are

@@ -27,7 +27,8 @@ func (m *Manager) connect(ctx context.Context, r *record, readOnly bool) error {
 	if err != nil {
 		return errors.Join(err, m.state.remove(r.Identity))
 	}
-	r.Server, r.Flags, r.Sockets = s.server, s.export.Flags&knownFlags, s.ids()
+	r.Server, r.Flags = s.server, s.export.Flags&knownFlags
+	m.assign(r, s)
 	flags := r.Flags
 	if readOnly {
 		flags |= wire.TransReadOnly
@@ -54,7 +55,7 @@ func (m *Manager) connect(ctx context.Context, r *record, readOnly bool) error {
 	}
 	m.conditions.with(r.Backend(), func(k *memory) { *k = memory{made: time.Now(), phase: r.Phase, settled: true} })
 	m.deadSockets.touch(r.Index) // make the watcher start monitoring the new device
-	m.cfg.Log.Info("attached", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "size", r.Size)
+	m.cfg.Log.Info("attached", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "size", r.Size, "tls", r.TLS)
 	return nil
 }
 

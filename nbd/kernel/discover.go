@@ -125,7 +125,7 @@ func (m *Manager) rebuilt(n Node, i Identity) *record {
 func (m *Manager) newRecord(i Identity) *record {
 	return &record{
 		Version: recordVersion, Identity: i, Index: -1,
-		Connections: m.cfg.Connections, Timeout: m.cfg.Timeout, DeadTimeout: m.cfg.DeadTimeout,
+		Connections: m.cfg.Connections, Timeout: m.cfg.Timeout, DeadTimeout: m.cfg.DeadTimeout, KeyLimit: m.cfg.KeyLimit,
 	}
 }
 

@@ -130,12 +130,13 @@ type SocketID struct {
 	Cookie uint64         `json:"cookie"`
 }
 
-// SocketInfo is the state of a socket.
+// SocketInfo is the state of a socket. With TLS it counts the bytes of encrypted records.
 type SocketInfo struct {
 	Established bool
 	Taken       uint64 // bytes received and read since it was opened
 	Untaken     uint32 // bytes received and not yet read
 	Unsent      uint32 // bytes in the send buffer, including unacknowledged ones
+	Sent        uint64 // bytes written since it was opened, including Unsent
 }
 
 // Socket is a connection to a server that can be handed to the kernel.

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/nbd/kernel/internal/ktls"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -75,14 +76,24 @@ func (m *Manager) answers(ctx context.Context, r *record, ask bool, patience tim
 }
 
 // sockets returns the state of the device's sockets. A missing socket counts as not established.
+// Untaken omits bytes that the driver may be unable to read yet.
 func (m *Manager) sockets(r *record) []SocketInfo {
 	all := make([]SocketInfo, len(r.Sockets))
 	for i, id := range r.Sockets {
 		if s, err := m.cfg.Kernel.Socket(id); err == nil {
+			if r.mayAwaitRecord(i, s) {
+				s.Untaken = 0
+			}
 			all[i] = s
 		}
 	}
 	return all
+}
+
+// mayAwaitRecord reports whether the unread bytes of socket i may be an incomplete TLS record,
+// which stays in the receive queue although the receiver runs. A stalled receiver has read nothing.
+func (r *record) mayAwaitRecord(i int, s SocketInfo) bool {
+	return i < len(r.Negotiated) && s.Taken > r.Negotiated[i] && s.Untaken < ktls.MaxRecord
 }
 
 // established reports whether there are sockets, and all of them are alive.

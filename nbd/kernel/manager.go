@@ -36,6 +36,7 @@ type Config struct {
 	Connections int           // sockets, default min(4, CPUs); more would be idle
 	Timeout     time.Duration // request timeout (T) in whole seconds, default 3 s
 	DeadTimeout time.Duration // default a day
+	KeyLimit    uint64        // bytes per TLS key; the default and maximum is 224 GiB
 }
 
 const (
@@ -77,6 +78,9 @@ func New(cfg Config) (*Manager, error) {
 		return nil, fmt.Errorf("%w: %d connections, request timeout %v, outage limit %v: need at least 1 connection, a timeout "+
 			"of at least 1s, and a limit no shorter than the timeout",
 			block.ErrInvalid, cfg.Connections, cfg.Timeout, cfg.DeadTimeout)
+	}
+	if cfg.KeyLimit = cmp.Or(cfg.KeyLimit, maxKeyLimit); cfg.KeyLimit > maxKeyLimit {
+		return nil, fmt.Errorf("%w: a key limit of %d bytes: at most %d GiB are allowed", block.ErrInvalid, cfg.KeyLimit, maxKeyLimit>>30)
 	}
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)

@@ -49,7 +49,7 @@ func (m *Manager) move(ctx context.Context, r *record) error {
 	m.write(r)
 	m.conditions.moved(r)
 	m.deadSockets.touch(r.Index)
-	m.cfg.Log.Info("device reconnected", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "session", r.Session)
+	m.cfg.Log.Info("device reconnected", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "session", r.Session, "tls", r.TLS)
 	return nil
 }
 
@@ -60,7 +60,8 @@ const endedReason = "it was disconnected by another program"
 
 // handOver passes a session's sockets to the driver. The old sockets must already be dead.
 func (m *Manager) handOver(ctx context.Context, r *record, s *session) error {
-	r.Phase, r.Sockets = phaseMoving, s.ids()
+	r.Phase = phaseMoving
+	m.assign(r, s)
 	if r.Flags == 0 {
 		r.Flags = s.export.Flags & knownFlags
 	}

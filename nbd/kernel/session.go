@@ -10,8 +10,10 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/nbd/client"
+	"github.com/gabion-storage/gabion/nbd/kernel/internal/ktls"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
 	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
 
@@ -27,6 +29,7 @@ type session struct {
 	sockets []Socket
 	export  client.Export
 	server  string
+	tls     bool
 }
 
 func (s *session) ids() []SocketID {
@@ -43,6 +46,16 @@ func (s *session) close() {
 	}
 }
 
+// assign enters a session's sockets in the record. The driver must not have them yet.
+func (m *Manager) assign(r *record, s *session) {
+	r.Sockets, r.TLS, r.Negotiated = s.ids(), s.tls, nil
+	if s.tls {
+		for _, info := range m.sockets(r) {
+			r.Negotiated = append(r.Negotiated, info.Taken)
+		}
+	}
+}
+
 // openSession opens a session on the first server that accepts it. Each session number is recorded
 // before use, so that none is reused.
 func (m *Manager) openSession(ctx context.Context, r *record) (*session, error) {
@@ -52,9 +65,16 @@ func (m *Manager) openSession(ctx context.Context, r *record) (*session, error) 
 	if err := m.cfg.Faults.Hit("kernel.dial", r.Volume.String()); err != nil {
 		return nil, err
 	}
+	policy, err := m.sessionPolicy(r)
+	if err != nil {
+		return nil, err
+	}
 	var failure error
 	for _, address := range r.Addresses {
-		s, err := m.openAt(ctx, r, address)
+		s, err := m.openAt(ctx, r, address, policy)
+		if errors.Is(err, ktls.ErrUnsupported) { // no other server can help
+			return nil, err
+		}
 		if err != nil && failure != nil && ctx.Err() != nil {
 			return nil, fmt.Errorf("%v; %w", failure, err)
 		}
@@ -79,7 +99,7 @@ func denied(err error) bool {
 	return errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrCacheLost)
 }
 
-func (m *Manager) openAt(ctx context.Context, r *record, address string) (*session, error) {
+func (m *Manager) openAt(ctx context.Context, r *record, address string, policy socket.DialPolicy) (*session, error) {
 	ctx, cancel := context.WithTimeout(ctx, sessionTimeout)
 	defer cancel()
 	number := max(r.Session+1, block.SessionNumber(time.Now().UnixMilli()))
@@ -88,7 +108,7 @@ func (m *Manager) openAt(ctx context.Context, r *record, address string) (*sessi
 		if err := m.state.save(r); err != nil && r.Phase == phaseConnecting {
 			return nil, err
 		}
-		s, err := m.dialSession(ctx, r, address)
+		s, err := m.dialSession(ctx, r, r.target(address, policy))
 		if denied(err) {
 			return nil, fmt.Errorf("%w: %v", errNoAccess, err)
 		}
@@ -101,8 +121,7 @@ func (m *Manager) openAt(ctx context.Context, r *record, address string) (*sessi
 }
 
 // dialSession opens the connections of one session number, all at once.
-func (m *Manager) dialSession(ctx context.Context, r *record, address string) (*session, error) {
-	target := client.Target{Network: "tcp", Address: address, Export: r.export()}
+func (m *Manager) dialSession(ctx context.Context, r *record, target client.Target) (*session, error) {
 	sockets := make([]Socket, r.Connections)
 	exports := make([]client.Export, r.Connections)
 	errs := make([]error, r.Connections)
@@ -111,7 +130,8 @@ func (m *Manager) dialSession(ctx context.Context, r *record, address string) (*
 		wg.Go(func() { sockets[i], exports[i], errs[i] = m.cfg.Dialer.Dial(ctx, target) })
 	}
 	wg.Wait()
-	s := &session{sockets: slices.DeleteFunc(sockets, func(k Socket) bool { return k == nil }), export: exports[0], server: address}
+	sockets = slices.DeleteFunc(sockets, func(k Socket) bool { return k == nil })
+	s := &session{sockets: sockets, export: exports[0], server: target.Address, tls: target.TLS != nil}
 	err := firstError(errs)
 	if err == nil {
 		err = r.suits(exports)
@@ -135,9 +155,10 @@ func firstError(errs []error) error {
 	return nil
 }
 
-// export is the name that opens the record's newest session.
-func (r *record) export() string {
-	return fmt.Sprintf("%s/%s/%d/%d", r.Volume, r.Token.secret(), r.Epoch, r.Session)
+// target names the record's newest session at a server.
+func (r *record) target(address string, policy socket.DialPolicy) client.Target {
+	export := fmt.Sprintf("%s/%s/%d/%d", r.Volume, r.Token.secret(), r.Epoch, r.Session)
+	return client.Target{Network: "tcp", Address: address, Export: export, TLS: policy}
 }
 
 const (

@@ -123,9 +123,11 @@ func diagReply(p []byte) (SocketInfo, error) {
 		return info, fmt.Errorf("%w: parsing the kernel's reply to a socket query: %w", block.ErrUnavailable, err)
 	}
 	for d.Next() {
+		const acked = unsafe.Offsetof(unix.TCPInfo{}.Bytes_acked) // precedes Bytes_received
 		const received = unsafe.Offsetof(unix.TCPInfo{}.Bytes_received)
 		if b := d.Bytes(); d.Type() == diagInfo && len(b) >= int(received)+8 {
 			info.Taken = binary.NativeEndian.Uint64(b[received:]) - uint64(info.Untaken)
+			info.Sent = binary.NativeEndian.Uint64(b[acked:]) + uint64(info.Unsent)
 		}
 	}
 	return info, nil

@@ -49,12 +49,17 @@ type record struct {
 	Session block.SessionNumber `json:"session"` // the newest that may have been used
 	Sockets []SocketID          `json:"sockets"` // a superset of the driver's sockets
 
+	TLS bool `json:"tls,omitempty"` // the last sockets used TLS; it stays set when they are gone
+	// With TLS, the bytes that were read from each of Sockets before the driver got it.
+	Negotiated []uint64 `json:"negotiated,omitempty"`
+
 	Connections int           `json:"connections"` // at least 1
 	Size        int64         `json:"size"`
 	BlockSize   int64         `json:"block_size"`
 	Flags       uint16        `json:"flags"` // as the server gave them; 0: not known
 	Timeout     time.Duration `json:"timeout"`
 	DeadTimeout time.Duration `json:"dead_timeout"`
+	KeyLimit    uint64        `json:"key_limit"`
 }
 
 func (r *record) path() string { return devicePath(r.Index) }
@@ -111,7 +116,7 @@ func (s state) load(i Identity) (*record, error) {
 	}
 	defer f.Close()
 	p, err := io.ReadAll(io.LimitReader(f, maxRecord))
-	r := new(record)
+	r := &record{KeyLimit: maxKeyLimit} // older releases do not write it
 	if err == nil {
 		err = json.Unmarshal(p, r)
 	}

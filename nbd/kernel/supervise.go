@@ -105,6 +105,12 @@ func (k *supervisor) mind(ctx context.Context, d found) error {
 	case r.Phase == phaseEnding:
 		return k.finish(ctx, d)
 	}
+	if m.keysExhausted(r) {
+		m.cfg.Log.Info("a device's TLS keys have reached their limit; closing its connections", "volume_id", k.id, "device", r.path())
+		if err := m.endSockets(ctx, r); err != nil {
+			return err
+		}
+	}
 	if err := k.look(ctx, d, m.alive(r)); err != nil || d.rec.Refused != "" {
 		return err
 	}
@@ -224,32 +230,12 @@ func (k *supervisor) look(ctx context.Context, d found, well bool) error {
 	if err != nil || len(a.Addresses) == 0 { // the device works: nothing to do about it
 		return nil
 	}
+	if !d.rec.knows(a) {
+		d.rec.learn(a)
+		m.write(d.rec)
+	}
 	elsewhere := a.Addresses[0] != d.rec.Server && d.rec.Server != ""
-	if d.rec.knows(a) && !elsewhere {
-		return nil
-	}
-	d.rec.learn(a)
-	m.write(d.rec)
-	if elsewhere {
-		return k.moveToPrimary(ctx, d.rec)
-	}
-	return nil
-}
-
-// moveToPrimary reconnects a healthy device from a relaying server to the primary. A request in
-// flight on a closed socket waits for the request timeout, so this happens only between requests,
-// and is otherwise retried soon.
-func (k *supervisor) moveToPrimary(ctx context.Context, r *record) error {
-	m := k.w.m
-	if err := m.cfg.Dialer.Reach(ctx, r.Addresses[0]); err != nil {
-		m.cfg.Log.Warn("cannot reconnect a device to its volume's primary", "volume_id", r.Volume, "device", r.path(), "err", err)
-		return nil
-	}
-	if !m.lull(ctx, r.Index) {
-		m.conditions.with(r.Backend(), func(c *memory) { c.nextLook = time.Now().Add(lookSoon) })
-		return nil
-	}
-	return m.move(ctx, r)
+	return m.replaceSockets(ctx, d.rec, elsewhere)
 }
 
 func (k *supervisor) looked(d found) {

@@ -1,14 +1,18 @@
 package kernel
 
 import (
+	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"net"
 	"time"
 
 	"github.com/gabion-storage/gabion/nbd/client"
+	"github.com/gabion-storage/gabion/nbd/kernel/internal/ktls"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
 	"golang.org/x/sys/unix"
 )
 
@@ -28,7 +32,7 @@ func (TCP) Dial(ctx context.Context, t client.Target) (Socket, client.Export, er
 	if err != nil {
 		return nil, client.Export{}, err
 	}
-	export, err := client.Handshake(ctx, s, t, false)
+	export, err := s.negotiate(ctx, t)
 	if err == nil {
 		err = s.settle()
 	}
@@ -46,6 +50,17 @@ func (TCP) Reach(ctx context.Context, address string) error {
 		return err
 	}
 	return s.Close()
+}
+
+// CheckTLS returns ErrPrecondition, with the remedy, if this kernel's devices cannot use TLS.
+func (TCP) CheckTLS() error { return missingTLS(ktls.Check()) }
+
+// missingTLS returns the operator's error if err shows that the kernel lacks TLS, otherwise nil.
+func missingTLS(err error) error {
+	if !errors.Is(err, ktls.ErrUnsupported) {
+		return nil
+	}
+	return fmt.Errorf("%w: devices must use TLS, but %w, or on a trusted network run `gabion tls set --plain-nbd=true`", block.ErrPrecondition, err)
 }
 
 // greeted connects to a server and waits for its greeting, which is not read yet.
@@ -96,6 +111,24 @@ func (s *tcpSocket) awaitGreeting() error {
 		return fmt.Errorf("%w: the server at %v accepted the connection but sent no greeting", block.ErrUnavailable, s.RemoteAddr())
 	}
 	return nil
+}
+
+// negotiate opens the export. With TLS the kernel encrypts everything after the TLS handshake, so
+// the server's answer proves that the kernel has the right keys.
+func (s *tcpSocket) negotiate(ctx context.Context, t client.Target) (client.Export, error) {
+	var offloadErr error // Negotiate keeps only its text
+	_, export, err := client.Negotiate(ctx, s, t, false, func(ctx context.Context, _ net.Conn, config *tls.Config) (net.Conn, error) {
+		config.SessionTicketsDisabled = true
+		secured, err := socket.Secure(ctx, s, fixedPolicy{config})
+		if err != nil {
+			return nil, err
+		}
+		return s, s.control(func(fd int) error {
+			offloadErr = ktls.Offload(secured.(*socket.TLSConn), fd)
+			return offloadErr
+		})
+	})
+	return export, cmp.Or(missingTLS(offloadErr), err)
 }
 
 // ID implements Socket.

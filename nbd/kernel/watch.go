@@ -15,7 +15,7 @@ const (
 	pulseEvery = 250 * time.Millisecond
 	scanEvery  = 2 * time.Second
 	lookEvery  = time.Minute      // interval of a device's metadata check, ± one third
-	lookSoon   = 5 * time.Second  // interval after an unsuccessful check
+	lookSoon   = 5 * time.Second  // interval while working sockets await replacement
 	maxLooks   = 8                // concurrent metadata checks
 	tellAgain  = time.Minute      // log interval for an unchanged error
 	tellOther  = 10 * time.Second // log interval for a changed error
@@ -225,7 +225,10 @@ func (w *watch) needed(p Place, r *record) (yes bool) {
 	if yes || r == nil || r.Index != p.Index || r.Phase == phaseEnding {
 		return yes
 	}
-	return r.Hasty || r.Phase != phaseConnected || !w.m.alive(r)
+	if w.m.violatesPolicy(r) || w.m.keysAging(r) {
+		w.m.conditions.lookWithin(r, lookSoon)
+	}
+	return r.Hasty || r.Phase != phaseConnected || !w.m.alive(r) || w.m.keysExhausted(r)
 }
 
 // keep starts a supervisor, unless the volume has one.

@@ -1,0 +1,78 @@
+package kernel
+
+import (
+	"context"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/socket"
+)
+
+// maxKeyLimit is the most traffic, in bytes, under one TLS key of a device. The driver cannot follow
+// the KeyUpdate that a server sends at socket.KeyLimit. The difference covers the traffic until the
+// watcher reacts.
+const maxKeyLimit = socket.KeyLimit - 32<<30
+
+// keyUse returns the traffic, in bytes, under the most used key of a device. Each direction of each
+// socket has its own key. The kernel does the counting, so a restart loses nothing.
+func (m *Manager) keyUse(r *record) (most uint64) {
+	if !r.TLS {
+		return 0
+	}
+	for _, s := range m.sockets(r) {
+		most = max(most, s.Sent, s.Taken+uint64(s.Untaken))
+	}
+	return most
+}
+
+// keysAging reports whether a device should get new keys at its next quiet moment.
+func (m *Manager) keysAging(r *record) bool { return m.keyUse(r) >= r.KeyLimit/2 }
+
+// keysExhausted reports whether a device's sockets must be closed, even if none can replace them.
+func (m *Manager) keysExhausted(r *record) bool { return m.keyUse(r) >= r.KeyLimit }
+
+// replaceSockets reconnects a working device if that takes it to the primary (elsewhere), to the
+// kind of connection that the policy demands, or to new keys. A request in flight on a closed
+// socket waits for the request timeout, so only the policy justifies interrupting a busy device.
+// In the other cases it is checked again soon.
+func (m *Manager) replaceSockets(ctx context.Context, r *record, elsewhere bool) error {
+	if !elsewhere && !m.violatesPolicy(r) && !m.keysAging(r) {
+		return nil
+	}
+	if err := m.rehearse(ctx, r, elsewhere); err != nil {
+		if ctx.Err() == nil && m.conditions.mayWarn(r) {
+			m.cfg.Log.Warn("cannot replace a working device's connections", "volume_id", r.Volume, "device", r.path(), "tls", r.TLS, "err", err)
+		}
+		return nil
+	}
+	quiet := m.lull(ctx, r.Index)
+	if ctx.Err() != nil || !quiet && !m.violatesPolicy(r) {
+		m.conditions.lookWithin(r, lookSoon)
+		return nil
+	}
+	return m.move(ctx, r)
+}
+
+// rehearse returns an error if a reconnect would probably leave a working device without sockets.
+// It tests the certificate and kernel TLS with one more connection of the current session.
+func (m *Manager) rehearse(ctx context.Context, r *record, elsewhere bool) error {
+	policy, err := m.sessionPolicy(r)
+	if err != nil {
+		return err
+	}
+	if r.TLS || policy != nil {
+		ctx, cancel := context.WithTimeout(ctx, rehearsalTimeout)
+		defer cancel()
+		extra, _, err := m.cfg.Dialer.Dial(ctx, r.target(r.Sockets[0].Remote.String(), policy))
+		if err != nil {
+			return err
+		}
+		_ = extra.Close()
+	}
+	if elsewhere {
+		return m.cfg.Dialer.Reach(ctx, r.Addresses[0])
+	}
+	return nil
+}
+
+// rehearsalTimeout is short because the supervisor cannot reconnect the device meanwhile.
+const rehearsalTimeout = 3 * time.Second
