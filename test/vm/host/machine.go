@@ -2,12 +2,14 @@ package host
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime"
+	"regexp"
+	"strings"
 )
 
 // CPU is the model of the guests' processors unless a machine says otherwise, as the emulator names
@@ -45,10 +47,48 @@ func BuildTest(ctx context.Context, binary, pkg string) error {
 	return build(ctx, pkg, "test", "-c", "-trimpath", "-ldflags=-s -w", "-o", binary, pkg)
 }
 
+// BuildRelease builds the gabion binary of the newest release from the repository's history.
+func BuildRelease(ctx context.Context, binary string) error {
+	root, err := sourceTree(ctx)
+	if err != nil {
+		return err
+	}
+	list, err := os.ReadFile(filepath.Join(root, "test/compat/releases.txt"))
+	if err != nil {
+		return err
+	}
+	commits := regexp.MustCompile(`(?m)^[0-9a-f]{40}$`).FindAllString(string(list), -1)
+	if len(commits) == 0 {
+		return errors.New("test/compat/releases.txt lists no release")
+	}
+	tree, err := os.MkdirTemp("", "gabion-release-")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = os.RemoveAll(tree) }()
+	archive := filepath.Join(tree, "release.tar")
+	if _, err := output(ctx, root, "git", "archive", "--output", archive, commits[len(commits)-1]); err != nil {
+		return fmt.Errorf("the release is built from git history, so this must be a full clone: %w", err)
+	}
+	if _, err := output(ctx, tree, "tar", "-xf", archive); err != nil {
+		return err
+	}
+	return build(ctx, "the release", "build", "-C", tree, "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", binary, "./cmd/gabion")
+}
+
+// sourceTree returns the directory of this module, also to the modules that import it.
+func sourceTree(ctx context.Context) (string, error) {
+	dir, err := output(ctx, "", "go", "list", "-m", "-f", "{{.Dir}}", "github.com/gabion-storage/gabion")
+	return strings.TrimSpace(dir), err
+}
+
 func build(ctx context.Context, pkg string, args ...string) error {
-	_, file, _, _ := runtime.Caller(0)
+	root, err := sourceTree(ctx)
+	if err != nil {
+		return err
+	}
 	cmd := exec.CommandContext(ctx, "go", args...)
-	cmd.Dir, cmd.Stderr = filepath.Join(filepath.Dir(file), "..", "..", ".."), os.Stderr
+	cmd.Dir, cmd.Stderr = root, os.Stderr
 	cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOARCH=amd64")
 	if err := cmd.Run(); err != nil {
 		return fmt.Errorf("building %s: %w", pkg, err)
