@@ -33,6 +33,7 @@ func (a *app) csiCommand() *cobra.Command {
 	f.SortFlags = false
 	f.Var(newChoice(&c.Mode, string(plugin.ModeAll), string(plugin.ModeController), string(plugin.ModeNode)), "mode", "which services to run")
 	f.StringVar(&c.Endpoint, "endpoint", "", "`unix:///PATH` of the socket to serve")
+	f.StringVar(&c.EncryptionSecretDir, "encryption-secret-dir", "", "node only: `DIR` with the passphrase files for encrypted volumes whose StorageClass names\nno secret")
 	addCSIKubeFlags(f, &c)
 	addPluginFlags(f, &c)
 	return cmd
@@ -46,6 +47,8 @@ func addCSIKubeFlags(f *pflag.FlagSet, c *plugin.Config) {
 		"taint it node.kubernetes.io/out-of-service so that its pods are rescheduled")
 	f.DurationVar(&c.FenceGrace, "fence-grace", 15*time.Second, "with --fence-dead-nodes: how long a node may be NotReady before it is fenced")
 	addKubeFlags(f, &c.Kube)
+	addEnrollmentFlags(f, &c.KubeTrust, "take the TLS mode and CA from the ConfigMap\n"+
+		"NAME-trust, enroll with this pod's token, and keep the credentials in --state")
 }
 
 func addPluginFlags(f *pflag.FlagSet, c *plugin.Config) {
@@ -66,6 +69,7 @@ const defaultState = "/run/gabion"
 
 // runPlugin runs `gabion csi` and `gabion attachd` until ctx ends.
 func (a *app) runPlugin(ctx context.Context, c plugin.Config) error {
+	c.Credentials = a.credentials
 	if err := c.Complete(a.servers); err != nil {
 		return err
 	}

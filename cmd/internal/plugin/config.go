@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/cmd/internal/kubetrust"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/server/block"
@@ -38,6 +39,9 @@ type Config struct {
 	servers     []string
 	OutageLimit time.Duration // how long a new device waits for a server
 
+	Credentials         string // path of a file or directory; "": none given
+	EncryptionSecretDir string // holds the default passphrase; "": none
+
 	HTTPAddress    string // HOST:PORT; "": none
 	httpHost       string // parsed from HTTPAddress
 	httpPort       int
@@ -46,6 +50,7 @@ type Config struct {
 	FaultInjection bool
 
 	Kube               process.Kube
+	KubeTrust          kubetrust.Options
 	RegistrationSocket string // absolute; "": a sidecar registers the driver
 	Fence              bool   // fence dead nodes
 	FenceGrace         time.Duration
@@ -91,6 +96,12 @@ func (c *Config) completeKube() error {
 		return process.Usagef("--kubelet-registration-socket %.120q: must be the absolute path of a socket, such as /var/lib/kubelet/plugins_registry/%s-reg.sock", c.RegistrationSocket, driver.Name)
 	case c.Kube.RackLabel != "" && !node:
 		return process.Usagef("--rack-label requires --mode node or --mode all")
+	case c.EncryptionSecretDir != "" && !node:
+		return process.Usagef("--encryption-secret-dir requires --mode node or --mode all")
+	case c.KubeTrust.Enabled() && Mode(c.Mode) == ModeAll:
+		return process.Usagef("--kube-trust requires --mode controller or --mode node, because a ServiceAccount has one role")
+	case c.KubeTrust.Enabled() && c.Credentials != "":
+		return process.Usagef("--kube-trust obtains credentials and --credentials provides them: use only one of them")
 	case c.Fence && !Mode(c.Mode).controller():
 		return process.Usagef("--fence-dead-nodes requires --mode controller or --mode all")
 	case c.Fence && c.FenceGrace <= 0:

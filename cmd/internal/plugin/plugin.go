@@ -47,10 +47,11 @@ type Plugin struct {
 	faultSet     *fault.Set // nil: no injection
 	http         *daemon.HTTP
 
-	client  *client.Client
-	Devices *Devices      // nil in a controller
-	stager  *node.Service // nil without a node service
-	driver  *driver.Server
+	security security
+	client   *client.Client
+	Devices  *Devices      // nil in a controller
+	stager   *node.Service // nil without a node service
+	driver   *driver.Server
 
 	registration *kubelet.Registration // nil: a sidecar registers the driver
 	kubeAPI      *kube.Client          // nil: dead nodes are not fenced
@@ -63,6 +64,7 @@ func (p *Plugin) steps() []daemon.Step {
 		{Name: "endpoint", Start: p.listen, Stop: p.closeListeners},
 		{Name: "http", Start: p.startHTTP, Stop: p.stopHTTP},
 		{Name: "metadata client", Start: p.dial, Stop: func(context.Context) error { return p.client.Close() }},
+		daemon.Loop("credentials", func(ctx context.Context) { p.security.Run(ctx, p.client, p.log) }),
 	}
 	mode := Mode(p.Mode)
 	if mode != ModeController {
@@ -167,12 +169,8 @@ func (p *Plugin) stopHTTP(ctx context.Context) error {
 	return p.http.Stop(ctx)
 }
 
-func (p *Plugin) dial(context.Context) (err error) {
-	p.client, err = client.Dial(p.servers)
-	return err
-}
-
 func (p *Plugin) openDevices(context.Context) error {
+	p.Devices.TLS = p.security.NBD()
 	if err := p.Devices.Claim(p.client); err != nil {
 		return err
 	}
@@ -265,10 +263,14 @@ func (p *Plugin) Probe(ctx context.Context) error {
 	return nil
 }
 
-// Readiness returns nil once the plugin has started and, if it registers itself, the kubelet has
-// accepted it.
+// Readiness returns nil once the plugin has started, knows how to connect and, if it registers
+// itself, the kubelet has accepted it. A rolling update therefore stops at plugins that cannot
+// enroll.
 func (p *Plugin) Readiness() error {
-	if err := p.Gate.Readiness(); err != nil || p.registration == nil {
+	if err := p.Gate.Readiness(); err != nil {
+		return err
+	}
+	if _, err := p.security.ClientTLS(); err != nil || p.registration == nil {
 		return err
 	}
 	return p.registration.Problem()

@@ -1,0 +1,67 @@
+package kubetrust
+
+import (
+	"cmp"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/cmd/internal/pki"
+	"github.com/gabion-storage/gabion/nbd/kernel"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
+)
+
+// ClientTLS implements socket.DialPolicy. Its errors wrap ErrUnavailable, since Run keeps trying.
+func (e *Enrollment) ClientTLS() (*tls.Config, error) { return e.clientTLS(e.source) }
+
+func (e *Enrollment) clientTLS(enrolled socket.DialPolicy) (*tls.Config, error) {
+	mode := e.current()
+	if mode.Cluster == "" {
+		return nil, e.waiting("the cluster's TLS mode")
+	}
+	if !mode.TLS {
+		return nil, nil
+	}
+	config, err := enrolled.ClientTLS()
+	if err != nil {
+		return nil, e.waiting("valid credentials")
+	}
+	return config, nil
+}
+
+func (e *Enrollment) waiting(what string) error {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return fmt.Errorf("%w: this plugin is waiting for %s: %v", block.ErrUnavailable, what, cmp.Or(e.problem, errors.New("a request is in progress")))
+}
+
+// Changed implements socket.DialPolicy.
+func (e *Enrollment) Changed() <-chan struct{} {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.changed
+}
+
+// NBD returns the policy of kernel devices. It allows plain NBD in a cluster with TLS only when a
+// server has said so over TLS.
+func (e *Enrollment) NBD() socket.DialPolicy { return nbdPolicy{e} }
+
+type nbdPolicy struct{ *Enrollment }
+
+var _ kernel.PlainNBDPolicy = nbdPolicy{}
+
+func (p nbdPolicy) ClientTLS() (*tls.Config, error) { return p.clientTLS(p.source.NBD()) }
+
+func (p nbdPolicy) PlainNBD() bool {
+	policy, ok := p.source.NBD().(kernel.PlainNBDPolicy)
+	return ok && policy.PlainNBD()
+}
+
+// anonymous is the policy of a client that trusts some CAs and has no certificate.
+type anonymous []*x509.Certificate
+
+func (a anonymous) ClientTLS() (*tls.Config, error) { return pki.AnonymousTLS(a), nil }
+
+func (anonymous) Changed() <-chan struct{} { return nil }

@@ -1,0 +1,50 @@
+package plugin
+
+import (
+	"context"
+	"log/slog"
+	"path/filepath"
+
+	"github.com/gabion-storage/gabion/cmd/internal/credentials"
+	"github.com/gabion-storage/gabion/cmd/internal/kubetrust"
+	"github.com/gabion-storage/gabion/cmd/internal/pki"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/socket"
+)
+
+// security decides how the plugin connects. It is a credentials.Source or a kubetrust.Enrollment.
+type security interface {
+	socket.DialPolicy // of metadata connections
+	NBD() socket.DialPolicy
+	// Run keeps the credentials valid until ctx ends.
+	Run(ctx context.Context, api metapb.MetadataClient, log *slog.Logger)
+}
+
+// dial creates the metadata client. It waits neither for the servers nor for Kubernetes.
+func (p *Plugin) dial(context.Context) (err error) {
+	switch {
+	case p.KubeTrust.Enabled():
+		p.security, err = p.enrollment()
+	case p.Credentials != "":
+		p.security, err = credentials.Open(p.Credentials)
+	default:
+		p.security = credentials.Follow(func() (*pki.Credentials, error) { return nil, nil })
+	}
+	if err != nil {
+		return err
+	}
+	p.client, err = client.Dial(p.servers, client.WithTLS(p.security))
+	return err
+}
+
+func (p *Plugin) enrollment() (*kubetrust.Enrollment, error) {
+	id := &metapb.Identity{Role: metapb.Identity_NODE, Name: p.Node}
+	if Mode(p.Mode) == ModeController {
+		id.Role = metapb.Identity_CONTROLLER
+	}
+	return kubetrust.OpenEnrollment(kubetrust.Plugin{
+		Options: p.KubeTrust, Kubeconfig: p.Kube.ConfigFile, Identity: id, Servers: p.servers,
+		Dir: filepath.Join(p.State, "tls", id.GetRole().Text()),
+	})
+}
