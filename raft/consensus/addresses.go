@@ -3,6 +3,7 @@ package consensus
 import (
 	"errors"
 	"io"
+	"net"
 	"sync"
 	"time"
 
@@ -81,7 +82,11 @@ func (t *transport) send(id hraft.ServerID, target hraft.ServerAddress, call fun
 	if at == t.LocalAddr() {
 		return errOther
 	}
-	if err := call(at); err != nil {
+	err := call(at)
+	for i := 0; i < maxPool && errors.Is(err, net.ErrClosed); i++ { // pooled, and closed by the policy
+		err = call(at)
+	}
+	if err != nil {
 		return err
 	}
 	if len(answer.ID) > 0 && hraft.ServerID(answer.ID) != id {

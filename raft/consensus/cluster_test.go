@@ -343,8 +343,8 @@ func TestB147StrangersOnTheRaftPort(t *testing.T) {
 			t.Cleanup(func() { _ = conn.Close() })
 		}
 	}
-	// Silent connections beyond the handshake limit are closed.
-	for range 3 * greetingAtOnce {
+	// Silent connections delay no command.
+	for range 200 {
 		conn, err := net.Dial("tcp", leader.Address())
 		if err != nil {
 			t.Fatal(err)

@@ -12,6 +12,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // MaxCommand bounds one command, in bytes: a larger one would hold up the
@@ -34,6 +35,8 @@ type Config struct {
 	// Listen is the address (host:port) of the raft port; Advertise is how
 	// others reach it, by default the same.
 	Listen, Advertise string
+	// Guard secures the connections of the raft port, in both directions. Nil: all are plain.
+	Guard *socket.Guard
 
 	Machine Machine
 	Log     *slog.Logger

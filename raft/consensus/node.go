@@ -105,7 +105,7 @@ func (n *Node) listen() error {
 	if err != nil {
 		return errors.Join(err, listener.Close())
 	}
-	n.stream = newStream(listener, address, n.identity.Cluster, n.log)
+	n.stream = newStream(listener, address, n.identity.Cluster, n.config.Guard, n.log)
 	return nil
 }
 
@@ -113,7 +113,7 @@ func (n *Node) listen() error {
 func (n *Node) start(c contents) error {
 	trans := &transport{
 		NetworkTransport: hraft.NewNetworkTransportWithConfig(&hraft.NetworkTransportConfig{
-			Stream: n.stream, MaxPool: 3, Timeout: 10 * time.Second, Logger: newLogger(n.config.Log, "raft-net"),
+			Stream: n.stream, MaxPool: maxPool, Timeout: 10 * time.Second, Logger: newLogger(n.config.Log, "raft-net"),
 			// No pipelining: in it, a sender that meets the end of its decoder
 			// waits for ever, the follower gets heartbeats and no entries, and
 			// raft cannot be shut down. Batches do what is needed here.

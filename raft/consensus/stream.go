@@ -2,6 +2,7 @@ package consensus
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"io"
 	"log/slog"
@@ -13,12 +14,12 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 const (
-	greeting       = "GABRAFT1"
-	greetDeadline  = 5 * time.Second
-	greetingAtOnce = 64 // connections that have not greeted yet; more are closed
+	greeting = "GABRAFT1"
+	maxPool  = 3 // idle connections to each peer
 
 	// Retrying a refused dial reaches a restarted server as soon as it listens. Otherwise Raft
 	// would back off for seconds after ten quick failures.
@@ -27,22 +28,23 @@ const (
 )
 
 // stream is the Raft listener and dialer. A connection must open with the greeting and the cluster
-// id. Until then it costs one goroutine and 24 bytes and is hidden from Raft, which keeps out port
-// scanners and servers of other clusters.
+// id, inside TLS if it uses TLS. Until then it is pending in the Guard and hidden from Raft, which
+// keeps out port scanners and servers of other clusters.
 type stream struct {
 	listener  net.Listener
 	advertise net.Addr
 	hello     []byte
+	guard     *socket.Guard
 	log       *slog.Logger
 	quiet     quiet
 
 	accepted chan net.Conn
-	closed   chan struct{}
+	life     context.Context // ends with Close
+	end      func()
 	once     sync.Once
-	leaving  chan struct{} // closed to stop redialling
+	dialling context.Context // ends with leave
 	leave    func()
 	wait     sync.WaitGroup
-	tokens   chan struct{}
 
 	mu     sync.Mutex
 	peers  map[*peer]struct{} // accepted and open
@@ -53,6 +55,7 @@ type stream struct {
 type peer struct {
 	net.Conn
 	stream *stream
+	entry  *socket.Entry
 	once   sync.Once
 }
 
@@ -61,24 +64,30 @@ func (p *peer) Close() (err error) {
 		p.stream.mu.Lock()
 		delete(p.stream.peers, p)
 		p.stream.mu.Unlock()
+		p.entry.Leave()
 		err = p.Conn.Close()
 		p.stream.served.Done()
 	})
 	return err
 }
 
-func newStream(listener net.Listener, advertise net.Addr, cluster block.ClusterID, log *slog.Logger) *stream {
+func newStream(listener net.Listener, advertise net.Addr, cluster block.ClusterID, guard *socket.Guard, log *slog.Logger) *stream {
 	s := &stream{
-		listener: listener, advertise: advertise, log: log,
+		listener: listener, advertise: advertise, guard: guard, log: log,
 		hello:    append([]byte(greeting), cluster.UUID[:]...),
 		quiet:    quiet{seen: map[string]seen{}},
 		accepted: make(chan net.Conn),
-		closed:   make(chan struct{}),
-		leaving:  make(chan struct{}),
-		tokens:   make(chan struct{}, greetingAtOnce),
 		peers:    map[*peer]struct{}{},
 	}
-	s.leave = sync.OnceFunc(func() { close(s.leaving) })
+	s.life, s.end = context.WithCancel(context.Background())
+	s.dialling, s.leave = context.WithCancel(s.life)
+	if guard == nil {
+		s.guard = socket.NewGuard(plainPolicy{}, log)
+		s.wait.Go(func() {
+			<-s.life.Done()
+			s.guard.Close()
+		})
+	}
 	s.wait.Go(s.accept)
 	return s
 }
@@ -95,48 +104,54 @@ func (s *stream) accept() {
 			select {
 			case <-time.After(100 * time.Millisecond):
 				continue
-			case <-s.closed:
+			case <-s.life.Done():
 				return
 			}
 		}
-		select {
-		case s.tokens <- struct{}{}:
-			s.wait.Go(func() { s.greet(conn) })
-		default:
-			_ = conn.Close()
-		}
+		entry := s.guard.Enter(conn)
+		s.wait.Go(func() { s.greet(conn, entry) })
 	}
 }
 
-// greet reads the opening of a connection and passes it on, or closes it.
-func (s *stream) greet(conn net.Conn) {
-	stop := make(chan struct{})
-	defer close(stop)
-	s.wait.Go(func() { // Close must not wait for the deadline
-		select {
-		case <-s.closed:
-			_ = conn.SetReadDeadline(time.Now())
-		case <-stop:
-		}
-	})
+var errStranger = errors.New("the connection to the raft port is not from this cluster")
+
+// admit reads the opening of a connection, and returns the connection that carries Raft.
+func (s *stream) admit(entry *socket.Entry) (net.Conn, error) {
+	conn, err := entry.Negotiate()
+	if err != nil {
+		return nil, err
+	}
+	// Ask the policy first, so that a peer that it refuses cannot test cluster ids.
+	if err := s.guard.Policy().Admit(entry.State()); err != nil {
+		entry.Refuse(err)
+		refuse(conn, err)
+		return nil, err
+	}
 	got := make([]byte, len(s.hello))
-	_ = conn.SetReadDeadline(time.Now().Add(greetDeadline))
-	_, err := io.ReadFull(conn, got)
-	<-s.tokens
-	if err != nil || !bytes.Equal(got, s.hello) {
-		s.warn("closed a connection on the raft port that is not from this cluster", "remote", conn.RemoteAddr().String())
-		_ = conn.Close()
+	if _, err := io.ReadFull(conn, got); err != nil || !bytes.Equal(got, s.hello) {
+		entry.Refuse(errStranger)
+		return nil, errStranger
+	}
+	return conn, entry.Admit()
+}
+
+// greet passes a connection on to Raft, or closes it.
+func (s *stream) greet(raw net.Conn, entry *socket.Entry) {
+	defer context.AfterFunc(s.life, func() { _ = raw.Close() })() // Close must not wait for the deadline
+	conn, err := s.admit(entry)
+	if err != nil {
+		entry.Leave()
+		_ = raw.Close()
 		return
 	}
-	_ = conn.SetReadDeadline(time.Time{})
-	p := &peer{Conn: conn, stream: s}
+	p := &peer{Conn: conn, stream: s, entry: entry}
 	s.served.Add(1)
 	s.mu.Lock()
 	s.peers[p] = struct{}{}
 	s.mu.Unlock()
 	select {
 	case s.accepted <- p:
-	case <-s.closed:
+	case <-s.life.Done():
 		_ = p.Close()
 	}
 }
@@ -152,7 +167,7 @@ func (s *stream) Accept() (net.Conn, error) {
 	select {
 	case conn := <-s.accepted:
 		return conn, nil
-	case <-s.closed:
+	case <-s.life.Done():
 		return nil, net.ErrClosed
 	}
 }
@@ -163,8 +178,7 @@ func (s *stream) Accept() (net.Conn, error) {
 func (s *stream) Close() error {
 	var err error
 	s.once.Do(func() {
-		s.leave()
-		close(s.closed)
+		s.end()
 		err = s.listener.Close()
 		s.wait.Wait()
 		s.mu.Lock()
@@ -183,6 +197,9 @@ func (s *stream) Addr() net.Addr { return s.advertise }
 // Dial implements hraft.StreamLayer.
 func (s *stream) Dial(address hraft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	conn, err := s.reach(string(address), timeout)
+	if err == nil {
+		conn, err = s.secure(conn, timeout)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -202,7 +219,7 @@ func (s *stream) reach(address string, timeout time.Duration) (net.Conn, error) 
 		}
 		select {
 		case <-time.After(redialEvery):
-		case <-s.leaving:
+		case <-s.dialling.Done():
 			return nil, err
 		}
 	}

@@ -19,7 +19,7 @@ func TestDialWaitsForServer(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := newStream(own, own.Addr(), block.ClusterID{UUID: block.UUID{1}}, slog.New(slog.DiscardHandler))
+	s := newStream(own, own.Addr(), block.ClusterID{UUID: block.UUID{1}}, nil, slog.New(slog.DiscardHandler))
 	defer s.Close()
 	address := freePort(t)
 	type dialled struct {
