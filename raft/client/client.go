@@ -149,8 +149,8 @@ const (
 	firstPause = 20 * time.Millisecond
 	lastPause  = time.Second
 	// refusalRounds is how often every server must refuse a caller, or be unreachable, before the
-	// call fails. The pauses, 0.3 s at most, let a follower learn of a new credential.
-	refusalRounds = 5
+	// call fails. The second round has new connections, and so the newest certificate.
+	refusalRounds = 2
 )
 
 // Invoke implements grpc.ClientConnInterface.

@@ -8,14 +8,15 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
 	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // forwarded marks a call from another server, which is not forwarded again. This prevents a loop
@@ -98,28 +99,31 @@ func (s *Service) whileLeads(ctx context.Context, leader string, cancel context.
 
 // forwarder caches connections to other servers.
 type forwarder struct {
-	mu    sync.Mutex
-	conns map[string]*grpc.ClientConn
+	policy socket.DialPolicy
+	mu     sync.Mutex
+	conns  map[string]*channel.Channel
 }
 
-func newForwarder() *forwarder { return &forwarder{conns: map[string]*grpc.ClientConn{}} }
+func newForwarder(policy socket.DialPolicy) *forwarder {
+	return &forwarder{policy: policy, conns: map[string]*channel.Channel{}}
+}
 
 func (f *forwarder) close() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, c := range f.conns {
-		_ = c.Close()
+		c.Close()
 	}
 	clear(f.conns)
 }
 
-func (f *forwarder) conn(address string) (*grpc.ClientConn, error) {
+func (f *forwarder) conn(address string) (*channel.Channel, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if c := f.conns[address]; c != nil {
 		return c, nil
 	}
-	c, err := grpc.NewClient("passthrough:///"+address, client.DialOptions()...)
+	c, err := channel.New(address, f.policy, client.DialOptions()...)
 	if err != nil {
 		return nil, fmt.Errorf("%w: server %q: %w", block.ErrUnavailable, address, err)
 	}
@@ -127,7 +131,8 @@ func (f *forwarder) conn(address string) (*grpc.ClientConn, error) {
 	return c, nil
 }
 
-// call passes a call on to the leader and its answer back, as they are.
+// call passes a call on to the leader and its answer back, as they are. It always names the
+// caller, who would otherwise gain this server's rights.
 func (f *forwarder) call(ctx context.Context, address, method string, req any) (any, error) {
 	reply, err := replyOf(method)
 	if err != nil {
@@ -137,7 +142,11 @@ func (f *forwarder) call(ctx context.Context, address, method string, req any) (
 	if err != nil {
 		return nil, err
 	}
-	ctx = metadata.AppendToOutgoingContext(ctx, forwarded, "1")
+	caller := callerOf(ctx)
+	if caller.TLS && !conn.DialsTLS() { // the call would lose its caller and its secrecy
+		return nil, fmt.Errorf("%w: TLS is still being enabled on this server: try again, or see `gabion tls status`", block.ErrUnavailable)
+	}
+	ctx = metadata.AppendToOutgoingContext(ctx, forwarded, "1", channel.CallerHeader, caller.Header())
 	if err := conn.Invoke(ctx, method, req, reply); err != nil {
 		return nil, err
 	}

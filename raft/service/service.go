@@ -95,7 +95,7 @@ func New(c Config) *Service {
 	}
 	s := &Service{
 		config: c, log: c.Log.With("component", "metadata"), consensus: c.Consensus, machine: c.Machine,
-		nodes: newNodes(c.DownAfter, c.Clock), events: newLimiter(), forward: newForwarder(), attaches: newUnderway(),
+		nodes: newNodes(c.DownAfter, c.Clock), events: newLimiter(), forward: newForwarder(c.Authenticator), attaches: newUnderway(),
 		movement: newMovement(c.Clock),
 	}
 	s.server = s.newServer()
