@@ -236,6 +236,7 @@ linters:
           allow:
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/fault
+            - github.com/gabion-storage/gabion/server/socket
             - github.com/gabion-storage/gabion/raft
           deny: *module
         # Tests also keep the data plane and the control plane separate.
@@ -249,6 +250,7 @@ linters:
           allow:
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/fault
+            - github.com/gabion-storage/gabion/server/socket
           deny:
             - {pkg: github.com/gabion-storage/gabion/server, desc: "only cmd and test see both halves"}
             - {pkg: github.com/gabion-storage/gabion/nbd, desc: "only cmd and test see both halves"}

@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
+	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 )
@@ -44,9 +45,22 @@ func addServerFlags(f *pflag.FlagSet, c *storagenode.Config) {
 		"writeback deadlocks (best effort; needs CAP_SYS_RESOURCE and CAP_IPC_LOCK)")
 	f.BoolVar(&c.AllowLocalDevices, "allow-local-devices", false, "allow kernel devices on this host even if a disk uses buffered I/O, which can\n"+
 		"deadlock writeback (for tests)")
-	f.BoolVar(&c.Insecure, "insecure", false, "allow non-loopback addresses without TLS or authentication")
+	addServerTLSFlags(f, &c.TLS)
+	addKubeTrustFlags(f, &c.KubeTrust)
+	f.BoolVar(&c.Insecure, "insecure", false, "allow non-loopback addresses without TLS or authentication; does not turn a cluster's TLS off")
 	f.BoolVar(&c.FaultInjection, "fault-injection", false, "allow injecting delays and errors through the HTTP port (for tests)")
 	addProcessFlags(f, &c.Options)
+}
+
+func addServerTLSFlags(f *pflag.FlagSet, c *storagenode.TLSConfig) {
+	f.Var(newChoice(&c.Use, storagenode.TLSAuto, storagenode.TLSOn, storagenode.TLSStored), "tls",
+		"auto uses TLS unless --listen is a loopback address; on always uses it; stored is like on,\n"+
+			"but also runs in an existing cluster whose TLS is off")
+	f.StringVar(&c.JoinTokenFile, "join-token-file", "", "with --join: `FILE` with the output of \"gabion token create\" (default the environment\n"+
+		"variable "+storagenode.JoinTokenVariable+"); read only until the server has joined")
+	f.StringVar(&c.Dir, "tls-dir", "", "`DIR` with tls.crt, tls.key and ca.crt of your own CA; reloaded when they change")
+	f.BoolVar(&c.PlainNBD, "plain-nbd", false, "with --bootstrap: allow NBD clients without TLS, for a trusted network")
+	f.DurationVar(&c.CertificateLifetime, "certificate-lifetime", metapb.DefaultCertificateLifetime, "with --bootstrap: how long certificates are valid; they are renewed after half of it")
 }
 
 const serverHelp = `Run a storage server. It takes part in the metadata service, stores replicas on
@@ -56,6 +70,9 @@ Start the first server with --bootstrap and the others with --join. Restart a
 server with the same flags. Clusters of three or four servers have three Raft
 voters; larger clusters have five. Voters are spread across racks, so use at
 least three racks. A server with --join and no --disk stores only metadata.
+
+A cluster that listens beyond loopback requires TLS. The first server creates its
+CA, and the others join with a token from "gabion token create".
 
 A disk is the root directory of a dedicated local file system (XFS in
 production). The server initializes an empty disk and refuses one with unknown

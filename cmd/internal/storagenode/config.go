@@ -11,7 +11,6 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/daemon"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/replica"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -35,6 +34,9 @@ type Config struct {
 
 	Bootstrap bool
 	Join      string
+
+	TLS       TLSConfig
+	KubeTrust KubeTrust
 
 	ExtentSize        int64
 	DefaultReplicas   uint32
@@ -81,6 +83,9 @@ func (c *Config) Complete() error {
 		return err
 	}
 	if err := c.completeAddresses(); err != nil {
+		return err
+	}
+	if err := c.completeTLS(); err != nil {
 		return err
 	}
 	return c.checkJoinFlags()
@@ -146,9 +151,6 @@ func (c *Config) completeAddresses() error {
 	ip := net.ParseIP(c.Listen)
 	if ip == nil && c.Listen != "localhost" {
 		return process.Usagef("--listen %.60q: must be an IP address of this machine, such as 127.0.0.1", c.Listen)
-	}
-	if !daemon.IsLoopback(c.Listen) && !c.Insecure {
-		return fmt.Errorf("%w: --listen %s is reachable from other machines without encryption or authentication: listen on 127.0.0.1, or accept that with --insecure", block.ErrPrecondition, c.Listen)
 	}
 	if c.Advertise == "" {
 		c.Advertise = c.Listen

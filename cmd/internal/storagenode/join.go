@@ -33,8 +33,14 @@ func (s *Server) discoverCluster(ctx context.Context) error {
 		return fmt.Errorf("%w: --data %s has not finished joining its cluster: start the server with --join again", block.ErrPrecondition, s.Data)
 	}
 	s.WaitFor("no server of --join has answered yet")
+	if err := s.enroll(ctx); err != nil {
+		return err
+	}
 	return s.retryAtPeers(ctx, process.ContactTimeout, func(ctx context.Context, c *client.Client) error {
 		r, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
+		if s.trust.Stored() == nil && (errors.Is(err, block.ErrPermission) || r.GetTlsMode() != metapb.TLSMode_TLS_OFF) {
+			return fmt.Errorf("%w: the cluster uses TLS, so %s", block.ErrPrecondition, tokenAdvice)
+		}
 		if err != nil {
 			return err
 		}
@@ -134,7 +140,7 @@ func (s *Server) exchangeAddresses(ctx context.Context) error {
 }
 
 func (s *Server) locate(ctx context.Context, address string) error {
-	c, err := client.Dial([]string{address})
+	c, err := s.dial(address)
 	if err != nil {
 		return err
 	}
@@ -153,21 +159,28 @@ func (s *Server) locate(ctx context.Context, address string) error {
 // retryAtPeers calls f against the --join servers until it succeeds or fails permanently.
 func (s *Server) retryAtPeers(ctx context.Context, limit time.Duration, f func(context.Context, *client.Client) error) error {
 	return s.withPeers(func(c *client.Client) error {
-		return process.Retry(ctx, func() error {
+		return s.retryJoin(ctx, func() error {
 			call, cancel := context.WithTimeout(ctx, limit)
 			defer cancel()
-			err := f(call, c)
-			if process.Transient(err) && ctx.Err() == nil {
-				s.log.Warn("cannot join the cluster yet; retrying", "join", s.Join, "err", err)
-			}
-			return err
+			return f(call, c)
 		})
+	})
+}
+
+// retryJoin is process.Retry with a warning for each failure.
+func (s *Server) retryJoin(ctx context.Context, f func() error) error {
+	return process.Retry(ctx, func() error {
+		err := f()
+		if process.Transient(err) && ctx.Err() == nil {
+			s.log.Warn("cannot join the cluster yet; retrying", "join", s.Join, "err", err)
+		}
+		return err
 	})
 }
 
 // withPeers runs f with a client of the --join servers.
 func (s *Server) withPeers(f func(*client.Client) error) error {
-	c, err := client.Dial(strings.Split(s.Join, ","))
+	c, err := s.dial(strings.Split(s.Join, ",")...)
 	if err != nil {
 		return err
 	}

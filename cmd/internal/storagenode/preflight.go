@@ -14,18 +14,24 @@ import (
 	"github.com/gabion-storage/gabion/server/image"
 )
 
-// checkData checks that the flags fit the data directory, and discovers the cluster to join. It
-// prevents an empty --data from bootstrapping a new cluster over another cluster's disks (H70).
-func (s *Server) checkData(ctx context.Context) (err error) {
+func (s *Server) readOrigin(context.Context) (err error) {
 	if s.origin, s.cluster, err = consensus.OriginOf(s.raftDir()); err != nil {
 		return fmt.Errorf("--data %s: %w", s.Data, err)
 	}
+	return nil
+}
+
+// checkData checks that the flags fit the data directory, and discovers the cluster to join. It
+// prevents an empty --data from bootstrapping a new cluster over another cluster's disks (H70).
+func (s *Server) checkData(ctx context.Context) error {
 	s.warnShared()
 	switch {
 	case s.joining():
 		if err := s.discoverCluster(ctx); err != nil {
 			return err
 		}
+	case s.tlsLost:
+		return s.enroll(ctx)
 	case s.origin == consensus.Founded && s.Join != "":
 		return s.checkJoin(ctx, s.cluster)
 	case s.origin != consensus.Blank:

@@ -11,6 +11,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/gabion-storage/gabion/cmd/internal/kubetrust"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/cmd/internal/trust"
 	"github.com/gabion-storage/gabion/nbd"
@@ -23,6 +24,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/server/replica"
 	"github.com/gabion-storage/gabion/server/replica/link"
+	"github.com/gabion-storage/gabion/server/socket"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -69,7 +71,10 @@ type Server struct {
 	traffic   daemon.TrafficTable
 	http      *daemon.HTTP
 
-	trust *trust.Keeper
+	trust   *trust.Keeper
+	tlsLost bool // at the start, the data directory had lost its TLS state
+	guards  map[trust.Port]*socket.Guard
+	kube    *kubetrust.Client // nil without --kube-trust
 
 	origin    consensus.Origin // of the data directory, at the start
 	machine   *service.Machine
@@ -97,16 +102,25 @@ func (s *Server) steps() []daemon.Step {
 	return []daemon.Step{
 		// The lock excludes a second server, even while the first is suspended (H39).
 		{Name: "data directory", Start: s.lockData, Stop: s.unlockData},
+		{Name: "identity check", Start: s.readOrigin},
+		{Name: "TLS check", Start: s.loadTLS},
 		// Detect a port in use before writing anything. Early clients wait.
 		{Name: "listeners", Start: s.listen, Stop: s.closeListeners},
 		// Health checks are answered throughout startup and shutdown.
 		{Name: "http", Start: s.startHTTP, Stop: s.stopHTTP},
+		{Name: "Kubernetes client", Start: s.connectKube, Stop: s.closeKube},
 		{Name: "data check", Start: s.checkData},
+		// A new cluster's TLS state is stored before its Raft log exists, so a crash cannot lose it.
+		{Name: "TLS", Start: s.startTLS, Stop: s.stopTLS},
+		daemon.Loop("TLS watch", s.followTLS),
+		daemon.Loop("local CLI", s.serveLocalCLI),
 		{Name: "rack", Start: s.findRack},
 		// A joining server registers before it listens for Raft: see Server.joining.
 		{Name: "join", Start: s.joinCluster},
 		{Name: "consensus", Start: s.startConsensus, Stop: s.stopConsensus},
 		daemon.Loop("consensus watch", func(ctx context.Context) { s.watchConsensus(ctx) }),
+		daemon.Loop("TLS catch-up", s.catchUpTLS),
+		daemon.Loop("trust publication", s.publishTrust),
 		{Name: "metadata service", Start: s.startService, Stop: s.stopService},
 		{Name: "disks", Start: s.openDisks, Stop: s.closeDisks},
 		// Remote primaries keep using local replicas while this server's volumes close.
@@ -168,9 +182,6 @@ func bootID() (block.UUID, error) {
 // Run serves until ctx ends or something fails.
 func (s *Server) Run(ctx context.Context) error {
 	s.log.Info("starting", "node", s.Node, "version", s.version.Version, "process", s.process.String(), "data", s.Data, "disks", len(s.Disks))
-	if s.Insecure {
-		s.log.Warn("insecure: any client that can reach these ports can read and change all data", "listen", s.Listen)
-	}
 	if s.Faults != nil {
 		s.log.Warn("faults can be injected over the HTTP port")
 	}

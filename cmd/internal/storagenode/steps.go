@@ -15,9 +15,9 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/cmd/internal/trust"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/relay"
-	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -44,7 +44,7 @@ func (s *Server) lockData(context.Context) (err error) {
 func (s *Server) unlockData(context.Context) error { return s.unlock() }
 
 // listeners are bound early and served late.
-type listeners struct{ metadata, replica, nbd, http, socket net.Listener }
+type listeners struct{ metadata, replica, nbd, http, socket, local net.Listener }
 
 func (s *Server) listen(context.Context) (err error) {
 	defer func() {
@@ -66,6 +66,9 @@ func (s *Server) listen(context.Context) (err error) {
 			return err
 		}
 	}
+	if s.listeners.local, err = trust.ListenLocal(s.listeners.metadata); err != nil {
+		s.log.Warn("the CLI on this machine cannot find this server's credentials, and needs --credentials", "err", err)
+	}
 	// Consensus binds its own port later. This trial bind reports a conflict before any write.
 	raft, err := daemon.ListenTCP(s.Listen, s.Ports.Raft, "--raft-port")
 	if err != nil {
@@ -80,7 +83,7 @@ func (s *Server) listen(context.Context) (err error) {
 
 func (s *Server) closeListeners(context.Context) error {
 	l := s.listeners
-	return process.CloseAll(l.metadata, l.replica, l.nbd, l.http, l.socket)
+	return process.CloseAll(l.metadata, l.replica, l.nbd, l.http, l.socket, l.local)
 }
 
 func (s *Server) startHTTP(context.Context) error {
@@ -98,7 +101,7 @@ func (s *Server) startConsensus(context.Context) (err error) {
 		Dir: s.raftDir(), Node: s.Node, Bootstrap: s.Bootstrap,
 		Listen:    net.JoinHostPort(s.Listen, strconv.Itoa(s.Ports.Raft)),
 		Advertise: net.JoinHostPort(s.Advertise, strconv.Itoa(s.Ports.Raft)),
-		Machine:   s.machine, Log: s.log,
+		Machine:   s.machine, Guard: s.guards[trust.Raft], Log: s.log,
 	}
 	if s.Ports.Raft == 0 {
 		config.Advertise = ""
@@ -132,6 +135,8 @@ func (s *Server) startService(ctx context.Context) (err error) {
 		ExtentSize: s.ExtentSize, DefaultReplicas: s.DefaultReplicas, HandOver: s.handOverOnRequest, RebuildAfter: s.RebuildAfter,
 		ChangeDisk:       s.changeDisk,
 		HandOverIfSmooth: s.handOverIfSmooth,
+
+		Guard: s.guards[trust.Metadata], Authenticator: s.trust, Authority: authority{s.trust, s.Node, s.guards}, TokenReviewer: s.tokenReviewer(),
 	})
 	s.serving.Go(func() {
 		if err := s.service.Serve(s.listeners.metadata); err != nil {
@@ -142,7 +147,7 @@ func (s *Server) startService(ctx context.Context) (err error) {
 	if own.IP.IsUnspecified() {
 		own = &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: own.Port}
 	}
-	if s.client, err = client.Dial([]string{own.String()}); err != nil {
+	if s.client, err = s.dial(own.String()); err != nil {
 		return errors.Join(err, s.stopService(ctx))
 	}
 	if err := s.awaitCluster(ctx); err != nil {
@@ -264,7 +269,8 @@ func (s *Server) startVolumes(context.Context) (err error) {
 	s.registry.MustRegister(s.volumeMetrics(), s.rebalanceMetrics(), s.linkMetrics(), &s.traffic)
 	s.registrar.busy = s.manager.BusyDisks
 	s.registrar.readiness = s.Readiness
-	s.registrar.conditions = (&conditionTracker{disks: s.store.Reports, volumes: s.manager.Status}).current
+	tracker := &conditionTracker{disks: s.store.Reports, volumes: s.manager.Status}
+	s.registrar.conditions = func() []*metapb.Condition { return append(s.tlsConditions(), tracker.current()...) }
 	s.follower = &follower{
 		client: s.client, changed: s.manager.Changed, tracked: s.trackedVolumes, log: s.log,
 		granted: func(disk string) []block.VolumeID { return s.machine.View().Granted(s.Node, disk) },

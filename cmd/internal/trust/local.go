@@ -3,7 +3,6 @@ package trust
 import (
 	"cmp"
 	"context"
-	"errors"
 	"io"
 	"net"
 	"net/netip"
@@ -15,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // The CLI does not know a server's data directory, so the server names its credentials file on an
@@ -40,24 +40,16 @@ func ListenLocal(metadata net.Listener) (net.Listener, error) {
 	return net.Listen("unix", localSocket(metadata.Addr().(*net.TCPAddr).AddrPort().Addr().Unmap(), port))
 }
 
-// ServeLocal answers Local until the listener is closed.
-func (k *Keeper) ServeLocal(l net.Listener) {
-	for {
-		conn, err := l.Accept()
-		if errors.Is(err, net.ErrClosed) {
-			return
-		}
-		if err != nil { // out of descriptors, most likely
-			time.Sleep(100 * time.Millisecond)
-			continue
-		}
+// ServeLocal answers Local until ctx ends.
+func (k *Keeper) ServeLocal(ctx context.Context, l net.Listener) {
+	_ = socket.Accept(ctx, l, k.config.Log, func(conn net.Conn) {
 		path := ""
 		if k.Mode() >= metapb.TLSMode_TLS_OPTIONAL {
 			path = k.store.path(credentialsFile)
 		}
 		_, _ = io.WriteString(conn, path+"\n")
 		_ = conn.Close()
-	}
+	})
 }
 
 // Local looks for a server of this machine at one of the metadata addresses, run by this user
@@ -104,8 +96,8 @@ func isRemote(ip netip.Addr) bool {
 	})
 }
 
-func ask(ctx context.Context, socket string) string {
-	conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: socket})
+func ask(ctx context.Context, name string) string {
+	conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: name})
 	if err != nil {
 		return ""
 	}

@@ -87,6 +87,9 @@ func (p policy) ServerTLS() *tls.Config {
 			return nil
 		},
 	}
+	if p.port == Metadata {
+		config.NextProtos = []string{"h2"}
+	}
 	if v.external != nil { // tells other servers that they can present their external certificate
 		config.ClientCAs = pki.Pool(slices.Concat(v.own.CAs, v.external.CAs))
 	}

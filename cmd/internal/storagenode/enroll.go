@@ -1,0 +1,77 @@
+package storagenode
+
+import (
+	"context"
+	"crypto/tls"
+	"fmt"
+	"strings"
+
+	"github.com/gabion-storage/gabion/cmd/internal/pki"
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
+)
+
+// enroll registers this server's keys at the --join servers, and adopts the cluster's TLS state. It
+// does nothing if the server has that state, or no proof to offer.
+func (s *Server) enroll(ctx context.Context) error {
+	if s.trust.Stored() != nil || !s.canEnroll() {
+		return nil
+	}
+	return s.retryJoin(ctx, func() error {
+		request := &metapb.EnrollRequest{Identity: &metapb.Identity{Role: metapb.Identity_SERVER, Name: s.Node}}
+		config, err := s.prove(ctx, request)
+		if err != nil {
+			return err
+		}
+		if config == nil {
+			return s.checkPlain()
+		}
+		return s.enrollWith(ctx, config, request)
+	})
+}
+
+// prove adds this server's proof to a request, and returns the configuration that authenticates the
+// cluster. That is nil if Kubernetes says that the cluster's TLS is off.
+func (s *Server) prove(ctx context.Context, request *metapb.EnrollRequest) (*tls.Config, error) {
+	switch {
+	case s.hasJoinToken():
+		token, err := s.joinToken()
+		request.Proof = &metapb.EnrollRequest_JoinSecret{JoinSecret: token.Secret}
+		return token.ClientTLS(), err
+	case s.KubeTrust.enabled():
+		cas, token, err := s.kubeEnrollment(ctx)
+		if len(cas) == 0 {
+			return nil, err
+		}
+		request.Proof = &metapb.EnrollRequest_KubernetesToken{KubernetesToken: token}
+		return pki.AnonymousTLS(cas), err
+	}
+	external, err := s.trust.External()
+	return external.ClientTLS(), err
+}
+
+func (s *Server) enrollWith(ctx context.Context, config *tls.Config, request *metapb.EnrollRequest) error {
+	keys, err := s.trust.Keys()
+	if err != nil {
+		return err
+	}
+	request.PublicKey, request.SealingKey = keys.PublicDER, keys.SealingKey()
+	c, err := client.Dial(strings.Split(s.Join, ","), client.WithTLS(socket.Fixed(config)))
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	ctx, cancel := context.WithTimeout(ctx, process.CallTimeout)
+	defer cancel()
+	r, err := c.Enroll(ctx, request)
+	if err != nil {
+		return err
+	}
+	if r.GetSecurity().GetVersion() == 0 {
+		return fmt.Errorf("%w: the cluster accepted this server, but sent no TLS state", block.ErrInvalid)
+	}
+	return s.trust.Adopt(r.GetSecurity())
+}
