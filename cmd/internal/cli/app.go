@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/gabion-storage/gabion/cmd/internal/credentials"
 	"github.com/gabion-storage/gabion/cmd/internal/plugin"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 )
@@ -28,6 +29,9 @@ type app struct {
 	output      string        // -o
 	timeout     time.Duration // --timeout; 0: none
 	byID        bool          // --id
+
+	identity *credentials.Source // set by withClient
+	noticed  []string            // see notice
 
 	// parsed is set once arguments and flags are accepted. Any earlier error is a usage error.
 	parsed bool
@@ -94,7 +98,7 @@ func (a *app) rootCommand() *cobra.Command {
 	root.SetHelpCommand(helpCommand(root))
 	root.AddCommand(
 		a.serverCommand(), a.volumeCommand(), a.snapshotCommand(), a.withVolumeArg(a.attachCommand()), a.withVolumeArg(a.detachCommand()), a.attachdCommand(), a.csiCommand(), a.nodeCommand(), a.diskCommand(),
-		a.rebalanceCommand(), a.statusCommand(), a.eventsCommand(), a.demoCommand(), a.versionCommand(),
+		a.rebalanceCommand(), a.tlsCommand(), a.tokenCommand(), a.credentialsCommand(), a.statusCommand(), a.eventsCommand(), a.demoCommand(), a.versionCommand(),
 	)
 	return root
 }

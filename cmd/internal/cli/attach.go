@@ -4,9 +4,6 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"net"
-	"net/url"
-	"os"
 	"slices"
 	"strings"
 	"time"
@@ -18,19 +15,10 @@ import (
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/daemon"
 )
 
-type attachView struct {
-	Volume    volumeView     `json:"volume"`
-	Attached  attachmentView `json:"attachment"`
-	URI       string         `json:"uri"`
-	SocketURI string         `json:"socket_uri,omitempty"` // on the server's host
-	Others    []string       `json:"other_uris,omitempty"` // servers that relay and can take over
-}
-
 func (a *app) attachCommand() *cobra.Command {
-	var node, state string
+	var nbdDir, node, state string
 	var readOnly, device bool
 	var outage time.Duration
 	cmd := &cobra.Command{
@@ -41,13 +29,18 @@ to. On the server's own host, the second line is the URI of its UNIX socket.
 Further lines name other servers, which the client can use if the first one
 fails. Each URI contains the secret token that grants access to the volume.
 
+With TLS, the URIs start with nbds:// and name a directory with the consumer's
+credentials, which this command creates or renews. The last line then holds the
+same as options for qemu. The UNIX socket needs no credentials.
+
 Attaching again prints the same URI. A second consumer is refused until the
 first is detached, unless both are read-only. Snapshots are always read-only.
 
 With --device, the kernel of this machine connects to the volume and the command
 prints the path of the block device. This requires root and the nbd module. Run
 "gabion attachd" to reconnect the device when servers restart.`,
-		Example: `  qemu-img info $(gabion attach db | head -n 1)
+		Example: `  nbdinfo "$(gabion attach db | head -n 1)"
+  qemu-img info $(gabion attach db | tail -n 1)
   mkfs.ext4 $(gabion attach db --device)`,
 		RunE: a.action(func(ctx context.Context, args []string) error {
 			consumer, err := plugin.ConsumerName(state, node)
@@ -59,35 +52,23 @@ prints the path of the block device. This requires root and the nbd module. Run
 				if err != nil {
 					return err
 				}
+				if err := a.identity.Renew(ctx, c); err != nil && !isUnstored(err) { // learns whether NBD is plain
+					return err
+				}
 				readOnly := readOnly || found.GetVolume().GetSnapshot()
 				if device {
 					d := a.devicesAt(state, consumer)
 					d.OutageLimit = outage
 					return a.attachDevice(ctx, c, found, d, readOnly)
 				}
-				r, err := c.Attach(ctx, &metapb.AttachRequest{Volume: byID(found), Node: consumer, ReadOnly: readOnly})
-				if err != nil {
-					return err
-				}
-				view, err := viewAttach(r)
-				if err != nil {
-					return err
-				}
-				return a.print(view, func(t *table) {
-					t.row(view.URI)
-					if view.SocketURI != "" {
-						t.row(view.SocketURI)
-					}
-					for _, uri := range view.Others {
-						t.row(uri)
-					}
-				})
+				return a.attachExport(ctx, c, &metapb.AttachRequest{Volume: byID(found), Node: consumer, ReadOnly: readOnly}, nbdDir)
 			})
 		}),
 	}
 	f := cmd.Flags()
 	f.StringVar(&node, "node", "", "name of the consumer (default this host's name)")
 	f.BoolVar(&readOnly, "read-only", false, "attach the volume read-only")
+	f.StringVar(&nbdDir, "nbd-credentials", "", "with TLS: `DIR` for the NBD client's credentials, or \"none\" to create none\n(default ~/.config/gabion/nbd/CLUSTER/node-NAME)")
 	f.BoolVar(&device, "device", false, "create a block device on this machine and print its path")
 	f.StringVar(&state, "state", defaultState, "`DIR` that holds the state of this machine's devices")
 	addOutageLimitFlag(f, &outage)
@@ -183,53 +164,4 @@ func (a *app) detachAdvice(v *metapb.GetVolumeResponse) (string, error) {
 	}
 	stale := slices.Min(slices.Collect(maps.Values(here)))
 	return fmt.Sprintf("%s on this machine belongs to a revoked attachment: disconnect it with `gabion detach --give-up %s`", stale, stale), nil
-}
-
-// otherServers is the maximum number of fallback URIs that attach prints.
-const otherServers = 2
-
-func viewAttach(r *metapb.AttachResponse) (attachView, error) {
-	t := r.GetAttachment()
-	view := attachView{
-		Volume:   viewVolume(r.GetVolume()),
-		Attached: attachmentView{t.GetId(), t.GetNode(), t.GetReadOnly(), t.GetRevoking(), unixTime(t.GetCreatedAt())},
-	}
-	if len(r.GetEndpoints()) == 0 {
-		return view, fmt.Errorf("%w: no server can serve volume %s now: check `gabion node list`", block.ErrUnavailable, process.Quote(r.GetVolume().GetName()))
-	}
-	e := r.GetEndpoints()[0]
-	at := func(e *metapb.Endpoint) string {
-		return (&url.URL{Scheme: "nbd", Host: e.GetNbdAddress(), Path: process.ExportPath(r)}).String()
-	}
-	view.URI = at(e)
-	for _, other := range r.GetEndpoints()[1:] {
-		if !other.GetAway() && len(view.Others) < otherServers {
-			view.Others = append(view.Others, at(other))
-		}
-	}
-	if isLocalSocket(e) {
-		view.SocketURI = process.SocketURI(r, e)
-	}
-	return view, nil
-}
-
-// isLocalSocket reports whether the endpoint has an address of this host and its socket exists.
-func isLocalSocket(e *metapb.Endpoint) bool {
-	found, err := os.Stat(e.GetNbdSocket())
-	if err != nil || found.Mode().Type() != os.ModeSocket {
-		return false
-	}
-	host, _, err := net.SplitHostPort(e.GetNbdAddress())
-	return err == nil && isOwnAddress(host)
-}
-
-func isOwnAddress(host string) bool {
-	if daemon.IsLoopback(host) {
-		return true
-	}
-	if name, err := os.Hostname(); err == nil && name == host {
-		return true
-	}
-	own, err := process.HasAddress(net.ParseIP(host))
-	return err == nil && own
 }

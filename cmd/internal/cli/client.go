@@ -1,10 +1,18 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
+	"strings"
+	"sync"
+	"time"
 
+	"google.golang.org/grpc"
+
+	"github.com/gabion-storage/gabion/cmd/internal/credentials"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -15,7 +23,55 @@ const defaultServer = "127.0.0.1:7400"
 
 // withClient runs f with a client of the metadata service, within --timeout.
 func (a *app) withClient(ctx context.Context, f func(ctx context.Context, c *client.Client) error) error {
-	return process.WithClient(ctx, a.servers, a.timeout, f)
+	return a.withClientFor(ctx, a.timeout, f)
+}
+
+// withClientFor is withClient with another time limit; 0 is none.
+func (a *app) withClientFor(ctx context.Context, limit time.Duration, f func(ctx context.Context, c *client.Client) error) error {
+	return process.WithClient(ctx, a.servers, limit, a.findCredentials, func(ctx context.Context, c *client.Client) error {
+		defer a.keepRenewed(ctx, c, limit)()
+		return f(ctx, c)
+	})
+}
+
+// findCredentials reads a user's file only once, since it may be a pipe.
+func (a *app) findCredentials(ctx context.Context) ([]grpc.DialOption, error) {
+	if a.identity == nil || a.identity.CAs() == nil {
+		source, err := credentials.Find(ctx, a.credentials, strings.Split(a.servers, ","))
+		if err != nil {
+			return nil, err
+		}
+		a.identity = source
+	}
+	return a.identity.CommandOptions(ctx)
+}
+
+// renewalLimit bounds the renewal before a command, which must also work without a Raft leader.
+const renewalLimit = 2 * time.Second
+
+// keepRenewed renews a credentials file now, and then in the background until stop is called. It
+// reports only local failures; the command itself meets and reports the others.
+func (a *app) keepRenewed(ctx context.Context, c *client.Client, limit time.Duration) (stop func()) {
+	if a.identity.Path() == "" {
+		return func() {}
+	}
+	first, cancel := context.WithTimeout(ctx, min(renewalLimit, cmp.Or(limit/4, renewalLimit)))
+	defer cancel()
+	if err := a.identity.Renew(first, c); isUnstored(err) {
+		a.notice(err.Error())
+	}
+	ctx, end := context.WithCancel(ctx)
+	var background sync.WaitGroup
+	background.Go(func() {
+		process.Sleep(ctx, a.identity.Interval())
+		a.identity.Run(ctx, c, slog.New(slog.DiscardHandler))
+	})
+	return func() { end(); background.Wait() }
+}
+
+// isUnstored reports whether a renewal failed only because its result cannot be stored.
+func isUnstored(err error) bool {
+	return errors.Is(err, block.ErrReadOnly) || errors.Is(err, block.ErrIO)
 }
 
 // errorMessage returns the text to print for err.

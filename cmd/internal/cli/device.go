@@ -25,6 +25,7 @@ type deviceView struct {
 // attachDevice attaches a volume to this machine and creates its device. If creating the device
 // fails, the attachment is kept, because a concurrent call may be using it.
 func (a *app) attachDevice(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse, d *plugin.Devices, readOnly bool) error {
+	d.TLS = a.identity.NBD()
 	if err := d.Claim(c); err != nil {
 		return err
 	}

@@ -33,7 +33,7 @@ func (a *app) awaitDrain(ctx context.Context, cmd *cobra.Command, disks []*metap
 		limit = a.timeout
 	}
 	w := drainWatch{disks: disks, display: drainDisplay{out: a.err, terminal: process.IsTerminal(a.err)}}
-	err := process.WithClient(ctx, a.servers, limit, func(ctx context.Context, c *client.Client) error { return w.run(ctx, c) })
+	err := a.withClientFor(ctx, limit, func(ctx context.Context, c *client.Client) error { return w.run(ctx, c) })
 	return w.disks, err
 }
 

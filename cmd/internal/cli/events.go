@@ -83,6 +83,9 @@ func (a *app) eventPrinter(diskName func(string) string) func(*metapb.Event) err
 		if shortID := fmt.Sprintf("%.8s", v.DiskID); !strings.Contains(v.Message, shortID) {
 			v.Message += "; disk " + diskName(v.DiskID)
 		}
+		if v.Actor != "" {
+			v.Message += " (by " + process.Quote(v.Actor) + ")"
+		}
 		return row(v.Message, strconv.FormatUint(v.Index, 10), v.Time.Local().Format(time.DateTime), v.Type, volume, v.Node)
 	}
 }

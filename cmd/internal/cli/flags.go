@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -127,6 +128,35 @@ func (f outageFlag) Set(s string) error {
 	}
 	*f.limit = d
 	return nil
+}
+
+const day = 24 * time.Hour
+
+// lifetimeFlag is a positive duration, which may also be a number of days.
+type lifetimeFlag struct{ lifetime *time.Duration }
+
+func (f lifetimeFlag) Type() string { return "DURATION" }
+
+func (f lifetimeFlag) String() string {
+	return choose(*f.lifetime == 0, "", formatLifetime(*f.lifetime))
+}
+
+func (f lifetimeFlag) Set(s string) error {
+	d, err := time.ParseDuration(s)
+	if number, ok := strings.CutSuffix(s, "d"); ok {
+		var days uint64
+		days, err = strconv.ParseUint(number, 10, 16)
+		d = time.Duration(days) * day
+	}
+	if err != nil || d <= 0 {
+		return errors.New("must be a positive duration with a unit, such as 30m, 12h or 90d")
+	}
+	*f.lifetime = d
+	return nil
+}
+
+func formatLifetime(d time.Duration) string {
+	return choose(d%day == 0, fmt.Sprintf("%dd", d/day), d.String())
 }
 
 func addProcessFlags(f *pflag.FlagSet, c *process.Options) {

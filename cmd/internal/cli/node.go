@@ -146,9 +146,17 @@ with a different data directory can reuse the name.`,
 				if _, err := c.RemoveNode(ctx, &metapb.RemoveNodeRequest{Name: args[0]}); err != nil {
 					return err
 				}
+				a.adviseRotation(ctx, c)
 				return a.print(viewNode(n), func(t *table) { t.line("node " + args[0] + " is removed") })
 			})
 		}),
+	}
+}
+
+// adviseRotation follows the removal of a server, if the cluster has a CA.
+func (a *app) adviseRotation(ctx context.Context, c metapb.MetadataClient) {
+	if s, err := c.GetStatus(ctx, &metapb.GetStatusRequest{}); err == nil && s.GetTlsMode() != metapb.TLSMode_TLS_OFF {
+		a.notice("the removed machine still holds the CA key. It cannot connect with TLS, but it could pose as a server to clients until you run `gabion tls rotate-ca`")
 	}
 }
 

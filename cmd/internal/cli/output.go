@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"text/tabwriter"
 	"time"
@@ -20,6 +21,14 @@ func (a *app) print(v any, fill func(*table)) error {
 	t := table{tabwriter.NewWriter(a.out, 0, 8, 2, ' ', 0)}
 	fill(&t)
 	return t.w.Flush()
+}
+
+// notice prints a remark on standard error, at most once.
+func (a *app) notice(text string) {
+	if !slices.Contains(a.noticed, text) {
+		a.noticed = append(a.noticed, text)
+		fmt.Fprintln(a.err, "gabion:", text)
+	}
 }
 
 func writeJSON(w io.Writer, v any, indent string) error {
@@ -49,6 +58,9 @@ func unixTime(ns int64) time.Time {
 	}
 	return time.Unix(0, ns).UTC()
 }
+
+// localTime formats a time for a table. The zero time is empty.
+func localTime(t time.Time) string { return choose(t.IsZero(), "", t.Local().Format(time.DateTime)) }
 
 // age returns the time since t in a single unit, such as 5m or 3d.
 func age(t time.Time) string {

@@ -105,6 +105,7 @@ type (
 		Node       string    `json:"node,omitempty"`
 		DiskID     string    `json:"disk_id,omitempty"`
 		Message    string    `json:"message"`
+		Actor      string    `json:"actor,omitempty"` // ROLE:NAME of the caller, if recorded
 	}
 	conditionView struct {
 		Severity string `json:"severity"`
@@ -209,7 +210,7 @@ func viewCondition(c *metapb.Condition) conditionView {
 func viewEvent(e *metapb.Event) eventView {
 	return eventView{
 		Index: e.GetIndex(), Ordinal: e.GetOrdinal(), Time: unixTime(e.GetTime()), Type: e.GetType(),
-		VolumeID: e.GetVolumeId(), VolumeName: e.GetVolumeName(), Node: e.GetNode(), DiskID: e.GetDiskId(), Message: e.GetMessage(),
+		VolumeID: e.GetVolumeId(), VolumeName: e.GetVolumeName(), Node: e.GetNode(), DiskID: e.GetDiskId(), Message: e.GetMessage(), Actor: e.GetActor(),
 	}
 }
 

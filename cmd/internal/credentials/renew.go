@@ -25,6 +25,7 @@ const (
 // ErrPermission: the credentials have expired or were refused. ErrReadOnly: they are due, but
 // cannot be replaced.
 func (s *Source) Renew(ctx context.Context, api metapb.MetadataClient) error {
+	s.borrow(ctx)
 	c, err := s.Current()
 	if c == nil {
 		return err
@@ -41,10 +42,10 @@ func (s *Source) Renew(ctx context.Context, api metapb.MetadataClient) error {
 	if err != nil {
 		return err
 	}
-	if len(r.GetCertificate()) == 0 {
-		return s.updateCAs(c, r.GetTrust())
+	if len(r.GetCertificate()) == 0 { // a finished rotation changes only the CAs
+		return s.accept(c.Key, &metapb.IssuedCertificate{Certificate: c.Leaf().Raw, Trust: r.GetTrust()}, c.CAs)
 	}
-	if err := s.accept(c.Key, r); err != nil {
+	if err := s.accept(c.Key, r, c.CAs); err != nil {
 		return err
 	}
 	_, err = s.ask(ctx, api, r.GetCertificate())
@@ -58,15 +59,6 @@ func (s *Source) ask(ctx context.Context, api metapb.MetadataClient, stored []by
 		s.setPlainNBD(r.GetTrust().GetPlainNbd())
 	}
 	return r, err
-}
-
-// updateCAs stops trusting the previous CA once a rotation has finished.
-func (s *Source) updateCAs(c *pki.Credentials, trust *metapb.Trust) error {
-	next, err := pki.NewCredentials(c.Key, c.Leaf().Raw, trust)
-	if err != nil || same(c, next) {
-		return err
-	}
-	return s.store(next)
 }
 
 // Renewable reports whether the cluster renews these credentials. A server signs its own

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/internal/pki"
+	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
 )
@@ -18,11 +19,11 @@ import (
 // Source is a client's live credentials, and the socket.DialPolicy of its metadata connections. It
 // is safe for concurrent use.
 type Source struct {
-	path          string // "": not stored by this process
-	load          func() (*pki.Credentials, error)
-	plainIfAbsent bool
+	path    string   // "": not stored by this process
+	servers []string // if set, connections are plain until a local one of them has credentials
 
-	storage sync.Mutex // held while reading or writing, so that a reload cannot undo a renewal
+	storage  sync.Mutex // spans file access, so that a reload cannot undo a renewal
+	borrowed string     // the file of that local server, which renews it
 
 	mu       sync.Mutex
 	current  *pki.Credentials // never becomes nil again
@@ -33,21 +34,13 @@ type Source struct {
 // At returns the source of a file or directory that need not exist yet. It allows no connection
 // until it has credentials. With an empty path it keeps them only in memory.
 func At(path string) *Source {
-	s := &Source{path: path, changed: make(chan struct{})}
-	s.load = s.read
-	return s
+	return &Source{path: path, changed: make(chan struct{})}
 }
 
 // Open is At for credentials that must exist. They may have expired.
 func Open(path string) (*Source, error) {
 	s := At(path)
 	return s, s.reload()
-}
-
-// Follow returns the source of credentials that another process maintains, such as the local
-// server. Connections are plain until load first returns credentials.
-func Follow(load func() (*pki.Credentials, error)) *Source {
-	return &Source{load: load, plainIfAbsent: true, changed: make(chan struct{})}
 }
 
 // Path returns where the source stores its credentials, or "".
@@ -59,7 +52,7 @@ func (s *Source) Current() (*pki.Credentials, error) {
 	err := s.reload()
 	c := s.held()
 	switch {
-	case c == nil && err == nil && !s.plainIfAbsent:
+	case c == nil && err == nil && len(s.servers) == 0:
 		return nil, fmt.Errorf("%w: this client has no credentials yet", block.ErrUnavailable)
 	case c == nil:
 		return nil, err
@@ -67,6 +60,14 @@ func (s *Source) Current() (*pki.Credentials, error) {
 		return nil, fmt.Errorf("%w: %s expired at %s: %s", block.ErrPermission, s.describe(c), c.Leaf().NotAfter.Format(time.RFC3339), replacement(c))
 	}
 	return c, nil
+}
+
+// CAs returns the CAs that the source trusts.
+func (s *Source) CAs() []*x509.Certificate {
+	if c := s.held(); c != nil {
+		return c.CAs
+	}
+	return nil
 }
 
 // ClientTLS implements socket.DialPolicy.
@@ -85,17 +86,23 @@ func (s *Source) Changed() <-chan struct{} {
 	return s.changed
 }
 
-// NBD returns the policy of NBD connections. A source with credentials uses TLS, unless the cluster
-// allowed plain NBD in its latest answer to Renew, Enroll or Issue.
+// PlainNBD reports whether the cluster allowed plain NBD in its latest answer to Renew, Enroll or
+// Issue. These answers arrive over TLS.
+func (s *Source) PlainNBD() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.plainNBD
+}
+
+// NBD returns the policy of NBD connections: that of the source, unless PlainNBD is true.
 func (s *Source) NBD() socket.DialPolicy { return nbdPolicy{s} }
 
 type nbdPolicy struct{ *Source }
 
+var _ kernel.PlainNBDPolicy = nbdPolicy{}
+
 func (p nbdPolicy) ClientTLS() (*tls.Config, error) {
-	p.mu.Lock()
-	plain := p.plainNBD
-	p.mu.Unlock()
-	if plain {
+	if p.PlainNBD() {
 		return nil, nil
 	}
 	return p.Source.ClientTLS()
@@ -104,7 +111,7 @@ func (p nbdPolicy) ClientTLS() (*tls.Config, error) {
 func (s *Source) reload() error {
 	s.storage.Lock()
 	defer s.storage.Unlock()
-	c, err := s.load()
+	c, err := s.read()
 	if c != nil {
 		s.hold(c)
 	}

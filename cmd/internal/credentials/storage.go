@@ -1,6 +1,7 @@
 package credentials
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -14,10 +15,11 @@ import (
 
 // read returns the stored credentials, or nil if there is nothing to read.
 func (s *Source) read() (*pki.Credentials, error) {
-	if s.path == "" || isStream(s.path) && s.held() != nil {
+	path := cmp.Or(s.path, s.borrowed)
+	if path == "" || isStream(path) && s.held() != nil {
 		return nil, nil
 	}
-	return pki.Load(s.path)
+	return pki.Load(path)
 }
 
 // isStream reports whether a path can be read only once, such as a pipe from a secret store.

@@ -12,6 +12,8 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	nbd "github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/client"
@@ -96,7 +98,7 @@ func Run(ctx context.Context, config Config) (err error) {
 }
 
 func (t *tour) withClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
-	return process.WithClient(ctx, t.servers, t.timeout, f)
+	return process.WithClient(ctx, t.servers, t.timeout, func(context.Context) ([]grpc.DialOption, error) { return nil, nil }, f)
 }
 
 type tourStep struct {

@@ -3,36 +3,27 @@ package process
 import (
 	"cmp"
 	"context"
-	"encoding/base64"
 	"errors"
 	"fmt"
 	"net"
-	"net/url"
 	"slices"
 	"strings"
 	"sync"
 	"time"
+
+	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// ExportPath returns the path of an attachment's NBD URIs. It contains the secret token.
-func ExportPath(r *metapb.AttachResponse) string {
-	return "/" + r.GetVolume().GetId() + "/" + base64.RawURLEncoding.EncodeToString(r.GetAttachment().GetToken())
-}
-
-// SocketURI returns the NBD URI of an attachment on the UNIX socket of a server.
-func SocketURI(r *metapb.AttachResponse, e *metapb.Endpoint) string {
-	return "nbd+unix://" + ExportPath(r) + "?" + url.Values{"socket": {e.GetNbdSocket()}}.Encode()
-}
-
 // connectTimeout is how long a starting server may take to listen.
 const connectTimeout = 2 * time.Second
 
 // WithClient runs f with a client of the comma-separated metadata servers. A timeout of 0 is none.
-func WithClient(ctx context.Context, servers string, timeout time.Duration, f func(context.Context, *client.Client) error) error {
+// It calls secure only once a server listens, because a starting server may supply the credentials.
+func WithClient(ctx context.Context, servers string, timeout time.Duration, secure func(context.Context) ([]grpc.DialOption, error), f func(context.Context, *client.Client) error) error {
 	if timeout > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, timeout)
@@ -42,14 +33,18 @@ func WithClient(ctx context.Context, servers string, timeout time.Duration, f fu
 		return err
 	}
 	addresses := strings.Split(servers, ",")
-	c, err := client.Dial(addresses)
+	if err := awaitListener(ctx, addresses, new(net.Dialer).DialContext); err != nil {
+		return err
+	}
+	options, err := secure(ctx)
+	if err != nil {
+		return err
+	}
+	c, err := client.Dial(addresses, options...)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
-	if err := awaitListener(ctx, addresses, new(net.Dialer).DialContext); err != nil {
-		return err
-	}
 	return f(ctx, c)
 }
 

@@ -1,0 +1,127 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/credentials"
+	"github.com/gabion-storage/gabion/cmd/internal/pki"
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func (a *app) credentialsRenewCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "renew [PATH]", Short: "Renew credentials if they are due", Args: cobra.MaximumNArgs(1),
+		Long: `Renew a credentials file or directory if half of its lifetime has passed or the
+CA has changed. It needs no other credentials. Without PATH, renew the file that
+commands use, and the directories that "gabion attach" created by default.
+
+Every command renews the file that it uses. Run this one daily for credentials
+that are rarely used, or used only by qemu or libnbd. Expired credentials cannot
+be renewed.`,
+		RunE: a.action(func(ctx context.Context, paths []string) (err error) {
+			if len(paths) == 0 {
+				if paths, err = a.ownPaths(ctx); err != nil {
+					return err
+				}
+			}
+			return a.renewAll(ctx, paths)
+		}),
+	}
+}
+
+// ownPaths returns where this user's credentials for the cluster are stored.
+func (a *app) ownPaths(ctx context.Context) (paths []string, err error) {
+	err = process.WithClient(ctx, a.servers, a.timeout, a.findCredentials, func(ctx context.Context, c *client.Client) error {
+		if a.identity.Path() != "" {
+			paths = append(paths, a.identity.Path())
+		}
+		paths = append(paths, attachDirs(ctx, c)...)
+		return ctx.Err()
+	})
+	if err == nil && len(paths) == 0 {
+		err = fmt.Errorf("%w: this user has no credentials file, and servers renew their own certificates: name a PATH", block.ErrNotFound)
+	}
+	return paths, err
+}
+
+// attachDirs returns the directories that attach created for this user and cluster. A user who
+// cannot find or read their parent has none.
+func attachDirs(ctx context.Context, c metapb.MetadataClient) (paths []string) {
+	root, err := nbdRoot(ctx, c)
+	if err != nil {
+		return nil
+	}
+	entries, _ := os.ReadDir(root)
+	for _, e := range entries {
+		if path := filepath.Join(root, e.Name()); holds(path, pki.NBDLayout) {
+			paths = append(paths, path)
+		}
+	}
+	return paths
+}
+
+// renewOwn renews the command's credentials and the attachDirs. It returns a failure that may pass,
+// and prints the others.
+func (a *app) renewOwn(ctx context.Context, c metapb.MetadataClient) error {
+	errs := []error{a.identity.Renew(ctx, c)}
+	for _, dir := range attachDirs(ctx, c) {
+		_, err := a.renewAt(ctx, dir)
+		errs = append(errs, err)
+	}
+	for _, err := range errs {
+		if process.Transient(err) {
+			return err
+		} else if err != nil {
+			a.notice(err.Error())
+		}
+	}
+	return nil
+}
+
+// renewAll continues after a failure, and prints the credentials that are in order.
+func (a *app) renewAll(ctx context.Context, paths []string) error {
+	views := []storedView{}
+	var failed error
+	for _, path := range paths {
+		view, err := a.renewAt(ctx, path)
+		if failed = errors.Join(failed, err); err == nil {
+			views = append(views, view)
+		}
+	}
+	return errors.Join(failed, a.print(views, func(t *table) {
+		for _, v := range views {
+			t.line(v.sentence(choose(v.Renewed, "renewed", choose(v.External, "not renewed by the cluster", "not due"))))
+		}
+	}))
+}
+
+// renewAt renews the credentials at a path, over a connection of their own.
+func (a *app) renewAt(ctx context.Context, path string) (storedView, error) {
+	source := credentials.At(filepath.Clean(path))
+	before, err := source.Current()
+	if err != nil {
+		return storedView{}, err
+	}
+	err = process.WithClient(ctx, a.servers, a.timeout, source.CommandOptions, func(ctx context.Context, c *client.Client) error {
+		return source.Renew(ctx, c)
+	})
+	if err != nil {
+		return storedView{}, fmt.Errorf("credentials %s: %w", path, err)
+	}
+	after, err := source.Current()
+	if err != nil {
+		return storedView{}, err
+	}
+	view := viewStored(after, path)
+	view.Renewed, view.External = !after.Leaf().Equal(before.Leaf()), !credentials.Renewable(after)
+	return view, nil
+}

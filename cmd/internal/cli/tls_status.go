@@ -1,0 +1,149 @@
+package cli
+
+import (
+	"context"
+	"crypto/x509"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/pki"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+type (
+	tlsView struct {
+		Mode       string          `json:"mode"`
+		PlainNBD   bool            `json:"plain_nbd"`
+		Lifetime   int64           `json:"certificate_lifetime_seconds,omitempty"`
+		CA         string          `json:"ca,omitempty"` // the SHA-256 of its public key
+		Rotation   *rotationView   `json:"rotation,omitempty"`
+		JoinTokens int64           `json:"join_tokens"` // not expired
+		Servers    []serverTLSView `json:"servers"`
+
+		trust *metapb.Trust
+	}
+	// rotationView is a CA rotation that is in progress.
+	rotationView struct {
+		PreviousCA string    `json:"previous_ca"`
+		StartedAt  time.Time `json:"started_at"`
+		Outdated   []string  `json:"outdated,omitempty"` // the clients that must renew
+	}
+	serverTLSView struct {
+		Node      string      `json:"node"`
+		Current   bool        `json:"current"` // it uses the latest settings
+		ExpiresAt time.Time   `json:"expires_at,omitzero"`
+		Plain     []plainView `json:"plain_connections"`
+		Problem   string      `json:"problem,omitempty"` // why it did not answer
+	}
+	plainView struct {
+		Port  string   `json:"port"`
+		Count int64    `json:"count"`
+		Hosts []string `json:"hosts,omitempty"` // a few of them
+	}
+)
+
+func (a *app) tlsStatusCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "status", Short: "Show the TLS settings, and each server's certificate and plain connections", Args: cobra.NoArgs,
+		RunE: a.action(func(ctx context.Context, _ []string) error {
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				r, err := c.GetTLS(ctx, &metapb.GetTLSRequest{})
+				if err != nil {
+					return err
+				}
+				v := viewTLS(r)
+				return a.print(v, func(t *table) { showTLS(t, v) })
+			})
+		}),
+	}
+}
+
+func viewTLS(r *metapb.GetTLSResponse) tlsView {
+	s := r.GetSecurity()
+	v := tlsView{
+		Mode: s.GetTrust().GetMode().Text(), PlainNBD: s.GetTrust().GetPlainNbd(), CA: caFingerprint(s.GetTrust().GetCa()),
+		Lifetime: s.GetCertificateLifetime() / int64(time.Second), Rotation: viewRotation(s), trust: s.GetTrust(),
+	}
+	for _, token := range s.GetTokens() {
+		if time.Now().Before(unixTime(token.GetExpiresAt())) {
+			v.JoinTokens++
+		}
+	}
+	v.Servers = viewAll(func(n *metapb.ServerTLS) serverTLSView {
+		plain := slices.DeleteFunc(viewAll(viewPlain, n.GetPlain()), func(p plainView) bool { return p.Count == 0 })
+		return serverTLSView{n.GetNode(), n.GetProblem() == "" && n.GetVersion() >= s.GetVersion(), unixTime(n.GetExpiresAt()), plain, n.GetProblem()}
+	}, r.GetServers())
+	return v
+}
+
+func viewRotation(s *metapb.Security) *rotationView {
+	if len(s.GetTrust().GetPreviousCa()) == 0 {
+		return nil
+	}
+	var outdated []string
+	for _, c := range viewAll(viewCredential, s.GetCredentials()) {
+		if c.State == stateOutdated {
+			outdated = append(outdated, c.Identity)
+		}
+	}
+	slices.Sort(outdated)
+	return &rotationView{caFingerprint(s.GetTrust().GetPreviousCa()), unixTime(s.GetRotatedAt()), slices.Compact(outdated)}
+}
+
+func viewPlain(p *metapb.PlainConnections) plainView {
+	return plainView{strings.ToLower(p.GetPort().String()), p.GetCount(), p.GetHosts()}
+}
+
+func (p plainView) String() string {
+	return fmt.Sprintf("%d %s from %s", p.Count, p.Port, strings.Join(p.Hosts, ", "))
+}
+
+// caFingerprint returns "" if there is no CA.
+func caFingerprint(der []byte) string {
+	ca, err := x509.ParseCertificate(der)
+	if err != nil {
+		return ""
+	}
+	return fmt.Sprintf("%x", pki.Fingerprint(ca.RawSubjectPublicKeyInfo))
+}
+
+var modeMeanings = words[metapb.TLSMode]{
+	metapb.TLSMode_TLS_OFF:       ": connections are neither encrypted nor authenticated; `gabion tls enable` turns it on",
+	metapb.TLSMode_TLS_PREPARING: ": the servers are receiving the CA",
+	metapb.TLSMode_TLS_OPTIONAL:  ": plain clients still have access to all volumes; give them credentials, then run `gabion tls require`",
+}
+
+func showMode(t *table, v tlsView) { t.line("TLS is " + v.Mode + modeMeanings[v.trust.GetMode()]) }
+
+func showTLSSettings(t *table, v tlsView) {
+	t.row("plain NBD", choose(v.PlainNBD, "allowed", choose(v.trust.GetMode() == metapb.TLSMode_TLS_REQUIRED, "refused", "allowed until TLS is required")))
+	t.row("certificate lifetime", formatLifetime(time.Duration(v.Lifetime)*time.Second))
+}
+
+func showTLS(t *table, v tlsView) {
+	showMode(t, v)
+	if v.trust.GetMode() == metapb.TLSMode_TLS_OFF {
+		return
+	}
+	t.line("")
+	showTLSSettings(t, v)
+	t.row("join tokens", fmt.Sprint(v.JoinTokens))
+	t.row("CA", fmt.Sprintf("%.16s", v.CA))
+	if r := v.Rotation; r != nil {
+		t.row("rotation", fmt.Sprintf("started %s ago; %s", age(r.StartedAt), strings.Join(v.awaitedByRotation(), "; ")))
+	}
+	t.line("")
+	t.row("SERVER", "STATE", "EXPIRES", "PLAIN CONNECTIONS")
+	for _, s := range v.Servers {
+		if s.Problem != "" {
+			t.row(s.Node, "unreachable", "", "unknown: "+s.Problem)
+		} else {
+			t.row(s.Node, choose(s.Current, "current", "behind"), localTime(s.ExpiresAt), strings.Join(viewAll(plainView.String, s.Plain), "; "))
+		}
+	}
+}

@@ -1,0 +1,66 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/credentials"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+type tokenView struct {
+	Token     string    `json:"token"`
+	ExpiresAt time.Time `json:"expires_at"`
+}
+
+func (a *app) tokenCommand() *cobra.Command {
+	return group("token", "Create and revoke the tokens with which servers join", a.tokenCreateCommand(), a.tokenRevokeCommand())
+}
+
+func (a *app) tokenCreateCommand() *cobra.Command {
+	lifetime := time.Hour
+	cmd := &cobra.Command{
+		Use: "create", Short: "Print a token with which servers can join", Args: cobra.NoArgs,
+		Long: `Print a token with which any number of servers can join until it expires. Pass it
+to "gabion server" with --join-token-file or in GABION_JOIN_TOKEN.
+
+Keep it secret: a server has full access to the cluster.`,
+		Example: "  gabion token create | ssh n2 'umask 077; cat > /etc/gabion-token'",
+		RunE: a.action(func(ctx context.Context, _ []string) error {
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				token, expiry, err := credentials.CreateJoinToken(ctx, c, lifetime)
+				if err != nil {
+					return err
+				}
+				return a.print(tokenView{token.Reveal(), expiry}, func(t *table) { t.line(token.Reveal()) })
+			})
+		}),
+	}
+	cmd.Flags().Var(lifetimeFlag{&lifetime}, "valid-for", "how long servers can join with the token")
+	return cmd
+}
+
+func (a *app) tokenRevokeCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "revoke", Short: "Invalidate all join tokens",
+		Long: "Invalidate all join tokens. Servers that have joined are not affected.",
+		Args: func(_ *cobra.Command, args []string) error {
+			if len(args) > 0 { // cobra's error would repeat a token
+				return errors.New("this command takes no argument: it revokes all join tokens")
+			}
+			return nil
+		},
+		RunE: a.action(func(ctx context.Context, _ []string) error {
+			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+				if _, err := c.RevokeJoinTokens(ctx, &metapb.RevokeJoinTokensRequest{}); err != nil {
+					return err
+				}
+				return a.print(revocationView{Revoked: true}, func(t *table) { t.line("all join tokens are revoked") })
+			})
+		}),
+	}
+}
