@@ -51,6 +51,8 @@ func (d *draft) sourceOf(c *metapb.CreateVolume) (*volume, error) {
 // sameAsSource checks that a clone's size, policy and rack let it start on its source's disks.
 func sameAsSource(source *volume, c *metapb.CreateVolume) error {
 	switch size := cmp.Or(c.Size, source.WantedSize); {
+	case c.Policy.GetEncrypted() != source.Policy.GetEncrypted():
+		return fmt.Errorf("%w: a clone keeps the encryption of its source, volume %q: request encrypted %t", block.ErrInvalid, source.Name, source.Policy.GetEncrypted())
 	case size < source.WantedSize:
 		return fmt.Errorf("%w: %d bytes were requested, but source volume %q has %d: request at least that size", block.ErrInvalid, size, source.Name, source.WantedSize)
 	case c.Snapshot && size != source.WantedSize:

@@ -1063,11 +1063,12 @@ type AttachRequest struct {
 	// The consumer promises to record any formatting with SetFormat, and to report DONE before other
 	// writers use the volume. Without this promise a writable attachment may store anything, so
 	// unfinished formatting counts as done.
-	RecordsFormat bool `protobuf:"varint,4,opt,name=records_format,json=recordsFormat,proto3" json:"records_format,omitempty"`
-	Alone         bool `protobuf:"varint,5,opt,name=alone,proto3" json:"alone,omitempty"`   // exclusive, even against other readers
-	Device        bool `protobuf:"varint,6,opt,name=device,proto3" json:"device,omitempty"` // a kernel device will use it; implied by records_format
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	RecordsFormat   bool `protobuf:"varint,4,opt,name=records_format,json=recordsFormat,proto3" json:"records_format,omitempty"`
+	Alone           bool `protobuf:"varint,5,opt,name=alone,proto3" json:"alone,omitempty"`                                            // exclusive, even against other readers
+	Device          bool `protobuf:"varint,6,opt,name=device,proto3" json:"device,omitempty"`                                          // a kernel device will use it; implied by records_format
+	KnowsEncryption bool `protobuf:"varint,7,opt,name=knows_encryption,json=knowsEncryption,proto3" json:"knows_encryption,omitempty"` // the caller heeds Policy.encrypted; required for an encrypted volume
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *AttachRequest) Reset() {
@@ -1138,6 +1139,13 @@ func (x *AttachRequest) GetAlone() bool {
 func (x *AttachRequest) GetDevice() bool {
 	if x != nil {
 		return x.Device
+	}
+	return false
+}
+
+func (x *AttachRequest) GetKnowsEncryption() bool {
+	if x != nil {
+		return x.KnowsEncryption
 	}
 	return false
 }
@@ -1376,11 +1384,12 @@ func (*DetachResponse) Descriptor() ([]byte, []int) {
 }
 
 type GetAttachmentRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Volume        *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
-	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Volume          *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
+	Node            string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
+	KnowsEncryption bool                   `protobuf:"varint,3,opt,name=knows_encryption,json=knowsEncryption,proto3" json:"knows_encryption,omitempty"` // as in AttachRequest
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *GetAttachmentRequest) Reset() {
@@ -1425,6 +1434,13 @@ func (x *GetAttachmentRequest) GetNode() string {
 		return x.Node
 	}
 	return ""
+}
+
+func (x *GetAttachmentRequest) GetKnowsEncryption() bool {
+	if x != nil {
+		return x.KnowsEncryption
+	}
+	return false
 }
 
 type SetFormatRequest struct {
@@ -4297,14 +4313,15 @@ const file_metadata_proto_rawDesc = "" +
 	"\x12DeclareLostRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x14\n" +
-	"\x05disks\x18\x03 \x03(\tR\x05disks\"\xc3\x01\n" +
+	"\x05disks\x18\x03 \x03(\tR\x05disks\"\xee\x01\n" +
 	"\rAttachRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x1b\n" +
 	"\tread_only\x18\x03 \x01(\bR\breadOnly\x12%\n" +
 	"\x0erecords_format\x18\x04 \x01(\bR\rrecordsFormat\x12\x14\n" +
 	"\x05alone\x18\x05 \x01(\bR\x05alone\x12\x16\n" +
-	"\x06device\x18\x06 \x01(\bR\x06device\"\xc4\x01\n" +
+	"\x06device\x18\x06 \x01(\bR\x06device\x12)\n" +
+	"\x10knows_encryption\x18\a \x01(\bR\x0fknowsEncryption\"\xc4\x01\n" +
 	"\x0eAttachResponse\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x125\n" +
 	"\n" +
@@ -4324,10 +4341,11 @@ const file_metadata_proto_rawDesc = "" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12#\n" +
 	"\rattachment_id\x18\x03 \x01(\tR\fattachmentId\"\x10\n" +
-	"\x0eDetachResponse\"X\n" +
+	"\x0eDetachResponse\"\x83\x01\n" +
 	"\x14GetAttachmentRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x12\n" +
-	"\x04node\x18\x02 \x01(\tR\x04node\"\x97\x01\n" +
+	"\x04node\x18\x02 \x01(\tR\x04node\x12)\n" +
+	"\x10knows_encryption\x18\x03 \x01(\bR\x0fknowsEncryption\"\x97\x01\n" +
 	"\x10SetFormatRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12#\n" +
 	"\rattachment_id\x18\x02 \x01(\tR\fattachmentId\x120\n" +

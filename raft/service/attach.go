@@ -32,6 +32,9 @@ func (s *Service) Attach(ctx context.Context, in *metapb.AttachRequest) (*metapb
 	if err != nil {
 		return nil, err
 	}
+	if err := checkKnowsEncryption(vol, in.GetKnowsEncryption()); err != nil {
+		return nil, err
+	}
 	a := &metapb.Attachment{
 		Id: block.NewUUID().String(), VolumeId: id.String(), Node: in.GetNode(), ReadOnly: in.GetReadOnly(), Token: newToken(),
 		// Older servers do not know the flag, and the attach must still succeed.
@@ -87,7 +90,18 @@ func (s *Service) GetAttachment(ctx context.Context, in *metapb.GetAttachmentReq
 	if err != nil {
 		return nil, metapb.WithDetail(err, metapb.DetailCluster, cluster)
 	}
+	if err := checkKnowsEncryption(vol, in.GetKnowsEncryption()); err != nil {
+		return nil, err
+	}
 	return &metapb.AttachResponse{Volume: vol, Attachment: a, Endpoints: s.endpoints(ctx, v, id, ""), ClusterId: cluster}, nil
+}
+
+// checkKnowsEncryption keeps the token of an encrypted volume from clients of older releases.
+func checkKnowsEncryption(vol *metapb.Volume, knows bool) error {
+	if vol.GetPolicy().GetEncrypted() && !knows {
+		return fmt.Errorf("%w: volume %q is encrypted, and this client would write plaintext to it: upgrade the client or CSI plugin", block.ErrPrecondition, vol.GetName())
+	}
+	return nil
 }
 
 func attachment(v *metadata.View, in *metapb.GetAttachmentRequest) (*metapb.Volume, block.VolumeID, *metapb.Attachment, error) {
