@@ -92,7 +92,7 @@ func (s *Service) RemoveDisk(ctx context.Context, in *metapb.RemoveDiskRequest) 
 func (s *Service) awaitRelease(ctx context.Context, n *metapb.Node, disk string) error {
 	probe, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	if running := n != nil && ask(probe, n) == nil; !running {
+	if running := n != nil && s.ask(probe, n) == nil; !running {
 		return nil
 	}
 	_, err := s.askToChangeDisk(ctx, n, &metapb.ChangeDiskRequest{Change: &metapb.ChangeDiskRequest_RemoveDisk{RemoveDisk: disk}})

@@ -46,13 +46,21 @@ func (f fleet) Progress(ctx context.Context, name string) (consensus.Progress, e
 
 // GetProgress implements the API.
 func (s *Service) GetProgress(_ context.Context, in *metapb.GetProgressRequest) (*metapb.GetProgressResponse, error) {
-	if in.GetNode() != s.consensus.Name() {
-		return nil, fmt.Errorf("%w: this is the server of node %q, not of %.300q", block.ErrNotFound, s.consensus.Name(), in.GetNode())
+	if err := s.checkOwnName(in.GetNode()); err != nil {
+		return nil, err
 	}
 	p := s.consensus.Progress()
 	return &metapb.GetProgressResponse{
 		LastContact: int64(p.LastContact), LastTerm: p.LastTerm, LastIndex: p.LastIndex, Process: s.config.Process,
 	}, nil
+}
+
+// checkOwnName refuses a call that was meant for another node's server.
+func (s *Service) checkOwnName(node string) error {
+	if node != s.consensus.Name() {
+		return fmt.Errorf("%w: this is the server of node %q, not of %.300q", block.ErrNotFound, s.consensus.Name(), node)
+	}
+	return nil
 }
 
 // Locate implements the API.
@@ -154,5 +162,6 @@ func (s *Service) RemoveNode(ctx context.Context, in *metapb.RemoveNodeRequest) 
 		return nil, err
 	}
 	s.nodes.forget(in.GetName())
+	s.awaitAdoption(ctx, s.machine.View())
 	return &metapb.RemoveNodeResponse{}, nil
 }

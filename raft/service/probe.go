@@ -5,9 +5,8 @@ import (
 	"fmt"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -41,7 +40,7 @@ func (s *Service) answersSince(ctx context.Context, v *metadata.View, node strin
 		ctx, cancel := context.WithTimeout(s.life, probeTimeout)
 		defer cancel()
 		began, halfway := s.config.Clock(), time.Now().Add(probeTimeout/2)
-		err := ask(ctx, s.machine.View().Node(node))
+		err := s.ask(ctx, s.machine.View().Node(node))
 		switch {
 		case err == nil:
 			s.nodes.heard(s.machine.View(), node, nil)
@@ -59,8 +58,8 @@ func (s *Service) answersSince(ctx context.Context, v *metadata.View, node strin
 }
 
 // ask returns nil if the registered server of a node answers.
-func ask(ctx context.Context, n *metapb.Node) error {
-	process, err := processAt(ctx, n)
+func (s *Service) ask(ctx context.Context, n *metapb.Node) error {
+	process, err := s.processAt(ctx, n)
 	if err == nil && process != "" && process != n.GetProcess() {
 		err = fmt.Errorf("%w: its server has restarted and is not registered yet", block.ErrUnavailable)
 	}
@@ -69,8 +68,8 @@ func ask(ctx context.Context, n *metapb.Node) error {
 
 // processAt returns the id of the process at a node's registered address; older servers return "".
 // It uses a new connection, because an existing one may be backing off after earlier failures.
-func processAt(ctx context.Context, n *metapb.Node) (string, error) {
-	conn, err := grpc.NewClient("passthrough:///"+n.GetMetadataAddress(), client.DialOptions()...)
+func (s *Service) processAt(ctx context.Context, n *metapb.Node) (string, error) {
+	conn, err := channel.New(n.GetMetadataAddress(), s.forward.policy, client.DialOptions()...)
 	if err != nil {
 		return "", fmt.Errorf("%w: server %q: %w", block.ErrUnavailable, n.GetMetadataAddress(), err)
 	}
@@ -88,7 +87,7 @@ func (s *Service) checkClone(ctx context.Context, n *metapb.Node, process string
 	}
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	if runs, err := processAt(ctx, n); err != nil || runs == "" || runs != n.GetProcess() {
+	if runs, err := s.processAt(ctx, n); err != nil || runs == "" || runs != n.GetProcess() {
 		return nil
 	}
 	return fmt.Errorf("%w: another server of node %q runs at %s: if this machine is a clone of that one, give this server another name, an empty --data and empty disks",

@@ -33,20 +33,10 @@ type caretaker struct {
 // care runs a caretaker while this server leads.
 func (s *Service) care() {
 	c := &caretaker{Service: s}
-	tick := time.NewTicker(careEvery)
-	defer tick.Stop()
-	for {
-		select {
-		case <-tick.C:
-		case <-s.life.Done():
-			return
-		}
-		if state, _ := s.consensus.Leadership(); state.Leads {
-			s.beginTerm()
-			c.round(state.Term)
-			s.growth.refresh(s.machine.View(), s.nodes.usage.of)
-		}
-	}
+	s.whileLeading(careEvery, func(term uint64) {
+		c.round(term)
+		s.growth.refresh(s.machine.View(), s.nodes.usage.of)
+	})
 }
 
 func (c *caretaker) round(term uint64) {

@@ -71,7 +71,7 @@ func (s *Service) stays(ctx context.Context, n *metapb.Node) bool {
 	}
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	err := ask(ctx, n)
+	err := s.ask(ctx, n)
 	return err == nil || !isNotFound(err) && s.nodes.lately(n.GetName())
 }
 

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/semaphore"
 	"golang.org/x/sync/singleflight"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -78,7 +79,8 @@ type Service struct {
 	attaches  *underway
 	asked     asked
 	serving   serving
-	questions singleflight.Group // probes in flight, by node
+	questions singleflight.Group  // probes in flight, by node
+	reviews   *semaphore.Weighted // Kubernetes token reviews in flight
 
 	life context.Context // for work that outlives its caller; ends with Stop
 	stop func()
@@ -96,7 +98,7 @@ func New(c Config) *Service {
 	s := &Service{
 		config: c, log: c.Log.With("component", "metadata"), consensus: c.Consensus, machine: c.Machine,
 		nodes: newNodes(c.DownAfter, c.Clock), events: newLimiter(), forward: newForwarder(c.Authenticator), attaches: newUnderway(),
-		movement: newMovement(c.Clock),
+		movement: newMovement(c.Clock), reviews: semaphore.NewWeighted(maxReviews),
 	}
 	s.server = s.newServer()
 	metapb.RegisterMetadataServer(s.server, s)
@@ -105,6 +107,7 @@ func New(c Config) *Service {
 	s.wait.Go(s.balancePrimaries)
 	s.wait.Go(s.care)
 	s.wait.Go(s.planLoop)
+	s.wait.Go(s.maintainSecurity)
 	s.wait.Go(func() { s.consensus.Pilot(s.life, fleet{s}) })
 	return s
 }
@@ -176,9 +179,26 @@ func (s *Service) initialise() error {
 	}
 	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{
 		ClusterId: s.consensus.Cluster().String(), ExtentSize: s.config.ExtentSize,
-		DefaultReplicas: s.config.DefaultReplicas, Overcommit: s.config.Overcommit,
+		DefaultReplicas: s.config.DefaultReplicas, Overcommit: s.config.Overcommit, Security: s.storedSecurity(),
 	}}})
 	return err
+}
+
+// whileLeading calls round periodically whenever this server leads, until the service stops.
+func (s *Service) whileLeading(period time.Duration, round func(term uint64)) {
+	tick := time.NewTicker(period)
+	defer tick.Stop()
+	for {
+		select {
+		case <-tick.C:
+		case <-s.life.Done():
+			return
+		}
+		if state, _ := s.consensus.Leadership(); state.Leads {
+			s.beginTerm()
+			round(state.Term)
+		}
+	}
 }
 
 // beginTerm starts failure detection and planning for the current term. It is idempotent, so
@@ -222,6 +242,12 @@ func (s *Service) propose(ctx context.Context, c *metapb.Command) (metadata.Resu
 func (s *Service) commit(ctx context.Context, c *metapb.Command) (r metadata.Result, index uint64, err error) {
 	// Use the cluster's level, not this binary's: an older voter would halt at a newer command.
 	c.Level, c.Time = s.machine.View().Level(), s.config.Clock().UnixNano()
+	if c.GetInitCluster().GetSecurity() != nil { // no node has announced a level yet
+		c.Level = metadata.LevelSecurity
+	}
+	if c.Level >= metadata.LevelSecurity {
+		c.Actor = actorOf(ctx)
+	}
 	if err := metadata.Validate(c); err != nil {
 		return r, 0, fmt.Errorf("%w: %v", block.ErrUnsupported, err) // the client is newer; ErrFormat would blame stored data
 	}

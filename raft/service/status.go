@@ -30,12 +30,12 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 	}
 	leader, _ := s.consensus.Leader()
 	voters, _ := s.consensus.Members()
-	snapshots := int64(v.Snapshots())
+	snapshots, trust := int64(v.Snapshots()), s.newestTrust(v)
 	out := &metapb.GetStatusResponse{
 		ClusterId: s.consensus.Cluster().String(), ExtentSize: v.Cluster().GetExtentSize(),
 		Leader: leader, Term: s.consensus.Term(), AppliedIndex: v.Index(), Voters: voters,
 		Volumes: int64(v.VolumeCount()) - snapshots, Snapshots: snapshots, Attachments: int64(v.AttachmentCount()),
-		Provisioned: v.Provisioned(), FeatureLevel: v.CommonLevel(),
+		Provisioned: v.Provisioned(), FeatureLevel: v.CommonLevel(), TlsMode: trust.GetMode(), PlainNbd: trust.GetPlainNbd(),
 	}
 	equipped := nodesWithDisks(v)
 	for _, n := range s.nodes.all(v) {
@@ -62,7 +62,7 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 			"Check that a majority of the voters are running, can reach each other and can write to --data. Open volumes keep serving I/O meanwhile."))
 		out.Conditions = append(out.Conditions, diskConditions(disks)...)
 	case v.Cluster() != nil:
-		out.Conditions = slices.Concat(s.conditions(v, disks), sharedFileSystems(disks), cordonConditions(v))
+		out.Conditions = slices.Concat(s.conditions(v, disks), sharedFileSystems(disks), cordonConditions(v), s.tlsConditions(v))
 		var wrong *metapb.Condition
 		if out.Endurance, wrong = faultTolerance(s.electors(v)); wrong != nil {
 			out.Conditions = append(out.Conditions, wrong)
