@@ -13,6 +13,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+const handshakeRecord = 22 // the first byte that a TLS client sends
+
 var errTLSOff = errors.New("the peer asks for TLS, which is not enabled on this server")
 
 // Entry is an incoming connection in the care of a Guard.
@@ -45,7 +47,7 @@ func (e *Entry) Negotiate() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	if first != typeHandshake {
+	if first != handshakeRecord {
 		return e.conn, nil
 	}
 	secured, err := e.StartTLS()
@@ -56,7 +58,7 @@ func (e *Entry) Negotiate() (net.Conn, error) {
 }
 
 // StartTLS runs the server's side of a TLS handshake. The caller must hold no unprocessed input,
-// and must call Admit afterwards, even if the connection was admitted while it was plain.
+// and must call Admit afterwards, even if the connection was admitted before.
 func (e *Entry) StartTLS() (*TLSConn, error) {
 	var config *tls.Config
 	if e.guard != nil {
@@ -68,7 +70,7 @@ func (e *Entry) StartTLS() (*TLSConn, error) {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), e.guard.timeout)
 	defer cancel()
-	secured, err := handshake(ctx, e.conn, config, serverSide)
+	secured, err := handshake(ctx, e.conn, config, tls.Server)
 	if err != nil {
 		e.Refuse(err)
 		return nil, err

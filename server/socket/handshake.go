@@ -3,54 +3,28 @@ package socket
 import (
 	"context"
 	"crypto/tls"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"net"
-	"strings"
 	"syscall"
 )
 
-// side describes one end of a TLS connection. The labels are those of the NSS key log format.
-type side struct {
-	start                   func(net.Conn, *tls.Config) *tls.Conn
-	sendLabel, receiveLabel string
-}
-
-var (
-	clientSide = side{tls.Client, "CLIENT_TRAFFIC_SECRET_0", "SERVER_TRAFFIC_SECRET_0"}
-	serverSide = side{tls.Server, clientSide.receiveLabel, clientSide.sendLabel}
-)
-
-// handshake lets crypto/tls authenticate the peers and agree on keys. It reads nothing beyond the
-// handshake.
-func handshake(ctx context.Context, conn net.Conn, config *tls.Config, s side) (*TLSConn, error) {
+// handshake runs tls.Client or tls.Server, and reads nothing beyond the handshake.
+func handshake(ctx context.Context, conn net.Conn, config *tls.Config, side func(net.Conn, *tls.Config) *tls.Conn) (*TLSConn, error) {
 	raw, err := rawOf(conn)
 	if err != nil {
 		return nil, err
 	}
-	secrets := secretLog{}
+	config = config.Clone()
+	config.MinVersion, config.DynamicRecordSizingDisabled = tls.VersionTLS13, true
 	transport := &switchedConn{&handshakeConn{Conn: conn}}
-	session := s.start(transport, secrets.configure(config))
+	session := side(transport, config)
 	if err := session.HandshakeContext(ctx); err != nil {
 		return nil, fmt.Errorf("TLS handshake with %s: %w", conn.RemoteAddr(), err)
 	}
-	state := session.ConnectionState()
-	c := newTLSConn(conn, raw, &state)
-	c.sendKey, err = deriveKey(state.CipherSuite, secrets[s.sendLabel])
-	if err != nil {
-		return nil, err
-	}
-	c.receiveKey, err = deriveKey(state.CipherSuite, secrets[s.receiveLabel])
-	if err != nil {
-		return nil, err
-	}
-	if state.CipherSuite == tls.TLS_CHACHA20_POLY1305_SHA256 {
-		c.records = newLibraryRecords(session, transport)
-		return c, nil
-	}
-	c.records, err = newGCMRecords(c.sendKey, c.receiveKey)
-	return c, err
+	c := newTLSConn(conn, raw, session)
+	transport.Conn = &c.wire
+	return c, nil
 }
 
 func rawOf(conn net.Conn) (syscall.RawConn, error) {
@@ -59,34 +33,6 @@ func rawOf(conn net.Conn) (syscall.RawConn, error) {
 		return nil, fmt.Errorf("a connection of type %T is not a socket", conn)
 	}
 	return socket.SyscallConn()
-}
-
-// secretLog collects one connection's traffic secrets in memory, by label.
-type secretLog map[string][]byte
-
-// configure returns a copy of config that reports to the log.
-func (l secretLog) configure(config *tls.Config) *tls.Config {
-	if config == nil {
-		return nil
-	}
-	config = config.Clone()
-	config.KeyLogWriter, config.MinVersion, config.DynamicRecordSizingDisabled = l, tls.VersionTLS13, true
-	config.SessionTicketsDisabled = true // sending a ticket would use the first record's nonce
-	if choose := config.GetConfigForClient; choose != nil {
-		config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-			chosen, err := choose(hello)
-			return l.configure(chosen), err
-		}
-	}
-	return config
-}
-
-// Write takes one line: a label, the client's random value and a secret.
-func (l secretLog) Write(line []byte) (_ int, err error) {
-	if fields := strings.Fields(string(line)); len(fields) == 3 {
-		l[fields[0]], err = hex.DecodeString(fields[2])
-	}
-	return len(line), err
 }
 
 // switchedConn lets the transport of a tls.Conn change after the handshake.

@@ -5,22 +5,41 @@ import (
 	"crypto/sha256"
 	"crypto/sha512"
 	"crypto/tls"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"hash"
+	"strings"
 )
 
-const nonceSize = 12
+const (
+	// KeyLimit is the Usage at which a connection should be replaced, because crypto/tls never
+	// starts a key update. It equals 2^24 full records.
+	KeyLimit = 256 << 30
+	// maxKeyUsage ends an outgoing connection before the 2^24.5 full records that RFC 8446, section
+	// 5.5, allows for AES-GCM.
+	maxKeyUsage = 352 << 30
 
-// TrafficKey protects one direction of a TLS 1.3 connection.
-type TrafficKey struct {
-	Key, IV []byte
+	nonceSize = 12
+)
 
-	suite      uint16
-	nextSecret []byte // of the key that follows a key update
+var errKeyWorn = errors.New("tls: the connection has reached the limit of its keys; reconnect")
+
+// TrafficKey lets the kernel protect one direction of a TLS 1.3 connection.
+type TrafficKey struct{ Key, IV []byte }
+
+// secretLog collects one connection's traffic secrets in memory, by label.
+type secretLog map[string][]byte
+
+// Write takes one line of the NSS key log format: a label, the client's random value and a secret.
+func (l secretLog) Write(line []byte) (_ int, err error) {
+	if fields := strings.Fields(string(line)); len(fields) == 3 {
+		l[fields[0]], err = hex.DecodeString(fields[2])
+	}
+	return len(line), err
 }
 
-// deriveKey implements RFC 8446, sections 7.2 and 7.3.
+// deriveKey implements RFC 8446, section 7.3.
 func deriveKey(suite uint16, secret []byte) (TrafficKey, error) {
 	var digest func() hash.Hash
 	var keySize int
@@ -43,6 +62,6 @@ func deriveKey(suite uint16, secret []byte) (TrafficKey, error) {
 		failure = errors.Join(failure, err)
 		return value
 	}
-	key := TrafficKey{Key: expand("key", keySize), IV: expand("iv", nonceSize), suite: suite, nextSecret: expand("traffic upd", len(secret))}
+	key := TrafficKey{Key: expand("key", keySize), IV: expand("iv", nonceSize)}
 	return key, failure
 }

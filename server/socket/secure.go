@@ -2,6 +2,7 @@ package socket
 
 import (
 	"context"
+	"crypto/tls"
 	"net"
 	"sync"
 )
@@ -27,7 +28,7 @@ func Secure(ctx context.Context, conn net.Conn, policy DialPolicy) (_ net.Conn, 
 	if config == nil {
 		return conn, nil
 	}
-	secured, err := handshake(ctx, conn, config, clientSide)
+	secured, err := clientHandshake(ctx, conn, config)
 	if err != nil {
 		return nil, err
 	}
@@ -42,6 +43,22 @@ func Secure(ctx context.Context, conn net.Conn, policy DialPolicy) (_ net.Conn, 
 		})
 	}
 	return secured, nil
+}
+
+func clientHandshake(ctx context.Context, conn net.Conn, config *tls.Config) (*TLSConn, error) {
+	secrets := secretLog{}
+	config = config.Clone()
+	config.KeyLogWriter = secrets
+	c, err := handshake(ctx, conn, config, tls.Client)
+	if err != nil {
+		return nil, err
+	}
+	c.maxUsage = maxKeyUsage
+	if c.sendKey, err = deriveKey(c.state.CipherSuite, secrets["CLIENT_TRAFFIC_SECRET_0"]); err != nil {
+		return nil, err
+	}
+	c.receiveKey, err = deriveKey(c.state.CipherSuite, secrets["SERVER_TRAFFIC_SECRET_0"])
+	return c, err
 }
 
 // Watch calls check on a new goroutine, at once and after every change of the policy. The function

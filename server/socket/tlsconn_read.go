@@ -1,25 +1,28 @@
 package socket
 
 import (
+	"errors"
 	"io"
 	"os"
+	"sync/atomic"
 
 	"golang.org/x/sys/unix"
 )
 
 // tlsInput is the receiving half of a TLSConn.
 type tlsInput struct {
-	buf     *[batchSize]byte // nil while data and sealed are empty
-	data    []byte           // decrypted in buf, and not yet returned
-	sealed  []byte           // received into buf, and not yet decrypted
-	failure error            // permanent
+	buf     *batch       // nil while sealed is empty
+	sealed  []byte       // received into buf, and not yet given to the session
+	held    int          // at most this many decrypted bytes wait in the session; exact without padding
+	total   atomic.Int64 // bytes received
+	failure error        // permanent
 
 	wait bool                  // receive waits for the socket
 	dry  bool                  // receive found the socket empty
 	step func(fd uintptr) bool // receive, made once so that nothing is allocated
 }
 
-// Read implements io.Reader. It may overwrite all of p.
+// Read implements io.Reader.
 func (c *TLSConn) Read(p []byte) (int, error) { return c.read(p, true) }
 
 // TryRead is a Read that returns 0 and nil instead of blocking. Only after that result may the
@@ -28,13 +31,13 @@ func (c *TLSConn) TryRead(p []byte) (int, error) { return c.read(p, false) }
 
 // Buffered returns the number of bytes, some still encrypted, that have left the socket and were
 // not read yet. Only the reader may call it.
-func (c *TLSConn) Buffered() int { return len(c.in.data) + len(c.in.sealed) }
+func (c *TLSConn) Buffered() int { return c.in.held + len(c.in.sealed) }
 
 func (c *TLSConn) read(p []byte, wait bool) (int, error) {
 	in := &c.in
 	defer in.release()
 	for in.wait = wait; ; {
-		if n := in.decrypt(c.records, p); n > 0 || len(p) == 0 {
+		if n := c.decrypt(p); n > 0 || len(p) == 0 {
 			return n, nil
 		}
 		if in.failure != nil {
@@ -46,43 +49,35 @@ func (c *TLSConn) read(p []byte, wait bool) (int, error) {
 	}
 }
 
-// decrypt fills p from the complete records in the buffer. A record that fits is not copied.
-func (in *tlsInput) decrypt(r records, p []byte) int {
-	filled := in.take(p)
+// decrypt fills p from the complete records in the buffer. The session gets one record at a time,
+// which keeps its own buffer small and in the processor's cache.
+func (c *TLSConn) decrypt(p []byte) (filled int) {
+	in := &c.in
 	for filled < len(p) && in.failure == nil {
-		record := in.nextRecord()
-		if record == nil {
-			break
+		if in.held <= 0 {
+			if c.wire.input = in.nextRecord(); c.wire.input == nil {
+				break
+			}
+			in.held = len(c.wire.input) - minOverhead
 		}
-		var n int
-		if body := record[headerSize:]; len(body)-tagSize <= len(p)-filled {
-			n, in.failure = r.open(p[filled:], record)
-			filled += n
-		} else {
-			n, in.failure = r.open(body, record)
-			in.data = body[:n]
-			filled += in.take(p[filled:])
+		n, err := c.session.Read(p[filled:])
+		filled, in.held, c.wire.input = filled+n, in.held-n, nil
+		if err != nil {
+			in.held = 0
+		}
+		if !errors.Is(err, os.ErrDeadlineExceeded) {
+			in.failure = err
 		}
 	}
 	return filled
 }
 
-func (in *tlsInput) take(p []byte) int {
-	n := copy(p, in.data)
-	in.data = in.data[n:]
-	return n
-}
-
 // nextRecord consumes a record, or returns nil if none is complete.
 func (in *tlsInput) nextRecord() (record []byte) {
-	if len(in.sealed) < headerSize {
-		return nil
-	}
-	switch size := recordSize(in.sealed); {
-	case size > maxRecord:
-		in.failure = errMalformed
-	case size <= len(in.sealed):
-		record, in.sealed = in.sealed[:size], in.sealed[size:]
+	if len(in.sealed) >= headerSize {
+		if size := recordSize(in.sealed); size <= len(in.sealed) {
+			record, in.sealed = in.sealed[:size], in.sealed[size:]
+		}
 	}
 	return record
 }
@@ -90,16 +85,19 @@ func (in *tlsInput) nextRecord() (record []byte) {
 // receive reads the socket once. It returns false to be retried when the socket is ready.
 func (in *tlsInput) receive(fd uintptr) bool {
 	if in.buf == nil {
-		in.buf = batches.Get().(*[batchSize]byte)
+		in.buf = batches.Get().(*batch)
 	}
-	have := copy(in.buf[:], in.sealed)
-	n, errno := read(int(fd), in.buf[have:])
-	in.sealed, in.dry = in.buf[:have+max(n, 0)], errno == unix.EAGAIN
+	buf := in.buf.ciphertext[:]
+	have := copy(buf, in.sealed)
+	n, errno := read(int(fd), buf[have:])
+	in.sealed, in.dry = buf[:have+max(n, 0)], errno == unix.EAGAIN
 	switch {
 	case in.dry:
 		in.release()
 		return !in.wait
-	case n > 0 || errno == unix.EINTR:
+	case n > 0:
+		in.total.Add(int64(n))
+	case errno == unix.EINTR:
 	case errno != 0:
 		in.failure = os.NewSyscallError("socket", errno)
 	case have > 0:
@@ -112,8 +110,8 @@ func (in *tlsInput) receive(fd uintptr) bool {
 
 // release returns the buffer if it is empty.
 func (in *tlsInput) release() {
-	if in.buf != nil && len(in.data) == 0 && len(in.sealed) == 0 {
+	if in.buf != nil && len(in.sealed) == 0 {
 		batches.Put(in.buf)
-		in.buf, in.data, in.sealed = nil, nil, nil
+		in.buf, in.sealed = nil, nil
 	}
 }

@@ -3,16 +3,18 @@ package socket
 import (
 	"net"
 	"sync"
+	"sync/atomic"
 )
 
 // tlsOutput is the sending half of a TLSConn.
 type tlsOutput struct {
 	mu sync.Mutex // excludes Close from a write
 	transfer
-	buf     *[batchSize]byte // nil between batches
-	unsent  []byte           // the rest of the current batch
-	content int              // bytes of data in the whole current batch; not yet reported as written
-	failure error            // permanent
+	buf     *batch       // nil between batches
+	unsent  []byte       // the rest of the current batch
+	content int          // bytes of data in the whole current batch; not yet reported as written
+	total   atomic.Int64 // bytes encrypted
+	failure error        // permanent
 }
 
 // Write implements io.Writer.
@@ -42,21 +44,27 @@ func (c *TLSConn) write(pieces [][]byte, wait bool) (written int, err error) {
 		if source.empty() {
 			break
 		}
-		out.encrypt(c.records, &source)
+		c.encrypt(&source)
 	}
 	return written, out.failure
 }
 
 // encrypt makes the next batch.
-func (out *tlsOutput) encrypt(r records, source *gather) {
-	out.buf = batches.Get().(*[batchSize]byte)
-	out.unsent = out.buf[:0]
-	for len(out.unsent)+maxRecord <= batchSize && !source.empty() && out.failure == nil {
-		content := out.buf[len(out.unsent)+headerSize:][:maxContent]
-		n := source.read(content)
-		out.content += n
-		out.unsent, out.failure = r.seal(out.unsent, content[:n])
+func (c *TLSConn) encrypt(source *gather) {
+	out := &c.out
+	if c.Usage() >= c.maxUsage {
+		out.failure = errKeyWorn
+		return
 	}
+	out.buf = batches.Get().(*batch)
+	c.wire.collectIn(out.buf.ciphertext[:])
+	for i := 0; i < batchRecords && !source.empty() && out.failure == nil; i++ {
+		var n int
+		n, out.failure = c.session.Write(source.next(out.buf.content[:]))
+		out.content += n
+	}
+	out.unsent = c.wire.take()
+	out.total.Add(int64(len(out.unsent)))
 }
 
 // flush sends the current batch, and reports whether it is done.
@@ -81,7 +89,8 @@ func (c *TLSConn) flush(wait bool) bool {
 func (c *TLSConn) sendEnd(wait bool) error {
 	out := &c.out
 	if c.flush(wait) {
-		out.unsent, out.failure = c.records.sealEnd(nil)
+		out.failure = c.session.CloseWrite()
+		out.unsent = c.wire.take()
 		c.flush(wait)
 	}
 	err := out.failure
@@ -103,11 +112,18 @@ func (g *gather) skip(n int) {
 	}
 }
 
-func (g *gather) read(p []byte) (filled int) {
+// next consumes up to len(p) bytes. It copies them to p only if they span several pieces.
+func (g *gather) next(p []byte) []byte {
+	if piece := g.rest[0][g.offset:]; len(piece) >= len(p) || len(g.rest) == 1 {
+		piece = piece[:min(len(piece), len(p))]
+		g.skip(len(piece))
+		return piece
+	}
+	filled := 0
 	for filled < len(p) && !g.empty() {
 		n := copy(p[filled:], g.rest[0][g.offset:])
 		g.skip(n)
 		filled += n
 	}
-	return filled
+	return p[:filled]
 }
