@@ -47,12 +47,12 @@ func (c *Client) do(ctx context.Context, r request, data []byte) ([]byte, error)
 	case <-w.done:
 		return c.dialer.outcome(w)
 	case <-ctx.Done(): // a late reply goes to w, which is abandoned
-		return nil, fmt.Errorf("%w: volume %s on disk %s: %w", block.ErrUnavailable, c.volume, c.disk, ctx.Err())
+		return nil, fmt.Errorf("%w: volume %s on disk %s: %w", block.ErrUnavailable, c.hello.Volume, c.hello.Disk, ctx.Err())
 	}
 }
 
 // Disk returns the disk that holds the replica.
-func (c *Client) Disk() block.DiskID { return c.disk }
+func (c *Client) Disk() block.DiskID { return c.hello.Disk }
 
 // Seal seals the replica, and may be called once per Client. If ctx ends first the connection is
 // closed, because the replica's generation is then unknown.
@@ -80,7 +80,7 @@ func (c *Client) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) 
 // answers no seal of a generation above g. ErrUnsupported: the server is too old for leases.
 func (c *Client) Promise(ctx context.Context, g block.Generation) error {
 	if c.version < promiseVersion {
-		return fmt.Errorf("%w: the server of disk %s is too old for read leases: upgrade it", block.ErrUnsupported, c.disk)
+		return fmt.Errorf("%w: the server of disk %s is too old for read leases: upgrade it", block.ErrUnsupported, c.hello.Disk)
 	}
 	_, err := c.do(ctx, request{op: opPromise, generation: g}, nil)
 	return err
@@ -121,7 +121,7 @@ func (c *Client) Settle(ctx context.Context, g block.Generation, here, gone []bl
 
 func (c *Client) move(ctx context.Context, r request, runs []block.RunIndex) error {
 	if c.version < moveVersion {
-		return fmt.Errorf("%w: the server of disk %s is too old to migrate extent groups: upgrade it", block.ErrUnsupported, c.disk)
+		return fmt.Errorf("%w: the server of disk %s is too old to migrate extent groups: upgrade it", block.ErrUnsupported, c.hello.Disk)
 	}
 	r.payload = 4 * len(runs)
 	_, err := c.do(ctx, r, putRuns(runs))
@@ -169,7 +169,7 @@ func (c *Client) EndCut(g block.Generation, volume block.VolumeID) {
 
 func (c *Client) knowsCuts() error {
 	if c.version < cutVersion {
-		return fmt.Errorf("%w: the server of disk %s is too old for snapshots and clones: upgrade it", block.ErrUnsupported, c.disk)
+		return fmt.Errorf("%w: the server of disk %s is too old for snapshots and clones: upgrade it", block.ErrUnsupported, c.hello.Disk)
 	}
 	return nil
 }

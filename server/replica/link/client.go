@@ -18,9 +18,9 @@ import (
 // later operations fail with ErrUnavailable, whether or not they were executed.
 type Client struct {
 	dialer  *Dialer
-	conn    net.Conn
-	disk    block.DiskID
-	volume  block.VolumeID
+	peer    *peer
+	conn    net.Conn // the socket
+	hello   Hello
 	version uint16 // of the protocol
 
 	// Owned by the reader goroutine.
@@ -31,14 +31,17 @@ type Client struct {
 	congested atomic.Bool // the last reply had flagCongested
 	neededAll atomic.Bool // the replica wrote every block of the last fill with data
 
-	out  output // owned by the sender
-	send func() // sendAll, stored so that starting a goroutine does not allocate
+	stream net.Conn // conn, or TLS over it; changes only while paused
+	out    output   // owned by the sender
+	send   func()   // sendAll, stored so that starting a goroutine does not allocate
 
-	mu      sync.Mutex
-	end     sync.Cond // broadcast when a goroutine ends
-	running int       // goroutines
-	sending bool      // a goroutine has the sender role
-	broken  error     // why the connection was closed
+	mu       sync.Mutex
+	end      sync.Cond // broadcast when a goroutine ends
+	running  int       // goroutines
+	sending  bool      // a goroutine has the sender role
+	paused   bool      // opStartTLS was sent, and the handshake is not over
+	renewing bool      // an opStartTLS for new keys is pending
+	broken   error     // why the connection was closed
 
 	ops      []*op  // by the low half of their cookies
 	free     *op    // linked by next
@@ -89,9 +92,9 @@ func (l *opList) pop() *op {
 	return o
 }
 
-func newClient(d *Dialer, conn net.Conn, h Hello, version uint16, peer *atomic.Uint64) *Client {
-	c := &Client{dialer: d, conn: conn, disk: h.Disk, volume: h.Volume, version: version, running: 1}
-	c.in = input{conn: conn, pools: &d.pools, count: &d.received, wait: c.settle, peer: peer}
+func newClient(d *Dialer, conn, stream net.Conn, h Hello, version uint16, p *peer) *Client {
+	c := &Client{dialer: d, peer: p, conn: conn, stream: stream, hello: h, version: version, running: 1}
+	c.in = input{conn: stream, pools: &d.pools, count: &d.received, wait: c.settle, peer: &p.reads}
 	c.out = output{pools: &d.pools, count: &d.sent}
 	c.send = c.sendAll
 	c.end.L = &c.mu
@@ -129,7 +132,7 @@ func (c *Client) fail(reason error) {
 		return
 	}
 	// The reason is not wrapped, so that a corrupt frame is not mistaken for a corrupt disk.
-	c.broken = fmt.Errorf("%w: volume %s on disk %s at %s: %v", block.ErrUnavailable, c.volume, c.disk, c.conn.RemoteAddr(), reason)
+	c.broken = fmt.Errorf("%w: volume %s on disk %s at %s: %v", block.ErrUnavailable, c.hello.Volume, c.hello.Disk, c.conn.RemoteAddr(), reason)
 	c.timer.Stop()
 	_ = c.conn.Close()
 }

@@ -1,6 +1,7 @@
 package link
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // signAfter is the number of bytes of a long payload between two unsolicited ping replies.
@@ -20,7 +22,8 @@ const signAfter = 1 << 20
 // the socket and, as long as that is fast, for the page cache.
 type conn struct {
 	srv     *Server
-	nc      net.Conn
+	nc      net.Conn // the socket
+	entry   *socket.Entry
 	ctx     context.Context // ends with the connection
 	cancel  context.CancelFunc
 	volume  string // for faults and the log
@@ -39,6 +42,7 @@ type conn struct {
 	watched   atomic.Bool // the timer that checks waits is set
 
 	sending sync.Mutex // held for each write of the socket
+	stream  net.Conn   // nc, or TLS over it; guarded by sending
 	late    output     // owned by the goroutine that sends the finished jobs' replies
 	work    func()     // runWorker, stored so that starting a goroutine does not allocate
 	// answerPosted is runAnswer, stored for the same reason.
@@ -61,9 +65,9 @@ func newConn(s *Server, nc net.Conn) (*conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &conn{srv: s, nc: nc}
+	c := &conn{srv: s, nc: nc, entry: s.cfg.Guard.Enter(nc)}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
-	c.in = input{conn: nc, pools: &s.pools, count: &s.received, wait: c.flush}
+	c.in = input{pools: &s.pools, count: &s.received, wait: c.flush}
 	c.out = output{pools: &s.pools, count: &s.sent}
 	c.late = output{pools: &s.pools, count: &s.sent}
 	c.work, c.answerPosted, c.ended.L = c.runWorker, c.runAnswer, &c.mu
@@ -79,7 +83,7 @@ func (c *conn) close() {
 // serve is the reader goroutine. It unregisters the connection once all its requests have ended.
 func (c *conn) serve() {
 	defer c.srv.gone(c)
-	err := c.handshake()
+	err := c.handshake(c.entry.Negotiate, c.open)
 	for err == nil {
 		err = c.request()
 	}
@@ -88,6 +92,7 @@ func (c *conn) serve() {
 			"volume_id", c.volume, "disk_id", c.disk, "remote", c.nc.RemoteAddr().String(), "err", err)
 	}
 	c.close()
+	c.entry.Leave()
 	c.submit()
 	c.drain()
 	if cp, ok := c.copy.(interface{ Abandon() }); ok { // lets the disk close the image
@@ -97,37 +102,47 @@ func (c *conn) serve() {
 	c.out.reset()
 }
 
-// handshake finds the replica that the client requests.
-func (c *conn) handshake() error {
+// handshake gets the stream from start, and exchanges greetings on it. It calls accept only for an
+// admitted client of this cluster.
+func (c *conn) handshake(start func() (net.Conn, error), accept func(h Hello, version uint16) error) error {
 	if err := c.nc.SetDeadline(time.Now().Add(handshakeTime)); err != nil {
 		return err
 	}
-	version, refusal := c.open()
-	if err := answer(c.nc, version, refusal); err != nil {
+	stream, err := start()
+	if err != nil {
 		return err
 	}
-	if refusal != nil {
-		return refusal
+	c.stream, c.in.conn = stream, stream
+	h, version, refusal := welcome(stream)
+	if refusal == nil {
+		refusal = c.authorize(h)
 	}
-	c.srv.counters.accepted.Add(1)
-	return c.nc.SetDeadline(time.Time{})
+	if refusal == nil {
+		refusal = accept(h, version)
+	}
+	return cmp.Or(answer(stream, version, refusal), refusal, c.nc.SetDeadline(time.Time{}))
 }
 
-// open finds the replica and chooses the protocol version.
-func (c *conn) open() (version uint16, err error) {
-	h, version, err := welcome(c.nc)
-	if err != nil {
-		return version, err
+func (c *conn) authorize(h Hello) error {
+	if err := c.entry.Admit(); err != nil {
+		return fmt.Errorf("%w: %v", block.ErrUnavailable, err) // the policy may change, so the client retries
 	}
 	if h.Cluster != c.srv.cfg.Cluster {
-		return version, fmt.Errorf("%w: this server belongs to cluster %s, not %s", block.ErrPrecondition, c.srv.cfg.Cluster, h.Cluster)
+		return fmt.Errorf("%w: this server belongs to cluster %s, not %s", block.ErrPrecondition, c.srv.cfg.Cluster, h.Cluster)
 	}
+	return nil
+}
+
+// open finds the replica that the client requests.
+func (c *conn) open(h Hello, version uint16) (err error) {
 	ctx, cancel := context.WithTimeout(c.ctx, handshakeTime)
 	defer cancel()
 	c.volume, c.disk, c.version = h.Volume.String(), h.Disk.String(), version
 	c.srv.leadsTo(c, h.Disk)
-	c.copy, err = c.srv.cfg.Open(ctx, h)
-	return version, err
+	if c.copy, err = c.srv.cfg.Open(ctx, h); err == nil {
+		c.srv.counters.accepted.Add(1)
+	}
+	return err
 }
 
 // request reads one request and executes or dispatches it. An error ends the connection.
@@ -141,10 +156,14 @@ func (c *conn) request() error {
 	if err != nil {
 		return err
 	}
-	if r.op == opPing {
+	switch r.op {
+	case opPing:
 		c.in.skip(requestSize)
 		c.reply(0, nil)
 		return nil
+	case opStartTLS:
+		c.in.skip(requestSize)
+		return c.startTLS(r.cookie)
 	}
 	c.srv.requests.Add(1)
 	if r.payload > smallSize {
@@ -394,7 +413,7 @@ func (c *conn) send(o *output) {
 // sendLocked is send for a caller that holds c.sending. It releases the lock.
 func (c *conn) sendLocked(o *output) {
 	defer c.sending.Unlock()
-	if o.send(c.nc) != nil {
+	if o.send(c.stream) != nil {
 		c.close()
 	}
 }

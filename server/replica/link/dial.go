@@ -1,6 +1,7 @@
 package link
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,15 +18,28 @@ import (
 // Dialer connects to replicas on other nodes. The zero value is ready to use, and its Clients share
 // memory and counters. It is safe for concurrent use and must not be copied.
 type Dialer struct {
+	// TLS secures the connections; nil means plain ones. When it turns to TLS, existing connections
+	// are upgraded in place. It must be set before the first use.
+	TLS socket.DialPolicy
+
 	counters
-	pools   buffer.Pools
-	waiters sync.Pool
-	peers   sync.Map // by address: *atomic.Uint64, incremented on receiving from that server
+	pools    buffer.Pools
+	waiters  sync.Pool
+	peers    sync.Map // by address: *peer
+	keyLimit int64    // 0 means socket.KeyLimit
 }
 
-func (d *Dialer) peer(addr string) *atomic.Uint64 {
-	p, _ := d.peers.LoadOrStore(addr, new(atomic.Uint64))
-	return p.(*atomic.Uint64)
+// peer is the state that a Dialer's connections to one server share.
+type peer struct {
+	reads      atomic.Uint64 // incremented on receiving from the server
+	handshakes chan struct{} // one element per TLS handshake in progress
+}
+
+func newPeer() *peer { return &peer{handshakes: make(chan struct{}, maxHandshakes)} }
+
+func (d *Dialer) peer(addr string) *peer {
+	p, _ := d.peers.LoadOrStore(addr, newPeer())
+	return p.(*peer)
 }
 
 // DialWithin is Dial that gives up on a silent server after timeout. If the server answered on
@@ -33,49 +47,77 @@ func (d *Dialer) peer(addr string) *atomic.Uint64 {
 // until ctx ends.
 func (d *Dialer) DialWithin(ctx context.Context, addr string, h Hello, timeout time.Duration) (*Client, error) {
 	for peer := d.peer(addr); ; timeout = min(2*timeout, handshakeTime) {
-		before := peer.Load()
+		before := peer.reads.Load()
 		attempt, cancel := context.WithTimeout(ctx, timeout)
 		c, err := d.Dial(attempt, addr, h)
 		cancel()
 		var late net.Error
-		if !errors.As(err, &late) || !late.Timeout() || peer.Load() == before || ctx.Err() != nil {
+		if !errors.As(err, &late) || !late.Timeout() || peer.reads.Load() == before || ctx.Err() != nil {
 			return c, err
 		}
 	}
 }
 
 // Dial connects to the server at addr (host:port) for one replica, without writing to its disk.
-// ErrUnavailable: the server is unreachable or the disk is not usable. Any other error is a
-// rejection by the server.
+// ErrUnavailable: the server is unreachable, a TLS policy refuses the connection, or the disk is not
+// usable. Any other error is a rejection by the server.
 func (d *Dialer) Dial(ctx context.Context, addr string, h Hello) (*Client, error) {
-	conn, err := socket.Dial(ctx, addr)
+	p := d.peer(addr)
+	conn, stream, err := d.open(ctx, addr, p)
 	if err != nil {
 		return nil, fmt.Errorf("%w: disk %s: %w", block.ErrUnavailable, h.Disk, err)
 	}
-	return d.connect(ctx, conn, h, d.peer(addr))
+	return d.connect(ctx, conn, stream, h, p)
 }
 
 // Connect is Dial over an established connection, which it closes on failure.
 func (d *Dialer) Connect(ctx context.Context, conn net.Conn, h Hello) (*Client, error) {
-	return d.connect(ctx, conn, h, new(atomic.Uint64))
+	conn, stream, err := d.secure(ctx, conn)
+	if err != nil {
+		return nil, fmt.Errorf("%w: disk %s: %w", block.ErrUnavailable, h.Disk, err)
+	}
+	return d.connect(ctx, conn, stream, h, newPeer())
 }
 
-func (d *Dialer) connect(ctx context.Context, conn net.Conn, h Hello, peer *atomic.Uint64) (*Client, error) {
-	var version uint16
-	conn, err := prepare(conn)
-	if err == nil {
-		stop := context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Unix(1, 0)) })
-		version, err = greet(conn, h)
-		if !stop() {
-			err = fmt.Errorf("%w: %w", block.ErrUnavailable, ctx.Err())
+// open connects to a server. It returns the socket, and the stream that carries the frames.
+func (d *Dialer) open(ctx context.Context, addr string, p *peer) (conn, stream net.Conn, err error) {
+	if d.wantsTLS() {
+		if err := p.awaitTurn(ctx); err != nil {
+			return nil, nil, err
 		}
+		defer p.endTurn()
+	}
+	if conn, err = socket.Dial(ctx, addr); err != nil {
+		return nil, nil, err
+	}
+	return d.secure(ctx, conn)
+}
+
+// secure prepares a socket and applies the TLS policy. It closes the socket on failure.
+func (d *Dialer) secure(ctx context.Context, dialed net.Conn) (conn, stream net.Conn, err error) {
+	if conn, err = prepare(dialed); err != nil {
+		_ = dialed.Close()
+		return nil, nil, err
+	}
+	if stream, err = socket.Secure(ctx, conn, d.TLS); err != nil {
+		// Only a timeout is wrapped: the policy may change, so its refusal must not look permanent.
+		return nil, nil, cmp.Or(ctx.Err(), errors.New(err.Error()))
+	}
+	return conn, stream, nil
+}
+
+func (d *Dialer) connect(ctx context.Context, conn, stream net.Conn, h Hello, p *peer) (*Client, error) {
+	stop := context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Unix(1, 0)) })
+	version, err := greet(stream, h)
+	if !stop() {
+		err = fmt.Errorf("%w: %w", block.ErrUnavailable, ctx.Err())
 	}
 	if err != nil {
-		_ = conn.Close()
+		_ = stream.Close()
 		return nil, fmt.Errorf("connect to volume %s on disk %s at %s: %w", h.Volume, h.Disk, conn.RemoteAddr(), err)
 	}
-	peer.Add(1)
-	return newClient(d, conn, h, version, peer), nil
+	p.reads.Add(1)
+	return newClient(d, conn, stream, h, version, p), nil
 }
 
 // prepare sets a TCP connection's options and wraps it for cheaper system calls. It returns other

@@ -84,4 +84,6 @@ var (
 	errClosed   = errors.New("closed")
 	errEnded    = errors.New("the peer closed the connection")
 	errSilent   = errors.New("timed out waiting for the peer's reply")
+
+	errAfterStartTLS = fmt.Errorf("%w: data precedes the TLS handshake", block.ErrInvalid)
 )

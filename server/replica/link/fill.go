@@ -64,7 +64,7 @@ func (c *Client) IsHole(g block.Generation, off, length int64) (bool, error) {
 
 func (c *Client) knowsFills() error {
 	if c.version < fillVersion {
-		return fmt.Errorf("%w: the server of disk %s is too old to share copied blocks: upgrade it", block.ErrUnsupported, c.disk)
+		return fmt.Errorf("%w: the server of disk %s is too old to share copied blocks: upgrade it", block.ErrUnsupported, c.hello.Disk)
 	}
 	return nil
 }

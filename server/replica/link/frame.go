@@ -36,6 +36,7 @@ const (
 	opFill
 	opOffer
 	opIsHole
+	opStartTLS
 	opEnd // no opcode; one more than the last
 )
 
@@ -165,7 +166,7 @@ func (r *request) check() error {
 		ok = r.payload == 0 && r.length > 0 && r.number > 0 && r.number <= maxStatus
 	case opDigest:
 		ok = r.payload == 0 && r.length > 0 && r.length <= maxDigest
-	case opPing, opGrow, opSync, opClearMarks, opMarks, opPromise, opEndPromise:
+	case opPing, opGrow, opSync, opClearMarks, opMarks, opPromise, opEndPromise, opStartTLS:
 		ok = r.payload == 0
 	}
 	if !ok {

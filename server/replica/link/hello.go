@@ -41,6 +41,7 @@ const (
 	moveVersion    = 3 // adds migration of extent groups, whose leftovers seals report
 	cutVersion     = 4 // adds snapshots and clones
 	fillVersion    = 5 // adds fills, which share blocks between related volumes
+	tlsVersion     = 5 // adds the upgrade of a plain connection to TLS
 )
 
 type greeting struct {

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/server/buffer"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 const (
@@ -38,6 +39,12 @@ type input struct {
 // firstSize is the size of the first read on an idle connection: one 4 KiB write request, plus one
 // byte to detect further input.
 const firstSize = requestSize + 4<<10 + 1
+
+// drained reports whether everything that has left the socket was consumed.
+func (in *input) drained() bool {
+	secured, ok := in.conn.(*socket.TLSConn)
+	return in.r == in.w && (!ok || secured.Buffered() == 0)
+}
 
 // rest releases the buffer if it is empty. It is called between frames.
 func (in *input) rest() {

@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/server/buffer"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // output batches frames for one write. It copies headers and small payloads, and references large
@@ -57,11 +58,20 @@ func (o *output) send(conn net.Conn) error {
 		if o.cut < o.used {
 			o.pieces = append(o.pieces, o.chunk.Data[o.cut:o.used])
 		}
-		o.rest = o.pieces
-		_, err = o.rest.WriteTo(conn)
+		err = o.sendPieces(conn)
 	}
 	o.count.Add(uint64(o.used + o.refers))
 	o.reset()
+	return err
+}
+
+func (o *output) sendPieces(conn net.Conn) error {
+	if secured, ok := conn.(*socket.TLSConn); ok {
+		_, err := secured.WriteBuffers(o.pieces)
+		return err
+	}
+	o.rest = o.pieces
+	_, err := o.rest.WriteTo(conn)
 	return err
 }
 

@@ -26,14 +26,14 @@ func TestBusyServerIsNotSilent(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			near, far := net.Pipe()
 			go func() { _, _ = io.Copy(io.Discard, far) }()
-			peer := new(atomic.Uint64)
-			client := newClient(new(Dialer), near, hello, newestVersion, peer)
+			peer := newPeer()
+			client := newClient(new(Dialer), near, near, hello, newestVersion, peer)
 			defer client.Close()
 			began := time.Now()
 			client.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, newPosted())
 			for ; client.Err() == nil; time.Sleep(10 * time.Millisecond) {
 				if waited := time.Since(began); waited < c.heard {
-					if peer.Add(1); waited > 1500*time.Millisecond && !client.Congested() {
+					if peer.reads.Add(1); waited > 1500*time.Millisecond && !client.Congested() {
 						t.Fatalf("not congested after %v", waited)
 					}
 				}

@@ -12,6 +12,7 @@ import (
 // remaining requests.
 func (c *Client) read() {
 	defer c.leave()
+	defer c.followPolicy()()
 	var err error
 	for err == nil {
 		err = c.reply()
@@ -22,6 +23,7 @@ func (c *Client) read() {
 	c.fail(err)
 	c.settle()
 	c.in.close()
+	_ = c.in.conn.Close()
 	c.bury()
 	c.dialer.connections.Add(-1)
 }
@@ -49,6 +51,9 @@ func (c *Client) reply() error {
 		return err
 	}
 	outcome, err := c.outcome(o, r, sum)
+	if err == nil && o.op == opStartTLS {
+		err = c.startTLS(outcome)
+	}
 	if err != nil {
 		return err
 	}

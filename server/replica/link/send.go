@@ -13,7 +13,7 @@ func (o *op) copied() int {
 
 // sendable reports whether something may be sent now. Called with mu held.
 func (c *Client) sendable() bool {
-	return c.ping || c.queue.head != nil && c.fits(c.queue.head)
+	return !c.paused && (c.ping || c.queue.head != nil && c.fits(c.queue.head))
 }
 
 // fits reports whether an op fits into the window. The server can buffer a whole window, so it
@@ -55,7 +55,7 @@ func (c *Client) leaveRole() {
 }
 
 // take dequeues the ops for one socket write: as many as fit into the buffer, up to and including
-// the first long payload. Called by the sender with mu held.
+// the first long payload or the start of TLS. Called by the sender with mu held.
 func (c *Client) take() (ping bool, batch *op) {
 	ping, c.ping = c.ping, false
 	var l opList
@@ -68,7 +68,7 @@ func (c *Client) take() (ping bool, batch *op) {
 		l.push(c.queue.pop())
 		c.requests++
 		c.bytes += o.weight()
-		if o.long() {
+		if c.paused = o.op == opStartTLS; c.paused || o.long() {
 			break
 		}
 	}
@@ -86,7 +86,7 @@ func (c *Client) sendBatch(ping bool, batch *op) {
 		c.layOut(o)
 	}
 	long := c.sent(batch)
-	if err := c.out.send(c.conn); err != nil {
+	if err := c.out.send(c.stream); err != nil {
 		c.fail(err)
 	}
 	if long != nil {

@@ -63,6 +63,8 @@ type Config struct {
 	Fault *fault.Set
 	// MaxConnections limits the open connections; 0 means 16,384.
 	MaxConnections int
+	// Guard authenticates the connections; nil admits all, without TLS.
+	Guard *socket.Guard
 }
 
 const (
@@ -135,6 +137,7 @@ func (s *Server) accept(nc net.Conn) {
 	defer s.mu.Unlock()
 	if s.closing || len(s.conns) >= s.cfg.MaxConnections {
 		c.close()
+		c.entry.Leave()
 		return
 	}
 	s.conns[c] = block.DiskID{}

@@ -67,6 +67,7 @@ func (c *Client) tick() {
 	if silent {
 		c.fail(errSilent)
 	}
+	c.renewKeys()
 }
 
 // losesPackets reports whether the peer's kernel has left repeated retransmissions unacknowledged.

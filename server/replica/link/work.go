@@ -175,7 +175,7 @@ func (c *conn) tryAnswer() {
 			c.drop(j)
 		}
 		c.mu.Unlock()
-		if sent = c.late.trySend(c.nc); sent {
+		if sent = c.late.trySend(c.stream); sent {
 			c.sending.Unlock()
 		}
 		c.mu.Lock()
