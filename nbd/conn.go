@@ -14,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/buffer"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // request is a block.Request with the state needed to reply.
@@ -49,11 +50,13 @@ type conn struct {
 	volume string    // the export name without its token, for logs and fault points
 
 	// Set by the handshake.
-	relayed    bool     // the peer is a relay
-	client     net.Addr // the relay's client, unless it is on the relay's host
-	export     string   // kept for reopening; contains a token
-	observer   Observer // the first Device's Observer, or nil
-	size       int64    // as last reported by the Device
+	entry      *socket.Entry   // with the Guard of clients, or that of relays
+	secured    *socket.TLSConn // nil without TLS
+	relayed    bool            // the peer is a relay
+	client     net.Addr        // the relay's client, unless it is on the relay's host
+	export     string          // kept for reopening; contains a token
+	observer   Observer        // the first Device's Observer, or nil
+	size       int64           // as last reported by the Device
 	info       block.Info
 	structured bool
 	allocation bool // base:allocation was negotiated
@@ -128,6 +131,8 @@ func newConn(s *Server, nc net.Conn) (*conn, error) {
 
 // serve is the reader goroutine: handshake, transmission, closing.
 func (c *conn) serve() {
+	c.entry = c.clientGuard().Enter(tlsSocket{c.nc, c})
+	c.entry.OnClose(c.abort)
 	err := c.handshake()
 	switch {
 	case c.dev == nil:
@@ -184,6 +189,7 @@ func (c *conn) closeSocket() {
 
 // over logs and unregisters a closed connection.
 func (c *conn) over() {
+	c.entry.Leave()
 	c.logEnd()
 	c.srv.gone(c)
 }
@@ -266,6 +272,9 @@ func (c *conn) finish(reason error) {
 	c.mu.Unlock()
 	if left != 0 {
 		panic(fmt.Sprintf("nbd: Disconnect returned with %d requests not completed", left))
+	}
+	if c.Secured() && errors.Is(reason, errDisconnect) {
+		c.endTLS()
 	}
 	c.closeSocket()
 }

@@ -76,3 +76,13 @@ func refusalOf(err error) (reply uint32, text string) {
 	}
 	return wire.RepErrPlatform, err.Error()
 }
+
+// policyRefusal returns the option reply and message for a peer that the port's policy does not
+// admit. Neither code tells a client that its attachment is lost. The protocol forbids RepErrTLS
+// once TLS has started.
+func policyRefusal(reason error, secured bool) (reply uint32, text string) {
+	if secured {
+		return wire.RepErrPlatform, reason.Error() + "; renew the credentials, or get new ones with `gabion attach`"
+	}
+	return wire.RepErrTLS, reason.Error() + "; connect with the nbds:// URI that `gabion attach` prints"
+}

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -55,6 +56,17 @@ func (c *conn) Moved() {
 	defer c.mu.Unlock()
 	if c.relayed && c.slot != 0 && c.reason == nil {
 		c.notify(block.ErrMoved)
+	}
+}
+
+var _ relaywire.Stream = (*conn)(nil)
+
+// Reopen implements relaywire.Stream.
+func (c *conn) Reopen() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.transmitting() && c.reason == nil && !c.moving {
+		c.startMove()
 	}
 }
 

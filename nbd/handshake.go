@@ -28,6 +28,7 @@ var (
 // negotiation is the state of one handshake.
 type negotiation struct {
 	*conn
+	peer     io.ReadWriter // nc, or secured after STARTTLS
 	noZeroes bool
 	metaName string // the export that the metadata context was chosen for
 	meta     bool
@@ -38,7 +39,7 @@ type negotiation struct {
 // handshake negotiates until an export is open and c.dev is set. Any other outcome is an error.
 // c.dev may be set despite an error if the connection ended during the open.
 func (c *conn) handshake() error {
-	n := &negotiation{conn: c}
+	n := &negotiation{conn: c, peer: c.nc}
 	if err := n.greet(); err != nil {
 		return err
 	}
@@ -93,6 +94,9 @@ func (n *negotiation) option() (open bool, err error) {
 	}
 	id, length := binary.BigEndian.Uint32(h[8:]), binary.BigEndian.Uint32(h[12:])
 	n.reply = n.reply[:0]
+	if err := n.admit(id); err != nil {
+		return false, n.turnAway(id, length, err)
+	}
 	if id == wire.OptExportName {
 		return n.exportName(length)
 	}
@@ -116,7 +120,7 @@ func (n *negotiation) option() (open bool, err error) {
 	case relaywire.OptNoResend:
 		err = n.noResend(id, data)
 	case wire.OptStartTLS:
-		err = n.refuse(id, protocol.NEGOTIATION_TYPE_REPLY_ERR_UNSUPPORTED, "this server does not support TLS")
+		err = n.startTLS(id, data)
 	default:
 		err = n.refuse(id, protocol.NEGOTIATION_TYPE_REPLY_ERR_UNSUPPORTED, fmt.Sprintf("unknown option %d", id))
 	}
@@ -147,13 +151,13 @@ func (n *negotiation) optionData(id, length uint32) (data []byte, ok bool, err e
 func known() []uint32 {
 	return []uint32{
 		protocol.NEGOTIATION_ID_OPTION_ABORT, protocol.NEGOTIATION_ID_OPTION_LIST,
-		protocol.NEGOTIATION_ID_OPTION_INFO, protocol.NEGOTIATION_ID_OPTION_GO,
+		protocol.NEGOTIATION_ID_OPTION_INFO, protocol.NEGOTIATION_ID_OPTION_GO, wire.OptStartTLS,
 		wire.OptStructuredReply, wire.OptListMetaContext, wire.OptSetMetaContext, wire.OptRelay, relaywire.OptNoResend,
 	}
 }
 
 // skip discards option data.
 func (n *negotiation) skip(length int) error {
-	_, err := io.CopyN(io.Discard, n.nc, int64(length))
+	_, err := io.CopyN(io.Discard, n.peer, int64(length))
 	return n.broken(err)
 }

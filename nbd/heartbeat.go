@@ -36,12 +36,12 @@ func (a *age) parsed() {
 }
 
 // read records a read. While the socket never empties, it periodically samples the backlog.
-func (a *age) read(now time.Duration, fd int) {
+func (a *age) read(now time.Duration, backlog func() int) {
 	switch {
 	case a.empty:
 		a.fresh(now)
 	case a.old <= 0 && now-a.oldAt > patience/8:
-		a.old, a.oldAt = waitingBytes(fd), now
+		a.old, a.oldAt = backlog(), now
 	}
 }
 

@@ -23,12 +23,12 @@ func validText(p []byte) bool { return utf8.Valid(p) && bytes.IndexByte(p, 0) < 
 // receive fills p. The handshake never reads ahead, so it consumes no bytes of the transmission
 // phase.
 func (n *negotiation) receive(p []byte) error {
-	_, err := io.ReadFull(n.nc, p)
+	_, err := io.ReadFull(n.peer, p)
 	return n.broken(err)
 }
 
 func (n *negotiation) send(p []byte) error {
-	_, err := n.nc.Write(p)
+	_, err := n.peer.Write(p)
 	return n.broken(err)
 }
 

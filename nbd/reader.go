@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"syscall"
 	"time"
 	"unsafe"
 
@@ -124,7 +123,7 @@ func (c *conn) read(p []byte) error {
 		return errStalled
 	}
 	rd.readAt = c.srv.now()
-	rd.age.read(rd.readAt, c.link.fd)
+	rd.age.read(rd.readAt, c.backlog)
 	return nil
 }
 
@@ -137,11 +136,15 @@ func (c *conn) readable(fd uintptr) bool {
 	}
 	payload := len(rd.dst) > 0
 	for {
-		n, errno := rd.recv(fd)
+		n, err := c.recv(fd)
 		switch {
-		case errno == unix.EINTR:
+		case err == nil:
+			if n == 0 {
+				rd.err = io.EOF
+			}
+		case errors.Is(err, unix.EINTR):
 			continue
-		case errno == unix.EAGAIN:
+		case errors.Is(err, unix.EAGAIN):
 			rd.age.empty = true
 			if !payload {
 				rd.ahead = false
@@ -153,16 +156,14 @@ func (c *conn) readable(fd uintptr) bool {
 			if rd.spin.more(c.srv.spinners, payload) {
 				continue
 			}
-			if !payload && rd.w == 0 {
+			if !payload && rd.w == 0 && c.heldByTLS() == 0 {
 				c.rest()
 			} else if !rd.limited {
 				c.readDeadline(time.Now().Add(c.srv.cfg.StallTimeout))
 			}
 			return false
-		case errno != 0:
-			rd.err = errno
-		case n == 0:
-			rd.err = io.EOF
+		default:
+			rd.err = err
 		}
 		rd.spin.found(c.srv.spinners)
 		if rd.err != nil || rd.received(n) {
@@ -172,10 +173,14 @@ func (c *conn) readable(fd uintptr) bool {
 }
 
 // recv reads once: into dst, then into the read buffer.
-func (rd *reader) recv(fd uintptr) (int, syscall.Errno) {
+func (c *conn) recv(fd uintptr) (int, error) {
+	rd := &c.reader
 	dst := rd.dst[:min(len(rd.dst), maxRecv)]
 	in := rd.in.Data[rd.w:]
 	in = in[:min(len(in), maxRecv-len(dst))]
+	if c.Secured() {
+		return c.readTLS(dst, in)
+	}
 	if len(dst) == 0 {
 		return read(fd, in)
 	}
@@ -184,6 +189,9 @@ func (rd *reader) recv(fd uintptr) (int, syscall.Errno) {
 	rd.pieces[1].SetLen(len(in))
 	return readv(fd, rd.pieces[:])
 }
+
+// backlog returns an upper bound of the bytes that have arrived and are not read yet.
+func (c *conn) backlog() int { return waitingBytes(c.link.fd) + c.heldByTLS() }
 
 // received accounts for n received bytes and reports whether the read is complete.
 func (rd *reader) received(n int) bool {
@@ -328,7 +336,7 @@ func (c *conn) heldUp(now time.Duration) error {
 	rd := &c.reader
 	err := c.tooLate(now)
 	rd.readAt = now
-	if err != nil && rd.w == rd.r && waitingBytes(c.link.fd) == 0 {
+	if err != nil && rd.w == rd.r && c.backlog() == 0 {
 		rd.age.fresh(now)
 		return nil
 	}

@@ -1,6 +1,7 @@
 package nbd
 
 import (
+	"errors"
 	"fmt"
 	"time"
 	"unsafe"
@@ -25,6 +26,8 @@ type sender struct {
 	sent   int            // pieces[:sent] have been sent
 	arena  *buffer.Buffer // the arena of the last piece, or nil
 	reqs   *request       // the requests that own the pieces, linked by next
+
+	plaintext [][]byte // scratch space of writeTLS
 
 	writable func(fd uintptr) bool
 	wait     bool // writable blocks until the socket accepts data
@@ -153,20 +156,27 @@ func (c *conn) send(wait bool) bool {
 func (c *conn) writable(fd uintptr) bool {
 	s := &c.sender
 	for !s.done() {
-		n, errno := writev(fd, s.pieces[s.sent:])
-		switch errno {
-		case 0:
+		n, err := c.writeOnce(fd)
+		switch {
+		case err == nil:
 			s.advance(n)
 			s.wait = false // the wait was only for some progress
-		case unix.EINTR:
-		case unix.EAGAIN:
+		case errors.Is(err, unix.EINTR):
+		case errors.Is(err, unix.EAGAIN):
 			return !s.wait
 		default:
-			s.err = errno
+			s.err = err
 			return true
 		}
 	}
 	return true
+}
+
+func (c *conn) writeOnce(fd uintptr) (uint64, error) {
+	if c.Secured() {
+		return c.writeTLS()
+	}
+	return writev(fd, c.sender.pieces[c.sender.sent:])
 }
 
 // advance notes that n bytes more are sent.

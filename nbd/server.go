@@ -25,6 +25,10 @@ type Config struct {
 	Log     *slog.Logger // default: discards
 	Fault   *fault.Set   // default: no fault points
 
+	// Guard decides which TCP clients are served, and RelayGuard which peers may relay sessions.
+	// Set both or neither; the caller closes them. The default is to admit all and offer no TLS.
+	Guard, RelayGuard *socket.Guard
+
 	MaxConnections int // default 4096
 	MaxHandshakes  int // half-open connections, default 256
 	MaxRequests    int // in flight per connection, default 1024
@@ -51,6 +55,9 @@ type Config struct {
 func (c *Config) defaults() error {
 	if c.Exports == nil {
 		return fmt.Errorf("nbd: %w: Config.Exports is required", block.ErrInvalid)
+	}
+	if (c.Guard == nil) != (c.RelayGuard == nil) {
+		return fmt.Errorf("nbd: %w: Config.Guard and Config.RelayGuard must be set together", block.ErrInvalid)
 	}
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)

@@ -60,22 +60,22 @@ func hungUp(fd uintptr) bool {
 // read, readv and writev are the system calls of the request path, without the standard library's
 // error wrapping. The sockets are non-blocking, so a call is only a copy. Short copies use
 // RawSyscall to avoid the cost of releasing the processor to Go's scheduler.
-func read(fd uintptr, p []byte) (int, syscall.Errno) {
+func read(fd uintptr, p []byte) (int, error) {
 	n, _, errno := syscall.RawSyscall(syscall.SYS_READ, fd, uintptr(unsafe.Pointer(unsafe.SliceData(p))), uintptr(len(p)))
-	return int(n), errno
+	return int(n), failure(errno)
 }
 
 // readv fills one piece after the other.
-func readv(fd uintptr, pieces []unix.Iovec) (int, syscall.Errno) {
+func readv(fd uintptr, pieces []unix.Iovec) (int, error) {
 	n, _, errno := syscall.RawSyscall(syscall.SYS_READV, fd, uintptr(unsafe.Pointer(unsafe.SliceData(pieces))), uintptr(len(pieces)))
-	return int(n), errno
+	return int(n), failure(errno)
 }
 
 // rawLimit is the largest write, in bytes, that uses RawSyscall.
 const rawLimit = 64 << 10
 
 // writev writes pieces, using write(2) if there is only one.
-func writev(fd uintptr, pieces []unix.Iovec) (uint64, syscall.Errno) {
+func writev(fd uintptr, pieces []unix.Iovec) (uint64, error) {
 	var n uintptr
 	var errno syscall.Errno
 	switch {
@@ -86,5 +86,13 @@ func writev(fd uintptr, pieces []unix.Iovec) (uint64, syscall.Errno) {
 	default:
 		n, _, errno = syscall.Syscall(syscall.SYS_WRITEV, fd, uintptr(unsafe.Pointer(&pieces[0])), uintptr(len(pieces)))
 	}
-	return uint64(n), errno
+	return uint64(n), failure(errno)
+}
+
+// failure returns a system call's error, or nil.
+func failure(errno syscall.Errno) error {
+	if errno == 0 {
+		return nil
+	}
+	return errno
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
 	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
 
@@ -213,9 +214,8 @@ func (l *link) send(buf []byte, calls []outgoing) ([]byte, error) {
 			buf = append(buf, s.call.Data...)
 			continue
 		}
-		pieces := net.Buffers{buf, s.call.Data}
 		l.limit()
-		if _, err := pieces.WriteTo(l.nc); err != nil {
+		if err := writePieces(l.nc, net.Buffers{buf, s.call.Data}); err != nil {
 			return buf, err
 		}
 		buf = buf[:0]
@@ -226,6 +226,16 @@ func (l *link) send(buf []byte, calls []outgoing) ([]byte, error) {
 	l.limit()
 	_, err := l.nc.Write(buf)
 	return buf, err
+}
+
+// writePieces sends pieces with one system call.
+func writePieces(nc net.Conn, pieces net.Buffers) (err error) {
+	if secured, ok := nc.(*socket.TLSConn); ok {
+		_, err = secured.WriteBuffers(pieces)
+	} else {
+		_, err = pieces.WriteTo(nc)
+	}
+	return err
 }
 
 func request(s outgoing) wire.Request {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // Upgrade runs the client's side of a TLS handshake on conn, and returns the connection that
@@ -60,6 +61,5 @@ func refusedWith(err error, code uint32) bool {
 
 // secure is the Upgrade of a Client.
 func secure(ctx context.Context, conn net.Conn, config *tls.Config) (net.Conn, error) {
-	secured := tls.Client(conn, config)
-	return secured, secured.HandshakeContext(ctx)
+	return socket.Secure(ctx, conn, socket.Fixed(config))
 }

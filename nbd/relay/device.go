@@ -10,9 +10,11 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/gabion-storage/gabion/nbd/client"
+	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -29,19 +31,23 @@ const (
 // connection, so requests keep their order and a slow client does not block others.
 type device struct {
 	stream block.Stream
-	conn   *net.TCPConn
+	conn   *upstream
 	look   func(context.Context) (block.Info, error) // fetches the export's current info
 	ended  chan struct{}                             // closed when every request is completed
 
-	resumable bool // the stream reopens the volume and resends when this connection fails
+	resumable bool          // the stream reopens the volume and resends when this connection fails
+	needsTLS  bool          // the client uses TLS
+	released  atomic.Bool   // Disconnect found every request answered
+	worn      chan struct{} // closed when keyBytes is used up
 
 	info block.Info
 	told bool // Info has been called
 
-	out          sync.Mutex // serializes senders and guards the following fields
-	over         error      // once set, requests fail with this instead of being sent
-	heads        []byte
-	pieces, rest net.Buffers
+	out      sync.Mutex // serializes senders and guards the following fields
+	over     error      // once set, requests fail with this instead of being sent
+	heads    []byte
+	pieces   net.Buffers
+	keyBytes int64 // how much more the TLS keys may protect
 
 	mu       sync.Mutex // a leaf lock
 	cookie   uint64     // the last one
@@ -62,18 +68,22 @@ var errOver = fmt.Errorf("%w: the connection to the primary closed", block.ErrSh
 
 // newDevice takes over a connection after its handshake. replaced reports whether the volume has
 // another primary by now.
-func newDevice(conn *net.TCPConn, s block.Stream, info block.Info,
+func newDevice(conn *upstream, s block.Stream, info block.Info, keyBytes int64,
 	look func(context.Context) (block.Info, error), replaced func(context.Context) bool,
 ) *device {
 	d := &device{
 		stream: s, conn: conn, look: look, info: info, resumable: !info.Served.IsZero(),
 		ended: make(chan struct{}), sent: map[uint64]*block.Request{},
+		keyBytes: keyBytes, worn: make(chan struct{}),
+	}
+	if s, ok := s.(relaywire.Stream); ok {
+		d.needsTLS = s.Secured()
 	}
 	var in io.Reader = conn
 	if d.resumable {
 		in = &watchdog{d: d, replaced: replaced}
 	}
-	_ = conn.SetLinger(0) // discard unsent requests on close
+	_ = conn.tcp.SetLinger(0) // discard unsent requests on close
 	d.replies = replies{d: d, in: bufio.NewReaderSize(in, replyBuffer)}
 	go d.run()
 	return d
@@ -84,14 +94,22 @@ func newDevice(conn *net.TCPConn, s block.Stream, info block.Info,
 // known to be unstarted, and with none outstanding it does not matter how the connection ended.
 func (d *device) run() {
 	defer close(d.ended)
+	ctx, cancel := context.WithCancel(context.Background())
+	var renewing sync.WaitGroup
+	defer renewing.Wait()
+	if s, ok := d.stream.(relaywire.Stream); ok && d.conn.policy != nil {
+		renewing.Go(func() { d.renew(ctx, s) })
+	}
 	err := d.replies.read()
-	_ = d.conn.Close()
+	cancel()
+	d.conn.close()
 	rest := errOver
 	switch {
+	case d.released.Load(): // the stream may go on with another Device
 	case d.replies.moved && (errors.Is(err, io.EOF) || d.idle()):
 		rest = block.ErrMoved
 	case d.resumable && !errors.Is(err, client.ErrProtocol):
-		d.stream.Close(fmt.Errorf("%w: the connection to the primary at %s: %w", block.ErrUnavailable, d.conn.RemoteAddr(), err))
+		d.stream.Close(fmt.Errorf("%w: the connection to the primary at %s: %w", block.ErrUnavailable, d.conn.tcp.RemoteAddr(), err))
 	default:
 		d.stream.Close(fmt.Errorf("the connection to the primary: %w", err))
 	}
@@ -159,9 +177,13 @@ func isHint(r *block.Request) bool { return r.Op == block.OpCache }
 func (d *device) send(batch []*block.Request) error {
 	d.out.Lock()
 	defer d.out.Unlock()
+	if d.over == nil && d.needsTLS && d.conn.lacksTLS() {
+		d.over = block.ErrMoved // makes the stream reopen
+	}
 	if d.over != nil {
 		return d.over
 	}
+	d.wear(batch)
 	cookie := d.expect(batch)
 	// Grow first, because pieces points into it.
 	d.heads = slices.Grow(d.heads[:0], len(batch)*wire.RequestSize)
@@ -177,9 +199,8 @@ func (d *device) send(batch []*block.Request) error {
 	if from < len(d.heads) {
 		d.pieces = append(d.pieces, d.heads[from:])
 	}
-	d.rest = d.pieces
-	if _, err := d.rest.WriteTo(d.conn); err != nil {
-		_ = d.conn.Close() // run notices and completes the outstanding requests
+	if err := d.conn.write(d.pieces); err != nil {
+		_ = d.conn.tcp.Close() // run notices and completes the outstanding requests
 	}
 	clear(d.pieces)
 	return nil
@@ -238,13 +259,14 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 // remaining requests, drops unstarted ones, answers the rest and then closes. For a frozen primary,
 // see "Relay" in nbd/DESIGN.md.
 func (d *device) Disconnect() {
-	late := time.AfterFunc(closeTime, func() { _ = d.conn.Close() })
+	late := time.AfterFunc(closeTime, func() { _ = d.conn.tcp.Close() })
 	defer late.Stop()
 	d.out.Lock()
 	if d.over == nil {
 		d.over = errOver
 	}
-	_ = d.conn.CloseWrite()
+	d.released.Store(d.idle())
+	_ = d.conn.tcp.CloseWrite()
 	d.out.Unlock()
 	<-d.ended
 }

@@ -36,10 +36,18 @@ type Where func(ctx context.Context, id block.VolumeID) (address string, err err
 type Exports struct {
 	nbd.Exports // the local exports
 	where       Where
+	policy      socket.DialPolicy
+	keyLimit    int64 // bytes that one TLS connection carries
 }
 
 // New extends the local exports, here, with those of the servers that where returns.
-func New(here nbd.Exports, where Where) *Exports { return &Exports{here, where} }
+func New(here nbd.Exports, where Where) *Exports { return NewWithTLS(here, where, nil) }
+
+// NewWithTLS is New with a policy for the connections to other servers. When the policy begins to
+// ask for TLS, the plain connections are replaced, and their clients see only a pause.
+func NewWithTLS(here nbd.Exports, where Where, policy socket.DialPolicy) *Exports {
+	return &Exports{Exports: here, where: where, policy: policy, keyLimit: socket.KeyLimit}
+}
 
 // Open implements nbd.Exports. While the volume has no primary, as during a failover, it retries
 // until ctx ends.
@@ -130,23 +138,23 @@ func (o *opening) local(ctx context.Context) (block.Device, error) {
 func (o *opening) relay(ctx context.Context, address string) (*device, error) {
 	ctx, cancel := o.limit(ctx)
 	defer cancel()
-	conn, err := dial(ctx, address)
+	conn, err := dial(ctx, address, o.exports.policy)
 	if err != nil {
 		return nil, err
 	}
-	late := time.AfterFunc(greetTime, func() { _ = conn.Close() })
+	late := time.AfterFunc(greetTime, func() { _ = conn.tcp.Close() })
 	defer late.Stop()
-	target := client.Target{Address: address, Export: o.name, Relayed: true, Client: hostOf(o.client.RemoteAddr())}
+	target := client.Target{Address: address, Export: o.name, Relayed: true, Client: hostOf(o.client.RemoteAddr()), TLS: conn.policy}
 	device := OfDevice(o.name)
 	if !device {
 		target.Attempt = block.NextAttempt(o.stream)
 	}
-	export, err := client.Handshake(ctx, greeting{conn, late}, target, true)
+	_, export, err := client.Negotiate(ctx, greeting{conn.tcp, late}, target, true, conn.upgrade)
 	if err == nil && device {
-		err = dropLate(conn)
+		err = dropLate(conn.tcp)
 	}
 	if err != nil {
-		_ = conn.Close()
+		conn.close()
 		return nil, explain(ctx, address, err)
 	}
 	info := block.Info{
@@ -158,7 +166,7 @@ func (o *opening) relay(ctx context.Context, address string) (*device, error) {
 		now, err := o.exports.where(ctx, o.id)
 		return err == nil && ctx.Err() == nil && now != address
 	}
-	return newDevice(conn, o.stream, info, look, replaced), nil
+	return newDevice(conn, o.stream, info, o.exports.keyLimit, look, replaced), nil
 }
 
 // explain returns the error to show a client when the open on another server has failed.
@@ -185,19 +193,6 @@ func hostOf(a net.Addr) string {
 		return ""
 	}
 	return tcp.IP.String()
-}
-
-func dial(ctx context.Context, address string) (*net.TCPConn, error) {
-	c, err := socket.Dial(ctx, address)
-	if err != nil {
-		return nil, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
-	}
-	conn := c.(*net.TCPConn)
-	if err := socket.Prepare(conn); err != nil {
-		_ = conn.Close()
-		return nil, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
-	}
-	return conn, nil
 }
 
 // greeting is a connection that the late timer closes unless the server's first byte arrives in

@@ -78,13 +78,13 @@ func (w *watchdog) rearm() {
 	} else {
 		w.silent, w.stalled = 0, 0
 	}
-	_ = d.conn.SetReadDeadline(next)
+	_ = d.conn.tcp.SetReadDeadline(next)
 }
 
 // watch starts the ticks of a resumable stream, unless they run. Called with mu held.
 func (d *device) watch() {
 	if d.resumable && !d.watching {
 		d.watching = true
-		_ = d.conn.SetReadDeadline(time.Now().Add(tick))
+		_ = d.conn.tcp.SetReadDeadline(time.Now().Add(tick))
 	}
 }

@@ -1,0 +1,80 @@
+package relay
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
+)
+
+// upstream is a connection to a primary. Deadlines, socket options, the half-close and the reset
+// all act on TCP, so they mean the same with and without TLS.
+type upstream struct {
+	tcp     *net.TCPConn
+	policy  socket.DialPolicy // may be nil
+	secured *socket.TLSConn   // nil if the connection is plain
+	unsent  net.Buffers       // a field, so that a write does not allocate
+}
+
+func dial(ctx context.Context, address string, policy socket.DialPolicy) (*upstream, error) {
+	c, err := socket.Dial(ctx, address)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
+	}
+	u := &upstream{tcp: c.(*net.TCPConn), policy: policy}
+	if err := socket.Prepare(u.tcp); err != nil {
+		u.close()
+		return nil, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
+	}
+	return u, nil
+}
+
+// upgrade is a client.Upgrade. It passes on the whole policy, which also ends the connection when
+// the primary's key is revoked.
+func (u *upstream) upgrade(ctx context.Context, _ net.Conn, _ *tls.Config) (net.Conn, error) {
+	conn, err := socket.Secure(ctx, u.tcp, u.policy)
+	if u.secured, _ = conn.(*socket.TLSConn); err == nil && u.secured == nil {
+		err = errors.New("the policy stopped asking for TLS during the handshake")
+	}
+	return conn, err
+}
+
+// lacksTLS reports whether the connection is plain although a new one would not be.
+func (u *upstream) lacksTLS() bool {
+	if u.secured != nil || u.policy == nil {
+		return false
+	}
+	config, _ := u.policy.ClientTLS() // after an error, no replacement can be made
+	return config != nil
+}
+
+// Read implements io.Reader.
+func (u *upstream) Read(p []byte) (int, error) {
+	if u.secured != nil {
+		return u.secured.Read(p)
+	}
+	return u.tcp.Read(p)
+}
+
+// write sends pieces with as few system calls as possible, and may modify the list.
+func (u *upstream) write(pieces net.Buffers) (err error) {
+	if u.secured != nil {
+		_, err = u.secured.WriteBuffers(pieces)
+		return err
+	}
+	u.unsent = pieces
+	_, err = u.unsent.WriteTo(u.tcp)
+	return err
+}
+
+// close closes TCP first, so that the TLS layer sends nothing that it still holds.
+func (u *upstream) close() {
+	_ = u.tcp.Close()
+	if u.secured != nil {
+		_ = u.secured.Close()
+	}
+}
