@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/internal/tlstest"
 	"golang.org/x/sys/unix"
 )
 
@@ -113,7 +114,18 @@ func (a *again) Settle() {
 func benchmark(b *testing.B, op block.Op, size int64, depth int, slow bool) {
 	m := newCopy()
 	m.slow = slow
-	s := &stream{c: dial(b, m), end: make(chan struct{})}
+	for _, transport := range []struct {
+		name string
+		mode tlstest.Mode
+	}{{"plain", tlstest.Off}, {"tls", tlstest.Required}} {
+		b.Run(transport.name, func(b *testing.B) {
+			measure(b, newGuarded(b, m, transport.mode, transport.mode).dial(b), op, size, depth)
+		})
+	}
+}
+
+func measure(b *testing.B, c *Client, op block.Op, size int64, depth int) {
+	s := &stream{c: c, end: make(chan struct{})}
 	b.SetBytes(size)
 	b.ReportAllocs()
 	b.ResetTimer()
@@ -140,6 +152,7 @@ func BenchmarkWrite(b *testing.B) {
 	b.Run("4k/depth1", func(b *testing.B) { benchmark(b, block.OpWrite, 4096, 1, false) })
 	b.Run("4k/depth32", func(b *testing.B) { benchmark(b, block.OpWrite, 4096, 32, false) })
 	b.Run("4k/depth32/slow", func(b *testing.B) { benchmark(b, block.OpWrite, 4096, 32, true) })
+	b.Run("128k/depth8", func(b *testing.B) { benchmark(b, block.OpWrite, 128<<10, 8, false) })
 	b.Run("1m/depth8", func(b *testing.B) { benchmark(b, block.OpWrite, 1<<20, 8, false) })
 }
 

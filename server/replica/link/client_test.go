@@ -83,35 +83,39 @@ func TestCalls(t *testing.T) {
 	}
 }
 
+// writeAndVerify reads back concurrent writes of many sizes.
+func writeAndVerify(t *testing.T, c *Client) {
+	noise := make([]byte, 4<<20)
+	_, _ = rand.NewChaCha8([32]byte{1}).Read(noise)
+	var wg sync.WaitGroup
+	for i := range 8 {
+		wg.Go(func() {
+			rnd := rand.New(rand.NewPCG(uint64(i), 1))
+			part := hello.Size / 8
+			for range 25 {
+				n := int64(1) << rnd.IntN(22)
+				off := int64(i)*part + rnd.Int64N(part-n)
+				p := noise[rnd.Int64N(int64(len(noise))-n):][:n]
+				if err := c.Write(&block.IO{Op: block.OpWrite, Generation: 1, Offset: off, Length: n, Data: p}); err != nil {
+					t.Error(err)
+				}
+				q := make([]byte, n)
+				if err := c.Read(1, q, off); err != nil || !bytes.Equal(p, q) {
+					t.Errorf("%d bytes at %d: read something else, %v", n, off, err)
+				}
+			}
+		})
+	}
+	wg.Wait()
+}
+
 // Writes of any size, inline or not, are read back correctly.
 func TestContent(t *testing.T) {
 	for _, kind := range []struct{ slow, cached, posts bool }{{}, {slow: true}, {slow: true, cached: true}, {slow: true, posts: true}} {
 		t.Run(fmt.Sprintf("%+v", kind), func(t *testing.T) {
 			m := newCopy()
 			m.slow, m.cached, m.posts = kind.slow, kind.cached, kind.posts
-			c := dial(t, m)
-			noise := make([]byte, 4<<20)
-			_, _ = rand.NewChaCha8([32]byte{1}).Read(noise)
-			var wg sync.WaitGroup
-			for i := range 8 {
-				wg.Go(func() {
-					rnd := rand.New(rand.NewPCG(uint64(i), 1))
-					part := int64(len(m.data) / 8)
-					for range 25 {
-						n := int64(1) << rnd.IntN(22)
-						off := int64(i)*part + rnd.Int64N(part-n)
-						p := noise[rnd.Int64N(int64(len(noise))-n):][:n]
-						if err := c.Write(&block.IO{Op: block.OpWrite, Generation: 1, Offset: off, Length: n, Data: p}); err != nil {
-							t.Error(err)
-						}
-						q := make([]byte, n)
-						if err := c.Read(1, q, off); err != nil || !bytes.Equal(p, q) {
-							t.Errorf("%d bytes at %d: read something else, %v", n, off, err)
-						}
-					}
-				})
-			}
-			wg.Wait()
+			writeAndVerify(t, dial(t, m))
 			m.mu.Lock()
 			defer m.mu.Unlock()
 			if m.credits != 0 {

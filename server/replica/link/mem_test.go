@@ -298,6 +298,8 @@ func server(tb testing.TB, m *memCopy) *Server {
 	s := New(Config{
 		Cluster: hello.Cluster, Log: slog.New(slog.DiscardHandler),
 		Open: func(_ context.Context, h Hello) (Copy, error) {
+			m.mu.Lock()
+			defer m.mu.Unlock()
 			m.hello = h
 			return m, nil
 		},
