@@ -1,0 +1,61 @@
+package consensus
+
+import (
+	"log/slog"
+	"strings"
+	"testing"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
+
+	"github.com/gabion-storage/gabion/raft/internal/faketls"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/socket"
+)
+
+// guardedNode starts a node that waits to be added, so it makes no calls of its own.
+func guardedNode(t *testing.T, name string) (*Node, *faketls.Policy) {
+	policy := faketls.New(metapb.TLSMode_TLS_PREPARING, "server:"+name)
+	config := single(t, t.TempDir(), newList())
+	config.Node, config.Bootstrap, config.Guard = name, false, socket.NewGuard(policy, slog.New(slog.DiscardHandler))
+	t.Cleanup(config.Guard.Close)
+	n, err := Open(config)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = n.Close() })
+	return n, policy
+}
+
+func TestRaftPortFollowsItsPolicy(t *testing.T) {
+	from, dialling := guardedNode(t, "n1")
+	to, accepting := guardedNode(t, "n2")
+	call := func() error {
+		request := &hraft.RequestPreVoteRequest{RPCHeader: hraft.RPCHeader{ProtocolVersion: hraft.ProtocolVersionMax}}
+		return from.trans.RequestPreVote("n2", hraft.ServerAddress(to.Address()), request, new(hraft.RequestPreVoteResponse))
+	}
+	plain := func() int {
+		count, _ := to.config.Guard.Plain()
+		return count
+	}
+	await := func(what string, done func() bool) {
+		for end := time.Now().Add(20 * time.Second); !done(); time.Sleep(5 * time.Millisecond) {
+			if time.Now().After(end) {
+				t.Fatalf("timed out waiting until %s", what)
+			}
+		}
+	}
+	if err := call(); err != nil || plain() != 1 {
+		t.Fatalf("before the switch: %v, %d plain connections", err, plain())
+	}
+	dialling.Change(func(s *faketls.Settings) { s.Mode = metapb.TLSMode_TLS_OPTIONAL })
+	await("the idle plain connection is closed", func() bool { return plain() == 0 })
+	if err := call(); err != nil || plain() != 0 {
+		t.Fatalf("the first call after the switch: %v, %d plain connections", err, plain())
+	}
+	accepting.Change(func(s *faketls.Settings) { s.Revoked = "server:n1" })
+	await("the revoked server learns the reason", func() bool {
+		err := call()
+		return err != nil && strings.Contains(err.Error(), "server:n1 was revoked")
+	})
+}
