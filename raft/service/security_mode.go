@@ -115,5 +115,5 @@ func checkNoPlain(servers []*metapb.ServerTLS, plainNBD bool) error {
 	if open == nil {
 		return nil
 	}
-	return fmt.Errorf("%w: connections without TLS are still open: %s: reconnect those clients with credentials", block.ErrPrecondition, firstFew(open))
+	return fmt.Errorf("%w: connections without TLS are still open: %s: reconnect those clients with credentials", block.ErrInUse, firstFew(open))
 }

@@ -115,7 +115,7 @@ func checkAnswered(servers []*metapb.ServerTLS) error {
 	if silent == nil {
 		return nil
 	}
-	return fmt.Errorf("%w: this needs an answer from every server: start or remove %s", block.ErrPrecondition, firstFew(silent))
+	return fmt.Errorf("%w: this needs an answer from every server: start or remove %s", block.ErrUnavailable, firstFew(silent))
 }
 
 // firstFew joins the first items of a list, and counts the rest.
