@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -242,6 +243,13 @@ func metric(t *testing.T, s *cluster.Server, name string, labels ...string) (sum
 // processes.
 func api(t *testing.T, s *cluster.Server) metapb.MetadataClient {
 	t.Helper()
+	if s.TLS {
+		c, err := client.Dial([]string{s.MetadataAddress()}, client.WithTLS(s.Credentials()),
+			client.OnBehalfOf(&metapb.Identity{Role: metapb.Identity_ADMIN, Name: "test"}))
+		check(t, err)
+		t.Cleanup(func() { _ = c.Close() })
+		return c
+	}
 	c, err := grpc.NewClient(s.MetadataAddress(), grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		t.Fatal(err)

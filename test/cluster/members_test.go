@@ -62,6 +62,9 @@ func threeRacks(t *testing.T, volumeSize string, there []cluster.Options, flags 
 		if i > 0 {
 			o.Join = r.servers[0].MetadataAddress()
 		}
+		if i > 0 && o.TLS {
+			o.Token = joinToken(t, r.servers[0])
+		}
 		s := layout(t, o)
 		r.servers = append(r.servers, s)
 		ready(t, s)

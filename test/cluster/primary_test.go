@@ -28,7 +28,7 @@ func (r *racks) follow(t *testing.T) *client.Client {
 
 func (r *racks) targets(export string) (all []client.Target) {
 	for _, s := range r.servers {
-		all = append(all, client.Target{Network: "tcp", Address: net.JoinHostPort(s.Host(), strconv.Itoa(s.Ports.NBD)), Export: export})
+		all = append(all, client.Target{Network: "tcp", Address: net.JoinHostPort(s.Host(), strconv.Itoa(s.Ports.NBD)), Export: export, TLS: dialAs(s)})
 	}
 	return all
 }

@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -33,6 +34,8 @@ type Options struct {
 	Disks  []string // nil: one, Dir/disk; made if absent
 	Flags  []string // added to the command line
 	Env    []string // added to the environment
+	TLS    bool     // it bootstraps or joins a cluster that requires TLS
+	Token  string   // the join token
 	// Ports of another Server to take over, for a second server on the same node.
 	Ports *Ports
 	In    *Rack // nil: in the caller's network namespace, on 127.0.0.1
@@ -132,7 +135,12 @@ func (s *Server) Args() []string {
 	args := []string{"server", "--node", s.Node, "--rack", s.Rack, "--data", s.data(),
 		"--listen", "127.0.0.1", "--nbd-socket", s.Socket}
 	if s.In != nil {
-		args = append(args, "--listen", "0.0.0.0", "--advertise", s.Host(), "--insecure") // private network
+		args = append(args, "--listen", "0.0.0.0", "--advertise", s.Host()) // private network
+	}
+	if s.TLS {
+		args = append(args, "--tls", "on")
+	} else if s.In != nil {
+		args = append(args, "--insecure")
 	}
 	if len(s.Disks) > 0 {
 		args = append(args, "--disk", strings.Join(s.Disks, ","))
@@ -186,7 +194,7 @@ func (s *Server) Launch() error {
 	}
 	cmd := exec.Command(line[0], line[1:]...)
 	cmd.Stdout, cmd.Stderr = log, log
-	cmd.Env = append(os.Environ(), s.Env...)
+	cmd.Env = slices.Concat(os.Environ(), []string{"GABION_JOIN_TOKEN=" + s.Token}, s.Env)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // nothing is left behind
 	if err := cmd.Start(); err != nil {
 		return err

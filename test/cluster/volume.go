@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"time"
@@ -18,7 +19,7 @@ func (s *Server) CLI(ctx context.Context, args ...string) (string, error) {
 	line := s.command(args)
 	cmd := exec.CommandContext(ctx, line[0], line[1:]...)
 	cmd.WaitDelay = time.Second
-	cmd.Env = append(os.Environ(), "GABION_SERVER="+s.MetadataAddress())
+	cmd.Env = append(os.Environ(), "GABION_SERVER="+s.MetadataAddress(), "XDG_CONFIG_HOME="+filepath.Join(s.Dir, "config"))
 	var out, diagnostics bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &diagnostics
 	if err := cmd.Run(); err != nil {
@@ -45,13 +46,15 @@ func (s *Server) MetadataAddress() string { return fmt.Sprintf("%s:%d", s.Host()
 
 // URIs are the two addresses of one attachment's export.
 type URIs struct {
-	TCP    string // nbd://HOST:PORT/<id>/<token>
+	TCP    string // nbd://HOST:PORT/<id>/<token>; with TLS, nbds://…?tls-certificates=DIR
 	Socket string // nbd+unix:///<id>/<token>?socket=PATH; empty if another host serves the volume
 }
 
 // Export is the export's name, which carries the token.
 func (u URIs) Export() string {
-	_, export, _ := strings.Cut(strings.TrimPrefix(u.TCP, "nbd://"), "/")
+	_, address, _ := strings.Cut(u.TCP, "://")
+	_, path, _ := strings.Cut(address, "/")
+	export, _, _ := strings.Cut(path, "?")
 	return export
 }
 
@@ -62,7 +65,7 @@ func (u URIs) VolumeID() string {
 }
 
 var (
-	tcpURI    = regexp.MustCompile(`nbd://\S+`)
+	tcpURI    = regexp.MustCompile(`nbds?://\S+`)
 	socketURI = regexp.MustCompile(`nbd\+unix://\S+`)
 )
 
