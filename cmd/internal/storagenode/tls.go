@@ -62,7 +62,9 @@ func (s *Server) checkPlain() error {
 	switch {
 	case s.tlsLost:
 		return trust.ErrStateLost
-	case s.toleratesPlain():
+	case !s.wantsTLS():
+		return nil
+	case s.TLS.Use == TLSStored && (!s.joining() || s.KubeTrust.enabled()): // the mode is known, not probed
 		return nil
 	case s.joining():
 		return fmt.Errorf("%w: %s, so %s; or join a cluster without TLS with --insecure", block.ErrPrecondition, reason, tokenAdvice)

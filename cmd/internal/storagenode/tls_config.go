@@ -52,9 +52,6 @@ func (c *Config) wantsTLS() bool {
 	return !c.Insecure && (c.TLS.Use == TLSOn || c.TLS.Use == TLSStored || c.TLS.Dir != "" || !daemon.IsLoopback(c.Listen))
 }
 
-// toleratesPlain reports whether this server may be part of a cluster whose TLS is off.
-func (c *Config) toleratesPlain() bool { return !c.wantsTLS() || c.TLS.Use == TLSStored }
-
 func (c *Config) hasJoinToken() bool {
 	return c.TLS.JoinTokenFile != "" || os.Getenv(JoinTokenVariable) != ""
 }
