@@ -3,25 +3,30 @@ package storagenode
 import (
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"strings"
 
 	"github.com/gabion-storage/gabion/cmd/internal/pki"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
 )
 
-// enroll registers this server's keys at the --join servers, and adopts the cluster's TLS state. It
-// does nothing if the server has that state, or no proof to offer.
+// enroll registers this server's keys at the --join servers, and adopts the cluster's TLS state.
 func (s *Server) enroll(ctx context.Context) error {
-	if s.trust.Stored() != nil || !s.canEnroll() {
-		return nil
+	request := &metapb.EnrollRequest{Identity: &metapb.Identity{Role: metapb.Identity_SERVER, Name: s.Node}}
+	if s.tlsLost && s.consensus == nil { // the directory's id shows that this is still the same server
+		directory, err := consensus.Enter(s.raftDir(), s.Node, s.cluster)
+		if err != nil {
+			return err
+		}
+		request.Directory = directory.String()
 	}
 	return s.retryJoin(ctx, func() error {
-		request := &metapb.EnrollRequest{Identity: &metapb.Identity{Role: metapb.Identity_SERVER, Name: s.Node}}
 		config, err := s.prove(ctx, request)
 		if err != nil {
 			return err
@@ -31,6 +36,24 @@ func (s *Server) enroll(ctx context.Context) error {
 		}
 		return s.enrollWith(ctx, config, request)
 	})
+}
+
+// enrolled runs a step of joining. It enrolls first if this server has no TLS state, and again if
+// the cluster has dropped its key, as after a removal or a long interruption.
+func (s *Server) enrolled(ctx context.Context, step func(context.Context) error) error {
+	if !s.canEnroll() || s.trust.Stored() == nil && !s.joining() {
+		return step(ctx)
+	}
+	var refusal error
+	if s.trust.Stored() != nil {
+		if refusal = step(ctx); !errors.Is(refusal, block.ErrPermission) {
+			return refusal
+		}
+	}
+	if err := s.enroll(ctx); err != nil {
+		return errors.Join(refusal, err)
+	}
+	return step(ctx)
 }
 
 // prove adds this server's proof to a request, and returns the configuration that authenticates the

@@ -32,10 +32,6 @@ func (s *Server) discoverCluster(ctx context.Context) error {
 	if s.Join == "" {
 		return fmt.Errorf("%w: --data %s has not finished joining its cluster: start the server with --join again", block.ErrPrecondition, s.Data)
 	}
-	s.WaitFor("no server of --join has answered yet")
-	if err := s.enroll(ctx); err != nil {
-		return err
-	}
 	return s.retryAtPeers(ctx, process.ContactTimeout, func(ctx context.Context, c *client.Client) error {
 		r, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
 		if s.trust.Stored() == nil && (errors.Is(err, block.ErrPermission) || r.GetTlsMode() != metapb.TLSMode_TLS_OFF) {

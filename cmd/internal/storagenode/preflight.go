@@ -27,7 +27,8 @@ func (s *Server) checkData(ctx context.Context) error {
 	s.warnShared()
 	switch {
 	case s.joining():
-		if err := s.discoverCluster(ctx); err != nil {
+		s.WaitFor("no server of --join has answered yet")
+		if err := s.enrolled(ctx, s.discoverCluster); err != nil {
 			return err
 		}
 	case s.tlsLost:

@@ -176,7 +176,7 @@ func (s *Server) awaitCluster(ctx context.Context) error {
 			if refusal := s.exchangeAddresses(ctx); refusal != nil {
 				return refusal
 			}
-			if refusal := s.rejoin(ctx); refusal != nil && !process.Transient(refusal) {
+			if refusal := s.enrolled(ctx, s.rejoin); refusal != nil && !process.Transient(refusal) {
 				return refusal
 			}
 		}
@@ -243,7 +243,8 @@ func (s *Server) metadata() adapt.Metadata {
 
 // startReplicaServer serves the local replicas to primaries on other nodes.
 func (s *Server) startReplicaServer(context.Context) error {
-	s.replicaServer = link.New(link.Config{Cluster: s.cluster, Open: localReplicaOpener(s.store), Log: s.log, Fault: s.Faults})
+	s.dialer.TLS = s.trust.Policy(trust.Replica)
+	s.replicaServer = link.New(link.Config{Cluster: s.cluster, Guard: s.guards[trust.Replica], Open: localReplicaOpener(s.store), Log: s.log, Fault: s.Faults})
 	s.serving.Go(func() {
 		if err := s.replicaServer.Serve(context.Background(), s.listeners.replica); err != nil {
 			s.group.Fail(err)
