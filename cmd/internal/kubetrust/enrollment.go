@@ -12,10 +12,12 @@ import (
 	"github.com/cenkalti/backoff/v5"
 
 	"github.com/gabion-storage/gabion/cmd/internal/credentials"
+	"github.com/gabion-storage/gabion/cmd/internal/pki"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // Plugin describes a CSI plugin that enrolls.
@@ -116,7 +118,7 @@ func (e *Enrollment) enroll(ctx context.Context, r Record) error {
 	if err != nil {
 		return err
 	}
-	api, err := client.Dial(e.plugin.Servers, client.WithTLS(anonymous(r.CAs)))
+	api, err := client.Dial(e.plugin.Servers, client.WithTLS(socket.Fixed(pki.AnonymousTLS(r.CAs))))
 	if err != nil {
 		return err
 	}

@@ -3,15 +3,19 @@ package kubetrust
 import (
 	"cmp"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 
-	"github.com/gabion-storage/gabion/cmd/internal/pki"
+	"google.golang.org/grpc"
+
 	"github.com/gabion-storage/gabion/nbd/kernel"
+	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
 )
+
+// DialOptions returns the options of the plugin's metadata client.
+func (e *Enrollment) DialOptions() []grpc.DialOption { return []grpc.DialOption{client.WithTLS(e)} }
 
 // ClientTLS implements socket.DialPolicy. Its errors wrap ErrUnavailable, since Run keeps trying.
 func (e *Enrollment) ClientTLS() (*tls.Config, error) { return e.clientTLS(e.source) }
@@ -58,10 +62,3 @@ func (p nbdPolicy) PlainNBD() bool {
 	policy, ok := p.source.NBD().(kernel.PlainNBDPolicy)
 	return ok && policy.PlainNBD()
 }
-
-// anonymous is the policy of a client that trusts some CAs and has no certificate.
-type anonymous []*x509.Certificate
-
-func (a anonymous) ClientTLS() (*tls.Config, error) { return pki.AnonymousTLS(a), nil }
-
-func (anonymous) Changed() <-chan struct{} { return nil }

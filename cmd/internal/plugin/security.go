@@ -5,9 +5,10 @@ import (
 	"log/slog"
 	"path/filepath"
 
+	"google.golang.org/grpc"
+
 	"github.com/gabion-storage/gabion/cmd/internal/credentials"
 	"github.com/gabion-storage/gabion/cmd/internal/kubetrust"
-	"github.com/gabion-storage/gabion/cmd/internal/pki"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/socket"
@@ -16,25 +17,23 @@ import (
 // security decides how the plugin connects. It is a credentials.Source or a kubetrust.Enrollment.
 type security interface {
 	socket.DialPolicy // of metadata connections
+	DialOptions() []grpc.DialOption
 	NBD() socket.DialPolicy
 	// Run keeps the credentials valid until ctx ends.
 	Run(ctx context.Context, api metapb.MetadataClient, log *slog.Logger)
 }
 
 // dial creates the metadata client. It waits neither for the servers nor for Kubernetes.
-func (p *Plugin) dial(context.Context) (err error) {
-	switch {
-	case p.KubeTrust.Enabled():
+func (p *Plugin) dial(ctx context.Context) (err error) {
+	if p.KubeTrust.Enabled() {
 		p.security, err = p.enrollment()
-	case p.Credentials != "":
-		p.security, err = credentials.Open(p.Credentials)
-	default:
-		p.security = credentials.Follow(func() (*pki.Credentials, error) { return nil, nil })
+	} else {
+		p.security, err = credentials.Find(ctx, p.Credentials, p.servers)
 	}
 	if err != nil {
 		return err
 	}
-	p.client, err = client.Dial(p.servers, client.WithTLS(p.security))
+	p.client, err = client.Dial(p.servers, p.security.DialOptions()...)
 	return err
 }
 
