@@ -10,7 +10,8 @@ import (
 
 const demoHelp = `Run a half-minute demonstration on this machine. It starts three servers on
 loopback, each in its own rack, and creates a volume with a replica on each. It
-attaches, writes and verifies the volume, and grows it while it is in use.
+attaches, writes and verifies the volume, and grows it while it is in use. Every
+connection uses mutual TLS.
 
 It then kills a secondary replica's server during writes, restarts it, and waits
 for the resync. Finally it kills the primary: another server takes over, and

@@ -24,6 +24,7 @@ type child struct {
 	dir        string
 	ports      []int  // in the order of PortNames
 	join       string // address for --join; empty: --bootstrap
+	token      string // for GABION_JOIN_TOKEN
 	keep       bool   // outlives its parent
 	cmd        *exec.Cmd
 	ended      chan error
@@ -46,6 +47,8 @@ func (c *child) logFile() string { return filepath.Join(c.dir, "server.log") }
 
 func (c *child) metadata() string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(c.ports[0])) }
 
+func (c *child) nbd() string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(c.ports[3])) }
+
 func (c *child) socket() string { return filepath.Join(c.dir, "nbd.sock") }
 
 func (c *child) args() []string {
@@ -55,7 +58,7 @@ func (c *child) args() []string {
 	}
 	return append([]string{
 		"server", "--node", c.name, "--rack", c.rack, "--data", filepath.Join(c.dir, "data"), "--disk", c.disk(),
-		entry, "--harden=false", "--nbd-socket", c.socket(),
+		entry, "--tls=on", "--harden=false", "--nbd-socket", c.socket(),
 	}, PortFlags(c.ports)...)
 }
 
@@ -79,6 +82,7 @@ func (c *child) launch() error {
 	}
 	defer log.Close()
 	cmd := exec.Command(self, c.args()...)
+	cmd.Env = append(os.Environ(), "GABION_JOIN_TOKEN="+c.token)
 	cmd.Stdout, cmd.Stderr = log, log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C reaches only the demo, which cleans up
 	if !c.keep {

@@ -7,13 +7,13 @@ import (
 	"io"
 	"net/url"
 	"os"
+	"path/filepath"
 	"runtime"
 	"slices"
 	"strings"
 	"time"
 
-	"google.golang.org/grpc"
-
+	"github.com/gabion-storage/gabion/cmd/internal/credentials"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	nbd "github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/client"
@@ -29,8 +29,12 @@ type tour struct {
 	cluster cluster // each server has a replica of the volume
 	keep    bool
 
+	admin  *credentials.Source // of the first server
+	access process.NBDAccess
+
 	volume *metapb.Volume
 	uri    string
+	qemu   *process.QEMUOptions
 	disk   *nbd.Client
 	size   int64 // of the pattern, in bytes
 	seed   uint64
@@ -82,6 +86,7 @@ func Run(ctx context.Context, config Config) (err error) {
 		return err
 	}
 	t.servers = t.cluster.metadata()
+	t.access = process.NBDAccess{TLS: true, Dir: filepath.Join(dir, "client")}
 	if t.size, err = patternSize(dir, amount, tourServers); err != nil {
 		return err
 	}
@@ -98,7 +103,7 @@ func Run(ctx context.Context, config Config) (err error) {
 }
 
 func (t *tour) withClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
-	return process.WithClient(ctx, t.servers, t.timeout, func(context.Context) ([]grpc.DialOption, error) { return nil, nil }, f)
+	return process.WithClient(ctx, t.servers, t.timeout, t.admin.CommandOptions, f)
 }
 
 type tourStep struct {
@@ -110,6 +115,7 @@ func (t *tour) steps() []tourStep {
 	amount, primary, secondary := block.FormatSize(t.size), t.cluster.primary(), t.cluster.secondary()
 	all := []tourStep{
 		{"gabion server --bootstrap", t.bootstrap},
+		{"gabion token create", t.createToken},
 		{"gabion server --join, twice", t.join},
 		{"gabion volume create " + tourName + " --size 1GiB --rack " + primary.rack, t.create},
 		{"gabion attach " + tourName, t.attach},
@@ -134,8 +140,23 @@ func (t *tour) steps() []tourStep {
 	)
 }
 
-func (t *tour) bootstrap(ctx context.Context) (string, error) {
-	return fmt.Sprintf("%s, with a disk, in rack %s", t.cluster[0].name, t.cluster[0].rack), t.cluster[0].start(ctx)
+func (t *tour) bootstrap(ctx context.Context) (_ string, err error) {
+	first := t.cluster[0]
+	if err := first.start(ctx); err != nil {
+		return "", err
+	}
+	t.admin, err = credentials.Find(ctx, "", []string{first.metadata()})
+	return fmt.Sprintf("%s, with a disk, in rack %s", first.name, first.rack), err
+}
+
+func (t *tour) createToken(ctx context.Context) (string, error) {
+	return "valid for an hour; it pins the new CA", t.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+		token, _, err := credentials.CreateJoinToken(ctx, c, time.Hour)
+		for _, joining := range t.cluster[1:] {
+			joining.token = token.Reveal()
+		}
+		return err
+	})
 }
 
 func (t *tour) join(ctx context.Context) (string, error) {
@@ -169,13 +190,16 @@ func (t *tour) attach(ctx context.Context) (string, error) {
 		if len(r.GetEndpoints()) == 0 {
 			return fmt.Errorf("%w: no server can serve volume %s now", block.ErrUnavailable, tourName)
 		}
-		t.uri = process.SocketURI(r, r.GetEndpoints()[0])
-		return nil
+		t.uri, t.qemu = t.access.URI(r, r.GetEndpoints()[0]), t.access.QEMU(r, r.GetEndpoints()[0])
+		if err := os.Mkdir(t.access.Dir, 0o700); err != nil {
+			return err
+		}
+		return credentials.At(t.access.Dir).Issue(ctx, c, &metapb.Identity{Role: metapb.Identity_NODE, Name: tourName}, 0, nil)
 	})
 	if err != nil {
 		return "", err
 	}
-	return "over a UNIX socket", t.connect(ctx)
+	return "over TLS, as node:" + tourName, t.connect(ctx)
 }
 
 // connect opens the volume at the server in the URI, with the other servers as fallbacks.
@@ -186,8 +210,8 @@ func (t *tour) connect(ctx context.Context) error {
 	}
 	all := []nbd.Target{target}
 	for _, c := range t.cluster {
-		if c.socket() != target.Address {
-			all = append(all, nbd.Target{Network: "unix", Address: c.socket(), Export: target.Export})
+		if c.nbd() != target.Address {
+			all = append(all, nbd.Target{Network: "tcp", Address: c.nbd(), Export: target.Export, TLS: target.TLS})
 		}
 	}
 	t.disk, err = nbd.Follow(ctx, all, nbd.Config{Patience: time.Minute})
@@ -247,7 +271,7 @@ func (t *tour) status(ctx context.Context) (string, error) {
 	if len(s.Conditions) > 0 {
 		health = s.Conditions[0].Problem
 	}
-	return fmt.Sprintf("%s; %d of %d servers up", health, s.NodesUp, s.Nodes), nil
+	return fmt.Sprintf("%s; %d of %d servers up; TLS %s", health, s.NodesUp, s.Nodes, s.GetTlsMode().Text()), nil
 }
 
 func (t *tour) detach(ctx context.Context) (string, error) {
@@ -287,10 +311,10 @@ The servers keep running (processes %[1]s, directory %[2]s). Try:
   gabion status
   URI='%[4]s'
   nbdinfo "$URI"
-  qemu-img info "$URI"
+  qemu-img info %[7]s
   nbdcopy --progress "$URI" %[2]s/copy.img
   sudo nbd-client -unix %[5]s -N %[6]s /dev/nbd0
 
 Stop them with: kill %[1]s; rm -r %[2]s`,
-		t.cluster.pids(), dir, t.servers, t.uri, t.cluster.primary().socket(), u.Path[1:])
+		t.cluster.pids(), dir, t.servers, t.uri, t.cluster.primary().socket(), u.Path[1:], t.qemu.CommandLine())
 }
