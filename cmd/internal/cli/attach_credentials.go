@@ -42,7 +42,8 @@ func (a *app) nbdAccess(ctx context.Context, c metapb.MetadataClient, consumer, 
 	if err == nil {
 		err = a.provide(ctx, c, d)
 	}
-	if err != nil && !d.chosen && ctx.Err() == nil { // as in a container with a read-only file system
+	// The default directory may be unavailable, as in a container with a read-only file system.
+	if err != nil && !d.chosen && ctx.Err() == nil && !errors.Is(err, block.ErrPermission) {
 		a.notice(fmt.Sprintf("the nbds URIs name no credentials (%v): choose a directory with --nbd-credentials; the UNIX socket needs none", err))
 		return process.NBDAccess{TLS: true}, nil
 	}
@@ -90,6 +91,20 @@ func (a *app) provide(ctx context.Context, c metapb.MetadataClient, d nbdDir) er
 		case !errors.Is(err, block.ErrPermission) && !errors.Is(err, block.ErrInvalid), !d.replaceable():
 			return err
 		}
+	}
+	return a.issueInto(ctx, c, d)
+}
+
+// issueInto does not readmit a revoked consumer, which takes an explicit command.
+func (a *app) issueInto(ctx context.Context, c metapb.MetadataClient, d nbdDir) error {
+	r, err := c.GetTLS(ctx, &metapb.GetTLSRequest{})
+	if err != nil {
+		return err
+	}
+	if slices.ContainsFunc(r.GetSecurity().GetRevoked(), d.id.Equal) {
+		return fmt.Errorf("%w: %s is revoked: to admit it again, run `gabion credentials revoke %[2]s --undo`", block.ErrPermission, d.id.Text())
+	}
+	if holds(d.path, pki.NBDLayout) {
 		a.notice("replacing the credentials in " + d.path + ", which are no longer valid")
 	}
 	if err := unix.Access(d.path, unix.W_OK); err != nil { // before the cluster registers a key

@@ -3,6 +3,7 @@ package cli
 import (
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strconv"
 	"strings"
@@ -148,7 +149,7 @@ func (f lifetimeFlag) Set(s string) error {
 		days, err = strconv.ParseUint(number, 10, 16)
 		d = time.Duration(days) * day
 	}
-	if err != nil || d <= 0 {
+	if err != nil || d <= 0 || d > math.MaxUint16*day {
 		return errors.New("must be a positive duration with a unit, such as 30m, 12h or 90d")
 	}
 	*f.lifetime = d

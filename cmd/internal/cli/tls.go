@@ -91,6 +91,11 @@ func (a *app) tlsSetCommand() *cobra.Command {
 	var lifetime time.Duration
 	cmd := &cobra.Command{
 		Use: "set", Short: "Allow plain NBD, or change the lifetime of certificates", Args: cobra.NoArgs,
+		Long: `Allow plain NBD, or change the lifetime of certificates.
+
+Kernel devices are plain while plain NBD is allowed. To end that without
+disconnecting them, run "tls allow-plain", "tls set --plain-nbd=false" and
+"tls require".`,
 		Example: "  gabion tls set --plain-nbd=false --certificate-lifetime 30d",
 	}
 	f := cmd.Flags()
@@ -118,6 +123,9 @@ func (a *app) tlsSetCommand() *cobra.Command {
 	return cmd
 }
 
+// rotationTimeout exceeds the time for which a rotation waits for a dead Kubernetes node.
+const rotationTimeout = 10 * time.Minute
+
 func (a *app) tlsRotateCommand() *cobra.Command {
 	var in metapb.RotateCARequest
 	cmd := &cobra.Command{
@@ -126,9 +134,14 @@ func (a *app) tlsRotateCommand() *cobra.Command {
 is interrupted. The old CA is trusted until every server and every unexpired
 client has a new certificate.
 
-Servers, attachd and the CSI driver renew theirs at once, and this command renews
-those of the user who runs it. Any other file is renewed by the next command that
-uses it, such as "gabion credentials renew".` + tlsWaitHelp,
+Servers, attachd and the CSI driver renew theirs within seconds, and this command
+renews those of the user who runs it. Any other file is renewed by the next command
+that uses it, such as "gabion credentials renew".` + tlsWaitHelp + " Here --timeout is 10m by default.",
+		PreRun: func(cmd *cobra.Command, _ []string) {
+			if !cmd.Flags().Changed("timeout") {
+				a.timeout = rotationTimeout
+			}
+		},
 		RunE: a.action(func(ctx context.Context, _ []string) error {
 			return a.changeTLS(ctx, tlsChange{
 				request: func(ctx context.Context, c metapb.MetadataClient, now *metapb.Trust) error {

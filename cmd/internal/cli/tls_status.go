@@ -87,7 +87,7 @@ func viewRotation(s *metapb.Security) *rotationView {
 	}
 	var outdated []string
 	for _, c := range viewAll(viewCredential, s.GetCredentials()) {
-		if c.State == stateOutdated {
+		if c.State == stateOutdated && !s.GetRotationForced() {
 			outdated = append(outdated, c.Identity)
 		}
 	}

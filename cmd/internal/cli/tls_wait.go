@@ -128,7 +128,7 @@ func (v tlsView) laggards(includeDown bool) (awaited []string) {
 
 func orLeader(awaited []string) []string {
 	if len(awaited) == 0 {
-		return []string{"the leader is completing the change"}
+		return []string{"all are ready, and the leader finishes within seconds"}
 	}
 	return awaited
 }

@@ -22,7 +22,7 @@ func (a *app) tokenCommand() *cobra.Command {
 }
 
 func (a *app) tokenCreateCommand() *cobra.Command {
-	lifetime := time.Hour
+	lifetime := metapb.DefaultJoinTokenLifetime
 	cmd := &cobra.Command{
 		Use: "create", Short: "Print a token with which servers can join", Args: cobra.NoArgs,
 		Long: `Print a token with which any number of servers can join until it expires. Pass it

@@ -1,0 +1,50 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+func TestWhatTLSChangesWaitFor(t *testing.T) {
+	outdated := func(name string, left time.Duration) *metapb.Credential {
+		return &metapb.Credential{Identity: &metapb.Identity{Role: metapb.Identity_NODE, Name: name}, Outdated: true, ExpiresAt: time.Now().Add(left).UnixNano()}
+	}
+	const behind, down = "server n2 is applying the change", "; server n3 does not answer: start or remove it"
+	for name, c := range map[string]struct {
+		trust   *metapb.Trust
+		awaited func(tlsView) []string
+		want    string
+	}{
+		"enable":  {&metapb.Trust{Mode: metapb.TLSMode_TLS_PREPARING}, tlsView.awaitedBySettings, behind + down},
+		"set":     {&metapb.Trust{Mode: metapb.TLSMode_TLS_REQUIRED}, tlsView.awaitedBySettings, behind},
+		"rotated": {&metapb.Trust{}, tlsView.awaitedByRotation, ""},
+		"rotate": {&metapb.Trust{PreviousCa: []byte{1}}, tlsView.awaitedByRotation,
+			behind + down + "; node:a must renew: run `gabion credentials renew` there, or revoke them"},
+	} {
+		v := viewTLS(&metapb.GetTLSResponse{
+			Security: &metapb.Security{Version: 2, Trust: c.trust, Credentials: []*metapb.Credential{outdated("a", day), outdated("expired", -day), outdated("a", day)}},
+			Servers:  []*metapb.ServerTLS{{Node: "n1", Version: 2}, {Node: "n2", Version: 1}, {Node: "n3", Problem: "down"}},
+		})
+		if got := strings.Join(c.awaited(v), "; "); got != c.want {
+			t.Errorf("%s waits for %q, want %q", name, got, c.want)
+		}
+	}
+}
+
+func FuzzLifetime(f *testing.F) {
+	for _, s := range []string{"90d", "5s", "36h", "0d", "-1h", "1.5d", "65535d", "999999d", "d"} {
+		f.Add(s)
+	}
+	f.Fuzz(func(t *testing.T, s string) {
+		var parsed, again time.Duration
+		if (lifetimeFlag{&parsed}).Set(s) != nil {
+			return
+		}
+		if err := (lifetimeFlag{&again}).Set(formatLifetime(parsed)); err != nil || parsed <= 0 || again != parsed {
+			t.Errorf("%q is %v, which reads back as %v, %v", s, parsed, again, err)
+		}
+	})
+}
