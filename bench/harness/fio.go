@@ -50,12 +50,13 @@ func findJobs(dir, wanted string) ([]job, error) {
 
 // Sample is one round of one job against one peer.
 type Sample struct {
-	Requests   int64   `json:"requests"`
-	IOPS       float64 `json:"iops"`
-	MeanMicros float64 `json:"latency_mean_us"`
-	P50Micros  float64 `json:"latency_p50_us"`
-	P99Micros  float64 `json:"latency_p99_us"`
-	CPUMicros  float64 `json:"server_cpu_us_per_request"`
+	Requests     int64   `json:"requests"`
+	IOPS         float64 `json:"iops"`
+	MeanMicros   float64 `json:"latency_mean_us"`
+	P50Micros    float64 `json:"latency_p50_us"`
+	P99Micros    float64 `json:"latency_p99_us"`
+	CPUMicros    float64 `json:"server_cpu_us_per_request"`
+	ClientMicros float64 `json:"client_cpu_us_per_request"`
 	// Foreign is the fraction of all CPU time used by processes other than the server and fio. More
 	// than a few per cent invalidates the round.
 	Foreign float64 `json:"foreign_cpu"`
@@ -77,7 +78,7 @@ func runJob(ctx context.Context, j job, t Target, length time.Duration) (Sample,
 	if err != nil {
 		return Sample{}, err
 	}
-	out, fioCPU, err := fio(ctx, t.URI, length, j.path)
+	out, fioCPU, err := fio(ctx, t, length, j.path)
 	if err != nil {
 		return Sample{}, err
 	}
@@ -113,8 +114,8 @@ func readClocks(pids []int) (system systemClock, servers time.Duration, err erro
 }
 
 // fill writes the whole volume, so that reads hit the page cache and writes hit allocated space.
-func fill(ctx context.Context, uri string, size int64) error {
-	_, _, err := fio(ctx, uri, time.Second, "--name=fill", "--ioengine=nbd", "--uri="+uri, "--rw=write", "--bs=1m",
+func fill(ctx context.Context, t Target, size int64) error {
+	_, _, err := fio(ctx, t, time.Second, "--name=fill", "--ioengine=nbd", "--uri="+t.URI, "--rw=write", "--bs=1m",
 		"--iodepth=4", "--refill_buffers", fmt.Sprintf("--size=%d", size), "--end_fsync=1")
 	return err
 }
@@ -123,9 +124,12 @@ func fill(ctx context.Context, uri string, size int64) error {
 var errEnough = errors.New("the measured period is over")
 
 // fio runs one fio process and returns its report and the CPU time that it used.
-func fio(ctx context.Context, uri string, length time.Duration, args ...string) (*fioReport, time.Duration, error) {
+func fio(ctx context.Context, t Target, length time.Duration, args ...string) (*fioReport, time.Duration, error) {
 	cmd := exec.CommandContext(ctx, "fio", append([]string{"--output-format=json"}, args...)...)
-	cmd.Env = append(os.Environ(), "BENCH_URI="+uri, fmt.Sprintf("BENCH_SECONDS=%d", int(length.Seconds())))
+	cmd.Env = append(os.Environ(), "BENCH_URI="+t.URI, fmt.Sprintf("BENCH_SECONDS=%d", int(length.Seconds())))
+	if t.Home != "" {
+		useHome(cmd, t.Home)
+	}
 	var out, diagnostics bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &diagnostics
 	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(os.Interrupt) }, 10*time.Second
@@ -143,9 +147,12 @@ func fio(ctx context.Context, uri string, length time.Duration, args ...string) 
 // fioReport is the part of fio's JSON that is used.
 type fioReport struct {
 	Jobs []struct {
-		Error int          `json:"error"`
-		Read  fioDirection `json:"read"`
-		Write fioDirection `json:"write"`
+		Error  int          `json:"error"`
+		Millis float64      `json:"job_runtime"`
+		User   float64      `json:"usr_cpu"` // per cent of Millis
+		System float64      `json:"sys_cpu"`
+		Read   fioDirection `json:"read"`
+		Write  fioDirection `json:"write"`
 	} `json:"jobs"`
 }
 
@@ -174,6 +181,7 @@ func (r *fioReport) sample() (Sample, error) {
 	return Sample{
 		Requests: d.Total, IOPS: d.IOPS, MeanMicros: d.Latency.Mean / 1e3,
 		P50Micros: d.Client.Percentile["50.000000"] / 1e3, P99Micros: d.Client.Percentile["99.000000"] / 1e3,
+		ClientMicros: (j.User + j.System) / 100 * j.Millis * 1e3 / float64(d.Total),
 	}, nil
 }
 
@@ -197,7 +205,7 @@ func countCalls(ctx context.Context, j job, t Target) (float64, error) {
 	if err := strace.Start(); err != nil {
 		return 0, err
 	}
-	out, _, runErr := fio(ctx, t.URI, 2*time.Second, j.path)
+	out, _, runErr := fio(ctx, t, 2*time.Second, j.path)
 	_ = strace.Process.Signal(syscall.SIGINT)
 	_ = strace.Wait() // it ends with the signal
 	if runErr != nil {

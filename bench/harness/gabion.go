@@ -12,11 +12,15 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
+const volumeName = "bench"
+
 // gabion is a cluster with one volume. Each replica has its own server, disk and rack.
 type gabion struct {
 	name, binary, mode string
 	copies             int
 	memory             bool // use in-memory file systems as disks, not directories
+	tcp                bool // the client uses TCP, not the UNIX socket
+	tls                bool // every connection uses TLS
 
 	servers []*cluster.Server // the first is the volume's primary
 	mounts  []string
@@ -34,15 +38,26 @@ func (g *gabion) Start(ctx context.Context, dir string, size int64) (Target, err
 		}
 		t.PIDs = append(t.PIDs, s.PID())
 	}
-	uris, err := g.servers[0].Volume(ctx, "bench", fmt.Sprint(size), "--replicas", fmt.Sprint(g.copies), "--rack", "r1", "--durability", "flush")
-	t.URI = uris.Socket
+	err := g.servers[0].CreateVolume(ctx, volumeName, fmt.Sprint(size), "--replicas", fmt.Sprint(g.copies), "--rack", "r1", "--durability", "flush")
+	if err != nil {
+		return t, err
+	}
+	if g.tls {
+		t.Home = filepath.Join(dir, "client")
+		t.URI, err = g.attachWithTLS(ctx, t.Home)
+		return t, err
+	}
+	uris, err := g.servers[0].Attach(ctx, volumeName)
+	if t.URI = uris.Socket; g.tcp {
+		t.URI = uris.TCP
+	}
 	return t, err
 }
 
 // addServer starts the next server, with room for a volume of size bytes.
 func (g *gabion) addServer(ctx context.Context, dir, rack string, size int64) (*cluster.Server, error) {
 	node := fmt.Sprint("n", len(g.servers)+1)
-	o := cluster.Options{Binary: g.binary, Dir: filepath.Join(dir, node), Node: node, Rack: rack, Flags: []string{"--io-mode", g.mode}}
+	o := cluster.Options{Binary: g.binary, Dir: filepath.Join(dir, node), Node: node, Rack: rack, TLS: g.tls, Flags: []string{"--io-mode", g.mode}}
 	if g.memory {
 		mount, err := g.mount(ctx, filepath.Join(o.Dir, "disk"), size)
 		if err != nil {
@@ -52,6 +67,13 @@ func (g *gabion) addServer(ctx context.Context, dir, rack string, size int64) (*
 	}
 	if len(g.servers) > 0 {
 		o.Join = g.servers[0].MetadataAddress()
+	}
+	if len(g.servers) > 0 && g.tls {
+		token, err := g.servers[0].CreateToken(ctx)
+		if err != nil {
+			return nil, err
+		}
+		o.Token = token
 	}
 	s, err := cluster.Start(ctx, o)
 	if err == nil {

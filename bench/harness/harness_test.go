@@ -82,7 +82,7 @@ func TestGoalsNameJobs(t *testing.T) {
 			t.Errorf("%s has no section of its own name (%v)", j.path, err)
 		}
 	}
-	for _, g := range slices.Concat(goals, clusterGoals["direct"], clusterGoals["buffered"]) {
+	for _, g := range slices.Concat(goals["nbdkit"], goals["plain"], clusterGoals["direct"], clusterGoals["buffered"]) {
 		if !names[g.job] {
 			t.Errorf("a goal names job %q, which bench/fio lacks", g.job)
 		}

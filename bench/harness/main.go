@@ -30,6 +30,7 @@ type config struct {
 	size    int64
 	calls   bool
 	rebuild bool
+	tls     bool
 	save    string
 	jobsDir string
 }
@@ -42,7 +43,7 @@ func main() {
 	flag.IntVar(&c.copies, "copies", 1, "replicas of the volume; with more than one, each gets its own server and in-memory disk, which requires root")
 	flag.StringVar(&c.mode, "io-mode", "auto", "`mode` of the servers' disks: direct, buffered or auto")
 	flag.StringVar(&c.peers, "peers", "", "comma-separated `names`; ratios compare the first with each of the others; default: gabion, "+
-		"before if\n-before is set, and nbdkit (or one-copy, with several replicas)")
+		"before if\n-before is set, and nbdkit (or one-copy, with several replicas, or plain, with -tls)")
 	flag.StringVar(&c.dir, "dir", "", "`directory` for volumes and sockets; default: a temporary one")
 	flag.StringVar(&c.jobsDir, "fio", "bench/fio", "`directory` of the job files")
 	flag.IntVar(&c.rounds, "rounds", 5, "rounds per job")
@@ -51,6 +52,7 @@ func main() {
 	flag.BoolVar(&c.calls, "syscalls", false, "also count system calls per request, in one more, slower round under strace")
 	flag.StringVar(&c.save, "save", "", "also write the result to this JSON `file`")
 	flag.BoolVar(&c.rebuild, "rebuild", false, "measure a rebuild instead: its speed against cp, and its effect on write latency; requires root")
+	flag.BoolVar(&c.tls, "tls", false, "use TCP, and TLS on every connection except those of the peer named plain")
 	flag.Parse()
 	if c.peers == "" {
 		c.peers = defaultPeers(c)
@@ -69,6 +71,9 @@ func defaultPeers(c config) string {
 	if c.before != "" {
 		peers += ",before"
 	}
+	if c.tls {
+		return peers + ",plain"
+	}
 	if c.copies > 1 {
 		return peers + ",one-copy"
 	}
@@ -78,6 +83,9 @@ func defaultPeers(c config) string {
 func run(ctx context.Context, c config) (err error) {
 	if c.rounds < 1 || c.length < time.Second || c.size < 1<<20 {
 		return errors.New("-rounds must be at least 1, -length 1s and -size 1 MiB")
+	}
+	if c.rebuild && c.tls {
+		return errors.New("-rebuild does not support -tls")
 	}
 	jobs, err := findJobs(c.jobsDir, c.jobs)
 	if err != nil {
@@ -99,7 +107,7 @@ func run(ctx context.Context, c config) (err error) {
 }
 
 func comparePeers(ctx context.Context, c config, dir string, jobs []job, peers []Peer) (err error) {
-	result := Result{Host: describeHost(), Copies: c.copies, Mode: c.mode, Size: c.size, Seconds: c.length.Seconds()}
+	result := Result{Host: describeHost(), Copies: c.copies, Mode: c.mode, TLS: c.tls, Size: c.size, Seconds: c.length.Seconds()}
 	for _, p := range peers {
 		defer func() { err = errors.Join(err, p.Stop()) }() // also cleans up after a failed start
 		target, err := p.Start(ctx, filepath.Join(dir, p.Name()), c.size)
@@ -107,7 +115,7 @@ func comparePeers(ctx context.Context, c config, dir string, jobs []job, peers [
 			return fmt.Errorf("starting %s: %w", p.Name(), err)
 		}
 		result.Peers = append(result.Peers, PeerInfo{Name: p.Name(), Version: p.Version(), target: target})
-		if err := fill(ctx, target.URI, c.size); err != nil {
+		if err := fill(ctx, target, c.size); err != nil {
 			return fmt.Errorf("filling the volume of %s: %w", p.Name(), err)
 		}
 	}

@@ -25,15 +25,18 @@ type Peer interface {
 // Target is a running server.
 type Target struct {
 	URI  string
-	PIDs []int // of the processes whose CPU time counts
+	Home string // holds the credentials of a TLS client
+	PIDs []int  // of the processes whose CPU time counts
 }
 
 func newPeers(c config) ([]Peer, error) {
 	var peers []Peer
 	for _, name := range splitNames(c.peers) {
-		g := &gabion{name: name, binary: c.binary, copies: c.copies, mode: c.mode, memory: c.copies > 1}
+		g := &gabion{name: name, binary: c.binary, copies: c.copies, mode: c.mode, memory: c.copies > 1, tcp: c.tls, tls: c.tls}
 		switch name {
 		case "gabion":
+		case "plain":
+			g.tls = false
 		case "one-copy":
 			g.copies = 1
 		case "before":
@@ -41,10 +44,13 @@ func newPeers(c config) ([]Peer, error) {
 				return nil, errors.New("the peer named before requires -before FILE")
 			}
 		case "nbdkit":
+			if c.tls {
+				return nil, errors.New("the peer nbdkit does not support -tls")
+			}
 			peers = append(peers, &nbdkit{})
 			continue
 		default:
-			return nil, fmt.Errorf("no peer %q; the peers are gabion, one-copy, before and nbdkit", name)
+			return nil, fmt.Errorf("no peer %q; the peers are gabion, plain, one-copy, before and nbdkit", name)
 		}
 		peers = append(peers, g)
 	}

@@ -75,7 +75,7 @@ func (b *rebuildBench) start(ctx context.Context, g *gabion, dir string) error {
 	if b.target, err = g.Start(ctx, dir, b.size); err != nil {
 		return err
 	}
-	if err := fill(ctx, b.target.URI, b.size); err != nil {
+	if err := fill(ctx, b.target, b.size); err != nil {
 		return err
 	}
 	images, _ := filepath.Glob(filepath.Join(g.servers[0].Disks[0], "volumes", "*", "head.img"))

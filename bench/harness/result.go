@@ -15,6 +15,7 @@ type Result struct {
 	Host    Host        `json:"host"`
 	Copies  int         `json:"copies"`
 	Mode    string      `json:"io_mode"`
+	TLS     bool        `json:"tls,omitempty"`
 	Size    int64       `json:"volume_bytes"`
 	Seconds float64     `json:"round_seconds"`
 	Peers   []PeerInfo  `json:"peers"`
@@ -42,10 +43,11 @@ type Samples struct {
 
 // metrics are the figures that are compared between peers.
 var metrics = map[string]func(Sample) float64{
-	"iops": func(s Sample) float64 { return s.IOPS },
-	"cpu":  func(s Sample) float64 { return s.CPUMicros },
-	"p50":  func(s Sample) float64 { return s.P50Micros },
-	"p99":  func(s Sample) float64 { return s.P99Micros },
+	"iops":   func(s Sample) float64 { return s.IOPS },
+	"cpu":    func(s Sample) float64 { return s.CPUMicros },
+	"client": func(s Sample) float64 { return s.ClientMicros },
+	"p50":    func(s Sample) float64 { return s.P50Micros },
+	"p99":    func(s Sample) float64 { return s.P99Micros },
 }
 
 // goal is a performance target for one metric of a job.
@@ -55,13 +57,21 @@ type goal struct {
 	limit       float64
 }
 
-// goals are the targets for the ratios of gabion to nbdkit.
-var goals = []goal{
-	{"randread-4k-depth32", "cpu", true, 0.8},
-	{"randread-4k-depth32", "iops", false, 1.2},
-	{"randread-4k-depth1", "iops", false, 1.5},
-	{"read-128k", "iops", false, 1},
-	{"write-128k", "iops", false, 1},
+// goals are the targets for the ratios of gabion to a peer, by its name.
+var goals = map[string][]goal{
+	"nbdkit": {
+		{"randread-4k-depth32", "cpu", true, 0.8},
+		{"randread-4k-depth32", "iops", false, 1.2},
+		{"randread-4k-depth1", "iops", false, 1.5},
+		{"read-128k", "iops", false, 1},
+		{"write-128k", "iops", false, 1},
+	},
+	"plain": {
+		{"randread-4k-depth32", "iops", false, 0.8},
+		{"randwrite-4k-depth32", "iops", false, 0.8},
+		{"read-128k", "iops", false, 0.7},
+		{"write-128k", "iops", false, 0.7},
+	},
 }
 
 // clusterGoals are the goals for three replicas, by I/O mode.
@@ -116,10 +126,14 @@ func (r Result) print(w io.Writer) {
 	for _, p := range r.Peers {
 		fmt.Fprintf(w, "%s: %s\n", p.Name, p.Version)
 	}
-	fmt.Fprintf(w, "medians; UNIX sockets, a filled volume of %d MiB, replicas %d, I/O mode %s, alternating rounds of %.0f s\n\n",
-		r.Size>>20, r.Copies, r.Mode, r.Seconds)
+	transport := "UNIX sockets"
+	if r.TLS {
+		transport = "TCP, with TLS except for plain"
+	}
+	fmt.Fprintf(w, "medians; %s, a filled volume of %d MiB, replicas %d, I/O mode %s, alternating rounds of %.0f s\n\n",
+		transport, r.Size>>20, r.Copies, r.Mode, r.Seconds)
 	r.printFigures(w)
-	if r.Copies == 3 {
+	if r.Copies == 3 && !r.TLS {
 		r.printClusterGoals(w)
 	}
 	for _, peer := range r.Peers[1:] {
@@ -129,7 +143,7 @@ func (r Result) print(w io.Writer) {
 
 func (r Result) printFigures(w io.Writer) {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', tabwriter.AlignRight)
-	_, _ = fmt.Fprintln(t, "job\tpeer\tIOPS\tp50 µs\tp99 µs\tCPU µs/req\tcalls/req\tnoisy rounds\t")
+	_, _ = fmt.Fprintln(t, "job\tpeer\tIOPS\tp50 µs\tp99 µs\tCPU µs/req\tfio µs/req\tcalls/req\tnoisy rounds\t")
 	for _, j := range r.Jobs {
 		for _, p := range r.Peers {
 			s := j.Peers[p.Name]
@@ -142,8 +156,8 @@ func (r Result) printFigures(w io.Writer) {
 			if s.CallsPerRequest > 0 {
 				calls = fmt.Sprintf("%.2f", s.CallsPerRequest)
 			}
-			_, _ = fmt.Fprintf(t, "%s\t%s\t%.0f\t%.1f\t%.1f\t%.2f\t%s\t%d of %d\t\n", j.Name, p.Name,
-				s.median("iops"), s.median("p50"), s.median("p99"), s.median("cpu"), calls, noisy, len(s.Rounds))
+			_, _ = fmt.Fprintf(t, "%s\t%s\t%.0f\t%.1f\t%.1f\t%.2f\t%.2f\t%s\t%d of %d\t\n", j.Name, p.Name,
+				s.median("iops"), s.median("p50"), s.median("p99"), s.median("cpu"), s.median("client"), calls, noisy, len(s.Rounds))
 		}
 	}
 	_ = t.Flush()
@@ -174,10 +188,10 @@ func (r Result) printClusterGoals(w io.Writer) {
 
 // verdict reports which of a job's goals are met.
 func (j JobResult) verdict(a, b string) string {
-	if a != "gabion" || b != "nbdkit" {
+	if a != "gabion" {
 		return ""
 	}
-	return verdict(goals, j.Name, func(metric string) float64 { return j.ratio(metric, a, b) })
+	return verdict(goals[b], j.Name, func(metric string) float64 { return j.ratio(metric, a, b) })
 }
 
 func verdict(goals []goal, job string, value func(metric string) float64) string {
