@@ -19,11 +19,9 @@ var errTLSOff = errors.New("the peer asks for TLS, which is not enabled on this 
 
 // Entry is an incoming connection in the care of a Guard.
 type Entry struct {
-	guard   *Guard
-	conn    net.Conn
-	host    string
-	entered time.Time
-	timer   *time.Timer // guarded by the Guard's mu
+	guard *Guard
+	conn  net.Conn
+	timer *time.Timer // guarded by the Guard's mu; nil after Track
 
 	state   atomic.Pointer[tls.ConnectionState]
 	onClose atomic.Pointer[func(reason error)]
@@ -68,6 +66,8 @@ func (e *Entry) StartTLS() (*TLSConn, error) {
 		e.Refuse(errTLSOff)
 		return nil, errTLSOff
 	}
+	config = config.Clone()
+	config.SessionTicketsDisabled = true // a kernel device fails on any record that is not data
 	ctx, cancel := context.WithTimeout(context.Background(), e.guard.timeout)
 	defer cancel()
 	secured, err := handshake(ctx, e.conn, config, tls.Server)
@@ -96,10 +96,10 @@ func (e *Entry) Admit() error {
 }
 
 // Transfer leaves this Guard and enters another with the same TLS state and OnClose function. It
-// serves a connection that turns out to fall under another policy. The new Entry is pending.
+// serves a connection that turns out to fall under another policy. See Guard.Track.
 func (e *Entry) Transfer(to *Guard) *Entry {
 	e.Leave()
-	next := to.Enter(e.conn)
+	next := to.Track(e.conn)
 	next.state.Store(e.State())
 	next.onClose.Store(e.onClose.Load())
 	return next
@@ -117,15 +117,21 @@ func (e *Entry) Leave() {
 	if g := e.guard; g != nil {
 		g.mu.Lock()
 		defer g.mu.Unlock()
-		e.timer.Stop()
-		g.pending.remove(e)
+		e.stopTimer()
+		g.pending.Remove(e)
 		delete(g.admitted, e)
+	}
+}
+
+func (e *Entry) stopTimer() {
+	if e.timer != nil {
+		e.timer.Stop()
 	}
 }
 
 func (e *Entry) expire() {
 	e.guard.mu.Lock()
-	pending := e.guard.pending.remove(e)
+	pending := e.guard.pending.Remove(e)
 	e.guard.mu.Unlock()
 	if pending {
 		e.expel(errLate)

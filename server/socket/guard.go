@@ -39,7 +39,7 @@ type Guard struct {
 	refusals atomic.Uint64
 
 	mu       sync.Mutex
-	pending  pendingSet
+	pending  Pending[*Entry]
 	admitted map[*Entry]struct{}
 	loggedAt time.Time
 }
@@ -91,7 +91,7 @@ func (g *Guard) Plain() (count int, hosts []string) {
 	}
 	for _, e := range g.entries() {
 		if e.State() == nil {
-			hosts = append(hosts, e.host)
+			hosts = append(hosts, hostOf(e.conn.RemoteAddr()))
 		}
 	}
 	slices.Sort(hosts)
@@ -101,16 +101,15 @@ func (g *Guard) Plain() (count int, hosts []string) {
 // Enter registers a newly accepted connection as pending, without blocking. Unless it is admitted,
 // the Guard closes it after ten seconds, or earlier to make room. The caller must call Leave.
 func (g *Guard) Enter(conn net.Conn) *Entry {
-	e := &Entry{guard: g, conn: conn}
+	e := g.Track(conn)
 	if g == nil {
 		return e
 	}
-	e.host, _, _ = net.SplitHostPort(conn.RemoteAddr().String())
 	var evicted *Entry
 	g.mu.Lock()
-	e.entered, e.timer = time.Now(), time.AfterFunc(g.timeout, e.expire)
-	if g.pending.add(e); g.pending.count > g.limit {
-		evicted = g.pending.evict()
+	e.timer = time.AfterFunc(g.timeout, e.expire)
+	if g.pending.Add(e, conn.RemoteAddr(), time.Now()); g.pending.Len() > g.limit {
+		evicted = g.pending.Evict()
 	}
 	g.mu.Unlock()
 	if evicted != nil {
@@ -118,6 +117,10 @@ func (g *Guard) Enter(conn net.Conn) *Entry {
 	}
 	return e
 }
+
+// Track is Enter without the bound and the timeout. It serves a port that keeps its own Pending,
+// because its peers must prove more than Admit checks.
+func (g *Guard) Track(conn net.Conn) *Entry { return &Entry{guard: g, conn: conn} }
 
 func (g *Guard) entries() []*Entry {
 	g.mu.Lock()
@@ -142,10 +145,10 @@ func (g *Guard) admit(e *Entry) error {
 	if err := g.policy.Admit(e.State()); err != nil {
 		return err
 	}
-	if _, again := g.admitted[e]; !again && !g.pending.remove(e) {
+	if _, again := g.admitted[e]; !again && e.timer != nil && !g.pending.Remove(e) {
 		return net.ErrClosed
 	}
-	e.timer.Stop()
+	e.stopTimer()
 	g.admitted[e] = struct{}{}
 	return nil
 }

@@ -52,8 +52,8 @@ func TestStalledConnectionsDisplaceOnlyThemselves(t *testing.T) {
 		flood(2 * g.limit)
 		sameHost := g.Enter(&silentConn{host: 1})
 		flood(g.limit / 2)
-		if g.pending.count != g.limit || !first.closed || late.closed || evicted.Admit() == nil {
-			t.Errorf("%d pending; closed: the flood's oldest %v, another host's %v", g.pending.count, first.closed, late.closed)
+		if g.pending.Len() != g.limit || !first.closed || late.closed || evicted.Admit() == nil {
+			t.Errorf("%d pending; closed: the flood's oldest %v, another host's %v", g.pending.Len(), first.closed, late.closed)
 		}
 		must(t, otherHost.Admit())
 		must(t, sameHost.Admit())
@@ -63,8 +63,8 @@ func TestStalledConnectionsDisplaceOnlyThemselves(t *testing.T) {
 
 		time.Sleep(pendingTime)
 		synctest.Wait()
-		if g.pending.count != 0 || !late.closed || established.closed {
-			t.Errorf("%d pending after the deadline; closed: pending %v, admitted %v", g.pending.count, late.closed, established.closed)
+		if g.pending.Len() != 0 || !late.closed || established.closed {
+			t.Errorf("%d pending after the deadline; closed: pending %v, admitted %v", g.pending.Len(), late.closed, established.closed)
 		}
 		if n, hosts := g.Plain(); n != 3 || !slices.Equal(hosts, []string{"192.0.2.1", "192.0.2.2"}) {
 			t.Errorf("%d plain connections from %v", n, hosts)

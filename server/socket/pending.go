@@ -1,47 +1,70 @@
 package socket
 
-import "slices"
+import (
+	"net"
+	"slices"
+	"time"
+)
 
-// pendingSet holds the connections that are not admitted yet.
-type pendingSet struct {
-	byHost map[string][]*Entry // oldest first; never empty
-	count  int
+// Pending holds the connections of a port that have not authenticated yet, and chooses which one
+// makes room for another. The zero value is empty. It is not safe for concurrent use.
+type Pending[T comparable] struct {
+	byHost map[string][]waiter[T] // in the order of Add; never empty
+	hosts  map[T]string
 }
 
-func (s *pendingSet) add(e *Entry) {
-	if s.byHost == nil {
-		s.byHost = map[string][]*Entry{}
+type waiter[T comparable] struct {
+	conn     T
+	accepted time.Time
+}
+
+// Len returns the number of connections.
+func (p *Pending[T]) Len() int { return len(p.hosts) }
+
+// Add adds a connection that is not in the set.
+func (p *Pending[T]) Add(conn T, remote net.Addr, accepted time.Time) {
+	if p.hosts == nil {
+		p.byHost, p.hosts = map[string][]waiter[T]{}, map[T]string{}
 	}
-	s.byHost[e.host] = append(s.byHost[e.host], e)
-	s.count++
+	host := hostOf(remote)
+	p.hosts[conn], p.byHost[host] = host, append(p.byHost[host], waiter[T]{conn, accepted})
 }
 
-// remove reports whether e was in the set.
-func (s *pendingSet) remove(e *Entry) bool {
-	entries := s.byHost[e.host]
-	i := slices.Index(entries, e)
-	switch {
-	case i < 0:
+// Remove reports whether the connection was in the set.
+func (p *Pending[T]) Remove(conn T) bool {
+	host, found := p.hosts[conn]
+	if !found {
 		return false
-	case len(entries) == 1:
-		delete(s.byHost, e.host)
-	default:
-		s.byHost[e.host] = slices.Delete(entries, i, i+1)
 	}
-	s.count--
+	delete(p.hosts, conn)
+	p.byHost[host] = slices.DeleteFunc(p.byHost[host], func(w waiter[T]) bool { return w.conn == conn })
+	if len(p.byHost[host]) == 0 {
+		delete(p.byHost, host)
+	}
 	return true
 }
 
-// evict removes the oldest connection of the host that has the most, so that a flood displaces only
-// itself. The set must not be empty.
-func (s *pendingSet) evict() *Entry {
-	var most []*Entry
-	for _, entries := range s.byHost {
-		if len(entries) > len(most) || len(entries) == len(most) && entries[0].entered.Before(most[0].entered) {
-			most = entries
+// Next returns the connection to evict: the first of the host that has the most, so that a flood
+// displaces only itself. The set must not be empty.
+func (p *Pending[T]) Next() (conn T, accepted time.Time) {
+	var most []waiter[T]
+	for _, w := range p.byHost {
+		if len(w) > len(most) || len(w) == len(most) && w[0].accepted.Before(most[0].accepted) {
+			most = w
 		}
 	}
-	oldest := most[0]
-	s.remove(oldest)
-	return oldest
+	return most[0].conn, most[0].accepted
+}
+
+// Evict removes and returns the Next connection.
+func (p *Pending[T]) Evict() T {
+	conn, _ := p.Next()
+	p.Remove(conn)
+	return conn
+}
+
+// hostOf returns an address without its port, or "" for a UNIX socket.
+func hostOf(a net.Addr) string {
+	host, _, _ := net.SplitHostPort(a.String())
+	return host
 }
