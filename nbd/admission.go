@@ -14,10 +14,11 @@ func (s *Server) awaitHandshakeSlot() {
 func (s *Server) busyWithHandshakes() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if n := len(s.halfOpen); n < s.cfg.MaxHandshakes {
+	if n := s.halfOpen.Len(); n < s.cfg.MaxHandshakes {
 		s.flooded = s.flooded && n > s.cfg.MaxHandshakes/2
 		return false
 	}
-	s.flooded = s.flooded || time.Since(s.halfOpen[0].acceptedAt) >= s.cfg.HandshakeTimeout/10
+	_, accepted := s.halfOpen.Next()
+	s.flooded = s.flooded || time.Since(accepted) >= s.cfg.HandshakeTimeout/10
 	return !s.flooded && !s.closing
 }

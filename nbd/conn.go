@@ -131,7 +131,8 @@ func newConn(s *Server, nc net.Conn) (*conn, error) {
 
 // serve is the reader goroutine: handshake, transmission, closing.
 func (c *conn) serve() {
-	c.entry = c.clientGuard().Enter(tlsSocket{c.nc, c})
+	// The Guard sends no early FIN by closing nc, because the link has its own descriptor.
+	c.entry = c.clientGuard().Track(c.nc)
 	c.entry.OnClose(c.abort)
 	err := c.handshake()
 	switch {
@@ -173,6 +174,9 @@ func (c *conn) relink() {
 	defer c.mu.Unlock()
 	_ = c.nc.Close()
 	c.wait = c.link
+	if c.Secured() {
+		c.secured.Rebind(rawSocket(c.link.fd))
+	}
 	if c.reason != nil {
 		_ = c.link.SetReadDeadline(past())
 	}

@@ -84,8 +84,7 @@ func (c *conn) interrupted(err error) bool {
 	return true
 }
 
-// transmitting reports whether the handshake is over. Called with mu held, or by the reader or the
-// sender.
+// transmitting reports whether the handshake is over. Called with mu held.
 func (c *conn) transmitting() bool { return c.wait == c.link }
 
 // relayResumes reports whether the peer is a relay that is reopening a stream.

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"net"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -140,7 +139,7 @@ func TestH02BytesParsedLateByAHeldUpReader(t *testing.T) {
 			a.send(wire.Request{Command: wire.CmdTrim, Cookie: 2, Offset: 1 << 20, Length: 4096}, nil)
 			a.write(3, 0, block4k(1)) // W1 lies unread
 			if !c.resends {
-				must(t, a.nc.(*net.UnixConn).CloseWrite())
+				a.hangUp()
 			}
 			b.write(4, 0, block4k(3)) // sent again on b
 			b.reply()
@@ -253,7 +252,8 @@ func TestH03ClosingDropsWhatWasNotSent(t *testing.T) {
 				}
 				c.Exports = g
 			})
-			p := enter(t, "tcp", s.tcp, "v", false)
+			p := s.enterTCP(t, false)
+			defer p.close()
 			for i := range uint64(1000) {
 				p.write(i, 4096*i, block4k(1))
 			}
@@ -264,7 +264,7 @@ func TestH03ClosingDropsWhatWasNotSent(t *testing.T) {
 			}
 			switch how {
 			case "fin":
-				must(t, p.nc.(*net.TCPConn).CloseWrite())
+				p.hangUp()
 			case "rst":
 				p.reset()
 			case "garbage":

@@ -8,12 +8,14 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
+	"github.com/gabion-storage/gabion/nbd/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
 	"github.com/gabion-storage/gabion/server/block"
 	"go.uber.org/goleak"
@@ -40,6 +42,7 @@ type served struct {
 	tcp     string
 	unix    string
 	log     *syncBuffer
+	tls     *tlstest.Server // if not nil, dial and enter use TLS
 }
 
 type syncBuffer struct {
@@ -59,7 +62,8 @@ func (b *syncBuffer) String() string {
 	return b.Buffer.String()
 }
 
-// serve starts a server; the test's end shuts it down and checks that no stream is left.
+// serve starts a server; the test's end shuts it down and checks that no stream is left. It
+// requires TLS in tests whose names begin with TestTLS.
 func serve(t testing.TB, change func(*nbd.Config, *served)) *served {
 	t.Helper()
 	s := &served{volume: nbdtest.NewMemory(size), log: new(syncBuffer)}
@@ -67,6 +71,10 @@ func serve(t testing.TB, change func(*nbd.Config, *served)) *served {
 	cfg := nbd.Config{Exports: s.exports, Log: slog.New(slog.NewTextHandler(s.log, &slog.HandlerOptions{Level: slog.LevelDebug}))}
 	// Both clocks stand still unless a test moves them: a busy machine must not look like a stopped process.
 	cfg.BootTime = func() time.Duration { return 0 }
+	if strings.HasPrefix(t.Name(), "TestTLS") {
+		s.tls = tlstest.NewServer(t, tlstest.Required)
+		cfg.Guard, cfg.RelayGuard = s.tls.Clients, s.tls.Relays
+	}
 	if change != nil {
 		change(&cfg, s)
 	}
@@ -121,7 +129,11 @@ func (s *served) dial(t testing.TB, cfg client.Config) *client.Client {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	c, err := client.Dial(ctx, client.Target{Network: "unix", Address: s.unix, Export: "v"}, cfg)
+	target := client.Target{Network: "unix", Address: s.unix, Export: "v"}
+	if s.tls != nil {
+		target = s.target(t, tlstest.Node)
+	}
+	c, err := client.Dial(ctx, target, cfg)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -106,9 +106,9 @@ type Server struct {
 	mu        sync.Mutex
 	listeners map[net.Listener]struct{}
 	conns     map[*conn]struct{}
-	halfOpen  []*conn // oldest first, at most MaxHandshakes
-	started   bool    // the heartbeat runs
-	flooded   bool    // handshakes are stuck, so new connections evict at once
+	halfOpen  socket.Pending[*conn] // at most MaxHandshakes
+	started   bool                  // the heartbeat runs
+	flooded   bool                  // handshakes are stuck, so new connections evict at once
 	closing   bool
 	stop      chan struct{} // ends the heartbeat
 
@@ -175,7 +175,7 @@ func (s *Server) leave(ln net.Listener) {
 }
 
 // accepted registers a connection and starts its reader. At the limit it evicts the oldest
-// half-open connection, so that silent peers cannot lock out real clients.
+// half-open connection of the busiest host, so that silent peers cannot lock out real clients.
 func (s *Server) accepted(nc net.Conn) {
 	s.awaitHandshakeSlot()
 	c, err := newConn(s, nc)
@@ -187,13 +187,13 @@ func (s *Server) accepted(nc net.Conn) {
 	c.acceptedAt = time.Now()
 	var oldest *conn
 	s.mu.Lock()
-	if len(s.halfOpen) >= s.cfg.MaxHandshakes || len(s.conns) >= s.cfg.MaxConnections && len(s.halfOpen) > 0 {
-		oldest, s.halfOpen = s.halfOpen[0], s.halfOpen[1:]
+	if s.halfOpen.Len() >= s.cfg.MaxHandshakes || len(s.conns) >= s.cfg.MaxConnections && s.halfOpen.Len() > 0 {
+		oldest = s.halfOpen.Evict()
 	}
 	full := s.closing || oldest == nil && len(s.conns) >= s.cfg.MaxConnections
 	if !full {
 		s.conns[c] = struct{}{}
-		s.halfOpen = append(s.halfOpen, c)
+		s.halfOpen.Add(c, c.nc.RemoteAddr(), c.acceptedAt)
 		s.running.Go(c.serve)
 	}
 	s.mu.Unlock()
@@ -210,12 +210,7 @@ func (s *Server) accepted(nc net.Conn) {
 func (s *Server) named(c *conn) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for i, h := range s.halfOpen {
-		if h == c {
-			s.halfOpen = append(s.halfOpen[:i:i], s.halfOpen[i+1:]...)
-			return
-		}
-	}
+	s.halfOpen.Remove(c)
 }
 
 // unnamed makes c the newest half-open connection again. It has not opened the export that it
@@ -223,7 +218,7 @@ func (s *Server) named(c *conn) {
 func (s *Server) unnamed(c *conn) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.halfOpen = append(s.halfOpen, c)
+	s.halfOpen.Add(c, c.nc.RemoteAddr(), c.acceptedAt)
 }
 
 func (s *Server) gone(c *conn) {
@@ -298,7 +293,7 @@ type Stats struct {
 // Stats may be called at any time.
 func (s *Server) Stats() Stats {
 	s.mu.Lock()
-	st := Stats{Connections: len(s.conns), HalfOpen: len(s.halfOpen)}
+	st := Stats{Connections: len(s.conns), HalfOpen: s.halfOpen.Len()}
 	s.mu.Unlock()
 	for _, b := range []*budget{&s.direct, &s.relayed} {
 		st.PayloadBytes += b.payloads.inUse()

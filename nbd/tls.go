@@ -1,8 +1,6 @@
 package nbd
 
 import (
-	"net"
-	"syscall"
 	"time"
 	"unsafe"
 
@@ -15,41 +13,20 @@ import (
 // farewellTime bounds the wait for the client's end of stream after DISC.
 const farewellTime = time.Second
 
-// tlsSocket is a connection's socket as the Guard and the TLS layer see it. Closing it sends no FIN,
-// because the link has its own descriptor.
-type tlsSocket struct {
-	net.Conn
-	c *conn
-}
-
-// SyscallConn implements syscall.Conn.
-func (s tlsSocket) SyscallConn() (syscall.RawConn, error) { return rawSocket{s.c}, nil }
-
-// rawSocket is a syscall.RawConn that follows the socket from the runtime's poller to the link.
-// There it never waits, because its caller does so at a gate.
-type rawSocket struct{ c *conn }
+// rawSocket is a link's descriptor as the syscall.RawConn of the TLS layer. It never waits, because
+// the reader and the sender do so at their gates.
+type rawSocket int
 
 func (s rawSocket) Control(f func(fd uintptr)) error {
-	f(uintptr(s.c.link.fd))
+	f(uintptr(s))
 	return nil
 }
 
-func (s rawSocket) Read(try func(fd uintptr) bool) error {
-	if !s.c.transmitting() {
-		return s.c.raw.Read(try)
-	}
-	return s.once(try)
-}
-
-func (s rawSocket) Write(try func(fd uintptr) bool) error {
-	if !s.c.transmitting() {
-		return s.c.raw.Write(try)
-	}
-	return s.once(try)
-}
+func (s rawSocket) Read(try func(fd uintptr) bool) error  { return s.once(try) }
+func (s rawSocket) Write(try func(fd uintptr) bool) error { return s.once(try) }
 
 func (s rawSocket) once(try func(fd uintptr) bool) error {
-	if !try(uintptr(s.c.link.fd)) {
+	if !try(uintptr(s)) {
 		return unix.EAGAIN
 	}
 	return nil

@@ -35,19 +35,17 @@ type device struct {
 	look   func(context.Context) (block.Info, error) // fetches the export's current info
 	ended  chan struct{}                             // closed when every request is completed
 
-	resumable bool          // the stream reopens the volume and resends when this connection fails
-	needsTLS  bool          // the client uses TLS
-	released  atomic.Bool   // Disconnect found every request answered
-	worn      chan struct{} // closed when keyBytes is used up
+	resumable bool        // the stream reopens the volume and resends when this connection fails
+	needsTLS  bool        // the client uses TLS
+	released  atomic.Bool // Disconnect found every request answered
 
 	info block.Info
 	told bool // Info has been called
 
-	out      sync.Mutex // serializes senders and guards the following fields
-	over     error      // once set, requests fail with this instead of being sent
-	heads    []byte
-	pieces   net.Buffers
-	keyBytes int64 // how much more the TLS keys may protect
+	out    sync.Mutex // serializes senders and guards the following fields
+	over   error      // once set, requests fail with this instead of being sent
+	heads  []byte
+	pieces net.Buffers
 
 	mu       sync.Mutex // a leaf lock
 	cookie   uint64     // the last one
@@ -68,13 +66,12 @@ var errOver = fmt.Errorf("%w: the connection to the primary closed", block.ErrSh
 
 // newDevice takes over a connection after its handshake. replaced reports whether the volume has
 // another primary by now.
-func newDevice(conn *upstream, s block.Stream, info block.Info, keyBytes int64,
+func newDevice(conn *upstream, s block.Stream, info block.Info,
 	look func(context.Context) (block.Info, error), replaced func(context.Context) bool,
 ) *device {
 	d := &device{
 		stream: s, conn: conn, look: look, info: info, resumable: !info.Served.IsZero(),
 		ended: make(chan struct{}), sent: map[uint64]*block.Request{},
-		keyBytes: keyBytes, worn: make(chan struct{}),
 	}
 	if s, ok := s.(relaywire.Stream); ok {
 		d.needsTLS = s.Secured()
@@ -183,7 +180,6 @@ func (d *device) send(batch []*block.Request) error {
 	if d.over != nil {
 		return d.over
 	}
-	d.wear(batch)
 	cookie := d.expect(batch)
 	// Grow first, because pieces points into it.
 	d.heads = slices.Grow(d.heads[:0], len(batch)*wire.RequestSize)

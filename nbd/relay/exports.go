@@ -62,11 +62,16 @@ func (e *Exports) Open(ctx context.Context, name string, s block.Stream) (block.
 		exports: e, id: block.VolumeID{UUID: id}, name: name, stream: s, client: c,
 		began: time.Now(), resumes: !block.NextAttempt(s).Last.IsZero(),
 	}
+	var earlier error
 	for {
 		d, err := o.try(ctx)
 		if err == nil || !o.passing(err) {
 			return d, err
 		}
+		if ctx.Err() != nil && earlier != nil { // an interrupted try does not know the cause
+			return nil, earlier
+		}
+		earlier = err
 		select {
 		case <-time.After(min(max(time.Since(o.began)/50, minPause), maxPause)):
 		case <-ctx.Done():
@@ -138,7 +143,7 @@ func (o *opening) local(ctx context.Context) (block.Device, error) {
 func (o *opening) relay(ctx context.Context, address string) (*device, error) {
 	ctx, cancel := o.limit(ctx)
 	defer cancel()
-	conn, err := dial(ctx, address, o.exports.policy)
+	conn, err := o.exports.dial(ctx, address)
 	if err != nil {
 		return nil, err
 	}
@@ -166,7 +171,7 @@ func (o *opening) relay(ctx context.Context, address string) (*device, error) {
 		now, err := o.exports.where(ctx, o.id)
 		return err == nil && ctx.Err() == nil && now != address
 	}
-	return newDevice(conn, o.stream, info, o.exports.keyLimit, look, replaced), nil
+	return newDevice(conn, o.stream, info, look, replaced), nil
 }
 
 // explain returns the error to show a client when the open on another server has failed.

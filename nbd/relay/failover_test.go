@@ -74,7 +74,7 @@ func newTrio(t *testing.T, changes ...func(*nbd.Config)) trio {
 	one := func() *primary {
 		p := new(primary)
 		start(t, func(s *server, c *nbd.Config) {
-			p.server, p.Exports, c.Exports = s, &s.exports, relay.New(p, s.where)
+			p.server, p.Exports, c.Exports = s, &s.exports, relay.NewWithTLS(p, s.where, s.relayTLS)
 			s.volume.Hold = func(*block.Request) bool { return p.parks.Load() && p.parked.Add(1) > 0 }
 			for _, change := range changes {
 				change(c)

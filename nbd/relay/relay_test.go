@@ -13,10 +13,12 @@ import (
 
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
+	"github.com/gabion-storage/gabion/nbd/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
 	"github.com/gabion-storage/gabion/nbd/relay"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 const (
@@ -33,6 +35,9 @@ type server struct {
 	elsewhere atomic.Pointer[string] // where it believes that volumes are served; nil: here
 	unknown   atomic.Bool            // it cannot say
 	asked     atomic.Int64
+	tls       *tlstest.Server
+	clientTLS socket.DialPolicy
+	relayTLS  socket.DialPolicy
 }
 
 func (s *server) where(context.Context, block.VolumeID) (string, error) {
@@ -46,15 +51,23 @@ func (s *server) where(context.Context, block.VolumeID) (string, error) {
 	return "", nil
 }
 
+// start starts a server. It requires TLS in tests whose names begin with TestTLS.
 func start(t *testing.T, changes ...func(*server, *nbd.Config)) *server {
 	t.Helper()
 	s := &server{volume: nbdtest.NewMemory(48 << 20)}
 	s.exports.Volumes = map[string]*nbdtest.Memory{name: s.volume, name + "/1/7": s.volume}
 	config := nbd.Config{
-		Exports: relay.New(&s.exports, s.where), OpenTimeout: 2 * time.Second,
+		OpenTimeout: 2 * time.Second,
 		ServerBytes: 4 * block.MaxPayload, ConnectionBytes: block.MaxPayload,
 		BootTime: func() time.Duration { return 0 }, // a busy machine must not look like a stopped process
 	}
+	if strings.HasPrefix(t.Name(), "TestTLS") {
+		s.tls = tlstest.NewServer(t, tlstest.Required)
+		config.Guard, config.RelayGuard = s.tls.Clients, s.tls.Relays
+		s.clientTLS = socket.Fixed(tlstest.Config(t, tlstest.Node))
+		s.relayTLS = s.tls.Relays.Policy()
+	}
+	config.Exports = relay.NewWithTLS(&s.exports, s.where, s.relayTLS)
 	for _, change := range changes {
 		change(s, &config)
 	}
@@ -95,7 +108,7 @@ func pair(t *testing.T) (first, second *server) {
 func (s *server) dial(name string) (*client.Client, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	return client.Dial(ctx, client.Target{Network: "tcp", Address: s.address, Export: name}, client.Config{})
+	return client.Dial(ctx, client.Target{Network: "tcp", Address: s.address, Export: name, TLS: s.clientTLS}, client.Config{})
 }
 
 func must(t testing.TB, err error) {
@@ -129,7 +142,8 @@ func TestConformance(t *testing.T) {
 
 func open(t *testing.T, there *server, s block.Stream) block.Device {
 	t.Helper()
-	e := relay.New(&nbdtest.Exports{}, func(context.Context, block.VolumeID) (string, error) { return there.address, nil })
+	where := func(context.Context, block.VolumeID) (string, error) { return there.address, nil }
+	e := relay.NewWithTLS(&nbdtest.Exports{}, where, there.relayTLS)
 	d, err := e.Open(t.Context(), name, stream{s.(*nbdtest.Stream), &net.TCPAddr{IP: net.IPv4(192, 0, 2, 7)}})
 	must(t, err)
 	return d

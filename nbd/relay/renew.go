@@ -5,15 +5,10 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
-const (
-	// renewPause is the interval between tries to replace a connection.
-	renewPause = 100 * time.Millisecond
-	// requestOverhead bounds the bytes of headers that a request or its reply adds to a connection.
-	requestOverhead = 64
-)
+// renewPause is the interval between tries to replace a connection.
+const renewPause = 100 * time.Millisecond
 
 // renew has the stream replace a working connection that lacks TLS or has worn out its keys. It
 // runs until ctx ends.
@@ -41,7 +36,7 @@ func (d *device) awaitOutdated(ctx context.Context) {
 	for changed := policy.Changed(); !d.conn.lacksTLS(); changed = policy.Changed() {
 		select {
 		case <-changed:
-		case <-d.worn:
+		case <-d.conn.worn:
 			return
 		case <-ctx.Done():
 			return
@@ -65,19 +60,4 @@ func (d *device) describable(ctx context.Context) bool {
 	defer cancel()
 	_, err := d.look(ctx)
 	return err == nil
-}
-
-// wear charges a batch and its replies to the connection's keys. Called with out held.
-func (d *device) wear(batch []*block.Request) {
-	if d.conn.secured == nil || d.keyBytes <= 0 {
-		return
-	}
-	for _, r := range batch {
-		if d.keyBytes -= requestOverhead; r.Op == block.OpRead || r.Op == block.OpWrite {
-			d.keyBytes -= r.Length
-		}
-	}
-	if d.keyBytes <= 0 {
-		close(d.worn)
-	}
 }

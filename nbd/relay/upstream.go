@@ -18,14 +18,17 @@ type upstream struct {
 	policy  socket.DialPolicy // may be nil
 	secured *socket.TLSConn   // nil if the connection is plain
 	unsent  net.Buffers       // a field, so that a write does not allocate
+
+	keyLimit int64         // bytes
+	worn     chan struct{} // signals that the keys have protected keyLimit; capacity 1
 }
 
-func dial(ctx context.Context, address string, policy socket.DialPolicy) (*upstream, error) {
+func (e *Exports) dial(ctx context.Context, address string) (*upstream, error) {
 	c, err := socket.Dial(ctx, address)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
 	}
-	u := &upstream{tcp: c.(*net.TCPConn), policy: policy}
+	u := &upstream{tcp: c.(*net.TCPConn), policy: e.policy, keyLimit: e.keyLimit, worn: make(chan struct{}, 1)}
 	if err := socket.Prepare(u.tcp); err != nil {
 		u.close()
 		return nil, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
@@ -60,10 +63,14 @@ func (u *upstream) Read(p []byte) (int, error) {
 	return u.tcp.Read(p)
 }
 
-// write sends pieces with as few system calls as possible, and may modify the list.
+// write sends pieces with as few system calls as possible, and may modify the list. Calls must not
+// overlap.
 func (u *upstream) write(pieces net.Buffers) (err error) {
 	if u.secured != nil {
 		_, err = u.secured.WriteBuffers(pieces)
+		if u.secured.Usage() >= u.keyLimit && len(u.worn) == 0 {
+			u.worn <- struct{}{}
+		}
 		return err
 	}
 	u.unsent = pieces
