@@ -12,7 +12,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Volumes is controller.VolumeService over the metadata API.
+// Volumes is controller.VolumeService over the metadata API. It adds the header of an encrypted
+// volume to the sizes in requests, and subtracts it from those in answers.
 type Volumes struct{ API metapb.MetadataClient }
 
 var _ controller.CloneMover = Volumes{}
@@ -22,12 +23,15 @@ func (Volumes) MovesClones() {}
 
 // CreateVolume implements controller.VolumeService.
 func (v Volumes) CreateVolume(ctx context.Context, w controller.Wish) (controller.Volume, error) {
-	in := &metapb.CreateVolumeRequest{Name: w.Name, Size: w.Size, Racks: w.Racks}
+	size, err := w.Policy.Proto().StoredSize(w.Size)
+	if err != nil {
+		return controller.Volume{}, err
+	}
+	in := &metapb.CreateVolumeRequest{Name: w.Name, Size: size, Racks: w.Racks}
 	if !w.Snapshot { // a snapshot inherits its policy
 		in.Policy = w.Policy.Proto()
 	}
 	var r *metapb.Volume
-	var err error
 	if w.Source.IsZero() {
 		r, err = v.API.CreateVolume(ctx, in)
 	} else {
@@ -104,6 +108,13 @@ func (v Volumes) ListVolumes(ctx context.Context, q controller.Query) (controlle
 
 // ResizeVolume implements controller.VolumeService.
 func (v Volumes) ResizeVolume(ctx context.Context, id block.VolumeID, size int64) (controller.Volume, error) {
+	old, err := v.VolumeByID(ctx, id)
+	if err == nil {
+		size, err = old.Policy.Proto().StoredSize(size)
+	}
+	if err != nil {
+		return controller.Volume{}, err
+	}
 	r, err := v.API.ResizeVolume(ctx, &metapb.ResizeVolumeRequest{Volume: byID(id), Size: size})
 	if err != nil {
 		return controller.Volume{}, err
@@ -119,7 +130,7 @@ func (v Volumes) DeleteVolume(ctx context.Context, id block.VolumeID) error {
 
 // Attach implements controller.VolumeService. It does not pass the token on to the controller.
 func (v Volumes) Attach(ctx context.Context, id block.VolumeID, node string, t controller.Terms) (block.AttachmentID, error) {
-	r, err := v.API.Attach(ctx, &metapb.AttachRequest{Volume: byID(id), Node: node, ReadOnly: t.ReadOnly, Alone: t.Alone, RecordsFormat: true})
+	r, err := v.API.Attach(ctx, &metapb.AttachRequest{Volume: byID(id), Node: node, ReadOnly: t.ReadOnly, Alone: t.Alone, RecordsFormat: true, KnowsEncryption: true})
 	if err != nil {
 		return block.AttachmentID{}, err
 	}
@@ -140,11 +151,12 @@ func (v Volumes) Consumer(ctx context.Context, name string) error {
 
 // Capacity implements controller.VolumeService.
 func (v Volumes) Capacity(ctx context.Context, p controller.Policy, rack string) (controller.Capacity, error) {
-	r, err := v.API.GetCapacity(ctx, &metapb.GetCapacityRequest{Rack: rack, Replicas: p.Replicas, Policy: p.Proto()})
+	policy := p.Proto()
+	r, err := v.API.GetCapacity(ctx, &metapb.GetCapacityRequest{Rack: rack, Replicas: p.Replicas, Policy: policy})
 	if err != nil {
 		return controller.Capacity{}, err
 	}
-	return controller.Capacity{Available: r.GetAvailable(), Largest: r.GetMaximumVolumeSize()}, nil
+	return controller.Capacity{Available: policy.UsableSize(r.GetAvailable()), Largest: policy.UsableSize(r.GetMaximumVolumeSize())}, nil
 }
 
 func byID(id block.VolumeID) *metapb.VolumeRef { return &metapb.VolumeRef{Id: id.String()} }
@@ -154,7 +166,10 @@ func volumeFrom(v *metapb.Volume) (controller.Volume, error) {
 	if err != nil {
 		return controller.Volume{}, fmt.Errorf("%w: invalid response from the metadata service: %w", block.ErrCorrupt, err)
 	}
-	out := controller.Volume{ID: id, Name: v.GetName(), Size: v.GetWantedSize(), Policy: controller.PolicyFromProto(v.Wanted()), Rack: v.GetRack(), Snapshot: v.GetSnapshot()}
+	out := controller.Volume{
+		ID: id, Name: v.GetName(), Size: v.GetPolicy().UsableSize(v.GetWantedSize()),
+		Policy: controller.PolicyFromProto(v.Wanted()), Rack: v.GetRack(), Snapshot: v.GetSnapshot(),
+	}
 	if s := v.GetSource(); s != nil {
 		out.Source = controller.Source{TakenAt: time.Unix(0, s.GetTakenAt()), Pending: s.GetPending()}
 		if out.Source.Volume, err = metapb.ParseVolumeID("source", s.GetVolumeId()); err != nil {

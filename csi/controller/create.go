@@ -25,6 +25,9 @@ func (c *Controller) CreateVolume(ctx context.Context, in *csispec.CreateVolumeR
 	if err != nil {
 		return nil, err
 	}
+	if v.Policy.Encrypted != wish.Policy.Encrypted { // the service reads false as "inherit" in a repeated clone
+		return nil, fmt.Errorf("%w: volume %q exists with encrypted %t", block.ErrExists, v.Name, v.Policy.Encrypted)
+	}
 	out := describe(v)
 	out.VolumeContext, out.ContentSource = p.context(), in.GetVolumeContentSource()
 	return &csispec.CreateVolumeResponse{Volume: out}, nil

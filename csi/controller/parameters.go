@@ -46,6 +46,10 @@ func parse(given map[string]string) (parameters, error) {
 		if slices.Contains(reserved, key) {
 			return parameters{}, fmt.Errorf("%w: parameter %q is not supported by this version: remove it from the StorageClass", block.ErrInvalid, key)
 		}
+		if key == "kmsKeyId" {
+			return parameters{}, fmt.Errorf("%w: parameter %q is not supported: put a passphrase in a Secret, and name it with the parameters "+
+				"csi.storage.k8s.io/node-stage-secret-name and csi.storage.k8s.io/node-stage-secret-namespace", block.ErrInvalid, key)
+		}
 		k, ok := known[key]
 		if !ok {
 			return parameters{}, fmt.Errorf("%w: parameter %.80q is unknown; the valid parameters are %s", block.ErrInvalid, key, strings.Join(slices.Sorted(maps.Keys(known)), ", "))

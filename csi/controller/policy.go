@@ -19,6 +19,7 @@ type Policy struct {
 	BlockSize  uint32 // 512 or 4096
 	FSType     string // empty if unspecified; the service only compares it in a repeated create
 	DiskType   string // empty: any
+	Encrypted  bool   // sizes in this package exclude the header
 }
 
 // Types of the enumerated parameters; "" selects the default.
@@ -43,7 +44,7 @@ const (
 
 // Proto converts the policy to the form that the policy table and the metadata API use.
 func (p Policy) Proto() *metapb.Policy {
-	out := &metapb.Policy{Replicas: p.Replicas, BlockSize: p.BlockSize, FsType: p.FSType, DiskType: p.DiskType}
+	out := &metapb.Policy{Replicas: p.Replicas, BlockSize: p.BlockSize, FsType: p.FSType, DiskType: p.DiskType, Encrypted: p.Encrypted}
 	out.SetText("spread", string(p.Spread))
 	out.SetText("access", string(p.Access))
 	out.SetText("durability", string(p.Durability))
@@ -62,6 +63,7 @@ func PolicyFromProto(p *metapb.Policy) Policy {
 		BlockSize:  p.GetBlockSize(),
 		FSType:     p.GetFsType(),
 		DiskType:   p.GetDiskType(),
+		Encrypted:  p.GetEncrypted(),
 	}
 }
 

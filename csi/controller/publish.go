@@ -81,6 +81,9 @@ func valid(v Volume, in *csispec.ValidateVolumeCapabilitiesRequest) error {
 	if len(in.GetMutableParameters()) > 0 {
 		return fmt.Errorf("%w: this version has no mutable parameters", block.ErrInvalid)
 	}
+	if _, given := in.GetParameters()["encrypted"]; !given {
+		p.policy.Encrypted = v.Policy.Encrypted
+	}
 	if d := p.policy.differs(v.Policy); d != "" {
 		return fmt.Errorf("%w: volume %q does not match the parameters: %s", block.ErrPrecondition, v.Name, d)
 	}

@@ -34,9 +34,12 @@ func (c *Controller) copied(ctx context.Context, w Wish, s span, source *csispec
 	if w.Size < from.Size || !s.has(w.Size) {
 		return w, outOfRange("%s %q has %s, and a clone cannot be smaller: request at least that size", k, from.Name, block.FormatSize(from.Size))
 	}
+	if w.Policy.Encrypted != from.Policy.Encrypted {
+		return w, fmt.Errorf(`%w: a clone keeps the encryption of %s %q: use a StorageClass with encrypted: "%t"`, block.ErrInvalid, k, from.Name, from.Policy.Encrypted)
+	}
 	fixed := w
 	if _, ok := c.volumes.(CloneMover); ok { // only what the content depends on
-		fixed = Wish{Policy: Policy{BlockSize: w.Policy.BlockSize, FSType: w.Policy.FSType}}
+		fixed = Wish{Policy: Policy{BlockSize: w.Policy.BlockSize, FSType: w.Policy.FSType, Encrypted: w.Policy.Encrypted}}
 	}
 	return w, fixed.fits(k, from)
 }

@@ -89,6 +89,15 @@ var policyTable = []PolicyParameter{
 		optional: true,
 		field:    stringField(func(p *Policy) *string { return &p.DiskType }),
 	},
+	{
+		Name: "encrypted", Flag: "encrypted", Key: "encrypted",
+		Values:   []string{"false", "true"},
+		Unset:    "false",
+		Change:   ChangeNever,
+		help:     "encrypt the volume on its consumer, with LUKS2",
+		optional: true,
+		field:    boolField(func(p *Policy) *bool { return &p.Encrypted }),
+	},
 }
 
 // AnyDiskType is how users say that a volume needs no particular disk type. No disk can have it.
@@ -128,6 +137,7 @@ type PolicyParameter struct {
 	Flag   string   // of `gabion volume create`; empty if there is none
 	Key    string   // in a StorageClass
 	Values []string // the accepted values, for an enum in the order of its numbers from 1; nil: a name
+	Unset  string   // the one of Values that an unset field means, if any
 	Change PolicyChange
 	Online bool // it can change on an existing volume
 
@@ -250,7 +260,7 @@ type PolicyDifference struct {
 // Differences compares the policy with a requested one, in the order of the table.
 func (x *Policy) Differences(requested *Policy) (list []PolicyDifference) {
 	for _, r := range policyTable {
-		if d := (PolicyDifference{r, r.Get(x), r.Get(requested)}); d.Actual != d.Requested {
+		if d := (PolicyDifference{r, cmp.Or(r.Get(x), r.Unset), cmp.Or(r.Get(requested), r.Unset)}); d.Actual != d.Requested {
 			list = append(list, d)
 		}
 	}
@@ -307,6 +317,14 @@ func stringField(in func(*Policy) *string) policyField {
 		isSet: func(p *Policy) bool { return *in(p) != "" },
 		get:   func(p *Policy, _ []string) string { return *in(p) },
 		set:   func(p *Policy, _ []string, value string) { *in(p) = value },
+	}
+}
+
+func boolField(in func(*Policy) *bool) policyField {
+	return policyField{
+		isSet: func(p *Policy) bool { return *in(p) },
+		get:   func(p *Policy, _ []string) string { return strconv.FormatBool(*in(p)) },
+		set:   func(p *Policy, _ []string, value string) { *in(p) = value == "true" },
 	}
 }
 

@@ -1,6 +1,7 @@
 package metapb_test
 
 import (
+	"cmp"
 	"errors"
 	"regexp"
 	"slices"
@@ -26,7 +27,7 @@ func defaultPolicy() *metapb.Policy {
 func otherPolicy() *metapb.Policy {
 	return &metapb.Policy{
 		Replicas: 2, Spread: metapb.Policy_NODE, Access: metapb.Policy_SAME_RACK,
-		Durability: metapb.Policy_WRITE_THROUGH, OnFull: metapb.Policy_ERROR, BlockSize: 512, FsType: "xfs", DiskType: "ssd",
+		Durability: metapb.Policy_WRITE_THROUGH, OnFull: metapb.Policy_ERROR, BlockSize: 512, FsType: "xfs", DiskType: "ssd", Encrypted: true,
 	}
 }
 
@@ -38,7 +39,7 @@ func TestEveryPolicyFieldHasARow(t *testing.T) {
 			row.Values = []string{"nvme"}
 		}
 		for _, value := range row.Values {
-			if row.Set(p, value); row.Get(p) != value {
+			if row.Set(p, value); cmp.Or(row.Get(p), row.Unset) != value {
 				t.Errorf("%s: %q reads back as %q", row.Name, value, row.Get(p))
 			}
 		}
@@ -128,8 +129,8 @@ func TestPolicyComparison(t *testing.T) {
 	p := defaultPolicy()
 	check(p.Differences(defaultPolicy()))
 	check(p.Differences(otherPolicy()), "replicas 3>2", "spread rack>node", "access cluster>rack",
-		"durability flush>write-through", "on-full wait>error", "block size 4096>512", "file system >xfs", "disk type >ssd")
-	check(p.CloneConflicts(otherPolicy()), "replicas 3>2", "spread rack>node", "access cluster>rack", "block size 4096>512", "disk type >ssd")
+		"durability flush>write-through", "on-full wait>error", "block size 4096>512", "file system >xfs", "disk type >ssd", "encrypted false>true")
+	check(p.CloneConflicts(otherPolicy()), "replicas 3>2", "spread rack>node", "access cluster>rack", "block size 4096>512", "disk type >ssd", "encrypted false>true")
 }
 
 func FuzzDiskType(f *testing.F) {

@@ -50,10 +50,16 @@ func (f *policyFlags) add(set *pflag.FlagSet, p metapb.PolicyParameter, usage st
 	} else {
 		set.Var(newOptionalChoice(value, p.Values...), p.Flag, usage)
 	}
+	if p.Unset == "false" { // a switch
+		set.Lookup(p.Flag).NoOptDefVal = "true"
+	}
 }
 
 // anyDiskType reports whether the user lifts the restriction to a disk type.
 func (f *policyFlags) anyDiskType() bool { return *f.choices["type"] == metapb.AnyDiskType }
+
+// unencrypted reports whether the user explicitly asks for no encryption.
+func (f *policyFlags) unencrypted() bool { return *f.choices["encrypted"] == "false" }
 
 // policy returns the requested policy. The metadata service fills in the parameters left unset.
 func (f *policyFlags) policy() (*metapb.Policy, error) {

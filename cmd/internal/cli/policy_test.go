@@ -20,9 +20,12 @@ func TestPolicyFlagsAndViewsFollowTheTable(t *testing.T) {
 			p.Values = []string{"nvme"}
 		}
 		for _, value := range p.Values {
+			if value == p.Unset {
+				continue
+			}
 			f := pflag.NewFlagSet("create", pflag.ContinueOnError)
 			flags := addPolicyFlags(f)
-			if err := f.Parse([]string{"--" + p.Flag, value}); err != nil {
+			if err := f.Parse([]string{"--" + p.Flag + "=" + value}); err != nil {
 				t.Fatal(err)
 			}
 			policy, err := flags.policy()

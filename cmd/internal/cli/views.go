@@ -34,6 +34,7 @@ type (
 		OnFull     string `json:"on_full"`
 		BlockSize  uint32 `json:"block_size"`
 		Type       string `json:"type,omitempty"` // of the disks; absent: any
+		Encrypted  bool   `json:"encrypted,omitempty"`
 	}
 	// sourceView is the volume that a snapshot or clone was created from.
 	sourceView struct {
@@ -130,12 +131,13 @@ func viewPolicy(p *metapb.Policy) policyView {
 	return policyView{
 		Replicas: p.GetReplicas(), Spread: p.Text("spread"), Access: p.Text("access"),
 		Durability: p.Text("durability"), OnFull: p.Text("on-full"), BlockSize: p.GetBlockSize(), Type: p.GetDiskType(),
+		Encrypted: p.GetEncrypted(),
 	}
 }
 
 func viewVolume(v *metapb.Volume) volumeView {
 	view := volumeView{
-		ID: v.GetId(), Name: v.GetName(), Size: v.GetSize(), Used: v.GetUsed(), policyView: viewPolicy(v.GetPolicy()),
+		ID: v.GetId(), Name: v.GetName(), Size: v.GetPolicy().UsableSize(v.GetSize()), Used: v.GetUsed(), policyView: viewPolicy(v.GetPolicy()),
 		Rack: v.GetRack(), Format: formats[v.GetFormat()],
 		Version: v.GetVersion(), CacheEpoch: v.GetCacheEpoch(), CreatedAt: unixTime(v.GetCreatedAt()),
 	}
@@ -143,7 +145,7 @@ func viewVolume(v *metapb.Volume) volumeView {
 		view.Exclusive = v.Exclusive
 	}
 	if v.GetWantedSize() > v.GetSize() {
-		view.WantedSize = v.GetWantedSize()
+		view.WantedSize = v.GetPolicy().UsableSize(v.GetWantedSize())
 	}
 	if p := v.GetWantedPolicy(); p != nil {
 		wanted := viewPolicy(p)

@@ -1,0 +1,76 @@
+package sanity
+
+import (
+	"errors"
+	"testing"
+
+	csispec "github.com/container-storage-interface/spec/lib/go/csi"
+	"google.golang.org/grpc/codes"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+var encrypted = with("encrypted", "true")
+
+func TestEncryptedSizesExcludeTheHeader(t *testing.T) {
+	r := newSnapshotRig(t)
+	check := func(what, id string, reported, size int64) {
+		t.Helper()
+		v, err := r.api.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id}})
+		if stored := v.GetVolume().GetSize(); reported != size || stored != size+16*mib {
+			t.Errorf("%s: %d bytes are reported and %d stored for %d: %v", what, reported, stored, size, err)
+		}
+	}
+	v := r.create(wish("v", gib, encrypted, within(gib)))
+	id := v.GetVolumeId()
+	check("create", id, v.GetCapacityBytes(), gib)
+	for range 2 {
+		grown, err := r.controller.ControllerExpandVolume(t.Context(), &csispec.ControllerExpandVolumeRequest{
+			VolumeId: id, CapacityRange: &csispec.CapacityRange{RequiredBytes: gib + mib},
+		})
+		want(t, "expand", err, codes.OK)
+		check("expand", id, grown.GetCapacityBytes(), gib+mib)
+	}
+	check("repeated create", id, r.create(wish("v", gib, encrypted)).GetCapacityBytes(), gib+mib)
+	check("list", id, r.listed()[id].GetVolume().GetCapacityBytes(), gib+mib)
+	s := r.snapshot("s", id)
+	check("snapshot", s.GetSnapshotId(), s.GetSizeBytes(), gib+mib)
+	v = r.create(wish("restored", s.GetSizeBytes(), encrypted, ofSnapshot(s.GetSnapshotId())))
+	check("restore", v.GetVolumeId(), v.GetCapacityBytes(), gib+mib)
+
+	room, err := r.controller.GetCapacity(t.Context(), &csispec.GetCapacityRequest{Parameters: map[string]string{"encrypted": "true"}})
+	want(t, "capacity", err, codes.OK)
+	r.create(wish("largest", room.GetMaximumVolumeSize().GetValue(), encrypted))
+}
+
+func TestEncryptionRefusals(t *testing.T) {
+	r := newSnapshotRig(t)
+	secret, plain := r.create(wish("secret", gib, encrypted)).GetVolumeId(), r.create(wish("plain", gib, with("encrypted", "false"))).GetVolumeId()
+	r.create(wish("clone", gib, encrypted, ofVolume(secret)))
+	for _, c := range []struct {
+		in   *csispec.CreateVolumeRequest
+		code codes.Code
+		text string
+	}{
+		{wish("kms", gib, encrypted, with("kmsKeyId", "key")), codes.InvalidArgument, "node-stage-secret-name"},
+		{wish("misspelt", gib, with("encrypted", "yes")), codes.InvalidArgument, "false or true"},
+		{wish("huge", 64*tib, encrypted), codes.OutOfRange, "header"},
+		{wish("decrypted", gib, ofVolume(secret)), codes.InvalidArgument, `encrypted: "true"`},
+		{wish("encrypted later", gib, encrypted, ofVolume(plain)), codes.InvalidArgument, `encrypted: "false"`},
+		{wish("plain", gib, encrypted), codes.AlreadyExists, "encrypted false"},
+		{wish("clone", gib+16*mib, ofVolume(secret)), codes.AlreadyExists, "encrypted true"},
+	} {
+		_, err := r.tryCreate(t.Context(), c.in)
+		want(t, c.in.GetName(), err, c.code, c.text)
+	}
+
+	// The requests of a release that does not know encryption.
+	ref := &metapb.VolumeRef{Id: secret}
+	r.mustPublish(secret, "n1")
+	_, attach := r.api.Attach(t.Context(), &metapb.AttachRequest{Volume: ref, Node: "n1"})
+	_, token := r.api.GetAttachment(t.Context(), &metapb.GetAttachmentRequest{Volume: ref, Node: "n1"})
+	if !errors.Is(attach, block.ErrPrecondition) || !errors.Is(token, block.ErrPrecondition) {
+		t.Errorf("an older client got %v and %v", attach, token)
+	}
+}
