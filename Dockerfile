@@ -21,11 +21,11 @@ ARG VERSION=unknown
 ENV CGO_ENABLED=0
 RUN go build -trimpath -buildvcs=false -ldflags "-s -w -X main.version=${VERSION}" -o /gabion ./cmd/gabion
 
-# The node plugin executes only blkid, blockdev, mount, mkfs, fsck and the resize tools. The Helm
-# chart runs everything in this image, and also uses its bash and modprobe.
+# The node plugin executes only blkid, blockdev, mount, mkfs, fsck, the resize tools, cryptsetup and
+# dmsetup. The Helm chart runs everything in this image, and also uses its bash and modprobe.
 FROM debian:bookworm-slim AS node
 RUN apt-get update \
-	&& apt-get install -y --no-install-recommends e2fsprogs xfsprogs util-linux mount kmod \
+	&& apt-get install -y --no-install-recommends e2fsprogs xfsprogs util-linux mount kmod cryptsetup-bin dmsetup \
 	&& rm -rf /var/lib/apt/lists/*
 COPY --from=build /gabion /usr/local/bin/gabion
 ENTRYPOINT ["gabion", "csi", "--mode", "node"]

@@ -41,6 +41,7 @@ func (n Node) Describe(ctx context.Context, id block.VolumeID) (node.Volume, err
 		v := r.GetVolume()
 		return node.Volume{
 			Attachment: aid, Size: v.GetSize(), ReadOnly: a.GetReadOnly(), Format: formatFrom(v.GetFormat()), Born: r.GetBornExtents() != 0,
+			Encrypted: v.GetPolicy().GetEncrypted(),
 		}, err
 	}
 	return node.Volume{}, fmt.Errorf("%w: volume %s is not attached to node %s", block.ErrNotFound, id, n.Name)
@@ -76,7 +77,7 @@ func (n Node) SetFormat(ctx context.Context, id block.VolumeID, a block.Attachme
 // Attachment implements kernel.Metadata. The service returns ErrNotFound for an attachment that is
 // being revoked: it can never open another session, so its device may be removed.
 func (n Node) Attachment(ctx context.Context, id block.VolumeID) (kernel.Attachment, error) {
-	r, err := n.API.GetAttachment(ctx, &metapb.GetAttachmentRequest{Volume: byID(id), Node: n.Name})
+	r, err := n.API.GetAttachment(ctx, &metapb.GetAttachmentRequest{Volume: byID(id), Node: n.Name, KnowsEncryption: true})
 	if err != nil {
 		var says *metapb.Error
 		if !errors.As(err, &says) {

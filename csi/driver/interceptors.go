@@ -106,9 +106,12 @@ func (c *calls) deadline(ctx context.Context, req any, _ *grpc.UnaryServerInfo, 
 	return next(ctx, req)
 }
 
-// dropSecrets passes on the request without its secrets. The original is unchanged, because report
-// needs it for redaction.
+// dropSecrets passes on the request without its secrets, except to NodeStageVolume, which needs the
+// passphrase. The original is unchanged, because report needs it for redaction.
 func (c *calls) dropSecrets(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+	if _, stage := req.(*csispec.NodeStageVolumeRequest); stage {
+		return next(ctx, req)
+	}
 	return next(ctx, withoutSecrets(req))
 }
 

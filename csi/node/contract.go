@@ -91,6 +91,7 @@ type Volume struct {
 	ReadOnly   bool  // of the attachment
 	Format     FormatState
 	Born       bool // an extent is allocated, so the volume may hold data
+	Encrypted  bool // it must be unlocked; Size includes its header
 }
 
 // Mounter is the host: *mount.Linux, or a fake. Errors wrap a sentinel of block.

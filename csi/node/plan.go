@@ -27,8 +27,10 @@ func decide(v Volume, found string, asked mount.FS, readOnly bool) (plan, error)
 	}
 	isFS := found == string(mount.Ext4) || found == string(mount.XFS)
 	never := v.Format == FormatNone && !v.Born // the volume was never written
+	// Unwritten blocks of an encrypted volume read as noise, which can resemble a signature.
+	noise := v.Encrypted && v.Format == FormatStarted
 	switch {
-	case found != "" && !isFS:
+	case found != "" && !isFS && !noise:
 		return plan{}, fmt.Errorf("%w: it holds %s, which is neither ext4 nor XFS and is never overwritten: use the volume as raw block, or another volume",
 			block.ErrPrecondition, found)
 	case isFS && never:

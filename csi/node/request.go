@@ -24,6 +24,7 @@ type stageRequest struct {
 	id         block.VolumeID
 	attachment block.AttachmentID // the expected attachment; zero matches any
 	point      string             // the staging path
+	secret     map[string]string  // for an encrypted volume
 	access
 }
 
@@ -96,7 +97,9 @@ func (s *Service) parseStage(in *csispec.NodeStageVolumeRequest) (r stageRequest
 	if in.GetStagingTargetPath() == "" {
 		return r, missing("staging target path")
 	}
-	return s.parseStaged(in)
+	r, err = s.parseStaged(in)
+	r.secret = in.GetSecrets()
+	return r, err
 }
 
 // stagedRequest is the common part of stage and publish requests.

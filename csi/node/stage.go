@@ -40,11 +40,18 @@ func (s *Service) stage(f *flight, r stageRequest) error {
 }
 
 // show performs the steps of stage that follow the attach.
-func (s *Service) show(f *flight, dev Device, v Volume, r stageRequest, undo *undo) error {
+func (s *Service) show(f *flight, dev Device, v Volume, r stageRequest, undo *undo) (err error) {
 	// The call cannot be cancelled from here on: opening or reading an unresponsive device blocks,
 	// and mkfs and fsck must run to completion.
 	if err := f.commit(); err != nil {
 		return err
+	}
+	if v.Encrypted {
+		if dev, v, err = s.unlock(f.ctx, dev, r); err != nil {
+			return err
+		}
+	} else if len(r.secret) > 0 {
+		s.cfg.Log.Warn("ignoring the node-stage secret: the volume is not encrypted", "volume_id", r.id)
 	}
 	release, err := s.hold(f.ctx, dev, v, r)
 	if err != nil {

@@ -21,6 +21,7 @@ func (a *app) attachCommand() *cobra.Command {
 	var nbdDir, node, state string
 	var readOnly, device bool
 	var outage time.Duration
+	var keys keyFlags
 	cmd := &cobra.Command{
 		Use:   "attach NAME",
 		Short: "Attach a volume to a consumer and print its NBD URI or device",
@@ -38,7 +39,10 @@ first is detached, unless both are read-only. Snapshots are always read-only.
 
 With --device, the kernel of this machine connects to the volume and the command
 prints the path of the block device. This requires root and the nbd module. Run
-"gabion attachd" to reconnect the device when servers restart.`,
+"gabion attachd" to reconnect the device when servers restart.
+
+An encrypted volume needs --device and --key-file. The first attach sets its
+passphrase. To change it, attach again with --previous-key-file.`,
 		Example: `  nbdinfo "$(gabion attach db | head -n 1)"
   qemu-img info $(gabion attach db | tail -n 1)
   mkfs.ext4 $(gabion attach db --device)`,
@@ -47,9 +51,16 @@ prints the path of the block device. This requires root and the nbd module. Run
 			if err != nil {
 				return err
 			}
+			secret, err := keys.secret(device)
+			if err != nil {
+				return err
+			}
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
 				found, err := a.findVolume(ctx, c, args[0])
 				if err != nil {
+					return err
+				}
+				if err := keys.check(found.GetVolume()); err != nil {
 					return err
 				}
 				if err := a.identity.Renew(ctx, c); err != nil && !isUnstored(err) { // learns whether NBD is plain
@@ -59,9 +70,9 @@ prints the path of the block device. This requires root and the nbd module. Run
 				if device {
 					d := a.devicesAt(state, consumer)
 					d.OutageLimit = outage
-					return a.attachDevice(ctx, c, found, d, readOnly)
+					return a.attachDevice(ctx, c, found, d, readOnly, secret)
 				}
-				return a.attachExport(ctx, c, &metapb.AttachRequest{Volume: byID(found), Node: consumer, ReadOnly: readOnly}, nbdDir)
+				return a.attachExport(ctx, c, &metapb.AttachRequest{Volume: byID(found), Node: consumer, ReadOnly: readOnly, KnowsEncryption: true}, nbdDir)
 			})
 		}),
 	}
@@ -72,6 +83,7 @@ prints the path of the block device. This requires root and the nbd module. Run
 	f.BoolVar(&device, "device", false, "create a block device on this machine and print its path")
 	f.StringVar(&state, "state", defaultState, "`DIR` that holds the state of this machine's devices")
 	addOutageLimitFlag(f, &outage)
+	keys.add(f)
 	return cmd
 }
 

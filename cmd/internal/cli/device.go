@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 
+	"github.com/gabion-storage/gabion/cmd/internal/luks"
 	"github.com/gabion-storage/gabion/cmd/internal/plugin"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/raft/client"
@@ -23,14 +24,17 @@ type deviceView struct {
 }
 
 // attachDevice attaches a volume to this machine and creates its device. If creating the device
-// fails, the attachment is kept, because a concurrent call may be using it.
-func (a *app) attachDevice(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse, d *plugin.Devices, readOnly bool) error {
+// fails, the attachment is kept, because a concurrent call may be using it. secret is nil unless the
+// device decrypts the volume.
+func (a *app) attachDevice(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse, d *plugin.Devices, readOnly bool, secret map[string]string) error {
 	d.TLS = a.identity.NBD()
 	if err := d.Claim(c); err != nil {
 		return err
 	}
 	defer d.Close()
-	r, err := c.Attach(ctx, &metapb.AttachRequest{Volume: byID(found), Node: d.Node, ReadOnly: readOnly, Device: true})
+	r, err := c.Attach(ctx, &metapb.AttachRequest{
+		Volume: byID(found), Node: d.Node, ReadOnly: readOnly, Device: true, RecordsFormat: secret != nil, KnowsEncryption: true,
+	})
 	if err != nil {
 		return err
 	}
@@ -38,10 +42,13 @@ func (a *app) attachDevice(ctx context.Context, c *client.Client, found *metapb.
 	if err != nil {
 		return err
 	}
-	device, err := d.Manager.Attach(ctx, id, readOnly)
+	device, err := d.Attach(ctx, id, readOnly, secret)
 	if err != nil {
 		fmt.Fprintf(a.err, "gabion: the volume stays attached to %s: attach it again, or detach it\n", d.Node)
 		return err
+	}
+	if outcome := luks.RotationOutcome(secret, readOnly); outcome != "" {
+		fmt.Fprintln(a.err, "gabion:", outcome)
 	}
 	if watched, err := d.Watched(false); err == nil && !watched {
 		fmt.Fprintln(a.err, "gabion: the device will not reconnect after a server restart unless you run `gabion attachd`")
@@ -71,7 +78,7 @@ func (a *app) detachDevice(ctx context.Context, c *client.Client, found *metapb.
 		return err
 	}
 	defer d.Close()
-	return d.Manager.Detach(ctx, id)
+	return d.Attacher.Detach(ctx, id)
 }
 
 // devicesOf returns the paths of a volume's local devices by attachment id. It queries only the

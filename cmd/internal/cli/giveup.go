@@ -6,7 +6,6 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/cmd/internal/plugin"
-	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -23,11 +22,11 @@ func (a *app) giveUp(ctx context.Context, name string, d *plugin.Devices) error 
 		return err
 	}
 	defer d.Close()
-	id, err := deviceNamed(d.Manager, name)
+	id, err := deviceNamed(ctx, d, name)
 	if err != nil {
 		return err
 	}
-	err = d.Manager.Fail(ctx, id, givenUp)
+	err = d.Attacher.Fail(ctx, id, givenUp)
 	if errors.Is(err, block.ErrInUse) {
 		fmt.Fprintf(a.err, "gabion: %v; the device now fails all requests and disappears when its last user closes it\n", err)
 		err = nil
@@ -40,13 +39,14 @@ func (a *app) giveUp(ctx context.Context, name string, d *plugin.Devices) error 
 }
 
 // deviceNamed finds a Gabion device by its path or by its volume's id.
-func deviceNamed(m *kernel.Manager, name string) (block.VolumeID, error) {
-	all, err := m.Devices()
+func deviceNamed(ctx context.Context, devices *plugin.Devices, name string) (block.VolumeID, error) {
+	all, err := devices.Manager.Devices()
 	if err != nil {
 		return block.VolumeID{}, err
 	}
 	for _, d := range all {
-		if d.Path == name || d.Volume.String() == name {
+		decrypted, err := devices.Attacher.Find(ctx, d.Volume)
+		if d.Path == name || err == nil && decrypted.Path == name || d.Volume.String() == name {
 			return d.Volume, nil
 		}
 	}

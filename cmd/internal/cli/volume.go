@@ -57,6 +57,9 @@ func (a *app) volumeCreateCommand() *cobra.Command {
 					return err
 				}
 				in := &metapb.CreateVolumeRequest{Name: args[0], Size: size, Racks: racks, Policy: policy}
+				if err := addHeader(ctx, c, in, source, flags); err != nil {
+					return err
+				}
 				var v *metapb.Volume
 				if source == nil {
 					v, err = c.CreateVolume(ctx, in)
@@ -95,7 +98,11 @@ func (a *app) volumeResizeCommand() *cobra.Command {
 				if err != nil {
 					return err
 				}
-				v, err := c.ResizeVolume(ctx, &metapb.ResizeVolumeRequest{Volume: byID(found), Size: size})
+				stored, err := found.GetVolume().GetPolicy().StoredSize(size)
+				if err != nil {
+					return err
+				}
+				v, err := c.ResizeVolume(ctx, &metapb.ResizeVolumeRequest{Volume: byID(found), Size: stored})
 				if err != nil {
 					return err
 				}
@@ -193,7 +200,8 @@ func (a *app) printVolume(v *metapb.Volume, sentence string) error {
 
 // label names a volume in a message, such as "volume db (10GiB)".
 func label(v *metapb.Volume) string {
-	return fmt.Sprintf("%s %s (%s)", choose(v.GetSnapshot(), "snapshot", "volume"), process.Quote(v.GetName()), block.FormatSize(max(v.GetSize(), v.GetWantedSize())))
+	size := v.GetPolicy().UsableSize(max(v.GetSize(), v.GetWantedSize()))
+	return fmt.Sprintf("%s %s (%s)", choose(v.GetSnapshot(), "snapshot", "volume"), process.Quote(v.GetName()), block.FormatSize(size))
 }
 
 // completeVolume offers the names of volumes to the shell.

@@ -60,6 +60,9 @@ func (a *app) volumeShowCommand() *cobra.Command {
 
 func showVolume(t *table, d volumeDetails, diskName func(string) string) {
 	size := fmt.Sprintf("%s (%d bytes)", block.FormatSize(d.Size), d.Size)
+	if d.Encrypted {
+		size += " plus a LUKS2 header of " + block.FormatSize(metapb.EncryptionHeaderSize)
+	}
 	if d.WantedSize > 0 {
 		size += ", growing to " + block.FormatSize(d.WantedSize)
 	}

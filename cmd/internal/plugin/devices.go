@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/cmd/internal/luks"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -37,6 +38,9 @@ type Devices struct {
 	Machine                // the zero value is the real machine
 	check       *hostCheck
 	Manager     *kernel.Manager
+	Attacher    *luks.Attacher // Manager's devices, decrypted if they are unlocked
+	secretDir   string         // holds the default passphrase
+	metadata    adapt.Node
 	watch       *os.File // locked while this process watches
 }
 
@@ -70,9 +74,13 @@ func (d *Devices) Open(api metapb.MetadataClient) (err error) {
 	if err := os.MkdirAll(d.State, 0o700); err != nil {
 		return fmt.Errorf("%w: --state: %w", block.ErrUnavailable, err)
 	}
+	d.metadata = adapt.Node{API: api, Name: d.Node}
 	d.Manager, err = kernel.New(kernel.Config{
-		State: filepath.Join(d.State, "nbd"), Kernel: d.Kernel, Dialer: d.Dialer, Metadata: adapt.Node{API: api, Name: d.Node}, Log: d.Log, Faults: d.faults,
+		State: filepath.Join(d.State, "nbd"), Kernel: d.Kernel, Dialer: d.Dialer, Metadata: d.metadata, Log: d.Log, Faults: d.faults,
 		DeadTimeout: d.OutageLimit, TLS: d.TLS,
+	})
+	d.Attacher = luks.New(luks.Config{
+		Devices: adapt.Devices{Manager: d.Manager}, Volumes: d.metadata, State: d.State, SecretDir: d.secretDir, Log: d.Log, Faults: d.faults,
 	})
 	return err
 }

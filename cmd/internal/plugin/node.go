@@ -19,7 +19,7 @@ import (
 func (p *Plugin) nodeService() *node.Service {
 	return node.New(node.Config{
 		Name: p.Node, Rack: p.Rack,
-		Attacher: adapt.Devices{Manager: p.Devices.Manager},
+		Attacher: p.Devices.Attacher,
 		Volumes:  adapt.Node{API: p.client, Name: p.Node},
 		Mounter:  mount.NewLinux(),
 		StateDir: filepath.Join(p.State, "csi"),

@@ -68,7 +68,7 @@ func (p *Plugin) steps() []daemon.Step {
 	}
 	mode := Mode(p.Mode)
 	if mode != ModeController {
-		p.Devices = &Devices{State: p.State, Node: p.Node, OutageLimit: p.OutageLimit, Log: p.log, faults: p.faultSet, Machine: p.Machine}
+		p.Devices = &Devices{State: p.State, Node: p.Node, OutageLimit: p.OutageLimit, Log: p.log, faults: p.faultSet, secretDir: p.EncryptionSecretDir, Machine: p.Machine}
 		steps = append(steps,
 			// Report unmet host requirements now, not when the first pod starts.
 			daemon.Step{Name: "kernel devices", Start: p.openDevices, Stop: func(context.Context) error { return p.Devices.Close() }},

@@ -1,0 +1,160 @@
+package luks
+
+import (
+	"bytes"
+	"errors"
+	"log/slog"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/gabion-storage/gabion/csi/node"
+	"github.com/gabion-storage/gabion/csi/node/nodetest"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// rig is a blank volume in a plain file. That suffices for everything but mappings, which the VM
+// scenarios test.
+type rig struct {
+	*Attacher
+	container
+	t       *testing.T
+	volumes *nodetest.Volumes
+	device  node.Device
+}
+
+func newRig(t *testing.T) *rig {
+	if _, err := exec.LookPath("cryptsetup"); err != nil && os.Getenv("CI") != "true" {
+		t.Skip("cryptsetup is missing: run .ci/setup")
+	}
+	r := &rig{t: t, volumes: nodetest.NewVolumes(nodetest.NewHost()), container: container{path: filepath.Join(t.TempDir(), "volume")}}
+	r.Attacher = New(Config{Volumes: r.volumes, Log: slog.New(slog.DiscardHandler)})
+	const size = headerSize + 1<<20
+	id := r.volumes.Add(size)
+	r.device = node.Device{Volume: id, Attachment: r.volumes.Get(id).Attachment, Path: r.path}
+	must(t, errors.Join(os.WriteFile(r.path, nil, 0o600), os.Truncate(r.path, size)))
+	return r
+}
+
+func (r *rig) content() []byte {
+	b, err := os.ReadFile(r.path)
+	must(r.t, err)
+	return b
+}
+
+func (r *rig) shell(script string) {
+	r.t.Helper()
+	if out, err := exec.Command("sh", "-ec", script, r.path).CombinedOutput(); err != nil {
+		r.t.Fatalf("%s: %v: %s", script, err, out)
+	}
+}
+
+func TestFormatGuard(t *testing.T) {
+	const (
+		header = `printf other | cryptsetup luksFormat -q "$0" --key-file - --pbkdf pbkdf2 --pbkdf-force-iterations 1000 --luks2-keyslots-size 1M --offset 32768`
+		noSlot = header + `; cryptsetup erase -q "$0"`
+		torn   = header + `; dd if=/dev/zero of="$0" bs=4096 seek=1 count=7 conv=notrunc`
+	)
+	for name, c := range map[string]struct {
+		content                 string // a script that writes it
+		state                   node.FormatState
+		born, readOnly, formats bool
+		err                     error
+	}{
+		"blank":                    {formats: true},
+		"blank, read-only":         {readOnly: true, err: block.ErrPrecondition},
+		"another volume's device":  {content: header, err: block.ErrCorrupt},
+		"interrupted, torn header": {content: torn, state: node.FormatStarted, born: true, formats: true},
+		"interrupted, no slot":     {content: noSlot, state: node.FormatStarted, born: true, formats: true},
+		"interrupted, wrong key":   {content: header, state: node.FormatStarted, born: true},
+		"plaintext":                {content: `mkswap "$0"`, state: node.FormatStarted, born: true, err: block.ErrPrecondition},
+		"unknown data":             {born: true, err: block.ErrCorrupt},
+		"imported":                 {content: header, born: true},
+		"imported, other offset":   {content: header + " --offset 4096", born: true, err: block.ErrPrecondition},
+		"damaged":                  {content: torn, state: node.FormatDone, born: true, err: block.ErrCorrupt},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newRig(t)
+			r.shell(c.content)
+			r.volumes.Set(r.device.Volume, func(v *node.Volume) { v.Format, v.Born = c.state, c.born })
+			r.device.ReadOnly = c.readOnly
+			before := r.content()
+			err := r.ensureHeader(t.Context(), r.device, r.container, "key")
+			if changed := !bytes.Equal(before, r.content()); !errors.Is(err, c.err) || changed != c.formats {
+				t.Fatalf("got %v and changed %t, want %v and %t", err, changed, c.err, c.formats)
+			}
+			if state := r.volumes.Get(r.device.Volume).Format; c.formats && state != node.FormatStarted {
+				t.Errorf("formatted in state %d", state)
+			}
+		})
+	}
+}
+
+func TestNoFormatUnderAnEarlierAttachment(t *testing.T) {
+	r := newRig(t)
+	r.volumes.Attach(r.device.Volume, nil)
+	before := r.content()
+	if err := r.ensureHeader(t.Context(), r.device, r.container, "key"); err == nil || !bytes.Equal(before, r.content()) {
+		t.Errorf("the volume was formatted: %v", err)
+	}
+}
+
+func TestRotationLeavesOnlyTheCurrentPassphrase(t *testing.T) {
+	r := newRig(t)
+	next := passphrase("new\n\x00" + strings.Repeat("x", maxPassphrase-5))
+	must(t, r.format("old"))
+	must(t, r.add("old", "old"))
+	k := keys{next, "unrelated", "old"}
+	for _, want := range []passphrase{"old", next} {
+		working, err := r.verify(k)
+		must(t, err)
+		must(t, r.rotate(r.device, r.container, k, working))
+		if slots, err := r.slots(); slots != 1 || working != want {
+			t.Fatalf("%d slots remain, opened by %.5q: %v", slots, string(working), err)
+		}
+	}
+	if _, err := r.verify(keys{"old", "new"}); !errors.Is(err, block.ErrPermission) {
+		t.Errorf("a previous or truncated passphrase: %v", err)
+	}
+}
+
+func TestLockOutlivesItsProcessWhileAToolRuns(t *testing.T) {
+	dir, id := t.TempDir(), block.VolumeID{UUID: block.NewUUID()}
+	try := func(id block.VolumeID) error {
+		_, release, err := lockVolume(dir, id)
+		if err == nil {
+			release()
+		}
+		return err
+	}
+	lock, _, err := lockVolume(dir, id)
+	must(t, err)
+	fifo := filepath.Join(dir, "fifo")
+	must(t, exec.Command("mkfifo", fifo).Run())
+	exited := make(chan error)
+	go func() {
+		_, err := command{tool: "cat", args: []string{fifo}, lock: lock}.run()
+		exited <- err
+	}()
+	input, err := os.OpenFile(fifo, os.O_WRONLY, 0) // returns once the tool runs
+	must(t, errors.Join(err, lock.Close()))
+	if err := try(id); !errors.Is(err, block.ErrUnavailable) {
+		t.Errorf("while the tool runs: %v", err)
+	}
+	must(t, try(block.VolumeID{UUID: block.NewUUID()}))
+	must(t, errors.Join(input.Close(), <-exited))
+	must(t, try(id))
+}
+
+func FuzzHeader(f *testing.F) {
+	for _, encryption := range []string{cipher, "cipher_null-ecb"} {
+		f.Add(`{"keyslots":{"0":{}},"segments":{"0":{"offset":"16777216","encryption":"` + encryption + `"}}}`)
+	}
+	f.Fuzz(func(t *testing.T, dump string) {
+		if _, err := parseHeader([]byte(dump)); err == nil && !strings.Contains(dump, cipher) && !strings.Contains(dump, `\u`) {
+			t.Errorf("accepted another cipher: %s", dump)
+		}
+	})
+}

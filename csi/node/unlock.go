@@ -1,0 +1,34 @@
+package node
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Unlocker is an Attacher that supports encrypted volumes. With any other Attacher, the service
+// refuses to stage them.
+type Unlocker interface {
+	Attacher
+	// Unlock returns the decrypted device over an attached one. From then on, the other methods
+	// report, grow and remove that device in place of the attached one. Unlock encrypts a blank
+	// volume and leaves it FormatStarted. secret is the request's CSI secret, and may be empty.
+	// ErrPermission: the passphrase is wrong, and the volume is unchanged.
+	Unlock(ctx context.Context, attached Device, secret map[string]string) (Device, error)
+}
+
+// unlock returns an encrypted volume's decrypted device and its new format state.
+func (s *Service) unlock(ctx context.Context, attached Device, r stageRequest) (Device, Volume, error) {
+	unlocker, ok := s.cfg.Attacher.(Unlocker)
+	if !ok {
+		return Device{}, Volume{}, fmt.Errorf("%w: it is encrypted, and this node plugin cannot unlock volumes", block.ErrPrecondition)
+	}
+	dev, err := unlocker.Unlock(ctx, attached, r.secret)
+	if err != nil {
+		return Device{}, Volume{}, err
+	}
+	r.attachment = attached.Attachment
+	v, err := s.describe(ctx, r)
+	return dev, v, err
+}
