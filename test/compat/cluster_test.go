@@ -28,7 +28,7 @@ func newCluster(t *testing.T, released *build, bootstrapFlags ...string) *testCl
 	c := &testCluster{released: released}
 	for i := 1; i <= 3; i++ {
 		o := cluster.Options{Binary: released.binary.get(t), Dir: tempDir(t), Node: fmt.Sprint("n", i), Rack: fmt.Sprint("r", i)}
-		o.Flags = []string{"--io-mode", "direct"} // as in the chart; buffered refuses local numbered sessions
+		o.Flags = []string{"--io-mode", "direct", "--insecure"} // as in the chart; buffered refuses local numbered sessions
 		if i == 1 {
 			o.Flags = append(o.Flags, bootstrapFlags...)
 		} else {

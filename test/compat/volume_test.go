@@ -120,9 +120,14 @@ func target(s *cluster.Server, export string) client.Target {
 // dial connects a plain client, like qemu or fio, which fails if its connection ends.
 func (v *volume) dial(t *testing.T, s *cluster.Server) *client.Client {
 	t.Helper()
-	conn, err := client.Dial(bounded(t), target(s, v.uris.Export()), client.Config{Connections: 2})
+	return open(t, target(s, v.uris.Export()))
+}
+
+func open(t *testing.T, to client.Target) *client.Client {
+	t.Helper()
+	conn, err := client.Dial(bounded(t), to, client.Config{Connections: 2})
 	if err != nil {
-		t.Fatalf("opening %s at %s: %v", v.name, s.Node, err)
+		t.Fatalf("opening %v: %v", to, err)
 	}
 	t.Cleanup(conn.Abort)
 	return conn
