@@ -5,7 +5,6 @@ package channel
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"sync"
 
@@ -160,7 +159,7 @@ func (c *Channel) Ready(ctx context.Context) error {
 		case connectivity.Ready:
 			return nil
 		case connectivity.TransientFailure, connectivity.Shutdown:
-			return c.whyDown(conn)
+			return conn.whyDown()
 		case connectivity.Idle:
 			conn.Connect()
 		}
@@ -170,12 +169,12 @@ func (c *Channel) Ready(ctx context.Context) error {
 	}
 }
 
-func (c *Channel) whyDown(conn *connection) error {
-	switch failure := conn.security.failure.Load(); {
+func (c *connection) whyDown() error {
+	switch failure := c.security.failure.Load(); {
 	case failure == nil:
 		return errNotConnected
 	case failure.definite():
-		return conn.check(Refusal(fmt.Errorf("metadata server %s: %w", c.address, failure)))
+		return c.check(Refusal(failure))
 	default:
 		return failure
 	}

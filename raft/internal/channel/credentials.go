@@ -25,7 +25,7 @@ type Credentials struct {
 func (c *Credentials) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	conn, info, err := c.handshake(ctx, authority, raw)
 	if err != nil {
-		c.failure.Store(&HandshakeError{err})
+		c.failure.Store(&HandshakeError{authority, err})
 		return nil, nil, err
 	}
 	c.failure.Store(nil)
@@ -41,11 +41,8 @@ func (c *Credentials) handshake(ctx context.Context, authority string, raw net.C
 		return insecure.NewCredentials().ClientHandshake(ctx, authority, raw)
 	}
 	config.NextProtos = []string{"h2"}
-	conn := tls.Client(raw, config)
-	if err := conn.HandshakeContext(ctx); err != nil {
-		return nil, nil, err
-	}
-	return conn, credentials.TLSInfo{State: conn.ConnectionState()}, nil
+	conn, err := socket.Secure(ctx, raw, socket.Fixed(config))
+	return conn, credentials.TLSInfo{}, err
 }
 
 // ServerHandshake implements credentials.TransportCredentials.
@@ -63,17 +60,20 @@ func (c *Credentials) Clone() credentials.TransportCredentials { return c }
 func (*Credentials) OverrideServerName(string) error { return errors.ErrUnsupported }
 
 // HandshakeError is why a connection could not be secured.
-type HandshakeError struct{ cause error }
+type HandshakeError struct {
+	address string
+	cause   error
+}
 
 // Error omits the local address, which varies, because callers log each new text.
 func (e *HandshakeError) Error() string {
 	if e.plainServer() {
-		return "the server does not speak TLS: check the address; if TLS is off in that cluster, connect without credentials"
+		return "the server at " + e.address + " does not speak TLS: check the address; if TLS is off in that cluster, connect without credentials"
 	}
 	if op, ok := errors.AsType[*net.OpError](e.cause); ok {
 		return "TLS handshake: " + op.Err.Error()
 	}
-	return "TLS handshake: " + e.cause.Error()
+	return e.cause.Error()
 }
 
 func (e *HandshakeError) plainServer() bool { return errors.As(e.cause, new(tls.RecordHeaderError)) }
