@@ -25,6 +25,7 @@ import (
 // everything switches on what is off by default.
 const everything = `
 imagePullSecrets: [{name: pull}]
+tls: {plainNBD: true, certificateLifetime: 720h, serverSecret: own}
 networkPolicy: {nodeCIDRs: [10.0.0.0/8], metricsFrom: [{namespaceSelector: {}}]}
 servers: ["10.0.0.1:7400", "10.0.0.2:7400"]
 server: {hostNetwork: true, diskType: fast, requireMounts: true, nodeSelector: {gabion.dev/server: null}, tolerations: [{operator: Exists}], extraArgs: [--log-level=debug]}
@@ -35,6 +36,9 @@ storageClasses:
   here: {allowedTopologies: [{matchLabelExpressions: [{key: topology.gabion.dev/rack, values: [r1]}]}]}
 snapshots: {enabled: true, className: taken, deletionPolicy: Retain}
 `
+
+// external installs only the plugins.
+const external = "server: {enabled: false}\nservers: ['a:1']\n"
 
 // object is one of Kubernetes, with the labels and the namespace that it has.
 type object interface {
@@ -186,6 +190,11 @@ func TestSwitches(t *testing.T) {
 		{"storageClasses: {'5': {}}", `name: "5"`, ""},
 		{"storageClasses: {gabion: {default: null, mountOptions: null}}", `name: "gabion"`, ""},
 		{"storageClasses: {gabion: {default: true}}", `is-default-class: "true"`, ""},
+		{"tls: {plainNBD: true}", "- --plain-nbd\n", "--tls-dir"},
+		{"tls: {certificateLifetime: 720h}", "- --certificate-lifetime=720h\n", "--plain-nbd"},
+		{"tls: {serverSecret: own}", `secretName: "own"`, "--certificate-lifetime"},
+		{"encryption: {defaultSecret: keys}", `secretName: "keys"`, ""},
+		{"encryption: {defaultSecret: ''}", "/run/cryptsetup", "--encryption-secret-dir"},
 		{"", "name: resizer", "snapshot.storage"},
 		{"snapshots: {enabled: true}", "name: snapshotter", ""},
 		{"snapshots: {enabled: true, className: taken}", `name: "taken"`, ""},
@@ -214,7 +223,10 @@ func TestRefusals(t *testing.T) {
 		"server: {directory: var}":                                      "/server/directory",
 		"server: {extraArgs: [join]}":                                   "/server/extraArgs/0",
 		"servers: [10.0.0.1]":                                           "/servers/0",
-		"insecure: false":                                               "TLS is not implemented",
+		"insecure: true\ntls: {plainNBD: true}":                         "no effect with insecure",
+		"servers: ['a:1']\ntls: {serverSecret: own}":                    "set tls.externalServers",
+		external + "tls: {plainNBD: true}":                              "configure the external servers",
+		"tls: {certificateLifetime: 90d}":                               "/tls/certificateLifetime",
 		"node: {outageLimit: 1 day}":                                    "/node/outageLimit",
 		"networkPolicy: {nodeCIDRs: [all]}":                             "/networkPolicy/nodeCIDRs/0",
 		"storageClasses: {x: {replicas: 2}}":                            "'replicas' not allowed",
@@ -259,11 +271,15 @@ func TestValuesAreSaid(t *testing.T) {
 // The notes say what is not safe yet, and where it is so.
 func TestNotes(t *testing.T) {
 	for values, want := range map[string]string{
-		"":                                "--insecure",
-		"server: {directory: /srv/g}":     "/srv/g/disks/NAME",
-		"networkPolicy: {enabled: false}": "No NetworkPolicy restricts access",
-		"networkPolicy: {nodeCIDRs: []}":  "admits every source",
-		"server: {hostNetwork: true}":     "only the nodes' firewall",
+		"":               "gabion tls enable",
+		"insecure: true": "NO ENCRYPTION",
+		external:         "NO ENCRYPTION",
+		external + "tls: {externalServers: true}": "--kube-trust=gabion/gabion",
+		"tls: {plainNBD: true}":                   "travel unencrypted",
+		"server: {directory: /srv/g}":             "/srv/g/disks/NAME",
+		"networkPolicy: {enabled: false}":         "No NetworkPolicy restricts access",
+		"networkPolicy: {nodeCIDRs: []}":          "admits every source",
+		"server: {hostNetwork: true}":             "only the nodes' firewall",
 	} {
 		_, notes, err := deploy.Render(values)
 		if err != nil || !strings.Contains(notes, want) {

@@ -20,6 +20,7 @@ const patience = time.Minute
 // pod is a server as a pod starts it: by the script of the chart, on an address of its own, with the ports of the manifests.
 type pod struct {
 	name, address, dir string
+	trust              string // directory of the mounted ConfigMap; "": the chart is insecure
 	cmd                *exec.Cmd
 	log                output
 }
@@ -71,7 +72,7 @@ func (p *pod) start(t *testing.T, node string, all []*pod, servers ...string) {
 	command := pods(t, render(t, ""))["StatefulSet/gabion-server"].Containers[0].Command
 	args := append(command[1:], "--node", node, "--listen", p.address, "--harden=false")
 	p.cmd = exec.Command(command[0], args...)
-	p.cmd.Env = append(os.Environ(), "PATH="+filepath.Dir(gabion(t))+":"+os.Getenv("PATH"), "POD_NAME="+p.name, "DIRECTORY="+p.dir,
+	p.cmd.Env = append(os.Environ(), "PATH="+filepath.Dir(gabion(t))+":"+os.Getenv("PATH"), "POD_NAME="+p.name, "DIRECTORY="+p.dir, "TRUST="+p.trust,
 		"SERVERS="+strings.Join(servers, ","), "MEMBERS="+strings.Join(members, " "))
 	p.cmd.Stdout, p.cmd.Stderr = &p.log, &p.log
 	if err := p.cmd.Start(); err != nil {
@@ -173,5 +174,25 @@ func TestClusterElsewhere(t *testing.T) {
 	second[0].says(t, `"ready"`)
 	if a, b := first[0].cluster(t), second[0].cluster(t); a != b {
 		t.Errorf("there are clusters %s and %s", a, b)
+	}
+}
+
+// With a trust ConfigMap, the first pod bootstraps only if no cluster is published or running. It
+// joins only a published one.
+func TestStartWithTrust(t *testing.T) {
+	first, second := set(t, 1), set(t, 1)
+	first[0].trust, second[0].trust = t.TempDir(), t.TempDir()
+	first[0].start(t, "n0", first)
+	first[0].says(t, `"ready"`)
+	id := first[0].cluster(t)
+
+	second[0].start(t, "n1", second, first[0].address+":7400")
+	second[0].says(t, "Waiting for: "+first[0].address+":7400")
+	if err := os.WriteFile(filepath.Join(second[0].trust, "cluster"), []byte(id), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	second[0].says(t, `"ready"`)
+	if joined := second[0].cluster(t); joined != id {
+		t.Errorf("there are clusters %s and %s", id, joined)
 	}
 }

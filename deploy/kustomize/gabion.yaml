@@ -76,10 +76,16 @@ spec:
             - --endpoint=unix:///csi/csi.sock
             - --server=$(SERVERS)
             - --http=0.0.0.0:7481
-            - --insecure
+            - --insecure # applies only to --http
+            - --kube-trust=$(NAMESPACE)/gabion
+            - --node=$(POD_NAME)
           env:
             - name: SERVERS
               valueFrom: {configMapKeyRef: {name: gabion-addresses, key: servers}}
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
           ports:
             - {name: http, containerPort: 7481}
           livenessProbe:
@@ -98,6 +104,8 @@ spec:
               memory: 64Mi
           volumeMounts:
             - {name: socket, mountPath: /csi}
+            - {name: token, mountPath: /var/run/secrets/gabion, readOnly: true}
+            - {name: state, mountPath: /run/gabion}
         - name: provisioner
           image: registry.k8s.io/sig-storage/csi-provisioner:v5.3.0
           args:
@@ -178,6 +186,12 @@ spec:
             - {name: socket, mountPath: /csi}
       volumes:
         - name: socket
+          emptyDir: {medium: Memory}
+        - name: token # proves the pod's identity to the servers, and is valid for nothing else
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, audience: csi.gabion.dev, expirationSeconds: 3600}
+        - name: state # the driver's credentials
           emptyDir: {medium: Memory}
 ---
 apiVersion: v1
@@ -273,7 +287,7 @@ spec:
   fsGroupPolicy: File
   volumeLifecycleModes: [Persistent]
 ---
-# Servers do not authenticate clients, so this policy restricts which clients reach them.
+# Restricts which clients reach the servers. While TLS is off, nothing else protects them.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -369,7 +383,14 @@ spec:
         - name: modules
           image: ghcr.io/gabion-storage/gabion-node:0.1.0
           imagePullPolicy: IfNotPresent
-          command: [sh, -euc, "modprobe nbd nbds_max=0 max_part=0; modprobe tcp_diag"]
+          command:
+            - sh
+            - -euc
+            - |
+              modprobe nbd nbds_max=0 max_part=0
+              modprobe tcp_diag
+              modprobe tls || echo "This node can attach volumes only over plain NBD."
+              modprobe dm-crypt || echo "This node cannot open encrypted volumes."
           securityContext: {privileged: true}
           volumeMounts:
             - {name: modules, mountPath: /lib/modules, readOnly: true}
@@ -383,14 +404,18 @@ spec:
             - --kubelet-registration-socket=/var/lib/kubelet/plugins_registry/csi.gabion.dev-reg.sock
             - --server=$(SERVERS)
             - --node=$(NODE_NAME)
+            - --kube-trust=$(NAMESPACE)/gabion
             - --rack-label=topology.kubernetes.io/zone
             - --outage-limit=24h
+            - --encryption-secret-dir=/etc/gabion/encryption
             - --http=127.0.0.1:7481
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: SERVERS
               valueFrom: {configMapKeyRef: {name: gabion-addresses, key: servers}}
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
           livenessProbe:
             httpGet: {path: /healthz, host: 127.0.0.1, port: 7481}
             timeoutSeconds: 5
@@ -413,6 +438,9 @@ spec:
             - {name: sys, mountPath: /sys}
             - {name: state, mountPath: /run/gabion}
             - {name: utab, mountPath: /run/mount}
+            - {name: cryptsetup, mountPath: /run/cryptsetup}
+            - {name: encryption, mountPath: /etc/gabion/encryption, readOnly: true}
+            - {name: token, mountPath: /var/run/secrets/gabion, readOnly: true}
       volumes:
         - name: kubelet
           hostPath: {path: "/var/lib/kubelet", type: Directory}
@@ -420,10 +448,18 @@ spec:
           hostPath: {path: /dev}
         - name: sys
           hostPath: {path: /sys}
-        - name: state # device state; a reboot clears it together with the devices
+        - name: state # device state and credentials; a reboot clears it together with the devices
           hostPath: {path: /run/gabion, type: DirectoryOrCreate}
         - name: utab # tells the node's systemd that these mounts need the network
           hostPath: {path: /run/mount, type: DirectoryOrCreate}
+        - name: cryptsetup # locks of LUKS headers
+          hostPath: {path: /run/cryptsetup, type: DirectoryOrCreate}
+        - name: encryption
+          secret: {secretName: "gabion-encryption", optional: true, defaultMode: 256} # 0400
+        - name: token # proves the pod's identity to the servers, and is valid for nothing else
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, audience: csi.gabion.dev, expirationSeconds: 3600}
         - name: modules
           hostPath: {path: /lib/modules}
 ---
@@ -485,6 +521,60 @@ spec:
       app.kubernetes.io/name: gabion
       app.kubernetes.io/instance: gabion
       app.kubernetes.io/component: server
+---
+# A server identifies an enrolling pod by its token, and reads the pod to learn its node.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: gabion-server
+  labels:
+    app.kubernetes.io/name: gabion
+    app.kubernetes.io/instance: gabion
+    app.kubernetes.io/component: server
+    app.kubernetes.io/version: "0.1.0"
+rules:
+  - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: gabion-server
+  labels:
+    app.kubernetes.io/name: gabion
+    app.kubernetes.io/instance: gabion
+    app.kubernetes.io/component: server
+    app.kubernetes.io/version: "0.1.0"
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: gabion-server}
+subjects:
+  - {kind: ServiceAccount, name: gabion-server, namespace: gabion}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: gabion-server
+  namespace: gabion
+  labels:
+    app.kubernetes.io/name: gabion
+    app.kubernetes.io/instance: gabion
+    app.kubernetes.io/component: server
+    app.kubernetes.io/version: "0.1.0"
+rules:
+  - {apiGroups: [""], resources: [pods], verbs: [get]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [gabion-trust], verbs: [get, patch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: gabion-server
+  namespace: gabion
+  labels:
+    app.kubernetes.io/name: gabion
+    app.kubernetes.io/instance: gabion
+    app.kubernetes.io/component: server
+    app.kubernetes.io/version: "0.1.0"
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: gabion-server}
+subjects:
+  - {kind: ServiceAccount, name: gabion-server, namespace: gabion}
 ---
 # Gives the servers DNS names, ready or not: clients choose a healthy server themselves.
 apiVersion: v1
@@ -581,7 +671,7 @@ spec:
             - -euc
             - |
               # Starts a pod's server with the given flags. Its state is in DIRECTORY/data, and each directory in
-              # DIRECTORY/disks is a disk.
+              # DIRECTORY/disks is a disk. TRUST is the mounted trust ConfigMap, and is unset without TLS.
               #
               # A server with existing state restarts, and a new server joins the cluster. Only pod 0 bootstraps a
               # cluster, and only when every other server reports that it is new too. Silence is not enough: it
@@ -595,10 +685,32 @@ spec:
               	{ printf 'GET /readyz HTTP/1.0\r\n\r\n' >&3 && grep -q 'no server of --join has answered yet' <&3; } 3<>"/dev/tcp/$1/7480"
               }
 
-              # others lists the other servers that are unreachable or not new.
+              # exists succeeds if there is a cluster to join.
+              exists() {
+              	if [[ ${TRUST:-} ]]; then
+              		[[ -s $TRUST/cluster ]]
+              	else
+              		gabion --server "$SERVERS" --timeout 5s status >/dev/null 2>&1
+              	fi
+              }
+
+              # listens succeeds if the given host and port accept a connection.
+              listens() {
+              	timeout 5 bash -c ': <>"/dev/tcp/$0/$1"' "$@"
+              }
+
+              # others lists the other pods that are unreachable or not new. It adds running servers that are not
+              # new: an older or external server has a cluster, but does not publish it.
               others() {
               	for member in $MEMBERS; do
               		[[ $member == "$POD_NAME".* ]] || new "$member" 2>/dev/null || echo "$member"
+              	done
+              	[[ ${TRUST:-} ]] || return 0
+              	local servers=${SERVERS//[][]/} # without the brackets of IPv6
+              	for server in ${servers//,/ }; do
+              		if listens "${server%:*}" "${server##*:}" && ! new "${server%:*}"; then
+              			echo "$server"
+              		fi 2>/dev/null
               	done
               }
 
@@ -609,7 +721,7 @@ spec:
 
               if [[ $POD_NAME == *-0 && ! -e $DIRECTORY/data/raft/identity.json ]]; then
               	while :; do
-              		if gabion --server "$SERVERS" --timeout 5s status >/dev/null 2>&1; then
+              		if exists; then
               			exec gabion server --join="$SERVERS" "$@"
               		fi
               		missing=$(others)
@@ -627,7 +739,8 @@ spec:
             - --default-replicas=3
             - "--listen=0.0.0.0"
             - --advertise=$(POD_IP)
-            - --insecure
+            - --kube-trust=$(NAMESPACE)/gabion
+            - --tls=stored
             - --grace=295s
           env:
             - name: NODE_NAME
@@ -643,6 +756,10 @@ spec:
               valueFrom: {configMapKeyRef: {name: gabion-addresses, key: servers}}
             - name: MEMBERS
               valueFrom: {configMapKeyRef: {name: gabion-addresses, key: members}}
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: TRUST
+              value: /etc/gabion/trust
           ports:
             - {name: metadata, containerPort: 7400}
             - {name: raft, containerPort: 7401}
@@ -680,9 +797,17 @@ spec:
           volumeMounts:
             # Makes disks visible that the node mounts or remounts later.
             - {name: gabion, mountPath: "/var/lib/gabion", mountPropagation: HostToContainer}
+            - {name: token, mountPath: /var/run/secrets/gabion, readOnly: true}
+            - {name: trust, mountPath: /etc/gabion/trust, readOnly: true}
       volumes:
         - name: gabion
           hostPath: {path: "/var/lib/gabion", type: DirectoryOrCreate}
+        - name: token # proves the pod's identity to the servers, and is valid for nothing else
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, audience: csi.gabion.dev, expirationSeconds: 3600}
+        - name: trust
+          configMap: {name: gabion-trust, optional: true}
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -735,3 +860,44 @@ parameters:
   replicas: "1"
 mountOptions:
   - discard
+---
+# The servers publish the cluster's TLS mode and CA here. The manifest has no data, so applying it
+# again keeps theirs. It exists because RBAC cannot limit the creation of ConfigMaps to one name.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: gabion-trust
+  namespace: gabion
+  labels:
+    app.kubernetes.io/name: gabion
+    app.kubernetes.io/instance: gabion
+    app.kubernetes.io/component: trust
+    app.kubernetes.io/version: "0.1.0"
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: gabion-trust-reader
+  namespace: gabion
+  labels:
+    app.kubernetes.io/name: gabion
+    app.kubernetes.io/instance: gabion
+    app.kubernetes.io/component: trust
+    app.kubernetes.io/version: "0.1.0"
+rules:
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [gabion-trust], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: gabion-trust-reader
+  namespace: gabion
+  labels:
+    app.kubernetes.io/name: gabion
+    app.kubernetes.io/instance: gabion
+    app.kubernetes.io/component: trust
+    app.kubernetes.io/version: "0.1.0"
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: gabion-trust-reader}
+subjects:
+  - {kind: ServiceAccount, name: gabion-controller, namespace: gabion}
+  - {kind: ServiceAccount, name: gabion-node, namespace: gabion}

@@ -7,10 +7,24 @@ image:
   pullPolicy: IfNotPresent # also applies to the sidecars
 imagePullSecrets: [] # a list of {name: NAME}
 
-# TLS is not implemented, so servers run with --insecure: no encryption and no authentication. Any
-# client that reaches the metadata port can read, change and delete every volume. Restrict access
-# with networkPolicy.
-insecure: true # false is rejected
+# false: a new cluster requires mutual TLS, and an existing one keeps its mode until you switch it;
+# see docs/kubernetes-security.md. true: no encryption and no authentication, so any client that
+# reaches the metadata port can read, change and delete every volume.
+insecure: false
+
+tls:
+  # These two apply when the cluster is bootstrapped. `gabion tls set` changes them later.
+  plainNBD: false # true: no TLS between the nodes' block devices and the servers
+  certificateLifetime: "" # such as 720h; the default is 90 days
+  # A Secret with the servers' certificate from your own CA: tls.crt, tls.key and ca.crt.
+  serverSecret: ""
+  # true: the external servers in `servers` run with --kube-trust. false: they use no TLS.
+  externalServers: false
+
+encryption:
+  # A Secret in this namespace, with the key `passphrase`, for the classes with encrypted: "true"
+  # that name no secret of their own. It need not exist until then. See docs/encryption.md.
+  defaultSecret: gabion-encryption
 
 networkPolicy:
   enabled: true # needs a network plugin that enforces policies; does not cover hostNetwork pods
@@ -28,8 +42,8 @@ networkPolicy:
 rackLabel: topology.kubernetes.io/zone
 
 # Addresses (HOST:PORT) of the metadata service. [] uses the DNS names of this chart's server pods.
-# Set them if the servers run elsewhere, or, with server.hostNetwork, to make failover independent
-# of DNS.
+# Set them if the servers run elsewhere (see tls.externalServers), or, with server.hostNetwork, to
+# make failover independent of DNS.
 servers: []
 
 listen: 0.0.0.0 # "::" in an IPv6 cluster
@@ -99,7 +113,7 @@ sidecars:
 node:
   enabled: true
   kubeletDir: /var/lib/kubelet
-  loadModules: true # load nbd and tcp_diag; if false, see docs/host-requirements.md
+  loadModules: true # load nbd, tcp_diag, tls and dm-crypt; if false, see docs/host-requirements.md
   outageLimit: 24h # how long a pod's I/O waits for a server before it fails
   httpPort: 7481 # health and metrics, on the node's loopback address
   maxUnavailable: 10% # during an update; pods keep their volumes while the plugin restarts

@@ -1,5 +1,5 @@
 # Starts a pod's server with the given flags. Its state is in DIRECTORY/data, and each directory in
-# DIRECTORY/disks is a disk.
+# DIRECTORY/disks is a disk. TRUST is the mounted trust ConfigMap, and is unset without TLS.
 #
 # A server with existing state restarts, and a new server joins the cluster. Only pod 0 bootstraps a
 # cluster, and only when every other server reports that it is new too. Silence is not enough: it
@@ -13,10 +13,32 @@ new() {
 	{ printf 'GET /readyz HTTP/1.0\r\n\r\n' >&3 && grep -q 'no server of --join has answered yet' <&3; } 3<>"/dev/tcp/$1/7480"
 }
 
-# others lists the other servers that are unreachable or not new.
+# exists succeeds if there is a cluster to join.
+exists() {
+	if [[ ${TRUST:-} ]]; then
+		[[ -s $TRUST/cluster ]]
+	else
+		gabion --server "$SERVERS" --timeout 5s status >/dev/null 2>&1
+	fi
+}
+
+# listens succeeds if the given host and port accept a connection.
+listens() {
+	timeout 5 bash -c ': <>"/dev/tcp/$0/$1"' "$@"
+}
+
+# others lists the other pods that are unreachable or not new. It adds running servers that are not
+# new: an older or external server has a cluster, but does not publish it.
 others() {
 	for member in $MEMBERS; do
 		[[ $member == "$POD_NAME".* ]] || new "$member" 2>/dev/null || echo "$member"
+	done
+	[[ ${TRUST:-} ]] || return 0
+	local servers=${SERVERS//[][]/} # without the brackets of IPv6
+	for server in ${servers//,/ }; do
+		if listens "${server%:*}" "${server##*:}" && ! new "${server%:*}"; then
+			echo "$server"
+		fi 2>/dev/null
 	done
 }
 
@@ -27,7 +49,7 @@ done
 
 if [[ $POD_NAME == *-0 && ! -e $DIRECTORY/data/raft/identity.json ]]; then
 	while :; do
-		if gabion --server "$SERVERS" --timeout 5s status >/dev/null 2>&1; then
+		if exists; then
 			exec gabion server --join="$SERVERS" "$@"
 		fi
 		missing=$(others)

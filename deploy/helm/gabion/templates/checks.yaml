@@ -1,7 +1,13 @@
 {{- /* Checks that need a clearer message than the schema can give. Renders no object. */}}
 {{- $v := .Values }}
-{{- if not $v.insecure }}
-{{- fail "insecure: TLS is not implemented, so this value must be true: restrict access to the servers' ports with networkPolicy" }}
+{{- range $key, $value := $v.tls }}
+{{- if and $value $v.insecure }}
+{{- fail (printf "tls.%s has no effect with insecure: true: remove it, or set insecure to false" $key) }}
+{{- else if and $value (ne $key "externalServers") (not $v.server.enabled) }}
+{{- fail (printf "tls.%s applies only to this chart's servers, but server.enabled is false: configure the external servers instead" $key) }}
+{{- else if and $value (not (include "gabion.trust" $)) }}
+{{- fail (printf "tls.%s has no effect, because `servers` lists external servers without TLS: remove it, or set tls.externalServers" $key) }}
+{{- end }}
 {{- end }}
 {{- if and (not $v.server.enabled) (not $v.servers) }}
 {{- fail "servers: server.enabled is false, so list the existing servers, as HOST:PORT of their metadata port" }}

@@ -3,7 +3,7 @@
 {{- $p := .Values.networkPolicy }}
 {{- if .Values.server.enabled }}
 {{- $id := dict "root" $ "component" "server" }}
-# Servers do not authenticate clients, so this policy restricts which clients reach them.
+# Restricts which clients reach the servers. While TLS is off, nothing else protects them.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -2,6 +2,7 @@
 {{- $id := dict "root" $ "component" "controller" }}
 {{- $name := printf "%s-controller" (include "gabion.name" .) }}
 {{- $c := .Values.controller }}
+{{- $trust := include "gabion.trust" . }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -54,7 +55,11 @@ spec:
             - --endpoint=unix:///csi/csi.sock
             - --server=$(SERVERS)
             - --http={{ contains ":" .Values.listen | ternary (printf "[%s]" .Values.listen) .Values.listen }}:7481
-            - --insecure
+            - --insecure # applies only to --http
+            {{- if $trust }}
+            {{- include "gabion.trust.arg" . | nindent 12 }}
+            - --node=$(POD_NAME)
+            {{- end }}
             {{- if $c.fenceDeadNodes.enabled }}
             - --fence-dead-nodes
             - --fence-grace={{ $c.fenceDeadNodes.grace }}
@@ -64,6 +69,11 @@ spec:
             {{- end }}
           env:
             {{- include "gabion.address" (dict "root" $ "name" "SERVERS" "key" "servers") | nindent 12 }}
+            {{- if $trust }}
+            {{- include "gabion.trust.env" . | nindent 12 }}
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            {{- end }}
           ports:
             - {name: http, containerPort: 7481}
           livenessProbe:
@@ -77,6 +87,10 @@ spec:
             {{- toYaml $c.resources | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
+            {{- if $trust }}
+            {{- include "gabion.trust.mount" . | nindent 12 }}
+            - {name: state, mountPath: /run/gabion}
+            {{- end }}
         {{- /* Retry delays are capped at a minute, so that operations resume soon after an outage. */}}
         - name: provisioner
           image: {{ .Values.sidecars.provisioner.image }}
@@ -124,4 +138,9 @@ spec:
       volumes:
         - name: socket
           emptyDir: {medium: Memory}
+        {{- if $trust }}
+        {{- include "gabion.trust.volume" . | nindent 8 }}
+        - name: state # the driver's credentials
+          emptyDir: {medium: Memory}
+        {{- end }}
 {{- end }}

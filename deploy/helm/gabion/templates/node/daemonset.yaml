@@ -2,6 +2,7 @@
 {{- $id := dict "root" $ "component" "node" }}
 {{- $name := printf "%s-node" (include "gabion.name" .) }}
 {{- $n := .Values.node }}
+{{- $trust := include "gabion.trust" . }}
 # docs/host-requirements.md explains the privileges and host paths that the plugin needs.
 apiVersion: apps/v1
 kind: DaemonSet
@@ -44,7 +45,14 @@ spec:
       initContainers:
         - name: modules
           {{- include "gabion.image" . | nindent 10 }}
-          command: [sh, -euc, "modprobe nbd nbds_max=0 max_part=0; modprobe tcp_diag"]
+          command:
+            - sh
+            - -euc
+            - |
+              modprobe nbd nbds_max=0 max_part=0
+              modprobe tcp_diag
+              modprobe tls || echo "This node can attach volumes only over plain NBD."
+              modprobe dm-crypt || echo "This node cannot open encrypted volumes."
           securityContext: {privileged: true}
           volumeMounts:
             - {name: modules, mountPath: /lib/modules, readOnly: true}
@@ -58,10 +66,16 @@ spec:
             - --kubelet-registration-socket={{ $n.kubeletDir }}/plugins_registry/csi.gabion.dev-reg.sock
             - --server=$(SERVERS)
             - --node=$(NODE_NAME)
+            {{- if $trust }}
+            {{- include "gabion.trust.arg" . | nindent 12 }}
+            {{- end }}
             {{- with .Values.rackLabel }}
             - --rack-label={{ . }}
             {{- end }}
             - --outage-limit={{ $n.outageLimit }}
+            {{- if (.Values.encryption).defaultSecret }}
+            - --encryption-secret-dir=/etc/gabion/encryption
+            {{- end }}
             - --http=127.0.0.1:{{ $n.httpPort }}
             {{- with $n.extraArgs }}
             {{- toYaml . | nindent 12 }}
@@ -70,6 +84,9 @@ spec:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             {{- include "gabion.address" (dict "root" $ "name" "SERVERS" "key" "servers") | nindent 12 }}
+            {{- if $trust }}
+            {{- include "gabion.trust.env" . | nindent 12 }}
+            {{- end }}
           livenessProbe:
             httpGet: {path: /healthz, host: 127.0.0.1, port: {{ $n.httpPort }}}
             timeoutSeconds: 5
@@ -90,6 +107,13 @@ spec:
             - {name: sys, mountPath: /sys}
             - {name: state, mountPath: /run/gabion}
             - {name: utab, mountPath: /run/mount}
+            - {name: cryptsetup, mountPath: /run/cryptsetup}
+            {{- if (.Values.encryption).defaultSecret }}
+            - {name: encryption, mountPath: /etc/gabion/encryption, readOnly: true}
+            {{- end }}
+            {{- if $trust }}
+            {{- include "gabion.trust.mount" . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: kubelet
           hostPath: {path: {{ $n.kubeletDir | quote }}, type: Directory}
@@ -97,10 +121,19 @@ spec:
           hostPath: {path: /dev}
         - name: sys
           hostPath: {path: /sys}
-        - name: state # device state; a reboot clears it together with the devices
+        - name: state # device state and credentials; a reboot clears it together with the devices
           hostPath: {path: /run/gabion, type: DirectoryOrCreate}
         - name: utab # tells the node's systemd that these mounts need the network
           hostPath: {path: /run/mount, type: DirectoryOrCreate}
+        - name: cryptsetup # locks of LUKS headers
+          hostPath: {path: /run/cryptsetup, type: DirectoryOrCreate}
+        {{- with (.Values.encryption).defaultSecret }}
+        - name: encryption
+          secret: {secretName: {{ . | quote }}, optional: true, defaultMode: 256} # 0400
+        {{- end }}
+        {{- if $trust }}
+        {{- include "gabion.trust.volume" . | nindent 8 }}
+        {{- end }}
         {{- if $n.loadModules }}
         - name: modules
           hostPath: {path: /lib/modules}

@@ -2,6 +2,7 @@
 {{- $id := dict "root" $ "component" "server" }}
 {{- $name := printf "%s-server" (include "gabion.name" .) }}
 {{- $s := .Values.server }}
+{{- $trust := include "gabion.trust" . }}
 # One server runs on each node that nodeSelector matches. A server takes its name, state and disks
 # from the node, not from the pod. Any pod can therefore restart on any of these nodes, and no
 # persistent volume binds them.
@@ -79,7 +80,21 @@ spec:
             - --default-replicas={{ $s.defaultReplicas }}
             - {{ printf "--listen=%s" .Values.listen | quote }}
             - --advertise=$(POD_IP)
+            {{- if $trust }}
+            {{- include "gabion.trust.arg" . | nindent 12 }}
+            - --tls=stored
+            {{- if (.Values.tls).plainNBD }}
+            - --plain-nbd
+            {{- end }}
+            {{- with (.Values.tls).certificateLifetime }}
+            - --certificate-lifetime={{ . }}
+            {{- end }}
+            {{- if (.Values.tls).serverSecret }}
+            - --tls-dir=/etc/gabion/tls
+            {{- end }}
+            {{- else }}
             - --insecure
+            {{- end }}
             - --grace={{ sub $s.terminationGracePeriodSeconds 5 }}s
             {{- with $s.extraArgs }}
             {{- toYaml . | nindent 12 }}
@@ -96,6 +111,11 @@ spec:
             # Used to join, and to find the cluster again if all its addresses changed at once.
             {{- include "gabion.address" (dict "root" $ "name" "SERVERS" "key" "servers") | nindent 12 }}
             {{- include "gabion.address" (dict "root" $ "name" "MEMBERS" "key" "members") | nindent 12 }}
+            {{- if $trust }}
+            {{- include "gabion.trust.env" . | nindent 12 }}
+            - name: TRUST
+              value: /etc/gabion/trust
+            {{- end }}
           ports:
             - {name: metadata, containerPort: 7400}
             - {name: raft, containerPort: 7401}
@@ -131,7 +151,23 @@ spec:
           volumeMounts:
             # Makes disks visible that the node mounts or remounts later.
             - {name: gabion, mountPath: {{ $s.directory | quote }}, mountPropagation: HostToContainer}
+            {{- if $trust }}
+            {{- include "gabion.trust.mount" . | nindent 12 }}
+            - {name: trust, mountPath: /etc/gabion/trust, readOnly: true}
+            {{- if (.Values.tls).serverSecret }}
+            - {name: certificates, mountPath: /etc/gabion/tls, readOnly: true}
+            {{- end }}
+            {{- end }}
       volumes:
         - name: gabion
           hostPath: {path: {{ $s.directory | quote }}, type: DirectoryOrCreate}
+        {{- if $trust }}
+        {{- include "gabion.trust.volume" . | nindent 8 }}
+        - name: trust
+          configMap: {name: {{ include "gabion.name" . }}-trust, optional: true}
+        {{- with (.Values.tls).serverSecret }}
+        - name: certificates
+          secret: {secretName: {{ . | quote }}, defaultMode: 256} # 0400
+        {{- end }}
+        {{- end }}
 {{- end }}
