@@ -18,6 +18,8 @@ func TestManifests(t *testing.T) {
 	check(t, err)
 	for name, values := range map[string]string{
 		"default":   "",
+		"insecure":  "insecure: true",
+		"tls":       "tls: {plainNBD: true, certificateLifetime: 720h, serverSecret: own}",
 		"snapshots": "snapshots: {enabled: true, deletionPolicy: Retain}",
 		"fencing":   "controller: {fenceDeadNodes: {enabled: true}}",
 		"network":   "server: {hostNetwork: true}\nnetworkPolicy: {metricsFrom: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]}",

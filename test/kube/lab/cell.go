@@ -19,21 +19,26 @@ import (
 type Cell struct {
 	Servers []*cluster.Server
 	API     *client.Client // of the metadata service
+	admin   cluster.Credentials
 	binary  string
 	address string // of all servers
 }
 
 // startCell starts a server named "server-RACK" for each rack, the first of which bootstraps the
-// cluster.
-func startCell(ctx context.Context, dir, binary string, cell Options) (*Cell, error) {
+// cluster with TLS. The others join with their ServiceAccount tokens.
+func startCell(ctx context.Context, release Release, dir, binary string, cell Options) (*Cell, error) {
 	c := &Cell{binary: binary, address: cmp.Or(cell.Address, "127.0.0.1")}
 	flags := []string{"--fault-injection"}
 	if cell.Address != "" {
 		// Virtual machines appear to connect from this host, and local devices need direct I/O.
-		flags = append(flags, "--listen=0.0.0.0", "--advertise="+cell.Address, "--insecure", "--io-mode=direct")
+		flags = append(flags, "--listen=0.0.0.0", "--advertise="+cell.Address, "--io-mode=direct")
 	}
 	for i, rack := range cell.Racks {
-		o := cluster.Options{Binary: binary, Dir: filepath.Join(dir, "server-"+rack), Node: "server-" + rack, Rack: rack, Flags: flags}
+		identity, err := release.ServerFlags(ctx, "server-"+rack)
+		if err != nil {
+			return c, err
+		}
+		o := cluster.Options{Binary: binary, Dir: filepath.Join(dir, "server-"+rack), Node: "server-" + rack, Rack: rack, Flags: append(identity, flags...)}
 		if i > 0 {
 			o.Join = c.Servers[0].MetadataAddress()
 		}
@@ -43,8 +48,11 @@ func startCell(ctx context.Context, dir, binary string, cell Options) (*Cell, er
 		}
 		c.Servers = append(c.Servers, s)
 	}
-	var err error
-	c.API, err = client.Dial(strings.Split(c.Addresses(), ","))
+	c.admin = cluster.Credentials(filepath.Join(dir, "admin.pem"))
+	_, err := c.Servers[0].CLI(ctx, "credentials", "create", "admin:lab", "--file", string(c.admin))
+	if err == nil {
+		c.API, err = client.Dial(strings.Split(c.Addresses(), ","), client.WithTLS(c.admin))
+	}
 	return c, err
 }
 

@@ -2,19 +2,15 @@ package lab
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
-	appsv1 "k8s.io/api/apps/v1"
-	authv1 "k8s.io/api/authentication/v1"
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
-	"k8s.io/apimachinery/pkg/runtime"
 
-	"github.com/gabion-storage/gabion/deploy"
 	"github.com/gabion-storage/gabion/server/daemon"
 )
 
@@ -49,61 +45,34 @@ func (d *Driver) Stop() {
 // valuesFor returns the chart values for running the servers and the controller outside Kubernetes.
 func valuesFor(servers string, o Options) string {
 	fence := fmt.Sprintf("{enabled: %t, grace: %s}", o.Fence > 0, max(o.Fence, time.Second))
-	return fmt.Sprintf("server: {enabled: false}\nservers: [%s]\ncontroller: {nodeSelector: {gabion.dev/outside: \"true\"}, fenceDeadNodes: %s}\nsnapshots: {enabled: true}\n%s",
+	return fmt.Sprintf("server: {enabled: false}\nservers: [%s]\ncontroller: {nodeSelector: {gabion.dev/outside: \"true\"}, fenceDeadNodes: %s}\n"+
+		"tls: {externalServers: true}\nsnapshots: {enabled: true}\n%s",
 		servers, fence, o.Values)
 }
 
-// install applies the chart and configures the pods of its controller. None is started.
-func (l *Lab) install(ctx context.Context, programs string, o Options) ([]*Driver, error) {
-	manifests, _, err := deploy.Render(valuesFor(l.Addresses(), o))
-	if err != nil {
-		return nil, err
-	}
-	objects, err := ParseManifests([]byte(manifests))
-	if err != nil {
-		return nil, err
-	}
+// install applies the chart and starts the servers. The servers need the chart's permissions, and
+// the chart needs their addresses, so it is applied twice.
+func (l *Lab) install(ctx context.Context, binary string, o Options) (err error) {
 	if _, err := l.Client.CoreV1().Namespaces().Create(ctx, &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: Namespace}}, metav1.CreateOptions{}); err != nil {
-		return nil, err
+		return err
 	}
-	applier, err := l.NewApplier()
-	if err != nil {
-		return nil, err
+	release := l.Release(Namespace)
+	if err := release.Apply(ctx, valuesFor("unused.invalid:1", o)); err != nil {
+		return err
 	}
-	var controller *appsv1.Deployment
-	for _, o := range objects {
-		if err := applier.Apply(ctx, o, false); err != nil {
-			return nil, err
-		}
-		if o.GetKind() == "Deployment" {
-			controller = new(appsv1.Deployment)
-			if err := runtime.DefaultUnstructuredConverter.FromUnstructured(o.Object, controller); err != nil {
-				return nil, err
-			}
-		}
+	if l.Cell, err = startCell(ctx, release, l.dir, binary, o); err != nil {
+		return err
 	}
-	if controller == nil || *controller.Spec.Replicas != 2 {
-		return nil, errors.New("the chart has no Deployment of two pods")
-	}
-	return l.replicas(ctx, programs, controller)
+	return release.Apply(ctx, valuesFor(l.Addresses(), o))
 }
 
-// replicas configures each pod of a Deployment that Kubernetes has made.
-func (l *Lab) replicas(ctx context.Context, programs string, d *appsv1.Deployment) (all []*Driver, err error) {
-	account := d.Spec.Template.Spec.ServiceAccountName
-	token, err := l.Client.CoreV1().ServiceAccounts(Namespace).CreateToken(ctx, account, &authv1.TokenRequest{}, metav1.CreateOptions{})
-	if err != nil {
-		return nil, err
-	}
-	kubeconfig, err := l.Kubeconfig(account, token.Status.Token)
-	if err != nil {
-		return nil, err
-	}
+// controllers configures the two pods of the chart's controller. None is started.
+func (l *Lab) controllers(ctx context.Context, programs string) (all []*Driver, err error) {
 	var pods *corev1.PodList
 	err = Until(ctx, Patience, func(ctx context.Context) (err error) {
-		pods, err = l.Client.CoreV1().Pods(Namespace).List(ctx, metav1.ListOptions{LabelSelector: metav1.FormatLabelSelector(d.Spec.Selector)})
-		if err == nil && len(pods.Items) != int(*d.Spec.Replicas) {
-			err = fmt.Errorf("%s has %d pods", d.Name, len(pods.Items))
+		pods, err = l.Client.CoreV1().Pods(Namespace).List(ctx, metav1.ListOptions{LabelSelector: "app.kubernetes.io/component=controller"})
+		if err == nil && len(pods.Items) != 2 {
+			err = fmt.Errorf("the controller has %d pods", len(pods.Items))
 		}
 		return err
 	})
@@ -111,7 +80,7 @@ func (l *Lab) replicas(ctx context.Context, programs string, d *appsv1.Deploymen
 		return nil, err
 	}
 	for _, pod := range pods.Items {
-		one, err := l.outside(&pod, programs, kubeconfig)
+		one, err := l.outside(ctx, &pod, programs)
 		if err != nil {
 			return nil, err
 		}
@@ -121,7 +90,16 @@ func (l *Lab) replicas(ctx context.Context, programs string, d *appsv1.Deploymen
 }
 
 // outside configures the containers of a controller pod as local processes.
-func (l *Lab) outside(pod *corev1.Pod, programs, kubeconfig string) (*Driver, error) {
+func (l *Lab) outside(ctx context.Context, pod *corev1.Pod, programs string) (*Driver, error) {
+	kubeconfig, err := l.Release(Namespace).kubeconfigOf(ctx, pod)
+	if err != nil {
+		return nil, err
+	}
+	identity, err := l.Release(Namespace).Flags(ctx, pod)
+	if err != nil {
+		return nil, err
+	}
+	variables := strings.NewReplacer("$(NAMESPACE)", Namespace, "$(POD_NAME)", pod.Name, "$(SERVERS)", l.Addresses())
 	d := &Driver{Pod: pod.Name}
 	socket := filepath.Join(l.dir, pod.Name[strings.LastIndexByte(pod.Name, '-')+1:]+".sock") // short: its path has 107 bytes at most
 	for _, c := range pod.Spec.Containers {
@@ -135,8 +113,11 @@ func (l *Lab) outside(pod *corev1.Pod, programs, kubeconfig string) (*Driver, er
 		var process **Process
 		switch c.Name {
 		case "driver":
-			process, line = &d.Controller, append(append([]string{l.binary}, c.Command[1:]...), c.Args...)
-			line = append(line, "--endpoint=unix://"+socket, "--server="+l.Addresses(), "--http="+http, "--kubeconfig="+kubeconfig)
+			for i, arg := range c.Args {
+				c.Args[i] = variables.Replace(arg)
+			}
+			process, line = &d.Controller, slices.Concat([]string{l.binary}, c.Command[1:], identity, c.Args)
+			line = append(line, "--endpoint=unix://"+socket, "--http="+http, "--state="+filepath.Join(l.dir, pod.Name))
 		case "provisioner":
 			process, line = &d.Provisioner, append([]string{filepath.Join(programs, "csi-provisioner")}, c.Args...)
 			line = append(line, "--capacity-poll-interval=1s", "--kube-api-capacity-qps=50")

@@ -2,7 +2,6 @@ package lab
 
 import (
 	"context"
-	"errors"
 	"os"
 	"path/filepath"
 	"time"
@@ -52,20 +51,16 @@ func Start(ctx context.Context, o Options) (l *Lab, err error) {
 	if binary, err = filepath.Abs(binary); err != nil {
 		return l, err
 	}
-	cell := make(chan error, 1)
-	go func() {
-		var err error
-		l.Cell, err = startCell(ctx, l.dir, binary, o)
-		cell <- err
-	}()
-	l.ControlPlane, err = startControlPlane(ctx, l.dir, programs, o.Grace)
-	if err = errors.Join(err, <-cell); err != nil {
+	if l.ControlPlane, err = startControlPlane(ctx, l.dir, programs, o.Grace); err != nil {
 		return l, err
 	}
 	if err := l.startSnapshots(ctx, programs); err != nil {
 		return l, err
 	}
-	drivers, err := l.install(ctx, programs, o)
+	if err := l.install(ctx, binary, o); err != nil {
+		return l, err
+	}
+	drivers, err := l.controllers(ctx, programs)
 	if err != nil {
 		return l, err
 	}

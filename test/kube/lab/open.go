@@ -23,5 +23,5 @@ func (l *Lab) Open(ctx context.Context, volume, node string) (*nbd.Client, error
 	if len(a.Addresses) == 0 {
 		return nil, fmt.Errorf("no server is there for volume %s", volume)
 	}
-	return nbd.Dial(ctx, nbd.Target{Network: "tcp", Address: a.Addresses[0], Export: volume + "/" + string(a.Token)}, nbd.Config{})
+	return nbd.Dial(ctx, nbd.Target{Network: "tcp", Address: a.Addresses[0], Export: volume + "/" + string(a.Token), TLS: l.admin}, nbd.Config{})
 }

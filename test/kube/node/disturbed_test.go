@@ -54,19 +54,22 @@ func (s *space) writes(pod, node string) {
 	})
 }
 
-// A writing pod is unaffected by failures of the components around it.
+// A writing pod is unaffected by failures of the components around it. The new node plugin never
+// reaches the Kubernetes API, so it reconnects the device with the credentials of the old one.
 func TestWriterUndisturbed(t *testing.T) {
 	s := newSpace(t)
 	s.claim("data", "256Mi")
 	s.pod("writer", script("vm-a", writer, "data"))
 	s.comes("writer", corev1.PodRunning)
 	s.writes("writer", "vm-a")
+	there.noAPI.Store(true)
+	defer there.noAPI.Store(false)
 	for _, trouble := range []struct {
 		name string
 		make func(*space)
 	}{
-		{"a server killed", killServer},
 		{"the node plugin replaced", replacePlugin},
+		{"a server killed", killServer},
 		{"the kubelet killed", killKubelet},
 		{"the controller killed", func(*space) { there.Driver.Stop(); there.Driver.Start() }},
 	} {

@@ -12,6 +12,7 @@ import (
 	"os"
 	"os/exec"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	corev1 "k8s.io/api/core/v1"
@@ -31,6 +32,7 @@ type nodes struct {
 	*lab.Lab
 	machine  *vm.Machine
 	machines map[string]*lab.Process
+	noAPI    atomic.Bool // pods cannot connect to the API server; kubelets still can
 }
 
 // start starts a lab and its nodes, and waits for the first of them.
@@ -45,10 +47,9 @@ func start(ctx context.Context) (*nodes, error) {
 		}
 	}
 	var err error
-	image, tag, _ := strings.Cut(vm.Image, ":")
 	n.Lab, err = lab.Start(ctx, lab.Options{
 		Racks: []string{"r1", "r2", "r3"}, Grace: 12 * time.Second, Fence: time.Second, Address: address,
-		Values: fmt.Sprintf("image: {repository: %s, tag: %s, pullPolicy: Never}", image, tag),
+		Values: imageValues() + encryptedClasses,
 	})
 	if err != nil {
 		return n, err
@@ -62,6 +63,12 @@ func start(ctx context.Context) (*nodes, error) {
 		}
 	}
 	return n, n.waitReady(ctx, "vm-a")
+}
+
+// imageValues returns the chart values that select the guests' image.
+func imageValues() string {
+	image, tag, _ := strings.Cut(vm.Image, ":")
+	return fmt.Sprintf("image: {repository: %s, tag: %s, pullPolicy: Never}\n", image, tag)
 }
 
 // serve replaces kube-proxy: it forwards pods' connections to the API server.
@@ -78,6 +85,9 @@ func (n *nodes) serve() error {
 			}
 			go func() {
 				defer func() { _ = from.Close() }()
+				if n.noAPI.Load() {
+					return
+				}
 				to, err := net.Dial("tcp", fmt.Sprintf("127.0.0.1:%d", n.Port))
 				if err != nil {
 					return

@@ -3,8 +3,6 @@ package node_test
 import (
 	"context"
 	"fmt"
-	"net/http"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -13,13 +11,11 @@ import (
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/types"
 
-	"github.com/gabion-storage/gabion/deploy"
-	"github.com/gabion-storage/gabion/test/kube/lab"
 	"github.com/gabion-storage/gabion/test/kube/vm"
 )
 
-// A server deployed by the chart bootstraps a cluster, and its replacement pod reuses the data on
-// the node. The chart's probes determine readiness.
+// A server deployed by the chart bootstraps a cluster with TLS, and its replacement pod reuses the
+// data on the node. The chart's probes determine readiness, and the pod's CLI needs no set-up.
 func TestServerAsPod(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -27,8 +23,8 @@ func TestServerAsPod(t *testing.T) {
 	_, err := there.Client.CoreV1().Nodes().Patch(t.Context(), "vm-a", types.MergePatchType, label, metav1.PatchOptions{})
 	s.check(err)
 	s.serverSet()
-	pods := there.Client.CoreV1().Pods(lab.Namespace)
-	var was types.UID
+	pods := there.Client.CoreV1().Pods(s.name)
+	ready := new(corev1.Pod)
 	var cluster string
 	for range 2 {
 		s.until("the server is ready", func(ctx context.Context) error {
@@ -37,53 +33,38 @@ func TestServerAsPod(t *testing.T) {
 				return err
 			}
 			for _, c := range p.Status.Conditions {
-				if c.Type == corev1.PodReady && c.Status == corev1.ConditionTrue && p.UID != was {
-					was = p.UID
+				if c.Type == corev1.PodReady && c.Status == corev1.ConditionTrue && p.UID != ready.UID {
+					ready = p
 					return nil
 				}
 			}
 			return fmt.Errorf("it is not: %+v", p.Status.ContainerStatuses)
 		})
-		log, err := there.kubelet(t.Context(), "vm-a", http.MethodGet, "/containerLogs/"+lab.Namespace+"/gabion-server-0/server", nil)
+		trust, err := there.Client.CoreV1().ConfigMaps(s.name).Get(t.Context(), "gabion-trust", metav1.GetOptions{})
 		s.check(err)
-		id := regexp.MustCompile(`"cluster_id":"[^"]+"`).FindString(log)
-		if id == "" || cluster != "" && id != cluster {
-			t.Errorf("it is of %s, and was of %s:\n%s", id, cluster, log)
+		status, err := there.run(t.Context(), ready, "server", "gabion status")
+		s.check(err)
+		id := trust.Data["cluster"]
+		if trust.Data["mode"] != "required" || !strings.Contains(status, id) || cluster != "" && id != cluster {
+			t.Errorf("the cluster was %q, the ConfigMap has %v, and the status is:\n%s", cluster, trust.Data, status)
 		}
 		cluster = id
 		s.check(pods.Delete(t.Context(), "gabion-server-0", metav1.DeleteOptions{}))
 	}
 }
 
-// serverSet applies the chart with one server, alongside the lab's installation, and removes the
-// pod at the end.
+// serverSet installs the chart with one server in the test's namespace.
 func (s *space) serverSet() {
 	s.Helper()
-	image, tag, _ := strings.Cut(vm.Image, ":")
-	manifests, _, err := deploy.Render(fmt.Sprintf("image: {repository: %s, tag: %s, pullPolicy: Never}\n", image, tag) +
+	values := imageValues() +
 		"server: {replicas: 1, defaultReplicas: 1, hostNetwork: true, directory: /data/gabion, terminationGracePeriodSeconds: 30}\n" +
-		"controller: {enabled: false}\nnode: {enabled: false}\nstorageClasses: {gabion: null, gabion-rack: null, gabion-single: null}")
-	s.check(err)
-	manifests = strings.NewReplacer("gabion-addresses", "pod-addresses", "gabion-rack-reader", "pod-rack-reader").Replace(manifests)
-	objects, err := lab.ParseManifests([]byte(manifests))
-	s.check(err)
-	applier, err := there.NewApplier()
-	s.check(err)
-	for _, o := range objects {
-		switch o.GetKind() {
-		case "CSIDriver":
-			continue
-		case "StatefulSet": // its disk is a directory
+		"controller: {enabled: false}\nnode: {enabled: false}"
+	s.check(there.Release(s.name).Apply(s.Context(), values, func(o *unstructured.Unstructured) {
+		if o.GetKind() == "StatefulSet" { // its disk is a directory
 			s.check(unstructured.SetNestedSlice(o.Object, []any{map[string]any{
 				"name": "disk", "image": vm.Image, "imagePullPolicy": "Never", "command": []any{"mkdir", "-p", "/data/gabion/disks/1"},
 				"volumeMounts": []any{map[string]any{"name": "gabion", "mountPath": "/data/gabion"}},
 			}}, "spec", "template", "spec", "initContainers"))
 		}
-		s.check(applier.Apply(s.Context(), o, false))
-	}
-	s.Cleanup(func() {
-		if err := there.Client.AppsV1().StatefulSets(lab.Namespace).Delete(context.Background(), "gabion-server", metav1.DeleteOptions{}); err != nil {
-			s.Error(err)
-		}
-	})
+	}))
 }
