@@ -107,7 +107,7 @@ linters:
           list-mode: strict
           allow: [$gostd, golang.org/x/sys/unix]
         socket:
-          files: ["**/server/socket/*.go"]
+          files: ["**/server/socket/*.go", "!$test"]
           list-mode: strict
           allow: [$gostd, golang.org/x/sys/unix]
         fault:

@@ -60,7 +60,8 @@ func addServerTLSFlags(f *pflag.FlagSet, c *storagenode.TLSConfig) {
 		"variable "+storagenode.JoinTokenVariable+"); read only until the server has joined")
 	f.StringVar(&c.Dir, "tls-dir", "", "`DIR` with tls.crt, tls.key and ca.crt of your own CA; reloaded when they change")
 	f.BoolVar(&c.PlainNBD, "plain-nbd", false, "with --bootstrap: allow NBD clients without TLS, for a trusted network")
-	f.DurationVar(&c.CertificateLifetime, "certificate-lifetime", metapb.DefaultCertificateLifetime, "with --bootstrap: how long certificates are valid; they are renewed after half of it")
+	c.CertificateLifetime = metapb.DefaultCertificateLifetime
+	f.Var(lifetimeFlag{&c.CertificateLifetime}, "certificate-lifetime", "with --bootstrap: how long certificates are valid; they are renewed after half of it")
 }
 
 const serverHelp = `Run a storage server. It takes part in the metadata service, stores replicas on

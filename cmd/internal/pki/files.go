@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"syscall"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -101,20 +102,30 @@ func ReadFile(path string) ([]byte, error) {
 	return text, nil
 }
 
-// WriteFile replaces a file atomically and durably. Only its owner can read it.
+// WriteFile replaces a file atomically and durably, and keeps its owner and mode. Only the owner
+// can read a new file.
 func WriteFile(path string, content []byte) error {
 	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*")
 	if err != nil {
 		return err
 	}
 	_, err = f.Write(content)
-	if err = errors.Join(err, f.Sync(), f.Close()); err == nil {
+	if err = errors.Join(err, copyAccess(f, path), f.Sync(), f.Close()); err == nil {
 		err = os.Rename(f.Name(), path)
 	}
 	if err != nil {
 		return errors.Join(err, os.Remove(f.Name()))
 	}
 	return SyncDir(filepath.Dir(path))
+}
+
+// copyAccess gives f the owner and mode of the file at path, if there is one.
+func copyAccess(f *os.File, path string) error {
+	var old syscall.Stat_t
+	if syscall.Stat(path, &old) != nil {
+		return nil
+	}
+	return errors.Join(f.Chown(int(old.Uid), int(old.Gid)), f.Chmod(os.FileMode(old.Mode).Perm()))
 }
 
 // SyncDir makes the entries of a directory durable.
