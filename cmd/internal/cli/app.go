@@ -92,6 +92,7 @@ func (a *app) rootCommand() *cobra.Command {
 	f := root.PersistentFlags()
 	f.StringVar(&a.servers, "server", cmp.Or(os.Getenv("GABION_SERVER"), defaultServer), "metadata servers, `HOST:PORT[,...]`; the environment variable GABION_SERVER sets the default")
 	f.StringVar(&a.credentials, "credentials", os.Getenv("GABION_CREDENTIALS"), "`PATH` of a credentials file or directory; the environment variable GABION_CREDENTIALS sets the default")
+	f.Lookup("credentials").DefValue = "" // the variable may hold a key by mistake
 	f.VarP(newChoice(&a.output, "table", "json"), "output", "o", "output format")
 	f.DurationVar(&a.timeout, "timeout", 30*time.Second, "time limit for the command; 0 means no limit")
 	root.SetFlagErrorFunc(badFlag)
@@ -109,6 +110,9 @@ func (a *app) action(f func(ctx context.Context, args []string) error) func(*cob
 		a.parsed = true
 		if a.timeout < 0 {
 			return process.Usagef("--timeout %v: must be positive, or 0 for no limit", a.timeout)
+		}
+		if strings.Contains(a.credentials, "-----BEGIN") || len(a.credentials) > process.MaxText {
+			return process.Usagef("--credentials and GABION_CREDENTIALS take the path of a file, not its content")
 		}
 		return f(cmd.Context(), args)
 	}
