@@ -5,6 +5,7 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
+	"net"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -50,6 +51,7 @@ func TestTLSRepliesSurviveDisconnect(t *testing.T) {
 	const length = 16 << 20
 	p := serve(t, nil).enter(t, false)
 	defer p.close()
+	must(t, p.socket().(*net.TCPConn).SetReadBuffer(64<<10)) // the rest waits in the server's socket
 	p.nc.Write(wire.Request{Command: protocol.TRANSMISSION_TYPE_REQUEST_DISC}.Append(wire.Request{Length: length}.Append(nil)))
 	p.read(wire.SimpleReplySize)
 	must(t, p.nc.(*tls.Conn).CloseWrite())
