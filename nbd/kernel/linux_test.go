@@ -291,6 +291,11 @@ func TestSocketIsFoundAndEnded(t *testing.T) {
 		if _, err := io.ReadFull(conn, got[:40]); err != nil {
 			t.Fatal(err)
 		}
+		conn.Write(got)
+		// The kernel reads its two counters at different moments, so an ACK can be counted twice.
+		if now, err := l.Socket(s.ID()); err != nil || now.Sent < info.Sent+60 || now.Sent > info.Sent+120 {
+			t.Errorf("after 60 bytes, Sent went from %d to %d: %v", info.Sent, now.Sent, err)
+		}
 		other := s.ID()
 		other.Cookie++
 		if _, err := l.Socket(other); !errors.Is(err, block.ErrNotFound) {

@@ -36,7 +36,7 @@ type Config struct {
 	Connections int           // sockets, default min(4, CPUs); more would be idle
 	Timeout     time.Duration // request timeout (T) in whole seconds, default 3 s
 	DeadTimeout time.Duration // default a day
-	KeyLimit    uint64        // bytes per TLS key; the default and maximum is 224 GiB
+	KeyLimit    uint64        // bytes per TLS key; the default and maximum is 256 GiB
 }
 
 const (

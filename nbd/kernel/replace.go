@@ -7,10 +7,12 @@ import (
 	"github.com/gabion-storage/gabion/server/socket"
 )
 
-// maxKeyLimit is the most traffic, in bytes, under one TLS key of a device. The driver cannot follow
-// the KeyUpdate that a server sends at socket.KeyLimit. The difference covers the traffic until the
-// watcher reacts.
-const maxKeyLimit = socket.KeyLimit - 32<<30
+const (
+	// maxKeyLimit is the most traffic, in bytes, under one TLS key of a device.
+	maxKeyLimit = socket.KeyLimit
+	// rehearsalTimeout is short because the supervisor cannot reconnect the device meanwhile.
+	rehearsalTimeout = 3 * time.Second
+)
 
 // keyUse returns the traffic, in bytes, under the most used key of a device. Each direction of each
 // socket has its own key. The kernel does the counting, so a restart loses nothing.
@@ -73,6 +75,3 @@ func (m *Manager) rehearse(ctx context.Context, r *record, elsewhere bool) error
 	}
 	return nil
 }
-
-// rehearsalTimeout is short because the supervisor cannot reconnect the device meanwhile.
-const rehearsalTimeout = 3 * time.Second

@@ -52,9 +52,6 @@ func (TCP) Reach(ctx context.Context, address string) error {
 	return s.Close()
 }
 
-// CheckTLS returns ErrPrecondition, with the remedy, if this kernel's devices cannot use TLS.
-func (TCP) CheckTLS() error { return missingTLS(ktls.Check()) }
-
 // missingTLS returns the operator's error if err shows that the kernel lacks TLS, otherwise nil.
 func missingTLS(err error) error {
 	if !errors.Is(err, ktls.ErrUnsupported) {
@@ -118,8 +115,7 @@ func (s *tcpSocket) awaitGreeting() error {
 func (s *tcpSocket) negotiate(ctx context.Context, t client.Target) (client.Export, error) {
 	var offloadErr error // Negotiate keeps only its text
 	_, export, err := client.Negotiate(ctx, s, t, false, func(ctx context.Context, _ net.Conn, config *tls.Config) (net.Conn, error) {
-		config.SessionTicketsDisabled = true
-		secured, err := socket.Secure(ctx, s, fixedPolicy{config})
+		secured, err := socket.Secure(ctx, s, socket.Fixed(config))
 		if err != nil {
 			return nil, err
 		}

@@ -32,7 +32,7 @@ func (m *Manager) sessionPolicy(r *record) (socket.DialPolicy, error) {
 	case err != nil: // as text, because its sentinel says nothing about the volume
 		return nil, fmt.Errorf("%w: the TLS credentials are not usable: %v", block.ErrUnavailable, err)
 	case config != nil:
-		return fixedPolicy{config}, nil
+		return socket.Fixed(config), nil
 	case r.TLS && !m.plainNBD():
 		return nil, errDowngrade
 	}
@@ -53,9 +53,3 @@ func (m *Manager) violatesPolicy(r *record) bool {
 	policy, err := m.sessionPolicy(r)
 	return err == nil && (policy != nil) != r.TLS
 }
-
-// fixedPolicy keeps a session's sockets alike while the manager's policy changes.
-type fixedPolicy struct{ config *tls.Config }
-
-func (p fixedPolicy) ClientTLS() (*tls.Config, error) { return p.config.Clone(), nil }
-func (fixedPolicy) Changed() <-chan struct{}          { return nil }

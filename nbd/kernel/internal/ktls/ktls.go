@@ -39,19 +39,6 @@ var suites = map[uint16]suite{
 // ErrUnsupported means that the kernel lacks TLS or the negotiated cipher.
 var ErrUnsupported = errors.New("the kernel cannot encrypt connections")
 
-// Check returns ErrUnsupported if the kernel lacks TLS. With CAP_NET_ADMIN it loads the module.
-func Check() error {
-	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = unix.Close(fd) }()
-	if err := enable(fd); !errors.Is(err, unix.ENOTCONN) { // only the module checks the state
-		return err
-	}
-	return nil
-}
-
 // Offload ends the use of conn, which must not have been read or written, and gives its keys to the
 // socket fd below it. The peer must send neither a session ticket nor a KeyUpdate, because any
 // record other than data fails a read. After an error the caller must close the socket.
@@ -70,6 +57,7 @@ func Offload(conn *socket.TLSConn, fd int) error {
 	return s.setKey(fd, optionReceive, receive)
 }
 
+// enable also loads the module, if the process has CAP_NET_ADMIN.
 func enable(fd int) error {
 	err := unix.SetsockoptString(fd, unix.IPPROTO_TCP, unix.TCP_ULP, "tls")
 	if errors.Is(err, unix.ENOENT) || errors.Is(err, unix.ENOPROTOOPT) {
