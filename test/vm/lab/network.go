@@ -3,6 +3,7 @@ package lab
 import (
 	"fmt"
 	"strings"
+	"time"
 )
 
 // The network of a guest: the consumer node is the guest itself, since Linux 6.1 has nbd's netlink
@@ -73,6 +74,12 @@ func (n *Network) Drop() {
 	}
 	n.t.Sh("nft", rule(nodeLink))
 	n.t.Sh("ip", "netns", "exec", storageNS, "nft", rule("n1"))
+}
+
+// Delay holds back each packet of the consumer node until restore is called.
+func (n *Network) Delay(d time.Duration) (restore func()) {
+	n.t.Sh("tc", "qdisc", "add", "dev", nodeLink, "root", "netem", "delay", fmt.Sprintf("%dms", d.Milliseconds()))
+	return func() { n.t.Sh("tc", "qdisc", "del", "dev", nodeLink, "root") }
 }
 
 // Heal undoes Drop.

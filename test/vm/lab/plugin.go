@@ -70,7 +70,7 @@ var quickReconnect = grpc.ConnectParams{MinConnectTimeout: time.Second}
 
 // Args is the plugin's command line.
 func (p *Plugin) Args() []string {
-	args := append(slices.Clone(p.Wrapper), Gabion, "csi", "--mode", p.mode, "--endpoint", p.endpoint, "--server", AddrA+":7400,"+AddrB+":7400")
+	args := append(slices.Clone(p.Wrapper), p.t.Binary, "csi", "--mode", p.mode, "--endpoint", p.endpoint, "--server", AddrA+":7400,"+AddrB+":7400")
 	if p.mode != "controller" {
 		args = append(args, "--node", p.Node, "--rack", "r1")
 	}

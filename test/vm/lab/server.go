@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -30,13 +31,14 @@ const startPoll = 100 * time.Millisecond
 // Server is a `gabion server` in the storage namespace, running or not. It restarts on the same
 // data.
 type Server struct {
-	t     *T
-	Addr  string   // where it listens: AddrA or AddrB
-	Flags []string // added to the command line at the next start
-	Disk  string   // directory of its disk
-	place []string // flags that set its place in the cluster
-	dir   string
-	proc  *Process
+	t      *T
+	Addr   string   // where it listens: AddrA or AddrB
+	Flags  []string // added to the command line at the next start
+	Disk   string   // directory of its disk
+	place  []string // flags that set its place in the cluster
+	secure bool     // it runs without --insecure
+	dir    string
+	proc   *Process
 }
 
 // Server starts a fresh server at AddrA and waits until it is ready.
@@ -75,7 +77,7 @@ func (t *T) newServer(name, addr string, place, flags []string) *Server {
 
 // Args is the server's command line.
 func (s *Server) Args() []string {
-	return slices.Concat([]string{Gabion, "server", "--insecure", "--data", filepath.Join(s.dir, "data"), "--disk", s.Disk,
+	return slices.Concat([]string{s.t.Binary, "server", "--insecure=" + strconv.FormatBool(!s.secure), "--data", filepath.Join(s.dir, "data"), "--disk", s.Disk,
 		"--listen", s.Addr, "--fault-injection", "--log-format", "text"}, s.place, s.Flags)
 }
 
@@ -160,7 +162,7 @@ func (s *Server) CLI(args ...string) string {
 
 // TryCLI is CLI for commands that may fail.
 func (s *Server) TryCLI(args ...string) (string, error) {
-	return run(s.t.ctx, "nsenter", append([]string{"--net=/run/netns/" + storageNS, "--", Gabion, "--server", s.Metadata()}, args...)...)
+	return run(s.t.ctx, "nsenter", append([]string{"--net=/run/netns/" + storageNS, "--", s.t.Binary, "--server", s.Metadata()}, args...)...)
 }
 
 // Volume creates a volume with one replica.

@@ -20,14 +20,15 @@ import (
 
 // Scenario is a test that runs on a real kernel.
 type Scenario struct {
-	Name    string        // as in `make vm SCENARIO=name`; hazards and field cases begin with their number
-	Run     func(*T)      // fails by T's methods; a panic is a failure too
-	Memory  int           // of the guest, in MiB; 0: DefaultMemory
-	CPUs    int           // of the guest; 0: DefaultCPUs
-	Timeout time.Duration // of the guest's time; 0: DefaultTimeout
-	Long    bool          // only with LONG=1
-	Cuts    bool          // it cuts the power
-	Once    bool          // on the first kernel of a run alone, unless LONG=1: it is about our code more than about the kernel
+	Name     string        // as in `make vm SCENARIO=name`; hazards and field cases begin with their number
+	Run      func(*T)      // fails by T's methods; a panic is a failure too
+	Memory   int           // of the guest, in MiB; 0: DefaultMemory
+	CPUs     int           // of the guest; 0: DefaultCPUs
+	Timeout  time.Duration // of the guest's time; 0: DefaultTimeout
+	Long     bool          // only with LONG=1
+	Cuts     bool          // it cuts the power
+	Once     bool          // on the first kernel of a run alone, unless LONG=1: it is about our code more than about the kernel
+	Released bool          // it needs the released binary
 }
 
 // Defaults for a scenario.
@@ -60,6 +61,8 @@ type T struct {
 	// Dir is the scenario's directory on the persistent disk: what was synced there outlives a
 	// power cut.
 	Dir string
+	// Binary is what servers, plugins and the CLI run from now on: Gabion or Released.
+	Binary string
 
 	ctx      context.Context
 	events   *Events
@@ -225,7 +228,7 @@ type Plan struct {
 func RunScenario(s Scenario, p Plan, data string, events *Events) EventKind {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), s.Limit(), fmt.Errorf("it took longer than %v", s.Limit()))
 	defer cancel()
-	t := &T{Scenario: s, Boot: p.Boot, Long: p.Long, Seed: p.Seed, Dir: filepath.Join(data, strings.ReplaceAll(s.Name, "/", "_")), ctx: ctx, events: events, profiled: p.Profile}
+	t := &T{Scenario: s, Binary: Gabion, Boot: p.Boot, Long: p.Long, Seed: p.Seed, Dir: filepath.Join(data, strings.ReplaceAll(s.Name, "/", "_")), ctx: ctx, events: events, profiled: p.Profile}
 	t.send(Began, "")
 	done := make(chan struct{})
 	go func() { // Goexit ends a scenario early

@@ -84,7 +84,7 @@ func (o *options) run(ctx context.Context) error {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
-	binaries, err := o.build(ctx, dir)
+	binaries, err := o.build(ctx, dir, scenarios)
 	if err != nil {
 		return err
 	}
@@ -118,18 +118,24 @@ func (o *options) choose() ([]lab.Scenario, error) {
 	return chosen, nil
 }
 
-// build makes the static binaries of the guest: its first process, the agent, gabion, and
-// csi-sanity's suite.
-func (o *options) build(ctx context.Context, dir string) ([]string, error) {
+// build makes the static binaries of the guest: its first process, the agent, gabion, the tests
+// that need a kernel, and the released gabion if a scenario asks for it.
+func (o *options) build(ctx context.Context, dir string, scenarios []lab.Scenario) ([]string, error) {
 	at := func(name string) string { return filepath.Join(dir, name) }
 	err := errors.Join(
 		host.Build(ctx, at("init"), "./test/vm/guest/init"),
 		host.Build(ctx, at("agent"), "./test/vm/guest/agent"),
+		host.BuildTest(ctx, at("ktls"), "./nbd/kernel/internal/ktls"),
 		host.BuildTest(ctx, at("sanity"), "./test/sanity"))
 	if o.binary == "" {
 		err = errors.Join(err, host.Build(ctx, at("gabion"), "./cmd/gabion"))
 	} else {
 		err = errors.Join(err, os.Symlink(o.binary, at("gabion")))
 	}
-	return []string{at("init"), at("agent"), at("gabion"), at("sanity")}, err
+	binaries := []string{at("init"), at("agent"), at("gabion"), at("ktls"), at("sanity")}
+	if slices.ContainsFunc(scenarios, func(s lab.Scenario) bool { return s.Released }) {
+		released := at(filepath.Base(lab.Released))
+		binaries, err = append(binaries, released), errors.Join(err, host.BuildRelease(ctx, released))
+	}
+	return binaries, err
 }

@@ -1,6 +1,8 @@
 package scenario
 
 import (
+	"time"
+
 	"github.com/gabion-storage/gabion/test/vm/lab"
 )
 
@@ -9,6 +11,14 @@ const (
 	gib = 1 << 30
 	tib = 1 << 40
 )
+
+// await polls slowly, because asking costs an emulated machine much.
+func await(t *lab.T, what string, ok func() bool) {
+	t.Eventually(2*time.Minute, what, func() bool {
+		t.Pause(time.Second)
+		return ok()
+	})
+}
 
 // cell starts a server, and a plugin of all services on the consumer node.
 func cell(t *lab.T) (*lab.Server, *lab.Plugin) {

@@ -27,15 +27,20 @@ type served struct {
 
 func threeCopies(t *lab.T) *served {
 	t.LoadDriver()
-	c := &served{t: t, servers: t.NewRacks()}
-	for _, s := range c.servers {
+	servers := t.NewRacks()
+	for _, s := range servers {
 		s.Start()
 	}
-	c.plugin = t.Plugin()
-	c.volume = t.Volume(c.plugin, c.plugin, lab.VolumeSpec{Name: "v", Size: 32 * mib, Parameters: map[string]string{"replicas": "3"}})
+	p := t.Plugin()
+	return newServed(t, servers, p, p)
+}
+
+// newServed creates the volume on running servers, and starts its load.
+func newServed(t *lab.T, servers []*lab.Server, controller, node *lab.Plugin) *served {
+	c := &served{t: t, servers: servers, plugin: node}
+	c.volume = t.Volume(controller, node, lab.VolumeSpec{Name: "v", Size: 32 * mib, Parameters: map[string]string{"replicas": "3"}})
 	pod := c.volume.Up("pod")
-	t.Eventually(time.Minute, "any server can be missed", func() bool {
-		t.Pause(time.Second) // asking costs an emulated machine much
+	await(t, "any server can be missed", func() bool {
 		return strings.Contains(c.servers[0].CLI("status"), "survives the loss of any one server")
 	})
 	c.load = t.LoadOf(lab.Shape{Workers: 2, Span: 256 << 10, Pace: 500 * time.Millisecond}, pod)
