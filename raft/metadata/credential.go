@@ -19,7 +19,7 @@ func byFingerprint(c *metapb.Credential, fingerprint []byte) int {
 func isServer(c *metapb.Credential) bool { return c.Identity.GetRole() == metapb.Identity_SERVER }
 
 // expires is false only for the key of a registered or bootstrapping server.
-func expires(c *metapb.Credential) bool { return c.ExpiresAt != 0 }
+func expires(c *metapb.Credential) bool { return c.ExpiresAt > 0 }
 
 func serverIdentity(node string) *metapb.Identity {
 	return &metapb.Identity{Role: metapb.Identity_SERVER, Name: node}

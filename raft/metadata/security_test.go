@@ -195,3 +195,20 @@ func TestSecurityInvariantsNoticeDamage(t *testing.T) {
 		}
 	}
 }
+
+// No command, however malformed, may panic or break an invariant of a cluster with TLS.
+func FuzzSecurityCommand(f *testing.F) {
+	first := firstSecurity(metapb.TLSMode_TLS_REQUIRED, "n1")
+	for _, c := range []*metapb.Command{putKey("server:n1", 2), addToken(1), revokeIdentity("node:a", false), rotateTo(2, first.Credentials)} {
+		seed, _ := proto.Marshal(c.GetSecurity())
+		f.Add(seed)
+	}
+	f.Fuzz(func(t *testing.T, data []byte) {
+		if c := new(metapb.SecurityCommand); proto.Unmarshal(data, c) == nil {
+			s := bootstrapped(t, first)
+			s.must(registerNode("n1"))
+			s.must(putKey("node:a", 3))
+			s.apply(secure(c))
+		}
+	})
+}
