@@ -1,0 +1,136 @@
+package cluster_test
+
+import (
+	"cmp"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/pem"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/test/cluster"
+)
+
+// externalCA writes certificates as cert-manager does, each with a new key.
+type externalCA struct {
+	certificate *x509.Certificate
+	key         *ecdsa.PrivateKey
+	dir         string
+}
+
+func newExternalCA(t *testing.T) *externalCA {
+	ca := &externalCA{dir: t.TempDir()}
+	ca.certificate, ca.key = ca.sign(t, time.Hour, &x509.Certificate{
+		Subject: pkix.Name{CommonName: "example CA"}, IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
+	})
+	return ca
+}
+
+// sign certifies a new key. The first certificate is self-signed.
+func (ca *externalCA) sign(t *testing.T, lifetime time.Duration, template *x509.Certificate) (*x509.Certificate, *ecdsa.PrivateKey) {
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	check(t, err)
+	template.NotBefore, template.NotAfter = time.Now().Add(-time.Hour), time.Now().Add(lifetime)
+	der, err := x509.CreateCertificate(rand.Reader, template, cmp.Or(ca.certificate, template), key.Public(), cmp.Or(ca.key, key))
+	check(t, err)
+	certificate, err := x509.ParseCertificate(der)
+	check(t, err)
+	return certificate, key
+}
+
+// issue creates or replaces the directory of a name.
+func (ca *externalCA) issue(t *testing.T, role, name string, lifetime time.Duration) (dir string, certificate *x509.Certificate) {
+	certificate, key := ca.sign(t, lifetime, &x509.Certificate{
+		Subject: pkix.Name{CommonName: name, OrganizationalUnit: []string{"gabion:" + role}}, IPAddresses: []net.IP{{127, 0, 0, 1}},
+		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
+	})
+	private, err := x509.MarshalECPrivateKey(key)
+	check(t, err)
+	dir = filepath.Join(ca.dir, name)
+	check(t, os.MkdirAll(dir, 0o700))
+	for file, content := range map[string]*pem.Block{
+		"tls.key": {Type: "EC PRIVATE KEY", Bytes: private},
+		"tls.crt": {Type: "CERTIFICATE", Bytes: certificate.Raw},
+		"ca.crt":  {Type: "CERTIFICATE", Bytes: ca.certificate.Raw},
+	} {
+		check(t, os.WriteFile(filepath.Join(dir, file), pem.EncodeToMemory(content), 0o600))
+	}
+	return dir, certificate
+}
+
+// externalRacks is a cluster whose servers joined with certificates of an external CA.
+type externalRacks struct {
+	securedRacks
+	ca    *externalCA
+	admin string
+}
+
+func TestExternalCertificates(t *testing.T) {
+	t.Parallel() // it mostly waits
+	ca, r := newExternalCA(t), new(racks)
+	for i := range 4 {
+		o := cluster.Options{Node: fmt.Sprint("n", i+1), Rack: fmt.Sprint("r", i+1), TLS: true}
+		dir, _ := ca.issue(t, "server", o.Node, time.Hour)
+		if o.Flags = []string{"--tls-dir", dir}; i > 0 {
+			o.Join = r.servers[0].MetadataAddress()
+		}
+		r.servers = append(r.servers, layout(t, o))
+		ready(t, r.servers[i])
+	}
+	n4 := r.servers[3]
+	r.servers = r.servers[:3]
+	stopAndRemove(t, n4, r.servers[0])
+	r.uris = volume(t, r.servers[0], "v", "24MiB", "--replicas", "3", "--durability", "flush")
+	c := externalRacks{securedRacks: newSecuredRacks(t, r), ca: ca}
+	c.admin, _ = ca.issue(t, "admin", "alice", time.Hour)
+	inOrder(t, []step{
+		{"they reload under load", c.reload},
+		{"they expire while the cluster is off", c.expire},
+		{"a revoked client stays out until that is undone", c.revoke},
+		{"so does a removed server", func(t *testing.T) { c.readmit(t, n4) }},
+	})
+}
+
+func (c externalRacks) reload(t *testing.T) {
+	c.underLoad(t, func() {
+		for _, s := range c.servers {
+			_, certificate := c.ca.issue(t, "server", s.Node, time.Hour)
+			eventually(t, time.Minute, s.Node+" presents its new certificate", func() bool { return presentedBy(t, s).Equal(certificate) })
+			cli(t, s, "volume", "list", "--credentials", c.admin)
+		}
+	})
+}
+
+func (c externalRacks) expire(t *testing.T) {
+	c.powerCycle(t, func() {
+		for _, s := range c.servers {
+			c.ca.issue(t, "server", s.Node, -time.Minute)
+		}
+	})
+	eventually(t, time.Minute, "the status reports the expiry", func() bool { return strings.Contains(cli(t, c.servers[0], "status"), "expired") })
+	c.reload(t)
+}
+
+func (c externalRacks) revoke(t *testing.T) {
+	n2 := c.servers[1]
+	cli(t, n2, "credentials", "revoke", "admin:alice")
+	cli(t, n2, "volume", "list", "--credentials", adminFile(t, n2, "alice"))
+	mentions(t, cliRefuses(t, n2, 1, "volume", "list", "--credentials", c.admin), "revoked")
+	cli(t, n2, "credentials", "revoke", "admin:alice", "--undo")
+	cli(t, n2, "volume", "list", "--credentials", c.admin)
+}
+
+func (c externalRacks) readmit(t *testing.T, n4 *cluster.Server) {
+	check(t, os.RemoveAll(filepath.Join(n4.Dir, "data")))
+	mentions(t, refused(t, n4), "was removed")
+	cli(t, c.servers[0], "credentials", "revoke", "server:n4", "--undo")
+	ready(t, n4)
+}

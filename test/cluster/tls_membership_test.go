@@ -1,0 +1,133 @@
+package cluster_test
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/nbd/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/cluster"
+)
+
+// newcomer is a cluster with TLS and n4, a server without disks that joins and leaves it.
+type newcomer struct {
+	securedRacks
+	n1, n3, n4 *cluster.Server
+}
+
+func withNewcomer(t *testing.T) newcomer {
+	r := threeRacks(t, "24MiB", withTLS(nil))
+	n4 := layout(t, cluster.Options{Node: "n4", Rack: "r4", Disks: []string{}, Join: r.servers[1].MetadataAddress(), TLS: true})
+	return newcomer{newSecuredRacks(t, r), r.servers[0], r.servers[2], n4}
+}
+
+func TestServerKeys(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := withNewcomer(t)
+	inOrder(t, []step{
+		{"only a valid token admits a server", c.join},
+		{"a server that lost its keys enrolls again", c.loseKeys},
+		{"a removed server is locked out", c.remove},
+	})
+}
+
+func (c newcomer) join(t *testing.T) {
+	stranger := layout(t, cluster.Options{TLS: true})
+	ready(t, stranger)
+	revoked := joinToken(t, c.n1)
+	cli(t, c.n1, "token", "revoke")
+	expired := joinToken(t, c.n1, "--valid-for", "1s")
+	<-time.After(time.Second)
+	for token, reason := range map[string]string{"": "needs a token", revoked: "revoked", expired: "expired", joinToken(t, stranger): "another cluster"} {
+		c.n4.Token = token
+		mentions(t, refused(t, c.n4), reason, "gabion token create")
+	}
+	c.n4.Token = joinToken(t, c.n1)
+	namesake := layout(t, cluster.Options{Node: "n3", Join: c.n4.Join, TLS: true, Token: c.n4.Token})
+	mentions(t, refused(t, namesake), "another data directory", "gabion node remove n3")
+	cli(t, c.n3, "volume", "list")
+	ready(t, c.n4)
+}
+
+func (c newcomer) loseKeys(t *testing.T) {
+	check(t, c.n4.Stop())
+	lost := filepath.Join(t.TempDir(), "tls")
+	check(t, os.Rename(filepath.Dir(string(c.n4.Credentials())), lost))
+	ready(t, c.n4)
+	cli(t, c.n4, "volume", "list")
+	c.lockedOut(t, cluster.Credentials(filepath.Join(lost, "credentials.pem")), "not registered")
+}
+
+// lockedOut checks that every server refuses credentials, for metadata and for data.
+func (c newcomer) lockedOut(t *testing.T, credentials cluster.Credentials, reason string) {
+	t.Helper()
+	for i, target := range c.targets(c.uris.Export()) {
+		mentions(t, cliRefuses(t, c.servers[i], 1, "volume", "list", "--credentials", string(credentials)), reason)
+		target.TLS = credentials
+		connection, err := client.Dial(t.Context(), target, client.Config{})
+		if err == nil {
+			connection.Abort()
+			t.Fatalf("%s served the volume", c.servers[i].Node)
+		}
+		mentions(t, err.Error(), reason)
+	}
+}
+
+func (c newcomer) remove(t *testing.T) {
+	mentions(t, cliRefuses(t, c.n1, 1, "credentials", "revoke", "server:n4"), "gabion node remove n4")
+	c.underLoad(t, func() { stopAndRemove(t, c.n4, c.n1) })
+	mentions(t, cli(t, c.n1, "events"), "gabion tls rotate-ca")
+	c.lockedOut(t, c.n4.Credentials(), "was removed")
+	mentions(t, refused(t, c.n4), "gabion token create") // although its token has not expired
+	c.n4.Token = joinToken(t, c.n1)
+	ready(t, c.n4)
+	mentions(t, cli(t, c.n4, "status"), "4 of 4 up")
+}
+
+func stopAndRemove(t *testing.T, s, at *cluster.Server) {
+	t.Helper()
+	check(t, s.Stop())
+	service := api(t, at)
+	eventually(t, time.Minute, s.Node+" counts as down", func() bool {
+		_, err := service.RemoveNode(t.Context(), &metapb.RemoveNodeRequest{Name: s.Node})
+		return err == nil
+	})
+}
+
+// The server returns to a leader whose key and CA it has never seen.
+func TestServerMissesAJoinAndARotation(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := withNewcomer(t)
+	c.leader(t)
+	check(t, c.n3.Stop())
+	renewed, forgotten := adminFile(t, c.n1, "renewed"), adminFile(t, c.n1, "forgotten")
+	c.n4.Token = joinToken(t, c.n1) // it pins the previous CA
+	mentions(t, cliRefuses(t, c.n1, 1, "tls", "rotate-ca", "--force", "--timeout", "8s"), "n3")
+	cli(t, c.n1, "credentials", "renew", renewed)
+	ready(t, c.n4)
+	c.electNewcomer(t)
+	mentions(t, cli(t, c.n1, "tls", "status"), "rotation")
+
+	c.underLoad(t, func() {
+		ready(t, c.n3)
+		cli(t, c.n1, "tls", "rotate-ca", "--timeout", "2m")
+	})
+	cli(t, c.n3, "volume", "list", "--credentials", renewed)
+	mentions(t, cliRefuses(t, c.n3, 1, "volume", "list", "--credentials", forgotten), "CA")
+}
+
+// electNewcomer restarts leaders until n4 wins an election.
+func (c newcomer) electNewcomer(t *testing.T) {
+	eventually(t, 3*time.Minute, "n4 leads", func() bool {
+		status := statusOf(t, c.n4)
+		i := slices.IndexFunc(c.servers, func(s *cluster.Server) bool { return s.Node == status.Leader })
+		if i >= 0 && slices.Contains(status.Voters, "n4") {
+			c.servers[i].Kill()
+			ready(t, c.servers[i])
+		}
+		return status.Leader == "n4"
+	})
+}
