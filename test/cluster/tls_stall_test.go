@@ -5,6 +5,7 @@ import (
 	"io"
 	"net"
 	"os"
+	"slices"
 	"testing"
 	"time"
 
@@ -26,7 +27,8 @@ func TestStalledHandshakesStarveNoClient(t *testing.T) {
 	s := r.servers[2]
 	established := sessionAt(t, s, r.uris)
 	var stalled []net.Conn
-	for name, port := range guardedPorts(s) {
+	for _, name := range []string{"nbd", "replica", "raft", "metadata"} {
+		port := guardedPorts(s)[name]
 		for i := range stalledPerPort {
 			stalled = append(stalled, stallHandshake(t, s, port, i))
 		}
@@ -42,8 +44,8 @@ func TestStalledHandshakesStarveNoClient(t *testing.T) {
 		check(t, established.WriteDurable(page(2), 0))
 	}
 	t.Logf("resident memory: %.0f MiB", metric(t, s, "process_resident_memory_bytes")/mib)
-	for _, conn := range stalled {
-		_ = conn.SetDeadline(time.Now().Add(time.Minute))
+	for _, conn := range slices.Backward(stalled) {
+		_ = conn.SetDeadline(time.Now().Add(20 * time.Second)) // before gRPC's keepalive would close it
 		if _, err := io.Copy(io.Discard, conn); errors.Is(err, os.ErrDeadlineExceeded) {
 			t.Fatalf("%s keeps a stalled connection open", conn.RemoteAddr())
 		}
