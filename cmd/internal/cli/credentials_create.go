@@ -98,6 +98,8 @@ func reserve(path string, force bool) (release func(), err error) {
 		if f, err = os.OpenFile(path, os.O_CREATE|os.O_EXCL, 0o600); err == nil {
 			release, err = func() { removeIfEmpty(path) }, f.Close()
 		}
+	default: // the new key would inherit the permissions
+		err = os.Chmod(path, 0o600)
 	}
 	switch {
 	case errors.Is(err, fs.ErrExist):
