@@ -4,13 +4,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/gabion-storage/gabion/cmd/internal/kubetrust"
-	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
 )
-
-func addKubeTrustFlags(f *pflag.FlagSet, k *storagenode.KubeTrust) {
-	addEnrollmentFlags(f, &k.Options, "publish the TLS mode and CA in the ConfigMap\n"+
-		"NAME-trust, and admit the pods of the ServiceAccounts NAME-server, -controller and -node")
-}
 
 // addEnrollmentFlags adds the flags with which a pod gets its identity.
 func addEnrollmentFlags(f *pflag.FlagSet, o *kubetrust.Options, effect string) {

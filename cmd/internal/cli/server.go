@@ -46,7 +46,8 @@ func addServerFlags(f *pflag.FlagSet, c *storagenode.Config) {
 	f.BoolVar(&c.AllowLocalDevices, "allow-local-devices", false, "allow kernel devices on this host even if a disk uses buffered I/O, which can\n"+
 		"deadlock writeback (for tests)")
 	addServerTLSFlags(f, &c.TLS)
-	addKubeTrustFlags(f, &c.KubeTrust)
+	addEnrollmentFlags(f, &c.KubeTrust, "publish the TLS mode and CA in the ConfigMap\n"+
+		"NAME-trust, and admit the pods of the ServiceAccounts NAME-server, -controller and -node")
 	f.BoolVar(&c.Insecure, "insecure", false, "allow non-loopback addresses without TLS or authentication; does not turn a cluster's TLS off")
 	f.BoolVar(&c.FaultInjection, "fault-injection", false, "allow injecting delays and errors through the HTTP port (for tests)")
 	addProcessFlags(f, &c.Options)

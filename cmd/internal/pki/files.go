@@ -102,8 +102,8 @@ func ReadFile(path string) ([]byte, error) {
 	return text, nil
 }
 
-// WriteFile replaces a file atomically and durably, and keeps its owner and mode. Only the owner
-// can read a new file.
+// WriteFile replaces a file atomically and durably, and keeps the access of its owner and group.
+// Only the owner can read a new file.
 func WriteFile(path string, content []byte) error {
 	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*")
 	if err != nil {
@@ -119,13 +119,14 @@ func WriteFile(path string, content []byte) error {
 	return SyncDir(filepath.Dir(path))
 }
 
-// copyAccess gives f the owner and mode of the file at path, if there is one.
+// copyAccess gives f the owner, the group and their permissions from the file at path, if there is one.
 func copyAccess(f *os.File, path string) error {
 	var old syscall.Stat_t
 	if syscall.Stat(path, &old) != nil {
 		return nil
 	}
-	return errors.Join(f.Chown(int(old.Uid), int(old.Gid)), f.Chmod(os.FileMode(old.Mode).Perm()))
+	_ = f.Chown(int(old.Uid), -1) // only root can give a file away
+	return errors.Join(f.Chown(-1, int(old.Gid)), f.Chmod(os.FileMode(old.Mode)&0o660))
 }
 
 // SyncDir makes the entries of a directory durable.

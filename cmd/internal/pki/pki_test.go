@@ -94,8 +94,8 @@ func TestSavedCredentialsArePrivateAndLoad(t *testing.T) {
 	if mode := must(os.Stat(file)).Mode(); mode != 0o600 {
 		t.Errorf("the file has mode %v", mode)
 	}
-	if os.Chmod(file, 0o640) != nil || c.Save(file) != nil || must(os.Stat(file)).Mode() != 0o640 {
-		t.Error("a renewal did not keep the mode that the operator chose")
+	if os.Chmod(file, 0o644) != nil || c.Save(file) != nil || must(os.Stat(file)).Mode() != 0o640 {
+		t.Error("a replaced file must keep the access of its group, and of no other user")
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/cmd/internal/kubetrust"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
@@ -36,7 +37,7 @@ type Config struct {
 	Join      string
 
 	TLS       TLSConfig
-	KubeTrust KubeTrust
+	KubeTrust kubetrust.Options
 
 	ExtentSize        int64
 	DefaultReplicas   uint32

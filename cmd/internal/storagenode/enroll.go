@@ -64,7 +64,7 @@ func (s *Server) prove(ctx context.Context, request *metapb.EnrollRequest) (*tls
 		token, err := s.joinToken()
 		request.Proof = &metapb.EnrollRequest_JoinSecret{JoinSecret: token.Secret}
 		return token.ClientTLS(), err
-	case s.KubeTrust.enabled():
+	case s.KubeTrust.Enabled():
 		cas, token, err := s.kubeEnrollment(ctx)
 		if len(cas) == 0 {
 			return nil, err

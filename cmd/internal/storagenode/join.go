@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/cmd/internal/trust"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -67,6 +68,10 @@ func (s *Server) checkJoin(ctx context.Context, own block.ClusterID) error {
 			return fmt.Errorf("%w: --data %s bootstrapped cluster %s, but --join %s is cluster %s: remove --join, or join with an empty --data and empty disks",
 				block.ErrPrecondition, s.Data, own, s.Join, theirs)
 		}
+		if errors.Is(err, block.ErrPermission) && !s.trust.KnowsPeers() { // a real peer may just be stale
+			return fmt.Errorf("%w: --data %s bootstrapped cluster %s, but --join %s is another cluster (%v): remove --join, or join with an empty --data and empty disks",
+				block.ErrPrecondition, s.Data, own, s.Join, err)
+		}
 		return nil
 	})
 }
@@ -100,6 +105,23 @@ func (s *Server) registerIfAbsent(ctx context.Context, c *client.Client, node *m
 		return err
 	}
 	_, err = c.RegisterNode(ctx, &metapb.RegisterNodeRequest{Node: node, ClusterId: s.cluster.String()})
+	return err
+}
+
+// rejoinIfRemoved tries rejoin once, and returns only errors that must stop the server. A refused
+// certificate alone is not one: either side's TLS state may be stale, and the quorum may need this
+// server.
+func (s *Server) rejoinIfRemoved(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, process.CallTimeout)
+	defer cancel()
+	err := s.enrolled(ctx, s.rejoin)
+	switch {
+	case process.Transient(err):
+		return nil
+	case errors.Is(err, block.ErrPermission) && !trust.SaysRemoved(err, s.Node):
+		s.log.Warn("cannot authenticate with the --join servers; still waiting for a leader", "err", err)
+		return nil
+	}
 	return err
 }
 

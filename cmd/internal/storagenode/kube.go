@@ -8,7 +8,7 @@ import (
 )
 
 func (s *Server) connectKube(context.Context) (err error) {
-	if s.KubeTrust.enabled() {
+	if s.KubeTrust.Enabled() {
 		s.kube, err = s.KubeTrust.Release.Connect(s.Kube.ConfigFile)
 	}
 	return err

@@ -176,7 +176,7 @@ func (s *Server) awaitCluster(ctx context.Context) error {
 			if refusal := s.exchangeAddresses(ctx); refusal != nil {
 				return refusal
 			}
-			if refusal := s.enrolled(ctx, s.rejoin); refusal != nil && !process.Transient(refusal) {
+			if refusal := s.rejoinIfRemoved(ctx); refusal != nil {
 				return refusal
 			}
 		}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/time/rate"
 
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/cmd/internal/trust"
@@ -64,7 +65,7 @@ func (s *Server) checkPlain() error {
 		return trust.ErrStateLost
 	case !s.wantsTLS():
 		return nil
-	case s.TLS.Use == TLSStored && (!s.joining() || s.KubeTrust.enabled()): // the mode is known, not probed
+	case s.TLS.Use == TLSStored && (!s.joining() || s.KubeTrust.Enabled()): // the mode is known, not probed
 		return nil
 	case s.joining():
 		return fmt.Errorf("%w: %s, so %s; or join a cluster without TLS with --insecure", block.ErrPrecondition, reason, tokenAdvice)
@@ -116,11 +117,12 @@ func (s *Server) serveLocalCLI(ctx context.Context) {
 	}
 }
 
-// followTLS adopts each replicated TLS state and renews the certificates. It stops a server that
-// cannot, because the server would keep admitting revoked clients.
+// followTLS adopts each replicated TLS state and renews the certificates. It stops a server whose
+// key is no longer in that state.
 func (s *Server) followTLS(ctx context.Context) {
 	tick := time.NewTicker(tlsInterval)
 	defer tick.Stop()
+	warnings := rate.Sometimes{Interval: time.Minute}
 	for {
 		state, changed := s.machine.Security()
 		err := s.trust.Adopt(state)
@@ -133,7 +135,9 @@ func (s *Server) followTLS(ctx context.Context) {
 				err = s.trust.Refresh()
 			}
 		}
-		if err != nil {
+		if errors.Is(err, trust.ErrNotStored) {
+			warnings.Do(func() { s.log.Warn("cannot write to the data directory; retrying", "err", err) })
+		} else if err != nil {
 			s.group.Fail(err)
 			return
 		}

@@ -58,7 +58,7 @@ func (c *Config) hasJoinToken() bool {
 
 // canEnroll reports whether this server has a way to prove that it may join.
 func (c *Config) canEnroll() bool {
-	return c.Join != "" && (c.hasJoinToken() || c.KubeTrust.enabled() || c.TLS.Dir != "")
+	return c.Join != "" && (c.hasJoinToken() || c.KubeTrust.Enabled() || c.TLS.Dir != "")
 }
 
 // joinToken reads the join token. Only a server that enrolls calls it, so the file may be deleted

@@ -27,7 +27,7 @@ func (a authority) Describe() (*metapb.ServerTLS, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &metapb.ServerTLS{Node: a.node, PublicKey: keys.PublicDER, SealingKey: keys.SealingKey(), Version: a.Stored().GetVersion()}
+	r := &metapb.ServerTLS{Node: a.node, PublicKey: keys.PublicDER, SealingKey: keys.SealingKey(), Version: a.Version()}
 	var first time.Time
 	for _, c := range a.Certificates() {
 		if first.IsZero() || c.NotAfter.Before(first) {

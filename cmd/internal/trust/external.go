@@ -32,7 +32,11 @@ func loadExternal(dir string) (*pki.Credentials, error) {
 	return nil, fmt.Errorf("%s needs a certificate of its ca.crt with the unit gabion:server, for server and client authentication: %w", dir, err)
 }
 
-func expired(c *pki.Credentials) bool { return time.Now().After(c.Leaf().NotAfter) }
+// expired reports whether a certificate, an intermediate or every CA that signed them has expired.
+func expired(c *pki.Credentials) bool {
+	over := func(link *x509.Certificate) bool { return time.Now().After(link.NotAfter) }
+	return slices.ContainsFunc(slices.Concat(c.Chain, c.CAs), over) && pki.VerifyServer(c.Chain, c.CAs) != nil
+}
 
 // reloadExternal updates a view from the files, and reports whether that changed it. It keeps the
 // previous certificate while the files are unusable, as they are in the middle of a replacement.

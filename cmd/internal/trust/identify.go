@@ -5,6 +5,7 @@ import (
 	"crypto/x509"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/internal/pki"
@@ -67,6 +68,12 @@ func (v *view) holderOf(leaf *x509.Certificate) (*metapb.Identity, error) {
 
 func (v *view) registered(leaf *x509.Certificate, id *metapb.Identity) bool {
 	return id.Equal(v.holders[string(pki.Fingerprint(leaf.RawSubjectPublicKeyInfo))].GetIdentity())
+}
+
+// SaysRemoved reports whether err is holderOf's refusal of a removed server. Only its text crosses
+// the wire.
+func SaysRemoved(err error, node string) bool {
+	return strings.Contains(err.Error(), "server:"+node+" was removed")
 }
 
 func (v *view) revoked(id *metapb.Identity) bool {

@@ -7,10 +7,13 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/cmd/internal/pki"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -31,6 +34,7 @@ type Keeper struct {
 	config Config
 	store  store
 	view   atomic.Pointer[view]
+	saved  atomic.Pointer[view] // the latest one whose files are written
 
 	updating sync.Mutex // serializes changes of the view and the files
 	keys     *pki.ServerKeys
@@ -60,6 +64,7 @@ func New(c Config) (*Keeper, error) {
 	}
 	k := &Keeper{config: c, store: store(c.Data)}
 	k.view.Store(v)
+	k.saved.Store(v)
 	return k, nil
 }
 
@@ -89,7 +94,10 @@ func (k *Keeper) Discard() error {
 	return errors.Join(os.RemoveAll(k.store.path(markerFile)), os.RemoveAll(k.store.path(stateFile)))
 }
 
-// Adopt stores a state and then enforces it, unless it is no newer than the current one.
+// ErrNotStored reports a change that is in effect but not on disk. Refresh tries again.
+var ErrNotStored = errors.New("cannot store the TLS state")
+
+// Adopt stores and enforces a state, unless it is no newer than the current one.
 func (k *Keeper) Adopt(state *metapb.Security) error {
 	k.updating.Lock()
 	defer k.updating.Unlock()
@@ -102,17 +110,16 @@ func (k *Keeper) Adopt(state *metapb.Security) error {
 	for _, c := range state.GetCredentials() {
 		next.holders[string(c.GetFingerprint())] = c
 	}
-	if err := k.certify(&next); err != nil {
-		return err
-	}
-	if err := k.store.saveState(state); err != nil {
-		return fmt.Errorf("storing the TLS state: %w", err)
+	sameTerms := proto.Equal(state.GetTrust(), old.state.GetTrust()) && state.GetCertificateLifetime() == old.state.GetCertificateLifetime()
+	if old.own == nil || !sameTerms || !next.registered(old.own.Leaf(), old.own.Identity) {
+		if err := k.certify(&next); err != nil {
+			return err
+		}
 	}
 	if next.mode() != old.mode() || !bytes.Equal(state.GetTrust().GetCa(), old.state.GetTrust().GetCa()) {
 		k.config.Log.Info("using TLS", "mode", next.mode().Text(), "ca", next.own.Leaf().Issuer.CommonName)
 	}
-	k.publish(&next)
-	return nil
+	return k.publish(&next)
 }
 
 // Refresh renews the server's certificate if that is due, and reloads the external one.
@@ -129,9 +136,9 @@ func (k *Keeper) Refresh() error {
 		k.config.Log.Info("renewed this server's certificate", "expires", next.own.Leaf().NotAfter)
 	}
 	if due || reloaded {
-		k.publish(&next)
+		return k.publish(&next)
 	}
-	return nil
+	return k.save(&next)
 }
 
 // certify issues the server's own certificate under a view's state.
@@ -154,14 +161,33 @@ func (k *Keeper) certify(v *view) error {
 	return err
 }
 
-func (k *Keeper) publish(next *view) {
-	if next.own != k.view.Load().own {
-		if err := next.own.Save(k.store.path(credentialsFile)); err != nil {
-			k.config.Log.Warn("cannot write the credentials for the local CLI", "err", err)
-		}
-	}
+// publish puts a view into effect even if it cannot be saved, so that a full disk neither delays a
+// revocation nor lets the certificate expire.
+func (k *Keeper) publish(next *view) error {
 	next.replaced = make(chan struct{})
+	err := k.save(next)
 	close(k.view.Swap(next).replaced)
+	return err
+}
+
+func (k *Keeper) save(v *view) (err error) {
+	saved := k.saved.Load()
+	if v.state != saved.state {
+		err = k.store.saveState(v.state)
+	}
+	if v.own != saved.own && err == nil {
+		err = v.own.Save(k.store.path(credentialsFile))
+	}
+	if err != nil {
+		return fmt.Errorf("%w: %w", ErrNotStored, err)
+	}
+	k.saved.Store(v)
+	return nil
+}
+
+// Version returns the version of the state that is both in effect and on disk.
+func (k *Keeper) Version() uint64 {
+	return min(k.Stored().GetVersion(), k.saved.Load().state.GetVersion())
 }
 
 func (k *Keeper) identity() *metapb.Identity {
@@ -205,6 +231,13 @@ func (k *Keeper) Certificates() map[string]*x509.Certificate {
 		all["external"] = v.external.Leaf()
 	}
 	return all
+}
+
+// KnowsPeers reports whether the state has the key of another server.
+func (k *Keeper) KnowsPeers() bool {
+	return slices.ContainsFunc(k.Stored().GetCredentials(), func(c *metapb.Credential) bool {
+		return c.GetIdentity().GetRole() == metapb.Identity_SERVER && !c.GetIdentity().Equal(k.identity())
+	})
 }
 
 // RememberPeers stores the metadata addresses of the other servers.

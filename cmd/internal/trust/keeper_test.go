@@ -1,7 +1,10 @@
 package trust
 
 import (
+	"crypto/rand"
 	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -155,6 +158,41 @@ func TestLostFilesNeverTurnTLSOff(t *testing.T) {
 			t.Errorf("%s: got %v, want %v", name, err, c.want)
 		}
 	}
+}
+
+func TestStateHoldsWhileItCannotBeStored(t *testing.T) {
+	k := bootstrapped(t)
+	check(errors.Join(os.Remove(k.store.path(stateFile)), os.Mkdir(k.store.path(stateFile), 0o700)))
+	next := proto.CloneOf(k.Stored())
+	next.Version++
+	if err := k.Adopt(next); !errors.Is(err, ErrNotStored) || k.Stored() != next || k.Version() != 1 {
+		t.Errorf("got %v, with version %d in effect and %d confirmed", err, k.Stored().GetVersion(), k.Version())
+	}
+	check(os.Remove(k.store.path(stateFile)))
+	if err := k.Refresh(); err != nil || k.Version() != 2 || must(k.store.loadState()).GetVersion() != 2 {
+		t.Errorf("after the repair: %v, version %d", err, k.Version())
+	}
+}
+
+func TestExpiredExternalCAYieldsToTheClusterCA(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		caKey, key, config := must(pki.NewKey()), must(pki.NewKey()), bootstrapped(t).config
+		ca := &x509.Certificate{Subject: pkix.Name{CommonName: "ca"}, IsCA: true, BasicConstraintsValid: true, NotAfter: time.Now().Add(time.Hour)}
+		leaf := &x509.Certificate{Subject: pkix.Name{CommonName: "n1", OrganizationalUnit: []string{"gabion:server"}}, NotAfter: time.Now().Add(9 * time.Hour)}
+		sign := func(c *x509.Certificate, key pki.Key) []*x509.Certificate {
+			return must(x509.ParseCertificates(must(x509.CreateCertificate(rand.Reader, c, ca, key.Public(), caKey))))
+		}
+		config.External = t.TempDir()
+		check(pki.CertManagerLayout.Save(config.External, &pki.Credentials{Key: key, Chain: sign(leaf, key), CAs: sign(ca, caKey)}))
+		for _, want := range []bool{false, true} {
+			k := must(New(config))
+			check(k.Load())
+			if got := pki.Managed(k.view.Load().present(true).Leaf); got != want {
+				t.Errorf("at %v, the server presents its cluster certificate: %v", time.Now(), got)
+			}
+			time.Sleep(2 * time.Hour)
+		}
+	})
 }
 
 func TestLocalFindsOnlyTheServerAtTheAddress(t *testing.T) {

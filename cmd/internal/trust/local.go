@@ -102,11 +102,15 @@ func ask(ctx context.Context, name string) string {
 		return ""
 	}
 	defer conn.Close()
-	if os.Geteuid() != 0 && !runByThisUser(conn) {
+	own := runByThisUser(conn)
+	if !own && os.Geteuid() != 0 {
 		return ""
 	}
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
 	line, _ := io.ReadAll(io.LimitReader(conn, unix.PathMax))
+	if !own && string(line) == "\n" { // another user must not talk root out of its credentials
+		return ""
+	}
 	return string(line)
 }
 

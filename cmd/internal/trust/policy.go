@@ -78,8 +78,8 @@ func (p policy) ServerTLS() *tls.Config {
 		MinVersion: tls.VersionTLS13, ClientAuth: tls.RequestClientCert, DynamicRecordSizingDisabled: true,
 		SessionTicketsDisabled: true, // the kernel's NBD driver fails on any record that is not data
 		GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
-			// QEMU sends no server name, and `gabion attach` gives it the cluster CA.
-			clusterOnly := hello.ServerName == pki.ServerName || hello.ServerName == "" && p.port == NBD
+			// `gabion attach` gives qemu and libnbd the cluster CA, and cannot choose their name.
+			clusterOnly := hello.ServerName == pki.ServerName || p.port == NBD && hello.ServerName != pki.ExternalServerName
 			return v.present(!clusterOnly), nil
 		},
 		VerifyConnection: func(s tls.ConnectionState) error {
