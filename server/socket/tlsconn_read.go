@@ -29,6 +29,12 @@ func (c *TLSConn) Read(p []byte) (int, error) { return c.read(p, true) }
 // caller wait for the socket to become readable.
 func (c *TLSConn) TryRead(p []byte) (int, error) { return c.read(p, false) }
 
+// ReadBuffered is a TryRead without a system call. It leaves an error to the next Read.
+func (c *TLSConn) ReadBuffered(p []byte) int {
+	defer c.in.release()
+	return c.decrypt(p)
+}
+
 // Buffered returns the number of bytes, some still encrypted, that have left the socket and were
 // not read yet. Only the reader may call it.
 func (c *TLSConn) Buffered() int { return c.in.held + len(c.in.sealed) }

@@ -112,7 +112,8 @@ func (c *conn) handshake(start func() (net.Conn, error), accept func(h Hello, ve
 	if err != nil {
 		return err
 	}
-	c.stream, c.in.conn = stream, stream
+	c.stream = stream
+	c.in.use(stream)
 	h, version, refusal := welcome(stream)
 	if refusal == nil {
 		refusal = c.authorize(h)

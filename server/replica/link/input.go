@@ -19,9 +19,10 @@ const (
 
 // input reads frames. It belongs to one goroutine.
 type input struct {
-	conn  net.Conn
-	pools *buffer.Pools
-	count *atomic.Uint64 // bytes received
+	conn    net.Conn
+	secured *socket.TLSConn // conn, if it uses TLS
+	pools   *buffer.Pools
+	count   *atomic.Uint64 // bytes received
 	// wait is called before every socket read, which may block, to flush finished work.
 	wait func()
 	// heard is set whenever something was received.
@@ -40,10 +41,15 @@ type input struct {
 // byte to detect further input.
 const firstSize = requestSize + 4<<10 + 1
 
+// use sets the stream to read from.
+func (in *input) use(stream net.Conn) {
+	in.conn = stream
+	in.secured, _ = stream.(*socket.TLSConn)
+}
+
 // drained reports whether everything that has left the socket was consumed.
 func (in *input) drained() bool {
-	secured, ok := in.conn.(*socket.TLSConn)
-	return in.r == in.w && (!ok || secured.Buffered() == 0)
+	return in.r == in.w && (in.secured == nil || in.secured.Buffered() == 0)
 }
 
 // rest releases the buffer if it is empty. It is called between frames.
@@ -62,7 +68,7 @@ func (in *input) close() {
 // next peek, full or rest.
 func (in *input) peek(n int) ([]byte, error) {
 	for in.w-in.r < n {
-		if err := in.fill(); err != nil {
+		if err := in.fill(n); err != nil {
 			return nil, err
 		}
 	}
@@ -72,17 +78,23 @@ func (in *input) peek(n int) ([]byte, error) {
 // skip consumes n bytes that were peeked at.
 func (in *input) skip(n int) { in.r += n }
 
-func (in *input) fill() error {
-	rest := in.data[in.r:in.w]
-	if len(rest) > 0 && in.buf == nil {
+// fill reads towards need buffered bytes. It reads ahead only on a plain socket: a TLSConn batches
+// the system calls itself, so reading ahead would only add a copy.
+func (in *input) fill(need int) error {
+	rest, ahead := in.data[in.r:in.w], in.secured == nil
+	if in.buf == nil && (need >= firstSize || ahead && len(rest) > 0) {
 		in.buf = in.pools.Get(chunkSize)
 		in.data = in.buf.Data
 	}
 	in.r, in.w = 0, copy(in.data, rest)
-	n, err := in.read(in.data[in.w:])
+	space := in.data[in.w:]
+	if !ahead {
+		space = in.data[in.w:need]
+	}
+	n, err := in.read(space)
 	in.w += n
 	if err == nil && n == firstSize && in.buf == nil { // read the rest into the same batch
-		return in.fill()
+		return in.fill(need)
 	}
 	return err
 }
@@ -105,9 +117,14 @@ func (in *input) full(sum uint32, p []byte) (uint32, error) {
 }
 
 // read reads at least one byte, or fails.
-func (in *input) read(p []byte) (int, error) {
-	in.wait()
-	n, err := in.conn.Read(p)
+func (in *input) read(p []byte) (n int, err error) {
+	if in.secured != nil {
+		n = in.secured.ReadBuffered(p)
+	}
+	if n == 0 {
+		in.wait()
+		n, err = in.conn.Read(p)
+	}
 	if n > 0 {
 		in.heard.Store(true)
 		if in.peer != nil {

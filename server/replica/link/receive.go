@@ -106,7 +106,7 @@ func (c *Client) outcome(o *op, r reply, want uint32) (outcome, err error) {
 			w.data = p
 		}
 	}
-	if len(p) <= smallSize { // buffer it, so that one socket read fetches several replies
+	if len(p) <= smallSize && c.in.secured == nil { // buffer it, so that one socket read fetches several replies
 		if _, err := c.in.peek(len(p)); err != nil {
 			return nil, err
 		}

@@ -38,7 +38,7 @@ func (p *peer) endTurn() { <-p.handshakes }
 
 // followPolicy upgrades a plain connection as soon as the policy asks for TLS.
 func (c *Client) followPolicy() (stop func()) {
-	_, upgraded := c.in.conn.(*socket.TLSConn)
+	upgraded := c.in.secured != nil
 	if upgraded || c.dialer.TLS == nil {
 		return func() {}
 	}
@@ -98,14 +98,14 @@ func (c *Client) startTLS(refusal error) error {
 		c.end.Wait()
 	}
 	c.mu.Unlock()
-	if worn, ok := c.stream.(*socket.TLSConn); ok {
-		worn.Detach()
+	if c.in.secured != nil {
+		c.in.secured.Detach()
 	}
 	stream, err := socket.Secure(context.Background(), c.conn, c.dialer.TLS) // the watchdog bounds it
 	if err != nil {
 		return err
 	}
-	c.in.conn = stream
+	c.in.use(stream)
 	if _, err := greet(stream, c.hello); err != nil {
 		return err
 	}
