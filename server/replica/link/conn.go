@@ -174,7 +174,7 @@ func (c *conn) request() error {
 		return err
 	}
 	c.in.skip(len(p))
-	if p = p[requestSize:]; checksum(p) != sum {
+	if p = p[requestSize:]; c.in.damaged(c.in.extend(0, p), sum) {
 		return errChecksum
 	}
 	return c.small(r, p)
@@ -215,7 +215,7 @@ func (c *conn) large(r request, sum uint32) error {
 	j.buf = c.srv.pools.Get(r.payload)
 	p := j.buf.Data[:r.payload]
 	got, err := c.receive(p)
-	if err == nil && got != sum {
+	if err == nil && c.in.damaged(got, sum) {
 		err = errChecksum
 	}
 	if err != nil {
@@ -375,11 +375,14 @@ func (c *conn) reply(cookie uint64, err error) {
 }
 
 // flags returns the current reply flags.
-func (c *conn) flags() uint16 {
+func (c *conn) flags() (flags uint16) {
 	if disk, ok := c.copy.(interface{ Congested() bool }); ok && disk.Congested() {
-		return flagCongested
+		flags |= flagCongested
 	}
-	return 0
+	if c.entry.State() != nil {
+		flags |= flagSecured
+	}
+	return flags
 }
 
 // room makes room for n bytes more of replies.

@@ -47,6 +47,8 @@ const (
 	flagRenew              // for opSeal
 	flagHeir               // for opSeal
 	flagDirty              // for opFill and opOffer
+	// flagSecured, in a request or a reply, says that TLS protects the payload instead of a checksum.
+	flagSecured
 )
 
 const (
@@ -103,6 +105,13 @@ const flagCongested = 1
 
 func checksum(p []byte) uint32 { return crc32.Checksum(p, castagnoli) }
 
+func payloadSum(flags uint16, payload []byte) uint32 {
+	if flags&flagSecured != 0 {
+		return 0
+	}
+	return checksum(payload)
+}
+
 // put writes the header of a request with this payload.
 func (r *request) put(p []byte, payload []byte) {
 	_ = p[requestSize-1]
@@ -113,7 +122,7 @@ func (r *request) put(p []byte, payload []byte) {
 	le.PutUint64(p[24:], r.number)
 	le.PutUint64(p[32:], uint64(r.offset))
 	le.PutUint64(p[40:], uint64(r.length))
-	le.PutUint32(p[48:], checksum(payload))
+	le.PutUint32(p[48:], payloadSum(uint16(r.flags), payload))
 	le.PutUint32(p[52:], checksum(p[:52]))
 }
 
@@ -212,7 +221,7 @@ func (r *reply) put(p []byte, payload []byte) {
 	le.PutUint16(p[2:], r.flags)
 	le.PutUint32(p[4:], uint32(len(payload)))
 	le.PutUint64(p[8:], r.cookie)
-	le.PutUint32(p[16:], checksum(payload))
+	le.PutUint32(p[16:], payloadSum(r.flags, payload))
 	le.PutUint32(p[20:], checksum(p[:20]))
 }
 

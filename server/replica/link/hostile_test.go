@@ -42,6 +42,7 @@ func TestHostileClients(t *testing.T) {
 		"noise":             bytes.Repeat([]byte("noise"), 100),
 		"damaged payload":   damaged,
 		"no cookie":         frame(request{op: opSync}, nil),
+		"no checksum":       frame(request{op: opWrite, flags: flagSecured, cookie: 1, length: 1}, []byte{1}),
 		"unknown":           frame(request{op: opEnd, cookie: 1}, nil),
 		"beyond any volume": frame(request{op: opTrim, cookie: 1, offset: block.MaxVolumeSize, length: 1}, nil),
 		"negative":          frame(request{op: opTrim, cookie: 1, offset: -1 << 40, length: 1 << 41}, nil),

@@ -105,7 +105,7 @@ func (in *input) full(sum uint32, p []byte) (uint32, error) {
 	n := copy(p, in.data[in.r:in.w])
 	in.r += n
 	for {
-		sum = crc32.Update(sum, castagnoli, p[:n])
+		sum = in.extend(sum, p[:n])
 		if p = p[n:]; len(p) == 0 {
 			return sum, nil
 		}
@@ -115,6 +115,17 @@ func (in *input) full(sum uint32, p []byte) (uint32, error) {
 		}
 	}
 }
+
+// extend adds p to a payload's checksum. TLS has already verified its payloads.
+func (in *input) extend(sum uint32, p []byte) uint32 {
+	if in.secured != nil {
+		return 0
+	}
+	return crc32.Update(sum, castagnoli, p)
+}
+
+// damaged compares a result of extend with the checksum in a header.
+func (in *input) damaged(sum, want uint32) bool { return sum != want && in.secured == nil }
 
 // read reads at least one byte, or fails.
 func (in *input) read(p []byte) (n int, err error) {

@@ -112,7 +112,7 @@ func (c *Client) outcome(o *op, r reply, want uint32) (outcome, err error) {
 		}
 	}
 	sum, err := c.in.full(0, p)
-	if err == nil && sum != want {
+	if err == nil && c.in.damaged(sum, want) {
 		err = errChecksum
 	}
 	return errorOf(r.status, p), err

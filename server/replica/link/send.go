@@ -1,5 +1,7 @@
 package link
 
+import "github.com/gabion-storage/gabion/server/socket"
+
 // long reports whether an op's payload is sent by reference instead of copied into the batch.
 func (o *op) long() bool { return o.payload > smallSize }
 
@@ -96,6 +98,9 @@ func (c *Client) sendBatch(ping bool, batch *op) {
 
 // layOut appends an op's frame to the output.
 func (c *Client) layOut(o *op) {
+	if _, ok := c.stream.(*socket.TLSConn); ok {
+		o.flags |= flagSecured
+	}
 	p := c.out.grow(o.copied())
 	if o.long() {
 		o.put(p, o.data)
