@@ -1,4 +1,4 @@
-// Package socket provides helpers for long-lived TCP connections.
+// Package socket provides long-lived TCP connections, with or without TLS. See DESIGN.md.
 package socket
 
 import (

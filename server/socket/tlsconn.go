@@ -9,7 +9,7 @@ import (
 )
 
 const (
-	batchRecords = 17 // per system call: 256 KiB of data, and its headers
+	batchRecords = 9 // per system call: 128 KiB of data, and its headers
 	batchSize    = batchRecords * maxRecord
 )
 
