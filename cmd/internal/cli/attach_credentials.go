@@ -110,7 +110,7 @@ func (a *app) issueInto(ctx context.Context, c metapb.MetadataClient, d nbdDir) 
 	if err := unix.Access(d.path, unix.W_OK); err != nil { // before the cluster registers a key
 		return fmt.Errorf("%w: %s: %w", block.ErrReadOnly, d.path, err)
 	}
-	return credentials.At(d.path).Issue(ctx, c, d.id, 0, d.own.CAs)
+	return credentials.At(d.path).Issue(ctx, c, d.id, 0)
 }
 
 // replaceable reports whether the directory is known to belong to this consumer and cluster.

@@ -36,7 +36,7 @@ func (a *app) withClientFor(ctx context.Context, limit time.Duration, f func(ctx
 
 // findCredentials reads a user's file only once, since it may be a pipe.
 func (a *app) findCredentials(ctx context.Context) ([]grpc.DialOption, error) {
-	if a.identity == nil || a.identity.CAs() == nil {
+	if a.identity == nil || a.identity.Empty() {
 		source, err := credentials.Find(ctx, a.credentials, strings.Split(a.servers, ","))
 		if err != nil {
 			return nil, err

@@ -63,7 +63,7 @@ func (a *app) credentialsCreateCommand() *cobra.Command {
 
 func (a *app) issue(ctx context.Context, to *credentials.Source, id *metapb.Identity, lifetime time.Duration) error {
 	err := a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-		return to.Issue(ctx, c, id, lifetime, a.identity.CAs())
+		return to.Issue(ctx, c, id, lifetime)
 	})
 	if err != nil {
 		return err

@@ -2,6 +2,7 @@ package credentials
 
 import (
 	"context"
+	"fmt"
 	"os"
 	"os/user"
 	"path/filepath"
@@ -22,12 +23,16 @@ func Find(ctx context.Context, path string, servers []string) (*Source, error) {
 		return Open(path)
 	}
 	local, found := trust.Local(ctx, servers)
-	if file, exists := defaultFile(); exists && !found {
-		return Open(file)
-	}
 	s := At("")
 	s.servers, s.borrowed = servers, local
-	return s, s.reload()
+	err := s.reload() // fails if that server runs in a container
+	if file, exists := defaultFile(); exists && (!found || err != nil) {
+		return Open(file)
+	}
+	if err != nil {
+		err = fmt.Errorf("the local server's %w: pass --credentials", err)
+	}
+	return s, err
 }
 
 // borrow looks for a local server's credentials, if the source is still without any.

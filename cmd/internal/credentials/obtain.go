@@ -2,8 +2,6 @@ package credentials
 
 import (
 	"context"
-	"crypto/x509"
-	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/internal/pki"
@@ -24,7 +22,7 @@ func (s *Source) Enroll(ctx context.Context, api metapb.MetadataClient, id *meta
 	if err != nil {
 		return err
 	}
-	return s.accept(key, r.GetIssued(), nil)
+	return s.accept(key, r.GetIssued())
 }
 
 func (s *Source) keyOf(id *metapb.Identity) (pki.Key, error) {
@@ -36,8 +34,8 @@ func (s *Source) keyOf(id *metapb.Identity) (pki.Key, error) {
 }
 
 // Issue has an admin's client register a new key, and stores the credentials. A lifetime of 0 is
-// the cluster's default. The credentials also trust the external CAs among cas.
-func (s *Source) Issue(ctx context.Context, admin metapb.MetadataClient, id *metapb.Identity, lifetime time.Duration, cas []*x509.Certificate) error {
+// the cluster's default.
+func (s *Source) Issue(ctx context.Context, admin metapb.MetadataClient, id *metapb.Identity, lifetime time.Duration) error {
 	key, err := pki.NewKey()
 	if err != nil {
 		return err
@@ -46,17 +44,15 @@ func (s *Source) Issue(ctx context.Context, admin metapb.MetadataClient, id *met
 	if err != nil {
 		return err
 	}
-	return s.accept(key, issued, cas)
+	return s.accept(key, issued)
 }
 
-// accept stores credentials if they have changed. They keep the external CAs among cas: qemu and
-// libnbd get a server's external certificate, if it has one.
-func (s *Source) accept(key pki.Key, issued *metapb.IssuedCertificate, cas []*x509.Certificate) error {
+// accept stores credentials if they have changed.
+func (s *Source) accept(key pki.Key, issued *metapb.IssuedCertificate) error {
 	c, err := pki.NewCredentials(key, issued.GetCertificate(), issued.GetTrust())
 	if err != nil {
 		return err
 	}
-	c.CAs = append(c.CAs, slices.DeleteFunc(slices.Clone(cas), pki.Managed)...)
 	s.setPlainNBD(issued.GetTrust().GetPlainNbd())
 	if held := s.held(); held != nil && same(held, c) {
 		return nil

@@ -43,9 +43,9 @@ func (s *Source) Renew(ctx context.Context, api metapb.MetadataClient) error {
 		return err
 	}
 	if len(r.GetCertificate()) == 0 { // a finished rotation changes only the CAs
-		return s.accept(c.Key, &metapb.IssuedCertificate{Certificate: c.Leaf().Raw, Trust: r.GetTrust()}, c.CAs)
+		return s.accept(c.Key, &metapb.IssuedCertificate{Certificate: c.Leaf().Raw, Trust: r.GetTrust()})
 	}
-	if err := s.accept(c.Key, r, c.CAs); err != nil {
+	if err := s.accept(c.Key, r); err != nil {
 		return err
 	}
 	_, err = s.ask(ctx, api, r.GetCertificate())

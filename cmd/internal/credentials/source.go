@@ -62,13 +62,8 @@ func (s *Source) Current() (*pki.Credentials, error) {
 	return c, nil
 }
 
-// CAs returns the CAs that the source trusts.
-func (s *Source) CAs() []*x509.Certificate {
-	if c := s.held(); c != nil {
-		return c.CAs
-	}
-	return nil
-}
+// Empty reports whether the source has never had credentials.
+func (s *Source) Empty() bool { return s.held() == nil }
 
 // ClientTLS implements socket.DialPolicy.
 func (s *Source) ClientTLS() (*tls.Config, error) {

@@ -7,7 +7,6 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -45,10 +44,10 @@ func check(t *testing.T, err error) {
 	}
 }
 
-func issueAt(t *testing.T, path string, cas ...*x509.Certificate) (*Source, *issuer) {
+func issueAt(t *testing.T, path string) (*Source, *issuer) {
 	t.Helper()
 	s, i := At(path), &issuer{ca: must(pki.NewCA()), reported: func(*x509.Certificate) {}}
-	check(t, s.Issue(t.Context(), i, must(metapb.ParseIdentity("node:a")), lifetime, cas))
+	check(t, s.Issue(t.Context(), i, must(metapb.ParseIdentity("node:a")), lifetime))
 	return s, i
 }
 
@@ -158,15 +157,15 @@ func TestPlainNBDFollowsTheCluster(t *testing.T) {
 	})
 }
 
-func TestRenewalKeepsOnlyExternalCAs(t *testing.T) {
-	inFakeTime(t, func(t *testing.T, _ string) {
-		external := &x509.Certificate{Raw: []byte("external")}
-		s, i := issueAt(t, "", external)
-		i.ca = must(pki.NewCA())
-		time.Sleep(lifetime / 2)
+func TestRenewalDropsThePreviousCA(t *testing.T) {
+	inFakeTime(t, func(t *testing.T, file string) {
+		s, i := issueAt(t, file)
+		rotating := must(pki.Load(file))
+		rotating.CAs = append(rotating.CAs, must(pki.NewCA()).Certificate)
+		check(t, rotating.Save(file))
 		check(t, s.Renew(t.Context(), i))
-		if !slices.EqualFunc(s.CAs(), []*x509.Certificate{i.ca.Certificate, external}, (*x509.Certificate).Equal) {
-			t.Errorf("trusts %d CAs, want exactly the new and the external one", len(s.CAs()))
+		if cas := must(pki.Load(file)).CAs; len(cas) != 1 || !cas[0].Equal(i.ca.Certificate) {
+			t.Errorf("the file trusts %d CAs, want only the current one", len(cas))
 		}
 	})
 }

@@ -194,7 +194,7 @@ func (t *tour) attach(ctx context.Context) (string, error) {
 		if err := os.Mkdir(t.access.Dir, 0o700); err != nil {
 			return err
 		}
-		return credentials.At(t.access.Dir).Issue(ctx, c, &metapb.Identity{Role: metapb.Identity_NODE, Name: tourName}, 0, nil)
+		return credentials.At(t.access.Dir).Issue(ctx, c, &metapb.Identity{Role: metapb.Identity_NODE, Name: tourName}, 0)
 	})
 	if err != nil {
 		return "", err
