@@ -158,6 +158,8 @@ func TestRefusedPluginDoesNotFallBack(t *testing.T) {
 	r.server.refuse.Store(true)
 	r.publish(metapb.TLSMode_TLS_OPTIONAL)
 	r.step(block.ErrPermission, none)
+	r.publish(metapb.TLSMode_TLS_OFF)
+	r.step(block.ErrStale, none)
 }
 
 func TestOnlyAnotherClusterMayBePlainAgain(t *testing.T) {
