@@ -9,13 +9,13 @@ import (
 	"syscall"
 )
 
-// handshake runs tls.Client or tls.Server, and reads nothing beyond the handshake.
+// handshake runs tls.Client or tls.Server, and reads nothing beyond the handshake. It modifies
+// config.
 func handshake(ctx context.Context, conn net.Conn, config *tls.Config, side func(net.Conn, *tls.Config) *tls.Conn) (*TLSConn, error) {
 	raw, err := rawOf(conn)
 	if err != nil {
 		return nil, err
 	}
-	config = config.Clone()
 	config.MinVersion, config.DynamicRecordSizingDisabled = tls.VersionTLS13, true
 	transport := &switchedConn{&handshakeConn{Conn: conn}}
 	session := side(transport, config)

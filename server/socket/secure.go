@@ -47,7 +47,6 @@ func Secure(ctx context.Context, conn net.Conn, policy DialPolicy) (_ net.Conn, 
 
 func clientHandshake(ctx context.Context, conn net.Conn, config *tls.Config) (*TLSConn, error) {
 	secrets := secretLog{}
-	config = config.Clone()
 	config.KeyLogWriter = secrets
 	c, err := handshake(ctx, conn, config, tls.Client)
 	if err != nil {

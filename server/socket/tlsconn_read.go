@@ -12,7 +12,8 @@ import (
 // tlsInput is the receiving half of a TLSConn.
 type tlsInput struct {
 	buf     *batch       // nil while sealed is empty
-	sealed  []byte       // received into buf, and not yet given to the session
+	sealed  []byte       // in buf or partial: received, and not yet given to the session
+	partial []byte       // holds an incomplete record during a wait
 	held    int          // at most this many decrypted bytes wait in the session; exact without padding
 	total   atomic.Int64 // bytes received
 	failure error        // permanent
@@ -81,7 +82,7 @@ func (c *TLSConn) decrypt(p []byte) (filled int) {
 // nextRecord consumes a record, or returns nil if none is complete.
 func (in *tlsInput) nextRecord() (record []byte) {
 	if len(in.sealed) >= headerSize {
-		if size := recordSize(in.sealed); size <= len(in.sealed) {
+		if size := min(recordSize(in.sealed), maxRecord); size <= len(in.sealed) { // the session rejects a longer one
 			record, in.sealed = in.sealed[:size], in.sealed[size:]
 		}
 	}
@@ -99,7 +100,9 @@ func (in *tlsInput) receive(fd uintptr) bool {
 	in.sealed, in.dry = buf[:have+max(n, 0)], errno == unix.EAGAIN
 	switch {
 	case in.dry:
-		in.release()
+		if in.wait {
+			in.shelve()
+		}
 		return !in.wait
 	case n > 0:
 		in.total.Add(int64(n))
@@ -112,6 +115,13 @@ func (in *tlsInput) receive(fd uintptr) bool {
 		in.failure = io.EOF
 	}
 	return true
+}
+
+// shelve returns the buffer before a wait, so that a peer cannot pin it by stalling within a record.
+func (in *tlsInput) shelve() {
+	in.partial = append(in.partial[:0], in.sealed...)
+	batches.Put(in.buf)
+	in.buf, in.sealed = nil, in.partial
 }
 
 // release returns the buffer if it is empty.

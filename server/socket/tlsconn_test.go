@@ -119,9 +119,14 @@ func TestPartialRecordSurvivesATimeout(t *testing.T) {
 	if n, err := server.TryRead(p); n != 0 || err != nil {
 		t.Fatalf("TryRead: %d, %v", n, err)
 	}
-	server.SetReadDeadline(time.Now().Add(time.Millisecond))
-	if _, err := server.Read(p); !errors.Is(err, os.ErrDeadlineExceeded) {
-		t.Fatalf("Read: %v", err)
+	for wait := time.Millisecond; server.Buffered() == 0 || server.in.buf != nil; wait *= 2 {
+		if wait > 4*time.Second {
+			t.Fatal("the partial record pins a batch")
+		}
+		server.SetReadDeadline(time.Now().Add(wait))
+		if _, err := server.Read(p); !errors.Is(err, os.ErrDeadlineExceeded) {
+			t.Fatalf("Read: %v", err)
+		}
 	}
 	server.SetReadDeadline(time.Time{})
 	client.Conn.Write(record[9:])

@@ -23,6 +23,17 @@ func (c *TLSConn) Write(p []byte) (int, error) { return c.write([][]byte{p}, tru
 // WriteBuffers writes the pieces as one stream of full records. It does not modify them.
 func (c *TLSConn) WriteBuffers(pieces [][]byte) (int, error) { return c.write(pieces, true) }
 
+// WriteBuffers writes pieces to a plain or TLS connection with as few system calls as possible. It
+// may modify the list.
+func WriteBuffers(conn net.Conn, pieces *net.Buffers) (err error) {
+	if secured, ok := conn.(*TLSConn); ok {
+		_, err = secured.WriteBuffers(*pieces)
+	} else {
+		_, err = pieces.WriteTo(conn)
+	}
+	return err
+}
+
 // TryWrite is TryWriteBuffers for one piece. It leaves an error to the next Write.
 func (c *TLSConn) TryWrite(p []byte) int {
 	n, _ := c.write([][]byte{p}, false)
