@@ -31,11 +31,13 @@ type Dialer struct {
 
 // peer is the state that a Dialer's connections to one server share.
 type peer struct {
-	reads      atomic.Uint64 // incremented on receiving from the server
-	handshakes chan struct{} // one element per TLS handshake in progress
+	reads           atomic.Uint64 // incremented on receiving from the server
+	dials, upgrades turns         // separate, because an upgrade may wait behind a hung disk
 }
 
-func newPeer() *peer { return &peer{handshakes: make(chan struct{}, maxHandshakes)} }
+func newPeer() *peer {
+	return &peer{dials: make(turns, maxHandshakes), upgrades: make(turns, maxHandshakes)}
+}
 
 func (d *Dialer) peer(addr string) *peer {
 	p, _ := d.peers.LoadOrStore(addr, newPeer())
@@ -82,10 +84,10 @@ func (d *Dialer) Connect(ctx context.Context, conn net.Conn, h Hello) (*Client, 
 // open connects to a server. It returns the socket, and the stream that carries the frames.
 func (d *Dialer) open(ctx context.Context, addr string, p *peer) (conn, stream net.Conn, err error) {
 	if d.wantsTLS() {
-		if err := p.awaitTurn(ctx); err != nil {
+		if err := p.dials.await(ctx); err != nil {
 			return nil, nil, err
 		}
-		defer p.endTurn()
+		defer p.dials.end()
 	}
 	if conn, err = socket.Dial(ctx, addr); err != nil {
 		return nil, nil, err

@@ -58,20 +58,11 @@ func (o *output) send(conn net.Conn) error {
 		if o.cut < o.used {
 			o.pieces = append(o.pieces, o.chunk.Data[o.cut:o.used])
 		}
-		err = o.sendPieces(conn)
+		o.rest = o.pieces
+		err = socket.WriteBuffers(conn, &o.rest)
 	}
 	o.count.Add(uint64(o.used + o.refers))
 	o.reset()
-	return err
-}
-
-func (o *output) sendPieces(conn net.Conn) error {
-	if secured, ok := conn.(*socket.TLSConn); ok {
-		_, err := secured.WriteBuffers(o.pieces)
-		return err
-	}
-	o.rest = o.pieces
-	_, err := o.rest.WriteTo(conn)
 	return err
 }
 

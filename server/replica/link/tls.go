@@ -24,17 +24,20 @@ func (d *Dialer) wantsTLS() bool {
 	return config != nil || err != nil
 }
 
-// awaitTurn waits until another handshake may start. After success the caller must call endTurn.
-func (p *peer) awaitTurn(ctx context.Context) error {
+// turns has one element per TLS handshake in progress.
+type turns chan struct{}
+
+// await waits until another handshake may start. After success the caller must call end.
+func (t turns) await(ctx context.Context) error {
 	select {
-	case p.handshakes <- struct{}{}:
+	case t <- struct{}{}:
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 }
 
-func (p *peer) endTurn() { <-p.handshakes }
+func (t turns) end() { <-t }
 
 // followPolicy upgrades a plain connection as soon as the policy asks for TLS.
 func (c *Client) followPolicy() (stop func()) {
@@ -61,10 +64,10 @@ func (c *Client) requestTLS(ctx context.Context) {
 		c.fail(errors.New("the server is too old for TLS: upgrade it"))
 		return
 	}
-	if c.peer.awaitTurn(ctx) != nil {
+	if c.peer.upgrades.await(ctx) != nil {
 		return
 	}
-	defer c.peer.endTurn()
+	defer c.peer.upgrades.end()
 	ctx, cancel := context.WithTimeout(ctx, handshakeTime) // a full window must not hold up other links
 	defer cancel()
 	_, _ = c.do(ctx, request{op: opStartTLS}, nil)
@@ -94,6 +97,7 @@ func (c *Client) startTLS(refusal error) error {
 	}
 	c.settle()
 	c.mu.Lock()
+	c.handshaking = true
 	for c.sending {
 		c.end.Wait()
 	}
@@ -111,7 +115,9 @@ func (c *Client) startTLS(refusal error) error {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.stream, c.paused, c.renewing = stream, false, false
+	c.stream = stream
+	c.paused, c.renewing, c.handshaking = false, false, false
+	c.silence, c.peerSilence = 0, 0
 	c.wakeSender()
 	return nil
 }

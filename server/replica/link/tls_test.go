@@ -2,6 +2,7 @@ package link
 
 import (
 	"bytes"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -100,6 +101,29 @@ func TestUpgradeDoesNotWaitForTrafficOrDisks(t *testing.T) {
 	}
 	release()
 	must(t, <-write.wake)
+}
+
+// slowPolicy verifies a server for longer than a link may otherwise be silent.
+type slowPolicy struct{ socket.DialPolicy }
+
+func (p slowPolicy) ClientTLS() (*tls.Config, error) {
+	config, err := p.DialPolicy.ClientTLS()
+	if config != nil {
+		config.VerifyConnection = func(tls.ConnectionState) error {
+			time.Sleep((maxSilence + 3) * tickTime)
+			return nil
+		}
+	}
+	return config, err
+}
+
+func TestUpgradeOutlastsASlowHandshake(t *testing.T) {
+	g := newGuarded(t, newCopy(), tlstest.Preparing, tlstest.Preparing)
+	g.TLS = slowPolicy{g.dialing}
+	c := g.dial(t)
+	g.dialing.Set(tlstest.Optional)
+	await(t, "the upgrade", func() bool { return session(c) != nil || c.Err() != nil })
+	must(t, c.Sync(t.Context(), 1))
 }
 
 func expectRetryable(t *testing.T, err error, text string) {

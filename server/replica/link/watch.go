@@ -16,6 +16,9 @@ const (
 	// maxStarved is how many ticks (30 s) one connection may be silent while the server answers on
 	// others.
 	maxStarved = 120
+	// maxHandshaking is how many ticks (5 s) the TLS handshake of a live link may take. No ping can
+	// pass it, and each side may wait to learn the other's key.
+	maxHandshaking = 20
 	// starvedAfter is more ticks than a hung disk can keep a connection silent; see signTime.
 	starvedAfter = 4
 )
@@ -28,6 +31,7 @@ type watch struct {
 	peerSilence int    // ticks without input on any connection to the server
 	peerReads   uint64 // input.peer at the last tick
 	ping        bool   // to be sent
+	handshaking bool   // the reader is in a TLS handshake
 }
 
 // expect starts the watchdog unless it is running. Called with mu held.
@@ -51,7 +55,11 @@ func (c *Client) tick() {
 	if reads := c.in.peer.Load(); reads != c.peerReads {
 		c.peerSilence, c.peerReads = 0, reads
 	}
-	silent := c.peerSilence >= maxSilence || c.silence >= maxStarved ||
+	limit := maxSilence
+	if c.handshaking {
+		limit = maxHandshaking
+	}
+	silent := c.peerSilence >= limit || c.silence >= maxStarved ||
 		c.silence >= maxSilence && losesPackets(c.conn)
 	switch {
 	case c.broken != nil || silent:
