@@ -220,6 +220,9 @@ func (c *conn) readDeadline(t time.Time) {
 // rest releases the memory that an idle connection does not need.
 func (c *conn) rest() {
 	rd := &c.reader
+	if rd.limited { // a partial TLS record turned out to hold no data
+		c.readDeadline(time.Time{})
+	}
 	if rd.in != nil {
 		c.srv.pools.Put(rd.in)
 		rd.in = nil

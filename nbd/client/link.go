@@ -215,7 +215,7 @@ func (l *link) send(buf []byte, calls []outgoing) ([]byte, error) {
 			continue
 		}
 		l.limit()
-		if err := writePieces(l.nc, net.Buffers{buf, s.call.Data}); err != nil {
+		if err := socket.WriteBuffers(l.nc, &net.Buffers{buf, s.call.Data}); err != nil {
 			return buf, err
 		}
 		buf = buf[:0]
@@ -226,16 +226,6 @@ func (l *link) send(buf []byte, calls []outgoing) ([]byte, error) {
 	l.limit()
 	_, err := l.nc.Write(buf)
 	return buf, err
-}
-
-// writePieces sends pieces with one system call.
-func writePieces(nc net.Conn, pieces net.Buffers) (err error) {
-	if secured, ok := nc.(*socket.TLSConn); ok {
-		_, err = secured.WriteBuffers(pieces)
-	} else {
-		_, err = pieces.WriteTo(nc)
-	}
-	return err
 }
 
 func request(s outgoing) wire.Request {

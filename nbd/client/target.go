@@ -25,7 +25,8 @@ type Target struct {
 	// Attempt, if not zero, asks for a relayed session that can be resumed; see Export.Served.
 	Attempt block.Attempt
 
-	// TLS decides for each connection whether it uses STARTTLS. Nil means never.
+	// TLS decides for each connection whether it uses STARTTLS. Nil means never. A TLS connection
+	// fails after 352 GiB in one direction, the limit of its keys. Follow then reconnects.
 	TLS socket.DialPolicy
 }
 

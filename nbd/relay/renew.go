@@ -7,27 +7,42 @@ import (
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 )
 
-// renewPause is the interval between tries to replace a connection.
-const renewPause = 100 * time.Millisecond
+const (
+	renewPause  = 100 * time.Millisecond // between tries to replace a connection
+	parkedAfter = 5 * time.Second        // a request that takes longer counts as parked
+)
 
 // renew has the stream replace a working connection that lacks TLS or has worn out its keys. It
 // runs until ctx ends.
 func (d *device) renew(ctx context.Context, stream relaywire.Stream) {
 	d.awaitOutdated(ctx)
+	for ; ctx.Err() == nil; pauseRenewal(ctx) {
+		// New requests wait for the replacement, so it must not wait for the metadata service or
+		// for a parked write.
+		if d.describable(ctx) && d.awaitAnswers(ctx) {
+			stream.Reopen()
+		}
+	}
+}
+
+func pauseRenewal(ctx context.Context) {
+	select {
+	case <-time.After(renewPause):
+	case <-ctx.Done():
+	}
+}
+
+// awaitAnswers waits for the requests sent so far. It returns false if one seems to be parked.
+func (d *device) awaitAnswers(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, parkedAfter)
+	defer cancel()
 	d.mu.Lock()
 	last := d.cookie
 	d.mu.Unlock()
-	for ctx.Err() == nil {
-		// New requests wait for the replacement, so it must not wait for a parked write or for
-		// the metadata service.
-		if d.answeredUpTo(last) && d.describable(ctx) {
-			stream.Reopen()
-		}
-		select {
-		case <-time.After(renewPause):
-		case <-ctx.Done():
-		}
+	for ctx.Err() == nil && !d.answeredUpTo(last) {
+		pauseRenewal(ctx)
 	}
+	return ctx.Err() == nil
 }
 
 // awaitOutdated returns when the connection should be replaced, or ctx ends.

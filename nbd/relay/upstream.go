@@ -55,26 +55,25 @@ func (u *upstream) lacksTLS() bool {
 	return config != nil
 }
 
-// Read implements io.Reader.
-func (u *upstream) Read(p []byte) (int, error) {
+// stream returns the connection that carries the plaintext.
+func (u *upstream) stream() net.Conn {
 	if u.secured != nil {
-		return u.secured.Read(p)
+		return u.secured
 	}
-	return u.tcp.Read(p)
+	return u.tcp
 }
+
+// Read implements io.Reader.
+func (u *upstream) Read(p []byte) (int, error) { return u.stream().Read(p) }
 
 // write sends pieces with as few system calls as possible, and may modify the list. Calls must not
 // overlap.
-func (u *upstream) write(pieces net.Buffers) (err error) {
-	if u.secured != nil {
-		_, err = u.secured.WriteBuffers(pieces)
-		if u.secured.Usage() >= u.keyLimit && len(u.worn) == 0 {
-			u.worn <- struct{}{}
-		}
-		return err
-	}
+func (u *upstream) write(pieces net.Buffers) error {
 	u.unsent = pieces
-	_, err = u.unsent.WriteTo(u.tcp)
+	err := socket.WriteBuffers(u.stream(), &u.unsent)
+	if u.secured != nil && u.secured.Usage() >= u.keyLimit && len(u.worn) == 0 {
+		u.worn <- struct{}{}
+	}
 	return err
 }
 
