@@ -47,7 +47,7 @@ func OpenEnrollment(p Plugin) (e *Enrollment, err error) {
 	if err := os.MkdirAll(p.Dir, 0o700); err != nil {
 		return nil, fmt.Errorf("%w: --state: %w", block.ErrUnavailable, err)
 	}
-	e = &Enrollment{plugin: p, source: credentials.At(filepath.Join(p.Dir, "credentials.pem")), changed: make(chan struct{})}
+	e = &Enrollment{plugin: p, source: credentials.At(filepath.Join(p.Dir, credentialsFile)), changed: make(chan struct{})}
 	if e.mode, err = loadMode(p.Dir); err != nil {
 		return nil, err
 	}
@@ -75,21 +75,28 @@ func (e *Enrollment) Run(ctx context.Context, api metapb.MetadataClient, log *sl
 	}
 }
 
-// refresh needs Kubernetes only if the plugin has no credentials that the servers accept.
+// refresh asks Kubernetes only if the plugin is plain or cannot renew its credentials.
 func (e *Enrollment) refresh(ctx context.Context, api metapb.MetadataClient, log *slog.Logger) error {
 	var renewal error
-	if e.current().TLS {
+	if mode := e.current(); mode.TLS {
 		call, cancel := context.WithTimeout(ctx, process.CallTimeout)
 		defer cancel()
 		if renewal = e.source.Renew(call, api); renewal == nil {
-			return nil
+			mode.PlainNBD = e.source.PlainNBD()
+			return e.setMode(mode)
 		}
 	}
 	r, err := e.kube.Read(ctx)
-	if err != nil {
+	if err != nil || process.Transient(renewal) && e.validFor(r) { // enrolling would not end an outage
 		return errors.Join(renewal, err)
 	}
 	return e.follow(ctx, r, log)
+}
+
+// validFor reports whether the plugin has unexpired credentials of a record's current CA.
+func (e *Enrollment) validFor(r Record) bool {
+	c, _ := e.source.Current()
+	return c != nil && len(r.CAs) > 0 && c.CAs[0].Equal(r.CAs[0])
 }
 
 // follow adopts a published record.
@@ -105,8 +112,9 @@ func (e *Enrollment) follow(ctx context.Context, r Record, log *slog.Logger) err
 	}
 	err := e.enroll(ctx, r)
 	if err == nil {
+		next.PlainNBD = e.source.PlainNBD()
 		log.Info("enrolled", "identity", e.plugin.Identity.Text(), "cluster_id", next.Cluster)
-	} else if same && r.Mode == metapb.TLSMode_TLS_OPTIONAL {
+	} else if same && (last.TLS || r.Mode == metapb.TLSMode_TLS_OPTIONAL) {
 		return err // a plugin that is still plain keeps working, and holds up `gabion tls require`
 	}
 	return errors.Join(err, e.setMode(next))

@@ -204,12 +204,27 @@ func TestPluginEnrollsAgainWhenExpiredOrUnknown(t *testing.T) {
 	}
 }
 
+// unavailable is a cluster without a quorum.
+type unavailable struct{ metapb.MetadataClient }
+
+func (unavailable) RenewCredential(context.Context, *metapb.RenewCredentialRequest, ...grpc.CallOption) (*metapb.IssuedCertificate, error) {
+	return nil, block.ErrUnavailable
+}
+
+func TestOutageCausesNoEnrollment(t *testing.T) {
+	r := newRig(t)
+	r.publish(metapb.TLSMode_TLS_REQUIRED)
+	r.step(nil, secure)
+	wantError(t, r.refresh(t.Context(), unavailable{}, slog.New(slog.DiscardHandler)), block.ErrUnavailable, "")
+}
+
 func TestOnlyAServerAllowsPlainNBD(t *testing.T) {
 	r := newRig(t)
 	r.publish(metapb.TLSMode_TLS_REQUIRED)
 	for _, want := range []connections{secure, plain, secure} {
 		r.server.plainNBD.Store(want == plain)
 		r.step(nil, secure)
+		r.start(r.plugin) // the setting survives a restart
 		policy := r.NBD().(kernel.PlainNBDPolicy)
 		if got := allowed(policy.ClientTLS()); got != want || policy.PlainNBD() != (want == plain) {
 			t.Fatalf("NBD: got %s and PlainNBD %t, want %s", got, policy.PlainNBD(), want)

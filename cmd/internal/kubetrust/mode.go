@@ -11,12 +11,23 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-const modeFile = "mode.json"
+// The files in a plugin's directory.
+const (
+	modeFile        = "mode.json"
+	credentialsFile = "credentials.pem"
+)
 
-// lastMode is what a plugin remembers of the ConfigMap.
+// lastMode is what a plugin remembers of its cluster.
 type lastMode struct {
-	Cluster string `json:"cluster"` // "": the mode is not known yet
-	TLS     bool   `json:"tls"`     // never becomes false again for the same cluster
+	Cluster  string `json:"cluster"`   // "": the mode is not known yet
+	TLS      bool   `json:"tls"`       // never becomes false again for the same cluster
+	PlainNBD bool   `json:"plain_nbd"` // from a server's latest answer over TLS
+}
+
+// Enrolled returns the credentials file of a plugin's directory, if the plugin last used TLS.
+func Enrolled(dir string) (path string, found bool) {
+	m, err := loadMode(dir)
+	return filepath.Join(dir, credentialsFile), err == nil && m.TLS
 }
 
 func loadMode(dir string) (m lastMode, err error) {

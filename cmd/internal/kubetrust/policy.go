@@ -18,9 +18,7 @@ import (
 func (e *Enrollment) DialOptions() []grpc.DialOption { return []grpc.DialOption{client.WithTLS(e)} }
 
 // ClientTLS implements socket.DialPolicy. Its errors wrap ErrUnavailable, since Run keeps trying.
-func (e *Enrollment) ClientTLS() (*tls.Config, error) { return e.clientTLS(e.source) }
-
-func (e *Enrollment) clientTLS(enrolled socket.DialPolicy) (*tls.Config, error) {
+func (e *Enrollment) ClientTLS() (*tls.Config, error) {
 	mode := e.current()
 	if mode.Cluster == "" {
 		return nil, e.waiting("the cluster's TLS mode")
@@ -28,7 +26,7 @@ func (e *Enrollment) clientTLS(enrolled socket.DialPolicy) (*tls.Config, error) 
 	if !mode.TLS {
 		return nil, nil
 	}
-	config, err := enrolled.ClientTLS()
+	config, err := e.source.ClientTLS()
 	if err != nil {
 		return nil, e.waiting("valid credentials")
 	}
@@ -56,9 +54,11 @@ type nbdPolicy struct{ *Enrollment }
 
 var _ kernel.PlainNBDPolicy = nbdPolicy{}
 
-func (p nbdPolicy) ClientTLS() (*tls.Config, error) { return p.clientTLS(p.source.NBD()) }
-
-func (p nbdPolicy) PlainNBD() bool {
-	policy, ok := p.source.NBD().(kernel.PlainNBDPolicy)
-	return ok && policy.PlainNBD()
+func (p nbdPolicy) ClientTLS() (*tls.Config, error) {
+	if p.PlainNBD() {
+		return nil, nil
+	}
+	return p.Enrollment.ClientTLS()
 }
+
+func (p nbdPolicy) PlainNBD() bool { return p.current().PlainNBD }

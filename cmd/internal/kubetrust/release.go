@@ -62,8 +62,7 @@ func (o Options) Token() (string, error) {
 // Client accesses the Kubernetes objects of a release. It is safe for concurrent use.
 type Client struct {
 	Release
-	api     *kube.Client
-	reviews chan struct{} // one element per review in progress
+	api *kube.Client
 }
 
 // Connect returns a client for a kubeconfig file or, given "", the pod's ServiceAccount. It sends
@@ -73,7 +72,7 @@ func (r Release) Connect(kubeconfig string) (*Client, error) {
 	if err != nil {
 		return nil, fmt.Errorf("--kube-trust: %w", err)
 	}
-	return &Client{Release: r, api: api, reviews: make(chan struct{}, maxReviews)}, nil
+	return &Client{Release: r, api: api}, nil
 }
 
 // Close ends idle connections.

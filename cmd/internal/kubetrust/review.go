@@ -11,14 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-const (
-	// audience makes an enrollment token useless elsewhere, and other tokens useless here.
-	audience = "csi.gabion.dev"
-
-	// Anonymous callers can request a review, so these bound the load on the API server.
-	maxReviews    = 8
-	maxTokenBytes = 16 << 10
-)
+// audience makes an enrollment token useless elsewhere, and other tokens useless here.
+const audience = "csi.gabion.dev"
 
 // boundPod is the pod for which the kubelet requested a token.
 type boundPod struct{ name, uid string }
@@ -29,15 +23,6 @@ func (c *Client) Review(ctx context.Context, token string, id *metapb.Identity) 
 	roles := []metapb.Identity_Role{metapb.Identity_SERVER, metapb.Identity_CONTROLLER, metapb.Identity_NODE}
 	if !slices.Contains(roles, id.GetRole()) {
 		return refuse(id, "no ServiceAccount has that role")
-	}
-	if token == "" || len(token) > maxTokenBytes {
-		return refuse(id, fmt.Sprintf("it must have 1 to %d bytes", maxTokenBytes))
-	}
-	select {
-	case c.reviews <- struct{}{}:
-		defer func() { <-c.reviews }()
-	case <-ctx.Done():
-		return undecided(ctx.Err())
 	}
 	pod, err := c.authenticate(ctx, token, id)
 	switch {

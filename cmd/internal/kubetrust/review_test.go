@@ -33,7 +33,6 @@ func TestReview(t *testing.T) {
 		"unbound":            {"node:n1", `["p"]`, "[]", "not bound to a pod"},
 		"deleted pod":        {"node:n1", `["p"]`, `["q"]`, "pod q was deleted"},
 		"replaced pod":       {"node:n1", `["1"]`, `["0"]`, "pod p was deleted"},
-		"too long":           {"node:n1", " ", strings.Repeat(" ", maxTokenBytes), "1 to 16384 bytes"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			id, err := metapb.ParseIdentity(x.identity)

@@ -47,11 +47,13 @@ type Plugin struct {
 	faultSet     *fault.Set // nil: no injection
 	http         *daemon.HTTP
 
-	security security
-	client   *client.Client
-	Devices  *Devices      // nil in a controller
-	stager   *node.Service // nil without a node service
-	driver   *driver.Server
+	security      security
+	misconfigured error // keeps the plugin unready
+
+	client  *client.Client
+	Devices *Devices      // nil in a controller
+	stager  *node.Service // nil without a node service
+	driver  *driver.Server
 
 	registration *kubelet.Registration // nil: a sidecar registers the driver
 	kubeAPI      *kube.Client          // nil: dead nodes are not fenced
@@ -270,7 +272,7 @@ func (p *Plugin) Readiness() error {
 	if err := p.Gate.Readiness(); err != nil {
 		return err
 	}
-	if _, err := p.security.ClientTLS(); err != nil || p.registration == nil {
+	if err := p.securityProblem(); err != nil || p.registration == nil {
 		return err
 	}
 	return p.registration.Problem()

@@ -2,6 +2,8 @@ package plugin
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"log/slog"
 	"path/filepath"
 
@@ -11,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/kubetrust"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
 )
 
@@ -25,9 +28,17 @@ type security interface {
 
 // dial creates the metadata client. It waits neither for the servers nor for Kubernetes.
 func (p *Plugin) dial(ctx context.Context) (err error) {
-	if p.KubeTrust.Enabled() {
-		p.security, err = p.enrollment()
-	} else {
+	plugin := p.enrollee()
+	stored, enrolled := kubetrust.Enrolled(plugin.Dir)
+	switch {
+	case p.KubeTrust.Enabled():
+		p.security, err = kubetrust.OpenEnrollment(plugin)
+	case enrolled && p.Credentials == "":
+		p.security = credentials.At(stored)
+		p.misconfigured = fmt.Errorf("%w: this node has used TLS, but --kube-trust is missing: restore the chart values `insecure` and `servers`, "+
+			"or remove %s if that cluster no longer exists", block.ErrPrecondition, plugin.Dir)
+		p.log.Error("continuing with the stored credentials", "err", p.misconfigured)
+	default:
 		p.security, err = credentials.Find(ctx, p.Credentials, p.servers)
 	}
 	if err != nil {
@@ -37,13 +48,19 @@ func (p *Plugin) dial(ctx context.Context) (err error) {
 	return err
 }
 
-func (p *Plugin) enrollment() (*kubetrust.Enrollment, error) {
+// securityProblem returns why the plugin cannot connect, now or after the next reboot.
+func (p *Plugin) securityProblem() error {
+	_, err := p.security.ClientTLS()
+	return errors.Join(p.misconfigured, err)
+}
+
+func (p *Plugin) enrollee() kubetrust.Plugin {
 	id := &metapb.Identity{Role: metapb.Identity_NODE, Name: p.Node}
 	if Mode(p.Mode) == ModeController {
 		id.Role = metapb.Identity_CONTROLLER
 	}
-	return kubetrust.OpenEnrollment(kubetrust.Plugin{
+	return kubetrust.Plugin{
 		Options: p.KubeTrust, Kubeconfig: p.Kube.ConfigFile, Identity: id, Servers: p.servers,
 		Dir: filepath.Join(p.State, "tls", id.GetRole().Text()),
-	})
+	}
 }

@@ -2,11 +2,30 @@ package plugin
 
 import (
 	"errors"
+	"log/slog"
+	"os"
 	"strings"
 	"testing"
+	"testing/fstest"
 
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 )
+
+func TestEnrolledNodeWithoutKubeTrustIsNeitherPlainNorReady(t *testing.T) {
+	p := &Plugin{Config: Config{Mode: "node", State: t.TempDir(), servers: []string{"unused.invalid:1"}}, log: slog.New(slog.DiscardHandler)}
+	state := fstest.MapFS{"tls/node/mode.json": {Data: []byte(`{"cluster": "c", "tls": true}`)}}
+	if err := errors.Join(os.CopyFS(p.State, state), p.dial(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+	defer p.client.Close()
+	if config, err := p.security.ClientTLS(); config == nil && err == nil {
+		t.Error("the plugin connects without TLS")
+	}
+	p.Open()
+	if err := p.Readiness(); err == nil || !strings.Contains(err.Error(), "--kube-trust is missing") {
+		t.Errorf("readiness: %v", err)
+	}
+}
 
 func TestConflictingSecurityOptions(t *testing.T) {
 	for want, c := range map[string]Config{
