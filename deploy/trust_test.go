@@ -44,6 +44,16 @@ func TestValuesSelectTLS(t *testing.T) {
 	}
 }
 
+// A server that is meant to join external servers does not bootstrap a plain cluster without them.
+func TestNoImplicitPlainCluster(t *testing.T) {
+	for _, v := range pods(t, render(t, "servers: ['a:1']"))["StatefulSet/gabion-server"].Containers[0].Env {
+		t.Setenv(v.Name, v.Value)
+	}
+	all := set(t, 1)
+	all[0].start(t, "n0", all)
+	all[0].says(t, "cannot join the cluster yet")
+}
+
 func TestOnlyEssentialModulesStopANode(t *testing.T) {
 	command := pods(t, render(t, ""))["DaemonSet/gabion-node"].InitContainers[0].Command
 	dir := t.TempDir()

@@ -47,9 +47,12 @@ for disk in "$DIRECTORY"/disks/*/; do
 	set -- --disk="${disk%/}" "$@"
 done
 
-if [[ $POD_NAME == *-0 && ! -e $DIRECTORY/data/raft/identity.json ]]; then
+if [[ ${JOIN_ONLY:-} ]]; then
+	echo "Joining the servers of the chart value servers, without TLS. To bootstrap, set tls.externalServers or insecure." >&2
+elif [[ $POD_NAME == *-0 && ! -e $DIRECTORY/data/raft/identity.json ]]; then
 	while :; do
 		if exists; then
+			[[ -z ${TRUST:-} ]] || echo "Joining the published cluster. If it was erased, empty the trust ConfigMap and delete this pod." >&2
 			exec gabion server --join="$SERVERS" "$@"
 		fi
 		missing=$(others)

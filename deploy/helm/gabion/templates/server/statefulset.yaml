@@ -115,6 +115,9 @@ spec:
             {{- include "gabion.trust.env" . | nindent 12 }}
             - name: TRUST
               value: /etc/gabion/trust
+            {{- else if not .Values.insecure }}
+            - name: JOIN_ONLY # only insecure: true may create a cluster without TLS
+              value: "true"
             {{- end }}
           ports:
             - {name: metadata, containerPort: 7400}
