@@ -130,7 +130,7 @@ func (c externalRacks) revoke(t *testing.T) {
 
 func (c externalRacks) readmit(t *testing.T, n4 *cluster.Server) {
 	check(t, os.RemoveAll(filepath.Join(n4.Dir, "data")))
-	mentions(t, refused(t, n4), "was removed")
+	mentions(t, refused(t, n4), "was removed", "gabion credentials revoke server:n4 --undo")
 	cli(t, c.servers[0], "credentials", "revoke", "server:n4", "--undo")
 	ready(t, n4)
 }

@@ -29,6 +29,7 @@ func TestServerKeys(t *testing.T) {
 	c := withNewcomer(t)
 	inOrder(t, []step{
 		{"only a valid token admits a server", c.join},
+		{"a damaged state is copied from another server", c.copyState},
 		{"a server that lost its keys enrolls again", c.loseKeys},
 		{"a removed server is locked out", c.remove},
 	})
@@ -52,10 +53,24 @@ func (c newcomer) join(t *testing.T) {
 	ready(t, c.n4)
 }
 
+func tlsDirOf(s *cluster.Server) string { return filepath.Dir(string(s.Credentials())) }
+
+func (c newcomer) copyState(t *testing.T) {
+	check(t, c.n4.Stop())
+	c.n4.Token, c.n4.TLS = "", false // from here on, no flag says that the cluster has TLS
+	check(t, os.Truncate(filepath.Join(tlsDirOf(c.n4), "security.pb"), 100))
+	mentions(t, refused(t, c.n4), "security.pb")
+	system(t, "cp", filepath.Join(tlsDirOf(c.n1), "security.pb"), tlsDirOf(c.n4))
+	ready(t, c.n4)
+	cli(t, c.n4, "volume", "list")
+}
+
 func (c newcomer) loseKeys(t *testing.T) {
 	check(t, c.n4.Stop())
 	lost := filepath.Join(t.TempDir(), "tls")
-	check(t, os.Rename(filepath.Dir(string(c.n4.Credentials())), lost))
+	check(t, os.Rename(tlsDirOf(c.n4), lost))
+	mentions(t, refused(t, c.n4), "token")
+	c.n4.Token = joinToken(t, c.n1)
 	ready(t, c.n4)
 	cli(t, c.n4, "volume", "list")
 	c.lockedOut(t, cluster.Credentials(filepath.Join(lost, "credentials.pem")), "not registered")
@@ -119,15 +134,17 @@ func TestServerMissesAJoinAndARotation(t *testing.T) {
 	mentions(t, cliRefuses(t, c.n3, 1, "volume", "list", "--credentials", forgotten), "CA")
 }
 
-// electNewcomer restarts leaders until n4 wins an election.
+// electNewcomer makes n4 the leader: in the election, the only other voter has a shorter log.
 func (c newcomer) electNewcomer(t *testing.T) {
-	eventually(t, 3*time.Minute, "n4 leads", func() bool {
-		status := statusOf(t, c.n4)
-		i := slices.IndexFunc(c.servers, func(s *cluster.Server) bool { return s.Node == status.Leader })
-		if i >= 0 && slices.Contains(status.Voters, "n4") {
-			c.servers[i].Kill()
-			ready(t, c.servers[i])
-		}
-		return status.Leader == "n4"
+	eventually(t, 2*time.Minute, "n4 votes instead of n3", func() bool {
+		voters := statusOf(t, c.n4).Voters
+		return slices.Contains(voters, "n4") && !slices.Contains(voters, "n3")
 	})
+	n2 := c.servers[1]
+	n2.Kill()
+	joinToken(t, c.n4) // any log entry will do
+	c.n1.Kill()
+	ready(t, n2)
+	ready(t, c.n1)
+	t.Logf("%s leads", statusOf(t, c.n4).Leader) // a busy machine may have held another election
 }

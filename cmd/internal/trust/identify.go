@@ -57,7 +57,11 @@ func (v *view) holderOf(leaf *x509.Certificate) (*metapb.Identity, error) {
 	case pki.Managed(leaf) && v.registered(leaf, id):
 		return id, nil
 	case v.revoked(id) && id.GetRole() == metapb.Identity_SERVER:
-		return nil, fmt.Errorf("%w: %s was removed from the cluster, and its certificate is revoked", block.ErrPermission, id.Text())
+		remedy := "run `gabion credentials revoke " + id.Text() + " --undo`"
+		if pki.Managed(leaf) {
+			remedy = "start it with a new join token"
+		}
+		return nil, fmt.Errorf("%w: %s was removed from the cluster, and its certificate is revoked: to admit it again, %s", block.ErrPermission, id.Text(), remedy)
 	case v.revoked(id):
 		return nil, fmt.Errorf("%w: the credentials of %s were revoked", block.ErrPermission, id.Text())
 	case pki.Managed(leaf):
