@@ -144,7 +144,7 @@ func (m *keyModel) rotate() (*metapb.Command, error) {
 	case len(servers) > 0 && m.chance(): // the leader has not seen one of them enroll
 		return rotateTo(m.ca+1, servers[1:]), block.ErrUnavailable
 	}
-	m.ca, m.rotating = m.ca+1, true
+	m.ca, m.rotating, m.token = m.ca+1, true, false
 	for n, k := range m.keys {
 		m.keys[n] = modelKey{k.owner, k.kubernetes, !m.nodes[k.owner]}
 	}

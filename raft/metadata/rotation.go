@@ -38,6 +38,7 @@ func (d *draft) startRotation(c *metapb.SecurityCommand_StartRotation) error {
 		s.Credentials[i] = next
 	}
 	d.emit(&metapb.Event{Type: CARotationStarted}, "the cluster has a new CA, and trusts the previous one until its certificates are replaced")
+	d.revokeJoinTokens() // an earlier token must not obtain the new CA's key
 	return validateSecurity(s)
 }
 

@@ -163,10 +163,9 @@ func TestSecurityAtItsLimits(t *testing.T) {
 			t.Errorf("a command has %d bytes", size)
 		}
 	}
-	s.must(rotation)
 	s.State = throughSnapshot(t, s.State)
-
 	s.refuses(addToken(-1), block.ErrTooLarge)
+	s.must(rotation)
 	s.refuses(revokeIdentity("admin:a", false), block.ErrTooLarge)
 	s.refuses(putKey("server:new", -1), block.ErrTooLarge)
 	if s.must(putKey("admin:a", -1)); s.View().Credential(numbered(maxCredentials)) != nil {

@@ -98,6 +98,14 @@ func (s *Service) renew(ctx context.Context, state *metapb.Security, c *metapb.C
 	}
 	out, latest := &metapb.IssuedCertificate{Trust: state.GetTrust()}, stored
 	confirmed := stored.CheckSignatureFrom(ca) == nil
+	expiry := time.Unix(0, c.GetExpiresAt()) // the end of a rotation may have cut it short
+	if confirmed {
+		expiry = stored.NotAfter
+	}
+	if !s.config.Clock().Before(expiry) { // the connection has outlived the certificate
+		return nil, fmt.Errorf("%w: the certificate of %s has expired, or its CA was replaced: ask an admin to run `gabion credentials create`",
+			block.ErrPermission, c.GetIdentity().Text())
+	}
 	if !confirmed || s.config.Authority.Due(stored) {
 		if latest, err = s.issue(state, c, stored.RawSubjectPublicKeyInfo); err != nil {
 			return nil, err

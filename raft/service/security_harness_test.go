@@ -8,7 +8,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"math"
 	"math/big"
 	"net"
 	"strings"
@@ -213,28 +212,27 @@ func (w *tlsWorld) renew(identity string, stored []byte) []byte {
 	return must(w.service.RenewCredential(w.caller(identity), &metapb.RenewCredentialRequest{Certificate: stored})).Certificate
 }
 
-// fakeServer is n2. It has stored every version unless it is behind.
+// fakeServer is n2. It reports what a test tells it to.
 type fakeServer struct {
 	metapb.UnimplementedMetadataServer
-	node   *metapb.Node
-	behind atomic.Bool
-	plain  atomic.Int32 // the port that has a plain connection
+	node  *metapb.Node
+	world *tlsWorld
+	ahead atomic.Int64 // of the committed version; negative: behind
+	plain atomic.Int32 // the port that has a plain connection
 }
 
-func startFakeServer(t *testing.T) *fakeServer {
-	f, l, server := &fakeServer{node: node("n2")}, must(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer()
+func (w *tlsWorld) startFakeServer() *fakeServer {
+	f, l, server := &fakeServer{node: node("n2"), world: w}, must(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer()
 	f.node.MetadataAddress = l.Addr().String()
 	metapb.RegisterMetadataServer(server, f)
 	go server.Serve(l)
-	t.Cleanup(server.Stop)
+	w.t.Cleanup(server.Stop)
 	return f
 }
 
 func (f *fakeServer) GetServerTLS(context.Context, *metapb.GetServerTLSRequest) (*metapb.ServerTLS, error) {
 	out := &metapb.ServerTLS{PublicKey: publicKey("n2"), SealingKey: []byte("n2")}
-	if !f.behind.Load() {
-		out.Version = math.MaxUint64
-	}
+	out.Version = uint64(max(0, int64(f.world.view().Security().GetVersion())+f.ahead.Load()))
 	if port := f.plain.Load(); port != 0 {
 		out.Plain = []*metapb.PlainConnections{{Port: metapb.PlainConnections_Port(port), Count: 1, Hosts: []string{"192.0.2.1"}}}
 	}

@@ -76,8 +76,11 @@ func (s *Service) awaitAdoption(ctx context.Context, v *metadata.View) {
 func (s *Service) awaitVersion(ctx context.Context, n *metapb.Node, version uint64) (*metapb.ServerTLS, error) {
 	for {
 		server, err := s.describeServer(ctx, n)
-		if err != nil || server.GetVersion() >= version {
-			return server, err
+		if err != nil {
+			return nil, err
+		}
+		if server.GetVersion() >= version {
+			return server, s.checkNotAhead(ctx, server)
 		}
 		select {
 		case <-time.After(surveyRetry):
@@ -85,6 +88,19 @@ func (s *Service) awaitVersion(ctx context.Context, n *metapb.Node, version uint
 			return nil, errors.New("it has not stored the latest TLS settings")
 		}
 	}
+}
+
+// checkNotAhead refuses a state that the cluster never committed, because its server would ignore
+// the real ones.
+func (s *Service) checkNotAhead(ctx context.Context, server *metapb.ServerTLS) error {
+	if server.GetVersion() <= s.machine.View().Security().GetVersion() {
+		return nil
+	}
+	v, err := s.read(ctx) // a follower may apply an entry before the leader does
+	if err != nil || server.GetVersion() <= v.Security().GetVersion() {
+		return err
+	}
+	return errors.New("it uses a TLS state that this cluster never had: stop it, and copy tls/security.pb from the leader")
 }
 
 func (s *Service) describeServer(ctx context.Context, n *metapb.Node) (*metapb.ServerTLS, error) {

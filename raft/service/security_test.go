@@ -32,7 +32,8 @@ func TestBootstrapCommitsTheStoredState(t *testing.T) {
 
 func TestSwitchToTLS(t *testing.T) {
 	t.Parallel() // it waits for a server that is behind
-	w, n2 := newTLSWorld(t, metapb.TLSMode_TLS_OFF), startFakeServer(t)
+	w := newTLSWorld(t, metapb.TLSMode_TLS_OFF)
+	n2 := w.startFakeServer()
 	enable, require := &metapb.ConfigureTLSRequest{Mode: metapb.TLSMode_TLS_OPTIONAL.Enum()}, &metapb.ConfigureTLSRequest{Mode: metapb.TLSMode_TLS_REQUIRED.Enum()}
 	w.refused(w.configure(require), block.ErrPrecondition, "gabion tls enable")
 	w.ok(w.join(n2.node))
@@ -45,11 +46,11 @@ func TestSwitchToTLS(t *testing.T) {
 	w.refused(w.configure(enable), block.ErrUnavailable, `"n2" (it is down)`)
 
 	w.ok(w.join(n2.node))
-	n2.behind.Store(true)
+	n2.ahead.Store(-1)
 	w.ok(w.configure(enable))
 	w.after(0)
 	w.warns("TLS is not in use yet")
-	n2.behind.Store(false)
+	n2.ahead.Store(0)
 	w.after(0)
 	w.warns("TLS is optional")
 	w.unchangedBy(func() { w.ok(w.configure(enable)) })
@@ -58,6 +59,9 @@ func TestSwitchToTLS(t *testing.T) {
 	w.refused(w.configure(require), block.ErrUnavailable, "--force")
 	w.ok(w.join(n2.node))
 	w.ok(w.configure(&metapb.ConfigureTLSRequest{PlainNbd: new(true)}))
+	n2.ahead.Store(1)
+	w.refused(w.configure(require), block.ErrUnavailable, "copy tls/security.pb")
+	n2.ahead.Store(0)
 	n2.plain.Store(int32(metapb.PlainConnections_REPLICA))
 	w.refused(w.configure(require), block.ErrInUse, `replica port of node "n2" (from 192.0.2.1)`)
 	n2.plain.Store(int32(metapb.PlainConnections_NBD))
@@ -173,10 +177,24 @@ func TestExpiredKeysOutliveTheirAttachments(t *testing.T) {
 	w.ok(w.configure(&metapb.ConfigureTLSRequest{Mode: metapb.TLSMode_TLS_OPTIONAL.Enum()}))
 	w.after(0)
 	w.issue("node:busy", time.Hour)
-	w.issue("node:idle", time.Hour)
+	renewal := &metapb.RenewCredentialRequest{Certificate: w.issue("node:idle", time.Hour)}
 	w.unchangedBy(func() { w.after(expiredKeyRetention) })
+	w.refused(errorOf(w.service.RenewCredential(w.caller("node:idle"), renewal)), block.ErrPermission, "expired")
 	if w.after(time.Hour); w.key("node:idle") != nil || w.key("node:busy") == nil {
 		t.Errorf("left: %v", w.view().Security().Credentials)
+	}
+}
+
+func TestForcedRotationEndsRenewals(t *testing.T) {
+	w := newTLSWorld(t, metapb.TLSMode_TLS_REQUIRED)
+	late, prompt := w.issue("admin:late", 0), w.issue("admin:prompt", 0)
+	w.ok(w.rotate(true))
+	unconfirmed := w.renew("admin:prompt", prompt)
+	w.after(0)
+	w.after(rotationGrace)
+	w.refused(errorOf(w.service.RenewCredential(w.caller("admin:late"), &metapb.RenewCredentialRequest{Certificate: late})), block.ErrPermission, "was replaced")
+	if w.renew("admin:prompt", unconfirmed); w.key("admin:prompt").ExpiresAt <= w.clock.Now().UnixNano() {
+		t.Error("a client with a certificate of the new CA counts as expired")
 	}
 }
 

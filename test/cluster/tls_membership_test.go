@@ -4,6 +4,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -46,6 +47,9 @@ func (c newcomer) join(t *testing.T) {
 		c.n4.Token = token
 		mentions(t, refused(t, c.n4), reason, "gabion token create")
 	}
+	check(t, stranger.Stop())
+	stranger.Join = c.n4.Join
+	mentions(t, refused(t, stranger), "is another cluster")
 	c.n4.Token = joinToken(t, c.n1)
 	namesake := layout(t, cluster.Options{Node: "n3", Join: c.n4.Join, TLS: true, Token: c.n4.Token})
 	mentions(t, refused(t, namesake), "another data directory", "gabion node remove n3")
@@ -119,9 +123,11 @@ func TestServerMissesAJoinAndARotation(t *testing.T) {
 	c.leader(t)
 	check(t, c.n3.Stop())
 	renewed, forgotten := adminFile(t, c.n1, "renewed"), adminFile(t, c.n1, "forgotten")
-	c.n4.Token = joinToken(t, c.n1) // it pins the previous CA
+	c.n4.Token = joinToken(t, c.n1)
 	mentions(t, cliRefuses(t, c.n1, 1, "tls", "rotate-ca", "--force", "--timeout", "8s"), "n3")
 	cli(t, c.n1, "credentials", "renew", renewed)
+	mentions(t, refused(t, c.n4), "revoked")
+	c.n4.Token = joinToken(t, c.n1)
 	ready(t, c.n4)
 	c.electNewcomer(t)
 	mentions(t, cli(t, c.n1, "tls", "status"), "rotation")
@@ -144,7 +150,19 @@ func (c newcomer) electNewcomer(t *testing.T) {
 	n2.Kill()
 	joinToken(t, c.n4) // any log entry will do
 	c.n1.Kill()
+	c.meetStaleServer(t)
 	ready(t, n2)
 	ready(t, c.n1)
+	check(t, c.n4.WaitReady(t.Context()))
 	t.Logf("%s leads", statusOf(t, c.n4).Leader) // a busy machine may have held another election
+}
+
+// meetStaleServer restarts n4 while it reaches only n3, which refuses its key. It must keep waiting.
+func (c newcomer) meetStaleServer(t *testing.T) {
+	c.n4.Kill()
+	c.n4.Join, c.n4.Token = c.n3.MetadataAddress(), ""
+	check(t, c.n3.Launch())
+	check(t, c.n4.Launch())
+	eventually(t, time.Minute, "n3 refuses n4", func() bool { return strings.Contains(c.n4.Log(), "cannot authenticate with the --join servers") })
+	c.n3.Kill()
 }
