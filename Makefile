@@ -3,7 +3,7 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build demo test unit interop cluster sanity chart space compat vm power kube sim soak fuzz bench check lint generate clean
+.PHONY: help setup build demo test unit interop cluster sanity chart space security compat vm power kube sim soak fuzz bench check lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
@@ -32,8 +32,8 @@ BENCH  ?=
 # These packages test real server processes. The simulator has its own target.
 PROCESSES := ./test/interop ./test/cluster ./test/sanity
 UNITS      = $(shell $(GO) list ./... | grep -v -e /test/interop -e /test/cluster -e /test/sanity -e /test/sim)
-# The tests in test/cluster/space_*_test.go take minutes, so they have their own target too.
-SPACE      = ^($(shell sed -n 's/^func \(Test\w*\).*/\1/p' test/cluster/space_*_test.go | paste -sd '|'))$$
+# The tests in test/cluster/space_* and tls_* take minutes, so they have their own targets too.
+tests_in   = ^($(shell sed -n 's/^func \(Test\w*\).*/\1/p' $(1:%=test/cluster/%_*_test.go) | paste -sd '|'))$$
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -58,10 +58,13 @@ interop: setup build ## test third-party NBD clients against a real server
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 20m ./test/interop
 
 cluster: setup build ## test real servers: crashes, full disks, bad clients, memory and size limits
-	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m ./test/cluster -skip '$(SPACE)'
+	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m ./test/cluster -skip '$(call tests_in,space tls)'
 
 space: setup build ## test placement, rebalancing, policy changes and disk commands on small XFS disks
-	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 2 -timeout 20m -v ./test/cluster -run '$(SPACE)'
+	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 2 -timeout 20m -v ./test/cluster -run '$(call tests_in,space)'
+
+security: setup build ## test TLS on real servers: every port and RPC, renewal, rotation, lockouts, captures
+	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m ./test/cluster -run '$(call tests_in,tls)'
 
 sanity: setup build ## run csi-sanity and the CSI field cases against a real server
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 20m ./test/sanity
