@@ -46,6 +46,9 @@ const minHidden = 8
 // the volume and publish contexts, except for ids that this driver set. It also matches prefixes,
 // because an error may quote a truncated value.
 func redact(req any, text string) string {
+	if stage, ok := req.(*csispec.NodeStageVolumeRequest); ok {
+		req, text = withoutSecrets(req), redactPassphrases(stage.GetSecrets(), text)
+	}
 	m, ok := req.(proto.Message)
 	if !ok {
 		return text
@@ -56,6 +59,17 @@ func redact(req any, text string) string {
 			text = replace(text, v, instead)
 		}
 	})
+	return text
+}
+
+// redactPassphrases matches only whole values. A passphrase may start with a word of the message,
+// which a gap in its place would reveal.
+func redactPassphrases(secrets map[string]string, text string) string {
+	for _, value := range secrets {
+		if value = strings.TrimSpace(value); len(value) >= minHidden {
+			text = strings.ReplaceAll(text, value, "(secret)")
+		}
+	}
 	return text
 }
 

@@ -123,6 +123,13 @@ func TestB166OverTheSocket(t *testing.T) {
 	}
 }
 
+func TestRedactionDoesNotRevealThePrefixOfAPassphrase(t *testing.T) {
+	in := &csispec.NodeStageVolumeRequest{Secrets: map[string]string{"passphrase": "passphrase123\n"}}
+	if got := redact(in, "wrong passphrase: passphrase123"); got != "wrong passphrase: (secret)" {
+		t.Errorf("got %q", got)
+	}
+}
+
 // Text that is not secret stays readable.
 func TestRedactKeepsSentences(t *testing.T) {
 	id := block.NewUUID().String()
