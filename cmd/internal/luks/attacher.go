@@ -30,7 +30,7 @@ type Config struct {
 type Attacher struct {
 	cfg       Config
 	host      *mount.Linux
-	unlocking chan struct{} // holds one element per running Unlock
+	unlocking chan struct{} // holds one element per turn
 }
 
 var _ node.Unlocker = (*Attacher)(nil)

@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/csi/node/nodetest"
@@ -146,6 +148,18 @@ func TestLockOutlivesItsProcessWhileAToolRuns(t *testing.T) {
 	must(t, try(block.VolumeID{UUID: block.NewUUID()}))
 	must(t, errors.Join(input.Close(), <-exited))
 	must(t, try(id))
+}
+
+func TestBlockedVolumesDelayOthersForOneTurn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, start := New(Config{}), time.Now()
+		for range maxUnlocking + 1 {
+			defer a.takeTurn()()
+		}
+		if waited := time.Since(start); waited != maxTurn {
+			t.Errorf("waited %v, want %v", waited, maxTurn)
+		}
+	})
 }
 
 func FuzzHeader(f *testing.F) {

@@ -89,6 +89,12 @@ func (m mapping) remove() error {
 // removeAtLastClose makes the kernel remove the mapping as soon as it is unused.
 func (m mapping) removeAtLastClose() error { return m.dmsetup("remove", "--deferred") }
 
+// removeTableless frees a name that cryptsetup was killed just after reserving. Sysfs does not show
+// such a mapping. Normally there is none, and otherwise the next open reports a failure here.
+func removeTableless(name string) {
+	_, _ = command{tool: "dmsetup", args: []string{"remove", name}}.run()
+}
+
 // dmsetup runs dmsetup on the mapping. It succeeds if the mapping has disappeared.
 func (m mapping) dmsetup(args ...string) error {
 	_, err := command{tool: "dmsetup", args: append(args, m.name)}.run()

@@ -3,6 +3,7 @@ package luks
 import (
 	"context"
 	"fmt"
+	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/csi/node"
@@ -12,8 +13,9 @@ import (
 const (
 	// maxUnlocking bounds the memory of concurrent key derivations.
 	maxUnlocking = 4
-	// queueTimeout bounds the wait for a turn. The running calls may be waiting for a server.
-	queueTimeout = time.Minute
+	// maxTurn ends the turn of a call that waits for a server or for space, so that it cannot block
+	// the other volumes.
+	maxTurn = 30 * time.Second
 )
 
 // Unlock implements node.Unlocker. It checks and rotates the passphrase even if the volume is
@@ -23,12 +25,10 @@ func (a *Attacher) Unlock(ctx context.Context, attached node.Device, secret map[
 	if err != nil {
 		return node.Device{}, err
 	}
-	select {
-	case a.unlocking <- struct{}{}:
-		defer func() { <-a.unlocking }()
-	case <-time.After(queueTimeout):
-		return node.Device{}, fmt.Errorf("%w: %d other volumes are being unlocked on this node: retry later", block.ErrUnavailable, maxUnlocking)
+	if len(secret) == 0 {
+		a.cfg.Log.Info("using the default Secret: the request has none, or an empty one", "volume_id", attached.Volume)
 	}
+	defer a.takeTurn()()
 	lock, release, err := lockVolume(a.cfg.State, attached.Volume)
 	if err != nil {
 		return node.Device{}, err
@@ -47,6 +47,14 @@ func (a *Attacher) Unlock(ctx context.Context, attached node.Device, secret map[
 		return node.Device{}, fmt.Errorf("%w: its decrypted device was removed during the call", block.ErrUnavailable)
 	}
 	return m.inPlaceOf(d), nil
+}
+
+// takeTurn waits until fewer than maxUnlocking calls have a turn.
+func (a *Attacher) takeTurn() (end func()) {
+	a.unlocking <- struct{}{}
+	leave := sync.OnceFunc(func() { <-a.unlocking })
+	expiry := time.AfterFunc(maxTurn, leave)
+	return func() { expiry.Stop(); leave() }
 }
 
 // keysOf uses the default Secret only for a request without one, so that a mistyped key in a
@@ -106,5 +114,6 @@ func (a *Attacher) open(ctx context.Context, d node.Device, c container, k keys)
 	if err := a.ensureHeader(ctx, d, c, k.current()); err != nil {
 		return "", err
 	}
+	removeTableless(nameOver(d))
 	return c.open(k, nameOver(d), d.ReadOnly)
 }

@@ -2,6 +2,7 @@ package plugin
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
@@ -27,5 +28,8 @@ func (d *Devices) Attach(ctx context.Context, id block.VolumeID, readOnly bool, 
 		return device, nil
 	}
 	// The user may now write anything, so the volume must never be formatted again.
-	return device, d.metadata.SetFormat(ctx, id, device.Attachment, node.FormatDone)
+	if err = d.metadata.SetFormat(ctx, id, device.Attachment, node.FormatDone); err != nil && absent != nil {
+		err = errors.Join(err, d.Attacher.Detach(context.WithoutCancel(ctx), id))
+	}
+	return device, err
 }

@@ -6,7 +6,6 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/kubelet"
@@ -20,7 +19,7 @@ func (p *Plugin) nodeService() *node.Service {
 	return node.New(node.Config{
 		Name: p.Node, Rack: p.Rack,
 		Attacher: p.Devices.Attacher,
-		Volumes:  adapt.Node{API: p.client, Name: p.Node},
+		Volumes:  p.Devices.metadata,
 		Mounter:  mount.NewLinux(),
 		StateDir: filepath.Join(p.State, "csi"),
 		Log:      p.log,
