@@ -10,7 +10,7 @@ import (
 
 // Residue is what a scenario could leave behind on a node.
 type Residue struct {
-	Devices   []string // nbd devices that exist
+	Devices   []string // nbd devices, and the mappings of encrypted volumes
 	Mounts    []string // mount points
 	Sockets   []string // TCP connections of the guest
 	Processes []string // ids and names of gabion's processes and of file system tools
@@ -27,6 +27,8 @@ func TakeResidue() Residue {
 	for _, d := range devices {
 		r.Devices = append(r.Devices, filepath.Base(d)+" "+backend(d))
 	}
+	mappings, _ := filepath.Glob("/dev/mapper/gabion-*")
+	r.Devices = append(r.Devices, mappings...)
 	info, _ := os.ReadFile("/proc/self/mountinfo")
 	for _, l := range lines(string(info)) {
 		if f := strings.Fields(l); len(f) > 4 && !strings.HasPrefix(f[4], "/run/netns") {
@@ -34,7 +36,7 @@ func TakeResidue() Residue {
 		}
 	}
 	r.Sockets = tcpConnections()
-	r.Processes = processes("gabion", "mkfs", "fsck", "e2fsck", "xfs_repair", "mount", "umount", "resize2fs", "xfs_growfs")
+	r.Processes = processes("gabion", "mkfs", "fsck", "e2fsck", "xfs_repair", "mount", "umount", "resize2fs", "xfs_growfs", "cryptsetup")
 	_ = filepath.WalkDir(stateDir, func(path string, d os.DirEntry, err error) error {
 		if err == nil && d.Type().IsRegular() && strings.HasSuffix(path, ".json") {
 			r.State = append(r.State, path)

@@ -24,6 +24,7 @@ const Aborted = codes.Aborted
 func (v *Volume) TryStageAt(ctx context.Context, path string) error {
 	_, err := v.node.NodeClient.NodeStageVolume(ctx, &csispec.NodeStageVolumeRequest{
 		VolumeId: v.ID, PublishContext: v.published, StagingTargetPath: path, VolumeCapability: v.Capability(), VolumeContext: v.context,
+		Secrets: v.Secret,
 	})
 	return err
 }

@@ -24,7 +24,9 @@ type VolumeSpec struct {
 	ReadOnly   bool   // published read-only by the controller
 	Access     csispec.VolumeCapability_AccessMode_Mode
 	Parameters map[string]string
-	Flags      []string // mount options
+	Flags      []string          // mount options
+	Secret     map[string]string // the node-stage secret
+	Snapshot   string            // id of the snapshot to restore
 }
 
 // Volume is a volume as an orchestrator handles it: by CSI calls of a controller and a node plugin.
@@ -97,9 +99,13 @@ func (v *Volume) TryCreate(ctx context.Context) error {
 	for key, value := range v.Parameters {
 		parameters[key] = value
 	}
+	var source *csispec.VolumeContentSource
+	if v.Snapshot != "" {
+		source = &csispec.VolumeContentSource{Type: &csispec.VolumeContentSource_Snapshot{Snapshot: &csispec.VolumeContentSource_SnapshotSource{SnapshotId: v.Snapshot}}}
+	}
 	a, err := v.controller.Controller.CreateVolume(ctx, &csispec.CreateVolumeRequest{
 		Name: v.Name, CapacityRange: &csispec.CapacityRange{RequiredBytes: v.Size},
-		VolumeCapabilities: []*csispec.VolumeCapability{v.Capability()}, Parameters: parameters,
+		VolumeCapabilities: []*csispec.VolumeCapability{v.Capability()}, Parameters: parameters, VolumeContentSource: source,
 	})
 	if err == nil {
 		v.ID, v.context = a.GetVolume().GetVolumeId(), a.GetVolume().GetVolumeContext()
@@ -123,10 +129,7 @@ func (v *Volume) TryStage(ctx context.Context) error {
 	if err := os.MkdirAll(v.Staging(), 0o750); err != nil {
 		return err
 	}
-	_, err := v.node.NodeClient.NodeStageVolume(ctx, &csispec.NodeStageVolumeRequest{
-		VolumeId: v.ID, PublishContext: v.published, StagingTargetPath: v.Staging(), VolumeCapability: v.Capability(), VolumeContext: v.context,
-	})
-	return err
+	return v.TryStageAt(ctx, v.Staging())
 }
 
 // TryPublishTo publishes the volume to a pod.
@@ -260,6 +263,16 @@ func (v *Volume) Delete() { v.must("delete", v.TryDelete) }
 // Expand makes the volume, its device and its file system larger.
 func (v *Volume) Expand(size int64) {
 	v.must("expand", func(ctx context.Context) error { return v.TryExpand(ctx, size) })
+}
+
+// TakeSnapshot returns the id of a new snapshot of the volume.
+func (v *Volume) TakeSnapshot(name string) (id string) {
+	v.must("snapshot", func(ctx context.Context) error {
+		a, err := v.controller.Controller.CreateSnapshot(ctx, &csispec.CreateSnapshotRequest{Name: name, SourceVolumeId: v.ID})
+		id = a.GetSnapshot().GetSnapshotId()
+		return err
+	})
+	return id
 }
 
 // Up brings the volume to a pod, creating it if need be, and returns the pod's path.
