@@ -148,6 +148,7 @@ func (m *Manager) attachment(ctx context.Context, id block.VolumeID) (Attachment
 	if err != nil && !errors.Is(err, block.ErrNotFound) {
 		return a, err
 	}
+	m.informed.Store(true)
 	kept, stateErr := m.state.of(id)
 	if stateErr != nil {
 		return Attachment{}, stateErr

@@ -10,6 +10,7 @@ import (
 	"runtime"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cenkalti/backoff/v5"
@@ -29,7 +30,7 @@ type Config struct {
 	Log      *slog.Logger
 	Faults   *fault.Set // may be nil
 	// TLS secures the devices' connections; see PlainNBDPolicy. Nil means that new devices are
-	// plain. ClientTLS must not block.
+	// plain. ClientTLS must not wait for the network.
 	TLS socket.DialPolicy
 
 	// Parameters of new devices. Existing devices keep theirs.
@@ -59,6 +60,7 @@ type Manager struct {
 	lanes       *lanes
 	conditions  conditions
 	deadSockets *deadSockets
+	informed    atomic.Bool // the metadata service has answered this process
 
 	life    context.Context // ends with Close
 	die     context.CancelFunc

@@ -16,38 +16,40 @@ const (
 
 // keyUse returns the traffic, in bytes, under the most used key of a device. Each direction of each
 // socket has its own key. The kernel does the counting, so a restart loses nothing.
-func (m *Manager) keyUse(r *record) (most uint64) {
+func (r *record) keyUse(sockets []SocketInfo) (most uint64) {
 	if !r.TLS {
 		return 0
 	}
-	for _, s := range m.sockets(r) {
+	for _, s := range sockets {
 		most = max(most, s.Sent, s.Taken+uint64(s.Untaken))
 	}
 	return most
 }
 
 // keysAging reports whether a device should get new keys at its next quiet moment.
-func (m *Manager) keysAging(r *record) bool { return m.keyUse(r) >= r.KeyLimit/2 }
+func (r *record) keysAging(sockets []SocketInfo) bool { return r.keyUse(sockets) >= r.KeyLimit/2 }
 
 // keysExhausted reports whether a device's sockets must be closed, even if none can replace them.
-func (m *Manager) keysExhausted(r *record) bool { return m.keyUse(r) >= r.KeyLimit }
+func (r *record) keysExhausted(sockets []SocketInfo) bool { return r.keyUse(sockets) >= r.KeyLimit }
 
 // replaceSockets reconnects a working device if that takes it to the primary (elsewhere), to the
 // kind of connection that the policy demands, or to new keys. A request in flight on a closed
 // socket waits for the request timeout, so only the policy justifies interrupting a busy device.
 // In the other cases it is checked again soon.
 func (m *Manager) replaceSockets(ctx context.Context, r *record, elsewhere bool) error {
-	if !elsewhere && !m.violatesPolicy(r) && !m.keysAging(r) {
+	switches := m.policy().switches(r)
+	outdated := switches || r.keysAging(m.sockets(r)) // then a relay will do, too
+	if !elsewhere && !outdated {
 		return nil
 	}
-	if err := m.rehearse(ctx, r, elsewhere); err != nil {
+	if err := m.rehearse(ctx, r, !outdated); err != nil {
 		if ctx.Err() == nil && m.conditions.mayWarn(r) {
 			m.cfg.Log.Warn("cannot replace a working device's connections", "volume_id", r.Volume, "device", r.path(), "tls", r.TLS, "err", err)
 		}
 		return nil
 	}
 	quiet := m.lull(ctx, r.Index)
-	if ctx.Err() != nil || !quiet && !m.violatesPolicy(r) {
+	if ctx.Err() != nil || !quiet && !switches {
 		m.conditions.lookWithin(r, lookSoon)
 		return nil
 	}
@@ -56,8 +58,8 @@ func (m *Manager) replaceSockets(ctx context.Context, r *record, elsewhere bool)
 
 // rehearse returns an error if a reconnect would probably leave a working device without sockets.
 // It tests the certificate and kernel TLS with one more connection of the current session.
-func (m *Manager) rehearse(ctx context.Context, r *record, elsewhere bool) error {
-	policy, err := m.sessionPolicy(r)
+func (m *Manager) rehearse(ctx context.Context, r *record, needsPrimary bool) error {
+	policy, err := m.policy().forSession(r)
 	if err != nil {
 		return err
 	}
@@ -70,7 +72,7 @@ func (m *Manager) rehearse(ctx context.Context, r *record, elsewhere bool) error
 		}
 		_ = extra.Close()
 	}
-	if elsewhere {
+	if needsPrimary {
 		return m.cfg.Dialer.Reach(ctx, r.Addresses[0])
 	}
 	return nil

@@ -65,7 +65,7 @@ func (m *Manager) openSession(ctx context.Context, r *record) (*session, error) 
 	if err := m.cfg.Faults.Hit("kernel.dial", r.Volume.String()); err != nil {
 		return nil, err
 	}
-	policy, err := m.sessionPolicy(r)
+	policy, err := m.policy().forSession(r)
 	if err != nil {
 		return nil, err
 	}

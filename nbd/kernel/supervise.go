@@ -105,7 +105,7 @@ func (k *supervisor) mind(ctx context.Context, d found) error {
 	case r.Phase == phaseEnding:
 		return k.finish(ctx, d)
 	}
-	if m.keysExhausted(r) {
+	if r.keysExhausted(m.sockets(r)) {
 		m.cfg.Log.Info("a device's TLS keys have reached their limit; closing its connections", "volume_id", k.id, "device", r.path())
 		if err := m.endSockets(ctx, r); err != nil {
 			return err

@@ -33,6 +33,16 @@ func TestBusyDeviceFollowsThePolicy(t *testing.T) {
 	})
 }
 
+func TestDeviceSwitchesThroughARelay(t *testing.T) {
+	tlsBubble(t, tlsWorld{}, func(t *testing.T, r *tlsRig) {
+		r.two.Drop()
+		r.attachment(r.v, another, oneHost)
+		r.set(tlsWorld{tls: true})
+		r.expect(0, 4)
+		r.l.end(t, timer+slack)
+	})
+}
+
 func TestDeviceOfAReleasedPluginSwitchesOnce(t *testing.T) {
 	tlsBubble(t, tlsWorld{}, func(t *testing.T, r *tlsRig) {
 		r.stop()
@@ -110,6 +120,17 @@ func TestOnlyPlainDevicesConnectWhileTheModeIsUnknown(t *testing.T) {
 		r.one.Serve()
 		r.restart()
 		r.expectWaiting("mode is unknown")
+	})
+}
+
+func TestPlainNBDOutlivesARestartWithoutMetadata(t *testing.T) {
+	tlsBubble(t, tlsWorld{plainNBD: true}, func(t *testing.T, r *tlsRig) {
+		r.md.Away(true, false)
+		r.set(tlsWorld{tls: true})
+		r.restart()
+		r.one.CloseOne(r.v)
+		r.expect(4, 0)
+		r.l.end(t, timer+slack)
 	})
 }
 

@@ -115,6 +115,7 @@ type watch struct {
 	m       *Manager
 	looks   chan struct{} // cap maxLooks
 	running sync.WaitGroup
+	policy  tlsPolicy // as of the last scanAll; only scans use it
 
 	mu sync.Mutex
 	// Devices with live sockets at the last scan, by backend. Only scans replace the map, and it is
@@ -125,6 +126,7 @@ type watch struct {
 
 // scanAll starts a supervisor for each volume that needs one.
 func (w *watch) scanAll(ctx context.Context) error {
+	w.policy = w.m.policy()
 	listed := time.Now()
 	places, err := w.m.cfg.Kernel.Places()
 	if err != nil {
@@ -225,10 +227,11 @@ func (w *watch) needed(p Place, r *record) (yes bool) {
 	if yes || r == nil || r.Index != p.Index || r.Phase == phaseEnding {
 		return yes
 	}
-	if w.m.violatesPolicy(r) || w.m.keysAging(r) {
+	sockets := w.m.sockets(r)
+	if w.policy.switches(r) || r.keysAging(sockets) {
 		w.m.conditions.lookWithin(r, lookSoon)
 	}
-	return r.Hasty || r.Phase != phaseConnected || !w.m.alive(r) || w.m.keysExhausted(r)
+	return r.Hasty || r.Phase != phaseConnected || !established(sockets) || r.keysExhausted(sockets)
 }
 
 // keep starts a supervisor, unless the volume has one.
