@@ -16,6 +16,7 @@ func kernelTLS() []lab.Scenario {
 		{Name: "tls/load", Run: tlsLoad, Timeout: 10 * time.Minute},
 		{Name: "tls/switch", Run: tlsSwitch, Released: true, Timeout: 10 * time.Minute},
 		{Name: "tls/signals", Run: tlsSignals},
+		{Name: "tls/frozen", Run: tlsFrozen, Timeout: 5 * time.Minute},
 		{Name: "tls/sockets", Run: tlsSockets, CPUs: 2, Timeout: 10 * time.Minute},
 	}
 }
@@ -27,6 +28,14 @@ const replacementPause = 5 * time.Second
 func securePlugins(t *lab.T, s *lab.Server) (controller, node *lab.Plugin) {
 	t.LoadDriver()
 	return t.ControllerPlugin("--credentials", s.Credentials("controller:csi")), t.NodePlugin("--credentials", s.Credentials("node:n1"))
+}
+
+// secureCell is splitCell with TLS.
+func secureCell(t *lab.T) (s *lab.Server, controller, node *lab.Plugin) {
+	s = t.NewServer()
+	t.StartSecure(s)
+	controller, node = securePlugins(t, s)
+	return s, controller, node
 }
 
 // awaitCLI repeats a command until the cluster accepts it.
@@ -55,9 +64,7 @@ func tlsSuites(t *lab.T) {
 // The device then follows that setting in both directions.
 func tlsNoModule(t *lab.T) {
 	restore := t.WithoutModule("tls")
-	s := t.NewServer()
-	t.StartSecure(s)
-	controller, node := securePlugins(t, s)
+	s, controller, node := secureCell(t)
 	v := t.Volume(controller, node, lab.VolumeSpec{Name: "v", Size: 16 * mib, Block: true})
 	v.Create()
 	v.Publish()
@@ -184,9 +191,7 @@ func (c *served) saturate() (stop func()) {
 // tlsSignals: the driver sends in the context of the writing process, so a signal can interrupt it
 // in the middle of a record.
 func tlsSignals(t *lab.T) {
-	s := t.NewServer()
-	t.StartSecure(s)
-	controller, node := securePlugins(t, s)
+	_, controller, node := secureCell(t)
 	v := t.Volume(controller, node, lab.VolumeSpec{Name: "v", Size: 16 * mib, Block: true})
 	device, original := v.Up("pod"), t.Dir+"/bulk"
 	t.Sh("dd", "if=/dev/urandom", "of="+original, "bs=1M", "count=16")
@@ -200,33 +205,43 @@ func tlsSignals(t *lab.T) {
 	})
 	restore()
 	t.Check(writer.Err(), "the interrupted writes")
-	t.Figure("16 MiB written in %.2f s, with %d reconnects %q", took.Seconds(), node.Reconnects(v), t.KernelLines("nbd"))
+	t.Figure("16 MiB written in %.2f s, with %d reconnects", took.Seconds(), node.Reconnects(v))
 	t.Sh("cmp", original, device)
 	awaitEncrypted(t)
 	t.NoIOErrors()
 }
 
-// tlsSockets: several encrypted sockets carry large requests of XFS, and the plugin still detects
-// and closes those of a server that has gone silent.
+func awaitClosed(t *lab.T) {
+	await(t, "the silent sockets are closed", func() bool { return !t.Net().Encrypted() })
+}
+
+// tlsSockets: the plugin closes and replaces several encrypted sockets whose path has died.
 func tlsSockets(t *lab.T) {
-	s := t.NewServer()
-	t.StartSecure(s)
-	controller, node := securePlugins(t, s)
+	_, controller, node := secureCell(t)
+	v := t.Volume(controller, node, lab.VolumeSpec{Name: "v", Size: 16 * mib, Block: true})
+	l := t.Load(v.Up("pod"))
+	l.Outage("packets dropped", func() {
+		t.Net().Drop()
+		awaitClosed(t)
+		t.Net().Heal()
+	})
+	awaitEncrypted(t)
+	l.Stop()
+	t.NoIOErrors()
+}
+
+// tlsFrozen: the server stops reading in the middle of a large request of XFS.
+func tlsFrozen(t *lab.T) {
+	s, controller, node := secureCell(t)
 	v := t.Volume(controller, node, lab.VolumeSpec{Name: "v", FS: "xfs"})
 	pod := v.Up("pod")
 	l := t.Load(pod)
 	original := t.Dir + "/bulk"
 	t.Sh("dd", "if=/dev/urandom", "of="+original, "bs=1M", "count=4")
-	closed := func() { await(t, "the silent sockets are closed", func() bool { return !t.Net().Encrypted() }) }
-	l.Outage("packets dropped", func() {
-		t.Net().Drop()
-		closed()
-		t.Net().Heal()
-	})
 	l.Outage("the server frozen, with full send buffers", func() {
 		s.Process().Freeze()
 		writer := t.Start(lab.Spec{Name: "dd", Args: []string{"dd", "if=" + original, "of=" + pod + "/bulk", "bs=4M", "oflag=direct"}})
-		closed()
+		awaitClosed(t)
 		s.Process().Thaw()
 		await(t, "the large write", func() bool { return !writer.Running() })
 		t.Check(writer.Err(), "the large write")
