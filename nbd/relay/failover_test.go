@@ -28,6 +28,8 @@ type primary struct {
 	path    *path
 	parks   atomic.Bool // requests wait, as for space
 	parked  atomic.Int64
+	outage  atomic.Bool // the metadata service does not answer
+	lookups atomic.Int64
 	refusal atomic.Pointer[error]
 
 	mu       sync.Mutex
@@ -58,6 +60,14 @@ func (p *primary) Open(ctx context.Context, name string, s block.Stream) (block.
 		return d, err
 	}
 	return answered{d}, nil
+}
+
+func (p *primary) Describe(ctx context.Context, name string) (block.Info, error) {
+	defer p.lookups.Add(1)
+	if p.outage.Load() {
+		return block.Info{}, block.ErrUnavailable
+	}
+	return p.Exports.Describe(ctx, name)
 }
 
 func (p *primary) seen() []block.Attempt {
