@@ -38,7 +38,7 @@ func TestScript(t *testing.T) {
 	testscript.Run(t, testscript.Params{
 		Dir:                 "testdata/script",
 		RequireExplicitExec: true,
-		Deadline:            time.Now().Add(2 * time.Minute), // a server that should have been refused would run for ever
+		Deadline:            time.Now().Add(10 * time.Minute), // for all scripts; ends a server that should have been refused
 		Setup: func(e *testscript.Env) error {
 			s := &scripted{servers: map[string]*serverProcess{}}
 			var err error

@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -135,13 +136,15 @@ func TestLockOutlivesItsProcessWhileAToolRuns(t *testing.T) {
 	must(t, err)
 	fifo := filepath.Join(dir, "fifo")
 	must(t, exec.Command("mkfifo", fifo).Run())
-	exited := make(chan error)
+	defer lock.Close()
+	descriptor, exited := int(lock.Fd()), make(chan error)
 	go func() {
 		_, err := command{tool: "cat", args: []string{fifo}, lock: lock}.run()
 		exited <- err
 	}()
 	input, err := os.OpenFile(fifo, os.O_WRONLY, 0) // returns once the tool runs
-	must(t, errors.Join(err, lock.Close()))
+	// Overwriting the descriptor drops this process's hold, without a data race with run.
+	must(t, errors.Join(err, syscall.Dup3(syscall.Stderr, descriptor, syscall.O_CLOEXEC)))
 	if err := try(id); !errors.Is(err, block.ErrUnavailable) {
 		t.Errorf("while the tool runs: %v", err)
 	}
