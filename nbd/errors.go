@@ -84,5 +84,5 @@ func policyRefusal(reason error, secured bool) (reply uint32, text string) {
 	if secured {
 		return wire.RepErrPlatform, reason.Error() + "; renew the credentials, or get new ones with `gabion attach`"
 	}
-	return wire.RepErrTLS, reason.Error() + "; connect with the nbds:// URI that `gabion attach` prints"
+	return wire.RepErrTLS, reason.Error() + "; connect with the nbds:// URI or the qemu options that `gabion attach` prints"
 }

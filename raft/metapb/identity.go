@@ -37,9 +37,9 @@ func (i *Identity) Text() string {
 
 // ParseIdentity reads ROLE:NAME.
 func ParseIdentity(text string) (*Identity, error) {
-	prefix, name, _ := strings.Cut(text, ":")
+	prefix, name, complete := strings.Cut(text, ":")
 	role, err := ParseRole(prefix)
-	if err != nil {
+	if err != nil && complete {
 		return nil, err
 	}
 	unprintable := func(r rune) bool { return !unicode.IsPrint(r) }

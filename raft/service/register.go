@@ -52,11 +52,11 @@ func (s *Service) mayRegister(ctx context.Context, v *metadata.View, n *metapb.N
 		return fmt.Errorf("%w: node %q has feature level %d, but the cluster is at %d: start a newer binary", block.ErrFormat, n.GetName(), n.GetFeatureLevel(), v.Level())
 	}
 	if voters, _ := s.consensus.Members(); v.Node(n.GetName()) == nil && n.GetName() != s.consensus.Name() && slices.Contains(voters, n.GetName()) {
-		return fmt.Errorf("%w: the removed server named %q is still a Raft voter: try again in a few seconds", block.ErrUnavailable, n.GetName())
+		return fmt.Errorf("%w: the removed server named %q is still a Raft voter: try again in a few seconds; if this lasts, start or remove the servers that are down", block.ErrUnavailable, n.GetName())
 	}
 	for _, other := range v.Nodes() {
 		if a := n.GetRaftAddress(); a != "" && a == other.GetRaftAddress() && other.GetName() != n.GetName() && s.stays(ctx, other) {
-			return fmt.Errorf("%w: the Raft address %s of node %q is in use by node %q: choose another address or, if that node is permanently gone, run `gabion node remove %s` first",
+			return fmt.Errorf("%w: the Raft address %s of node %q is in use by node %q: choose another address or --raft-port or, if that node is permanently gone, run `gabion node remove %s` first",
 				block.ErrInUse, a, n.GetName(), other.GetName(), other.GetName())
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/credentials"
 	"github.com/gabion-storage/gabion/cmd/internal/plugin"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/cmd/internal/trust"
 )
 
 // app is one run of the command line.
@@ -113,6 +114,9 @@ func (a *app) action(f func(ctx context.Context, args []string) error) func(*cob
 		}
 		if strings.Contains(a.credentials, "-----BEGIN") || len(a.credentials) > process.MaxText {
 			return process.Usagef("--credentials and GABION_CREDENTIALS take the path of a file, not its content")
+		}
+		if !cmd.Flags().Changed("server") && os.Getenv("GABION_SERVER") == "" {
+			a.servers = trust.LocalAddress(defaultServer)
 		}
 		return f(cmd.Context(), args)
 	}

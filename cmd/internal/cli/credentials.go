@@ -113,7 +113,7 @@ through Kubernetes. To lock out a server, use "gabion node remove".`,
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error { return a.revoke(ctx, c, &in) })
 		}),
 	}
-	cmd.Flags().BoolVar(&in.Undo, "undo", false, "admit the identity again; its old keys stay invalid")
+	cmd.Flags().BoolVar(&in.Undo, "undo", false, "admit the identity again, including any certificate that your own CA gave it")
 	return cmd
 }
 
@@ -132,7 +132,7 @@ func (a *app) revoke(ctx context.Context, c metapb.MetadataClient, in *metapb.Re
 		a.notice(name + " has no registered key: unless an external CA certifies it, check the spelling with `gabion credentials list`")
 	}
 	return a.print(revocationView{id.Text(), !in.GetUndo()}, func(t *table) {
-		t.line(name + choose(in.GetUndo(), " is no longer revoked; its old keys stay invalid", " is revoked"))
+		t.line(name + choose(in.GetUndo(), " is no longer revoked; its old keys stay invalid, unless your own CA certified them", " is revoked"))
 	})
 }
 

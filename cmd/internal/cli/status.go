@@ -39,6 +39,7 @@ type statusView struct {
 	ProvisionedSize int64           `json:"provisioned"`
 	DiskTypes       []diskTypeView  `json:"disk_types"`
 	TLS             string          `json:"tls"` // the mode
+	PlainNBD        bool            `json:"plain_nbd"`
 }
 
 // diskTypeView is the space of the working disks of one type.
@@ -81,7 +82,7 @@ func readStatus(ctx context.Context, c *client.Client) (statusView, error) {
 		Nodes: r.GetNodes(), NodesUp: r.GetNodesUp(), Disks: r.GetDisks(), DisksOnline: r.GetDisksOnline(),
 		Volumes: r.GetVolumes(), Snapshots: r.GetSnapshots(), Attachments: r.GetAttachments(),
 		Capacity: r.GetCapacity(), Used: r.GetUsed(), ProvisionedSize: r.GetProvisioned(),
-		DiskTypes: viewAll(viewDiskType, r.GetDiskTypes()), TLS: r.GetTlsMode().Text(),
+		DiskTypes: viewAll(viewDiskType, r.GetDiskTypes()), TLS: r.GetTlsMode().Text(), PlainNBD: r.GetPlainNbd(),
 	}
 	return s, nil
 }
@@ -105,7 +106,7 @@ func showStatus(t *table, s statusView, diskName func(string) string) {
 	if s.Endurance != "" {
 		t.row("metadata", s.Endurance)
 	}
-	t.row("tls", s.TLS)
+	t.row("tls", s.TLS+choose(s.PlainNBD, ", but NBD clients may be plain", ""))
 	nodes := fmt.Sprintf("%d of %d up", s.NodesUp, s.Nodes)
 	if s.WithoutDisks > 0 {
 		nodes += fmt.Sprintf(", %d without disks", s.WithoutDisks)

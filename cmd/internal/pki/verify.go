@@ -36,7 +36,7 @@ func IdentityOf(c *x509.Certificate) (*metapb.Identity, error) {
 			return id, nil
 		}
 	}
-	return nil, fmt.Errorf("%w: the certificate %.100q has no Gabion identity: it needs a common name and one organizational unit such as gabion:admin",
+	return nil, fmt.Errorf("%w: the certificate %.100q has no Gabion identity: it needs a common name and one organizational unit gabion:ROLE, such as gabion:server",
 		block.ErrPermission, c.Subject)
 }
 

@@ -85,15 +85,37 @@ func askAt(ctx context.Context, address string) string {
 	return ""
 }
 
-func isRemote(ip netip.Addr) bool {
-	if ip = ip.Unmap(); ip.IsLoopback() || ip.IsUnspecified() {
-		return false
+// LocalAddress returns a loopback address unchanged, unless this machine's server with that port
+// listens only on another of its addresses. It then returns that one.
+func LocalAddress(loopback string) string {
+	host, port, _ := net.SplitHostPort(loopback)
+	listens := func(ip netip.Addr) bool {
+		conn, err := net.Dial("unix", localSocket(ip, port))
+		return err == nil && conn.Close() == nil
 	}
-	own, _ := net.InterfaceAddrs()
-	return !slices.ContainsFunc(own, func(a net.Addr) bool {
-		network, ok := a.(*net.IPNet)
-		return ok && network.IP.Equal(ip.AsSlice())
-	})
+	if !listens(netip.MustParseAddr(host)) && !listens(netip.IPv4Unspecified()) {
+		for _, ip := range ownAddresses() {
+			if listens(ip) {
+				return net.JoinHostPort(ip.String(), port)
+			}
+		}
+	}
+	return loopback
+}
+
+func isRemote(ip netip.Addr) bool {
+	ip = ip.Unmap()
+	return !ip.IsLoopback() && !ip.IsUnspecified() && !slices.Contains(ownAddresses(), ip)
+}
+
+func ownAddresses() (ips []netip.Addr) {
+	all, _ := net.InterfaceAddrs()
+	for _, a := range all {
+		if prefix, err := netip.ParsePrefix(a.String()); err == nil {
+			ips = append(ips, prefix.Addr())
+		}
+	}
+	return ips
 }
 
 func ask(ctx context.Context, name string) string {
