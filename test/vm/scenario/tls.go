@@ -211,8 +211,12 @@ func tlsSignals(t *lab.T) {
 	t.NoIOErrors()
 }
 
+// awaitClosed waits until the node has closed all of its present connections.
 func awaitClosed(t *lab.T) {
-	await(t, "the silent sockets are closed", func() bool { return !t.Net().Encrypted() })
+	silent := t.Net().Connections()
+	await(t, "the silent sockets are closed", func() bool {
+		return !slices.ContainsFunc(t.Net().Connections(), func(c lab.Connection) bool { return slices.Contains(silent, c) })
+	})
 }
 
 // tlsSockets: the plugin closes and replaces several encrypted sockets whose path has died.
