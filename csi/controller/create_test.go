@@ -177,6 +177,7 @@ func TestParameters(t *testing.T) {
 		{map[string]string{"replicas": "3", "spread": "rack", "access": "cluster", "durability": "flush", "on-full": "wait", "blockSize": "4096", driver.FSTypeKey: "ext4"},
 			parameters{Policy{Replicas: 3, Spread: SpreadRack, Access: AccessCell, Durability: Flush, OnFull: OnFullWait, BlockSize: 4096}, "ext4"}, ""},
 		{map[string]string{"csi.storage.k8s.io/pvc/name": "x", "csi.storage.k8s.io/pvc/namespace": "y", "csi.storage.k8s.io/pv/name": "z"}, parameters{}, ""},
+		{map[string]string{"csi.storage.k8s.io/node-stage-secret-name": "x", "csi.storage.k8s.io/node-stage-secret-namespace": "y"}, parameters{}, ""},
 		{map[string]string{"csi.storage.k8s.io/pvc/names": "x"}, parameters{}, "is unknown; the valid parameters are access, blockSize,"},
 		{map[string]string{"Replicas": "1"}, parameters{}, `"Replicas" is unknown`},
 		{map[string]string{"": ""}, parameters{}, `"" is unknown`},

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"maps"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -23,6 +24,10 @@ type parameters struct {
 // metadataKeys are added by external-provisioner's --extra-create-metadata, and ignored.
 var metadataKeys = []string{"csi.storage.k8s.io/pvc/name", "csi.storage.k8s.io/pvc/namespace", "csi.storage.k8s.io/pv/name"}
 
+// secretKey matches the parameters that name a Secret. external-provisioner removes them from
+// CreateVolume, but not from GetCapacity, and a class without capacity gets no pod scheduled.
+var secretKey = regexp.MustCompile(`^csi\.storage\.k8s\.io/([a-z]+-)*secret-name(space)?$`)
+
 // known indexes the policy table by StorageClass key.
 var known = func() map[string]metapb.PolicyParameter {
 	byKey := map[string]metapb.PolicyParameter{}
@@ -40,7 +45,7 @@ func parse(given map[string]string) (parameters, error) {
 	policy := &metapb.Policy{}
 	for _, key := range slices.Sorted(maps.Keys(given)) {
 		value := given[key]
-		if slices.Contains(metadataKeys, key) || key == "type" && value == metapb.AnyDiskType {
+		if slices.Contains(metadataKeys, key) || secretKey.MatchString(key) || key == "type" && value == metapb.AnyDiskType {
 			continue
 		}
 		if slices.Contains(reserved, key) {
