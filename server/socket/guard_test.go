@@ -60,14 +60,15 @@ func TestStalledConnectionsDisplaceOnlyThemselves(t *testing.T) {
 		if lines := strings.Count(log.String(), "\n"); lines != 1 || g.Refusals() < uint64(g.limit) {
 			t.Errorf("%d lines for %d refusals", lines, g.Refusals())
 		}
+		// Plain takes the guard's lock, which also orders the read of the log before the timers.
+		if n, hosts := g.Plain(); n != 3 || !slices.Equal(hosts, []string{"192.0.2.1", "192.0.2.2"}) {
+			t.Errorf("%d plain connections from %v", n, hosts)
+		}
 
 		time.Sleep(pendingTime)
 		synctest.Wait()
 		if g.pending.Len() != 0 || !late.closed || established.closed {
 			t.Errorf("%d pending after the deadline; closed: pending %v, admitted %v", g.pending.Len(), late.closed, established.closed)
-		}
-		if n, hosts := g.Plain(); n != 3 || !slices.Equal(hosts, []string{"192.0.2.1", "192.0.2.2"}) {
-			t.Errorf("%d plain connections from %v", n, hosts)
 		}
 	})
 }
