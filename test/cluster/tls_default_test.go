@@ -1,6 +1,7 @@
 package cluster_test
 
 import (
+	"net"
 	"os/exec"
 	"strings"
 	"testing"
@@ -26,4 +27,10 @@ func TestNoFlagIsNeededBeyondLoopback(t *testing.T) {
 		out, _ := exec.Command(binary, "status", "-o", "json").Output()
 		return strings.Contains(string(out), `"tls": "required"`)
 	})
+
+	tunnel, err := net.Listen("tcp", "127.0.0.1:7400")
+	check(t, err)
+	defer tunnel.Close()
+	out, _ := exec.Command(binary, "status", "--timeout", "1s").CombinedOutput()
+	mentions(t, string(out), "127.0.0.1:7400")
 }

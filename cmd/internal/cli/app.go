@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -105,6 +106,15 @@ func (a *app) rootCommand() *cobra.Command {
 	return root
 }
 
+// locateServer replaces the default --server with the address of this machine's server. Daemons
+// keep the default, because the result would depend on which process starts first.
+func (a *app) locateServer(cmd *cobra.Command) {
+	named := cmd.Flags().Changed("server") || os.Getenv("GABION_SERVER") != ""
+	if !named && !slices.Contains([]string{"server", "csi", "attachd"}, cmd.Name()) {
+		a.servers = trust.LocalAddress(defaultServer)
+	}
+}
+
 // action wraps f as a command's RunE, and records that the command line was parsed.
 func (a *app) action(f func(ctx context.Context, args []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
@@ -115,9 +125,7 @@ func (a *app) action(f func(ctx context.Context, args []string) error) func(*cob
 		if strings.Contains(a.credentials, "-----BEGIN") || len(a.credentials) > process.MaxText {
 			return process.Usagef("--credentials and GABION_CREDENTIALS take the path of a file, not its content")
 		}
-		if !cmd.Flags().Changed("server") && os.Getenv("GABION_SERVER") == "" {
-			a.servers = trust.LocalAddress(defaultServer)
-		}
+		a.locateServer(cmd)
 		return f(cmd.Context(), args)
 	}
 }

@@ -212,6 +212,7 @@ func (a *app) completeVolume(cmd *cobra.Command, args []string, _ string) ([]str
 func (a *app) complete(cmd *cobra.Command, args []string, in *metapb.ListVolumesRequest) ([]string, cobra.ShellCompDirective) {
 	var names []string
 	if len(args) == 0 {
+		a.locateServer(cmd)
 		a.timeout = time.Second                                                             // the user is waiting at a prompt
 		_ = a.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error { // on failure, offer nothing
 			volumes, err := process.ListVolumes(ctx, c, in)

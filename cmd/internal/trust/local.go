@@ -85,19 +85,17 @@ func askAt(ctx context.Context, address string) string {
 	return ""
 }
 
-// LocalAddress returns a loopback address unchanged, unless this machine's server with that port
-// listens only on another of its addresses. It then returns that one.
+// LocalAddress returns the address of this machine's server with the port of a loopback address. It
+// prefers that address while anything listens there, such as a tunnel to another cluster.
 func LocalAddress(loopback string) string {
-	host, port, _ := net.SplitHostPort(loopback)
-	listens := func(ip netip.Addr) bool {
-		conn, err := net.Dial("unix", localSocket(ip, port))
+	listens := func(network, address string) bool {
+		conn, err := net.DialTimeout(network, address, localTimeout)
 		return err == nil && conn.Close() == nil
 	}
-	if !listens(netip.MustParseAddr(host)) && !listens(netip.IPv4Unspecified()) {
-		for _, ip := range ownAddresses() {
-			if listens(ip) {
-				return net.JoinHostPort(ip.String(), port)
-			}
+	_, port, _ := net.SplitHostPort(loopback)
+	for _, ip := range ownAddresses() {
+		if !ip.IsLoopback() && listens("unix", localSocket(ip, port)) && !listens("tcp", loopback) {
+			return net.JoinHostPort(ip.String(), port)
 		}
 	}
 	return loopback
