@@ -43,8 +43,8 @@ func isSecret(f protoreflect.FieldDescriptor) bool {
 const minHidden = 8
 
 // redact removes from text the request values that may hold a secret: secrets, mount options, and
-// the volume and publish contexts, except for ids that this driver set. It also matches prefixes,
-// because an error may quote a truncated value.
+// the volume and publish contexts, except for ids that this driver set. Except for passphrases,
+// it also matches prefixes, because an error may quote a truncated value.
 func redact(req any, text string) string {
 	if stage, ok := req.(*csispec.NodeStageVolumeRequest); ok {
 		req, text = withoutSecrets(req), redactPassphrases(stage.GetSecrets(), text)

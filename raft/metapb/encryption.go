@@ -10,8 +10,8 @@ import (
 // Sizes in this API include it; sizes that users give and see do not.
 const EncryptionHeaderSize = 16 << 20
 
-// HeaderSize returns the bytes of a volume with this policy that its user cannot use.
-func (x *Policy) HeaderSize() int64 {
+// headerSize returns the bytes of a volume with this policy that its user cannot use.
+func (x *Policy) headerSize() int64 {
 	if x.GetEncrypted() {
 		return EncryptionHeaderSize
 	}
@@ -19,7 +19,7 @@ func (x *Policy) HeaderSize() int64 {
 }
 
 // UsableSize converts a size of this API to the one that users see.
-func (x *Policy) UsableSize(stored int64) int64 { return max(0, stored-x.HeaderSize()) }
+func (x *Policy) UsableSize(stored int64) int64 { return max(0, stored-x.headerSize()) }
 
 // StoredSize is the inverse of UsableSize. It keeps 0, which means an inherited size. ErrTooLarge:
 // the size leaves no room for the header.

@@ -17,8 +17,8 @@ func (r Identity_Role) Text() string {
 	return strings.ReplaceAll(strings.ToLower(r.String()), "_", "-")
 }
 
-// ParseRole is the inverse of Text, for the roles that a certificate can have.
-func ParseRole(text string) (Identity_Role, error) {
+// parseRole is the inverse of Text, for the roles that a certificate can have.
+func parseRole(text string) (Identity_Role, error) {
 	for number := range Identity_Role_name {
 		if r := Identity_Role(number); r != Identity_ANONYMOUS && r.Text() == text {
 			return r, nil
@@ -38,7 +38,7 @@ func (i *Identity) Text() string {
 // ParseIdentity reads ROLE:NAME.
 func ParseIdentity(text string) (*Identity, error) {
 	prefix, name, complete := strings.Cut(text, ":")
-	role, err := ParseRole(prefix)
+	role, err := parseRole(prefix)
 	if err != nil && complete {
 		return nil, err
 	}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 
+	"github.com/gabion-storage/gabion/cmd/internal/credentials"
 	"github.com/gabion-storage/gabion/cmd/internal/luks"
 	"github.com/gabion-storage/gabion/cmd/internal/plugin"
 	"github.com/gabion-storage/gabion/nbd/kernel"
@@ -27,7 +28,7 @@ type deviceView struct {
 // fails, the attachment is kept, because a concurrent call may be using it. secret is nil unless the
 // device decrypts the volume.
 func (a *app) attachDevice(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse, d *plugin.Devices, readOnly bool, secret map[string]string) error {
-	d.TLS = a.identity.NBD()
+	d.TLS = credentials.ForNBD(a.identity)
 	if err := d.Claim(c); err != nil {
 		return err
 	}

@@ -93,9 +93,8 @@ func (a *app) tlsSetCommand() *cobra.Command {
 		Use: "set", Short: "Allow plain NBD, or change the lifetime of certificates", Args: cobra.NoArgs,
 		Long: `Allow plain NBD, or change the lifetime of certificates.
 
-Kernel devices are plain while plain NBD is allowed. To end that without
-disconnecting them, run "tls allow-plain", "tls set --plain-nbd=false" and
-"tls require".`,
+Kernel devices are plain while plain NBD is allowed. To end that, pass
+--plain-nbd=false --force: they pause for about 10 s and reconnect with TLS.`,
 		Example: "  gabion tls set --plain-nbd=false --certificate-lifetime 30d",
 	}
 	f := cmd.Flags()

@@ -25,8 +25,9 @@ func (a *app) tokenCreateCommand() *cobra.Command {
 	lifetime := metapb.DefaultJoinTokenLifetime
 	cmd := &cobra.Command{
 		Use: "create", Short: "Print a token with which servers can join", Args: cobra.NoArgs,
-		Long: `Print a token with which any number of servers can join until it expires. Pass it
-to "gabion server" with --join-token-file or in GABION_JOIN_TOKEN.
+		Long: `Print a token with which any number of servers can join until it expires, a server
+is removed or the CA is rotated. Pass it to "gabion server" with
+--join-token-file or in GABION_JOIN_TOKEN.
 
 Keep it secret: a server has full access to the cluster.`,
 		Example: "  gabion token create | ssh n2 'umask 077; cat > /etc/gabion-token'",

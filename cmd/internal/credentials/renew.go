@@ -8,14 +8,16 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/internal/pki"
+	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 const (
-	minInterval  = 250 * time.Millisecond
-	maxInterval  = 10 * time.Second
-	renewTimeout = 10 * time.Second
+	minInterval = 250 * time.Millisecond
+	maxInterval = 10 * time.Second
+	// retryInterval is short, so that devices learn of plain NBD soon after an outage.
+	retryInterval = time.Second
 )
 
 // Renew asks the cluster for its settings and, if one is due, for a new certificate. The client api
@@ -87,7 +89,7 @@ func replacement(c *pki.Credentials) string {
 func (s *Source) Interval() time.Duration {
 	c := s.held()
 	if c == nil || time.Now().After(c.Leaf().NotAfter) {
-		return time.Second
+		return retryInterval
 	}
 	return min(max(time.Until(c.Leaf().NotAfter)/8, minInterval), maxInterval)
 }
@@ -96,7 +98,7 @@ func (s *Source) Interval() time.Duration {
 func (s *Source) Run(ctx context.Context, api metapb.MetadataClient, log *slog.Logger) {
 	var logged string
 	for ctx.Err() == nil {
-		call, cancel := context.WithTimeout(ctx, renewTimeout)
+		call, cancel := context.WithTimeout(ctx, process.CallTimeout)
 		err := s.Renew(call, api)
 		cancel()
 		if err == nil {
@@ -105,9 +107,10 @@ func (s *Source) Run(ctx context.Context, api metapb.MetadataClient, log *slog.L
 			logged = err.Error()
 			log.Warn("cannot renew the credentials", "err", err)
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(s.Interval()):
+		delay := s.Interval()
+		if process.Transient(err) {
+			delay = min(delay, retryInterval)
 		}
+		process.Sleep(ctx, delay)
 	}
 }

@@ -13,7 +13,6 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/pki"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // Source is a client's live credentials, and the socket.DialPolicy of its metadata connections. It
@@ -89,18 +88,16 @@ func (s *Source) PlainNBD() bool {
 	return s.plainNBD
 }
 
-// NBD returns the policy of NBD connections: that of the source, unless PlainNBD is true.
-func (s *Source) NBD() socket.DialPolicy { return nbdPolicy{s} }
+// ForNBD returns the policy of NBD connections: that of metadata, unless PlainNBD is true.
+func ForNBD(metadata kernel.PlainNBDPolicy) kernel.PlainNBDPolicy { return nbdPolicy{metadata} }
 
-type nbdPolicy struct{ *Source }
-
-var _ kernel.PlainNBDPolicy = nbdPolicy{}
+type nbdPolicy struct{ kernel.PlainNBDPolicy }
 
 func (p nbdPolicy) ClientTLS() (*tls.Config, error) {
 	if p.PlainNBD() {
 		return nil, nil
 	}
-	return p.Source.ClientTLS()
+	return p.PlainNBDPolicy.ClientTLS()
 }
 
 func (s *Source) reload() error {

@@ -136,7 +136,7 @@ func TestDamagedFileNeverMeansPlain(t *testing.T) {
 			t.Error("a running client lost its credentials")
 		}
 		for _, path := range []string{file, file + ".missing", ""} {
-			if _, err := At(path).NBD().ClientTLS(); err == nil {
+			if _, err := ForNBD(At(path)).ClientTLS(); err == nil {
 				t.Errorf("%q allows a connection", path)
 			}
 		}
@@ -147,10 +147,10 @@ func TestPlainNBDFollowsTheCluster(t *testing.T) {
 	inFakeTime(t, func(t *testing.T, file string) {
 		s, i := issueAt(t, file)
 		for _, i.plainNBD = range []bool{true, false} {
-			changed := s.NBD().Changed()
+			changed := ForNBD(s).Changed()
 			check(t, s.Renew(t.Context(), i))
 			<-changed
-			if plain := must(s.NBD().ClientTLS()) == nil; plain != i.plainNBD || must(s.ClientTLS()) == nil {
+			if plain := must(ForNBD(s).ClientTLS()) == nil; plain != i.plainNBD || must(s.ClientTLS()) == nil {
 				t.Errorf("plain_nbd=%v must apply to NBD, and only to NBD", i.plainNBD)
 			}
 		}

@@ -16,7 +16,7 @@ func newCluster() block.ClusterID { return block.ClusterID{UUID: block.NewUUID()
 func requiredRecord(t testing.TB) Record {
 	ca, err := pki.NewCA()
 	check(t, err)
-	return Record{Cluster: newCluster(), Version: 5, Mode: metapb.TLSMode_TLS_REQUIRED, PlainNBD: true, CAs: []*x509.Certificate{ca.Certificate}}
+	return Record{Cluster: newCluster(), Version: 5, Mode: metapb.TLSMode_TLS_REQUIRED, CAs: []*x509.Certificate{ca.Certificate}}
 }
 
 func TestPublish(t *testing.T) {
@@ -70,9 +70,9 @@ func TestReadRefusals(t *testing.T) {
 
 func FuzzRecord(f *testing.F) {
 	d := requiredRecord(f).data()
-	f.Add(d[keyCluster], d[keyVersion], d[keyMode], d[keyPlainNBD], d[keyCAs])
-	f.Fuzz(func(t *testing.T, cluster, version, mode, plain, cas string) {
-		r, err := parseRecord(map[string]string{keyCluster: cluster, keyVersion: version, keyMode: mode, keyPlainNBD: plain, keyCAs: cas})
+	f.Add(d[keyCluster], d[keyVersion], d[keyMode], d[keyCAs])
+	f.Fuzz(func(t *testing.T, cluster, version, mode, cas string) {
+		r, err := parseRecord(map[string]string{keyCluster: cluster, keyVersion: version, keyMode: mode, keyCAs: cas})
 		if err != nil {
 			return
 		}

@@ -115,7 +115,7 @@ func (e *Enrollment) follow(ctx context.Context, r Record, log *slog.Logger) err
 		next.PlainNBD = e.source.PlainNBD()
 		log.Info("enrolled", "identity", e.plugin.Identity.Text(), "cluster_id", next.Cluster)
 	} else if same && (last.TLS || r.Mode == metapb.TLSMode_TLS_OPTIONAL) {
-		return err // a plugin that is still plain keeps working, and holds up `gabion tls require`
+		return err // keep the stored mode; a plain plugin holds up `gabion tls require`
 	}
 	return errors.Join(err, e.setMode(next))
 }

@@ -15,8 +15,8 @@ import (
 	"google.golang.org/grpc"
 	grpccredentials "google.golang.org/grpc/credentials"
 
+	"github.com/gabion-storage/gabion/cmd/internal/credentials"
 	"github.com/gabion-storage/gabion/cmd/internal/pki"
-	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -225,7 +225,7 @@ func TestOnlyAServerAllowsPlainNBD(t *testing.T) {
 		r.server.plainNBD.Store(want == plain)
 		r.step(nil, secure)
 		r.start(r.plugin) // the setting survives a restart
-		policy := r.NBD().(kernel.PlainNBDPolicy)
+		policy := credentials.ForNBD(r)
 		if got := allowed(policy.ClientTLS()); got != want || policy.PlainNBD() != (want == plain) {
 			t.Fatalf("NBD: got %s and PlainNBD %t, want %s", got, policy.PlainNBD(), want)
 		}

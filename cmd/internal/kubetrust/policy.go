@@ -8,10 +8,8 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // DialOptions returns the options of the plugin's metadata client.
@@ -46,19 +44,5 @@ func (e *Enrollment) Changed() <-chan struct{} {
 	return e.changed
 }
 
-// NBD returns the policy of kernel devices. It allows plain NBD in a cluster with TLS only when a
-// server has said so over TLS.
-func (e *Enrollment) NBD() socket.DialPolicy { return nbdPolicy{e} }
-
-type nbdPolicy struct{ *Enrollment }
-
-var _ kernel.PlainNBDPolicy = nbdPolicy{}
-
-func (p nbdPolicy) ClientTLS() (*tls.Config, error) {
-	if p.PlainNBD() {
-		return nil, nil
-	}
-	return p.Enrollment.ClientTLS()
-}
-
-func (p nbdPolicy) PlainNBD() bool { return p.current().PlainNBD }
+// PlainNBD reports whether a server has allowed plain NBD, in an answer over TLS.
+func (e *Enrollment) PlainNBD() bool { return e.current().PlainNBD }

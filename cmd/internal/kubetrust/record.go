@@ -13,26 +13,24 @@ import (
 
 // The keys of the ConfigMap. The chart's start script reads keyCluster.
 const (
-	keyCluster  = "cluster"
-	keyVersion  = "version"
-	keyMode     = "mode"
-	keyPlainNBD = "plain-nbd"
-	keyCAs      = "ca.crt"
+	keyCluster = "cluster"
+	keyVersion = "version"
+	keyMode    = "mode"
+	keyCAs     = "ca.crt"
 )
 
 // Record is the public part of a cluster's security state.
 type Record struct {
-	Cluster  block.ClusterID
-	Version  uint64 // of the state
-	Mode     metapb.TLSMode
-	PlainNBD bool
-	CAs      []*x509.Certificate // empty exactly if the mode is off
+	Cluster block.ClusterID
+	Version uint64 // of the state
+	Mode    metapb.TLSMode
+	CAs     []*x509.Certificate // empty exactly if the mode is off
 }
 
 // NewRecord describes a cluster. Its state is nil while TLS is off.
 func NewRecord(cluster block.ClusterID, state *metapb.Security) (r Record, err error) {
 	trust := state.GetTrust()
-	r = Record{Cluster: cluster, Version: state.GetVersion(), Mode: trust.GetMode(), PlainNBD: trust.GetPlainNbd()}
+	r = Record{Cluster: cluster, Version: state.GetVersion(), Mode: trust.GetMode()}
 	if r.Mode != metapb.TLSMode_TLS_OFF {
 		r.CAs, err = pki.TrustedCAs(trust)
 	}
@@ -41,11 +39,10 @@ func NewRecord(cluster block.ClusterID, state *metapb.Security) (r Record, err e
 
 func (r Record) data() map[string]string {
 	return map[string]string{
-		keyCluster:  r.Cluster.String(),
-		keyVersion:  strconv.FormatUint(r.Version, 10),
-		keyMode:     r.Mode.Text(),
-		keyPlainNBD: strconv.FormatBool(r.PlainNBD),
-		keyCAs:      string(pki.EncodeCertificates(r.CAs)),
+		keyCluster: r.Cluster.String(),
+		keyVersion: strconv.FormatUint(r.Version, 10),
+		keyMode:    r.Mode.Text(),
+		keyCAs:     string(pki.EncodeCertificates(r.CAs)),
 	}
 }
 
@@ -70,9 +67,6 @@ func parseRecord(data map[string]string) (r Record, err error) {
 		return r, invalid(keyMode)
 	}
 	r.Mode = metapb.TLSMode(mode)
-	if r.PlainNBD, err = strconv.ParseBool(data[keyPlainNBD]); err != nil {
-		return r, invalid(keyPlainNBD)
-	}
 	if r.Mode == metapb.TLSMode_TLS_OFF {
 		return r, nil
 	}

@@ -90,7 +90,7 @@ func (m mapping) remove() error {
 func (m mapping) removeAtLastClose() error { return m.dmsetup("remove", "--deferred") }
 
 // removeTableless frees a name that cryptsetup was killed just after reserving. Sysfs does not show
-// such a mapping. Normally there is none, and otherwise the next open reports a failure here.
+// such a mapping. Errors are ignored: if the name stays taken, open fails.
 func removeTableless(name string) {
 	_, _ = command{tool: "dmsetup", args: []string{"remove", name}}.run()
 }

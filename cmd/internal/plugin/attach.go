@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -20,7 +21,9 @@ func (d *Devices) Attach(ctx context.Context, id block.VolumeID, readOnly bool, 
 	}
 	if device, err = d.Attacher.Unlock(ctx, device, secret); err != nil {
 		if absent != nil {
-			_ = d.Manager.Detach(ctx, id) // refused if a concurrent call uses the device
+			cleanup, cancel := context.WithTimeout(context.WithoutCancel(ctx), process.CallTimeout)
+			defer cancel()
+			_ = d.Manager.Detach(cleanup, id) // refused if a concurrent call uses the device
 		}
 		return device, fmt.Errorf("volume %s: %w", id, err)
 	}

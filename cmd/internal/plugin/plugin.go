@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/cmd/internal/credentials"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/csi/controller"
 	"github.com/gabion-storage/gabion/csi/driver"
@@ -172,7 +173,7 @@ func (p *Plugin) stopHTTP(ctx context.Context) error {
 }
 
 func (p *Plugin) openDevices(context.Context) error {
-	p.Devices.TLS = p.security.NBD()
+	p.Devices.TLS = credentials.ForNBD(p.security)
 	if err := p.Devices.Claim(p.client); err != nil {
 		return err
 	}

@@ -11,17 +11,16 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/credentials"
 	"github.com/gabion-storage/gabion/cmd/internal/kubetrust"
+	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // security decides how the plugin connects. It is a credentials.Source or a kubetrust.Enrollment.
 type security interface {
-	socket.DialPolicy // of metadata connections
+	kernel.PlainNBDPolicy // of metadata connections
 	DialOptions() []grpc.DialOption
-	NBD() socket.DialPolicy
 	// Run keeps the credentials valid until ctx ends.
 	Run(ctx context.Context, api metapb.MetadataClient, log *slog.Logger)
 }

@@ -1,5 +1,6 @@
 # Starts a pod's server with the given flags. Its state is in DIRECTORY/data, and each directory in
 # DIRECTORY/disks is a disk. TRUST is the mounted trust ConfigMap, and is unset without TLS.
+# JOIN_ONLY forbids a bootstrap that would lack TLS although the values do not say insecure.
 #
 # A server with existing state restarts, and a new server joins the cluster. Only pod 0 bootstraps a
 # cluster, and only when every other server reports that it is new too. Silence is not enough: it
@@ -48,7 +49,7 @@ for disk in "$DIRECTORY"/disks/*/; do
 done
 
 if [[ ${JOIN_ONLY:-} ]]; then
-	echo "Joining the servers of the chart value servers, without TLS. To bootstrap, set tls.externalServers or insecure." >&2
+	echo "The chart value 'servers' is set, so this server only joins, without TLS. To bootstrap, set tls.externalServers or insecure." >&2
 elif [[ $POD_NAME == *-0 && ! -e $DIRECTORY/data/raft/identity.json ]]; then
 	while :; do
 		if exists; then
