@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync/atomic"
 
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
@@ -23,6 +24,8 @@ type permit struct {
 	rule
 	rpc    string
 	caller channel.Caller
+	// proposed is set when the call sends a command to Raft. It is nil outside a call.
+	proposed *atomic.Bool
 }
 
 type permitKey struct{}
@@ -53,7 +56,7 @@ func (s *Service) authorize(ctx context.Context, method string) (permit, error) 
 	rpc := strings.TrimPrefix(method, "/"+metapb.Metadata_ServiceDesc.ServiceName+"/")
 	switch r, known := rules[rpc]; {
 	case r.allow.contains(c):
-		return permit{r, rpc, c}, nil
+		return permit{r, rpc, c, new(atomic.Bool)}, nil
 	case !known:
 		err = fmt.Errorf("%w: no caller may call %.100q", block.ErrPermission, rpc)
 	case !c.TLS:

@@ -142,9 +142,10 @@ func TestOnlyAServerActsForOthers(t *testing.T) {
 }
 
 func TestRecordOmitsDigests(t *testing.T) {
-	w := newGuardedWorld(t)
-	_, _ = w.as("admin:a").CreateJoinToken(t.Context(), &metapb.CreateJoinTokenRequest{Digest: []byte("hush")})
-	if log := w.log.String(); !strings.Contains(log, "rpc=CreateJoinToken") || strings.Contains(log, "hush") {
+	var text strings.Builder
+	s := &Service{log: slog.New(slog.NewTextHandler(&text, nil))}
+	s.audit(permit{rpc: "CreateJoinToken"}, &metapb.CreateJoinTokenRequest{Digest: []byte("hush")}, nil)
+	if log := text.String(); !strings.Contains(log, "rpc=CreateJoinToken") || strings.Contains(log, "hush") {
 		t.Error(log)
 	}
 }

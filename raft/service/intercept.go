@@ -90,7 +90,7 @@ func (s *Service) execute(ctx context.Context, req proto.Message, handler grpc.U
 	if r, ok := reply.(*metapb.AttachResponse); ok {
 		withholdToken(p.caller, r)
 	}
-	if p.recorded {
+	if p.recorded && (err == nil || p.proposed.Load()) { // retried refusals must not fill the log (B161)
 		s.audit(p, req, err)
 	}
 	return reply, err

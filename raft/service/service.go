@@ -261,6 +261,9 @@ func (s *Service) commit(ctx context.Context, c *metapb.Command) (r metadata.Res
 	if err := s.config.Faults.Hit("metadata.commit", ""); err != nil {
 		return r, 0, err
 	}
+	if proposed := permitOf(ctx).proposed; proposed != nil {
+		proposed.Store(true)
+	}
 	if a := c.GetAttachVolume().GetAttachment(); a != nil {
 		return s.applyAttach(ctx, a, b)
 	}
