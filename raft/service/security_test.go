@@ -112,7 +112,7 @@ func TestEnrollWithoutProofIsCheap(t *testing.T) {
 	w := newTLSWorld(t, metapb.TLSMode_TLS_REQUIRED)
 	w.authority.meanwhile = func() { t.Error("the CA key was used") }
 	index, bare := w.index(), byKubernetes("server:n2", "n2", "")
-	w.refused(w.enroll(nil), block.ErrInvalid, "role")
+	w.refused(w.enroll(nil), block.ErrInvalid, "must be ROLE:NAME")
 	w.refused(w.enroll(bare), block.ErrPermission, "anonymous cannot enroll")
 	w.refused(errorOf(w.service.Enroll(w.caller("node:n2"), bare)), block.ErrPermission, "node:n2 cannot enroll")
 	w.refused(w.enroll(byToken("server:n2", "n2")), block.ErrPermission, "join token")
