@@ -66,6 +66,29 @@ func TestDropWaitsForAFlush(t *testing.T) {
 	s.settled()
 }
 
+// TestDropDoesNotWaitForAWriteInFlight: a write that waits for a hung replica does not delay the
+// drop of that replica, and a later flush makes it durable on the one that stays.
+func TestDropDoesNotWaitForAWriteInFlight(t *testing.T) {
+	s, n1 := withData(t, 1, setup{copies: 2})
+	kept, hung := s.on(0), s.on(1)
+	hung.hold(syncs)
+	hung.hold(writes)
+	s.dropTo(1, kept) // raises the barrier, which the next order finds already raised
+	s.run(100 * time.Millisecond)
+	w := n1.submit(write(X, blockSize))
+	s.waits(300*time.Millisecond, w)
+
+	s.dropTo(1, hung)
+	s.until("the hung replica is dropped", func() bool { return len(s.holders(0)) == 1 })
+	hung.release(syncs)
+	hung.release(writes)
+	s.done(w)
+	s.do(n1, flush())
+	s.emptied(hung)
+	s.survive(n1, []*call{w})
+	s.settled()
+}
+
 // TestDropWaitsForAResync: the replicas that stay must all be in sync.
 func TestDropWaitsForAResync(t *testing.T) {
 	s, n1 := withData(t, 1, setup{copies: 3})

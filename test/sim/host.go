@@ -52,7 +52,7 @@ type disk struct {
 	tears   bool           // an armed error may lose unsynced data
 	torn    bool           // that error occurred; the next open decides which data survived
 
-	unsynced map[block.VolumeID]time.Duration // time of the oldest client write since the last sync
+	unsynced map[block.VolumeID][]*block.Request // the client writes since the last sync
 
 	badReads  int     // number of injected read errors
 	badBlocks []int64 // offsets of image blocks that cannot be read until they are overwritten
@@ -87,7 +87,7 @@ func newHost(w *world, number int, stateDir func() string) *host {
 func (h *host) install(m model) *disk {
 	d := &disk{
 		model: m, host: h, n: 10*h.number + len(h.disks), mem: vfstest.NewMem(), state: h.stateDir(),
-		unsynced: map[block.VolumeID]time.Duration{},
+		unsynced: map[block.VolumeID][]*block.Request{},
 	}
 	if err := errors.Join(d.mem.MkdirAll(diskPath), d.mem.MkdirAll(d.state)); err != nil {
 		h.failf("disk %d: %v", d.n, err)

@@ -16,10 +16,15 @@ type network struct {
 	routes  map[[2]*server]*route
 	moments map[block.VolumeID]*moments // of snapshots and clones
 	orders  map[transfer]order
+
+	acknowledged map[*block.Request]time.Duration // client writes
 }
 
 func newNetwork(w *world) *network {
-	return &network{world: w, routes: map[[2]*server]*route{}, moments: map[block.VolumeID]*moments{}, orders: map[transfer]order{}}
+	return &network{
+		world: w, routes: map[[2]*server]*route{}, moments: map[block.VolumeID]*moments{},
+		orders: map[transfer]order{}, acknowledged: map[*block.Request]time.Duration{},
+	}
 }
 
 // disk finds a disk by its identity, on whatever node it is; nil: no server has opened it yet.

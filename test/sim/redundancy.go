@@ -3,7 +3,6 @@ package sim
 import (
 	"fmt"
 	"slices"
-	"time"
 
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -23,7 +22,6 @@ type transfer struct {
 // order is what held when a transfer was ordered. A primary may finish an extent group after the
 // reason for its move has gone.
 type order struct {
-	first time.Duration
 	racks int      // the lowest result of racksToKeep
 	lost  []string // disks
 }
@@ -41,7 +39,7 @@ func (n *network) noteOrders(v *metadata.View, p *metapb.PlanMoves) {
 		t := transfer{id, m.FromDisk, m.ToDisk}
 		o, known := n.orders[t]
 		if !known {
-			o = order{first: n.now, racks: placement.MaxReplicas}
+			o = order{racks: placement.MaxReplicas}
 		}
 		o.racks = min(o.racks, racksToKeep(v, t))
 		for _, member := range v.Members(id) {
@@ -169,31 +167,40 @@ func (n *network) judgeRacks(v *metadata.View, t transfer, was, is *metapb.Run) 
 	return nil
 }
 
-// judgeDrop requires the wanted number of replicas in sync, each flushed since the drop was ordered.
+// judgeDrop requires the wanted number of replicas in sync, each with every acknowledged write
+// synced. A write that is still in flight counts as one that follows the drop.
 func (n *network) judgeDrop(before, after *metadata.View, t transfer, was, is *metapb.Run) error {
 	left := inSync(after, t.volume, is)
 	if want := int(after.Volume(t.volume).Wanted().Replicas); len(left) < want {
 		return fmt.Errorf("%d in-sync replicas are left, and the volume wants %d", len(left), want)
 	}
 	for _, id := range left {
-		if since, dirty := n.disk(diskID(id)).unsynced[t.volume]; dirty && since < n.orders[t].first {
-			return fmt.Errorf("%s has not synced a write made at %v", n.label(id), since)
+		for _, w := range n.disk(diskID(id)).unsynced[t.volume] {
+			if at, ok := n.acknowledged[w]; ok {
+				return fmt.Errorf("%s has not synced a write that was acknowledged at %v", n.label(id), at)
+			}
 		}
 	}
 	return n.judgeRacks(before, t, was, is)
 }
 
-// noteWrite and noteSync track the oldest client write that a replica has not synced.
-func (v *volume) noteWrite(m primary.Member, err error) {
-	d := memberOf(m).disk
-	if _, dirty := d.unsynced[v.id]; err == nil && !dirty {
-		d.unsynced[v.id] = v.now
+// noteWrite and noteSync track the client writes that a replica has not synced.
+func (v *volume) noteWrite(m primary.Member, w *block.Request, err error) {
+	if d := memberOf(m).disk; err == nil {
+		d.unsynced[v.id] = append(d.unsynced[v.id], w)
 	}
 }
 
 func (v *volume) noteSync(m primary.Member, err error) {
 	if err == nil {
 		delete(memberOf(m).disk.unsynced, v.id)
+	}
+}
+
+// noteDone records when the primary acknowledges a write.
+func (v *volume) noteDone(r *block.Request) {
+	if r.Op.Mutates() && r.Err == nil {
+		v.net.acknowledged[r] = v.now
 	}
 }
 

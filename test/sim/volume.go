@@ -109,6 +109,7 @@ func (v *volume) pump() {
 			v.do(a)
 		}
 		for _, r := range v.out.Done {
+			v.noteDone(r)
 			r.Slot.(*conn).complete(r)
 		}
 		for _, op := range v.out.Start {
@@ -243,11 +244,11 @@ func (v *volume) read(io *primary.IO, done func(error)) {
 
 // write sends a copy of the operation, since it may take effect after its request was answered.
 func (v *volume) write(io *primary.IO, done func(error)) {
-	m, w := io.Member, io.IO
+	m, w, r := io.Member, io.IO, io.Request().Req
 	v.call(writes, m, func() error {
 		err := m.Write(&w)
 		v.effects++
-		v.noteWrite(m, err)
+		v.noteWrite(m, r, err)
 		v.tracef("disk %d: %s [%d, +%d) seq %d: %s", diskOf(m), w.Op, w.Offset, w.Length, w.Sequence, outcome(err))
 		return err
 	}, done)
