@@ -45,6 +45,8 @@ const (
 	LevelPlanner = LevelFileSizes
 	// LevelSecurity adds TLS, the actors of events, and encrypted volumes.
 	LevelSecurity = LevelFileSizes
+	// LevelClaims adds rate limits, and the Kubernetes claim of a volume.
+	LevelClaims = LevelFileSizes
 )
 
 // ErrNewer reports a command or a snapshot of a newer feature level. It wraps block.ErrFormat.
@@ -133,6 +135,11 @@ var features = []feature{
 	}},
 	{LevelSecurity, "encrypted volumes", func(c *metapb.Command) bool {
 		return c.GetCreateVolume().GetPolicy().GetEncrypted()
+	}},
+	{LevelClaims, "claims", func(c *metapb.Command) bool { return c.GetCreateVolume().GetClaim() != nil }},
+	{LevelClaims, "rate limits", func(c *metapb.Command) bool {
+		p := c.GetCreateVolume().GetPolicy()
+		return p != nil && (p.Iops != nil || p.Throughput != nil)
 	}},
 }
 

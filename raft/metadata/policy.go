@@ -45,6 +45,7 @@ func withChanges(p, changes *metapb.Policy, anyDiskType bool) *metapb.Policy {
 	if anyDiskType {
 		p.DiskType = ""
 	}
+	p.DropRemovedLimits()
 	return p
 }
 

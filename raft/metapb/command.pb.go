@@ -755,7 +755,8 @@ type CreateVolume struct {
 	Snapshot bool   `protobuf:"varint,7,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // a snapshot of the source, with the same size. Since level 8
 	// The clone starts on its source's disks and converges to policy and rack, so only the block size
 	// must match. Since level 9.
-	Converge      bool `protobuf:"varint,8,opt,name=converge,proto3" json:"converge,omitempty"`
+	Converge      bool   `protobuf:"varint,8,opt,name=converge,proto3" json:"converge,omitempty"`
+	Claim         *Claim `protobuf:"bytes,9,opt,name=claim,proto3" json:"claim,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -844,6 +845,13 @@ func (x *CreateVolume) GetConverge() bool {
 		return x.Converge
 	}
 	return false
+}
+
+func (x *CreateVolume) GetClaim() *Claim {
+	if x != nil {
+		return x.Claim
+	}
+	return nil
 }
 
 type ResizeVolume struct {
@@ -2218,7 +2226,7 @@ const file_command_proto_rawDesc = "" +
 	"movedDisks\"E\n" +
 	"\bPutDisks\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
-	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\xd5\x01\n" +
+	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\xfd\x01\n" +
 	"\fCreateVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -2227,7 +2235,8 @@ const file_command_proto_rawDesc = "" +
 	"\x04rack\x18\x05 \x01(\tR\x04rack\x12\x16\n" +
 	"\x06source\x18\x06 \x01(\tR\x06source\x12\x1a\n" +
 	"\bsnapshot\x18\a \x01(\bR\bsnapshot\x12\x1a\n" +
-	"\bconverge\x18\b \x01(\bR\bconverge\"2\n" +
+	"\bconverge\x18\b \x01(\bR\bconverge\x12&\n" +
+	"\x05claim\x18\t \x01(\v2\x10.gabion.v1.ClaimR\x05claim\"2\n" +
 	"\fResizeVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\"8\n" +
@@ -2370,23 +2379,24 @@ var file_command_proto_goTypes = []any{
 	(*Node)(nil),                // 29: gabion.v1.Node
 	(*Disk)(nil),                // 30: gabion.v1.Disk
 	(*Policy)(nil),              // 31: gabion.v1.Policy
-	(*Attachment)(nil),          // 32: gabion.v1.Attachment
-	(*Fence)(nil),               // 33: gabion.v1.Fence
-	(*Takeover)(nil),            // 34: gabion.v1.Takeover
-	(*CommitRuns)(nil),          // 35: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),         // 36: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),       // 37: gabion.v1.ConfirmDetach
-	(*Leave)(nil),               // 38: gabion.v1.Leave
-	(*Join)(nil),                // 39: gabion.v1.Join
-	(*MoveRun)(nil),             // 40: gabion.v1.MoveRun
-	(*TakeCut)(nil),             // 41: gabion.v1.TakeCut
-	(*FinishCut)(nil),           // 42: gabion.v1.FinishCut
-	(*DropReplica)(nil),         // 43: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil), // 44: gabion.v1.ConfirmWriteThrough
-	(Volume_Format)(0),          // 45: gabion.v1.Volume.Format
-	(*Consumer)(nil),            // 46: gabion.v1.Consumer
-	(*Move)(nil),                // 47: gabion.v1.Move
-	(*Event)(nil),               // 48: gabion.v1.Event
+	(*Claim)(nil),               // 32: gabion.v1.Claim
+	(*Attachment)(nil),          // 33: gabion.v1.Attachment
+	(*Fence)(nil),               // 34: gabion.v1.Fence
+	(*Takeover)(nil),            // 35: gabion.v1.Takeover
+	(*CommitRuns)(nil),          // 36: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),         // 37: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 38: gabion.v1.ConfirmDetach
+	(*Leave)(nil),               // 39: gabion.v1.Leave
+	(*Join)(nil),                // 40: gabion.v1.Join
+	(*MoveRun)(nil),             // 41: gabion.v1.MoveRun
+	(*TakeCut)(nil),             // 42: gabion.v1.TakeCut
+	(*FinishCut)(nil),           // 43: gabion.v1.FinishCut
+	(*DropReplica)(nil),         // 44: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 45: gabion.v1.ConfirmWriteThrough
+	(Volume_Format)(0),          // 46: gabion.v1.Volume.Format
+	(*Consumer)(nil),            // 47: gabion.v1.Consumer
+	(*Move)(nil),                // 48: gabion.v1.Move
+	(*Event)(nil),               // 49: gabion.v1.Event
 }
 var file_command_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.Command.init_cluster:type_name -> gabion.v1.InitCluster
@@ -2419,31 +2429,32 @@ var file_command_proto_depIdxs = []int32{
 	30, // 27: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
 	30, // 28: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
 	31, // 29: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
-	32, // 30: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
-	33, // 31: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
-	34, // 32: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
-	35, // 33: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
-	36, // 34: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
-	37, // 35: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	38, // 36: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
-	39, // 37: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
-	40, // 38: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
-	41, // 39: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
-	42, // 40: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
-	43, // 41: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
-	44, // 42: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	45, // 43: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
-	46, // 44: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
-	0,  // 45: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
-	18, // 46: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
-	47, // 47: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
-	31, // 48: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
-	48, // 49: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
-	50, // [50:50] is the sub-list for method output_type
-	50, // [50:50] is the sub-list for method input_type
-	50, // [50:50] is the sub-list for extension type_name
-	50, // [50:50] is the sub-list for extension extendee
-	0,  // [0:50] is the sub-list for field type_name
+	32, // 30: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
+	33, // 31: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
+	34, // 32: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
+	35, // 33: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
+	36, // 34: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
+	37, // 35: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
+	38, // 36: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	39, // 37: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
+	40, // 38: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
+	41, // 39: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
+	42, // 40: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
+	43, // 41: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
+	44, // 42: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
+	45, // 43: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	46, // 44: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
+	47, // 45: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
+	0,  // 46: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
+	18, // 47: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
+	48, // 48: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
+	31, // 49: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
+	49, // 50: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
+	51, // [51:51] is the sub-list for method output_type
+	51, // [51:51] is the sub-list for method input_type
+	51, // [51:51] is the sub-list for extension type_name
+	51, // [51:51] is the sub-list for extension extendee
+	0,  // [0:51] is the sub-list for field type_name
 }
 
 func init() { file_command_proto_init() }

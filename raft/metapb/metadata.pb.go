@@ -137,6 +137,7 @@ type CreateVolumeRequest struct {
 	// SAME_RACK, one of them holds all replicas. Otherwise the first that can hold a replica is
 	// preferred for the first replica.
 	Racks         []string `protobuf:"bytes,4,rep,name=racks,proto3" json:"racks,omitempty"`
+	Claim         *Claim   `protobuf:"bytes,5,opt,name=claim,proto3" json:"claim,omitempty"` // informational; ignored below level 9 and in a repeated call
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -195,6 +196,13 @@ func (x *CreateVolumeRequest) GetPolicy() *Policy {
 func (x *CreateVolumeRequest) GetRacks() []string {
 	if x != nil {
 		return x.Racks
+	}
+	return nil
+}
+
+func (x *CreateVolumeRequest) GetClaim() *Claim {
+	if x != nil {
+		return x.Claim
 	}
 	return nil
 }
@@ -4245,12 +4253,13 @@ var File_metadata_proto protoreflect.FileDescriptor
 
 const file_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\x0emetadata.proto\x12\tgabion.v1\x1a\vdisks.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0esecurity.proto\x1a\vusage.proto\"~\n" +
+	"\x0emetadata.proto\x12\tgabion.v1\x1a\vdisks.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0esecurity.proto\x1a\vusage.proto\"\xa6\x01\n" +
 	"\x13CreateVolumeRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12)\n" +
 	"\x06policy\x18\x03 \x01(\v2\x11.gabion.v1.PolicyR\x06policy\x12\x14\n" +
-	"\x05racks\x18\x04 \x03(\tR\x05racks\"\xcf\x01\n" +
+	"\x05racks\x18\x04 \x03(\tR\x05racks\x12&\n" +
+	"\x05claim\x18\x05 \x01(\v2\x10.gabion.v1.ClaimR\x05claim\"\xcf\x01\n" +
 	"\x10CutVolumeRequest\x12,\n" +
 	"\x06source\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06source\x126\n" +
 	"\x06volume\x18\x02 \x01(\v2\x1e.gabion.v1.CreateVolumeRequestR\x06volume\x12\x1a\n" +
@@ -4738,257 +4747,259 @@ var file_metadata_proto_goTypes = []any{
 	nil,                               // 73: gabion.v1.DiskContent.DetailsEntry
 	nil,                               // 74: gabion.v1.LocateResponse.RaftAddressesEntry
 	(*Policy)(nil),                    // 75: gabion.v1.Policy
-	(*Volume)(nil),                    // 76: gabion.v1.Volume
-	(*Attachment)(nil),                // 77: gabion.v1.Attachment
-	(*Grant)(nil),                     // 78: gabion.v1.Grant
-	(*Member)(nil),                    // 79: gabion.v1.Member
-	(*Move)(nil),                      // 80: gabion.v1.Move
-	(Volume_Format)(0),                // 81: gabion.v1.Volume.Format
-	(*Node)(nil),                      // 82: gabion.v1.Node
-	(*Disk)(nil),                      // 83: gabion.v1.Disk
-	(*TypeCapacity)(nil),              // 84: gabion.v1.TypeCapacity
-	(TLSMode)(0),                      // 85: gabion.v1.TLSMode
-	(*Event)(nil),                     // 86: gabion.v1.Event
-	(*Run)(nil),                       // 87: gabion.v1.Run
-	(*Fence)(nil),                     // 88: gabion.v1.Fence
-	(*Takeover)(nil),                  // 89: gabion.v1.Takeover
-	(*CommitRuns)(nil),                // 90: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),               // 91: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),             // 92: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                     // 93: gabion.v1.Leave
-	(*Join)(nil),                      // 94: gabion.v1.Join
-	(*MoveRun)(nil),                   // 95: gabion.v1.MoveRun
-	(*TakeCut)(nil),                   // 96: gabion.v1.TakeCut
-	(*FinishCut)(nil),                 // 97: gabion.v1.FinishCut
-	(*DropReplica)(nil),               // 98: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),       // 99: gabion.v1.ConfirmWriteThrough
-	(*DiskTraits)(nil),                // 100: gabion.v1.DiskTraits
-	(*ImageUsage)(nil),                // 101: gabion.v1.ImageUsage
-	(*Consumer)(nil),                  // 102: gabion.v1.Consumer
-	(*AddDiskRequest)(nil),            // 103: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),         // 104: gabion.v1.RemoveDiskRequest
-	(*SetDiskRequest)(nil),            // 105: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),             // 106: gabion.v1.CordonRequest
-	(*GetRebalanceRequest)(nil),       // 107: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil), // 108: gabion.v1.ConfigureRebalanceRequest
-	(*GetTLSRequest)(nil),             // 109: gabion.v1.GetTLSRequest
-	(*ConfigureTLSRequest)(nil),       // 110: gabion.v1.ConfigureTLSRequest
-	(*RotateCARequest)(nil),           // 111: gabion.v1.RotateCARequest
-	(*CreateJoinTokenRequest)(nil),    // 112: gabion.v1.CreateJoinTokenRequest
-	(*RevokeJoinTokensRequest)(nil),   // 113: gabion.v1.RevokeJoinTokensRequest
-	(*EnrollRequest)(nil),             // 114: gabion.v1.EnrollRequest
-	(*IssueCredentialRequest)(nil),    // 115: gabion.v1.IssueCredentialRequest
-	(*RenewCredentialRequest)(nil),    // 116: gabion.v1.RenewCredentialRequest
-	(*RevokeCredentialRequest)(nil),   // 117: gabion.v1.RevokeCredentialRequest
-	(*GetServerTLSRequest)(nil),       // 118: gabion.v1.GetServerTLSRequest
-	(*ReportFullRequest)(nil),         // 119: gabion.v1.ReportFullRequest
-	(*ReserveCopyRequest)(nil),        // 120: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),         // 121: gabion.v1.ChangeDiskRequest
-	(*RemoveDiskResponse)(nil),        // 122: gabion.v1.RemoveDiskResponse
-	(*GetRebalanceResponse)(nil),      // 123: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),         // 124: gabion.v1.RebalanceSettings
-	(*GetTLSResponse)(nil),            // 125: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                     // 126: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),   // 127: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),  // 128: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),            // 129: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),         // 130: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),  // 131: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                 // 132: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),        // 133: gabion.v1.ReportFullResponse
-	(*ReserveCopyResponse)(nil),       // 134: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),        // 135: gabion.v1.ChangeDiskResponse
+	(*Claim)(nil),                     // 76: gabion.v1.Claim
+	(*Volume)(nil),                    // 77: gabion.v1.Volume
+	(*Attachment)(nil),                // 78: gabion.v1.Attachment
+	(*Grant)(nil),                     // 79: gabion.v1.Grant
+	(*Member)(nil),                    // 80: gabion.v1.Member
+	(*Move)(nil),                      // 81: gabion.v1.Move
+	(Volume_Format)(0),                // 82: gabion.v1.Volume.Format
+	(*Node)(nil),                      // 83: gabion.v1.Node
+	(*Disk)(nil),                      // 84: gabion.v1.Disk
+	(*TypeCapacity)(nil),              // 85: gabion.v1.TypeCapacity
+	(TLSMode)(0),                      // 86: gabion.v1.TLSMode
+	(*Event)(nil),                     // 87: gabion.v1.Event
+	(*Run)(nil),                       // 88: gabion.v1.Run
+	(*Fence)(nil),                     // 89: gabion.v1.Fence
+	(*Takeover)(nil),                  // 90: gabion.v1.Takeover
+	(*CommitRuns)(nil),                // 91: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),               // 92: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),             // 93: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                     // 94: gabion.v1.Leave
+	(*Join)(nil),                      // 95: gabion.v1.Join
+	(*MoveRun)(nil),                   // 96: gabion.v1.MoveRun
+	(*TakeCut)(nil),                   // 97: gabion.v1.TakeCut
+	(*FinishCut)(nil),                 // 98: gabion.v1.FinishCut
+	(*DropReplica)(nil),               // 99: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),       // 100: gabion.v1.ConfirmWriteThrough
+	(*DiskTraits)(nil),                // 101: gabion.v1.DiskTraits
+	(*ImageUsage)(nil),                // 102: gabion.v1.ImageUsage
+	(*Consumer)(nil),                  // 103: gabion.v1.Consumer
+	(*AddDiskRequest)(nil),            // 104: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),         // 105: gabion.v1.RemoveDiskRequest
+	(*SetDiskRequest)(nil),            // 106: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),             // 107: gabion.v1.CordonRequest
+	(*GetRebalanceRequest)(nil),       // 108: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil), // 109: gabion.v1.ConfigureRebalanceRequest
+	(*GetTLSRequest)(nil),             // 110: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),       // 111: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),           // 112: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),    // 113: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),   // 114: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),             // 115: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),    // 116: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),    // 117: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),   // 118: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),       // 119: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),         // 120: gabion.v1.ReportFullRequest
+	(*ReserveCopyRequest)(nil),        // 121: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),         // 122: gabion.v1.ChangeDiskRequest
+	(*RemoveDiskResponse)(nil),        // 123: gabion.v1.RemoveDiskResponse
+	(*GetRebalanceResponse)(nil),      // 124: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),         // 125: gabion.v1.RebalanceSettings
+	(*GetTLSResponse)(nil),            // 126: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                     // 127: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),   // 128: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),  // 129: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),            // 130: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),         // 131: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),  // 132: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                 // 133: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),        // 134: gabion.v1.ReportFullResponse
+	(*ReserveCopyResponse)(nil),       // 135: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),        // 136: gabion.v1.ChangeDiskResponse
 }
 var file_metadata_proto_depIdxs = []int32{
 	75,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
-	4,   // 1: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
-	2,   // 2: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
-	4,   // 3: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	76,  // 4: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
-	77,  // 5: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
-	78,  // 6: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
-	79,  // 7: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
-	36,  // 8: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
-	7,   // 9: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
-	80,  // 10: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
-	76,  // 11: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
-	77,  // 12: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
-	4,   // 13: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 14: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
-	75,  // 15: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
-	4,   // 16: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 17: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 18: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 19: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
-	76,  // 20: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
-	77,  // 21: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
-	19,  // 22: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
-	4,   // 23: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 24: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 25: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
-	81,  // 26: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
-	82,  // 27: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
-	83,  // 28: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
-	83,  // 29: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
-	36,  // 30: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
-	84,  // 31: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
-	85,  // 32: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
-	0,   // 33: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	75,  // 34: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	82,  // 35: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	83,  // 36: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
-	68,  // 37: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	69,  // 38: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
-	83,  // 39: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
-	36,  // 40: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
-	43,  // 41: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
-	70,  // 42: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	71,  // 43: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
-	72,  // 44: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	73,  // 45: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
-	86,  // 46: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	19,  // 47: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	1,   // 48: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	76,  // 49: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	78,  // 50: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	87,  // 51: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
-	79,  // 52: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
-	77,  // 53: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	58,  // 54: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
-	80,  // 55: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
-	76,  // 56: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
-	87,  // 57: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
-	88,  // 58: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	89,  // 59: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	90,  // 60: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
-	91,  // 61: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	92,  // 62: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	93,  // 63: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
-	94,  // 64: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
-	95,  // 65: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
-	96,  // 66: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
-	97,  // 67: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
-	98,  // 68: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
-	99,  // 69: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	74,  // 70: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	100, // 71: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	100, // 72: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	101, // 73: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
-	2,   // 74: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,   // 75: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	5,   // 76: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	8,   // 77: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	10,  // 78: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	11,  // 79: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
-	12,  // 80: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	14,  // 81: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	16,  // 82: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	17,  // 83: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	20,  // 84: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	22,  // 85: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	23,  // 86: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	102, // 87: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	25,  // 88: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	26,  // 89: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	32,  // 90: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	28,  // 91: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	30,  // 92: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	103, // 93: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
-	104, // 94: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
-	105, // 95: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
-	106, // 96: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
-	107, // 97: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	108, // 98: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	34,  // 99: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	37,  // 100: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	39,  // 101: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	109, // 102: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
-	110, // 103: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
-	111, // 104: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
-	112, // 105: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
-	113, // 106: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
-	114, // 107: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
-	115, // 108: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
-	116, // 109: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
-	117, // 110: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
-	118, // 111: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
-	40,  // 112: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	42,  // 113: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	45,  // 114: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	47,  // 115: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	49,  // 116: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	50,  // 117: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	52,  // 118: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	54,  // 119: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	55,  // 120: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	59,  // 121: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	61,  // 122: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	119, // 123: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	120, // 124: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	121, // 125: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	62,  // 126: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	64,  // 127: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	66,  // 128: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	76,  // 129: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	76,  // 130: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	6,   // 131: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	9,   // 132: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	76,  // 133: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	76,  // 134: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	13,  // 135: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	15,  // 136: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	76,  // 137: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	18,  // 138: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	21,  // 139: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	18,  // 140: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	76,  // 141: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	24,  // 142: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	102, // 143: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	27,  // 144: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	33,  // 145: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	29,  // 146: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	31,  // 147: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	83,  // 148: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	122, // 149: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	83,  // 150: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	82,  // 151: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	123, // 152: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	124, // 153: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	35,  // 154: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	38,  // 155: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	86,  // 156: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	125, // 157: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	126, // 158: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	126, // 159: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	127, // 160: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	128, // 161: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	129, // 162: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	130, // 163: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	130, // 164: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	131, // 165: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	132, // 166: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	41,  // 167: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	44,  // 168: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	46,  // 169: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	48,  // 170: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	57,  // 171: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	51,  // 172: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	53,  // 173: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	57,  // 174: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	56,  // 175: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	60,  // 176: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	87,  // 177: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	133, // 178: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	134, // 179: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	135, // 180: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	63,  // 181: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	65,  // 182: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	67,  // 183: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	129, // [129:184] is the sub-list for method output_type
-	74,  // [74:129] is the sub-list for method input_type
-	74,  // [74:74] is the sub-list for extension type_name
-	74,  // [74:74] is the sub-list for extension extendee
-	0,   // [0:74] is the sub-list for field type_name
+	76,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
+	4,   // 2: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
+	2,   // 3: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
+	4,   // 4: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	77,  // 5: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
+	78,  // 6: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
+	79,  // 7: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
+	80,  // 8: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
+	36,  // 9: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
+	7,   // 10: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
+	81,  // 11: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
+	77,  // 12: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
+	78,  // 13: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
+	4,   // 14: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 15: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
+	75,  // 16: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
+	4,   // 17: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 18: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 19: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 20: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
+	77,  // 21: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
+	78,  // 22: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
+	19,  // 23: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
+	4,   // 24: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 25: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 26: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
+	82,  // 27: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
+	83,  // 28: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
+	84,  // 29: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
+	84,  // 30: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
+	36,  // 31: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
+	85,  // 32: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
+	86,  // 33: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
+	0,   // 34: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
+	75,  // 35: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	83,  // 36: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	84,  // 37: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	68,  // 38: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	69,  // 39: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
+	84,  // 40: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	36,  // 41: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
+	43,  // 42: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
+	70,  // 43: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	71,  // 44: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
+	72,  // 45: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	73,  // 46: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
+	87,  // 47: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	19,  // 48: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	1,   // 49: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	77,  // 50: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	79,  // 51: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	88,  // 52: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
+	80,  // 53: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
+	78,  // 54: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	58,  // 55: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
+	81,  // 56: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
+	77,  // 57: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
+	88,  // 58: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
+	89,  // 59: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	90,  // 60: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	91,  // 61: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
+	92,  // 62: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	93,  // 63: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	94,  // 64: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
+	95,  // 65: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
+	96,  // 66: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
+	97,  // 67: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
+	98,  // 68: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
+	99,  // 69: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
+	100, // 70: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	74,  // 71: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	101, // 72: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	101, // 73: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	102, // 74: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
+	2,   // 75: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,   // 76: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	5,   // 77: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	8,   // 78: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	10,  // 79: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	11,  // 80: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
+	12,  // 81: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	14,  // 82: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	16,  // 83: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	17,  // 84: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	20,  // 85: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	22,  // 86: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	23,  // 87: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	103, // 88: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	25,  // 89: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	26,  // 90: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	32,  // 91: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	28,  // 92: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	30,  // 93: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	104, // 94: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	105, // 95: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	106, // 96: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	107, // 97: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	108, // 98: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	109, // 99: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	34,  // 100: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	37,  // 101: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	39,  // 102: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	110, // 103: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	111, // 104: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	112, // 105: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	113, // 106: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	114, // 107: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	115, // 108: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	116, // 109: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	117, // 110: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	118, // 111: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	119, // 112: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	40,  // 113: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	42,  // 114: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	45,  // 115: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	47,  // 116: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	49,  // 117: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	50,  // 118: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	52,  // 119: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	54,  // 120: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	55,  // 121: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	59,  // 122: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	61,  // 123: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	120, // 124: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	121, // 125: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	122, // 126: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	62,  // 127: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	64,  // 128: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	66,  // 129: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	77,  // 130: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	77,  // 131: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	6,   // 132: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	9,   // 133: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	77,  // 134: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	77,  // 135: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	13,  // 136: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	15,  // 137: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	77,  // 138: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	18,  // 139: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	21,  // 140: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	18,  // 141: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	77,  // 142: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	24,  // 143: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	103, // 144: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	27,  // 145: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	33,  // 146: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	29,  // 147: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	31,  // 148: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	84,  // 149: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	123, // 150: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	84,  // 151: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	83,  // 152: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	124, // 153: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	125, // 154: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	35,  // 155: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	38,  // 156: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	87,  // 157: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	126, // 158: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	127, // 159: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	127, // 160: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	128, // 161: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	129, // 162: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	130, // 163: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	131, // 164: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	131, // 165: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	132, // 166: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	133, // 167: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	41,  // 168: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	44,  // 169: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	46,  // 170: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	48,  // 171: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	57,  // 172: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	51,  // 173: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	53,  // 174: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	57,  // 175: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	56,  // 176: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	60,  // 177: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	88,  // 178: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	134, // 179: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	135, // 180: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	136, // 181: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	63,  // 182: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	65,  // 183: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	67,  // 184: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	130, // [130:185] is the sub-list for method output_type
+	75,  // [75:130] is the sub-list for method input_type
+	75,  // [75:75] is the sub-list for extension type_name
+	75,  // [75:75] is the sub-list for extension extendee
+	0,   // [0:75] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }

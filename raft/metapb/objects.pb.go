@@ -270,7 +270,7 @@ func (x Volume_Format) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Volume_Format.Descriptor instead.
 func (Volume_Format) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{1, 0}
+	return file_objects_proto_rawDescGZIP(), []int{2, 0}
 }
 
 // In order of priority.
@@ -329,7 +329,7 @@ func (x Move_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Move_Reason.Descriptor instead.
 func (Move_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{2, 0}
+	return file_objects_proto_rawDescGZIP(), []int{3, 0}
 }
 
 type Member_State int32
@@ -378,7 +378,7 @@ func (x Member_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Member_State.Descriptor instead.
 func (Member_State) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{10, 0}
+	return file_objects_proto_rawDescGZIP(), []int{11, 0}
 }
 
 type Node_Role int32
@@ -430,7 +430,7 @@ func (x Node_Role) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Node_Role.Descriptor instead.
 func (Node_Role) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{11, 0}
+	return file_objects_proto_rawDescGZIP(), []int{12, 0}
 }
 
 type Disk_State int32
@@ -482,7 +482,7 @@ func (x Disk_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Disk_State.Descriptor instead.
 func (Disk_State) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{12, 0}
+	return file_objects_proto_rawDescGZIP(), []int{13, 0}
 }
 
 // Every field has a row in the table in policy.go.
@@ -496,9 +496,13 @@ type Policy struct {
 	BlockSize  uint32                 `protobuf:"varint,6,opt,name=block_size,json=blockSize,proto3" json:"block_size,omitempty"` // 4096 or 512
 	// The file system that consumers create: ext4, xfs, or empty for any. It is stored so that a
 	// repeated create can be compared.
-	FsType        string `protobuf:"bytes,7,opt,name=fs_type,json=fsType,proto3" json:"fs_type,omitempty"`
-	DiskType      string `protobuf:"bytes,8,opt,name=disk_type,json=diskType,proto3" json:"disk_type,omitempty"` // the type of disk that holds the replicas; empty: any. Since level 9
-	Encrypted     bool   `protobuf:"varint,9,opt,name=encrypted,proto3" json:"encrypted,omitempty"`              // consumers keep a LUKS2 container on the volume. Since level 9
+	FsType    string `protobuf:"bytes,7,opt,name=fs_type,json=fsType,proto3" json:"fs_type,omitempty"`
+	DiskType  string `protobuf:"bytes,8,opt,name=disk_type,json=diskType,proto3" json:"disk_type,omitempty"` // the type of disk that holds the replicas; empty: any. Since level 9
+	Encrypted bool   `protobuf:"varint,9,opt,name=encrypted,proto3" json:"encrypted,omitempty"`              // consumers keep a LUKS2 container on the volume. Since level 9
+	// Rate limits of all reads and writes together. In a request, 0 removes the limit; a stored
+	// policy without a limit lacks the field. Since level 9.
+	Iops          *uint64 `protobuf:"varint,10,opt,name=iops,proto3,oneof" json:"iops,omitempty"`
+	Throughput    *uint64 `protobuf:"varint,11,opt,name=throughput,proto3,oneof" json:"throughput,omitempty"` // bytes per second
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -596,6 +600,73 @@ func (x *Policy) GetEncrypted() bool {
 	return false
 }
 
+func (x *Policy) GetIops() uint64 {
+	if x != nil && x.Iops != nil {
+		return *x.Iops
+	}
+	return 0
+}
+
+func (x *Policy) GetThroughput() uint64 {
+	if x != nil && x.Throughput != nil {
+		return *x.Throughput
+	}
+	return 0
+}
+
+// The Kubernetes PersistentVolumeClaim that a volume was created for. Since level 9.
+type Claim struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Namespace     string                 `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Claim) Reset() {
+	*x = Claim{}
+	mi := &file_objects_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Claim) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Claim) ProtoMessage() {}
+
+func (x *Claim) ProtoReflect() protoreflect.Message {
+	mi := &file_objects_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Claim.ProtoReflect.Descriptor instead.
+func (*Claim) Descriptor() ([]byte, []int) {
+	return file_objects_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Claim) GetNamespace() string {
+	if x != nil {
+		return x.Namespace
+	}
+	return ""
+}
+
+func (x *Claim) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
 type Volume struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Id         string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -623,13 +694,14 @@ type Volume struct {
 	// The part of used that no other volume shares; not replicated. Absent unless it has been
 	// measured for every replica.
 	Exclusive     *int64 `protobuf:"varint,17,opt,name=exclusive,proto3,oneof" json:"exclusive,omitempty"`
+	Claim         *Claim `protobuf:"bytes,18,opt,name=claim,proto3" json:"claim,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Volume) Reset() {
 	*x = Volume{}
-	mi := &file_objects_proto_msgTypes[1]
+	mi := &file_objects_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -641,7 +713,7 @@ func (x *Volume) String() string {
 func (*Volume) ProtoMessage() {}
 
 func (x *Volume) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[1]
+	mi := &file_objects_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -654,7 +726,7 @@ func (x *Volume) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Volume.ProtoReflect.Descriptor instead.
 func (*Volume) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{1}
+	return file_objects_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *Volume) GetId() string {
@@ -776,6 +848,13 @@ func (x *Volume) GetExclusive() int64 {
 	return 0
 }
 
+func (x *Volume) GetClaim() *Claim {
+	if x != nil {
+		return x.Claim
+	}
+	return nil
+}
+
 // The planner's order to a volume's primary: replace, add or drop one replica of some extent
 // groups. A volume has at most one. Since level 9.
 type Move struct {
@@ -792,7 +871,7 @@ type Move struct {
 
 func (x *Move) Reset() {
 	*x = Move{}
-	mi := &file_objects_proto_msgTypes[2]
+	mi := &file_objects_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -804,7 +883,7 @@ func (x *Move) String() string {
 func (*Move) ProtoMessage() {}
 
 func (x *Move) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[2]
+	mi := &file_objects_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -817,7 +896,7 @@ func (x *Move) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Move.ProtoReflect.Descriptor instead.
 func (*Move) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{2}
+	return file_objects_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Move) GetFromDisk() string {
@@ -873,7 +952,7 @@ type RebalanceSettings struct {
 
 func (x *RebalanceSettings) Reset() {
 	*x = RebalanceSettings{}
-	mi := &file_objects_proto_msgTypes[3]
+	mi := &file_objects_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -885,7 +964,7 @@ func (x *RebalanceSettings) String() string {
 func (*RebalanceSettings) ProtoMessage() {}
 
 func (x *RebalanceSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[3]
+	mi := &file_objects_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -898,7 +977,7 @@ func (x *RebalanceSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebalanceSettings.ProtoReflect.Descriptor instead.
 func (*RebalanceSettings) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{3}
+	return file_objects_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *RebalanceSettings) GetPaused() bool {
@@ -928,7 +1007,7 @@ type Source struct {
 
 func (x *Source) Reset() {
 	*x = Source{}
-	mi := &file_objects_proto_msgTypes[4]
+	mi := &file_objects_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -940,7 +1019,7 @@ func (x *Source) String() string {
 func (*Source) ProtoMessage() {}
 
 func (x *Source) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[4]
+	mi := &file_objects_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -953,7 +1032,7 @@ func (x *Source) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Source.ProtoReflect.Descriptor instead.
 func (*Source) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{4}
+	return file_objects_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Source) GetVolumeId() string {
@@ -1005,7 +1084,7 @@ type Attachment struct {
 
 func (x *Attachment) Reset() {
 	*x = Attachment{}
-	mi := &file_objects_proto_msgTypes[5]
+	mi := &file_objects_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1017,7 +1096,7 @@ func (x *Attachment) String() string {
 func (*Attachment) ProtoMessage() {}
 
 func (x *Attachment) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[5]
+	mi := &file_objects_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1030,7 +1109,7 @@ func (x *Attachment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attachment.ProtoReflect.Descriptor instead.
 func (*Attachment) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{5}
+	return file_objects_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Attachment) GetId() string {
@@ -1123,7 +1202,7 @@ type Consumer struct {
 
 func (x *Consumer) Reset() {
 	*x = Consumer{}
-	mi := &file_objects_proto_msgTypes[6]
+	mi := &file_objects_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1135,7 +1214,7 @@ func (x *Consumer) String() string {
 func (*Consumer) ProtoMessage() {}
 
 func (x *Consumer) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[6]
+	mi := &file_objects_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1148,7 +1227,7 @@ func (x *Consumer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
 func (*Consumer) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{6}
+	return file_objects_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Consumer) GetName() string {
@@ -1196,7 +1275,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_objects_proto_msgTypes[7]
+	mi := &file_objects_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1208,7 +1287,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[7]
+	mi := &file_objects_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1221,7 +1300,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{7}
+	return file_objects_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Grant) GetGeneration() uint64 {
@@ -1277,7 +1356,7 @@ type Run struct {
 
 func (x *Run) Reset() {
 	*x = Run{}
-	mi := &file_objects_proto_msgTypes[8]
+	mi := &file_objects_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1289,7 +1368,7 @@ func (x *Run) String() string {
 func (*Run) ProtoMessage() {}
 
 func (x *Run) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[8]
+	mi := &file_objects_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1302,7 +1381,7 @@ func (x *Run) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Run.ProtoReflect.Descriptor instead.
 func (*Run) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{8}
+	return file_objects_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Run) GetIndex() uint32 {
@@ -1330,7 +1409,7 @@ type Incarnation struct {
 
 func (x *Incarnation) Reset() {
 	*x = Incarnation{}
-	mi := &file_objects_proto_msgTypes[9]
+	mi := &file_objects_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1342,7 +1421,7 @@ func (x *Incarnation) String() string {
 func (*Incarnation) ProtoMessage() {}
 
 func (x *Incarnation) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[9]
+	mi := &file_objects_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1355,7 +1434,7 @@ func (x *Incarnation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Incarnation.ProtoReflect.Descriptor instead.
 func (*Incarnation) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{9}
+	return file_objects_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Incarnation) GetBoot() string {
@@ -1402,7 +1481,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_objects_proto_msgTypes[10]
+	mi := &file_objects_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1414,7 +1493,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[10]
+	mi := &file_objects_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1427,7 +1506,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{10}
+	return file_objects_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Member) GetDiskId() string {
@@ -1519,7 +1598,7 @@ type Node struct {
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_objects_proto_msgTypes[11]
+	mi := &file_objects_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1531,7 +1610,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[11]
+	mi := &file_objects_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1544,7 +1623,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{11}
+	return file_objects_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Node) GetName() string {
@@ -1692,7 +1771,7 @@ type Disk struct {
 
 func (x *Disk) Reset() {
 	*x = Disk{}
-	mi := &file_objects_proto_msgTypes[12]
+	mi := &file_objects_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1704,7 +1783,7 @@ func (x *Disk) String() string {
 func (*Disk) ProtoMessage() {}
 
 func (x *Disk) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[12]
+	mi := &file_objects_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1717,7 +1796,7 @@ func (x *Disk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Disk.ProtoReflect.Descriptor instead.
 func (*Disk) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{12}
+	return file_objects_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Disk) GetId() string {
@@ -1865,7 +1944,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_objects_proto_msgTypes[13]
+	mi := &file_objects_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1877,7 +1956,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[13]
+	mi := &file_objects_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1890,7 +1969,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{13}
+	return file_objects_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Event) GetIndex() uint64 {
@@ -1975,7 +2054,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_objects_proto_msgTypes[14]
+	mi := &file_objects_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1987,7 +2066,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[14]
+	mi := &file_objects_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2000,7 +2079,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{14}
+	return file_objects_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Fence) GetVolumeId() string {
@@ -2035,7 +2114,7 @@ type Takeover struct {
 
 func (x *Takeover) Reset() {
 	*x = Takeover{}
-	mi := &file_objects_proto_msgTypes[15]
+	mi := &file_objects_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2047,7 +2126,7 @@ func (x *Takeover) String() string {
 func (*Takeover) ProtoMessage() {}
 
 func (x *Takeover) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[15]
+	mi := &file_objects_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2060,7 +2139,7 @@ func (x *Takeover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Takeover.ProtoReflect.Descriptor instead.
 func (*Takeover) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{15}
+	return file_objects_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Takeover) GetMembers() []*Member {
@@ -2092,7 +2171,7 @@ type CommitRuns struct {
 
 func (x *CommitRuns) Reset() {
 	*x = CommitRuns{}
-	mi := &file_objects_proto_msgTypes[16]
+	mi := &file_objects_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2104,7 +2183,7 @@ func (x *CommitRuns) String() string {
 func (*CommitRuns) ProtoMessage() {}
 
 func (x *CommitRuns) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[16]
+	mi := &file_objects_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2117,7 +2196,7 @@ func (x *CommitRuns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRuns.ProtoReflect.Descriptor instead.
 func (*CommitRuns) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{16}
+	return file_objects_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CommitRuns) GetRuns() []*Run {
@@ -2149,7 +2228,7 @@ type Leave struct {
 
 func (x *Leave) Reset() {
 	*x = Leave{}
-	mi := &file_objects_proto_msgTypes[17]
+	mi := &file_objects_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2161,7 +2240,7 @@ func (x *Leave) String() string {
 func (*Leave) ProtoMessage() {}
 
 func (x *Leave) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[17]
+	mi := &file_objects_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2174,7 +2253,7 @@ func (x *Leave) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Leave.ProtoReflect.Descriptor instead.
 func (*Leave) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{17}
+	return file_objects_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Leave) GetDiskId() string {
@@ -2215,7 +2294,7 @@ type Join struct {
 
 func (x *Join) Reset() {
 	*x = Join{}
-	mi := &file_objects_proto_msgTypes[18]
+	mi := &file_objects_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2227,7 +2306,7 @@ func (x *Join) String() string {
 func (*Join) ProtoMessage() {}
 
 func (x *Join) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[18]
+	mi := &file_objects_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2240,7 +2319,7 @@ func (x *Join) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Join.ProtoReflect.Descriptor instead.
 func (*Join) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{18}
+	return file_objects_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Join) GetMember() *Member {
@@ -2262,7 +2341,7 @@ type MoveRun struct {
 
 func (x *MoveRun) Reset() {
 	*x = MoveRun{}
-	mi := &file_objects_proto_msgTypes[19]
+	mi := &file_objects_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2274,7 +2353,7 @@ func (x *MoveRun) String() string {
 func (*MoveRun) ProtoMessage() {}
 
 func (x *MoveRun) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[19]
+	mi := &file_objects_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2287,7 +2366,7 @@ func (x *MoveRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveRun.ProtoReflect.Descriptor instead.
 func (*MoveRun) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{19}
+	return file_objects_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *MoveRun) GetRun() *Run {
@@ -2316,7 +2395,7 @@ type DropReplica struct {
 
 func (x *DropReplica) Reset() {
 	*x = DropReplica{}
-	mi := &file_objects_proto_msgTypes[20]
+	mi := &file_objects_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2328,7 +2407,7 @@ func (x *DropReplica) String() string {
 func (*DropReplica) ProtoMessage() {}
 
 func (x *DropReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[20]
+	mi := &file_objects_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2341,7 +2420,7 @@ func (x *DropReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropReplica.ProtoReflect.Descriptor instead.
 func (*DropReplica) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{20}
+	return file_objects_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DropReplica) GetDiskId() string {
@@ -2367,7 +2446,7 @@ type ConfirmWriteThrough struct {
 
 func (x *ConfirmWriteThrough) Reset() {
 	*x = ConfirmWriteThrough{}
-	mi := &file_objects_proto_msgTypes[21]
+	mi := &file_objects_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2379,7 +2458,7 @@ func (x *ConfirmWriteThrough) String() string {
 func (*ConfirmWriteThrough) ProtoMessage() {}
 
 func (x *ConfirmWriteThrough) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[21]
+	mi := &file_objects_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2392,7 +2471,7 @@ func (x *ConfirmWriteThrough) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmWriteThrough.ProtoReflect.Descriptor instead.
 func (*ConfirmWriteThrough) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{21}
+	return file_objects_proto_rawDescGZIP(), []int{22}
 }
 
 // Starts a snapshot or clone: it gets the extent groups and disks that the fence's volume has at
@@ -2408,7 +2487,7 @@ type TakeCut struct {
 
 func (x *TakeCut) Reset() {
 	*x = TakeCut{}
-	mi := &file_objects_proto_msgTypes[22]
+	mi := &file_objects_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2420,7 +2499,7 @@ func (x *TakeCut) String() string {
 func (*TakeCut) ProtoMessage() {}
 
 func (x *TakeCut) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[22]
+	mi := &file_objects_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2433,7 +2512,7 @@ func (x *TakeCut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeCut.ProtoReflect.Descriptor instead.
 func (*TakeCut) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{22}
+	return file_objects_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *TakeCut) GetVolumeId() string {
@@ -2467,7 +2546,7 @@ type FinishCut struct {
 
 func (x *FinishCut) Reset() {
 	*x = FinishCut{}
-	mi := &file_objects_proto_msgTypes[23]
+	mi := &file_objects_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2479,7 +2558,7 @@ func (x *FinishCut) String() string {
 func (*FinishCut) ProtoMessage() {}
 
 func (x *FinishCut) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[23]
+	mi := &file_objects_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2492,7 +2571,7 @@ func (x *FinishCut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishCut.ProtoReflect.Descriptor instead.
 func (*FinishCut) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{23}
+	return file_objects_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FinishCut) GetVolumeId() string {
@@ -2512,7 +2591,7 @@ type ConfirmSize struct {
 
 func (x *ConfirmSize) Reset() {
 	*x = ConfirmSize{}
-	mi := &file_objects_proto_msgTypes[24]
+	mi := &file_objects_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2524,7 +2603,7 @@ func (x *ConfirmSize) String() string {
 func (*ConfirmSize) ProtoMessage() {}
 
 func (x *ConfirmSize) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[24]
+	mi := &file_objects_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2537,7 +2616,7 @@ func (x *ConfirmSize) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmSize.ProtoReflect.Descriptor instead.
 func (*ConfirmSize) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{24}
+	return file_objects_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ConfirmSize) GetSize() int64 {
@@ -2557,7 +2636,7 @@ type ConfirmDetach struct {
 
 func (x *ConfirmDetach) Reset() {
 	*x = ConfirmDetach{}
-	mi := &file_objects_proto_msgTypes[25]
+	mi := &file_objects_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2569,7 +2648,7 @@ func (x *ConfirmDetach) String() string {
 func (*ConfirmDetach) ProtoMessage() {}
 
 func (x *ConfirmDetach) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[25]
+	mi := &file_objects_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2582,7 +2661,7 @@ func (x *ConfirmDetach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmDetach.ProtoReflect.Descriptor instead.
 func (*ConfirmDetach) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{25}
+	return file_objects_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ConfirmDetach) GetAttachmentId() string {
@@ -2596,7 +2675,7 @@ var File_objects_proto protoreflect.FileDescriptor
 
 const file_objects_proto_rawDesc = "" +
 	"\n" +
-	"\robjects.proto\x12\tgabion.v1\"\xe0\x04\n" +
+	"\robjects.proto\x12\tgabion.v1\"\xb6\x05\n" +
 	"\x06Policy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x120\n" +
 	"\x06spread\x18\x02 \x01(\x0e2\x18.gabion.v1.Policy.SpreadR\x06spread\x120\n" +
@@ -2609,7 +2688,12 @@ const file_objects_proto_rawDesc = "" +
 	"block_size\x18\x06 \x01(\rR\tblockSize\x12\x17\n" +
 	"\afs_type\x18\a \x01(\tR\x06fsType\x12\x1b\n" +
 	"\tdisk_type\x18\b \x01(\tR\bdiskType\x12\x1c\n" +
-	"\tencrypted\x18\t \x01(\bR\tencrypted\"4\n" +
+	"\tencrypted\x18\t \x01(\bR\tencrypted\x12\x17\n" +
+	"\x04iops\x18\n" +
+	" \x01(\x04H\x00R\x04iops\x88\x01\x01\x12#\n" +
+	"\n" +
+	"throughput\x18\v \x01(\x04H\x01R\n" +
+	"throughput\x88\x01\x01\"4\n" +
 	"\x06Spread\x12\x16\n" +
 	"\x12SPREAD_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04RACK\x10\x01\x12\b\n" +
@@ -2626,7 +2710,12 @@ const file_objects_proto_rawDesc = "" +
 	"\x06OnFull\x12\x17\n" +
 	"\x13ON_FULL_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04WAIT\x10\x01\x12\t\n" +
-	"\x05ERROR\x10\x02\"\xdf\x04\n" +
+	"\x05ERROR\x10\x02B\a\n" +
+	"\x05_iopsB\r\n" +
+	"\v_throughput\"9\n" +
+	"\x05Claim\x12\x1c\n" +
+	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\x87\x05\n" +
 	"\x06Volume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -2648,7 +2737,8 @@ const file_objects_proto_rawDesc = "" +
 	"\x04cuts\x18\x0e \x03(\tR\x04cuts\x126\n" +
 	"\rwanted_policy\x18\x0f \x01(\v2\x11.gabion.v1.PolicyR\fwantedPolicy\x12\x16\n" +
 	"\x06family\x18\x10 \x01(\tR\x06family\x12!\n" +
-	"\texclusive\x18\x11 \x01(\x03H\x00R\texclusive\x88\x01\x01\"A\n" +
+	"\texclusive\x18\x11 \x01(\x03H\x00R\texclusive\x88\x01\x01\x12&\n" +
+	"\x05claim\x18\x12 \x01(\v2\x10.gabion.v1.ClaimR\x05claim\"A\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04NONE\x10\x01\x12\v\n" +
@@ -2852,7 +2942,7 @@ func file_objects_proto_rawDescGZIP() []byte {
 }
 
 var file_objects_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_objects_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_objects_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_objects_proto_goTypes = []any{
 	(Policy_Spread)(0),          // 0: gabion.v1.Policy.Spread
 	(Policy_Access)(0),          // 1: gabion.v1.Policy.Access
@@ -2864,31 +2954,32 @@ var file_objects_proto_goTypes = []any{
 	(Node_Role)(0),              // 7: gabion.v1.Node.Role
 	(Disk_State)(0),             // 8: gabion.v1.Disk.State
 	(*Policy)(nil),              // 9: gabion.v1.Policy
-	(*Volume)(nil),              // 10: gabion.v1.Volume
-	(*Move)(nil),                // 11: gabion.v1.Move
-	(*RebalanceSettings)(nil),   // 12: gabion.v1.RebalanceSettings
-	(*Source)(nil),              // 13: gabion.v1.Source
-	(*Attachment)(nil),          // 14: gabion.v1.Attachment
-	(*Consumer)(nil),            // 15: gabion.v1.Consumer
-	(*Grant)(nil),               // 16: gabion.v1.Grant
-	(*Run)(nil),                 // 17: gabion.v1.Run
-	(*Incarnation)(nil),         // 18: gabion.v1.Incarnation
-	(*Member)(nil),              // 19: gabion.v1.Member
-	(*Node)(nil),                // 20: gabion.v1.Node
-	(*Disk)(nil),                // 21: gabion.v1.Disk
-	(*Event)(nil),               // 22: gabion.v1.Event
-	(*Fence)(nil),               // 23: gabion.v1.Fence
-	(*Takeover)(nil),            // 24: gabion.v1.Takeover
-	(*CommitRuns)(nil),          // 25: gabion.v1.CommitRuns
-	(*Leave)(nil),               // 26: gabion.v1.Leave
-	(*Join)(nil),                // 27: gabion.v1.Join
-	(*MoveRun)(nil),             // 28: gabion.v1.MoveRun
-	(*DropReplica)(nil),         // 29: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil), // 30: gabion.v1.ConfirmWriteThrough
-	(*TakeCut)(nil),             // 31: gabion.v1.TakeCut
-	(*FinishCut)(nil),           // 32: gabion.v1.FinishCut
-	(*ConfirmSize)(nil),         // 33: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),       // 34: gabion.v1.ConfirmDetach
+	(*Claim)(nil),               // 10: gabion.v1.Claim
+	(*Volume)(nil),              // 11: gabion.v1.Volume
+	(*Move)(nil),                // 12: gabion.v1.Move
+	(*RebalanceSettings)(nil),   // 13: gabion.v1.RebalanceSettings
+	(*Source)(nil),              // 14: gabion.v1.Source
+	(*Attachment)(nil),          // 15: gabion.v1.Attachment
+	(*Consumer)(nil),            // 16: gabion.v1.Consumer
+	(*Grant)(nil),               // 17: gabion.v1.Grant
+	(*Run)(nil),                 // 18: gabion.v1.Run
+	(*Incarnation)(nil),         // 19: gabion.v1.Incarnation
+	(*Member)(nil),              // 20: gabion.v1.Member
+	(*Node)(nil),                // 21: gabion.v1.Node
+	(*Disk)(nil),                // 22: gabion.v1.Disk
+	(*Event)(nil),               // 23: gabion.v1.Event
+	(*Fence)(nil),               // 24: gabion.v1.Fence
+	(*Takeover)(nil),            // 25: gabion.v1.Takeover
+	(*CommitRuns)(nil),          // 26: gabion.v1.CommitRuns
+	(*Leave)(nil),               // 27: gabion.v1.Leave
+	(*Join)(nil),                // 28: gabion.v1.Join
+	(*MoveRun)(nil),             // 29: gabion.v1.MoveRun
+	(*DropReplica)(nil),         // 30: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 31: gabion.v1.ConfirmWriteThrough
+	(*TakeCut)(nil),             // 32: gabion.v1.TakeCut
+	(*FinishCut)(nil),           // 33: gabion.v1.FinishCut
+	(*ConfirmSize)(nil),         // 34: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 35: gabion.v1.ConfirmDetach
 }
 var file_objects_proto_depIdxs = []int32{
 	0,  // 0: gabion.v1.Policy.spread:type_name -> gabion.v1.Policy.Spread
@@ -2897,25 +2988,26 @@ var file_objects_proto_depIdxs = []int32{
 	3,  // 3: gabion.v1.Policy.on_full:type_name -> gabion.v1.Policy.OnFull
 	9,  // 4: gabion.v1.Volume.policy:type_name -> gabion.v1.Policy
 	4,  // 5: gabion.v1.Volume.format:type_name -> gabion.v1.Volume.Format
-	13, // 6: gabion.v1.Volume.source:type_name -> gabion.v1.Source
+	14, // 6: gabion.v1.Volume.source:type_name -> gabion.v1.Source
 	9,  // 7: gabion.v1.Volume.wanted_policy:type_name -> gabion.v1.Policy
-	5,  // 8: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
-	6,  // 9: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
-	18, // 10: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
-	7,  // 11: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
-	8,  // 12: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
-	18, // 13: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
-	19, // 14: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
-	17, // 15: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
-	19, // 16: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
-	19, // 17: gabion.v1.Join.member:type_name -> gabion.v1.Member
-	17, // 18: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
-	19, // 19: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
-	20, // [20:20] is the sub-list for method output_type
-	20, // [20:20] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	10, // 8: gabion.v1.Volume.claim:type_name -> gabion.v1.Claim
+	5,  // 9: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
+	6,  // 10: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
+	19, // 11: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
+	7,  // 12: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
+	8,  // 13: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
+	19, // 14: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
+	20, // 15: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
+	18, // 16: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
+	20, // 17: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
+	20, // 18: gabion.v1.Join.member:type_name -> gabion.v1.Member
+	18, // 19: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
+	20, // 20: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
+	21, // [21:21] is the sub-list for method output_type
+	21, // [21:21] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_objects_proto_init() }
@@ -2923,14 +3015,15 @@ func file_objects_proto_init() {
 	if File_objects_proto != nil {
 		return
 	}
-	file_objects_proto_msgTypes[1].OneofWrappers = []any{}
+	file_objects_proto_msgTypes[0].OneofWrappers = []any{}
+	file_objects_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_objects_proto_rawDesc), len(file_objects_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   26,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

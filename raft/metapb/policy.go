@@ -87,6 +87,7 @@ var policyTable = []PolicyParameter{
 		Online:   true,
 		help:     "`TYPE` of the disks that hold the replicas, such as nvme, ssd or hdd; or any",
 		optional: true,
+		syntax:   &valueSyntax{accepts: isLabel, choices: labelSyntax},
 		field:    stringField(func(p *Policy) *string { return &p.DiskType }),
 	},
 	{
@@ -98,6 +99,26 @@ var policyTable = []PolicyParameter{
 		optional: true,
 		field:    boolField(func(p *Policy) *bool { return &p.Encrypted }),
 	},
+	{
+		Name: "iops", Flag: "iops", Key: "iops",
+		Unset:    Unlimited,
+		Change:   ChangeInClone,
+		Online:   true,
+		help:     "most requests per second, as a `NUMBER`; or unlimited",
+		optional: true,
+		syntax:   iopsRate.syntax(),
+		field:    iopsRate.field(func(p *Policy) **uint64 { return &p.Iops }),
+	},
+	{
+		Name: "throughput", Flag: "throughput", Key: "throughput",
+		Unset:    Unlimited,
+		Change:   ChangeInClone,
+		Online:   true,
+		help:     "highest `RATE` of reads and writes together, in MiB/s unless it has a unit; or unlimited",
+		optional: true,
+		syntax:   throughputRate.syntax(),
+		field:    throughputRate.field(func(p *Policy) **uint64 { return &p.Throughput }),
+	},
 }
 
 // AnyDiskType is how users say that a volume needs no particular disk type. No disk can have it.
@@ -108,7 +129,7 @@ const (
 	labelSyntax = `a name of up to 32 lower-case letters, digits, "-", "_" and "." that starts with a letter or digit, other than "any"`
 )
 
-// isLabel reports whether s is a valid value of a parameter without a list of Values.
+// isLabel reports whether s can be the type of a disk.
 func isLabel(s string) bool {
 	const punctuation = "-_."
 	return s != "" && len(s) <= maxLabel && s != AnyDiskType && !strings.Contains(punctuation, s[:1]) &&
@@ -136,8 +157,8 @@ type PolicyParameter struct {
 	Name   string   // in messages
 	Flag   string   // of `gabion volume create`; empty if there is none
 	Key    string   // in a StorageClass
-	Values []string // the accepted values, for an enum in the order of its numbers from 1; nil: a name
-	Unset  string   // the one of Values that an unset field means, if any
+	Values []string // the accepted values, for an enum in the order of its numbers from 1; nil: see Choices
+	Unset  string   // the value that an unset field means, if any
 	Change PolicyChange
 	Online bool // it can change on an existing volume
 
@@ -146,7 +167,14 @@ type PolicyParameter struct {
 	defaultHelp  string                             // follows help, and describes defaultFunc
 	defaultFunc  func(*Policy, *InitCluster) string // sees the defaults of earlier rows
 	optional     bool                               // a stored volume may leave it unset
+	syntax       *valueSyntax                       // in place of Values
 	field        policyField
+}
+
+// valueSyntax describes the values of a parameter that has too many to list.
+type valueSyntax struct {
+	accepts func(string) bool
+	choices string
 }
 
 // PolicyChange says whether a clone that stays on its source's disks can have another value.
@@ -175,13 +203,13 @@ func (r PolicyParameter) Usage() string {
 
 // Accepts reports whether value is valid for the parameter.
 func (r PolicyParameter) Accepts(value string) bool {
-	return slices.Contains(r.Values, value) || r.Values == nil && isLabel(value)
+	return slices.Contains(r.Values, value) || r.syntax != nil && r.syntax.accepts(value)
 }
 
 // Choices lists the accepted values for a message, such as "1, 2 or 3".
 func (r PolicyParameter) Choices() string {
-	if r.Values == nil {
-		return labelSyntax
+	if r.syntax != nil {
+		return r.syntax.choices
 	}
 	last := len(r.Values) - 1
 	if last == 0 {
@@ -234,6 +262,7 @@ func (x *Policy) WithDefaults(cluster *InitCluster) *Policy {
 			r.Set(p, r.defaultValue)
 		}
 	}
+	p.DropRemovedLimits()
 	return p
 }
 

@@ -28,6 +28,7 @@ func otherPolicy() *metapb.Policy {
 	return &metapb.Policy{
 		Replicas: 2, Spread: metapb.Policy_NODE, Access: metapb.Policy_SAME_RACK,
 		Durability: metapb.Policy_WRITE_THROUGH, OnFull: metapb.Policy_ERROR, BlockSize: 512, FsType: "xfs", DiskType: "ssd", Encrypted: true,
+		Iops: proto.Uint64(3000), Throughput: proto.Uint64(125 << 20),
 	}
 }
 
@@ -35,8 +36,8 @@ func TestEveryPolicyFieldHasARow(t *testing.T) {
 	rows := map[protoreflect.Name]int{}
 	for _, row := range metapb.PolicyParameters() {
 		p := &metapb.Policy{}
-		if row.Values == nil { // any name
-			row.Values = []string{"nvme"}
+		if row.Values == nil {
+			row.Values = map[string][]string{"type": {"nvme"}, "iops": {"unlimited", "3000"}, "throughput": {"unlimited", "125MiB/s"}}[row.Key]
 		}
 		for _, value := range row.Values {
 			if row.Set(p, value); cmp.Or(row.Get(p), row.Unset) != value {
@@ -129,7 +130,8 @@ func TestPolicyComparison(t *testing.T) {
 	p := defaultPolicy()
 	check(p.Differences(defaultPolicy()))
 	check(p.Differences(otherPolicy()), "replicas 3>2", "spread rack>node", "access cluster>rack",
-		"durability flush>write-through", "on-full wait>error", "block size 4096>512", "file system >xfs", "disk type >ssd", "encrypted false>true")
+		"durability flush>write-through", "on-full wait>error", "block size 4096>512", "file system >xfs", "disk type >ssd", "encrypted false>true",
+		"iops unlimited>3000", "throughput unlimited>125MiB/s")
 	check(p.CloneConflicts(otherPolicy()), "replicas 3>2", "spread rack>node", "access cluster>rack", "block size 4096>512", "disk type >ssd", "encrypted false>true")
 }
 

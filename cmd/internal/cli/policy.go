@@ -65,10 +65,15 @@ func (f *policyFlags) unencrypted() bool { return *f.choices["encrypted"] == "fa
 func (f *policyFlags) policy() (*metapb.Policy, error) {
 	policy := &metapb.Policy{Replicas: f.replicas}
 	for _, p := range metapb.PolicyParameters() {
-		if value := f.choices[p.Flag]; value != nil && *value != metapb.AnyDiskType {
-			p.Set(policy, *value)
+		value := p.Get(policy)
+		if given := f.choices[p.Flag]; given != nil {
+			value = *given
 		}
-		if value := p.Get(policy); value != "" && !p.Accepts(value) {
+		switch {
+		case value == "", p.Flag == "type" && f.anyDiskType():
+		case p.Accepts(value):
+			p.Set(policy, value)
+		default:
 			return nil, process.Usagef("--%s %s: must be %s", p.Flag, value, p.Choices())
 		}
 	}

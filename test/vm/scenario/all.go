@@ -10,5 +10,20 @@ import (
 
 // All is every scenario, in the order in which they run. Names are unique.
 func All() []lab.Scenario {
-	return slices.Concat(basic(), lifecycle(), space(), outage(), member(), primary(), kernelTLS(), failover(), refusals(), device(), filesystem(), filesystemPressure(), limits(), encryption())
+	return slices.Concat(
+		basic(),
+		lifecycle(),
+		space(),
+		outage(),
+		member(),
+		primary(),
+		kernelTLS(),
+		failover(),
+		refusals(),
+		device(),
+		filesystem(),
+		filesystemPressure(),
+		limits(),
+		encryption(),
+	)
 }
