@@ -19,7 +19,7 @@ var bootModules = []string{"virtio_pci", "virtio_blk", "ext4"}
 // out.
 var guestModules = []string{
 	"nbd", "xfs", "loop", "veth", "sch_netem", "nf_tables", "inet_diag", "tcp_diag", "unix_diag", "tls", "virtio_net",
-	"dm_mod", "dm_flakey", "dm_crypt", "af_alg", "algif_skcipher", "algif_hash", "aesni_intel", "xts", "sha256_generic", "sha256_ssse3", "essiv", "cbc",
+	"dm_mod", "dm_flakey", "dm_crypt", "dm_snapshot", "af_alg", "algif_skcipher", "algif_hash", "aesni_intel", "xts", "sha256_generic", "sha256_ssse3", "essiv", "cbc",
 	"crc32c_generic", "crc32c_intel",
 	"gcm", "ctr", "ghash_generic", "chacha20poly1305", "chacha20", "poly1305", // of kernel TLS
 	"overlay", // of containers, in test/kube
