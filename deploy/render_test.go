@@ -28,13 +28,14 @@ imagePullSecrets: [{name: pull}]
 tls: {plainNBD: true, certificateLifetime: 720h, serverSecret: own}
 networkPolicy: {nodeCIDRs: [10.0.0.0/8], metricsFrom: [{namespaceSelector: {}}]}
 servers: ["10.0.0.1:7400", "10.0.0.2:7400"]
-server: {hostNetwork: true, diskType: fast, requireMounts: true, nodeSelector: {gabion.dev/server: null}, tolerations: [{operator: Exists}], extraArgs: [--log-level=debug]}
+server: {hostNetwork: true, diskType: fast, nodeSelector: {gabion.dev/server: null}, tolerations: [{operator: Exists}], extraArgs: [--log-level=debug]}
 controller: {nodeSelector: {a: b}, tolerations: [{operator: Exists}], extraArgs: [--log-level=debug], fenceDeadNodes: {enabled: true}}
 node: {nodeSelector: {a: b}, extraArgs: [--log-level=debug]}
 storageClasses:
   gabion: {default: true, reclaimPolicy: Retain, volumeBindingMode: Immediate, mountOptions: [noatime]}
   here: {allowedTopologies: [{matchLabelExpressions: [{key: topology.gabion.dev/rack, values: [r1]}]}]}
 snapshots: {enabled: true, className: taken, deletionPolicy: Retain}
+openshift: {enabled: true}
 `
 
 // external installs only the plugins.
@@ -179,10 +180,11 @@ func TestSwitches(t *testing.T) {
 		{"rackLabel: ''", "", "--rack-label"},
 		{"rackLabel: example.org/row", "--rack-label=example.org/row", "topology.kubernetes.io/zone"},
 		{"listen: '::'", "--http=[::]:7481", "0.0.0.0:"},
-		{"image: {repository: example.org/gabion, tag: v9}", "image: example.org/gabion:v9", "ghcr.io"},
+		{"image: {repository: example.org/gabion, tag: v9}", "image: example.org/gabion:v9", "localhost/"},
 		{"server: {directory: /srv/gabion}", `path: "/srv/gabion"`, "/var/lib/gabion"},
 		{"server: {directory: '/srv/a,{b}'}", `mountPath: "/srv/a,{b}"`, ""},
 		{"server: {nodeSelector: {kubernetes.io/os: linux}}", "gabion.dev/server: \"true\"", ""},
+		{"server: {requireMounts: false}", "kind: StatefulSet", "--require-mounts"},
 		{"node: {tolerations: []}", "node.kubernetes.io/out-of-service", ""},
 		{"server: {replicas: 4}", "gabion-server-3.gabion-server:7400", ""},
 		{"controller: {fenceDeadNodes: {enabled: true}}", "--fence-dead-nodes", ""},
@@ -275,6 +277,7 @@ func TestNotes(t *testing.T) {
 		"insecure: true": "NO ENCRYPTION",
 		external:         "NO ENCRYPTION",
 		external + "tls: {externalServers: true}": "--kube-trust=gabion/gabion",
+		"image: {tag: v9}":                        "No registry has the image localhost/gabion-node:v9",
 		"tls: {plainNBD: true}":                   "travel unencrypted",
 		"server: {directory: /srv/g}":             "/srv/g/disks/NAME",
 		"networkPolicy: {enabled: false}":         "No NetworkPolicy restricts access",
@@ -312,7 +315,7 @@ func TestLint(t *testing.T) {
 }
 
 func TestDiskValuesBecomeFlags(t *testing.T) {
-	manifests, _, err := deploy.Render("server: {diskType: fast, requireMounts: true}")
+	manifests, _, err := deploy.Render("server: {diskType: fast}")
 	for _, flag := range []string{"- --disk-type=fast\n", "- --require-mounts\n"} {
 		if !strings.Contains(manifests, flag) {
 			t.Errorf("no %q: %v", flag, err)

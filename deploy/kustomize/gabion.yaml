@@ -65,11 +65,12 @@ spec:
                     app.kubernetes.io/component: controller
       securityContext:
         runAsNonRoot: true
-        runAsUser: 65532 # for all containers: only its owner can use the driver's socket
-        seccompProfile: {type: RuntimeDefault}
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: driver
-          image: ghcr.io/gabion-storage/gabion-node:0.1.0
+          image: localhost/gabion-node:0.1.0
           imagePullPolicy: IfNotPresent
           command: [gabion, csi, --mode=controller]
           args:
@@ -96,8 +97,10 @@ spec:
             timeoutSeconds: 5
           securityContext:
             allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           resources:
             requests:
               cpu: 10m
@@ -124,13 +127,20 @@ spec:
           imagePullPolicy: IfNotPresent
           ports:
             - {containerPort: 8080}
+          startupProbe: # a sidecar serves this path only once a server answers, and a restart would not help
+            httpGet: {path: /healthz/leader-election, port: 8080}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 6307200 # a year
           livenessProbe: # fails if a leader cannot renew its lease but keeps running
             httpGet: {path: /healthz/leader-election, port: 8080}
             timeoutSeconds: 5
           securityContext:
             allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           resources:
             requests:
               cpu: 10m
@@ -147,13 +157,20 @@ spec:
           imagePullPolicy: IfNotPresent
           ports:
             - {containerPort: 8081}
+          startupProbe: # a sidecar serves this path only once a server answers, and a restart would not help
+            httpGet: {path: /healthz/leader-election, port: 8081}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 6307200 # a year
           livenessProbe: # fails if a leader cannot renew its lease but keeps running
             httpGet: {path: /healthz/leader-election, port: 8081}
             timeoutSeconds: 5
           securityContext:
             allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           resources:
             requests:
               cpu: 10m
@@ -171,13 +188,20 @@ spec:
           imagePullPolicy: IfNotPresent
           ports:
             - {containerPort: 8082}
+          startupProbe: # a sidecar serves this path only once a server answers, and a restart would not help
+            httpGet: {path: /healthz/leader-election, port: 8082}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 6307200 # a year
           livenessProbe: # fails if a leader cannot renew its lease but keeps running
             httpGet: {path: /healthz/leader-election, port: 8082}
             timeoutSeconds: 5
           securityContext:
             allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           resources:
             requests:
               cpu: 10m
@@ -381,7 +405,7 @@ spec:
         - operator: Exists
       initContainers:
         - name: modules
-          image: ghcr.io/gabion-storage/gabion-node:0.1.0
+          image: localhost/gabion-node:0.1.0
           imagePullPolicy: IfNotPresent
           command:
             - sh
@@ -396,7 +420,7 @@ spec:
             - {name: modules, mountPath: /lib/modules, readOnly: true}
       containers:
         - name: driver
-          image: ghcr.io/gabion-storage/gabion-node:0.1.0
+          image: localhost/gabion-node:0.1.0
           imagePullPolicy: IfNotPresent
           command: [gabion, csi, --mode=node]
           args:
@@ -629,7 +653,6 @@ spec:
   podManagementPolicy: Parallel # after a full shutdown, any quorum can restart the cluster
   updateStrategy:
     type: RollingUpdate # proceeds when the updated server is ready, with all replicas in sync
-  minReadySeconds: 15 # long enough to detect a replica that missed writes
   selector:
     matchLabels:
       app.kubernetes.io/name: gabion
@@ -664,7 +687,7 @@ spec:
         - {key: node.kubernetes.io/out-of-service, operator: Exists, effect: NoExecute}
       containers:
         - name: server
-          image: ghcr.io/gabion-storage/gabion-node:0.1.0
+          image: localhost/gabion-node:0.1.0
           imagePullPolicy: IfNotPresent
           command:
             - bash
@@ -739,6 +762,7 @@ spec:
           args:
             - --node=$(NODE_NAME)
             - --rack-label=topology.kubernetes.io/zone
+            - --require-mounts
             - --io-mode=direct
             - --default-replicas=3
             - "--listen=0.0.0.0"
@@ -771,9 +795,27 @@ spec:
             - {name: nbd, containerPort: 10809}
             - {name: http, containerPort: 7480}
           startupProbe: # a joining server may wait for the cluster, a restarting one for a quorum
-            httpGet: {path: /readyz, port: http}
+            exec:
+              command:
+                - bash
+                - -euc
+                - |
+                  # Succeeds 15 s after the server reports that it has started, and otherwise prints what it waits for.
+                  #
+                  # Primaries need that time to mark out the replicas that missed writes during the restart. The
+                  # kubelet runs the readiness probe only afterwards, so updates and drains both wait. minReadySeconds
+                  # would not do: drains ignore it, and so do parallel updates before Kubernetes 1.34.
+
+                  exec 3<>"/dev/tcp/$POD_IP/7480"
+                  printf 'GET /readyz HTTP/1.0\r\n\r\n' >&3
+                  read -r -t 5 _ status _ <&3
+                  if [[ $status != 200 ]]; then
+                  	tail -n 1 <&3
+                  	exit 1
+                  fi
+                  exec sleep 15
             periodSeconds: 2
-            timeoutSeconds: 2
+            timeoutSeconds: 25
             failureThreshold: 1800
           livenessProbe:
             httpGet: {path: /healthz, port: http}
@@ -787,13 +829,19 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 7
           securityContext:
-            runAsUser: 0 # root owns the node's disk mounts
             allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
             capabilities:
-              drop: [ALL]
-              add: [IPC_LOCK, SYS_RESOURCE] # to keep serving under memory pressure
-            seccompProfile: {type: RuntimeDefault}
+              add:
+              - IPC_LOCK
+              - SYS_RESOURCE
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+            runAsUser: 0
+            seLinuxOptions:
+              type: spc_t
+            seccompProfile:
+              type: RuntimeDefault
           resources:
             requests:
               cpu: 250m

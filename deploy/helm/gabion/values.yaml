@@ -1,8 +1,9 @@
 # All values, with their defaults. values.schema.json rejects any other key.
 
-# All components use one image. Build it from the sources with: docker build --target node .
+# All components use one image. None is published: build it with `make image`, push it to your
+# registry and name it here. The default is its name after the build, for nodes that have loaded it.
 image:
-  repository: ghcr.io/gabion-storage/gabion-node
+  repository: localhost/gabion-node
   tag: "" # default: the chart's appVersion
   pullPolicy: IfNotPresent # also applies to the sidecars
 imagePullSecrets: [] # a list of {name: NAME}
@@ -59,9 +60,9 @@ server:
   # disks/ is a disk: a separate XFS file system that the node mounts there, under any name. Nodes
   # may have different disks; a server without disks stores only metadata.
   directory: /var/lib/gabion
-  # true is recommended: an empty directory in disks/ then becomes a disk only once it is a mount
-  # point, so that a failed mount cannot put volumes on the root file system.
-  requireMounts: false
+  # An empty directory in disks/ becomes a disk only once it is a mount point, so that a failed
+  # mount cannot put volumes on the root file system. false allows plain directories, for a trial.
+  requireMounts: true
   # The type of all disks, which the StorageClass parameter `type` selects. Empty detects nvme, ssd
   # or hdd for each. `gabion disk set` overrides it for one disk.
   diskType: ""
@@ -81,6 +82,9 @@ server:
   resources:
     requests: {cpu: 250m, memory: 512Mi}
   tolerations: [] # added to the built-in ones, which keep a server on a node that is not ready
+  # Each key replaces that key of the container's built-in security context, and null removes it.
+  # docs/kubernetes.md lists the built-in contexts.
+  securityContext: {}
   extraArgs: []
 
 # The CSI controller with the Kubernetes sidecars: creates, attaches and expands volumes.
@@ -92,13 +96,17 @@ controller:
   tolerations: []
   resources:
     requests: {cpu: 10m, memory: 64Mi}
+  podSecurityContext: {} # like server.securityContext; all containers must have the same user
+  securityContext: {} # like server.securityContext, for the driver and the sidecars
   extraArgs: []
   # Kubernetes does not move pods off an unreachable node, because they might still be running. With
   # fencing, the driver revokes the node's attachments and then taints it out-of-service, so that
   # its pods move. It removes the taint when the node is back and has released its old volumes.
   fenceDeadNodes:
     enabled: false
-    grace: 15s # how long a node must be unreachable before it is fenced
+    # Counts from Ready=Unknown, which Kubernetes sets after 50 s of silence by default. It then takes
+    # up to 20 s to collect the pods, so they are replaced 65 to 85 s after the node died.
+    grace: 15s
 
 # The sidecar versions that Gabion is tested with.
 sidecars:
@@ -121,7 +129,13 @@ node:
   tolerations: [{operator: Exists}]
   resources:
     requests: {cpu: 10m, memory: 64Mi}
+  securityContext: {} # like server.securityContext
   extraArgs: []
+
+openshift:
+  # true lets the servers and node plugins use the SecurityContextConstraints `privileged`, and the
+  # controller `nonroot-v2`. OpenShift admits none of the pods otherwise.
+  enabled: false
 
 # StorageClasses by name; null omits one. A class is immutable: to change it, delete and recreate
 # it. Besides parameters (see docs/kubernetes.md) and mountOptions, a class accepts default,

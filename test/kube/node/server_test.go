@@ -57,7 +57,7 @@ func TestServerAsPod(t *testing.T) {
 func (s *space) serverSet() {
 	s.Helper()
 	values := imageValues() +
-		"server: {replicas: 1, defaultReplicas: 1, hostNetwork: true, directory: /data/gabion, terminationGracePeriodSeconds: 30}\n" +
+		"server: {replicas: 1, defaultReplicas: 1, hostNetwork: true, directory: /data/gabion, requireMounts: false, terminationGracePeriodSeconds: 30}\n" +
 		"controller: {enabled: false}\nnode: {enabled: false}"
 	s.check(there.Release(s.name).Apply(s.Context(), values, func(o *unstructured.Unstructured) {
 		if o.GetKind() == "StatefulSet" { // its disk is a directory

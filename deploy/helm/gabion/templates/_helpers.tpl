@@ -15,7 +15,7 @@ app.kubernetes.io/component: {{ .component }}
 {{ include "gabion.selector" . }}
 app.kubernetes.io/version: {{ .root.Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .root.Release.Service }}
-helm.sh/chart: {{ .root.Chart.Name }}-{{ .root.Chart.Version }}
+helm.sh/chart: {{ .root.Chart.Name }}-{{ .root.Chart.Version | replace "+" "_" }}
 {{- end }}
 
 {{/* Container fields that all components share. */}}
@@ -50,12 +50,52 @@ The addresses are not in the pod templates, so that adding a server does not res
   valueFrom: {configMapKeyRef: {name: {{ include "gabion.name" .root }}-addresses, key: {{ .key }}}}
 {{- end }}
 
-{{/* The security context of an unprivileged container. */}}
-{{- define "gabion.unprivileged" -}}
+{{/*
+A security context: (list TEMPLATE OVERRIDES). Each key of OVERRIDES replaces that of the template,
+and null removes it. The defaults are templates and not values, because `helm upgrade
+--reuse-values` from an older release would drop values.
+*/}}
+{{- define "gabion.securityContext" -}}
+{{- $context := include (first .) nil | fromYaml }}
+{{- range $key, $value := last . }}
+{{- $_ := set $context $key $value }}
+{{- if kindIs "invalid" $value }}{{ $_ := unset $context $key }}{{ end }}
+{{- end -}}
 securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+  {{- toYaml $context | nindent 2 }}
+{{- end }}
+
+{{- define "gabion.security.server" -}}
+runAsUser: 0 # root owns the node's disk mounts
+allowPrivilegeEscalation: false
+readOnlyRootFilesystem: true
+capabilities:
+  drop: [ALL]
+  add: [IPC_LOCK, SYS_RESOURCE] # to keep serving under memory pressure
+seccompProfile: {type: RuntimeDefault}
+seLinuxOptions: {type: spc_t} # the kubelet never relabels a host path for container_t
+{{- end }}
+
+{{- define "gabion.security.node" -}}
+privileged: true
+readOnlyRootFilesystem: true
+{{- end }}
+
+{{- define "gabion.security.controllerPod" -}}
+runAsNonRoot: true
+runAsUser: 65532 # for all containers: only its owner can use the driver's socket
+seccompProfile: {type: RuntimeDefault}
+{{- end }}
+
+{{- define "gabion.security.controller" -}}
+allowPrivilegeEscalation: false
+readOnlyRootFilesystem: true
+capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* The security context of a container of the controller's pod. */}}
+{{- define "gabion.unprivileged" -}}
+{{- include "gabion.securityContext" (list "gabion.security.controller" .Values.controller.securityContext) }}
 {{- end }}
 
 {{/* Container fields that all sidecars share: (dict "root" $ "port" N). */}}
@@ -63,10 +103,15 @@ securityContext:
 imagePullPolicy: {{ .root.Values.image.pullPolicy }}
 ports:
   - {containerPort: {{ .port }}}
+startupProbe: # a sidecar serves this path only once a server answers, and a restart would not help
+  httpGet: {path: /healthz/leader-election, port: {{ .port }}}
+  periodSeconds: 5
+  timeoutSeconds: 5
+  failureThreshold: 6307200 # a year
 livenessProbe: # fails if a leader cannot renew its lease but keeps running
   httpGet: {path: /healthz/leader-election, port: {{ .port }}}
   timeoutSeconds: 5
-{{ include "gabion.unprivileged" . }}
+{{ include "gabion.unprivileged" .root }}
 resources:
   {{- toYaml .root.Values.sidecars.resources | nindent 2 }}
 volumeMounts:

@@ -43,10 +43,7 @@ spec:
       tolerations:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532 # for all containers: only its owner can use the driver's socket
-        seccompProfile: {type: RuntimeDefault}
+      {{- include "gabion.securityContext" (list "gabion.security.controllerPod" $c.podSecurityContext) | nindent 6 }}
       containers:
         - name: driver
           {{- include "gabion.image" . | nindent 10 }}

@@ -95,9 +95,7 @@ spec:
             httpGet: {path: /readyz, host: 127.0.0.1, port: {{ $n.httpPort }}}
             periodSeconds: 2 # an upgrade waits for this probe on each node
             timeoutSeconds: 5
-          securityContext:
-            privileged: true
-            readOnlyRootFilesystem: true
+          {{- include "gabion.securityContext" (list "gabion.security.node" $n.securityContext) | nindent 10 }}
           resources:
             {{- toYaml $n.resources | nindent 12 }}
           volumeMounts:

@@ -19,7 +19,6 @@ spec:
   podManagementPolicy: Parallel # after a full shutdown, any quorum can restart the cluster
   updateStrategy:
     type: RollingUpdate # proceeds when the updated server is ready, with all replicas in sync
-  minReadySeconds: 15 # long enough to detect a replica that missed writes
   selector:
     matchLabels:
       {{- include "gabion.selector" $id | nindent 6 }}
@@ -126,9 +125,14 @@ spec:
             - {name: nbd, containerPort: 10809}
             - {name: http, containerPort: 7480}
           startupProbe: # a joining server may wait for the cluster, a restarting one for a quorum
-            httpGet: {path: /readyz, port: http}
+            exec:
+              command:
+                - bash
+                - -euc
+                - |
+                  {{- .Files.Get "files/started.sh" | trim | nindent 18 }}
             periodSeconds: 2
-            timeoutSeconds: 2
+            timeoutSeconds: 25
             failureThreshold: 1800
           livenessProbe:
             httpGet: {path: /healthz, port: http}
@@ -141,14 +145,7 @@ spec:
             exec: {command: [sh, -c, 'exec gabion --timeout 5s node ready "$NODE_NAME"']}
             periodSeconds: 10
             timeoutSeconds: 7
-          securityContext:
-            runAsUser: 0 # root owns the node's disk mounts
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
-              add: [IPC_LOCK, SYS_RESOURCE] # to keep serving under memory pressure
-            seccompProfile: {type: RuntimeDefault}
+          {{- include "gabion.securityContext" (list "gabion.security.server" $s.securityContext) | nindent 10 }}
           resources:
             {{- toYaml $s.resources | nindent 12 }}
           volumeMounts:
