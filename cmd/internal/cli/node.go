@@ -4,9 +4,11 @@ import (
 	"context"
 	"fmt"
 	"strconv"
+	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -79,28 +81,54 @@ func (a *app) cordon(ctx context.Context, in *metapb.CordonRequest) error {
 	})
 }
 
+// readyPoll is the interval between the checks of `gabion node ready --for`.
+const readyPoll = time.Second
+
 func (a *app) nodeReadyCommand() *cobra.Command {
-	return &cobra.Command{
+	var period time.Duration
+	cmd := &cobra.Command{
 		Use: "ready NAME", Short: "Check that a node is up and its replicas are in sync",
 		Long: `Succeed only if the node's server is up and all replicas on its disks are in
 sync. Only then is it safe to stop the next server. Use this in rolling-upgrade
-scripts and Kubernetes probes.`,
-		Args: nodeArgument,
+scripts and Kubernetes probes.
+
+For some seconds after a restart, a replica that missed writes can still count
+as in sync. --for 15s outlasts that time.`,
+		Example: "  until gabion node ready n1 --for 15s; do sleep 5; done",
+		Args:    nodeArgument,
 		RunE: a.action(func(ctx context.Context, args []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				n, err := findNode(ctx, c, args[0])
-				switch {
-				case err != nil:
-					return err
-				case !n.GetUp():
-					return fmt.Errorf("%w: node %q is down", block.ErrUnavailable, n.GetName())
-				case n.GetOutdated() > 0:
-					return fmt.Errorf("%w: node %q has %s; %s", block.ErrUnavailable, n.GetName(), count(n.GetOutdated(), "stale replica"), resyncOutlook(ctx, c, n.GetName()))
-				}
-				return a.print(viewNode(n), func(t *table) { t.line("node " + n.GetName() + " is ready") })
-			})
+			if period < 0 {
+				return process.Usagef("--for %v: must not be negative", period)
+			}
+			n, err := a.readyNode(ctx, args[0])
+			for end := time.Now().Add(period); err == nil && time.Now().Before(end); {
+				process.Sleep(ctx, min(readyPoll, time.Until(end)))
+				n, err = a.readyNode(ctx, args[0])
+			}
+			if err != nil {
+				return err
+			}
+			return a.print(viewNode(n), func(t *table) { t.line("node " + n.GetName() + " is ready") })
 		}),
 	}
+	cmd.Flags().DurationVar(&period, "for", 0, "succeed only if the node stays ready for this long; --timeout limits each check")
+	return cmd
+}
+
+// readyNode returns a node if it is up and its replicas are in sync.
+func (a *app) readyNode(ctx context.Context, name string) (n *metapb.Node, err error) {
+	err = a.withClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
+		switch n, err = findNode(ctx, c, name); {
+		case err != nil:
+			return err
+		case !n.GetUp():
+			return fmt.Errorf("%w: node %q is down", block.ErrUnavailable, name)
+		case n.GetOutdated() > 0:
+			return fmt.Errorf("%w: node %q has %s; %s", block.ErrUnavailable, name, count(n.GetOutdated(), "stale replica"), resyncOutlook(ctx, c, name))
+		}
+		return nil
+	})
+	return n, err
 }
 
 // resyncOutlook says whether waiting will bring the outdated replicas of a node in sync.
