@@ -98,6 +98,7 @@ func (a *app) rootCommand() *cobra.Command {
 	f.VarP(newChoice(&a.output, "table", "json"), "output", "o", "output format")
 	f.DurationVar(&a.timeout, "timeout", 30*time.Second, "time limit for the command; 0 means no limit")
 	root.SetFlagErrorFunc(badFlag)
+	a.addVersionFlag(root)
 	root.SetHelpCommand(helpCommand(root))
 	root.AddCommand(
 		a.serverCommand(), a.volumeCommand(), a.snapshotCommand(), a.withVolumeArg(a.attachCommand()), a.withVolumeArg(a.detachCommand()), a.attachdCommand(), a.csiCommand(), a.nodeCommand(), a.diskCommand(),

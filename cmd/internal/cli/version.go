@@ -10,11 +10,21 @@ import (
 )
 
 func (a *app) versionCommand() *cobra.Command {
-	return &cobra.Command{
-		Use: "version", Short: "Print the version of this binary", Args: cobra.NoArgs,
-		RunE: a.action(func(context.Context, []string) error {
-			v := daemon.ReadVersion(a.version)
-			return a.print(v, func(t *table) { t.line(fmt.Sprintf("gabion %s (%s, %s/%s)", v.Version, v.Go, v.OS, v.Arch)) })
-		}),
+	return &cobra.Command{Use: "version", Short: "Print the version of this binary", Args: cobra.NoArgs, RunE: a.action(a.printVersion)}
+}
+
+// addVersionFlag makes --version a synonym of the command. Cobra's own flag would ignore -o.
+func (a *app) addVersionFlag(root *cobra.Command) {
+	wanted, otherwise := root.Flags().Bool("version", false, "print the version of this binary"), root.RunE
+	root.RunE = func(cmd *cobra.Command, args []string) error {
+		if *wanted {
+			return a.action(a.printVersion)(cmd, args)
+		}
+		return otherwise(cmd, args)
 	}
+}
+
+func (a *app) printVersion(context.Context, []string) error {
+	v := daemon.ReadVersion(a.version)
+	return a.print(v, func(t *table) { t.line(fmt.Sprintf("gabion %s (%s, %s/%s)", v.Version, v.Go, v.OS, v.Arch)) })
 }
