@@ -31,10 +31,14 @@ func (d *draft) attachVolume(c *metapb.AttachVolume) (*metapb.Attachment, error)
 	if v.Snapshot && !a.ReadOnly {
 		return nil, fmt.Errorf("%w: %q is a snapshot and cannot be written: attach it read-only, or restore it to a new volume", block.ErrReadOnly, v.Name)
 	}
+	a.Foreign = a.Foreign || v.sharedWithoutFormat(a)
 	if has := v.attachedTo(a.Node); has != nil {
 		return d.attachAgain(v, has, a, c.Version)
 	}
 	if err := d.mayShare(v, a); err != nil {
+		return nil, err
+	}
+	if err := v.mayAddWriter(a); err != nil {
 		return nil, err
 	}
 	if err := d.mayTakeMore(a.Node); err != nil {
@@ -49,7 +53,7 @@ func (d *draft) attachVolume(c *metapb.AttachVolume) (*metapb.Attachment, error)
 	i, _ := slices.BinarySearchFunc(v.attachments, a.Node, byNode)
 	next.attachments = slices.Insert(slices.Clone(v.attachments), i, a)
 	d.countAttachment(a.Node, 1)
-	d.emitVolume(Attached, next, a.Node, "volume %q was attached to node %q", v.Name, a.Node)
+	d.emitVolume(Attached, next, a.Node, "volume %q was attached to node %q%s", v.Name, a.Node, sharingOf(a))
 	d.endFormatting(next, a)
 	d.store(next)
 	return a, nil
@@ -89,7 +93,10 @@ func (d *draft) attachAgain(v *volume, has, want *metapb.Attachment, version uin
 	switch {
 	case has.Revoking:
 		return nil, beingDetached(v, has)
-	case has.ReadOnly != want.ReadOnly:
+	case want.Shared && !has.Shared:
+		return nil, fmt.Errorf("%w: volume %q is attached to node %q %s, not shared: detach it first to change that",
+			block.ErrExists, v.Name, has.Node, access(has))
+	case !sameMode(has, want):
 		return nil, fmt.Errorf("%w: volume %q is attached to node %q %s: detach it first to change that",
 			block.ErrExists, v.Name, has.Node, access(has))
 	}
@@ -110,28 +117,6 @@ func (d *draft) attachAgain(v *volume, has, want *metapb.Attachment, version uin
 	d.endFormatting(next, a)
 	d.store(next)
 	return a, nil
-}
-
-// mayShare refuses an attachment alongside those of other nodes, unless all are read-only and none
-// is exclusive. Nothing defines when one node would see another's writes.
-func (d *draft) mayShare(v *volume, want *metapb.Attachment) error {
-	for _, has := range v.attachments {
-		read := has.ReadOnly && want.ReadOnly
-		switch {
-		case has.Node == want.Node, d.at >= levelConsumers && read && !has.Alone && !want.Alone:
-		case has.Revoking:
-			return beingDetached(v, has)
-		case read && (has.Alone || want.Alone):
-			return fmt.Errorf("%w: volume %q is attached to node %q read-only, and one of the two attachments is exclusive: detach it there first",
-				block.ErrInUse, v.Name, has.Node)
-		case has.ReadOnly || want.ReadOnly:
-			return fmt.Errorf("%w: volume %q is attached to node %q %s: detach it there first, or attach it read-only on all nodes",
-				block.ErrInUse, v.Name, has.Node, access(has))
-		default:
-			return fmt.Errorf("%w: volume %q is attached to node %q: detach it there first", block.ErrInUse, v.Name, has.Node)
-		}
-	}
-	return nil
 }
 
 func beingDetached(v *volume, a *metapb.Attachment) error {
@@ -184,14 +169,14 @@ func checkAttachment(a *metapb.Attachment) error {
 	if n := len(a.Token); n < minToken || n > maxToken {
 		return fmt.Errorf("%w: the token of attachment %s has %d bytes; it must have %d to %d", block.ErrInvalid, a.Id, n, minToken, maxToken)
 	}
-	return nil
+	return checkSharingFlags(a)
 }
 
 func access(a *metapb.Attachment) string {
 	if a.ReadOnly {
-		return "read-only"
+		return "read-only" + sharingOf(a)
 	}
-	return "for reading and writing"
+	return "for reading and writing" + sharingOf(a)
 }
 
 // detachVolume returns the attachment while the primary has yet to confirm the detach, and nil once

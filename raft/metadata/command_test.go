@@ -116,6 +116,7 @@ func (s *script) command(verb string, a args) *metapb.Command {
 	case "attach":
 		c.Kind = &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{Version: uint64(a.num("version", 0)),
 			Attachment: &metapb.Attachment{Id: a.id(0), VolumeId: a.id(1), Node: a.str("node", "k1"), ReadOnly: a.flag("read-only"), Foreign: a.flag("foreign"), Alone: a.flag("alone"),
+				Shared: a.flag("shared"), SoleWriter: a.flag("sole-writer"),
 				Token: []byte(a.str("token", "secret-of-"+a.id(0)))}}}
 	case "detach":
 		c.Kind = &metapb.Command_DetachVolume{DetachVolume: &metapb.DetachVolume{VolumeId: a.id(0), AttachmentId: a.id(1)}}
@@ -247,5 +248,6 @@ func (a args) policy() *metapb.Policy {
 		BlockSize:  uint32(a.num("block-size", 4096)),
 		FsType:     a.str("fs", ""),
 		DiskType:   a.str("type", ""),
+		Encrypted:  a.flag("encrypted"),
 	}
 }

@@ -107,6 +107,9 @@ func (v *volume) checkBlank(attachment string) error {
 	switch {
 	case v.Format == metapb.Volume_DONE:
 		return fmt.Errorf("%w: volume %q must not be formatted: it was formatted before and may hold data", block.ErrPrecondition, v.Name)
+	case v.sharedWithoutFormat(a):
+		return fmt.Errorf("%w: volume %q must not be formatted: its attachment to node %q is shared, so other nodes may write to it: use it as raw block",
+			block.ErrPrecondition, v.Name, a.Node)
 	case a.Foreign:
 		return fmt.Errorf("%w: volume %q must not be formatted: it is also attached to node %q outside CSI, so it may hold data: detach it there first",
 			block.ErrPrecondition, v.Name, a.Node)

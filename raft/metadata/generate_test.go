@@ -19,6 +19,8 @@ type generator struct {
 	source
 	ids    int  // drawn so far, for new volumes and attachments
 	moving bool // most commands are about moves and policies
+	// sharing: all commands are about shared attachments, or prepare for them.
+	sharing bool
 }
 
 func (g *generator) one(of ...string) string { return of[g.IntN(len(of))] }
@@ -34,6 +36,8 @@ func (g *generator) command(v *View) *metapb.Command {
 		c.Kind = &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{ClusterId: id("c1"), ExtentSize: generatedExtent, DefaultReplicas: 1, Overcommit: 1}}
 	case len(v.Nodes()) == 0:
 		c.Kind = g.putNode()
+	case g.sharing:
+		g.share(c, v)
 	case g.moving != g.seldom():
 		g.planning(c, v)
 	default:
@@ -65,7 +69,7 @@ func (g *generator) any(c *metapb.Command, v *View) {
 		g.ids++
 		a := &metapb.Attachment{Id: id(fmt.Sprint("a", g.ids)), VolumeId: vol, Node: g.one("k1", "k2", "k3"), ReadOnly: g.IntN(3) > 0, Token: []byte(fmt.Sprintf("%032d", g.ids)),
 			Foreign: v.Level() >= LevelTerms && g.IntN(3) == 0, Alone: v.Level() >= LevelTerms && g.IntN(3) == 0,
-			Device: v.Level() >= LevelLosses && g.IntN(3) == 0}
+			Device: v.Level() >= LevelLosses && g.IntN(3) == 0, Shared: v.Level() >= LevelSharing && g.IntN(3) == 0}
 		c.Kind = &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{Attachment: a, Version: uint64(g.IntN(2) * g.IntN(5))}}
 	case k < 48:
 		c.Kind = &metapb.Command_DetachVolume{DetachVolume: &metapb.DetachVolume{VolumeId: vol, AttachmentId: g.attachment(v, vol)}}

@@ -96,7 +96,7 @@ func checkVolumes(v *View) error {
 		if _, dead := v.Tombstone(id); dead {
 			return broken("volume %q uses the deleted id %s", vol.Name, id)
 		}
-		for _, check := range []func(*View, *volume) error{checkVolume, checkCuts, checkAttachments, checkMembers, checkRuns, checkPolicies, checkFamily, checkMove} {
+		for _, check := range []func(*View, *volume) error{checkVolume, checkCuts, checkAttachments, checkSharing, checkMembers, checkRuns, checkPolicies, checkFamily, checkMove} {
 			if err := check(v, vol); err != nil {
 				return err
 			}
@@ -195,7 +195,7 @@ func checkAttachments(v *View, vol *volume) error {
 		switch {
 		case i > 0 && vol.attachments[i-1].Node >= a.Node:
 			return broken("the attachments of volume %q are not in order at node %q", vol.Name, a.Node)
-		case len(vol.attachments) > 1 && (!a.ReadOnly || v.level < levelConsumers):
+		case len(vol.attachments) > 1 && (!a.ReadOnly && !a.Shared || v.level < levelConsumers):
 			return broken("volume %q has %d attachments, and node %q writes", vol.Name, len(vol.attachments), a.Node)
 		case slices.ContainsFunc(vol.attachments[:i], func(o *metapb.Attachment) bool { return o.Id == a.Id }):
 			return broken("attachment %s of volume %q is listed twice", a.Id, vol.Name)
@@ -213,6 +213,25 @@ func checkAttachments(v *View, vol *volume) error {
 			return broken("attachment %s has a digest of another token", a.Id)
 		case a.Revoking && vol.unserved():
 			return broken("attachment %s is being revoked, but the volume has no primary", a.Id)
+		}
+	}
+	return nil
+}
+
+// checkSharing counts instead of comparing pairs, because a volume may have thousands of readers.
+func checkSharing(v *View, vol *volume) error {
+	writers, all := vol.writers(), len(vol.attachments)
+	if writers > maxWriters || writers > 0 && all > 1 && vol.awaitsHeader() {
+		return broken("volume %q has %d writers among %d attachments in format %s", vol.Name, writers, all, vol.Format)
+	}
+	for _, a := range vol.attachments {
+		switch {
+		case a.Shared && v.level < LevelSharing:
+			return broken("attachment %s of volume %q is shared at level %d", a.Id, vol.Name, v.level)
+		case !a.Shared && writers > 0 && all > 1, a.SoleWriter && writers > 1:
+			return broken("node %q has not agreed to the %d writers of volume %q", a.Node, writers, vol.Name)
+		case vol.sharedWithoutFormat(a) && !a.Foreign:
+			return broken("the shared attachment %s may format volume %q", a.Id, vol.Name)
 		}
 	}
 	return nil

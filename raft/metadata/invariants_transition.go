@@ -77,6 +77,8 @@ func checkVolumeTransition(to *View, old, now *volume) error {
 	for _, a := range old.attachments {
 		if i := now.attachment(a.Id); i >= 0 && (a.Foreign && !now.attachments[i].Foreign || a.Alone && !now.attachments[i].Alone) {
 			return broken("attachment %s of volume %q lost its foreign or alone flag", a.Id, old.Name)
+		} else if i >= 0 && !sameMode(a, now.attachments[i]) {
+			return broken("attachment %s of volume %q changed its mode", a.Id, old.Name)
 		}
 	}
 	for _, m := range old.members {

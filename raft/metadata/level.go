@@ -45,6 +45,8 @@ const (
 	LevelPlanner = LevelFileSizes
 	// LevelSecurity adds TLS, the actors of events, and encrypted volumes.
 	LevelSecurity = LevelFileSizes
+	// LevelSharing adds attachments that several nodes can write through.
+	LevelSharing = LevelFileSizes
 	// LevelClaims adds rate limits, and the Kubernetes claim of a volume.
 	LevelClaims = LevelFileSizes
 )
@@ -129,6 +131,10 @@ var features = []feature{
 	}},
 	{LevelPlanner, "disk types", func(c *metapb.Command) bool {
 		return c.GetSetDiskType() != nil || c.GetCreateVolume().GetPolicy().GetDiskType() != "" || slices.ContainsFunc(disksIn(c), hasTraits)
+	}},
+	{LevelSharing, "shared attachments", func(c *metapb.Command) bool {
+		a := c.GetAttachVolume().GetAttachment()
+		return a.GetShared() || a.GetSoleWriter()
 	}},
 	{LevelSecurity, "TLS", func(c *metapb.Command) bool {
 		return c.GetSecurity() != nil || c.GetInitCluster().GetSecurity() != nil || c.GetActor() != "" || c.GetRecordEvent().GetEvent().GetActor() != ""

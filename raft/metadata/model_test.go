@@ -102,11 +102,13 @@ type modelVolume struct {
 	source       string
 	pending      bool
 	snapshot     bool
+	encrypted    bool
 }
 
 type modelAttachment struct {
 	id                                    string
 	readOnly, end, foreign, alone, device bool
+	shared, sole                          bool
 }
 
 type modelMember struct {
@@ -119,6 +121,9 @@ type modelMember struct {
 func (m *model) apply(c *metapb.Command) error {
 	if f := c.GetFenced(); c.Level < 9 && (c.GetPlanMoves() != nil || c.GetSetPolicy() != nil || c.GetSetRebalance() != nil || c.GetCreateVolume().GetConverge() ||
 		f.GetDropReplica() != nil || f.GetConfirmWriteThrough() != nil || f.GetLeave().GetFull()) {
+		return block.ErrUnavailable
+	}
+	if a := c.GetAttachVolume().GetAttachment(); c.Level < 9 && (a.GetShared() || a.GetSoleWriter() || c.GetCreateVolume().GetPolicy().GetEncrypted()) {
 		return block.ErrUnavailable
 	}
 	if c.Level < 8 && (c.GetCreateVolume().GetSource() != "" || c.GetFenced().GetTakeCut() != nil || c.GetFenced().GetFinishCut() != nil) {
@@ -320,7 +325,7 @@ func (m *model) create(c *metapb.CreateVolume, level uint32) error {
 	}
 	v := &modelVolume{name: c.Name, size: size, wanted: size, source: c.Source, snapshot: c.Snapshot, pending: c.Source != "", replicas: c.Policy.Replicas, version: 1, epoch: 1,
 		members: map[string]modelMember{}, runs: map[uint32]string{}, attached: map[string]modelAttachment{},
-		format: metapb.Volume_NONE, oneRack: oneRack, rack: c.Rack, durability: c.Policy.Durability, ancestor: c.Source}
+		format: metapb.Volume_NONE, oneRack: oneRack, rack: c.Rack, durability: c.Policy.Durability, ancestor: c.Source, encrypted: c.Policy.GetEncrypted()}
 	if level >= 9 {
 		v.ancestor = m.family(c.Source)
 	}
@@ -573,6 +578,9 @@ func (m *model) resize(c *metapb.ResizeVolume) error {
 
 func (m *model) attach(c *metapb.AttachVolume, level uint32) error {
 	v, a := m.volumes[c.Attachment.VolumeId], c.Attachment
+	if a.Shared && a.Alone || a.SoleWriter && (!a.Shared || a.ReadOnly) {
+		return block.ErrInvalid
+	}
 	if v == nil {
 		return block.ErrNotFound
 	}
@@ -582,11 +590,12 @@ func (m *model) attach(c *metapb.AttachVolume, level uint32) error {
 	if v.snapshot && !a.ReadOnly {
 		return block.ErrReadOnly
 	}
+	foreign := a.Foreign || a.Shared && !a.ReadOnly && !v.encrypted
 	if has, ok := v.attached[a.Node]; ok {
 		switch {
 		case has.end:
 			return block.ErrInUse
-		case has.readOnly != a.ReadOnly:
+		case has.readOnly != a.ReadOnly, has.shared != a.Shared, has.sole != a.SoleWriter:
 			return block.ErrExists
 		case (has.foreign || !a.Foreign) && (has.alone || !a.Alone) && (has.device || !a.Device):
 			return nil
@@ -599,10 +608,9 @@ func (m *model) attach(c *metapb.AttachVolume, level uint32) error {
 		v.attach(a.Node, has)
 		return nil
 	}
-	for _, other := range v.attached {
-		if level < 2 || !other.readOnly || !a.ReadOnly || other.alone || a.Alone {
-			return block.ErrInUse
-		}
+	next := modelAttachment{id: a.Id, readOnly: a.ReadOnly, foreign: foreign, alone: a.Alone, device: a.Device, shared: a.Shared, sole: a.SoleWriter}
+	if len(v.attached) > 0 && (level < 2 || !v.admits(next)) {
+		return block.ErrInUse
 	}
 	load, most := 0, 250
 	for _, w := range m.volumes {
@@ -619,7 +627,7 @@ func (m *model) attach(c *metapb.AttachVolume, level uint32) error {
 	case c.Version != 0 && c.Version != v.version:
 		return block.ErrStale
 	}
-	v.attach(a.Node, modelAttachment{id: a.Id, readOnly: a.ReadOnly, foreign: a.Foreign, alone: a.Alone, device: a.Device})
+	v.attach(a.Node, next)
 	return nil
 }
 
@@ -1002,7 +1010,7 @@ func (m *model) describe() string {
 			parts = append(parts, fmt.Sprintf("run %d %s", i, disks))
 		}
 		for node, a := range v.attached {
-			parts = append(parts, fmt.Sprintf("attached %q %q %t %t %t %t %t", a.id, node, a.readOnly, a.end, a.foreign, a.alone, a.device))
+			parts = append(parts, fmt.Sprintf("attached %q %q %t %t %t %t %t %t %t", a.id, node, a.readOnly, a.end, a.foreign, a.alone, a.device, a.shared, a.sole))
 		}
 		sort.Strings(parts)
 		lines = append(lines, fmt.Sprintf("%s %s %d %d %d v%d e%d g%d %t %s %q %q %t %t\n  %s", id, v.name, v.size, v.wanted, v.replicas, v.version, v.epoch,
@@ -1035,7 +1043,7 @@ func describe(view *View) string {
 			parts = append(parts, fmt.Sprintf("run %d %s", r.Index, strings.Join(r.Disks, " ")))
 		}
 		for _, a := range m.Attachments {
-			parts = append(parts, fmt.Sprintf("attached %q %q %t %t %t %t %t", a.Id, a.Node, a.ReadOnly, a.Revoking, a.Foreign, a.Alone, a.Device))
+			parts = append(parts, fmt.Sprintf("attached %q %q %t %t %t %t %t %t %t", a.Id, a.Node, a.ReadOnly, a.Revoking, a.Foreign, a.Alone, a.Device, a.Shared, a.SoleWriter))
 		}
 		sort.Strings(parts)
 		lines = append(lines, fmt.Sprintf("%s %s %d %d %d v%d e%d g%d %t %s %q %q %t %t\n  %s", v.Id, v.Name, v.Size, v.WantedSize, v.Wanted().Replicas, v.Version,

@@ -218,6 +218,12 @@ func showAttachment(a *metapb.Attachment) string {
 	if a.Alone {
 		text += ", alone"
 	}
+	if a.Shared {
+		text += ", shared"
+	}
+	if a.SoleWriter {
+		text += ", sole writer"
+	}
 	return text
 }
 

@@ -1075,8 +1075,12 @@ type AttachRequest struct {
 	Alone           bool `protobuf:"varint,5,opt,name=alone,proto3" json:"alone,omitempty"`                                            // exclusive, even against other readers
 	Device          bool `protobuf:"varint,6,opt,name=device,proto3" json:"device,omitempty"`                                          // a kernel device will use it; implied by records_format
 	KnowsEncryption bool `protobuf:"varint,7,opt,name=knows_encryption,json=knowsEncryption,proto3" json:"knows_encryption,omitempty"` // the caller heeds Policy.encrypted; required for an encrypted volume
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// As in Attachment. A server below feature level 9 ignores both and attaches exclusively, so check
+	// the level first, as package raft/client does.
+	Shared        bool `protobuf:"varint,8,opt,name=shared,proto3" json:"shared,omitempty"`
+	SoleWriter    bool `protobuf:"varint,9,opt,name=sole_writer,json=soleWriter,proto3" json:"sole_writer,omitempty"` // needs shared; has no effect on a read-only attachment
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AttachRequest) Reset() {
@@ -1154,6 +1158,20 @@ func (x *AttachRequest) GetDevice() bool {
 func (x *AttachRequest) GetKnowsEncryption() bool {
 	if x != nil {
 		return x.KnowsEncryption
+	}
+	return false
+}
+
+func (x *AttachRequest) GetShared() bool {
+	if x != nil {
+		return x.Shared
+	}
+	return false
+}
+
+func (x *AttachRequest) GetSoleWriter() bool {
+	if x != nil {
+		return x.SoleWriter
 	}
 	return false
 }
@@ -4322,7 +4340,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x12DeclareLostRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x14\n" +
-	"\x05disks\x18\x03 \x03(\tR\x05disks\"\xee\x01\n" +
+	"\x05disks\x18\x03 \x03(\tR\x05disks\"\xa7\x02\n" +
 	"\rAttachRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x1b\n" +
@@ -4330,7 +4348,10 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0erecords_format\x18\x04 \x01(\bR\rrecordsFormat\x12\x14\n" +
 	"\x05alone\x18\x05 \x01(\bR\x05alone\x12\x16\n" +
 	"\x06device\x18\x06 \x01(\bR\x06device\x12)\n" +
-	"\x10knows_encryption\x18\a \x01(\bR\x0fknowsEncryption\"\xc4\x01\n" +
+	"\x10knows_encryption\x18\a \x01(\bR\x0fknowsEncryption\x12\x16\n" +
+	"\x06shared\x18\b \x01(\bR\x06shared\x12\x1f\n" +
+	"\vsole_writer\x18\t \x01(\bR\n" +
+	"soleWriter\"\xc4\x01\n" +
 	"\x0eAttachResponse\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x125\n" +
 	"\n" +

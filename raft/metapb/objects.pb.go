@@ -1075,9 +1075,12 @@ type Attachment struct {
 	TokenDigest []byte                 `protobuf:"bytes,8,opt,name=token_digest,json=tokenDigest,proto3" json:"token_digest,omitempty"` // SHA-256 of the token
 	// The token's holder may write without calling SetFormat, so formatting is not allowed under this
 	// attachment.
-	Foreign       bool `protobuf:"varint,9,opt,name=foreign,proto3" json:"foreign,omitempty"`
-	Alone         bool `protobuf:"varint,10,opt,name=alone,proto3" json:"alone,omitempty"`   // exclusive, even against other readers
-	Device        bool `protobuf:"varint,11,opt,name=device,proto3" json:"device,omitempty"` // used by a kernel device, not only by a user-space client
+	Foreign bool `protobuf:"varint,9,opt,name=foreign,proto3" json:"foreign,omitempty"`
+	Alone   bool `protobuf:"varint,10,opt,name=alone,proto3" json:"alone,omitempty"`   // exclusive, even against other readers
+	Device  bool `protobuf:"varint,11,opt,name=device,proto3" json:"device,omitempty"` // used by a kernel device, not only by a user-space client
+	// The consumer accepts writes by other nodes whose attachments are shared too. Since level 9.
+	Shared        bool `protobuf:"varint,12,opt,name=shared,proto3" json:"shared,omitempty"`
+	SoleWriter    bool `protobuf:"varint,13,opt,name=sole_writer,json=soleWriter,proto3" json:"sole_writer,omitempty"` // of a shared, writable attachment: the other nodes may only read
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1185,6 +1188,20 @@ func (x *Attachment) GetAlone() bool {
 func (x *Attachment) GetDevice() bool {
 	if x != nil {
 		return x.Device
+	}
+	return false
+}
+
+func (x *Attachment) GetShared() bool {
+	if x != nil {
+		return x.Shared
+	}
+	return false
+}
+
+func (x *Attachment) GetSoleWriter() bool {
+	if x != nil {
+		return x.SoleWriter
 	}
 	return false
 }
@@ -2770,7 +2787,7 @@ const file_objects_proto_rawDesc = "" +
 	"\vvolume_name\x18\x02 \x01(\tR\n" +
 	"volumeName\x12\x19\n" +
 	"\btaken_at\x18\x03 \x01(\x03R\atakenAt\x12\x18\n" +
-	"\apending\x18\x04 \x01(\bR\apending\"\xa6\x02\n" +
+	"\apending\x18\x04 \x01(\bR\apending\"\xdf\x02\n" +
 	"\n" +
 	"Attachment\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1b\n" +
@@ -2785,7 +2802,10 @@ const file_objects_proto_rawDesc = "" +
 	"\aforeign\x18\t \x01(\bR\aforeign\x12\x14\n" +
 	"\x05alone\x18\n" +
 	" \x01(\bR\x05alone\x12\x16\n" +
-	"\x06device\x18\v \x01(\bR\x06device\"x\n" +
+	"\x06device\x18\v \x01(\bR\x06device\x12\x16\n" +
+	"\x06shared\x18\f \x01(\bR\x06shared\x12\x1f\n" +
+	"\vsole_writer\x18\r \x01(\bR\n" +
+	"soleWriter\"x\n" +
 	"\bConsumer\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04rack\x18\x02 \x01(\tR\x04rack\x12\x1f\n" +
