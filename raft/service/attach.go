@@ -39,8 +39,9 @@ func (s *Service) Attach(ctx context.Context, in *metapb.AttachRequest) (*metapb
 		Id: block.NewUUID().String(), VolumeId: id.String(), Node: in.GetNode(), ReadOnly: in.GetReadOnly(), Token: newToken(),
 		// Older servers do not know the flag, and the attach must still succeed.
 		Foreign: !in.GetReadOnly() && !in.GetRecordsFormat() && v.Level() >= metadata.LevelTerms,
-		Alone:   in.GetAlone() && in.GetReadOnly(), // a writer is always exclusive
+		Alone:   in.GetAlone() && (in.GetReadOnly() || in.GetShared()), // other writers are exclusive anyway
 		Device:  (in.GetDevice() || in.GetRecordsFormat()) && v.Level() >= metadata.LevelLosses,
+		Shared:  in.GetShared(), SoleWriter: in.GetSoleWriter() && !in.GetReadOnly(),
 	}
 	for range attempts {
 		r, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{
