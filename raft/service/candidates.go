@@ -20,7 +20,8 @@ func (s *Service) candidates(v *metadata.View, id block.VolumeID, entry string) 
 		list = append(list, v.Node(c.Node))
 	}
 	stays := v.Grant(id).GetNode()
-	if s.consumes(v, id)[stays] || !s.nodes.upFor(stays, returns) {
+	safer := func(c primaries.Candidate) bool { return c.Fitness < primaries.Unsafe && s.nodes.up(c.Node) }
+	if s.consumes(v, id)[stays] && slices.ContainsFunc(ranked, safer) || !s.nodes.upFor(stays, returns) {
 		stays = ""
 	}
 	list = s.nodes.asHeard(list)

@@ -92,7 +92,8 @@ func (s *Service) mayServe(ctx context.Context, v *metadata.View, vol *metapb.Vo
 	if node == holder {
 		return nil
 	}
-	holds := holder != "" && (len(has) == 0 || has[holder] != noCopy) && !s.consumes(v, id)[holder]
+	unsafe := s.consumes(v, id)
+	holds := holder != "" && (len(has) == 0 || has[holder] != noCopy) && (!unsafe[holder] || unsafe[node])
 	if holds && s.answersSince(ctx, v, holder, doubtAfter) && s.nodes.upFor(holder, yields) {
 		return fmt.Errorf("%w: volume %q is served by node %q; connect there", block.ErrInUse, vol.GetName(), holder)
 	}
