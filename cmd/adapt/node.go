@@ -5,6 +5,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/nbd/kernel"
@@ -45,6 +46,12 @@ func (n Node) Describe(ctx context.Context, id block.VolumeID) (node.Volume, err
 		}, err
 	}
 	return node.Volume{}, fmt.Errorf("%w: volume %s is not attached to node %s", block.ErrNotFound, id, n.Name)
+}
+
+// HasOtherAttachment reports whether a volume has an attachment besides own, even a revoking one.
+func (n Node) HasOtherAttachment(ctx context.Context, id block.VolumeID, own block.AttachmentID) (bool, error) {
+	r, err := n.API.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: byID(id)})
+	return slices.ContainsFunc(r.GetAttachments(), func(a *metapb.Attachment) bool { return a.GetId() != own.String() }), err
 }
 
 // formatFrom treats a state from a newer release as done, so that the volume is never formatted.

@@ -14,10 +14,17 @@ import (
 	"github.com/gabion-storage/gabion/server/fault"
 )
 
+// Volumes is the metadata of this node's volumes.
+type Volumes interface {
+	node.Volumes
+	// HasOtherAttachment is linearizable. It counts attachments that are being revoked.
+	HasOtherAttachment(ctx context.Context, volume block.VolumeID, own block.AttachmentID) (bool, error)
+}
+
 // Config configures an Attacher.
 type Config struct {
 	Devices node.Attacher // the NBD devices
-	Volumes node.Volumes
+	Volumes Volumes
 	State   string // an existing directory that all processes of this machine share
 	// SecretDir holds the default Secret, one file per key. It may be empty or missing.
 	SecretDir string

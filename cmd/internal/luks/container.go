@@ -25,10 +25,18 @@ func withKeyDerivation(args ...string) []string {
 type container struct {
 	path string
 	lock *os.File // the volume's lock
+	// shared: another node is attached and may be changing the header, so this one must not.
+	shared bool
 }
+
+// noRepair stops cryptsetup from rewriting a header copy that looks damaged or outdated.
+const noRepair = "--disable-locks"
 
 func (c container) cryptsetup(action string, with []passphrase, args ...string) ([]byte, error) {
 	args = append([]string{action, "--batch-mode", c.path}, args...)
+	if c.shared {
+		args = append(args, noRepair)
+	}
 	if len(with) > 0 {
 		args = append(args, "--key-file", firstKey)
 	}

@@ -2,6 +2,7 @@ package luks
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"log/slog"
 	"os"
@@ -24,15 +25,24 @@ type rig struct {
 	*Attacher
 	container
 	t       *testing.T
-	volumes *nodetest.Volumes
+	volumes *volumes
 	device  node.Device
+}
+
+type volumes struct {
+	*nodetest.Volumes
+	otherNode bool
+}
+
+func (v *volumes) HasOtherAttachment(context.Context, block.VolumeID, block.AttachmentID) (bool, error) {
+	return v.otherNode, nil
 }
 
 func newRig(t *testing.T) *rig {
 	if _, err := exec.LookPath("cryptsetup"); err != nil && os.Getenv("CI") != "true" {
 		t.Skip("cryptsetup is missing: run .ci/setup")
 	}
-	r := &rig{t: t, volumes: nodetest.NewVolumes(nodetest.NewHost()), container: container{path: filepath.Join(t.TempDir(), "volume")}}
+	r := &rig{t: t, volumes: &volumes{Volumes: nodetest.NewVolumes(nodetest.NewHost())}, container: container{path: filepath.Join(t.TempDir(), "volume")}}
 	r.Attacher = New(Config{Volumes: r.volumes, Log: slog.New(slog.DiscardHandler)})
 	const size = headerSize + 1<<20
 	id := r.volumes.Add(size)
@@ -120,6 +130,28 @@ func TestRotationLeavesOnlyTheCurrentPassphrase(t *testing.T) {
 	}
 	if _, err := r.verify(keys{"old", "new"}); !errors.Is(err, block.ErrPermission) {
 		t.Errorf("a previous or truncated passphrase: %v", err)
+	}
+}
+
+// A node beside another neither rotates, nor repairs a header copy that the other is writing.
+func TestOnlyALoneNodeWritesTheHeader(t *testing.T) {
+	r := newRig(t)
+	must(t, r.format("old"))
+	r.shell(`dd if=/dev/zero of="$0" bs=4096 seek=5 count=1 conv=notrunc`) // the second copy's JSON
+	k := keys{"new", "old"}
+	for _, r.volumes.otherNode = range []bool{true, false} {
+		before := r.content()
+		c, err := r.containerOn(t.Context(), r.device, nil)
+		must(t, err)
+		_, err = c.slots()
+		must(t, err)
+		working, err := c.verify(k)
+		must(t, err)
+		must(t, r.rotate(r.device, c, k, working))
+		unchanged, outcome := bytes.Equal(before, r.content()), k.rotationOutcome(false, c.shared)
+		if shared := r.volumes.otherNode; unchanged != shared || strings.Contains(outcome, "not rotated") != shared {
+			t.Errorf("with another node %t: header unchanged %t, %q", shared, unchanged, outcome)
+		}
 	}
 }
 

@@ -69,7 +69,7 @@ func (m mapping) path() string { return "/dev/" + m.device }
 
 // grow makes the mapping fill its NBD device.
 func (m mapping) grow() error {
-	_, err := command{tool: "cryptsetup", args: []string{"resize", "--disable-keyring", m.name}}.run()
+	_, err := command{tool: "cryptsetup", args: []string{"resize", "--disable-keyring", noRepair, m.name}}.run()
 	return err
 }
 

@@ -3,6 +3,7 @@ package luks
 import (
 	"context"
 	"fmt"
+	"os"
 	"sync"
 	"time"
 
@@ -39,7 +40,11 @@ func (a *Attacher) Unlock(ctx context.Context, attached node.Device, secret map[
 		return node.Device{}, err
 	}
 	defer unpin()
-	if err := a.unlock(ctx, d, container{d.Path, lock}, k); err != nil {
+	c, err := a.containerOn(ctx, d, lock)
+	if err != nil {
+		return node.Device{}, err
+	}
+	if err := a.unlock(ctx, d, c, k); err != nil {
 		return node.Device{}, err
 	}
 	m, ok := mappingOver(d)
@@ -86,6 +91,14 @@ func (a *Attacher) pin(ctx context.Context, attached node.Device) (d node.Device
 	return d, release, nil
 }
 
+// containerOn returns a device's container. See "Several nodes" in DESIGN.md.
+func (a *Attacher) containerOn(ctx context.Context, d node.Device, lock *os.File) (container, error) {
+	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
+	defer cancel()
+	shared, err := a.cfg.Volumes.HasOtherAttachment(ctx, d.Volume, d.Attachment)
+	return container{path: d.Path, lock: lock, shared: shared}, err
+}
+
 func (a *Attacher) unlock(ctx context.Context, d node.Device, c container, k keys) error {
 	working, err := a.open(ctx, d, c, k)
 	if err != nil {
@@ -97,7 +110,7 @@ func (a *Attacher) unlock(ctx context.Context, d node.Device, c container, k key
 	if err := a.rotate(d, c, k, working); err != nil {
 		return fmt.Errorf("cannot rotate its passphrase: %w", err)
 	}
-	if outcome := k.rotationOutcome(d.ReadOnly); outcome != "" {
+	if outcome := k.rotationOutcome(d.ReadOnly, c.shared); outcome != "" {
 		a.cfg.Log.Warn(outcome, "volume_id", d.Volume)
 	}
 	return nil
