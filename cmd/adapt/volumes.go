@@ -130,7 +130,10 @@ func (v Volumes) DeleteVolume(ctx context.Context, id block.VolumeID) error {
 
 // Attach implements controller.VolumeService. It does not pass the token on to the controller.
 func (v Volumes) Attach(ctx context.Context, id block.VolumeID, node string, t controller.Terms) (block.AttachmentID, error) {
-	r, err := v.API.Attach(ctx, &metapb.AttachRequest{Volume: byID(id), Node: node, ReadOnly: t.ReadOnly, Alone: t.Alone, RecordsFormat: true, KnowsEncryption: true})
+	r, err := v.API.Attach(ctx, &metapb.AttachRequest{
+		Volume: byID(id), Node: node, ReadOnly: t.ReadOnly, Alone: t.Alone, Shared: t.Shared, SoleWriter: t.SoleWriter,
+		RecordsFormat: true, KnowsEncryption: true,
+	})
 	if err != nil {
 		return block.AttachmentID{}, err
 	}

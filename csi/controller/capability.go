@@ -13,16 +13,19 @@ import (
 type mode struct {
 	single bool // one node at a time
 	reads  bool // no node writes
+	shared bool // a node writes while others use the volume, which would corrupt ext4 and XFS
+	sole   bool // with shared: only one node writes
 }
 
-// modes are the supported access modes, for mounted and raw volumes alike. Only one node may write
-// to a volume, so multi-node writer modes are absent.
+// modes are the supported access modes. The shared ones are for raw volumes only.
 var modes = map[csispec.VolumeCapability_AccessMode_Mode]mode{
 	csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER:        {single: true},
 	csispec.VolumeCapability_AccessMode_SINGLE_NODE_SINGLE_WRITER: {single: true},
 	csispec.VolumeCapability_AccessMode_SINGLE_NODE_MULTI_WRITER:  {single: true},
 	csispec.VolumeCapability_AccessMode_SINGLE_NODE_READER_ONLY:   {single: true, reads: true},
 	csispec.VolumeCapability_AccessMode_MULTI_NODE_READER_ONLY:    {reads: true},
+	csispec.VolumeCapability_AccessMode_MULTI_NODE_SINGLE_WRITER:  {shared: true, sole: true},
+	csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER:   {shared: true},
 }
 
 // fsTypes maps each supported file system to its minimum volume size.
@@ -51,13 +54,13 @@ func supported(c *csispec.VolumeCapability) (mode, error) {
 	wanted := c.GetAccessMode().GetMode()
 	m, ok := modes[wanted]
 	switch {
-	case ok:
-		return m, nil
-	case wanted == csispec.VolumeCapability_AccessMode_MULTI_NODE_SINGLE_WRITER, wanted == csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER:
-		return mode{}, fmt.Errorf("%w: access mode %s is not supported: a volume can be written from one node at a time (ReadWriteOnce, ReadWriteOncePod) or read from several (ReadOnlyMany)",
+	case !ok:
+		return mode{}, fmt.Errorf("%w: access mode %s is unknown to this driver", block.ErrInvalid, wanted)
+	case m.shared && c.GetBlock() == nil:
+		return mode{}, fmt.Errorf("%w: access mode %s needs a raw block volume (ReadWriteMany with volumeMode: Block): a file system can be written from one node at a time (ReadWriteOnce, ReadWriteOncePod) or read from several (ReadOnlyMany)",
 			block.ErrInvalid, wanted)
 	}
-	return mode{}, fmt.Errorf("%w: access mode %s is unknown to this driver", block.ErrInvalid, wanted)
+	return m, nil
 }
 
 // allSupported checks that the list is not empty and that each capability is supported.

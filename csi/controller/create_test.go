@@ -152,7 +152,7 @@ func TestCreateRefusals(t *testing.T) {
 		},
 		"is empty": func(r *csispec.CreateVolumeRequest) { r.AccessibilityRequirements = topology([]string{""}, nil) },
 		"one node at a time": func(r *csispec.CreateVolumeRequest) {
-			r.VolumeCapabilities = append(r.VolumeCapabilities, raw(csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER))
+			r.VolumeCapabilities = append(r.VolumeCapabilities, mounted("", csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER))
 		},
 	} {
 		in := good()

@@ -238,6 +238,7 @@ func (c *cell) Attach(_ context.Context, id block.VolumeID, node string, t Terms
 			return block.AttachmentID{}, fmt.Errorf("%w: node %s has it with read-only %v", block.ErrExists, n, has.ReadOnly)
 		case n == node:
 			t.Alone = t.Alone || has.Alone
+		case has.Shared && t.Shared && (has.ReadOnly || t.ReadOnly || !has.SoleWriter && !t.SoleWriter):
 		case !has.ReadOnly || !t.ReadOnly || has.Alone || t.Alone:
 			return block.AttachmentID{}, fmt.Errorf("%w: it is attached to %s", block.ErrInUse, n)
 		}

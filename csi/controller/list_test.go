@@ -124,7 +124,7 @@ func TestB138Capacity(t *testing.T) {
 		{&csispec.GetCapacityRequest{}, "capacity:0::", 100 * gib, minRaw},
 		{&csispec.GetCapacityRequest{AccessibleTopology: rack("r1"), Parameters: map[string]string{"replicas": "2", "access": "rack"}}, "capacity:2:rack:r1", 100 * gib, minRaw},
 		{&csispec.GetCapacityRequest{VolumeCapabilities: caps(mounted("xfs", writer))}, "capacity:0::", 100 * gib, minXFS},
-		{&csispec.GetCapacityRequest{VolumeCapabilities: caps(raw(csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER))}, "", 0, 0},
+		{&csispec.GetCapacityRequest{VolumeCapabilities: caps(mounted("", csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER))}, "", 0, 0},
 		{&csispec.GetCapacityRequest{AccessibleTopology: &csispec.Topology{Segments: map[string]string{"zone": "z"}}}, "capacity:0::", 100 * gib, minRaw},
 		{&csispec.GetCapacityRequest{AccessibleTopology: &csispec.Topology{Segments: map[string]string{"zone": "z"}}, Parameters: map[string]string{"access": "rack"}}, "", 0, minRaw},
 	} {

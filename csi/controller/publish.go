@@ -28,11 +28,17 @@ func (c *Controller) ControllerPublishVolume(ctx context.Context, in *csispec.Co
 	if err := c.volumes.Consumer(ctx, in.GetNodeId()); err != nil {
 		return nil, err
 	}
-	attachment, err := c.volumes.Attach(ctx, v.ID, in.GetNodeId(), Terms{ReadOnly: in.GetReadonly() || mode.reads, Alone: mode.single})
+	terms := Terms{ReadOnly: in.GetReadonly() || mode.reads, Alone: mode.single, Shared: mode.shared}
+	terms.SoleWriter = mode.sole && !terms.ReadOnly
+	attachment, err := c.volumes.Attach(ctx, v.ID, in.GetNodeId(), terms)
 	if err != nil {
 		return nil, err
 	}
-	return &csispec.ControllerPublishVolumeResponse{PublishContext: map[string]string{driver.AttachmentKey: attachment.String()}}, nil
+	published := map[string]string{driver.AttachmentKey: attachment.String()}
+	if terms.Shared {
+		published[driver.SharedKey] = "true"
+	}
+	return &csispec.ControllerPublishVolumeResponse{PublishContext: published}, nil
 }
 
 // ControllerUnpublishVolume implements the Controller service. It returns once no I/O from the node

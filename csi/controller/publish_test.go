@@ -41,10 +41,11 @@ func TestB066EveryModeEverywhere(t *testing.T) {
 	accepted := []string{"SINGLE_NODE_WRITER", "SINGLE_NODE_READER_ONLY", "MULTI_NODE_READER_ONLY", "SINGLE_NODE_SINGLE_WRITER", "SINGLE_NODE_MULTI_WRITER"}
 	for _, m := range allModes() {
 		want := slices.Contains(accepted, m.String())
+		shared := m.String() == "MULTI_NODE_MULTI_WRITER" || m.String() == "MULTI_NODE_SINGLE_WRITER"
 		for kind, vc := range map[string]*csispec.VolumeCapability{"raw": raw(m), "default": mounted("", m), "ext4": mounted("ext4", m), "xfs": mounted("xfs", m), "vfat": mounted("vfat", m)} {
 			for _, readOnly := range []bool{false, true} {
 				name := fmt.Sprintf("%v %s ro=%v", m, kind, readOnly)
-				want := want && kind != "vfat"
+				want := want && kind != "vfat" || kind == "raw" && shared
 				c := New(newCell())
 				v := create(t, c, "other", gib)
 				_, created := c.CreateVolume(t.Context(), &csispec.CreateVolumeRequest{Name: "v", VolumeCapabilities: caps(vc)})
@@ -63,7 +64,8 @@ func TestB066EveryModeEverywhere(t *testing.T) {
 					continue
 				}
 				_, second := publish(t, c, v.GetVolumeId(), "n2", vc, readOnly)
-				if several := m == csispec.VolumeCapability_AccessMode_MULTI_NODE_READER_ONLY; several != (second == nil) || !several && (!errors.Is(second, block.ErrInUse) || !strings.Contains(second.Error(), "n1")) {
+				several := m.String() == "MULTI_NODE_READER_ONLY" || m.String() == "MULTI_NODE_MULTI_WRITER" || shared && readOnly
+				if several != (second == nil) || !several && (!errors.Is(second, block.ErrInUse) || !strings.Contains(second.Error(), "n1")) {
 					t.Errorf("%s: a second node: %v", name, second)
 				}
 			}
@@ -176,7 +178,7 @@ func TestValidate(t *testing.T) {
 		"replicas is 1, not 2":  {VolumeCapabilities: good, Parameters: map[string]string{"replicas": "2"}},
 		"is unknown":            {VolumeCapabilities: good, Parameters: map[string]string{"x": "2"}},
 		"capability names xfs":  {VolumeCapabilities: good, Parameters: map[string]string{driver.FSTypeKey: "ext4"}},
-		"written from one node": {VolumeCapabilities: append(good, raw(csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER))},
+		"written from one node": {VolumeCapabilities: append(good, mounted("", csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER))},
 		"no mutable parameters": {VolumeCapabilities: good, MutableParameters: map[string]string{"x": "2"}},
 	} {
 		in.VolumeId = v.GetVolumeId()

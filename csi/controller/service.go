@@ -28,9 +28,9 @@ type VolumeService interface {
 	// pending clones.
 	DeleteVolume(ctx context.Context, id block.VolumeID) error
 
-	// Attach is idempotent by volume and node. It returns ErrExists if the node is attached in the
-	// other mode, ErrInUse if another node is attached, naming it, and ErrNoSpace if the node is at
-	// its volume limit. Of conflicting concurrent calls, exactly one succeeds.
+	// Attach is idempotent by volume and node. It returns ErrExists if the node is attached in
+	// another mode, ErrInUse if another node's terms conflict, naming it, and ErrNoSpace if the node
+	// or the volume is at its limit. Of conflicting concurrent calls, exactly one succeeds.
 	Attach(ctx context.Context, id block.VolumeID, node string, t Terms) (block.AttachmentID, error)
 	// Detach returns once no I/O from the node can reach the volume. An empty node means all nodes.
 	// It succeeds if there is no such attachment.
@@ -111,6 +111,9 @@ type Page struct {
 type Terms struct {
 	ReadOnly bool
 	Alone    bool // exclusive, even against other readers
+	// Shared admits other nodes whose terms are shared too, even if some of them write.
+	Shared     bool
+	SoleWriter bool // with Shared: the other nodes may only read
 }
 
 // Capacity is measured in bytes of volume size, before replication.

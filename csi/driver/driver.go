@@ -22,9 +22,11 @@ const (
 	Name = "csi.gabion.dev"
 	// TopologyRack is the topology key whose value is a rack's name.
 	TopologyRack = "topology.gabion.dev/rack"
-	// AttachmentKey is the key of the publish context; its value is the
-	// attachment's id. The context holds nothing else, and no secret.
+	// AttachmentKey is the key of the publish context whose value is the attachment's id. The
+	// context holds no secret.
 	AttachmentKey = "attachment"
+	// SharedKey is present in the publish context if other nodes may write to the volume too.
+	SharedKey = "shared"
 	// FSTypeKey is the parameter of a StorageClass, and the key of the volume
 	// context, that names the file system where a volume capability names none.
 	FSTypeKey = "csi.storage.k8s.io/fstype"

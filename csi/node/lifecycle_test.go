@@ -91,8 +91,9 @@ func TestB066AccessModes(t *testing.T) {
 				r.vols.Set(s.id, func(v *node.Volume) { v.Format, v.ReadOnly = node.FormatDone, true })
 			}
 			err := r.stage(s)
-			switch mode {
-			case rwo, rwop, rwMany, rox, csispec.VolumeCapability_AccessMode_SINGLE_NODE_READER_ONLY:
+			shared := mode == csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER || mode == csispec.VolumeCapability_AccessMode_MULTI_NODE_SINGLE_WRITER
+			switch {
+			case mode == rwo, mode == rwop, mode == rwMany, reads, shared && raw:
 				r.must(err)
 				r.must(r.publish(s, r.target("t")))
 				e, _ := r.host.Table().At(r.target("t"))

@@ -124,6 +124,10 @@ func (s *Service) parseStaged(in stagedRequest) (r stageRequest, err error) {
 	if r.attachment, err = parseContext(in.GetPublishContext()); err != nil {
 		return r, err
 	}
+	// Two PersistentVolumes for one volume get the same attachment, whatever their modes.
+	if !r.raw && in.GetPublishContext()[driver.SharedKey] != "" {
+		return r, fmt.Errorf("%w: volume %s is shared with other nodes, so it cannot be mounted: use it as a raw block volume", block.ErrPrecondition, r.id)
+	}
 	r.point, err = s.existing(in.GetStagingTargetPath(), "staging target path")
 	return r, err
 }
@@ -158,8 +162,12 @@ func parseCapability(c *csispec.VolumeCapability, wished string) (a access, err 
 		csispec.VolumeCapability_AccessMode_SINGLE_NODE_MULTI_WRITER:
 	case csispec.VolumeCapability_AccessMode_SINGLE_NODE_READER_ONLY, csispec.VolumeCapability_AccessMode_MULTI_NODE_READER_ONLY:
 		a.readOnly = true
+	case csispec.VolumeCapability_AccessMode_MULTI_NODE_SINGLE_WRITER, csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER:
+		if c.GetMount() != nil {
+			return a, fmt.Errorf("%w: access mode %s needs a raw block volume (volumeMode: Block): only one node can write to a file system", block.ErrInvalid, mode)
+		}
 	default:
-		return a, fmt.Errorf("%w: access mode %s: only one node can write to a volume", block.ErrInvalid, mode)
+		return a, fmt.Errorf("%w: access mode %s is unknown to this driver", block.ErrInvalid, mode)
 	}
 	switch {
 	case c.GetBlock() != nil:
