@@ -17,15 +17,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-func (a *app) attachCommand() *cobra.Command {
-	var nbdDir, node, state string
-	var readOnly, device bool
-	var outage time.Duration
-	var keys keyFlags
-	cmd := &cobra.Command{
-		Use:   "attach NAME",
-		Short: "Attach a volume to a consumer and print its NBD URI or device",
-		Long: `Attach a volume to a consumer (a client host) and print the NBD URI to connect
+const attachHelp = `Attach a volume to a consumer (a client host) and print the NBD URI to connect
 to. On the server's own host, the second line is the URI of its UNIX socket.
 Further lines name other servers, which the client can use if the first one
 fails. Each URI contains the secret token that grants access to the volume.
@@ -35,14 +27,29 @@ credentials, which this command creates or renews. The last line then holds the
 same as options for qemu. The UNIX socket needs no credentials.
 
 Attaching again prints the same URI. A second consumer is refused until the
-first is detached, unless both are read-only. Snapshots are always read-only.
+first is detached, unless both are read-only or both use --shared. Snapshots are
+always read-only.
+
+With --shared, several consumers can write at once, as in the live migration of
+a virtual machine. They must coordinate their writes and bypass their page
+caches. Never mount ext4 or XFS from a volume that another consumer writes to.
 
 With --device, the kernel of this machine connects to the volume and the command
 prints the path of the block device. This requires root and the nbd module. Run
 "gabion attachd" to reconnect the device when servers restart.
 
 An encrypted volume needs --device and --key-file. The first attach sets its
-passphrase. To change it, attach again with --previous-key-file.`,
+passphrase. To change it, attach again with --previous-key-file.`
+
+func (a *app) attachCommand() *cobra.Command {
+	var nbdDir, node, state string
+	var readOnly, shared, device bool
+	var outage time.Duration
+	var keys keyFlags
+	cmd := &cobra.Command{
+		Use:   "attach NAME",
+		Short: "Attach a volume to a consumer and print its NBD URI or device",
+		Long:  attachHelp,
 		Example: `  nbdinfo "$(gabion attach db | head -n 1)"
   qemu-img info $(gabion attach db | tail -n 1)
   mkfs.ext4 $(gabion attach db --device)`,
@@ -50,6 +57,9 @@ passphrase. To change it, attach again with --previous-key-file.`,
 			consumer, err := plugin.ConsumerName(state, node)
 			if err != nil {
 				return err
+			}
+			if shared && len(keys.previous) > 0 {
+				return process.Usagef("a passphrase cannot be changed while other consumers may use the volume: omit --shared or --previous-key-file")
 			}
 			secret, err := keys.secret(device)
 			if err != nil {
@@ -66,19 +76,22 @@ passphrase. To change it, attach again with --previous-key-file.`,
 				if err := a.identity.Renew(ctx, c); err != nil && !isUnstored(err) { // learns whether NBD is plain
 					return err
 				}
-				readOnly := readOnly || found.GetVolume().GetSnapshot()
+				in := &metapb.AttachRequest{
+					Volume: byID(found), Node: consumer, ReadOnly: readOnly || found.GetVolume().GetSnapshot(), Shared: shared, KnowsEncryption: true,
+				}
 				if device {
 					d := a.devicesAt(state, consumer)
 					d.OutageLimit = outage
-					return a.attachDevice(ctx, c, found, d, readOnly, secret)
+					return a.attachDevice(ctx, c, in, d, secret)
 				}
-				return a.attachExport(ctx, c, &metapb.AttachRequest{Volume: byID(found), Node: consumer, ReadOnly: readOnly, KnowsEncryption: true}, nbdDir)
+				return a.attachExport(ctx, c, in, nbdDir)
 			})
 		}),
 	}
 	f := cmd.Flags()
 	f.StringVar(&node, "node", "", "name of the consumer (default this host's name)")
 	f.BoolVar(&readOnly, "read-only", false, "attach the volume read-only")
+	f.BoolVar(&shared, "shared", false, "let other consumers that use --shared read and write the volume too")
 	f.StringVar(&nbdDir, "nbd-credentials", "", "with TLS: `DIR` for the NBD client's credentials, or \"none\" to create none\n(default ~/.config/gabion/nbd/CLUSTER/node-NAME)")
 	f.BoolVar(&device, "device", false, "create a block device on this machine and print its path")
 	f.StringVar(&state, "state", defaultState, "`DIR` that holds the state of this machine's devices")

@@ -22,20 +22,20 @@ type deviceView struct {
 	Device   string     `json:"device"`
 	Size     int64      `json:"size"`
 	ReadOnly bool       `json:"read_only"`
+	Shared   bool       `json:"shared,omitempty"`
 }
 
 // attachDevice attaches a volume to this machine and creates its device. If creating the device
 // fails, the attachment is kept, because a concurrent call may be using it. secret is nil unless the
 // device decrypts the volume.
-func (a *app) attachDevice(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse, d *plugin.Devices, readOnly bool, secret map[string]string) error {
+func (a *app) attachDevice(ctx context.Context, c *client.Client, in *metapb.AttachRequest, d *plugin.Devices, secret map[string]string) error {
 	d.TLS = credentials.ForNBD(a.identity)
 	if err := d.Claim(c); err != nil {
 		return err
 	}
 	defer d.Close()
-	r, err := c.Attach(ctx, &metapb.AttachRequest{
-		Volume: byID(found), Node: d.Node, ReadOnly: readOnly, Device: true, RecordsFormat: secret != nil, KnowsEncryption: true,
-	})
+	in.Node, in.Device, in.RecordsFormat = d.Node, true, secret != nil
+	r, err := c.Attach(ctx, in)
 	if err != nil {
 		return err
 	}
@@ -43,18 +43,18 @@ func (a *app) attachDevice(ctx context.Context, c *client.Client, found *metapb.
 	if err != nil {
 		return err
 	}
-	device, err := d.Attach(ctx, id, readOnly, secret)
+	device, err := d.Attach(ctx, id, in.GetReadOnly(), secret)
 	if err != nil {
 		fmt.Fprintf(a.err, "gabion: the volume stays attached to %s: attach it again, or detach it\n", d.Node)
 		return err
 	}
-	if outcome := luks.RotationOutcome(secret, readOnly); outcome != "" {
+	if outcome := luks.RotationOutcome(secret, in.GetReadOnly()); outcome != "" {
 		fmt.Fprintln(a.err, "gabion:", outcome)
 	}
 	if watched, err := d.Watched(false); err == nil && !watched {
 		fmt.Fprintln(a.err, "gabion: the device will not reconnect after a server restart unless you run `gabion attachd`")
 	}
-	view := deviceView{viewVolume(r.GetVolume()), d.Node, device.Path, device.Size, device.ReadOnly}
+	view := deviceView{viewVolume(r.GetVolume()), d.Node, device.Path, device.Size, device.ReadOnly, r.GetAttachment().GetShared()}
 	return a.print(view, func(t *table) { t.row(view.Device) })
 }
 

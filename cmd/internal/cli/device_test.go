@@ -73,7 +73,12 @@ func (b *bench) volume(name, node string) *kerneltest.Volume {
 // serve attaches a volume to a node and exports that attachment from the fake NBD server.
 func (b *bench) serve(name, node string) *kerneltest.Volume {
 	b.t.Helper()
-	r, err := b.api.Attach(b.t.Context(), &metapb.AttachRequest{Volume: &metapb.VolumeRef{Name: name}, Node: node})
+	return b.serveAs(&metapb.AttachRequest{Volume: &metapb.VolumeRef{Name: name}, Node: node})
+}
+
+func (b *bench) serveAs(in *metapb.AttachRequest) *kerneltest.Volume {
+	b.t.Helper()
+	r, err := b.api.Attach(b.t.Context(), in)
 	if err != nil {
 		b.t.Fatal(err)
 	}
