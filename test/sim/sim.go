@@ -40,6 +40,7 @@ type setup struct {
 	errorOnFull  bool
 	direct       bool // O_DIRECT disks
 	relayed      bool // clients are plain ones behind a relay, not devices
+	shared       bool // attachments are shared, so several consumers can write
 	sockets      int
 	timeout      time.Duration
 }
@@ -235,7 +236,9 @@ func (s *sim) attach(node string) (*metapb.Attachment, error) {
 	token := make([]byte, 32)
 	binary.LittleEndian.PutUint64(token, s.rand.Uint64())
 	r := s.cell.apply("attach", &metapb.Command{Kind: &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{
-		Attachment: &metapb.Attachment{Id: block.NewUUID().String(), VolumeId: s.id.String(), Node: node, Token: token, ReadOnly: s.volume().GetSnapshot()},
+		Attachment: &metapb.Attachment{
+			Id: block.NewUUID().String(), VolumeId: s.id.String(), Node: node, Token: token, ReadOnly: s.volume().GetSnapshot(), Shared: s.shared,
+		},
 	}}})
 	a, _ := r.Value.(*metapb.Attachment)
 	return a, r.Err

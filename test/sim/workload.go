@@ -15,7 +15,8 @@ type owner struct {
 	*sim
 	dev        *device
 	attachment *metapb.Attachment
-	homes      int // how often it moved
+	hosts      [2]string // the nodes between which it moves
+	homes      int       // how often it moved
 	moving     bool
 
 	made []*sim // snapshots and clones, including deleted ones
@@ -31,8 +32,10 @@ type owner struct {
 	think   time.Duration
 }
 
-func newOwner(s *sim) *owner {
-	o := &owner{sim: s, depth: 1 + s.rand.IntN(12), overlap: s.chance(40), think: s.between(time.Millisecond, 60*time.Millisecond)}
+func newOwner(s *sim) *owner { return newOwnerOn(s, "n1", "n2") }
+
+func newOwnerOn(s *sim, first, second string) *owner {
+	o := &owner{sim: s, hosts: [2]string{first, second}, depth: 1 + s.rand.IntN(12), overlap: s.chance(40), think: s.between(time.Millisecond, 60*time.Millisecond)}
 	o.lazy = s.chance(30)
 	for _, at := range []int64{0, geometry.ExtentSize, runSize} { // and both sides of every boundary
 		o.hot = append(o.hot, at, max(at, blockSize)-blockSize, at+geometry.RegionSize())
@@ -76,7 +79,7 @@ func (o *owner) exorcise() {
 
 // place attaches the volume to the next node and makes a device there.
 func (o *owner) place() {
-	a, err := o.attach([]string{"n1", "n2"}[o.homes%2])
+	a, err := o.attach(o.hosts[o.homes%2])
 	if err != nil {
 		o.failf("attach: %v", err)
 	}
