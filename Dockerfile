@@ -1,32 +1,34 @@
-# Builds two images with the same static binary. The server image (the default) has an empty base.
-# The CSI node plugin image adds the file system tools. The server stores its state in the --data
-# and --disk directories, so mount both.
+# Builds two images with the same static binary. The node image, which the Helm chart uses for all
+# its pods, adds the file system tools to Debian. `make image` builds it with buildah, and so does:
+#
+#   docker build --target node --build-arg VERSION=$(git describe --tags --always) -t gabion-node .
+#
+# See docs/host-requirements.md for the node plugin's requirements on its host.
+#
+# The server image (the default) has an empty base. The server stores its state in the --data and
+# --disk directories, so mount both. It runs as user 65532, which must own them.
 #
 #   docker build --build-arg VERSION=$(git describe --tags --always) -t gabion .
 #   docker run --network host -v /var/lib/gabion:/data -v /mnt/disk1:/disks/1 gabion \
 #     server --node n1 --rack r1 --data /data --disk /disks/1 --listen 127.0.0.1 --bootstrap
-#
-# The server runs as user 65532, which must own both directories.
-#
-#   docker build --target node -t gabion-node .
-#
-# See docs/host-requirements.md for the node plugin's requirements on its host.
 
-FROM golang:1.26-bookworm AS build
+ARG GO_IMAGE=docker.io/library/golang:1.26-bookworm
+ARG BASE_IMAGE=docker.io/library/debian:bookworm-slim
+
+FROM ${GO_IMAGE} AS build
 WORKDIR /src
 COPY go.mod go.sum ./
 RUN go mod download
 COPY . .
-ARG VERSION=unknown
+ARG VERSION
 ENV CGO_ENABLED=0
 RUN go build -trimpath -buildvcs=false -ldflags "-s -w -X main.version=${VERSION}" -o /gabion ./cmd/gabion
 
-# The node plugin executes only blkid, blockdev, mount, mkfs, fsck, the resize tools, cryptsetup and
-# dmsetup. The Helm chart runs everything in this image, and also uses its bash and modprobe.
-FROM debian:bookworm-slim AS node
+# `make packages` checks that this image has every program that the plugin and the chart call.
+FROM ${BASE_IMAGE} AS node
 RUN apt-get update \
 	&& apt-get install -y --no-install-recommends e2fsprogs xfsprogs util-linux mount kmod cryptsetup-bin dmsetup \
-	&& rm -rf /var/lib/apt/lists/*
+	&& rm -rf /var/lib/apt/lists/* /var/cache/apt/*
 COPY --from=build /gabion /usr/local/bin/gabion
 ENTRYPOINT ["gabion", "csi", "--mode", "node"]
 

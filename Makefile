@@ -3,12 +3,17 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build demo test unit interop cluster sanity chart space security compat vm power kube sim soak fuzz bench check lint generate clean
+.PHONY: help setup build image dist packages demo test unit interop cluster sanity chart space security compat vm power kube sim soak fuzz bench check lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
 TOOL    := $(GO) tool -modfile=.ci/tools/go.mod
 BINARY  := bin/gabion
+
+# IMAGE is the repository of the container image; its tag is VERSION. BASES=local makes the base
+# images on this machine, and BASES=registry pulls them.
+IMAGE ?= localhost/gabion-node
+BASES ?= local
 
 # SEED replays one simulation. With SEED=0 the simulator tries RUNS seeds starting at BASE, or new
 # seeds if BASE=0. FUZZTIME is the duration of each fuzz target.
@@ -44,6 +49,12 @@ setup: ## install the Debian packages that the tests use, if any is missing
 build: ## build bin/gabion, one static binary
 	CGO_ENABLED=0 $(GO) build -trimpath -ldflags '-s -w -X main.version=$(VERSION)' -o $(BINARY) ./cmd/gabion
 
+image: setup ## build the container image with buildah; IMAGE=repository VERSION=tag
+	@.ci/image '$(IMAGE)' '$(VERSION)' '$(BASES)'
+
+dist: ## build binaries, Debian packages and the packaged chart into dist/
+	@.ci/dist '$(VERSION)'
+
 demo: build ## show a volume's life cycle on three loopback servers, with two server crashes
 	@$(BINARY) demo
 
@@ -71,6 +82,11 @@ sanity: setup build ## run csi-sanity and the CSI field cases against a real ser
 
 chart: build ## test the Helm chart: rendering, validation, and bootstrap of exactly one cluster
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C deploy -count=1 ./...
+
+# The two builds overlap, because the image's mostly waits for apt.
+packages: setup ## build and test the container image, the files in dist/, and go install
+	@$(MAKE) --no-print-directory --jobs 2 --output-sync image dist
+	GABION_VERSION='$(VERSION)' GABION_IMAGE='$(IMAGE):$(VERSION)' $(GO) test -C deploy -count=1 -v -run '^TestPackaged' .
 
 compat: setup ## test upgrades from each release and interface compatibility; SCENARIO=name
 	$(GO) test -C test/compat ./internal/...
@@ -113,4 +129,4 @@ generate: setup ## regenerate the protobuf code and the kustomize manifests
 	@.ci/generate
 
 clean: ## remove build output
-	rm -rf bin
+	rm -rf bin dist

@@ -30,6 +30,10 @@ func Render(values string) (manifests, note string, err error) {
 	if err != nil {
 		return "", "", err
 	}
+	return renderChart(chart, values)
+}
+
+func renderChart(chart *chart.Chart, values string) (manifests, note string, err error) {
 	given := map[string]any{}
 	if err := yaml.UnmarshalStrict([]byte(values), &given); err != nil {
 		return "", "", fmt.Errorf("values: %w", err)

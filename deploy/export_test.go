@@ -1,0 +1,4 @@
+package deploy
+
+// RenderChart is Render for a chart other than the embedded one.
+var RenderChart = renderChart
