@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 	"unicode/utf8"
@@ -12,7 +13,7 @@ import (
 // Limits on the contents of a command, which keep the state encodable.
 const (
 	maxName     = 128  // bytes of a volume's or a rack's name
-	maxNodeName = 253  // bytes of a node's name: a DNS name
+	maxNodeName = 253  // bytes of a node's or a claim's name: a DNS name
 	maxText     = 1024 // bytes of an address, a path, a problem
 	minToken    = 16
 	maxToken    = 64
@@ -32,6 +33,13 @@ func ValidateNodeName(name string) error { return checkName("node name", name, m
 
 // ValidateRack returns ErrInvalid unless name is valid for a rack.
 func ValidateRack(name string) error { return checkName("rack name", name, maxName, control) }
+
+func checkClaim(c *metapb.Claim) error {
+	if c == nil {
+		return nil
+	}
+	return cmp.Or(checkName("claim's namespace", c.Namespace, maxNodeName, control), checkName("claim's name", c.Name, maxNodeName, control))
+}
 
 func checkName(what, name string, limit int, banned func(rune) bool) error {
 	switch {

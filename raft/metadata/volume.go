@@ -32,6 +32,9 @@ func (d *draft) createVolume(c *metapb.CreateVolume) (*metapb.Volume, error) {
 			return nil, fmt.Errorf("volume %q: %w", c.Name, err)
 		}
 	}
+	if err := checkClaim(c.Claim); err != nil {
+		return nil, fmt.Errorf("volume %q: %w", c.Name, err)
+	}
 	if old := d.VolumeByName(c.Name); old != nil {
 		return old, sameVolume(old, c)
 	}
@@ -48,6 +51,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume) (*metapb.Volume, error) {
 	v := &volume{id: id, runs: newRuns(), Volume: &metapb.Volume{
 		Id: c.Id, Name: c.Name, Size: c.Size, WantedSize: c.Size, Policy: proto.CloneOf(c.Policy),
 		Version: 1, CacheEpoch: 1, CreatedAt: d.time, Rack: c.Rack, Format: metapb.Volume_NONE, Snapshot: c.Snapshot,
+		Claim: proto.CloneOf(c.Claim),
 	}}
 	if source != nil {
 		v.Size = cmp.Or(c.Size, source.WantedSize)

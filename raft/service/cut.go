@@ -74,6 +74,7 @@ func (s *Service) cutOf(v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.
 	}
 	c := &metapb.CreateVolume{
 		Id: block.NewUUID().String(), Name: in.GetVolume().GetName(), Size: in.GetVolume().GetSize(), Source: id, Snapshot: in.GetSnapshot(),
+		Claim: claimOf(v, in.GetVolume()),
 	}
 	return c, s.setClonePolicy(v, c, in, like)
 }

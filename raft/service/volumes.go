@@ -27,6 +27,7 @@ func (s *Service) CreateVolume(ctx context.Context, in *metapb.CreateVolumeReque
 	}
 	c := &metapb.CreateVolume{
 		Id: block.NewUUID().String(), Name: in.GetName(), Size: in.GetSize(), Policy: in.GetPolicy().WithDefaults(v.Cluster()),
+		Claim: claimOf(v, in),
 	}
 	// If the name exists, the state machine compares the volume with the request instead.
 	if err := mayHave(v, c.Policy); err != nil && v.VolumeByName(c.Name) == nil {
@@ -57,6 +58,15 @@ func (s *Service) CreateVolume(ctx context.Context, in *metapb.CreateVolumeReque
 			return nil, err
 		}
 	}
+}
+
+// claimOf returns the claim to record. It is only informational, so provisioning goes on without it
+// while some servers are too old to store it.
+func claimOf(v *metadata.View, in *metapb.CreateVolumeRequest) *metapb.Claim {
+	if v.Level() < metadata.LevelClaims {
+		return nil
+	}
+	return in.GetClaim()
 }
 
 // mayHave refuses a policy that some servers in the cluster cannot serve.

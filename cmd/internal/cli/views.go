@@ -4,6 +4,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -25,6 +26,12 @@ type (
 		CreatedAt    time.Time   `json:"created_at,omitzero"`
 		Snapshot     bool        `json:"snapshot,omitempty"`
 		Source       *sourceView `json:"source,omitempty"`
+		Claim        *claimView  `json:"claim,omitempty"`
+	}
+	// claimView is the Kubernetes claim that a volume was created for.
+	claimView struct {
+		Namespace string `json:"namespace"`
+		Name      string `json:"name"`
 	}
 	policyView struct {
 		Replicas   uint32 `json:"replicas"`
@@ -35,6 +42,8 @@ type (
 		BlockSize  uint32 `json:"block_size"`
 		Type       string `json:"type,omitempty"` // of the disks; absent: any
 		Encrypted  bool   `json:"encrypted,omitempty"`
+		IOPS       uint64 `json:"iops,omitempty"`       // absent: unlimited
+		Throughput uint64 `json:"throughput,omitempty"` // bytes per second; absent: unlimited
 	}
 	// sourceView is the volume that a snapshot or clone was created from.
 	sourceView struct {
@@ -131,7 +140,7 @@ func viewPolicy(p *metapb.Policy) policyView {
 	return policyView{
 		Replicas: p.GetReplicas(), Spread: p.Text("spread"), Access: p.Text("access"),
 		Durability: p.Text("durability"), OnFull: p.Text("on-full"), BlockSize: p.GetBlockSize(), Type: p.GetDiskType(),
-		Encrypted: p.GetEncrypted(),
+		Encrypted: p.GetEncrypted(), IOPS: p.GetIops(), Throughput: p.GetThroughput(),
 	}
 }
 
@@ -155,7 +164,18 @@ func viewVolume(v *metapb.Volume) volumeView {
 	if s := v.GetSource(); s != nil {
 		view.Source = &sourceView{s.GetVolumeId(), s.GetVolumeName(), unixTime(s.GetTakenAt()), s.GetPending()}
 	}
+	if c := v.GetClaim(); c != nil {
+		view.Claim = &claimView{c.GetNamespace(), c.GetName()}
+	}
 	return view
+}
+
+// text returns NAMESPACE/NAME, or "-" for no claim.
+func (c *claimView) text() string {
+	if c == nil {
+		return "-"
+	}
+	return process.Quote(c.Namespace + "/" + c.Name)
 }
 
 // when describes the point in time that the snapshot or clone captures.

@@ -30,11 +30,11 @@ func (a *app) volumeListCommand() *cobra.Command {
 				}
 				views := viewAll(viewVolume, volumes)
 				return a.print(views, func(t *table) {
-					t.row("NAME", "SIZE", "USED", "REPLICAS", "SPREAD", "ACCESS", "DURABILITY", "AGE", "ID", "TYPE", "EXCLUSIVE")
+					t.row("NAME", "SIZE", "USED", "REPLICAS", "SPREAD", "ACCESS", "DURABILITY", "AGE", "ID", "TYPE", "EXCLUSIVE", "CLAIM")
 					for _, v := range views {
 						wanted := cmp.Or(v.WantedPolicy, &v.policyView)
 						t.row(process.Quote(v.Name), block.FormatSize(v.Size), block.FormatSize(v.Used), converging(v.Replicas, wanted.Replicas), v.Spread, v.Access,
-							converging(v.Durability, wanted.Durability), age(v.CreatedAt), v.ID, cmp.Or(v.Type, metapb.AnyDiskType), measuredSize(v.Exclusive))
+							converging(v.Durability, wanted.Durability), age(v.CreatedAt), v.ID, cmp.Or(v.Type, metapb.AnyDiskType), measuredSize(v.Exclusive), v.Claim.text())
 					}
 				})
 			})
@@ -89,6 +89,9 @@ func showVolume(t *table, d volumeDetails, diskName func(string) string) {
 	}
 	t.row("name", process.Quote(d.Name))
 	t.row("id", d.ID)
+	if d.Claim != nil {
+		t.row("claim", d.Claim.text())
+	}
 	if s := d.Source; s != nil {
 		t.row(choose(d.Snapshot, "snapshot of", "clone of"), process.Quote(s.VolumeName)+", "+s.when())
 	}
