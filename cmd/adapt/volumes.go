@@ -16,7 +16,10 @@ import (
 // volume to the sizes in requests, and subtracts it from those in answers.
 type Volumes struct{ API metapb.MetadataClient }
 
-var _ controller.CloneMover = Volumes{}
+var (
+	_ controller.CloneMover    = Volumes{}
+	_ controller.PolicyChanger = Volumes{}
+)
 
 // MovesClones implements controller.CloneMover.
 func (Volumes) MovesClones() {}
@@ -28,6 +31,9 @@ func (v Volumes) CreateVolume(ctx context.Context, w controller.Wish) (controlle
 		return controller.Volume{}, err
 	}
 	in := &metapb.CreateVolumeRequest{Name: w.Name, Size: size, Racks: w.Racks}
+	if c := w.Claim; c.Namespace != "" && c.Name != "" {
+		in.Claim = &metapb.Claim{Namespace: c.Namespace, Name: c.Name}
+	}
 	if !w.Snapshot { // a snapshot inherits its policy
 		in.Policy = w.Policy.Proto()
 	}
@@ -120,6 +126,12 @@ func (v Volumes) ResizeVolume(ctx context.Context, id block.VolumeID, size int64
 		return controller.Volume{}, err
 	}
 	return volumeFrom(r)
+}
+
+// ChangePolicy implements controller.PolicyChanger.
+func (v Volumes) ChangePolicy(ctx context.Context, id block.VolumeID, changes *metapb.Policy, anyDiskType bool) error {
+	_, err := v.API.SetVolumePolicy(ctx, &metapb.SetVolumePolicyRequest{Volume: byID(id), Changes: changes, AnyDiskType: anyDiskType})
+	return err
 }
 
 // DeleteVolume implements controller.VolumeService.

@@ -42,7 +42,7 @@ func supported(c *csispec.VolumeCapability) (mode, error) {
 	switch access := c.GetAccessType().(type) {
 	case *csispec.VolumeCapability_Block:
 	case *csispec.VolumeCapability_Mount:
-		if fs := access.Mount.GetFsType(); fs != "" && fsTypes[fs] == 0 {
+		if fs := fsTypeOf(c); fs != "" && fsTypes[fs] == 0 {
 			return mode{}, fmt.Errorf("%w: file system %.40q is not supported: use ext4 or xfs", block.ErrInvalid, fs)
 		}
 		if access.Mount.GetVolumeMountGroup() != "" {
@@ -81,8 +81,8 @@ func allSupported(list []*csispec.VolumeCapability) error {
 func minimum(list []*csispec.VolumeCapability, fsType string) int64 {
 	size := int64(minRaw)
 	for _, c := range list {
-		if m := c.GetMount(); m != nil {
-			size = max(size, fsTypes[cmp.Or(m.GetFsType(), fsType, defaultFSType)])
+		if c.GetMount() != nil {
+			size = max(size, fsTypes[cmp.Or(fsTypeOf(c), fsType, defaultFSType)])
 		}
 	}
 	return size

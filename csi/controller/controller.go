@@ -3,6 +3,7 @@ package controller
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
@@ -41,7 +42,11 @@ var capabilities = []csispec.ControllerServiceCapability_RPC_Type{
 // ControllerGetCapabilities implements the Controller service.
 func (c *Controller) ControllerGetCapabilities(context.Context, *csispec.ControllerGetCapabilitiesRequest) (*csispec.ControllerGetCapabilitiesResponse, error) {
 	out := &csispec.ControllerGetCapabilitiesResponse{}
-	for _, t := range capabilities {
+	types := capabilities
+	if _, ok := c.volumes.(PolicyChanger); ok {
+		types = append(slices.Clip(types), csispec.ControllerServiceCapability_RPC_MODIFY_VOLUME)
+	}
+	for _, t := range types {
 		out.Capabilities = append(out.Capabilities, &csispec.ControllerServiceCapability{
 			Type: &csispec.ControllerServiceCapability_Rpc{Rpc: &csispec.ControllerServiceCapability_RPC{Type: t}},
 		})

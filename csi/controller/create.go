@@ -35,16 +35,14 @@ func (c *Controller) CreateVolume(ctx context.Context, in *csispec.CreateVolumeR
 
 // wishOf parses and validates a request without calling the metadata service.
 func wishOf(in *csispec.CreateVolumeRequest) (w Wish, s span, p parameters, err error) {
-	switch {
-	case in.GetName() == "":
+	if in.GetName() == "" {
 		return w, s, p, fmt.Errorf("%w: the request names no volume: name is empty", block.ErrInvalid)
-	case len(in.GetMutableParameters()) > 0:
-		return w, s, p, fmt.Errorf("%w: this version has no mutable parameters: remove the VolumeAttributesClass from the claim", block.ErrInvalid)
 	}
-	if err := allSupported(in.GetVolumeCapabilities()); err != nil {
+	// The parameters come first: a wrong fsType is also in the capabilities, and would hide the rest.
+	if p, err = parse(in.GetParameters(), in.GetMutableParameters()); err != nil {
 		return w, s, p, err
 	}
-	if p, err = parse(in.GetParameters()); err != nil {
+	if err := allSupported(in.GetVolumeCapabilities()); err != nil {
 		return w, s, p, err
 	}
 	if err := p.agree(in.GetVolumeCapabilities()); err != nil {
@@ -54,6 +52,7 @@ func wishOf(in *csispec.CreateVolumeRequest) (w Wish, s span, p parameters, err 
 		return w, s, p, err
 	}
 	w = Wish{Name: in.GetName(), Policy: p.policy}
+	w.Claim = Claim{Namespace: in.GetParameters()[claimNamespaceKey], Name: in.GetParameters()[claimNameKey]}
 	w.Policy.FSType = p.formats(in.GetVolumeCapabilities())
 	if w.Size, err = s.pick(minimum(in.GetVolumeCapabilities(), p.fsType)); err != nil {
 		return w, s, p, err

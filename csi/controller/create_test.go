@@ -144,7 +144,7 @@ func TestCreateRefusals(t *testing.T) {
 		"no access type":  func(r *csispec.CreateVolumeRequest) { r.VolumeCapabilities[0].AccessType = nil },
 		"file system":     func(r *csispec.CreateVolumeRequest) { r.VolumeCapabilities[0] = mounted("btrfs", writer) },
 		"neither":         func(r *csispec.CreateVolumeRequest) { r.VolumeContentSource = &csispec.VolumeContentSource{} },
-		"mutable":         func(r *csispec.CreateVolumeRequest) { r.MutableParameters = map[string]string{"iops": "1"} },
+		"cannot change":   func(r *csispec.CreateVolumeRequest) { r.MutableParameters = map[string]string{"access": "rack"} },
 		"mount group":     func(r *csispec.CreateVolumeRequest) { r.VolumeCapabilities[0].GetMount().VolumeMountGroup = "1" },
 		"names xfs": func(r *csispec.CreateVolumeRequest) {
 			r.VolumeCapabilities[0] = mounted("xfs", writer)
@@ -161,45 +161,6 @@ func TestCreateRefusals(t *testing.T) {
 		_, err := New(service).CreateVolume(t.Context(), in)
 		if !errors.Is(err, block.ErrInvalid) || !strings.Contains(err.Error(), what) || service.made() != "" {
 			t.Errorf("%s: %v", what, err)
-		}
-	}
-}
-
-func TestParameters(t *testing.T) {
-	for _, c := range []struct {
-		given map[string]string
-		want  parameters
-		says  string // of the refusal
-	}{
-		{nil, parameters{}, ""},
-		{map[string]string{"replicas": "2", "spread": "node", "access": "rack", "durability": "write-through", "on-full": "error", "blockSize": "512", driver.FSTypeKey: "xfs"},
-			parameters{Policy{Replicas: 2, Spread: SpreadNode, Access: AccessRack, Durability: WriteThrough, OnFull: OnFullError, BlockSize: 512}, "xfs"}, ""},
-		{map[string]string{"replicas": "3", "spread": "rack", "access": "cluster", "durability": "flush", "on-full": "wait", "blockSize": "4096", driver.FSTypeKey: "ext4"},
-			parameters{Policy{Replicas: 3, Spread: SpreadRack, Access: AccessCell, Durability: Flush, OnFull: OnFullWait, BlockSize: 4096}, "ext4"}, ""},
-		{map[string]string{"csi.storage.k8s.io/pvc/name": "x", "csi.storage.k8s.io/pvc/namespace": "y", "csi.storage.k8s.io/pv/name": "z"}, parameters{}, ""},
-		{map[string]string{"csi.storage.k8s.io/node-stage-secret-name": "x", "csi.storage.k8s.io/node-stage-secret-namespace": "y"}, parameters{}, ""},
-		{map[string]string{"csi.storage.k8s.io/pvc/names": "x"}, parameters{}, "is unknown; the valid parameters are access, blockSize,"},
-		{map[string]string{"Replicas": "1"}, parameters{}, `"Replicas" is unknown`},
-		{map[string]string{"": ""}, parameters{}, `"" is unknown`},
-		{map[string]string{"replicas": "4"}, parameters{}, `"replicas" is "4"; it must be 1, 2 or 3`},
-		{map[string]string{"replicas": "0"}, parameters{}, "it must be 1, 2 or 3"},
-		{map[string]string{"replicas": "+1"}, parameters{}, "it must be 1, 2 or 3"},
-		{map[string]string{"replicas": ""}, parameters{}, "it must be 1, 2 or 3"},
-		{map[string]string{"replicas": strings.Repeat("9", 1000)}, parameters{}, "it must be 1, 2 or 3"},
-		{map[string]string{"blockSize": "1024"}, parameters{}, "it must be 4096 or 512"},
-		{map[string]string{"access": "RACK"}, parameters{}, "it must be cluster or rack"},
-		{map[string]string{"on-full": "block"}, parameters{}, "it must be wait or error"},
-		{map[string]string{driver.FSTypeKey: "btrfs"}, parameters{}, "it must be ext4 or xfs"},
-		{map[string]string{"iops": "100"}, parameters{}, `"iops" is not supported by this version`},
-		{map[string]string{"throughput": "100"}, parameters{}, "not supported by this version"},
-		{map[string]string{"b": "1", "a": "1"}, parameters{}, `"a" is unknown`}, // always the same one
-	} {
-		got, err := parse(c.given)
-		if c.says == "" && (err != nil || got != c.want) {
-			t.Errorf("%v: %v, %v", c.given, got, err)
-		}
-		if c.says != "" && (!errors.Is(err, block.ErrInvalid) || !strings.Contains(err.Error(), c.says) || len(err.Error()) > 400) {
-			t.Errorf("%v: %v", c.given, err)
 		}
 	}
 }

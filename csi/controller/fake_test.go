@@ -121,7 +121,7 @@ func (c *cell) recordCopy(w Wish) (Volume, error) {
 		if v.Name != w.Name {
 			continue
 		}
-		if v.Source.Volume != w.Source || v.Snapshot != w.Snapshot || !w.Snapshot && v.Size != w.Size || w.Policy.differs(v.Policy) != "" {
+		if v.Source.Volume != w.Source || v.Snapshot != w.Snapshot || !w.Snapshot && v.Size != w.Size || describeUnmet(v.Policy.Proto().Differences(w.Policy.Proto())) != "" {
 			return Volume{}, fmt.Errorf("%w: %s is there with size %d, made of %s", block.ErrExists, w.Name, v.Size, v.Source.Volume)
 		}
 		return c.view(v), nil

@@ -113,7 +113,7 @@ func health(v Volume) *csispec.VolumeHealth {
 // GetCapacity implements the Controller service. It returns the space left for volumes with these
 // parameters, in the topology's rack if it names one.
 func (c *Controller) GetCapacity(ctx context.Context, in *csispec.GetCapacityRequest) (*csispec.GetCapacityResponse, error) {
-	p, err := parse(in.GetParameters())
+	p, err := parse(in.GetParameters(), nil)
 	if err != nil {
 		return nil, err
 	}

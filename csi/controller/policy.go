@@ -3,8 +3,10 @@ package controller
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"strings"
 
+	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -20,6 +22,8 @@ type Policy struct {
 	FSType     string // empty if unspecified; the service only compares it in a repeated create
 	DiskType   string // empty: any
 	Encrypted  bool   // sizes in this package exclude the header
+	IOPS       uint64 // 0: unlimited
+	Throughput uint64 // bytes per second; 0: unlimited
 }
 
 // Types of the enumerated parameters; "" selects the default.
@@ -45,6 +49,8 @@ const (
 // Proto converts the policy to the form that the policy table and the metadata API use.
 func (p Policy) Proto() *metapb.Policy {
 	out := &metapb.Policy{Replicas: p.Replicas, BlockSize: p.BlockSize, FsType: p.FSType, DiskType: p.DiskType, Encrypted: p.Encrypted}
+	out.Iops, out.Throughput = &p.IOPS, &p.Throughput
+	out.DropRemovedLimits()
 	out.SetText("spread", string(p.Spread))
 	out.SetText("access", string(p.Access))
 	out.SetText("durability", string(p.Durability))
@@ -64,14 +70,17 @@ func PolicyFromProto(p *metapb.Policy) Policy {
 		FSType:     p.GetFsType(),
 		DiskType:   p.GetDiskType(),
 		Encrypted:  p.GetEncrypted(),
+		IOPS:       p.GetIops(),
+		Throughput: p.GetThroughput(),
 	}
 }
 
-// differs describes the parameters that p requests and actual does not have, or returns "". It
-// ignores the file system, which a volume capability may also name.
-func (p Policy) differs(actual Policy) string {
-	p.FSType = ""
-	return describeUnmet(actual.Proto().Differences(p.Proto()))
+// unmetBy describes the given parameters that a policy does not have, or returns "". It ignores the
+// file system, which a volume capability may also name.
+func (s settings) unmetBy(actual Policy) string {
+	return describeUnmet(slices.DeleteFunc(actual.Proto().Differences(s.policy()), func(d metapb.PolicyDifference) bool {
+		return s[d.Key] == "" || d.Key == driver.FSTypeKey
+	}))
 }
 
 // describeUnmet formats differences with their StorageClass keys, skipping the parameters that the

@@ -11,8 +11,8 @@ import (
 // A parameter that Policy lacks would be accepted in a StorageClass and then ignored.
 func TestPolicyConversionKeepsEveryValue(t *testing.T) {
 	for _, row := range metapb.PolicyParameters() {
-		if row.Values == nil { // any name
-			row.Values = []string{"nvme"}
+		if row.Values == nil { // a valid name and a valid rate
+			row.Values = []string{"3000"}
 		}
 		for _, value := range row.Values {
 			want := &metapb.Policy{}

@@ -77,20 +77,14 @@ func valid(v Volume, in *csispec.ValidateVolumeCapabilitiesRequest) error {
 	if err := allSupported(in.GetVolumeCapabilities()); err != nil {
 		return err
 	}
-	p, err := parse(in.GetParameters())
+	s, err := combine(in.GetParameters(), in.GetMutableParameters())
 	if err != nil {
 		return err
 	}
-	if err := p.agree(in.GetVolumeCapabilities()); err != nil {
+	if err := s.parameters().agree(in.GetVolumeCapabilities()); err != nil {
 		return err
 	}
-	if len(in.GetMutableParameters()) > 0 {
-		return fmt.Errorf("%w: this version has no mutable parameters", block.ErrInvalid)
-	}
-	if _, given := in.GetParameters()["encrypted"]; !given {
-		p.policy.Encrypted = v.Policy.Encrypted
-	}
-	if d := p.policy.differs(v.Policy); d != "" {
+	if d := s.unmetBy(v.Policy); d != "" {
 		return fmt.Errorf("%w: volume %q does not match the parameters: %s", block.ErrPrecondition, v.Name, d)
 	}
 	return nil

@@ -179,7 +179,7 @@ func TestValidate(t *testing.T) {
 		"is unknown":            {VolumeCapabilities: good, Parameters: map[string]string{"x": "2"}},
 		"capability names xfs":  {VolumeCapabilities: good, Parameters: map[string]string{driver.FSTypeKey: "ext4"}},
 		"written from one node": {VolumeCapabilities: append(good, mounted("", csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER))},
-		"no mutable parameters": {VolumeCapabilities: good, MutableParameters: map[string]string{"x": "2"}},
+		"unlimited, not 100":    {VolumeCapabilities: good, MutableParameters: map[string]string{"iops": "100"}},
 	} {
 		in.VolumeId = v.GetVolumeId()
 		r, err := ask(in)

@@ -62,8 +62,12 @@ type Wish struct {
 	// Source is the volume or snapshot to clone, or zero. A clone inherits Size and the fields of
 	// Policy that are unset, but see CloneMover.
 	Source   block.VolumeID
-	Snapshot bool // read-only; requires Source, and takes no Size or Policy
+	Snapshot bool  // read-only; requires Source, and takes no Size or Policy
+	Claim    Claim // informational
 }
+
+// Claim names a Kubernetes PersistentVolumeClaim. It is zero if the request names none.
+type Claim struct{ Namespace, Name string }
 
 // Volume describes an existing volume or snapshot.
 type Volume struct {

@@ -178,7 +178,7 @@ func parseCapability(c *csispec.VolumeCapability, wished string) (a access, err 
 	case c.GetMount().GetVolumeMountGroup() != "":
 		return a, fmt.Errorf("%w: volume mount group: this driver does not support it", block.ErrInvalid)
 	}
-	a.fs, a.flags = mount.FS(strings.ToLower(cmp.Or(c.GetMount().GetFsType(), wished))), c.GetMount().GetMountFlags()
+	a.fs, a.flags = mount.FS(strings.ToLower(strings.TrimSpace(cmp.Or(c.GetMount().GetFsType(), wished)))), c.GetMount().GetMountFlags()
 	o, err := a.options(a.fs)
 	a.shown = o.ReadOnly()
 	return a, err

@@ -56,7 +56,7 @@ var rules = map[string]rule{
 	"DeleteVolume":    {allow: byOperators | byController, recorded: true},
 	"Attach":          {allow: byOperators | byController, recorded: true},
 	"Detach":          {allow: byOperators | byController, recorded: true},
-	"SetVolumePolicy": {allow: byOperators, recorded: true},
+	"SetVolumePolicy": {allow: byOperators | byController, recorded: true},
 	"MoveVolume":      {allow: byOperators, recorded: true},
 	"DeclareLost":     {allow: byOperators, recorded: true},
 

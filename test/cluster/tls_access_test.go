@@ -40,9 +40,9 @@ const (
 	readerRights = "GetVolume ListVolumes GetStatus GetCapacity GetConsumer Watch ListNodes ListDisks GetRebalance ReadMap LookupVolume " +
 		"GetTLS RenewCredential "
 	controllerRights = "GetVolume ListVolumes GetStatus GetCapacity GetConsumer CreateVolume CutVolume ResizeVolume DeleteVolume Attach " +
-		"Detach RenewCredential "
+		"Detach SetVolumePolicy RenewCredential "
 	nodeRights  = "nbd GetVolume Watch RegisterConsumer GetAttachment SetFormat RenewCredential "
-	adminRights = readerRights + controllerRights + nodeRights + "SetVolumePolicy MoveVolume DeclareLost RemoveNode Cordon Drain AddDisk " +
+	adminRights = readerRights + controllerRights + nodeRights + "MoveVolume DeclareLost RemoveNode Cordon Drain AddDisk " +
 		"RemoveDisk SetDisk ConfigureRebalance ConfigureTLS RotateCA CreateJoinToken RevokeJoinTokens IssueCredential RevokeCredential"
 	serverRights = readerRights + "nbd relay raft replica ConfigureTLS Enroll RegisterNode ReportDisks ReportEvent ReportFull GetPrimary " +
 		"Grant Resign PlaceRuns ReplaceDisk ReserveCopy Propose HandOver ChangeDisk GetProgress Locate GetServerTLS"

@@ -20,7 +20,7 @@ import (
 // does not advertise.
 var notYet = []string{
 	"GetSnapshot not supported", "SNAPSHOT_ACCESSIBILITY_CONSTRAINTS not supported", "GroupControllerService not supported", "VolumeGroupSnapshots not supported",
-	"ControllerModifyVolume not supported", "Modify volume not supported", "Modify Volume not supported", "NodeGetStorageHealth not supported",
+	"NodeGetStorageHealth not supported",
 }
 
 // variant tells a process of this test which suite to run; the suite can run once in a process.
@@ -70,6 +70,7 @@ func suite(t *testing.T, access string) {
 	config.TestVolumeAccessType = access
 	config.TestVolumeSize = 64 << 20 // making a file system costs by its size
 	config.TestNodeVolumeAttachLimit = true
+	config.TestVolumeMutableParameters = map[string]string{"iops": "3000", "throughput": "125"}
 	if access == "block" {
 		config.TestVolumeParameters = map[string]string{
 			"replicas": "1", "spread": "node", "access": "rack", "durability": "flush", "on-full": "error", "blockSize": "512",

@@ -31,7 +31,7 @@ func TestRefusals(t *testing.T) {
 		"no number":     {parameters: map[string]string{"replicas": "many"}, says: []string{"replicas", "many"}},
 		"unknown key":   {parameters: map[string]string{"replica": "3"}, says: []string{`"replica" is unknown`, "replicas"}},
 		"access":        {parameters: map[string]string{"access": "node"}, says: []string{"access", "cluster", "rack"}},
-		"not kept yet":  {parameters: map[string]string{"iops": "100"}, says: []string{"iops"}},
+		"several keys":  {parameters: map[string]string{"numberOfReplicas": "3", "iops": "1"}, says: []string{`did you mean "replicas"`, `"iops" is "1"`}},
 		"file system":   {parameters: map[string]string{"csi.storage.k8s.io/fstype": "btrfs"}, says: []string{"btrfs", "ext4", "xfs"}},
 		"too large":     {size: "65Ti", says: []string{"65TiB", "64TiB"}},
 		"absurd":        {size: "7Ei", says: []string{"64TiB"}},

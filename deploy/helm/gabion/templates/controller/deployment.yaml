@@ -97,6 +97,7 @@ spec:
             - --http-endpoint=:8080
             - --retry-interval-max=1m
             - --strict-topology # all claims of a pod get the rack chosen for that pod
+            - --extra-create-metadata # the claim's name, for the CLI and metrics
             - --enable-capacity
             - --capacity-ownerref-level=2
           env:

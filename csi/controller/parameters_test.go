@@ -1,0 +1,139 @@
+package controller
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+
+	csispec "github.com/container-storage-interface/spec/lib/go/csi"
+
+	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func TestParameters(t *testing.T) {
+	for _, c := range []struct {
+		given map[string]string
+		want  parameters
+		says  string // of the refusal
+	}{
+		{nil, parameters{}, ""},
+		{map[string]string{"replicas": "2", "spread": "node", "access": "rack", "durability": "write-through", "on-full": "error", "blockSize": "512", driver.FSTypeKey: "xfs"},
+			parameters{Policy{Replicas: 2, Spread: SpreadNode, Access: AccessRack, Durability: WriteThrough, OnFull: OnFullError, BlockSize: 512}, "xfs"}, ""},
+		{map[string]string{"replicas": "3", "spread": "rack", "access": "cluster", "durability": "flush", "on-full": "wait", "blockSize": "4096", driver.FSTypeKey: "ext4"},
+			parameters{Policy{Replicas: 3, Spread: SpreadRack, Access: AccessCell, Durability: Flush, OnFull: OnFullWait, BlockSize: 4096}, "ext4"}, ""},
+		{map[string]string{"csi.storage.k8s.io/pvc/name": "x", "csi.storage.k8s.io/pvc/namespace": "y", "csi.storage.k8s.io/pv/name": "z"}, parameters{}, ""},
+		{map[string]string{"csi.storage.k8s.io/node-stage-secret-name": "x", "csi.storage.k8s.io/node-stage-secret-namespace": "y"}, parameters{}, ""},
+		{map[string]string{"csi.storage.k8s.io/pvc/names": "x"}, parameters{}, "is unknown; the valid parameters are access, blockSize,"},
+		{map[string]string{"": ""}, parameters{}, `"" is unknown`},
+		{map[string]string{"replicas": "4"}, parameters{}, `"replicas" is "4"; it must be 1, 2 or 3`},
+		{map[string]string{"replicas": "0"}, parameters{}, "it must be 1, 2 or 3"},
+		{map[string]string{"replicas": "+1"}, parameters{}, "it must be 1, 2 or 3"},
+		{map[string]string{"replicas": ""}, parameters{}, "it must be 1, 2 or 3"},
+		{map[string]string{"replicas": strings.Repeat("9", 1000)}, parameters{}, "it must be 1, 2 or 3"},
+		{map[string]string{"blockSize": "1024"}, parameters{}, "it must be 4096 or 512"},
+		{map[string]string{"on-full": "block"}, parameters{}, "it must be wait or error"},
+		{map[string]string{driver.FSTypeKey: "btrfs"}, parameters{}, "it must be ext4 or xfs"},
+		{map[string]string{"type": "gp3", "iops": "3000", "throughput": "125", "encrypted": "true", "fsType": "ext4"},
+			parameters{Policy{DiskType: "gp3", IOPS: 3000, Throughput: 125 << 20, Encrypted: true}, "ext4"}, ""},
+		{map[string]string{"Type": "ANY", "iops": "unlimited", "throughput": "0", "encrypted": "False"}, parameters{}, ""},
+		{map[string]string{" Replicas": "2 ", "ACCESS": "Rack", "onFull": "ERROR", "block-size": "\t512", "FSTYPE": " XFS", "type": "NVMe"},
+			parameters{Policy{Replicas: 2, Access: AccessRack, OnFull: OnFullError, BlockSize: 512, DiskType: "nvme"}, "xfs"}, ""},
+		{map[string]string{"on-full": "error", "onFull": "Error", "throughput": "1024", "Throughput": "1GiB/s"},
+			parameters{Policy{OnFull: OnFullError, Throughput: 1 << 30}, ""}, ""},
+		{map[string]string{"on-full": "wait", "onFull": "error"}, parameters{}, `"on-full" and "onFull" are the same setting, but one is wait and the other error`},
+		{map[string]string{"fsType": "xfs", driver.FSTypeKey: "ext4"}, parameters{}, "are the same setting"},
+		{map[string]string{"type": "any", "Type": "ssd"}, parameters{}, "are the same setting"},
+		{map[string]string{"iops": "99"}, parameters{}, "it must be a whole number from 100"},
+		{map[string]string{"throughput": "4"}, parameters{}, "it must be a rate from 5MiB/s"},
+		{map[string]string{"kmskeyid": "k"}, parameters{}, "node-stage-secret-name"},
+		{map[string]string{"CSI.storage.k8s.io/node-stage-secret-name": "x"}, parameters{}, "is unknown"}, // the sidecar would ignore it
+		{map[string]string{"zone": "1", "a": "1", "replicas": "4"}, parameters{},
+			`"a" is unknown; parameter "replicas" is "4"; it must be 1, 2 or 3; parameter "zone" is unknown; the valid`},
+	} {
+		got, err := parse(c.given, nil)
+		if c.says == "" && (err != nil || got != c.want) {
+			t.Errorf("%v: %v, %v", c.given, got, err)
+		}
+		if c.says != "" && (!errors.Is(err, block.ErrInvalid) || !strings.Contains(err.Error(), c.says) || len(err.Error()) > 400) {
+			t.Errorf("%v: %v", c.given, err)
+		}
+	}
+}
+
+func TestSuggestions(t *testing.T) {
+	for key, want := range map[string]string{
+		"replica": "replicas", "Replcias": "replicas", "througput": "throughput", "iosp": "iops", "encrypt": "encrypted",
+		"numberOfReplicas": "replicas", "linstor.csi.linbit.com/placementCount": "replicas", "iopsPerGB": "iops",
+		"zone": "", "pool": "", "id": "", "": "", strings.Repeat("replicas", 1000): "",
+	} {
+		_, err := parse(map[string]string{key: "1"}, nil)
+		_, hint, _ := strings.Cut(fmt.Sprint(err), "did you mean ")
+		if !errors.Is(err, block.ErrInvalid) || (hint == "") != (want == "") || want != "" && !strings.HasPrefix(hint, `"`+want+`"?`) {
+			t.Errorf("%.40q: want the suggestion %q: %v", key, want, err)
+		}
+	}
+	for foreign, key := range foreignKeys {
+		if _, ok := known[fold(key)]; !ok || fold(foreign) != foreign {
+			t.Errorf("%q suggests %q, and can never match or be followed", foreign, key)
+		}
+	}
+}
+
+func TestRefusalIsBounded(t *testing.T) {
+	given := map[string]string{}
+	for i := range 512 {
+		given[fmt.Sprint(i, strings.Repeat("k", 300))] = "v"
+	}
+	if _, err := parse(given, nil); err == nil || len(err.Error()) > 4096 || !strings.Contains(err.Error(), "480 more parameters") {
+		t.Error(err)
+	}
+}
+
+func TestMutableParametersTakePrecedence(t *testing.T) {
+	got, err := parse(
+		map[string]string{"replicas": "3", "iops": "3000", "throughput": "125", "type": "ssd"},
+		map[string]string{"Replicas": "2", "iops": "unlimited", "type": "any"})
+	if want := (Policy{Replicas: 2, Throughput: 125 << 20}); err != nil || got.policy != want {
+		t.Errorf("got %+v, want %+v: %v", got.policy, want, err)
+	}
+	_, err = parse(map[string]string{"zone": "a"}, map[string]string{"encrypted": "true"})
+	for _, says := range []string{`"zone" is unknown`, "in the VolumeAttributesClass", `"encrypted" cannot change`} {
+		if !errors.Is(err, block.ErrInvalid) || !strings.Contains(err.Error(), says) {
+			t.Errorf("%q is not in: %v", says, err)
+		}
+	}
+}
+
+// external-provisioner copies fsType into the capability as the user typed it.
+func TestFSTypeAsTyped(t *testing.T) {
+	w, _, _, err := wishOf(&csispec.CreateVolumeRequest{
+		Name: "v", VolumeCapabilities: caps(mounted("XFS ", writer)), Parameters: map[string]string{"fsType": "XFS "},
+		CapacityRange: &csispec.CapacityRange{RequiredBytes: 1},
+	})
+	if err != nil || w.Policy.FSType != "xfs" || w.Size != minXFS {
+		t.Errorf("%+v, %v", w, err)
+	}
+}
+
+// FuzzParameters checks that accepted parameters make a valid policy, which then satisfies them.
+func FuzzParameters(f *testing.F) {
+	f.Add("onFull", " Error", "on-full", "error")
+	f.Add("throughput", "1.5g", "TYPE", "any")
+	f.Add("replcias", "3", "a/b", "\xff")
+	f.Fuzz(func(t *testing.T, key1, value1, key2, value2 string) {
+		s, err := storageClass.read(map[string]string{key1: value1, key2: value2})
+		if err != nil {
+			if !errors.Is(err, block.ErrInvalid) {
+				t.Error(err)
+			}
+			return
+		}
+		policy := s.policy().WithDefaults(&metapb.InitCluster{DefaultReplicas: 3})
+		if err, unmet := policy.Validate(), s.unmetBy(PolicyFromProto(policy)); err != nil || unmet != "" {
+			t.Errorf("%v gives {%v}: %v %s", s, policy, err, unmet)
+		}
+	})
+}

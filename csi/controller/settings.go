@@ -1,0 +1,121 @@
+package controller
+
+import (
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// The keys that external-provisioner's --extra-create-metadata adds.
+const (
+	claimNameKey      = "csi.storage.k8s.io/pvc/name"
+	claimNamespaceKey = "csi.storage.k8s.io/pvc/namespace"
+	volumeNameKey     = "csi.storage.k8s.io/pv/name"
+)
+
+// secretKey matches the parameters that name a Secret. external-provisioner removes them from
+// CreateVolume, but not from GetCapacity, and a class without capacity gets no pod scheduled.
+var secretKey = regexp.MustCompile(`^csi\.storage\.k8s\.io/([a-z]+-)*secret-name(space)?$`)
+
+// isSidecarKey reports whether a key belongs to the sidecars. They know one spelling only, so
+// ignoring any other would hide a mistake.
+func isSidecarKey(key string) bool {
+	return key == claimNameKey || key == claimNamespaceKey || key == volumeNameKey || secretKey.MatchString(key)
+}
+
+// settings are valid parameter values in the spelling of the policy table, by the table's key.
+type settings map[string]string
+
+// class says which parameters a map may hold.
+type class int
+
+const (
+	storageClass    class = iota // all of them
+	attributesClass              // those that can change on an existing volume
+)
+
+func (c class) takes(p metapb.PolicyParameter) bool { return c == storageClass || p.Online }
+
+func (c class) keys() string {
+	var keys []string
+	for _, p := range metapb.PolicyParameters() {
+		if c.takes(p) {
+			keys = append(keys, p.Key)
+		}
+	}
+	slices.Sort(keys)
+	return strings.Join(keys, ", ")
+}
+
+// maxProblems bounds the length of a refusal.
+const maxProblems = 32
+
+// read accepts any spelling of keys and values. It refuses unknown ones, because ignoring one would
+// hide a typing mistake, and names all problems in one error.
+func (c class) read(given map[string]string) (settings, error) {
+	s, spelled := settings{}, map[string]string{}
+	var problems []string
+	wrongKey := false
+	for _, key := range slices.Sorted(maps.Keys(given)) {
+		if isSidecarKey(key) {
+			continue
+		}
+		p, ok := known[fold(key)]
+		value, valid := canonical(p, given[key])
+		switch other, twice := spelled[p.Key]; {
+		case !ok:
+			problems, wrongKey = append(problems, describeUnknown(key)), true
+		case !c.takes(p):
+			problems, wrongKey = append(problems, fmt.Sprintf("parameter %.80q cannot change on an existing volume", key)), true
+		case !valid:
+			problems = append(problems, fmt.Sprintf("parameter %.80q is %.80q; it must be %s", key, given[key], p.Choices()))
+		case twice && s[p.Key] != value:
+			problems = append(problems, fmt.Sprintf("parameters %.80q and %.80q are the same setting, but one is %s and the other %s", other, key, s[p.Key], value))
+		default:
+			s[p.Key], spelled[p.Key] = value, key
+		}
+	}
+	if len(problems) == 0 {
+		return s, nil
+	}
+	if more := len(problems) - maxProblems; more > 0 {
+		problems = append(problems[:maxProblems], fmt.Sprintf("%d more parameters are wrong", more))
+	}
+	if wrongKey {
+		problems = append(problems, "the valid parameters are "+c.keys())
+	}
+	return nil, fmt.Errorf("%w: %s", block.ErrInvalid, strings.Join(problems, "; "))
+}
+
+// canonical returns a value as the policy table spells it, and whether it is valid.
+func canonical(p metapb.PolicyParameter, value string) (string, bool) {
+	value = strings.ToLower(strings.TrimSpace(value))
+	if p.Key == "type" && value == metapb.AnyDiskType || p.Unset != "" && value == p.Unset {
+		return value, true
+	}
+	if !p.Accepts(value) {
+		return "", false
+	}
+	policy := &metapb.Policy{}
+	p.Set(policy, value)
+	return p.Get(policy), true
+}
+
+func (s settings) anyDiskType() bool { return s["type"] == metapb.AnyDiskType }
+
+// policy returns a policy in which only the given parameters are set.
+func (s settings) policy() *metapb.Policy {
+	policy := &metapb.Policy{}
+	for key, value := range s {
+		known[fold(key)].Set(policy, value)
+	}
+	if s.anyDiskType() {
+		policy.DiskType = ""
+	}
+	return policy
+}

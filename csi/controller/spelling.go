@@ -1,0 +1,94 @@
+package controller
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// fold reduces the spellings of a key to one: "on-full", "onFull" and " ON_FULL " are equal.
+func fold(key string) string {
+	return strings.NewReplacer("-", "", "_", "").Replace(strings.ToLower(strings.TrimSpace(key)))
+}
+
+// shortFSTypeKey is the spelling of driver.FSTypeKey that most StorageClasses use.
+const shortFSTypeKey = "fsType"
+
+// known indexes the policy table by folded key.
+var known = func() map[string]metapb.PolicyParameter {
+	byKey := map[string]metapb.PolicyParameter{}
+	for _, p := range metapb.PolicyParameters() {
+		byKey[fold(p.Key)] = p
+	}
+	byKey[fold(shortFSTypeKey)] = byKey[fold(driver.FSTypeKey)]
+	return byKey
+}()
+
+// foreignKeys maps the folded keys of other drivers to the nearest parameter. They are suggested
+// and not accepted, because their values and meanings differ.
+var foreignKeys = map[string]string{
+	"numberofreplicas": "replicas", "repl": "replicas", "replicacount": "replicas", "placementcount": "replicas", "autoplace": "replicas",
+	"diskselector": "type", "disktype": "type", "volumetype": "type", "storagepool": "type", "skuname": "type",
+	"encryption": "encrypted", "secure": "encrypted",
+	"iopspergb": "iops", "provisionediopsoncreate": "iops", "diskiopsreadwrite": "iops",
+	"provisionedthroughputoncreate": "throughput", "diskmbpsreadwrite": "throughput",
+	"failuredomain": "spread", "filesystem": shortFSTypeKey,
+}
+
+// describeUnknown names a key that is no parameter, with the one that was probably meant.
+func describeUnknown(key string) string {
+	if fold(key) == "kmskeyid" {
+		return fmt.Sprintf("parameter %q is not supported: put a passphrase in a Secret, and name it with the parameters "+
+			"csi.storage.k8s.io/node-stage-secret-name and csi.storage.k8s.io/node-stage-secret-namespace", strings.TrimSpace(key))
+	}
+	text := fmt.Sprintf("parameter %.80q is unknown", key)
+	if meant := suggest(fold(key)); meant != "" {
+		text += fmt.Sprintf(" (did you mean %q?)", meant)
+	}
+	return text
+}
+
+// suggest returns the parameter that a folded key resembles, or "".
+func suggest(key string) string {
+	// LINSTOR, for one, prefixes its keys with the driver's name.
+	if meant, ok := foreignKeys[key[strings.LastIndexByte(key, '/')+1:]]; ok {
+		return meant
+	}
+	meant, best := "", min(2, len(key)/3)+1
+	for _, k := range slices.Sorted(maps.Keys(known)) {
+		if max(len(key)-len(k), len(k)-len(key)) >= best {
+			continue
+		}
+		if d := editDistance(key, k); d < best {
+			meant, best = known[k].Key, d
+		}
+	}
+	return meant
+}
+
+// editDistance counts the insertions, deletions, replacements and swaps of neighbouring bytes that
+// turn a into b.
+func editDistance(a, b string) int {
+	d := make([][]int, len(a)+1)
+	for i := range d {
+		d[i] = make([]int, len(b)+1)
+		for j := range d[i] {
+			switch {
+			case i == 0 || j == 0:
+				d[i][j] = i + j
+			case a[i-1] == b[j-1]:
+				d[i][j] = d[i-1][j-1]
+			default:
+				d[i][j] = 1 + min(d[i-1][j], d[i][j-1], d[i-1][j-1])
+				if i > 1 && j > 1 && a[i-1] == b[j-2] && a[i-2] == b[j-1] {
+					d[i][j] = min(d[i][j], 1+d[i-2][j-2])
+				}
+			}
+		}
+	}
+	return d[len(a)][len(b)]
+}
