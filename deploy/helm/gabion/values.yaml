@@ -110,9 +110,9 @@ controller:
 
 # The sidecar versions that Gabion is tested with.
 sidecars:
-  provisioner: {image: "registry.k8s.io/sig-storage/csi-provisioner:v5.3.0"}
+  provisioner: {image: "registry.k8s.io/sig-storage/csi-provisioner:v6.3.0"}
   attacher: {image: "registry.k8s.io/sig-storage/csi-attacher:v4.12.0"}
-  resizer: {image: "registry.k8s.io/sig-storage/csi-resizer:v1.14.0"}
+  resizer: {image: "registry.k8s.io/sig-storage/csi-resizer:v2.2.0"}
   snapshotter: {image: "registry.k8s.io/sig-storage/csi-snapshotter:v8.4.0"} # with snapshots.enabled
   resources:
     requests: {cpu: 10m, memory: 32Mi}

@@ -31,8 +31,8 @@ var kubernetesPrograms = module{dir: "programs", builds: [][]string{{
 		" -X k8s.io/component-base/version.gitMajor=1 -X k8s.io/component-base/version.gitMinor=36",
 	"./kube",
 	"github.com/kubernetes-csi/external-attacher/v4/cmd/csi-attacher",
-	"github.com/kubernetes-csi/external-provisioner/v5/cmd/csi-provisioner",
-	"github.com/kubernetes-csi/external-resizer/cmd/csi-resizer",
+	"github.com/kubernetes-csi/external-provisioner/v6/cmd/csi-provisioner",
+	"github.com/kubernetes-csi/external-resizer/v2/cmd/csi-resizer",
 	"github.com/kubernetes-csi/external-snapshotter/v8/cmd/csi-snapshotter",
 	"github.com/kubernetes-csi/external-snapshotter/v8/cmd/snapshot-controller",
 }}, files: [2]string{"github.com/kubernetes-csi/external-snapshotter/client/v8", "config/crd/" + snapshotKinds}}
