@@ -71,10 +71,15 @@ func (p parameters) formats(list []*csispec.VolumeCapability) string {
 	return ""
 }
 
-// context returns the volume context: settings that a node does not get from the metadata service.
+// context returns the volume context: settings that a node does not get from the metadata service,
+// or must not take on trust from it.
 func (p parameters) context() map[string]string {
-	if p.fsType == "" {
-		return nil
+	context := map[string]string{}
+	if p.fsType != "" {
+		context[driver.FSTypeKey] = p.fsType
 	}
-	return map[string]string{driver.FSTypeKey: p.fsType}
+	if p.policy.Encrypted {
+		context[driver.EncryptedKey] = "true"
+	}
+	return context
 }

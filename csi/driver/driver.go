@@ -30,6 +30,9 @@ const (
 	// FSTypeKey is the parameter of a StorageClass, and the key of the volume
 	// context, that names the file system where a volume capability names none.
 	FSTypeKey = "csi.storage.k8s.io/fstype"
+	// EncryptedKey is "true" in the context of an encrypted volume. Kubernetes stores the context,
+	// so a storage server cannot make a node skip the encryption.
+	EncryptedKey = "encrypted"
 )
 
 const (

@@ -25,6 +25,7 @@ type stageRequest struct {
 	attachment block.AttachmentID // the expected attachment; zero matches any
 	point      string             // the staging path
 	secret     map[string]string  // for an encrypted volume
+	encrypted  bool               // according to the orchestrator; false if it does not say
 	access
 }
 
@@ -98,7 +99,7 @@ func (s *Service) parseStage(in *csispec.NodeStageVolumeRequest) (r stageRequest
 		return r, missing("staging target path")
 	}
 	r, err = s.parseStaged(in)
-	r.secret = in.GetSecrets()
+	r.secret, r.encrypted = in.GetSecrets(), in.GetVolumeContext()[driver.EncryptedKey] == "true"
 	return r, err
 }
 

@@ -46,11 +46,15 @@ func (s *Service) show(f *flight, dev Device, v Volume, r stageRequest, undo *un
 	if err := f.commit(); err != nil {
 		return err
 	}
-	if v.Encrypted {
+	switch {
+	case v.Encrypted:
 		if dev, v, err = s.unlock(f.ctx, dev, r); err != nil {
 			return err
 		}
-	} else if len(r.secret) > 0 {
+	case r.encrypted:
+		return fmt.Errorf("%w: it was created encrypted, but the storage cluster describes it as unencrypted: check the PersistentVolume and the servers",
+			block.ErrPrecondition)
+	case len(r.secret) > 0:
 		s.cfg.Log.Warn("ignoring the node-stage secret: the volume is not encrypted", "volume_id", r.id)
 	}
 	release, err := s.hold(f.ctx, dev, v, r)

@@ -3,6 +3,7 @@ package node_test
 import (
 	"testing"
 
+	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/csi/node/nodetest"
 	"github.com/gabion-storage/gabion/server/block"
@@ -21,6 +22,16 @@ func TestEncryptedVolumeNeedsAnUnlocker(t *testing.T) {
 	r.vols.Set(s.id, func(v *node.Volume) { v.Encrypted = true })
 	for _, s.raw = range []bool{false, true} {
 		r.refused(r.stage(s), block.ErrPrecondition, "cannot unlock")
+		r.clean(s)
+	}
+}
+
+func TestServerCannotTurnEncryptionOff(t *testing.T) {
+	r := newRig(t)
+	s := r.use(r.vols.Add(GiB))
+	s.volume = map[string]string{driver.EncryptedKey: "true"}
+	for _, s.raw = range []bool{false, true} {
+		r.refused(r.stage(s), block.ErrPrecondition, "describes it as unencrypted")
 		r.clean(s)
 	}
 }

@@ -25,6 +25,9 @@ func TestEncryptedSizesExcludeTheHeader(t *testing.T) {
 	v := r.create(wish("v", gib, encrypted, within(gib)))
 	id := v.GetVolumeId()
 	check("create", id, v.GetCapacityBytes(), gib)
+	if v.GetVolumeContext()["encrypted"] != "true" {
+		t.Errorf("the volume context is %v", v.GetVolumeContext())
+	}
 	for range 2 {
 		grown, err := r.controller.ControllerExpandVolume(t.Context(), &csispec.ControllerExpandVolumeRequest{
 			VolumeId: id, CapacityRange: &csispec.CapacityRange{RequiredBytes: gib + mib},
