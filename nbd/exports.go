@@ -2,6 +2,7 @@ package nbd
 
 import (
 	"context"
+	"crypto/tls"
 	"net"
 	"time"
 
@@ -41,6 +42,20 @@ func (c *conn) RemoteAddr() net.Addr {
 
 // Relayed implements Client.
 func (c *conn) Relayed() bool { return c.relayed }
+
+// TLSClient tells how a stream's peer authenticated. The stream passed to Open implements it.
+type TLSClient interface {
+	// TLSState returns nil for a plain connection.
+	TLSState() *tls.ConnectionState
+}
+
+// TLSState implements TLSClient.
+func (c *conn) TLSState() *tls.ConnectionState {
+	if c.secured == nil {
+		return nil
+	}
+	return c.secured.State()
+}
 
 // Observer counts requests. A Device that implements it is told of every
 // request that passed validation. Both methods are called on the request path,

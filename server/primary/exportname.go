@@ -53,6 +53,13 @@ func parseName(s string) (name, error) {
 	return n, nil
 }
 
+// TokenOf returns the volume in an export name and the SHA-256 digest of its token, unless the name
+// is malformed.
+func TokenOf(export string) (volume block.VolumeID, digest [32]byte, ok bool) {
+	n, err := parseName(export)
+	return n.volume, n.digest, err == nil
+}
+
 // parseNumber accepts a positive decimal number without a sign or leading zeros.
 func parseNumber(s string) (uint64, bool) {
 	n, err := strconv.ParseUint(s, 10, 64)

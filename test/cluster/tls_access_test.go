@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -62,6 +63,7 @@ func TestB165EveryPortAndRPC(t *testing.T) {
 		}
 	}
 	inOrder(t, []step{
+		{"a token is useless to another node", r.bindsTokensToNodes},
 		{"followers keep the caller", r.keepsTheCaller},
 		{"the leader overrules a stale follower", r.overrulesStaleFollower},
 		{"plain callers manage no security", r.limitsPlainCallers},
@@ -101,7 +103,9 @@ func (r *racks) visitors(t *testing.T) []visitor {
 		{"revoked", revoked, "admin:gone were revoked", ""},
 		{"server", s.Credentials(), "the role of server:n1 may not", serverRights},
 	}
-	for id, rights := range map[string]string{"admin:a": adminRights, "read-only:a": readerRights, "controller:a": controllerRights, "node:a": nodeRights} {
+	host, err := os.Hostname() // the consumer of the test's volume
+	check(t, err)
+	for id, rights := range map[string]string{"admin:a": adminRights, "read-only:a": readerRights, "controller:a": controllerRights, "node:" + host: nodeRights} {
 		visitors = append(visitors, visitor{id, newCredentials(t, s, id), "the role of " + id + " may not", rights})
 	}
 	eventually(t, time.Minute, "the certificate expires", func() bool { return time.Now().After(expired.Certificates[0].Leaf.NotAfter) })
@@ -203,6 +207,22 @@ func metadataClient(t *testing.T, s *cluster.Server, policy socket.DialPolicy) *
 
 func (r *racks) follower(t *testing.T) *cluster.Server {
 	return r.servers[(slices.Index(r.servers, r.leader(t))+1)%len(r.servers)]
+}
+
+func (r *racks) bindsTokensToNodes(t *testing.T) {
+	other := newCredentials(t, r.servers[0], "node:elsewhere")
+	for _, s := range r.servers { // the primary and the servers that relay to it
+		target := nbdclient.Target{Network: "tcp", Address: portAddress(s, s.Ports.NBD), Export: r.uris.Export(), TLS: other}
+		c, err := nbdclient.Dial(t.Context(), target, nbdclient.Config{})
+		if err == nil {
+			c.Abort()
+		}
+		mentions(t, fmt.Sprint(err), "node:elsewhere may not use the attachment of node")
+		// The UNIX socket needs no certificate, so its directory keeps other users out.
+		if data, err := os.Stat(filepath.Join(s.Dir, "data")); err != nil || data.Mode().Perm() != 0o700 {
+			t.Errorf("the data directory of %s is open to other users: %v", s.Node, err)
+		}
+	}
 }
 
 func (r *racks) keepsTheCaller(t *testing.T) {

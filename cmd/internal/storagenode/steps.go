@@ -306,7 +306,7 @@ func (s *Server) startNBD(context.Context) (err error) {
 	if !s.AllowLocalDevices && s.ImageMode() != image.Direct {
 		exports = localDeviceGuard{exports, s.store.Reports, &s.localDevices}
 	}
-	exports = countedExports{relay.NewWithTLS(exports, s.primaryAddress, s.trust.Policy(trust.Relay)), &s.traffic}
+	exports = countedExports{s.guardOwners(relay.NewWithTLS(exports, s.primaryAddress, s.trust.Policy(trust.Relay))), &s.traffic}
 	config := nbd.Config{Exports: exports, Log: s.log, Fault: s.Faults, Guard: s.guards[trust.NBD], RelayGuard: s.guards[trust.Relay]}
 	if limit := debug.SetMemoryLimit(-1); limit < math.MaxInt64 { // GOMEMLIMIT: requests get half of it
 		config.ServerBytes = min(max(limit/2, 4*block.MaxPayload), 512<<20)
