@@ -62,6 +62,13 @@ func (s *Service) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo
 	if err != nil {
 		return nil, err
 	}
+	if c := connectionOf(ctx); c.stranger {
+		leave, err := s.strangers.enter(c.RemoteAddr())
+		if err != nil {
+			return nil, err
+		}
+		defer leave()
+	}
 	ctx = context.WithValue(ctx, permitKey{}, p)
 	if p.local {
 		return s.execute(ctx, req.(proto.Message), handler)

@@ -107,12 +107,13 @@ func (s *Service) reviewToken(ctx context.Context, token string, id *metapb.Iden
 			block.ErrPermission, s.consensus.Name())
 	case len(token) > maxKubernetesToken:
 		return fmt.Errorf("%w: a Kubernetes token has at most %d bytes", block.ErrInvalid, maxKubernetesToken)
-	case !s.reviews.TryAcquire(1):
+	}
+	ctx, cancel := context.WithTimeout(ctx, reviewTimeout)
+	defer cancel()
+	if s.reviews.Acquire(ctx, 1) != nil { // in order of arrival, so that a flood gets only its share
 		return fmt.Errorf("%w: %d Kubernetes tokens are being checked already: try again", block.ErrUnavailable, maxReviews)
 	}
 	defer s.reviews.Release(1)
-	ctx, cancel := context.WithTimeout(ctx, reviewTimeout)
-	defer cancel()
 	return s.config.TokenReviewer.Review(ctx, token, id)
 }
 

@@ -126,7 +126,9 @@ func TestEnrollWithoutProofIsCheap(t *testing.T) {
 		slow.Go(func() { w.service.Enroll(ctx, byKubernetes("node:a", "a", "slow")) })
 		<-w.reviewer.blocked
 	}
-	err := w.enroll(byKubernetes("node:a", "a", "node:a"))
+	brief, stop := context.WithTimeout(w.caller(""), 10*time.Millisecond)
+	defer stop()
+	_, err := w.service.Enroll(brief, byKubernetes("node:a", "a", "node:a"))
 	cancel()
 	slow.Wait()
 	w.refused(err, block.ErrUnavailable, "try again")

@@ -81,6 +81,7 @@ type Service struct {
 	serving   serving
 	questions singleflight.Group  // probes in flight, by node
 	reviews   *semaphore.Weighted // Kubernetes token reviews in flight
+	strangers strangerHosts
 
 	life context.Context // for work that outlives its caller; ends with Stop
 	stop func()
