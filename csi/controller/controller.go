@@ -14,6 +14,11 @@ import (
 // Controller is the CSI Controller service. Safe for concurrent use.
 type Controller struct {
 	csispec.UnimplementedControllerServer
+	// LenientCapacity makes GetCapacity answer for invalid parameters as if there were none.
+	// Kubernetes reports the error of CreateVolume on the claim, but a failed GetCapacity only as a
+	// lack of storage, and then never calls CreateVolume. Set it before the first call.
+	LenientCapacity bool
+
 	volumes VolumeService
 }
 

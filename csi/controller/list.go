@@ -114,7 +114,7 @@ func health(v Volume) *csispec.VolumeHealth {
 // parameters, in the topology's rack if it names one.
 func (c *Controller) GetCapacity(ctx context.Context, in *csispec.GetCapacityRequest) (*csispec.GetCapacityResponse, error) {
 	p, err := parse(in.GetParameters(), nil)
-	if err != nil {
+	if err != nil && !c.LenientCapacity {
 		return nil, err
 	}
 	if len(in.GetVolumeCapabilities()) > 0 && allSupported(in.GetVolumeCapabilities()) != nil {

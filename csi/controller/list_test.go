@@ -139,6 +139,10 @@ func TestB138Capacity(t *testing.T) {
 	if _, err := c.GetCapacity(t.Context(), &csispec.GetCapacityRequest{Parameters: map[string]string{"x": "y"}}); !errors.Is(err, block.ErrInvalid) {
 		t.Errorf("got %v", err)
 	}
+	c.LenientCapacity = true
+	if r, err := c.GetCapacity(t.Context(), &csispec.GetCapacityRequest{Parameters: map[string]string{"x": "y"}}); r.GetAvailableCapacity() != 100*gib {
+		t.Errorf("lenient: %v, %v", r, err)
+	}
 }
 
 // The advertised capabilities are exactly the implemented ones.

@@ -33,6 +33,7 @@ func combine(given, mutable map[string]string) (settings, error) {
 	return s, nil
 }
 
+// parse returns zero parameters with an error.
 func parse(given, mutable map[string]string) (parameters, error) {
 	s, err := combine(given, mutable)
 	return s.parameters(), err

@@ -46,6 +46,8 @@ func addCSIKubeFlags(f *pflag.FlagSet, c *plugin.Config) {
 	f.BoolVar(&c.Fence, "fence-dead-nodes", false, "controller only: when a node stops reporting to Kubernetes, revoke its attachments, then\n"+
 		"taint it node.kubernetes.io/out-of-service so that its pods are rescheduled")
 	f.DurationVar(&c.FenceGrace, "fence-grace", 15*time.Second, "with --fence-dead-nodes: how long a node may be NotReady before it is fenced")
+	f.BoolVar(&c.LenientCapacity, "lenient-capacity", false, "controller only: report capacity even for a StorageClass with invalid parameters, so\n"+
+		"that its claims get an event that names them")
 	addKubeFlags(f, &c.Kube)
 	addEnrollmentFlags(f, &c.KubeTrust, "take the TLS mode and CA from the ConfigMap\n"+
 		"NAME-trust, enroll with this pod's token, and keep the credentials in --state")

@@ -54,6 +54,7 @@ type Config struct {
 	RegistrationSocket string // absolute; "": a sidecar registers the driver
 	Fence              bool   // fence dead nodes
 	FenceGrace         time.Duration
+	LenientCapacity    bool // see controller.Controller
 
 	Machine Machine
 }

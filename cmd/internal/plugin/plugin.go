@@ -222,7 +222,8 @@ func (p *Plugin) fencer() *fence.Fencer {
 func (p *Plugin) startCSI(context.Context) error {
 	config := driver.Config{Version: p.version.Version, Ready: p.Probe, Observe: p.calls.observe, Log: p.log}
 	if Mode(p.Mode).controller() {
-		config.Controller = controller.New(adapt.Volumes{API: p.client})
+		c := controller.New(adapt.Volumes{API: p.client})
+		c.LenientCapacity, config.Controller = p.LenientCapacity, c
 	}
 	if Mode(p.Mode).node() {
 		p.stager = p.nodeService()

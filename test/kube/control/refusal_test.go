@@ -53,6 +53,15 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
+// A class that binds late must have capacity, or its claims never get as far as the refusal.
+func TestRefusalWithLateBinding(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t)
+	s.claim("c", s.class(map[string]string{"numberOfReplicas": "3"}, late), "1Gi")
+	s.pod("p", []string{"c"})
+	s.says("PersistentVolumeClaim", "c", "ProvisioningFailed", `did you mean "replicas"`)
+}
+
 // The smallest sizes are rounded up to what the file system needs.
 func TestTinyClaim(t *testing.T) {
 	t.Parallel()

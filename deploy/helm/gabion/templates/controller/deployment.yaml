@@ -53,6 +53,7 @@ spec:
             - --server=$(SERVERS)
             - --http={{ contains ":" .Values.listen | ternary (printf "[%s]" .Values.listen) .Values.listen }}:7481
             - --insecure # applies only to --http
+            - --lenient-capacity
             {{- if $trust }}
             {{- include "gabion.trust.arg" . | nindent 12 }}
             - --node=$(POD_NAME)
