@@ -78,6 +78,7 @@ spec:
             - --server=$(SERVERS)
             - --http=0.0.0.0:7481
             - --insecure # applies only to --http
+            - --lenient-capacity
             - --kube-trust=$(NAMESPACE)/gabion
             - --node=$(POD_NAME)
           env:
@@ -110,13 +111,14 @@ spec:
             - {name: token, mountPath: /var/run/secrets/gabion, readOnly: true}
             - {name: state, mountPath: /run/gabion}
         - name: provisioner
-          image: registry.k8s.io/sig-storage/csi-provisioner:v5.3.0
+          image: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election
             - --http-endpoint=:8080
             - --retry-interval-max=1m
             - --strict-topology # all claims of a pod get the rack chosen for that pod
+            - --extra-create-metadata # the claim's name, for the CLI and metrics
             - --enable-capacity
             - --capacity-ownerref-level=2
           env:
@@ -178,7 +180,7 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /csi}
         - name: resizer
-          image: registry.k8s.io/sig-storage/csi-resizer:v1.14.0
+          image: registry.k8s.io/sig-storage/csi-resizer:v2.2.0
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election
@@ -229,8 +231,7 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/version: "0.1.0"
 ---
-# Only the permissions that the pinned sidecars need for this driver: no secrets or attribute
-# classes.
+# Only the permissions that the pinned sidecars need for this driver: no secrets.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -246,7 +247,7 @@ rules:
   - {apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch]}
   - {apiGroups: [""], resources: [events], verbs: [create, patch]}
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
-  - {apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes], verbs: [get, list, watch]}
+  - {apiGroups: [storage.k8s.io], resources: [storageclasses, volumeattributesclasses, csinodes], verbs: [get, list, watch]}
   - {apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [get, list, watch, patch]}
   - {apiGroups: [storage.k8s.io], resources: [volumeattachments/status], verbs: [patch]}
 ---
