@@ -33,6 +33,7 @@ func TestMain(m *testing.M) {
 //	sigterm NAME                 the server ends soon and with exit code 0
 //	sigkill, sigstop, sigcont NAME
 //	started PATTERN              wait until a file of this name is there
+//	eventually REGEXP CMD ARG... repeat the command until it succeeds and its output matches
 //	nosecret FILE OTHER          no token of the URIs in FILE is in OTHER
 func TestScript(t *testing.T) {
 	testscript.Run(t, testscript.Params{
@@ -54,7 +55,7 @@ func TestScript(t *testing.T) {
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
 			"fails": fails, "server": startServer, "refused": refused, "elsewhere": elsewhere,
 			"sigterm": sigterm, "sigkill": sigkill, "sigstop": signalled(syscall.SIGSTOP), "sigcont": signalled(syscall.SIGCONT),
-			"started": started, "nosecret": noSecret,
+			"started": started, "eventually": eventually, "nosecret": noSecret,
 		},
 	})
 }
@@ -179,6 +180,16 @@ func started(ts *testscript.TestScript, _ bool, args []string) {
 		}
 	}
 	ts.Fatalf("there is no %s", args[0])
+}
+
+func eventually(ts *testscript.TestScript, _ bool, args []string) {
+	want := regexp.MustCompile("(?m)" + args[0])
+	for begin := time.Now(); time.Since(begin) < 20*time.Second; time.Sleep(100 * time.Millisecond) {
+		if ts.Exec(args[1], args[2:]...) == nil && want.MatchString(ts.ReadFile("stdout")) {
+			return
+		}
+	}
+	ts.Fatalf("the output never matched %s", args[0])
 }
 
 var tokenOf = regexp.MustCompile(`/[-0-9a-f]{36}/([-_A-Za-z0-9]{43})`)

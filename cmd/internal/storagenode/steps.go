@@ -271,7 +271,9 @@ func (s *Server) startVolumes(context.Context) (err error) {
 	s.registrar.busy = s.manager.BusyDisks
 	s.registrar.readiness = s.Readiness
 	tracker := &conditionTracker{disks: s.store.Reports, volumes: s.manager.Status}
-	s.registrar.conditions = func() []*metapb.Condition { return append(s.tlsConditions(), tracker.current()...) }
+	s.registrar.conditions = func() []*metapb.Condition {
+		return slices.Concat(s.tlsConditions(), s.mountConditions(s.store.Reports()), tracker.current())
+	}
 	s.follower = &follower{
 		client: s.client, changed: s.manager.Changed, tracked: s.trackedVolumes, log: s.log,
 		granted: func(disk string) []block.VolumeID { return s.machine.View().Granted(s.Node, disk) },
