@@ -29,6 +29,7 @@ type Scenario struct {
 	Cuts     bool          // it cuts the power
 	Once     bool          // on the first kernel of a run alone, unless LONG=1: it is about our code more than about the kernel
 	Released bool          // it needs the released binary
+	Database bool          // it needs PostgreSQL
 }
 
 // Defaults for a scenario.

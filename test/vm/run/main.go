@@ -88,6 +88,13 @@ func (o *options) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	if slices.ContainsFunc(scenarios, func(s lab.Scenario) bool { return s.Database }) {
+		image, err := host.PreparePostgreSQL(ctx, o.cache, os.Stdout)
+		if err != nil {
+			return err
+		}
+		binaries = append(binaries, image)
+	}
 	suite := host.Suite{Guests: o.parallel, Out: os.Stdout, Verbose: o.verbose, Long: o.long, Seed: o.seed}
 	for _, kernel := range kernels {
 		m, err := host.NewMachine(ctx, dir, root, kernel, binaries...)

@@ -17,6 +17,7 @@ func All() []lab.Scenario {
 		outage(),
 		member(),
 		primary(),
+		database(),
 		kernelTLS(),
 		failover(),
 		refusals(),
