@@ -21,6 +21,7 @@ func All() []lab.Scenario {
 		kernelTLS(),
 		failover(),
 		refusals(),
+		shared(),
 		device(),
 		filesystem(),
 		filesystemPressure(),
