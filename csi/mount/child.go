@@ -52,6 +52,8 @@ const (
 	doBindView    job = "bind a read-only view"
 	doGrowView    job = "grow a read-only view"
 	doReleaseView job = "release a read-only view"
+
+	doReleaseLayer job = "release a replay layer"
 )
 
 // answer is the result that a child writes to standard output.
@@ -63,7 +65,7 @@ type answer struct {
 
 // mountTask builds a task that mounts f.
 func mountTask(do job, f FileSystem, point string) task {
-	return task{Do: do, Device: f.Device, Point: point, Type: f.Type, Options: f.Options.Strings(), ReadOnly: f.ReadOnly}
+	return task{Do: do, Device: f.Device, Point: point, Type: f.Type, Options: f.Options.Strings(), ReadOnly: f.ReadOnly, View: view{Volume: f.Volume}}
 }
 
 // child prepares the command that performs t.
@@ -141,11 +143,13 @@ func (t task) do() (c Content, err error) {
 		return c, controlView(t.Device, t.View.Volume, unix.LOOP_SET_CAPACITY)
 	case doReleaseView:
 		return c, releaseView(t.Device, t.View.Volume)
+	case doReleaseLayer:
+		return c, releaseLayer(t.View)
 	case doTry, doMount:
 	default:
 		return c, fmt.Errorf("%w: task %q", block.ErrInvalid, t.Do)
 	}
-	f := FileSystem{Device: t.Device, Type: t.Type, ReadOnly: t.ReadOnly}
+	f := FileSystem{Device: t.Device, Type: t.Type, ReadOnly: t.ReadOnly, Volume: t.View.Volume}
 	if f.Options, err = ParseOptions(t.Type, t.Options); err != nil {
 		return c, err
 	}

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"slices"
 	"strings"
 	"time"
 
@@ -36,7 +35,8 @@ func try(f FileSystem) error {
 	return err
 }
 
-// Mount atomically mounts a file system at a directory.
+// Mount atomically mounts a file system at a directory. If the journal of a read-only device needs
+// a replay, it mounts a replay layer, which remains after an error or an unmount: see ReleaseLayers.
 func (l *Linux) Mount(f FileSystem, point string) error {
 	_, err := apart(mountTask(doMount, f, point))
 	return err
@@ -44,6 +44,11 @@ func (l *Linux) Mount(f FileSystem, point string) error {
 
 func mountAt(f FileSystem, point string) error {
 	fd, err := open(f)
+	if f.ReadOnly && errors.Is(err, unix.EROFS) { // the kernel cannot replay the journal on this device
+		if f.Device, err = replay(f); err == nil {
+			fd, err = open(f)
+		}
+	}
 	if err != nil {
 		return err
 	}
@@ -55,17 +60,8 @@ func mountAt(f FileSystem, point string) error {
 	return nil
 }
 
-// open creates a detached mount. The kernel refuses to replay a journal on a read-only device; in
-// that case open retries without the replay.
+// open creates a detached mount.
 func open(f FileSystem) (int, error) {
-	fd, err := openWith(f, parameters(f, false))
-	if f.ReadOnly && errors.Is(err, unix.EROFS) {
-		return openWith(f, parameters(f, true))
-	}
-	return fd, err
-}
-
-func openWith(f FileSystem, list []parameter) (int, error) {
 	ctx, err := unix.Fsopen(string(f.Type), unix.FSOPEN_CLOEXEC)
 	if errors.Is(err, unix.ENODEV) {
 		return 0, fmt.Errorf("%w: this kernel has no %s support: run modprobe %s", block.ErrUnsupported, f.Type, f.Type)
@@ -77,7 +73,7 @@ func openWith(f FileSystem, list []parameter) (int, error) {
 	if err := unix.FsconfigSetString(ctx, "source", f.Device); err != nil {
 		return 0, fmt.Errorf("%w: %s on %s: %w", sentinel(err), f.Type, f.Device, err)
 	}
-	for _, p := range list {
+	for _, p := range parameters(f) {
 		if p.isFlag {
 			err = unix.FsconfigSetFlag(ctx, p.key)
 		} else {
@@ -101,15 +97,11 @@ func openWith(f FileSystem, list []parameter) (int, error) {
 	return fd, nil
 }
 
-// parameters returns the fsconfig parameters, with the driver's before the user's. unreplayed skips
-// the journal replay.
-func parameters(f FileSystem, unreplayed bool) (list []parameter) {
+// parameters returns the fsconfig parameters, with the driver's before the user's.
+func parameters(f FileSystem) (list []parameter) {
 	flag := func(key string) { list = append(list, parameter{key: key, isFlag: true}) }
 	if f.ReadOnly {
 		flag("ro") // must precede options that require a read-only mount
-	}
-	if unreplayed {
-		flag("norecovery")
 	}
 	switch {
 	case f.Type == XFS && !f.Options.has("nouuid"):
@@ -117,14 +109,7 @@ func parameters(f FileSystem, unreplayed bool) (list []parameter) {
 	case f.Type == Ext4 && !f.ReadOnly && !f.Options.has("errors"):
 		list = append(list, parameter{key: "errors", value: "remount-ro"})
 	}
-	// These ext4 options are rejected together with norecovery.
-	ofJournal := []string{"commit", "data", "data_err", "journal_checksum"}
-	for _, p := range f.Options.parameters {
-		if !unreplayed || !slices.Contains(ofJournal, p.key) {
-			list = append(list, p)
-		}
-	}
-	return list
+	return append(list, f.Options.parameters...)
 }
 
 // sentinel maps the errno of a mount call to an error of package block.
@@ -191,10 +176,15 @@ func retract(point string) {
 	}
 }
 
-// BindFS bind-mounts source at the directory target, provided that its file system is on device n.
+// BindFS bind-mounts source at the directory target, provided that its file system is on device n
+// or on a replay layer of it.
 func (l *Linux) BindFS(source, target string, n Number, readOnly bool) error {
 	return bind(source, target, readOnly, func(st *unix.Stat_t) error {
-		if got := number(st.Dev); got != n {
+		got := number(st.Dev)
+		if layer, ok := layerAt(got); ok {
+			got = layer.Of
+		}
+		if got != n {
 			return fmt.Errorf("%w: the mount at %s belongs to device %s, not %s", block.ErrPrecondition, source, got, n)
 		}
 		return nil

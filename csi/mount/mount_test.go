@@ -72,16 +72,22 @@ func TestB080JournalIsReplayed(t *testing.T) {
 	}
 }
 
-// B081: a read-only volume is mounted as it is, on two nodes at once: not one byte is written. Its
-// journal is not replayed, which shows if there was something in it.
+// B081: a read-only volume is mounted on two nodes at once, and not one byte is written. If its
+// journal needs a replay and the node has no device-mapper, the mount is refused. The scenarios
+// B081-* test the replay.
 func TestB081ReadOnlyMountsAsItIs(t *testing.T) {
 	l := needHost(t, "xfs_io")
+	if unix.Mount("none", "/dev/mapper", "tmpfs", 0, "") == nil { // in the test's mount namespace
+		defer unix.Unmount("/dev/mapper", 0)
+	}
 	for fs, flags := range map[mount.FS]string{mount.Ext4: "noatime,commit=30,data=writeback,data_err=abort,journal_checksum", mount.XFS: "noatime,logbufs=4"} {
 		t.Run(string(fs), func(t *testing.T) {
 			d := crashed(t, l, fs)
-			readers(t, l, d, fs, options(t, fs, flags), true)
+			dirty := mount.FileSystem{Device: d.ReadOnly(t).Path, Type: fs, ReadOnly: true}
+			refused(t, l.Mount(dirty, dir(t, "dirty")), block.ErrPrecondition, "journal must be replayed", "modprobe dm-snapshot")
+			must(t, l.ReleaseLayers(dirty.Volume))
 			must(t, l.Try(mount.FileSystem{Device: d.Path, Type: fs})) // replays it
-			readers(t, l, d, fs, options(t, fs, flags), false)
+			readers(t, l, d, fs, options(t, fs, flags))
 			err := l.Mount(mount.FileSystem{Device: d.ReadOnly(t).Path, Type: fs}, dir(t, "rw"))
 			if err == nil {
 				t.Fatal("a read-only device was mounted for writing")
@@ -91,7 +97,7 @@ func TestB081ReadOnlyMountsAsItIs(t *testing.T) {
 }
 
 // readers mounts a disk read-only, twice at once.
-func readers(t *testing.T, l *mount.Linux, d mounttest.Disk, fs mount.FS, o mount.Options, unreplayed bool) {
+func readers(t *testing.T, l *mount.Linux, d mounttest.Disk, fs mount.FS, o mount.Options) {
 	t.Helper()
 	before := writes(t, d)
 	for i, one := range []mounttest.Disk{d.ReadOnly(t), d.ReadOnly(t)} {
@@ -104,13 +110,13 @@ func readers(t *testing.T, l *mount.Linux, d mounttest.Disk, fs mount.FS, o moun
 				t.Fatalf("%d writes", n)
 			}
 		}()
-		if _, err := os.Stat(filepath.Join(point, "kept0")); err != nil && !unreplayed {
+		if _, err := os.Stat(filepath.Join(point, "kept0")); err != nil {
 			t.Fatalf("what was synced: %v", err)
 		}
 		if err := os.WriteFile(filepath.Join(point, "new"), nil, 0o600); !errors.Is(err, unix.EROFS) {
 			t.Fatalf("writing: %v", err)
 		}
-		if e, _ := at(t, l, point); !e.ReadOnly || !e.SuperReadOnly || e.Unreplayed != unreplayed {
+		if e, _ := at(t, l, point); !e.ReadOnly || !e.SuperReadOnly || e.Unreplayed {
 			t.Fatalf("%+v", e)
 		}
 	}

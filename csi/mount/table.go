@@ -16,7 +16,8 @@ import (
 // Entry is one mount.
 type Entry struct {
 	ID, Parent int
-	// The file system's device; for a bound node, that of the file system containing it.
+	// The file system's device; for a bound node, that of the file system containing it; for a
+	// replay layer, the device below it.
 	Number        Number
 	Node          Number // the device of a bind-mounted device node; otherwise zero
 	Root          string // path within the file system
@@ -30,6 +31,7 @@ type Entry struct {
 	StopsOnError bool
 	Unreplayed   bool   // the journal was not replayed, so recent writes may be missing
 	View         Number // the loop device, for a read-only view of Node; otherwise zero
+	Layer        Number // the replay layer that is mounted in place of Number; otherwise zero
 }
 
 // deleted is the suffix that the kernel appends to the root of a mount whose file was unlinked.
@@ -114,6 +116,11 @@ func entry(i mountutils.MountInfo) Entry {
 		SuperReadOnly: slices.ContainsFunc(i.SuperOptions, takesNone),
 		StopsOnError:  slices.Contains(i.SuperOptions, "errors=remount-ro"),
 		Unreplayed:    slices.Contains(i.SuperOptions, "norecovery"),
+	}
+	if e.SuperReadOnly && (e.Type == string(Ext4) || e.Type == string(XFS)) {
+		if layer, ok := layerAt(e.Number); ok {
+			e.Number, e.Layer = layer.Of, e.Number
+		}
 	}
 	// Device nodes are on in-memory file systems, so this lookup never blocks.
 	if e.Root != "/" && (e.Type == "devtmpfs" || e.Type == "tmpfs") {

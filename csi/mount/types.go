@@ -1,6 +1,10 @@
 package mount
 
-import "fmt"
+import (
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
 
 // FS is a file system that volumes are formatted with.
 type FS string
@@ -36,9 +40,9 @@ type FileSystem struct {
 	Device  string // path of its node
 	Type    FS
 	Options Options
-	// The device is read-only too, so the journal is not replayed and changes recorded only there
-	// are not visible.
+	// The device is read-only too, so a journal is replayed on a replay layer.
 	ReadOnly bool
+	Volume   block.VolumeID // identifies that layer
 }
 
 // Format describes a file system to create.

@@ -23,24 +23,31 @@ const (
 	viewPrefix = "gabion-ro_"
 )
 
-// view identifies a read-only loop device over a volume's device. See the package documentation.
+// view identifies a read-only loop device or a replay layer over a volume's device. See the package
+// documentation.
 type view struct {
 	Volume block.VolumeID
 	Of     Number // the volume's device
 }
 
 // name is the name of the view's backing file.
-func (v view) name() string { return fmt.Sprintf("%s%s_%s", viewPrefix, v.Volume, v.Of) }
+func (v view) name() string { return v.named(viewPrefix) }
+
+func (v view) named(prefix string) string { return fmt.Sprintf("%s%s_%s", prefix, v.Volume, v.Of) }
 
 // parseView parses a loop device's backing_file attribute. It ignores the directory, which
 // depends on the mount namespace that created the view.
 func parseView(backingFile string) (v view, ok bool) {
-	name := filepath.Base(strings.TrimSuffix(strings.TrimSpace(backingFile), " (deleted)"))
-	volume, device, _ := strings.Cut(strings.TrimPrefix(name, viewPrefix), "_")
+	return parseName(viewPrefix, filepath.Base(strings.TrimSuffix(strings.TrimSpace(backingFile), " (deleted)")))
+}
+
+// parseName is the inverse of named.
+func parseName(prefix, name string) (v view, ok bool) {
+	volume, device, _ := strings.Cut(strings.TrimPrefix(name, prefix), "_")
 	id, idErr := block.ParseUUID(volume)
 	_, err := fmt.Sscanf(device, "%d:%d", &v.Of.Major, &v.Of.Minor)
 	v.Volume = block.VolumeID{UUID: id}
-	return v, idErr == nil && err == nil && v.name() == name
+	return v, idErr == nil && err == nil && v.named(prefix) == name
 }
 
 // viewAt reports whether device n is a view. It reads only sysfs, so it never waits for I/O.
@@ -130,13 +137,14 @@ func bindView(v view, target string) error {
 		return fmt.Errorf("%w: opening device %s for a read-only loop device: %w", block.ErrIO, v.Of, err)
 	}
 	defer unix.Close(backing)
-	path, err := configureLoop(&unix.LoopConfig{
+	loop, path, err := configureLoop(unix.O_RDONLY, &unix.LoopConfig{
 		Fd: uint32(backing), Size: uint32(blockSize),
 		Info: unix.LoopInfo64{Flags: unix.LO_FLAGS_READ_ONLY | unix.LO_FLAGS_DIRECT_IO},
 	})
 	if err != nil {
 		return err
 	}
+	_ = unix.Close(loop)
 	return bind(path, target, true, func(st *unix.Stat_t) error {
 		if got, ok := viewAt(number(st.Rdev)); !ok || got != v {
 			return fmt.Errorf("%w: another program detached %s", block.ErrUnavailable, path)
@@ -162,34 +170,34 @@ func openBacking(v view) (int, error) {
 	return unix.Open(fmt.Sprintf("/proc/self/fd/%d", node), unix.O_RDONLY|unix.O_DIRECT|unix.O_CLOEXEC, 0)
 }
 
-// configureLoop configures a free loop device and returns the path of its node.
-func configureLoop(config *unix.LoopConfig) (string, error) {
+// configureLoop configures a free loop device. It returns the device, opened with the access mode,
+// and the path of its node.
+func configureLoop(mode int, config *unix.LoopConfig) (int, string, error) {
 	control, err := unix.Open(loopControl, unix.O_RDWR|unix.O_CLOEXEC, 0)
 	if err != nil {
-		return "", fmt.Errorf("%w: a read-only raw volume needs a loop device: %s: %w: load the driver (modprobe loop)",
+		return -1, "", fmt.Errorf("%w: a read-only volume needs a loop device: %s: %w: load the driver (modprobe loop)",
 			block.ErrPrecondition, loopControl, err)
 	}
 	defer unix.Close(control)
 	for range loopAttempts {
 		index, err := unix.IoctlRetInt(control, unix.LOOP_CTL_GET_FREE)
 		if err != nil {
-			return "", fmt.Errorf("%w: no loop device is free: %w", block.ErrUnavailable, err)
+			return -1, "", fmt.Errorf("%w: no loop device is free: %w", block.ErrUnavailable, err)
 		}
 		path := fmt.Sprintf("/dev/loop%d", index)
-		loop, err := unix.Open(path, unix.O_RDONLY|unix.O_CLOEXEC, 0)
+		loop, err := unix.Open(path, mode|unix.O_CLOEXEC, 0)
 		if err == nil {
-			err = unix.IoctlLoopConfigure(loop, config)
+			if err = unix.IoctlLoopConfigure(loop, config); err == nil {
+				return loop, path, nil
+			}
 			_ = unix.Close(loop)
 		}
-		if err == nil {
-			return path, nil
-		}
 		if !errors.Is(err, unix.EBUSY) && !errors.Is(err, unix.ENXIO) {
-			return "", fmt.Errorf("%w: configuring %s: %w", block.ErrIO, path, err)
+			return -1, "", fmt.Errorf("%w: configuring %s: %w", block.ErrIO, path, err)
 		}
 		time.Sleep(busyLook)
 	}
-	return "", fmt.Errorf("%w: other programs took each of %d free loop devices first", block.ErrUnavailable, loopAttempts)
+	return -1, "", fmt.Errorf("%w: other programs took each of %d free loop devices first", block.ErrUnavailable, loopAttempts)
 }
 
 // controlView sends an ioctl to a loop device if it is still a view of the volume. The check

@@ -22,7 +22,7 @@ func (s *Service) stageFilesystem(f *flight, dev Device, v Volume, r stageReques
 	if err != nil {
 		return err
 	}
-	m := mount.FileSystem{Device: dev.Path, Type: p.fs, Options: options, ReadOnly: r.readOnly}
+	m := mount.FileSystem{Device: dev.Path, Type: p.fs, Options: options, ReadOnly: r.readOnly, Volume: r.id}
 	if err := s.prepare(f.ctx, v, r, p, m); err != nil {
 		return err
 	}
@@ -46,8 +46,11 @@ func (s *Service) stageFilesystem(f *flight, dev Device, v Volume, r stageReques
 	if e.Number != dev.Number || e.Root != "/" {
 		return fmt.Errorf("%w: the mount table does not show the device at %s", block.ErrIO, r.point)
 	}
-	if e.Unreplayed {
+	if e.Unreplayed { // only another Mounter skips a journal
 		s.cfg.Log.Warn(unreplayed, "volume_id", r.id, "device", dev.Path)
+	}
+	if e.Layer != (mount.Number{}) {
+		s.cfg.Log.Info("replayed the journal in memory, because the volume is read-only", "volume_id", r.id, "device", dev.Path, "layer", e.Source)
 	}
 	if !p.format && !r.readOnly { // the volume may have grown while it was attached read-only
 		if err := s.cfg.Mounter.Grow(dev.Path, r.point, p.fs); err != nil {

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -62,6 +63,13 @@ func (s *Service) show(f *flight, dev Device, v Volume, r stageRequest, undo *un
 		return err
 	}
 	defer release()
+	if r.readOnly {
+		// An interrupted call may have left a layer. If one that is still open claims this device,
+		// the probe reports it.
+		if err := s.releaseLayers(r.id); err != nil && !errors.Is(err, block.ErrInUse) {
+			return err
+		}
+	}
 	if r.raw {
 		return s.stageBlock(f, dev, v, r, undo)
 	}
@@ -220,7 +228,15 @@ func (s *Service) detach(ctx context.Context, id block.VolumeID) error {
 			return err
 		}
 	}
-	return s.cfg.Attacher.Detach(ctx, id)
+	// An open layer of a failed device does not block the detach, so the Attacher decides.
+	layerErr := s.releaseLayers(id)
+	if layerErr != nil && !errors.Is(layerErr, block.ErrInUse) {
+		return layerErr
+	}
+	if err := s.cfg.Attacher.Detach(ctx, id); err != nil {
+		return cmp.Or(layerErr, err)
+	}
+	return nil
 }
 
 // hold keeps a device open until it is mounted, and verifies that it is the volume's. The device

@@ -126,8 +126,9 @@ func health(d Device, e mount.Entry) (list []trouble) {
 	return list
 }
 
-// unreplayed is the problem of a read-only mount whose last writer did not unmount cleanly.
-const unreplayed = "the file system's journal was not replayed, so the latest writes may be missing: attach the volume for writing once"
+// unreplayed is the problem of a read-only mount that skipped the journal, as earlier releases did.
+const unreplayed = "the file system's journal was not replayed, so the latest writes may be missing: " +
+	"delete the pods on this node that use it, so that it is mounted again"
 
 // usage queries the file system, and reports a problem if it does not respond.
 func (s *Service) usage(ctx context.Context, volume string, e mount.Entry) ([]*csispec.VolumeUsage, []trouble) {

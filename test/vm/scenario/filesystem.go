@@ -21,6 +21,10 @@ func filesystem() []lab.Scenario {
 		{Name: "B068-mkfs-killed", Run: mkfsKilled, Once: true, Timeout: 3 * time.Minute},
 		{Name: "B080-power-cut-under-load", Run: powerCutUnderLoad, Timeout: 4 * time.Minute, Cuts: true},
 		{Name: "B081-read-only-as-it-is", Run: readOnlyAsItIs, Once: true, Timeout: 3 * time.Minute},
+		{Name: "B081-clone-in-use/ext4", Run: readOnlyClone(lab.VolumeSpec{FS: "ext4"}), Timeout: 3 * time.Minute},
+		{Name: "B081-clone-in-use/xfs", Run: readOnlyClone(lab.VolumeSpec{FS: "xfs", Parameters: map[string]string{"blockSize": "512"}}), Timeout: 3 * time.Minute},
+		{Name: "B081-clone-in-use/encrypted", Run: readOnlyClone(encryptedSpec("", false)), Once: true, Timeout: 3 * time.Minute},
+		{Name: "B081-replay-interrupted", Run: replayInterrupted, Timeout: 3 * time.Minute},
 		{Name: "B071-B072-B093-raw-block", Run: rawIsTheUsers, Timeout: 3 * time.Minute},
 		{Name: "B071-raw-read-only", Run: rawReadOnly, Timeout: 3 * time.Minute},
 		{Name: "B073-B074-B079-stage-again", Run: stageAgain, Once: true, Timeout: 3 * time.Minute},
@@ -227,9 +231,7 @@ func readOnlyAsItIs(t *lab.T) {
 		v.Stage()
 		t.Check(v.TryPublishTo(t.Context(), "reader", true), "publishing read-only")
 		t.Expect(filepath.Join(v.Target("reader"), "settled"), "content")
-		if told := strings.Join(v.Health(), "; "); !strings.Contains(told, "not replayed") {
-			t.Errorf("%s: readers are not told that something may be missing: %q", fs, told)
-		}
+		t.Expect(filepath.Join(v.Target("reader"), "synced"), "content")
 		v.Down()
 		if now := s.Touched(v); now != touched {
 			t.Errorf("%s: readers wrote: %s, before: %s", fs, now, touched)

@@ -2,8 +2,15 @@ package scenario
 
 import (
 	"bytes"
+	"cmp"
+	"fmt"
+	"os"
+	"path/filepath"
 	"strconv"
 	"strings"
+	"time"
+
+	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/test/vm/lab"
 )
@@ -47,4 +54,130 @@ func rawReadOnly(t *lab.T) {
 	t.Settle()
 	t.Sh("losetup", "--detach", kubelets)
 	v.Down() // a loop device that remained would keep the nbd device, and fail this
+}
+
+// cloneInUse returns a ReadOnlyMany clone of a mounted volume, attached but not staged. Only its
+// journal records the file "synced".
+func cloneInUse(t *lab.T, p *lab.Plugin, spec lab.VolumeSpec) *lab.Volume {
+	spec.Name, spec.Size = "source", smallest[cmp.Or(spec.FS, "ext4")]
+	source := t.Volume(p, p, spec)
+	pod := source.Up("writer")
+	t.Write(filepath.Join(pod, "synced"), confidential)
+	spec.Name, spec.Snapshot = "clone", source.TakeSnapshot("in-use")
+	spec.Access, spec.ReadOnly = csispec.VolumeCapability_AccessMode_MULTI_NODE_READER_ONLY, true
+	source.Down()
+	clone := t.Volume(p, p, spec)
+	clone.Create()
+	clone.Publish()
+	return clone
+}
+
+// replayLayers lists the device-mapper snapshots and loop devices that hold replayed journals.
+func replayLayers(t *lab.T) (found []string) {
+	for line := range strings.Lines(t.Sh("sh", "-c", "dmsetup ls; losetup --list")) {
+		if strings.Contains(line, "gabion-replay") {
+			found = append(found, strings.TrimSpace(line))
+		}
+	}
+	return found
+}
+
+func noReplayLayers(t *lab.T, when string) {
+	t.Eventually(10*time.Second, "the replay layer is gone "+when, func() bool { return len(replayLayers(t)) == 0 })
+}
+
+// readOnlyClone: readers of a clone of a mounted volume see its synced files, also after the
+// plugin's container restarts. They write nothing, and are unstaged without a server (B081).
+func readOnlyClone(spec lab.VolumeSpec) func(*lab.T) {
+	return func(t *lab.T) {
+		t.LoadDriver()
+		s := t.Server()
+		p := t.PluginUnder("unshare", "--mount", "--ipc", "--propagation", "unchanged")
+		v := cloneInUse(t, p, spec)
+		v.Stage()
+		t.Expect(filepath.Join(v.PublishTo("a"), "synced"), confidential)
+		if len(replayLayers(t)) != 2 {
+			t.Errorf("want one snapshot and one loop device: %q", replayLayers(t))
+		}
+		p.Restart()
+		v.Stage()
+		pod := v.PublishTo("b")
+		v.Expand(v.Size + 16*mib)
+		t.Expect(filepath.Join(pod, "synced"), confidential)
+		_, err := t.Try("mount", "-o", "remount,rw", v.Staging())
+		t.Refused(err, "remounting for writing")
+		t.Refused(lab.TryWrite(filepath.Join(pod, "new"), "text"), "a write", "read-only")
+		if wrong := v.Health(); len(wrong) > 0 {
+			t.Errorf("the volume is reported as unhealthy: %q", wrong)
+		}
+		const writes = 4 // its field in the device's statistics
+		if stat := strings.Fields(v.Queue("stat")); stat[writes] != "0" {
+			t.Errorf("the volume's device has had %s writes", stat[writes])
+		}
+		v.UnpublishFrom("a")
+		t.RefusedAs(v.TryUnstage(t.Context()), "unstaging under a reader", lab.InUse, pod)
+		v.UnpublishFrom("b")
+		s.Kill()
+		t.Check(v.TryUnstage(t.Context()), "unstaging without a server")
+		noReplayLayers(t, "after the unstage")
+		s.Start()
+	}
+}
+
+// replayInterrupted: both a stage and an unstage continue from every state that a killed replay can
+// leave, and a host without dm-snapshot refuses the stage (B081).
+func replayInterrupted(t *lab.T) {
+	_, p := cell(t)
+	v := cloneInUse(t, p, lab.VolumeSpec{})
+	refusesWithoutSnapshots(t, v)
+	// halfMade leaves the staged device with a layer that has no table, or only an inactive one.
+	halfMade := func(loaded bool) {
+		v.Stage()
+		t.Sh("umount", v.Staging())
+		name := strings.Fields(replayLayers(t)[0])[0]
+		t.Sh("dmsetup", "remove", "--retry", name)
+		t.Sh("dmsetup", "create", "--notable", name)
+		if loaded {
+			t.Sh("dmsetup", "load", "--readonly", name, "--table", "0 8 linear /dev/"+v.Device()+" 0")
+		}
+	}
+	killWhen := func(pattern string) {
+		p.KillWhen(pattern, func() bool { found, _ := filepath.Glob(pattern); return len(found) > 0 }, v.TryStage)
+		p.Start()
+	}
+	for i, interrupt := range []func(){
+		func() { halfMade(false) },
+		func() { halfMade(true) },
+		func() { killWhen("/sys/block/loop*/loop/backing_file") },
+		func() { killWhen("/sys/block/nbd*/holders/dm-*") },
+		func() { killWhen("/proc/fs/jbd2/dm-*") },         // during the replay
+		func() { v.Stage(); t.Sh("umount", v.Staging()) }, // before the mount, or after the unmount
+	} {
+		interrupt()
+		v.Unstage()
+		noReplayLayers(t, fmt.Sprint("after interruption ", i))
+		interrupt()
+		v.Stage()
+		t.Expect(filepath.Join(v.Staging(), "synced"), confidential)
+		v.Unstage()
+		noReplayLayers(t, fmt.Sprint("after the stage that followed interruption ", i))
+	}
+
+	v.Stage()
+	t.Sh("umount", v.Staging())
+	layers, _ := filepath.Glob("/sys/block/" + v.Device() + "/holders/dm-*")
+	release := t.Hold("/dev/" + filepath.Base(layers[0]))
+	t.RefusedAs(v.TryUnstage(t.Context()), "unstaging an open layer", lab.InUse, "still open")
+	release()
+	noReplayLayers(t, "after the last close")
+}
+
+func refusesWithoutSnapshots(t *lab.T, v *lab.Volume) {
+	const loader = "/proc/sys/kernel/modprobe"
+	t.Sh("sh", "-c", "modprobe loop; modprobe dm-snapshot; rmmod dm-snapshot")
+	was := lab.ReadText(loader)
+	defer func() { t.Check(os.WriteFile(loader, []byte(was), 0), "restoring %s", loader) }()
+	t.Check(os.WriteFile(loader, []byte("/bin/false"), 0), "%s", loader)
+	v.NotStaged("without dm-snapshot", "journal", "modprobe dm-snapshot")
+	noReplayLayers(t, "after a refusal")
 }

@@ -1,0 +1,184 @@
+package mount
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	// layerPrefix starts the name of a replay layer. See the package documentation.
+	layerPrefix = "gabion-replay_"
+	// layerLimit bounds the memory of one layer, in bytes. Only chunks that the replay changes use any.
+	layerLimit = 1 << 30
+	// layerChunk is the unit of copy-on-write, in sectors. The kernel also splits reads at this size.
+	layerChunk = 32
+)
+
+// layerAt reports whether device n is a replay layer, and of which device. It reads only sysfs.
+func layerAt(n Number) (view, bool) {
+	b, err := os.ReadFile(fmt.Sprintf("/sys/dev/block/%s/dm/name", n))
+	if err != nil {
+		return view{}, false
+	}
+	return parseName(layerPrefix, strings.TrimSpace(string(b)))
+}
+
+// replay replays the journal of a read-only device on a new layer, and returns the path of the
+// layer, which is then read-only. After an error a layer may remain.
+func replay(f FileSystem) (string, error) {
+	origin, err := NewLinux().Inspect(f.Device)
+	if err != nil {
+		return "", err
+	}
+	path, err := createLayer(view{Volume: f.Volume, Of: origin.Number}, origin.Size)
+	if err != nil {
+		return "", fmt.Errorf("%w: its journal must be replayed on a temporary device-mapper snapshot, which this node cannot create (%v): "+
+			"load the modules on the node (modprobe dm-snapshot; modprobe loop), or %s", block.ErrPrecondition, err, replayElsewhere)
+	}
+	f.Device = path
+	// Even a read-only mount replays the journal if the device is writable.
+	if err := try(f); err != nil {
+		return "", fmt.Errorf("cannot replay its journal on a temporary snapshot of at most %d MiB: %w; if this persists, %s", layerLimit>>20, err, replayElsewhere)
+	}
+	return path, setReadOnly(path)
+}
+
+const replayElsewhere = "mount the volume or its source for writing once, and unmount it before it is cloned or read"
+
+// createLayer creates a writable snapshot of a device that keeps its changes in memory.
+func createLayer(v view, size int64) (string, error) {
+	m, err := openMapper()
+	if err != nil {
+		return "", err
+	}
+	defer m.close()
+	store, storePath, err := openStore(v)
+	if err != nil {
+		return "", err
+	}
+	defer unix.Close(store) // from here on, only the snapshot keeps the store alive
+	var st unix.Stat_t
+	if err := unix.Fstat(store, &st); err != nil {
+		return "", fmt.Errorf("%s: %w", storePath, err)
+	}
+	// N: the snapshot is not persistent, so the store has no header.
+	n, err := m.create(v.named(layerPrefix), size>>9, "snapshot", fmt.Sprintf("%s %s N %d", v.Of, number(st.Rdev), layerChunk))
+	if err != nil {
+		return "", err
+	}
+	device, err := os.Readlink("/sys/dev/block/" + n.String())
+	return filepath.Join("/dev", filepath.Base(device)), err
+}
+
+// openStore opens a new loop device over anonymous memory. The kernel frees both at the last close.
+func openStore(v view) (fd int, path string, err error) {
+	blockSize, err := attribute(v.Of, "queue/logical_block_size")
+	if err != nil {
+		return -1, "", err
+	}
+	memory, err := unix.MemfdCreate(v.named(layerPrefix), unix.MFD_CLOEXEC)
+	if err != nil {
+		return -1, "", fmt.Errorf("memfd_create: %w", err)
+	}
+	defer unix.Close(memory)
+	if err := unix.Ftruncate(memory, layerLimit); err != nil {
+		return -1, "", fmt.Errorf("sizing the snapshot's memory: %w", err)
+	}
+	return configureLoop(unix.O_RDWR, &unix.LoopConfig{
+		Fd: uint32(memory), Size: uint32(blockSize), Info: unix.LoopInfo64{Flags: unix.LO_FLAGS_AUTOCLEAR},
+	})
+}
+
+func setReadOnly(device string) error {
+	fd, err := unix.Open(device, unix.O_RDONLY|unix.O_CLOEXEC, 0)
+	if err == nil {
+		defer unix.Close(fd)
+		err = unix.IoctlSetPointerInt(fd, unix.BLKROSET, 1)
+	}
+	if err != nil {
+		return fmt.Errorf("%w: making %s read-only: %w", block.ErrIO, device, err)
+	}
+	return nil
+}
+
+// ReleaseLayers removes the replay layers of a volume that are not mounted here. ErrInUse: a
+// process or another mount namespace still has one open; the kernel removes it at the last close.
+func (l *Linux) ReleaseLayers(volume block.VolumeID) error {
+	layers, err := layersOf(volume)
+	if err != nil || len(layers) == 0 {
+		return err
+	}
+	table, err := l.Table()
+	if err != nil {
+		return err
+	}
+	var inUse error
+	for _, v := range layers {
+		if slices.ContainsFunc(table, func(e Entry) bool { return e.Number == v.Of && e.Layer != Number{} }) {
+			continue
+		}
+		_, err := apart(task{Do: doReleaseLayer, View: v})
+		if errors.Is(err, block.ErrInUse) {
+			inUse = err
+		} else if err != nil {
+			return err
+		}
+	}
+	return inUse
+}
+
+// layersOf lists a volume's layers, including incomplete ones. It does not load the driver.
+func layersOf(volume block.VolumeID) (layers []view, err error) {
+	if _, err := os.Stat(mapperDriver); err != nil {
+		return nil, nil
+	}
+	var names []string
+	m, err := openMapper()
+	if err == nil {
+		defer m.close()
+		names, err = m.names()
+	}
+	// A process that cannot use the driver has created no layer.
+	if err != nil && !errors.Is(err, os.ErrNotExist) && !errors.Is(err, os.ErrPermission) {
+		return nil, fmt.Errorf("%w: listing device-mapper devices: %w", block.ErrIO, err)
+	}
+	for _, name := range names {
+		if v, ok := parseName(layerPrefix, name); ok && v.Volume == volume {
+			layers = append(layers, v)
+		}
+	}
+	return layers, nil
+}
+
+// releaseLayer removes a layer, and waits briefly for short-lived readers.
+func releaseLayer(v view) error {
+	m, err := openMapper()
+	if err != nil {
+		return fmt.Errorf("%w: %w", block.ErrIO, err)
+	}
+	defer m.close()
+	name := v.named(layerPrefix)
+	err = m.remove(name, 0)
+	for end := time.Now().Add(busyPatience); errors.Is(err, unix.EBUSY) && time.Now().Before(end); {
+		time.Sleep(busyLook)
+		err = m.remove(name, 0)
+	}
+	if errors.Is(err, unix.EBUSY) {
+		if err = m.remove(name, unix.DM_DEFERRED_REMOVE); err == nil {
+			return fmt.Errorf("%w: its device-mapper snapshot %s is still open: stop the process that uses it", block.ErrInUse, name)
+		}
+	}
+	if err != nil && !errors.Is(err, unix.ENXIO) {
+		return fmt.Errorf("%w: removing the device-mapper snapshot %s: %w", block.ErrIO, name, err)
+	}
+	return nil
+}
