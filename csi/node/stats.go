@@ -142,6 +142,8 @@ func (s *Service) usage(ctx context.Context, volume string, e mount.Entry) ([]*c
 	switch {
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		return nil, []trouble{{csispec.VolumeHealthErrorType_INACCESSIBLE, "FileSystemSilent", "the file system is not responding"}}
+	case errors.Is(err, mount.ErrShutDown):
+		return nil, []trouble{{csispec.VolumeHealthErrorType_INACCESSIBLE, "FileSystemFailed", err.Error() + ": delete the pods that use it, so that it is remounted"}}
 	case err != nil:
 		return nil, []trouble{{csispec.VolumeHealthErrorType_INACCESSIBLE, "FileSystemFailed", err.Error()}}
 	}

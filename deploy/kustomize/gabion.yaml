@@ -310,6 +310,7 @@ spec:
   podInfoOnMount: false
   storageCapacity: true # the scheduler skips racks without capacity
   fsGroupPolicy: File
+  seLinuxMount: true # the kubelet may mount with context= instead of relabelling every file
   volumeLifecycleModes: [Persistent]
 ---
 # Restricts which clients reach the servers. While TLS is off, nothing else protects them.
@@ -487,6 +488,34 @@ spec:
               - serviceAccountToken: {path: token, audience: csi.gabion.dev, expirationSeconds: 3600}
         - name: modules
           hostPath: {path: /lib/modules}
+---
+# The node plugin reports a volume's problems as events on its claim, which can be in any namespace.
+# It finds the claim in the PersistentVolume.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: gabion-node
+  labels:
+    app.kubernetes.io/name: gabion
+    app.kubernetes.io/instance: gabion
+    app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.1.0"
+rules:
+  - {apiGroups: [""], resources: [persistentvolumes], verbs: [get]}
+  - {apiGroups: [""], resources: [events], verbs: [create]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: gabion-node
+  labels:
+    app.kubernetes.io/name: gabion
+    app.kubernetes.io/instance: gabion
+    app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.1.0"
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: gabion-node}
+subjects:
+  - {kind: ServiceAccount, name: gabion-node, namespace: gabion}
 ---
 apiVersion: v1
 kind: ServiceAccount

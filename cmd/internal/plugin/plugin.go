@@ -99,7 +99,9 @@ func (p *Plugin) steps() []daemon.Step {
 	}
 	if p.RegistrationSocket != "" {
 		// As soon as the kubelet sees the socket it calls the driver.
-		steps = append(steps, daemon.Step{Name: "kubelet registration", Start: p.registerWithKubelet, Stop: p.unregisterFromKubelet})
+		steps = append(steps,
+			daemon.Step{Name: "kubelet registration", Start: p.registerWithKubelet, Stop: p.unregisterFromKubelet},
+			daemon.Loop("volume events", p.reportVolumes))
 	}
 	return append(steps, daemon.Step{Name: "readiness", Start: p.ready, Stop: p.Stopping})
 }

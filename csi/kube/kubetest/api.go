@@ -1,8 +1,9 @@
-// Package kubetest is a fake Kubernetes API server. It implements the node and event operations
-// that package kube uses.
+// Package kubetest is a fake Kubernetes API server. It implements the node, PersistentVolume and
+// event operations that package kube uses.
 package kubetest
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -30,18 +31,20 @@ type API struct {
 	mu      sync.Mutex
 	version int
 	nodes   map[string]object
+	volumes map[string]object
 	events  []kube.Event
 	down    bool
 }
 
 // New returns an API server with no nodes, which ends with the test.
 func New(t *testing.T) *API {
-	a := &API{nodes: map[string]object{}}
+	a := &API{nodes: map[string]object{}, volumes: map[string]object{}}
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /api/v1/nodes", a.list)
 	mux.HandleFunc("GET /api/v1/nodes/{name}", a.get)
 	mux.HandleFunc("PATCH /api/v1/nodes/{name}", a.patch)
-	mux.HandleFunc("POST /api/v1/namespaces/default/events", a.event)
+	mux.HandleFunc("GET /api/v1/persistentvolumes/{name}", a.volume)
+	mux.HandleFunc("POST /api/v1/namespaces/{namespace}/events", a.event)
 	a.server = httptest.NewServer(a.guard(mux))
 	t.Cleanup(a.server.Close)
 	return a
@@ -110,6 +113,22 @@ func (a *API) Node(name string) (n kube.Node) {
 		panic(err)
 	}
 	return n
+}
+
+// Bind stores a PersistentVolume that has a CSI volume id and is bound to a claim.
+func (a *API) Bind(name, volumeID string, claim kube.Reference) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.volumes[name] = object{"spec": object{"csi": object{"volumeHandle": volumeID}, "claimRef": claim}}
+}
+
+func (a *API) volume(w http.ResponseWriter, r *http.Request) {
+	v, ok := a.volumes[r.PathValue("name")]
+	if !ok {
+		refuse(w, http.StatusNotFound, "NotFound", fmt.Sprintf("persistentvolumes %q not found", r.PathValue("name")))
+		return
+	}
+	_ = json.NewEncoder(w).Encode(v)
 }
 
 // Events returns all recorded events.
@@ -205,6 +224,10 @@ func (a *API) event(w http.ResponseWriter, r *http.Request) {
 	var e kube.Event
 	if err := json.NewDecoder(r.Body).Decode(&e); err != nil {
 		refuse(w, http.StatusBadRequest, "BadRequest", "no event")
+		return
+	}
+	if in := r.PathValue("namespace"); e.Metadata.Namespace != in || cmp.Or(e.InvolvedObject.Namespace, "default") != in {
+		refuse(w, http.StatusUnprocessableEntity, "Invalid", "involvedObject.namespace does not match event.namespace")
 		return
 	}
 	if slices.ContainsFunc(a.events, func(b kube.Event) bool { return b.Metadata.Name == e.Metadata.Name }) {

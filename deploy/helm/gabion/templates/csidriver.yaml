@@ -9,4 +9,5 @@ spec:
   podInfoOnMount: false
   storageCapacity: true # the scheduler skips racks without capacity
   fsGroupPolicy: File
+  seLinuxMount: true # the kubelet may mount with context= instead of relabelling every file
   volumeLifecycleModes: [Persistent]
