@@ -16,26 +16,53 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// Requirement is one thing that devices need from the host.
+type Requirement struct {
+	Name   string
+	Module string // the kernel module that Test needs, and may cause to be loaded; empty if none
+	Met    string // describes a host that passes Test without advice
+	// Test returns an error if devices cannot work, and advice if they can work better.
+	Test func() (advice []string, err error)
+}
+
+// Requirements returns the parts of Check, for callers that report each of them.
+func (l *Linux) Requirements() []Requirement {
+	return []Requirement{
+		{Name: "nbd-driver", Module: "nbd", Met: "it answers, with the recommended parameters", Test: func() ([]string, error) {
+			return l.moduleAdvice(), l.checkDriver()
+		}},
+		{Name: "kernel-version", Met: "no known problem", Test: func() ([]string, error) {
+			return versionAdvice(uname()), checkBackends(uname())
+		}},
+		{Name: "socket-destroy", Module: "tcp_diag", Met: "the kernel closes sockets on request", Test: func() ([]string, error) {
+			return nil, l.checkDestroy()
+		}},
+	}
+}
+
 // Check implements Kernel.
 func (l *Linux) Check() (advice []string, err error) {
-	c, _, err := openFamily()
-	if err != nil {
-		if _, absent := os.Stat(filepath.Join(l.sys, "module/nbd")); absent == nil && errors.Is(err, block.ErrPrecondition) {
-			err = fmt.Errorf("%w: the nbd driver is loaded but unreachable: run in the host's network namespace (hostNetwork: true)", block.ErrPrecondition)
+	for _, r := range l.Requirements() {
+		more, err := r.Test()
+		if err != nil {
+			return nil, err
 		}
-		return nil, err
-	}
-	_ = c.Close()
-	if err := checkBackends(uname()); err != nil {
-		return nil, err
-	}
-	if err := l.checkDestroy(); err != nil {
-		return nil, err
+		advice = append(advice, more...)
 	}
 	if _, err := os.Stat(l.dev); err != nil {
 		return nil, fmt.Errorf("%w: %s is missing: mount it from the host", block.ErrPrecondition, l.dev)
 	}
-	return append(l.moduleAdvice(), versionAdvice(uname())...), nil
+	return advice, nil
+}
+
+func (l *Linux) checkDriver() error {
+	c, _, err := openFamily()
+	if err == nil {
+		_ = c.Close()
+	} else if _, absent := os.Stat(filepath.Join(l.sys, "module/nbd")); absent == nil && errors.Is(err, block.ErrPrecondition) {
+		err = fmt.Errorf("%w: the nbd driver is loaded but unreachable: run in the host's network namespace (hostNetwork: true)", block.ErrPrecondition)
+	}
+	return err
 }
 
 // checkBackends rejects a kernel without backend identifiers. Its devices could not even be removed

@@ -6,12 +6,13 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
-	"syscall"
 
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
+	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 func (s *Server) readOrigin(context.Context) (err error) {
@@ -47,8 +48,8 @@ func (s *Server) checkData(ctx context.Context) error {
 // checkDisks requires that a new server's disks are blank or belong to the cluster it joins.
 func (s *Server) checkDisks() error {
 	for _, path := range s.Disks {
-		if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) {
-			return fmt.Errorf("%w: --disk %s: there is no such directory: mount the disk's file system there, or create it", block.ErrNotFound, path)
+		if err := requireDirectory(path); err != nil {
+			return err
 		}
 		id, err := image.Probe(s.fs, path)
 		switch {
@@ -67,22 +68,71 @@ func (s *Server) checkDisks() error {
 	return nil
 }
 
+func requireDirectory(disk string) error {
+	if _, err := os.Stat(disk); errors.Is(err, os.ErrNotExist) {
+		return fmt.Errorf("%w: --disk %s: there is no such directory: mount the disk's file system there, or create it", block.ErrNotFound, disk)
+	}
+	return nil
+}
+
+// InspectDisk returns a disk's identity, or reports that a server would format the directory. An
+// error means that a server would refuse it. It writes nothing.
+func InspectDisk(path string) (id image.Identity, blank bool, err error) {
+	if err := requireDirectory(path); err != nil {
+		return id, false, err
+	}
+	if id, err = image.Probe(vfs.OS{}, path); !errors.Is(err, block.ErrNotFound) {
+		return id, false, err
+	}
+	_, err = image.Init(dryRun{}, path, block.ClusterID{}, block.Geometry{ExtentSize: block.DefaultExtentSize})
+	if errors.Is(err, errDryRun) {
+		return id, true, nil
+	}
+	return id, false, err
+}
+
+var errDryRun = errors.New("this is a dry run")
+
+// dryRun is a file system that stops image.Init at its first change, which follows all its checks.
+type dryRun struct{}
+
+func (dryRun) OpenDir(path string) (vfs.Dir, error) {
+	dir, err := vfs.OS{}.OpenDir(path)
+	return dryRunDir{dir}, err
+}
+
+type dryRunDir struct{ vfs.Dir }
+
+func (dryRunDir) Lock() error                             { return nil } // a starting server may need the lock
+func (dryRunDir) Mkdir(string) error                      { return errDryRun }
+func (dryRunDir) Open(string, vfs.Flag) (vfs.File, error) { return nil, errDryRun }
+
+// IsMountPoint reports whether --require-mounts accepts a directory.
+func IsMountPoint(path string) bool {
+	device, err := deviceOf(path)
+	return err == nil && !onDevice(path+"/..", device)
+}
+
+// SharesFileSystem returns the first of the other paths that is on the file system of path.
+func SharesFileSystem(path string, others []string) (other string, shared bool) {
+	device, err := deviceOf(path)
+	if i := slices.IndexFunc(others, func(o string) bool { return err == nil && onDevice(o, device) }); i >= 0 {
+		return others[i], true
+	}
+	return "", false
+}
+
 func (c *Config) raftDir() string { return filepath.Join(c.Data, "raft") }
 
 // warnShared warns about disks that share a file system with each other or with --data. That is
 // fine for a trial, but they fill up together, and a mount that is missing at the first start looks
 // the same.
 func (s *Server) warnShared() {
-	seen := map[uint64]string{}
-	for _, path := range append([]string{s.Data}, s.Disks...) {
-		var st syscall.Stat_t
-		if syscall.Stat(path, &st) != nil {
-			continue // opening the disk reports the error
-		}
-		if other, shared := seen[st.Dev]; shared {
+	paths := append([]string{s.Data}, s.Disks...)
+	for i, path := range paths {
+		if other, shared := SharesFileSystem(path, paths[:i]); shared {
 			s.log.Warn("a disk is not on a dedicated file system", "path", path, "shared_with", other)
 		}
-		seen[st.Dev] = path
 	}
 }
 

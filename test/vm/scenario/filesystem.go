@@ -30,6 +30,7 @@ func filesystem() []lab.Scenario {
 		{Name: "B073-B074-B079-stage-again", Run: stageAgain, Once: true, Timeout: 3 * time.Minute},
 		{Name: "B075-stages-at-once", Run: stagesAtOnce, Once: true, Timeout: 5 * time.Minute},
 		{Name: "B076-B083-B084-half-way", Run: halfWay, Once: true, Timeout: 4 * time.Minute},
+		{Name: "doctor", Run: doctorChecks},
 		{Name: "B083-events", Run: volumeEvents, Once: true, Timeout: 3 * time.Minute},
 	}
 }

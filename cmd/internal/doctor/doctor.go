@@ -1,0 +1,108 @@
+// Package doctor checks whether a host can run the node plugin and the server. It changes nothing
+// on the host: it loads no module and creates no named file.
+package doctor
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"regexp"
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Status is the outcome of a check.
+type Status string
+
+const (
+	OK      Status = "ok"
+	Warning Status = "warning" // Gabion runs, but a feature or a safeguard is missing
+	Error   Status = "error"   // Gabion does not start, or cannot do its basic work
+	Skipped Status = "skipped" // the check could not be made
+)
+
+// Finding is one result of a check. Scripts rely on its JSON.
+type Finding struct {
+	Check   string `json:"check"`
+	Object  string `json:"object,omitempty"` // such as a module or a directory
+	Status  Status `json:"status"`
+	Message string `json:"message"`
+	Remedy  string `json:"remedy,omitempty"` // present unless the status is ok
+}
+
+// Config selects the checks.
+type Config struct {
+	Node, Server bool     // the roles of this host
+	State        string   // --state of the node plugin
+	Data         string   // --data of the server; may be empty
+	Disks        []string // --disk of the server
+	// Tuning hardens the calling process to find out what is permitted, and may re-execute it.
+	Tuning process.Tuning
+}
+
+// check examines one object, and returns findings without Check and Object.
+type check struct {
+	name, object string
+	run          func() []Finding
+}
+
+// checkTimeout bounds one check, because a hung disk or nbd driver blocks its callers.
+const checkTimeout = 10 * time.Second
+
+// Run returns the findings of all checks. Call it from the main thread, before any output.
+func Run(ctx context.Context, c Config) ([]Finding, error) {
+	checks := processChecks(c)
+	h := localHost()
+	if c.Node {
+		checks = append(checks, h.nodeChecks(c.State)...)
+	}
+	if c.Server {
+		checks = append(checks, serverChecks(c.Data, c.Disks)...)
+	}
+	return runAll(ctx, checks, checkTimeout)
+}
+
+// runAll abandons the goroutine of a check that times out, because it cannot be interrupted.
+func runAll(ctx context.Context, checks []check, timeout time.Duration) (all []Finding, err error) {
+	for _, c := range checks {
+		done := make(chan []Finding, 1)
+		go func() { done <- c.run() }()
+		var findings []Finding
+		select {
+		case findings = <-done:
+		case <-time.After(timeout):
+			findings = found(Error, fmt.Sprintf("no answer within %v", timeout), "look for a hung device or file system in the kernel log")
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+		for _, f := range findings {
+			f.Check, f.Object = cmp.Or(f.Check, c.name), c.object
+			all = append(all, f)
+		}
+	}
+	return all, nil
+}
+
+func ok(message string) []Finding { return found(OK, message, "") }
+
+func found(s Status, message, remedy string) []Finding {
+	return []Finding{{Status: s, Message: message, Remedy: remedy}}
+}
+
+// remedyStart matches where the remedy starts in the messages of the daemons' own checks.
+var remedyStart = regexp.MustCompile(`[:;] ((?:load|run|use|mount|empty) )`)
+
+// explain turns a message of the form "cause: remedy" into a finding. fallback is the remedy of a
+// message that has none.
+func explain(s Status, text, fallback string) []Finding {
+	for _, sentinel := range []error{block.ErrPrecondition, block.ErrNotFound} {
+		text = strings.Replace(text, sentinel.Error()+": ", "", 1)
+	}
+	if at := remedyStart.FindStringSubmatchIndex(text); at != nil {
+		return found(s, text[:at[0]], text[at[2]:])
+	}
+	return found(s, text, fallback)
+}
