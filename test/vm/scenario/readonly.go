@@ -110,9 +110,9 @@ func readOnlyClone(spec lab.VolumeSpec) func(*lab.T) {
 		if wrong := v.Health(); len(wrong) > 0 {
 			t.Errorf("the volume is reported as unhealthy: %q", wrong)
 		}
-		const writes = 4 // its field in the device's statistics
-		if stat := strings.Fields(v.Queue("stat")); stat[writes] != "0" {
-			t.Errorf("the volume's device has had %s writes", stat[writes])
+		const sectorsWritten = 6 // the count of write requests would include flushes
+		if stat := strings.Fields(v.Queue("stat")); stat[sectorsWritten] != "0" {
+			t.Errorf("%s sectors were written to the volume", stat[sectorsWritten])
 		}
 		v.UnpublishFrom("a")
 		t.RefusedAs(v.TryUnstage(t.Context()), "unstaging under a reader", lab.InUse, pod)
@@ -170,6 +170,13 @@ func replayInterrupted(t *lab.T) {
 	t.RefusedAs(v.TryUnstage(t.Context()), "unstaging an open layer", lab.InUse, "still open")
 	release()
 	noReplayLayers(t, "after the last close")
+
+	v.Stage()
+	v.Unpublish()
+	t.Eventually(time.Minute, "the revoked device fails", func() bool { return strings.Contains(v.Abnormal(), "not attached") })
+	t.Expect(filepath.Join(v.Up("a"), "synced"), confidential)
+	v.Down()
+	noReplayLayers(t, "after its device was replaced")
 }
 
 func refusesWithoutSnapshots(t *lab.T, v *lab.Volume) {
