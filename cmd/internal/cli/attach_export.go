@@ -52,14 +52,17 @@ func (a *app) attachExport(ctx context.Context, c *client.Client, in *metapb.Att
 	})
 }
 
+func viewAttachment(t *metapb.Attachment) attachmentView {
+	return attachmentView{t.GetId(), t.GetNode(), t.GetReadOnly(), t.GetShared(), t.GetRevoking(), unixTime(t.GetCreatedAt())}
+}
+
 // otherServers is the maximum number of fallback URIs that attach prints.
 const otherServers = 2
 
 func viewAttach(r *metapb.AttachResponse, access process.NBDAccess) (attachView, error) {
-	t := r.GetAttachment()
 	view := attachView{
 		Volume:   viewVolume(r.GetVolume()),
-		Attached: attachmentView{t.GetId(), t.GetNode(), t.GetReadOnly(), t.GetRevoking(), unixTime(t.GetCreatedAt())},
+		Attached: viewAttachment(r.GetAttachment()),
 	}
 	if len(r.GetEndpoints()) == 0 {
 		return view, fmt.Errorf("%w: no server can serve volume %s now: check `gabion node list`", block.ErrUnavailable, process.Quote(r.GetVolume().GetName()))

@@ -82,6 +82,7 @@ type (
 		ID        string    `json:"id"`
 		Node      string    `json:"node"`
 		ReadOnly  bool      `json:"read_only"`
+		Shared    bool      `json:"shared,omitempty"` // other consumers may write too
 		Detaching bool      `json:"detaching,omitempty"`
 		CreatedAt time.Time `json:"created_at,omitzero"`
 	}
@@ -192,7 +193,7 @@ func viewDetails(r *metapb.GetVolumeResponse) volumeDetails {
 		Attachments: []attachmentView{}, Members: []memberView{}, Conditions: viewAll(viewCondition, r.GetConditions()),
 	}
 	for _, t := range r.GetAttachments() {
-		d.Attachments = append(d.Attachments, attachmentView{t.GetId(), t.GetNode(), t.GetReadOnly(), t.GetRevoking(), unixTime(t.GetCreatedAt())})
+		d.Attachments = append(d.Attachments, viewAttachment(t))
 	}
 	if g := r.GetGrant(); g.GetNode() != "" {
 		d.Primary = &primaryView{g.GetNode(), g.GetGeneration(), g.GetOpened(), g.GetPinned()}

@@ -82,6 +82,9 @@ func showVolume(t *table, d volumeDetails, diskName func(string) string) {
 		if t.ReadOnly {
 			line += " (read-only)"
 		}
+		if t.Shared {
+			line += " (shared)"
+		}
 		if t.Detaching {
 			line += " (being detached)"
 		}
