@@ -63,7 +63,7 @@ func (s *Service) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo
 		return nil, err
 	}
 	if c := connectionOf(ctx); c.stranger {
-		leave, err := s.strangers.enter(c.RemoteAddr())
+		leave, err := s.strangers.enter(ctx, c.RemoteAddr())
 		if err != nil {
 			return nil, err
 		}
