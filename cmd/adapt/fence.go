@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/gabion-storage/gabion/csi/fence"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -60,8 +61,17 @@ func (f Fence) attachments(ctx context.Context, node string, in *metapb.ListVolu
 // Revoke implements fence.Storage.
 func (f Fence) Revoke(ctx context.Context, a fence.Attachment) error {
 	_, err := f.API.Detach(ctx, &metapb.DetachRequest{Volume: byID(a.Volume), AttachmentId: a.ID.String()})
-	if says := (*metapb.Error)(nil); errors.As(err, &says) && says.Detail(metapb.DetailStranded) != "" {
-		return fmt.Errorf("%w: %w", fence.ErrStranded, err)
+	if says := (*metapb.Error)(nil); !errors.As(err, &says) || says.Detail(metapb.DetailStranded) == "" {
+		return err
 	}
-	return err
+	// The primary may be cut off and still serving. A pod that moved to another of its consumers
+	// would need no new attachment, and would write beside this node.
+	v, lookErr := f.API.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: byID(a.Volume)})
+	sharing := func(o *metapb.Attachment) bool {
+		return o.GetId() != a.ID.String() && o.GetShared() && !o.GetRevoking()
+	}
+	if lookErr != nil || slices.ContainsFunc(v.GetAttachments(), sharing) {
+		return errors.Join(err, lookErr)
+	}
+	return fmt.Errorf("%w: %w", fence.ErrStranded, err)
 }

@@ -42,6 +42,10 @@ func (p pages) Detach(context.Context, *metapb.DetachRequest, ...grpc.CallOption
 	return nil, metapb.FromStatus(metapb.ToStatus(p.refusal))
 }
 
+func (p pages) GetVolume(context.Context, *metapb.GetVolumeRequest, ...grpc.CallOption) (*metapb.GetVolumeResponse, error) {
+	return &metapb.GetVolumeResponse{Attachments: p.list[:2]}, nil
+}
+
 func TestFence(t *testing.T) {
 	var p pages
 	var want []fence.Attachment
@@ -70,5 +74,9 @@ func TestFence(t *testing.T) {
 		if err := (Fence{p}).Revoke(t.Context(), want[0]); (err == nil) != (c.refusal == nil) || errors.Is(err, fence.ErrStranded) != c.stranded {
 			t.Errorf("%v becomes %v", c.refusal, err)
 		}
+	}
+	p.list[0].Shared, p.list[1].Shared = true, true
+	if err := (Fence{p}).Revoke(t.Context(), want[0]); err == nil || errors.Is(err, fence.ErrStranded) {
+		t.Errorf("an unconfirmed revocation beside another writer counts as fenced: %v", err)
 	}
 }
