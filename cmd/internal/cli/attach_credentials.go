@@ -82,6 +82,10 @@ func (a *app) provide(ctx context.Context, c metapb.MetadataClient, d nbdDir) er
 	if holds(d.path, pki.CertManagerLayout) && !holds(d.path, pki.NBDLayout) {
 		return fmt.Errorf("%w: NBD clients cannot read %s: they need %s, %s and %s", block.ErrInvalid, d.path, pki.NBDLayout.Chain, pki.NBDLayout.Key, pki.NBDLayout.CAs)
 	}
+	if old, err := pki.Load(d.path); err == nil && d.chosen && old.Identity.GetRole() == metapb.Identity_NODE && !old.Identity.Equal(d.id) {
+		return fmt.Errorf("%w: %s holds the credentials of %s, which cannot open an attachment of %s: choose another directory",
+			block.ErrExists, d.path, old.Identity.Text(), d.id.Text())
+	}
 	if holds(d.path, pki.NBDLayout) {
 		_, err := a.renewAt(ctx, d.path)
 		switch {
