@@ -69,6 +69,7 @@ func (c *Controller) ValidateVolumeCapabilities(ctx context.Context, in *csispec
 	}
 	return &csispec.ValidateVolumeCapabilitiesResponse{Confirmed: &csispec.ValidateVolumeCapabilitiesResponse_Confirmed{
 		VolumeContext: in.GetVolumeContext(), VolumeCapabilities: in.GetVolumeCapabilities(), Parameters: in.GetParameters(),
+		MutableParameters: in.GetMutableParameters(),
 	}}, nil
 }
 

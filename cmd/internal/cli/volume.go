@@ -62,6 +62,7 @@ func (a *app) volumeCreateCommand() *cobra.Command {
 				}
 				var v *metapb.Volume
 				if source == nil {
+					policy.DropRemovedLimits() // an older leader refuses the fields
 					v, err = c.CreateVolume(ctx, in)
 				} else {
 					v, err = c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: source, Volume: in, AnyDiskType: flags.anyDiskType()})
