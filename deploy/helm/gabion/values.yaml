@@ -138,7 +138,7 @@ openshift:
   enabled: false
 
 # StorageClasses by name; null omits one. A class is immutable: to change it, delete and recreate
-# it. Besides parameters (see docs/kubernetes.md) and mountOptions, a class accepts default,
+# it. Besides parameters (docs/storage-classes.md) and mountOptions, a class accepts default,
 # reclaimPolicy (Delete), volumeBindingMode (WaitForFirstConsumer) and allowedTopologies.
 storageClasses:
   gabion: # the cluster's default replica count, in distinct racks; usable from every node
