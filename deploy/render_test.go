@@ -224,6 +224,7 @@ func TestRefusals(t *testing.T) {
 		"server: {enabled: false}":                                      "list the existing servers",
 		"server: {directory: var}":                                      "/server/directory",
 		"server: {extraArgs: [join]}":                                   "/server/extraArgs/0",
+		"server: {securityContext: {runAsUser: '1000'}}":                "/server/securityContext/runAsUser",
 		"servers: [10.0.0.1]":                                           "/servers/0",
 		"insecure: true\ntls: {plainNBD: true}":                         "no effect with insecure",
 		"servers: ['a:1']\ntls: {serverSecret: own}":                    "set tls.externalServers",
