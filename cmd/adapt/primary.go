@@ -22,6 +22,7 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 			WaitWhenFull: p.GetOnFull() != metapb.Policy_ERROR,
 			BlockSize:    int64(p.GetBlockSize()), Replicas: int(p.GetReplicas()),
 			Version: block.Version(v.Version), CacheEpoch: block.CacheEpoch(v.CacheEpoch),
+			Limits: limitsFrom(p),
 		},
 		Generation: block.Generation(m.Grant.GetGeneration()),
 		Node:       m.Grant.GetNode(),
@@ -62,6 +63,10 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 		out.Cuts = append(out.Cuts, primary.PendingCut{Volume: id, Name: c.Volume.Name, Size: c.Volume.Size, Generation: block.Generation(c.Generation)})
 	}
 	return out, nil
+}
+
+func limitsFrom(p *metapb.Policy) block.Limits {
+	return block.Limits{IOPS: int64(p.GetIops()), Throughput: int64(p.GetThroughput())}
 }
 
 // moveFrom converts a planned move, which may be nil.

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/clock"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
@@ -53,6 +54,9 @@ func (d *device) Submit(batch []*block.Request) {
 	s := v.scratchPool.Get().(*scratch)
 	s.inline.begin(d.stream)
 	v.mu.Lock()
+	if v.core.Throttles() {
+		v.core.Now(clock.Boot())
+	}
 	for _, r := range batch {
 		r.Slot = d
 		v.core.Submit(&d.conn, r)

@@ -24,6 +24,10 @@ func (s *script) planVerb(verb string, args []string) {
 				v.WriteThrough, v.WantsWriteThrough = false, has(args, "write-through")
 			}
 		})
+	case "limit": // [iops=N] [throughput=N]
+		s.meta.edit(func(m *Map) {
+			m.Volume.Limits = block.Limits{IOPS: number(args, "iops", 0), Throughput: number(args, "throughput", 0)}
+		})
 	case "remedy": // none | move | mark-out: the answer to ReportFull
 		s.remedy = Remedy(slices.Index(remedyNames, args[0]))
 	case "flag": // A [full] [leaving]: sets the computed fields of a membership

@@ -2,6 +2,7 @@ package primary
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -24,6 +25,7 @@ type volume struct {
 	core   *Core
 	wakeup wakeup
 	pacing pacing
+	alarm  alarm
 	idle   chan struct{} // created by drain; closed when no request is running
 	// resizing is closed when the pending ConfirmSize returns. It is nil if none is pending.
 	resizing chan struct{}
@@ -125,6 +127,7 @@ func (v *volume) pump(s *scratch) {
 		v.beginWakeup()
 		v.core.Take(&s.out)
 		v.endWakeup()
+		v.setAlarm()
 		v.checkIdle()
 		v.mu.Unlock()
 		for _, a := range s.out.Actions {
@@ -195,7 +198,7 @@ func (v *volume) do(a Action) {
 	}
 }
 
-// tick reports the time, congested replicas and closed links to the core.
+// tick reports the time, congested replicas, shared disks and closed links to the core.
 func (v *volume) tick(now time.Duration) {
 	v.event(func(c *Core) {
 		for _, cp := range c.Copies() {
@@ -203,6 +206,7 @@ func (v *volume) tick(now time.Duration) {
 				c.Congested(cp)
 			}
 		}
+		c.SharesDisk(slices.ContainsFunc(c.Copies(), onSharedDisk))
 		c.Tick(now)
 		v.tickPacing(now)
 		for _, cp := range c.Copies() {

@@ -102,7 +102,12 @@ func (s *Server) volumeMetrics() daemon.Samples {
 			"an unreachable replica (blocked), allocation (birth), free space (space), a sync (syncing).", "volume_id", "state").
 		Metric("volume_members", "Replicas by state: in (in sync), away (unreachable, not marked out), joining (resyncing), out (marked out).", "volume_id", "state").
 		Metric("volume_catchup_bytes", "Bytes left to compare on resyncing replicas.", "volume_id").
-		Metric("volume_copied_bytes_total", "Bytes copied to replicas that lacked them.", "volume_id")
+		Metric("volume_copied_bytes_total", "Bytes copied to replicas that lacked them.", "volume_id").
+		Metric("volume_iops_limit", "The volume's limit in requests per second; absent without one.", "volume_id").
+		Metric("volume_throughput_limit_bytes", "The volume's limit in bytes per second; absent without one.", "volume_id").
+		Metric("volume_throttled_seconds_total", "Time in which at least one request waited for a rate limit.", "volume_id").
+		Metric("volume_limit_overruns_total", "Requests of kernel devices that started beyond the rate limits, so as not to time out.", "volume_id").
+		Metric("volume_held_requests", "Requests that wait for a rate limit (limit), or yield to other volumes on a disk (sharing).", "volume_id", "reason")
 	return d.Collector(func(emit process.Emit) {
 		for _, v := range s.manager.Status() {
 			id := v.ID.String()
@@ -127,6 +132,15 @@ func (s *Server) volumeMetrics() daemon.Samples {
 			}
 			emit(d["volume_catchup_bytes"], process.Gauge, float64(left), id)
 			emit(d["volume_copied_bytes_total"], process.Counter, float64(v.Copied), id)
+			for name, limit := range map[string]int64{"volume_iops_limit": v.Limits.IOPS, "volume_throughput_limit_bytes": v.Limits.Throughput} {
+				if limit > 0 {
+					emit(d[name], process.Gauge, float64(limit), id)
+				}
+			}
+			emit(d["volume_throttled_seconds_total"], process.Counter, v.ThrottledTime.Seconds(), id)
+			emit(d["volume_limit_overruns_total"], process.Counter, float64(v.Overruns), id)
+			emit(d["volume_held_requests"], process.Gauge, float64(v.Throttled), id, "limit")
+			emit(d["volume_held_requests"], process.Gauge, float64(v.Yielding), id, "sharing")
 		}
 	})
 }

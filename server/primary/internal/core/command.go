@@ -152,6 +152,7 @@ func (c *Core) adopt(m Map) {
 	c.info = m.Volume
 	c.info.Size, c.info.CacheEpoch = size, epoch
 	c.wantedSize = max(c.wantedSize, m.Volume.WantedSize)
+	c.throttle.setLimits(c.latest, m.Volume.Limits)
 	c.adoptAttachments(m.Attachments)
 	c.adoptPlan(m)
 	c.cloning.wanted = m.Cuts

@@ -45,6 +45,8 @@ type Core struct {
 	migration      migration
 	cloning        clone
 	barrier        barrier
+	throttle       throttle
+	sharing        share
 	cmd            *command // sent, outcome not yet known
 	reads          mapReads
 
@@ -52,6 +54,7 @@ type Core struct {
 	noStaleReaders  bool          // no previous primary can still serve reads
 	began           time.Duration // a time after the grant was made
 	clock           time.Duration // set by Now; reset to unknown by Take
+	latest          time.Duration // the latest time that Now or Tick reported
 	grantValidUntil time.Duration // until then, a map read serves as a read lease
 	timed           int           // unanswered requests that may need the current time
 
@@ -105,7 +108,7 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 		geometry: g, runShift: bits.TrailingZeros64(uint64(g.RunSize())), generation: m.Generation,
 		info: m.Volume, wantedSize: max(m.Volume.WantedSize, m.Volume.Size),
 		sameNode: sameNode, noStaleReaders: m.Generation == 1 || sameNode &&
-			before.Orderly, began: now, clock: unknown, now: now, lastWrite: now, usedAt: now, epoch: 1,
+			before.Orderly, began: now, clock: unknown, latest: now, now: now, lastWrite: now, usedAt: now, epoch: 1,
 	}
 	for _, mb := range m.Members {
 		cp := c.replicaOn(mb.Disk)
@@ -115,6 +118,7 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	for _, r := range m.Runs {
 		c.commitRun(r)
 	}
+	c.throttle.setLimits(now, m.Volume.Limits)
 	c.adoptAttachments(m.Attachments)
 	c.adoptPlan(m)
 	c.cloning.wanted = m.Cuts
@@ -125,6 +129,7 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 // in o. It keeps o's previous slices for reuse.
 func (c *Core) Take(o *Output) {
 	c.settle()
+	c.countThrottled()
 	c.clock = unknown
 	clear(o.Start)
 	clear(o.Done)
@@ -160,7 +165,7 @@ func (c *Core) settle() {
 }
 
 func (c *Core) examineReady() {
-	for ready := &c.lists[opReady]; ready.head != nil; {
+	for ready := &c.lists[opReady]; ready.head != nil || c.releaseHeld(); {
 		op := ready.head
 		switch {
 		case op.lock.held && op.lock.blockers > 0: // a repair overtook it while it was parked
@@ -194,8 +199,10 @@ func (c *Core) wake(s opState) {
 // Tick sets the time, like Now, and drives retries, timeouts and the clearing of dirty bits. Call
 // it every 200 ms.
 func (c *Core) Tick(now time.Duration) {
-	c.now, c.clock = now, now
+	c.Now(now)
+	c.now = now
 	c.ticks++
+	c.sharing.tick()
 	c.freeIdleMemory() // first, because it discards pending output
 	c.checkTimeouts()  // also after the end, because the driver waits for requests in flight
 	if c.over != nil {

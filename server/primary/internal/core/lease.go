@@ -29,10 +29,14 @@ const (
 // Now sets the time until the next Take. The clock must keep running while the machine is
 // suspended, and must be read after the submitted requests arrived. Without Now, all leases count
 // as expired.
-func (c *Core) Now(now time.Duration) { c.clock = now }
+func (c *Core) Now(now time.Duration) { c.clock, c.latest = now, max(c.latest, now) }
 
-// NeedsTime reports whether the next Take may check a lease, and so needs a call of Now first.
+// NeedsTime reports whether the next Take may check a lease or a rate limit, and so needs a call of
+// Now first.
 func (c *Core) NeedsTime() bool {
+	if c.clock == unknown && (c.held() > 0 || c.Throttles() && c.count[opReady]+c.count[opQueued] > 0) {
+		return true
+	}
 	return c.timed > 0 && c.count[opReady]+c.count[opQueued]+c.count[opBlocked]+c.count[opAllocating]+c.count[opSpace] > 0
 }
 

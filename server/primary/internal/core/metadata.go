@@ -72,6 +72,7 @@ type VolumeInfo struct {
 	CacheEpoch   block.CacheEpoch
 	// WantsWriteThrough means that a change to write-through waits for ConfirmWriteThrough.
 	WantsWriteThrough bool
+	Limits            block.Limits
 }
 
 // Map is all the metadata that a primary needs about its volume.

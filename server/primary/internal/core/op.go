@@ -38,6 +38,13 @@ type Op struct {
 	repair   *repair        // set for a repair; Req is nil if it has no request to answer
 	one      [1]IO          // backing array for IOs, enough for most requests
 
+	submitted time.Duration // when the request arrived, or earlier
+	resends   bool          // its client has a request timeout
+	charged   bool          // it has passed the rate limits
+	shared    bool          // it has passed the window for shared disks
+	weight    int64         // bytes that it takes of that window
+	round     uint64        // sharing.round when it took them
+
 	refusal   *refusal      // of the disk or placement that last had no room for it, or nil
 	refusedAt time.Duration // when it was first refused
 
@@ -85,6 +92,8 @@ const (
 	opBlocked            // waits for a replica, a lease or the end of a pause
 	opAllocating         // waits for the allocation of a run
 	opSpace              // waits for space on a replica
+	opThrottled          // waits for the volume's rate limits
+	opYielding           // waits so that other volumes can use a shared disk
 	opRunning            // in flight
 	opSyncing            // written, waits for syncs
 	opRepairing          // a repair is in flight
@@ -139,6 +148,7 @@ func (c *Core) newOp(cn *Conn, r *block.Request) *Op {
 	op := c.takeOp()
 	op.Req, op.conn, op.window = r, cn, wholeRange(r.Offset, r.Offset+r.Length)
 	op.arrival = c.reads.started
+	op.submitted, op.resends, op.charged, op.shared = c.latest, cn.Number > 0, false, false
 	if r.Op != block.OpWrite {
 		c.timed++
 	}
@@ -161,11 +171,21 @@ func (c *Core) setState(op *Op, to opState) {
 	if op.state == opSyncing && op.pending > 0 {
 		c.unsync(op)
 	}
+	if op.weight > 0 && to != opSyncing {
+		c.sharing.leave(op)
+	}
+	if to == opBlocked { // or all that were blocked would start together
+		op.shared = false
+	}
 	c.count[op.state]--
 	c.count[to]++
 	op.state = to
 	if l := c.list(op); l != nil {
-		l.push(op)
+		if to == opThrottled || to == opYielding {
+			l.insert(op)
+		} else {
+			l.push(op)
+		}
 		c.reorder = c.reorder || to == opQueued || to.parked()
 	}
 }
@@ -175,6 +195,10 @@ func (c *Core) list(op *Op) *opList {
 	switch op.state {
 	case opReady, opBlocked, opAllocating, opSpace, opRepairing:
 		return &c.lists[op.state]
+	case opThrottled:
+		return c.throttle.waiting.of(op)
+	case opYielding:
+		return c.sharing.waiting.of(op)
 	case opQueued:
 		if op.repair != nil {
 			return &c.lists[opQueued]

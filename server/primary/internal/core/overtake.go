@@ -4,12 +4,12 @@ package core
 // migration that would end its wait needs that range too, so repairs overtake parked ops. Requests
 // never overtake each other. See "Parked requests" in server/primary/DESIGN.md.
 
-// parked reports whether ops of this state wait for something that may never happen.
-func (s opState) parked() bool { return s == opBlocked || s == opAllocating || s == opSpace }
+// parked reports whether ops of this state wait for something that may take long or never happen.
+func (s opState) parked() bool { return s >= opBlocked && s <= opYielding }
 
 // settleLock lets repairs overtake if one has been queued, or an op has been parked.
 func (c *Core) settleLock() {
-	if c.reorder && c.count[opBlocked]+c.count[opAllocating]+c.count[opSpace] > 0 {
+	if c.reorder && c.count[opBlocked]+c.count[opAllocating]+c.count[opSpace]+c.held() > 0 {
 		c.overtake()
 	}
 	c.reorder = false

@@ -74,6 +74,10 @@ func (c *Core) examine(op *Op) {
 		c.setState(op, opBlocked)
 	case len(op.IOs) == 0: // a trim of an unallocated range
 		c.finish(op, nil)
+	case !c.withinLimits(op):
+		c.setState(op, opThrottled)
+	case !c.withinShare(op):
+		c.setState(op, opYielding)
 	default:
 		c.start(op)
 	}
@@ -181,6 +185,7 @@ func (c *Core) start(op *Op) {
 	}
 	c.enterEpoch(op)
 	c.setState(op, opRunning)
+	c.sharing.enter(op)
 	c.out.Start = append(c.out.Start, op)
 }
 

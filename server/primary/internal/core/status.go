@@ -2,6 +2,7 @@ package core
 
 import (
 	"fmt"
+	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -28,6 +29,14 @@ type VolumeStatus struct {
 	Births   int // waiting for allocation
 	Space    int // waiting for space
 	Syncing  int // waiting for a sync
+
+	Throttled int // waiting for a rate limit
+	Yielding  int // waiting so that other volumes can use a shared disk
+	Limits    block.Limits
+	// ThrottledTime is how long at least one request was throttled since the volume was opened.
+	ThrottledTime time.Duration
+	// Overruns counts the requests that started beyond the limits, so as not to time out.
+	Overruns int64
 
 	Members []MemberStatus // in order of first mention
 	Copied  int64          // bytes copied by repairs since the volume was opened
@@ -57,6 +66,8 @@ func (c *Core) Status() VolumeStatus {
 		ID: c.info.ID, Name: c.info.Name, Size: c.info.Size, Generation: c.generation, CacheEpoch: c.info.CacheEpoch,
 		InFlight: c.count[opRunning], Queued: c.count[opQueued], Blocked: c.count[opBlocked],
 		Births: c.count[opAllocating], Space: c.count[opSpace], Syncing: c.count[opSyncing], Copied: c.copied, Hung: c.hung,
+		Throttled: c.count[opThrottled], Yielding: c.count[opYielding],
+		Limits: c.throttle.limits, ThrottledTime: c.throttle.waited, Overruns: c.throttle.overruns,
 	}
 	for _, cp := range c.replicas {
 		if cp.recorded {

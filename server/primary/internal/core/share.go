@@ -1,0 +1,72 @@
+package core
+
+const (
+	// shareWindow is how many bytes of large requests a volume keeps in flight on a shared disk.
+	// Another volume's request queues behind no more than this in sockets, links and devices.
+	shareWindow = 1 << 20
+	// Requests below largeRequest bytes do not count and never wait. They cannot fill a disk's
+	// queue, and would otherwise wait behind their own volume's bulk transfers.
+	largeRequest = 64 << 10
+)
+
+// share bounds a volume's data in flight while other volumes use its disks. See "Sharing a disk" in
+// server/primary/DESIGN.md.
+type share struct {
+	on       bool
+	inFlight int64  // bytes of the running and syncing requests that started in this round
+	round    uint64 // see tick
+	moved    bool   // a request left the window since the last tick
+	waiting  waitList
+}
+
+// SharesDisk says, before a Tick, whether another volume is using a disk of this one.
+func (c *Core) SharesDisk(shared bool) { c.sharing.on = shared }
+
+func (s *share) open() bool { return !s.on || s.inFlight < shareWindow }
+
+// enter counts a request that has started.
+func (s *share) enter(op *Op) {
+	if n := transferred(op.Req); n >= largeRequest {
+		op.weight, op.round = n, s.round
+		s.inFlight += n
+	}
+}
+
+func (s *share) leave(op *Op) {
+	if op.round == s.round {
+		s.inFlight -= op.weight
+		s.moved = true
+	}
+	op.weight = 0
+}
+
+// tick empties a window that has stood still, so that a hung replica, or a client that does not
+// take its replies, cannot block the volume's other requests.
+func (s *share) tick() {
+	if !s.moved {
+		s.inFlight = 0
+		s.round++
+	}
+	s.moved = false
+}
+
+// withinShare reports whether a request may start without yielding to other volumes.
+func (c *Core) withinShare(op *Op) bool {
+	op.shared = op.shared || transferred(op.Req) < largeRequest || c.count[opYielding] == 0 && c.sharing.open()
+	return op.shared
+}
+
+// releaseYielding makes the next yielding request ready, if it may start.
+func (c *Core) releaseYielding() bool {
+	s := &c.sharing
+	op := s.waiting.overdue(c.latest)
+	if op == nil && c.count[opYielding] > 0 && s.open() {
+		op = s.waiting.next()
+	}
+	if op == nil {
+		return false
+	}
+	op.shared = true
+	c.setState(op, opReady)
+	return true
+}

@@ -1,0 +1,102 @@
+package core
+
+import (
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// waitList holds requests that could start but are held back, for a rate limit or for other
+// volumes. They keep their range locks, so a delayed write stays ahead of its resend.
+//
+// Requests of clients that resend have a deadline. They have their own list and alternate with the
+// others, so that a plain client's long queue does not push them to it.
+type waitList struct {
+	plain, resending opList // each in order of arrival
+	plainNext        bool
+}
+
+func (w *waitList) of(op *Op) *opList {
+	if op.resends {
+		return &w.resending
+	}
+	return &w.plain
+}
+
+// next returns the request whose turn it is, which the caller must remove. There must be one.
+func (w *waitList) next() *Op {
+	op := w.resending.head
+	if op == nil || w.plainNext && w.plain.head != nil {
+		op = w.plain.head
+	}
+	w.plainNext = op.resends
+	return op
+}
+
+// deadline returns when the oldest request of a resending client must start, or unknown.
+func (w *waitList) deadline() time.Duration {
+	if op := w.resending.head; op != nil {
+		return op.submitted + block.MaxThrottleDelay
+	}
+	return unknown
+}
+
+// overdue returns a request that has reached its deadline, or nil.
+func (w *waitList) overdue(now time.Duration) *Op {
+	if now < w.deadline() {
+		return nil
+	}
+	return w.resending.head
+}
+
+// insert adds an op in order of arrival. That is at the end unless it waited for its range lock.
+func (l *opList) insert(op *Op) {
+	after := l.tail
+	for after != nil && after.submitted > op.submitted {
+		after = after.prev
+	}
+	if after == l.tail {
+		l.push(op)
+		return
+	}
+	link := &l.head
+	if after != nil {
+		link = &after.next
+	}
+	op.prev, op.next = after, *link
+	op.next.prev, *link = op, op
+}
+
+// Throttles reports whether new requests may be held back. If so, the driver calls Now before
+// Submit, because their deadlines count from then.
+func (c *Core) Throttles() bool { return c.throttle.limits != block.Limits{} || c.sharing.on }
+
+// HeldUntil returns when the driver must next call Now and Take for a request that is held back.
+func (c *Core) HeldUntil() (at time.Duration, held bool) {
+	if c.held() == 0 || !c.Active() {
+		return 0, false
+	}
+	at = min(c.throttle.waiting.deadline(), c.sharing.waiting.deadline())
+	if c.count[opThrottled] > 0 {
+		at = min(at, c.throttle.paidUntil())
+	}
+	return at, at != unknown
+}
+
+// Hurry starts the held requests of clients that resend. The driver calls it before a handover,
+// which would close the connection of a request that is too old to be passed on.
+func (c *Core) Hurry() {
+	for _, l := range []*opList{&c.throttle.waiting.resending, &c.sharing.waiting.resending} {
+		for op := l.head; op != nil; op = l.head {
+			op.charged, op.shared = true, true
+			c.setState(op, opReady)
+		}
+	}
+}
+
+func (c *Core) held() int { return c.count[opThrottled] + c.count[opYielding] }
+
+// releaseHeld makes one held request ready, and reports whether there was one that may proceed.
+func (c *Core) releaseHeld() bool {
+	return c.held() > 0 && c.Active() && (c.releaseYielding() || c.releaseThrottled())
+}

@@ -1,0 +1,54 @@
+package primary
+
+import (
+	"time"
+
+	"github.com/gabion-storage/gabion/server/clock"
+)
+
+// minAlarm is the shortest wait for held requests. At high limits, each alarm starts a batch.
+const minAlarm = time.Millisecond
+
+// alarm wakes the core when a request that it holds back may start. The volume's mu guards it.
+type alarm struct {
+	timer *time.Timer // created on first use
+	set   bool
+	at    time.Duration
+}
+
+// setAlarm makes the alarm ring no later than the core needs it; mu is held.
+func (v *volume) setAlarm() {
+	a := &v.alarm
+	at, held := v.core.HeldUntil()
+	if !held || a.set && a.at <= at {
+		return
+	}
+	a.set, a.at = true, at
+	wait := max(at-clock.Boot(), minAlarm)
+	if a.timer == nil {
+		a.timer = time.AfterFunc(wait, v.ringAlarm)
+	} else {
+		a.timer.Reset(wait)
+	}
+}
+
+// ringAlarm starts the requests that are due. It may run after the core has ended, and then starts
+// nothing.
+func (v *volume) ringAlarm() {
+	s := v.scratchPool.Get().(*scratch)
+	v.mu.Lock()
+	v.alarm.set = false
+	v.pump(s)
+	v.scratchPool.Put(s)
+}
+
+// sharer is a Member that knows whether its disk serves other volumes too.
+type sharer interface {
+	// Shared reports whether another volume has used the disk recently. It does not block.
+	Shared() bool
+}
+
+func onSharedDisk(cp *Copy) bool {
+	m, ok := cp.Member.(sharer)
+	return ok && cp.ServesClients() && m.Shared()
+}
