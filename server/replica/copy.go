@@ -252,6 +252,7 @@ func (c *Copy) Reserve(io *block.IO) error {
 		return err
 	}
 	defer c.seat.exit()
+	c.slot.neighbours.use(c.seat)
 	return c.noteSpace(img.Reserve(io))
 }
 
@@ -308,6 +309,7 @@ func (c *Copy) TryPost(io *block.IO, done block.Completion) bool {
 	if err != nil {
 		return false // Read or Write will report the error
 	}
+	c.slot.neighbours.use(c.seat)
 	p := postings.Get().(*posted)
 	p.copy, p.read, p.done = c, io.Op == block.OpRead, done
 	if img.Post(io, p) {
@@ -354,6 +356,7 @@ func (c *Copy) TryRead(g block.Generation, p []byte, off int64) (done bool, err 
 	if err != nil {
 		return false, err
 	}
+	c.slot.neighbours.use(c.seat)
 	done, err = img.TryReadAt(p, off)
 	c.seat.exit()
 	return done, c.rangeError(err)
@@ -366,6 +369,7 @@ func (c *Copy) Read(g block.Generation, p []byte, off int64) error {
 	if err != nil {
 		return err
 	}
+	c.slot.neighbours.use(c.seat)
 	err = img.ReadAt(p, off)
 	c.seat.exit()
 	return c.rangeError(err)

@@ -112,6 +112,8 @@ type slot struct {
 	starved atomic.Bool   // an operation failed for lack of space
 	tasks   sync.WaitGroup
 
+	neighbours neighbours
+
 	// Guarded by Store.mu.
 	stop     func() // ends the tasks
 	hardware hardware

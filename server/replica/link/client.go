@@ -29,6 +29,7 @@ type Client struct {
 	last     block.Completion // the batch's last completion, to be settled; nil if none
 
 	congested atomic.Bool // the last reply had flagCongested
+	shared    atomic.Bool // the last reply had flagShared
 	neededAll atomic.Bool // the replica wrote every block of the last fill with data
 
 	stream net.Conn // conn, or TLS over it; changes only while paused

@@ -379,6 +379,9 @@ func (c *conn) flags() (flags uint16) {
 	if disk, ok := c.copy.(interface{ Congested() bool }); ok && disk.Congested() {
 		flags |= flagCongested
 	}
+	if disk, ok := c.copy.(interface{ Shared() bool }); ok && disk.Shared() {
+		flags |= flagShared
+	}
 	if c.entry.State() != nil {
 		flags |= flagSecured
 	}

@@ -100,8 +100,11 @@ type reply struct {
 	cookie  uint64
 }
 
-// flagCongested in a reply says that the disk is working off a backlog.
-const flagCongested = 1
+// The flags of a reply, besides flagSecured.
+const (
+	flagCongested = 1 // the disk is working off a backlog
+	flagShared    = 2 // several volumes are using the disk
+)
 
 func checksum(p []byte) uint32 { return crc32.Checksum(p, castagnoli) }
 

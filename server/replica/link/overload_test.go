@@ -123,3 +123,29 @@ func TestDeadPathIsNotABusyServer(t *testing.T) {
 		t.Errorf("after %d silent ticks: %v", c.silence, c.broken)
 	}
 }
+
+type sharedCopy struct {
+	*memCopy
+	shared atomic.Bool
+}
+
+func (c *sharedCopy) Shared() bool { return c.shared.Load() }
+
+func TestRepliesTellOfSharedDisk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := &sharedCopy{memCopy: newCopy()}
+		m.gate = make(chan struct{})
+		defer close(m.gate)
+		s := server(t, m.memCopy)
+		s.cfg.Open = func(context.Context, Hello) (Copy, error) { return m, nil }
+		c := pipe(t, s)
+		defer c.Close()
+		c.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, newPosted())
+		for _, want := range []bool{false, true, false} {
+			m.shared.Store(want)
+			if time.Sleep(3 * tickTime); c.Shared() != want {
+				t.Errorf("shared: %v", !want)
+			}
+		}
+	})
+}

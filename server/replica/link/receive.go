@@ -43,6 +43,9 @@ func (c *Client) reply() error {
 	if congested := r.flags&flagCongested != 0; congested != c.congested.Load() {
 		c.congested.Store(congested)
 	}
+	if shared := r.flags&flagShared != 0; shared != c.shared.Load() {
+		c.shared.Store(shared)
+	}
 	if r.cookie == 0 {
 		return nil // a ping reply
 	}

@@ -101,3 +101,6 @@ func (c *Client) Congested() bool {
 	defer c.mu.Unlock()
 	return c.watching && (c.congested.Load() || c.silence >= starvedAfter && c.peerSilence < c.silence)
 }
+
+// Shared reports whether several volumes were using the replica's disk at the last reply.
+func (c *Client) Shared() bool { return c.shared.Load() }

@@ -1,0 +1,46 @@
+package replica
+
+import (
+	"sync/atomic"
+	"time"
+)
+
+// sharedFor is how long a disk counts as shared after two volumes took turns on it.
+const sharedFor = time.Second
+
+// neighbours notices when several volumes use one disk at a time. A volume that has the disk to
+// itself pays one atomic load per request. The zero value is ready to use.
+type neighbours struct {
+	last atomic.Pointer[seat] // of the latest request
+	// Times are in nanoseconds of the wall clock. A step of it costs at most one wrong second.
+	changedAt atomic.Int64 // when last changed
+	sharedAt  atomic.Int64 // when it last changed within sharedFor of the previous time; 0: long ago
+}
+
+// use records a request to a replica. A single change of volume is only a succession.
+func (n *neighbours) use(s *seat) {
+	if n.last.Load() == s {
+		return
+	}
+	if n.last.Swap(s) == nil {
+		return
+	}
+	now := time.Now().UnixNano()
+	if recent(n.changedAt.Swap(now), now) {
+		n.sharedAt.Store(now)
+	}
+}
+
+func (n *neighbours) shared() bool {
+	at := n.sharedAt.Load()
+	if at == 0 {
+		return false
+	}
+	return recent(at, time.Now().UnixNano()) || !n.sharedAt.CompareAndSwap(at, 0)
+}
+
+func recent(at, now int64) bool { return time.Duration(now-at).Abs() < sharedFor }
+
+// Shared reports whether several volumes have read or written the disk within the last second.
+// Their primaries then keep little data in flight.
+func (c *Copy) Shared() bool { return c.slot.neighbours.shared() }
