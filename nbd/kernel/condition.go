@@ -22,6 +22,7 @@ type memory struct {
 	warned   time.Time // when a failure to replace working sockets was last logged
 	settled  bool      // no work is needed until the next check
 	phase    phase     // the record's phase at the last scan
+	queue    queueState
 
 	session  block.SessionNumber
 	taken    uint64    // bytes read from all sockets at the last poll

@@ -1,6 +1,7 @@
 package kernel
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -115,7 +116,8 @@ func (m *Manager) recognise(ctx context.Context, p Place, i Identity) (found, er
 // rebuilt reconstructs a device's record from kernel state.
 func (m *Manager) rebuilt(n Node, i Identity) *record {
 	r := m.newRecord(i)
-	r.Index, r.Phase, r.Size, r.BlockSize = n.Index, phaseConnected, n.Size, n.BlockSize
+	r.Index, r.Phase, r.Size, r.BlockSize = n.Index, phaseConnected, n.Size, cmp.Or(n.BlockSize, block.SizeQuantum)
+	r.Bounded = true // not known
 	if n.Queues > 0 {
 		r.Connections = n.Queues
 	}

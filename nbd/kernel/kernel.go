@@ -93,7 +93,7 @@ type Place struct {
 type Node struct {
 	Place
 	Size         int64 // bytes; a zombie keeps its size
-	BlockSize    int64
+	BlockSize    int64 // 0 while the queue is being changed; see QueueSetter
 	ReadOnly     bool
 	Major, Minor uint32
 	InFlight     int // requests that are not answered

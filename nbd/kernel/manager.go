@@ -140,6 +140,9 @@ func (m *Manager) Attach(ctx context.Context, id block.VolumeID, readOnly bool) 
 		return Device{}, fmt.Errorf("attaching volume %s: %w", id, err)
 	}
 	r, err := m.attach(ctx, Identity{id, a.ID, a.Epoch}, a, readOnly)
+	if err == nil {
+		err = m.fitQueue(ctx, r, a.Limits)
+	}
 	if err != nil {
 		return Device{}, fmt.Errorf("attaching volume %s: %w", id, err)
 	}
@@ -304,6 +307,9 @@ func (m *Manager) device(index int) (Device, error) {
 	r, err := m.state.load(i)
 	if err != nil && !errors.Is(err, block.ErrCorrupt) {
 		return Device{}, err
+	}
+	if n.BlockSize == 0 && r != nil {
+		n.BlockSize = r.BlockSize
 	}
 	return Device{
 		Identity: i, Index: n.Index, Path: devicePath(n.Index), Major: n.Major, Minor: n.Minor,

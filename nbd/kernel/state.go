@@ -40,6 +40,8 @@ type record struct {
 	Refused string `json:"refused,omitempty"` // why it failed permanently
 	// The short dead-connection timeout of a resize may still be in effect.
 	Hasty bool `json:"hasty,omitempty"`
+	// The queue may be bounded for rate limits. Otherwise its settings are left to the administrator.
+	Bounded bool `json:"bounded,omitempty"`
 
 	Cluster   block.ClusterID `json:"cluster,omitzero"` // zero: not known
 	Token     Token           `json:"token"`

@@ -219,8 +219,8 @@ func (k *supervisor) look(ctx context.Context, d found, well bool) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+	k.looked(d) // first, so that a change during the query causes another check
 	a, err := k.inquiry(d).get(ctx, inquiryTimeout)
-	k.looked(d)
 	if reason := d.rec.verdict(a, err); reason != "" {
 		return k.refuse(ctx, d, reason)
 	}
@@ -233,6 +233,9 @@ func (k *supervisor) look(ctx context.Context, d found, well bool) error {
 	if !d.rec.knows(a) {
 		d.rec.learn(a)
 		m.write(d.rec)
+	}
+	if err := m.fitQueue(ctx, d.rec, a.Limits); err != nil {
+		return err
 	}
 	elsewhere := a.Addresses[0] != d.rec.Server && d.rec.Server != ""
 	return m.replaceSockets(ctx, d.rec, elsewhere)

@@ -64,7 +64,7 @@ func (l *Linux) Node(index int) (Node, error) {
 	numbers := d.text("dev")
 	n := Node{
 		Place: d.place(index),
-		Size:  d.number("size") * sectorSize, BlockSize: d.number("queue/logical_block_size"), ReadOnly: d.number("ro") == 1,
+		Size:  d.number("size") * sectorSize, BlockSize: d.blockSize(), ReadOnly: d.number("ro") == 1,
 		Queues: len(d.list("mq")), InFlight: d.inFlight(),
 	}
 	if d.err != nil {

@@ -52,8 +52,8 @@ func (m *Manager) Run(ctx context.Context) error {
 	return nil
 }
 
-// Moved reports that a volume's primary may have changed. Its device, if any, is checked
-// immediately instead of within a minute.
+// Moved reports that a volume's primary or rate limits may have changed. Its device, if any, is
+// checked immediately instead of within a minute.
 func (m *Manager) Moved(id block.VolumeID) {
 	if m.conditions.hasten(id) {
 		m.deadSockets.touch(-1)

@@ -193,12 +193,13 @@ func (p *Plugin) watchDevices(ctx context.Context) {
 	}
 }
 
-// watchPrimaries tells a device when its volume has a new primary. Missing an event is harmless,
-// because devices also detect a failover themselves.
+// watchPrimaries tells a device when its volume has a new primary or policy. Missing an event is
+// harmless, because devices also check both themselves.
 func (p *Plugin) watchPrimaries(ctx context.Context) {
 	for ctx.Err() == nil {
 		err := process.Watch(ctx, p.client, 0, func(e *metapb.Event) error {
-			if id, err := block.ParseUUID(e.GetVolumeId()); err == nil && e.GetType() == metadata.PrimaryOpened {
+			matters := e.GetType() == metadata.PrimaryOpened || e.GetType() == metadata.PolicyChanged
+			if id, err := block.ParseUUID(e.GetVolumeId()); err == nil && matters {
 				p.Devices.Manager.Moved(block.VolumeID{UUID: id})
 			}
 			return nil

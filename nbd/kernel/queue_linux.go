@@ -1,0 +1,88 @@
+package kernel
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"golang.org/x/sys/unix"
+)
+
+// While a write to a queue attribute waits for the requests in flight, the kernel blocks reads of
+// all attributes of that queue. If Node waited too, the device could never be reconnected. So
+// SetQueue holds a file lock on the only such attribute that Node reads, and Node skips it then.
+const blockSizeAttribute = "queue/logical_block_size"
+
+var _ QueueSetter = (*Linux)(nil)
+
+// SetQueue implements QueueSetter.
+func (l *Linux) SetQueue(index int, backend string, q Queue) error {
+	if err := l.device(index).setQueue(backend, q); err != nil {
+		return fmt.Errorf("nbd%d: setting the queue's depth and request size: %w", index, err)
+	}
+	return nil
+}
+
+func (d *sysDir) setQueue(backend string, q Queue) error {
+	lock, err := os.Open(filepath.Join(d.path, blockSizeAttribute))
+	if err != nil {
+		return refused(err)
+	}
+	defer func() { _ = lock.Close() }()
+	if err := unix.Flock(int(lock.Fd()), unix.LOCK_EX); err != nil {
+		return refused(err)
+	}
+	depth := int64(maxDepth)
+	if scheduler := d.text("queue/scheduler"); strings.Contains(scheduler, "[") && !strings.Contains(scheduler, "[none]") {
+		depth *= 2 // the kernel's default with a scheduler
+	}
+	kib := min(cmp.Or(q.RequestKiB, wantedKiB), d.number("queue/max_hw_sectors_kb"))
+	if d.err != nil {
+		return refused(d.err)
+	}
+	if err := d.set(backend, "queue/max_sectors_kb", kib); err != nil {
+		return err
+	}
+	return d.set(backend, "queue/nr_requests", cmp.Or(q.Depth, depth))
+}
+
+// set writes an attribute unless it has that value. It checks the backend after opening the file,
+// which belongs to one device even if its index is reused.
+func (d *sysDir) set(backend, name string, value int64) error {
+	if d.number(name) == value {
+		return nil
+	}
+	f, err := os.OpenFile(filepath.Join(d.path, name), os.O_WRONLY, 0)
+	if err != nil {
+		return refused(err)
+	}
+	defer func() { _ = f.Close() }()
+	if d.text("backend") != backend {
+		return fmt.Errorf("%w: the device is gone", block.ErrNotFound)
+	}
+	_, err = fmt.Fprintln(f, value)
+	return refused(err)
+}
+
+// blockSize returns the device's block size, or 0 while its queue is being changed.
+func (d *sysDir) blockSize() int64 {
+	fd, err := unix.Open(filepath.Join(d.path, blockSizeAttribute), unix.O_RDONLY|unix.O_CLOEXEC, 0)
+	if err != nil {
+		d.fail(err)
+		return 0
+	}
+	defer func() { _ = unix.Close(fd) }()
+	if errors.Is(unix.Flock(fd, unix.LOCK_SH|unix.LOCK_NB), unix.EWOULDBLOCK) {
+		return 0
+	}
+	var text [16]byte
+	n, err := unix.Read(fd, text[:])
+	d.fail(err)
+	size, _ := strconv.ParseInt(strings.TrimSpace(string(text[:max(n, 0)])), 10, 64)
+	return size
+}

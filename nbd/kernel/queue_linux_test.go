@@ -1,0 +1,96 @@
+package kernel
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"golang.org/x/sys/unix"
+)
+
+func TestQueueDrainsInTimeAndReachesTheLimits(t *testing.T) {
+	for _, iops := range []int64{0, 100, 101, 333, 3000, 16000, 100_000_000} {
+		for _, throughput := range []int64{0, 5 << 20, 7e6, 20 << 20, 125 << 20, 1 << 30, 1 << 40} {
+			for connections := int64(1); connections <= maxConnections; connections++ {
+				l := block.Limits{IOPS: iops, Throughput: throughput}
+				q := queueFor(l, int(connections))
+				if q == (Queue{}) {
+					q = Queue{maxDepth, wantedKiB}
+				}
+				requests, size, perSecond := connections*q.Depth, q.RequestKiB<<10, int64(time.Second/drainTime)
+				switch {
+				case q.Depth < minDepth || q.Depth > maxDepth || size%4096 != 0 || size <= 0:
+					t.Errorf("%+v: the kernel refuses %+v", l, q)
+				case iops > 0 && requests*perSecond > iops, throughput > 0 && requests*size*perSecond > throughput:
+					t.Errorf("%+v: %d queues of %+v drain too slowly", l, connections, q)
+				case iops > 0 && q.RequestKiB < wantedKiB && iops*size < throughput*97/100:
+					t.Errorf("%+v: the requests of %+v are too small", l, q)
+				}
+			}
+		}
+	}
+	// The table in docs/rate-limits.md.
+	for l, want := range map[block.Limits]Queue{
+		{}: {}, {IOPS: 100}: {5, 1280}, {Throughput: 5 << 20}: {4, 64}, {IOPS: 3000}: {}, {IOPS: 3000, Throughput: 125 << 20}: {50, 128},
+	} {
+		if got := queueFor(l, 4); got != want {
+			t.Errorf("%+v: %+v, want %+v", l, got, want)
+		}
+	}
+}
+
+func queueInSysfs(t *testing.T, scheduler string) (*Linux, *sysDir) {
+	l := &Linux{sys: t.TempDir()}
+	d := l.device(0)
+	if err := os.MkdirAll(filepath.Join(d.path, "queue"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	for name, content := range map[string]string{
+		"dev": "43:0", "backend": "gabion/x", "queue/scheduler": scheduler, blockSizeAttribute: "512",
+		"queue/nr_requests": "9", "queue/max_sectors_kb": "8", "queue/max_hw_sectors_kb": "32768",
+	} {
+		if err := os.WriteFile(filepath.Join(d.path, name), []byte(content+"\n"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return l, d
+}
+
+func TestSetQueue(t *testing.T) {
+	for _, c := range []struct {
+		scheduler, backend string
+		set, want          Queue
+		err                error
+	}{
+		{"[none] mq-deadline", "gabion/x", Queue{4, 64}, Queue{4, 64}, nil},
+		{"[none] mq-deadline", "gabion/x", Queue{}, Queue{128, 1280}, nil},
+		{"[mq-deadline] none", "gabion/x", Queue{}, Queue{256, 1280}, nil},
+		{"[none]", "gabion/earlier", Queue{4, 64}, Queue{9, 8}, block.ErrNotFound},
+	} {
+		l, d := queueInSysfs(t, c.scheduler)
+		err := l.SetQueue(0, c.backend, c.set)
+		if got := (Queue{d.number("queue/nr_requests"), d.number("queue/max_sectors_kb")}); got != c.want || !errors.Is(err, c.err) {
+			t.Errorf("%+v: %+v, %v", c, got, err)
+		}
+	}
+}
+
+func TestNodeSkipsAQueueThatIsBeingChanged(t *testing.T) {
+	l, d := queueInSysfs(t, "[none]")
+	lock, err := os.Open(filepath.Join(d.path, blockSizeAttribute))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer lock.Close()
+	for how, want := range map[int]int64{unix.LOCK_EX: 0, unix.LOCK_UN: 512} {
+		if err := unix.Flock(int(lock.Fd()), how); err != nil {
+			t.Fatal(err)
+		}
+		if n, err := l.Node(0); err != nil || n.BlockSize != want {
+			t.Errorf("block size %d, want %d: %v", n.BlockSize, want, err)
+		}
+	}
+}
