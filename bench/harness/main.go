@@ -33,6 +33,9 @@ type config struct {
 	tls     bool
 	save    string
 	jobsDir string
+
+	limits, neighbour bool
+	durability        string
 }
 
 func main() {
@@ -53,6 +56,9 @@ func main() {
 	flag.StringVar(&c.save, "save", "", "also write the result to this JSON `file`")
 	flag.BoolVar(&c.rebuild, "rebuild", false, "measure a rebuild instead: its speed against cp, and its effect on write latency; requires root")
 	flag.BoolVar(&c.tls, "tls", false, "use TCP, and TLS on every connection except those of the peer named plain")
+	flag.BoolVar(&c.limits, "limits", false, "measure instead how closely volumes follow their rate limits over 30 s")
+	flag.BoolVar(&c.neighbour, "neighbour", false, "measure instead a volume's write latency beside a noisy neighbour on the disks in -dir")
+	flag.StringVar(&c.durability, "durability", "write-through", "`policy` of the volumes of -limits and -neighbour: write-through or flush")
 	flag.Parse()
 	if c.peers == "" {
 		c.peers = defaultPeers(c)
@@ -84,8 +90,11 @@ func run(ctx context.Context, c config) (err error) {
 	if c.rounds < 1 || c.length < time.Second || c.size < 1<<20 {
 		return errors.New("-rounds must be at least 1, -length 1s and -size 1 MiB")
 	}
-	if c.rebuild && c.tls {
-		return errors.New("-rebuild does not support -tls")
+	if c.tls && (c.rebuild || c.limits || c.neighbour) {
+		return errors.New("-rebuild, -limits and -neighbour do not support -tls")
+	}
+	if c.rebuild && (c.limits || c.neighbour) {
+		return errors.New("-rebuild cannot be combined with -limits or -neighbour")
 	}
 	jobs, err := findJobs(c.jobsDir, c.jobs)
 	if err != nil {
@@ -103,7 +112,16 @@ func run(ctx context.Context, c config) (err error) {
 	if c.rebuild {
 		return runRebuild(ctx, c, dir)
 	}
-	return comparePeers(ctx, c, dir, jobs, peers)
+	if !c.limits && !c.neighbour {
+		return comparePeers(ctx, c, dir, jobs, peers)
+	}
+	if c.limits {
+		err = runLimits(ctx, c, dir)
+	}
+	if c.neighbour && err == nil {
+		err = runSharing(ctx, c, dir)
+	}
+	return err
 }
 
 func comparePeers(ctx context.Context, c config, dir string, jobs []job, peers []Peer) (err error) {
