@@ -26,6 +26,7 @@ func All() []lab.Scenario {
 		filesystem(),
 		filesystemPressure(),
 		limits(),
+		rateLimits(),
 		encryption(),
 	)
 }
