@@ -5,24 +5,29 @@ import (
 	"time"
 )
 
-// sharedFor is how long a disk counts as shared after two volumes took turns on it.
-const sharedFor = time.Second
+// A disk counts as shared for sharedFor after it changed volumes minChanges times within that long.
+// An occasional request is not worth a neighbour's throughput.
+const (
+	sharedFor  = time.Second
+	minChanges = 20
+)
 
 // neighbours notices when several volumes use one disk at a time. A volume that has the disk to
 // itself pays one atomic load per request. The zero value is ready to use.
 type neighbours struct {
-	last atomic.Pointer[seat] // of the latest request
+	last    atomic.Pointer[seat] // of the latest request
+	changes atomic.Uint64        // of last
 	// Times are in nanoseconds of the wall clock. A step of it costs at most one wrong second.
-	changedAt atomic.Int64 // when last changed
-	sharedAt  atomic.Int64 // when it last changed within sharedFor of the previous time; 0: long ago
+	changedAt atomic.Int64 // when changes last reached a multiple of minChanges
+	sharedAt  atomic.Int64 // when it last did so within sharedFor of the previous time; 0: long ago
 }
 
-// use records a request to a replica. A single change of volume is only a succession.
+// use records a request to a replica.
 func (n *neighbours) use(s *seat) {
 	if n.last.Load() == s {
 		return
 	}
-	if n.last.Swap(s) == nil {
+	if n.last.Swap(s) == nil || n.changes.Add(1)%minChanges != 0 {
 		return
 	}
 	now := time.Now().UnixNano()
@@ -41,6 +46,6 @@ func (n *neighbours) shared() bool {
 
 func recent(at, now int64) bool { return time.Duration(now-at).Abs() < sharedFor }
 
-// Shared reports whether several volumes have read or written the disk within the last second.
+// Shared reports whether several volumes have kept using the disk within the last second.
 // Their primaries then keep little data in flight.
 func (c *Copy) Shared() bool { return c.slot.neighbours.shared() }

@@ -10,22 +10,22 @@ func TestDiskIsSharedWhileVolumesTakeTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var n neighbours
 		a, b := new(seat), new(seat)
-		for i, step := range []struct {
-			after  time.Duration
-			user   *seat
-			shared bool
-		}{
-			{0, a, false},
-			{0, a, false},
-			{0, b, false}, // a succession
-			{sharedFor, a, false},
-			{sharedFor / 2, b, true},
-			{sharedFor / 2, b, true},
-			{sharedFor / 2, b, false},
-		} {
-			time.Sleep(step.after)
-			if n.use(step.user); n.shared() != step.shared {
-				t.Errorf("step %d: shared: %v", i, !step.shared)
+		for _, c := range []struct {
+			perSecond int // requests of b, while a is busy
+			shared    bool
+		}{{0, false}, {1, false}, {9, false}, {11, true}, {1000, true}, {1, false}, {100, true}, {0, false}} {
+			pause := time.Second / time.Duration(max(c.perSecond, 1))
+			for passed := time.Duration(0); passed < 30*time.Second; passed += pause {
+				if c.perSecond > 0 {
+					n.use(b)
+				}
+				n.use(a)
+				n.use(a)
+				time.Sleep(pause / 2)
+				if got := n.shared(); passed > 2*sharedFor && got != c.shared {
+					t.Fatalf("after %v at %d requests a second: shared: %v", passed, c.perSecond, got)
+				}
+				time.Sleep(pause / 2)
 			}
 		}
 	})
