@@ -14,8 +14,9 @@ import (
 type device struct {
 	v      *volume
 	stream block.Stream
-	conn   Conn       // owned by the core
-	answer chan error // the result of Connect; capacity 1
+	conn   Conn         // owned by the core
+	answer chan error   // the result of Connect; capacity 1
+	limits block.Limits // as the stream knows them; guarded by the volume's mu
 
 	// pending counts uncompleted requests. Disconnect sets closing before it reads pending, and
 	// complete reads closing after it reaches 0, so no wakeup is lost.
@@ -56,6 +57,9 @@ func (d *device) Submit(batch []*block.Request) {
 	v.mu.Lock()
 	if v.core.Throttles() {
 		v.core.Now(clock.Boot())
+	}
+	if l := v.core.Limits(); l != d.limits {
+		d.announce(l)
 	}
 	for _, r := range batch {
 		r.Slot = d

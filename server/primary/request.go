@@ -8,7 +8,7 @@ func (v *volume) run(op *Op, s *scratch) {
 		if op.Resumed() || r.Stream.TryReadBuffer(r) {
 			v.read(op, s)
 		} else {
-			op.Conn().Tag.(*device).deferRead(op)
+			s.unbuffered = append(s.unbuffered, op)
 		}
 		return
 	}

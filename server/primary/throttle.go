@@ -3,6 +3,7 @@ package primary
 import (
 	"time"
 
+	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/clock"
 )
 
@@ -41,6 +42,16 @@ func (v *volume) ringAlarm() {
 	v.pump(s)
 	v.scratchPool.Put(s)
 }
+
+// announce tells a stream of new limits; the volume's mu is held.
+func (d *device) announce(l block.Limits) {
+	d.limits = l
+	if s, ok := d.stream.(block.Limitable); ok {
+		s.Limit(l, d.overrun)
+	}
+}
+
+func (d *device) overrun() { d.v.event(func(c *Core) { c.Overrun(&d.conn) }) }
 
 // sharer is a Member that knows whether its disk serves other volumes too.
 type sharer interface {

@@ -63,3 +63,75 @@ func TestTickTellsOfSharedDisk(t *testing.T) {
 		})
 	}
 }
+
+func TestReadsWithoutBuffersLeaveTheWindow(t *testing.T) {
+	r := newRig(t, nil)
+	r.m.cfg.Replicas = sharedDisks{r.disks}
+	c := r.open("")
+	c.must(c.write(0, make([]byte, 1<<20)))
+	v := r.m.opened(r.meta.m.Volume.ID)
+	v.tick(clock.Boot())
+	_, err := c.read(0, 4096) // takes the lease
+	c.must(err)
+	stalled := make(chan struct{})
+	defer close(stalled)
+	c.s.buf = func(*block.Request) error {
+		<-stalled
+		return block.ErrShutdown
+	}
+	for range 100 {
+		c.send(&block.Request{Op: block.OpRead, Length: 1 << 20})
+		if n := r.m.Status()[0].Yielding; n > 0 {
+			t.Fatalf("%d reads yield to one that has no buffer", n)
+		}
+	}
+}
+
+// limitedStream records what its Device says of the limits.
+type limitedStream struct {
+	*memStream
+	limits  block.Limits
+	overrun func()
+}
+
+func (s *limitedStream) Limit(l block.Limits, overrun func()) { s.limits, s.overrun = l, overrun }
+
+// inDebt returns a volume whose next request must wait for weeks, and a device's connection to it.
+func inDebt(t *testing.T) (*rig, *client, *limitedStream) {
+	r := newRig(t, func(m *Map) { m.Volume.Limits.Throughput = 1 })
+	s := &limitedStream{memStream: newStream()}
+	d, err := r.m.Open(t.Context(), r.name("/1/1"), s)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(d.Disconnect)
+	c := &client{t: t, s: s.memStream, d: d}
+	c.must(c.write(0, make([]byte, 1<<20)))
+	// The deadlines of all further requests lie an hour ahead, and the core's time stands still.
+	r.m.opened(r.meta.m.Volume.ID).event(func(c *Core) { c.Now(clock.Boot() + time.Hour) })
+	return r, c, s
+}
+
+func TestStreamLearnsLimitsAndMayOverrun(t *testing.T) {
+	r, c, s := inDebt(t)
+	if s.limits != (block.Limits{Throughput: 1}) {
+		t.Fatalf("the stream knows of %+v", s.limits)
+	}
+	c.send(&block.Request{Op: block.OpWrite, Length: 4096, Data: block4k(1)})
+	s.overrun()
+	c.must(c.wait().Err)
+	if n := r.m.Status()[0].Overruns; n != 1 {
+		t.Errorf("%d overruns", n)
+	}
+}
+
+func TestHandOverAnswersHeldRequestsOfDevices(t *testing.T) {
+	r, c, _ := inDebt(t)
+	for range 3 { // the first is throttled, and the others queue behind it
+		c.send(&block.Request{Op: block.OpWrite, Length: 4096, Data: block4k(1)})
+	}
+	c.must(r.m.HandOver(t.Context(), r.meta.m.Volume.ID, func(context.Context, bool) error { return nil }))
+	for range 3 {
+		c.must(c.wait().Err)
+	}
+}

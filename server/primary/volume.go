@@ -44,10 +44,14 @@ const (
 type scratch struct {
 	out        Output
 	finished   []*IO
+	unbuffered []*Op // started reads that got no buffer
 	inline     inline
 	posted     Member // the Member with IOs that await Submit, or nil
 	noBlocking bool   // writes need their own goroutines, since a frozen file system blocks them
 }
+
+// reported says whether the core knows all results so far.
+func (s *scratch) reported() bool { return len(s.finished)+len(s.unbuffered) == 0 }
 
 // post queues an asynchronous IO on a local disk, to start no later than submit. If it returns
 // false, it has done nothing.
@@ -121,6 +125,12 @@ func (v *volume) pump(s *scratch) {
 		}
 		clear(s.finished)
 		s.finished = s.finished[:0]
+		for _, op := range s.unbuffered {
+			v.core.AwaitsBuffer(op)
+			op.Conn().Tag.(*device).deferRead(op)
+		}
+		clear(s.unbuffered)
+		s.unbuffered = s.unbuffered[:0]
 		if v.core.NeedsTime() {
 			v.core.Now(clock.Boot())
 		}
@@ -139,10 +149,10 @@ func (v *volume) pump(s *scratch) {
 		for _, op := range s.out.Start {
 			v.run(op, s)
 		}
-		if len(s.finished) == 0 {
+		if s.reported() {
 			v.doInline(s)
 		}
-		if len(s.finished) == 0 {
+		if s.reported() {
 			return
 		}
 		v.mu.Lock()

@@ -39,7 +39,8 @@ type Op struct {
 	one      [1]IO          // backing array for IOs, enough for most requests
 
 	submitted time.Duration // when the request arrived, or earlier
-	resends   bool          // its client has a request timeout
+	resends   bool          // its client, or that of a request behind it, has a request timeout
+	hurried   bool          // it may start during a handover; see Hurry
 	charged   bool          // it has passed the rate limits
 	shared    bool          // it has passed the window for shared disks
 	weight    int64         // bytes that it takes of that window
@@ -149,6 +150,7 @@ func (c *Core) newOp(cn *Conn, r *block.Request) *Op {
 	op.Req, op.conn, op.window = r, cn, wholeRange(r.Offset, r.Offset+r.Length)
 	op.arrival = c.reads.started
 	op.submitted, op.resends, op.charged, op.shared = c.latest, cn.Number > 0, false, false
+	op.hurried = false
 	if r.Op != block.OpWrite {
 		c.timed++
 	}
@@ -177,11 +179,12 @@ func (c *Core) setState(op *Op, to opState) {
 	if to == opBlocked { // or all that were blocked would start together
 		op.shared = false
 	}
+	op.hurried = op.hurried && !to.parked()
 	c.count[op.state]--
 	c.count[to]++
 	op.state = to
 	if l := c.list(op); l != nil {
-		if to == opThrottled || to == opYielding {
+		if to.held() {
 			l.insert(op)
 		} else {
 			l.push(op)

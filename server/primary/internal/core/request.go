@@ -28,6 +28,9 @@ func (c *Core) Submit(cn *Conn, r *block.Request) {
 		c.setState(op, opReady)
 	default:
 		c.setState(op, opQueued)
+		if op.resends {
+			c.lendDeadline(op)
+		}
 	}
 }
 

@@ -17,12 +17,16 @@ type share struct {
 	round    uint64 // see tick
 	moved    bool   // a request left the window since the last tick
 	waiting  waitList
+
+	stuck int64 // bytes of the requests of earlier rounds that are still in flight
+	eased bool  // one of them ended since the last tick
+	hung  bool  // none of them has ended for a whole tick
 }
 
 // SharesDisk says, before a Tick, whether another volume is using a disk of this one.
 func (c *Core) SharesDisk(shared bool) { c.sharing.on = shared }
 
-func (s *share) open() bool { return !s.on || s.inFlight < shareWindow }
+func (s *share) open() bool { return !s.on || s.hung || s.inFlight < shareWindow }
 
 // enter counts a request that has started.
 func (s *share) enter(op *Op) {
@@ -36,18 +40,31 @@ func (s *share) leave(op *Op) {
 	if op.round == s.round {
 		s.inFlight -= op.weight
 		s.moved = true
+	} else {
+		s.stuck -= op.weight
+		s.eased, s.hung = true, false
 	}
 	op.weight = 0
 }
 
-// tick empties a window that has stood still, so that a hung replica, or a client that does not
-// take its replies, cannot block the volume's other requests.
+// AwaitsBuffer reports that a started read waits for its client to consume earlier replies. It
+// occupies no disk meanwhile, so it leaves the window.
+func (c *Core) AwaitsBuffer(op *Op) {
+	if op.weight > 0 {
+		c.sharing.leave(op)
+	}
+}
+
+// tick empties a window that has stood still. If its requests stand still for another tick, it
+// suspends the window: each further request to a hung replica would block it again.
 func (s *share) tick() {
+	s.hung = s.stuck > 0 && !s.eased
 	if !s.moved {
+		s.stuck += s.inFlight
 		s.inFlight = 0
 		s.round++
 	}
-	s.moved = false
+	s.moved, s.eased = false, false
 }
 
 // withinShare reports whether a request may start without yielding to other volumes.

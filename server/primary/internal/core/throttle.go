@@ -33,6 +33,9 @@ func (b *bucket) charge(now time.Duration, n, rate int64) {
 	b.paidUntil = max(b.paidUntil, now-burstTime) + time.Duration((n*int64(time.Second)+rate/2)/rate)
 }
 
+// Limits returns the rate limits in effect.
+func (c *Core) Limits() block.Limits { return c.throttle.limits }
+
 // setLimits forgives the debt, which was measured at the old rates.
 func (t *throttle) setLimits(now time.Duration, l block.Limits) {
 	if l != t.limits {

@@ -304,3 +304,47 @@ func TestDeviceYieldsOnlyUntilItsDeadline(t *testing.T) {
 		t.Errorf("%d of 8 requests started at the deadline", len(m.ops))
 	}
 }
+
+// A replica hangs under the first 100 requests. The request behind them is for a healthy one.
+func TestStuckRequestsDoNotPaceTheOthers(t *testing.T) {
+	m := newLimited(t, block.Limits{})
+	cn := m.open()
+	m.c.SharesDisk(true)
+	m.submit(cn, block.OpRead, shareWindow, 101)
+	if m.tick(2); len(m.ops) != 101 {
+		t.Fatalf("%d of 101 requests started", len(m.ops))
+	}
+	m.finish(101)
+	if m.submit(cn, block.OpRead, shareWindow, 2); len(m.ops) != 1 {
+		t.Errorf("%d requests started after the hang", len(m.ops))
+	}
+}
+
+func TestDeviceLendsItsDeadlineToPlainBlockers(t *testing.T) {
+	m := newLimited(t, block.Limits{Throughput: 5 * mib})
+	plain, device := m.open(), m.openDevice()
+	m.submit(plain, block.OpWrite, 8*mib, 2)
+	m.next = 8 * mib
+	m.submit(plain, block.OpWrite, 8*mib, 1)
+	m.next = 0
+	m.submit(plain, block.OpWrite, 16*mib, 1)
+	m.next = 0 // it overlaps only the first and the last of these
+	m.submit(device, block.OpWrite, 4*kib, 1)
+	if m.run(time.Second); m.answered[device] == 0 || m.longest[device] > block.MaxThrottleDelay {
+		t.Errorf("%d requests were answered, after up to %v", m.answered[device], m.longest[device])
+	}
+}
+
+func TestHandoverRunsRequestsQueuedBehindHeldOnes(t *testing.T) {
+	m := newLimited(t, block.Limits{Throughput: 5 * mib})
+	m.submit(m.openDevice(), block.OpWrite, 8*mib, 6)
+	m.c.Hurry()
+	m.pump()
+	m.c.HandOver()
+	for len(m.ops) > 0 {
+		m.finish(1)
+	}
+	if len(m.done) != 6 {
+		t.Errorf("%d of 6 requests were answered", len(m.done))
+	}
+}

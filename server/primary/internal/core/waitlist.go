@@ -83,16 +83,65 @@ func (c *Core) HeldUntil() (at time.Duration, held bool) {
 	return at, at != unknown
 }
 
-// Hurry starts the held requests of clients that resend. The driver calls it before a handover,
-// which would close the connection of a request that is too old to be passed on.
+// lendDeadline gives a queued request's deadline to the plain clients' requests that it waits for,
+// directly or through others.
+func (c *Core) lendDeadline(op *Op) {
+	c.locks.visit(&op.lock, func(e *lockEntry, blocker *Op) {
+		if blocker.resends || blocker.Req == nil || e.order > op.lock.order {
+			return
+		}
+		if blocker.state.held() {
+			c.list(blocker).remove(blocker)
+		}
+		blocker.resends, blocker.submitted = true, op.submitted
+		if blocker.state.held() {
+			c.list(blocker).insert(blocker)
+		}
+		if e.blockers > 0 {
+			c.lendDeadline(blocker)
+		}
+	})
+}
+
+// Hurry starts the held requests that have a deadline, and lets those in the range lock follow
+// them. The driver calls it before a handover, which would close the connection of a request that
+// is too old to be passed on.
 func (c *Core) Hurry() {
-	for _, l := range []*opList{&c.throttle.waiting.resending, &c.sharing.waiting.resending} {
-		for op := l.head; op != nil; op = l.head {
-			op.charged, op.shared = true, true
-			c.setState(op, opReady)
+	if c.held() == 0 {
+		return
+	}
+	for _, a := range c.attachments {
+		for _, cn := range a.conns {
+			for op := cn.firstOp; op != nil; op = op.nextConn {
+				if op.resends && (op.state.held() || op.state == opQueued) {
+					op.charged, op.shared, op.hurried = true, true, true
+					c.unhold(op)
+				}
+			}
 		}
 	}
 }
+
+// Overrun starts a connection's throttled requests beyond the limits. The driver calls it when they
+// keep a resending client's further requests in the socket, where no deadline covers them.
+func (c *Core) Overrun(cn *Conn) {
+	for op := cn.firstOp; op != nil && c.count[opThrottled] > 0; op = op.nextConn {
+		if op.state == opThrottled {
+			op.charged = true
+			c.throttle.overruns++
+			c.unhold(op)
+		}
+	}
+}
+
+func (c *Core) unhold(op *Op) {
+	if op.state.held() {
+		c.setState(op, opReady)
+	}
+}
+
+// held reports whether ops of this state are in a waitList.
+func (s opState) held() bool { return s == opThrottled || s == opYielding }
 
 func (c *Core) held() int { return c.count[opThrottled] + c.count[opYielding] }
 
