@@ -137,7 +137,8 @@ type share struct {
 	reserve int64
 
 	mu      sync.Mutex
-	used    int64 // including the reserve
+	used    int64        // including the reserve
+	rates   block.Limits // see fits
 	closed  bool
 	waiting []*waiter
 }
@@ -156,11 +157,31 @@ func (s *share) claim(n int64) claim {
 	return claim{s: s, n: s.beyond(s.used+n) - held, held: held}
 }
 
+// fits reports whether the share may grow by a request of n bytes. Under rate limits it holds one
+// request, its reserve, or what the limits pass in a second. Called with mu held.
+func (s *share) fits(n int64) bool {
+	limit := s.limit
+	if s.used > 0 && s.rates.Throughput > 0 {
+		limit = min(limit, max(s.reserve, s.rates.Throughput))
+	}
+	if s.used > 0 && s.rates.IOPS > 0 {
+		limit = min(limit, max(s.reserve, s.rates.IOPS*n))
+	}
+	return s.used+n <= limit
+}
+
+// setRates changes the rate limits. Waiters notice when bytes are next returned.
+func (s *share) setRates(l block.Limits) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.rates = l
+}
+
 // try takes n bytes if it need not wait.
 func (s *share) try(n int64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.closed || len(s.waiting) > 0 || s.used+n > s.limit {
+	if s.closed || len(s.waiting) > 0 || !s.fits(n) {
 		return false
 	}
 	if c := s.claim(n); c.n > 0 && !s.pool.try(c) {
@@ -210,7 +231,7 @@ func (s *share) grant() {
 			return
 		}
 		w := s.waiting[0]
-		if s.used+w.n > s.limit {
+		if !s.fits(w.n) {
 			s.pool.leave(s)
 			return
 		}

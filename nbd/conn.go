@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 	"unsafe"
@@ -63,6 +64,7 @@ type conn struct {
 	slot       int  // header size of a read reply; 0 during the handshake
 
 	payloads, replies share
+	overrun           atomic.Pointer[func()] // see Limit; nil without limits
 
 	reader reader // owned by the goroutine with the reader role
 	sender sender
@@ -76,6 +78,8 @@ type conn struct {
 	room      sync.Cond // on mu: a request was recycled, or closing has begun
 	idle      bool      // the reader awaits the client with no partial request
 	draining  bool      // the last write deadline is set
+	parting   bool      // the reader is in awaitRequests, or past it
+	shutdown  bool      // Shutdown has asked it to end, whatever the first reason was
 	reason    error     // why the connection ends; nil while it lives
 	ended     chan struct{}
 	dead      bool         // no further replies are sent
@@ -230,6 +234,7 @@ func (c *conn) halt(reason error, dead bool) {
 		close(c.ended)
 		_ = c.wait.SetReadDeadline(past())
 	}
+	c.shutdown = c.shutdown || errors.Is(reason, errShutdown)
 	if dead && !c.dead {
 		c.dead = true
 		_ = c.wait.SetWriteDeadline(past())

@@ -2,6 +2,7 @@ package nbd
 
 import (
 	"net"
+	"slices"
 	"time"
 )
 
@@ -21,4 +22,22 @@ func Errnos() map[error]uint32 {
 		all[o.err] = o.errno
 	}
 	return all
+}
+
+// Parting reports whether a connection has begun to wait for its requests after DISC.
+func (s *Server) Parting() bool {
+	return slices.ContainsFunc(s.snapshot(), func(c *conn) bool {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		return c.parting
+	})
+}
+
+// AwaitsPayload reports whether a connection waits for payload memory.
+func (s *Server) AwaitsPayload() bool {
+	return slices.ContainsFunc(s.snapshot(), func(c *conn) bool {
+		c.payloads.mu.Lock()
+		defer c.payloads.mu.Unlock()
+		return len(c.payloads.waiting) > 0
+	})
 }

@@ -43,7 +43,7 @@ func (c *conn) used() {
 
 // release drops n references to the Device. Called with mu held.
 func (c *conn) release(n int) {
-	if c.busy -= n; c.busy == 0 && c.moving {
+	if c.busy -= n; c.busy == 0 && c.moving || c.parting {
 		c.room.Broadcast()
 	}
 }
@@ -149,6 +149,7 @@ func (c *conn) leave() {
 	c.dev = nil
 	c.mu.Unlock()
 	dev.Disconnect()
+	c.Limit(block.Limits{}, nil)
 }
 
 // reopen opens the export again under the name that the client used.

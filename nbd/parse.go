@@ -33,6 +33,9 @@ func (c *conn) parse() error {
 		if err := c.submit(within); err != nil {
 			return err
 		}
+		if !c.info.Resends {
+			c.awaitRequests()
+		}
 		return errDisconnect
 	}
 	refusal := c.check(h)
@@ -85,7 +88,7 @@ func (c *conn) parseWrite(r *request, h wire.Request) error {
 	if !c.payloads.try(weight) {
 		err := c.submit(within)
 		if err == nil {
-			err = c.payloads.take(weight)
+			err = c.awaitPayload(weight)
 		}
 		if err == nil {
 			if err = c.tooLate(c.srv.now()); err != nil {
