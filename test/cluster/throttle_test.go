@@ -58,13 +58,21 @@ func TestVolumeRateLimits(t *testing.T) {
 		}},
 		{"a backlog follows a handover, and ends with the limit", func(t *testing.T) {
 			limit(t, n1, "200", 200, "--throughput", "5")
-			done := running(func() error { return pipeline(direct, 0, 60, bytes.Repeat([]byte{2}, mib)) })
+			var stop atomic.Bool
+			defer stop.Store(true)
+			done := running(func() (err error) { // the backlog lasts however long the move takes
+				for err == nil && !stop.Load() {
+					err = pipeline(direct, 0, 60, bytes.Repeat([]byte{2}, mib))
+				}
+				return err
+			})
 			waits := func(s *cluster.Server) func() bool {
 				return func() bool { return metric(t, s, "gabion_volume_held_requests", `reason="limit"`) > 0 }
 			}
 			eventually(t, time.Minute, "requests wait", waits(n1))
 			cli(t, n1, "volume", "move", "v", "--to", n2.Node)
 			eventually(t, time.Minute, "requests wait at the new primary", waits(n2))
+			stop.Store(true)
 			limit(t, n2, "unlimited", 0, "--throughput", "unlimited")
 			finish(t, "the writes", done)
 			got := make([]byte, 4096)

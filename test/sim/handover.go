@@ -19,6 +19,9 @@ const handOverTime = 5 * time.Second
 func (v *volume) handOver() {
 	v.tracef("volume: is handed over")
 	v.leaves = true
+	if _, held := v.core.HeldUntil(); held {
+		v.event((*primary.Core).Hurry)
+	}
 	v.event((*primary.Core).HandOver)
 	v.stopWhenQuiet(v.now + handOverTime)
 }

@@ -86,6 +86,12 @@ func TestSameSeedSameRun(t *testing.T) {
 // randomRun executes the run of a seed. If copies is 0, the seed chooses the replica count.
 func randomRun(t *testing.T, seed uint64, copies int) *sim {
 	t.Helper()
+	return randomRunWith(t, seed, copies, func(*owner, time.Duration) {})
+}
+
+// randomRunWith lets extra schedule further events, up to the time at which the faults end.
+func randomRunWith(t *testing.T, seed uint64, copies int, extra func(o *owner, end time.Duration)) *sim {
+	t.Helper()
 	r := rand.New(rand.NewPCG(seed, 0x73657475))
 	if drawn := []int{1, 1, 2, 3, 3}[r.IntN(5)]; copies == 0 {
 		copies = drawn
@@ -101,7 +107,7 @@ func randomRun(t *testing.T, seed uint64, copies int) *sim {
 	defer func() {
 		if p := recover(); p != nil {
 			s.dump()
-			t.Logf("repeat with: go test -count=1 ./test/sim -run '^TestRandom$' -seed %d", seed)
+			t.Logf("repeat with: go test -count=1 ./test/sim -run '^%s$' -seed %d", t.Name(), seed)
 			panic(p)
 		}
 	}()
@@ -110,6 +116,7 @@ func randomRun(t *testing.T, seed uint64, copies int) *sim {
 	end := s.now + s.between(5*time.Second, 40*time.Second)
 	o.work(end)
 	f.work(end)
+	extra(o, end)
 	s.run(end - s.now)
 	f.heal()
 	s.settle(o)

@@ -20,9 +20,10 @@ import (
 
 var traceFlag = flag.Bool("tell", false, "print the whole trace")
 
-// switches break a rule of a simulated component, to check that a run then fails.
+// switches are shared by all servers of a run.
 type switches struct {
-	parseLate bool // a reader that was held up parses all the same
+	parseLate   bool // breaks a rule: a reader that was held up parses all the same
+	sharedDisks bool // primaries are told that other volumes use their disks
 }
 
 // setup configures a run.

@@ -26,6 +26,7 @@ type volume struct {
 	failed  []*primary.IO // finished in line
 	busy    bool          // pump runs
 	leaves  bool          // it is handed over
+	alarmAt time.Duration // when the core is next woken for held requests
 }
 
 // opened is the end of the grant.
@@ -78,6 +79,7 @@ func (v *volume) tick() {
 				c.LinkLost(cp, p.Err())
 			}
 		}
+		c.SharesDisk(v.switches.sharedDisks)
 		c.Tick(v.now)
 		c.CloseIfIdle()
 	})
@@ -121,6 +123,17 @@ func (v *volume) pump() {
 		v.failed = v.failed[:0]
 	}
 	v.busy = false
+	v.setAlarm()
+}
+
+// setAlarm wakes the core when a request that it holds back may start.
+func (v *volume) setAlarm() {
+	at, held := v.core.HeldUntil()
+	if !held || v.now < v.alarmAt && v.alarmAt <= at {
+		return
+	}
+	v.alarmAt = max(at, v.now+time.Millisecond)
+	v.later(v.alarmAt-v.now, v.pump)
 }
 
 // call makes one call on a replica. It takes effect once after a delay, and is answered after

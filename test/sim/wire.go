@@ -178,7 +178,12 @@ func (c *conn) arrive(m *message) {
 func (c *conn) parse(m *message) {
 	m.call.parsed++
 	c.tracef("conn %d: parsed %s", c.n, m.call)
-	c.volume.event(func(core *primary.Core) { core.Submit(&c.core, m.req) })
+	c.volume.event(func(core *primary.Core) {
+		if core.Throttles() {
+			core.Now(c.now)
+		}
+		core.Submit(&c.core, m.req)
+	})
 }
 
 // holdUp lets the server's reader of this connection do nothing for d.

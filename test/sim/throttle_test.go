@@ -1,0 +1,61 @@
+package sim
+
+import (
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// TestRandomThrottled is a random run in which rate limits and shared disks come and go.
+func TestRandomThrottled(t *testing.T) {
+	var throttled, yielding, runs int
+	eachSeed(t, 5, func(t *testing.T, seed uint64) {
+		runs++
+		randomRunWith(t, seed, *copiesFlag, func(o *owner, end time.Duration) {
+			for at := time.Duration(0); o.now+at < end; at += o.between(0, 3*time.Second) {
+				o.after(at, o.changeLimits)
+			}
+			for at := time.Duration(0); o.now+at < end; at += o.between(0, 6*time.Second) {
+				o.after(at, o.burst)
+				o.after(at+5*time.Millisecond, func() {
+					st := o.status()
+					throttled, yielding = throttled+st.Throttled, yielding+st.Yielding
+				})
+			}
+		})
+	})
+	t.Logf("%d runs saw %d throttled and %d yielding requests", runs, throttled, yielding)
+	if runs >= 5 && (throttled == 0 || yielding == 0) {
+		t.Error("the runs do not exercise both kinds of waiting")
+	}
+}
+
+func (s *sim) changeLimits() {
+	s.switches.sharedDisks = s.chance(70)
+	iops, throughput := oneOf[uint64](s.rand, 0, metapb.MinIOPS), oneOf[uint64](s.rand, 0, metapb.MinThroughput)
+	err := s.trySet(&metapb.Policy{Iops: &iops, Throughput: &throughput}) // an older cluster refuses
+	s.tracef("limits: %d IOPS, %d bytes/s: %s; shared disks: %t", iops, throughput, outcome(err), s.switches.sharedDisks)
+}
+
+// burst submits large requests, because the usual workload never fills a shared disk's window.
+func (o *owner) burst() {
+	const length = runSize / 8
+	if o.dev.broken != nil || o.moving {
+		return
+	}
+	for range 8 {
+		k := read(o.rand.Int64N(runSize/length)*length, length)
+		if o.chance(30) {
+			k = write(k.off, length)
+		}
+		if !o.overlap && o.conflicts(k) {
+			continue
+		}
+		o.dev.submit(k).then = func() {
+			if k.err != nil && !o.mayFail(k) {
+				o.failf("%s: %v", k, k.err)
+			}
+		}
+	}
+}
