@@ -16,7 +16,7 @@
 //   - A file system is mounted with fsopen, fsmount and move_mount. Then mount(8) with --fake
 //     records _netdev in /run/mount/utab, which tells systemd that the network must outlive the
 //     mount. If the kernel cannot replay the journal because the device is read-only, a replay
-//     layer is mounted instead. No mount skips the journal.
+//     layer is mounted instead. No visible mount skips the journal.
 //   - A trial mount uses only fsopen and fsmount. It is invisible, and disappears when closed.
 //   - A bind mount uses open_tree, fstat, mount_setattr and move_mount, so its device is verified
 //     and the read-only flag applied before it becomes visible.
@@ -36,15 +36,18 @@
 // # Replay layers
 //
 // A replay layer is a non-persistent device-mapper snapshot of a read-only device. Its
-// copy-on-write store is a loop device over anonymous memory, so no decrypted block is written to a
-// file system of the host. A trial mount replays the journal into the store. The layer is then set
-// read-only and mounted like any clean device: the store stops growing, and the unmount needs no
-// I/O. A replay that overflows the store invalidates the snapshot, and the mount fails.
+// copy-on-write store is a loop device over a file on a detached ramfs, so no decrypted block
+// reaches a disk of the host, not even its swap. A trial mount replays the journal into the store.
+// The layer is then set read-only and mounted like any clean device: the store stops growing, and
+// the unmount needs no I/O. A replay that overflows the store invalidates the snapshot, and the
+// mount fails.
 //
 // The layer is named gabion-replay_<volume id>_<major>:<minor>, so a restarted plugin finds it
-// without a state file. The mount table reports its mounts as mounts of the underlying device. The
-// loop device clears itself at its last close, so the name is the only thing that a killed process
-// can leave. An unmounted layer may hold half a replay, and is removed instead of reused.
+// without a state file. The mount table reports its mounts as mounts of the underlying device.
+//
+// A new layer is opened and marked with DM_DEFERRED_REMOVE, so the kernel removes it at its last
+// close, whoever unmounts it. Unmount waits briefly for that. The loop device clears itself too. A
+// process that is killed before it sets the mark leaves a layer, which ReleaseLayers removes.
 //
 // # Child processes
 //

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -21,33 +22,44 @@ type Linux struct{}
 // NewLinux returns the host.
 func NewLinux() *Linux { return &Linux{} }
 
-// Try mounts and unmounts a file system without making it visible at any path.
+// Try mounts and unmounts a file system without making it visible at any path. It skips the
+// journal of a read-only device, because nothing reads the trial mount.
 func (l *Linux) Try(f FileSystem) error {
 	_, err := apart(mountTask(doTry, f, ""))
 	return err
 }
 
 func try(f FileSystem) error {
-	fd, err := open(f)
-	if err == nil {
-		_ = unix.Close(fd) // the mount's only reference
+	err := discard(open(f, parameters(f)))
+	if needsReplay(f, err) {
+		err = discard(open(f, withoutJournal(parameters(f))))
 	}
 	return err
 }
 
+// discard closes the result of open, which is the mount's only reference.
+func discard(fd int, err error) error {
+	if err == nil {
+		_ = unix.Close(fd)
+	}
+	return err
+}
+
+// needsReplay reports whether open failed because the kernel cannot replay the journal on the device.
+func needsReplay(f FileSystem, err error) bool { return f.ReadOnly && errors.Is(err, unix.EROFS) }
+
 // Mount atomically mounts a file system at a directory. If the journal of a read-only device needs
-// a replay, it mounts a replay layer, which remains after an error or an unmount: see ReleaseLayers.
+// a replay, it mounts a replay layer, which disappears with its last mount. After an error or a
+// crash an incomplete layer may remain: see ReleaseLayers.
 func (l *Linux) Mount(f FileSystem, point string) error {
 	_, err := apart(mountTask(doMount, f, point))
 	return err
 }
 
 func mountAt(f FileSystem, point string) error {
-	fd, err := open(f)
-	if f.ReadOnly && errors.Is(err, unix.EROFS) { // the kernel cannot replay the journal on this device
-		if f.Device, err = replay(f); err == nil {
-			fd, err = open(f)
-		}
+	fd, err := open(f, parameters(f))
+	if needsReplay(f, err) {
+		fd, f.Device, err = openReplayed(f)
 	}
 	if err != nil {
 		return err
@@ -61,7 +73,7 @@ func mountAt(f FileSystem, point string) error {
 }
 
 // open creates a detached mount.
-func open(f FileSystem) (int, error) {
+func open(f FileSystem, list []parameter) (int, error) {
 	ctx, err := unix.Fsopen(string(f.Type), unix.FSOPEN_CLOEXEC)
 	if errors.Is(err, unix.ENODEV) {
 		return 0, fmt.Errorf("%w: this kernel has no %s support: run modprobe %s", block.ErrUnsupported, f.Type, f.Type)
@@ -73,7 +85,7 @@ func open(f FileSystem) (int, error) {
 	if err := unix.FsconfigSetString(ctx, "source", f.Device); err != nil {
 		return 0, fmt.Errorf("%w: %s on %s: %w", sentinel(err), f.Type, f.Device, err)
 	}
-	for _, p := range parameters(f) {
+	for _, p := range list {
 		if p.isFlag {
 			err = unix.FsconfigSetFlag(ctx, p.key)
 		} else {
@@ -110,6 +122,14 @@ func parameters(f FileSystem) (list []parameter) {
 		list = append(list, parameter{key: "errors", value: "remount-ro"})
 	}
 	return append(list, f.Options.parameters...)
+}
+
+// withoutJournal adds norecovery, and removes the options that ext4 rejects together with it.
+func withoutJournal(list []parameter) []parameter {
+	list = slices.DeleteFunc(list, func(p parameter) bool {
+		return slices.Contains([]string{"commit", "data", "data_err", "journal_checksum"}, p.key)
+	})
+	return append(list, parameter{key: "norecovery", isFlag: true})
 }
 
 // sentinel maps the errno of a mount call to an error of package block.
@@ -239,6 +259,7 @@ const (
 )
 
 func unmount(point string) error {
+	layer, last := lastMountOfLayer(point)
 	err := unix.Unmount(point, unix.UMOUNT_NOFOLLOW)
 	for end := time.Now().Add(busyPatience); errors.Is(err, unix.EBUSY) && time.Now().Before(end); {
 		time.Sleep(busyLook)
@@ -247,6 +268,9 @@ func unmount(point string) error {
 	switch {
 	case err == nil:
 		retract(point)
+		if last {
+			awaitRemoval(layer)
+		}
 		return nil
 	case errors.Is(err, unix.EINVAL), errors.Is(err, unix.ENOENT):
 		return nil // not a mount point; callers that need to know read the mount table

@@ -86,6 +86,8 @@ func TestB081ReadOnlyMountsAsItIs(t *testing.T) {
 			dirty := mount.FileSystem{Device: d.ReadOnly(t).Path, Type: fs, ReadOnly: true}
 			refused(t, l.Mount(dirty, dir(t, "dirty")), block.ErrPrecondition, "journal must be replayed", "modprobe dm-snapshot")
 			must(t, l.ReleaseLayers(dirty.Volume))
+			dirty.Options = options(t, fs, flags)
+			must(t, l.Try(dirty))                                      // needs no replay
 			must(t, l.Try(mount.FileSystem{Device: d.Path, Type: fs})) // replays it
 			readers(t, l, d, fs, options(t, fs, flags))
 			err := l.Mount(mount.FileSystem{Device: d.ReadOnly(t).Path, Type: fs}, dir(t, "rw"))

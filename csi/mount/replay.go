@@ -32,62 +32,113 @@ func layerAt(n Number) (view, bool) {
 	return parseName(layerPrefix, strings.TrimSpace(string(b)))
 }
 
-// replay replays the journal of a read-only device on a new layer, and returns the path of the
-// layer, which is then read-only. After an error a layer may remain.
-func replay(f FileSystem) (string, error) {
+// openReplayed replays the journal of a read-only device on a new layer, and creates a detached
+// mount of the layer, which is then read-only. It also returns the layer's path. After an error an
+// incomplete layer may remain.
+func openReplayed(f FileSystem) (fd int, path string, err error) {
 	origin, err := NewLinux().Inspect(f.Device)
 	if err != nil {
-		return "", err
+		return -1, "", err
 	}
-	path, err := createLayer(view{Volume: f.Volume, Of: origin.Number}, origin.Size)
+	l, err := createLayer(view{Volume: f.Volume, Of: origin.Number}, origin.Size)
 	if err != nil {
-		return "", fmt.Errorf("%w: its journal must be replayed on a temporary device-mapper snapshot, which this node cannot create (%v): "+
+		return -1, "", fmt.Errorf("%w: its journal must be replayed on a temporary device-mapper snapshot, which this node cannot create (%v): "+
 			"load the modules on the node (modprobe dm-snapshot; modprobe loop), or %s", block.ErrPrecondition, err, replayElsewhere)
 	}
-	f.Device = path
+	defer func() {
+		_ = unix.Close(l.fd) // from here on, only the mount keeps the layer alive
+		if err != nil {
+			awaitRemoval(l.number)
+		}
+	}()
+	f.Device = l.path
 	// Even a read-only mount replays the journal if the device is writable.
-	if err := try(f); err != nil {
-		return "", fmt.Errorf("cannot replay its journal on a temporary snapshot of at most %d MiB: %w; if this persists, %s", layerLimit>>20, err, replayElsewhere)
+	if err := discard(open(f, parameters(f))); err != nil {
+		return -1, "", fmt.Errorf("cannot replay its journal on a temporary snapshot of at most %d MiB: %w; if this persists, %s", layerLimit>>20, err, replayElsewhere)
 	}
-	return path, setReadOnly(path)
+	if err := unix.IoctlSetPointerInt(l.fd, unix.BLKROSET, 1); err != nil {
+		return -1, "", fmt.Errorf("%w: making %s read-only: %w", block.ErrIO, l.path, err)
+	}
+	fd, err = open(f, parameters(f))
+	return fd, l.path, err
 }
 
 const replayElsewhere = "mount the volume or its source for writing once, and unmount it before it is cloned or read"
 
-// createLayer creates a writable snapshot of a device that keeps its changes in memory.
-func createLayer(v view, size int64) (string, error) {
+// openLayer is a replay layer that the kernel removes at its last close.
+type openLayer struct {
+	fd     int
+	number Number
+	path   string
+}
+
+// createLayer creates and opens a writable snapshot of a device that keeps its changes in memory.
+func createLayer(v view, size int64) (l openLayer, err error) {
 	m, err := openMapper()
 	if err != nil {
-		return "", err
+		return l, err
 	}
 	defer m.close()
 	store, storePath, err := openStore(v)
 	if err != nil {
-		return "", err
+		return l, err
 	}
 	defer unix.Close(store) // from here on, only the snapshot keeps the store alive
 	var st unix.Stat_t
 	if err := unix.Fstat(store, &st); err != nil {
-		return "", fmt.Errorf("%s: %w", storePath, err)
+		return l, fmt.Errorf("%s: %w", storePath, err)
 	}
+	name := v.named(layerPrefix)
 	// N: the snapshot is not persistent, so the store has no header.
-	n, err := m.create(v.named(layerPrefix), size>>9, "snapshot", fmt.Sprintf("%s %s N %d", v.Of, number(st.Rdev), layerChunk))
-	if err != nil {
-		return "", err
+	if l.number, err = m.create(name, size>>9, "snapshot", fmt.Sprintf("%s %s N %d", v.Of, number(st.Rdev), layerChunk)); err != nil {
+		return l, err
 	}
-	device, err := os.Readlink("/sys/dev/block/" + n.String())
-	return filepath.Join("/dev", filepath.Base(device)), err
+	device, err := os.Readlink("/sys/dev/block/" + l.number.String())
+	if err != nil {
+		return l, err
+	}
+	l.path = filepath.Join("/dev", filepath.Base(device))
+	if l.fd, err = unix.Open(l.path, unix.O_RDONLY|unix.O_CLOEXEC, 0); err != nil {
+		return l, fmt.Errorf("%s: %w", l.path, err)
+	}
+	if err := m.remove(name, unix.DM_DEFERRED_REMOVE); err != nil {
+		_ = unix.Close(l.fd)
+		return l, fmt.Errorf("deferring the removal of %s: %w", l.path, err)
+	}
+	return l, nil
 }
 
-// openStore opens a new loop device over anonymous memory. The kernel frees both at the last close.
+// awaitRemoval waits briefly until a closed layer has released the device below it. The kernel
+// removes a layer asynchronously.
+func awaitRemoval(layer Number) {
+	for end := time.Now().Add(busyPatience); time.Now().Before(end); time.Sleep(busyLook) {
+		if _, err := os.Stat("/sys/dev/block/" + layer.String()); err != nil {
+			return
+		}
+	}
+}
+
+// lastMountOfLayer returns the layer that is mounted at point, if it is mounted nowhere else.
+func lastMountOfLayer(point string) (Number, bool) {
+	l := NewLinux()
+	point, pathErr := l.Resolve(point)
+	table, tableErr := l.Table()
+	e, _ := table.At(point)
+	if pathErr != nil || tableErr != nil || e.Layer == (Number{}) {
+		return Number{}, false
+	}
+	return e.Layer, !slices.ContainsFunc(table, func(o Entry) bool { return o.Layer == e.Layer && o.ID != e.ID })
+}
+
+// openStore opens a new loop device over memory. The kernel frees both at the last close.
 func openStore(v view) (fd int, path string, err error) {
 	blockSize, err := attribute(v.Of, "queue/logical_block_size")
 	if err != nil {
 		return -1, "", err
 	}
-	memory, err := unix.MemfdCreate(v.named(layerPrefix), unix.MFD_CLOEXEC)
+	memory, err := openMemory(v.named(layerPrefix))
 	if err != nil {
-		return -1, "", fmt.Errorf("memfd_create: %w", err)
+		return -1, "", fmt.Errorf("creating a file on ramfs: %w", err)
 	}
 	defer unix.Close(memory)
 	if err := unix.Ftruncate(memory, layerLimit); err != nil {
@@ -98,16 +149,22 @@ func openStore(v view) (fd int, path string, err error) {
 	})
 }
 
-func setReadOnly(device string) error {
-	fd, err := unix.Open(device, unix.O_RDONLY|unix.O_CLOEXEC, 0)
-	if err == nil {
-		defer unix.Close(fd)
-		err = unix.IoctlSetPointerInt(fd, unix.BLKROSET, 1)
-	}
+// openMemory creates a file on a new, detached ramfs. Unlike a memfd, it is never swapped out.
+func openMemory(name string) (int, error) {
+	ctx, err := unix.Fsopen("ramfs", unix.FSOPEN_CLOEXEC)
 	if err != nil {
-		return fmt.Errorf("%w: making %s read-only: %w", block.ErrIO, device, err)
+		return -1, err
 	}
-	return nil
+	defer unix.Close(ctx)
+	if err := unix.FsconfigCreate(ctx); err != nil {
+		return -1, err
+	}
+	root, err := unix.Fsmount(ctx, unix.FSMOUNT_CLOEXEC, 0)
+	if err != nil {
+		return -1, err
+	}
+	defer unix.Close(root) // from here on, only the file keeps the ramfs alive
+	return unix.Openat(root, name, unix.O_RDWR|unix.O_CREAT|unix.O_EXCL|unix.O_CLOEXEC, 0o600)
 }
 
 // ReleaseLayers removes the replay layers of a volume that are not mounted here. ErrInUse: a

@@ -6,7 +6,7 @@ import (
 )
 
 // LayerMounter is an optional interface of a Mounter whose Mount replays the journal of a read-only
-// device on a temporary layer. The layer claims the device, and outlives the mount.
+// device on a temporary layer. The layer claims the device, and can outlive an interrupted Mount.
 type LayerMounter interface {
 	// ReleaseLayers removes the volume's layers that are not mounted. ErrInUse: one is still open,
 	// and disappears at the last close.

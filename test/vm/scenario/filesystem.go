@@ -25,6 +25,7 @@ func filesystem() []lab.Scenario {
 		{Name: "B081-clone-in-use/xfs", Run: readOnlyClone(lab.VolumeSpec{FS: "xfs", Parameters: map[string]string{"blockSize": "512"}}), Timeout: 3 * time.Minute},
 		{Name: "B081-clone-in-use/encrypted", Run: readOnlyClone(encryptedSpec("", false)), Once: true, Timeout: 3 * time.Minute},
 		{Name: "B081-replay-interrupted", Run: replayInterrupted, Timeout: 3 * time.Minute},
+		{Name: "B081-replay-without-plugin", Run: replayWithoutPlugin},
 		{Name: "B071-B072-B093-raw-block", Run: rawIsTheUsers, Timeout: 3 * time.Minute},
 		{Name: "B071-raw-read-only", Run: rawReadOnly, Timeout: 3 * time.Minute},
 		{Name: "B073-B074-B079-stage-again", Run: stageAgain, Once: true, Timeout: 3 * time.Minute},

@@ -12,6 +12,7 @@ import (
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
+	"github.com/gabion-storage/gabion/csi/mount"
 	"github.com/gabion-storage/gabion/test/vm/lab"
 )
 
@@ -130,15 +131,18 @@ func replayInterrupted(t *lab.T) {
 	_, p := cell(t)
 	v := cloneInUse(t, p, lab.VolumeSpec{})
 	refusesWithoutSnapshots(t, v)
-	// halfMade leaves the staged device with a layer that has no table, or only an inactive one.
-	halfMade := func(loaded bool) {
+	// halfMade leaves the staged device with a layer that has no table, an inactive one or an active one.
+	halfMade := func(steps int) {
 		v.Stage()
-		t.Sh("umount", v.Staging())
 		name := strings.Fields(replayLayers(t)[0])[0]
-		t.Sh("dmsetup", "remove", "--retry", name)
-		t.Sh("dmsetup", "create", "--notable", name)
-		if loaded {
-			t.Sh("dmsetup", "load", "--readonly", name, "--table", "0 8 linear /dev/"+v.Device()+" 0")
+		t.Sh("umount", v.Staging())
+		noReplayLayers(t, "after a manual unmount")
+		for _, args := range [][]string{
+			{"create", "--notable", name},
+			{"load", "--readonly", name, "--table", "0 8 linear /dev/" + v.Device() + " 0"},
+			{"resume", name},
+		}[:steps] {
+			t.Sh("dmsetup", args...)
 		}
 	}
 	killWhen := func(pattern string) {
@@ -146,8 +150,9 @@ func replayInterrupted(t *lab.T) {
 		p.Start()
 	}
 	for i, interrupt := range []func(){
-		func() { halfMade(false) },
-		func() { halfMade(true) },
+		func() { halfMade(1) },
+		func() { halfMade(2) },
+		func() { halfMade(3) },
 		func() { killWhen("/sys/block/loop*/loop/backing_file") },
 		func() { killWhen("/sys/block/nbd*/holders/dm-*") },
 		func() { killWhen("/proc/fs/jbd2/dm-*") },         // during the replay
@@ -164,7 +169,6 @@ func replayInterrupted(t *lab.T) {
 	}
 
 	v.Stage()
-	t.Sh("umount", v.Staging())
 	layers, _ := filepath.Glob("/sys/block/" + v.Device() + "/holders/dm-*")
 	release := t.Hold("/dev/" + filepath.Base(layers[0]))
 	t.RefusedAs(v.TryUnstage(t.Context()), "unstaging an open layer", lab.InUse, "still open")
@@ -177,6 +181,38 @@ func replayInterrupted(t *lab.T) {
 	t.Expect(filepath.Join(v.Up("a"), "synced"), confidential)
 	v.Down()
 	noReplayLayers(t, "after its device was replaced")
+}
+
+// replayWithoutPlugin: a program that calls only Mount and Unmount, and names no volume, sees the
+// synced files and gets its device back. ext4's journal options do not prevent the replay (B081).
+func replayWithoutPlugin(t *lab.T) {
+	image, dirty, point := filepath.Join(t.Dir, "image"), filepath.Join(t.Dir, "dirty"), filepath.Join(t.Dir, "point")
+	t.Sh("sh", "-ec", `modprobe loop; mkdir "$2"; mkfs.ext4 -q -b 4096 "$1" 32M; mount -o loop "$1" "$2"`, "sh", image, point)
+	t.Write(filepath.Join(point, "synced"), confidential)
+	t.Sh("cp", "--sparse=always", image, dirty)
+	t.Sh("umount", point)
+	device := strings.TrimSpace(t.Sh("losetup", "--find", "--show", "--read-only", dirty))
+	defer t.Sh("losetup", "--detach", device)
+	host := mount.NewLinux()
+	origin, err := host.Inspect(device)
+	t.Check(err, "inspecting %s", device)
+	for _, flags := range []string{"", "commit=30,data=writeback,data_err=abort,journal_checksum", "data=journal"} {
+		options, err := mount.ParseOptions(mount.Ext4, []string{flags})
+		t.Check(err, "parsing %q", flags)
+		f := mount.FileSystem{Device: device, Type: mount.Ext4, Options: options, ReadOnly: true}
+		t.Check(host.Try(f), "a trial with %q", flags)
+		t.Check(host.Mount(f, point), "mounting with %q", flags)
+		t.Expect(filepath.Join(point, "synced"), confidential)
+		table, err := host.Table()
+		if e, _ := table.At(point); err != nil || e.Number != origin.Number || e.Layer == (mount.Number{}) {
+			t.Errorf("with %q, want a layer over %s: %+v, %v", flags, origin.Number, e, err)
+		}
+		t.Check(host.Unmount(point), "unmounting")
+		claimed, err := os.OpenFile(device, os.O_RDONLY|os.O_EXCL, 0)
+		t.Check(err, "claiming the device after the unmount")
+		t.Check(claimed.Close(), "closing %s", device)
+	}
+	noReplayLayers(t, "after the unmount")
 }
 
 func refusesWithoutSnapshots(t *lab.T, v *lab.Volume) {
