@@ -1,6 +1,7 @@
 package mount
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"regexp"
@@ -95,6 +96,9 @@ func known(t FS) map[string]takes {
 
 // ParseOptions validates mount flags, each a comma-separated list of options. An ErrInvalid gives
 // the position of the bad flag and the accepted alternatives.
+//
+// The kubelet appends the pod's label as a last flag context="...". A context among the earlier
+// flags is the user's, and takes precedence.
 func ParseOptions(t FS, flags []string) (Options, error) {
 	var o Options
 	if t != Ext4 && t != XFS {
@@ -103,7 +107,9 @@ func ParseOptions(t FS, flags []string) (Options, error) {
 	attrs, params := attributes(), known(t)
 	for i, flag := range flags {
 		for _, word := range splitOptions(flag) {
-			if err := o.add(word, attrs, params); err != nil {
+			err := o.add(word, attrs, params)
+			ofKubelet := i == len(flags)-1 && word == flag && strings.HasPrefix(word, `context="`)
+			if err != nil && (!ofKubelet || !errors.Is(err, errTwice)) {
 				return Options{}, fmt.Errorf("%w: mount flag %d, %.60q, %s", block.ErrInvalid, i+1, word, because(err, t, params))
 			}
 		}
@@ -114,7 +120,10 @@ func ParseOptions(t FS, flags []string) (Options, error) {
 // errOption describes why an option is invalid. errNoSuch means that it is unknown.
 type errOption string
 
-const errNoSuch errOption = ""
+const (
+	errNoSuch errOption = ""
+	errTwice  errOption = "is given twice"
+)
 
 func (e errOption) Error() string { return string(e) }
 
@@ -156,7 +165,7 @@ func (o *Options) add(word string, attrs map[string]uint64, params map[string]ta
 	case takes.pattern != nil && !hasValue && !takes.also, hasValue && !takes.pattern.MatchString(value):
 		return errOption("takes " + takes.what)
 	case slices.ContainsFunc(o.parameters, func(p parameter) bool { return p.key == key }):
-		return errOption("is given twice")
+		return errTwice
 	}
 	o.parameters = append(o.parameters, parameter{key: key, value: strings.Trim(value, `"`), isFlag: !hasValue})
 	o.text = append(o.text, word)
