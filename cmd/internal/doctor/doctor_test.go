@@ -87,9 +87,16 @@ func TestHungCheckDoesNotStopTheOthers(t *testing.T) {
 	})
 }
 
+func TestLVMRemedyNamesAnAcceptedAlias(t *testing.T) {
+	got := fakeHost(files{"etc/lvm/lvm.conf": `global_filter = [ ` + lvmFilter + `, "a|.*|" ]`}).lvm()[0]
+	if !strings.Contains(got.Remedy, "aliases such as /dev/block/43:0") {
+		t.Errorf("%+v", got)
+	}
+}
+
 func FuzzLVM(f *testing.F) {
 	const conf, devices = "etc/lvm/lvm.conf", "etc/lvm/devices/system.devices"
-	const documented = `global_filter = [ "r|^/dev/nbd|", "r|^/dev/loop|" ]`
+	const documented = `global_filter = [ "r|^/dev/nbd|", "r|^/dev/loop|", "r|^/dev/mapper/gabion-|" ]`
 	for _, c := range []struct {
 		host files
 		want Status
@@ -102,6 +109,10 @@ func FuzzLVM(f *testing.F) {
 		{files{conf: `global_filter = [ "a|.*|", "r|^/dev/nbd|", "r|^/dev/loop|" ]`}, Warning},
 		{files{conf: "global_filter=[\"a#^/dev/sd[a-z]#\", # disks\n \"r/.*/\"]"}, OK},
 		{files{conf: documented, "etc/lvm/lvmlocal.conf": `global_filter = "a|.*|"`}, Warning},
+		{files{conf: `global_filter = [ "r|^/dev/nbd|", "r|^/dev/loop|" ]`}, Warning},
+		{files{conf: `global_filter = [ ` + lvmFilter + `, "a|.*|" ]`}, Warning},
+		{files{conf: `global_filter = [ ` + lvmFilter + `, "a|^/dev/disk/by-id/|", "r|.*|" ]`}, Warning},
+		{files{conf: `global_filter = [ ` + lvmFilter + `, "a|^/dev/disk/by-id/wwn-|" ]`}, OK},
 		{files{conf: "", devices: ""}, OK},
 		{files{conf: "use_devicesfile = 0", devices: ""}, Warning},
 	} {
