@@ -25,6 +25,16 @@ func (d Devices) Find(_ context.Context, id block.VolumeID) (node.Device, error)
 	return device(d.Manager.Find(id))
 }
 
+// FindAll is Find for every volume. With an error it still returns the devices that it could read.
+func (d Devices) FindAll() ([]node.Device, error) {
+	all, err := d.Manager.FindAll()
+	list := make([]node.Device, len(all))
+	for i, one := range all {
+		list[i], _ = device(one, nil)
+	}
+	return list, err
+}
+
 // Detach implements node.Attacher.
 func (d Devices) Detach(ctx context.Context, id block.VolumeID) error {
 	err := d.Manager.Detach(ctx, id)

@@ -310,6 +310,26 @@ func TestB081UnreplayedJournalIsTold(t *testing.T) {
 	}
 }
 
+// B081: a stage replaces a mount that skipped the journal once no pod uses it, even if the kubelet
+// never unstages.
+func TestB081UnreplayedMountIsReplaced(t *testing.T) {
+	r := newRig(t)
+	s := r.use(r.vols.Add(GiB))
+	s.mode = rox
+	r.host.Do(s.id, func(d *nodetest.Disk) { d.Type, d.Dirty = "ext4", true })
+	r.vols.Set(s.id, func(v *node.Volume) { v.Format = node.FormatDone })
+	r.must(r.stage(s))
+	r.must(r.publish(s, r.target("pod")))
+	r.host.Do(s.id, func(d *nodetest.Disk) { d.Dirty = false }) // the next mount replays, as after an upgrade
+	for _, used := range []bool{true, false} {
+		r.must(r.stage(s))
+		if e, _ := r.host.Table().At(s.staging); e.Unreplayed != used || r.mounts(s.staging) != 1 {
+			t.Errorf("in use: %t: %+v", used, r.host.Table())
+		}
+		r.must(r.unpublish(s, r.target("pod")))
+	}
+}
+
 // B083: a file system that turned read-only is reported, is not published for writing, and is
 // remounted once it is unused.
 func TestB083TurnedReadOnly(t *testing.T) {

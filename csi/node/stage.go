@@ -130,9 +130,13 @@ func unusedElsewhere(now facts, r stageRequest) error {
 	return nil
 }
 
-// usable reports whether a staged file system works. If it became read-only after an error and is
-// unused, it is released to be checked and remounted.
+// usable reports whether a staged file system works. An unused one is released to be mounted again
+// if it became read-only after an error, or was mounted without its journal.
 func (s *Service) usable(f *flight, now facts, r stageRequest, fs mount.Entry) (bool, error) {
+	if fs.Unreplayed && len(now.users(r.point)) == 0 {
+		s.cfg.Log.Info("remounting a staged file system to replay its journal", "volume_id", r.id, "device", now.device.Path)
+		return false, s.clear(f, r.point)
+	}
 	err := s.takesWrites(f.ctx, now.device, fs)
 	if !errors.Is(err, block.ErrPrecondition) {
 		// It is writable, or did not answer before the call was cancelled.

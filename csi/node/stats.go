@@ -37,7 +37,7 @@ func (s *Service) NodeGetVolumeStats(ctx context.Context, in *csispec.NodeGetVol
 		out.Usage = []*csispec.VolumeUsage{{Unit: csispec.VolumeUsage_BYTES, Total: now.device.Size}}
 	} else {
 		var more []trouble
-		out.Usage, more = s.usage(ctx, in.GetVolumeId(), e)
+		out.Usage, more = s.usage(ctx, now.device, e)
 		list = append(list, more...)
 	}
 	message := ""
@@ -70,7 +70,7 @@ func (s *Service) NodeGetVolumeHealth(ctx context.Context, in *csispec.NodeGetVo
 	}
 	list := health(now.device, e)
 	if e.Point != "" && e.Node == (mount.Number{}) {
-		_, more := s.usage(ctx, in.GetVolumeId(), e)
+		_, more := s.usage(ctx, now.device, e)
 		list = append(list, more...)
 	}
 	out := &csispec.VolumeHealth{VolumeId: in.GetVolumeId()}
@@ -128,17 +128,17 @@ func health(d Device, e mount.Entry) (list []trouble) {
 
 // unreplayed is the problem of a read-only mount that skipped the journal, as earlier releases did.
 const unreplayed = "the file system's journal was not replayed, so the latest writes may be missing: " +
-	"delete the pods on this node that use it, so that it is mounted again"
+	"stop all pods on this node that use it at the same time (scale them to zero, or cordon the node and delete them), so that it is mounted again"
 
 // usage queries the file system, and reports a problem if it does not respond.
-func (s *Service) usage(ctx context.Context, volume string, e mount.Entry) ([]*csispec.VolumeUsage, []trouble) {
+func (s *Service) usage(ctx context.Context, d Device, e mount.Entry) ([]*csispec.VolumeUsage, []trouble) {
 	patience := askPatience
 	if end, ok := ctx.Deadline(); ok {
 		patience = min(patience, time.Until(end)*3/4) // leave time to answer without the usage
 	}
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
-	u, err := s.asking.usage(ctx, volume, e.Point)
+	u, err := s.asking.usage(ctx, d.Volume.String(), e.Point)
 	switch {
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		return nil, []trouble{{csispec.VolumeHealthErrorType_INACCESSIBLE, "FileSystemSilent", "the file system is not responding"}}
@@ -151,13 +151,15 @@ func (s *Service) usage(ctx context.Context, volume string, e mount.Entry) ([]*c
 	if u.Inodes > 0 {
 		out = append(out, &csispec.VolumeUsage{Unit: csispec.VolumeUsage_INODES, Total: u.Inodes, Used: u.InodesUsed, Available: u.InodesAvail})
 	}
-	if u.Errors > 0 {
-		return out, []trouble{{csispec.VolumeHealthErrorType_DEGRADED, "FileSystemErrors", fmt.Sprintf(
-			"the file system has recorded errors (%d since its last check) and may reject writes: delete the"+
-				" pods that use it, so that it is checked and remounted",
-			u.Errors)}}
+	if u.Errors == 0 {
+		return out, nil
 	}
-	return out, nil
+	remedy := " and may reject writes: delete the pods that use it, so that it is checked and remounted"
+	if d.ReadOnly {
+		remedy = ", and a read-only volume is never checked: check its source by mounting that for writing, and clone it again"
+	}
+	return out, []trouble{{csispec.VolumeHealthErrorType_DEGRADED, "FileSystemErrors",
+		fmt.Sprintf("the file system has recorded errors (%d since its last check)%s", u.Errors, remedy)}}
 }
 
 // asking runs file system queries, at most one of each kind per path at a time. An unresponsive

@@ -2,7 +2,6 @@ package node
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/gabion-storage/gabion/csi/mount"
 	"github.com/gabion-storage/gabion/server/block"
@@ -16,23 +15,16 @@ type Status struct {
 	Message string   // that problem and its remedy
 }
 
-// Survey returns the status of those volumes that are mounted. It bypasses their operation queues,
+// Survey returns the status of those devices that are mounted. It bypasses their operation queues,
 // and waits a few seconds at most for each file system.
-func (s *Service) Survey(ctx context.Context, volumes []block.VolumeID) (list []Status, err error) {
+func (s *Service) Survey(ctx context.Context, devices []Device) (list []Status, err error) {
 	table, err := s.cfg.Mounter.Table()
 	if err != nil {
 		return nil, err
 	}
-	for _, id := range volumes {
-		d, err := s.cfg.Attacher.Find(ctx, id)
-		if isNotFound(err) {
-			continue
-		}
-		if err != nil {
-			return nil, fmt.Errorf("device of volume %s: %w", id, err)
-		}
+	for _, d := range devices {
 		if mounts := (facts{device: d, attached: true, table: table}).users(); len(mounts) > 0 {
-			status := Status{Volume: id, Mounts: mounts.Points()}
+			status := Status{Volume: d.Volume, Mounts: mounts.Points()}
 			status.Reason, status.Message = s.worst(ctx, d, mounts[0])
 			list = append(list, status)
 		}
@@ -51,7 +43,7 @@ func (s *Service) worst(ctx context.Context, d Device, e mount.Entry) (reason, m
 	}
 	list := health(d, e)
 	if len(list) == 0 && e.Node == (mount.Number{}) {
-		_, list = s.usage(ctx, d.Volume.String(), e)
+		_, list = s.usage(ctx, d, e)
 	}
 	if len(list) == 0 {
 		return "", ""

@@ -356,9 +356,11 @@ func (m *Manager) Find(id block.VolumeID) (Device, error) {
 	if len(all) == 0 {
 		return Device{}, fmt.Errorf("%w: volume %s has no device on this node", block.ErrNotFound, id)
 	}
-	return slices.MinFunc(all, func(a, b Device) int {
-		return cmp.Or(cmp.Compare(a.Condition.Health, b.Condition.Health), cmp.Compare(b.Epoch, a.Epoch))
-	}), nil
+	return slices.MinFunc(all, usableFirst), nil
+}
+
+func usableFirst(a, b Device) int {
+	return cmp.Or(cmp.Compare(a.Condition.Health, b.Condition.Health), cmp.Compare(b.Epoch, a.Epoch))
 }
 
 // Detach disconnects the volume's devices, if any, and waits until the kernel has removed them. It

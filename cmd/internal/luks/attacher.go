@@ -57,15 +57,19 @@ func (a *Attacher) Find(ctx context.Context, id block.VolumeID) (node.Device, er
 	return decrypted(a.cfg.Devices.Find(ctx, id))
 }
 
-// decrypted substitutes an NBD device's mapping, if it has one.
 func decrypted(d node.Device, err error) (node.Device, error) {
 	if err != nil {
 		return d, err
 	}
+	return Decrypted(d), nil
+}
+
+// Decrypted substitutes an NBD device's mapping, if it has one.
+func Decrypted(d node.Device) node.Device {
 	if m, ok := mappingOver(d); ok {
-		return m.inPlaceOf(d), nil
+		return m.inPlaceOf(d)
 	}
-	return d, nil
+	return d
 }
 
 func (m mapping) inPlaceOf(d node.Device) node.Device {

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/cmd/internal/luks"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/kube"
@@ -47,17 +49,17 @@ func (p *Plugin) reportVolumes(ctx context.Context) {
 }
 
 func (p *Plugin) survey(ctx context.Context) ([]node.Status, error) {
-	devices, err := p.Devices.Manager.Devices()
+	devices, err := adapt.Devices{Manager: p.Devices.Manager}.FindAll()
 	if err != nil {
-		return nil, err
-	}
-	var ids []block.VolumeID
-	for _, d := range devices {
-		if !slices.Contains(ids, d.Volume) { // a failed device may remain beside its replacement
-			ids = append(ids, d.Volume)
+		if len(devices) == 0 {
+			return nil, err
 		}
+		p.log.Warn("cannot check the health of some volumes", "err", err)
 	}
-	return p.stager.Survey(ctx, ids)
+	for i, d := range devices {
+		devices[i] = luks.Decrypted(d)
+	}
+	return p.stager.Survey(ctx, devices)
 }
 
 // reporter turns surveys into events. It is not safe for concurrent use.
