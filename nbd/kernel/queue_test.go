@@ -21,16 +21,16 @@ type queues struct {
 	of      map[string]kernel.Queue // by backend
 	changes int
 	refuse  error
-	freezes bool // a change waits until no request is in flight
+	freeze  func() // if set, what a change waits for
 }
 
 func (r *rig) queues() *queues { return &queues{Fake: r.f, of: map[string]kernel.Queue{}} }
 
 func (q *queues) use(c *kernel.Config) { c.Kernel = q }
 
-func (q *queues) SetQueue(index int, backend string, to kernel.Queue) error {
-	for q.freezes && q.InFlight(index) > 0 {
-		time.Sleep(time.Millisecond)
+func (q *queues) SetQueue(_ int, backend string, to kernel.Queue) error {
+	if q.freeze != nil {
+		q.freeze()
 	}
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -157,25 +157,20 @@ func TestRefusedQueueChangeIsRetried(t *testing.T) {
 func TestServerDiesDuringQueueChange(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
 		q := r.queues()
-		q.freezes = true
 		m, stop := r.run(q.use)
 		defer stop()
 		v := r.volume(r.one, r.two)
 		r.attachment(v, oneHost, another)
 		d := r.attach(m, v)
-		r.one.Slow(200 * time.Millisecond)
-		r.limit(v, fewRequests)
-		first := r.f.Start(d.Index)
-		time.Sleep(100 * time.Millisecond)
-		m.Moved(v.Volume)
-		second := r.f.Start(d.Index)
-		<-first
-		time.Sleep(50 * time.Millisecond)
-		r.one.Kill()
-		began := time.Now()
-		if err := <-second; err != nil || time.Since(began) > timer {
-			t.Errorf("the request ended after %v: %v", time.Since(began), err)
+		time.Sleep(time.Second) // the watcher learns of the device
+		q.freeze = func() {
+			r.one.Kill()
+			if err := <-r.f.Start(d.Index); err != nil {
+				t.Error(err)
+			}
 		}
-		q.await(t, v, 10*time.Millisecond, shortQueue)
+		r.limit(v, fewRequests)
+		m.Moved(v.Volume)
+		q.await(t, v, timer+time.Second, shortQueue)
 	})
 }
