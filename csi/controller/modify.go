@@ -20,8 +20,9 @@ type PolicyChanger interface {
 }
 
 // ControllerModifyVolume implements the Controller service. It applies a VolumeAttributesClass. As
-// CSI requires, parameters that the class omits keep their values.
-func (c *Controller) ControllerModifyVolume(ctx context.Context, in *csispec.ControllerModifyVolumeRequest) (*csispec.ControllerModifyVolumeResponse, error) {
+// CSI requires, parameters that the class omits keep their values. The receiver is a value because
+// the released Controller has this method as a value too.
+func (c Controller) ControllerModifyVolume(ctx context.Context, in *csispec.ControllerModifyVolumeRequest) (*csispec.ControllerModifyVolumeResponse, error) {
 	changer, ok := c.volumes.(PolicyChanger)
 	if !ok {
 		return c.UnimplementedControllerServer.ControllerModifyVolume(ctx, in)
