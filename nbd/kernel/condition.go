@@ -25,6 +25,7 @@ type memory struct {
 	queue    queueState
 
 	session  block.SessionNumber
+	since    time.Time // when this process first saw session
 	taken    uint64    // bytes read from all sockets at the last poll
 	progress time.Time // when taken last changed, or nothing was in flight
 	hearing  hearing
@@ -79,7 +80,18 @@ func (c *conditions) mayWarn(r *record) (yes bool) {
 func (c *conditions) moved(r *record) {
 	c.with(r.Backend(), func(m *memory) {
 		m.session, m.progress, m.silent, m.hearing = r.Session, time.Now().Add(r.Timeout), false, hearing{}
+		m.since = time.Now()
 	})
+}
+
+// sessionAge returns for how long this process has seen the device use the record's session.
+func (c *conditions) sessionAge(r *record) (age time.Duration) {
+	c.with(r.Backend(), func(m *memory) {
+		if m.session == r.Session && !m.since.IsZero() {
+			age = time.Since(m.since)
+		}
+	})
+	return age
 }
 
 // silent returns and clears the flag by which the watcher reports an unresponsive server.

@@ -18,7 +18,9 @@ const (
 	preferredKiB = 128
 	pageKiB      = 4
 
-	queuePatience = time.Second // a change that takes longer continues in the background
+	queuePatience = time.Second             // a change that takes longer continues in the background
+	idlePatience  = 500 * time.Millisecond  // how long a change waits for an idle moment
+	timerSlack    = 1500 * time.Millisecond // the kernel rounds request timers up to whole seconds
 )
 
 // Queue bounds the requests that a device has in flight. The zero value is the default.
@@ -29,8 +31,8 @@ type Queue struct {
 
 // QueueSetter is a Kernel that can bound a device's queue.
 type QueueSetter interface {
-	// SetQueue changes the queue of the device with this backend. It waits, uninterruptibly, until
-	// the requests in flight are answered. No other method may wait for it.
+	// SetQueue changes the queue of the device with this backend. It waits until the requests in
+	// flight are answered. No other method may wait for it, and neither may the process's exit.
 	SetQueue(index int, backend string, q Queue) error
 }
 
@@ -64,6 +66,9 @@ func (m *Manager) fitQueue(ctx context.Context, r *record, l block.Limits) error
 	}
 	if m.conditions.queue(r) != (queueState{want, queueSet}) {
 		m.conditions.lookWithin(r, lookSoon)
+		if m.mayBeParked(ctx, r) {
+			return nil
+		}
 		if err := m.answers(ctx, r, false, answerTime); err != nil {
 			return err
 		}
@@ -78,6 +83,18 @@ func (m *Manager) fitQueue(ctx context.Context, r *record, l block.Limits) error
 		m.write(r)
 	}
 	return nil
+}
+
+// mayBeParked reports whether the server may be holding a request indefinitely. Such a request
+// times out again and again, and the driver closes its socket each time. After a reconnect this
+// takes up to two timeouts: one on the old socket, and one on the new.
+func (m *Manager) mayBeParked(ctx context.Context, r *record) bool {
+	if m.conditions.sessionAge(r) > 2*(r.Timeout+timerSlack) {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, idlePatience)
+	defer cancel()
+	return !m.lull(ctx, r.Index)
 }
 
 // setQueue changes the queue unless an earlier change is still waiting. It waits only briefly,

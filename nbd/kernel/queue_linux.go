@@ -22,12 +22,14 @@ var _ QueueSetter = (*Linux)(nil)
 
 // SetQueue implements QueueSetter.
 func (l *Linux) SetQueue(index int, backend string, q Queue) error {
-	if err := l.device(index).setQueue(backend, q); err != nil {
+	change := queueChange{Dir: l.device(index).path, Backend: backend, Queue: q}
+	if err := change.runInChild(); err != nil {
 		return fmt.Errorf("nbd%d: setting the queue's depth and request size: %w", index, err)
 	}
 	return nil
 }
 
+// setQueue may wait uninterruptibly, so only the child process calls it.
 func (d *sysDir) setQueue(backend string, q Queue) error {
 	lock, err := os.Open(filepath.Join(d.path, blockSizeAttribute))
 	if err != nil {

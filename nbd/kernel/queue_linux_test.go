@@ -1,9 +1,13 @@
 package kernel
 
 import (
+	"context"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
+	"strconv"
+	"strings"
 	"testing"
 	"time"
 
@@ -92,5 +96,63 @@ func TestNodeSkipsAQueueThatIsBeingChanged(t *testing.T) {
 		if n, err := l.Node(0); err != nil || n.BlockSize != want {
 			t.Errorf("block size %d, want %d: %v", n.BlockSize, want, err)
 		}
+	}
+}
+
+// flockWaiter returns the process that waits for a lock on f.
+func flockWaiter(t *testing.T, f *os.File) int {
+	var stat unix.Stat_t
+	if err := unix.Fstat(int(f.Fd()), &stat); err != nil {
+		t.Fatal(err)
+	}
+	for end := time.Now().Add(time.Minute); time.Now().Before(end); time.Sleep(5 * time.Millisecond) {
+		locks, _ := os.ReadFile("/proc/locks")
+		for line := range strings.Lines(string(locks)) { // 1: -> FLOCK ADVISORY WRITE pid major:minor:inode 0 EOF
+			if w := strings.Fields(line); len(w) > 6 && w[1] == "->" && strings.HasSuffix(w[6], fmt.Sprint(":", stat.Ino)) {
+				pid, _ := strconv.Atoi(w[5])
+				return pid
+			}
+		}
+	}
+	t.Fatal("no process waits for the lock")
+	return 0
+}
+
+func TestQueueChangeHoldsNothingOfItsCaller(t *testing.T) {
+	l, d := queueInSysfs(t, "[none]")
+	volumeLock := filepath.Join(t.TempDir(), "lock")
+	unlock, err := lockByte(context.Background(), volumeLock, block.VolumeID{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer unlock()
+	lock, err := os.Open(filepath.Join(d.path, blockSizeAttribute))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer lock.Close()
+	if err := unix.Flock(int(lock.Fd()), unix.LOCK_SH); err != nil {
+		t.Fatal(err)
+	}
+	done := make(chan error, 1)
+	go func() { done <- l.SetQueue(0, "gabion/x", Queue{4, 64}) }()
+	pid := flockWaiter(t, lock)
+	if pid <= 0 || pid == os.Getpid() {
+		t.Fatalf("the change waits in process %d, which is no child", pid)
+	}
+	files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", pid))
+	if len(files) == 0 {
+		t.Error("cannot list the child's files")
+	}
+	for _, file := range files {
+		if target, _ := os.Readlink(file); target == volumeLock {
+			t.Error("the child holds the volume's lock")
+		}
+	}
+	if err := unix.Kill(pid, unix.SIGKILL); err != nil {
+		t.Fatal(err)
+	}
+	if err := <-done; !errors.Is(err, block.ErrUnavailable) {
+		t.Errorf("after the child was killed: %v", err)
 	}
 }

@@ -59,6 +59,13 @@ func (r *rig) limit(v *kerneltest.Volume, l block.Limits) {
 	r.md.Set(v.Volume, a)
 }
 
+func (r *rig) loseState() {
+	r.t.Helper()
+	if err := os.Remove(filepath.Join(r.dir, r.records()[0])); err != nil {
+		r.t.Fatal(err)
+	}
+}
+
 var (
 	fewRequests = block.Limits{IOPS: 100}
 	shortQueue  = kernel.Queue{Depth: 5, RequestKiB: 1280}
@@ -99,6 +106,8 @@ func TestQueueWithoutLimitsIsLeftAlone(t *testing.T) {
 		defer stop()
 		r.attach(m, r.volume())
 		time.Sleep(5 * time.Minute)
+		r.loseState()
+		time.Sleep(5 * time.Minute)
 		if stop(); q.changes != 0 {
 			t.Errorf("the queue was changed %d times", q.changes)
 		}
@@ -111,9 +120,9 @@ func TestQueueFollowsChangesDuringARestart(t *testing.T) {
 		queue     kernel.Queue
 		stateLost bool
 	}{
-		"lowered":                {limits: fewBytes, queue: smallQueue},
-		"lifted":                 {},
-		"lifted, and state lost": {stateLost: true},
+		"lowered":                 {limits: fewBytes, queue: smallQueue},
+		"lifted":                  {},
+		"lowered, and state lost": {limits: fewBytes, queue: smallQueue, stateLost: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(t *testing.T, r *rig) {
@@ -125,9 +134,7 @@ func TestQueueFollowsChangesDuringARestart(t *testing.T) {
 				stop()
 				r.limit(v, c.limits)
 				if c.stateLost {
-					if err := os.Remove(filepath.Join(r.dir, r.records()[0])); err != nil {
-						t.Fatal(err)
-					}
+					r.loseState()
 				}
 				_, stop = r.run(q.use)
 				defer stop()
@@ -153,6 +160,22 @@ func TestRefusedQueueChangeIsRetried(t *testing.T) {
 	})
 }
 
+func TestLimitIsLiftedAfterTheStateIsLost(t *testing.T) {
+	bubble(t, func(t *testing.T, r *rig) {
+		q := r.queues()
+		m, stop := r.run(q.use)
+		defer stop()
+		v := r.volume()
+		r.limit(v, fewRequests)
+		r.attach(m, v)
+		r.loseState()
+		time.Sleep(5 * time.Minute)
+		r.limit(v, block.Limits{})
+		m.Moved(v.Volume)
+		q.await(t, v, time.Second, kernel.Queue{})
+	})
+}
+
 // The change waits for a request that only a reconnect can complete.
 func TestServerDiesDuringQueueChange(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
@@ -172,5 +195,66 @@ func TestServerDiesDuringQueueChange(t *testing.T) {
 		r.limit(v, fewRequests)
 		m.Moved(v.Volume)
 		q.await(t, v, timer+time.Second, shortQueue)
+	})
+}
+
+// A change would freeze the device behind the parked request, although the others are answered.
+func TestQueueChangeAwaitsAParkedRequest(t *testing.T) {
+	for name, restart := range map[string]bool{"running": false, "restarted": true} {
+		t.Run(name, func(t *testing.T) {
+			bubble(t, func(t *testing.T, r *rig) {
+				q := r.queues()
+				m, stop := r.run(q.use)
+				defer func() { stop() }()
+				v := r.volume()
+				d := r.attach(m, v)
+				time.Sleep(time.Minute)
+				reads := r.load(d.Index)
+				write, release := r.f.StartParked(d.Index)
+				time.Sleep(timer + time.Second)
+				if restart {
+					stop()
+					m, stop = r.run(q.use)
+				}
+				r.limit(v, fewRequests)
+				for range 40 { // at every stage of the resends
+					time.Sleep(700 * time.Millisecond)
+					m.Moved(v.Volume)
+				}
+				q.mu.Lock()
+				if q.changes > 0 {
+					t.Error("the queue was changed while a request was parked")
+				}
+				q.mu.Unlock()
+				release()
+				if err := <-write; err != nil {
+					t.Error(err)
+				}
+				q.await(t, v, 10*time.Second, shortQueue)
+				reads.end(t, timer)
+			})
+		})
+	}
+}
+
+// busy is a machine whose devices always have a request in flight.
+type busy struct{ *queues }
+
+func (busy) InFlight(int) int { return 1 }
+
+func TestQueueOfABusyDeviceIsChanged(t *testing.T) {
+	bubble(t, func(t *testing.T, r *rig) {
+		q := r.queues()
+		m, stop := r.run(func(c *kernel.Config) { c.Kernel = busy{q} })
+		defer stop()
+		v := r.volume()
+		l := r.load(r.attach(m, v).Index)
+		r.limit(v, fewRequests)
+		m.Moved(v.Volume)
+		q.await(t, v, 20*time.Second, shortQueue)
+		r.limit(v, fewBytes)
+		m.Moved(v.Volume)
+		q.await(t, v, 100*time.Millisecond, smallQueue) // the sockets are old enough by now
+		l.end(t, 100*time.Millisecond)
 	})
 }

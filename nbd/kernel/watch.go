@@ -97,7 +97,9 @@ func (w *watch) silent(r *record) (yes bool) {
 		if k.session != 0 && k.session != r.Session { // another process has reconnected it
 			k.progress, k.hearing = now.Add(r.Timeout), hearing{}
 		}
-		k.session = r.Session
+		if k.session != r.Session {
+			k.session, k.since = r.Session, now
+		}
 		if !waiting || sum != k.taken || k.progress.IsZero() {
 			k.taken = sum
 			if now.After(k.progress) {

@@ -10,7 +10,22 @@ import (
 
 // Start sends a request to a device. The channel yields nil, or block.ErrIO for EIO. A request
 // cannot be cancelled.
-func (f *Fake) Start(index int) <-chan error {
+func (f *Fake) Start(index int) <-chan error { return f.start(index, func() bool { return false }) }
+
+// StartParked is Start for a request that servers leave unanswered until release is called. They
+// answer other requests meanwhile.
+func (f *Fake) StartParked(index int) (done <-chan error, release func()) {
+	parked := true
+	return f.start(index, func() bool { return parked }), func() {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		parked = false
+		f.change()
+	}
+}
+
+// start sends a request. parked is called with f.mu held.
+func (f *Fake) start(index int, parked func() bool) <-chan error {
 	done := make(chan error, 1)
 	f.mu.Lock()
 	d := f.devices[index]
@@ -20,7 +35,7 @@ func (f *Fake) Start(index int) <-chan error {
 			done <- fmt.Errorf("%w: no nbd%d", block.ErrIO, index)
 			return
 		}
-		done <- f.request(d)
+		done <- f.request(d, parked)
 	})
 	return done
 }
@@ -52,7 +67,7 @@ func (f *Fake) Poke(ctx context.Context, index int, _ int64) error {
 }
 
 // request simulates one request, including its resends.
-func (f *Fake) request(d *device) error {
+func (f *Fake) request(d *device, parked func() bool) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for d.frozen && !f.closed {
@@ -72,7 +87,7 @@ func (f *Fake) request(d *device) error {
 			}
 			continue
 		}
-		if answered, err := f.send(d, p); answered {
+		if answered, err := f.send(d, p, parked); answered {
 			return err
 		}
 	}
@@ -108,13 +123,13 @@ func (f *Fake) awaitSockets(d *device) bool {
 // send sends a request on a socket and waits for the reply. It returns false, to retry, if the
 // device was disconnected or the request timed out. A timeout also closes the socket, but closing
 // the socket does not shorten the wait.
-func (f *Fake) send(d *device, p *slot) (answered bool, err error) {
+func (f *Fake) send(d *device, p *slot, parked func() bool) (answered bool, err error) {
 	s := p.socket
 	t := time.NewTimer(d.Timeout)
 	defer t.Stop()
 	begin := time.Now()
 	for !d.disconnected && !f.closed {
-		answered := s.established && s.server.state == serving && !s.volume.parked
+		answered := s.established && s.server.state == serving && !s.volume.parked && !parked()
 		if answered && s.deaf {
 			s.untaken = 16
 		} else if answered {

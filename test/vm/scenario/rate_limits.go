@@ -1,6 +1,7 @@
 package scenario
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -19,6 +20,7 @@ func rateLimits() []lab.Scenario {
 		{Name: "rate/full-queue", Run: fullQueue, CPUs: 2, Timeout: 5 * time.Minute},
 		{Name: "rate/online", Run: limitsOnline, Timeout: 5 * time.Minute},
 		{Name: "rate/server-dies", Run: serverDiesDuringQueueChange},
+		{Name: "rate/plugin-dies", Run: pluginDiesDuringQueueChange},
 	}
 }
 
@@ -190,4 +192,48 @@ func serverDiesDuringQueueChange(t *lab.T) {
 	t.Check(<-changed, "changing the queue")
 	stop()
 	t.NoIOErrors()
+}
+
+// pluginDiesDuringQueueChange: the server dies during the plugin's change, and then the plugin is
+// killed. It must exit, so that its successor can reconnect the device.
+func pluginDiesDuringQueueChange(t *lab.T) {
+	d := newThrottled(t)
+	unbounded := d.queue()
+	// The change takes this lock first, so holding it delays the change until the server is dead.
+	lock, err := os.Open(filepath.Join("/sys/block", d.volume.Device(), "queue/logical_block_size"))
+	t.Check(err, "opening the queue's lock")
+	defer func() { _ = lock.Close() }()
+	t.Check(syscall.Flock(int(lock.Fd()), syscall.LOCK_SH), "locking the queue")
+	d.set("--iops", "100")
+	var changer int
+	t.Eventually(time.Minute, "the change waits for the lock", func() bool {
+		changer = flockWaiter()
+		return changer != 0
+	})
+	d.server.Kill()
+	done, stop := d.flood(4, 4096)
+	t.Eventually(time.Minute, "requests wait", func() bool { return lab.Parked(os.Getpid()) >= 4 })
+	t.Check(syscall.Flock(int(lock.Fd()), syscall.LOCK_UN), "unlocking the queue")
+	t.Eventually(time.Minute, "the change waits for the requests", func() bool {
+		stack, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stack", changer))
+		return strings.Contains(string(stack), "blk_mq_freeze_queue_wait")
+	})
+	d.plugin.Kill()
+	d.server.Start()
+	d.plugin.Start()
+	t.Eventually(time.Minute, "the successor reconnects the device", func() bool { return done.Load() > 8 })
+	stop()
+	if d.queue() == unbounded {
+		t.Errorf("the queue is still %s", unbounded)
+	}
+	t.NoIOErrors()
+}
+
+// flockWaiter returns a process that waits for a file lock, or 0.
+func flockWaiter() (pid int) {
+	locks, _ := os.ReadFile("/proc/locks")
+	if _, waiter, found := strings.Cut(string(locks), "-> FLOCK"); found {
+		_, _ = fmt.Sscanf(waiter, " ADVISORY WRITE %d", &pid)
+	}
+	return pid
 }
