@@ -100,7 +100,7 @@ func (c *Config) mountConditions(disks []replica.Report) []*metapb.Condition {
 	return []*metapb.Condition{{
 		Severity: metapb.Condition_WARNING, Object: "node " + c.Node,
 		Problem: adapt.TruncateText("These disks are not mount points, so volumes can fill the file system that contains them: " + strings.Join(paths, ", ") + "."),
-		Remedy:  "Mount a file system at another path, and move each there with `gabion disk replace DISK PATH`. " +
+		Remedy: "Mount a file system at another path, and move each there with `gabion disk replace DISK PATH`. " +
 			"To accept plain directories, turn off --require-mounts (the chart's server.requireMounts).",
 	}}
 }
