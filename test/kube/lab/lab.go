@@ -34,10 +34,24 @@ type Lab struct {
 	more      []*Process
 }
 
-// Start starts everything. Close ends it, also after an error.
-func Start(ctx context.Context, o Options) (l *Lab, err error) {
+// StartEmpty starts only the control plane, for a test that installs the chart itself. Close ends
+// it, also after an error.
+func StartEmpty(ctx context.Context, grace time.Duration) (l *Lab, err error) {
 	l = new(Lab)
 	if l.dir, err = os.MkdirTemp("", "gabion-kube-"); err != nil {
+		return l, err
+	}
+	programs, err := Programs()
+	if err != nil {
+		return l, err
+	}
+	l.ControlPlane, err = startControlPlane(ctx, l.dir, programs, grace)
+	return l, err
+}
+
+// Start starts everything. Close ends it, also after an error.
+func Start(ctx context.Context, o Options) (l *Lab, err error) {
+	if l, err = StartEmpty(ctx, o.Grace); err != nil {
 		return l, err
 	}
 	programs, err := Programs()
@@ -49,9 +63,6 @@ func Start(ctx context.Context, o Options) (l *Lab, err error) {
 		return l, err
 	}
 	if binary, err = filepath.Abs(binary); err != nil {
-		return l, err
-	}
-	if l.ControlPlane, err = startControlPlane(ctx, l.dir, programs, o.Grace); err != nil {
 		return l, err
 	}
 	if err := l.startSnapshots(ctx, programs); err != nil {

@@ -20,7 +20,12 @@ const series = "6.1"
 
 // Programs holds the absolute paths of the guests' programs: Kubernetes, the container runtime's
 // directory, and Gabion.
-type Programs struct{ Kube, Runtime, Gabion string }
+type Programs struct {
+	Kube, Runtime, Gabion string
+	// More lists further files for /gabion/bin. A node sources the one named prepare.sh before it
+	// starts its kubelet, to which it passes the shell variable flags.
+	More []string
+}
 
 // Machine is what all nodes have in common.
 type Machine struct{ *host.Machine }
@@ -40,7 +45,7 @@ func NewMachine(ctx context.Context, dir string, p Programs) (*Machine, error) {
 	if err := writeImages(images); err != nil {
 		return nil, err
 	}
-	files := []string{first, images, p.Kube, p.Gabion}
+	files := append([]string{first, images, p.Kube, p.Gabion}, p.More...)
 	runtime, err := filepath.Glob(filepath.Join(p.Runtime, "*"))
 	if err != nil {
 		return nil, err

@@ -25,8 +25,11 @@ say "containerd runs"
 # The images have one layer, which is empty: this machine's files take its place.
 for layer in /data/containerd/io.containerd.snapshotter.v1.overlayfs/snapshots/*/fs; do mount --bind / "$layer"; done
 
+flags=
+[ ! -e /gabion/bin/prepare.sh ] || . /gabion/bin/prepare.sh
+
 while true; do
-	kube kubelet --config=/gabion/bin/kubelet.yaml --kubeconfig=/etc/kubeconfig --port="$port" --hostname-override="$name" \
+	kube kubelet $flags --config=/gabion/bin/kubelet.yaml --kubeconfig=/etc/kubeconfig --port="$port" --hostname-override="$name" \
 		--node-ip=10.0.2.15 --node-labels="topology.kubernetes.io/zone=$rack" >>/var/log/kubelet.log 2>&1 || true
 	say "the kubelet ended"
 done
