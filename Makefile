@@ -3,7 +3,7 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build image dist packages demo test unit interop cluster sanity chart space security compat vm power kube sim soak fuzz bench check lint generate clean
+.PHONY: help setup build image dist packages demo test unit interop cluster sanity chart space security compat vm power kube podnet sim soak fuzz bench check lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
@@ -101,6 +101,9 @@ power: setup build ## test power loss of server VMs, with the client on the host
 
 kube: setup build ## test on Kubernetes (control plane on loopback, kubelets in VMs); SCENARIO=name
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube -p 1 -count=1 -timeout 1h -v -run '$(SCENARIO)' ./...
+
+podnet: image ## test the chart with the image on a pod network: install, upgrade, dead nodes
+	GABION_PODNET_IMAGE='$(IMAGE):$(VERSION)' $(GO) test -C test/kube -count=1 -timeout 30m -v ./podnet
 
 sim: ## simulate random schedules; SEED=n replays one
 	$(GO) test -count=1 -timeout 30m ./test/sim -run '^TestRandom$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)

@@ -1,0 +1,112 @@
+package podnet_test
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"strconv"
+	"strings"
+
+	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"github.com/gabion-storage/gabion/test/kube/lab"
+)
+
+// writer appends numbers to a file, and prints each once it is durable. An I/O error ends the pod.
+const writer = `
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data, namespace: default}
+spec: {storageClassName: gabion, accessModes: [ReadWriteOnce], resources: {requests: {storage: 256Mi}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: writer, namespace: default}
+spec:
+  nodeSelector: {kubernetes.io/hostname: ` + guest + `}
+  hostNetwork: true # the guest has no pod network
+  restartPolicy: Never
+  volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]
+  containers:
+    - name: writer
+      image: localhost/gabion-node:installed
+      volumeMounts: [{name: data, mountPath: /data}]
+      command:
+        - sh
+        - -euc
+        - |
+          for i in $(seq 100000); do
+            echo $i >>/data/numbers
+            sync /data/numbers
+            echo $i
+            sleep 0.5
+          done
+`
+
+func (c *cluster) startWriter() {
+	objects, err := lab.ParseManifests([]byte(writer))
+	c.check(err)
+	applier, err := c.lab.NewApplier()
+	c.check(err)
+	for _, o := range objects {
+		c.check(applier.Apply(c.Context(), o, false))
+	}
+}
+
+// checkWriter waits for further writes, and then reads all acknowledged ones from the servers.
+func (c *cluster) checkWriter() {
+	c.Helper()
+	var pod *corev1.Pod
+	var first, last int
+	c.until("the writer makes progress", func(ctx context.Context) (err error) {
+		pod, err = c.lab.Client.CoreV1().Pods(metav1.NamespaceDefault).Get(ctx, "writer", metav1.GetOptions{})
+		c.check(err)
+		if pod.Status.Phase == corev1.PodPending {
+			return fmt.Errorf("it is pending: %+v", pod.Status)
+		}
+		if pod.Status.Phase != corev1.PodRunning {
+			c.Fatalf("the writer has ended: %+v", pod.Status)
+		}
+		line, err := c.log(ctx, pod, "writer", 1)
+		if err != nil {
+			return err
+		}
+		if last, err = strconv.Atoi(strings.TrimSpace(line)); err != nil {
+			return err
+		}
+		if first == 0 {
+			first = last
+		}
+		if last < first+2 {
+			return fmt.Errorf("it stays at write %d", last)
+		}
+		return nil
+	})
+	file, err := c.exec(c.Context(), pod, "dd if=/data/numbers iflag=direct bs=1M status=none")
+	c.check(err)
+	numbers := strings.Fields(file)
+	for i := range last {
+		if i >= len(numbers) || numbers[i] != strconv.Itoa(i+1) {
+			c.Fatalf("write %d of %d is lost: the file has %q", i+1, last, file)
+		}
+	}
+	c.done(fmt.Sprintf("the volume has all %d writes", last))
+}
+
+// volume is the part of `gabion volume show -o json` that the test reads.
+type volume struct {
+	Primary struct{ Node string }
+	Members []struct{ Node, State string }
+}
+
+// volume describes the writer's volume.
+func (c *cluster) volume() (v volume) {
+	c.Helper()
+	claim, err := c.lab.Client.CoreV1().PersistentVolumeClaims(metav1.NamespaceDefault).Get(c.Context(), "data", metav1.GetOptions{})
+	c.check(err)
+	out, err := c.gabion(c.Context(), "-o json volume show "+claim.Spec.VolumeName)
+	c.check(err)
+	c.check(json.Unmarshal([]byte(out), &v))
+	return v
+}
