@@ -16,8 +16,8 @@ func TestPolicyFlagsAndViewsFollowTheTable(t *testing.T) {
 		if p.Flag == "" {
 			continue
 		}
-		if p.Values == nil { // any name
-			p.Values = []string{"nvme"}
+		if p.Values == nil {
+			p.Values = []string{map[string]string{"type": "nvme", "iops": "3000", "throughput": "7654321B/s"}[p.Flag]}
 		}
 		for _, value := range p.Values {
 			if value == p.Unset {
@@ -33,7 +33,7 @@ func TestPolicyFlagsAndViewsFollowTheTable(t *testing.T) {
 				t.Errorf("--%s %s is shown as %q, %v", p.Flag, value, got, err)
 			}
 			view, err := json.Marshal(viewVolume(&metapb.Volume{Policy: policy}))
-			want := strings.ReplaceAll(p.Flag, "-", "_") + ":" + value
+			want := strings.ReplaceAll(p.Flag, "-", "_") + ":" + strings.TrimSuffix(value, "B/s")
 			if err != nil || !strings.Contains(strings.ReplaceAll(string(view), `"`, ""), want) {
 				t.Errorf("volumeView lacks %s: %s, %v", want, view, err)
 			}
