@@ -46,8 +46,8 @@
 // without a state file. The mount table reports its mounts as mounts of the underlying device.
 //
 // A new layer is opened and marked with DM_DEFERRED_REMOVE, so the kernel removes it at its last
-// close, whoever unmounts it. Unmount waits briefly for that. The loop device clears itself too. A
-// process that is killed before it sets the mark leaves a layer, which ReleaseLayers removes.
+// close, even after a manual unmount. Unmount waits briefly for that. The loop device clears itself
+// too. A process that is killed before it sets the mark leaves a layer, which ReleaseLayers removes.
 //
 // # Child processes
 //
