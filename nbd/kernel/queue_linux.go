@@ -47,6 +47,10 @@ func (d *sysDir) setQueue(backend string, q Queue) error {
 	if d.err != nil {
 		return refused(d.err)
 	}
+	// Writing 0 restores the kernel's own default, which may be larger. Linux 6.1 refuses it.
+	if q.RequestKiB == 0 && d.set(backend, "queue/max_sectors_kb", 0) == nil {
+		kib = max(kib, d.number("queue/max_sectors_kb"))
+	}
 	if err := d.set(backend, "queue/max_sectors_kb", kib); err != nil {
 		return err
 	}
