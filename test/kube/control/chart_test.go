@@ -60,8 +60,7 @@ func TestStandby(t *testing.T) {
 	s.leads(there.Standby.Pod)
 }
 
-// leads waits until a pod's attacher, resizer and snapshotter are the leaders. The provisioner uses
-// a different identity.
+// leads waits until a pod's provisioner, attacher, resizer and snapshotter are the leaders.
 func (s *space) leads(pod string) {
 	s.Helper()
 	s.until(pod+" does not lead", func(ctx context.Context) error {
@@ -78,7 +77,7 @@ func (s *space) leads(pod string) {
 				holders = append(holders, holder)
 			}
 		}
-		if held != 3 {
+		if held != 4 {
 			return fmt.Errorf("others do: %q", holders)
 		}
 		return nil
