@@ -34,8 +34,9 @@ func newProcess(dir, name string, line ...string) *Process {
 	return &Process{Name: name, line: line, log: filepath.Join(dir, name+".log")}
 }
 
-// Start runs the program until Stop.
+// Start runs the program until Stop. If it runs already, Start restarts it.
 func (p *Process) Start() {
+	p.Stop()
 	ctx, cancel := context.WithCancel(context.Background())
 	p.stop = cancel
 	p.running.Go(func() {
