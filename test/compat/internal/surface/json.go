@@ -51,7 +51,9 @@ func (s Surface) addValue(path, field string, value any, volatile Volatile) {
 			s.addValue(path+"[]", field, element, volatile)
 		}
 	default:
-		s[path] = fmt.Sprintf("%T", v)
+		// The elements of an array may differ in type, as named and unnamed enum values do.
+		seen := append(strings.Fields(s[path]), fmt.Sprintf("%T", v))
+		s[path] = strings.Join(slices.Compact(slices.Sorted(slices.Values(seen))), " ")
 		if !slices.Contains(volatile.Value, field) {
 			s[fmt.Sprintf("%s=%v", path, v)] = ""
 		}
