@@ -43,7 +43,7 @@ func TestOrdinaryClass(t *testing.T) {
 	s.pod("writer", spec)
 	s.comes("writer", corev1.PodRunning)
 
-	mount := s.run("writer", "dd if=/dev/urandom of=/data/f bs=1M count=4 conv=fsync status=none; grep ' /data ' /proc/mounts")
+	mount := s.run("writer", "dd if=/dev/urandom of=/data/f bs=1M count=4 conv=fsync status=none; grep -w /data /proc/mounts")
 	if !strings.Contains(mount, " ext4 ") || !strings.Contains(mount, "discard") || strings.HasPrefix(mount, "/dev/nbd") {
 		t.Errorf("the volume is mounted as %s", mount)
 	}
