@@ -175,7 +175,7 @@ func (n *nodes) emptied(ctx context.Context) error {
 
 // patience is the timeout for every wait on an emulated node. It is generous because the machine
 // may be busy.
-const patience = 3 * time.Minute
+const patience = 5 * time.Minute
 
 // kubelet sends a request to a node's kubelet. Any status other than OK is an error.
 func (n *nodes) kubelet(ctx context.Context, node, method, path string, query url.Values) (string, error) {
