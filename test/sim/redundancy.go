@@ -69,13 +69,15 @@ func (n *network) label(disk string) string {
 }
 
 // racksToKeep returns how many of a group's racks a transfer has to keep: one for each wanted
-// replica, unless a drain or a change of type forces data off a disk and leaves fewer.
+// replica, unless a drain, a change of type or a rebuild forces data off a disk, and fewer racks
+// have undrained disks of the type.
 func racksToKeep(v *metadata.View, t transfer) int {
 	p := v.Volume(t.volume).Wanted()
 	if p.GetSpread() != metapb.Policy_RACK {
 		return 1
 	}
-	if t.from == "" || !v.Disk(diskID(t.from)).Drained && placement.OfType(v.Disk(diskID(t.from)), p) {
+	out := slices.ContainsFunc(v.Members(t.volume), func(m *metapb.Member) bool { return m.DiskId == t.from && m.State == metapb.Member_OUT })
+	if t.from == "" || !out && !v.Disk(diskID(t.from)).Drained && placement.OfType(v.Disk(diskID(t.from)), p) {
 		return int(p.Replicas)
 	}
 	racks := map[string]bool{}
