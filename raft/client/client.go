@@ -180,6 +180,9 @@ func (l *list) Invoke(ctx context.Context, method string, args, reply any, opts 
 		// The library's jitter would exceed lastPause; this jitter only shortens the delay.
 		pause := delays.NextBackOff()
 		if !sleep(ctx, pause/2+rand.N(pause/2)) {
+			if channel.IsRefusal(err) && failed.answer != nil {
+				return failed.answer // too few servers have confirmed the refusal
+			}
 			return failed.cause(err)
 		}
 	}

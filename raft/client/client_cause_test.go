@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/test/bufconn"
 
+	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -96,6 +97,28 @@ func TestTimeoutNamesTheCause(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A refusal is final only after every server has repeated it. Until then, a call that times out
+// returns the transient answer, even if a refusal came last.
+func TestTimeoutAfterOneRefusalIsTransient(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &script{answers: []error{fmt.Errorf("%w: no quorum", block.ErrUnavailable), channel.Refusal(errors.New("unknown CA"))}}
+		l, server := bufconn.Listen(1<<16), grpc.NewServer()
+		metapb.RegisterMetadataServer(server, s)
+		go func() { _ = server.Serve(l) }()
+		defer server.Stop()
+		api, err := Dial([]string{"a:1", "b:1"}, grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() { _ = api.Close() }()
+		ctx, cancel := context.WithTimeout(t.Context(), firstPause/4)
+		defer cancel()
+		if _, err := api.ReadMap(ctx, &metapb.ReadMapRequest{}); !errors.Is(err, block.ErrUnavailable) || s.made() != "map map" {
+			t.Errorf("%v, after calls %q", err, s.made())
+		}
+	})
 }
 
 // A list that can never connect is refused at once. In a list that can, a failed dial is explained.

@@ -29,8 +29,7 @@ const (
 // progress and the reason can reach the peer.
 const lockoutGrace = 2 * time.Second
 
-var errStrangerLimit = fmt.Errorf("%w: a connection without a valid certificate is limited to %d calls and %d KiB: connect again",
-	block.ErrPermission, strangerCalls, strangerBytes>>10)
+var errStrangerBytes = fmt.Errorf("%w: a connection without a valid certificate is limited to %d KiB", block.ErrTooLarge, strangerBytes>>10)
 
 // connection is an accepted connection. It is also the credentials.AuthInfo of its calls.
 type connection struct {
@@ -122,7 +121,7 @@ func (s *Service) screen(ctx context.Context, info *tap.Info) (context.Context, 
 		return ctx, metapb.ToStatus(err)
 	}
 	if c.calls++; c.calls > strangerCalls {
-		return ctx, channel.Refusal(errStrangerLimit)
+		return ctx, channel.ErrCallLimit
 	}
 	return ctx, nil
 }
@@ -132,7 +131,7 @@ func (c *connection) Read(p []byte) (int, error) {
 		return c.Conn.Read(p)
 	}
 	if c.received >= strangerBytes {
-		return 0, errStrangerLimit
+		return 0, errStrangerBytes
 	}
 	n, err := c.Conn.Read(p[:min(len(p), strangerBytes-c.received)])
 	c.received += n

@@ -201,6 +201,20 @@ func TestStrangersAreBounded(t *testing.T) {
 	}
 }
 
+// The limit of calls per connection says nothing about the caller, so it must never become the
+// outcome of an enrollment that is retried until its deadline.
+func TestCallLimitIsNoRefusal(t *testing.T) {
+	w := newGuardedWorld(t)
+	c := must(channel.New(w.address(), certified(""), client.DialOptions()...))
+	defer c.Close()
+	for i := range 3 * strangerCalls {
+		_, err := metapb.NewMetadataClient(c).Enroll(t.Context(), &metapb.EnrollRequest{})
+		if !errors.Is(metapb.FromStatus(err), block.ErrInvalid) {
+			t.Errorf("call %d did not reach the handler: %v", i, err)
+		}
+	}
+}
+
 func TestClientTurnsToTLSWithoutFailingCalls(t *testing.T) {
 	entered, released := make(chan struct{}, 1), make(chan struct{})
 	release := sync.OnceFunc(func() { close(released) })

@@ -180,22 +180,31 @@ func (c *connection) whyDown() error {
 	}
 }
 
-// check retires the connection if err is a refusal, and returns err.
+// check retires the connection if err says that it takes no more calls, and returns err.
 func (c *connection) check(err error) error {
-	if IsRefusal(err) {
+	if IsRefusal(err) || errors.Is(err, ErrCallLimit) {
 		c.retire()
 	}
 	return err
 }
 
-// Invoke implements grpc.ClientConnInterface.
+// Invoke implements grpc.ClientConnInterface. After ErrCallLimit it repeats the call on a new
+// connection.
 func (c *Channel) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
+	invoke := func(conn *connection) error { return conn.Invoke(ctx, method, args, reply, opts...) }
+	if err := c.call(invoke); !errors.Is(err, ErrCallLimit) {
+		return err
+	}
+	return c.call(invoke)
+}
+
+func (c *Channel) call(invoke func(*connection) error) error {
 	conn, err := c.acquire()
 	if err != nil {
 		return err
 	}
 	defer conn.calls.Done()
-	return conn.check(conn.Invoke(ctx, method, args, reply, opts...))
+	return conn.check(invoke(conn))
 }
 
 // NewStream implements grpc.ClientConnInterface.

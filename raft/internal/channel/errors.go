@@ -21,3 +21,7 @@ func IsRefusal(err error) bool {
 	}
 	return status.Code(err) == codes.Unauthenticated
 }
+
+// ErrCallLimit answers a call on a connection that has made all the calls that a peer without a
+// valid certificate may make. The call was not executed, and a new connection accepts it.
+var ErrCallLimit = status.Error(codes.Unavailable, "a connection without a valid certificate is limited to a few calls: connect again")
