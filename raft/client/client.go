@@ -31,6 +31,14 @@ import (
 // maxMessage bounds an answer, in bytes: the map of a 64 TiB volume fits.
 const maxMessage = 64 << 20
 
+const (
+	// connectPatience is how long a call waits for a connection before it tries the next server.
+	connectPatience = 2 * time.Second
+	// handshakeTimeout is how long that connection may continue in the background. Servers allow a
+	// handshake as much.
+	handshakeTimeout = 10 * time.Second
+)
+
 // Client is the metadata API. Any server of the list will do, since followers
 // forward to the leader; one that does not answer is passed over.
 //
@@ -58,7 +66,7 @@ func Dial(addresses []string, options ...grpc.DialOption) (_ *Client, err error)
 			return nil, fmt.Errorf("%w: metadata server %q: want HOST:PORT, such as 127.0.0.1:7400", block.ErrInvalid, a)
 		}
 		s := &server{address: a}
-		own := append(DialOptions(), grpc.WithContextDialer(s.dial))
+		own := append(DialOptions(), grpc.WithContextDialer(s.dial), connectWithin(handshakeTimeout))
 		conn, err := channel.New(a, policyOf(options), append(own, options...)...)
 		if err != nil {
 			return nil, fmt.Errorf("%w: metadata server %q: %w", block.ErrInvalid, a, err)
@@ -89,11 +97,15 @@ func DialOptions() []grpc.DialOption {
 		grpc.WithNoProxy(), // like Raft and NBD; a proxy would also see the attachment tokens
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessage)),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 3 * time.Second}),
-		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           grpcbackoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second},
-			MinConnectTimeout: 2 * time.Second,
-		}),
+		connectWithin(connectPatience),
 	}
+}
+
+func connectWithin(timeout time.Duration) grpc.DialOption {
+	return grpc.WithConnectParams(grpc.ConnectParams{
+		Backoff:           grpcbackoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second},
+		MinConnectTimeout: timeout,
+	})
 }
 
 // server is one address. Its connection is made when first needed.
@@ -101,18 +113,30 @@ type server struct {
 	address string
 	conn    *channel.Channel
 	dialErr atomic.Pointer[error] // of the last dial
+	slow    atomic.Bool           // a call has waited in vain for the present connection attempt
 }
 
 // ready returns when the connection can carry a call. An error means that no
 // call was sent: the caller may conclude that nothing happened.
 func (s *server) ready(ctx context.Context) error {
-	switch err := s.conn.Ready(ctx); {
+	patience := connectPatience
+	if s.slow.Load() {
+		patience = 0
+	}
+	wait, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	err := s.conn.Ready(wait)
+	if ended(err) && ctx.Err() != nil {
+		return fmt.Errorf("%w: %w", errUnreachable, ctx.Err())
+	}
+	s.slow.Store(errors.Is(err, context.DeadlineExceeded))
+	switch {
 	case err == nil || channel.IsRefusal(err):
 		return metapb.FromStatus(err)
 	case errors.As(err, new(*channel.HandshakeError)):
 		s.noteHandshake(err)
-	case ended(err):
-		return fmt.Errorf("%w: %w", errUnreachable, err)
+	case errors.Is(err, context.DeadlineExceeded):
+		s.noteHandshake(errSlow)
 	}
 	return errUnreachable
 }

@@ -16,9 +16,11 @@ import (
 // errUnreachable means that no request was sent, because there was no connection.
 var errUnreachable = fmt.Errorf("%w: no metadata server answers", block.ErrUnavailable)
 
+var errSlow = errors.New("still connecting")
+
 // dial connects to the server and records the outcome, which gRPC's connection state omits.
 func (s *server) dial(ctx context.Context, address string) (net.Conn, error) {
-	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+	conn, err := (&net.Dialer{Timeout: connectPatience}).DialContext(ctx, "tcp", address)
 	s.dialErr.Store(&err)
 	return conn, err
 }

@@ -121,6 +121,34 @@ func TestTimeoutAfterOneRefusalIsTransient(t *testing.T) {
 	})
 }
 
+// A node that is short of CPU may need seconds for a handshake. A call tries the other servers
+// meanwhile, and the slow connection still completes.
+func TestSlowConnectionCompletes(t *testing.T) {
+	for servers, want := range map[string]time.Duration{"slow:1": 6 * time.Second, "slow:1,fast:1": connectPatience} {
+		synctest.Test(t, func(t *testing.T) {
+			l, server := bufconn.Listen(1<<16), grpc.NewServer()
+			metapb.RegisterMetadataServer(server, &script{})
+			go func() { _ = server.Serve(l) }()
+			defer server.Stop()
+			api, err := Dial(strings.Split(servers, ","), grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+				if address == "slow:1" && !sleep(ctx, 5*time.Second) {
+					return nil, ctx.Err()
+				}
+				return l.DialContext(ctx)
+			}))
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer func() { _ = api.Close() }()
+			ctx, cancel := context.WithTimeout(t.Context(), want+time.Millisecond)
+			defer cancel()
+			if _, err := api.ReadMap(ctx, &metapb.ReadMapRequest{}); err != nil {
+				t.Errorf("%s: %v", servers, err)
+			}
+		})
+	}
+}
+
 // A list that can never connect is refused at once. In a list that can, a failed dial is explained.
 func TestUnusableAddresses(t *testing.T) {
 	const bad = "127.0.0.1:74000"
