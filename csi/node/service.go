@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -16,7 +17,7 @@ import (
 )
 
 const (
-	// MaxVolumes is the volume limit of a node, independent of current use. It is far below the nbd
+	// MaxVolumes is the default and the highest volume limit of a node. It is far below the nbd
 	// driver's device limit.
 	MaxVolumes = 250
 	// metadataPatience is the timeout of a metadata query in a call that can no longer be
@@ -26,7 +27,7 @@ const (
 	detachPatience = time.Minute
 )
 
-// Config configures a Node service. All fields except StateDir are required.
+// Config configures a Node service. All fields except StateDir and MaxVolumes are required.
 type Config struct {
 	Name     string // the node id that volumes are published to
 	Rack     string
@@ -38,6 +39,8 @@ type Config struct {
 	// "" disables it.
 	StateDir string
 	Log      *slog.Logger
+	// MaxVolumes is how many volumes the scheduler may attach to this node. 0 selects the default.
+	MaxVolumes uint32
 }
 
 // Service is the Node service. Its errors wrap a sentinel of block, or
@@ -66,7 +69,7 @@ func (s *Service) Close(ctx context.Context) error {
 // NodeGetInfo implements the Node service.
 func (s *Service) NodeGetInfo(context.Context, *csispec.NodeGetInfoRequest) (*csispec.NodeGetInfoResponse, error) {
 	return &csispec.NodeGetInfoResponse{
-		NodeId: s.cfg.Name, MaxVolumesPerNode: MaxVolumes,
+		NodeId: s.cfg.Name, MaxVolumesPerNode: int64(cmp.Or(s.cfg.MaxVolumes, MaxVolumes)),
 		AccessibleTopology: &csispec.Topology{Segments: map[string]string{driver.TopologyRack: s.cfg.Rack}},
 	}, nil
 }

@@ -34,6 +34,7 @@ func (a *app) csiCommand() *cobra.Command {
 	f.Var(newChoice(&c.Mode, string(plugin.ModeAll), string(plugin.ModeController), string(plugin.ModeNode)), "mode", "which services to run")
 	f.StringVar(&c.Endpoint, "endpoint", "", "`unix:///PATH` of the socket to serve")
 	f.StringVar(&c.EncryptionSecretDir, "encryption-secret-dir", "", "node only: `DIR` with the passphrase files for encrypted volumes whose StorageClass names\nno secret")
+	f.Uint32Var(&c.MaxVolumes, "max-volumes", 0, "node only: attach at most `N` volumes to this node (default 250, the maximum)")
 	addCSIKubeFlags(f, &c)
 	addPluginFlags(f, &c)
 	return cmd

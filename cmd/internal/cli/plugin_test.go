@@ -222,6 +222,9 @@ func TestPluginUsage(t *testing.T) {
 		{[]string{"--mode=node", "--fence-dead-nodes"}, "--mode controller"},
 		{[]string{"--fence-dead-nodes", "--fence-grace=0s"}, "--fence-grace"},
 		{[]string{"--fence-dead-nodes"}, ""},
+		{[]string{"--max-volumes=10"}, "--mode node"},
+		{[]string{"--mode=node", "--max-volumes=251"}, "at most 250"},
+		{[]string{"--mode=node", "--max-volumes=250"}, ""},
 	} {
 		config := pluginFlags(t, append(good, c.args...)...)
 		err := config.Complete("127.0.0.1:7400")

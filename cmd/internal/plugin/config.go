@@ -11,6 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/kubetrust"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/daemon"
 )
@@ -38,6 +39,7 @@ type Config struct {
 	State       string // directory, absolute
 	servers     []string
 	OutageLimit time.Duration // how long a new device waits for a server
+	MaxVolumes  uint32        // attached to this node at once; 0: node.MaxVolumes
 
 	Credentials         string // path of a file or directory; "": none given
 	EncryptionSecretDir string // holds the default passphrase; "": none
@@ -69,6 +71,9 @@ func (c *Config) Complete(servers string) (err error) {
 			return process.Usagef("--endpoint: %w", err)
 		}
 	}
+	if c.MaxVolumes > node.MaxVolumes {
+		return process.Usagef("--max-volumes %d: a node can attach at most %d volumes", c.MaxVolumes, node.MaxVolumes)
+	}
 	if err := c.Options.Complete(); err != nil {
 		return err
 	}
@@ -99,6 +104,8 @@ func (c *Config) completeKube() error {
 		return process.Usagef("--rack-label requires --mode node or --mode all")
 	case c.EncryptionSecretDir != "" && !node:
 		return process.Usagef("--encryption-secret-dir requires --mode node or --mode all")
+	case c.MaxVolumes != 0 && !node:
+		return process.Usagef("--max-volumes requires --mode node or --mode all")
 	case c.KubeTrust.Enabled() && Mode(c.Mode) == ModeAll:
 		return process.Usagef("--kube-trust requires --mode controller or --mode node, because a ServiceAccount has one role")
 	case c.KubeTrust.Enabled() && c.Credentials != "":

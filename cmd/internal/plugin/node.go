@@ -1,6 +1,7 @@
 package plugin
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"path/filepath"
@@ -17,7 +18,7 @@ import (
 // nodeService returns the CSI Node service for this machine.
 func (p *Plugin) nodeService() *node.Service {
 	return node.New(node.Config{
-		Name: p.Node, Rack: p.Rack,
+		Name: p.Node, Rack: p.Rack, MaxVolumes: p.MaxVolumes,
 		Attacher: p.Devices.Attacher,
 		Volumes:  p.Devices.metadata,
 		Mounter:  mount.NewLinux(),
@@ -67,7 +68,7 @@ type announcer struct {
 func (p *Plugin) announcer() *announcer {
 	return &announcer{
 		api: p.client, log: p.log, every: announceEvery,
-		consumer: &metapb.Consumer{Name: p.Node, Rack: p.Rack, MaxVolumes: node.MaxVolumes},
+		consumer: &metapb.Consumer{Name: p.Node, Rack: p.Rack, MaxVolumes: cmp.Or(p.MaxVolumes, node.MaxVolumes)},
 	}
 }
 

@@ -3,6 +3,7 @@ package plugin
 import (
 	"context"
 	"fmt"
+	"io"
 	"strings"
 	"sync"
 	"testing"
@@ -34,6 +35,19 @@ func (r *consumerRegistry) RegisterConsumer(_ context.Context, in *metapb.Consum
 	err := r.answers[0]
 	r.answers = r.answers[1:]
 	return &metapb.RegisterConsumerResponse{}, err
+}
+
+// The scheduler and the metadata service must get the same limit.
+func TestMaxVolumes(t *testing.T) {
+	p, err := New(Config{Options: process.Options{Node: "n1", Rack: "r1", LogLevel: "info", LogFormat: "text"}, MaxVolumes: 7}, io.Discard)
+	if err != nil {
+		t.Fatal(err)
+	}
+	p.Devices = new(Devices)
+	info, err := p.nodeService().NodeGetInfo(t.Context(), nil)
+	if registered := p.announcer().consumer.GetMaxVolumes(); err != nil || info.GetMaxVolumesPerNode() != 7 || registered != 7 {
+		t.Errorf("reported %v (%v), registered %d", info, err, registered)
+	}
 }
 
 // A node retries its registration, repeats it periodically, and logs only changes of the outcome.

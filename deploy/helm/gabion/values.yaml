@@ -123,6 +123,7 @@ node:
   kubeletDir: /var/lib/kubelet
   loadModules: true # load nbd, tcp_diag, tls and dm-crypt; if false, see docs/host-requirements.md
   outageLimit: 24h # how long a pod's I/O waits for a server before it fails
+  maxVolumes: 0 # volumes that the scheduler may attach to one node; 0 means 250, the maximum
   httpPort: 7481 # health and metrics, on the node's loopback address
   maxUnavailable: 10% # during an update; pods keep their volumes while the plugin restarts
   nodeSelector: {}

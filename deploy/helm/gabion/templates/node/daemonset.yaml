@@ -73,6 +73,9 @@ spec:
             - --rack-label={{ . }}
             {{- end }}
             - --outage-limit={{ $n.outageLimit }}
+            {{- with $n.maxVolumes }}
+            - --max-volumes={{ . }}
+            {{- end }}
             {{- if (.Values.encryption).defaultSecret }}
             - --encryption-secret-dir=/etc/gabion/encryption
             {{- end }}
