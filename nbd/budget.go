@@ -11,7 +11,7 @@ import (
 // deviceWrite is the budget, in bytes, for the largest write of a kernel device. Each connection
 // may always have one in flight, so that writes waiting for a full disk do not block writes to
 // another.
-const deviceWrite = 2 << 20
+const deviceWrite = 4 << 20
 
 // budget limits the bytes that connections have in flight beyond their own reserves. Sessions
 // relayed to this server have a separate budget. Otherwise requests waiting here for another server

@@ -12,6 +12,14 @@ import (
 
 func newShare(p *bytePool) *share { return &share{pool: p, limit: 100, reserve: 10} }
 
+// Newer kernels send writes of up to 4096 KiB by default.
+func TestLargestDeviceWriteNeedsNoPool(t *testing.T) {
+	s := &share{pool: &bytePool{}, limit: block.MaxPayload, reserve: deviceWrite}
+	if !s.try(4096 << 10) {
+		t.Error("a device's write waits for other connections")
+	}
+}
+
 // Each connection has a reserve of bytes, whatever other connections hold.
 func TestShareReserve(t *testing.T) {
 	p := &bytePool{free: 50}

@@ -9,7 +9,7 @@ import (
 // An occasional request is not worth a neighbour's throughput.
 const (
 	sharedFor  = time.Second
-	minChanges = 20
+	minChanges = 4
 )
 
 // neighbours notices when several volumes use one disk at a time. A volume that has the disk to

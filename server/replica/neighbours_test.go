@@ -13,7 +13,7 @@ func TestDiskIsSharedWhileVolumesTakeTurns(t *testing.T) {
 		for _, c := range []struct {
 			perSecond int // requests of b, while a is busy
 			shared    bool
-		}{{0, false}, {1, false}, {9, false}, {11, true}, {1000, true}, {1, false}, {100, true}, {0, false}} {
+		}{{0, false}, {1, false}, {3, true}, {1000, true}, {1, false}, {100, true}, {0, false}} {
 			pause := time.Second / time.Duration(max(c.perSecond, 1))
 			for passed := time.Duration(0); passed < 30*time.Second; passed += pause {
 				if c.perSecond > 0 {

@@ -4,13 +4,16 @@ const (
 	// shareWindow is how many bytes of large requests a volume keeps in flight on a shared disk.
 	// Another volume's request queues behind no more than this in sockets, links and devices.
 	shareWindow = 1 << 20
+	// soloWindow applies otherwise. It bounds the backlog that a new neighbour finds, whose requests
+	// would else complete too rarely for the disk to count as shared.
+	soloWindow = 16 << 20
 	// Requests below largeRequest bytes do not count and never wait. They cannot fill a disk's
 	// queue, and would otherwise wait behind their own volume's bulk transfers.
 	largeRequest = 64 << 10
 )
 
-// share bounds a volume's data in flight while other volumes use its disks. See "Sharing a disk" in
-// server/primary/DESIGN.md.
+// share bounds a volume's data in flight, tightly while other volumes use its disks. See "Sharing a
+// disk" in server/primary/DESIGN.md.
 type share struct {
 	on       bool
 	inFlight int64  // bytes of the running and syncing requests that started in this round
@@ -26,7 +29,9 @@ type share struct {
 // SharesDisk says, before a Tick, whether another volume is using a disk of this one.
 func (c *Core) SharesDisk(shared bool) { c.sharing.on = shared }
 
-func (s *share) open() bool { return !s.on || s.hung || s.inFlight < shareWindow }
+func (s *share) open() bool {
+	return s.hung || s.inFlight < shareWindow || !s.on && s.inFlight < soloWindow
+}
 
 // enter counts a request that has started.
 func (s *share) enter(op *Op) {

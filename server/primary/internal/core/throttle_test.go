@@ -244,6 +244,15 @@ func TestPlainQueueDoesNotPushDeviceBeyondTheLimit(t *testing.T) {
 	near(t, "device requests", m.answered[device], 500)
 }
 
+// A neighbour is detected by its requests, so it must not wait behind an unbounded backlog.
+func TestLoneVolumeBoundsItsBacklog(t *testing.T) {
+	m := newLimited(t, block.Limits{})
+	m.submit(m.open(), block.OpRead, mib, 64)
+	if len(m.ops) != 16 {
+		t.Errorf("%d requests of 1 MiB started, want 16", len(m.ops))
+	}
+}
+
 func TestSharedDiskBoundsLargeRequestsInFlight(t *testing.T) {
 	const length, fit = largeRequest, shareWindow / largeRequest
 	m := newLimited(t, block.Limits{})
