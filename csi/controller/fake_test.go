@@ -273,9 +273,15 @@ func (c *cell) Consumer(_ context.Context, name string) error {
 	return err
 }
 
+// absentType is a disk type that the cluster lacks.
+const absentType = "tape"
+
 func (c *cell) Capacity(_ context.Context, p Policy, rack string) (Capacity, error) {
 	done, err := c.call("capacity:%d:%s:%s", p.Replicas, p.Access, rack)
 	defer done()
+	if p.DiskType == absentType {
+		return Capacity{}, err
+	}
 	return Capacity{c.room, min(c.room, block.MaxVolumeSize)}, err
 }
 

@@ -121,6 +121,15 @@ func (c *Controller) GetCapacity(ctx context.Context, in *csispec.GetCapacityReq
 		// No volume can have these capabilities.
 		return &csispec.GetCapacityResponse{MaximumVolumeSize: wrapperspb.Int64(0)}, nil
 	}
+	if c.LenientCapacity && p.policy.DiskType != "" {
+		ofType, err := c.volumes.Capacity(ctx, Policy{Replicas: 1, DiskType: p.policy.DiskType}, "")
+		if err != nil {
+			return nil, err
+		}
+		if ofType.Largest == 0 { // the type may be mistyped, which only CreateVolume can report
+			p.policy.DiskType = ""
+		}
+	}
 	segments := in.GetAccessibleTopology().GetSegments()
 	rack, named := segments[driver.TopologyRack]
 	var capacity Capacity

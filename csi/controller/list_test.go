@@ -143,6 +143,13 @@ func TestB138Capacity(t *testing.T) {
 	if r, err := c.GetCapacity(t.Context(), &csispec.GetCapacityRequest{Parameters: map[string]string{"x": "y"}}); r.GetAvailableCapacity() != 100*gib {
 		t.Errorf("lenient: %v, %v", r, err)
 	}
+	for lenient, want := range map[bool]int64{false: 0, true: 100 * gib} {
+		c.LenientCapacity = lenient
+		r, err := c.GetCapacity(t.Context(), &csispec.GetCapacityRequest{Parameters: map[string]string{"type": absentType}})
+		if err != nil || r.GetAvailableCapacity() != want {
+			t.Errorf("a type that no disk has, lenient %t: %v, %v", lenient, r, err)
+		}
+	}
 }
 
 // The advertised capabilities are exactly the implemented ones.
