@@ -50,7 +50,8 @@ func needsReplay(f FileSystem, err error) bool { return f.ReadOnly && errors.Is(
 
 // Mount atomically mounts a file system at a directory. If the journal of a read-only device needs
 // a replay, it mounts a replay layer, which disappears with its last mount. After an error or a
-// crash an incomplete layer may remain: see ReleaseLayers.
+// crash an incomplete layer may remain: see ReleaseLayers. A layer claims its device, so a second
+// Mount returns ErrInUse: use BindFS.
 func (l *Linux) Mount(f FileSystem, point string) error {
 	_, err := apart(mountTask(doMount, f, point))
 	return err

@@ -98,7 +98,8 @@ func known(t FS) map[string]takes {
 // the position of the bad flag and the accepted alternatives.
 //
 // The kubelet appends the pod's label as a last flag context="...". A context among the earlier
-// flags is the user's, and takes precedence.
+// flags is the user's, and takes precedence. The user's defcontext is dropped, because the kernel
+// refuses it beside a context.
 func ParseOptions(t FS, flags []string) (Options, error) {
 	var o Options
 	if t != Ext4 && t != XFS {
@@ -111,6 +112,9 @@ func ParseOptions(t FS, flags []string) (Options, error) {
 			ofKubelet := i == len(flags)-1 && word == flag && strings.HasPrefix(word, `context="`)
 			if err != nil && (!ofKubelet || !errors.Is(err, errTwice)) {
 				return Options{}, fmt.Errorf("%w: mount flag %d, %.60q, %s", block.ErrInvalid, i+1, word, because(err, t, params))
+			}
+			if ofKubelet && err == nil {
+				o.remove("defcontext")
 			}
 		}
 	}
@@ -170,6 +174,12 @@ func (o *Options) add(word string, attrs map[string]uint64, params map[string]ta
 	o.parameters = append(o.parameters, parameter{key: key, value: strings.Trim(value, `"`), isFlag: !hasValue})
 	o.text = append(o.text, word)
 	return nil
+}
+
+// remove drops a file system option that has a value.
+func (o *Options) remove(key string) {
+	o.parameters = slices.DeleteFunc(o.parameters, func(p parameter) bool { return p.key == key })
+	o.text = slices.DeleteFunc(o.text, func(word string) bool { return strings.HasPrefix(word, key+"=") })
 }
 
 // splitOptions splits at commas that are not between quotes.

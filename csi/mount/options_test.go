@@ -23,6 +23,7 @@ func TestOptions(t *testing.T) {
 		{fs: "ext4", flags: []string{`context="system_u:object_r:container_file_t:s0:c1,c2"`, "discard"},
 			want: []string{`context="system_u:object_r:container_file_t:s0:c1,c2"`, "discard"}},
 		{fs: "xfs", flags: []string{"context=u:r:user_t", "noatime", `context="u:r:kubelet_t:s0:c1,c2"`}, want: []string{"context=u:r:user_t", "noatime"}},
+		{fs: "xfs", flags: []string{"defcontext=u:r:user_t", `context="u:r:kubelet_t"`}, want: []string{`context="u:r:kubelet_t"`}},
 		{fs: "xfs", flags: []string{"context=u:r:a_t", `context="u:r:b_t"`, "noatime"}, err: "twice"},
 		{fs: "xfs", flags: []string{"context=u:r:a_t", `context="a b"`}, err: "takes an SELinux label"},
 		{fs: "ext4", flags: []string{"init_itable", "data=journal"}, want: []string{"init_itable", "data=journal"}},
