@@ -66,7 +66,7 @@ func TestSocketDestroyWithoutItsModule(t *testing.T) {
 
 func TestMissingTools(t *testing.T) {
 	t.Setenv("PATH", t.TempDir())
-	for name, want := range map[string]Status{"util-linux": Error, "xfsprogs": Warning} {
+	for name, want := range map[string]Status{"util-linux": Error, "mount": Error, "xfsprogs": Warning} {
 		if f := finding(t, toolChecks(), "tools", name); f.Status != want || !strings.Contains(f.Remedy, "install "+name) {
 			t.Errorf("%+v, want %s", f, want)
 		}

@@ -123,7 +123,8 @@ func toolChecks() (checks []check) {
 		ifAbsent Status
 		purpose  string
 	}{
-		{"util-linux", []string{"blkid", "blockdev", "mount", "umount"}, Error, "all volumes"},
+		{"util-linux", []string{"blkid", "blockdev"}, Error, "all volumes"},
+		{"mount", []string{"mount", "umount"}, Error, "all volumes"},
 		{"e2fsprogs", []string{"mkfs.ext4", "e2fsck", "resize2fs"}, Warning, "ext4 volumes"},
 		{"xfsprogs", []string{"mkfs.xfs", "xfs_growfs"}, Warning, "XFS volumes"},
 		{"cryptsetup-bin", []string{"cryptsetup"}, Warning, "encrypted volumes"},
