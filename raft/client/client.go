@@ -4,6 +4,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -32,7 +33,7 @@ import (
 const maxMessage = 64 << 20
 
 const (
-	// connectPatience is how long a call waits for a connection before it tries the next server.
+	// connectPatience is how long calls wait for a connection before they try the next server.
 	connectPatience = 2 * time.Second
 	// handshakeTimeout is how long that connection may continue in the background. Servers allow a
 	// handshake as much.
@@ -112,29 +113,29 @@ func connectWithin(timeout time.Duration) grpc.DialOption {
 type server struct {
 	address string
 	conn    *channel.Channel
-	dialErr atomic.Pointer[error] // of the last dial
-	slow    atomic.Bool           // a call has waited in vain for the present connection attempt
+	dialErr atomic.Pointer[error]     // of the last dial
+	awaited atomic.Pointer[time.Time] // since when calls have waited in vain for a connection
 }
 
 // ready returns when the connection can carry a call. An error means that no
 // call was sent: the caller may conclude that nothing happened.
 func (s *server) ready(ctx context.Context) error {
-	patience := connectPatience
-	if s.slow.Load() {
-		patience = 0
-	}
-	wait, cancel := context.WithTimeout(ctx, patience)
+	now := time.Now()
+	since := cmp.Or(s.awaited.Load(), &now)
+	wait, cancel := context.WithDeadline(ctx, since.Add(connectPatience))
 	defer cancel()
 	err := s.conn.Ready(wait)
-	if ended(err) && ctx.Err() != nil {
-		return fmt.Errorf("%w: %w", errUnreachable, ctx.Err())
+	if !ended(err) {
+		since = nil
 	}
-	s.slow.Store(errors.Is(err, context.DeadlineExceeded))
+	s.awaited.Store(since)
 	switch {
 	case err == nil || channel.IsRefusal(err):
 		return metapb.FromStatus(err)
 	case errors.As(err, new(*channel.HandshakeError)):
 		s.noteHandshake(err)
+	case ended(err) && ctx.Err() != nil:
+		return fmt.Errorf("%w: %w", errUnreachable, ctx.Err())
 	case errors.Is(err, context.DeadlineExceeded):
 		s.noteHandshake(errSlow)
 	}
