@@ -108,7 +108,7 @@ func TestVolumeYieldsToANeighbourOnARemoteDisk(t *testing.T) {
 	for client, p := range map[*raw][]byte{quiet: page(1), noisy: make([]byte, mib)} {
 		clients.Go(func() (err error) {
 			for err == nil && !stop.Load() {
-				err = pipeline(client, 0, 32, p)
+				err = pipeline(client, 0, 16, p) // fits the window of a lone volume
 			}
 			return err
 		})

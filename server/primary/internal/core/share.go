@@ -4,8 +4,8 @@ const (
 	// shareWindow is how many bytes of large requests a volume keeps in flight on a shared disk.
 	// Another volume's request queues behind no more than this in sockets, links and devices.
 	shareWindow = 1 << 20
-	// soloWindow applies otherwise. It bounds the backlog that a new neighbour finds, whose requests
-	// would else complete too rarely for the disk to count as shared.
+	// soloWindow applies otherwise. It bounds the backlog that a new neighbour finds, whose
+	// requests might complete too rarely for the disk to count as shared.
 	soloWindow = 16 << 20
 	// Requests below largeRequest bytes do not count and never wait. They cannot fill a disk's
 	// queue, and would otherwise wait behind their own volume's bulk transfers.

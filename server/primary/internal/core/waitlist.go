@@ -67,8 +67,8 @@ func (l *opList) insert(op *Op) {
 	op.next.prev, *link = op, op
 }
 
-// Throttles reports whether new requests may be held back. If so, the driver calls Now before
-// Submit, because their deadlines count from then.
+// Throttles reports whether the volume has limits or shares a disk. If so, the driver calls Now
+// before Submit, because deadlines count from then. Otherwise they may come up to a tick early.
 func (c *Core) Throttles() bool { return c.throttle.limits != block.Limits{} || c.sharing.on }
 
 // HeldUntil returns when the driver must next call Now and Take for a request that is held back.
