@@ -244,6 +244,30 @@ func (d *Debian) Download(ctx context.Context, dir string, names ...string) ([]s
 	return filepath.Glob(filepath.Join(dir, "*.deb"))
 }
 
+// Unpack extracts packages of the guests' release into dir, without their dependencies.
+func (d *Debian) Unpack(ctx context.Context, dir string, packages ...string) error {
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		return err
+	}
+	var names []string
+	for _, name := range packages {
+		names = append(names, name+"/"+Release) // the lists also have newer releases
+	}
+	debs, err := d.Download(ctx, dir, names...)
+	if err != nil {
+		return err
+	}
+	for _, deb := range debs {
+		if _, err := output(ctx, dir, "dpkg-deb", "-x", deb, "."); err != nil {
+			return err
+		}
+		if err := os.Remove(deb); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // output runs a command and returns its standard output; an error includes the tail of its output.
 func output(ctx context.Context, dir, name string, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, name, args...)

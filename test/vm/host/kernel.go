@@ -32,6 +32,8 @@ type Kernel struct {
 	Image   string   // path of vmlinuz
 	Root    string   // directory with lib/modules/<Release>, uncompressed
 	Boot    []string // module files of bootModules in loading order, relative to Root
+
+	UserMode bool // Image is User-mode Linux, which needs no emulator
 }
 
 // Version is the release without what Debian adds to it.

@@ -41,22 +41,9 @@ func PreparePostgreSQL(ctx context.Context, dir string, out io.Writer) (string, 
 
 func (c *Cache) writePostgreSQL(ctx context.Context, image string) error {
 	work := image + ".work"
-	if err := os.Mkdir(work, 0o700); err != nil {
-		return err
-	}
-	var names []string
-	for _, name := range postgresqlPackages {
-		names = append(names, name+"/"+Release) // the lists also have newer releases
-	}
-	debs, err := c.Debian.Download(ctx, work, names...)
-	if err != nil {
-		return err
-	}
 	tree := filepath.Join(work, "tree")
-	for _, deb := range debs {
-		if _, err := output(ctx, work, "dpkg-deb", "-x", deb, tree); err != nil {
-			return err
-		}
+	if err := c.Debian.Unpack(ctx, tree, postgresqlPackages...); err != nil {
+		return err
 	}
 	if err := trim(tree); err != nil {
 		return err

@@ -25,11 +25,19 @@ const script = "GABION_RUN"
 
 // The guest's disks, in the order of the command line that starts it.
 const (
-	rootDisk    = "/dev/vda" // Debian, thrown away afterwards
-	payloadDisk = "/dev/vdb" // binaries and kernel modules
-	dataDisk    = "/dev/vdc" // what outlives a power cut
+	rootDisk    = "a" // Debian, thrown away afterwards
+	payloadDisk = "b" // binaries and kernel modules
+	dataDisk    = "c" // what outlives a power cut
 	dataDir     = "/data"
 )
+
+// device returns the path of a disk: a virtio disk, or User-mode Linux's.
+func device(disk string) string {
+	if _, err := os.Stat("/dev/ubda"); err == nil {
+		return "/dev/ubd" + disk
+	}
+	return "/dev/vd" + disk
+}
 
 // enterRoot runs from the initial archive.
 func enterRoot() error {
@@ -45,11 +53,11 @@ func enterRoot() error {
 			return fmt.Errorf("module %s: %w", m, err)
 		}
 	}
-	if err := mountSoon(rootDisk, "/root", 0); err != nil {
-		return fmt.Errorf("mounting %s: %w", rootDisk, err)
+	if err := mountSoon(device(rootDisk), "/root", 0); err != nil {
+		return fmt.Errorf("mounting %s: %w", device(rootDisk), err)
 	}
-	if err := mountSoon(payloadDisk, "/root/gabion", unix.MS_RDONLY); err != nil {
-		return fmt.Errorf("mounting %s: %w", payloadDisk, err)
+	if err := mountSoon(device(payloadDisk), "/root/gabion", unix.MS_RDONLY); err != nil {
+		return fmt.Errorf("mounting %s: %w", device(payloadDisk), err)
 	}
 	if err := unix.Mount("/dev", "/root/dev", "", unix.MS_MOVE, ""); err != nil {
 		return err
@@ -126,7 +134,7 @@ func supervise() error {
 func prepare() error {
 	for _, m := range []struct{ kind, to, data string }{
 		{"proc", "/proc", ""}, {"sysfs", "/sys", ""}, {"tmpfs", "/run", "mode=755"}, {"tmpfs", "/tmp", ""}, {"devpts", "/dev/pts", ""},
-		{"cgroup2", "/sys/fs/cgroup", ""}, {"debugfs", "/sys/kernel/debug", ""},
+		{"cgroup2", "/sys/fs/cgroup", ""},
 	} {
 		if err := os.MkdirAll(m.to, 0o755); err != nil {
 			return err
@@ -134,6 +142,9 @@ func prepare() error {
 		if err := unix.Mount(m.kind, m.to, m.kind, 0, m.data); err != nil {
 			return fmt.Errorf("mounting %s: %w", m.to, err)
 		}
+	}
+	if err := unix.Mount("debugfs", "/sys/kernel/debug", "debugfs", 0, ""); err != nil && !errors.Is(err, unix.ENOENT) { // User-mode Linux has none
+		return fmt.Errorf("mounting debugfs: %w", err)
 	}
 	// As systemd leaves it: kubelet and container runtimes rely on it.
 	if err := unix.Mount("", "/", "", unix.MS_SHARED|unix.MS_REC, ""); err != nil {
@@ -176,8 +187,8 @@ func mountData() error {
 	if out, err := exec.Command("modprobe", "xfs").CombinedOutput(); err != nil {
 		return fmt.Errorf("modprobe xfs: %w: %s", err, out)
 	}
-	if err := unix.Mount(dataDisk, dataDir, "xfs", 0, ""); err != nil {
-		return fmt.Errorf("mounting %s: %w", dataDisk, err)
+	if err := unix.Mount(device(dataDisk), dataDir, "xfs", 0, ""); err != nil {
+		return fmt.Errorf("mounting %s: %w", device(dataDisk), err)
 	}
 	return nil
 }
