@@ -3,7 +3,7 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build image dist packages demo test unit interop cluster sanity chart space security compat vm power kube podnet sim soak fuzz bench check lint generate clean
+.PHONY: help setup build image dist packages demo test unit interop cluster sanity chart space security compat vm power kube podnet conformance sim soak fuzz bench check lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
@@ -41,7 +41,7 @@ UNITS      = $(shell $(GO) list ./... | grep -v -e /test/interop -e /test/cluste
 tests_in   = ^($(shell sed -n 's/^func \(Test\w*\).*/\1/p' $(1:%=test/cluster/%_*_test.go) | paste -sd '|'))$$
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: ## install the Debian packages that the tests use, if any is missing
 	@.ci/setup
@@ -49,7 +49,7 @@ setup: ## install the Debian packages that the tests use, if any is missing
 build: ## build bin/gabion, one static binary
 	CGO_ENABLED=0 $(GO) build -trimpath -ldflags '-s -w -X main.version=$(VERSION)' -o $(BINARY) ./cmd/gabion
 
-image: setup ## build the container image with buildah; IMAGE=repository VERSION=tag
+image: ## build the container image with buildah; IMAGE=repository VERSION=tag
 	@.ci/image '$(IMAGE)' '$(VERSION)' '$(BASES)'
 
 dist: ## build binaries, Debian packages and the packaged chart into dist/
@@ -102,8 +102,11 @@ power: setup build ## test power loss of server VMs, with the client on the host
 kube: setup build ## test on Kubernetes (control plane on loopback, kubelets in VMs); SCENARIO=name
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube -p 1 -count=1 -timeout 1h -v -run '$(SCENARIO)' ./...
 
-podnet: image ## test the chart with the image on a pod network: install, upgrade, dead nodes
+podnet: setup image ## test the chart with the image on a pod network: install, upgrade, dead nodes
 	GABION_PODNET_IMAGE='$(IMAGE):$(VERSION)' $(GO) test -C test/kube -count=1 -timeout 30m -v ./podnet
+
+conformance: setup build ## run Kubernetes' external storage suite; SCENARIO=regexp
+	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube/conformance -count=1 -timeout 4h -v -report $(CURDIR)/bin/conformance.json -focus '$(SCENARIO)'
 
 sim: ## simulate random schedules; SEED=n replays one
 	$(GO) test -count=1 -timeout 30m ./test/sim -run '^TestRandom$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)

@@ -12,7 +12,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"time"
 
 	"k8s.io/client-go/kubernetes"
 	"k8s.io/client-go/rest"
@@ -30,6 +29,7 @@ type ControlPlane struct {
 	Port        int                   // of the API server
 	dir         string
 	program     string
+	gates       string // feature gates of Kubernetes' programs
 	ports       []int
 	processes   []*Process
 }
@@ -46,16 +46,15 @@ const (
 func NodeToken(node string) string { return "kubelet-" + node }
 
 // Kubelets are the nodes that a kubelet can run for.
-var Kubelets = []string{"vm-a", "vm-b", "n1", "n2", "n3", "n4", "n5"}
+var Kubelets = []string{"vm-a", "vm-b", "vm-c", "n1", "n2", "n3", "n4", "n5"}
 
 // ServiceIP is where pods find the API server, at port 443, provided that traffic is forwarded to
 // it.
 const ServiceIP = "10.96.0.1"
 
-// startControlPlane starts all programs and returns when pods can be made and are scheduled. A node
-// is NotReady after the grace period without a heartbeat.
-func startControlPlane(ctx context.Context, dir, programs string, grace time.Duration) (*ControlPlane, error) {
-	c := &ControlPlane{dir: dir, program: filepath.Join(programs, "kube")}
+// startControlPlane starts all programs and returns when pods can be created and are scheduled.
+func startControlPlane(ctx context.Context, dir, programs string, o Options) (*ControlPlane, error) {
+	c := &ControlPlane{dir: dir, program: filepath.Join(programs, "kube"), gates: o.FeatureGates}
 	var err error
 	if c.ports, err = daemon.FreePorts(5); err != nil {
 		return nil, err
@@ -68,7 +67,7 @@ func startControlPlane(ctx context.Context, dir, programs string, grace time.Dur
 	c.run("apiserver", c.apiserver()...)
 	c.Controllers = c.run("controller-manager", append(c.component("controller", c.ports[3]),
 		"--use-service-account-credentials", "--service-account-private-key-file="+c.path("sa.key"), "--root-ca-file="+c.path("tls.crt"),
-		"--node-monitor-period=1s", "--node-monitor-grace-period="+grace.String())...)
+		"--node-monitor-period=1s", "--node-monitor-grace-period="+o.Grace.String())...)
 	c.run("scheduler", c.component("scheduler", c.ports[4])...)
 	if c.Client, err = kubernetes.NewForConfig(c.config(adminToken)); err != nil {
 		return c, err
@@ -103,6 +102,8 @@ func (c *ControlPlane) apiserver() []string {
 		"--service-cluster-ip-range=10.96.0.0/24", "--service-account-issuer=https://kubernetes.default.svc",
 		"--service-account-key-file=" + c.path("sa.pub"), "--service-account-signing-key-file=" + c.path("sa.key"),
 		"--token-auth-file=" + c.path("tokens.csv"), "--authorization-mode=Node,RBAC", "--allow-privileged=true", "--profiling=false",
+		"--kubelet-preferred-address-types=InternalIP", // node names do not resolve
+		"--feature-gates=" + c.gates,
 	}
 }
 
@@ -112,7 +113,7 @@ func (c *ControlPlane) component(user string, port int) []string {
 	return []string{
 		"--kubeconfig=" + kubeconfig, "--authentication-kubeconfig=" + kubeconfig, "--authorization-kubeconfig=" + kubeconfig,
 		"--authentication-skip-lookup=true", "--leader-elect=false", "--bind-address=127.0.0.1", fmt.Sprintf("--secure-port=%d", port),
-		"--cert-dir=" + c.path("certs"),
+		"--cert-dir=" + c.path("certs"), "--feature-gates=" + c.gates,
 	}
 }
 
@@ -176,6 +177,9 @@ func (c *ControlPlane) Kubeconfig(user, token string) (string, error) {
 		CurrentContext: "lab",
 	}, path)
 }
+
+// AdminKubeconfig writes the administrator's file and returns its path.
+func (c *ControlPlane) AdminKubeconfig() (string, error) { return c.Kubeconfig("admin", adminToken) }
 
 // stop ends the programs in reverse dependency order.
 func (c *ControlPlane) stop() {

@@ -14,12 +14,14 @@ import (
 // Options say what a lab consists of.
 type Options struct {
 	Racks []string      // one server each
-	Grace time.Duration // a node is NotReady when nothing was heard of it for so long
+	Grace time.Duration // a node is NotReady after this long without a heartbeat
 	// Address is a local address, on a private network, at which other hosts reach the servers. It
 	// is empty if none need to.
 	Address string
 	Fence   time.Duration // a node is fenced when it was NotReady for so long; 0: never
 	Values  string        // of the chart, as YAML, beside servers, server and controller
+
+	FeatureGates string // of the control plane, as --feature-gates takes them
 }
 
 // Lab is a control plane with the CSI driver installed, backed by a Gabion cluster.
@@ -36,7 +38,7 @@ type Lab struct {
 
 // StartEmpty starts only the control plane, for a test that installs the chart itself. Close ends
 // it, also after an error.
-func StartEmpty(ctx context.Context, grace time.Duration) (l *Lab, err error) {
+func StartEmpty(ctx context.Context, o Options) (l *Lab, err error) {
 	l = new(Lab)
 	if l.dir, err = os.MkdirTemp("", "gabion-kube-"); err != nil {
 		return l, err
@@ -45,13 +47,13 @@ func StartEmpty(ctx context.Context, grace time.Duration) (l *Lab, err error) {
 	if err != nil {
 		return l, err
 	}
-	l.ControlPlane, err = startControlPlane(ctx, l.dir, programs, grace)
+	l.ControlPlane, err = startControlPlane(ctx, l.dir, programs, o)
 	return l, err
 }
 
 // Start starts everything. Close ends it, also after an error.
 func Start(ctx context.Context, o Options) (l *Lab, err error) {
-	if l, err = StartEmpty(ctx, o.Grace); err != nil {
+	if l, err = StartEmpty(ctx, o); err != nil {
 		return l, err
 	}
 	programs, err := Programs()

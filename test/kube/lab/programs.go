@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"strings"
 	"time"
 )
@@ -39,6 +40,14 @@ var kubernetesPrograms = module{dir: "programs", builds: [][]string{{
 
 // Programs returns the directory of the programs of Kubernetes: see build.
 func Programs() (string, error) { return kubernetesPrograms.build() }
+
+// suitePrograms run Kubernetes' external storage suite, and the commands of its test pods.
+var suitePrograms = module{dir: "programs", builds: [][]string{{
+	"-ldflags", "-s -w", "./e2e", "./agnhost", "github.com/onsi/ginkgo/v2/ginkgo", "k8s.io/kubernetes/cmd/kubectl",
+}}}
+
+// SuitePrograms returns the directory of e2e, agnhost, ginkgo and kubectl: see build.
+func SuitePrograms() (string, error) { return suitePrograms.build() }
 
 // build returns the directory of a module's programs. It lies in the user's cache and is keyed by
 // all that goes into them.
@@ -111,12 +120,10 @@ func (m module) key(source string) (string, error) {
 	h := sha256.New()
 	fmt.Fprintln(h, runtime.Version(), m.builds, m.files)
 	files := []string{"go.mod", "go.sum"}
-	own, err := filepath.Glob(filepath.Join(source, "*/*.go"))
-	if err != nil {
-		return "", err
-	}
-	for _, f := range own {
-		files = append(files, f[len(source)+1:])
+	for _, arg := range slices.Concat(m.builds...) {
+		if strings.HasPrefix(arg, "./") { // one of our programs, each of which is one file
+			files = append(files, filepath.Join(arg, "main.go"))
+		}
 	}
 	for _, f := range files {
 		b, err := os.ReadFile(filepath.Join(source, f))

@@ -53,7 +53,7 @@ func (l *Lab) startSnapshots(ctx context.Context, programs string) error {
 	if err != nil {
 		return fmt.Errorf("the API server does not know snapshots: %w", err)
 	}
-	kubeconfig, err := l.Kubeconfig("admin", adminToken)
+	kubeconfig, err := l.AdminKubeconfig()
 	if err != nil {
 		return err
 	}

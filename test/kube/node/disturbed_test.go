@@ -21,7 +21,7 @@ const writer = "n=0; while true; do n=$((n+1)); echo $n >>/data/log; sync /data/
 
 // written is the last number that a writer has made durable.
 func (s *space) written(ctx context.Context, pod, node string) (int, error) {
-	last, err := there.kubelet(ctx, node, http.MethodGet, fmt.Sprintf("/containerLogs/%s/%s/c", s.name, pod), url.Values{"tailLines": {"1"}})
+	last, err := there.Kubelet(ctx, node, http.MethodGet, fmt.Sprintf("/containerLogs/%s/%s/c", s.name, pod), url.Values{"tailLines": {"1"}})
 	if err != nil {
 		return 0, err
 	}
@@ -62,8 +62,8 @@ func TestWriterUndisturbed(t *testing.T) {
 	s.pod("writer", script("vm-a", writer, "data"))
 	s.comes("writer", corev1.PodRunning)
 	s.writes("writer", "vm-a")
-	there.noAPI.Store(true)
-	defer there.noAPI.Store(false)
+	there.NoAPI.Store(true)
+	defer there.NoAPI.Store(false)
 	for _, trouble := range []struct {
 		name string
 		make func(*space)
@@ -96,11 +96,11 @@ func killServer(s *space) {
 }
 
 func replacePlugin(s *space) {
-	old, err := there.plugin(s.Context(), "vm-a")
+	old, err := there.Plugin(s.Context(), "vm-a")
 	s.check(err)
 	s.check(there.Client.CoreV1().Pods(old.Namespace).Delete(s.Context(), old.Name, metav1.DeleteOptions{}))
 	s.until("another plugin ready", func(ctx context.Context) error {
-		p, err := there.plugin(ctx, "vm-a")
+		p, err := there.Plugin(ctx, "vm-a")
 		if err != nil {
 			return err
 		}
@@ -115,9 +115,9 @@ func replacePlugin(s *space) {
 
 // killKubelet kills the kubelet of a node, which starts another one.
 func killKubelet(s *space) {
-	p, err := there.plugin(s.Context(), "vm-a")
+	p, err := there.Plugin(s.Context(), "vm-a")
 	s.check(err)
-	if _, err := there.run(s.Context(), p, "driver", "pkill -KILL -f ^kube.kubelet"); err == nil {
+	if _, err := runIn(s.Context(), p, "driver", "pkill -KILL -f ^kube.kubelet"); err == nil {
 		s.Error(errors.New("the kubelet outlived its end"))
 	}
 }

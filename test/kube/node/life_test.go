@@ -31,7 +31,7 @@ func TestDataOutlivesPod(t *testing.T) {
 // own volume again.
 func TestRollingRestart(t *testing.T) {
 	s := newSpace(t)
-	s.check(there.waitReady(s.Context(), "vm-b"))
+	s.check(there.WaitReady(s.Context(), "vm-b"))
 	s.set("web", 2, &corev1.Affinity{PodAntiAffinity: &corev1.PodAntiAffinity{RequiredDuringSchedulingIgnoredDuringExecution: []corev1.PodAffinityTerm{{
 		TopologyKey: corev1.LabelHostname, LabelSelector: &metav1.LabelSelector{MatchLabels: map[string]string{"app": "web"}},
 	}}}}, "hostname >>/data/starts; sync /data/starts; sleep infinity")

@@ -14,6 +14,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"github.com/gabion-storage/gabion/test/kube/internal/nodelab"
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
@@ -26,17 +27,17 @@ func TestNodeFrozen(t *testing.T) {
 	s := newSpace(t)
 	s.writesOnB()
 	id := s.volume("data-db-0").Spec.CSI.VolumeHandle
-	s.check(there.machines["vm-b"].Signal(syscall.SIGSTOP))
-	thaw := sync.OnceValue(func() error { return there.machines["vm-b"].Signal(syscall.SIGCONT) })
+	s.check(there.Machines["vm-b"].Signal(syscall.SIGSTOP))
+	thaw := sync.OnceValue(func() error { return there.Machines["vm-b"].Signal(syscall.SIGCONT) })
 	t.Cleanup(func() { _ = thaw() })
 	s.movesToA()
 	s.check(thaw())
 	s.until("the old device failed for good", func(ctx context.Context) error {
-		p, err := there.plugin(ctx, "vm-b")
+		p, err := there.Plugin(ctx, "vm-b")
 		if err != nil {
 			return err
 		}
-		log, err := there.kubelet(ctx, "vm-b", http.MethodGet, "/containerLogs/"+lab.Namespace+"/"+p.Name+"/driver", nil)
+		log, err := there.Kubelet(ctx, "vm-b", http.MethodGet, "/containerLogs/"+lab.Namespace+"/"+p.Name+"/driver", nil)
 		for line := range strings.Lines(log) {
 			if strings.Contains(line, "failing a device permanently") && strings.Contains(line, id) {
 				return nil
@@ -46,7 +47,7 @@ func TestNodeFrozen(t *testing.T) {
 	})
 	s.until("the old node in service", func(ctx context.Context) error {
 		n, err := there.Client.CoreV1().Nodes().Get(ctx, "vm-b", metav1.GetOptions{})
-		if err == nil && (!ready(n) || len(n.Spec.Taints) > 0) {
+		if err == nil && (!nodelab.Ready(n) || len(n.Spec.Taints) > 0) {
 			err = fmt.Errorf("it has the taints %v", n.Spec.Taints)
 		}
 		return err
@@ -66,7 +67,7 @@ func TestNodeLost(t *testing.T) {
 	v := s.volume("data-db-0")
 	safe, err := s.written(s.Context(), "db-0", "vm-b")
 	s.check(err)
-	there.machines["vm-b"].Stop()
+	there.Machines["vm-b"].Stop()
 	s.movesToA()
 	if old, err := there.Open(s.Context(), v.Spec.CSI.VolumeHandle, "vm-b"); err == nil {
 		old.Abort()
@@ -83,7 +84,7 @@ func TestNodeLost(t *testing.T) {
 // predecessor's last number.
 func (s *space) writesOnB() {
 	s.Helper()
-	s.check(there.waitReady(s.Context(), "vm-b"))
+	s.check(there.WaitReady(s.Context(), "vm-b"))
 	s.done("the second node ready")
 	s.set("db", 1, &corev1.Affinity{NodeAffinity: &corev1.NodeAffinity{PreferredDuringSchedulingIgnoredDuringExecution: []corev1.PreferredSchedulingTerm{{
 		Weight: 100, Preference: corev1.NodeSelectorTerm{MatchExpressions: []corev1.NodeSelectorRequirement{{
@@ -100,7 +101,7 @@ func (s *space) movesToA() {
 	s.Helper()
 	s.until("node NotReady", func(ctx context.Context) error {
 		n, err := there.Client.CoreV1().Nodes().Get(ctx, "vm-b", metav1.GetOptions{})
-		if err == nil && ready(n) {
+		if err == nil && nodelab.Ready(n) {
 			err = errors.New("it is ready")
 		}
 		return err

@@ -2,111 +2,71 @@ package node_test
 
 import (
 	"context"
-	"encoding/json"
-	"errors"
 	"flag"
 	"fmt"
 	"os"
-	"os/exec"
-	"os/signal"
-	"path/filepath"
-	"syscall"
+	"strings"
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/csi/mount/mounttest"
-	"github.com/gabion-storage/gabion/test/cluster"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"github.com/gabion-storage/gabion/test/kube/internal/nodelab"
 	"github.com/gabion-storage/gabion/test/kube/lab"
 	"github.com/gabion-storage/gabion/test/kube/vm"
 )
 
 // there is the lab that all tests share, with its nodes. Each test has a namespace of its own.
-var there *nodes
-
-// inside has the machine that nodes boot from, once the tests are in a network of their own.
-const inside = "GABION_KUBE_MACHINE"
+var there *nodelab.Lab
 
 func TestMain(m *testing.M) {
 	flag.Parse()
 	if err := flag.Set("test.parallel", "8"); err != nil { // the parallel tests mostly wait
 		panic(err)
 	}
-	run := func(context.Context) (int, error) { return test(m) }
-	if os.Getenv(inside) == "" {
-		run = enter
-	}
-	mounttest.MainOnXFS(func() int {
-		code, err := run(context.Background())
-		if err != nil {
-			fmt.Fprintln(os.Stderr, err)
-			code = 1
-		}
-		return code
-	})
+	nodelab.Main(vm.NewMachine, func() (int, error) { return test(context.Background(), m) })
 }
 
-// enter prepares everything that needs the internet, then reruns the tests in a private network
-// namespace, where this host can add addresses for the VMs.
-func enter(ctx context.Context) (code int, err error) {
-	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
-	defer stop()
-	dir, err := os.MkdirTemp("", "gabion-nodes-")
-	if err != nil {
-		return 0, err
-	}
-	defer func() { _ = os.RemoveAll(dir) }()
-	machine, gabion, err := build(ctx, dir)
-	if err != nil {
-		return 0, err
-	}
-	description, err := json.Marshal(machine)
-	if err != nil {
-		return 0, err
-	}
-	again := exec.CommandContext(ctx, os.Args[0], os.Args[1:]...)
-	again.Stdout, again.Stderr = os.Stdout, os.Stderr
-	again.Env = append(os.Environ(), inside+"="+string(description), "GABION_BINARY="+gabion,
-		"TMPDIR="+dir) // also what is interrupted leaves nothing
-	again.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNET, Pdeathsig: syscall.SIGKILL}
-	if err = again.Run(); errors.As(err, new(*exec.ExitError)) {
-		return 1, nil // it has said why
-	}
-	return 0, err
-}
-
-func build(ctx context.Context, dir string) (machine *vm.Machine, gabion string, err error) {
-	kubernetes, err := lab.Programs()
-	if err != nil {
-		return nil, "", err
-	}
-	runtime, err := lab.Runtime()
-	if err != nil {
-		return nil, "", err
-	}
-	if gabion, err = cluster.Binary(dir); err != nil {
-		return nil, "", err
-	}
-	if gabion, err = filepath.Abs(gabion); err != nil {
-		return nil, "", err
-	}
-	machine, err = vm.NewMachine(ctx, dir, vm.Programs{Kube: filepath.Join(kubernetes, "kube"), Runtime: runtime, Gabion: gabion})
-	return machine, gabion, err
-}
-
-func test(m *testing.M) (code int, err error) {
+func test(ctx context.Context, m *testing.M) (code int, err error) {
 	began := time.Now()
-	there, err = start(context.Background())
-	defer func() { there.Close() }()
+	there, err = nodelab.Start(ctx, lab.Options{Grace: 12 * time.Second, Fence: time.Second, Values: encryptedClasses}, "r1", "r2")
+	defer there.Close()
 	if err == nil {
-		fmt.Printf("the lab stands after %.0f s\n", time.Since(began).Seconds())
+		err = there.WaitReady(ctx, "vm-a")
+	}
+	if err == nil {
+		fmt.Printf("the lab is ready after %.0f s\n", time.Since(began).Seconds())
 		code = m.Run()
-		if err = there.emptied(context.Background()); err != nil {
+		if err = emptied(ctx); err != nil {
 			err = fmt.Errorf("something is left of the tests: %w", err)
 		}
 	}
 	if err != nil {
 		there.Report(os.Stderr, lab.Namespace)
-		there.reportNodes(os.Stderr)
+		there.ReportNodes(os.Stderr)
 	}
 	return code, err
+}
+
+// emptied waits until nothing is left of the tests' namespaces, and none of their volumes.
+func emptied(ctx context.Context) error {
+	return lab.Until(ctx, nodelab.Patience, func(ctx context.Context) error {
+		volumes, err := there.Client.CoreV1().PersistentVolumes().List(ctx, metav1.ListOptions{})
+		if err != nil {
+			return err
+		}
+		for _, v := range volumes.Items {
+			return fmt.Errorf("volume %s is %s", v.Name, v.Status.Phase)
+		}
+		namespaces, err := there.Client.CoreV1().Namespaces().List(ctx, metav1.ListOptions{})
+		if err != nil {
+			return err
+		}
+		for _, ns := range namespaces.Items {
+			if strings.HasPrefix(ns.Name, prefix) {
+				return fmt.Errorf("namespace %s is %s", ns.Name, ns.Status.Phase)
+			}
+		}
+		return nil
+	})
 }

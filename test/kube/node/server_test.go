@@ -11,6 +11,7 @@ import (
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/types"
 
+	"github.com/gabion-storage/gabion/test/kube/internal/nodelab"
 	"github.com/gabion-storage/gabion/test/kube/vm"
 )
 
@@ -42,7 +43,7 @@ func TestServerAsPod(t *testing.T) {
 		})
 		trust, err := there.Client.CoreV1().ConfigMaps(s.name).Get(t.Context(), "gabion-trust", metav1.GetOptions{})
 		s.check(err)
-		status, err := there.run(t.Context(), ready, "server", "gabion status")
+		status, err := runIn(t.Context(), ready, "server", "gabion status")
 		s.check(err)
 		id := trust.Data["cluster"]
 		if trust.Data["mode"] != "required" || !strings.Contains(status, id) || cluster != "" && id != cluster {
@@ -56,7 +57,7 @@ func TestServerAsPod(t *testing.T) {
 // serverSet installs the chart with one server in the test's namespace.
 func (s *space) serverSet() {
 	s.Helper()
-	values := imageValues() +
+	values := nodelab.ImageValues() +
 		"server: {replicas: 1, defaultReplicas: 1, hostNetwork: true, directory: /data/gabion, requireMounts: false, terminationGracePeriodSeconds: 30}\n" +
 		"controller: {enabled: false}\nnode: {enabled: false}"
 	s.check(there.Release(s.name).Apply(s.Context(), values, func(o *unstructured.Unstructured) {

@@ -16,6 +16,7 @@ import (
 	"k8s.io/apimachinery/pkg/api/resource"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"github.com/gabion-storage/gabion/test/kube/internal/nodelab"
 	"github.com/gabion-storage/gabion/test/kube/lab"
 	"github.com/gabion-storage/gabion/test/kube/vm"
 )
@@ -39,7 +40,7 @@ func newSpace(t *testing.T) *space {
 	t.Cleanup(func() {
 		if t.Failed() {
 			there.Report(os.Stderr, s.name, lab.Namespace)
-			there.reportNodes(os.Stderr)
+			there.ReportNodes(os.Stderr)
 		}
 		// Waiting for the end is left to emptied, while the next test runs.
 		if err := there.Client.CoreV1().Namespaces().Delete(context.Background(), s.name, metav1.DeleteOptions{}); err != nil {
@@ -64,7 +65,7 @@ func (s *space) done(what string, args ...any) {
 // until waits until a check returns no error.
 func (s *space) until(what string, complaint func(context.Context) error) {
 	s.Helper()
-	if err := lab.Until(s.Context(), patience, complaint); err != nil {
+	if err := lab.Until(s.Context(), nodelab.Patience, complaint); err != nil {
 		s.Fatalf("not %s: %v", what, err)
 	}
 	s.done("%s", what)
@@ -146,7 +147,7 @@ func (s *space) log(name string) string {
 	s.Helper()
 	p, err := there.Client.CoreV1().Pods(s.name).Get(s.Context(), name, metav1.GetOptions{})
 	s.check(err)
-	text, err := there.kubelet(s.Context(), p.Spec.NodeName, http.MethodGet, fmt.Sprintf("/containerLogs/%s/%s/c", s.name, name), nil)
+	text, err := there.Kubelet(s.Context(), p.Spec.NodeName, http.MethodGet, fmt.Sprintf("/containerLogs/%s/%s/c", s.name, name), nil)
 	s.check(err)
 	return strings.TrimSpace(text)
 }
@@ -156,16 +157,16 @@ func (s *space) run(name, text string) string {
 	s.Helper()
 	p, err := there.Client.CoreV1().Pods(s.name).Get(s.Context(), name, metav1.GetOptions{})
 	s.check(err)
-	said, err := there.run(s.Context(), p, "c", text)
+	said, err := runIn(s.Context(), p, "c", text)
 	s.check(err)
 	return strings.TrimSpace(said)
 }
 
-// run runs a script of sh in a container.
-func (n *nodes) run(ctx context.Context, p *corev1.Pod, container, text string) (string, error) {
+// runIn runs a shell script in a container.
+func runIn(ctx context.Context, p *corev1.Pod, container, text string) (string, error) {
 	// The kubelet cuts the command line at spaces.
 	command := "sh -euc " + strings.ReplaceAll(text, " ", "\t")
-	return n.kubelet(ctx, p.Spec.NodeName, http.MethodPost, fmt.Sprintf("/run/%s/%s/%s", p.Namespace, p.Name, container), url.Values{"cmd": {command}})
+	return there.Kubelet(ctx, p.Spec.NodeName, http.MethodPost, fmt.Sprintf("/run/%s/%s/%s", p.Namespace, p.Name, container), url.Values{"cmd": {command}})
 }
 
 // end deletes a pod and waits until it is gone.

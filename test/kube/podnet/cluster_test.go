@@ -53,7 +53,7 @@ func newCluster(t *testing.T) *cluster {
 	c.check(json.Unmarshal([]byte(os.Getenv(setupVariable)), &c.setup))
 	c.makeNetwork()
 	var err error
-	c.lab, err = lab.StartEmpty(t.Context(), 50*time.Second) // Kubernetes' default
+	c.lab, err = lab.StartEmpty(t.Context(), lab.Options{Grace: 50 * time.Second}) // Kubernetes' default
 	t.Cleanup(func() {
 		if t.Failed() {
 			c.report()

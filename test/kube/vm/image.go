@@ -2,7 +2,6 @@ package vm
 
 import (
 	"archive/tar"
-	"bytes"
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
@@ -15,38 +14,43 @@ import (
 // command.
 const Image = "localhost/gabion-node:test"
 
-// commands are the images that a guest has, with what they run.
-var commands = map[string][]string{
-	Image:                  {"gabion", "csi", "--mode", "node"},
-	"localhost/pause:test": {"sleep", "infinity"},
+// ImageSpec describes a container image with one layer.
+type ImageSpec struct {
+	Names           []string
+	Entrypoint, Cmd []string
+	Layer           []byte // a tar archive
 }
 
-// writeImages writes the archive of the images, as `docker save` does. All have the same layer,
-// which is empty.
-func writeImages(path string) error {
-	var layer bytes.Buffer
-	if err := tar.NewWriter(&layer).Close(); err != nil {
-		return err
-	}
-	files := map[string][]byte{"layer.tar": layer.Bytes()}
+// emptyLayer is a tar archive without entries. A node mounts its own files in place of it.
+var emptyLayer = make([]byte, 1024)
+
+// ownImages are the images that every node has.
+var ownImages = []ImageSpec{
+	{Names: []string{Image}, Entrypoint: []string{"gabion", "csi", "--mode", "node"}, Layer: emptyLayer},
+	{Names: []string{"localhost/pause:test"}, Entrypoint: []string{"sleep", "infinity"}, Layer: emptyLayer},
+}
+
+// WriteImages writes an archive of images, as `docker save` does.
+func WriteImages(path string, images []ImageSpec) error {
+	files := map[string][]byte{}
 	type image struct {
 		Config   string
 		RepoTags []string
 		Layers   []string
 	}
 	var manifest []image
-	for _, name := range slices.Sorted(maps.Keys(commands)) {
+	for _, i := range images {
 		config, err := json.Marshal(map[string]any{
 			"architecture": "amd64", "os": "linux",
-			"config": map[string]any{"Entrypoint": commands[name], "Env": []string{"PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}},
-			"rootfs": map[string]any{"type": "layers", "diff_ids": []string{fmt.Sprintf("sha256:%x", sha256.Sum256(layer.Bytes()))}},
+			"config": map[string][]string{"Entrypoint": i.Entrypoint, "Cmd": i.Cmd, "Env": {"PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}},
+			"rootfs": map[string]any{"type": "layers", "diff_ids": []string{fmt.Sprintf("sha256:%x", sha256.Sum256(i.Layer))}},
 		})
 		if err != nil {
 			return err
 		}
-		file := fmt.Sprintf("%x.json", sha256.Sum256(config))
-		files[file] = config
-		manifest = append(manifest, image{Config: file, RepoTags: []string{name}, Layers: []string{"layer.tar"}})
+		configFile, layerFile := fmt.Sprintf("%x.json", sha256.Sum256(config)), fmt.Sprintf("%x.tar", sha256.Sum256(i.Layer))
+		files[configFile], files[layerFile] = config, i.Layer
+		manifest = append(manifest, image{Config: configFile, RepoTags: i.Names, Layers: []string{layerFile}})
 	}
 	var err error
 	if files["manifest.json"], err = json.Marshal(manifest); err != nil {

@@ -37,12 +37,25 @@ func NewMachine(ctx context.Context, dir string, p Programs) (*Machine, error) {
 	if err != nil {
 		return nil, err
 	}
+	return newMachine(ctx, dir, root, kernels[0], p)
+}
+
+// NewUserModeMachine is NewMachine for nodes that run User-mode Linux.
+func NewUserModeMachine(ctx context.Context, dir string, p Programs) (*Machine, error) {
+	root, kernel, err := host.PrepareUserMode(ctx, "", os.Stderr)
+	if err != nil {
+		return nil, err
+	}
+	return newMachine(ctx, dir, root, kernel, p)
+}
+
+func newMachine(ctx context.Context, dir, root string, kernel *host.Kernel, p Programs) (*Machine, error) {
 	first := filepath.Join(dir, "init")
 	if err := host.Build(ctx, first, "./test/vm/guest/init"); err != nil {
 		return nil, err
 	}
 	images := filepath.Join(dir, "images.tar")
-	if err := writeImages(images); err != nil {
+	if err := WriteImages(images, ownImages); err != nil {
 		return nil, err
 	}
 	files := append([]string{first, images, p.Kube, p.Gabion}, p.More...)
@@ -57,24 +70,43 @@ func NewMachine(ctx context.Context, dir string, p Programs) (*Machine, error) {
 	if err != nil {
 		return nil, err
 	}
-	m, err := host.NewMachine(ctx, dir, root, kernels[0], append(append(files, runtime...), own...)...)
+	m, err := host.NewMachine(ctx, dir, root, kernel, append(append(files, runtime...), own...)...)
 	return &Machine{m}, err
 }
 
-// Size of a node: a kubelet, a container runtime and our plugin take half of the memory, in MiB.
+// The size of a node. A kubelet, a container runtime and our plugin take half of the memory.
 const (
-	memory     = 2048
-	processors = 2
+	memory     = 2048 // MiB
+	processors = 2    // of an emulated node
 )
 
 // Node returns the command line of a node that reaches an API server at a port of this machine's
 // loopback. The kubelet's port on this machine is forwarded to the node. Each boot of a node starts
 // with empty state.
 func (m *Machine) Node(ctx context.Context, name, rack string, api, kubelet int) ([]string, error) {
-	own := *m.Machine
-	own.Data = filepath.Join(filepath.Dir(m.Payload), name+".img")
-	if err := host.WriteDataDisk(ctx, own.Data); err != nil {
+	own, err := m.withDataDisk(ctx, name)
+	if err != nil {
 		return nil, err
 	}
-	return own.Node(memory, processors, []int{kubelet}, fmt.Sprintf("exec sh /gabion/bin/node.sh %s %s 10.0.2.2:%d %d", name, rack, api, kubelet)), nil
+	return own.Node(memory, processors, []int{kubelet}, nodeScript(name, rack, "10.0.2.15", fmt.Sprint("10.0.2.2:", api), kubelet)), nil
+}
+
+// UserModeNode is Node for User-mode Linux: see host.Machine.UserModeNode. The node's tap device
+// has its name, and api is the API server's address.
+func (m *Machine) UserModeNode(ctx context.Context, name, rack string, number int, address, gateway, api string, kubelet int) ([]string, error) {
+	own, err := m.withDataDisk(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	return own.UserModeNode(memory, number, name, address, gateway, nodeScript(name, rack, address, api, kubelet))
+}
+
+func (m *Machine) withDataDisk(ctx context.Context, node string) (*host.Machine, error) {
+	own := *m.Machine
+	own.Data = filepath.Join(filepath.Dir(m.Payload), node+".img")
+	return &own, host.WriteDataDisk(ctx, own.Data)
+}
+
+func nodeScript(name, rack, address, api string, kubelet int) string {
+	return fmt.Sprintf("exec sh /gabion/bin/node.sh %s %s %s %s %d", name, rack, address, api, kubelet)
 }

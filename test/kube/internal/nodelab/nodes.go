@@ -1,4 +1,5 @@
-package node_test
+// Package nodelab is a lab whose nodes are virtual machines, so that pods use real devices.
+package nodelab
 
 import (
 	"context"
@@ -27,52 +28,59 @@ import (
 // address is the address at which the nodes reach this host, on a private network.
 const address = "10.77.0.1"
 
-// nodes is a lab with virtual machines that run pods.
-type nodes struct {
+// Lab is a lab with virtual machines that run pods.
+type Lab struct {
 	*lab.Lab
 	machine  *vm.Machine
-	machines map[string]*lab.Process
-	noAPI    atomic.Bool // pods cannot connect to the API server; kubelets still can
+	Machines map[string]*lab.Process
+	kubelets map[string]string // HOST:PORT of each node's kubelet
+	NoAPI    atomic.Bool       // pods cannot connect to the API server; kubelets still can
 }
 
-// start starts a lab and its nodes, and waits for the first of them.
-func start(ctx context.Context) (*nodes, error) {
-	n := &nodes{Lab: new(lab.Lab), machines: map[string]*lab.Process{}}
+// Start starts three servers and one node for each given rack: vm-a, vm-b and vm-c. It does not
+// wait for the nodes. Close ends everything, also after an error.
+func Start(ctx context.Context, o lab.Options, racks ...string) (*Lab, error) {
+	n := &Lab{Lab: new(lab.Lab), Machines: map[string]*lab.Process{}, kubelets: map[string]string{}}
 	if err := json.Unmarshal([]byte(os.Getenv(inside)), &n.machine); err != nil {
 		return n, fmt.Errorf("%s: %w", inside, err)
 	}
-	for _, command := range []string{"link set lo up", "addr add " + address + "/32 dev lo", "addr add " + lab.ServiceIP + "/32 dev lo"} {
-		if out, err := exec.Command("ip", strings.Fields(command)...).CombinedOutput(); err != nil {
-			return n, fmt.Errorf("ip %s: %w: %s", command, err, out)
-		}
+	if err := ip("link set lo up", "addr add "+address+"/32 dev lo", "addr add "+lab.ServiceIP+"/32 dev lo"); err != nil {
+		return n, err
 	}
+	o.Racks, o.Address, o.Values = []string{"r1", "r2", "r3"}, address, ImageValues()+o.Values
 	var err error
-	n.Lab, err = lab.Start(ctx, lab.Options{
-		Racks: []string{"r1", "r2", "r3"}, Grace: 12 * time.Second, Fence: time.Second, Address: address,
-		Values: imageValues() + encryptedClasses,
-	})
-	if err != nil {
+	if n.Lab, err = lab.Start(ctx, o); err != nil {
 		return n, err
 	}
 	if err := n.serve(); err != nil {
 		return n, err
 	}
-	for name, rack := range map[string]string{"vm-a": "r1", "vm-b": "r2"} {
-		if err := n.boot(ctx, name, rack); err != nil {
+	for i, rack := range racks {
+		if err := n.boot(ctx, i, rack); err != nil {
 			return n, err
 		}
 	}
-	return n, n.waitReady(ctx, "vm-a")
+	return n, nil
 }
 
-// imageValues returns the chart values that select the guests' image.
-func imageValues() string {
+// ip runs each command with the program of that name.
+func ip(commands ...string) error {
+	for _, command := range commands {
+		if out, err := exec.Command("ip", strings.Fields(command)...).CombinedOutput(); err != nil {
+			return fmt.Errorf("ip %s: %w: %s", command, err, out)
+		}
+	}
+	return nil
+}
+
+// ImageValues returns the chart values that select the guests' image.
+func ImageValues() string {
 	image, tag, _ := strings.Cut(vm.Image, ":")
 	return fmt.Sprintf("image: {repository: %s, tag: %s, pullPolicy: Never}\n", image, tag)
 }
 
 // serve replaces kube-proxy: it forwards pods' connections to the API server.
-func (n *nodes) serve() error {
+func (n *Lab) serve() error {
 	l, err := net.Listen("tcp", net.JoinHostPort(lab.ServiceIP, "443"))
 	if err != nil {
 		return err
@@ -85,7 +93,7 @@ func (n *nodes) serve() error {
 			}
 			go func() {
 				defer func() { _ = from.Close() }()
-				if n.noAPI.Load() {
+				if n.NoAPI.Load() {
 					return
 				}
 				to, err := net.Dial("tcp", fmt.Sprintf("127.0.0.1:%d", n.Port))
@@ -101,27 +109,34 @@ func (n *nodes) serve() error {
 	return nil
 }
 
-// kubelets are the ports of the nodes' kubelets.
-var kubelets = map[string]int{"vm-a": 10250, "vm-b": 10251}
-
-// boot starts a node and does not wait for it.
-func (n *nodes) boot(ctx context.Context, name, rack string) error {
-	line, err := n.machine.Node(ctx, name, rack, n.Port, kubelets[name])
+// boot starts the node with a number, and does not wait for it.
+func (n *Lab) boot(ctx context.Context, number int, rack string) (err error) {
+	name, host, port := lab.Kubelets[number], "127.0.0.1", 10250+number // the emulator forwards the port
+	var line []string
+	if n.machine.Kernel.UserMode {
+		host = fmt.Sprint("10.77.0.", 11+number)
+		if err := ip("tuntap add "+name+" mode tap", "link set "+name+" up", "route add "+host+" dev "+name); err != nil {
+			return err
+		}
+		line, err = n.machine.UserModeNode(ctx, name, rack, number, host, address, lab.ServiceIP, port)
+	} else {
+		line, err = n.machine.Node(ctx, name, rack, n.Port, port)
+	}
 	if err != nil {
 		return err
 	}
-	n.machines[name] = n.Run(name, line...)
+	n.Machines[name], n.kubelets[name] = n.Run(name, line...), fmt.Sprint(host, ":", port)
 	return nil
 }
 
-// waitReady waits until a node accepts pods with Gabion volumes.
-func (n *nodes) waitReady(ctx context.Context, name string) error {
-	err := lab.Until(ctx, patience, func(ctx context.Context) error {
+// WaitReady waits until a node accepts pods with Gabion volumes.
+func (n *Lab) WaitReady(ctx context.Context, name string) error {
+	err := lab.Until(ctx, Patience, func(ctx context.Context) error {
 		node, err := n.Client.CoreV1().Nodes().Get(ctx, name, metav1.GetOptions{})
 		if err != nil {
 			return err
 		}
-		if !ready(node) {
+		if !Ready(node) {
 			return fmt.Errorf("%+v", node.Status.Conditions)
 		}
 		drivers, err := n.Client.StorageV1().CSINodes().Get(ctx, name, metav1.GetOptions{})
@@ -141,7 +156,8 @@ func (n *nodes) waitReady(ctx context.Context, name string) error {
 	return nil
 }
 
-func ready(node *corev1.Node) bool {
+// Ready reports whether a node has the condition Ready.
+func Ready(node *corev1.Node) bool {
 	for _, c := range node.Status.Conditions {
 		if c.Type == corev1.NodeReady {
 			return c.Status == corev1.ConditionTrue
@@ -150,40 +166,17 @@ func ready(node *corev1.Node) bool {
 	return false
 }
 
-// emptied waits until nothing is left of the tests' namespaces, and none of their volumes.
-func (n *nodes) emptied(ctx context.Context) error {
-	return lab.Until(ctx, patience, func(ctx context.Context) error {
-		volumes, err := n.Client.CoreV1().PersistentVolumes().List(ctx, metav1.ListOptions{})
-		if err != nil {
-			return err
-		}
-		for _, v := range volumes.Items {
-			return fmt.Errorf("volume %s is %s", v.Name, v.Status.Phase)
-		}
-		namespaces, err := n.Client.CoreV1().Namespaces().List(ctx, metav1.ListOptions{})
-		if err != nil {
-			return err
-		}
-		for _, ns := range namespaces.Items {
-			if strings.HasPrefix(ns.Name, prefix) {
-				return fmt.Errorf("namespace %s is %s", ns.Name, ns.Status.Phase)
-			}
-		}
-		return nil
-	})
-}
-
-// patience is the timeout for every wait on an emulated node. It is generous because the machine
+// Patience is the timeout for every wait on an emulated node. It is generous because the machine
 // may be busy.
-const patience = 5 * time.Minute
+const Patience = 5 * time.Minute
 
-// kubelet sends a request to a node's kubelet. Any status other than OK is an error.
-func (n *nodes) kubelet(ctx context.Context, node, method, path string, query url.Values) (string, error) {
+// Kubelet sends a request to a node's kubelet. Any status other than OK is an error.
+func (n *Lab) Kubelet(ctx context.Context, node, method, path string, query url.Values) (string, error) {
 	client, err := rest.HTTPClientFor(&rest.Config{TLSClientConfig: rest.TLSClientConfig{Insecure: true}})
 	if err != nil {
 		return "", err
 	}
-	at := url.URL{Scheme: "https", Host: fmt.Sprintf("127.0.0.1:%d", kubelets[node]), Path: path, RawQuery: query.Encode()}
+	at := url.URL{Scheme: "https", Host: n.kubelets[node], Path: path, RawQuery: query.Encode()}
 	r, err := http.NewRequestWithContext(ctx, method, at.String(), nil)
 	if err != nil {
 		return "", err
@@ -200,8 +193,8 @@ func (n *nodes) kubelet(ctx context.Context, node, method, path string, query ur
 	return string(body), err
 }
 
-// plugin is the pod of our driver on a node, as the DaemonSet made it.
-func (n *nodes) plugin(ctx context.Context, node string) (*corev1.Pod, error) {
+// Plugin is the pod of our driver on a node, as the DaemonSet made it.
+func (n *Lab) Plugin(ctx context.Context, node string) (*corev1.Pod, error) {
 	pods, err := n.Client.CoreV1().Pods(lab.Namespace).List(ctx, metav1.ListOptions{
 		LabelSelector: "app.kubernetes.io/component=node", FieldSelector: "spec.nodeName=" + node,
 	})
@@ -214,17 +207,17 @@ func (n *nodes) plugin(ctx context.Context, node string) (*corev1.Pod, error) {
 	return &pods.Items[0], nil
 }
 
-// reportNodes writes the ends of the nodes' logs.
-func (n *nodes) reportNodes(w io.Writer) {
+// ReportNodes writes the ends of the nodes' logs.
+func (n *Lab) ReportNodes(w io.Writer) {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	for node := range kubelets {
+	for node := range n.Machines {
 		logs := map[string]string{"kubelet": "/logs/kubelet.log", "containerd": "/logs/containerd.log"}
-		if p, err := n.plugin(ctx, node); err == nil {
+		if p, err := n.Plugin(ctx, node); err == nil {
 			logs["driver"] = fmt.Sprintf("/containerLogs/%s/%s/driver", p.Namespace, p.Name)
 		}
 		for name, path := range logs {
-			text, err := n.kubelet(ctx, node, http.MethodGet, path, nil)
+			text, err := n.Kubelet(ctx, node, http.MethodGet, path, nil)
 			lines := strings.Split(strings.TrimSpace(text), "\n")
 			fmt.Fprintf(w, "--- the end of the log of %s's %s (%v)\n%s\n", node, name, err, strings.Join(lines[max(0, len(lines)-60):], "\n"))
 		}

@@ -1,7 +1,7 @@
 #!/bin/sh
-# Makes the machine a node of Kubernetes: node.sh NAME RACK API-SERVER KUBELET-PORT
+# Makes the machine a node of Kubernetes: node.sh NAME RACK ADDRESS API-SERVER KUBELET-PORT
 set -eu
-name=$1 rack=$2 api=$3 port=$4
+name=$1 rack=$2 address=$3 api=$4 port=$5
 PATH=$PATH:/gabion/bin
 say() { echo "node: $(cut -d' ' -f1 /proc/uptime) s: $*"; }
 
@@ -30,6 +30,6 @@ flags=
 
 while true; do
 	kube kubelet $flags --config=/gabion/bin/kubelet.yaml --kubeconfig=/etc/kubeconfig --port="$port" --hostname-override="$name" \
-		--node-ip=10.0.2.15 --node-labels="topology.kubernetes.io/zone=$rack" >>/var/log/kubelet.log 2>&1 || true
+		--node-ip="$address" --node-labels="topology.kubernetes.io/zone=$rack" >>/var/log/kubelet.log 2>&1 || true
 	say "the kubelet ended"
 done

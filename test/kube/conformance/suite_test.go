@@ -1,0 +1,143 @@
+package conformance
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/kube/internal/nodelab"
+	"github.com/gabion-storage/gabion/test/kube/lab"
+)
+
+var (
+	reportFile = flag.String("report", "", "absolute path for Ginkgo's JSON report; without it, the suite does not run")
+	focus      = flag.String("focus", "", "run only the tests whose names match this regular expression")
+	processes  = flag.Int("processes", 12, "how many tests run at once")
+)
+
+// sharedFileSystem matches the tests of ReadWriteMany on volumes other than raw block.
+const sharedFileSystem = `\((filesystem volmode|ext4|xfs|ntfs)\).*should concurrently access the single volume from pods on different node`
+
+func TestMain(m *testing.M) {
+	if flag.Parse(); *reportFile == "" {
+		os.Exit(m.Run())
+	}
+	nodelab.Main(newMachine, func() (int, error) { return m.Run(), nil })
+}
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestExternalStorageSuite(t *testing.T) {
+	if *reportFile == "" {
+		t.Skip("run make conformance")
+	}
+	l := startLab(t)
+	var populator sync.WaitGroup
+	populator.Go(func() { runPopulator(t, l.Client) })
+	t.Cleanup(populator.Wait)
+
+	check(t, os.RemoveAll(*reportFile))
+	if err := runSuite(t.Context(), l); err != nil {
+		t.Errorf("the suite failed: %v", err)
+	}
+	results, err := readReport(*reportFile)
+	check(t, err)
+	summary, err := summarize(results, *focus != "")
+	fmt.Print(summary)
+	check(t, err)
+	check(t, lab.Until(t.Context(), nodelab.Patience, func(ctx context.Context) error { return nothingLeft(ctx, l) }))
+}
+
+// startLab starts the smallest cluster in which no test is skipped for its layout: two nodes in one
+// rack, and one in another. The volume limit is low, because two tests fill a node up to it.
+func startLab(t *testing.T) *nodelab.Lab {
+	began := time.Now()
+	l, err := nodelab.Start(t.Context(), lab.Options{
+		Grace: nodelab.Patience, Values: "node: {maxVolumes: 10}\n", FeatureGates: "SELinuxMount=true",
+	}, "r1", "r1", "r2")
+	t.Cleanup(func() {
+		if t.Failed() {
+			l.Report(os.Stdout, lab.Namespace)
+			l.ReportNodes(os.Stdout)
+		}
+		l.Close()
+	})
+	check(t, err)
+	for node := range l.Machines {
+		check(t, l.WaitReady(t.Context(), node))
+	}
+	fmt.Printf("the lab is ready after %.0f s\n", time.Since(began).Seconds())
+	return l
+}
+
+func runSuite(ctx context.Context, l *nodelab.Lab) error {
+	programs, err := lab.SuitePrograms()
+	if err != nil {
+		return err
+	}
+	kubeconfig, err := l.AdminKubeconfig()
+	if err != nil {
+		return err
+	}
+	// Ginkgo recognizes a compiled suite by this suffix, and runs it in its directory.
+	scratch := filepath.Dir(kubeconfig)
+	suite := filepath.Join(scratch, "e2e.test")
+	if err := os.Symlink(filepath.Join(programs, "e2e"), suite); err != nil {
+		return err
+	}
+	here := filepath.Join(lab.Root(), "conformance")
+	cmd := exec.CommandContext(ctx, filepath.Join(programs, "ginkgo"),
+		fmt.Sprint("--procs=", *processes), "--timeout=3h", "--no-color", "--silence-skips",
+		"--focus=External.Storage.*("+*focus+")", "--skip="+sharedFileSystem,
+		"--output-dir="+filepath.Dir(*reportFile), "--json-report="+filepath.Base(*reportFile),
+		suite, "--",
+		"--kubeconfig="+kubeconfig, "--kubectl-path="+filepath.Join(programs, "kubectl"),
+		"--repo-root="+here, "--storage.testdriver="+filepath.Join(here, "driver.yaml"))
+	// With another home directory, the suite finds none of the user's SSH keys.
+	cmd.Env = append(os.Environ(), "HOME="+scratch, "KUBE_SSH_KEY_PATH=", "KUBE_TEST_REPO_LIST="+filepath.Join(here, "files/registries.yaml"))
+	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
+	return cmd.Run()
+}
+
+// nothingLeft checks that the cluster has no volume that Kubernetes has forgotten, and that no node
+// plugin was restarted.
+func nothingLeft(ctx context.Context, l *nodelab.Lab) error {
+	known, err := l.Client.CoreV1().PersistentVolumes().List(ctx, metav1.ListOptions{})
+	if err != nil {
+		return err
+	}
+	stored, err := l.API.ListVolumes(ctx, &metapb.ListVolumesRequest{})
+	if err != nil {
+		return err
+	}
+	if len(stored.GetVolumes()) != len(known.Items) {
+		return fmt.Errorf("there are %d PersistentVolumes, but these volumes: %v", len(known.Items), stored.GetVolumes())
+	}
+	for node := range l.Machines {
+		plugin, err := l.Plugin(ctx, node)
+		if err != nil {
+			return err
+		}
+		if plugin.Status.ContainerStatuses[0].RestartCount > 0 {
+			return errors.New("the node plugin was restarted on " + node)
+		}
+	}
+	return nil
+}
