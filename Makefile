@@ -106,7 +106,7 @@ podnet: setup image ## test the chart with the image on a pod network: install, 
 	GABION_PODNET_IMAGE='$(IMAGE):$(VERSION)' $(GO) test -C test/kube -count=1 -timeout 30m -v ./podnet
 
 conformance: setup build ## run Kubernetes' external storage suite; SCENARIO=regexp
-	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube/conformance -count=1 -timeout 4h -v -report $(CURDIR)/bin/conformance.json -focus '$(SCENARIO)'
+	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube/conformance -count=1 -timeout 4h -v -report $(CURDIR)/bin/conformance -focus '$(SCENARIO)'
 
 sim: ## simulate random schedules; SEED=n replays one
 	$(GO) test -count=1 -timeout 30m ./test/sim -run '^TestRandom$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)

@@ -28,7 +28,7 @@ DriverInfo:
     multiplePVsSameID: true
     capReadOnlyMany: true
     seLinuxMount: true
-    # Only for raw block volumes. The manifest cannot say that, so suite_test.go filters the tests.
+    # Only for raw block volumes. The manifest cannot say that, so ginkgo_test.go filters the tests.
     RWX: true
 
     groupSnapshot: false

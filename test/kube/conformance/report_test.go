@@ -15,6 +15,7 @@ import (
 type result struct {
 	ContainerHierarchyTexts []string
 	LeafNodeType            string
+	LeafNodeLocation        struct{ FileName string }
 	LeafNodeText            string
 	State                   string
 	Failure                 struct{ Message string } // also the reason of a skip
@@ -61,9 +62,8 @@ var skipReasons = []skipReason{
 		`Test is not valid for Block volume mode`,
 		`skipping multiple PV mount test for block mode`,
 		`volume type "\w+" is (not )?ephemeral`,
+		`Multiple generic ephemeral volumes with immediate binding`,
 	}, "|"))},
-	{"Ephemeral volumes with immediate binding, which the suite excludes for drivers with a topology",
-		regexp.MustCompile(`VolumeBindingMode immediate is not compatible|generic ephemeral volumes with immediate binding`)},
 }
 
 // summarize returns the counts as a Markdown table, and an error that names each test that failed

@@ -6,10 +6,8 @@ import (
 	"flag"
 	"fmt"
 	"os"
-	"os/exec"
-	"path/filepath"
+	"slices"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
@@ -21,16 +19,13 @@ import (
 )
 
 var (
-	reportFile = flag.String("report", "", "absolute path for Ginkgo's JSON report; without it, the suite does not run")
-	focus      = flag.String("focus", "", "run only the tests whose names match this regular expression")
-	processes  = flag.Int("processes", 12, "how many tests run at once")
+	reportDir = flag.String("report", "", "absolute path of a directory for Ginkgo's JSON reports; without it, the suite does not run")
+	focus     = flag.String("focus", "", "run only the tests whose names match this regular expression")
+	processes = flag.Int("processes", 12, "how many tests run at once")
 )
 
-// sharedFileSystem matches the tests of ReadWriteMany on volumes other than raw block.
-const sharedFileSystem = `\((filesystem volmode|ext4|xfs|ntfs)\).*should concurrently access the single volume from pods on different node`
-
 func TestMain(m *testing.M) {
-	if flag.Parse(); *reportFile == "" {
+	if flag.Parse(); *reportDir == "" {
 		os.Exit(m.Run())
 	}
 	nodelab.Main(newMachine, func() (int, error) { return m.Run(), nil })
@@ -44,7 +39,7 @@ func check(t *testing.T, err error) {
 }
 
 func TestExternalStorageSuite(t *testing.T) {
-	if *reportFile == "" {
+	if *reportDir == "" {
 		t.Skip("run make conformance")
 	}
 	l := startLab(t)
@@ -52,12 +47,15 @@ func TestExternalStorageSuite(t *testing.T) {
 	populator.Go(func() { runPopulator(t, l.Client) })
 	t.Cleanup(populator.Wait)
 
-	check(t, os.RemoveAll(*reportFile))
-	if err := runSuite(t.Context(), l); err != nil {
-		t.Errorf("the suite failed: %v", err)
-	}
-	results, err := readReport(*reportFile)
+	kubeconfig, err := l.AdminKubeconfig()
 	check(t, err)
+	var results []result
+	for _, p := range append(slices.Clone(variants), mainPass) {
+		some, err := p.run(t.Context(), t.TempDir(), kubeconfig)
+		if results = append(results, some...); err != nil {
+			t.Errorf("pass %s: %v", p.name, err)
+		}
+	}
 	summary, err := summarize(results, *focus != "")
 	fmt.Print(summary)
 	check(t, err)
@@ -84,36 +82,6 @@ func startLab(t *testing.T) *nodelab.Lab {
 	}
 	fmt.Printf("the lab is ready after %.0f s\n", time.Since(began).Seconds())
 	return l
-}
-
-func runSuite(ctx context.Context, l *nodelab.Lab) error {
-	programs, err := lab.SuitePrograms()
-	if err != nil {
-		return err
-	}
-	kubeconfig, err := l.AdminKubeconfig()
-	if err != nil {
-		return err
-	}
-	// Ginkgo recognizes a compiled suite by this suffix, and runs it in its directory.
-	scratch := filepath.Dir(kubeconfig)
-	suite := filepath.Join(scratch, "e2e.test")
-	if err := os.Symlink(filepath.Join(programs, "e2e"), suite); err != nil {
-		return err
-	}
-	here := filepath.Join(lab.Root(), "conformance")
-	cmd := exec.CommandContext(ctx, filepath.Join(programs, "ginkgo"),
-		fmt.Sprint("--procs=", *processes), "--timeout=3h", "--no-color", "--silence-skips",
-		"--focus=External.Storage.*("+*focus+")", "--skip="+sharedFileSystem,
-		"--output-dir="+filepath.Dir(*reportFile), "--json-report="+filepath.Base(*reportFile),
-		suite, "--",
-		"--kubeconfig="+kubeconfig, "--kubectl-path="+filepath.Join(programs, "kubectl"),
-		"--repo-root="+here, "--storage.testdriver="+filepath.Join(here, "driver.yaml"))
-	// With another home directory, the suite finds none of the user's SSH keys.
-	cmd.Env = append(os.Environ(), "HOME="+scratch, "KUBE_SSH_KEY_PATH=", "KUBE_TEST_REPO_LIST="+filepath.Join(here, "files/registries.yaml"))
-	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
-	return cmd.Run()
 }
 
 // nothingLeft checks that the cluster has no volume that Kubernetes has forgotten, and that no node
