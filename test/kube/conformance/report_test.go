@@ -14,7 +14,6 @@ import (
 // result is the outcome of one test in Ginkgo's JSON report.
 type result struct {
 	ContainerHierarchyTexts []string
-	LeafNodeType            string
 	LeafNodeLocation        struct{ FileName string }
 	LeafNodeText            string
 	State                   string
@@ -34,7 +33,8 @@ func readReport(path string) ([]result, error) {
 	if err := json.Unmarshal(b, &suites); err != nil || len(suites) != 1 {
 		return nil, errors.Join(err, fmt.Errorf("%s does not hold one suite's report", path))
 	}
-	return slices.DeleteFunc(suites[0].SpecReports, func(r result) bool { return r.LeafNodeType != "It" }), nil
+	// The suite's packages also register tests of Kubernetes itself.
+	return slices.DeleteFunc(suites[0].SpecReports, func(r result) bool { return !strings.HasPrefix(r.name(), "External Storage") }), nil
 }
 
 // skipReason is an accepted reason to skip a test. Its pattern matches "NAME: MESSAGE".
@@ -49,7 +49,7 @@ var skipReasons = []skipReason{
 	{"SSH to a node", regexp.MustCompile(`: No SSH Key`)},
 	{"Volume types that the suite has only for in-tree drivers", regexp.MustCompile(`volume type "(InlineVolume|PreprovisionedPV)"`)},
 	{"Not claimed: CSI inline volumes", regexp.MustCompile(`volume type "CSIInlineVolume"`)},
-	{"Not claimed: group snapshots", regexp.MustCompile(`(?i)does not support group ?snap`)},
+	{"Not claimed: group snapshots", regexp.MustCompile(`\[Feature:volumegroupsnapshot\]`)},
 	{"Not claimed: the SnapshotMetadata service", regexp.MustCompile(`(?i)does not support snapshot ?metadata`)},
 	{"Not claimed: ext3", regexp.MustCompile(`doesn't support ext3`)},
 	{"Not claimed: ReadWriteMany with a file system", regexp.MustCompile(sharedFileSystem + `: $`)},
@@ -63,6 +63,8 @@ var skipReasons = []skipReason{
 		`skipping multiple PV mount test for block mode`,
 		`volume type "\w+" is (not )?ephemeral`,
 		`Multiple generic ephemeral volumes with immediate binding`,
+		`Suite "volumeLimits" does not support GenericEphemeralVolume`,
+		`\(filesystem volmode\)\] multiVolume .* does not support snapshots`, // the pattern has no snapshot type
 	}, "|"))},
 }
 

@@ -63,7 +63,7 @@ func TestExternalStorageSuite(t *testing.T) {
 }
 
 // startLab starts the smallest cluster in which no test is skipped for its layout: two nodes in one
-// rack, and one in another. The volume limit is low, because two tests fill a node up to it.
+// rack, and one in another. The volume limit is low, because a test fills a node up to it.
 func startLab(t *testing.T) *nodelab.Lab {
 	began := time.Now()
 	l, err := nodelab.Start(t.Context(), lab.Options{

@@ -30,7 +30,7 @@ func TestMain(m *testing.M) {
 func test(ctx context.Context, m *testing.M) (code int, err error) {
 	began := time.Now()
 	there, err = nodelab.Start(ctx, lab.Options{Grace: 12 * time.Second, Fence: time.Second, Values: encryptedClasses}, "r1", "r2")
-	defer there.Close()
+	defer func() { there.Close() }()
 	if err == nil {
 		err = there.WaitReady(ctx, "vm-a")
 	}
