@@ -34,7 +34,6 @@ func (a *app) csiCommand() *cobra.Command {
 	f.Var(newChoice(&c.Mode, string(plugin.ModeAll), string(plugin.ModeController), string(plugin.ModeNode)), "mode", "which services to run")
 	f.StringVar(&c.Endpoint, "endpoint", "", "`unix:///PATH` of the socket to serve")
 	f.StringVar(&c.EncryptionSecretDir, "encryption-secret-dir", "", "node only: `DIR` with the passphrase files for encrypted volumes whose StorageClass names\nno secret")
-	f.Uint32Var(&c.MaxVolumes, "max-volumes", 0, "node only: attach at most `N` volumes to this node (default 250, the maximum)")
 	addCSIKubeFlags(f, &c)
 	addPluginFlags(f, &c)
 	return cmd
@@ -49,6 +48,7 @@ func addCSIKubeFlags(f *pflag.FlagSet, c *plugin.Config) {
 	f.DurationVar(&c.FenceGrace, "fence-grace", 15*time.Second, "with --fence-dead-nodes: how long a node may be NotReady before it is fenced")
 	f.BoolVar(&c.LenientCapacity, "lenient-capacity", false, "controller only: report capacity even for a StorageClass with invalid parameters, so\n"+
 		"that its claims get an event that names them")
+	f.Uint32Var(&c.MaxVolumes, "max-volumes", 0, "node only: attach at most `N` volumes to this node (default 250, the maximum)")
 	addKubeFlags(f, &c.Kube)
 	addEnrollmentFlags(f, &c.KubeTrust, "take the TLS mode and CA from the ConfigMap\n"+
 		"NAME-trust, enroll with this pod's token, and keep the credentials in --state")
