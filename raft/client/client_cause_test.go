@@ -54,6 +54,27 @@ func TestProxyIsIgnored(t *testing.T) {
 	}
 }
 
+// dialInMemory serves s without a network, as a fake clock requires. Every address in the
+// comma-separated list reaches it, unless before returns an error for that dial.
+func dialInMemory(t *testing.T, s *script, addresses string, before func(ctx context.Context, address string) error) (*Client, *grpc.Server) {
+	t.Helper()
+	l, server := bufconn.Listen(1<<16), grpc.NewServer()
+	metapb.RegisterMetadataServer(server, s)
+	go func() { _ = server.Serve(l) }()
+	t.Cleanup(server.Stop)
+	api, err := Dial(strings.Split(addresses, ","), grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+		if err := before(ctx, address); err != nil {
+			return nil, err
+		}
+		return l.DialContext(ctx)
+	}))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = api.Close() })
+	return api, server
+}
+
 // A timeout names the cause, whichever server was tried last.
 func TestTimeoutNamesTheCause(t *testing.T) {
 	for _, c := range []struct {
@@ -72,23 +93,15 @@ func TestTimeoutNamesTheCause(t *testing.T) {
 				for range 100 {
 					s.answers = append(s.answers, fmt.Errorf("%w: no quorum", block.ErrUnavailable))
 				}
-				l, server := bufconn.Listen(1<<16), grpc.NewServer()
-				metapb.RegisterMetadataServer(server, s)
-				go func() { _ = server.Serve(l) }()
-				defer server.Stop()
+				api, server := dialInMemory(t, s, c.servers, func(_ context.Context, address string) error {
+					if address != "up:1" {
+						return net.ErrClosed
+					}
+					return nil
+				})
 				if c.dies {
 					time.AfterFunc(time.Second, server.Stop)
 				}
-				api, err := Dial(strings.Split(c.servers, ","), grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
-					if address != "up:1" {
-						return nil, net.ErrClosed
-					}
-					return l.DialContext(ctx)
-				}))
-				if err != nil {
-					t.Fatal(err)
-				}
-				defer func() { _ = api.Close() }()
 				ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 				defer cancel()
 				if _, err := api.ReadMap(ctx, &metapb.ReadMapRequest{}); !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), c.want) {
@@ -104,15 +117,7 @@ func TestTimeoutNamesTheCause(t *testing.T) {
 func TestTimeoutAfterOneRefusalIsTransient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &script{answers: []error{fmt.Errorf("%w: no quorum", block.ErrUnavailable), channel.Refusal(errors.New("unknown CA"))}}
-		l, server := bufconn.Listen(1<<16), grpc.NewServer()
-		metapb.RegisterMetadataServer(server, s)
-		go func() { _ = server.Serve(l) }()
-		defer server.Stop()
-		api, err := Dial([]string{"a:1", "b:1"}, grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }))
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer func() { _ = api.Close() }()
+		api, _ := dialInMemory(t, s, "a:1,b:1", func(context.Context, string) error { return nil })
 		ctx, cancel := context.WithTimeout(t.Context(), firstPause/4)
 		defer cancel()
 		if _, err := api.ReadMap(ctx, &metapb.ReadMapRequest{}); !errors.Is(err, block.ErrUnavailable) || s.made() != "map map" {
@@ -126,20 +131,12 @@ func TestTimeoutAfterOneRefusalIsTransient(t *testing.T) {
 func TestSlowConnectionCompletes(t *testing.T) {
 	for servers, want := range map[string]time.Duration{"slow:1": 6 * time.Second, "slow:1,fast:1": connectPatience} {
 		synctest.Test(t, func(t *testing.T) {
-			l, server := bufconn.Listen(1<<16), grpc.NewServer()
-			metapb.RegisterMetadataServer(server, &script{})
-			go func() { _ = server.Serve(l) }()
-			defer server.Stop()
-			api, err := Dial(strings.Split(servers, ","), grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+			api, _ := dialInMemory(t, &script{}, servers, func(ctx context.Context, address string) error {
 				if address == "slow:1" && !sleep(ctx, 5*time.Second) {
-					return nil, ctx.Err()
+					return ctx.Err()
 				}
-				return l.DialContext(ctx)
-			}))
-			if err != nil {
-				t.Fatal(err)
-			}
-			defer func() { _ = api.Close() }()
+				return nil
+			})
 			ctx, cancel := context.WithTimeout(t.Context(), want+time.Millisecond)
 			defer cancel()
 			if _, err := api.ReadMap(ctx, &metapb.ReadMapRequest{}); err != nil {
