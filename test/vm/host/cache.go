@@ -104,6 +104,19 @@ func (c *Cache) build(_ context.Context, name string, fill func(tmp string) erro
 	return dir, os.Rename(tmp, dir)
 }
 
+// buildFromPackages opens the cache in dir with current package lists, and builds one entry.
+func buildFromPackages(ctx context.Context, dir string, out io.Writer, name string, fill func(c *Cache, tmp string) error) (string, error) {
+	cache, err := OpenCache(dir, out)
+	if err != nil {
+		return "", err
+	}
+	defer func() { _ = cache.Close() }()
+	if err := cache.Debian.Update(ctx); err != nil {
+		return "", err
+	}
+	return cache.build(ctx, name, func(tmp string) error { return fill(cache, tmp) })
+}
+
 // digest is a short key for lists of names.
 func digest(lists ...[]string) string {
 	h := sha256.New()

@@ -20,16 +20,8 @@ var postgresqlPackages = []string{
 // it: see OpenCache. The packages are only unpacked, and the image is separate from the root image,
 // so that runs without a database do not pay for it.
 func PreparePostgreSQL(ctx context.Context, dir string, out io.Writer) (string, error) {
-	cache, err := OpenCache(dir, out)
-	if err != nil {
-		return "", err
-	}
-	defer func() { _ = cache.Close() }()
-	if err := cache.Debian.Update(ctx); err != nil {
-		return "", err
-	}
 	name := filepath.Base(lab.PostgreSQLImage)
-	built, err := cache.build(ctx, filepath.Join("postgresql", Release+"_"+digest(postgresqlPackages)), func(tmp string) error {
+	built, err := buildFromPackages(ctx, dir, out, filepath.Join("postgresql", Release+"_"+digest(postgresqlPackages)), func(cache *Cache, tmp string) error {
 		fmt.Fprintln(out, "vm: fetching PostgreSQL", lab.PostgreSQLVersion)
 		return cache.writePostgreSQL(ctx, filepath.Join(tmp, name))
 	})
