@@ -18,6 +18,8 @@ type Seal struct {
 	// Renew means that the replica's data is not needed, so an image that is too damaged to open is
 	// quarantined and replaced.
 	Renew bool
+	// Checksums makes the replica verify and maintain block checksums until its next seal.
+	Checksums bool
 }
 
 // Sealed is a replica's reply to a Seal.
@@ -36,6 +38,8 @@ type Sealed struct {
 	// Unsettled lists, in order, the extent groups whose migration to or from this disk was
 	// interrupted. Settle must keep or remove them; those not in Seal.Born are leftovers.
 	Unsettled []RunIndex
+	// Suspect means that a crash has left checksums untrusted, in regions whose behind bits are set.
+	Suspect bool
 }
 
 // PromiseTime is the length of a read lease ("promise"), during which the replica answers no seal

@@ -39,6 +39,8 @@ type (
 	Metadata = core.Metadata
 	// FullReporter is a Metadata whose planner can make room on full disks.
 	FullReporter = core.FullReporter
+	// ScrubReporter is a Metadata that orders scrubs.
+	ScrubReporter = core.ScrubReporter
 )
 
 // Metadata records.
@@ -51,6 +53,8 @@ type (
 	Run = core.Run
 	// Move is the planner's order to replace, add or drop a replica.
 	Move = core.Move
+	// Scrub is the progress of one verification of all replicas.
+	Scrub = core.Scrub
 	// Remedy is the planner's answer to a full disk.
 	Remedy = core.Remedy
 	// Membership is the metadata record of one replica.

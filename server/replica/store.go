@@ -40,6 +40,9 @@ type Config struct {
 	Log      *slog.Logger
 	Fault    *fault.Set
 	Clock    Clock // nil: the system clock
+	// ChecksumCache is the memory for checksums of all disks together, in bytes. 0 selects
+	// image.DefaultChecksumCache.
+	ChecksumCache int64
 
 	// Changed is called when a disk fails or recovers, and Space when space may be available after
 	// an out-of-space error. Add and Remove call Changed too. Neither may block.
@@ -81,6 +84,7 @@ type Report struct {
 	Used                map[block.VolumeID]int64       // bytes that each volume takes; not to be changed
 	Spaces              map[block.VolumeID]*ImageSpace // of the measured images in Used; not to be changed
 	TrimsWritten        uint64                         // trims that wrote zeros, in this open instance
+	Integrity           image.Integrity                // totals since this process started
 }
 
 // Store manages the disks of a node. It is safe for concurrent use.

@@ -42,6 +42,31 @@ type FullReporter interface {
 	ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, runs []block.RunIndex) (Remedy, error)
 }
 
+// ScrubReporter is a Metadata that orders scrubs.
+type ScrubReporter interface {
+	// ReportScrub records the progress of a scrub. It leaves the volume's version unchanged, and can
+	// be repeated. It returns ErrStale for an old generation, and ignores a scrub that has ended.
+	ReportScrub(ctx context.Context, id block.VolumeID, g block.Generation, s Scrub) error
+}
+
+// MaxDamagedRanges limits Scrub.Damaged.
+const MaxDamagedRanges = 32
+
+// Scrub is the progress of one verification of all replicas. The counts are totals since it began.
+type Scrub struct {
+	ID       uint64 // rises with every scrub of the volume, from 1
+	Offset   int64  // everything below was verified, so a new primary continues here
+	Checked  int64  // bytes of data that were verified, counted once and without zeros
+	Repaired int64  // blocks that were rewritten, counted per replica
+	Lost     int64  // blocks that no replica has
+	// Conflicts counts the blocks in which the replicas disagree without a majority.
+	Conflicts int64
+	Damaged   []block.Range // the first ranges with lost or conflicting blocks
+	// Partial means that a part was verified without one of its replicas, or without comparing them.
+	Partial bool
+	Done    bool
+}
+
 // Remedy is the planner's answer to a full disk.
 type Remedy uint8
 
@@ -73,6 +98,10 @@ type VolumeInfo struct {
 	// WantsWriteThrough means that a change to write-through waits for ConfirmWriteThrough.
 	WantsWriteThrough bool
 	Limits            block.Limits
+	// Checksums means that the replicas verify and maintain block checksums.
+	Checksums bool
+	// Unchecked means that some data may have no checksums yet, until a complete scrub adds them.
+	Unchecked bool
 }
 
 // Map is all the metadata that a primary needs about its volume.
@@ -88,6 +117,7 @@ type Map struct {
 	Cuts        []PendingCut     // snapshots and clones to create, in this order
 	Move        Move             // has no runs if there is none, or it is paused
 	Planned     bool             // the planner orders all moves, so Membership.Leaving starts none
+	Scrub       Scrub            // the scrub in progress, as last reported; its ID is 0 if there is none
 }
 
 // Move is the planner's order to replace, add or drop one replica of some runs.
@@ -99,10 +129,10 @@ type Move struct {
 }
 
 // Waits reports whether the volume has work that only a primary can finish: a growth, a clone, a
-// detach, a migration, a change to write-through, the cleanup of a disk, or a resync.
+// detach, a migration, a change to write-through, the cleanup of a disk, a scrub or a resync.
 func (m *Map) Waits() bool {
 	return m.needsResync() || m.Volume.WantedSize > m.Volume.Size || len(m.Cuts) > 0 ||
-		len(m.Move.Runs) > 0 || m.Volume.WantsWriteThrough ||
+		len(m.Move.Runs) > 0 || m.Volume.WantsWriteThrough || m.Scrub.ID != 0 ||
 		slices.ContainsFunc(m.Attachments, func(a Attachment) bool { return a.Revoking }) ||
 		slices.ContainsFunc(m.Members, func(mb Membership) bool { return mb.Leaving && !m.Planned || mb.Leftover })
 }
@@ -270,4 +300,13 @@ type Event struct {
 const (
 	EventMemberLeft   = "MemberLeft"
 	EventMemberJoined = "MemberJoined"
+)
+
+// The types of the events about damaged data.
+const (
+	EventBlocksRepaired   = "BlocksRepaired"   // corrupt blocks of a disk were rewritten
+	EventChecksumsRebuilt = "ChecksumsRebuilt" // a damaged checksum file was restored
+	EventBlocksOutvoted   = "BlocksOutvoted"   // minority blocks were saved and overwritten
+	EventBlocksLost       = "BlocksLost"       // no replica has some blocks
+	EventReplicasDisagree = "ReplicasDisagree" // the replicas differ without a majority
 )
