@@ -24,6 +24,7 @@ type Policy struct {
 	Encrypted  bool   // sizes in this package exclude the header
 	IOPS       uint64 // 0: unlimited
 	Throughput uint64 // bytes per second; 0: unlimited
+	Checksums  Checksums
 }
 
 // Types of the enumerated parameters; "" selects the default.
@@ -32,6 +33,7 @@ type (
 	Access     string
 	Durability string
 	OnFull     string
+	Checksums  string
 )
 
 // Values of the enumerated parameters. AccessCell means the whole cluster.
@@ -44,6 +46,8 @@ const (
 	WriteThrough Durability = "write-through"
 	OnFullWait   OnFull     = "wait"
 	OnFullError  OnFull     = "error"
+	ChecksumsOn  Checksums  = "true"
+	ChecksumsOff Checksums  = "false"
 )
 
 // Proto converts the policy to the form that the policy table and the metadata API use.
@@ -55,6 +59,7 @@ func (p Policy) Proto() *metapb.Policy {
 	out.SetText("access", string(p.Access))
 	out.SetText("durability", string(p.Durability))
 	out.SetText("on-full", string(p.OnFull))
+	out.SetText("checksums", string(p.Checksums))
 	return out
 }
 
@@ -72,6 +77,7 @@ func PolicyFromProto(p *metapb.Policy) Policy {
 		Encrypted:  p.GetEncrypted(),
 		IOPS:       p.GetIops(),
 		Throughput: p.GetThroughput(),
+		Checksums:  Checksums(p.Text("checksums")),
 	}
 }
 

@@ -70,6 +70,8 @@ var kinds = map[string]kind{
 	metapb.Metadata_Cordon_FullMethodName:             keyed,
 	metapb.Metadata_ConfigureRebalance_FullMethodName: keyed,
 	metapb.Metadata_ReportFull_FullMethodName:         keyed,
+	metapb.Metadata_ScrubVolume_FullMethodName:        keyed, // a repeated call joins the scrub
+	metapb.Metadata_ReportScrub_FullMethodName:        keyed,
 	metapb.Metadata_GetRebalance_FullMethodName:       reads,
 	metapb.Metadata_ReserveCopy_FullMethodName:        keyed, // a lost share only delays copying
 	metapb.Metadata_GetTLS_FullMethodName:             reads,
@@ -119,6 +121,18 @@ func (c *Client) ResizeVolume(ctx context.Context, in *metapb.ResizeVolumeReques
 		in = &metapb.ResizeVolumeRequest{Volume: &metapb.VolumeRef{Id: v.GetVolume().GetId()}, Size: in.GetSize()}
 	}
 	return c.MetadataClient.ResizeVolume(ctx, in, opts...)
+}
+
+// ScrubVolume starts, joins or cancels a scrub; see metadata.proto.
+func (c *Client) ScrubVolume(ctx context.Context, in *metapb.ScrubVolumeRequest, opts ...grpc.CallOption) (*metapb.ScrubVolumeResponse, error) {
+	if in.GetVolume().GetId() == "" {
+		v, err := c.resolve(ctx, in.GetVolume())
+		if err != nil {
+			return nil, err
+		}
+		in = &metapb.ScrubVolumeRequest{Volume: &metapb.VolumeRef{Id: v.GetVolume().GetId()}, Cancel: in.GetCancel()}
+	}
+	return c.MetadataClient.ScrubVolume(ctx, in, opts...)
 }
 
 // SetFormat records how far formatting has come; see metadata.proto.

@@ -109,6 +109,11 @@ type Command struct {
 	//	*Command_RemoveDisk
 	//	*Command_PinPrimary
 	//	*Command_Security
+	//	*Command_StartScrub
+	//	*Command_CancelScrub
+	//	*Command_ReportScrub
+	//	*Command_RecordCorruption
+	//	*Command_DrainCorrupting
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -397,6 +402,51 @@ func (x *Command) GetSecurity() *SecurityCommand {
 	return nil
 }
 
+func (x *Command) GetStartScrub() *StartScrub {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_StartScrub); ok {
+			return x.StartScrub
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetCancelScrub() *CancelScrub {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_CancelScrub); ok {
+			return x.CancelScrub
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetReportScrub() *ReportScrubRequest {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_ReportScrub); ok {
+			return x.ReportScrub
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetRecordCorruption() *RecordCorruption {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_RecordCorruption); ok {
+			return x.RecordCorruption
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetDrainCorrupting() *DrainCorrupting {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_DrainCorrupting); ok {
+			return x.DrainCorrupting
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -501,6 +551,26 @@ type Command_Security struct {
 	Security *SecurityCommand `protobuf:"bytes,34,opt,name=security,proto3,oneof"`
 }
 
+type Command_StartScrub struct {
+	StartScrub *StartScrub `protobuf:"bytes,35,opt,name=start_scrub,json=startScrub,proto3,oneof"`
+}
+
+type Command_CancelScrub struct {
+	CancelScrub *CancelScrub `protobuf:"bytes,36,opt,name=cancel_scrub,json=cancelScrub,proto3,oneof"`
+}
+
+type Command_ReportScrub struct {
+	ReportScrub *ReportScrubRequest `protobuf:"bytes,37,opt,name=report_scrub,json=reportScrub,proto3,oneof"`
+}
+
+type Command_RecordCorruption struct {
+	RecordCorruption *RecordCorruption `protobuf:"bytes,38,opt,name=record_corruption,json=recordCorruption,proto3,oneof"`
+}
+
+type Command_DrainCorrupting struct {
+	DrainCorrupting *DrainCorrupting `protobuf:"bytes,39,opt,name=drain_corrupting,json=drainCorrupting,proto3,oneof"`
+}
+
 func (*Command_InitCluster) isCommand_Kind() {}
 
 func (*Command_PutNode) isCommand_Kind() {}
@@ -550,6 +620,16 @@ func (*Command_RemoveDisk) isCommand_Kind() {}
 func (*Command_PinPrimary) isCommand_Kind() {}
 
 func (*Command_Security) isCommand_Kind() {}
+
+func (*Command_StartScrub) isCommand_Kind() {}
+
+func (*Command_CancelScrub) isCommand_Kind() {}
+
+func (*Command_ReportScrub) isCommand_Kind() {}
+
+func (*Command_RecordCorruption) isCommand_Kind() {}
+
+func (*Command_DrainCorrupting) isCommand_Kind() {}
 
 type InitCluster struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -2169,7 +2249,7 @@ var File_command_proto protoreflect.FileDescriptor
 
 const file_command_proto_rawDesc = "" +
 	"\n" +
-	"\rcommand.proto\x12\tgabion.v1\x1a\robjects.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\"\x8b\f\n" +
+	"\rcommand.proto\x12\tgabion.v1\x1a\x0fintegrity.proto\x1a\robjects.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\"\xdb\x0e\n" +
 	"\aCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x14\n" +
@@ -2207,7 +2287,13 @@ const file_command_proto_rawDesc = "" +
 	"removeDisk\x128\n" +
 	"\vpin_primary\x18! \x01(\v2\x15.gabion.v1.PinPrimaryH\x00R\n" +
 	"pinPrimary\x128\n" +
-	"\bsecurity\x18\" \x01(\v2\x1a.gabion.v1.SecurityCommandH\x00R\bsecurityB\x06\n" +
+	"\bsecurity\x18\" \x01(\v2\x1a.gabion.v1.SecurityCommandH\x00R\bsecurity\x128\n" +
+	"\vstart_scrub\x18# \x01(\v2\x15.gabion.v1.StartScrubH\x00R\n" +
+	"startScrub\x12;\n" +
+	"\fcancel_scrub\x18$ \x01(\v2\x16.gabion.v1.CancelScrubH\x00R\vcancelScrub\x12B\n" +
+	"\freport_scrub\x18% \x01(\v2\x1d.gabion.v1.ReportScrubRequestH\x00R\vreportScrub\x12J\n" +
+	"\x11record_corruption\x18& \x01(\v2\x1b.gabion.v1.RecordCorruptionH\x00R\x10recordCorruption\x12G\n" +
+	"\x10drain_corrupting\x18' \x01(\v2\x1a.gabion.v1.DrainCorruptingH\x00R\x0fdrainCorruptingB\x06\n" +
 	"\x04kind\"\xc9\x01\n" +
 	"\vInitCluster\x12\x1d\n" +
 	"\n" +
@@ -2375,28 +2461,33 @@ var file_command_proto_goTypes = []any{
 	(*PinPrimary)(nil),          // 25: gabion.v1.PinPrimary
 	(*RecordEvent)(nil),         // 26: gabion.v1.RecordEvent
 	(*SecurityCommand)(nil),     // 27: gabion.v1.SecurityCommand
-	(*Security)(nil),            // 28: gabion.v1.Security
-	(*Node)(nil),                // 29: gabion.v1.Node
-	(*Disk)(nil),                // 30: gabion.v1.Disk
-	(*Policy)(nil),              // 31: gabion.v1.Policy
-	(*Claim)(nil),               // 32: gabion.v1.Claim
-	(*Attachment)(nil),          // 33: gabion.v1.Attachment
-	(*Fence)(nil),               // 34: gabion.v1.Fence
-	(*Takeover)(nil),            // 35: gabion.v1.Takeover
-	(*CommitRuns)(nil),          // 36: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),         // 37: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),       // 38: gabion.v1.ConfirmDetach
-	(*Leave)(nil),               // 39: gabion.v1.Leave
-	(*Join)(nil),                // 40: gabion.v1.Join
-	(*MoveRun)(nil),             // 41: gabion.v1.MoveRun
-	(*TakeCut)(nil),             // 42: gabion.v1.TakeCut
-	(*FinishCut)(nil),           // 43: gabion.v1.FinishCut
-	(*DropReplica)(nil),         // 44: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil), // 45: gabion.v1.ConfirmWriteThrough
-	(Volume_Format)(0),          // 46: gabion.v1.Volume.Format
-	(*Consumer)(nil),            // 47: gabion.v1.Consumer
-	(*Move)(nil),                // 48: gabion.v1.Move
-	(*Event)(nil),               // 49: gabion.v1.Event
+	(*StartScrub)(nil),          // 28: gabion.v1.StartScrub
+	(*CancelScrub)(nil),         // 29: gabion.v1.CancelScrub
+	(*ReportScrubRequest)(nil),  // 30: gabion.v1.ReportScrubRequest
+	(*RecordCorruption)(nil),    // 31: gabion.v1.RecordCorruption
+	(*DrainCorrupting)(nil),     // 32: gabion.v1.DrainCorrupting
+	(*Security)(nil),            // 33: gabion.v1.Security
+	(*Node)(nil),                // 34: gabion.v1.Node
+	(*Disk)(nil),                // 35: gabion.v1.Disk
+	(*Policy)(nil),              // 36: gabion.v1.Policy
+	(*Claim)(nil),               // 37: gabion.v1.Claim
+	(*Attachment)(nil),          // 38: gabion.v1.Attachment
+	(*Fence)(nil),               // 39: gabion.v1.Fence
+	(*Takeover)(nil),            // 40: gabion.v1.Takeover
+	(*CommitRuns)(nil),          // 41: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),         // 42: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 43: gabion.v1.ConfirmDetach
+	(*Leave)(nil),               // 44: gabion.v1.Leave
+	(*Join)(nil),                // 45: gabion.v1.Join
+	(*MoveRun)(nil),             // 46: gabion.v1.MoveRun
+	(*TakeCut)(nil),             // 47: gabion.v1.TakeCut
+	(*FinishCut)(nil),           // 48: gabion.v1.FinishCut
+	(*DropReplica)(nil),         // 49: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 50: gabion.v1.ConfirmWriteThrough
+	(Volume_Format)(0),          // 51: gabion.v1.Volume.Format
+	(*Consumer)(nil),            // 52: gabion.v1.Consumer
+	(*Move)(nil),                // 53: gabion.v1.Move
+	(*Event)(nil),               // 54: gabion.v1.Event
 }
 var file_command_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.Command.init_cluster:type_name -> gabion.v1.InitCluster
@@ -2424,37 +2515,42 @@ var file_command_proto_depIdxs = []int32{
 	24, // 22: gabion.v1.Command.remove_disk:type_name -> gabion.v1.RemoveDisk
 	25, // 23: gabion.v1.Command.pin_primary:type_name -> gabion.v1.PinPrimary
 	27, // 24: gabion.v1.Command.security:type_name -> gabion.v1.SecurityCommand
-	28, // 25: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
-	29, // 26: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
-	30, // 27: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
-	30, // 28: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
-	31, // 29: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
-	32, // 30: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
-	33, // 31: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
-	34, // 32: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
-	35, // 33: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
-	36, // 34: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
-	37, // 35: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
-	38, // 36: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	39, // 37: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
-	40, // 38: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
-	41, // 39: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
-	42, // 40: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
-	43, // 41: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
-	44, // 42: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
-	45, // 43: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	46, // 44: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
-	47, // 45: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
-	0,  // 46: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
-	18, // 47: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
-	48, // 48: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
-	31, // 49: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
-	49, // 50: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
-	51, // [51:51] is the sub-list for method output_type
-	51, // [51:51] is the sub-list for method input_type
-	51, // [51:51] is the sub-list for extension type_name
-	51, // [51:51] is the sub-list for extension extendee
-	0,  // [0:51] is the sub-list for field type_name
+	28, // 25: gabion.v1.Command.start_scrub:type_name -> gabion.v1.StartScrub
+	29, // 26: gabion.v1.Command.cancel_scrub:type_name -> gabion.v1.CancelScrub
+	30, // 27: gabion.v1.Command.report_scrub:type_name -> gabion.v1.ReportScrubRequest
+	31, // 28: gabion.v1.Command.record_corruption:type_name -> gabion.v1.RecordCorruption
+	32, // 29: gabion.v1.Command.drain_corrupting:type_name -> gabion.v1.DrainCorrupting
+	33, // 30: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
+	34, // 31: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
+	35, // 32: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
+	35, // 33: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
+	36, // 34: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
+	37, // 35: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
+	38, // 36: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
+	39, // 37: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
+	40, // 38: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
+	41, // 39: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
+	42, // 40: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
+	43, // 41: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	44, // 42: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
+	45, // 43: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
+	46, // 44: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
+	47, // 45: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
+	48, // 46: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
+	49, // 47: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
+	50, // 48: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	51, // 49: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
+	52, // 50: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
+	0,  // 51: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
+	18, // 52: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
+	53, // 53: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
+	36, // 54: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
+	54, // 55: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
+	56, // [56:56] is the sub-list for method output_type
+	56, // [56:56] is the sub-list for method input_type
+	56, // [56:56] is the sub-list for extension type_name
+	56, // [56:56] is the sub-list for extension extendee
+	0,  // [0:56] is the sub-list for field type_name
 }
 
 func init() { file_command_proto_init() }
@@ -2462,6 +2558,7 @@ func file_command_proto_init() {
 	if File_command_proto != nil {
 		return
 	}
+	file_integrity_proto_init()
 	file_objects_proto_init()
 	file_security_proto_init()
 	file_security_command_proto_init()
@@ -2491,6 +2588,11 @@ func file_command_proto_init() {
 		(*Command_RemoveDisk)(nil),
 		(*Command_PinPrimary)(nil),
 		(*Command_Security)(nil),
+		(*Command_StartScrub)(nil),
+		(*Command_CancelScrub)(nil),
+		(*Command_ReportScrub)(nil),
+		(*Command_RecordCorruption)(nil),
+		(*Command_DrainCorrupting)(nil),
 	}
 	file_command_proto_msgTypes[10].OneofWrappers = []any{
 		(*FencedCommand_Takeover)(nil),

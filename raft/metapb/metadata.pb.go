@@ -73,7 +73,7 @@ func (x Condition_Severity) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Condition_Severity.Descriptor instead.
 func (Condition_Severity) EnumDescriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{34, 0}
+	return file_metadata_proto_rawDescGZIP(), []int{35, 0}
 }
 
 type LookupVolumeResponse_State int32
@@ -125,7 +125,7 @@ func (x LookupVolumeResponse_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LookupVolumeResponse_State.Descriptor instead.
 func (LookupVolumeResponse_State) EnumDescriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{54, 0}
+	return file_metadata_proto_rawDescGZIP(), []int{55, 0}
 }
 
 type CreateVolumeRequest struct {
@@ -395,6 +395,7 @@ type GetVolumeResponse struct {
 	Conditions    []*Condition           `protobuf:"bytes,6,rep,name=conditions,proto3" json:"conditions,omitempty"` // the volume's current problems
 	Places        []*Place               `protobuf:"bytes,7,rep,name=places,proto3" json:"places,omitempty"`         // one for each entry of members, in the same order
 	Move          *Move                  `protobuf:"bytes,8,opt,name=move,proto3" json:"move,omitempty"`             // in progress, if any
+	Checksums     bool                   `protobuf:"varint,9,opt,name=checksums,proto3" json:"checksums,omitempty"`  // as in VolumeMap
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -483,6 +484,13 @@ func (x *GetVolumeResponse) GetMove() *Move {
 		return x.Move
 	}
 	return nil
+}
+
+func (x *GetVolumeResponse) GetChecksums() bool {
+	if x != nil {
+		return x.Checksums
+	}
+	return false
 }
 
 // The location of a replica's disk. All fields are empty if no node has the disk.
@@ -1063,6 +1071,58 @@ func (x *DeclareLostRequest) GetDisks() []string {
 	return nil
 }
 
+type ScrubVolumeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Volume        *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
+	Cancel        bool                   `protobuf:"varint,2,opt,name=cancel,proto3" json:"cancel,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScrubVolumeRequest) Reset() {
+	*x = ScrubVolumeRequest{}
+	mi := &file_metadata_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScrubVolumeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScrubVolumeRequest) ProtoMessage() {}
+
+func (x *ScrubVolumeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_metadata_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScrubVolumeRequest.ProtoReflect.Descriptor instead.
+func (*ScrubVolumeRequest) Descriptor() ([]byte, []int) {
+	return file_metadata_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ScrubVolumeRequest) GetVolume() *VolumeRef {
+	if x != nil {
+		return x.Volume
+	}
+	return nil
+}
+
+func (x *ScrubVolumeRequest) GetCancel() bool {
+	if x != nil {
+		return x.Cancel
+	}
+	return false
+}
+
 type AttachRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Volume   *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
@@ -1085,7 +1145,7 @@ type AttachRequest struct {
 
 func (x *AttachRequest) Reset() {
 	*x = AttachRequest{}
-	mi := &file_metadata_proto_msgTypes[15]
+	mi := &file_metadata_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1097,7 +1157,7 @@ func (x *AttachRequest) String() string {
 func (*AttachRequest) ProtoMessage() {}
 
 func (x *AttachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[15]
+	mi := &file_metadata_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1110,7 +1170,7 @@ func (x *AttachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachRequest.ProtoReflect.Descriptor instead.
 func (*AttachRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{15}
+	return file_metadata_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AttachRequest) GetVolume() *VolumeRef {
@@ -1188,7 +1248,7 @@ type AttachResponse struct {
 
 func (x *AttachResponse) Reset() {
 	*x = AttachResponse{}
-	mi := &file_metadata_proto_msgTypes[16]
+	mi := &file_metadata_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1200,7 +1260,7 @@ func (x *AttachResponse) String() string {
 func (*AttachResponse) ProtoMessage() {}
 
 func (x *AttachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[16]
+	mi := &file_metadata_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1213,7 +1273,7 @@ func (x *AttachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachResponse.ProtoReflect.Descriptor instead.
 func (*AttachResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{16}
+	return file_metadata_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *AttachResponse) GetVolume() *Volume {
@@ -1256,7 +1316,7 @@ type Endpoint struct {
 
 func (x *Endpoint) Reset() {
 	*x = Endpoint{}
-	mi := &file_metadata_proto_msgTypes[17]
+	mi := &file_metadata_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1268,7 +1328,7 @@ func (x *Endpoint) String() string {
 func (*Endpoint) ProtoMessage() {}
 
 func (x *Endpoint) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[17]
+	mi := &file_metadata_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1281,7 +1341,7 @@ func (x *Endpoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Endpoint.ProtoReflect.Descriptor instead.
 func (*Endpoint) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{17}
+	return file_metadata_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Endpoint) GetNode() string {
@@ -1324,7 +1384,7 @@ type DetachRequest struct {
 
 func (x *DetachRequest) Reset() {
 	*x = DetachRequest{}
-	mi := &file_metadata_proto_msgTypes[18]
+	mi := &file_metadata_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1336,7 +1396,7 @@ func (x *DetachRequest) String() string {
 func (*DetachRequest) ProtoMessage() {}
 
 func (x *DetachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[18]
+	mi := &file_metadata_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1349,7 +1409,7 @@ func (x *DetachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetachRequest.ProtoReflect.Descriptor instead.
 func (*DetachRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{18}
+	return file_metadata_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DetachRequest) GetVolume() *VolumeRef {
@@ -1381,7 +1441,7 @@ type DetachResponse struct {
 
 func (x *DetachResponse) Reset() {
 	*x = DetachResponse{}
-	mi := &file_metadata_proto_msgTypes[19]
+	mi := &file_metadata_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1393,7 +1453,7 @@ func (x *DetachResponse) String() string {
 func (*DetachResponse) ProtoMessage() {}
 
 func (x *DetachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[19]
+	mi := &file_metadata_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1406,7 +1466,7 @@ func (x *DetachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetachResponse.ProtoReflect.Descriptor instead.
 func (*DetachResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{19}
+	return file_metadata_proto_rawDescGZIP(), []int{20}
 }
 
 type GetAttachmentRequest struct {
@@ -1420,7 +1480,7 @@ type GetAttachmentRequest struct {
 
 func (x *GetAttachmentRequest) Reset() {
 	*x = GetAttachmentRequest{}
-	mi := &file_metadata_proto_msgTypes[20]
+	mi := &file_metadata_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1432,7 +1492,7 @@ func (x *GetAttachmentRequest) String() string {
 func (*GetAttachmentRequest) ProtoMessage() {}
 
 func (x *GetAttachmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[20]
+	mi := &file_metadata_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1445,7 +1505,7 @@ func (x *GetAttachmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAttachmentRequest.ProtoReflect.Descriptor instead.
 func (*GetAttachmentRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{20}
+	return file_metadata_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetAttachmentRequest) GetVolume() *VolumeRef {
@@ -1482,7 +1542,7 @@ type SetFormatRequest struct {
 
 func (x *SetFormatRequest) Reset() {
 	*x = SetFormatRequest{}
-	mi := &file_metadata_proto_msgTypes[21]
+	mi := &file_metadata_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1494,7 +1554,7 @@ func (x *SetFormatRequest) String() string {
 func (*SetFormatRequest) ProtoMessage() {}
 
 func (x *SetFormatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[21]
+	mi := &file_metadata_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1507,7 +1567,7 @@ func (x *SetFormatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetFormatRequest.ProtoReflect.Descriptor instead.
 func (*SetFormatRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{21}
+	return file_metadata_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SetFormatRequest) GetVolume() *VolumeRef {
@@ -1539,7 +1599,7 @@ type RegisterConsumerResponse struct {
 
 func (x *RegisterConsumerResponse) Reset() {
 	*x = RegisterConsumerResponse{}
-	mi := &file_metadata_proto_msgTypes[22]
+	mi := &file_metadata_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1551,7 +1611,7 @@ func (x *RegisterConsumerResponse) String() string {
 func (*RegisterConsumerResponse) ProtoMessage() {}
 
 func (x *RegisterConsumerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[22]
+	mi := &file_metadata_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1564,7 +1624,7 @@ func (x *RegisterConsumerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterConsumerResponse.ProtoReflect.Descriptor instead.
 func (*RegisterConsumerResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{22}
+	return file_metadata_proto_rawDescGZIP(), []int{23}
 }
 
 type GetConsumerRequest struct {
@@ -1576,7 +1636,7 @@ type GetConsumerRequest struct {
 
 func (x *GetConsumerRequest) Reset() {
 	*x = GetConsumerRequest{}
-	mi := &file_metadata_proto_msgTypes[23]
+	mi := &file_metadata_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1588,7 +1648,7 @@ func (x *GetConsumerRequest) String() string {
 func (*GetConsumerRequest) ProtoMessage() {}
 
 func (x *GetConsumerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[23]
+	mi := &file_metadata_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1601,7 +1661,7 @@ func (x *GetConsumerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetConsumerRequest.ProtoReflect.Descriptor instead.
 func (*GetConsumerRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{23}
+	return file_metadata_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetConsumerRequest) GetName() string {
@@ -1619,7 +1679,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_metadata_proto_msgTypes[24]
+	mi := &file_metadata_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1631,7 +1691,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[24]
+	mi := &file_metadata_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1644,7 +1704,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{24}
+	return file_metadata_proto_rawDescGZIP(), []int{25}
 }
 
 type ListNodesResponse struct {
@@ -1656,7 +1716,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_metadata_proto_msgTypes[25]
+	mi := &file_metadata_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1668,7 +1728,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[25]
+	mi := &file_metadata_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1681,7 +1741,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{25}
+	return file_metadata_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListNodesResponse) GetNodes() []*Node {
@@ -1700,7 +1760,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_metadata_proto_msgTypes[26]
+	mi := &file_metadata_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1712,7 +1772,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[26]
+	mi := &file_metadata_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1725,7 +1785,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{26}
+	return file_metadata_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RemoveNodeRequest) GetName() string {
@@ -1743,7 +1803,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_metadata_proto_msgTypes[27]
+	mi := &file_metadata_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1755,7 +1815,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[27]
+	mi := &file_metadata_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1768,7 +1828,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{27}
+	return file_metadata_proto_rawDescGZIP(), []int{28}
 }
 
 // Exactly one of node and disk.
@@ -1783,7 +1843,7 @@ type DrainRequest struct {
 
 func (x *DrainRequest) Reset() {
 	*x = DrainRequest{}
-	mi := &file_metadata_proto_msgTypes[28]
+	mi := &file_metadata_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1795,7 +1855,7 @@ func (x *DrainRequest) String() string {
 func (*DrainRequest) ProtoMessage() {}
 
 func (x *DrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[28]
+	mi := &file_metadata_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1808,7 +1868,7 @@ func (x *DrainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainRequest.ProtoReflect.Descriptor instead.
 func (*DrainRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{28}
+	return file_metadata_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *DrainRequest) GetNode() string {
@@ -1841,7 +1901,7 @@ type DrainResponse struct {
 
 func (x *DrainResponse) Reset() {
 	*x = DrainResponse{}
-	mi := &file_metadata_proto_msgTypes[29]
+	mi := &file_metadata_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1853,7 +1913,7 @@ func (x *DrainResponse) String() string {
 func (*DrainResponse) ProtoMessage() {}
 
 func (x *DrainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[29]
+	mi := &file_metadata_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1866,7 +1926,7 @@ func (x *DrainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainResponse.ProtoReflect.Descriptor instead.
 func (*DrainResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{29}
+	return file_metadata_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DrainResponse) GetDisks() []*Disk {
@@ -1884,7 +1944,7 @@ type ListDisksRequest struct {
 
 func (x *ListDisksRequest) Reset() {
 	*x = ListDisksRequest{}
-	mi := &file_metadata_proto_msgTypes[30]
+	mi := &file_metadata_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1896,7 +1956,7 @@ func (x *ListDisksRequest) String() string {
 func (*ListDisksRequest) ProtoMessage() {}
 
 func (x *ListDisksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[30]
+	mi := &file_metadata_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1909,7 +1969,7 @@ func (x *ListDisksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDisksRequest.ProtoReflect.Descriptor instead.
 func (*ListDisksRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{30}
+	return file_metadata_proto_rawDescGZIP(), []int{31}
 }
 
 type ListDisksResponse struct {
@@ -1921,7 +1981,7 @@ type ListDisksResponse struct {
 
 func (x *ListDisksResponse) Reset() {
 	*x = ListDisksResponse{}
-	mi := &file_metadata_proto_msgTypes[31]
+	mi := &file_metadata_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1933,7 +1993,7 @@ func (x *ListDisksResponse) String() string {
 func (*ListDisksResponse) ProtoMessage() {}
 
 func (x *ListDisksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[31]
+	mi := &file_metadata_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1946,7 +2006,7 @@ func (x *ListDisksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDisksResponse.ProtoReflect.Descriptor instead.
 func (*ListDisksResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{31}
+	return file_metadata_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListDisksResponse) GetDisks() []*Disk {
@@ -1964,7 +2024,7 @@ type GetStatusRequest struct {
 
 func (x *GetStatusRequest) Reset() {
 	*x = GetStatusRequest{}
-	mi := &file_metadata_proto_msgTypes[32]
+	mi := &file_metadata_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1976,7 +2036,7 @@ func (x *GetStatusRequest) String() string {
 func (*GetStatusRequest) ProtoMessage() {}
 
 func (x *GetStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[32]
+	mi := &file_metadata_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1989,7 +2049,7 @@ func (x *GetStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetStatusRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{32}
+	return file_metadata_proto_rawDescGZIP(), []int{33}
 }
 
 type GetStatusResponse struct {
@@ -2023,7 +2083,7 @@ type GetStatusResponse struct {
 
 func (x *GetStatusResponse) Reset() {
 	*x = GetStatusResponse{}
-	mi := &file_metadata_proto_msgTypes[33]
+	mi := &file_metadata_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2035,7 +2095,7 @@ func (x *GetStatusResponse) String() string {
 func (*GetStatusResponse) ProtoMessage() {}
 
 func (x *GetStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[33]
+	mi := &file_metadata_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2048,7 +2108,7 @@ func (x *GetStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetStatusResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{33}
+	return file_metadata_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *GetStatusResponse) GetClusterId() string {
@@ -2225,7 +2285,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_metadata_proto_msgTypes[34]
+	mi := &file_metadata_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2237,7 +2297,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[34]
+	mi := &file_metadata_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2250,7 +2310,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{34}
+	return file_metadata_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Condition) GetSeverity() Condition_Severity {
@@ -2294,7 +2354,7 @@ type GetCapacityRequest struct {
 
 func (x *GetCapacityRequest) Reset() {
 	*x = GetCapacityRequest{}
-	mi := &file_metadata_proto_msgTypes[35]
+	mi := &file_metadata_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2306,7 +2366,7 @@ func (x *GetCapacityRequest) String() string {
 func (*GetCapacityRequest) ProtoMessage() {}
 
 func (x *GetCapacityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[35]
+	mi := &file_metadata_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2319,7 +2379,7 @@ func (x *GetCapacityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCapacityRequest.ProtoReflect.Descriptor instead.
 func (*GetCapacityRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{35}
+	return file_metadata_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *GetCapacityRequest) GetRack() string {
@@ -2353,7 +2413,7 @@ type GetCapacityResponse struct {
 
 func (x *GetCapacityResponse) Reset() {
 	*x = GetCapacityResponse{}
-	mi := &file_metadata_proto_msgTypes[36]
+	mi := &file_metadata_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2365,7 +2425,7 @@ func (x *GetCapacityResponse) String() string {
 func (*GetCapacityResponse) ProtoMessage() {}
 
 func (x *GetCapacityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[36]
+	mi := &file_metadata_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2378,7 +2438,7 @@ func (x *GetCapacityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCapacityResponse.ProtoReflect.Descriptor instead.
 func (*GetCapacityResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{36}
+	return file_metadata_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *GetCapacityResponse) GetAvailable() int64 {
@@ -2406,7 +2466,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_metadata_proto_msgTypes[37]
+	mi := &file_metadata_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2418,7 +2478,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[37]
+	mi := &file_metadata_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2431,7 +2491,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{37}
+	return file_metadata_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *WatchRequest) GetAfterIndex() uint64 {
@@ -2468,7 +2528,7 @@ type RegisterNodeRequest struct {
 
 func (x *RegisterNodeRequest) Reset() {
 	*x = RegisterNodeRequest{}
-	mi := &file_metadata_proto_msgTypes[38]
+	mi := &file_metadata_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2480,7 +2540,7 @@ func (x *RegisterNodeRequest) String() string {
 func (*RegisterNodeRequest) ProtoMessage() {}
 
 func (x *RegisterNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[38]
+	mi := &file_metadata_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2493,7 +2553,7 @@ func (x *RegisterNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterNodeRequest.ProtoReflect.Descriptor instead.
 func (*RegisterNodeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{38}
+	return file_metadata_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RegisterNodeRequest) GetNode() *Node {
@@ -2541,7 +2601,7 @@ type RegisterNodeResponse struct {
 
 func (x *RegisterNodeResponse) Reset() {
 	*x = RegisterNodeResponse{}
-	mi := &file_metadata_proto_msgTypes[39]
+	mi := &file_metadata_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2553,7 +2613,7 @@ func (x *RegisterNodeResponse) String() string {
 func (*RegisterNodeResponse) ProtoMessage() {}
 
 func (x *RegisterNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[39]
+	mi := &file_metadata_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2566,7 +2626,7 @@ func (x *RegisterNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterNodeResponse.ProtoReflect.Descriptor instead.
 func (*RegisterNodeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{39}
+	return file_metadata_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RegisterNodeResponse) GetClusterId() string {
@@ -2595,17 +2655,18 @@ type ReportDisksRequest struct {
 	// changes to the usage of that version (0 bytes removes an entry), and a leader with another
 	// version ignores them.
 	UsageBase     uint64                 `protobuf:"varint,7,opt,name=usage_base,json=usageBase,proto3" json:"usage_base,omitempty"`
-	UsageVersion  uint64                 `protobuf:"varint,8,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"`                                          // of the node's usage once contents are applied
-	Traits        map[string]*DiskTraits `protobuf:"bytes,9,rep,name=traits,proto3" json:"traits,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by disk id
-	BusyDisks     []string               `protobuf:"bytes,10,rep,name=busy_disks,json=busyDisks,proto3" json:"busy_disks,omitempty"`                                                   // of any node, that this node's clients use now; at most 1,024
-	Unready       bool                   `protobuf:"varint,11,opt,name=unready,proto3" json:"unready,omitempty"`                                                                       // the server is starting or stopping
+	UsageVersion  uint64                 `protobuf:"varint,8,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"`                                           // of the node's usage once contents are applied
+	Traits        map[string]*DiskTraits `protobuf:"bytes,9,rep,name=traits,proto3" json:"traits,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`  // by disk id
+	BusyDisks     []string               `protobuf:"bytes,10,rep,name=busy_disks,json=busyDisks,proto3" json:"busy_disks,omitempty"`                                                    // of any node, that this node's clients use now; at most 1,024
+	Unready       bool                   `protobuf:"varint,11,opt,name=unready,proto3" json:"unready,omitempty"`                                                                        // the server is starting or stopping
+	Errors        map[string]*DiskErrors `protobuf:"bytes,12,rep,name=errors,proto3" json:"errors,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by disk id
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReportDisksRequest) Reset() {
 	*x = ReportDisksRequest{}
-	mi := &file_metadata_proto_msgTypes[40]
+	mi := &file_metadata_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2617,7 +2678,7 @@ func (x *ReportDisksRequest) String() string {
 func (*ReportDisksRequest) ProtoMessage() {}
 
 func (x *ReportDisksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[40]
+	mi := &file_metadata_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2630,7 +2691,7 @@ func (x *ReportDisksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportDisksRequest.ProtoReflect.Descriptor instead.
 func (*ReportDisksRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{40}
+	return file_metadata_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ReportDisksRequest) GetNode() string {
@@ -2710,6 +2771,13 @@ func (x *ReportDisksRequest) GetUnready() bool {
 	return false
 }
 
+func (x *ReportDisksRequest) GetErrors() map[string]*DiskErrors {
+	if x != nil {
+		return x.Errors
+	}
+	return nil
+}
+
 // The space used by the replicas on a disk.
 type DiskContent struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2722,7 +2790,7 @@ type DiskContent struct {
 
 func (x *DiskContent) Reset() {
 	*x = DiskContent{}
-	mi := &file_metadata_proto_msgTypes[41]
+	mi := &file_metadata_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2734,7 +2802,7 @@ func (x *DiskContent) String() string {
 func (*DiskContent) ProtoMessage() {}
 
 func (x *DiskContent) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[41]
+	mi := &file_metadata_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2747,7 +2815,7 @@ func (x *DiskContent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskContent.ProtoReflect.Descriptor instead.
 func (*DiskContent) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{41}
+	return file_metadata_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DiskContent) GetDiskId() string {
@@ -2780,7 +2848,7 @@ type ReportDisksResponse struct {
 
 func (x *ReportDisksResponse) Reset() {
 	*x = ReportDisksResponse{}
-	mi := &file_metadata_proto_msgTypes[42]
+	mi := &file_metadata_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2792,7 +2860,7 @@ func (x *ReportDisksResponse) String() string {
 func (*ReportDisksResponse) ProtoMessage() {}
 
 func (x *ReportDisksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[42]
+	mi := &file_metadata_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2805,7 +2873,7 @@ func (x *ReportDisksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportDisksResponse.ProtoReflect.Descriptor instead.
 func (*ReportDisksResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{42}
+	return file_metadata_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ReportDisksResponse) GetUsageVersion() uint64 {
@@ -2824,7 +2892,7 @@ type ReportEventRequest struct {
 
 func (x *ReportEventRequest) Reset() {
 	*x = ReportEventRequest{}
-	mi := &file_metadata_proto_msgTypes[43]
+	mi := &file_metadata_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2836,7 +2904,7 @@ func (x *ReportEventRequest) String() string {
 func (*ReportEventRequest) ProtoMessage() {}
 
 func (x *ReportEventRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[43]
+	mi := &file_metadata_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2849,7 +2917,7 @@ func (x *ReportEventRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportEventRequest.ProtoReflect.Descriptor instead.
 func (*ReportEventRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{43}
+	return file_metadata_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ReportEventRequest) GetEvent() *Event {
@@ -2867,7 +2935,7 @@ type ReportEventResponse struct {
 
 func (x *ReportEventResponse) Reset() {
 	*x = ReportEventResponse{}
-	mi := &file_metadata_proto_msgTypes[44]
+	mi := &file_metadata_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2879,7 +2947,7 @@ func (x *ReportEventResponse) String() string {
 func (*ReportEventResponse) ProtoMessage() {}
 
 func (x *ReportEventResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[44]
+	mi := &file_metadata_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2892,7 +2960,7 @@ func (x *ReportEventResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportEventResponse.ProtoReflect.Descriptor instead.
 func (*ReportEventResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{44}
+	return file_metadata_proto_rawDescGZIP(), []int{45}
 }
 
 type GetPrimaryRequest struct {
@@ -2905,7 +2973,7 @@ type GetPrimaryRequest struct {
 
 func (x *GetPrimaryRequest) Reset() {
 	*x = GetPrimaryRequest{}
-	mi := &file_metadata_proto_msgTypes[45]
+	mi := &file_metadata_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2917,7 +2985,7 @@ func (x *GetPrimaryRequest) String() string {
 func (*GetPrimaryRequest) ProtoMessage() {}
 
 func (x *GetPrimaryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[45]
+	mi := &file_metadata_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2930,7 +2998,7 @@ func (x *GetPrimaryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPrimaryRequest.ProtoReflect.Descriptor instead.
 func (*GetPrimaryRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{45}
+	return file_metadata_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *GetPrimaryRequest) GetVolumeId() string {
@@ -2956,7 +3024,7 @@ type GetPrimaryResponse struct {
 
 func (x *GetPrimaryResponse) Reset() {
 	*x = GetPrimaryResponse{}
-	mi := &file_metadata_proto_msgTypes[46]
+	mi := &file_metadata_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2968,7 +3036,7 @@ func (x *GetPrimaryResponse) String() string {
 func (*GetPrimaryResponse) ProtoMessage() {}
 
 func (x *GetPrimaryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[46]
+	mi := &file_metadata_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2981,7 +3049,7 @@ func (x *GetPrimaryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPrimaryResponse.ProtoReflect.Descriptor instead.
 func (*GetPrimaryResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{46}
+	return file_metadata_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *GetPrimaryResponse) GetPrimary() *Endpoint {
@@ -3002,7 +3070,7 @@ type GrantRequest struct {
 
 func (x *GrantRequest) Reset() {
 	*x = GrantRequest{}
-	mi := &file_metadata_proto_msgTypes[47]
+	mi := &file_metadata_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3014,7 +3082,7 @@ func (x *GrantRequest) String() string {
 func (*GrantRequest) ProtoMessage() {}
 
 func (x *GrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[47]
+	mi := &file_metadata_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3027,7 +3095,7 @@ func (x *GrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRequest.ProtoReflect.Descriptor instead.
 func (*GrantRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{47}
+	return file_metadata_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *GrantRequest) GetVolumeId() string {
@@ -3064,7 +3132,7 @@ type ResignRequest struct {
 
 func (x *ResignRequest) Reset() {
 	*x = ResignRequest{}
-	mi := &file_metadata_proto_msgTypes[48]
+	mi := &file_metadata_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3076,7 +3144,7 @@ func (x *ResignRequest) String() string {
 func (*ResignRequest) ProtoMessage() {}
 
 func (x *ResignRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[48]
+	mi := &file_metadata_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3089,7 +3157,7 @@ func (x *ResignRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResignRequest.ProtoReflect.Descriptor instead.
 func (*ResignRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{48}
+	return file_metadata_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ResignRequest) GetVolumeId() string {
@@ -3136,7 +3204,7 @@ type ResignResponse struct {
 
 func (x *ResignResponse) Reset() {
 	*x = ResignResponse{}
-	mi := &file_metadata_proto_msgTypes[49]
+	mi := &file_metadata_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3148,7 +3216,7 @@ func (x *ResignResponse) String() string {
 func (*ResignResponse) ProtoMessage() {}
 
 func (x *ResignResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[49]
+	mi := &file_metadata_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3161,7 +3229,7 @@ func (x *ResignResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResignResponse.ProtoReflect.Descriptor instead.
 func (*ResignResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{49}
+	return file_metadata_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ResignResponse) GetNode() string {
@@ -3183,7 +3251,7 @@ type HandOverRequest struct {
 
 func (x *HandOverRequest) Reset() {
 	*x = HandOverRequest{}
-	mi := &file_metadata_proto_msgTypes[50]
+	mi := &file_metadata_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3195,7 +3263,7 @@ func (x *HandOverRequest) String() string {
 func (*HandOverRequest) ProtoMessage() {}
 
 func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[50]
+	mi := &file_metadata_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3208,7 +3276,7 @@ func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandOverRequest.ProtoReflect.Descriptor instead.
 func (*HandOverRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{50}
+	return file_metadata_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *HandOverRequest) GetVolumeId() string {
@@ -3247,7 +3315,7 @@ type HandOverResponse struct {
 
 func (x *HandOverResponse) Reset() {
 	*x = HandOverResponse{}
-	mi := &file_metadata_proto_msgTypes[51]
+	mi := &file_metadata_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3259,7 +3327,7 @@ func (x *HandOverResponse) String() string {
 func (*HandOverResponse) ProtoMessage() {}
 
 func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[51]
+	mi := &file_metadata_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3272,7 +3340,7 @@ func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandOverResponse.ProtoReflect.Descriptor instead.
 func (*HandOverResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{51}
+	return file_metadata_proto_rawDescGZIP(), []int{52}
 }
 
 type ReadMapRequest struct {
@@ -3284,7 +3352,7 @@ type ReadMapRequest struct {
 
 func (x *ReadMapRequest) Reset() {
 	*x = ReadMapRequest{}
-	mi := &file_metadata_proto_msgTypes[52]
+	mi := &file_metadata_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3296,7 +3364,7 @@ func (x *ReadMapRequest) String() string {
 func (*ReadMapRequest) ProtoMessage() {}
 
 func (x *ReadMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[52]
+	mi := &file_metadata_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3309,7 +3377,7 @@ func (x *ReadMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadMapRequest.ProtoReflect.Descriptor instead.
 func (*ReadMapRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{52}
+	return file_metadata_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ReadMapRequest) GetVolumeId() string {
@@ -3328,7 +3396,7 @@ type LookupVolumeRequest struct {
 
 func (x *LookupVolumeRequest) Reset() {
 	*x = LookupVolumeRequest{}
-	mi := &file_metadata_proto_msgTypes[53]
+	mi := &file_metadata_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3340,7 +3408,7 @@ func (x *LookupVolumeRequest) String() string {
 func (*LookupVolumeRequest) ProtoMessage() {}
 
 func (x *LookupVolumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[53]
+	mi := &file_metadata_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3353,7 +3421,7 @@ func (x *LookupVolumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupVolumeRequest.ProtoReflect.Descriptor instead.
 func (*LookupVolumeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{53}
+	return file_metadata_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *LookupVolumeRequest) GetVolumeId() string {
@@ -3374,7 +3442,7 @@ type LookupVolumeResponse struct {
 
 func (x *LookupVolumeResponse) Reset() {
 	*x = LookupVolumeResponse{}
-	mi := &file_metadata_proto_msgTypes[54]
+	mi := &file_metadata_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3386,7 +3454,7 @@ func (x *LookupVolumeResponse) String() string {
 func (*LookupVolumeResponse) ProtoMessage() {}
 
 func (x *LookupVolumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[54]
+	mi := &file_metadata_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3399,7 +3467,7 @@ func (x *LookupVolumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupVolumeResponse.ProtoReflect.Descriptor instead.
 func (*LookupVolumeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{54}
+	return file_metadata_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *LookupVolumeResponse) GetClusterId() string {
@@ -3434,13 +3502,14 @@ type VolumeMap struct {
 	Cuts          []*Cut                 `protobuf:"bytes,7,rep,name=cuts,proto3" json:"cuts,omitempty"`               // pending snapshots and clones, in the order to create them
 	Move          *Move                  `protobuf:"bytes,8,opt,name=move,proto3" json:"move,omitempty"`               // absent while it is paused
 	Planned       bool                   `protobuf:"varint,9,opt,name=planned,proto3" json:"planned,omitempty"`        // the planner orders all moves, so Member.leaving starts none
+	Checksums     bool                   `protobuf:"varint,10,opt,name=checksums,proto3" json:"checksums,omitempty"`   // the policy wants them, and the cluster can no longer go below level 9
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *VolumeMap) Reset() {
 	*x = VolumeMap{}
-	mi := &file_metadata_proto_msgTypes[55]
+	mi := &file_metadata_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3452,7 +3521,7 @@ func (x *VolumeMap) String() string {
 func (*VolumeMap) ProtoMessage() {}
 
 func (x *VolumeMap) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[55]
+	mi := &file_metadata_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3465,7 +3534,7 @@ func (x *VolumeMap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VolumeMap.ProtoReflect.Descriptor instead.
 func (*VolumeMap) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{55}
+	return file_metadata_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *VolumeMap) GetIndex() uint64 {
@@ -3531,6 +3600,13 @@ func (x *VolumeMap) GetPlanned() bool {
 	return false
 }
 
+func (x *VolumeMap) GetChecksums() bool {
+	if x != nil {
+		return x.Checksums
+	}
+	return false
+}
+
 // A pending snapshot or clone.
 type Cut struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3542,7 +3618,7 @@ type Cut struct {
 
 func (x *Cut) Reset() {
 	*x = Cut{}
-	mi := &file_metadata_proto_msgTypes[56]
+	mi := &file_metadata_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3554,7 +3630,7 @@ func (x *Cut) String() string {
 func (*Cut) ProtoMessage() {}
 
 func (x *Cut) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[56]
+	mi := &file_metadata_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3567,7 +3643,7 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cut.ProtoReflect.Descriptor instead.
 func (*Cut) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{56}
+	return file_metadata_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *Cut) GetVolume() *Volume {
@@ -3595,7 +3671,7 @@ type PlaceRunsRequest struct {
 
 func (x *PlaceRunsRequest) Reset() {
 	*x = PlaceRunsRequest{}
-	mi := &file_metadata_proto_msgTypes[57]
+	mi := &file_metadata_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3607,7 +3683,7 @@ func (x *PlaceRunsRequest) String() string {
 func (*PlaceRunsRequest) ProtoMessage() {}
 
 func (x *PlaceRunsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[57]
+	mi := &file_metadata_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3620,7 +3696,7 @@ func (x *PlaceRunsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlaceRunsRequest.ProtoReflect.Descriptor instead.
 func (*PlaceRunsRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{57}
+	return file_metadata_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *PlaceRunsRequest) GetVolumeId() string {
@@ -3653,7 +3729,7 @@ type PlaceRunsResponse struct {
 
 func (x *PlaceRunsResponse) Reset() {
 	*x = PlaceRunsResponse{}
-	mi := &file_metadata_proto_msgTypes[58]
+	mi := &file_metadata_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3665,7 +3741,7 @@ func (x *PlaceRunsResponse) String() string {
 func (*PlaceRunsResponse) ProtoMessage() {}
 
 func (x *PlaceRunsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[58]
+	mi := &file_metadata_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3678,7 +3754,7 @@ func (x *PlaceRunsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlaceRunsResponse.ProtoReflect.Descriptor instead.
 func (*PlaceRunsResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{58}
+	return file_metadata_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *PlaceRunsResponse) GetRuns() []*Run {
@@ -3699,7 +3775,7 @@ type ReplaceDiskRequest struct {
 
 func (x *ReplaceDiskRequest) Reset() {
 	*x = ReplaceDiskRequest{}
-	mi := &file_metadata_proto_msgTypes[59]
+	mi := &file_metadata_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3711,7 +3787,7 @@ func (x *ReplaceDiskRequest) String() string {
 func (*ReplaceDiskRequest) ProtoMessage() {}
 
 func (x *ReplaceDiskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[59]
+	mi := &file_metadata_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3724,7 +3800,7 @@ func (x *ReplaceDiskRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceDiskRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceDiskRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{59}
+	return file_metadata_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ReplaceDiskRequest) GetVolumeId() string {
@@ -3771,7 +3847,7 @@ type ProposeRequest struct {
 
 func (x *ProposeRequest) Reset() {
 	*x = ProposeRequest{}
-	mi := &file_metadata_proto_msgTypes[60]
+	mi := &file_metadata_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3783,7 +3859,7 @@ func (x *ProposeRequest) String() string {
 func (*ProposeRequest) ProtoMessage() {}
 
 func (x *ProposeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[60]
+	mi := &file_metadata_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3796,7 +3872,7 @@ func (x *ProposeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeRequest.ProtoReflect.Descriptor instead.
 func (*ProposeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{60}
+	return file_metadata_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ProposeRequest) GetFence() *Fence {
@@ -3992,7 +4068,7 @@ type ProposeResponse struct {
 
 func (x *ProposeResponse) Reset() {
 	*x = ProposeResponse{}
-	mi := &file_metadata_proto_msgTypes[61]
+	mi := &file_metadata_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4004,7 +4080,7 @@ func (x *ProposeResponse) String() string {
 func (*ProposeResponse) ProtoMessage() {}
 
 func (x *ProposeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[61]
+	mi := &file_metadata_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4017,7 +4093,7 @@ func (x *ProposeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeResponse.ProtoReflect.Descriptor instead.
 func (*ProposeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{61}
+	return file_metadata_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ProposeResponse) GetIndex() uint64 {
@@ -4043,7 +4119,7 @@ type GetProgressRequest struct {
 
 func (x *GetProgressRequest) Reset() {
 	*x = GetProgressRequest{}
-	mi := &file_metadata_proto_msgTypes[62]
+	mi := &file_metadata_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4055,7 +4131,7 @@ func (x *GetProgressRequest) String() string {
 func (*GetProgressRequest) ProtoMessage() {}
 
 func (x *GetProgressRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[62]
+	mi := &file_metadata_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4068,7 +4144,7 @@ func (x *GetProgressRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetProgressRequest.ProtoReflect.Descriptor instead.
 func (*GetProgressRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{62}
+	return file_metadata_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *GetProgressRequest) GetNode() string {
@@ -4090,7 +4166,7 @@ type GetProgressResponse struct {
 
 func (x *GetProgressResponse) Reset() {
 	*x = GetProgressResponse{}
-	mi := &file_metadata_proto_msgTypes[63]
+	mi := &file_metadata_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4102,7 +4178,7 @@ func (x *GetProgressResponse) String() string {
 func (*GetProgressResponse) ProtoMessage() {}
 
 func (x *GetProgressResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[63]
+	mi := &file_metadata_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4115,7 +4191,7 @@ func (x *GetProgressResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetProgressResponse.ProtoReflect.Descriptor instead.
 func (*GetProgressResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{63}
+	return file_metadata_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *GetProgressResponse) GetLastContact() int64 {
@@ -4159,7 +4235,7 @@ type LocateRequest struct {
 
 func (x *LocateRequest) Reset() {
 	*x = LocateRequest{}
-	mi := &file_metadata_proto_msgTypes[64]
+	mi := &file_metadata_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4171,7 +4247,7 @@ func (x *LocateRequest) String() string {
 func (*LocateRequest) ProtoMessage() {}
 
 func (x *LocateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[64]
+	mi := &file_metadata_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4184,7 +4260,7 @@ func (x *LocateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateRequest.ProtoReflect.Descriptor instead.
 func (*LocateRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{64}
+	return file_metadata_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *LocateRequest) GetClusterId() string {
@@ -4232,7 +4308,7 @@ type LocateResponse struct {
 
 func (x *LocateResponse) Reset() {
 	*x = LocateResponse{}
-	mi := &file_metadata_proto_msgTypes[65]
+	mi := &file_metadata_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4244,7 +4320,7 @@ func (x *LocateResponse) String() string {
 func (*LocateResponse) ProtoMessage() {}
 
 func (x *LocateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[65]
+	mi := &file_metadata_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4257,7 +4333,7 @@ func (x *LocateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateResponse.ProtoReflect.Descriptor instead.
 func (*LocateResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{65}
+	return file_metadata_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *LocateResponse) GetRaftAddresses() map[string]string {
@@ -4271,7 +4347,7 @@ var File_metadata_proto protoreflect.FileDescriptor
 
 const file_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\x0emetadata.proto\x12\tgabion.v1\x1a\vdisks.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0esecurity.proto\x1a\vusage.proto\"\xa6\x01\n" +
+	"\x0emetadata.proto\x12\tgabion.v1\x1a\vdisks.proto\x1a\x0fintegrity.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0esecurity.proto\x1a\vusage.proto\"\xa6\x01\n" +
 	"\x13CreateVolumeRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12)\n" +
@@ -4288,7 +4364,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"@\n" +
 	"\x10GetVolumeRequest\x12,\n" +
-	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\"\xf4\x02\n" +
+	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\"\x92\x03\n" +
 	"\x11GetVolumeResponse\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x127\n" +
 	"\vattachments\x18\x02 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\x12&\n" +
@@ -4299,7 +4375,8 @@ const file_metadata_proto_rawDesc = "" +
 	"conditions\x18\x06 \x03(\v2\x14.gabion.v1.ConditionR\n" +
 	"conditions\x12(\n" +
 	"\x06places\x18\a \x03(\v2\x10.gabion.v1.PlaceR\x06places\x12#\n" +
-	"\x04move\x18\b \x01(\v2\x0f.gabion.v1.MoveR\x04move\"\xc9\x01\n" +
+	"\x04move\x18\b \x01(\v2\x0f.gabion.v1.MoveR\x04move\x12\x1c\n" +
+	"\tchecksums\x18\t \x01(\bR\tchecksums\"\xc9\x01\n" +
 	"\x05Place\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04rack\x18\x02 \x01(\tR\x04rack\x12\x12\n" +
@@ -4340,7 +4417,10 @@ const file_metadata_proto_rawDesc = "" +
 	"\x12DeclareLostRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x14\n" +
-	"\x05disks\x18\x03 \x03(\tR\x05disks\"\xa7\x02\n" +
+	"\x05disks\x18\x03 \x03(\tR\x05disks\"Z\n" +
+	"\x12ScrubVolumeRequest\x12,\n" +
+	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x16\n" +
+	"\x06cancel\x18\x02 \x01(\bR\x06cancel\"\xa7\x02\n" +
 	"\rAttachRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x1b\n" +
@@ -4467,7 +4547,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
 	"\vextent_size\x18\x02 \x01(\x03R\n" +
-	"extentSize\"\xfd\x04\n" +
+	"extentSize\"\x92\x06\n" +
 	"\x12ReportDisksRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
 	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x124\n" +
@@ -4484,13 +4564,17 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"busy_disks\x18\n" +
 	" \x03(\tR\tbusyDisks\x12\x18\n" +
-	"\aunready\x18\v \x01(\bR\aunready\x1a?\n" +
+	"\aunready\x18\v \x01(\bR\aunready\x12A\n" +
+	"\x06errors\x18\f \x03(\v2).gabion.v1.ReportDisksRequest.ErrorsEntryR\x06errors\x1a?\n" +
 	"\x11MaxFileSizesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1aP\n" +
 	"\vTraitsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
-	"\x05value\x18\x02 \x01(\v2\x15.gabion.v1.DiskTraitsR\x05value:\x028\x01\"\xa7\x02\n" +
+	"\x05value\x18\x02 \x01(\v2\x15.gabion.v1.DiskTraitsR\x05value:\x028\x01\x1aP\n" +
+	"\vErrorsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
+	"\x05value\x18\x02 \x01(\v2\x15.gabion.v1.DiskErrorsR\x05value:\x028\x01\"\xa7\x02\n" +
 	"\vDiskContent\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x124\n" +
 	"\x04used\x18\x02 \x03(\v2 .gabion.v1.DiskContent.UsedEntryR\x04used\x12=\n" +
@@ -4544,7 +4628,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04LIVE\x10\x01\x12\r\n" +
 	"\tTOMBSTONE\x10\x02\x12\v\n" +
-	"\aUNKNOWN\x10\x03\"\xe1\x02\n" +
+	"\aUNKNOWN\x10\x03\"\xff\x02\n" +
 	"\tVolumeMap\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12)\n" +
 	"\x06volume\x18\x02 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12&\n" +
@@ -4554,7 +4638,9 @@ const file_metadata_proto_rawDesc = "" +
 	"\vattachments\x18\x06 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\x12\"\n" +
 	"\x04cuts\x18\a \x03(\v2\x0e.gabion.v1.CutR\x04cuts\x12#\n" +
 	"\x04move\x18\b \x01(\v2\x0f.gabion.v1.MoveR\x04move\x12\x18\n" +
-	"\aplanned\x18\t \x01(\bR\aplanned\"P\n" +
+	"\aplanned\x18\t \x01(\bR\aplanned\x12\x1c\n" +
+	"\tchecksums\x18\n" +
+	" \x01(\bR\tchecksums\"P\n" +
 	"\x03Cut\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12\x1e\n" +
 	"\n" +
@@ -4613,7 +4699,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eraft_addresses\x18\x01 \x03(\v2,.gabion.v1.LocateResponse.RaftAddressesEntryR\rraftAddresses\x1a@\n" +
 	"\x12RaftAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xd4\x1e\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xf0\x1f\n" +
 	"\bMetadata\x12A\n" +
 	"\fCreateVolume\x12\x1e.gabion.v1.CreateVolumeRequest\x1a\x11.gabion.v1.Volume\x12;\n" +
 	"\tCutVolume\x12\x1b.gabion.v1.CutVolumeRequest\x1a\x11.gabion.v1.Volume\x12F\n" +
@@ -4624,7 +4710,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\fDeleteVolume\x12\x1e.gabion.v1.DeleteVolumeRequest\x1a\x1f.gabion.v1.DeleteVolumeResponse\x12I\n" +
 	"\n" +
 	"MoveVolume\x12\x1c.gabion.v1.MoveVolumeRequest\x1a\x1d.gabion.v1.MoveVolumeResponse\x12?\n" +
-	"\vDeclareLost\x12\x1d.gabion.v1.DeclareLostRequest\x1a\x11.gabion.v1.Volume\x12=\n" +
+	"\vDeclareLost\x12\x1d.gabion.v1.DeclareLostRequest\x1a\x11.gabion.v1.Volume\x12L\n" +
+	"\vScrubVolume\x12\x1d.gabion.v1.ScrubVolumeRequest\x1a\x1e.gabion.v1.ScrubVolumeResponse\x12=\n" +
 	"\x06Attach\x12\x18.gabion.v1.AttachRequest\x1a\x19.gabion.v1.AttachResponse\x12=\n" +
 	"\x06Detach\x12\x18.gabion.v1.DetachRequest\x1a\x19.gabion.v1.DetachResponse\x12K\n" +
 	"\rGetAttachment\x12\x1f.gabion.v1.GetAttachmentRequest\x1a\x19.gabion.v1.AttachResponse\x12;\n" +
@@ -4670,6 +4757,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\vReplaceDisk\x12\x1d.gabion.v1.ReplaceDiskRequest\x1a\x0e.gabion.v1.Run\x12I\n" +
 	"\n" +
 	"ReportFull\x12\x1c.gabion.v1.ReportFullRequest\x1a\x1d.gabion.v1.ReportFullResponse\x12L\n" +
+	"\vReportScrub\x12\x1d.gabion.v1.ReportScrubRequest\x1a\x1e.gabion.v1.ReportScrubResponse\x12L\n" +
 	"\vReserveCopy\x12\x1d.gabion.v1.ReserveCopyRequest\x1a\x1e.gabion.v1.ReserveCopyResponse\x12I\n" +
 	"\n" +
 	"ChangeDisk\x12\x1c.gabion.v1.ChangeDiskRequest\x1a\x1d.gabion.v1.ChangeDiskResponse\x12@\n" +
@@ -4690,7 +4778,7 @@ func file_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 73)
+var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
 var file_metadata_proto_goTypes = []any{
 	(Condition_Severity)(0),           // 0: gabion.v1.Condition.Severity
 	(LookupVolumeResponse_State)(0),   // 1: gabion.v1.LookupVolumeResponse.State
@@ -4709,318 +4797,331 @@ var file_metadata_proto_goTypes = []any{
 	(*MoveVolumeRequest)(nil),         // 14: gabion.v1.MoveVolumeRequest
 	(*MoveVolumeResponse)(nil),        // 15: gabion.v1.MoveVolumeResponse
 	(*DeclareLostRequest)(nil),        // 16: gabion.v1.DeclareLostRequest
-	(*AttachRequest)(nil),             // 17: gabion.v1.AttachRequest
-	(*AttachResponse)(nil),            // 18: gabion.v1.AttachResponse
-	(*Endpoint)(nil),                  // 19: gabion.v1.Endpoint
-	(*DetachRequest)(nil),             // 20: gabion.v1.DetachRequest
-	(*DetachResponse)(nil),            // 21: gabion.v1.DetachResponse
-	(*GetAttachmentRequest)(nil),      // 22: gabion.v1.GetAttachmentRequest
-	(*SetFormatRequest)(nil),          // 23: gabion.v1.SetFormatRequest
-	(*RegisterConsumerResponse)(nil),  // 24: gabion.v1.RegisterConsumerResponse
-	(*GetConsumerRequest)(nil),        // 25: gabion.v1.GetConsumerRequest
-	(*ListNodesRequest)(nil),          // 26: gabion.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),         // 27: gabion.v1.ListNodesResponse
-	(*RemoveNodeRequest)(nil),         // 28: gabion.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 29: gabion.v1.RemoveNodeResponse
-	(*DrainRequest)(nil),              // 30: gabion.v1.DrainRequest
-	(*DrainResponse)(nil),             // 31: gabion.v1.DrainResponse
-	(*ListDisksRequest)(nil),          // 32: gabion.v1.ListDisksRequest
-	(*ListDisksResponse)(nil),         // 33: gabion.v1.ListDisksResponse
-	(*GetStatusRequest)(nil),          // 34: gabion.v1.GetStatusRequest
-	(*GetStatusResponse)(nil),         // 35: gabion.v1.GetStatusResponse
-	(*Condition)(nil),                 // 36: gabion.v1.Condition
-	(*GetCapacityRequest)(nil),        // 37: gabion.v1.GetCapacityRequest
-	(*GetCapacityResponse)(nil),       // 38: gabion.v1.GetCapacityResponse
-	(*WatchRequest)(nil),              // 39: gabion.v1.WatchRequest
-	(*RegisterNodeRequest)(nil),       // 40: gabion.v1.RegisterNodeRequest
-	(*RegisterNodeResponse)(nil),      // 41: gabion.v1.RegisterNodeResponse
-	(*ReportDisksRequest)(nil),        // 42: gabion.v1.ReportDisksRequest
-	(*DiskContent)(nil),               // 43: gabion.v1.DiskContent
-	(*ReportDisksResponse)(nil),       // 44: gabion.v1.ReportDisksResponse
-	(*ReportEventRequest)(nil),        // 45: gabion.v1.ReportEventRequest
-	(*ReportEventResponse)(nil),       // 46: gabion.v1.ReportEventResponse
-	(*GetPrimaryRequest)(nil),         // 47: gabion.v1.GetPrimaryRequest
-	(*GetPrimaryResponse)(nil),        // 48: gabion.v1.GetPrimaryResponse
-	(*GrantRequest)(nil),              // 49: gabion.v1.GrantRequest
-	(*ResignRequest)(nil),             // 50: gabion.v1.ResignRequest
-	(*ResignResponse)(nil),            // 51: gabion.v1.ResignResponse
-	(*HandOverRequest)(nil),           // 52: gabion.v1.HandOverRequest
-	(*HandOverResponse)(nil),          // 53: gabion.v1.HandOverResponse
-	(*ReadMapRequest)(nil),            // 54: gabion.v1.ReadMapRequest
-	(*LookupVolumeRequest)(nil),       // 55: gabion.v1.LookupVolumeRequest
-	(*LookupVolumeResponse)(nil),      // 56: gabion.v1.LookupVolumeResponse
-	(*VolumeMap)(nil),                 // 57: gabion.v1.VolumeMap
-	(*Cut)(nil),                       // 58: gabion.v1.Cut
-	(*PlaceRunsRequest)(nil),          // 59: gabion.v1.PlaceRunsRequest
-	(*PlaceRunsResponse)(nil),         // 60: gabion.v1.PlaceRunsResponse
-	(*ReplaceDiskRequest)(nil),        // 61: gabion.v1.ReplaceDiskRequest
-	(*ProposeRequest)(nil),            // 62: gabion.v1.ProposeRequest
-	(*ProposeResponse)(nil),           // 63: gabion.v1.ProposeResponse
-	(*GetProgressRequest)(nil),        // 64: gabion.v1.GetProgressRequest
-	(*GetProgressResponse)(nil),       // 65: gabion.v1.GetProgressResponse
-	(*LocateRequest)(nil),             // 66: gabion.v1.LocateRequest
-	(*LocateResponse)(nil),            // 67: gabion.v1.LocateResponse
-	nil,                               // 68: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	nil,                               // 69: gabion.v1.RegisterNodeRequest.TraitsEntry
-	nil,                               // 70: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	nil,                               // 71: gabion.v1.ReportDisksRequest.TraitsEntry
-	nil,                               // 72: gabion.v1.DiskContent.UsedEntry
-	nil,                               // 73: gabion.v1.DiskContent.DetailsEntry
-	nil,                               // 74: gabion.v1.LocateResponse.RaftAddressesEntry
-	(*Policy)(nil),                    // 75: gabion.v1.Policy
-	(*Claim)(nil),                     // 76: gabion.v1.Claim
-	(*Volume)(nil),                    // 77: gabion.v1.Volume
-	(*Attachment)(nil),                // 78: gabion.v1.Attachment
-	(*Grant)(nil),                     // 79: gabion.v1.Grant
-	(*Member)(nil),                    // 80: gabion.v1.Member
-	(*Move)(nil),                      // 81: gabion.v1.Move
-	(Volume_Format)(0),                // 82: gabion.v1.Volume.Format
-	(*Node)(nil),                      // 83: gabion.v1.Node
-	(*Disk)(nil),                      // 84: gabion.v1.Disk
-	(*TypeCapacity)(nil),              // 85: gabion.v1.TypeCapacity
-	(TLSMode)(0),                      // 86: gabion.v1.TLSMode
-	(*Event)(nil),                     // 87: gabion.v1.Event
-	(*Run)(nil),                       // 88: gabion.v1.Run
-	(*Fence)(nil),                     // 89: gabion.v1.Fence
-	(*Takeover)(nil),                  // 90: gabion.v1.Takeover
-	(*CommitRuns)(nil),                // 91: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),               // 92: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),             // 93: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                     // 94: gabion.v1.Leave
-	(*Join)(nil),                      // 95: gabion.v1.Join
-	(*MoveRun)(nil),                   // 96: gabion.v1.MoveRun
-	(*TakeCut)(nil),                   // 97: gabion.v1.TakeCut
-	(*FinishCut)(nil),                 // 98: gabion.v1.FinishCut
-	(*DropReplica)(nil),               // 99: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),       // 100: gabion.v1.ConfirmWriteThrough
-	(*DiskTraits)(nil),                // 101: gabion.v1.DiskTraits
-	(*ImageUsage)(nil),                // 102: gabion.v1.ImageUsage
-	(*Consumer)(nil),                  // 103: gabion.v1.Consumer
-	(*AddDiskRequest)(nil),            // 104: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),         // 105: gabion.v1.RemoveDiskRequest
-	(*SetDiskRequest)(nil),            // 106: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),             // 107: gabion.v1.CordonRequest
-	(*GetRebalanceRequest)(nil),       // 108: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil), // 109: gabion.v1.ConfigureRebalanceRequest
-	(*GetTLSRequest)(nil),             // 110: gabion.v1.GetTLSRequest
-	(*ConfigureTLSRequest)(nil),       // 111: gabion.v1.ConfigureTLSRequest
-	(*RotateCARequest)(nil),           // 112: gabion.v1.RotateCARequest
-	(*CreateJoinTokenRequest)(nil),    // 113: gabion.v1.CreateJoinTokenRequest
-	(*RevokeJoinTokensRequest)(nil),   // 114: gabion.v1.RevokeJoinTokensRequest
-	(*EnrollRequest)(nil),             // 115: gabion.v1.EnrollRequest
-	(*IssueCredentialRequest)(nil),    // 116: gabion.v1.IssueCredentialRequest
-	(*RenewCredentialRequest)(nil),    // 117: gabion.v1.RenewCredentialRequest
-	(*RevokeCredentialRequest)(nil),   // 118: gabion.v1.RevokeCredentialRequest
-	(*GetServerTLSRequest)(nil),       // 119: gabion.v1.GetServerTLSRequest
-	(*ReportFullRequest)(nil),         // 120: gabion.v1.ReportFullRequest
-	(*ReserveCopyRequest)(nil),        // 121: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),         // 122: gabion.v1.ChangeDiskRequest
-	(*RemoveDiskResponse)(nil),        // 123: gabion.v1.RemoveDiskResponse
-	(*GetRebalanceResponse)(nil),      // 124: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),         // 125: gabion.v1.RebalanceSettings
-	(*GetTLSResponse)(nil),            // 126: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                     // 127: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),   // 128: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),  // 129: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),            // 130: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),         // 131: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),  // 132: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                 // 133: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),        // 134: gabion.v1.ReportFullResponse
-	(*ReserveCopyResponse)(nil),       // 135: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),        // 136: gabion.v1.ChangeDiskResponse
+	(*ScrubVolumeRequest)(nil),        // 17: gabion.v1.ScrubVolumeRequest
+	(*AttachRequest)(nil),             // 18: gabion.v1.AttachRequest
+	(*AttachResponse)(nil),            // 19: gabion.v1.AttachResponse
+	(*Endpoint)(nil),                  // 20: gabion.v1.Endpoint
+	(*DetachRequest)(nil),             // 21: gabion.v1.DetachRequest
+	(*DetachResponse)(nil),            // 22: gabion.v1.DetachResponse
+	(*GetAttachmentRequest)(nil),      // 23: gabion.v1.GetAttachmentRequest
+	(*SetFormatRequest)(nil),          // 24: gabion.v1.SetFormatRequest
+	(*RegisterConsumerResponse)(nil),  // 25: gabion.v1.RegisterConsumerResponse
+	(*GetConsumerRequest)(nil),        // 26: gabion.v1.GetConsumerRequest
+	(*ListNodesRequest)(nil),          // 27: gabion.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),         // 28: gabion.v1.ListNodesResponse
+	(*RemoveNodeRequest)(nil),         // 29: gabion.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 30: gabion.v1.RemoveNodeResponse
+	(*DrainRequest)(nil),              // 31: gabion.v1.DrainRequest
+	(*DrainResponse)(nil),             // 32: gabion.v1.DrainResponse
+	(*ListDisksRequest)(nil),          // 33: gabion.v1.ListDisksRequest
+	(*ListDisksResponse)(nil),         // 34: gabion.v1.ListDisksResponse
+	(*GetStatusRequest)(nil),          // 35: gabion.v1.GetStatusRequest
+	(*GetStatusResponse)(nil),         // 36: gabion.v1.GetStatusResponse
+	(*Condition)(nil),                 // 37: gabion.v1.Condition
+	(*GetCapacityRequest)(nil),        // 38: gabion.v1.GetCapacityRequest
+	(*GetCapacityResponse)(nil),       // 39: gabion.v1.GetCapacityResponse
+	(*WatchRequest)(nil),              // 40: gabion.v1.WatchRequest
+	(*RegisterNodeRequest)(nil),       // 41: gabion.v1.RegisterNodeRequest
+	(*RegisterNodeResponse)(nil),      // 42: gabion.v1.RegisterNodeResponse
+	(*ReportDisksRequest)(nil),        // 43: gabion.v1.ReportDisksRequest
+	(*DiskContent)(nil),               // 44: gabion.v1.DiskContent
+	(*ReportDisksResponse)(nil),       // 45: gabion.v1.ReportDisksResponse
+	(*ReportEventRequest)(nil),        // 46: gabion.v1.ReportEventRequest
+	(*ReportEventResponse)(nil),       // 47: gabion.v1.ReportEventResponse
+	(*GetPrimaryRequest)(nil),         // 48: gabion.v1.GetPrimaryRequest
+	(*GetPrimaryResponse)(nil),        // 49: gabion.v1.GetPrimaryResponse
+	(*GrantRequest)(nil),              // 50: gabion.v1.GrantRequest
+	(*ResignRequest)(nil),             // 51: gabion.v1.ResignRequest
+	(*ResignResponse)(nil),            // 52: gabion.v1.ResignResponse
+	(*HandOverRequest)(nil),           // 53: gabion.v1.HandOverRequest
+	(*HandOverResponse)(nil),          // 54: gabion.v1.HandOverResponse
+	(*ReadMapRequest)(nil),            // 55: gabion.v1.ReadMapRequest
+	(*LookupVolumeRequest)(nil),       // 56: gabion.v1.LookupVolumeRequest
+	(*LookupVolumeResponse)(nil),      // 57: gabion.v1.LookupVolumeResponse
+	(*VolumeMap)(nil),                 // 58: gabion.v1.VolumeMap
+	(*Cut)(nil),                       // 59: gabion.v1.Cut
+	(*PlaceRunsRequest)(nil),          // 60: gabion.v1.PlaceRunsRequest
+	(*PlaceRunsResponse)(nil),         // 61: gabion.v1.PlaceRunsResponse
+	(*ReplaceDiskRequest)(nil),        // 62: gabion.v1.ReplaceDiskRequest
+	(*ProposeRequest)(nil),            // 63: gabion.v1.ProposeRequest
+	(*ProposeResponse)(nil),           // 64: gabion.v1.ProposeResponse
+	(*GetProgressRequest)(nil),        // 65: gabion.v1.GetProgressRequest
+	(*GetProgressResponse)(nil),       // 66: gabion.v1.GetProgressResponse
+	(*LocateRequest)(nil),             // 67: gabion.v1.LocateRequest
+	(*LocateResponse)(nil),            // 68: gabion.v1.LocateResponse
+	nil,                               // 69: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	nil,                               // 70: gabion.v1.RegisterNodeRequest.TraitsEntry
+	nil,                               // 71: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	nil,                               // 72: gabion.v1.ReportDisksRequest.TraitsEntry
+	nil,                               // 73: gabion.v1.ReportDisksRequest.ErrorsEntry
+	nil,                               // 74: gabion.v1.DiskContent.UsedEntry
+	nil,                               // 75: gabion.v1.DiskContent.DetailsEntry
+	nil,                               // 76: gabion.v1.LocateResponse.RaftAddressesEntry
+	(*Policy)(nil),                    // 77: gabion.v1.Policy
+	(*Claim)(nil),                     // 78: gabion.v1.Claim
+	(*Volume)(nil),                    // 79: gabion.v1.Volume
+	(*Attachment)(nil),                // 80: gabion.v1.Attachment
+	(*Grant)(nil),                     // 81: gabion.v1.Grant
+	(*Member)(nil),                    // 82: gabion.v1.Member
+	(*Move)(nil),                      // 83: gabion.v1.Move
+	(Volume_Format)(0),                // 84: gabion.v1.Volume.Format
+	(*Node)(nil),                      // 85: gabion.v1.Node
+	(*Disk)(nil),                      // 86: gabion.v1.Disk
+	(*TypeCapacity)(nil),              // 87: gabion.v1.TypeCapacity
+	(TLSMode)(0),                      // 88: gabion.v1.TLSMode
+	(*Event)(nil),                     // 89: gabion.v1.Event
+	(*Run)(nil),                       // 90: gabion.v1.Run
+	(*Fence)(nil),                     // 91: gabion.v1.Fence
+	(*Takeover)(nil),                  // 92: gabion.v1.Takeover
+	(*CommitRuns)(nil),                // 93: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),               // 94: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),             // 95: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                     // 96: gabion.v1.Leave
+	(*Join)(nil),                      // 97: gabion.v1.Join
+	(*MoveRun)(nil),                   // 98: gabion.v1.MoveRun
+	(*TakeCut)(nil),                   // 99: gabion.v1.TakeCut
+	(*FinishCut)(nil),                 // 100: gabion.v1.FinishCut
+	(*DropReplica)(nil),               // 101: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),       // 102: gabion.v1.ConfirmWriteThrough
+	(*DiskTraits)(nil),                // 103: gabion.v1.DiskTraits
+	(*DiskErrors)(nil),                // 104: gabion.v1.DiskErrors
+	(*ImageUsage)(nil),                // 105: gabion.v1.ImageUsage
+	(*Consumer)(nil),                  // 106: gabion.v1.Consumer
+	(*AddDiskRequest)(nil),            // 107: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),         // 108: gabion.v1.RemoveDiskRequest
+	(*SetDiskRequest)(nil),            // 109: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),             // 110: gabion.v1.CordonRequest
+	(*GetRebalanceRequest)(nil),       // 111: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil), // 112: gabion.v1.ConfigureRebalanceRequest
+	(*GetTLSRequest)(nil),             // 113: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),       // 114: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),           // 115: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),    // 116: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),   // 117: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),             // 118: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),    // 119: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),    // 120: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),   // 121: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),       // 122: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),         // 123: gabion.v1.ReportFullRequest
+	(*ReportScrubRequest)(nil),        // 124: gabion.v1.ReportScrubRequest
+	(*ReserveCopyRequest)(nil),        // 125: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),         // 126: gabion.v1.ChangeDiskRequest
+	(*ScrubVolumeResponse)(nil),       // 127: gabion.v1.ScrubVolumeResponse
+	(*RemoveDiskResponse)(nil),        // 128: gabion.v1.RemoveDiskResponse
+	(*GetRebalanceResponse)(nil),      // 129: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),         // 130: gabion.v1.RebalanceSettings
+	(*GetTLSResponse)(nil),            // 131: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                     // 132: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),   // 133: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),  // 134: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),            // 135: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),         // 136: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),  // 137: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                 // 138: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),        // 139: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),       // 140: gabion.v1.ReportScrubResponse
+	(*ReserveCopyResponse)(nil),       // 141: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),        // 142: gabion.v1.ChangeDiskResponse
 }
 var file_metadata_proto_depIdxs = []int32{
-	75,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
-	76,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
+	77,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
+	78,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
 	4,   // 2: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
 	2,   // 3: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
 	4,   // 4: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	77,  // 5: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
-	78,  // 6: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
-	79,  // 7: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
-	80,  // 8: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
-	36,  // 9: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
+	79,  // 5: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
+	80,  // 6: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
+	81,  // 7: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
+	82,  // 8: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
+	37,  // 9: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
 	7,   // 10: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
-	81,  // 11: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
-	77,  // 12: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
-	78,  // 13: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
+	83,  // 11: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
+	79,  // 12: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
+	80,  // 13: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
 	4,   // 14: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 15: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
-	75,  // 16: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
+	77,  // 16: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
 	4,   // 17: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 18: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 19: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 20: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
-	77,  // 21: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
-	78,  // 22: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
-	19,  // 23: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
-	4,   // 24: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 25: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 26: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
-	82,  // 27: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
-	83,  // 28: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
-	84,  // 29: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
-	84,  // 30: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
-	36,  // 31: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
-	85,  // 32: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
-	86,  // 33: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
-	0,   // 34: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	75,  // 35: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	83,  // 36: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	84,  // 37: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
-	68,  // 38: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	69,  // 39: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
-	84,  // 40: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
-	36,  // 41: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
-	43,  // 42: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
-	70,  // 43: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	71,  // 44: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
-	72,  // 45: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	73,  // 46: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
-	87,  // 47: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	19,  // 48: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	1,   // 49: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	77,  // 50: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	79,  // 51: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	88,  // 52: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
-	80,  // 53: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
-	78,  // 54: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	58,  // 55: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
-	81,  // 56: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
-	77,  // 57: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
-	88,  // 58: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
-	89,  // 59: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	90,  // 60: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	91,  // 61: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
-	92,  // 62: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	93,  // 63: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	94,  // 64: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
-	95,  // 65: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
-	96,  // 66: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
-	97,  // 67: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
-	98,  // 68: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
-	99,  // 69: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
-	100, // 70: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	74,  // 71: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	101, // 72: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	101, // 73: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	102, // 74: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
-	2,   // 75: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,   // 76: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	5,   // 77: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	8,   // 78: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	10,  // 79: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	11,  // 80: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
-	12,  // 81: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	14,  // 82: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	16,  // 83: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	17,  // 84: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	20,  // 85: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	22,  // 86: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	23,  // 87: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	103, // 88: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	25,  // 89: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	26,  // 90: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	32,  // 91: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	28,  // 92: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	30,  // 93: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	104, // 94: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
-	105, // 95: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
-	106, // 96: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
-	107, // 97: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
-	108, // 98: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	109, // 99: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	34,  // 100: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	37,  // 101: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	39,  // 102: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	110, // 103: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
-	111, // 104: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
-	112, // 105: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
-	113, // 106: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
-	114, // 107: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
-	115, // 108: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
-	116, // 109: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
-	117, // 110: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
-	118, // 111: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
-	119, // 112: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
-	40,  // 113: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	42,  // 114: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	45,  // 115: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	47,  // 116: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	49,  // 117: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	50,  // 118: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	52,  // 119: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	54,  // 120: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	55,  // 121: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	59,  // 122: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	61,  // 123: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	120, // 124: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	121, // 125: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	122, // 126: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	62,  // 127: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	64,  // 128: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	66,  // 129: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	77,  // 130: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	77,  // 131: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	6,   // 132: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	9,   // 133: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	77,  // 134: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	77,  // 135: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	13,  // 136: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	15,  // 137: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	77,  // 138: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	18,  // 139: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	21,  // 140: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	18,  // 141: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	77,  // 142: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	24,  // 143: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	103, // 144: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	27,  // 145: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	33,  // 146: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	29,  // 147: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	31,  // 148: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	84,  // 149: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	123, // 150: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	84,  // 151: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	83,  // 152: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	124, // 153: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	125, // 154: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	35,  // 155: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	38,  // 156: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	87,  // 157: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	126, // 158: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	127, // 159: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	127, // 160: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	128, // 161: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	129, // 162: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	130, // 163: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	131, // 164: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	131, // 165: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	132, // 166: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	133, // 167: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	41,  // 168: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	44,  // 169: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	46,  // 170: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	48,  // 171: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	57,  // 172: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	51,  // 173: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	53,  // 174: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	57,  // 175: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	56,  // 176: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	60,  // 177: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	88,  // 178: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	134, // 179: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	135, // 180: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	136, // 181: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	63,  // 182: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	65,  // 183: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	67,  // 184: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	130, // [130:185] is the sub-list for method output_type
-	75,  // [75:130] is the sub-list for method input_type
-	75,  // [75:75] is the sub-list for extension type_name
-	75,  // [75:75] is the sub-list for extension extendee
-	0,   // [0:75] is the sub-list for field type_name
+	4,   // 20: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 21: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
+	79,  // 22: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
+	80,  // 23: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
+	20,  // 24: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
+	4,   // 25: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 26: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 27: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
+	84,  // 28: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
+	85,  // 29: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
+	86,  // 30: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
+	86,  // 31: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
+	37,  // 32: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
+	87,  // 33: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
+	88,  // 34: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
+	0,   // 35: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
+	77,  // 36: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	85,  // 37: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	86,  // 38: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	69,  // 39: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	70,  // 40: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
+	86,  // 41: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	37,  // 42: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
+	44,  // 43: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
+	71,  // 44: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	72,  // 45: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
+	73,  // 46: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
+	74,  // 47: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	75,  // 48: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
+	89,  // 49: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	20,  // 50: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	1,   // 51: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	79,  // 52: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	81,  // 53: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	90,  // 54: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
+	82,  // 55: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
+	80,  // 56: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	59,  // 57: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
+	83,  // 58: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
+	79,  // 59: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
+	90,  // 60: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
+	91,  // 61: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	92,  // 62: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	93,  // 63: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
+	94,  // 64: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	95,  // 65: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	96,  // 66: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
+	97,  // 67: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
+	98,  // 68: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
+	99,  // 69: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
+	100, // 70: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
+	101, // 71: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
+	102, // 72: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	76,  // 73: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	103, // 74: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	103, // 75: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	104, // 76: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
+	105, // 77: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
+	2,   // 78: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,   // 79: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	5,   // 80: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	8,   // 81: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	10,  // 82: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	11,  // 83: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
+	12,  // 84: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	14,  // 85: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	16,  // 86: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	17,  // 87: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
+	18,  // 88: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	21,  // 89: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	23,  // 90: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	24,  // 91: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	106, // 92: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	26,  // 93: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	27,  // 94: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	33,  // 95: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	29,  // 96: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	31,  // 97: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	107, // 98: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	108, // 99: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	109, // 100: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	110, // 101: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	111, // 102: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	112, // 103: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	35,  // 104: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	38,  // 105: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	40,  // 106: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	113, // 107: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	114, // 108: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	115, // 109: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	116, // 110: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	117, // 111: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	118, // 112: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	119, // 113: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	120, // 114: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	121, // 115: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	122, // 116: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	41,  // 117: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	43,  // 118: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	46,  // 119: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	48,  // 120: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	50,  // 121: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	51,  // 122: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	53,  // 123: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	55,  // 124: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	56,  // 125: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	60,  // 126: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	62,  // 127: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	123, // 128: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	124, // 129: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
+	125, // 130: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	126, // 131: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	63,  // 132: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	65,  // 133: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	67,  // 134: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	79,  // 135: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	79,  // 136: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	6,   // 137: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	9,   // 138: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	79,  // 139: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	79,  // 140: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	13,  // 141: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	15,  // 142: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	79,  // 143: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	127, // 144: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	19,  // 145: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	22,  // 146: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	19,  // 147: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	79,  // 148: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	25,  // 149: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	106, // 150: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	28,  // 151: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	34,  // 152: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	30,  // 153: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	32,  // 154: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	86,  // 155: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	128, // 156: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	86,  // 157: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	85,  // 158: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	129, // 159: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	130, // 160: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	36,  // 161: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	39,  // 162: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	89,  // 163: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	131, // 164: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	132, // 165: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	132, // 166: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	133, // 167: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	134, // 168: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	135, // 169: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	136, // 170: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	136, // 171: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	137, // 172: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	138, // 173: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	42,  // 174: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	45,  // 175: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	47,  // 176: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	49,  // 177: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	58,  // 178: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	52,  // 179: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	54,  // 180: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	58,  // 181: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	57,  // 182: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	61,  // 183: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	90,  // 184: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	139, // 185: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	140, // 186: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	141, // 187: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	142, // 188: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	64,  // 189: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	66,  // 190: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	68,  // 191: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	135, // [135:192] is the sub-list for method output_type
+	78,  // [78:135] is the sub-list for method input_type
+	78,  // [78:78] is the sub-list for extension type_name
+	78,  // [78:78] is the sub-list for extension extendee
+	0,   // [0:78] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }
@@ -5029,12 +5130,13 @@ func file_metadata_proto_init() {
 		return
 	}
 	file_disks_proto_init()
+	file_integrity_proto_init()
 	file_objects_proto_init()
 	file_rebalance_proto_init()
 	file_security_proto_init()
 	file_usage_proto_init()
 	file_metadata_proto_msgTypes[5].OneofWrappers = []any{}
-	file_metadata_proto_msgTypes[60].OneofWrappers = []any{
+	file_metadata_proto_msgTypes[61].OneofWrappers = []any{
 		(*ProposeRequest_Takeover)(nil),
 		(*ProposeRequest_CommitRuns)(nil),
 		(*ProposeRequest_ConfirmSize)(nil),
@@ -5053,7 +5155,7 @@ func file_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_metadata_proto_rawDesc), len(file_metadata_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   73,
+			NumMessages:   75,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

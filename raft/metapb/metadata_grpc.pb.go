@@ -34,6 +34,7 @@ const (
 	Metadata_DeleteVolume_FullMethodName       = "/gabion.v1.Metadata/DeleteVolume"
 	Metadata_MoveVolume_FullMethodName         = "/gabion.v1.Metadata/MoveVolume"
 	Metadata_DeclareLost_FullMethodName        = "/gabion.v1.Metadata/DeclareLost"
+	Metadata_ScrubVolume_FullMethodName        = "/gabion.v1.Metadata/ScrubVolume"
 	Metadata_Attach_FullMethodName             = "/gabion.v1.Metadata/Attach"
 	Metadata_Detach_FullMethodName             = "/gabion.v1.Metadata/Detach"
 	Metadata_GetAttachment_FullMethodName      = "/gabion.v1.Metadata/GetAttachment"
@@ -75,6 +76,7 @@ const (
 	Metadata_PlaceRuns_FullMethodName          = "/gabion.v1.Metadata/PlaceRuns"
 	Metadata_ReplaceDisk_FullMethodName        = "/gabion.v1.Metadata/ReplaceDisk"
 	Metadata_ReportFull_FullMethodName         = "/gabion.v1.Metadata/ReportFull"
+	Metadata_ReportScrub_FullMethodName        = "/gabion.v1.Metadata/ReportScrub"
 	Metadata_ReserveCopy_FullMethodName        = "/gabion.v1.Metadata/ReserveCopy"
 	Metadata_ChangeDisk_FullMethodName         = "/gabion.v1.Metadata/ChangeDisk"
 	Metadata_Propose_FullMethodName            = "/gabion.v1.Metadata/Propose"
@@ -107,6 +109,10 @@ type MetadataClient interface {
 	// replicas hold. It is refused if every extent group has a reachable in-sync replica, or if a
 	// chosen replica is unreachable.
 	DeclareLost(ctx context.Context, in *DeclareLostRequest, opts ...grpc.CallOption) (*Volume, error)
+	// ScrubVolume starts a scrub of a volume or snapshot, joins the one that is running, or cancels
+	// it. It returns at once. FAILED_PRECONDITION: the volume has no checksums, or is an unfinished
+	// snapshot or clone.
+	ScrubVolume(ctx context.Context, in *ScrubVolumeRequest, opts ...grpc.CallOption) (*ScrubVolumeResponse, error)
 	// Attach allows one consumer to connect, and is idempotent by volume and node. It is refused
 	// while another node is attached, unless all attachments are read-only and none is exclusive.
 	// RESOURCE_EXHAUSTED: the node is at its volume limit.
@@ -205,6 +211,9 @@ type MetadataClient interface {
 	// ReportFull tells the planner that a disk refuses a volume's writes, and returns what the
 	// primary should do. The primary repeats it while writes wait.
 	ReportFull(ctx context.Context, in *ReportFullRequest, opts ...grpc.CallOption) (*ReportFullResponse, error)
+	// ReportScrub records a scrub's progress without changing the volume's version. It ignores a
+	// scrub that has ended. ABORTED: the generation is not the current one.
+	ReportScrub(ctx context.Context, in *ReportScrubRequest, opts ...grpc.CallOption) (*ReportScrubResponse, error)
 	// ReserveCopy takes a share of the cluster's rate limit for background copying.
 	ReserveCopy(ctx context.Context, in *ReserveCopyRequest, opts ...grpc.CallOption) (*ReserveCopyResponse, error)
 	// ChangeDisk makes a server open or release one of its disks. It is not forwarded.
@@ -312,6 +321,16 @@ func (c *metadataClient) DeclareLost(ctx context.Context, in *DeclareLostRequest
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Volume)
 	err := c.cc.Invoke(ctx, Metadata_DeclareLost_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) ScrubVolume(ctx context.Context, in *ScrubVolumeRequest, opts ...grpc.CallOption) (*ScrubVolumeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ScrubVolumeResponse)
+	err := c.cc.Invoke(ctx, Metadata_ScrubVolume_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -737,6 +756,16 @@ func (c *metadataClient) ReportFull(ctx context.Context, in *ReportFullRequest, 
 	return out, nil
 }
 
+func (c *metadataClient) ReportScrub(ctx context.Context, in *ReportScrubRequest, opts ...grpc.CallOption) (*ReportScrubResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportScrubResponse)
+	err := c.cc.Invoke(ctx, Metadata_ReportScrub_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *metadataClient) ReserveCopy(ctx context.Context, in *ReserveCopyRequest, opts ...grpc.CallOption) (*ReserveCopyResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReserveCopyResponse)
@@ -812,6 +841,10 @@ type MetadataServer interface {
 	// replicas hold. It is refused if every extent group has a reachable in-sync replica, or if a
 	// chosen replica is unreachable.
 	DeclareLost(context.Context, *DeclareLostRequest) (*Volume, error)
+	// ScrubVolume starts a scrub of a volume or snapshot, joins the one that is running, or cancels
+	// it. It returns at once. FAILED_PRECONDITION: the volume has no checksums, or is an unfinished
+	// snapshot or clone.
+	ScrubVolume(context.Context, *ScrubVolumeRequest) (*ScrubVolumeResponse, error)
 	// Attach allows one consumer to connect, and is idempotent by volume and node. It is refused
 	// while another node is attached, unless all attachments are read-only and none is exclusive.
 	// RESOURCE_EXHAUSTED: the node is at its volume limit.
@@ -910,6 +943,9 @@ type MetadataServer interface {
 	// ReportFull tells the planner that a disk refuses a volume's writes, and returns what the
 	// primary should do. The primary repeats it while writes wait.
 	ReportFull(context.Context, *ReportFullRequest) (*ReportFullResponse, error)
+	// ReportScrub records a scrub's progress without changing the volume's version. It ignores a
+	// scrub that has ended. ABORTED: the generation is not the current one.
+	ReportScrub(context.Context, *ReportScrubRequest) (*ReportScrubResponse, error)
 	// ReserveCopy takes a share of the cluster's rate limit for background copying.
 	ReserveCopy(context.Context, *ReserveCopyRequest) (*ReserveCopyResponse, error)
 	// ChangeDisk makes a server open or release one of its disks. It is not forwarded.
@@ -959,6 +995,9 @@ func (UnimplementedMetadataServer) MoveVolume(context.Context, *MoveVolumeReques
 }
 func (UnimplementedMetadataServer) DeclareLost(context.Context, *DeclareLostRequest) (*Volume, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeclareLost not implemented")
+}
+func (UnimplementedMetadataServer) ScrubVolume(context.Context, *ScrubVolumeRequest) (*ScrubVolumeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ScrubVolume not implemented")
 }
 func (UnimplementedMetadataServer) Attach(context.Context, *AttachRequest) (*AttachResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Attach not implemented")
@@ -1082,6 +1121,9 @@ func (UnimplementedMetadataServer) ReplaceDisk(context.Context, *ReplaceDiskRequ
 }
 func (UnimplementedMetadataServer) ReportFull(context.Context, *ReportFullRequest) (*ReportFullResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportFull not implemented")
+}
+func (UnimplementedMetadataServer) ReportScrub(context.Context, *ReportScrubRequest) (*ReportScrubResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportScrub not implemented")
 }
 func (UnimplementedMetadataServer) ReserveCopy(context.Context, *ReserveCopyRequest) (*ReserveCopyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReserveCopy not implemented")
@@ -1277,6 +1319,24 @@ func _Metadata_DeclareLost_Handler(srv interface{}, ctx context.Context, dec fun
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(MetadataServer).DeclareLost(ctx, req.(*DeclareLostRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_ScrubVolume_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ScrubVolumeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ScrubVolume(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ScrubVolume_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ScrubVolume(ctx, req.(*ScrubVolumeRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -2012,6 +2072,24 @@ func _Metadata_ReportFull_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Metadata_ReportScrub_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportScrubRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ReportScrub(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ReportScrub_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ReportScrub(ctx, req.(*ReportScrubRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Metadata_ReserveCopy_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReserveCopyRequest)
 	if err := dec(in); err != nil {
@@ -2144,6 +2222,10 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DeclareLost",
 			Handler:    _Metadata_DeclareLost_Handler,
+		},
+		{
+			MethodName: "ScrubVolume",
+			Handler:    _Metadata_ScrubVolume_Handler,
 		},
 		{
 			MethodName: "Attach",
@@ -2304,6 +2386,10 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReportFull",
 			Handler:    _Metadata_ReportFull_Handler,
+		},
+		{
+			MethodName: "ReportScrub",
+			Handler:    _Metadata_ReportScrub_Handler,
 		},
 		{
 			MethodName: "ReserveCopy",

@@ -503,6 +503,7 @@ type Policy struct {
 	// policy without a limit lacks the field. Since level 9.
 	Iops          *uint64 `protobuf:"varint,10,opt,name=iops,proto3,oneof" json:"iops,omitempty"`
 	Throughput    *uint64 `protobuf:"varint,11,opt,name=throughput,proto3,oneof" json:"throughput,omitempty"` // bytes per second
+	Checksums     *bool   `protobuf:"varint,12,opt,name=checksums,proto3,oneof" json:"checksums,omitempty"`   // absent means true. Since level 9
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -614,6 +615,13 @@ func (x *Policy) GetThroughput() uint64 {
 	return 0
 }
 
+func (x *Policy) GetChecksums() bool {
+	if x != nil && x.Checksums != nil {
+		return *x.Checksums
+	}
+	return false
+}
+
 // The Kubernetes PersistentVolumeClaim that a volume was created for. Since level 9.
 type Claim struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -693,8 +701,9 @@ type Volume struct {
 	Family string `protobuf:"bytes,16,opt,name=family,proto3" json:"family,omitempty"`
 	// The part of used that no other volume shares; not replicated. Absent unless it has been
 	// measured for every replica.
-	Exclusive     *int64 `protobuf:"varint,17,opt,name=exclusive,proto3,oneof" json:"exclusive,omitempty"`
-	Claim         *Claim `protobuf:"bytes,18,opt,name=claim,proto3" json:"claim,omitempty"`
+	Exclusive     *int64           `protobuf:"varint,17,opt,name=exclusive,proto3,oneof" json:"exclusive,omitempty"`
+	Claim         *Claim           `protobuf:"bytes,18,opt,name=claim,proto3" json:"claim,omitempty"`
+	Integrity     *VolumeIntegrity `protobuf:"bytes,19,opt,name=integrity,proto3" json:"integrity,omitempty"` // may be absent, like all of its fields
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -851,6 +860,13 @@ func (x *Volume) GetExclusive() int64 {
 func (x *Volume) GetClaim() *Claim {
 	if x != nil {
 		return x.Claim
+	}
+	return nil
+}
+
+func (x *Volume) GetIntegrity() *VolumeIntegrity {
+	if x != nil {
+		return x.Integrity
 	}
 	return nil
 }
@@ -1781,7 +1797,9 @@ type Disk struct {
 	FileSystem   string `protobuf:"bytes,16,opt,name=file_system,json=fileSystem,proto3" json:"file_system,omitempty"`
 	AssignedType string `protobuf:"bytes,17,opt,name=assigned_type,json=assignedType,proto3" json:"assigned_type,omitempty"` // set by an operator; overrides reported_type. Since level 9
 	// An operator removed it: it is lost and has no node, whatever nodes report. Since level 9.
-	Removed       bool `protobuf:"varint,18,opt,name=removed,proto3" json:"removed,omitempty"`
+	Removed       bool        `protobuf:"varint,18,opt,name=removed,proto3" json:"removed,omitempty"`
+	Errors        *DiskErrors `protobuf:"bytes,19,opt,name=errors,proto3" json:"errors,omitempty"`         // as last reported; set by the leader, not replicated
+	Corruption    *Corruption `protobuf:"bytes,20,opt,name=corruption,proto3" json:"corruption,omitempty"` // absent: none was reported. Nodes do not send it. Since level 9
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1940,6 +1958,20 @@ func (x *Disk) GetRemoved() bool {
 		return x.Removed
 	}
 	return false
+}
+
+func (x *Disk) GetErrors() *DiskErrors {
+	if x != nil {
+		return x.Errors
+	}
+	return nil
+}
+
+func (x *Disk) GetCorruption() *Corruption {
+	if x != nil {
+		return x.Corruption
+	}
+	return nil
 }
 
 // An entry in the cluster's history, for operators and watchers.
@@ -2692,7 +2724,7 @@ var File_objects_proto protoreflect.FileDescriptor
 
 const file_objects_proto_rawDesc = "" +
 	"\n" +
-	"\robjects.proto\x12\tgabion.v1\"\xb6\x05\n" +
+	"\robjects.proto\x12\tgabion.v1\x1a\x0fintegrity.proto\"\xe7\x05\n" +
 	"\x06Policy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x120\n" +
 	"\x06spread\x18\x02 \x01(\x0e2\x18.gabion.v1.Policy.SpreadR\x06spread\x120\n" +
@@ -2710,7 +2742,8 @@ const file_objects_proto_rawDesc = "" +
 	" \x01(\x04H\x00R\x04iops\x88\x01\x01\x12#\n" +
 	"\n" +
 	"throughput\x18\v \x01(\x04H\x01R\n" +
-	"throughput\x88\x01\x01\"4\n" +
+	"throughput\x88\x01\x01\x12!\n" +
+	"\tchecksums\x18\f \x01(\bH\x02R\tchecksums\x88\x01\x01\"4\n" +
 	"\x06Spread\x12\x16\n" +
 	"\x12SPREAD_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04RACK\x10\x01\x12\b\n" +
@@ -2729,10 +2762,12 @@ const file_objects_proto_rawDesc = "" +
 	"\x04WAIT\x10\x01\x12\t\n" +
 	"\x05ERROR\x10\x02B\a\n" +
 	"\x05_iopsB\r\n" +
-	"\v_throughput\"9\n" +
+	"\v_throughputB\f\n" +
+	"\n" +
+	"_checksums\"9\n" +
 	"\x05Claim\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\x87\x05\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\xc1\x05\n" +
 	"\x06Volume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -2755,7 +2790,8 @@ const file_objects_proto_rawDesc = "" +
 	"\rwanted_policy\x18\x0f \x01(\v2\x11.gabion.v1.PolicyR\fwantedPolicy\x12\x16\n" +
 	"\x06family\x18\x10 \x01(\tR\x06family\x12!\n" +
 	"\texclusive\x18\x11 \x01(\x03H\x00R\texclusive\x88\x01\x01\x12&\n" +
-	"\x05claim\x18\x12 \x01(\v2\x10.gabion.v1.ClaimR\x05claim\"A\n" +
+	"\x05claim\x18\x12 \x01(\v2\x10.gabion.v1.ClaimR\x05claim\x128\n" +
+	"\tintegrity\x18\x13 \x01(\v2\x1a.gabion.v1.VolumeIntegrityR\tintegrity\"A\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04NONE\x10\x01\x12\v\n" +
@@ -2867,7 +2903,7 @@ const file_objects_proto_rawDesc = "" +
 	"\n" +
 	"\x06LEADER\x10\x01\x12\t\n" +
 	"\x05VOTER\x10\x02\x12\v\n" +
-	"\aLEARNER\x10\x03\"\xd9\x04\n" +
+	"\aLEARNER\x10\x03\"\xbf\x05\n" +
 	"\x04Disk\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x12\n" +
@@ -2888,7 +2924,11 @@ const file_objects_proto_rawDesc = "" +
 	"\vfile_system\x18\x10 \x01(\tR\n" +
 	"fileSystem\x12#\n" +
 	"\rassigned_type\x18\x11 \x01(\tR\fassignedType\x12\x18\n" +
-	"\aremoved\x18\x12 \x01(\bR\aremoved\"@\n" +
+	"\aremoved\x18\x12 \x01(\bR\aremoved\x12-\n" +
+	"\x06errors\x18\x13 \x01(\v2\x15.gabion.v1.DiskErrorsR\x06errors\x125\n" +
+	"\n" +
+	"corruption\x18\x14 \x01(\v2\x15.gabion.v1.CorruptionR\n" +
+	"corruption\"@\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\n" +
 	"\n" +
@@ -3000,6 +3040,9 @@ var file_objects_proto_goTypes = []any{
 	(*FinishCut)(nil),           // 33: gabion.v1.FinishCut
 	(*ConfirmSize)(nil),         // 34: gabion.v1.ConfirmSize
 	(*ConfirmDetach)(nil),       // 35: gabion.v1.ConfirmDetach
+	(*VolumeIntegrity)(nil),     // 36: gabion.v1.VolumeIntegrity
+	(*DiskErrors)(nil),          // 37: gabion.v1.DiskErrors
+	(*Corruption)(nil),          // 38: gabion.v1.Corruption
 }
 var file_objects_proto_depIdxs = []int32{
 	0,  // 0: gabion.v1.Policy.spread:type_name -> gabion.v1.Policy.Spread
@@ -3011,23 +3054,26 @@ var file_objects_proto_depIdxs = []int32{
 	14, // 6: gabion.v1.Volume.source:type_name -> gabion.v1.Source
 	9,  // 7: gabion.v1.Volume.wanted_policy:type_name -> gabion.v1.Policy
 	10, // 8: gabion.v1.Volume.claim:type_name -> gabion.v1.Claim
-	5,  // 9: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
-	6,  // 10: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
-	19, // 11: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
-	7,  // 12: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
-	8,  // 13: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
-	19, // 14: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
-	20, // 15: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
-	18, // 16: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
-	20, // 17: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
-	20, // 18: gabion.v1.Join.member:type_name -> gabion.v1.Member
-	18, // 19: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
-	20, // 20: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
-	21, // [21:21] is the sub-list for method output_type
-	21, // [21:21] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	36, // 9: gabion.v1.Volume.integrity:type_name -> gabion.v1.VolumeIntegrity
+	5,  // 10: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
+	6,  // 11: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
+	19, // 12: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
+	7,  // 13: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
+	8,  // 14: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
+	19, // 15: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
+	37, // 16: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
+	38, // 17: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
+	20, // 18: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
+	18, // 19: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
+	20, // 20: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
+	20, // 21: gabion.v1.Join.member:type_name -> gabion.v1.Member
+	18, // 22: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
+	20, // 23: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
+	24, // [24:24] is the sub-list for method output_type
+	24, // [24:24] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_objects_proto_init() }
@@ -3035,6 +3081,7 @@ func file_objects_proto_init() {
 	if File_objects_proto != nil {
 		return
 	}
+	file_integrity_proto_init()
 	file_objects_proto_msgTypes[0].OneofWrappers = []any{}
 	file_objects_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}

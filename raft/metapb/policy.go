@@ -119,6 +119,16 @@ var policyTable = []PolicyParameter{
 		syntax:   throughputRate.syntax(),
 		field:    throughputRate.field(func(p *Policy) **uint64 { return &p.Throughput }),
 	},
+	{
+		Name: "checksums", Flag: "checksums", Key: "checksums",
+		Values:   []string{"true", "false"},
+		Unset:    "true",
+		Change:   ChangeInClone,
+		Online:   true,
+		help:     "keep a checksum of every block, verify it on every read, and scrub the volume",
+		optional: true,
+		field:    optionalBoolField(func(p *Policy) **bool { return &p.Checksums }),
+	},
 }
 
 // AnyDiskType is how users say that a volume needs no particular disk type. No disk can have it.
@@ -354,6 +364,20 @@ func boolField(in func(*Policy) *bool) policyField {
 		isSet: func(p *Policy) bool { return *in(p) },
 		get:   func(p *Policy, _ []string) string { return strconv.FormatBool(*in(p)) },
 		set:   func(p *Policy, _ []string, value string) { *in(p) = value == "true" },
+	}
+}
+
+// optionalBoolField is a boolean that can be set to false, as opposed to unset.
+func optionalBoolField(in func(*Policy) **bool) policyField {
+	return policyField{
+		isSet: func(p *Policy) bool { return *in(p) != nil },
+		get:   func(p *Policy, _ []string) string { return strconv.FormatBool(**in(p)) },
+		set: func(p *Policy, names []string, value string) {
+			*in(p) = nil
+			if slices.Contains(names, value) {
+				*in(p) = proto.Bool(value == "true")
+			}
+		},
 	}
 }
 

@@ -57,6 +57,7 @@ var rules = map[string]rule{
 	"Attach":          {allow: byOperators | byController, recorded: true},
 	"Detach":          {allow: byOperators | byController, recorded: true},
 	"SetVolumePolicy": {allow: byOperators | byController, recorded: true},
+	"ScrubVolume":     {allow: byOperators, recorded: true},
 	"MoveVolume":      {allow: byOperators, recorded: true},
 	"DeclareLost":     {allow: byOperators, recorded: true},
 
@@ -89,6 +90,7 @@ var rules = map[string]rule{
 	"ReportDisks":  {allow: byPeers},
 	"ReportEvent":  {allow: byPeers},
 	"ReportFull":   {allow: byPeers},
+	"ReportScrub":  {allow: byPeers},
 	"GetPrimary":   {allow: byPeers},
 	"Grant":        {allow: byPeers},
 	"Resign":       {allow: byPeers},

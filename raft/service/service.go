@@ -24,6 +24,12 @@ import (
 	"github.com/gabion-storage/gabion/server/socket"
 )
 
+// The defaults of a server's flags.
+const (
+	DefaultScrubInterval   = 7 * 24 * time.Hour
+	DefaultCorruptionLimit = 3
+)
+
 // Config is what New needs.
 type Config struct {
 	Consensus *consensus.Node
@@ -57,6 +63,15 @@ type Config struct {
 	// RebuildAfter is how long a disk may be failed or unreachable before its replicas are rebuilt
 	// on other disks; 0 disables automatic rebuilds.
 	RebuildAfter time.Duration
+	// ScrubInterval is the time between scheduled scrubs of a volume; 0 disables them, except those
+	// that add missing checksums. Servers default to DefaultScrubInterval.
+	ScrubInterval time.Duration
+	// CorruptionLimit is how many incidents of corruption within a week get a disk reported and
+	// drained, at most metadata.MaxIncidents; 0 disables both. Servers default to
+	// DefaultCorruptionLimit.
+	CorruptionLimit int
+	// IncidentSpacing is the least time between two incidents of a disk; 0 means 10 minutes.
+	IncidentSpacing time.Duration
 	// Clock is for tests; nil means time.Now. It provides timestamps and drives failure detection.
 	// Safety does not depend on it.
 	Clock func() time.Time
