@@ -1,5 +1,7 @@
 package block
 
+import "fmt"
+
 // ChecksumBlock is the number of bytes that one stored checksum covers.
 const ChecksumBlock = FillBlock
 
@@ -62,3 +64,15 @@ const (
 
 // Range is a range of bytes in a volume.
 type Range struct{ Offset, Length int64 }
+
+// ValidateVerdicts returns ErrInvalid unless the verdicts are of known kinds and name blocks in
+// ascending order, within MaxFill bytes.
+func ValidateVerdicts(verdicts []Verdict) error {
+	for n, v := range verdicts {
+		if v.Kind > Save || v.Offset < 0 || v.Offset%ChecksumBlock != 0 || v.Offset-verdicts[0].Offset >= MaxFill ||
+			n > 0 && v.Offset <= verdicts[n-1].Offset {
+			return fmt.Errorf("%w: verdict %d of kind %d at %d", ErrInvalid, n, v.Kind, v.Offset)
+		}
+	}
+	return nil
+}

@@ -118,6 +118,14 @@ func (i *Image) allocate(s slot, extents []block.ExtentIndex, runs int) error {
 	if err := i.blank(extents); err != nil {
 		return err
 	}
+	if i.sums.on.Load() {
+		s.flags |= summed
+	}
+	for _, e := range extents {
+		if err := i.sums.forget(e, s.legacy()); err != nil {
+			return err
+		}
+	}
 	return i.index.allocate(s, extents)
 }
 

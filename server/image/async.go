@@ -11,6 +11,7 @@ import (
 type posted struct {
 	img    *Image
 	io     *block.IO
+	quick  quickWrite       // a read uses only its pages
 	bounce *[]byte          // aligned buffer for a read into unaligned memory, or nil
 	done   block.Completion // nil: a goroutine retries synchronously and reports the result
 }
@@ -58,17 +59,24 @@ func (p *posted) read() bool {
 		p.bounce = bounces.Get().(*[]byte)
 		data = (*p.bounce)[:len(data)]
 	}
-	return i.img.PostRead(data, w.Offset, p)
+	if !i.sums.hold(&p.quick.pages, w.Offset, w.Length) {
+		return false
+	}
+	begun := i.img.PostRead(data, w.Offset, p)
+	if !begun {
+		p.quick.pages.release()
+	}
+	return begun
 }
 
 func (p *posted) write() bool {
 	i, w := p.img, p.io
-	if !vfs.Aligned(w.Data) || !i.beginQuick(w) {
+	if !vfs.Aligned(w.Data) || !i.beginQuick(&p.quick, w) {
 		return false
 	}
 	begun := i.img.PostWrite(w.Data, w.Offset, p)
 	if !begun {
-		i.index.finish(w.Offset, w.Length)
+		i.endQuick(&p.quick)
 	}
 	return begun
 }
@@ -76,17 +84,21 @@ func (p *posted) write() bool {
 // Complete implements block.Completion.
 func (p *posted) Complete(err error) {
 	i, w, c := p.img, p.io, p.done
-	if w.Op != block.OpRead {
-		i.index.finish(w.Offset, w.Length)
-		if err == nil {
+	done := err == nil
+	if w.Op == block.OpRead {
+		if done && p.bounce != nil {
+			copy(w.Data, *p.bounce)
+		}
+		done = done && p.quick.pages.readable(w.Data, w.Offset)
+		p.quick.pages.release()
+	} else {
+		p.quick.pages.wrote(w, done)
+		if i.endQuick(&p.quick); done {
 			i.disk.space.give(credit(w), true)
 		}
 	}
 	i.leave()
-	if err == nil {
-		if p.bounce != nil {
-			copy(w.Data, *p.bounce)
-		}
+	if done {
 		c.Complete(nil)
 		return
 	}

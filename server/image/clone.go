@@ -18,10 +18,12 @@ import (
 // and a temporary directory, which the next open of the disk removes.
 type cut struct {
 	block.Cut
-	dir    string      // in volumes/
-	img    vfs.File    // its head.img
-	limit  int64       // the source's size at the clone's point in time
-	groups []*cutGroup // by index group; nil if the clone has no extents there
+	dir     string      // in volumes/
+	img     vfs.File    // its head.img
+	sums    vfs.File    // its head.sum, or nil; guarded by turn
+	format2 bool        // the source may have checksums
+	limit   int64       // the source's size at the clone's point in time
+	groups  []*cutGroup // by index group; nil if the clone has no extents there
 
 	// turn is held while reflinking a region, and while completing or removing the clone.
 	turn turn
@@ -35,6 +37,10 @@ type cutGroup struct {
 	present uint64
 	behind  [slotsPerPage]uint64 // dirty bits at the clone's point in time
 	owed    [slotsPerPage]uint64 // pending regions, not reflinked yet; guarded by index.mu
+
+	owedSums uint64 // extents whose checksums are not reflinked yet; guarded by index.mu
+	suspect  uint64 // extents with that flag
+	coverage        // of the extents whose checksums are reflinked
 }
 
 // owes returns the pending regions of e, which must be reflinked before they change. Called with
@@ -151,13 +157,16 @@ func (i *Image) takeMoment(c *cut) error {
 	if c.limit = i.size.Load(); c.Size < c.limit {
 		return fmt.Errorf("%w: the clone has %d bytes, but its source has grown to %d", block.ErrInvalid, c.Size, c.limit)
 	}
+	c.format2 = x.format2
 	for _, r := range c.Runs {
 		for e := r.First(); e < r.First()+block.ExtentsPerRun; e++ {
 			if !x.present(e) {
 				continue // lost in the source, so absent in the clone
 			}
 			g, n := c.groups[e/slotsPerPage], e%slotsPerPage
-			g.present |= 1 << n
+			if g.present |= 1 << n; c.format2 {
+				g.owedSums |= 1 << n
+			}
 			if start := int64(e) * x.geometry.ExtentSize; start < c.limit {
 				g.owed[n] = x.geometry.Regions(e, start, min(x.geometry.ExtentSize, c.limit-start))
 			}
@@ -165,7 +174,9 @@ func (i *Image) takeMoment(c *cut) error {
 				if record.busy > 0 {
 					return fmt.Errorf("%w: a write is in progress on extent %d", block.ErrUnavailable, e)
 				}
-				g.behind[n] = record.behind
+				if g.behind[n] = record.behind; record.flags&suspect != 0 {
+					g.suspect |= 1 << n
+				}
 			}
 		}
 	}
@@ -183,13 +194,14 @@ func (i *Image) give(e block.ExtentIndex, regions uint64) {
 	x := &i.index
 	x.mu.Lock()
 	c := x.making
-	owed := c.owes(e) & regions
+	owed, owesSums := c.owes(e)&regions, c.owesSums(e)
 	x.mu.Unlock()
-	if owed == 0 {
+	if owed == 0 && !owesSums {
 		return
 	}
 	c.turn.Lock()
 	defer c.turn.Unlock()
+	i.giveSums(c, e)
 	for ; owed != 0; owed &= owed - 1 {
 		i.clone(c, e, bits.TrailingZeros64(owed))
 	}
@@ -206,11 +218,16 @@ func (i *Image) clone(c *cut, e block.ExtentIndex, region int) {
 	}
 	off := int64(e)*x.geometry.ExtentSize + int64(region)*x.geometry.RegionSize()
 	if err := c.img.CloneRange(i.img, off, min(x.geometry.RegionSize(), c.limit-off)); err != nil {
-		i.disk.log.Error("snapshot or clone attempt abandoned", "disk_id", i.disk.name, "volume_id", i.name, "new_volume_id", c.Volume.String(), "err", err)
-		i.endCut(c, fmt.Errorf("disk %s: %w", i.disk.name, err))
+		i.abandonCut(c, err)
 		return
 	}
 	i.settleDebt(c, e, 1<<region)
+}
+
+// abandonCut aborts a clone after a failed reflink.
+func (i *Image) abandonCut(c *cut, err error) {
+	i.disk.log.Error("snapshot or clone attempt abandoned", "disk_id", i.disk.name, "volume_id", i.name, "new_volume_id", c.Volume.String(), "err", err)
+	i.endCut(c, fmt.Errorf("disk %s: %w", i.disk.name, err))
 }
 
 // giveAll reflinks the pending regions of extents that are about to be removed.
@@ -265,6 +282,9 @@ func (i *Image) finishCut(ctx context.Context, c *cut) error {
 		}
 		err := i.sync() // reports a failed write-back, after which the reflinks share stale blocks
 		if err == nil {
+			err = i.sums.sync()
+		}
+		if err == nil {
 			err = i.complete(c)
 		}
 		if err != nil {
@@ -307,6 +327,7 @@ func (i *Image) cloneRest(ctx context.Context, c *cut, extents iter.Seq[block.Ex
 	g := i.index.geometry
 	data := dataFinder{file: i.img}
 	for e := range extents {
+		i.give(e, 0) // its checksums
 		i.index.mu.Lock()
 		owed := c.owes(e)
 		i.index.mu.Unlock()
@@ -357,78 +378,6 @@ func (f *dataFinder) from(off int64) (int64, error) {
 	}
 	f.next = at
 	return at, err
-}
-
-// complete turns the reflinked data into an independent image.
-func (i *Image) complete(c *cut) error {
-	c.turn.Lock()
-	defer c.turn.Unlock()
-	if i.cutOver(c) != nil {
-		return nil
-	}
-	if err := c.fill(i.disk); err != nil {
-		return err
-	}
-	return i.disk.adoptCut(c, func() error {
-		if err := i.disk.Err(); err != nil {
-			return err
-		}
-		return i.cutOver(c)
-	}, func() { i.endCut(c, errWhole) })
-}
-
-// fill writes the new volume's other files, and syncs all files and the directory.
-func (c *cut) fill(d *Disk) error {
-	text, err := Description{ID: c.Volume, Name: c.Name, Size: c.Size}.encode()
-	if err != nil {
-		return err
-	}
-	dir, err := d.volumes.OpenDir(c.dir)
-	if err != nil {
-		return err
-	}
-	defer dir.Close()
-	return errors.Join(
-		c.img.Sync(),
-		writeNew(dir, indexFile, func(f vfs.File) error { return c.writeIndex(f, d.identity.Geometry) }),
-		writeNew(dir, volumeFile, func(f vfs.File) error { return writeAll(f, text) }),
-		dir.Sync(),
-	)
-}
-
-// writeIndex writes both pages of each record. The clone has no unflushed bits. It inherits the
-// behind bits, because a replica that is out lacks the same data in both volumes.
-func (c *cut) writeIndex(f vfs.File, g block.Geometry) error {
-	h := header{extentSize: g.ExtentSize, volume: c.Volume, generation: c.Generation, content: c.Generation, size: c.Size}
-	if err := writeAll(f, h.pages()); err != nil {
-		return err
-	}
-	data := dataFinder{file: c.img}
-	pages := make([]byte, groupSize)
-	for k, group := range c.groups {
-		if group == nil || group.present == 0 {
-			continue
-		}
-		clear(pages)
-		for here := group.present; here != 0; here &= here - 1 {
-			n := bits.TrailingZeros64(here)
-			s := slot{counter: 1, extent: block.ExtentIndex(k*slotsPerPage + n), flags: present, born: c.Generation, behind: group.behind[n]}
-			at, err := data.from(int64(s.extent) * g.ExtentSize)
-			if err != nil {
-				return err
-			}
-			if s.behind != 0 || at < (int64(s.extent)+1)*g.ExtentSize {
-				s.flags |= written
-			}
-			s.encode(pages[n*slotSize:])
-			s.counter++
-			s.encode(pages[pageSize+n*slotSize:])
-		}
-		if _, err := f.WriteAt(pages, groupOffset(int64(k))); err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
 // EndCut aborts the clone into a volume unless it is complete. It does not block; RemoveCuts
@@ -501,53 +450,6 @@ func (c *cut) leave() bool {
 		return false
 	}
 	c.gone = true
-	if c.img != nil {
-		_ = c.img.Close()
-	}
+	c.closeFiles()
 	return true
-}
-
-// adoptCut installs a complete clone as its volume's image, unless may returns an error. An
-// existing image must come from an earlier attempt, because the volume is not used until an attempt
-// has succeeded. Called with c.turn held.
-func (d *Disk) adoptCut(c *cut, may func() error, done func()) error {
-	if !d.gate.TryRLock() { // only Close takes the write lock, and Close waits for this caller
-		return fmt.Errorf("disk %s: closing: %w", d.name, block.ErrShutdown)
-	}
-	defer d.gate.RUnlock()
-	h := d.place(c.Volume)
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if h.exists.Load() {
-		before, err := h.open(d, c.Volume)
-		if err == nil && before.Sealed() {
-			return fmt.Errorf("%w: disk %s already has a used replica of the volume: the metadata service must have been "+
-				"restored from an older backup; restore a newer one",
-				block.ErrPrecondition, d.name)
-		}
-		if err == nil && before.Generation() >= c.Generation {
-			return fmt.Errorf("%w: disk %s has the volume at generation %d", block.ErrStale, d.name, before.Generation())
-		}
-		if err != nil && !errors.Is(err, block.ErrCorrupt) {
-			return err
-		}
-		if err := d.putAside(h, c.Volume, "left over from an unfinished snapshot or clone"); err != nil {
-			return err
-		}
-		defer func() { _ = d.purge(c.Volume) }() // on failure, the collector purges it later
-	}
-	if err := may(); err != nil {
-		return err
-	}
-	if err := d.volumes.Rename(c.dir, d.volumes, c.Volume.String()); err != nil {
-		return err
-	}
-	c.gone = true
-	_ = c.img.Close()
-	h.exists.Store(true)
-	if err := d.volumes.Sync(); err != nil {
-		return d.fail(err)
-	}
-	done()
-	return nil
 }

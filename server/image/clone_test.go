@@ -233,11 +233,12 @@ func TestCutIsRefused(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	if state, _ := i.index.begin(0, 4096, 2); state != ready {
+	running := access{off: 0, length: 4096, seq: 2}
+	if state, _ := i.index.begin(&running); state != ready {
 		t.Fatal(state)
 	}
 	want(t, i.Cut(into(i, volB, 1)), block.ErrUnavailable)
-	i.index.finish(0, 4096)
+	i.index.finish(&running)
 	ok(t, i.Cut(into(i, volB, 1)))
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()

@@ -32,11 +32,14 @@ func (i *Image) Digest(seed uint64, off, length int64, sums []uint64) error {
 			return err
 		}
 		var data []byte
-		if !hole {
+		if hole {
+			err = i.verifyHole(off, next)
+		} else {
 			data = (*buf)[:next-off]
-			if err := i.read(data, off); err != nil {
-				return err
-			}
+			err = i.read(data, off)
+		}
+		if err != nil {
+			return err
 		}
 		for ; off < next; off += block.DigestBlock {
 			n := min(next-off, block.DigestBlock)
@@ -49,6 +52,15 @@ func (i *Image) Digest(seed uint64, off, length int64, sums []uint64) error {
 		}
 	}
 	return nil
+}
+
+// verifyHole returns ErrCorrupt if the checksums expect data in a hole.
+func (i *Image) verifyHole(off, end int64) error {
+	next, right, err := i.sums.holeEnd(off, end)
+	if err == nil && (!right || next < end) {
+		err = i.errorAt("digest", off, end-off, fmt.Errorf("%w: data is missing on disk %s", block.ErrCorrupt, i.disk.name))
+	}
+	return err
 }
 
 // blocks returns the end of the digest blocks from off that are entirely holes. If the first block

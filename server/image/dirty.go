@@ -26,65 +26,113 @@ const (
 	missing                   // an extent is not present
 	owed                      // a region is pending for a clone and must be reflinked first
 	unloaded                  // an index group's records are not in memory
+	covered                   // checksums are off, and the write would outdate some
 	unmarked                  // a region's dirty bits are not durably set
 )
 
+// access is a write as the index sees it.
+type access struct {
+	off, length int64
+	seq         block.Sequence
+	amends      bool  // it changes only checksums, so it needs no dirty bits
+	period      uint8 // set by begin
+}
+
+func writeOf(w *block.IO) access { return access{off: w.Offset, length: w.Length, seq: w.Sequence} }
+
+// dataRegions returns the regions of e whose data the access changes.
+func (x *index) dataRegions(a *access, e block.ExtentIndex) uint64 {
+	if a.amends {
+		return 0
+	}
+	return x.geometry.Regions(e, a.off, a.length)
+}
+
+// missingStale returns the stale bits that an access needs and a record lacks. Called with mu held.
+func (x *index) missingStale(a *access, r *record) uint64 {
+	if !x.summing {
+		return 0
+	}
+	return x.geometry.Regions(r.extent, a.off, a.length) &^ r.stale
+}
+
 // begin starts a write if all its regions are durably dirty. Otherwise it has no effect, and
 // returns the reason and the affected extent.
-func (x *index) begin(off, length int64, seq block.Sequence) (readiness, block.ExtentIndex) {
-	first, last := x.geometry.Extent(off), x.geometry.Extent(off+length-1)
+func (x *index) begin(a *access) (readiness, block.ExtentIndex) {
+	first, last := x.geometry.Extent(a.off), x.geometry.Extent(a.off+a.length-1)
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	for e := first; e <= last; e++ {
 		if !x.present(e) {
 			return missing, e
 		}
-		regions := x.geometry.Regions(e, off, length)
-		if x.making.owes(e)&regions != 0 {
+		regions, r := x.dataRegions(a, e), x.record(e)
+		switch {
+		case x.making.owes(e)&regions != 0 || x.making.owesSums(e):
 			return owed, e
-		}
-		r := x.record(e)
-		if r == nil {
+		case r == nil:
 			return unloaded, e
-		}
-		if regions&^(r.behind&r.unflushed) != 0 {
+		case x.format2 && !x.summing && x.covered(r):
+			return covered, e
+		case regions&^(r.behind&r.unflushed)|x.missingStale(a, r) != 0:
 			return unmarked, e
 		}
 	}
 	for e := first; e <= last; e++ {
 		r := x.record(e)
-		r.busy++
-		r.seq = max(r.seq, seq)
+		if r.touched |= x.geometry.Regions(e, a.off, a.length); a.amends {
+			r.amending++
+		} else {
+			r.busy++
+			r.seq = max(r.seq, a.seq)
+		}
 	}
+	a.period = x.period
+	x.running[a.period]++
 	return ready, 0
 }
 
 // finish ends a write that begin started, whether it succeeded or failed.
-func (x *index) finish(off, length int64) {
-	first, last := x.geometry.Extent(off), x.geometry.Extent(off+length-1)
+func (x *index) finish(a *access) {
+	first, last := x.geometry.Extent(a.off), x.geometry.Extent(a.off+a.length-1)
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	tick := x.completed.Add(1)
+	x.running[a.period]--
+	var tick uint64
+	if !a.amends {
+		tick = x.completed.Add(1)
+	}
 	for e := first; e <= last; e++ {
 		r := x.record(e)
-		r.busy--
-		r.tick = tick
-		if r.busy == 0 && r.flags&present == 0 {
+		if a.amends {
+			r.amending--
+		} else {
+			r.busy--
+			r.tick = tick
+		}
+		if r.busy+r.amending == 0 && r.flags&present == 0 {
 			x.idle.Broadcast()
 		}
 	}
 }
 
-// want requests the dirty bits that a write to the range needs.
-func (x *index) want(off, length int64) {
+// want requests the dirty and stale bits that a write needs.
+func (x *index) want(a *access) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	for e := x.geometry.Extent(off); e <= x.geometry.Extent(off+length-1); e++ {
+	for e := x.geometry.Extent(a.off); e <= x.geometry.Extent(a.off+a.length-1); e++ {
 		r := x.record(e)
 		if r == nil {
 			continue // evicted from memory; begin reports this
 		}
-		need := x.geometry.Regions(e, off, length) &^ (r.behind & r.unflushed)
+		if stale := x.missingStale(a, r); stale != 0 {
+			if r.stale != 0 { // writes are scattered, or move through the extent
+				stale = everywhere
+			}
+			r.wantedStale |= stale
+			x.enqueue(r, 0)
+		}
+		need := x.dataRegions(a, e) &^ (r.behind & r.unflushed)
 		if need == 0 {
 			continue
 		}
@@ -150,19 +198,14 @@ func (x *index) commitQueue() error {
 		if r.flags&present != 0 {
 			return false
 		}
-		r.wanted, r.queued = 0, false // removed since the request; begin tells the writer
+		r.wanted, r.wantedStale, r.queued = 0, 0, false // removed since the request; begin tells the writer
 		return true
 	})
 	x.queue = nil
 	slots := make([]slot, len(batch))
 	for i, r := range batch {
-		s := r.slot
-		s.toPageA()
-		s.flags |= written
-		s.behind |= r.wanted
-		s.unflushed |= r.wanted
-		slots[i] = s
-		r.wanted = 0
+		slots[i] = x.marked(r)
+		r.wanted, r.wantedStale = 0, 0
 	}
 	x.mu.Unlock()
 
@@ -174,7 +217,7 @@ func (x *index) commitQueue() error {
 		if err == nil {
 			r.slot = slots[i]
 		}
-		r.queued = r.wanted != 0
+		r.queued = r.wanted|r.wantedStale != 0
 		if r.queued { // more bits were requested during this commit
 			x.queue = append(x.queue, r)
 		}
@@ -182,8 +225,28 @@ func (x *index) commitQueue() error {
 	return err
 }
 
+// marked returns a record's next slot, with the requested bits. Called with mu held.
+func (x *index) marked(r *record) slot {
+	s := r.slot
+	s.toPageA()
+	if r.wanted != 0 {
+		s.flags |= written
+	}
+	s.behind |= r.wanted
+	s.unflushed |= r.wanted
+	legacy, stored := x.coverageOf(r.extent)
+	if !x.summing {
+		x.setCoverage(r.extent, true, stored)
+		return s
+	}
+	if s.stale |= r.wanted | r.wantedStale; !legacy {
+		s.flags |= summed
+	}
+	return s
+}
+
 // clear clears the given kinds of dirty bits in every extent whose last write is synced and has a
-// sequence number of at most upto.
+// sequence number of at most upto. It keeps the behind bit of a region with a stale bit.
 func (x *index) clear(upto block.Sequence, kinds Marks) error {
 	var behind, unflushed uint64
 	if kinds&Behind != 0 {
@@ -199,11 +262,13 @@ func (x *index) clear(upto block.Sequence, kinds Marks) error {
 	var slots []slot
 	synced := x.synced.Load()
 	x.each(func(r *record) {
-		if r.behind&behind|r.unflushed&unflushed == 0 || r.busy > 0 || r.queued || r.tick > synced || r.seq > upto {
+		if r.behind&behind&^r.stale|r.unflushed&unflushed == 0 || r.busy > 0 || r.queued || r.tick > synced || r.seq > upto {
 			return
 		}
 		// From here a new writer must set the bits again, and therefore waits for x.turn.
-		r.behind &^= behind
+		if r.behind &^= behind &^ r.stale; r.behind == 0 {
+			r.flags &^= suspect
+		}
 		r.unflushed &^= unflushed
 		s := r.slot
 		s.toPageA()

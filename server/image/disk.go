@@ -58,7 +58,8 @@ type Config struct {
 	Boot    block.UUID // the kernel's boot id
 	Process block.UUID // generated when this process starts
 	Log     *slog.Logger
-	Fault   *fault.Set // nil: none
+	Fault   *fault.Set   // nil: none
+	Cache   *CacheBudget // memory for checksums; nil: DefaultChecksumCache for this disk alone
 }
 
 // Counters are totals since Open.
@@ -90,6 +91,7 @@ type Disk struct {
 	buffers  *buffers
 	digests  *buffers // a separate pool, so that client I/O never waits for a digest or a fill
 	sharing  sharing
+	cache    *sumCache
 
 	dir, volumes, quarantine vfs.Dir
 	where                    vfs.Identity // of dir
@@ -206,7 +208,7 @@ func Open(fs vfs.FS, c Config) (*Disk, error) {
 	d := &Disk{
 		fs: fs, path: c.Path, mode: c.Mode, boot: c.Boot, process: c.Process, log: c.Log, fault: c.Fault,
 		failed: make(chan struct{}), holders: map[block.VolumeID]*holder{}, buffers: newBuffers(), digests: newBuffers(),
-		queue: newSyncQueue(),
+		queue: newSyncQueue(), cache: newSumCache(c.Cache),
 	}
 	if d.log == nil {
 		d.log = slog.New(slog.DiscardHandler)
@@ -221,6 +223,7 @@ func Open(fs vfs.FS, c Config) (*Disk, error) {
 		d.closeDirs()
 		return nil, err
 	}
+	d.cache.budget.disks.Add(1)
 	return d, nil
 }
 
@@ -432,6 +435,7 @@ func (d *Disk) Close() error {
 		}
 	}
 	d.closeDirs()
+	d.cache.budget.disks.Add(-1)
 	return errors.Join(errs...)
 }
 

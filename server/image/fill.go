@@ -39,7 +39,8 @@ func (i *Image) Offer(f *block.Fill, seed uint64, sums []uint64, relatives []blo
 	return s.run(relatives)
 }
 
-// IsHole reports whether a range has no allocated data. It returns the errors of ReadAt.
+// IsHole reports whether a range has no allocated data, and its checksums expect none. It returns
+// the errors of ReadAt.
 func (i *Image) IsHole(off, length int64) (bool, error) {
 	if err := i.enter(); err != nil {
 		return false, err
@@ -52,7 +53,11 @@ func (i *Image) IsHole(off, length int64) (bool, error) {
 	if err != nil {
 		return false, i.readFailed(off, length, err)
 	}
-	return hole, nil
+	if hole {
+		next, right, err := i.sums.holeEnd(off, off+length)
+		return right && next == off+length, err
+	}
+	return false, nil
 }
 
 func isHole(f vfs.File, off, length int64) (bool, error) {
@@ -67,8 +72,9 @@ type filling struct {
 	wanted func(at int64, p []byte) bool // reports whether p is the right content for a block
 	write  bool                          // write the blocks that the disk does not have
 
-	missing  block.BlockSet // blocks that do not have the right content yet
-	occupied bool           // the range had data before
+	missing  block.BlockSet                // blocks that do not have the right content yet
+	occupied bool                          // the range had data before
+	sums     [block.MaxFill / grain]uint32 // of the blocks that are not missing, or were written
 }
 
 func (s *filling) run(relatives []block.VolumeID) (block.BlockSet, error) {
@@ -92,7 +98,7 @@ func (s *filling) execute(relatives []block.VolumeID) error {
 		return i.errNoRecord(e)
 	}
 	zeros := s.survey()
-	if s.missing.Empty() && zeros.Empty() && !s.Dirty {
+	if s.missing.Empty() && zeros.Empty() && !s.Dirty && s.summed() {
 		return nil
 	}
 	if i.index.wantBacklog(s.Offset, s.Length) {
@@ -101,10 +107,26 @@ func (s *filling) execute(relatives []block.VolumeID) error {
 		}
 	}
 	// For dirty bits, pending clones and syncs, all that follows is one write to the whole range.
-	if err := i.prepare(s.request(0, s.Length)); err != nil {
+	a := writeOf(s.request(0, s.Length))
+	if err := i.prepare(&a); err != nil {
 		return err
 	}
-	defer i.index.finish(s.Offset, s.Length)
+	apply := func() error { return s.apply(zeros, relatives) }
+	if !i.sums.on.Load() {
+		defer i.index.finish(&a)
+		return apply()
+	}
+	healed, err := i.change(s.Offset, s.Offset+s.Length, s.onlyZeros(), apply, s.recordSums)
+	i.index.finish(&a)
+	if err != nil {
+		return err
+	}
+	return i.persistHealed(healed)
+}
+
+// apply changes the data of a prepared fill.
+func (s *filling) apply(zeros block.BlockSet, relatives []block.VolumeID) error {
+	i := s.image
 	if err := i.disk.fault.Hit("disk.write", i.name); err != nil {
 		return i.disk.judge(err)
 	}
@@ -159,7 +181,9 @@ func (s *filling) matching(f vfs.File, among block.BlockSet) (found block.BlockS
 		}
 		for at := start; at+block.FillBlock <= start+int64(n); at += block.FillBlock {
 			if among.Has(at) && s.wanted(at, (*buf)[at:at+block.FillBlock]) {
-				found.Add(at)
+				if found.Add(at); f == s.image.img {
+					s.noteSum(at, (*buf)[at:])
+				}
 			}
 		}
 	}
@@ -194,6 +218,9 @@ func (s *filling) writeMissing() error {
 		i.disk.space.give(credit(w), err == nil)
 		if err != nil {
 			return i.disk.judge(err)
+		}
+		for at := start; at < end; at += grain {
+			s.noteSum(at, s.Data[at:])
 		}
 	}
 	vfs.StartWriteBack(i.img, s.Offset, s.Length)

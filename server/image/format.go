@@ -10,13 +10,14 @@ import (
 
 // The layout of head.idx; DESIGN.md has the table.
 const (
-	idxVersion    = 1
+	idxVersion    = 2 // the newest; an image keeps version 1 until it gets checksums
 	pageSize      = 4096
 	slotSize      = 64
 	slotsPerPage  = pageSize / slotSize // extents per index group
 	groupSize     = 2 * pageSize
 	headerSize    = 2 * pageSize
-	headerPayload = 68 // bytes before the CRC
+	headerPayload = 68  // bytes before the CRC
+	headerSector  = 508 // bytes before the second CRC of version 2
 )
 
 var (
@@ -33,6 +34,7 @@ type header struct {
 	content    block.Generation // of the data and dirty bits; below generation after a rollback
 	size       int64            // of the volume, bytes; only grows
 	counter    uint64           // odd: in page 0, even: in page 1
+	format2    bool             // version 2: the records may describe checksums
 }
 
 func (h *header) offset() int64 { return int64((h.counter+1)%2) * pageSize }
@@ -40,7 +42,10 @@ func (h *header) offset() int64 { return int64((h.counter+1)%2) * pageSize }
 func (h *header) encode() []byte {
 	p := make([]byte, pageSize)
 	copy(p, idxMagic[:])
-	le.PutUint32(p[8:], idxVersion)
+	le.PutUint32(p[8:], 1)
+	if h.format2 {
+		le.PutUint32(p[8:], idxVersion)
+	}
 	le.PutUint64(p[12:], uint64(h.extentSize))
 	copy(p[20:36], h.volume.UUID[:])
 	le.PutUint64(p[36:], uint64(h.generation))
@@ -48,6 +53,9 @@ func (h *header) encode() []byte {
 	le.PutUint64(p[52:], h.counter)
 	le.PutUint64(p[60:], uint64(h.generation-h.content))
 	le.PutUint32(p[headerPayload:], crc32.Checksum(p[:headerPayload], castagnoli))
+	if h.format2 {
+		le.PutUint32(p[headerSector:], crc32.Checksum(p[headerPayload+4:headerSector], castagnoli))
+	}
 	return p
 }
 
@@ -70,14 +78,19 @@ func decodeHeader(p []byte) (header, error) {
 		le.Uint32(p[headerPayload:]) != crc32.Checksum(p[:headerPayload], castagnoli) {
 		return header{}, fmt.Errorf("%w: no valid header", block.ErrCorrupt)
 	}
-	if v := le.Uint32(p[8:]); v != idxVersion {
+	v := le.Uint32(p[8:])
+	if v != 1 && v != idxVersion {
 		return header{}, fmt.Errorf("%w: index version %d, but this server supports %d; use a newer server", block.ErrFormat, v, idxVersion)
+	}
+	if v == idxVersion && le.Uint32(p[headerSector:]) != crc32.Checksum(p[headerPayload+4:headerSector], castagnoli) {
+		return header{}, fmt.Errorf("%w: no valid header", block.ErrCorrupt)
 	}
 	h := header{
 		extentSize: int64(le.Uint64(p[12:])),
 		generation: block.Generation(le.Uint64(p[36:])),
 		size:       int64(le.Uint64(p[44:])),
 		counter:    le.Uint64(p[52:]),
+		format2:    v == idxVersion,
 	}
 	h.content = h.generation - block.Generation(le.Uint64(p[60:]))
 	copy(h.volume.UUID[:], p[20:36])
@@ -105,6 +118,17 @@ func newestHeader(p []byte) (header, error) {
 	return b, nil
 }
 
+// oldSlots returns the number of header writes after which both pages have version 2.
+func oldSlots(p []byte, newest header) int {
+	if !newest.format2 {
+		return 2
+	}
+	if other, err := decodeHeader(p[pageSize-newest.offset():]); err == nil && !other.format2 {
+		return 1
+	}
+	return 0
+}
+
 type slotFlags uint32
 
 const (
@@ -115,6 +139,12 @@ const (
 	// arriving means that the extent group is migrating here, and does not count until Settle.
 	// Without present, it means that the extent is being removed.
 	arriving
+	// summed means that the extent was never written without checksums.
+	summed
+	// suspect means that a crash has put checksums in doubt, in regions that are marked behind.
+	suspect
+
+	knownFlags = present | written | arriving | summed | suspect
 )
 
 // slot is one extent's record as it is on disk.
@@ -125,6 +155,8 @@ type slot struct {
 	born      block.Generation
 	behind    uint64 // bit r: region r may differ from other replicas
 	unflushed uint64 // bit r: region r may not survive a reboot
+	stale     uint64 // bit r: the durable checksums of region r may not match its data
+	paged     uint32 // the pages that head.sum has; see sumLayout.bit
 }
 
 // offset is where the slot belongs in head.idx.
@@ -147,6 +179,8 @@ func (s *slot) encode(p []byte) {
 	le.PutUint64(p[16:], uint64(s.born))
 	le.PutUint64(p[24:], s.behind)
 	le.PutUint64(p[32:], s.unflushed)
+	le.PutUint64(p[40:], s.stale)
+	le.PutUint32(p[56:], s.paged)
 	le.PutUint32(p[60:], crc32.Checksum(p[:60], castagnoli))
 }
 
@@ -172,9 +206,11 @@ func decodeSlot(p []byte, e block.ExtentIndex, page int) (slot, slotState) {
 		born:      block.Generation(le.Uint64(p[16:])),
 		behind:    le.Uint64(p[24:]),
 		unflushed: le.Uint64(p[32:]),
+		stale:     le.Uint64(p[40:]),
+		paged:     le.Uint32(p[56:]),
 	}
 	if le.Uint32(p[60:]) != crc32.Checksum(p[:60], castagnoli) ||
-		s.extent != e || s.counter == 0 || int((s.counter+1)%2) != page || s.flags&^(present|written|arriving) != 0 {
+		s.extent != e || s.counter == 0 || int((s.counter+1)%2) != page || s.flags&^knownFlags != 0 {
 		return slot{}, damaged
 	}
 	return s, good
@@ -201,6 +237,9 @@ func decodeRecord(a, b []byte, e block.ExtentIndex) (s slot, state slotState) {
 		// such handling, because bits always reach page A first.
 		s.flags |= written
 		s.behind, s.unflushed = everywhere, everywhere
+		if s.hasSums() {
+			s.stale = everywhere
+		}
 	}
 	return s, good
 }

@@ -27,6 +27,7 @@ type Image struct {
 	name  string // the volume's id as text
 	img   vfs.File
 	index index
+	sums  sums
 
 	// gate is held shared by every operation, and exclusively by close, so that
 	// no descriptor is closed, and its number reused, under a running operation.
@@ -40,8 +41,8 @@ type Image struct {
 	noTry      atomic.Bool // head.img cannot be written without blocking
 	syncs      rounds
 	edges      [64]sync.Mutex // direct I/O: block locks (modulo 64) for read-modify-write
-	// moves serializes removing extents and making them present again. It is taken before
-	// index.turn, which other goroutines can acquire between the steps.
+	// moves serializes checkpoints, removing extents and making them present again. It is taken
+	// before index.turn, which other goroutines can acquire between the steps.
 	moves turn
 
 	cuts []*cut // clones with a directory, and the last completed one; guarded by index.mu
@@ -54,179 +55,6 @@ type Image struct {
 	descMu sync.Mutex
 	desc   Description
 	descOK bool
-}
-
-// createImage creates a complete image directory atomically.
-func createImage(d *Disk, desc Description) error {
-	tmp := unfinished + desc.ID.String()
-	if err := removeDir(d.volumes, tmp); err != nil && !errors.Is(err, block.ErrNotFound) {
-		return err
-	}
-	if err := d.volumes.Mkdir(tmp); err != nil {
-		return err
-	}
-	err := d.fill(tmp, desc)
-	if err == nil {
-		err = d.volumes.Rename(tmp, d.volumes, desc.ID.String())
-	}
-	if err != nil {
-		_ = removeDir(d.volumes, tmp)
-		return err
-	}
-	if err := d.volumes.Sync(); err != nil {
-		return d.fail(err)
-	}
-	return nil
-}
-
-// fill writes and syncs the files and directory of a new image.
-func (d *Disk) fill(tmp string, desc Description) error {
-	dir, err := d.volumes.OpenDir(tmp)
-	if err != nil {
-		return err
-	}
-	defer dir.Close()
-	text, err := desc.encode()
-	if err != nil {
-		return err
-	}
-	h := header{extentSize: d.identity.Geometry.ExtentSize, volume: desc.ID, size: desc.Size}
-	return errors.Join(
-		writeNew(dir, imageFile, func(f vfs.File) error {
-			err := f.Truncate(desc.Size)
-			if errors.Is(err, block.ErrTooLarge) {
-				return nil // beyond the file system's limit; Birth extends the file as needed
-			}
-			return err
-		}),
-		writeNew(dir, indexFile, func(f vfs.File) error { return writeAll(f, h.pages()) }),
-		writeNew(dir, volumeFile, func(f vfs.File) error { return writeAll(f, text) }),
-		dir.Sync(),
-	)
-}
-
-func writeAll(f vfs.File, p []byte) error {
-	_, err := f.WriteAt(p, 0)
-	return err
-}
-
-func writeNew(dir vfs.Dir, name string, write func(vfs.File) error) error {
-	f, err := dir.Open(name, vfs.Create|vfs.Exclusive)
-	if err != nil {
-		return err
-	}
-	err = write(f)
-	if err == nil {
-		err = f.Sync()
-	}
-	return errors.Join(err, f.Close())
-}
-
-func openImage(d *Disk, id block.VolumeID) (_ *Image, err error) {
-	i := &Image{disk: d, id: id, name: id.String(), syncs: rounds{turn: newTurn()}, moves: newTurn(), punched: true}
-	defer func() {
-		if err != nil {
-			if errors.Is(err, block.ErrIO) && d.Err() == nil {
-				d.doubt(err)
-			}
-			i.closeFiles()
-			err = fmt.Errorf("volume %s on disk %s: %w", id, d.name, err)
-		}
-	}()
-	dir, err := d.volumes.OpenDir(i.name)
-	if err != nil {
-		return nil, missingIsCorrupt(err)
-	}
-	defer dir.Close()
-	if i.img, err = dir.Open(imageFile, d.mode.flag()); err != nil {
-		return nil, missingIsCorrupt(err)
-	}
-	if i.index.file, err = dir.Open(indexFile, 0); err != nil {
-		return nil, missingIsCorrupt(err)
-	}
-	if err := i.harden(); err != nil {
-		return nil, err
-	}
-	if err := i.openIndex(); err != nil {
-		return nil, err
-	}
-	i.readDescription(dir)
-	return i, nil
-}
-
-// missingIsCorrupt maps ErrNotFound to ErrCorrupt. An image directory is created atomically, so a
-// missing file means damage.
-func missingIsCorrupt(err error) error {
-	if errors.Is(err, block.ErrNotFound) {
-		return fmt.Errorf("%w: %w", block.ErrCorrupt, err)
-	}
-	return err
-}
-
-// harden syncs the index before it is read. A killed process may have left unsynced records, and
-// the image assumes that all records it reads are durable.
-func (i *Image) harden() error {
-	if err := i.index.file.Datasync(); err != nil {
-		return i.disk.judge(fmt.Errorf("%s: %w: %w", indexFile, errSync, err))
-	}
-	if !i.disk.instance.doubted {
-		return nil
-	}
-	return errors.Join(i.index.file.Evict(), i.img.Evict())
-}
-
-func (i *Image) openIndex() error {
-	x := &i.index
-	x.geometry = i.disk.identity.Geometry
-	x.failed, x.doubt = i.disk.judge, i.disk.doubt
-	x.inject = func() error { return i.disk.fault.Hit("disk.record", i.name) }
-	x.syncs, x.admit = &i.disk.recordSyncs, i.disk.queue
-	x.turn, x.commits.turn, x.idle.L = newTurn(), newTurn(), &x.mu
-	x.completed.Store(1)
-	pages := make([]byte, headerSize)
-	if err := x.read(pages, 0); err != nil {
-		return err
-	}
-	h, err := newestHeader(pages)
-	if err != nil {
-		return fmt.Errorf("%s: %w", indexFile, err)
-	}
-	if h.volume != i.id || h.extentSize != x.geometry.ExtentSize {
-		return fmt.Errorf("%s: %w: it belongs to volume %s with extents of %d bytes", indexFile, block.ErrCorrupt, h.volume, h.extentSize)
-	}
-	x.header = h
-	x.resize(h.size)
-	info, err := i.img.Stat()
-	if err != nil {
-		return err
-	}
-	damage, err := x.scan(info.Size)
-	if err != nil {
-		return fmt.Errorf("%s: %w", indexFile, err)
-	}
-	if damage > 0 {
-		i.disk.log.Error("index records are damaged: extents are lost on this disk", "disk_id", i.disk.name, "volume_id", i.name, "extents", damage)
-	}
-	i.size.Store(h.size)
-	i.generation.Store(uint64(h.generation))
-	// Trust head.img's length only as far as the header or the last record proves: the length was
-	// synced before they were written.
-	if i.fileSize = h.size; info.Size < h.size {
-		i.fileSize = i.lastPresent(h.size)
-	}
-	return nil
-}
-
-// readDescription reads volume.json and tolerates damage, which affects only offline readers.
-func (i *Image) readDescription(dir vfs.Dir) {
-	p, err := vfs.ReadFile(dir, volumeFile, jsonLimit)
-	if err == nil {
-		i.desc, err = decodeDescription(p)
-	}
-	i.descOK = err == nil && i.desc.ID == i.id
-	if !i.descOK {
-		i.disk.log.Warn("volume.json is missing or damaged; it will be rewritten", "disk_id", i.disk.name, "volume_id", i.name, "err", err)
-	}
 }
 
 // enter begins an operation and leave ends it. enter never waits for a close: a close waits for
@@ -251,7 +79,7 @@ func (i *Image) close(sync bool) (err error) {
 	closed := fmt.Errorf("%w: the image is closed", block.ErrShutdown)
 	i.endCuts(closed) // a running FinishCut would delay the close
 	if sync {
-		if err = i.Sync(); errors.Is(err, block.ErrIO) {
+		if err = i.syncForClose(); errors.Is(err, block.ErrIO) {
 			err = nil // the instance has failed, which was already reported
 		}
 	}
@@ -264,7 +92,20 @@ func (i *Image) close(sync bool) (err error) {
 	return err
 }
 
+// syncForClose makes the data and the checksums durable, so that the next open doubts none.
+func (i *Image) syncForClose() error {
+	if err := i.enter(); err != nil {
+		return err
+	}
+	defer i.leave()
+	if err := i.sync(); err != nil {
+		return err
+	}
+	return i.settleChecksums()
+}
+
 func (i *Image) closeFiles() {
+	i.sums.close()
 	for _, f := range []vfs.File{i.img, i.index.file} {
 		if f != nil {
 			_ = f.Close()
@@ -511,7 +352,11 @@ func (i *Image) ClearMarks(upto block.Sequence, kinds Marks) error {
 		return err
 	}
 	defer i.leave()
-	if err := i.index.clear(upto, kinds); err != nil {
+	err := i.settleChecksums()
+	if err == nil {
+		err = i.index.clear(upto, kinds)
+	}
+	if err != nil {
 		return fmt.Errorf("clear dirty bits of volume %s: %w", i.name, err)
 	}
 	return nil
@@ -531,5 +376,9 @@ func (i *Image) Allocated() (int64, error) {
 	if err != nil {
 		return 0, fmt.Errorf("volume %s: %w", i.name, err)
 	}
-	return img.Allocated + idx.Allocated, nil
+	sums, err := i.sums.allocated()
+	if err != nil {
+		return 0, fmt.Errorf("volume %s: %w", i.name, err)
+	}
+	return img.Allocated + idx.Allocated + sums, nil
 }

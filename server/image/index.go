@@ -25,6 +25,7 @@ const groupsPerNode = 128
 type index struct {
 	file     vfs.File
 	geometry block.Geometry
+	layout   sumLayout
 	failed   func(error) error // handles a failed write or sync of the file; see Disk.judge
 	doubt    func(error)       // records a failed read
 	inject   func() error      // fault point disk.record
@@ -32,8 +33,9 @@ type index struct {
 	syncs    *atomic.Uint64    // counts syncs of the file
 
 	// turn is held across every write to the file.
-	turn   turn
-	header header // guarded by turn
+	turn     turn
+	header   header // guarded by turn
+	oldSlots int    // header slots that have version 1; guarded by turn
 	// truncated lists the extents that are recorded as present, but lay beyond the end of head.img
 	// when it was opened. Guarded by turn.
 	truncated []block.ExtentIndex
@@ -43,6 +45,13 @@ type index struct {
 	// mu guards the fields below. It is held briefly, never across I/O.
 	mu    sync.Mutex
 	queue []*record // records with dirty bits to commit
+	// summing means that writes maintain checksums, and format2 that the image may have some.
+	summing, format2 bool
+	doubts           map[block.ExtentIndex]*doubt
+	// running counts the writes in flight by the period in which they began. A checkpoint that clears
+	// aged regions starts the other period.
+	running [2]int
+	period  uint8
 	// making is the clone in progress, or nil. Its pending regions are reflinked before a change.
 	making *cut
 	idle   sync.Cond // broadcast when the last write to a removed extent ends
@@ -61,7 +70,8 @@ type group struct {
 	present atomic.Uint64
 	// live is nil if the records are only in the file, which implies no dirty bits, writes in
 	// flight or migrations. Guarded by mu.
-	live *records
+	live     *records
+	coverage *coverage // nil: like the zero value; guarded by mu
 }
 
 type records [slotsPerPage]record
@@ -70,17 +80,20 @@ type records [slotsPerPage]record
 type record struct {
 	slot // as on disk, except that dirty bits are cleared here first
 
-	damaged bool           // neither slot on disk is good
-	wanted  uint64         // requested dirty bits that are not durable yet
-	queued  bool           // in index.queue
-	busy    int32          // writes running on the extent
-	seq     block.Sequence // the newest write in the sealed generation
-	tick    uint64         // index.completed when the last write finished
+	damaged     bool           // neither slot on disk is good
+	wanted      uint64         // requested dirty bits that are not durable yet
+	wantedStale uint64         // likewise for stale bits
+	touched     uint64         // regions in which a write began since a checkpoint looked
+	amending    int32          // running changes of checksums alone
+	queued      bool           // in index.queue
+	busy        int32          // writes running on the extent
+	seq         block.Sequence // the newest write in the sealed generation
+	tick        uint64         // index.completed when the last write finished
 }
 
 // clean reports whether the record can be dropped from memory.
 func (r *record) clean() bool {
-	return r.behind|r.unflushed|r.wanted == 0 && r.flags&arriving == 0 && !r.queued && r.busy == 0
+	return r.behind|r.unflushed|r.stale|r.wanted == 0 && r.flags&arriving == 0 && !r.queued && r.busy+r.amending == 0
 }
 
 // nodesFor returns the number of tree nodes for size bytes, rounded up to whole extent groups.
@@ -375,6 +388,7 @@ func (x *index) adopt(pages []byte, k, fileSize int64) (damage int, err error) {
 		case r.flags&present == 0:
 		case min(x.header.size, (int64(r.extent)+1)*x.geometry.ExtentSize) <= fileSize:
 			g.present.Store(g.present.Load() | 1<<i)
+			x.adoptSums(r)
 		default:
 			x.truncated = append(x.truncated, r.extent)
 		}
@@ -383,136 +397,4 @@ func (x *index) adopt(pages []byte, k, fileSize int64) (damage int, err error) {
 		g.live = live
 	}
 	return damage, nil
-}
-
-// rewrite changes both slots of the extents' records, durably. Called with turn held.
-func (x *index) rewrite(extents []block.ExtentIndex, change func(*slot)) error {
-	if len(extents) == 0 {
-		return nil
-	}
-	slots := make([]slot, len(extents))
-	for n, e := range extents {
-		if err := x.loadInTurn(e); err != nil {
-			return x.failed(err)
-		}
-		x.mu.Lock()
-		slots[n] = x.record(e).slot
-		x.mu.Unlock()
-		change(&slots[n])
-	}
-	if err := x.writeBoth(slots); err != nil {
-		return err
-	}
-	x.rewritten(slots)
-	return nil
-}
-
-// rewritten updates memory with records that were written to both pages. It can remove an extent,
-// but never makes one present.
-func (x *index) rewritten(slots []slot) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	for _, s := range slots {
-		r := x.record(s.extent)
-		if r.slot, r.damaged = s, false; s.flags&present == 0 {
-			group := x.group(s.extent)
-			group.present.Store(group.present.Load() &^ (1 << (s.extent % slotsPerPage)))
-		}
-	}
-}
-
-// deallocate removes those of the extents that were never written. It clears page B first: if a
-// power cut damaged page A, an old record in B would count as written. Called with turn held.
-func (x *index) deallocate(extents []block.ExtentIndex) error {
-	var slots []slot
-	for _, e := range extents {
-		if err := x.loadInTurn(e); err != nil {
-			return x.failed(err)
-		}
-		x.mu.Lock()
-		if r := x.record(e); r.flags&(present|written) == present {
-			slots = append(slots, slot{extent: e, counter: r.counter | 1})
-		}
-		x.mu.Unlock()
-	}
-	if len(slots) == 0 {
-		return nil
-	}
-	for range 2 {
-		for i := range slots {
-			slots[i].counter++
-		}
-		if err := x.writeSlots(slots); err != nil {
-			return err
-		}
-	}
-	x.rewritten(slots)
-	return nil
-}
-
-// giveUpTruncated records the truncated extents as lost before head.img grows over them. Otherwise
-// the next open would mistake the zeros for their data. Called with turn held.
-func (x *index) giveUpTruncated() error {
-	err := x.rewrite(x.truncated, func(s *slot) {
-		s.flags &^= present
-		s.behind, s.unflushed = 0, 0
-	})
-	if err == nil {
-		x.truncated = nil
-	}
-	return err
-}
-
-// writeBoth writes both slots of the records, one page after the other, so that a power cut can
-// damage only one. Called with turn held.
-func (x *index) writeBoth(slots []slot) error {
-	for i := range slots {
-		slots[i].toPageA()
-	}
-	if err := x.writeSlots(slots); err != nil {
-		return err
-	}
-	for i := range slots {
-		slots[i].counter++
-	}
-	return x.writeSlots(slots)
-}
-
-// writeSlots writes the slots and syncs the file. Called with turn held.
-func (x *index) writeSlots(slots []slot) error {
-	if err := x.inject(); err != nil {
-		return x.failed(err)
-	}
-	var p [slotSize]byte
-	for i := range slots {
-		slots[i].encode(p[:])
-		if _, err := x.file.WriteAt(p[:], slots[i].offset()); err != nil {
-			return x.failed(err)
-		}
-	}
-	return x.admit.run(x.admit.index, x.sync)
-}
-
-func (x *index) sync() error {
-	x.syncs.Add(1)
-	if err := x.file.Datasync(); err != nil {
-		return x.failed(fmt.Errorf("%w: %w", errSync, err))
-	}
-	return nil
-}
-
-// writeHeader replaces the header, durably. Called with turn held.
-func (x *index) writeHeader(h header) error {
-	h.counter = x.header.counter + 1
-	if err := x.inject(); err != nil {
-		return x.failed(err)
-	}
-	if _, err := x.file.WriteAt(h.encode(), h.offset()); err != nil {
-		return x.failed(err)
-	}
-	if err := x.sync(); err != nil {
-		return err
-	}
-	x.header = h
-	return nil
 }

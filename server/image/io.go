@@ -35,7 +35,8 @@ func (i *Image) errorAt(op string, off, length int64, err error) error {
 	return fmt.Errorf("%s volume %s, %d bytes at %d: %w", op, i.name, length, off, err)
 }
 
-// ReadAt fills p from off. ErrCorrupt: an extent is not present. May block.
+// ReadAt fills p from off. ErrCorrupt: an extent is not present, or a block cannot be verified. May
+// block.
 // On a direct disk a p aligned to 4 KiB in memory, offset and length is used
 // as it is; anything else goes through a bounded pool of aligned buffers.
 func (i *Image) ReadAt(p []byte, off int64) error {
@@ -54,6 +55,13 @@ func (i *Image) ReadAt(p []byte, off int64) error {
 
 // read is ReadAt for a range that checkRead has accepted.
 func (i *Image) read(p []byte, off int64) error {
+	if i.sums.on.Load() {
+		return i.readChecked(p, off)
+	}
+	return i.readRaw(p, off)
+}
+
+func (i *Image) readRaw(p []byte, off int64) error {
 	length := int64(len(p))
 	err := i.disk.fault.Hit("disk.read", i.name)
 	if err == nil {
@@ -89,16 +97,18 @@ func (i *Image) TryReadAt(p []byte, off int64) (done bool, err error) {
 	if length == 0 || i.disk.fault != nil || i.checkRange("read", off, length) != nil {
 		return false, nil
 	}
-	if _, ok := i.index.absent(off, length); !ok {
+	var pages held
+	if _, ok := i.index.absent(off, length); !ok || i.disk.mode == Direct || !i.sums.hold(&pages, off, length) {
 		return false, nil
 	}
+	defer pages.release()
 	n, err := i.img.TryReadAt(p, off)
-	return err == nil && n == len(p), nil
+	return err == nil && n == len(p) && pages.readable(p, off), nil
 }
 
 // Write executes an OpWrite, OpTrim or OpZero after making its dirty bits durable, and always
 // releases the credit. ErrPrecondition: an extent is not present. ErrCorrupt: the write covers part
-// of an unreadable 4 KiB block. After ErrCorrupt or ErrNoSpace, each readable block is either old
+// of a bad 4 KiB block. After ErrCorrupt or ErrNoSpace, each readable block is either old
 // or new, and the instance continues.
 func (i *Image) Write(w *block.IO) error {
 	if err := i.enter(); err != nil {
@@ -121,10 +131,24 @@ func (i *Image) write(w *block.IO) error {
 	if err := i.checkRange(w.Op.String(), w.Offset, w.Length); err != nil {
 		return err
 	}
-	if err := i.prepare(w); err != nil {
+	a := writeOf(w)
+	if err := i.prepare(&a); err != nil {
 		return err
 	}
-	defer i.index.finish(w.Offset, w.Length)
+	if !i.sums.on.Load() {
+		defer i.index.finish(&a)
+		return i.execute(w)
+	}
+	healed, err := i.writeChecked(w)
+	i.index.finish(&a)
+	if err != nil {
+		return err
+	}
+	return i.persistHealed(healed)
+}
+
+// execute changes the data of a prepared write.
+func (i *Image) execute(w *block.IO) error {
 	err := i.disk.fault.Hit("disk.write", i.name)
 	if err == nil {
 		err = i.apply(w)
@@ -151,11 +175,11 @@ func (i *Image) writeFailed(w *block.IO, err error) error {
 }
 
 // prepare makes a write's dirty bits durable and registers the write as in flight.
-func (i *Image) prepare(w *block.IO) error {
+func (i *Image) prepare(a *access) error {
 	x := &i.index
 	var err error
 	for {
-		state, e := x.begin(w.Offset, w.Length, w.Sequence)
+		state, e := x.begin(a)
 		switch {
 		case state == ready:
 			return nil
@@ -164,13 +188,15 @@ func (i *Image) prepare(w *block.IO) error {
 		case state == missing:
 			return i.errNoRecord(e)
 		case state == owed:
-			i.give(e, x.geometry.Regions(e, w.Offset, w.Length))
+			i.give(e, x.dataRegions(a, e))
+		case state == covered:
+			err = i.uncover(e)
 		case state == unloaded:
 			if err = x.load(e); err != nil {
 				return i.disk.judge(err)
 			}
 		default:
-			x.want(w.Offset, w.Length)
+			x.want(a)
 			err = x.commit()
 		}
 	}
@@ -234,61 +260,6 @@ func (i *Image) zeroAllocated(off, length int64) error {
 		off = max(hole, data)
 	}
 	return nil
-}
-
-// TryWrite is a non-blocking Write. It handles only an OpWrite to dirty regions, on a file system
-// with non-blocking writes. If done is false and err is nil, the credit is still held and the
-// caller must use Write.
-func (i *Image) TryWrite(w *block.IO) (done bool, err error) {
-	if err := i.enter(); err != nil {
-		i.Release(w)
-		return true, err
-	}
-	defer i.leave()
-	if i.noTry.Load() || !i.beginQuick(w) {
-		return false, nil
-	}
-	n, err := i.img.TryWriteAt(w.Data, w.Offset)
-	i.index.finish(w.Offset, w.Length)
-	if err != nil || n < len(w.Data) {
-		// A partial write is harmless: Write repeats all of it under the same range lock.
-		i.noTry.Store(errors.Is(err, block.ErrUnsupported))
-		return false, nil
-	}
-	i.disk.space.give(credit(w), true)
-	return true, nil
-}
-
-// WriteCached executes a Write that only copies into the page cache. It may wait for memory or
-// write-back, but not for a sync. If done is false and err is nil, the credit is still held and the
-// caller must use Write.
-func (i *Image) WriteCached(w *block.IO) (done bool, err error) {
-	if err := i.enter(); err != nil {
-		i.Release(w)
-		return true, err
-	}
-	defer i.leave()
-	if i.disk.mode == Direct || !i.beginQuick(w) {
-		return false, nil
-	}
-	defer i.index.finish(w.Offset, w.Length)
-	err = i.writeData(w.Data, w.Offset)
-	i.disk.space.give(credit(w), err == nil)
-	if err != nil {
-		err = i.errorAt("write", w.Offset, w.Length, i.writeFailed(w, err))
-	}
-	return true, err
-}
-
-// beginQuick starts an OpWrite that needs no sync before or after it; index.finish must follow. If
-// it returns false, it had no effect.
-func (i *Image) beginQuick(w *block.IO) bool {
-	if w.Op != block.OpWrite || i.disk.fault != nil ||
-		int64(len(w.Data)) != w.Length || i.checkRange("write", w.Offset, w.Length) != nil {
-		return false
-	}
-	state, _ := i.index.begin(w.Offset, w.Length, w.Sequence)
-	return state == ready
 }
 
 // Sync makes every write completed before the call durable. Concurrent calls

@@ -1,6 +1,7 @@
 package image
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 
@@ -111,7 +112,7 @@ func (i *Image) remove(g block.Generation, runs []block.RunIndex, settled bool) 
 		return err
 	}
 	for _, e := range left {
-		if err := i.free(e); err != nil {
+		if err := errors.Join(i.sums.forget(e, false), i.free(e)); err != nil {
 			return i.disk.judge(err)
 		}
 	}
@@ -161,7 +162,7 @@ func (x *index) waitIdle(extents []block.ExtentIndex) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	for _, e := range extents {
-		for x.record(e).busy > 0 {
+		for r := x.record(e); r.busy+r.amending > 0; {
 			x.idle.Wait()
 		}
 	}

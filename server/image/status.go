@@ -25,6 +25,9 @@ func (i *Image) Status(dst []block.Status, off, length int64, limit int) ([]bloc
 	begun := len(dst)
 	for end := off + length; off < end; {
 		next, hole, err := i.piece(off, end)
+		if hole { // if data has turned into a hole, the client must read it to get a good replica's
+			next, hole, err = i.sums.holeEnd(off, next)
+		}
 		if err != nil {
 			i.disk.doubt(err)
 			return dst, i.errorAt("status", off, end-off, err)

@@ -98,6 +98,9 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 		return block.Sealed{}, c.wrap("seal", err)
 	}
 	go img.RemoveCuts() // can be slow
+	if err := img.SetChecksums(by.Checksums); err != nil {
+		return block.Sealed{}, c.wrap("seal", err)
+	}
 	if img.Size() < by.Size {
 		if err := img.Grow(by.Size); err != nil {
 			return block.Sealed{}, c.wrap("seal", err)
@@ -106,7 +109,7 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 	c.describe(img)
 	s := block.Sealed{
 		Incarnation: c.disk.Incarnation(), Generation: before,
-		Unflushed: img.Unflushed(by.Born), Lost: img.Lost(by.Born), Unsettled: unsettled,
+		Unflushed: img.Unflushed(by.Born), Lost: img.Lost(by.Born), Unsettled: unsettled, Suspect: img.Suspect(),
 	}
 	if err := c.disk.Err(); err != nil {
 		return block.Sealed{}, c.wrap("seal", err)

@@ -20,7 +20,7 @@ func (s *Store) Run(ctx context.Context) error {
 	s.monitor = func(sl *slot) {
 		ctx, stop := context.WithCancel(ctx)
 		sl.stop = stop
-		for _, task := range []func(context.Context, *slot){s.watch, s.collectLoop, s.spaceLoop, s.measureLoop, s.closeIdleLoop} {
+		for _, task := range []func(context.Context, *slot){s.watch, s.collectLoop, s.spaceLoop, s.measureLoop, s.closeIdleLoop, s.checkpointLoop, s.trimLoop} {
 			sl.tasks.Go(func() { task(ctx, sl) })
 		}
 		wg.Go(sl.tasks.Wait)
@@ -95,6 +95,7 @@ func (s *Store) retire(sl *slot, d *image.Disk) {
 	s.cfg.Log.Error("disk failed; it will be reopened", "disk_id", d.ID().String(), "path", sl.path, "err", err)
 	s.mu.Lock()
 	sl.disk, sl.claimed, sl.problem, sl.ended = nil, block.DiskID{}, err, true
+	sl.integrity = sl.integrity.Add(d.Integrity())
 	s.mu.Unlock()
 	s.cfg.Changed(sl.id)
 	if err := d.Close(); err != nil {

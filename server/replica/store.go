@@ -91,6 +91,7 @@ type Report struct {
 type Store struct {
 	cfg     Config
 	started time.Duration // on the clock; leases granted earlier are unknown
+	cache   *image.CacheBudget
 
 	mu      sync.Mutex
 	slots   []*slot                        // in the order of Config.Paths, then the added ones
@@ -119,16 +120,17 @@ type slot struct {
 	neighbours neighbours
 
 	// Guarded by Store.mu.
-	stop     func() // ends the tasks
-	hardware hardware
-	id       block.DiskID
-	claimed  block.DiskID // open here, or being opened
-	disk     *image.Disk  // nil: failed
-	problem  error
-	ended    bool // an instance ended since the start
-	usage    image.Usage
-	images   measured
-	unknown  []block.VolumeID
+	stop      func() // ends the tasks
+	hardware  hardware
+	id        block.DiskID
+	claimed   block.DiskID // open here, or being opened
+	disk      *image.Disk  // nil: failed
+	problem   error
+	ended     bool // an instance ended since the start
+	usage     image.Usage
+	images    measured
+	unknown   []block.VolumeID
+	integrity image.Integrity // of the instances that have ended
 }
 
 // hardware describes the device below a disk.
@@ -159,6 +161,7 @@ func Open(cfg Config) (*Store, error) {
 		cfg.Relatives = func(block.VolumeID) []block.VolumeID { return nil }
 	}
 	s := &Store{cfg: cfg, started: cfg.Clock.Now(), seats: map[key]*seat{}, closing: map[block.DiskID]chan struct{}{}}
+	s.cache = image.NewCacheBudget(cfg.ChecksumCache)
 	known, err := readKnown(cfg.FS, cfg.StateDir)
 	if err != nil {
 		return nil, err
@@ -232,6 +235,11 @@ func (s *Store) Reports() []Report {
 	out := make([]Report, 0, len(s.slots))
 	for _, sl := range s.slots {
 		r := Report{ID: sl.id, Path: sl.path, Unknown: slices.Clone(sl.unknown)}
+		var open image.Integrity
+		if sl.disk != nil {
+			open = sl.disk.Integrity()
+		}
+		r.Integrity = sl.integrity.Add(open)
 		switch {
 		case sl.disk == nil:
 			r.Problem = fmt.Sprint(sl.problem)

@@ -61,7 +61,10 @@ func (c *Client) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) 
 	if c.version >= moveVersion {
 		r.offset = int64(by.Moved)
 	}
-	r.flags = uint8(bit(by.Renew, flagRenew) | bit(by.Heir, flagHeir))
+	if err := c.knowsChecksums(); by.Checksums && err != nil {
+		return block.Sealed{}, err
+	}
+	r.flags = uint8(bit(by.Renew, flagRenew) | bit(by.Heir, flagHeir) | bit(by.Checksums, flagChecksums))
 	answer, err := c.do(ctx, r, putRuns(by.Born))
 	if err != nil {
 		if ctx.Err() != nil {

@@ -55,7 +55,7 @@ func putSealed(s block.Sealed) []byte {
 	p = append(p, s.Incarnation.Process[:]...)
 	p = append(p, s.Incarnation.Instance[:]...)
 	p = le.AppendUint64(p, uint64(s.Generation))
-	p = le.AppendUint32(p, uint32(bit(s.Unflushed, 1))|uint32(len(s.Unsettled))<<8)
+	p = le.AppendUint32(p, uint32(bit(s.Unflushed, 1)|bit(s.Suspect, 2))|uint32(len(s.Unsettled))<<8)
 	for _, e := range s.Lost {
 		p = le.AppendUint32(p, uint32(e))
 	}
@@ -71,7 +71,7 @@ func decodeSealed(p []byte) (s block.Sealed, err error) {
 	copy(s.Incarnation.Instance[:], p[32:])
 	s.Generation = block.Generation(le.Uint64(p[48:]))
 	flags := le.Uint32(p[56:])
-	s.Unflushed = flags&1 != 0
+	s.Unflushed, s.Suspect = flags&1 != 0, flags&2 != 0
 	p = p[sealedSize:]
 	lost := len(p) - 4*int(flags>>8)
 	if lost < 0 {

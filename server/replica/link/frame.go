@@ -37,6 +37,9 @@ const (
 	opOffer
 	opIsHole
 	opStartTLS
+	opInspect
+	opResolve
+	opStale
 	opEnd // no opcode; one more than the last
 )
 
@@ -49,6 +52,9 @@ const (
 	flagDirty              // for opFill and opOffer
 	// flagSecured, in a request or a reply, says that TLS protects the payload instead of a checksum.
 	flagSecured
+	flagChecksums // for opSeal
+
+	flagUncached = flagChecksums // for opInspect
 )
 
 const (
@@ -163,6 +169,10 @@ func (r *request) check() error {
 		ok = r.fill().Validate() == nil && int64(r.payload) <= r.length
 	case opOffer:
 		ok = r.fill().Validate() == nil && r.payload == offerSize(r.length)
+	case opInspect:
+		ok = r.fill().Validate() == nil && r.payload == 0
+	case opResolve:
+		ok = r.payload%verdictSize == 0 && r.payload <= maxBlocks*verdictSize
 	case opTrim, opZero, opIsHole:
 		ok = r.payload == 0 && r.length > 0
 	case opSeal, opBirth, opRestore, opArrive:
@@ -178,7 +188,7 @@ func (r *request) check() error {
 		ok = r.payload == 0 && r.length > 0 && r.number > 0 && r.number <= maxStatus
 	case opDigest:
 		ok = r.payload == 0 && r.length > 0 && r.length <= maxDigest
-	case opPing, opGrow, opSync, opClearMarks, opMarks, opPromise, opEndPromise, opStartTLS:
+	case opPing, opGrow, opSync, opClearMarks, opMarks, opPromise, opEndPromise, opStartTLS, opStale:
 		ok = r.payload == 0
 	}
 	if !ok {
@@ -208,7 +218,9 @@ func (r *request) maxAnswer() int {
 		return blockSetSize
 	case opIsHole:
 		return 1
-	case opSeal, opMarks:
+	case opInspect:
+		return maxBlocks * inspectedSize
+	case opSeal, opMarks, opStale:
 		return block.MaxPayload
 	}
 	return 0

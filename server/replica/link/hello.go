@@ -37,11 +37,12 @@ const (
 	newestVersion = 5
 	oldestVersion = 1
 
-	promiseVersion = 2 // adds read leases, which seals wait for
-	moveVersion    = 3 // adds migration of extent groups, whose leftovers seals report
-	cutVersion     = 4 // adds snapshots and clones
-	fillVersion    = 5 // adds fills, which share blocks between related volumes
-	tlsVersion     = 5 // adds the upgrade of a plain connection to TLS
+	promiseVersion  = 2 // adds read leases, which seals wait for
+	moveVersion     = 3 // adds migration of extent groups, whose leftovers seals report
+	cutVersion      = 4 // adds snapshots and clones
+	fillVersion     = 5 // adds fills, which share blocks between related volumes
+	tlsVersion      = 5 // adds the upgrade of a plain connection to TLS
+	checksumVersion = 5 // adds block checksums
 )
 
 type greeting struct {

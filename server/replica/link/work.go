@@ -234,6 +234,7 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 		s, err = c.copy.Seal(c.ctx, block.Seal{
 			Generation: g, Admitted: block.Generation(j.number), Heir: j.flags&flagHeir != 0,
 			Size: j.length, Born: decodeRuns(payload), Moved: block.Generation(j.offset), Renew: j.flags&flagRenew != 0,
+			Checksums: j.flags&flagChecksums != 0,
 		})
 		if c.version < moveVersion {
 			s.Unsettled = nil
@@ -278,6 +279,8 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 		answer = putSums(sums)
 	case opFill, opOffer, opIsHole:
 		answer, err = c.fill(j)
+	case opInspect, opResolve, opStale:
+		answer, err = c.verify(j)
 	}
 	if err == nil && len(answer) > j.maxAnswer() {
 		err = fmt.Errorf("%w: a reply of %d bytes", block.ErrTooLarge, len(answer))

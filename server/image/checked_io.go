@@ -1,0 +1,170 @@
+package image
+
+import (
+	"errors"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// This file has the blocking reads and writes of an image whose checksums are on.
+
+// readChecked reads and verifies a range. It reads a partial block whole.
+func (i *Image) readChecked(p []byte, off int64) error {
+	for len(p) > 0 {
+		n := int(down(int64(len(p))))
+		var err error
+		if off%grain == 0 && n > 0 {
+			err = i.readBlocks(p[:n], off)
+		} else {
+			buf := bounces.Get().(*[]byte)
+			err = i.readBlocks((*buf)[:grain], down(off))
+			n = copy(p, (*buf)[off%grain:grain])
+			bounces.Put(buf)
+		}
+		if err != nil {
+			return err
+		}
+		p, off = p[n:], off+int64(n)
+	}
+	return nil
+}
+
+func (i *Image) readBlocks(p []byte, off int64) error {
+	if err := i.readRaw(p, off); err != nil {
+		return err
+	}
+	if err := i.sums.verify(p, off); err != nil {
+		return i.errorAt("read", off, int64(len(p)), err)
+	}
+	return nil
+}
+
+// writeChecked executes a prepared write and updates its checksums. It returns the condemned blocks
+// that it has overwritten.
+func (i *Image) writeChecked(w *block.IO) (healed []int64, err error) {
+	off, end := w.Offset, w.Offset+w.Length
+	var edges [2]entry
+	partial := [2]bool{off%grain != 0, end%grain != 0 && (down(end) > off || off%grain == 0)}
+	at := [2]int64{down(off), down(end)}
+	for n := range edges {
+		if partial[n] {
+			if edges[n], err = i.merged(w, at[n]); err != nil {
+				return nil, err
+			}
+		}
+	}
+	// Zeros in a page that describes only zeros change nothing.
+	return i.change(down(off), up(end), w.Op != block.OpWrite, func() error { return i.execute(w) }, func(p *cachedPage) {
+		if from, to := up(off), down(end); from < to && w.Op == block.OpWrite {
+			p.record(w.Data[from-off:to-off], from)
+		} else if from < to {
+			p.entries(from, to, func(at int64, _ entry) { p.put(at, entry{}) })
+		}
+		for n, e := range edges {
+			if partial[n] {
+				p.entries(at[n], at[n]+grain, func(at int64, _ entry) { p.put(at, e) })
+			}
+		}
+	})
+}
+
+// merged returns the entry that a block will have after w has changed a part of it. ErrCorrupt: the
+// rest of the block is bad.
+func (i *Image) merged(w *block.IO, off int64) (e entry, err error) {
+	buf := bounces.Get().(*[]byte)
+	defer bounces.Put(buf)
+	content := (*buf)[:grain]
+	if err := i.readBlock(content, off); err != nil {
+		return e, i.writeFailed(w, err)
+	}
+	var found block.Condition
+	err = i.sums.each(off, off+grain, false, func(p *cachedPage) error {
+		p.withSums(content, off, func(at int64, sum uint32) bool {
+			found = p.judge(at, sum)
+			return true
+		})
+		return nil
+	})
+	if err != nil {
+		return e, i.disk.judge(err)
+	}
+	from, to := max(off, w.Offset), min(off+grain, w.Offset+w.Length)
+	if part := content[from-off : to-off]; w.Op == block.OpWrite {
+		copy(part, w.Data[from-w.Offset:])
+	} else {
+		clear(part)
+	}
+	switch found {
+	case block.Good:
+		return entry{sum: blockSum(content)}, nil
+	case block.Plausible:
+		return entry{blockSum(content), doubted}, nil
+	case block.Unchecked:
+		return entry{state: absent}, nil
+	case block.Suspect:
+		return entry{state: interrupted}, nil
+	case block.Uncovered:
+		return entry{state: destroyed}, nil
+	}
+	return e, i.sums.blockError(off, found)
+}
+
+// change calls apply, which changes the data in a prepared range of whole blocks, and then record
+// for each of its pages. If apply fails, the checksums become doubted instead. sparse is as for
+// sums.each. It returns the condemned blocks that are no longer so, for persistHealed.
+func (i *Image) change(off, end int64, sparse bool, apply func() error, record func(*cachedPage)) (healed []int64, err error) {
+	failure := apply()
+	err = i.sums.each(off, end, sparse, func(p *cachedPage) error {
+		if failure != nil {
+			p.entries(off, end, p.doubt)
+			return nil
+		}
+		before := p.condemnedIn(off, end)
+		if len(before) > 0 { // or a power cut could leave the bad content under a doubted checksum
+			i.index.completed.Add(1)
+			if err := i.sync(); err != nil {
+				return err
+			}
+		}
+		record(p)
+		for _, at := range before {
+			if len(p.condemnedIn(at, at+grain)) == 0 {
+				healed = append(healed, at)
+			}
+		}
+		return nil
+	})
+	if err != nil { // the stale bits must never be cleared
+		return nil, i.disk.fail(errors.Join(failure, err))
+	}
+	return healed, failure
+}
+
+// condemnedIn lists the page's condemned blocks in a range.
+func (p *cachedPage) condemnedIn(off, end int64) (blocks []int64) {
+	p.entries(off, end, func(at int64, e entry) {
+		if e.condemned() {
+			blocks = append(blocks, at)
+		}
+	})
+	return blocks
+}
+
+// persistHealed makes it durable that blocks are no longer condemned, so that a crash cannot fail
+// reads of their new content. On a full disk they are condemned again, and the error is ErrNoSpace.
+// The write must have finished.
+func (i *Image) persistHealed(blocks []int64) error {
+	if len(blocks) == 0 {
+		return nil
+	}
+	err := i.checkpoint(noRegions)
+	if !errors.Is(err, block.ErrNoSpace) {
+		return err
+	}
+	verdicts := make([]block.Verdict, len(blocks))
+	for n, at := range blocks {
+		verdicts[n] = block.Verdict{Kind: block.CondemnBlind, Offset: at}
+	}
+	_, undone := i.amend(verdicts)
+	return errors.Join(err, undone)
+}

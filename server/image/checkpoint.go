@@ -1,0 +1,244 @@
+package image
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// CheckpointEvery is the interval at which a disk's owner calls Image.Checkpoint.
+const CheckpointEvery = 30 * time.Second
+
+// maxDoubtsPerCheckpoint bounds the pages that one checkpoint rewrites after a crash.
+const maxDoubtsPerCheckpoint = 2048
+
+// SetChecksums turns verification and maintenance of checksums on or off. No other operation may be
+// running. Turning them on durably upgrades the index to version 2.
+func (i *Image) SetChecksums(on bool) error {
+	if err := i.enter(); err != nil {
+		return err
+	}
+	defer i.leave()
+	x := &i.index
+	x.turn.Lock()
+	defer x.turn.Unlock()
+	// An older server would use a header slot of version 1, and then write without checksums.
+	for ; on && x.oldSlots > 0; x.oldSlots-- {
+		h := x.header
+		h.format2 = true
+		if err := x.writeHeader(h); err != nil {
+			return fmt.Errorf("enable checksums of volume %s: %w", i.name, err)
+		}
+	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.summing, x.format2 = on, x.header.format2
+	i.sums.on.Store(on)
+	return nil
+}
+
+// uncover discards an extent's checksums, so that it can be written without them.
+func (i *Image) uncover(e block.ExtentIndex) error {
+	i.moves.Lock()
+	defer i.moves.Unlock()
+	x := &i.index
+	x.turn.Lock()
+	defer x.turn.Unlock()
+	x.mu.Lock()
+	r := x.record(e)
+	recorded := r != nil && r.hasSums()
+	x.mu.Unlock()
+	if r == nil {
+		return nil // begin asks for it to be loaded
+	}
+	if recorded {
+		err := x.rewrite([]block.ExtentIndex{e}, func(s *slot) { s.flags, s.stale, s.paged = s.flags&^(summed|suspect), 0, 0 })
+		if err != nil {
+			return err
+		}
+	}
+	return i.sums.forget(e, true)
+}
+
+// OpenImages lists the open images by volume, except those being opened or closed.
+func (d *Disk) OpenImages() (open []*Image) {
+	for _, h := range d.all() {
+		if h.mu.TryLock() {
+			if h.img != nil {
+				open = append(open, h.img)
+			}
+			h.mu.Unlock()
+		}
+	}
+	return open
+}
+
+// Checkpoint makes the checksums durable. It clears the stale bits of the regions that were not
+// written since the previous call. After ErrNoSpace, all bits stay set.
+func (i *Image) Checkpoint() error {
+	if err := i.enter(); err != nil {
+		return err
+	}
+	defer i.leave()
+	if err := i.checkpoint(agedRegions); err != nil {
+		return fmt.Errorf("checkpoint of volume %s: %w", i.name, err)
+	}
+	return nil
+}
+
+// selection says which stale bits a checkpoint clears.
+type selection uint8
+
+const (
+	noRegions   selection = iota
+	agedRegions           // not written since the previous such checkpoint
+	idleExtents           // without a write in flight
+)
+
+// settled is what a checkpoint changes in one record.
+type settled struct {
+	record  *record // stays in memory, because it has stale bits
+	regions uint64  // stale bits to clear
+	paged   uint32
+}
+
+func (i *Image) checkpoint(which selection) error {
+	if !i.index.anyStale() {
+		return nil
+	}
+	i.moves.Lock() // no extent may lose its checksums meanwhile
+	defer i.moves.Unlock()
+	x, s := &i.index, &i.sums
+	plan := x.selectStale(which)
+	if which != noRegions {
+		if err := s.touch(x.someDoubtedPages(maxDoubtsPerCheckpoint)); err != nil {
+			return err
+		}
+	}
+	if err := s.flush(s.cached()); err != nil {
+		return err
+	}
+	if x.noteStored(plan) {
+		if err := i.sync(); err != nil {
+			return err
+		}
+	}
+	if err := s.sync(); err != nil {
+		return err
+	}
+	return x.settle(plan)
+}
+
+// settleChecksums clears the stale bits of idle extents. On a full disk they stay set, which is safe.
+func (i *Image) settleChecksums() error {
+	if err := i.checkpoint(idleExtents); !errors.Is(err, block.ErrNoSpace) {
+		return err
+	}
+	return nil
+}
+
+// touch loads pages, which makes those in doubt dirty.
+func (s *sums) touch(numbers []int64) error {
+	for _, n := range numbers {
+		p, err := s.disk.cache.pin(s, n, true)
+		if err != nil {
+			return err
+		}
+		s.disk.cache.unpin(p)
+	}
+	return nil
+}
+
+func (x *index) anyStale() bool {
+	found := false
+	x.each(func(r *record) { found = found || r.stale != 0 })
+	return found
+}
+
+// selectStale lists the records with stale bits, and selects regions whose writes have all ended.
+func (x *index) selectStale(which selection) (plan []settled) {
+	x.mu.Lock()
+	previous := x.period ^ 1
+	aged := which == agedRegions && x.running[previous] == 0
+	x.mu.Unlock()
+	x.each(func(r *record) {
+		if r.stale == 0 {
+			return
+		}
+		next := settled{record: r}
+		switch {
+		case aged:
+			next.regions, r.touched = r.stale&^r.touched, 0
+		case which == idleExtents && r.busy+r.amending == 0:
+			next.regions, r.touched = r.stale, 0
+		}
+		plan = append(plan, next)
+	})
+	// Only now, so that every write whose trace was erased above belongs to the period that ends.
+	if aged {
+		x.mu.Lock()
+		x.period = previous
+		x.mu.Unlock()
+	}
+	return plan
+}
+
+// noteStored completes the plan with the pages that the file has now. It reports whether any stale
+// bits are left to clear.
+func (x *index) noteStored(plan []settled) (clears bool) {
+	for n := range plan {
+		next := &plan[n]
+		x.mu.Lock()
+		_, next.paged = x.coverageOf(next.record.extent)
+		for _, page := range x.doubtedPages(next.record.extent) {
+			next.regions &^= x.layout.regions(page)
+		}
+		x.mu.Unlock()
+		clears = clears || next.regions != 0
+	}
+	return clears
+}
+
+// settle commits a checkpoint whose data and pages are durable.
+func (x *index) settle(plan []settled) error {
+	x.turn.Lock()
+	defer x.turn.Unlock()
+	var batch []*record
+	var slots []slot
+	both := false
+	for _, next := range plan {
+		x.mu.Lock()
+		r := next.record
+		if regions := next.regions &^ r.touched; regions != 0 || r.paged != next.paged {
+			both = both || r.paged != next.paged
+			// From here a new writer must set the bits again, and therefore waits for x.turn.
+			r.stale, r.paged = r.stale&^regions, next.paged
+			r.toPageA()
+			batch, slots = append(batch, r), append(slots, r.slot)
+		}
+		x.mu.Unlock()
+	}
+	if len(batch) == 0 {
+		return nil
+	}
+	if err := x.writeSlots(slots); err != nil || !both {
+		return x.mustPersist(err)
+	}
+	x.mu.Lock()
+	for n, r := range batch {
+		r.counter++
+		slots[n].counter++
+	}
+	x.mu.Unlock()
+	return x.mustPersist(x.writeSlots(slots))
+}
+
+// mustPersist ends the instance after any error, because memory is already ahead of the file.
+func (x *index) mustPersist(err error) error {
+	if err == nil {
+		return nil
+	}
+	return x.failed(fmt.Errorf("%w: %w", errSync, err))
+}

@@ -1,0 +1,131 @@
+package image
+
+import (
+	"errors"
+	"fmt"
+	"math/bits"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// complete turns the reflinked data into an independent image.
+func (i *Image) complete(c *cut) error {
+	c.turn.Lock()
+	defer c.turn.Unlock()
+	if i.cutOver(c) != nil {
+		return nil
+	}
+	if err := c.fill(i.disk); err != nil {
+		return err
+	}
+	return i.disk.adoptCut(c, func() error {
+		if err := i.disk.Err(); err != nil {
+			return err
+		}
+		return i.cutOver(c)
+	}, func() { i.endCut(c, errWhole) })
+}
+
+// fill writes the new volume's other files, and syncs all files and the directory.
+func (c *cut) fill(d *Disk) error {
+	text, err := Description{ID: c.Volume, Name: c.Name, Size: c.Size}.encode()
+	if err != nil {
+		return err
+	}
+	dir, err := d.volumes.OpenDir(c.dir)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	return errors.Join(
+		c.img.Sync(),
+		c.syncSums(),
+		writeNew(dir, indexFile, func(f vfs.File) error { return c.writeIndex(f, d.identity.Geometry) }),
+		writeNew(dir, volumeFile, func(f vfs.File) error { return writeAll(f, text) }),
+		dir.Sync(),
+	)
+}
+
+// writeIndex writes both pages of each record. The clone has no unflushed bits. It inherits the
+// behind bits, because a replica that is out lacks the same data in both volumes.
+func (c *cut) writeIndex(f vfs.File, g block.Geometry) error {
+	h := header{extentSize: g.ExtentSize, volume: c.Volume, generation: c.Generation, content: c.Generation, size: c.Size, format2: c.format2}
+	if err := writeAll(f, h.pages()); err != nil {
+		return err
+	}
+	data := dataFinder{file: c.img}
+	pages := make([]byte, groupSize)
+	for k, group := range c.groups {
+		if group == nil || group.present == 0 {
+			continue
+		}
+		clear(pages)
+		for here := group.present; here != 0; here &= here - 1 {
+			n := bits.TrailingZeros64(here)
+			s := slot{counter: 1, extent: block.ExtentIndex(k*slotsPerPage + n), flags: present, born: c.Generation, behind: group.behind[n]}
+			at, err := data.from(int64(s.extent) * g.ExtentSize)
+			if err != nil {
+				return err
+			}
+			if s.behind != 0 || at < (int64(s.extent)+1)*g.ExtentSize {
+				s.flags |= written
+			}
+			if c.format2 {
+				group.describeSums(&s, n)
+			}
+			s.encode(pages[n*slotSize:])
+			s.counter++
+			s.encode(pages[pageSize+n*slotSize:])
+		}
+		if _, err := f.WriteAt(pages, groupOffset(int64(k))); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// adoptCut installs a complete clone as its volume's image, unless may returns an error. An
+// existing image must come from an earlier attempt, because the volume is not used until an attempt
+// has succeeded. Called with c.turn held.
+func (d *Disk) adoptCut(c *cut, may func() error, done func()) error {
+	if !d.gate.TryRLock() { // only Close takes the write lock, and Close waits for this caller
+		return fmt.Errorf("disk %s: closing: %w", d.name, block.ErrShutdown)
+	}
+	defer d.gate.RUnlock()
+	h := d.place(c.Volume)
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.exists.Load() {
+		before, err := h.open(d, c.Volume)
+		if err == nil && before.Sealed() {
+			return fmt.Errorf("%w: disk %s already has a used replica of the volume: the metadata service must have been "+
+				"restored from an older backup; restore a newer one",
+				block.ErrPrecondition, d.name)
+		}
+		if err == nil && before.Generation() >= c.Generation {
+			return fmt.Errorf("%w: disk %s has the volume at generation %d", block.ErrStale, d.name, before.Generation())
+		}
+		if err != nil && !errors.Is(err, block.ErrCorrupt) {
+			return err
+		}
+		if err := d.putAside(h, c.Volume, "left over from an unfinished snapshot or clone"); err != nil {
+			return err
+		}
+		defer func() { _ = d.purge(c.Volume) }() // on failure, the collector purges it later
+	}
+	if err := may(); err != nil {
+		return err
+	}
+	if err := d.volumes.Rename(c.dir, d.volumes, c.Volume.String()); err != nil {
+		return err
+	}
+	c.gone = true
+	c.closeFiles()
+	h.exists.Store(true)
+	if err := d.volumes.Sync(); err != nil {
+		return d.fail(err)
+	}
+	done()
+	return nil
+}

@@ -1,0 +1,44 @@
+package image
+
+import "github.com/gabion-storage/gabion/server/block"
+
+// noteSum records the checksum of a block that has its right content.
+func (s *filling) noteSum(at int64, content []byte) {
+	if s.image.sums.on.Load() {
+		s.sums[at/grain] = blockSum(content)
+	}
+}
+
+// summed reports whether the stored checksums describe a range whose data needs no change.
+func (s *filling) summed() bool {
+	if !s.image.sums.on.Load() {
+		return true
+	}
+	right := true
+	err := s.image.sums.each(s.Offset, s.Offset+s.Length, s.onlyZeros(), func(p *cachedPage) error {
+		p.entries(s.Offset, s.Offset+s.Length, func(off int64, e entry) {
+			at := off - s.Offset
+			right = right && (s.Skip.Has(at) || e == entry{sum: s.sums[at/grain]})
+		})
+		return nil
+	})
+	return right && err == nil
+}
+
+func (s *filling) onlyZeros() bool {
+	return s.missing.Empty() && s.sums == [block.MaxFill / grain]uint32{}
+}
+
+// recordSums updates a page after the fill. The blocks that an Offer leaves missing may have been
+// punched out.
+func (s *filling) recordSums(p *cachedPage) {
+	p.entries(s.Offset, s.Offset+s.Length, func(off int64, e entry) {
+		switch at := off - s.Offset; {
+		case s.Skip.Has(at):
+		case !s.write && s.missing.Has(at):
+			p.doubt(off, e)
+		default:
+			p.put(off, entry{sum: s.sums[at/grain]})
+		}
+	})
+}

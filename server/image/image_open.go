@@ -1,0 +1,189 @@
+package image
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// createImage creates a complete image directory atomically.
+func createImage(d *Disk, desc Description) error {
+	tmp := unfinished + desc.ID.String()
+	if err := removeDir(d.volumes, tmp); err != nil && !errors.Is(err, block.ErrNotFound) {
+		return err
+	}
+	if err := d.volumes.Mkdir(tmp); err != nil {
+		return err
+	}
+	err := d.fill(tmp, desc)
+	if err == nil {
+		err = d.volumes.Rename(tmp, d.volumes, desc.ID.String())
+	}
+	if err != nil {
+		_ = removeDir(d.volumes, tmp)
+		return err
+	}
+	if err := d.volumes.Sync(); err != nil {
+		return d.fail(err)
+	}
+	return nil
+}
+
+// fill writes and syncs the files and directory of a new image.
+func (d *Disk) fill(tmp string, desc Description) error {
+	dir, err := d.volumes.OpenDir(tmp)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	text, err := desc.encode()
+	if err != nil {
+		return err
+	}
+	h := header{extentSize: d.identity.Geometry.ExtentSize, volume: desc.ID, size: desc.Size}
+	return errors.Join(
+		writeNew(dir, imageFile, func(f vfs.File) error {
+			err := f.Truncate(desc.Size)
+			if errors.Is(err, block.ErrTooLarge) {
+				return nil // beyond the file system's limit; Birth extends the file as needed
+			}
+			return err
+		}),
+		writeNew(dir, indexFile, func(f vfs.File) error { return writeAll(f, h.pages()) }),
+		writeNew(dir, volumeFile, func(f vfs.File) error { return writeAll(f, text) }),
+		dir.Sync(),
+	)
+}
+
+func writeAll(f vfs.File, p []byte) error {
+	_, err := f.WriteAt(p, 0)
+	return err
+}
+
+func writeNew(dir vfs.Dir, name string, write func(vfs.File) error) error {
+	f, err := dir.Open(name, vfs.Create|vfs.Exclusive)
+	if err != nil {
+		return err
+	}
+	err = write(f)
+	if err == nil {
+		err = f.Sync()
+	}
+	return errors.Join(err, f.Close())
+}
+
+func openImage(d *Disk, id block.VolumeID) (_ *Image, err error) {
+	i := &Image{disk: d, id: id, name: id.String(), syncs: rounds{turn: newTurn()}, moves: newTurn(), punched: true}
+	i.index.layout = newSumLayout(d.identity.Geometry)
+	i.sums = sums{disk: d, name: i.name, index: &i.index, layout: i.index.layout, pages: map[int64]*cachedPage{}, creating: newTurn(), syncs: newTurn()}
+	defer func() {
+		if err != nil {
+			if errors.Is(err, block.ErrIO) && d.Err() == nil {
+				d.doubt(err)
+			}
+			i.closeFiles()
+			err = fmt.Errorf("volume %s on disk %s: %w", id, d.name, err)
+		}
+	}()
+	dir, err := d.volumes.OpenDir(i.name)
+	if err != nil {
+		return nil, missingIsCorrupt(err)
+	}
+	defer dir.Close()
+	if i.img, err = dir.Open(imageFile, d.mode.flag()); err != nil {
+		return nil, missingIsCorrupt(err)
+	}
+	if i.index.file, err = dir.Open(indexFile, 0); err != nil {
+		return nil, missingIsCorrupt(err)
+	}
+	if err := i.harden(); err != nil {
+		return nil, err
+	}
+	if err := i.openIndex(); err != nil {
+		return nil, err
+	}
+	if i.index.format2 {
+		if err := i.sums.open(dir); err != nil {
+			return nil, err
+		}
+	}
+	i.readDescription(dir)
+	return i, nil
+}
+
+// missingIsCorrupt maps ErrNotFound to ErrCorrupt. An image directory is created atomically, so a
+// missing file means damage.
+func missingIsCorrupt(err error) error {
+	if errors.Is(err, block.ErrNotFound) {
+		return fmt.Errorf("%w: %w", block.ErrCorrupt, err)
+	}
+	return err
+}
+
+// harden syncs the index before it is read. A killed process may have left unsynced records, and
+// the image assumes that all records it reads are durable.
+func (i *Image) harden() error {
+	if err := i.index.file.Datasync(); err != nil {
+		return i.disk.judge(fmt.Errorf("%s: %w: %w", indexFile, errSync, err))
+	}
+	if !i.disk.instance.doubted {
+		return nil
+	}
+	return errors.Join(i.index.file.Evict(), i.img.Evict())
+}
+
+func (i *Image) openIndex() error {
+	x := &i.index
+	x.geometry = i.disk.identity.Geometry
+	x.failed, x.doubt = i.disk.judge, i.disk.doubt
+	x.inject = func() error { return i.disk.fault.Hit("disk.record", i.name) }
+	x.syncs, x.admit = &i.disk.recordSyncs, i.disk.queue
+	x.turn, x.commits.turn, x.idle.L = newTurn(), newTurn(), &x.mu
+	x.completed.Store(1)
+	pages := make([]byte, headerSize)
+	if err := x.read(pages, 0); err != nil {
+		return err
+	}
+	h, err := newestHeader(pages)
+	if err != nil {
+		return fmt.Errorf("%s: %w", indexFile, err)
+	}
+	if h.volume != i.id || h.extentSize != x.geometry.ExtentSize {
+		return fmt.Errorf("%s: %w: it belongs to volume %s with extents of %d bytes", indexFile, block.ErrCorrupt, h.volume, h.extentSize)
+	}
+	x.header, x.oldSlots, x.format2 = h, oldSlots(pages, h), h.format2
+	x.resize(h.size)
+	info, err := i.img.Stat()
+	if err != nil {
+		return err
+	}
+	damage, err := x.scan(info.Size)
+	if err != nil {
+		return fmt.Errorf("%s: %w", indexFile, err)
+	}
+	if damage > 0 {
+		i.disk.log.Error("index records are damaged: extents are lost on this disk", "disk_id", i.disk.name, "volume_id", i.name, "extents", damage)
+	}
+	i.size.Store(h.size)
+	i.generation.Store(uint64(h.generation))
+	// Trust head.img's length only as far as the header or the last record proves: the length was
+	// synced before they were written.
+	if i.fileSize = h.size; info.Size < h.size {
+		i.fileSize = i.lastPresent(h.size)
+	}
+	return nil
+}
+
+// readDescription reads volume.json and tolerates damage, which affects only offline readers.
+func (i *Image) readDescription(dir vfs.Dir) {
+	p, err := vfs.ReadFile(dir, volumeFile, jsonLimit)
+	if err == nil {
+		i.desc, err = decodeDescription(p)
+	}
+	i.descOK = err == nil && i.desc.ID == i.id
+	if !i.descOK {
+		i.disk.log.Warn("volume.json is missing or damaged; it will be rewritten", "disk_id", i.disk.name, "volume_id", i.name, "err", err)
+	}
+}

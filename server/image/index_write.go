@@ -1,0 +1,139 @@
+package image
+
+import (
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// rewrite changes both slots of the extents' records, durably. Called with turn held.
+func (x *index) rewrite(extents []block.ExtentIndex, change func(*slot)) error {
+	if len(extents) == 0 {
+		return nil
+	}
+	slots := make([]slot, len(extents))
+	for n, e := range extents {
+		if err := x.loadInTurn(e); err != nil {
+			return x.failed(err)
+		}
+		x.mu.Lock()
+		slots[n] = x.record(e).slot
+		x.mu.Unlock()
+		change(&slots[n])
+	}
+	if err := x.writeBoth(slots); err != nil {
+		return err
+	}
+	x.rewritten(slots)
+	return nil
+}
+
+// rewritten updates memory with records that were written to both pages. It can remove an extent,
+// but never makes one present.
+func (x *index) rewritten(slots []slot) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	for _, s := range slots {
+		r := x.record(s.extent)
+		if r.slot, r.damaged = s, false; s.flags&present == 0 {
+			group := x.group(s.extent)
+			group.present.Store(group.present.Load() &^ (1 << (s.extent % slotsPerPage)))
+		}
+	}
+}
+
+// deallocate removes those of the extents that were never written. It clears page B first: if a
+// power cut damaged page A, an old record in B would count as written. Called with turn held.
+func (x *index) deallocate(extents []block.ExtentIndex) error {
+	var slots []slot
+	for _, e := range extents {
+		if err := x.loadInTurn(e); err != nil {
+			return x.failed(err)
+		}
+		x.mu.Lock()
+		if r := x.record(e); r.flags&(present|written) == present {
+			slots = append(slots, slot{extent: e, counter: r.counter | 1})
+		}
+		x.mu.Unlock()
+	}
+	if len(slots) == 0 {
+		return nil
+	}
+	for range 2 {
+		for i := range slots {
+			slots[i].counter++
+		}
+		if err := x.writeSlots(slots); err != nil {
+			return err
+		}
+	}
+	x.rewritten(slots)
+	return nil
+}
+
+// giveUpTruncated records the truncated extents as lost before head.img grows over them. Otherwise
+// the next open would mistake the zeros for their data. Called with turn held.
+func (x *index) giveUpTruncated() error {
+	err := x.rewrite(x.truncated, func(s *slot) {
+		s.flags &^= present | summed | suspect
+		s.behind, s.unflushed, s.stale, s.paged = 0, 0, 0, 0
+	})
+	if err == nil {
+		x.truncated = nil
+	}
+	return err
+}
+
+// writeBoth writes both slots of the records, one page after the other, so that a power cut can
+// damage only one. Called with turn held.
+func (x *index) writeBoth(slots []slot) error {
+	for i := range slots {
+		slots[i].toPageA()
+	}
+	if err := x.writeSlots(slots); err != nil {
+		return err
+	}
+	for i := range slots {
+		slots[i].counter++
+	}
+	return x.writeSlots(slots)
+}
+
+// writeSlots writes the slots and syncs the file. Called with turn held.
+func (x *index) writeSlots(slots []slot) error {
+	if err := x.inject(); err != nil {
+		return x.failed(err)
+	}
+	var p [slotSize]byte
+	for i := range slots {
+		slots[i].encode(p[:])
+		if _, err := x.file.WriteAt(p[:], slots[i].offset()); err != nil {
+			return x.failed(err)
+		}
+	}
+	return x.admit.run(x.admit.index, x.sync)
+}
+
+func (x *index) sync() error {
+	x.syncs.Add(1)
+	if err := x.file.Datasync(); err != nil {
+		return x.failed(fmt.Errorf("%w: %w", errSync, err))
+	}
+	return nil
+}
+
+// writeHeader replaces the header, durably. Called with turn held.
+func (x *index) writeHeader(h header) error {
+	h.counter = x.header.counter + 1
+	if err := x.inject(); err != nil {
+		return x.failed(err)
+	}
+	if _, err := x.file.WriteAt(h.encode(), h.offset()); err != nil {
+		return x.failed(err)
+	}
+	if err := x.sync(); err != nil {
+		return err
+	}
+	x.header = h
+	return nil
+}

@@ -1,0 +1,86 @@
+package image
+
+import (
+	"errors"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// TryWrite is a non-blocking Write. It handles only an OpWrite to dirty regions, on a file system
+// with non-blocking writes. If done is false and err is nil, the credit is still held and the
+// caller must use Write.
+func (i *Image) TryWrite(w *block.IO) (done bool, err error) {
+	if err := i.enter(); err != nil {
+		i.Release(w)
+		return true, err
+	}
+	defer i.leave()
+	var q quickWrite
+	if i.noTry.Load() || !i.beginQuick(&q, w) {
+		return false, nil
+	}
+	n, err := i.img.TryWriteAt(w.Data, w.Offset)
+	if n > 0 || !errors.Is(err, vfs.ErrWouldBlock) && !errors.Is(err, block.ErrUnsupported) {
+		q.pages.wrote(w, err == nil && n == len(w.Data))
+	}
+	i.endQuick(&q)
+	if err != nil || n < len(w.Data) {
+		// A partial write is harmless: Write repeats all of it under the same range lock.
+		i.noTry.Store(errors.Is(err, block.ErrUnsupported))
+		return false, nil
+	}
+	i.disk.space.give(credit(w), true)
+	return true, nil
+}
+
+// WriteCached executes a Write that only copies into the page cache. It may wait for memory or
+// write-back, but not for a sync. If done is false and err is nil, the credit is still held and the
+// caller must use Write.
+func (i *Image) WriteCached(w *block.IO) (done bool, err error) {
+	if err := i.enter(); err != nil {
+		i.Release(w)
+		return true, err
+	}
+	defer i.leave()
+	var q quickWrite
+	if i.disk.mode == Direct || !i.beginQuick(&q, w) {
+		return false, nil
+	}
+	defer i.endQuick(&q)
+	err = i.writeData(w.Data, w.Offset)
+	q.pages.wrote(w, err == nil)
+	i.disk.space.give(credit(w), err == nil)
+	if err != nil {
+		err = i.errorAt("write", w.Offset, w.Length, i.writeFailed(w, err))
+	}
+	return true, err
+}
+
+// quickWrite is an OpWrite that needs no sync before or after it.
+type quickWrite struct {
+	access access
+	pages  held
+}
+
+// beginQuick starts a quickWrite; endQuick must follow. If it returns false, it had no effect.
+func (i *Image) beginQuick(q *quickWrite, w *block.IO) bool {
+	if w.Op != block.OpWrite || i.disk.fault != nil || int64(len(w.Data)) != w.Length ||
+		i.checkRange("write", w.Offset, w.Length) != nil {
+		return false
+	}
+	q.access = writeOf(w)
+	if state, _ := i.index.begin(&q.access); state != ready {
+		return false
+	}
+	if !i.sums.hold(&q.pages, w.Offset, w.Length) || q.pages.anyCondemned(w.Offset, w.Offset+w.Length) {
+		i.endQuick(q)
+		return false
+	}
+	return true
+}
+
+func (i *Image) endQuick(q *quickWrite) {
+	q.pages.release()
+	i.index.finish(&q.access)
+}

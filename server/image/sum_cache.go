@@ -1,0 +1,313 @@
+package image
+
+import (
+	"errors"
+	"sync"
+	"sync/atomic"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	cachedPageCost = pageSize + 256 // bytes of memory, with the bookkeeping
+	minCachedPages = 8              // per disk
+)
+
+// CacheBudget is a limit on the memory for checksums, which its open disks share evenly.
+type CacheBudget struct {
+	pages int64
+	disks atomic.Int64
+}
+
+// NewCacheBudget returns a budget of so many bytes; 0 selects DefaultChecksumCache.
+func NewCacheBudget(bytes int64) *CacheBudget {
+	if bytes <= 0 {
+		bytes = DefaultChecksumCache
+	}
+	return &CacheBudget{pages: bytes / cachedPageCost}
+}
+
+// sumCache holds the checksum pages of one disk's images.
+type sumCache struct {
+	budget *CacheBudget
+	wake   chan struct{} // capacity 1: many pages are dirty
+
+	// mu guards the rest, all cached pages and sums.pages. It is never held across I/O, nor together
+	// with index.mu.
+	mu           sync.Mutex
+	changed      sync.Cond // a page was loaded, written or unpinned
+	waiters      int
+	clean, dirty pageList // the least recently used first
+	pins         int
+
+	hits, misses, corrupt, repaired, damaged uint64
+}
+
+// cachedPage is a page of head.sum in memory.
+type cachedPage struct {
+	data       *sumPage
+	owner      *sums
+	number     int64
+	start, end int64 // the range that it covers
+
+	pins    int
+	dirty   bool
+	loading bool
+	writing bool
+	// noticed has a bit for each block that was counted as corrupt.
+	noticed    [sumsPerPage / 64]uint64
+	prev, next *cachedPage
+}
+
+type pageList struct {
+	head, tail *cachedPage
+	length     int
+}
+
+func (l *pageList) push(p *cachedPage) {
+	p.prev, p.next = l.tail, nil
+	if l.tail == nil {
+		l.head = p
+	} else {
+		l.tail.next = p
+	}
+	l.tail = p
+	l.length++
+}
+
+func (l *pageList) remove(p *cachedPage) {
+	if p.prev == nil {
+		l.head = p.next
+	} else {
+		p.prev.next = p.next
+	}
+	if p.next == nil {
+		l.tail = p.prev
+	} else {
+		p.next.prev = p.prev
+	}
+	l.length--
+}
+
+// oldestIdle returns the least recently used page that is not in use, or nil.
+func (l *pageList) oldestIdle() *cachedPage {
+	p := l.head
+	for p != nil && (p.pins > 0 || p.writing) {
+		p = p.next
+	}
+	return p
+}
+
+func newSumCache(budget *CacheBudget) *sumCache {
+	if budget == nil {
+		budget = NewCacheBudget(0)
+	}
+	c := &sumCache{budget: budget, wake: make(chan struct{}, 1)}
+	c.changed.L = &c.mu
+	return c
+}
+
+func (c *sumCache) capacity() int {
+	return int(max(minCachedPages, c.budget.pages/max(1, c.budget.disks.Load())))
+}
+
+func (c *sumCache) size() int { return c.clean.length + c.dirty.length }
+
+func (c *sumCache) list(p *cachedPage) *pageList {
+	if p.dirty {
+		return &c.dirty
+	}
+	return &c.clean
+}
+
+func (c *sumCache) wait() {
+	c.waiters++
+	c.changed.Wait()
+	c.waiters--
+}
+
+func (c *sumCache) notify() {
+	if c.waiters > 0 {
+		c.changed.Broadcast()
+	}
+}
+
+// setDirty also makes the page the most recently used. Called with mu held.
+func (c *sumCache) setDirty(p *cachedPage, dirty bool) {
+	c.list(p).remove(p)
+	p.dirty = dirty
+	c.list(p).push(p)
+}
+
+// discard removes a page that is not in use. Called with mu held.
+func (c *sumCache) discard(p *cachedPage) {
+	c.list(p).remove(p)
+	delete(p.owner.pages, p.number)
+}
+
+// vacant returns a page that is in no list, or nil if all are dirty or in use. Called with mu held.
+func (c *sumCache) vacant() *cachedPage {
+	capacity := c.capacity()
+	if c.size() >= capacity && c.dirty.length > capacity/2 {
+		select {
+		case c.wake <- struct{}{}:
+		default:
+		}
+	}
+	var p *cachedPage
+	for c.size() >= capacity {
+		if p = c.clean.oldestIdle(); p == nil {
+			return nil
+		}
+		c.discard(p)
+	}
+	if p == nil {
+		return &cachedPage{data: new(sumPage)}
+	}
+	*p = cachedPage{data: p.data}
+	return p
+}
+
+// pin returns a page, which stays cached until unpin. Unless wait is set, it returns nil instead of
+// blocking.
+func (c *sumCache) pin(s *sums, number int64, wait bool) (*cachedPage, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !wait && c.pins >= c.capacity()/2 { // leave pages for the callers that cannot give up
+		return nil, nil
+	}
+	for {
+		p := s.pages[number]
+		if p != nil && !p.loading {
+			c.hits++
+			c.setDirty(p, p.dirty)
+			p.pins++
+			c.pins++
+			return p, nil
+		}
+		if p == nil {
+			if free := c.vacant(); free != nil {
+				return c.load(free, s, number, wait)
+			}
+		}
+		if !wait {
+			return nil, nil
+		}
+		if victim := c.dirty.oldestIdle(); p != nil || victim == nil {
+			c.wait()
+		} else if err := c.evict(victim); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// load fills a vacant page and pins it. Called with mu held, which it releases meanwhile.
+func (c *sumCache) load(p *cachedPage, s *sums, number int64, wait bool) (*cachedPage, error) {
+	p.owner, p.number, p.pins, p.loading = s, number, 1, true
+	p.start, p.end = s.layout.span(number)
+	s.pages[number] = p
+	c.clean.push(p)
+	c.mu.Unlock()
+	found, err := s.read(p, wait)
+	c.mu.Lock()
+	defer c.notify()
+	p.loading = false
+	if found == pageMissed {
+		c.discard(p)
+		return nil, err
+	}
+	c.misses++
+	c.pins++
+	if found == pageDamaged {
+		c.damaged++
+	}
+	c.setDirty(p, found == pageDoubted)
+	return p, nil
+}
+
+func (c *sumCache) unpin(p *cachedPage) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	p.pins--
+	c.pins--
+	c.notify()
+}
+
+// evict makes room by writing a dirty page. If the disk is full, it drops the page instead, as a
+// crash would. Called with mu held, which it releases meanwhile.
+func (c *sumCache) evict(p *cachedPage) error {
+	err := c.writeBack(p, true)
+	if !errors.Is(err, block.ErrNoSpace) {
+		return err
+	}
+	if p.pins == 0 {
+		c.discard(p)
+	}
+	return nil
+}
+
+var pageCopies = sync.Pool{New: func() any { return new(sumPage) }}
+
+// writeBack writes a dirty page that is not being written. If expendable is set and the disk is
+// full, the stored page becomes doubted, so that this one can be dropped. Called with mu held,
+// which it releases meanwhile.
+func (c *sumCache) writeBack(p *cachedPage, expendable bool) error {
+	content := pageCopies.Get().(*sumPage)
+	defer pageCopies.Put(content)
+	*content, p.writing = *p.data, true
+	c.setDirty(p, false)
+	c.mu.Unlock()
+	err := p.owner.write(p.number, content)
+	if expendable && errors.Is(err, block.ErrNoSpace) {
+		p.owner.index.doubtPage(p.number)
+	}
+	c.mu.Lock()
+	if p.writing = false; err != nil {
+		c.setDirty(p, true)
+	}
+	c.notify()
+	return err
+}
+
+// trim writes the oldest dirty pages of a full cache until a quarter are left, and gives up the
+// pages that exceed the capacity.
+func (c *sumCache) trim() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for c.size() >= c.capacity() && c.dirty.length > c.capacity()/4 {
+		p := c.dirty.oldestIdle()
+		if p == nil {
+			break
+		}
+		if err := c.writeBack(p, false); err != nil {
+			return err
+		}
+	}
+	for p := c.clean.oldestIdle(); p != nil && c.size() > c.capacity(); p = c.clean.oldestIdle() {
+		c.discard(p)
+	}
+	return nil
+}
+
+// ChecksumsDirty signals that the disk's checksum cache is full and mostly dirty. Requests then
+// have to write pages themselves, unless the owner calls TrimChecksums.
+func (d *Disk) ChecksumsDirty() <-chan struct{} { return d.cache.wake }
+
+// TrimChecksums makes room in the checksum cache. An I/O error ends the instance.
+func (d *Disk) TrimChecksums() {
+	if d.enter() == nil {
+		defer d.leave()
+		_ = d.cache.trim() // on a full disk, the pages stay dirty
+	}
+}
+
+// Integrity returns the disk's totals since Open.
+func (d *Disk) Integrity() Integrity {
+	c := d.cache
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return Integrity{
+		CorruptBlocks: c.corrupt, RepairedBlocks: c.repaired, DamagedPages: c.damaged, ReadErrors: d.readErrors.Load(),
+		CacheHits: c.hits, CacheMisses: c.misses, CacheBytes: uint64(c.size()) * cachedPageCost,
+	}
+}

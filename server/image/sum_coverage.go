@@ -1,0 +1,188 @@
+package image
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// This file has the index's knowledge of which checksums exist, and which a crash has put in doubt.
+
+// coverage describes the checksums of an index group. Unlike the records, it stays in memory.
+// Guarded by index.mu.
+type coverage struct {
+	legacy uint64               // extents with data that was written without checksums
+	stored [slotsPerPage]uint32 // slot.paged, including the pages that are not synced yet
+}
+
+// doubt lists the stored pages of an extent that may be outdated or torn. Guarded by index.mu.
+type doubt struct {
+	regions uint64 // in which data may have changed
+	pages   [(maxExtentPages + 63) / 64]uint64
+}
+
+func (d *doubt) has(page int64) bool { return d.pages[page/64]>>(page%64)&1 != 0 }
+
+// coverageOf returns an extent's part of the coverage. Called with mu held.
+func (x *index) coverageOf(e block.ExtentIndex) (legacy bool, stored uint32) {
+	g := x.group(e)
+	if g == nil || g.coverage == nil {
+		return false, 0
+	}
+	return g.coverage.legacy>>(e%slotsPerPage)&1 != 0, g.coverage.stored[e%slotsPerPage]
+}
+
+// setCoverage is called with mu held, or before the index is in use.
+func (x *index) setCoverage(e block.ExtentIndex, legacy bool, stored uint32) {
+	g, n := x.group(e), e%slotsPerPage
+	if g.coverage == nil {
+		if !legacy && stored == 0 {
+			return
+		}
+		g.coverage = new(coverage)
+	}
+	g.coverage.stored[n] = stored
+	if g.coverage.legacy &^= 1 << n; legacy {
+		g.coverage.legacy |= 1 << n
+	}
+}
+
+// legacy reports whether the extent's pages that are not stored stand for absent checksums.
+func (s *slot) legacy() bool { return s.flags&(written|summed) == written }
+
+// adoptSums takes over the checksums of a present extent when the image is opened. A stale bit then
+// means that the previous process crashed.
+func (x *index) adoptSums(r *record) {
+	x.setCoverage(r.extent, r.legacy(), r.paged)
+	if r.stale == 0 {
+		return
+	}
+	if r.stale&r.behind != 0 {
+		r.flags |= suspect
+	}
+	for n := range x.layout.perExtent {
+		if page := x.layout.first(r.extent) + n; x.layout.regions(page)&r.stale != 0 {
+			x.addDoubt(r, page)
+		}
+	}
+}
+
+// addDoubt is called with mu held, or before the index is in use.
+func (x *index) addDoubt(r *record, page int64) {
+	d := x.doubts[r.extent]
+	if d == nil {
+		if x.doubts == nil {
+			x.doubts = map[block.ExtentIndex]*doubt{}
+		}
+		d = new(doubt)
+		x.doubts[r.extent] = d
+	}
+	page %= x.layout.perExtent
+	d.regions |= r.stale & r.behind
+	d.pages[page/64] |= 1 << (page % 64)
+}
+
+// doubtPage records that the changes to a cached page are about to be lost.
+func (x *index) doubtPage(page int64) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if r := x.record(x.layout.extentOf(page)); r != nil {
+		x.addDoubt(r, page)
+	}
+}
+
+// origin says where the content of a page that is not cached comes from.
+type origin struct {
+	stored  bool
+	blank   sumState // of all its blocks, if it is not stored
+	doubted bool
+	regions uint64 // whose checksums are in doubt
+}
+
+func (x *index) origin(page int64) (o origin) {
+	e := x.layout.extentOf(page)
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	legacy, stored := x.coverageOf(e)
+	if o.stored = stored&x.layout.bit(page) != 0; legacy {
+		o.blank = absent
+	}
+	if d := x.doubts[e]; d != nil && d.has(page%x.layout.perExtent) {
+		o.doubted, o.regions = true, d.regions
+	}
+	return o
+}
+
+// stored records that the file has a page's current content.
+func (x *index) stored(page int64) {
+	e := x.layout.extentOf(page)
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	legacy, stored := x.coverageOf(e)
+	x.setCoverage(e, legacy, stored|x.layout.bit(page))
+	if d := x.doubts[e]; d != nil {
+		page %= x.layout.perExtent
+		if d.pages[page/64] &^= 1 << (page % 64); d.pages == (doubt{}).pages {
+			delete(x.doubts, e)
+		}
+	}
+}
+
+// uncovered records that an extent has no pages, and reports whether any were stored.
+func (x *index) uncovered(e block.ExtentIndex, legacy bool) bool {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	_, stored := x.coverageOf(e)
+	x.setCoverage(e, legacy, 0)
+	delete(x.doubts, e)
+	return stored != 0
+}
+
+// covered reports whether a write without checksums would outdate any. Called with mu held.
+func (x *index) covered(r *record) bool {
+	legacy, stored := x.coverageOf(r.extent)
+	return !legacy || stored != 0 || r.hasSums()
+}
+
+func (s *slot) hasSums() bool { return s.flags&summed != 0 || s.stale != 0 || s.paged != 0 }
+
+// doubtedPages lists an extent's pages that are in doubt. Called with mu held.
+func (x *index) doubtedPages(e block.ExtentIndex) (pages []int64) {
+	d := x.doubts[e]
+	for n := int64(0); d != nil && n < x.layout.perExtent; n++ {
+		if d.has(n) {
+			pages = append(pages, x.layout.first(e)+n)
+		}
+	}
+	return pages
+}
+
+// someDoubtedPages lists the pages in doubt, in order, until it has at least limit.
+func (x *index) someDoubtedPages(limit int) (pages []int64) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	for _, e := range slices.Sorted(maps.Keys(x.doubts)) {
+		if pages = append(pages, x.doubtedPages(e)...); len(pages) >= limit {
+			break
+		}
+	}
+	return pages
+}
+
+// Suspect reports whether a crash has left checksums in doubt, in regions that are marked behind.
+func (i *Image) Suspect() bool {
+	found := false
+	i.index.each(func(r *record) { found = found || r.flags&suspect != 0 })
+	return found
+}
+
+// Stale lists, in order, the regions whose checksums a crash would put in doubt now.
+func (i *Image) Stale() (list []block.ExtentMarks) {
+	i.index.each(func(r *record) {
+		if regions := r.stale & r.behind; regions != 0 && i.index.present(r.extent) {
+			list = append(list, block.ExtentMarks{Extent: r.extent, Regions: regions})
+		}
+	})
+	return list
+}

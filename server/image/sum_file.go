@@ -1,0 +1,295 @@
+package image
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync/atomic"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// sums is an image's head.sum, and its pages in the disk's cache.
+type sums struct {
+	disk   *Disk
+	name   string // of the image's directory
+	index  *index
+	layout sumLayout
+	on     atomic.Bool // reads are verified and writes are summed
+
+	pages map[int64]*cachedPage // guarded by the cache's mu
+
+	// file is nil until the first page is written. creating is held to create it, and to write the
+	// first pages of a bit of slot.paged.
+	file     atomic.Pointer[vfs.File]
+	creating turn
+	unsynced atomic.Bool
+	syncs    turn
+	named    bool // the file's name is known to be durable; guarded by syncs
+}
+
+// open opens an existing head.sum. A missing file only damages the pages that it should have.
+func (s *sums) open(dir vfs.Dir) error {
+	f, err := dir.Open(sumFile, 0)
+	if errors.Is(err, block.ErrNotFound) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	s.file.Store(&f)
+	s.unsynced.Store(true) // a killed process may have written it
+	if s.disk.instance.doubted {
+		return f.Evict()
+	}
+	return nil
+}
+
+// close discards the cached pages and closes the file. No operation may be running.
+func (s *sums) close() {
+	s.discard(s.cached())
+	if f := s.file.Load(); f != nil {
+		_ = (*f).Close()
+	}
+}
+
+// cached lists the numbers of the cached pages, in order.
+func (s *sums) cached() []int64 {
+	s.disk.cache.mu.Lock()
+	numbers := slices.Collect(maps.Keys(s.pages))
+	s.disk.cache.mu.Unlock()
+	slices.Sort(numbers)
+	return numbers
+}
+
+// pagesOf lists the numbers of an extent's pages.
+func (s *sums) pagesOf(e block.ExtentIndex) []int64 {
+	numbers := make([]int64, s.layout.perExtent)
+	for n := range numbers {
+		numbers[n] = s.layout.first(e) + int64(n)
+	}
+	return numbers
+}
+
+// pageFound is the outcome of reading a page.
+type pageFound uint8
+
+const (
+	pageIntact  pageFound = iota
+	pageDoubted           // it must be written back before its stale bits are cleared
+	pageDamaged
+	pageMissed // reading it failed, or would have blocked
+)
+
+// read loads a page that is not in use yet.
+func (s *sums) read(p *cachedPage, wait bool) (pageFound, error) {
+	o := s.index.origin(p.number)
+	found := pageIntact
+	if o.stored {
+		intact, err := s.readStored(p, wait)
+		switch {
+		case err != nil, !intact && !wait:
+			return pageMissed, err
+		case intact:
+		case o.doubted:
+			p.data.reset(interrupted)
+		default:
+			p.data.reset(destroyed)
+			found = pageDamaged
+			s.disk.log.Warn("a page of head.sum is damaged; its checksums will be rebuilt", "disk_id", s.disk.name,
+				"volume_id", s.name, "offset", p.start, "length", p.end-p.start)
+		}
+	} else {
+		p.data.reset(o.blank)
+	}
+	if !o.doubted {
+		return found, nil
+	}
+	for at := p.start; at < p.end; at += grain {
+		n := p.slot(at)
+		if e := p.data.get(n); e.state == trusted && o.regions>>(at%s.layout.ExtentSize/s.layout.RegionSize())&1 != 0 {
+			p.data.set(n, entry{e.sum, doubted})
+		}
+	}
+	return pageDoubted, nil
+}
+
+func (s *sums) readStored(p *cachedPage, wait bool) (intact bool, err error) {
+	f := s.file.Load()
+	switch {
+	case f == nil:
+		return false, nil
+	case wait:
+		err = readUpTo(*f, p.data[:], p.number*pageSize)
+	default:
+		if n, _ := (*f).TryReadAt(p.data[:], p.number*pageSize); n < pageSize {
+			return false, nil
+		}
+	}
+	if errors.Is(err, block.ErrIO) {
+		s.disk.doubt(err)
+		return false, nil
+	}
+	return err == nil && p.data.valid(p.number), err
+}
+
+// write stores a page, without a sync. Any error but ErrNoSpace has ended the instance.
+func (s *sums) write(number int64, p *sumPage) error {
+	if err := s.disk.Err(); err != nil {
+		return err
+	}
+	p.seal(number)
+	var err error
+	if f := s.file.Load(); f != nil && s.index.origin(number).stored {
+		_, err = (*f).WriteAt(p[:], number*pageSize)
+	} else {
+		err = s.writeFirst(number, p)
+	}
+	s.unsynced.Store(true)
+	if err != nil {
+		return s.disk.judge(fmt.Errorf("%s: %w", sumFile, err))
+	}
+	s.index.stored(number)
+	return nil
+}
+
+// writeFirst writes a page together with the others that share its bit of slot.paged.
+func (s *sums) writeFirst(number int64, p *sumPage) error {
+	s.creating.Lock()
+	defer s.creating.Unlock()
+	f, err := s.create()
+	if err != nil {
+		return err
+	}
+	l, o := s.layout, s.index.origin(number)
+	if !o.stored && l.perBit > 1 {
+		blank := new(sumPage)
+		blank.reset(o.blank)
+		for _, other := range s.pagesOf(l.extentOf(number)) {
+			if other == number || l.bit(other) != l.bit(number) {
+				continue
+			}
+			blank.seal(other)
+			if _, err := f.WriteAt(blank[:], other*pageSize); err != nil {
+				return err
+			}
+		}
+	}
+	if _, err := f.WriteAt(p[:], number*pageSize); err != nil {
+		return err
+	}
+	s.unsynced.Store(true)
+	s.index.stored(number) // before another first writer looks
+	return nil
+}
+
+// create returns the file, creating it if necessary. Called with creating held.
+func (s *sums) create() (vfs.File, error) {
+	if f := s.file.Load(); f != nil {
+		return *f, nil
+	}
+	dir, err := s.disk.volumes.OpenDir(s.name)
+	if err != nil {
+		return nil, err
+	}
+	defer dir.Close()
+	f, err := dir.Open(sumFile, vfs.Create)
+	if err == nil {
+		s.file.Store(&f)
+	}
+	return f, err
+}
+
+// flush writes those of the pages that are dirty, and waits for those that are being written.
+func (s *sums) flush(numbers []int64) error {
+	c := s.disk.cache
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, n := range numbers {
+		for s.pages[n] != nil && s.pages[n].writing {
+			c.wait()
+		}
+		if p := s.pages[n]; p != nil && p.dirty {
+			if err := c.writeBack(p, false); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// sync makes the written pages durable.
+func (s *sums) sync() error {
+	s.syncs.Lock()
+	defer s.syncs.Unlock()
+	f := s.file.Load()
+	if f == nil || !s.unsynced.Swap(false) {
+		return s.disk.Err()
+	}
+	err := s.disk.queue.run(s.disk.queue.data, (*f).Datasync)
+	if err == nil && !s.named {
+		err = s.disk.syncDir(s.name)
+	}
+	if err != nil {
+		return s.disk.judge(fmt.Errorf("%s: %w: %w", sumFile, errSync, err))
+	}
+	s.named = true
+	return s.disk.Err()
+}
+
+// syncDir makes the names in an image's directory durable.
+func (d *Disk) syncDir(name string) error {
+	dir, err := d.volumes.OpenDir(name)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	return dir.Sync()
+}
+
+// discard removes pages from the cache, dirty or not.
+func (s *sums) discard(numbers []int64) {
+	c := s.disk.cache
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, n := range numbers {
+		for s.pages[n] != nil && (s.pages[n].writing || s.pages[n].pins > 0) {
+			c.wait()
+		}
+		if p := s.pages[n]; p != nil {
+			c.discard(p)
+		}
+	}
+	c.notify()
+}
+
+// forget discards the checksums of an extent that is not being written, and frees their space. Its
+// record must no longer refer to them.
+func (s *sums) forget(e block.ExtentIndex, legacy bool) error {
+	s.discard(s.pagesOf(e))
+	f := s.file.Load()
+	if !s.index.uncovered(e, legacy) || f == nil {
+		return nil
+	}
+	return s.disk.judgeIO(onlyIO((*f).PunchHole(s.layout.first(e)*pageSize, s.layout.perExtent*pageSize)))
+}
+
+// onlyIO drops the errors of optional work, except those that concern the whole disk.
+func onlyIO(err error) error {
+	if errors.Is(err, block.ErrIO) {
+		return err
+	}
+	return nil
+}
+
+// allocated returns the space that the file takes, in bytes.
+func (s *sums) allocated() (int64, error) {
+	f := s.file.Load()
+	if f == nil {
+		return 0, nil
+	}
+	info, err := (*f).Stat()
+	return info.Allocated, err
+}

@@ -1,0 +1,220 @@
+package image
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// minorityFile keeps the blocks that a vote among the replicas has rejected.
+const minorityFile = "minority.img"
+
+// Inspect reads a range and describes each of its blocks in found. With checksums off, all readable
+// blocks are Unchecked. It reports single blocks as Unreadable only while the rest of the device
+// works; otherwise it returns the errors of ReadAt.
+func (i *Image) Inspect(q block.Inspection, found []block.Inspected) error {
+	if err := i.enter(); err != nil {
+		return err
+	}
+	defer i.leave()
+	if err := i.checkRead("inspect", q.Offset, q.Length); err != nil {
+		return err
+	}
+	if q.Offset%grain != 0 || q.Length > block.MaxFill || int64(len(found))*grain != q.Length {
+		return i.errorAt("inspect", q.Offset, q.Length, fmt.Errorf("%w: the range is not %d whole blocks", block.ErrInvalid, len(found)))
+	}
+	if err := i.hashBlocks(q, found); err != nil {
+		return i.readFailed(q.Offset, q.Length, err)
+	}
+	if !i.sums.on.Load() {
+		for n := range found {
+			found[n].Condition = max(found[n].Condition, block.Unchecked)
+		}
+		return nil
+	}
+	// The zero value of Inspected is right for zeros in a page that describes only zeros.
+	sparse := !slices.ContainsFunc(found, func(b block.Inspected) bool { return b != block.Inspected{} })
+	return i.sums.each(q.Offset, q.Offset+q.Length, sparse, func(p *cachedPage) error {
+		p.entries(q.Offset, q.Offset+q.Length, func(at int64, e entry) {
+			b := &found[(at-q.Offset)/grain]
+			if b.Condition != block.Unreadable {
+				b.Condition = p.judge(at, b.Sum)
+			}
+			if b.Condition.Bad() && (e.state == trusted || e.state == condemned) {
+				b.Expected, b.Expects = e.sum, true
+			}
+		})
+		return nil
+	})
+}
+
+// hashBlocks sets the hash and checksum of each block, or marks it as Unreadable.
+func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected) error {
+	clear(found)
+	if err := i.disk.fault.Hit("disk.read", i.name); err != nil {
+		return err
+	}
+	if hole, err := isHole(i.img, q.Offset, q.Length); hole || err != nil {
+		return err
+	}
+	f := i.img
+	if q.Uncached && i.disk.mode != Direct {
+		if direct, err := i.openFile(imageFile, vfs.ReadOnly|vfs.Direct); err == nil { // not every file system can
+			defer direct.Close()
+			f = direct
+		}
+	}
+	buf := i.disk.digests.get()
+	defer i.disk.digests.put(buf)
+	_, failure := f.ReadAt((*buf)[:q.Length], q.Offset)
+	hash, zeros := summer{seed: q.Seed}, i.disk.buffers.zeros()[:grain]
+	for n := range found {
+		content := (*buf)[n*grain:][:grain]
+		if failure != nil {
+			_, err := f.ReadAt(content, q.Offset+int64(n)*grain)
+			if errors.Is(err, block.ErrIO) || errors.Is(err, io.EOF) {
+				found[n].Condition = block.Unreadable
+				continue
+			}
+			if err != nil {
+				return err
+			}
+		}
+		if sum := blockSum(content); sum != 0 || !bytes.Equal(content, zeros) {
+			found[n].Sum, found[n].Hash = sum, max(1, hash.sum(content))
+		}
+	}
+	if failure == nil {
+		return nil
+	}
+	i.disk.doubt(failure)
+	return i.disk.probeDevice((*buf)[:grain])
+}
+
+func (i *Image) openFile(name string, flag vfs.Flag) (vfs.File, error) {
+	dir, err := i.disk.volumes.OpenDir(i.name)
+	if err != nil {
+		return nil, err
+	}
+	defer dir.Close()
+	return dir.Open(name, flag)
+}
+
+// probeDevice returns an error if the device cannot read gabion.json into the aligned buffer p.
+func (d *Disk) probeDevice(p []byte) error {
+	f, err := d.dir.Open(diskFile, vfs.ReadOnly|vfs.Direct)
+	if err != nil {
+		return onlyIO(err)
+	}
+	defer f.Close()
+	_, err = f.ReadAt(p, 0)
+	return onlyIO(err)
+}
+
+// Resolve carries out verdicts on blocks in ascending order, within block.MaxFill bytes. The caller
+// must have excluded writes to them since Inspect. Saved and condemned blocks are durable when it
+// returns; a crash may undo a Vouch. ErrPrecondition: a block must be condemned, but checksums are
+// off. Other errors are those of Write.
+func (i *Image) Resolve(verdicts []block.Verdict) error {
+	if err := i.enter(); err != nil {
+		return err
+	}
+	defer i.leave()
+	if len(verdicts) == 0 {
+		return nil
+	}
+	off := verdicts[0].Offset
+	length := verdicts[len(verdicts)-1].Offset + grain - off
+	err := errors.Join(block.ValidateVerdicts(verdicts), i.checkRead("resolve", off, length))
+	if err == nil {
+		err = i.resolve(verdicts)
+	}
+	if err != nil {
+		return i.errorAt("resolve", off, length, err)
+	}
+	return nil
+}
+
+func (i *Image) resolve(verdicts []block.Verdict) error {
+	var saves, others []block.Verdict
+	condemns := false
+	for _, v := range verdicts {
+		if v.Kind == block.Save {
+			saves = append(saves, v)
+		} else {
+			others, condemns = append(others, v), condemns || v.Kind != block.Vouch
+		}
+	}
+	if len(saves) > 0 {
+		if err := i.save(saves); err != nil {
+			return i.disk.judgeIO(err)
+		}
+	}
+	switch {
+	case condemns && !i.sums.on.Load():
+		return fmt.Errorf("%w: a lost block cannot be recorded without checksums", block.ErrPrecondition)
+	case len(others) == 0 || !i.sums.on.Load():
+		return nil
+	}
+	healed, err := i.amend(others)
+	if err == nil && (condemns || healed) {
+		err = i.checkpoint(noRegions)
+	}
+	return err
+}
+
+// amend changes the checksums of blocks but not their data. It reports whether it has vouched for a
+// condemned block.
+func (i *Image) amend(verdicts []block.Verdict) (healed bool, err error) {
+	off, end := verdicts[0].Offset, verdicts[len(verdicts)-1].Offset+grain
+	a := access{off: off, length: end - off, amends: true}
+	if err := i.prepare(&a); err != nil {
+		return false, err
+	}
+	defer i.index.finish(&a)
+	states := [...]sumState{block.Vouch: trusted, block.Condemn: condemned, block.CondemnBlind: condemnedBlind}
+	err = i.sums.each(off, end, false, func(p *cachedPage) error {
+		p.locked(func() {
+			for ; len(verdicts) > 0 && verdicts[0].Offset < p.end; verdicts = verdicts[1:] {
+				v := verdicts[0]
+				healed = healed || v.Kind == block.Vouch && p.data.get(p.slot(v.Offset)).condemned()
+				p.put(v.Offset, entry{v.Sum, states[v.Kind]})
+			}
+		})
+		return nil
+	})
+	return healed, err
+}
+
+// save durably copies blocks to minority.img.
+func (i *Image) save(blocks []block.Verdict) error {
+	space := int64(len(blocks)) * grain
+	enough := i.disk.space.take(space)
+	defer i.disk.space.give(space, enough)
+	if !enough {
+		return fmt.Errorf("disk %s: %w", i.disk.name, block.ErrNoSpace)
+	}
+	f, err := i.openFile(minorityFile, vfs.Create)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	content := vfs.AlignedBuffer(grain)
+	for _, v := range blocks {
+		if err := i.readBlock(content, v.Offset); err != nil {
+			return err
+		}
+		if _, err := f.WriteAt(content, v.Offset); err != nil {
+			return err
+		}
+	}
+	if err := f.Sync(); err != nil {
+		return err
+	}
+	return i.disk.syncDir(i.name)
+}

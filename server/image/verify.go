@@ -1,0 +1,243 @@
+package image
+
+import (
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// This file compares and updates the checksums in cached pages. A page must be pinned for that.
+
+// sumBatch is the number of checksums that are computed between two acquisitions of the cache's lock.
+const sumBatch = 32
+
+// slot returns the position in the page of the block at off.
+func (p *cachedPage) slot(off int64) int { return int((off - p.start) / grain) }
+
+// clip returns the part of a range that the page covers.
+func (p *cachedPage) clip(off, end int64) (from, to int64) { return max(off, p.start), min(end, p.end) }
+
+// locked calls f with the cache's lock held.
+func (p *cachedPage) locked(f func()) {
+	c := p.owner.disk.cache
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	f()
+}
+
+// withSums calls f, under the lock, with the checksum of each block of data that the page covers.
+// data starts at off and consists of whole blocks. It stops when f returns false.
+func (p *cachedPage) withSums(data []byte, off int64, f func(at int64, sum uint32) bool) bool {
+	var sums [sumBatch]uint32
+	ok := true
+	for at, end := p.clip(off, off+int64(len(data))); ok && at < end; at += sumBatch * grain {
+		batch := sums[:min(sumBatch, (end-at)/grain)]
+		for n := range batch {
+			batch[n] = blockSum(data[at-off+int64(n)*grain:])
+		}
+		p.locked(func() {
+			for n := 0; ok && n < len(batch); n++ {
+				ok = f(at+int64(n)*grain, batch[n])
+			}
+		})
+	}
+	return ok
+}
+
+// judge returns the condition of the block at off, and counts a corrupt one once. Called with the
+// cache's lock held.
+func (p *cachedPage) judge(off int64, sum uint32) block.Condition {
+	n := p.slot(off)
+	found := p.data.get(n).condition(sum)
+	if found == block.Corrupt && !p.isNoticed(n) {
+		p.noticed[n/64] |= 1 << (n % 64)
+		p.owner.disk.cache.corrupt++
+	}
+	return found
+}
+
+func (p *cachedPage) isNoticed(n int) bool { return p.noticed[n/64]>>(n%64)&1 != 0 }
+
+// put replaces the entry of the block at off. Called with the cache's lock held, between
+// index.begin and index.finish.
+func (p *cachedPage) put(off int64, e entry) {
+	c, n := p.owner.disk.cache, p.slot(off)
+	before := p.data.get(n)
+	if e.state == trusted && (before.condemned() || p.isNoticed(n)) {
+		p.noticed[n/64] &^= 1 << (n % 64)
+		c.repaired++
+	}
+	if e != before {
+		p.data.set(n, e)
+		if !p.dirty {
+			c.setDirty(p, true)
+		}
+	}
+}
+
+// record stores the checksums of data that was written at off.
+func (p *cachedPage) record(data []byte, off int64) {
+	p.withSums(data, off, func(at int64, sum uint32) bool {
+		p.put(at, entry{sum: sum})
+		return true
+	})
+}
+
+// entries calls f, under the lock, with the page's entries in a range of whole blocks.
+func (p *cachedPage) entries(off, end int64, f func(at int64, e entry)) {
+	p.locked(func() {
+		for at, to := p.clip(off, end); at < to; at += grain {
+			f(at, p.data.get(p.slot(at)))
+		}
+	})
+}
+
+// doubt records that the block at off may have changed. A block that is known to be bad stays so.
+// Called like put.
+func (p *cachedPage) doubt(off int64, e entry) {
+	if e.state == trusted && !p.isNoticed(p.slot(off)) {
+		p.put(off, entry{e.sum, doubted})
+	}
+}
+
+// each visits the pages of a range in order, and may block. If sparse is set, it skips pages that
+// are known to describe only zeros.
+func (s *sums) each(off, end int64, sparse bool, visit func(*cachedPage) error) error {
+	for n, last := s.layout.page(off), s.layout.page(end-1); n <= last; n++ {
+		if sparse && s.pristine(n) {
+			continue
+		}
+		p, err := s.disk.cache.pin(s, n, true)
+		if err != nil {
+			return err
+		}
+		err = visit(p)
+		s.disk.cache.unpin(p)
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// pristine reports whether a page has never changed since its extent was allocated. It looks at the
+// cache first, because a page leaves it only after its origin is up to date.
+func (s *sums) pristine(number int64) bool {
+	s.disk.cache.mu.Lock()
+	cached := s.pages[number] != nil
+	s.disk.cache.mu.Unlock()
+	return !cached && s.index.origin(number) == origin{}
+}
+
+// verify returns ErrCorrupt unless a read may return all of data, whole blocks from off.
+func (s *sums) verify(data []byte, off int64) error {
+	return s.each(off, off+int64(len(data)), false, func(p *cachedPage) (err error) {
+		p.withSums(data, off, func(at int64, sum uint32) bool {
+			if found := p.judge(at, sum); !found.Readable() && err == nil {
+				err = s.blockError(at, found)
+			}
+			return true // count all corrupt blocks
+		})
+		return err
+	})
+}
+
+func (s *sums) blockError(off int64, found block.Condition) error {
+	what := "has no trusted checksum"
+	if found.Bad() {
+		what = "does not match its checksum"
+	}
+	return fmt.Errorf("%w: the block at %d on disk %s %s", block.ErrCorrupt, off, s.disk.name, what)
+}
+
+// holeEnd returns how far, up to end, a hole at off is what the checksums expect. If the hole is
+// wrong from its start, next is the end of that first block and right is false.
+func (s *sums) holeEnd(off, end int64) (next int64, right bool, err error) {
+	if !s.on.Load() {
+		return end, true, nil
+	}
+	next = end
+	for at := down(off); at < next && err == nil; {
+		_, stop := s.layout.span(s.layout.page(at))
+		stop = min(stop, up(end))
+		err = s.each(at, stop, true, func(p *cachedPage) error {
+			p.entries(at, stop, func(at int64, e entry) {
+				if !e.condition(0).Readable() {
+					next = min(next, at)
+				}
+			})
+			return nil
+		})
+		at = stop
+	}
+	if next <= off {
+		return min(end, down(off)+grain), false, err
+	}
+	return next, true, err
+}
+
+// maxHeld is the largest number of pages that a non-blocking operation uses.
+const maxHeld = 4
+
+// held is the pages that a non-blocking operation has pinned. It is empty if checksums are off.
+type held struct {
+	pages [maxHeld]*cachedPage
+	n     int
+}
+
+// hold pins the pages of a range. It returns false if the operation must take the blocking path.
+func (s *sums) hold(h *held, off, length int64) bool {
+	if !s.on.Load() {
+		return true
+	}
+	first, last := s.layout.page(off), s.layout.page(off+length-1)
+	if off%grain != 0 || length%grain != 0 || last-first >= maxHeld {
+		return false
+	}
+	for n := first; n <= last; n++ {
+		p, _ := s.disk.cache.pin(s, n, false) // the blocking path reports any error
+		if p == nil {
+			h.release()
+			return false
+		}
+		h.pages[h.n] = p
+		h.n++
+	}
+	return true
+}
+
+func (h *held) release() {
+	for _, p := range h.pages[:h.n] {
+		p.owner.disk.cache.unpin(p)
+	}
+	*h = held{}
+}
+
+// readable reports whether a read may return data, which was read at off.
+func (h *held) readable(data []byte, off int64) bool {
+	for _, p := range h.pages[:h.n] {
+		if !p.withSums(data, off, func(at int64, sum uint32) bool { return p.data.get(p.slot(at)).condition(sum).Readable() }) {
+			return false
+		}
+	}
+	return true
+}
+
+// anyCondemned reports whether a range has a condemned block.
+func (h *held) anyCondemned(off, end int64) (found bool) {
+	for _, p := range h.pages[:h.n] {
+		p.entries(off, end, func(_ int64, e entry) { found = found || e.condemned() })
+	}
+	return found
+}
+
+// wrote updates the checksums after a write that succeeded or that may have changed any block.
+func (h *held) wrote(w *block.IO, succeeded bool) {
+	for _, p := range h.pages[:h.n] {
+		if succeeded {
+			p.record(w.Data, w.Offset)
+		} else {
+			p.entries(w.Offset, w.Offset+w.Length, p.doubt)
+		}
+	}
+}

@@ -1,0 +1,103 @@
+package replica
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image"
+)
+
+// maxCheckpoints is the number of images per disk that run a checkpoint at a time.
+const maxCheckpoints = 4
+
+// Inspect reads a range and describes each block; see image.Image.Inspect. It returns the same
+// errors as Read.
+func (c *Copy) Inspect(_ context.Context, q block.Inspection, found []block.Inspected) error {
+	img, err := c.enter(q.Generation)
+	if err != nil {
+		return err
+	}
+	defer c.seat.exit()
+	return c.rangeError(img.Inspect(q, found))
+}
+
+// Resolve carries out verdicts on inspected blocks; see image.Image.Resolve.
+func (c *Copy) Resolve(_ context.Context, g block.Generation, verdicts []block.Verdict) error {
+	img, err := c.enter(g)
+	if err != nil {
+		return err
+	}
+	defer c.seat.exit()
+	return c.noteSpace(img.Resolve(verdicts))
+}
+
+// Stale lists, in order, the regions whose checksums a crash would put in doubt now.
+func (c *Copy) Stale(_ context.Context, g block.Generation) ([]block.ExtentMarks, error) {
+	img, err := c.enter(g)
+	if err != nil {
+		return nil, err
+	}
+	defer c.seat.exit()
+	return img.Stale(), nil
+}
+
+// Checkpoint makes the checksums of all open images durable, one image at a time; see
+// image.Image.Checkpoint. Run does this periodically.
+func (s *Store) Checkpoint() {
+	for _, d := range s.online() {
+		for _, img := range d.OpenImages() {
+			s.checkpoint(d, img)
+		}
+	}
+}
+
+func (s *Store) checkpoint(d *image.Disk, img *image.Image) {
+	// Any other error means that the image was closed, or has ended the instance, which reports it.
+	if err := img.Checkpoint(); errors.Is(err, block.ErrNoSpace) {
+		s.cfg.Log.Warn("cannot store checksums because the disk's reserve is used up; free some space",
+			"volume_id", img.ID().String(), "disk_id", d.ID().String(), "err", err)
+	}
+}
+
+func (s *Store) checkpointLoop(ctx context.Context, sl *slot) {
+	for sleep(ctx, image.CheckpointEvery) {
+		d := s.current(sl)
+		if d == nil {
+			continue
+		}
+		var running errgroup.Group
+		running.SetLimit(maxCheckpoints)
+		for _, img := range d.OpenImages() {
+			running.Go(func() error {
+				s.checkpoint(d, img)
+				return nil
+			})
+		}
+		_ = running.Wait() // always nil
+		d.TrimChecksums()  // its part of the cache shrinks when disks are added
+	}
+}
+
+// trimLoop keeps room in a disk's checksum cache, so that requests seldom have to write pages.
+func (s *Store) trimLoop(ctx context.Context, sl *slot) {
+	reopened := time.NewTicker(checkEvery)
+	defer reopened.Stop()
+	for {
+		var dirty <-chan struct{}
+		d := s.current(sl)
+		if d != nil {
+			dirty = d.ChecksumsDirty()
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-reopened.C:
+		case <-dirty:
+			d.TrimChecksums()
+		}
+	}
+}

@@ -1,0 +1,148 @@
+package link
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Verifier is a Copy that has block checksums. Its methods have the meaning of those of
+// replica.Copy.
+type Verifier interface {
+	Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error
+	Resolve(ctx context.Context, g block.Generation, verdicts []block.Verdict) error
+	Stale(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error)
+}
+
+const (
+	inspectedSize = 17 // bytes that describe a block
+	verdictSize   = 13 // bytes of a verdict
+	maxBlocks     = block.MaxFill / block.ChecksumBlock
+
+	expectsBit = 0x80 // in the condition's byte
+)
+
+// Inspect describes each block of a range in found. ErrUnsupported: the server is too old.
+func (c *Client) Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error {
+	if int64(len(found))*block.ChecksumBlock != q.Length {
+		return fmt.Errorf("%w: room for %d blocks, but %d bytes to inspect", block.ErrInvalid, len(found), q.Length)
+	}
+	answer, err := c.verify(ctx, request{
+		op: opInspect, flags: uint8(bit(q.Uncached, flagUncached)), generation: q.Generation, number: q.Seed,
+		offset: q.Offset, length: q.Length,
+	}, nil)
+	if err != nil {
+		return err
+	}
+	return decodeInspected(answer, found)
+}
+
+// Resolve carries out verdicts on inspected blocks. If ctx ends first the connection is closed,
+// because a late verdict could apply to newer content.
+func (c *Client) Resolve(ctx context.Context, g block.Generation, verdicts []block.Verdict) error {
+	if err := block.ValidateVerdicts(verdicts); err != nil {
+		return err
+	}
+	payload := putVerdicts(verdicts)
+	_, err := c.verify(ctx, request{op: opResolve, generation: g, payload: len(payload)}, payload)
+	if err != nil && ctx.Err() != nil {
+		c.fail(ctx.Err())
+	}
+	return err
+}
+
+// Stale lists the regions whose checksums a crash would put in doubt now.
+func (c *Client) Stale(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error) {
+	answer, err := c.verify(ctx, request{op: opStale, generation: g}, nil)
+	if err != nil {
+		return nil, err
+	}
+	return decodeMarks(answer)
+}
+
+func (c *Client) verify(ctx context.Context, r request, payload []byte) ([]byte, error) {
+	if err := c.knowsChecksums(); err != nil {
+		return nil, err
+	}
+	return c.do(ctx, r, payload)
+}
+
+func (c *Client) knowsChecksums() error {
+	if c.version < checksumVersion {
+		return fmt.Errorf("%w: the server of disk %s is too old for checksums: upgrade it", block.ErrUnsupported, c.hello.Disk)
+	}
+	return nil
+}
+
+// verify executes the operations of a Verifier.
+func (c *conn) verify(j *job) (answer []byte, err error) {
+	replica, ok := c.copy.(Verifier)
+	if !ok {
+		return nil, fmt.Errorf("%w: the replica on disk %s has no checksums", block.ErrUnsupported, c.disk)
+	}
+	switch j.op {
+	case opInspect:
+		found := make([]block.Inspected, j.length/block.ChecksumBlock)
+		err = replica.Inspect(c.ctx, block.Inspection{
+			Generation: j.generation, Seed: j.number, Offset: j.offset, Length: j.length, Uncached: j.flags&flagUncached != 0,
+		}, found)
+		return putInspected(found), err
+	case opResolve:
+		verdicts := decodeVerdicts(j.io.Data)
+		if err := block.ValidateVerdicts(verdicts); err != nil {
+			return nil, err
+		}
+		return nil, replica.Resolve(c.ctx, j.generation, verdicts)
+	}
+	marks, err := replica.Stale(c.ctx, j.generation)
+	return putMarks(marks), err
+}
+
+// putInspected omits the good blocks of zeros at the end, so a hole takes no bytes.
+func putInspected(found []block.Inspected) []byte {
+	for len(found) > 0 && found[len(found)-1] == (block.Inspected{}) {
+		found = found[:len(found)-1]
+	}
+	p := make([]byte, 0, inspectedSize*len(found))
+	for _, b := range found {
+		p = append(p, byte(b.Condition)|byte(bit(b.Expects, expectsBit)))
+		p = le.AppendUint32(le.AppendUint32(le.AppendUint64(p, b.Hash), b.Sum), b.Expected)
+	}
+	return p
+}
+
+func decodeInspected(p []byte, found []block.Inspected) error {
+	if len(p)%inspectedSize != 0 || len(p) > inspectedSize*len(found) {
+		return errPayload
+	}
+	clear(found)
+	for n := range len(p) / inspectedSize {
+		b := p[n*inspectedSize:]
+		found[n] = block.Inspected{
+			Condition: block.Condition(b[0] &^ expectsBit), Expects: b[0]&expectsBit != 0,
+			Hash: le.Uint64(b[1:]), Sum: le.Uint32(b[9:]), Expected: le.Uint32(b[13:]),
+		}
+		if found[n].Condition > block.Unreadable {
+			return errPayload
+		}
+	}
+	return nil
+}
+
+func putVerdicts(verdicts []block.Verdict) []byte {
+	p := make([]byte, 0, verdictSize*len(verdicts))
+	for _, v := range verdicts {
+		p = le.AppendUint32(le.AppendUint64(append(p, byte(v.Kind)), uint64(v.Offset)), v.Sum)
+	}
+	return p
+}
+
+// decodeVerdicts reads a payload that request.check has accepted.
+func decodeVerdicts(p []byte) (verdicts []block.Verdict) {
+	for v := range slices.Chunk(p, verdictSize) {
+		verdicts = append(verdicts, block.Verdict{Kind: block.VerdictKind(v[0]), Offset: int64(le.Uint64(v[1:])), Sum: le.Uint32(v[9:])})
+	}
+	return verdicts
+}
