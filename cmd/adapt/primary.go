@@ -22,13 +22,15 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 			WaitWhenFull: p.GetOnFull() != metapb.Policy_ERROR,
 			BlockSize:    int64(p.GetBlockSize()), Replicas: int(p.GetReplicas()),
 			Version: block.Version(v.Version), CacheEpoch: block.CacheEpoch(v.CacheEpoch),
-			Limits: limitsFrom(p),
+			Limits:    limitsFrom(p),
+			Checksums: m.Checksums, Unchecked: m.Checksums && !v.GetIntegrity().GetComplete(),
 		},
 		Generation: block.Generation(m.Grant.GetGeneration()),
 		Node:       m.Grant.GetNode(),
 		Opened:     m.Grant.GetOpened(),
 		Orderly:    m.Grant.GetOrderly(),
 		Planned:    m.Planned,
+		Scrub:      scrubFrom(v.GetIntegrity().GetRunning()),
 	}
 	out.Volume.WantsWriteThrough = !out.Volume.WriteThrough && v.Wanted().GetDurability() == metapb.Policy_WRITE_THROUGH
 	if out.Move, err = moveFrom(m.Move); err != nil {

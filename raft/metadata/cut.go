@@ -136,6 +136,7 @@ func (d *draft) cut(source, v *volume) {
 func (d *draft) settleCut(source, v *volume) {
 	next := v.changed()
 	next.Source.Pending, next.Source.TakenAt, next.Format = false, d.time, source.Format
+	d.setComplete(next, true)
 	d.store(next)
 	d.emitReady(next)
 }
@@ -162,6 +163,9 @@ func (d *draft) takeCut(v *volume, c *metapb.TakeCut) error {
 	next.Format, next.Source.TakenAt = v.Format, d.time-min(max(c.Age, 0), d.time)
 	next.runs, next.members, next.move = v.runs, nil, nil
 	next.recountReplicas()
+	// The source must have been complete at the request too: a scrub can finish between the cut and
+	// this command without changing the version.
+	d.setComplete(next, made.Integrity.GetComplete() && v.Integrity.GetComplete())
 	if v.placementDifferences(next.Wanted(), next.Rack) == nil { // it follows its source, to keep sharing blocks
 		next.move = v.move
 	}

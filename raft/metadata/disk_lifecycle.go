@@ -22,7 +22,8 @@ func (d *draft) addDisk(c *metapb.AddDisk) error {
 	next := proto.CloneOf(cmp.Or(old.Disk, &metapb.Disk{Id: id.String(), State: metapb.Disk_FAILED}))
 	switch next.Node {
 	case "":
-		next.Path, next.Removed, next.Drained = c.Path, false, false
+		next.Path, next.Removed = c.Path, false
+		d.endDrain(next)
 		next.Problem = fmt.Sprintf("node %q has not opened it yet; if this lasts, repeat `gabion disk add`", c.Node)
 	case c.Node:
 	default:
@@ -63,7 +64,8 @@ func (d *draft) removeDisk(c *metapb.RemoveDisk) error {
 	}
 	next := proto.CloneOf(old.Disk)
 	next.Node, next.State, next.Available, next.Problem = "", metapb.Disk_FAILED, 0, "it was removed"
-	next.Removed, next.Lost, next.Drained = true, true, false
+	next.Removed, next.Lost = true, true
+	d.endDrain(next)
 	d.disks = d.disks.Set(id, disk{Disk: next, number: old.number})
 	d.emit(&metapb.Event{Type: DiskRemoved, Node: old.Node, DiskId: old.Id}, "disk %s at %q of node %q was removed", id, old.Path, old.Node)
 	return nil

@@ -67,6 +67,17 @@ const (
 	CredentialIssued      = "CredentialIssued"
 	CredentialRevoked     = "CredentialRevoked"
 	RevocationUndone      = "RevocationUndone"
+	ChecksumsEnabled      = "ChecksumsEnabled"
+	ScrubStarted          = "ScrubStarted"
+	ScrubCancelled        = "ScrubCancelled"
+	ScrubFinished         = "ScrubFinished"
+	DiskCorrupting        = "DiskCorrupting"
+)
+
+// The types of a primary's events that mark a volume as damaged.
+const (
+	BlocksLost       = "BlocksLost"
+	ReplicasDisagree = "ReplicasDisagree"
 )
 
 // EventsKept is how many events the state remembers.
@@ -147,6 +158,7 @@ func (d *draft) recordEvent(c *metapb.RecordEvent) error {
 		e.VolumeName = d.Volume(id).GetName()
 	}
 	d.emit(e, "")
+	d.noteDamage(e)
 	return nil
 }
 

@@ -68,6 +68,9 @@ func checkDisks(v *View) error {
 		if err := checkDisk(d.Disk); err != nil {
 			return broken("%v", err)
 		}
+		if err := checkCorruption(v, d.Disk); err != nil {
+			return err
+		}
 		if d.MaxFileSize != 0 && v.level < LevelFileSizes {
 			return broken("disk %s has a file size limit at level %d", id, v.level)
 		}
@@ -96,7 +99,7 @@ func checkVolumes(v *View) error {
 		if _, dead := v.Tombstone(id); dead {
 			return broken("volume %q uses the deleted id %s", vol.Name, id)
 		}
-		for _, check := range []func(*View, *volume) error{checkVolume, checkCuts, checkAttachments, checkSharing, checkMembers, checkRuns, checkPolicies, checkFamily, checkMove} {
+		for _, check := range []func(*View, *volume) error{checkVolume, checkCuts, checkAttachments, checkSharing, checkMembers, checkRuns, checkPolicies, checkFamily, checkMove, checkIntegrity} {
 			if err := check(v, vol); err != nil {
 				return err
 			}

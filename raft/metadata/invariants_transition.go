@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"cmp"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
@@ -42,7 +43,7 @@ func CheckTransition(from, to *View) error {
 			return broken("volume %q is gone without a tombstone", old.Name)
 		}
 		if alive {
-			err := checkVolumeTransition(to, old, now)
+			err := cmp.Or(checkVolumeTransition(to, old, now), checkIntegrityTransition(old, now))
 			if err == nil && !old.pending() { // each attempt replaces a pending clone's runs
 				err = checkMoves(to, old, now)
 			}
@@ -136,9 +137,9 @@ func declared(old, now *volume) bool {
 	return now.CacheEpoch > old.CacheEpoch && now.grant.GetGeneration() > old.grant.GetGeneration() && !now.grant.GetOpened()
 }
 
-// same reports whether two states of a volume are equal.
+// same reports whether two states of a volume are equal, apart from the integrity record.
 func (v *volume) same(o *volume) bool {
-	return proto.Equal(v.Volume, o.Volume) && proto.Equal(v.grant, o.grant) && proto.Equal(v.move, o.move) && v.runs.Len() == o.runs.Len() &&
+	return (v.Volume == o.Volume || proto.Equal(versioned(v.Volume), versioned(o.Volume))) && proto.Equal(v.grant, o.grant) && proto.Equal(v.move, o.move) && v.runs.Len() == o.runs.Len() &&
 		slices.EqualFunc(v.members, o.members, func(a, b *metapb.Member) bool { return proto.Equal(a, b) }) &&
 		slices.EqualFunc(v.attachments, o.attachments, func(a, b *metapb.Attachment) bool { return proto.Equal(a, b) })
 }

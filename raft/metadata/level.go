@@ -49,6 +49,8 @@ const (
 	LevelSharing = LevelFileSizes
 	// LevelClaims adds rate limits, and the Kubernetes claim of a volume.
 	LevelClaims = LevelFileSizes
+	// LevelChecksums adds block checksums, scrubs and the history of corruption.
+	LevelChecksums = LevelFileSizes
 )
 
 // ErrNewer reports a command or a snapshot of a newer feature level. It wraps block.ErrFormat.
@@ -146,6 +148,12 @@ var features = []feature{
 	{LevelClaims, "rate limits", func(c *metapb.Command) bool {
 		p := c.GetCreateVolume().GetPolicy()
 		return p != nil && (p.Iops != nil || p.Throughput != nil)
+	}},
+	{LevelChecksums, "checksums and scrubs", func(c *metapb.Command) bool {
+		p := c.GetCreateVolume().GetPolicy()
+		return p != nil && p.Checksums != nil || c.GetStartScrub() != nil || c.GetCancelScrub() != nil || c.GetReportScrub() != nil ||
+			c.GetRecordCorruption() != nil || c.GetDrainCorrupting() != nil ||
+			slices.ContainsFunc(disksIn(c), func(d *metapb.Disk) bool { return d.GetErrors() != nil || d.GetCorruption() != nil })
 	}},
 }
 

@@ -18,13 +18,9 @@ func (d *draft) markDisks(c *metapb.MarkDisks) error {
 		return fmt.Errorf("%w: %d disks in one command; at most %d are allowed", block.ErrTooLarge, len(c.Disks), maxDisks)
 	}
 	for _, text := range c.Disks {
-		id, err := parseDisk(text)
+		id, old, err := d.findDisk(text)
 		if err != nil {
 			return err
-		}
-		old, ok := d.disks.Get(id)
-		if !ok {
-			return fmt.Errorf("%w: disk %s is not registered", block.ErrNotFound, id)
 		}
 		next := proto.CloneOf(old.Disk)
 		var kind, what string
@@ -33,7 +29,7 @@ func (d *draft) markDisks(c *metapb.MarkDisks) error {
 			next.Drained = true
 			kind, what = DiskDrained, "started draining: do not remove it until its data has moved to other disks"
 		case metapb.MarkDisks_KEPT:
-			next.Drained = false
+			d.endDrain(next)
 			kind, what = DiskKept, "is back in service: its drain was cancelled"
 		case metapb.MarkDisks_LOST:
 			next.Lost = true
@@ -54,11 +50,11 @@ func (d *draft) markDisks(c *metapb.MarkDisks) error {
 	return nil
 }
 
-// KeepMarks copies Drained, Lost and AssignedType, which reports do not carry, from the stored disk
-// to the reported one. It clears Lost unless the disk is reported as failed.
+// KeepMarks copies Drained, Lost, AssignedType and Corruption, which reports do not carry, from the
+// stored disk to the reported one. It clears Lost unless the disk is reported as failed.
 func KeepMarks(old, reported *metapb.Disk) {
 	reported.Drained, reported.Lost, reported.Runs = old.GetDrained(), old.GetLost() && reported.State == metapb.Disk_FAILED, 0
-	reported.AssignedType = old.GetAssignedType()
+	reported.AssignedType, reported.Corruption, reported.Errors = old.GetAssignedType(), old.GetCorruption(), nil
 }
 
 // moveRun replaces one disk of a run, or adds one. The new disk is admitted in the current
@@ -237,9 +233,9 @@ func (v *View) Copies(id block.VolumeID) []*metapb.Member {
 	return slices.DeleteFunc(v.tell(vol), func(m *metapb.Member) bool { return !vol.lies(v.number(m.DiskId)) })
 }
 
-// Unsettled yields the volumes whose primaries have background work: a move, runs on a leaving
-// disk, write-through to confirm, leftover data or an out-of-sync replica on an available disk, or
-// a replica that was never created. It scans all volumes.
+// Unsettled yields the volumes whose primaries have background work: a move, a scrub, runs on a
+// leaving disk, write-through to confirm, leftover data or an out-of-sync replica on an available
+// disk, or a replica that was never created. It scans all volumes.
 func (v *View) Unsettled() iter.Seq[block.VolumeID] {
 	return func(yield func(block.VolumeID) bool) {
 		planned := v.planned()
@@ -248,7 +244,7 @@ func (v *View) Unsettled() iter.Seq[block.VolumeID] {
 			wanting := func(m *metapb.Member) bool {
 				return m.Leaving || m.Leftover || v.behind(vol, m) && (unopened || planned && inService(v.diskOf(m)))
 			}
-			busy := v.activeMove(vol) != nil || vol.awaitsWriteThrough() || slices.ContainsFunc(v.tell(vol), wanting)
+			busy := v.activeMove(vol) != nil || vol.Integrity.GetRunning() != nil || vol.awaitsWriteThrough() || slices.ContainsFunc(v.tell(vol), wanting)
 			if busy && !yield(id) {
 				return
 			}

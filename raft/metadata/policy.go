@@ -93,8 +93,11 @@ func (d *draft) want(v *volume, wanted *metapb.Policy) {
 	next.move = d.applicable(next, v.move)
 	d.promise(v.Volume, -v.WantedSize)
 	d.promise(next.Volume, v.WantedSize)
-	d.store(next)
 	d.emitVolume(PolicyChanged, v, v.grant.GetNode(), "the policy of %s %q was set to %s", kindOf(v.Volume), v.Name, changes)
+	if wanted.WantsChecksums() != v.Policy.WantsChecksums() {
+		d.switchChecksums(next)
+	}
+	d.store(next)
 	if v.ordered() != nil && next.move == nil {
 		d.emitMove(MoveCancelled, v, "was cancelled")
 	}

@@ -35,9 +35,9 @@ type Result struct {
 	// wraps ErrNewer, no later command may be applied and the server must halt.
 	Err error
 	// Value is the affected object after the command: *metapb.Volume (CreateVolume, ResizeVolume,
-	// SetPolicy, SetFormat, DeclareLost and all fenced commands), *metapb.Attachment (AttachVolume,
-	// with its token; DetachVolume, while revoking), *metapb.Grant, *metapb.RebalanceSettings,
-	// *metapb.Node (CordonNode), *metapb.Disk (SetDiskType), or nil.
+	// SetPolicy, SetFormat, DeclareLost, StartScrub and all fenced commands), *metapb.Attachment
+	// (AttachVolume, with its token; DetachVolume, while revoking), *metapb.Grant,
+	// *metapb.RebalanceSettings, *metapb.Node (CordonNode), *metapb.Disk (SetDiskType), or nil.
 	Value proto.Message
 	// Events are the events that the command emitted, in order. The View has them too.
 	Events []*metapb.Event
@@ -83,6 +83,9 @@ func (v *View) step(index uint64, c *metapb.Command) (*View, Result) {
 	changed := d.changes(v)
 	if changed {
 		d.level = max(d.level, c.GetLevel())
+	}
+	if v.level < LevelChecksums && d.level >= LevelChecksums {
+		d.enableChecksums()
 	}
 	return &d.View, Result{Value: value, Events: d.emitted, Changed: changed}
 }
@@ -163,6 +166,22 @@ func (d *draft) apply(c *metapb.Command) (proto.Message, error) {
 		return result(d.cordonNode(k.CordonNode))
 	case *metapb.Command_SetDiskType:
 		return result(d.setDiskType(k.SetDiskType))
+	}
+	return d.applyIntegrity(c)
+}
+
+func (d *draft) applyIntegrity(c *metapb.Command) (proto.Message, error) {
+	switch k := c.GetKind().(type) {
+	case *metapb.Command_StartScrub:
+		return result(d.startScrub(k.StartScrub))
+	case *metapb.Command_CancelScrub:
+		return nil, d.cancelScrub(k.CancelScrub)
+	case *metapb.Command_ReportScrub:
+		return nil, d.reportScrub(k.ReportScrub)
+	case *metapb.Command_RecordCorruption:
+		return nil, d.recordCorruption(k.RecordCorruption)
+	case *metapb.Command_DrainCorrupting:
+		return nil, d.drainCorrupting(k.DrainCorrupting)
 	}
 	panic(fmt.Sprintf("metadata: Validate let %T pass", c.GetKind()))
 }

@@ -65,6 +65,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume) (*metapb.Volume, error) {
 			return nil, fmt.Errorf("volume %q: %w", v.Name, err)
 		}
 	}
+	d.setComplete(v, source == nil || source.Integrity.GetComplete())
 	d.names = d.names.Set(v.Name, id)
 	d.store(v)
 	d.joinFamily(v)

@@ -34,6 +34,7 @@ type VolumeIntegrity struct {
 	CancelledAt   int64                  `protobuf:"varint,5,opt,name=cancelled_at,json=cancelledAt,proto3" json:"cancelled_at,omitempty"` // when the newest scrub was cancelled; 0: it was not
 	Partials      uint32                 `protobuf:"varint,6,opt,name=partials,proto3" json:"partials,omitempty"`                          // how many of the last finished scrubs in a row were partial
 	Damage        *Damage                `protobuf:"bytes,7,opt,name=damage,proto3" json:"damage,omitempty"`                               // absent: none is known
+	EnabledAt     int64                  `protobuf:"varint,8,opt,name=enabled_at,json=enabledAt,proto3" json:"enabled_at,omitempty"`       // when an upgrade or a policy change turned checksums on; 0: neither
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -115,6 +116,13 @@ func (x *VolumeIntegrity) GetDamage() *Damage {
 		return x.Damage
 	}
 	return nil
+}
+
+func (x *VolumeIntegrity) GetEnabledAt() int64 {
+	if x != nil {
+		return x.EnabledAt
+	}
+	return 0
 }
 
 // One verification of all replicas of a volume. The counts are totals since it began.
@@ -317,7 +325,7 @@ type Damage struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	FoundAt       int64                  `protobuf:"varint,1,opt,name=found_at,json=foundAt,proto3" json:"found_at,omitempty"`
 	Scrub         uint64                 `protobuf:"varint,2,opt,name=scrub,proto3" json:"scrub,omitempty"`    // VolumeIntegrity.scrubs at that time
-	Message       string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"` // of the primary's event; empty if a scrub's result is the source
+	Message       string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"` // describes the newest finding
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -437,11 +445,12 @@ func (x *DiskErrors) GetReadErrors() uint64 {
 // A disk's history of corruption.
 type Corruption struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The times of its newest incidents, oldest first. Cancelling a drain clears them.
+	// The times of its newest incidents, oldest first.
 	Incidents     []int64 `protobuf:"varint,1,rep,packed,name=incidents,proto3" json:"incidents,omitempty"`
-	Process       string  `protobuf:"bytes,2,opt,name=process,proto3" json:"process,omitempty"`  // the server process that reported total
-	Total         uint64  `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`     // its corrupt blocks and damaged pages
-	Drained       bool    `protobuf:"varint,4,opt,name=drained,proto3" json:"drained,omitempty"` // the disk's drain was started because of the incidents
+	Process       string  `protobuf:"bytes,2,opt,name=process,proto3" json:"process,omitempty"`              // the server process that reported total
+	Total         uint64  `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`                 // its corrupt blocks and damaged pages
+	Drained       bool    `protobuf:"varint,4,opt,name=drained,proto3" json:"drained,omitempty"`             // the disk's drain was started because of the incidents
+	KeptAt        int64   `protobuf:"varint,5,opt,name=kept_at,json=keptAt,proto3" json:"kept_at,omitempty"` // when a drain last ended; only later incidents can start another
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -502,6 +511,13 @@ func (x *Corruption) GetDrained() bool {
 		return x.Drained
 	}
 	return false
+}
+
+func (x *Corruption) GetKeptAt() int64 {
+	if x != nil {
+		return x.KeptAt
+	}
+	return 0
 }
 
 type ScrubVolumeResponse struct {
@@ -775,8 +791,9 @@ type RecordCorruption struct {
 	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
 	Process       string                 `protobuf:"bytes,2,opt,name=process,proto3" json:"process,omitempty"`
 	Total         uint64                 `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`
-	Spacing       int64                  `protobuf:"varint,4,opt,name=spacing,proto3" json:"spacing,omitempty"` // least nanoseconds between two incidents
-	Limit         uint32                 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`     // this many incidents within a week raise an event; 0: never
+	MergeAfter    int64                  `protobuf:"varint,4,opt,name=merge_after,json=mergeAfter,proto3" json:"merge_after,omitempty"` // the rise belongs to any incident after this time
+	Limit         uint32                 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`                             // this many incidents after count_after raise an event; 0: never
+	CountAfter    int64                  `protobuf:"varint,6,opt,name=count_after,json=countAfter,proto3" json:"count_after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -832,9 +849,9 @@ func (x *RecordCorruption) GetTotal() uint64 {
 	return 0
 }
 
-func (x *RecordCorruption) GetSpacing() int64 {
+func (x *RecordCorruption) GetMergeAfter() int64 {
 	if x != nil {
-		return x.Spacing
+		return x.MergeAfter
 	}
 	return 0
 }
@@ -846,11 +863,19 @@ func (x *RecordCorruption) GetLimit() uint32 {
 	return 0
 }
 
-// Drains a disk that has at least limit incidents within a week.
+func (x *RecordCorruption) GetCountAfter() int64 {
+	if x != nil {
+		return x.CountAfter
+	}
+	return 0
+}
+
+// Drains a disk that has at least limit incidents after count_after.
 type DrainCorrupting struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
 	Limit         uint32                 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
+	CountAfter    int64                  `protobuf:"varint,3,opt,name=count_after,json=countAfter,proto3" json:"count_after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -899,11 +924,18 @@ func (x *DrainCorrupting) GetLimit() uint32 {
 	return 0
 }
 
+func (x *DrainCorrupting) GetCountAfter() int64 {
+	if x != nil {
+		return x.CountAfter
+	}
+	return 0
+}
+
 var File_integrity_proto protoreflect.FileDescriptor
 
 const file_integrity_proto_rawDesc = "" +
 	"\n" +
-	"\x0fintegrity.proto\x12\tgabion.v1\"\x81\x02\n" +
+	"\x0fintegrity.proto\x12\tgabion.v1\"\xa0\x02\n" +
 	"\x0fVolumeIntegrity\x12\x1a\n" +
 	"\bcomplete\x18\x01 \x01(\bR\bcomplete\x12\x16\n" +
 	"\x06scrubs\x18\x02 \x01(\x04R\x06scrubs\x12*\n" +
@@ -911,7 +943,9 @@ const file_integrity_proto_rawDesc = "" +
 	"\x04last\x18\x04 \x01(\v2\x10.gabion.v1.ScrubR\x04last\x12!\n" +
 	"\fcancelled_at\x18\x05 \x01(\x03R\vcancelledAt\x12\x1a\n" +
 	"\bpartials\x18\x06 \x01(\rR\bpartials\x12)\n" +
-	"\x06damage\x18\a \x01(\v2\x11.gabion.v1.DamageR\x06damage\"\xf9\x02\n" +
+	"\x06damage\x18\a \x01(\v2\x11.gabion.v1.DamageR\x06damage\x12\x1d\n" +
+	"\n" +
+	"enabled_at\x18\b \x01(\x03R\tenabledAt\"\xf9\x02\n" +
 	"\x05Scrub\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x18\n" +
@@ -943,13 +977,14 @@ const file_integrity_proto_rawDesc = "" +
 	"\x0ecorrupt_blocks\x18\x01 \x01(\x04R\rcorruptBlocks\x12#\n" +
 	"\rdamaged_pages\x18\x02 \x01(\x04R\fdamagedPages\x12\x1f\n" +
 	"\vread_errors\x18\x03 \x01(\x04R\n" +
-	"readErrors\"t\n" +
+	"readErrors\"\x8d\x01\n" +
 	"\n" +
 	"Corruption\x12\x1c\n" +
 	"\tincidents\x18\x01 \x03(\x03R\tincidents\x12\x18\n" +
 	"\aprocess\x18\x02 \x01(\tR\aprocess\x12\x14\n" +
 	"\x05total\x18\x03 \x01(\x04R\x05total\x12\x18\n" +
-	"\adrained\x18\x04 \x01(\bR\adrained\"=\n" +
+	"\adrained\x18\x04 \x01(\bR\adrained\x12\x17\n" +
+	"\akept_at\x18\x05 \x01(\x03R\x06keptAt\"=\n" +
 	"\x13ScrubVolumeResponse\x12&\n" +
 	"\x05scrub\x18\x01 \x01(\v2\x10.gabion.v1.ScrubR\x05scrub\"\x8d\x01\n" +
 	"\x12ReportScrubRequest\x12\x1b\n" +
@@ -967,16 +1002,21 @@ const file_integrity_proto_rawDesc = "" +
 	"\vCancelScrub\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x04R\x02id\x12\x10\n" +
-	"\x03why\x18\x03 \x01(\tR\x03why\"\x8b\x01\n" +
+	"\x03why\x18\x03 \x01(\tR\x03why\"\xb3\x01\n" +
 	"\x10RecordCorruption\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12\x18\n" +
 	"\aprocess\x18\x02 \x01(\tR\aprocess\x12\x14\n" +
-	"\x05total\x18\x03 \x01(\x04R\x05total\x12\x18\n" +
-	"\aspacing\x18\x04 \x01(\x03R\aspacing\x12\x14\n" +
-	"\x05limit\x18\x05 \x01(\rR\x05limit\"@\n" +
+	"\x05total\x18\x03 \x01(\x04R\x05total\x12\x1f\n" +
+	"\vmerge_after\x18\x04 \x01(\x03R\n" +
+	"mergeAfter\x12\x14\n" +
+	"\x05limit\x18\x05 \x01(\rR\x05limit\x12\x1f\n" +
+	"\vcount_after\x18\x06 \x01(\x03R\n" +
+	"countAfter\"a\n" +
 	"\x0fDrainCorrupting\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12\x14\n" +
-	"\x05limit\x18\x02 \x01(\rR\x05limitB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x1f\n" +
+	"\vcount_after\x18\x03 \x01(\x03R\n" +
+	"countAfterB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_integrity_proto_rawDescOnce sync.Once

@@ -26,6 +26,7 @@ func (s *Service) conditions(v *metadata.View, disks []*metapb.Disk) []*metapb.C
 	list = append(list, s.nodes.complaints(v)...)
 	list = append(list, s.degraded(v, p)...)
 	list = append(list, planConditions(v, p)...)
+	list = append(list, s.integrityConditions(v)...)
 	return append(list, s.slowCuts(v)...)
 }
 
@@ -216,6 +217,7 @@ func (s *Service) volumeConditions(v *metadata.View, vol *metapb.Volume, id bloc
 	list = append(list, policyConditions(v, p, id)...)
 	list = append(list, s.moving(v, p, vol, id)...)
 	list = append(list, s.degradation(v, p, vol)...)
+	list = append(list, s.volumeIntegrity(v, vol)...)
 	list = append(list, slices.DeleteFunc(s.nodes.complaints(v), func(c *metapb.Condition) bool { return c.GetObject() != object })...)
 	for _, a := range v.Attachments(id) {
 		if a.GetRevoking() {

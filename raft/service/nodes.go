@@ -227,9 +227,9 @@ func (n *nodes) asReported(list []*metapb.Disk) []*metapb.Disk {
 	defer n.mu.Unlock()
 	for i, d := range list {
 		if r := n.reports[d.GetId()]; r != nil && r.GetNode() == d.GetNode() {
-			if placement.Leaves(d) || d.GetAssignedType() != "" { // reports do not carry these
+			if placement.Leaves(d) || d.GetAssignedType() != "" || d.GetCorruption() != nil { // reports do not carry these
 				r = proto.CloneOf(r)
-				r.Drained, r.Lost, r.AssignedType = d.GetDrained(), d.GetLost(), d.GetAssignedType()
+				r.Drained, r.Lost, r.AssignedType, r.Corruption = d.GetDrained(), d.GetLost(), d.GetAssignedType(), d.GetCorruption()
 			}
 			list[i] = r
 		}

@@ -128,9 +128,13 @@ func (c *caretaker) replacePrimaries(ctx context.Context, v *metadata.View) {
 
 func (c *caretaker) replacePrimary(ctx context.Context, v *metadata.View, id block.VolumeID) (replaced bool) {
 	holder := v.Grant(id).GetNode()
+	why := "its data must move to other disks"
+	if v.Move(id) == nil && v.Volume(id).GetIntegrity().GetRunning() != nil {
+		why = "it is being scrubbed"
+	}
 	next, err := c.next(v, id, "", c.nodes.up)
 	if err == nil {
-		err = c.grant(ctx, grantTo(next, id, fmt.Sprintf("its data must move to other disks and node %q does not answer", holder)))
+		err = c.grant(ctx, grantTo(next, id, fmt.Sprintf("%s and node %q does not answer", why, holder)))
 	}
 	if err != nil {
 		c.log.Debug("no node can replace the unreachable primary to move the volume's data", "volume_id", id, "node", holder, "err", err)

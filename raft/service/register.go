@@ -118,6 +118,7 @@ func reportedDisks(v *metadata.View, node string, in diskReport) (disks []*metap
 			continue
 		}
 		d.ReportedType, d.FileSystem, d.AssignedType, d.Removed = "", "", "", false
+		d.Errors, d.Corruption = nil, nil
 		if storesTraits {
 			t := cmp.Or(in.GetTraits()[d.GetId()], &metapb.DiskTraits{Type: old.GetReportedType(), FileSystem: old.GetFileSystem()})
 			d.ReportedType, d.FileSystem = t.GetType(), t.GetFileSystem()
@@ -201,7 +202,11 @@ func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 		}
 	}
 	v = s.machine.View()
+	for _, d := range in.GetDisks() {
+		d.Errors = in.GetErrors()[d.GetId()]
+	}
 	s.nodes.heard(v, in.GetNode(), in.GetDisks())
+	s.recordCorruption(ctx, v, node, in.GetDisks())
 	s.nodes.complains(v, in.GetNode(), in.GetConditions())
 	s.serving.setUnready(node, in.GetUnready())
 	s.copying.heard(in.GetNode(), busyNodes(v, in), s.config.Clock())

@@ -94,6 +94,7 @@ type Service struct {
 	attaches  *underway
 	asked     asked
 	serving   serving
+	scrubs    scrubSchedule
 	questions singleflight.Group  // probes in flight, by node
 	reviews   *semaphore.Weighted // Kubernetes token reviews in flight
 	strangers strangerHosts
@@ -108,6 +109,8 @@ func New(c Config) *Service {
 	c.ExtentSize = cmp.Or(c.ExtentSize, block.DefaultExtentSize)
 	c.DefaultReplicas = cmp.Or(c.DefaultReplicas, 3)
 	c.DownAfter = cmp.Or(c.DownAfter, 10*time.Second)
+	c.IncidentSpacing = cmp.Or(c.IncidentSpacing, 10*time.Minute)
+	c.CorruptionLimit = min(max(c.CorruptionLimit, 0), metadata.MaxIncidents)
 	if c.Clock == nil {
 		c.Clock = time.Now
 	}
@@ -123,6 +126,7 @@ func New(c Config) *Service {
 	s.wait.Go(s.balancePrimaries)
 	s.wait.Go(s.care)
 	s.wait.Go(s.planLoop)
+	s.wait.Go(s.guardIntegrity)
 	s.wait.Go(s.maintainSecurity)
 	s.wait.Go(func() { s.consensus.Pilot(s.life, fleet{s}) })
 	return s

@@ -195,7 +195,7 @@ func (s *Service) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) (*
 		return nil, err
 	}
 	out := &metapb.GetVolumeResponse{Volume: vol, Grant: v.Grant(id), BornExtents: v.BornExtents(id), Members: v.Copies(id), Move: v.Move(id)}
-	out.Attachments = shown(v.Attachments(id))
+	out.Attachments, out.Checksums = shown(v.Attachments(id)), v.Checksums(vol)
 	out.Conditions = boundConditions(s.volumeConditions(v, vol, id))
 	runs := map[string]int64{}
 	for run := range v.Runs(id) {

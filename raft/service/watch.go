@@ -9,6 +9,7 @@ import (
 	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
 
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -57,17 +58,29 @@ func (s *Service) Watch(in *metapb.WatchRequest, stream grpc.ServerStreamingServ
 // silently, since the caller could not act on an error.
 func (s *Service) ReportEvent(ctx context.Context, in *metapb.ReportEventRequest) (*metapb.ReportEventResponse, error) {
 	e := in.GetEvent()
-	if _, err := s.cluster(ctx); err != nil {
+	v, err := s.cluster(ctx)
+	if err != nil {
 		return nil, err
 	}
-	if !s.events.allow(e.GetType() + "\x00" + e.GetVolumeId() + "\x00" + e.GetDiskId() + "\x00" + e.GetNode()) {
+	if !s.events.allow(e.GetType()+"\x00"+e.GetVolumeId()+"\x00"+e.GetDiskId()+"\x00"+e.GetNode()) && !newDamage(v, e) {
 		return &metapb.ReportEventResponse{}, nil
 	}
-	_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_RecordEvent{RecordEvent: &metapb.RecordEvent{Event: e}}})
+	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_RecordEvent{RecordEvent: &metapb.RecordEvent{Event: e}}})
 	if err != nil {
 		return nil, err
 	}
 	return &metapb.ReportEventResponse{}, nil
+}
+
+// newDamage reports whether an event is the first report of damage since the start of its volume's
+// newest scrub. Dropping it would hide the damage from the status.
+func newDamage(v *metadata.View, e *metapb.Event) bool {
+	vol, _, err := findID(v, e.GetVolumeId())
+	if err != nil || !metadata.ReportsDamage(e) || !v.Checksums(vol) {
+		return false
+	}
+	state := vol.GetIntegrity()
+	return state.GetDamage() == nil || state.GetDamage().GetScrub() < state.GetScrubs()
 }
 
 // limiter is a token bucket per key.
