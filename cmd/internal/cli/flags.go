@@ -14,6 +14,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image"
 )
 
 // badFlag replaces the standard library's parse errors with a description of the accepted values.
@@ -103,6 +104,16 @@ func (f volumeSizeFlag) Set(s string) error {
 	return nil
 }
 
+// cacheSizeFlag is a sizeFlag that accepts only valid sizes of the checksum cache.
+type cacheSizeFlag struct{ sizeFlag }
+
+func (f cacheSizeFlag) Set(s string) error {
+	if n, err := parseSize(s); err == nil && n < image.MinChecksumCache {
+		return fmt.Errorf("must be %s or more", block.FormatSize(image.MinChecksumCache))
+	}
+	return f.sizeFlag.Set(s)
+}
+
 // The minimum is the time that requests wait if a server exits while its device is being resized.
 const (
 	defaultOutageLimit = 24 * time.Hour
@@ -143,17 +154,39 @@ func (f lifetimeFlag) String() string {
 }
 
 func (f lifetimeFlag) Set(s string) error {
+	d, ok := parseLongDuration(s)
+	if !ok || d == 0 {
+		return errors.New("must be a positive duration with a unit, such as 30m, 12h or 90d")
+	}
+	*f.lifetime = d
+	return nil
+}
+
+// intervalFlag is like lifetimeFlag, but accepts 0 for never.
+type intervalFlag struct{ interval *time.Duration }
+
+func (f intervalFlag) Type() string { return "DURATION" }
+
+func (f intervalFlag) String() string { return formatLifetime(*f.interval) }
+
+func (f intervalFlag) Set(s string) error {
+	d, ok := parseLongDuration(s)
+	if !ok {
+		return errors.New("must be a positive duration with a unit, such as 12h or 7d, or 0 for never")
+	}
+	*f.interval = d
+	return nil
+}
+
+// parseLongDuration accepts a duration that is not negative, or a number of days.
+func parseLongDuration(s string) (time.Duration, bool) {
 	d, err := time.ParseDuration(s)
 	if number, ok := strings.CutSuffix(s, "d"); ok {
 		var days uint64
 		days, err = strconv.ParseUint(number, 10, 16)
 		d = time.Duration(days) * day
 	}
-	if err != nil || d <= 0 || d > math.MaxUint16*day {
-		return errors.New("must be a positive duration with a unit, such as 30m, 12h or 90d")
-	}
-	*f.lifetime = d
-	return nil
+	return d, err == nil && d >= 0 && d <= math.MaxUint16*day
 }
 
 func formatLifetime(d time.Duration) string {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/service"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 )
@@ -38,6 +39,7 @@ func addServerFlags(f *pflag.FlagSet, c *storagenode.Config) {
 	f.Uint32Var(&c.DefaultReplicas, "default-replicas", 3, "with --bootstrap: default number of replicas per volume")
 	f.DurationVar(&c.RebuildAfter, "rebuild-after", 10*time.Minute, "rebuild a disk's replicas elsewhere after it has been failed or unreachable for this long;\n"+
 		"0 disables this. The Raft leader's value applies, so use the same value on all servers")
+	addChecksumFlags(f, c)
 	f.Var(newChoice(&c.IOMode, image.Auto.String(), image.Direct.String(), image.Buffered.String()), "io-mode",
 		"how to access image files: direct bypasses the page cache, buffered uses it,\n"+
 			"auto chooses for each disk")
@@ -51,6 +53,14 @@ func addServerFlags(f *pflag.FlagSet, c *storagenode.Config) {
 	f.BoolVar(&c.Insecure, "insecure", false, "allow non-loopback addresses without TLS or authentication; does not turn a cluster's TLS off")
 	f.BoolVar(&c.FaultInjection, "fault-injection", false, "allow injecting delays and errors through the HTTP port (for tests)")
 	addProcessFlags(f, &c.Options)
+}
+
+func addChecksumFlags(f *pflag.FlagSet, c *storagenode.Config) {
+	c.ChecksumCache, c.ScrubInterval = image.DefaultChecksumCache, service.DefaultScrubInterval
+	f.Var(cacheSizeFlag{sizeFlag{&c.ChecksumCache}}, "checksum-cache", "memory for block checksums; a fixed limit for all disks and volumes of this server")
+	f.Var(intervalFlag{&c.ScrubInterval}, "scrub-interval", "scrub every volume and snapshot this often; 0 disables this. The Raft leader's value applies")
+	f.Uint32Var(&c.CorruptionLimit, "corruption-limit", service.DefaultCorruptionLimit, "drain a disk after this many incidents of corruption in 7 days; 0 disables this.\n"+
+		"The Raft leader's value applies")
 }
 
 func addServerTLSFlags(f *pflag.FlagSet, c *storagenode.TLSConfig) {

@@ -217,7 +217,7 @@ func checkHTTP(t *testing.T, r *running) {
 		`gabion_volume_bytes_total{op="write",volume_id=`, `gabion_volume_request_seconds_count{op="write",volume_id=`,
 		`gabion_volume_in_flight{volume_id=`, `gabion_volume_size_bytes{volume_id=`, `gabion_volume_info{volume="v",volume_id=`,
 		`gabion_volume_requests{state="space",volume_id=`, `gabion_disk_available_bytes{disk_id=`, `gabion_disk_online{disk_id=`, `gabion_disk_trims_written_total{disk_id=`,
-		"gabion_raft_leader 1", "gabion_raft_applied_index ", "gabion_nbd_connections 1", "gabion_build_info{", "go_goroutines ", "process_resident_memory_bytes ",
+		`gabion_disk_corrupt_blocks_total{disk_id=`, "gabion_raft_leader 1", "gabion_raft_applied_index ", "gabion_nbd_connections 1", "gabion_build_info{", "go_goroutines ", "process_resident_memory_bytes ",
 	} {
 		if !strings.Contains(metrics, m) {
 			t.Errorf("no metric %s", m)
@@ -232,6 +232,29 @@ func TestIOMode(t *testing.T) {
 		addServerFlags(f, &c)
 		if err := f.Parse([]string{"--io-mode", m.String()}); err != nil || c.ImageMode() != m {
 			t.Errorf("--io-mode %s: %s, %v", m, c.ImageMode(), err)
+		}
+	}
+}
+
+func TestChecksumFlags(t *testing.T) {
+	for args, want := range map[string]string{
+		"": "67108864 168h0m0s 3",
+		"--checksum-cache 256KiB --scrub-interval 30d --corruption-limit 9": "262144 720h0m0s 9",
+		"--checksum-cache 1Gi --scrub-interval 0 --corruption-limit 0":      "1073741824 0s 0",
+		"--scrub-interval 90m":    " 1h30m0s ",
+		"--checksum-cache 255KiB": "must be 256KiB or more",
+		"--checksum-cache 0":      "must be 256KiB or more",
+		"--checksum-cache much":   "is not a size",
+		"--scrub-interval 7":      "with a unit",
+		"--scrub-interval -1h":    "positive",
+		"--corruption-limit -1":   "invalid argument",
+	} {
+		var c storagenode.Config
+		f := pflag.NewFlagSet("server", pflag.ContinueOnError)
+		addServerFlags(f, &c)
+		err := f.Parse(strings.Fields(args))
+		if got := fmt.Sprint(c.ChecksumCache, c.ScrubInterval, c.CorruptionLimit, err); !strings.Contains(got, want) {
+			t.Errorf("%s: got %q, want %q", args, got, want)
 		}
 	}
 }

@@ -2,7 +2,6 @@ package storagenode
 
 import (
 	"github.com/gabion-storage/gabion/cmd/internal/process"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/server/daemon"
 )
 
@@ -12,10 +11,7 @@ func (s *Server) claimMetrics() daemon.Samples {
 	d := process.Descs{}.
 		Metric("volume_claim_info", "Always 1; maps a volume's id to the claim that it was created for. Only the leader reports it.", "volume_id", "claim_namespace", "claim")
 	return d.Collector(func(emit process.Emit) {
-		if !s.consensus.Stats().Leads {
-			return
-		}
-		for _, v := range s.machine.View().Volumes(metadata.Position{}, 0) {
+		for _, v := range s.volumesIfLeader() {
 			if c := v.GetClaim(); c != nil {
 				emit(d["volume_claim_info"], process.Gauge, 1, v.GetId(), c.GetNamespace(), c.GetName())
 			}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/kubetrust"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/replica"
@@ -47,6 +48,10 @@ type Config struct {
 	AllowLocalDevices bool // even if a disk uses buffered I/O
 	Insecure          bool
 	FaultInjection    bool
+
+	ChecksumCache   int64         // bytes; 0: image.DefaultChecksumCache
+	ScrubInterval   time.Duration // 0: never
+	CorruptionLimit uint32        // incidents that drain a disk; 0: none do
 }
 
 // Ports holds a server's TCP ports. 0 selects a free port.
@@ -79,6 +84,9 @@ func (c *Config) Complete() error {
 	}
 	if c.RebuildAfter < 0 {
 		return process.Usagef("--rebuild-after %v: must be positive, or 0 for never", c.RebuildAfter)
+	}
+	if c.CorruptionLimit > metadata.MaxIncidents {
+		return process.Usagef("--corruption-limit %d: must be at most %d, or 0 for never", c.CorruptionLimit, metadata.MaxIncidents)
 	}
 	if err := c.completePaths(); err != nil {
 		return err

@@ -36,6 +36,7 @@ func TestServerConfig(t *testing.T) {
 		"odd extents":          {func(c *Config) { c.ExtentSize = 3 << 20 }, "power of two"},
 		"no replicas":          {func(c *Config) { c.DefaultReplicas = 0 }, "1, 2 or 3"},
 		"port too high":        {func(c *Config) { c.Ports.HTTP = 65536 }, "--http-port"},
+		"too many incidents":   {func(c *Config) { c.CorruptionLimit = 1000 }, "--corruption-limit"},
 		"no grace":             {func(c *Config) { c.Grace = 0 }, "--grace"},
 		"bootstrap and join":   {func(c *Config) { c.Bootstrap, c.Join = true, "h:1" }, "--join"},
 		"listen is no address": {func(c *Config) { c.Listen = "node-a" }, "--listen"},

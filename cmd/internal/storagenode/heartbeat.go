@@ -103,6 +103,17 @@ func traitsOf(node string, disks []replica.Report) map[string]*metapb.DiskTraits
 	return traits
 }
 
+// errorsOf returns the totals of the disks that have had errors, by id.
+func errorsOf(disks []replica.Report) map[string]*metapb.DiskErrors {
+	totals := map[string]*metapb.DiskErrors{}
+	for _, d := range disks {
+		if n := d.Integrity; !d.ID.IsZero() && n.CorruptBlocks+n.DamagedPages+n.ReadErrors > 0 {
+			totals[d.ID.String()] = &metapb.DiskErrors{CorruptBlocks: n.CorruptBlocks, DamagedPages: n.DamagedPages, ReadErrors: n.ReadErrors}
+		}
+	}
+	return totals
+}
+
 // run sends heartbeats until ctx ends.
 func (r *registrar) run(ctx context.Context) {
 	tick := time.NewTicker(heartbeatInterval)
@@ -130,6 +141,7 @@ func (r *registrar) send(ctx context.Context) error {
 	in := &metapb.ReportDisksRequest{Node: r.node.GetName(), Process: r.node.GetProcess(), Conditions: r.conditions()}
 	in.Disks, in.MaxFileSizes = describeDisks(disks)
 	in.Traits = traitsOf(r.node.GetName(), disks)
+	in.Errors = errorsOf(disks)
 	in.BusyDisks = r.busyDisks()
 	in.Unready = r.readiness != nil && r.readiness() != nil
 	r.usage.addTo(in, disks)

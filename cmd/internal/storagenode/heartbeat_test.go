@@ -13,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/replica"
 )
 
@@ -20,6 +21,7 @@ import (
 type oneNode struct {
 	metapb.MetadataClient
 	process string
+	errors  map[string]*metapb.DiskErrors // as last reported
 }
 
 func (m *oneNode) RegisterNode(_ context.Context, in *metapb.RegisterNodeRequest, _ ...grpc.CallOption) (*metapb.RegisterNodeResponse, error) {
@@ -31,6 +33,7 @@ func (m *oneNode) ReportDisks(_ context.Context, in *metapb.ReportDisksRequest, 
 	if in.GetProcess() != m.process {
 		return nil, fmt.Errorf("%w: process %q", block.ErrNotFound, in.GetProcess())
 	}
+	m.errors = in.GetErrors()
 	return &metapb.ReportDisksResponse{}, nil
 }
 
@@ -46,6 +49,19 @@ func TestRegistrarRegistersAgain(t *testing.T) {
 		if err := r.send(t.Context()); err != nil || meta.process != "mine" {
 			t.Errorf("registered was %q: %q is now, %v", registered, meta.process, err)
 		}
+	}
+}
+
+func TestHeartbeatCarriesDiskErrors(t *testing.T) {
+	meta, bad := &oneNode{}, block.DiskID{UUID: block.NewUUID()}
+	disks := []replica.Report{
+		{ID: bad, Integrity: image.Integrity{CorruptBlocks: 1, DamagedPages: 2, ReadErrors: 3}},
+		{ID: block.DiskID{UUID: block.NewUUID()}, Integrity: image.Integrity{CacheHits: 9}},
+	}
+	r := &registrar{client: meta, disks: func() []replica.Report { return disks }, conditions: func() []*metapb.Condition { return nil }}
+	err := r.send(t.Context())
+	if got := meta.errors[bad.String()]; err != nil || len(meta.errors) != 1 || got.GetCorruptBlocks() != 1 || got.GetDamagedPages() != 2 || got.GetReadErrors() != 3 {
+		t.Errorf("got %v, %v", meta.errors, err)
 	}
 }
 

@@ -113,7 +113,7 @@ func (s *Server) startConsensus(context.Context) (err error) {
 		return err
 	}
 	s.cluster = s.consensus.Cluster()
-	s.registry.MustRegister(s.raftMetrics(), s.claimMetrics())
+	s.registry.MustRegister(s.raftMetrics(), s.claimMetrics(), scrubMetrics(s.volumesIfLeader))
 	return nil
 }
 
@@ -135,6 +135,7 @@ func (s *Server) startService(ctx context.Context) (err error) {
 		ExtentSize: s.ExtentSize, DefaultReplicas: s.DefaultReplicas, HandOver: s.handOverOnRequest, RebuildAfter: s.RebuildAfter,
 		ChangeDisk:       s.changeDisk,
 		HandOverIfSmooth: s.handOverIfSmooth,
+		ScrubInterval:    s.ScrubInterval, CorruptionLimit: int(s.CorruptionLimit),
 
 		Guard: s.guards[trust.Metadata], Authenticator: s.trust, Authority: authority{s.trust, s.Node, s.guards}, TokenReviewer: s.tokenReviewer(),
 	})
@@ -199,7 +200,7 @@ func (s *Server) openDisks(context.Context) (err error) {
 	s.store, err = replica.Open(replica.Config{
 		FS: s.fs, Paths: s.Disks, StateDir: s.Data, Cluster: s.cluster, Geometry: s.geometry,
 		Mode: s.ImageMode(), Boot: s.boot, Process: s.process, Registry: adapt.LocalRegistry{Registry: s.metadata(), View: s.machine.View}, Log: s.log, Fault: s.Faults,
-		Describe: describer(s.machine.View),
+		Describe: describer(s.machine.View), ChecksumCache: s.ChecksumCache,
 		Changed: func(id block.DiskID) {
 			s.registrar.reportNow()
 			s.replicaServer.DiskChanged(id)
@@ -216,7 +217,7 @@ func (s *Server) openDisks(context.Context) (err error) {
 	if err := s.requireUsableDisk(); err != nil {
 		return errors.Join(err, s.store.Close())
 	}
-	s.registry.MustRegister(s.diskMetrics())
+	s.registry.MustRegister(s.diskMetrics(), integrityMetrics(s.store.Reports))
 	s.registrar = &registrar{
 		client: s.client, node: s.describe(s.consensus.Address(), s.consensus.Directory()), cluster: s.cluster, disks: s.store.Reports, log: s.log, changed: make(chan struct{}, 1),
 	}
