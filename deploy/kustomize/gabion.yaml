@@ -794,6 +794,9 @@ spec:
             - --rack-label=topology.kubernetes.io/zone
             - --require-mounts
             - --io-mode=direct
+            - --checksum-cache=64Mi
+            - --scrub-interval=7d
+            - --corruption-limit=3
             - --default-replicas=3
             - "--listen=0.0.0.0"
             - --advertise=$(POD_IP)

@@ -72,6 +72,10 @@ server:
   # nodes, because write-back can deadlock under memory pressure. A server in the pod network cannot
   # detect such clients, and does not reject them.
   ioMode: direct
+  # Each server's memory for block checksums, in Mi or Gi. It counts towards `resources`.
+  checksumCache: 64Mi
+  scrubInterval: 7d # how often every volume and snapshot is scrubbed, such as 12h or 30d; 0: never
+  corruptionLimit: 3 # incidents of corruption in 7 days after which a disk is drained; 0: never
   # true uses the host network, which is slightly faster and has stable addresses. NetworkPolicy
   # then does not protect the servers; only the node's firewall does.
   hostNetwork: false

@@ -76,6 +76,15 @@ spec:
             - --require-mounts
             {{- end }}
             - --io-mode={{ $s.ioMode }}
+            {{- with $s.checksumCache }}
+            - --checksum-cache={{ . }}
+            {{- end }}
+            {{- if hasKey $s "scrubInterval" }}
+            - --scrub-interval={{ $s.scrubInterval }}
+            {{- end }}
+            {{- if hasKey $s "corruptionLimit" }}
+            - --corruption-limit={{ int64 $s.corruptionLimit }}
+            {{- end }}
             - --default-replicas={{ $s.defaultReplicas }}
             - {{ printf "--listen=%s" .Values.listen | quote }}
             - --advertise=$(POD_IP)
