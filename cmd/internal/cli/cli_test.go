@@ -23,6 +23,7 @@ type canned struct {
 	list       func(*metapb.ListVolumesRequest) (*metapb.ListVolumesResponse, error)
 	attach     func(*metapb.AttachRequest) (*metapb.AttachResponse, error)
 	detach     func(*metapb.DetachRequest) (*metapb.DetachResponse, error)
+	scrub      func(*metapb.ScrubVolumeRequest) *metapb.Scrub
 	disks      []*metapb.Disk
 	watch      func(*metapb.WatchRequest, grpc.ServerStreamingServer[metapb.Event]) error
 	fate       map[string]metapb.LookupVolumeResponse_State

@@ -62,10 +62,18 @@ func (f diskTypeFlag) Set(s string) error {
 	return nil
 }
 
+const damageHelp = `DAMAGE is the number of corrupt blocks, damaged checksum pages and read errors since
+the disk's server started, such as 12/0/1.`
+
+// damage returns the DAMAGE column, which is empty for a sound disk.
+func (d *diskView) damage() string {
+	return choose(d.CorruptBlocks+d.DamagedChecksumPages+d.ReadErrors == 0, "", fmt.Sprintf("%d/%d/%d", d.CorruptBlocks, d.DamagedChecksumPages, d.ReadErrors))
+}
+
 func (a *app) diskListCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List disks by node and path", Args: cobra.NoArgs,
-		Long: "List disks by node and path.\n\n" + drainColumnsHelp,
+		Long: "List disks by node and path.\n\n" + drainColumnsHelp + "\n\n" + damageHelp,
 		RunE: a.action(func(ctx context.Context, _ []string) error {
 			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
 				r, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
@@ -75,10 +83,10 @@ func (a *app) diskListCommand() *cobra.Command {
 				views := viewAll(viewDisk, r.GetDisks())
 				slices.SortFunc(views, func(a, b diskView) int { return cmp.Or(cmp.Compare(a.Node, b.Node), cmp.Compare(a.Path, b.Path)) })
 				return a.print(views, func(t *table) {
-					t.row("NODE", "PATH", "STATE", "CAPACITY", "AVAILABLE", "MODE", "ID", "LEAVING", "LEFT", "TYPE", "PROBLEM")
+					t.row("NODE", "PATH", "STATE", "CAPACITY", "AVAILABLE", "MODE", "ID", "LEAVING", "LEFT", "TYPE", "DAMAGE", "PROBLEM")
 					for _, d := range views {
 						leaving, left := drainColumns(d.Drained, d.Lost, d.Left)
-						t.row(d.Node, d.Path, d.State, block.FormatSize(d.Capacity), block.FormatSize(d.Available), d.IOMode, d.ID, leaving, left, d.Type, d.Problem)
+						t.row(d.Node, d.Path, d.State, block.FormatSize(d.Capacity), block.FormatSize(d.Available), d.IOMode, d.ID, leaving, left, d.Type, d.damage(), d.Problem)
 					}
 				})
 			})

@@ -2,9 +2,7 @@ package cli
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 	"time"
@@ -19,21 +17,13 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-const (
-	drainPollInterval = 500 * time.Millisecond
-	drainLineInterval = 5 * time.Second // between two lines of progress, without a terminal
-	drainStallAfter   = 5 * time.Second // without progress, before looking for the reason
-)
+const drainStallAfter = 5 * time.Second // without progress, before looking for the reason
 
 // awaitDrain shows progress on standard error until the disks are empty, and returns them. A drain
 // can take hours, so only an explicit --timeout limits the wait.
 func (a *app) awaitDrain(ctx context.Context, cmd *cobra.Command, disks []*metapb.Disk) ([]*metapb.Disk, error) {
-	var limit time.Duration
-	if cmd.Flags().Changed("timeout") {
-		limit = a.timeout
-	}
-	w := drainWatch{disks: disks, display: drainDisplay{out: a.err, terminal: process.IsTerminal(a.err)}}
-	err := a.withClientFor(ctx, limit, func(ctx context.Context, c *client.Client) error { return w.run(ctx, c) })
+	w := drainWatch{disks: disks, display: drainDisplay{progress: a.newProgress()}}
+	err := a.withClientFor(ctx, a.waitLimit(cmd), func(ctx context.Context, c *client.Client) error { return w.run(ctx, c) })
 	return w.disks, err
 }
 
@@ -57,25 +47,13 @@ type drainWatch struct {
 }
 
 func (w *drainWatch) run(ctx context.Context, c metapb.MetadataClient) error {
-	defer w.display.clear()
-	for ; ctx.Err() == nil; process.Sleep(ctx, drainPollInterval) {
-		switch err := w.poll(ctx, c); {
-		case err == nil && w.left.groups == 0:
-			return nil
-		case err == nil, ctx.Err() != nil:
-		case process.Transient(err):
-			w.display.explain("The metadata service does not answer.")
-		default:
-			return err
-		}
-	}
-	return fmt.Errorf("%s: the drain continues in the background; repeat the command to resume",
-		choose(errors.Is(ctx.Err(), context.Canceled), "interrupted", "--timeout has passed"))
+	return w.display.follow(ctx, "drain", func(ctx context.Context) (bool, error) {
+		err := w.poll(ctx, c)
+		return w.left.groups == 0, err
+	})
 }
 
 func (w *drainWatch) poll(ctx context.Context, c metapb.MetadataClient) error {
-	ctx, cancel := context.WithTimeout(ctx, process.CallTimeout)
-	defer cancel()
 	r, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
 	if err != nil {
 		return err
@@ -128,52 +106,23 @@ func (w *drainWatch) obstacle(ctx context.Context, c metapb.MetadataClient, plan
 	return ""
 }
 
-// drainDisplay shows a progress bar on a terminal, and occasional lines elsewhere.
+// drainDisplay shows the progress of a drain.
 type drainDisplay struct {
-	out      io.Writer
-	terminal bool
-	total    drainLeft // the most that was ever left
-	shown    drainLeft
-	shownAt  time.Time
-	reason   string // the last one explained
+	progress
+	total drainLeft // the most that was ever left
 }
 
 func (d *drainDisplay) show(left drainLeft) {
 	d.total = drainLeft{max(d.total.groups, left.groups), max(d.total.bytes, left.bytes)}
-	switch {
-	case d.terminal:
-		d.clear()
-		fmt.Fprint(d.out, d.bar(left))
-	case left != d.shown && time.Since(d.shownAt) >= drainLineInterval:
-		d.shown, d.shownAt = left, time.Now()
-		fmt.Fprintf(d.out, "draining: %s left\n", left)
-	}
+	d.update(d.bar(left), fmt.Sprintf("draining: %s left", left))
 }
 
 func (d *drainDisplay) bar(left drainLeft) string {
-	const width = 24
 	done, total := d.total.groups-left.groups, d.total.groups
 	amount := fmt.Sprintf("%d of %s", done, count(total, "extent group"))
 	if left.bytes > 0 {
 		done, total = d.total.bytes-left.bytes, d.total.bytes
 		amount = block.FormatSize(done) + " of " + block.FormatSize(total)
 	}
-	filled := int(width * done / total)
-	return fmt.Sprintf("draining %s%s %3d%%  %s", strings.Repeat("█", filled), strings.Repeat("░", width-filled), 100*done/total, amount)
-}
-
-// explain prints why the drain waits, unless it has just done so.
-func (d *drainDisplay) explain(reason string) {
-	if reason != "" && reason != d.reason {
-		d.clear()
-		fmt.Fprintln(d.out, "waiting:", reason)
-	}
-	d.reason = reason
-}
-
-// clear erases the bar.
-func (d *drainDisplay) clear() {
-	if d.terminal {
-		fmt.Fprint(d.out, "\r\x1b[K")
-	}
+	return "draining " + progressBar(done, total) + "  " + amount
 }

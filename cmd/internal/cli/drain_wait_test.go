@@ -55,7 +55,7 @@ func TestWaitingForADrain(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			var out strings.Builder
 			c.server.began = time.Now()
-			w := drainWatch{disks: []*metapb.Disk{{Id: "d"}}, display: drainDisplay{out: &out, terminal: c.terminal}}
+			w := drainWatch{disks: []*metapb.Disk{{Id: "d"}}, display: drainDisplay{progress: progress{out: &out, terminal: c.terminal}}}
 			fmt.Fprint(&out, w.run(t.Context(), c.server))
 			if !strings.Contains(out.String(), c.want) {
 				t.Errorf("%q lacks %q", out.String(), c.want)

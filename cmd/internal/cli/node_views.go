@@ -45,6 +45,13 @@ type (
 		MaxFileSize int64  `json:"max_file_size,omitempty"` // bytes; absent: unknown
 		Type        string `json:"type,omitempty"`          // absent: unknown
 		Removed     bool   `json:"removed,omitempty"`       // listed until its replicas are rebuilt
+
+		// Totals since its server started.
+		CorruptBlocks        uint64 `json:"corrupt_blocks"`
+		DamagedChecksumPages uint64 `json:"damaged_checksum_pages"`
+		ReadErrors           uint64 `json:"read_errors"`
+		// Incidents holds the times of the newest incidents of corruption, which outlast restarts.
+		Incidents []time.Time `json:"incidents,omitempty"`
 	}
 )
 
@@ -63,5 +70,7 @@ func viewDisk(d *metapb.Disk) diskView {
 		Capacity: d.GetCapacity(), Available: d.GetAvailable(), IOMode: d.GetIoMode(), Reflink: d.GetReflink(),
 		Drained: d.GetDrained(), Lost: d.GetLost(), Left: d.GetRuns(), MaxFileSize: d.GetMaxFileSize(),
 		Type: placement.DiskType(d), Removed: d.GetRemoved(),
+		CorruptBlocks: d.GetErrors().GetCorruptBlocks(), DamagedChecksumPages: d.GetErrors().GetDamagedPages(), ReadErrors: d.GetErrors().GetReadErrors(),
+		Incidents: viewAll(unixTime, d.GetCorruption().GetIncidents()),
 	}
 }

@@ -36,7 +36,7 @@ func (a *app) changeTLS(ctx context.Context, change tlsChange) error {
 		ctx, cancel = context.WithTimeout(ctx, a.timeout)
 		defer cancel()
 	}
-	display := drainDisplay{out: a.err}
+	display := progress{out: a.err}
 	for ; ctx.Err() == nil; process.Sleep(ctx, tlsPollInterval) {
 		err := a.withClientFor(ctx, process.CallTimeout, change.poll)
 		switch {

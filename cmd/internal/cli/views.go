@@ -44,6 +44,7 @@ type (
 		Encrypted  bool   `json:"encrypted,omitempty"`
 		IOPS       uint64 `json:"iops,omitempty"`       // absent: unlimited
 		Throughput uint64 `json:"throughput,omitempty"` // bytes per second; absent: unlimited
+		Checksums  bool   `json:"checksums"`
 	}
 	// sourceView is the volume that a snapshot or clone was created from.
 	sourceView struct {
@@ -60,6 +61,7 @@ type (
 		Members     []memberView     `json:"members"`
 		Conditions  []conditionView  `json:"conditions"`
 		Move        *replicaMoveView `json:"move,omitempty"`
+		Integrity   integrityView    `json:"integrity"`
 
 		volume *metapb.Volume
 	}
@@ -141,7 +143,7 @@ func viewPolicy(p *metapb.Policy) policyView {
 	return policyView{
 		Replicas: p.GetReplicas(), Spread: p.Text("spread"), Access: p.Text("access"),
 		Durability: p.Text("durability"), OnFull: p.Text("on-full"), BlockSize: p.GetBlockSize(), Type: p.GetDiskType(),
-		Encrypted: p.GetEncrypted(), IOPS: p.GetIops(), Throughput: p.GetThroughput(),
+		Encrypted: p.GetEncrypted(), IOPS: p.GetIops(), Throughput: p.GetThroughput(), Checksums: p.WantsChecksums(),
 	}
 }
 
@@ -189,7 +191,7 @@ func (m *sourceView) when() string {
 
 func viewDetails(r *metapb.GetVolumeResponse) volumeDetails {
 	d := volumeDetails{
-		volumeView: viewVolume(r.GetVolume()), BornExtents: r.GetBornExtents(), volume: r.GetVolume(),
+		volumeView: viewVolume(r.GetVolume()), BornExtents: r.GetBornExtents(), volume: r.GetVolume(), Integrity: viewIntegrity(r),
 		Attachments: []attachmentView{}, Members: []memberView{}, Conditions: viewAll(viewCondition, r.GetConditions()),
 	}
 	for _, t := range r.GetAttachments() {

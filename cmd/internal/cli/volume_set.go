@@ -64,6 +64,9 @@ func showPolicyChange(t *table, before *metapb.GetVolumeResponse, v *metapb.Volu
 	case old.GetReplicas() == 1 && wanted.GetReplicas() > 1:
 		t.line("It stays write-through; --durability flush is faster, and the default for several replicas.")
 	}
+	if !old.WantsChecksums() && wanted.WantsChecksums() && before.GetBornExtents() > 0 {
+		t.line("A scrub adds checksums to the existing data.")
+	}
 	if v.GetWantedPolicy() != nil || before.GetBornExtents() > 0 && len(old.CloneConflicts(wanted)) > 0 {
 		t.line(fmt.Sprintf("The change proceeds in the background: see `gabion volume show %s`.", process.Quote(v.GetName())))
 	}

@@ -122,6 +122,7 @@ func showVolume(t *table, d volumeDetails, diskName func(string) string) {
 	if d.Move != nil {
 		t.row("move", describeReplicaMove(d.Move, diskName))
 	}
+	d.Integrity.show(t)
 	for _, c := range d.Conditions {
 		t.row(c.Severity, c.Problem+" "+c.Remedy)
 	}

@@ -1,0 +1,98 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+)
+
+const (
+	progressPollInterval = 500 * time.Millisecond
+	progressLineInterval = 5 * time.Second // between two lines of progress, without a terminal
+)
+
+// waitLimit is the time limit for work that can take hours: none, unless --timeout is given.
+func (a *app) waitLimit(cmd *cobra.Command) time.Duration {
+	if cmd.Flags().Changed("timeout") {
+		return a.timeout
+	}
+	return 0
+}
+
+// progress shows a bar on a terminal, and occasional lines elsewhere.
+type progress struct {
+	out      io.Writer
+	terminal bool
+	line     string // the last one shown
+	shownAt  time.Time
+	reason   string // the last one explained
+}
+
+func (a *app) newProgress() progress {
+	return progress{out: a.err, terminal: process.IsTerminal(a.err)}
+}
+
+// follow polls background work, such as a "drain", until it is done. It outlasts outages of the
+// metadata service.
+func (p *progress) follow(ctx context.Context, work string, poll func(context.Context) (done bool, err error)) error {
+	defer p.clear()
+	for ; ctx.Err() == nil; process.Sleep(ctx, progressPollInterval) {
+		call, cancel := context.WithTimeout(ctx, process.CallTimeout)
+		done, err := poll(call)
+		cancel()
+		switch {
+		case err == nil && done:
+			return nil
+		case err == nil, ctx.Err() != nil:
+		case process.Transient(err):
+			p.explain("The metadata service does not answer.")
+		default:
+			return err
+		}
+	}
+	return fmt.Errorf("%s: the %s continues in the background; repeat the command to resume",
+		choose(errors.Is(ctx.Err(), context.Canceled), "interrupted", "--timeout has passed"), work)
+}
+
+// update shows one of the two forms of the present state.
+func (p *progress) update(bar, line string) {
+	switch {
+	case p.terminal:
+		p.clear()
+		fmt.Fprint(p.out, bar)
+	case line != p.line && time.Since(p.shownAt) >= progressLineInterval:
+		p.line, p.shownAt = line, time.Now()
+		fmt.Fprintln(p.out, line)
+	}
+}
+
+// explain prints why the work waits, unless it has just done so.
+func (p *progress) explain(reason string) {
+	if reason != "" && reason != p.reason {
+		p.clear()
+		fmt.Fprintln(p.out, "waiting:", reason)
+	}
+	p.reason = reason
+}
+
+// clear erases the bar.
+func (p *progress) clear() {
+	if p.terminal {
+		fmt.Fprint(p.out, "\r\x1b[K")
+	}
+}
+
+func progressBar(done, total int64) string {
+	const width = 24
+	filled := int(width * percent(done, total) / 100)
+	return fmt.Sprintf("%s%s %3d%%", strings.Repeat("█", filled), strings.Repeat("░", width-filled), percent(done, total))
+}
+
+func percent(done, total int64) int64 { return min(100*done/max(total, 1), 100) }
