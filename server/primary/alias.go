@@ -33,6 +33,8 @@ type (
 	Member = core.Member
 	// Poster is a Member on another server.
 	Poster = core.Poster
+	// Verifier is a Member that has block checksums.
+	Verifier = core.Verifier
 	// Replicas finds the Member for a disk.
 	Replicas = core.Replicas
 	// Metadata is the primary's view of the metadata service.
@@ -131,7 +133,15 @@ type (
 	ReadMarks = core.ReadMarks
 	// Equalise repairs a range of one replica from another.
 	Equalise = core.Equalise
-	// AskTurn waits until a resync or migration may take its next step.
+	// Check repairs a range block by block, using checksums.
+	Check = core.Check
+	// CheckResult is the outcome of a Check.
+	CheckResult = core.CheckResult
+	// ListStale asks a replica which regions a crash would leave without trusted checksums.
+	ListStale = core.ListStale
+	// ReportScrub records the progress of a scrub.
+	ReportScrub = core.ReportScrub
+	// AskTurn waits until a resync, migration or scrub may take its next step.
 	AskTurn = core.AskTurn
 	// HangUp closes the link to a remote replica.
 	HangUp = core.HangUp

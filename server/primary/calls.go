@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
@@ -57,10 +56,13 @@ func (v *volume) call(a Action) {
 	case core.AskTurn:
 		v.awaitTurn(a)
 	case Equalise:
-		began := time.Now()
-		copied, of, err := v.repair(a)
-		v.endTurn(a, copied, time.Since(began))
-		v.event(func(c *Core) { c.Equalised(a, copied, of, err) })
+		v.equalise(a)
+	case Check:
+		v.check(a)
+	case ListStale:
+		v.listStale(a)
+	case ReportScrub:
+		v.reportScrub(a)
 	case HangUp:
 		a.Member.(Poster).Close()
 	case Place:

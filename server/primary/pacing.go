@@ -154,14 +154,15 @@ func (v *volume) slotsFor(run block.RunIndex) chan struct{} {
 	return v.m.migrations
 }
 
-// endTurn accounts for a finished repair.
-func (v *volume) endTurn(a Equalise, copied int64, took time.Duration) {
-	if !a.Paced {
-		return
+// restAfter returns how long copying rests after a step that moved so many bytes.
+func restAfter(mayBeSlow bool, moved int64, took time.Duration) time.Duration {
+	if mayBeSlow && moved > 0 {
+		return max(took, time.Duration(moved)*time.Second/fastestCopy) * migrationRest
 	}
-	rest := took * resyncRest
-	if a.MayBeSlow && copied > 0 {
-		rest = max(took, time.Duration(copied)*time.Second/fastestCopy) * migrationRest
-	}
-	v.m.streamTo(a.To.Disk).Done(a.Length-copied, rest)
+	return took * resyncRest
+}
+
+// endTurn accounts for a finished step that had waited for its turn.
+func (v *volume) endTurn(to block.DiskID, length, copied int64, rest time.Duration) {
+	v.m.streamTo(to).Done(length-copied, rest)
 }

@@ -16,6 +16,24 @@ import (
 // repairBuffers holds buffers of core.RepairStep bytes.
 var repairBuffers = sync.Pool{New: func() any { return new([core.RepairStep]byte) }}
 
+// equalise carries out an Equalise and reports its result.
+func (v *volume) equalise(a Equalise) {
+	began := time.Now()
+	copied, of, err := v.repair(a)
+	if a.Paced {
+		v.endTurn(a.To.Disk, a.Length, copied, restAfter(a.MayBeSlow, copied, time.Since(began)))
+	}
+	v.event(func(c *Core) { c.Equalised(a, copied, of, err) })
+}
+
+// repairSlot waits until one more repair may run between two disks.
+func (m *Manager) repairSlot(from, to block.DiskID) (release func()) {
+	pair, _ := m.pairs.LoadOrStore([2]block.DiskID{from, to}, make(chan struct{}, maxRepairSteps))
+	slots := pair.(chan struct{})
+	slots <- struct{}{}
+	return func() { <-slots }
+}
+
 // repair compares a range of two replicas block by block and copies the blocks that differ. of is
 // the replica that caused err.
 func (v *volume) repair(a Equalise) (copied int64, of *Copy, err error) {
@@ -29,9 +47,7 @@ func (v *volume) repair(a Equalise) (copied int64, of *Copy, err error) {
 }
 
 func (v *volume) repairStep(a Equalise, off, length int64) (copied int64, of *Copy, err error) {
-	slots, _ := v.m.pairs.LoadOrStore([2]block.DiskID{a.From.Disk, a.To.Disk}, make(chan struct{}, maxRepairSteps))
-	slots.(chan struct{}) <- struct{}{}
-	defer func() { <-slots.(chan struct{}) }()
+	defer v.m.repairSlot(a.From.Disk, a.To.Disk)()
 	// The target of a migration is empty, so a comparison would only read the source twice.
 	if a.Resyncs() && a.Migrates() {
 		if copied, of, err = v.fillRange(a, off, length); !errors.Is(err, block.ErrUnsupported) {

@@ -156,6 +156,7 @@ func (c *Core) adopt(m Map) {
 	c.adoptAttachments(m.Attachments)
 	c.adoptPlan(m)
 	c.cloning.wanted = m.Cuts
+	c.adoptScrub(m.Scrub)
 	c.failRefused() // the on-full policy may have changed
 }
 

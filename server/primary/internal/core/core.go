@@ -44,6 +44,8 @@ type Core struct {
 	reconciliation reconciliation
 	migration      migration
 	cloning        clone
+	scrub          scrubbing
+	damage         damage
 	barrier        barrier
 	throttle       throttle
 	sharing        share
@@ -122,6 +124,8 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	c.adoptAttachments(m.Attachments)
 	c.adoptPlan(m)
 	c.cloning.wanted = m.Cuts
+	c.scrub.patrolAt = now + PatrolEvery
+	c.adoptScrub(m.Scrub)
 	return c
 }
 
@@ -144,12 +148,14 @@ func (c *Core) settle() {
 		if c.over != nil {
 			return
 		}
+		c.settleChecksums()
 		c.settleReplicas()
 		c.settleReconciliation()
 		c.settleResyncs()
 		c.settleMigration()
 		c.settleBarrier()
 		c.settleClone()
+		c.settleScrub()
 		c.settleLock()
 	}
 	c.settleAllocation()
@@ -210,6 +216,8 @@ func (c *Core) Tick(now time.Duration) {
 	}
 	c.countStranded()
 	c.failRefused()
+	c.reportDamage()
+	c.startPatrol()
 	if c.ticks%roomPollTicks == 0 && slices.ContainsFunc(c.replicas, (*Copy).awaitsFullFlag) {
 		c.reads.want()
 	}
@@ -327,6 +335,7 @@ func (c *Core) end(reason error) {
 		return
 	}
 	c.over = reason
+	c.reportDamage()
 	c.releaseLeases()
 	c.abortClone()
 	for _, cp := range c.replicas {

@@ -35,7 +35,7 @@ func (c *Core) Unused() bool {
 	return c.over == nil && c.handover == handoverNone && c.serving && len(c.attachments) == 0 &&
 		c.cmd == nil && max(c.wantedSize, c.info.WantedSize) == c.info.Size && c.ReplicasEqual() &&
 		c.allocation.phase == allocIdle && c.migration.phase == migrationIdle && !c.migration.due &&
-		c.cloning.phase == cloneIdle && len(c.cloning.wanted) == 0 && !c.info.WantsWriteThrough &&
+		c.cloning.phase == cloneIdle && len(c.cloning.wanted) == 0 && !c.info.WantsWriteThrough && c.scrub.current.ID == 0 &&
 		!slices.ContainsFunc(c.replicas, c.needsPrimary)
 }
 

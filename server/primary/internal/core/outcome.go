@@ -65,7 +65,7 @@ func (c *Core) evaluateIO(io *IO) outcome {
 		return c.missedOutcome(cp)
 	case err == nil:
 		return outcomeOK
-	case kind == block.OpRead && (errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrCorrupt)):
+	case kind == block.OpRead && isRangeError(err):
 		return c.unreadable(io)
 	case kind != block.OpRead && !cp.required(): // abort its resync
 		c.lose(cp, err)
@@ -104,14 +104,18 @@ func (c *Core) unreadable(io *IO) outcome {
 	op.bad = append(op.bad, cp)
 	index, _ := c.stretch(io.Offset, io.Offset+io.Length)
 	set := c.runs.set(index)
+	if c.unreadableEverywhere(op, set) && c.mayMend(op) {
+		op.mendDue = true
+		return outcomeAgain
+	}
 	if c.unreadableEverywhere(op, set) && !c.divisible(op) {
 		return outcomeFailed
 	}
 	if op.Req.Op.Mutates() {
 		return outcomeOK
 	}
-	if c.readSource(set, io.Offset, io.Offset+io.Length, op.bad) != nil {
-		c.startRepair(&repair{off: io.Offset, length: io.Length, bad: []*Copy{cp}, optional: true})
+	if c.readSource(set, io.Offset, io.Offset+io.Length, op.bad) != nil && !op.mended && (len(op.bad) == 1 || !cp.verifies()) {
+		c.repairAround(cp, io.Offset, io.Length)
 	}
 	return outcomeAgain
 }

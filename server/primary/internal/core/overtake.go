@@ -25,6 +25,7 @@ func (c *Core) overtake() {
 				return false
 			}
 			op.repair.overtook = true
+			op.repair.amidWrite = op.repair.amidWrite || other.differs()
 			other.overtaken()
 			return true
 		})
@@ -42,6 +43,11 @@ func (op *Op) active() bool {
 		return true
 	}
 	return op.state == opReady && op.repair != nil && op.lock.blockers == 0
+}
+
+// differs reports whether the in-sync replicas may differ in an op's range until it has finished.
+func (op *Op) differs() bool {
+	return op.partial || op.repair != nil && !op.repair.verifies && op.repair.resyncing == nil
 }
 
 // overtaken turns a repair that was to complete a write back into that write. The repair ahead of

@@ -33,7 +33,7 @@ func (c *Core) settleReconciliation() {
 	}
 	if (e.due || !c.serving) && !c.admitting() {
 		all, needed := c.toReconcile()
-		if needed && len(all) > 1 {
+		if needed && (len(all) > 1 || all[0].suspect()) {
 			e.reading = true
 			c.readDirtyBits(nil, all)
 			return
@@ -52,13 +52,13 @@ func (c *Core) settleReconciliation() {
 	}
 }
 
-// toReconcile lists the live in-sync replicas that share runs with others, and reports whether any
-// of them is not yet reconciled.
+// toReconcile lists the live in-sync replicas that share runs with others or have checksums in doubt,
+// and reports whether any of them is not yet reconciled.
 func (c *Core) toReconcile() (all []*Copy, needed bool) {
 	for _, cp := range c.replicas {
 		switch {
 		case !cp.inSync() || cp.state != replicaLive:
-		case c.shares(cp):
+		case c.shares(cp) || cp.suspect():
 			all = append(all, cp)
 			needed = needed || cp.reconciled == 0
 		case cp.reconciled == 0:

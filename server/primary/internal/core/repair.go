@@ -1,7 +1,6 @@
 package core
 
 import (
-	"cmp"
 	"errors"
 	"slices"
 
@@ -25,17 +24,28 @@ type repair struct {
 	err            error   // the answer to its request, if it has one
 	copied         int64   // bytes copied
 
+	// For checks.
+	verifies  bool         // it looks for damage in replicas that should be equal
+	mustWrite bool         // it verifies, and expects or has found blocks to rewrite
+	thorough  bool         // it is a step of a resync or migration that needs all sources
+	amidWrite bool         // it overtook an op that has left the replicas different
+	step      *scrubStep   // set for a step of a scrub or patrol
+	turn      block.DiskID // AskTurn.To
+
 	// For the op's present window.
 	from     *Copy   // preferred source; if nil, repairSource chooses
 	bad      []*Copy // not usable as a source
 	reversed bool    // from is a target that had no room
 
-	// For the Equalise actions that are under way.
-	waits []*Copy // targets that have not answered
-	again bool    // one failed
-	full  *Copy   // an in-sync target that had no room
-	paced bool    // it waited for its turn
+	// For the actions that are under way.
+	waits int   // how many have not been answered
+	again bool  // one failed
+	full  *Copy // an in-sync target that had no room
+	paced bool  // it waited for its turn
 }
+
+// readOnly reports whether the repair has not had to change any data. It then is no mutation.
+func (m *repair) readOnly() bool { return m.verifies && !m.mustWrite }
 
 // whole is the repair's range in whole blocks, which the lock's grain covers.
 func (m *repair) whole() window {
@@ -67,6 +77,9 @@ func (c *Core) startRepair(m *repair) {
 func (c *Core) repairPartial(op *Op, err error) {
 	op.partial = false
 	m := &repair{off: op.Req.Offset, length: op.Req.Length, old: op.old, stale: op.bad, err: err}
+	if err != nil && op.mended { // the write has failed everywhere, so any content will do
+		m.stale = nil
+	}
 	m.next(true)
 	if op.conn.state == connClosed {
 		c.answer(op, err)
@@ -87,7 +100,7 @@ func (c *Core) examineRepair(op *Op) {
 		if len(m.bad) > len(m.stale) && m.next(op.window.shrink()) {
 			return // still ready
 		}
-		c.diverged = true
+		c.diverged = c.diverged || !m.verifies
 		if m.err == nil {
 			m.err = errUnreadable
 		}
@@ -100,110 +113,30 @@ func (c *Core) examineRepair(op *Op) {
 		c.windowRepaired(op)
 		return
 	}
-	c.sequence++
-	op.first = c.sequence
-	c.mutating++
-	m.waits, m.again, m.full = m.waits[:0], false, nil
+	if op.first = 0; !m.readOnly() {
+		c.sequence++
+		op.first = c.sequence
+		c.mutating++
+	}
+	m.waits, m.again, m.full = len(work), false, nil
 	m.paced = false // its turn covers one attempt
 	c.enterEpoch(op)
 	c.setState(op, opRepairing)
 	for _, a := range work {
-		a.From.busy++
-		a.To.busy++
-		m.waits = append(m.waits, a.To)
-		a.Sequence = op.first
-		c.act(a)
-	}
-}
-
-// obstacle is why a window cannot be repaired, or not all of it.
-type obstacle uint8
-
-const (
-	noObstacle obstacle = iota
-	noReadableSource
-	replicaMissing
-)
-
-// planRepair lists the comparisons that repair an op's window.
-func (c *Core) planRepair(op *Op) (work []Equalise, found obstacle) {
-	m := op.repair
-	if m.resyncing != nil && m.resyncing.life != m.life {
-		return nil, noObstacle
-	}
-	for off, stop := op.window.off, int64(0); off < op.window.end; off = stop {
-		var index setIndex
-		if index, stop = c.stretch(off, op.window.end); index < firstSet {
-			continue
-		}
-		set := c.runs.set(index)
-		if m.writeLost(set) {
-			found = noReadableSource
-			continue
-		}
-		targets, ok := c.targets(op, set, off, stop)
-		if !ok {
-			return nil, replicaMissing
-		}
-		if len(targets) == 0 {
-			continue
-		}
-		from := m.from // it may have been marked out since, and be resyncing
-		if !slices.Contains(targets, from) || !from.readable(c.geometry, off, stop) || slices.Contains(m.bad, from) {
-			from = c.repairSource(set, off, stop, m.bad)
-		}
-		if from == nil {
-			if !slices.ContainsFunc(m.bad, func(cp *Copy) bool { return slices.Contains(set.replicas, cp) }) {
-				return nil, replicaMissing
+		switch a := a.(type) {
+		case Equalise:
+			a.From.busy++
+			a.To.busy++
+			a.Sequence = op.first
+			c.act(a)
+		case Check:
+			for _, cp := range slices.Concat(a.Sources, a.Targets) {
+				cp.busy++
 			}
-			found = noReadableSource
-			continue
-		}
-		all := m.resyncing != nil && m.resyncing.host != nil && c.mayDiffer(m, set, off, stop)
-		for _, cp := range targets {
-			if cp != from {
-				work = append(work, Equalise{Op: op, Offset: off, Length: stop - off, From: from, To: cp, All: all, Paced: m.paced, MayBeSlow: m.mayBeSlow(set)})
-			}
+			a.Sequence = op.first
+			c.act(a)
 		}
 	}
-	return work, found
-}
-
-// writeLost reports whether all replicas that did the repair's write have been marked out since.
-func (m *repair) writeLost(set *replicaSet) bool {
-	return len(m.stale) > 0 && !slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
-		return cp.inSync() && !slices.Contains(m.stale, cp)
-	})
-}
-
-// targets are the replicas of a stretch that a repair makes equal to its source, which may be among
-// them. ok is false if the repair has to wait for one.
-func (c *Core) targets(op *Op, set *replicaSet, off, end int64) (list []*Copy, ok bool) {
-	if j := op.repair.resyncing; j != nil {
-		if slices.Contains(set.replicas, j) {
-			list = []*Copy{j}
-		}
-		return list, true
-	}
-	if !c.replicated(set) && !slices.ContainsFunc(set.replicas, func(cp *Copy) bool { return cp.state == replicaResyncing }) {
-		return nil, true
-	}
-	for _, cp := range set.replicas {
-		switch {
-		case cp.writable(c.geometry, off, end):
-			list = append(list, cp)
-		case op.skips(cp):
-			if cp.state != replicaLive { // else it has lost the extent, and has to resync
-				cp.reconciled = 0 // it is reconciled when it returns
-			}
-		case cp.required():
-			return nil, false
-		}
-	}
-	if len(list) < 2 {
-		return nil, true
-	}
-	return list, true
 }
 
 // windowRepaired goes on to a repair's next window, or to its end.
@@ -218,56 +151,30 @@ func (c *Core) windowRepaired(op *Op) {
 	c.syncRepair(op)
 }
 
-// replicated reports whether a set has more than one required replica.
-func (c *Core) replicated(set *replicaSet) bool {
-	n := 0
-	for _, cp := range set.replicas {
-		if cp.required() {
-			n++
-		}
-	}
-	return n > 1
-}
-
-// repairSource returns the replica whose content the others receive. Among the readable replicas it
-// prefers the one that clients may have read from: the first reconciled, or else the most recently
-// in service.
-func (c *Core) repairSource(set *replicaSet, off, end int64, but []*Copy) *Copy {
-	var best *Copy
-	for _, cp := range set.replicas {
-		if !cp.readable(c.geometry, off, end) || slices.Contains(but, cp) {
-			continue
-		}
-		if best == nil {
-			best = cp
-		} else if order := cp.seniority(best); order > 0 || order == 0 && cp.local && !best.local {
-			best = cp
-		}
-	}
-	return best
-}
-
-// seniority is positive if clients may have read content from cp that o lacks, and negative in the
-// opposite case.
-func (cp *Copy) seniority(o *Copy) int {
-	return cmp.Or(cmp.Compare(o.reconciled, cp.reconciled), cmp.Compare(cp.lastServed, o.lastServed))
-}
-
 // Equalised takes the result of Equalise: the bytes copied, or an error and the replica that caused
 // it.
 func (c *Core) Equalised(a Equalise, copied int64, of *Copy, err error) {
-	op, m := a.Op, a.Op.repair
 	a.From.busy--
 	a.To.busy--
-	i := slices.Index(m.waits, a.To)
-	m.waits = slices.Delete(m.waits, i, i+1)
+	unreadable := of == a.From && isRangeError(err)
+	if m := a.Op.repair; unreadable && a.From.verifies() { // a check tells the good blocks from the bad
+		m.thorough, m.again, err = true, true, nil
+	}
+	c.repairAnswered(a, copied, of, err, unreadable)
+}
+
+// repairAnswered takes the result of one of a repair's actions. unreadable means that err is the
+// source's failure to read the range.
+func (c *Core) repairAnswered(a Equalise, copied int64, of *Copy, err error, unreadable bool) {
+	op, m := a.Op, a.Op.repair
+	m.waits--
 	m.copied += copied
 	c.copied += copied
 	switch {
 	case err == nil:
 	case c.over != nil:
 		c.diverged = true
-	case of == a.From && (errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrCorrupt)):
+	case unreadable:
 		m.bad, m.again = append(m.bad, of), true
 	case errors.Is(err, block.ErrNoSpace) && of == a.To && reversible(a):
 		m.from, m.reversed, m.again = of, true, true
@@ -279,10 +186,12 @@ func (c *Core) Equalised(a Equalise, copied int64, of *Copy, err error) {
 		c.callFailed(of, err)
 		m.again = true
 	}
-	if len(m.waits) > 0 {
+	if m.waits > 0 {
 		return
 	}
-	c.mutating--
+	if op.first != 0 {
+		c.mutating--
+	}
 	c.begun[op.epoch%2]--
 	switch {
 	case c.over != nil:
@@ -327,7 +236,7 @@ func reversible(a Equalise) bool {
 func (c *Core) syncRepair(op *Op) {
 	m := op.repair
 	// A resync has its own final sync.
-	if !c.syncsWrites() && !op.durable || m.resyncing != nil {
+	if !c.syncsWrites() && !op.durable || m.resyncing != nil || m.readOnly() {
 		c.repaired(op)
 		return
 	}
@@ -364,6 +273,8 @@ func (c *Core) repaired(op *Op) {
 	switch {
 	case m.reconciliation:
 		c.reconciliation.running--
+	case m.step != nil && c.over == nil:
+		c.stepEnded(m)
 	case m.resyncing != nil && m.resyncing.life == m.life:
 		m.resyncing.resync.compared(m.copied)
 	}

@@ -52,6 +52,8 @@ type Copy struct {
 	lastFailure  string        // why the last attempt failed
 	leaveRefused bool          // a Leave was rejected; reset at the next retry
 	resync       *resync       // progress of its resync, or nil
+	checksums    bool          // as its last seal requested
+	switching    bool          // it is being sealed again only to change that
 	leftover     bool          // runs that migrated away must be deleted from its disk
 	leaving      bool          // its runs must migrate, and there is no planner
 	// The target of a migration is a guest: a separate Copy that resyncs the one run. It uses the
@@ -206,10 +208,10 @@ func (c *Core) settleReplicas() {
 				(cp.recorded || cp.wanted || cp.hosted || cp.guest != nil && cp.guest == c.migration.to) {
 				cp.state, cp.sealOutdated, cp.sealedAt = replicaSealing, false, c.ticks
 				cp.busy++
-				cp.requestedSize = c.wantedSize
+				cp.requestedSize, cp.checksums = c.wantedSize, c.info.Checksums
 				c.act(SealCopy{Copy: cp, Volume: c.info, Chosen: cp.membership.Chosen, Seal: block.Seal{
 					Generation: c.generation, Admitted: cp.membership.Admitted, Heir: c.sameNode, Size: cp.requestedSize, Born: c.runs.allocatedOn(cp), Moved: cp.membership.Moved,
-					Renew: cp.recorded && !cp.required() && c.coveredElsewhere(cp, isComplete),
+					Renew: cp.recorded && !cp.required() && c.coveredElsewhere(cp, isComplete), Checksums: cp.checksums,
 				}})
 			}
 		case replicaSealed:
@@ -261,7 +263,7 @@ func (c *Core) admitting() bool {
 // Sealed takes the result of SealCopy. member and s are valid only if err is nil.
 func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 	cp.busy--
-	cp.state = replicaUnreachable
+	cp.state, cp.switching = replicaUnreachable, false
 	switch {
 	case errors.Is(err, block.ErrStale):
 		c.depose(err)
@@ -343,7 +345,7 @@ func (c *Core) closeLink(m Member) {
 }
 
 func (c *Core) reportUnreachable(cp *Copy) {
-	if cp.reported || !cp.holdsData() {
+	if cp.reported || cp.switching || !cp.holdsData() {
 		return
 	}
 	cp.reported = true

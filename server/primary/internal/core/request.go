@@ -40,6 +40,10 @@ func (c *Core) examine(op *Op) {
 		c.flush(op)
 		return
 	}
+	if op.mendDue {
+		c.mend(op)
+		return
+	}
 	r := op.Req
 	op.IOs = op.IOs[:0]
 	allocates := r.Op == block.OpWrite || r.Op == block.OpZero && r.NoHole
@@ -65,6 +69,8 @@ func (c *Core) examine(op *Op) {
 		off = stop
 	}
 	switch {
+	case unreadable && c.mayMend(op):
+		c.mend(op)
 	case unreadable && c.divisible(op):
 		op.window.shrink()
 		op.bad = nil
@@ -300,7 +306,7 @@ func (c *Core) drop(op *Op) {
 		op.IOs = op.one[:0]
 	}
 	op.repair, op.old, op.bad, op.partial, op.unsynced, op.durable = nil, nil, nil, false, false, false
-	op.refusal = nil
+	op.refusal, op.mendDue, op.mended = nil, false, false
 	op.next, c.free = c.free, op
 }
 

@@ -107,7 +107,7 @@ func (c *Core) diagnose() (problem, remedy string) {
 		return "This server no longer serves the volume: " + c.over.Error() + ".", "Clients reconnect automatically."
 	}
 	for _, cp := range c.replicas {
-		if !cp.holdsData() || cp.problem == "" {
+		if !cp.holdsData() || cp.problem == "" || cp.switching {
 			continue
 		}
 		problem = fmt.Sprintf("Disk %s is unreachable (%s): all flushes and the writes to its %s are blocked.",

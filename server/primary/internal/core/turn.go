@@ -6,8 +6,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// AskTurn waits until a resync or migration may compare and copy a range. The range is not locked
-// meanwhile. The result goes to TurnCame.
+// AskTurn waits until a resync, migration or scrub may compare and copy a range. The range is not
+// locked meanwhile. The result goes to TurnCame.
 type AskTurn struct {
 	From, To block.DiskID // From is the likely source
 	Length   int64
@@ -20,14 +20,19 @@ func (AskTurn) action() {}
 // TakeTurns makes the core precede each step of a resync or migration with AskTurn.
 func (c *Core) TakeTurns() { c.takesTurns = true }
 
-// startStep starts one repair of a resync or migration, when its turn comes.
+// startStep starts one repair of a resync, migration or scrub, when its turn comes.
 func (c *Core) startStep(m *repair) {
 	if !c.takesTurns {
 		c.startRepair(m)
 		return
 	}
-	a := AskTurn{To: m.resyncing.Disk, Length: m.length, repair: m}
-	for _, cp := range c.runs.set(c.runs.at(block.RunIndex(m.off >> c.runShift))).replicas {
+	a := AskTurn{Length: m.length, repair: m}
+	replicas := c.runs.committed(block.RunIndex(m.off >> c.runShift)).replicas
+	if a.To = replicas[len(replicas)-1].Disk; m.resyncing != nil {
+		a.To = m.resyncing.Disk
+	}
+	m.turn = a.To
+	for _, cp := range replicas {
 		if cp.inSync() && isComplete(cp) && (a.From.IsZero() || cp.local) {
 			a.From = cp.Disk
 		}
@@ -39,7 +44,7 @@ func (c *Core) startStep(m *repair) {
 // is no longer needed.
 func (c *Core) TurnCame(a AskTurn, paced bool) bool {
 	m := a.repair
-	if c.over != nil || m.life != m.resyncing.life {
+	if c.over != nil || m.resyncing != nil && m.life != m.resyncing.life {
 		return false
 	}
 	m.paced = paced

@@ -1,0 +1,73 @@
+package primary
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
+)
+
+// maxCheckCalls limits the concurrent calls of one check.
+const maxCheckCalls = 8
+
+// check carries out a Check and reports its result.
+func (v *volume) check(a Check) {
+	began := time.Now()
+	release := v.m.repairSlot(a.Sources[0].Disk, a.Targets[len(a.Targets)-1].Disk)
+	buf := repairBuffers.Get().(*[core.RepairStep]byte)
+	k := NewChecker(a, v.core.Generation(), rand.Uint64(), buf[:])
+	for calls := k.Next(); len(calls) > 0; calls = k.Next() {
+		for i, err := range v.runCalls(calls) {
+			if err != nil {
+				k.Failed(calls[i], err)
+			}
+		}
+	}
+	repairBuffers.Put(buf)
+	release()
+	r := k.Result()
+	if !a.Turn.IsZero() {
+		v.endTurn(a.Turn, a.Length, r.Copied, restAfter(a.MayBeSlow, max(r.Copied, r.Checked), time.Since(began)))
+	}
+	v.event(func(c *Core) { c.Checked(a, r) })
+}
+
+func (v *volume) runCalls(calls []CheckCall) []error {
+	errs := make([]error, len(calls))
+	var running errgroup.Group
+	running.SetLimit(maxCheckCalls)
+	for i, call := range calls {
+		running.Go(func() error {
+			defer startStepTimer(call.Copy)()
+			errs[i] = call.Do(v.ctx)
+			return nil
+		})
+	}
+	_ = running.Wait() // the errors are in errs
+	return errs
+}
+
+func (v *volume) listStale(a ListStale) {
+	var regions []block.ExtentMarks
+	err := v.runCalls([]CheckCall{verifierCall(a.Copy, CheckInspects, func(ctx context.Context, replica Verifier) (err error) {
+		regions, err = replica.Stale(ctx, v.core.Generation())
+		return err
+	})})[0]
+	v.event(func(c *Core) { c.StaleListed(a.Copy, regions, err) })
+}
+
+func (v *volume) reportScrub(a ReportScrub) {
+	_, err := queued(v.ctx, v.m.commands, func(ctx context.Context) (struct{}, error) {
+		reporter, ok := v.m.cfg.Metadata.(ScrubReporter)
+		if !ok {
+			return struct{}{}, fmt.Errorf("%w: the metadata service records no scrubs", block.ErrUnsupported)
+		}
+		return struct{}{}, reporter.ReportScrub(ctx, v.id, v.core.Generation(), a.Scrub)
+	})
+	v.event(func(c *Core) { c.ScrubReported(a, err) })
+}

@@ -1,0 +1,243 @@
+package primary
+
+import (
+	"context"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/server/primary/internal/vote"
+)
+
+const (
+	checkBlock = block.ChecksumBlock
+	// fillGap is the longest run of equal blocks, in bytes, that a fill includes to save a call.
+	fillGap = 64 << 10
+)
+
+// checkPlan is the work of one step of a check. Positions are relative to the step's start.
+type checkPlan struct {
+	*Checker
+	batches [][]CheckCall
+	outcome CheckResult // if all calls succeed
+	filled  []*int64    // bytes written by each fill
+
+	winners         [block.MaxFill / checkBlock]int // an index into replicas, or vote.None
+	data            block.BlockSet                  // the winner is not zeros
+	lost, conflicts block.BlockSet
+	verdicts        [][]block.Verdict // by replica
+	wrong           []block.BlockSet  // by replica: the blocks to write
+}
+
+// plan decides every block of an inspected step.
+func (k *Checker) plan() *checkPlan {
+	p := &checkPlan{Checker: k, verdicts: make([][]block.Verdict, len(k.replicas)), wrong: make([]block.BlockSet, len(k.replicas))}
+	if k.Tentative && slices.ContainsFunc(k.found[0], func(b block.Inspected) bool { return !b.Condition.Readable() }) {
+		k.result.Stopped = true
+		return p
+	}
+	blocks := make([]block.Inspected, len(k.replicas))
+	for at := int64(0); at < k.end-k.off; at += checkBlock {
+		for i := range blocks {
+			blocks[i] = k.found[i][at/checkBlock]
+		}
+		o := vote.Decide(blocks, vote.Rules{Sources: len(k.Sources), Equal: k.Equal, Preferred: k.Preferred})
+		if p.winners[at/checkBlock] = o.Winner; o.Winner == vote.None {
+			p.planLoss(at, blocks)
+		} else {
+			p.planWin(at, blocks, o)
+		}
+	}
+	if k.Sequence == 0 && slices.ContainsFunc(p.wrong, func(s block.BlockSet) bool { return !s.Empty() }) {
+		k.result.Stopped = true
+		return p
+	}
+	writes := p.writes() // first, because it may add blocks to read
+	p.batches = [][]CheckCall{p.resolutions(), p.reads(), writes}
+	return p
+}
+
+func (p *checkPlan) isTarget(i int) bool { return slices.Contains(p.Targets, p.replicas[i]) }
+
+func (p *checkPlan) judge(i int, kind block.VerdictKind, at int64, sum uint32) {
+	p.verdicts[i] = append(p.verdicts[i], block.Verdict{Kind: kind, Offset: p.off + at, Sum: sum})
+}
+
+func (p *checkPlan) note(event string, disk block.DiskID, at int64) {
+	p.outcome.Findings = core.AddFinding(p.outcome.Findings, core.Finding{Type: event, Disk: disk, Blocks: 1, First: p.off + at})
+}
+
+// planWin plans a block that some replica has.
+func (p *checkPlan) planWin(at int64, blocks []block.Inspected, o vote.Outcome) {
+	winner := blocks[o.Winner]
+	if winner.Hash != 0 {
+		p.data.Add(at)
+	}
+	if o.Conflict && !p.Resync { // a resync must copy some version
+		p.planConflict(at, blocks)
+		return
+	}
+	// Data without checksums gains them only from a comparison of all sources.
+	adopts := winner.Condition != block.Unchecked || p.Equal && !p.Resync
+	for i, b := range blocks {
+		same := b.Hash == winner.Hash && b.Condition != block.Unreadable
+		target := p.isTarget(i)
+		switch {
+		case !target:
+			p.outcome.SourceDamaged = p.outcome.SourceDamaged || !b.Condition.Readable() || !same && p.Equal
+			if i == o.Winner && !b.Condition.Readable() {
+				p.judge(i, block.Vouch, at, b.Sum)
+			}
+			continue
+		case !same || p.All:
+			p.wrong[i].Add(at)
+		}
+		outvoted := !same && o.Voted && i < len(p.Sources) && !b.Condition.Bad() &&
+			(b.Condition == block.Good || b.Condition == block.Unchecked || winner.Condition != block.Good)
+		switch {
+		case outvoted:
+			p.judge(i, block.Save, at, 0)
+			p.note(core.EventBlocksOutvoted, p.replicas[i].Disk, at)
+		case b.Condition.Bad(), b.Condition == block.Uncovered && !same && p.Equal && i < len(p.Sources):
+			p.note(core.EventBlocksRepaired, p.replicas[i].Disk, at)
+		case b.Condition == block.Uncovered:
+			p.note(core.EventChecksumsRebuilt, p.replicas[i].Disk, at)
+		}
+		if same && b.Condition != block.Good && (b.Condition != block.Unchecked || adopts) {
+			p.judge(i, block.Vouch, at, b.Sum)
+		}
+	}
+}
+
+// planConflict saves every version of a block and changes none.
+func (p *checkPlan) planConflict(at int64, blocks []block.Inspected) {
+	p.conflicts.Add(at)
+	p.note(core.EventReplicasDisagree, block.DiskID{}, at)
+	for i, b := range blocks[:len(p.Sources)] {
+		if p.isTarget(i) && !b.Condition.Bad() {
+			p.judge(i, block.Save, at, 0)
+		}
+	}
+}
+
+// planLoss plans a block that no replica has.
+func (p *checkPlan) planLoss(at int64, blocks []block.Inspected) {
+	p.lost.Add(at)
+	sources := blocks[:len(p.Sources)]
+	kind, sum := block.CondemnBlind, uint32(0)
+	if i := slices.IndexFunc(sources, func(b block.Inspected) bool { return b.Expects }); i >= 0 {
+		kind, sum = block.Condemn, sources[i].Expected
+	}
+	// A device error may pass. A corrupt block is condemned anyway, which leaves its data alone.
+	pending := slices.ContainsFunc(sources, func(b block.Inspected) bool { return b.Condition == block.Unreadable }) &&
+		(!p.GiveUp || p.blind)
+	p.outcome.Unreadable = p.outcome.Unreadable || pending
+	known := slices.ContainsFunc(sources, func(b block.Inspected) bool { return b.Condition == block.Condemned })
+	condemns := false
+	for i, b := range blocks {
+		switch {
+		case b.Condition == block.Condemned, pending && b.Condition != block.Corrupt:
+		case p.isTarget(i):
+			p.judge(i, kind, at, sum)
+			condemns = true
+		default:
+			p.outcome.SourceDamaged = p.outcome.SourceDamaged || b.Condition != block.Unreadable
+		}
+	}
+	if !known && (condemns && !p.outcome.SourceDamaged || pending && !p.blind && !p.Resync) {
+		p.note(core.EventBlocksLost, block.DiskID{}, at)
+	}
+}
+
+func (p *checkPlan) resolutions() (calls []CheckCall) {
+	for i, verdicts := range p.verdicts {
+		if len(verdicts) > 0 {
+			calls = append(calls, verifierCall(p.replicas[i], CheckResolves, func(ctx context.Context, v Verifier) error {
+				return v.Resolve(ctx, p.generation, verdicts)
+			}))
+		}
+	}
+	return calls
+}
+
+// writes returns the calls that copy the winners from the buffer.
+func (p *checkPlan) writes() (calls []CheckCall) {
+	for i, cp := range p.replicas {
+		if target, ok := cp.Member.(Filler); ok && p.Resync {
+			p.bridge(&p.wrong[i])
+			for start, end := range p.wrong[i].Ranges() {
+				written := new(int64)
+				p.filled = append(p.filled, written)
+				calls = append(calls, p.fill(cp, target, start, end, p.onlyZeros(start, end), written))
+			}
+			continue
+		}
+		zeros := p.wrong[i].Without(p.data)
+		for start, end := range zeros.Ranges() {
+			calls = append(calls, p.write(cp, start, end, true))
+		}
+		for start, end := range p.wrong[i].Without(zeros).Ranges() {
+			calls = append(calls, p.write(cp, start, end, false))
+			p.outcome.Copied += end - start
+		}
+	}
+	return calls
+}
+
+// bridge adds to a set the short gaps that the first source can supply.
+func (p *checkPlan) bridge(blocks *block.BlockSet) {
+	for start, end := range blocks.Spans(fillGap) {
+		for at := start; at < end; at += checkBlock {
+			if p.winners[at/checkBlock] == 0 {
+				blocks.Add(at)
+			}
+		}
+	}
+}
+
+func (p *checkPlan) onlyZeros(start, end int64) bool {
+	all := block.BlocksBetween(start, end)
+	return all.Without(p.data) == all
+}
+
+// reads returns the calls that fill the buffer with the winners that some replica needs.
+func (p *checkPlan) reads() (calls []CheckCall) {
+	for i, cp := range p.replicas {
+		var supplies block.BlockSet
+		for at := int64(0); at < p.end-p.off; at += checkBlock {
+			if p.winners[at/checkBlock] == i && slices.ContainsFunc(p.wrong, func(s block.BlockSet) bool { return s.Has(at) }) {
+				supplies.Add(at)
+			}
+		}
+		for start, end := range supplies.Ranges() {
+			if p.onlyZeros(start, end) {
+				clear(p.buffer[start:end])
+			} else {
+				calls = append(calls, p.read(cp, start, end))
+			}
+		}
+	}
+	return calls
+}
+
+// addTo adds a completed step to the result of its check.
+func (p *checkPlan) addTo(r *CheckResult) {
+	r.Checked += p.data.Bytes()
+	r.Copied += p.outcome.Copied
+	for _, written := range p.filled {
+		r.Copied += *written
+	}
+	r.Unreadable = r.Unreadable || p.outcome.Unreadable
+	r.SourceDamaged = r.SourceDamaged || p.outcome.SourceDamaged
+	r.Lost, r.Conflicts = p.appendRanges(r.Lost, p.lost), p.appendRanges(r.Conflicts, p.conflicts)
+	for _, f := range p.outcome.Findings {
+		r.Findings = core.AddFinding(r.Findings, f)
+	}
+}
+
+func (p *checkPlan) appendRanges(list []block.Range, blocks block.BlockSet) []block.Range {
+	for start, end := range blocks.Ranges() {
+		list = append(list, block.Range{Offset: p.off + start, Length: end - start})
+	}
+	return list
+}

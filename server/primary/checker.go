@@ -1,0 +1,158 @@
+package primary
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// CheckCall is one call to a replica that a Checker needs.
+type CheckCall struct {
+	Copy *Copy
+	Kind CheckCallKind
+	Do   func(context.Context) error
+}
+
+// CheckCallKind says what a CheckCall does.
+type CheckCallKind uint8
+
+// The kinds of calls, in the order in which a step makes them.
+const (
+	CheckInspects CheckCallKind = iota
+	CheckResolves
+	CheckReads
+	CheckWrites
+)
+
+// Checker carries out a Check, one MiB at a time. It leaves the scheduling of its calls to its
+// user, which repeats: call Next, run the calls, and report each error to Failed. It is not safe
+// for concurrent use, but the calls of one batch may run concurrently.
+type Checker struct {
+	Check
+	generation block.Generation
+	seed       uint64
+	buffer     []byte
+	replicas   []*Copy // the sources, then the other targets
+	result     CheckResult
+
+	off, end int64               // the present step
+	found    [][]block.Inspected // by replica; nil until the step is inspected
+	blind    bool                // a source could not read the step at all
+	planned  *checkPlan          // nil until the step is decided
+}
+
+// NewChecker returns the Checker of a Check in generation g. seed should be random. It uses buffer,
+// of block.MaxFill bytes, until it has ended.
+func NewChecker(a Check, g block.Generation, seed uint64, buffer []byte) *Checker {
+	k := &Checker{Check: a, generation: g, seed: seed, buffer: buffer, replicas: slices.Clone(a.Sources), end: a.Offset}
+	for _, cp := range a.Targets {
+		if !slices.Contains(k.replicas, cp) {
+			k.replicas = append(k.replicas, cp)
+		}
+	}
+	return k
+}
+
+// Next returns the next batch of calls, once the previous one has returned. It returns none when
+// the check has ended.
+func (k *Checker) Next() []CheckCall {
+	for k.result.Err == nil && !k.result.Stopped {
+		switch {
+		case k.found == nil && k.end == k.Offset+k.Length:
+			return nil
+		case k.found == nil:
+			return k.inspect()
+		case k.planned == nil:
+			k.planned = k.plan()
+		case len(k.planned.batches) == 0:
+			k.planned.addTo(&k.result)
+			k.found, k.planned = nil, nil
+		default:
+			batch := k.planned.batches[0]
+			if k.planned.batches = k.planned.batches[1:]; len(batch) > 0 {
+				return batch
+			}
+		}
+	}
+	return nil
+}
+
+// Failed reports the error of a call.
+func (k *Checker) Failed(c CheckCall, err error) {
+	ranged := errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrCorrupt)
+	if c.Kind == CheckInspects && ranged {
+		i := slices.Index(k.replicas, c.Copy)
+		for n := range k.found[i] {
+			k.found[i][n] = block.Inspected{Condition: block.Unreadable}
+		}
+		k.blind = k.blind || i < len(k.Sources)
+		return
+	}
+	if r := &k.result; r.Err == nil || errors.Is(err, block.ErrStale) {
+		r.Err, r.Of, r.SourceFailed = err, c.Copy, c.Kind == CheckReads && ranged
+	}
+}
+
+// Result returns the outcome of a check that has ended.
+func (k *Checker) Result() CheckResult { return k.result }
+
+// inspect begins the next step.
+func (k *Checker) inspect() (calls []CheckCall) {
+	k.off, k.end, k.blind = k.end, min(k.end+block.MaxFill, k.Offset+k.Length), false
+	q := block.Inspection{Generation: k.generation, Seed: k.seed, Offset: k.off, Length: k.end - k.off, Uncached: k.Uncached}
+	for _, cp := range k.replicas {
+		found := make([]block.Inspected, q.Length/block.ChecksumBlock)
+		k.found = append(k.found, found)
+		calls = append(calls, verifierCall(cp, CheckInspects, func(ctx context.Context, v Verifier) error {
+			return v.Inspect(ctx, q, found)
+		}))
+	}
+	return calls
+}
+
+func verifierCall(cp *Copy, kind CheckCallKind, do func(context.Context, Verifier) error) CheckCall {
+	v, ok := cp.Member.(Verifier)
+	return CheckCall{Copy: cp, Kind: kind, Do: func(ctx context.Context) error {
+		if !ok {
+			return fmt.Errorf("%w: the replica on disk %s has no checksums", block.ErrUnsupported, cp.Disk)
+		}
+		return do(ctx, v)
+	}}
+}
+
+// read returns the call that reads [start, end) of the step into the buffer.
+func (k *Checker) read(cp *Copy, start, end int64) CheckCall {
+	m, p, off := cp.Member, k.buffer[start:end], k.off+start
+	return CheckCall{Copy: cp, Kind: CheckReads, Do: func(context.Context) error { return m.Read(k.generation, p, off) }}
+}
+
+// write returns the call that writes [start, end) of the buffer, or zeros, to a replica.
+func (k *Checker) write(cp *Copy, start, end int64, zeros bool) CheckCall {
+	m := cp.Member
+	io := &block.IO{Generation: k.generation, Sequence: k.Sequence, Op: block.OpZero, Offset: k.off + start, Length: end - start}
+	if !zeros {
+		io.Op, io.Data = block.OpWrite, k.buffer[start:end]
+	}
+	return CheckCall{Copy: cp, Kind: CheckWrites, Do: func(context.Context) error {
+		if err := m.Reserve(io); err != nil {
+			return err
+		}
+		return m.Write(io)
+	}}
+}
+
+// fill is like write, for a target that is not in sync. It stores the bytes that took space.
+func (k *Checker) fill(cp *Copy, target Filler, start, end int64, zeros bool, written *int64) CheckCall {
+	f := &block.Fill{Generation: k.generation, Sequence: k.Sequence, Offset: k.off + start, Length: end - start, Dirty: k.All}
+	if !zeros {
+		f.Data = k.buffer[start:end]
+	}
+	return CheckCall{Copy: cp, Kind: CheckWrites, Do: func(context.Context) error {
+		blocks, err := target.Fill(f)
+		*written = blocks.Bytes()
+		return err
+	}}
+}

@@ -1,0 +1,206 @@
+package core
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Verifier is a Member that has block checksums. Every Member of a volume with checksums is one.
+type Verifier interface {
+	// Inspect reads a range and describes each of its blocks in found. It returns the errors of Read.
+	Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error
+	// Resolve carries out verdicts on inspected blocks. It returns the errors of Write.
+	Resolve(ctx context.Context, g block.Generation, verdicts []block.Verdict) error
+	// Stale lists, in order, the regions whose checksums a crash would put in doubt now.
+	Stale(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error)
+}
+
+// Check repairs a range block by block; see server/primary/CHECKS.md. The result goes to Checked.
+type Check struct {
+	Op             *Op
+	Offset, Length int64
+	// Sequence numbers its writes. If it is 0, the check ends when it finds that it has to write.
+	Sequence block.Sequence
+	Sources  []*Copy // the replicas that vote, in order of preference
+	Targets  []*Copy // the replicas to repair, which may be among the sources
+
+	Equal     bool // the sources should be identical
+	Preferred bool // the first source's content must win if possible
+	Resync    bool // the only target is not in sync, so it takes a block.Fill
+	Tentative bool // there are more sources, so the check ends at a block that these cannot serve
+	GiveUp    bool // a block that no source's device can read counts as lost
+	Uncached  bool // read the devices instead of the page caches
+	All       bool // write the blocks that are equal too, which sets their dirty bits
+
+	Turn      block.DiskID // AskTurn.To, if it waited for its turn
+	MayBeSlow bool         // it should yield to clients as far as possible
+}
+
+func (Check) action() {}
+
+// CheckResult is the outcome of a Check.
+type CheckResult struct {
+	Err error
+	Of  *Copy // the replica that caused Err
+	// SourceFailed means that Err is a failed read of a block that Of was found to have.
+	SourceFailed bool
+	// Stopped means that a check without a Sequence has to write, or a Tentative one needs sources.
+	Stopped bool
+
+	Copied, Checked int64         // bytes, without zeros
+	Lost, Conflicts []block.Range // in order
+	Unreadable      bool          // a lost block is not condemned, because it may be readable later
+	SourceDamaged   bool          // a source that is not a target needs a repair
+	Findings        []Finding
+}
+
+// Finding counts blocks for one of the events about damaged data.
+type Finding struct {
+	Type   string
+	Disk   block.DiskID // zero if all replicas are concerned
+	Blocks int64
+	First  int64 // the offset of the first
+}
+
+// giveUpAfter is the number of failed attempts after which a copy leaves out unreadable blocks.
+const giveUpAfter = 2
+
+// verifies reports whether a replica was sealed with checksums.
+func (cp *Copy) verifies() bool { return cp.checksums || cp.host != nil && cp.host.checksums }
+
+// suspect reports whether a crash has put some of a replica's checksums in doubt.
+func (cp *Copy) suspect() bool { return cp.checksums && cp.sealed.Suspect }
+
+// checksAlone reports whether a repair has work even if a stretch has only one replica.
+func (m *repair) checksAlone(set *replicaSet) bool {
+	return m.verifies || m.reconciliation && slices.ContainsFunc(set.replicas, (*Copy).suspect)
+}
+
+// checks reports whether a repair of a stretch is a Check instead of an Equalise for each target.
+func (c *Core) checks(m *repair, set *replicaSet) bool {
+	if !slices.ContainsFunc(set.replicas, (*Copy).verifies) {
+		return false
+	}
+	return m.resyncing == nil || m.resyncing.host == nil || m.thorough || c.info.Unchecked
+}
+
+// planCheck completes the Check of a stretch. It returns false if it has to wait for a replica.
+func (c *Core) planCheck(a Check, set *replicaSet, from *Copy) (_ Check, ok bool) {
+	m, end := a.Op.repair, a.Offset+a.Length
+	a.Sources, a.Preferred, a.Uncached = []*Copy{from}, from == m.from, m.step != nil
+	a.Equal = (m.verifies || m.resyncing != nil) && len(m.bad) == 0 && !m.amidWrite && !c.diverged &&
+		c.reconciliation.finished() && !c.reconciliation.due
+	if a.MayBeSlow = a.MayBeSlow || m.step != nil; m.paced {
+		a.Turn = m.turn
+	}
+	if j := m.resyncing; j != nil {
+		a.Resync, a.GiveUp = true, j.attempts >= giveUpAfter || j.host != nil && c.migration.attempts >= giveUpAfter
+		if j.host == nil && !m.thorough {
+			a.Tentative = true
+			return a, true
+		}
+		if slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
+			return cp.inSync() && !cp.serves(c.geometry, a.Offset, end) && !a.Op.skips(cp)
+		}) {
+			return a, false
+		}
+	}
+	for {
+		next := c.repairSource(set, a.Offset, end, slices.Concat(m.bad, a.Sources))
+		if next == nil {
+			return a, true
+		}
+		a.Sources = append(a.Sources, next)
+	}
+}
+
+// Checked takes the result of Check.
+func (c *Core) Checked(a Check, r CheckResult) {
+	m := a.Op.repair
+	for _, cp := range slices.Concat(a.Sources, a.Targets) {
+		cp.busy--
+	}
+	c.noteDamage(r.Findings)
+	switch {
+	case r.Err != nil || c.over != nil:
+	case r.Stopped:
+		m.again, m.thorough, m.mustWrite = true, true, true
+	default:
+		c.checkEnded(a, &r)
+	}
+	answer := Equalise{Op: a.Op, From: a.Sources[0], To: a.Targets[0]}
+	if r.SourceFailed {
+		answer.From = r.Of
+	} else if r.Err != nil {
+		answer.To = r.Of
+	}
+	c.repairAnswered(answer, r.Copied, r.Of, r.Err, r.SourceFailed)
+}
+
+// checkEnded applies what a complete check has found.
+func (c *Core) checkEnded(a Check, r *CheckResult) {
+	m := a.Op.repair
+	if len(r.Lost) > 0 && m.err == nil {
+		m.err = errUnreadable
+	}
+	if r.Unreadable && !a.Equal && !a.Resync && !m.verifies { // the replicas may differ there
+		c.diverged = true
+	}
+	if r.Unreadable && a.Resync && m.resyncing.life == m.life {
+		c.lose(m.resyncing, errNoSource)
+	}
+	if r.SourceDamaged {
+		c.startRepair(&repair{off: a.Offset, length: a.Length, verifies: true, optional: true})
+	}
+	if m.step != nil {
+		set := c.runs.committed(block.RunIndex(a.Offset >> c.runShift))
+		m.step.add(a, r, a.Equal && len(a.Sources) == len(set.replicas))
+	}
+}
+
+// repairAround repairs a range that a replica could not read, after its request was served by
+// another. Damage seldom ends at a request's edge, so a check covers whole steps.
+func (c *Core) repairAround(cp *Copy, off, length int64) {
+	if !cp.verifies() {
+		c.startRepair(&repair{off: off, length: length, bad: []*Copy{cp}, optional: true})
+		return
+	}
+	start, end := off/RepairStep*RepairStep, min(c.info.Size, (off+length+RepairStep-1)/RepairStep*RepairStep)
+	c.startRepair(&repair{off: start, length: end - start, verifies: true, optional: true, mustWrite: true})
+}
+
+// mayMend reports whether a check could still help a request that has failed on all replicas.
+func (c *Core) mayMend(op *Op) bool {
+	return !op.mended && slices.ContainsFunc(op.bad, (*Copy).verifies)
+}
+
+// mend checks the window of such a request, which is tried again afterwards. Each replica may lack
+// other blocks, or only their checksums.
+func (c *Core) mend(op *Op) {
+	op.mendDue, op.mended, op.bad = false, true, nil
+	c.setState(op, opBlocked)
+	c.startRepair(&repair{off: op.window.off, length: op.window.end - op.window.off, verifies: true, optional: true})
+	c.overtake()
+	c.setState(op, opQueued)
+}
+
+var errSwitching = fmt.Errorf("%w: checksums are being switched on or off", block.ErrUnavailable)
+
+// settleChecksums seals the next live replica again whose mode differs from the volume's.
+func (c *Core) settleChecksums() {
+	i := slices.IndexFunc(c.replicas, func(cp *Copy) bool { return cp.state == replicaLive && cp.checksums != c.info.Checksums })
+	if i < 0 || !c.serving || c.handover != handoverNone || c.cloning.phase != cloneIdle || c.cmd != nil ||
+		c.allocation.phase != allocIdle || c.admitting() || slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.switching }) {
+		return
+	}
+	c.replicas[i].switching = true
+	c.lose(c.replicas[i], errSwitching)
+}
+
+func isRangeError(err error) bool {
+	return errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrCorrupt)
+}

@@ -1,0 +1,57 @@
+package core
+
+import (
+	"slices"
+	"time"
+)
+
+// damageEvery is the shortest interval between two batches of events about damaged data.
+const damageEvery = 5 * time.Second
+
+// damage collects findings, so that a badly damaged disk does not flood the event history.
+type damage struct {
+	pending   []Finding
+	notBefore time.Duration
+}
+
+// AddFinding adds the blocks of f to a list that has one entry per type and disk.
+func AddFinding(list []Finding, f Finding) []Finding {
+	i := slices.IndexFunc(list, func(o Finding) bool { return o.Type == f.Type && o.Disk == f.Disk })
+	if i < 0 {
+		return append(list, f)
+	}
+	list[i].Blocks += f.Blocks
+	return list
+}
+
+func (c *Core) noteDamage(findings []Finding) {
+	for _, f := range findings {
+		c.damage.pending = AddFinding(c.damage.pending, f)
+	}
+	c.reportDamage()
+}
+
+// reportDamage publishes the pending findings if they are due, or the core has ended.
+func (c *Core) reportDamage() {
+	d := &c.damage
+	if len(d.pending) == 0 || c.now < d.notBefore && c.over == nil {
+		return
+	}
+	for _, f := range d.pending {
+		blocks := plural(int(f.Blocks), "block")
+		switch f.Type {
+		case EventBlocksRepaired:
+			c.report(f.Type, f.Disk, "repaired %s that disk %s had corrupted, the first at offset %d", blocks, f.Disk, f.First)
+		case EventChecksumsRebuilt:
+			c.report(f.Type, f.Disk, "rebuilt the checksums of %s after damage to head.sum on disk %s, the first at offset %d", blocks, f.Disk, f.First)
+		case EventBlocksOutvoted:
+			c.report(f.Type, f.Disk, "disk %s differed from the majority of the replicas in %s, the first at offset %d; its content was saved in minority.img before it was overwritten",
+				f.Disk, blocks, f.First)
+		case EventBlocksLost:
+			c.report(f.Type, f.Disk, "no replica has the content of %s, the first at offset %d; reading such a block fails until it is overwritten", blocks, f.First)
+		case EventReplicasDisagree:
+			c.report(f.Type, f.Disk, "the replicas differ without a majority in %s, the first at offset %d; none was overwritten", blocks, f.First)
+		}
+	}
+	d.pending, d.notBefore = nil, c.now+damageEvery
+}

@@ -1,0 +1,143 @@
+package core
+
+import (
+	"cmp"
+	"slices"
+)
+
+// obstacle is why a window cannot be repaired, or not all of it.
+type obstacle uint8
+
+const (
+	noObstacle obstacle = iota
+	noReadableSource
+	replicaMissing
+)
+
+// planRepair lists the Equalise and Check actions that repair an op's window.
+func (c *Core) planRepair(op *Op) (work []Action, found obstacle) {
+	m := op.repair
+	if m.resyncing != nil && m.resyncing.life != m.life {
+		return nil, noObstacle
+	}
+	for off, stop := op.window.off, int64(0); off < op.window.end; off = stop {
+		var index setIndex
+		if index, stop = c.stretch(off, op.window.end); index < firstSet {
+			continue
+		}
+		set := c.runs.set(index)
+		if m.verifies && !c.checks(m, set) { // checksums were switched off
+			continue
+		}
+		if m.writeLost(set) {
+			found = noReadableSource
+			continue
+		}
+		targets, ok := c.targets(op, set, off, stop)
+		if !ok {
+			return nil, replicaMissing
+		}
+		if len(targets) == 0 {
+			continue
+		}
+		from := m.from // it may have been marked out since, and be resyncing
+		if !slices.Contains(targets, from) || !from.readable(c.geometry, off, stop) || slices.Contains(m.bad, from) {
+			from = c.repairSource(set, off, stop, m.bad)
+		}
+		if from == nil {
+			if !slices.ContainsFunc(m.bad, func(cp *Copy) bool { return slices.Contains(set.replicas, cp) }) {
+				return nil, replicaMissing
+			}
+			found = noReadableSource
+			continue
+		}
+		all := m.resyncing != nil && m.resyncing.host != nil && c.mayDiffer(m, set, off, stop)
+		if c.checks(m, set) {
+			a, ok := c.planCheck(Check{Op: op, Offset: off, Length: stop - off, Targets: targets, All: all, MayBeSlow: m.mayBeSlow(set)}, set, from)
+			if !ok {
+				return nil, replicaMissing
+			}
+			work = append(work, a)
+			continue
+		}
+		for _, cp := range targets {
+			if cp != from {
+				work = append(work, Equalise{Op: op, Offset: off, Length: stop - off, From: from, To: cp, All: all, Paced: m.paced, MayBeSlow: m.mayBeSlow(set)})
+			}
+		}
+	}
+	return work, found
+}
+
+// writeLost reports whether all replicas that did the repair's write have been marked out since.
+func (m *repair) writeLost(set *replicaSet) bool {
+	return len(m.stale) > 0 && !slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
+		return cp.inSync() && !slices.Contains(m.stale, cp)
+	})
+}
+
+// targets are the replicas of a stretch that a repair makes equal to its source, which may be among
+// them. ok is false if the repair has to wait for one.
+func (c *Core) targets(op *Op, set *replicaSet, off, end int64) (list []*Copy, ok bool) {
+	if j := op.repair.resyncing; j != nil {
+		if slices.Contains(set.replicas, j) {
+			list = []*Copy{j}
+		}
+		return list, true
+	}
+	alone := op.repair.checksAlone(set)
+	if !alone && !c.replicated(set) && !slices.ContainsFunc(set.replicas, func(cp *Copy) bool { return cp.state == replicaResyncing }) {
+		return nil, true
+	}
+	for _, cp := range set.replicas {
+		switch {
+		case cp.writable(c.geometry, off, end):
+			list = append(list, cp)
+		case op.skips(cp):
+			if cp.state != replicaLive { // else it has lost the extent, and has to resync
+				cp.reconciled = 0 // it is reconciled when it returns
+			}
+		case cp.required():
+			return nil, false
+		}
+	}
+	if len(list) < 2 && !alone {
+		return nil, true
+	}
+	return list, true
+}
+
+// replicated reports whether a set has more than one required replica.
+func (c *Core) replicated(set *replicaSet) bool {
+	n := 0
+	for _, cp := range set.replicas {
+		if cp.required() {
+			n++
+		}
+	}
+	return n > 1
+}
+
+// repairSource returns the replica whose content the others receive. Among the readable replicas it
+// prefers the one that clients may have read from: the first reconciled, or else the most recently
+// in service.
+func (c *Core) repairSource(set *replicaSet, off, end int64, but []*Copy) *Copy {
+	var best *Copy
+	for _, cp := range set.replicas {
+		if !cp.readable(c.geometry, off, end) || slices.Contains(but, cp) {
+			continue
+		}
+		if best == nil {
+			best = cp
+		} else if order := cp.seniority(best); order > 0 || order == 0 && cp.local && !best.local {
+			best = cp
+		}
+	}
+	return best
+}
+
+// seniority is positive if clients may have read content from cp that o lacks, and negative in the
+// opposite case.
+func (cp *Copy) seniority(o *Copy) int {
+	return cmp.Or(cmp.Compare(o.reconciled, cp.reconciled), cmp.Compare(cp.lastServed, o.lastServed))
+}

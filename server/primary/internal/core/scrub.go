@@ -1,0 +1,213 @@
+package core
+
+import (
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	scrubReportEvery = 2 * time.Second
+	// PatrolEvery is the interval at which the busy regions of an only replica are checked.
+	PatrolEvery = time.Hour
+)
+
+// ReportScrub calls ScrubReporter.ReportScrub. The result goes to ScrubReported.
+type ReportScrub struct{ Scrub Scrub }
+
+// ListStale calls Verifier.Stale. The result goes to StaleListed.
+type ListStale struct{ Copy *Copy }
+
+func (ReportScrub) action() {}
+func (ListStale) action()   {}
+
+// scrubbing is the state of the background checks: a scrub and a patrol, which take turns.
+type scrubbing struct {
+	current   Scrub  // its ID is 0 if there is none
+	ended     uint64 // the ID of the last scrub whose end was recorded
+	reported  int64  // the offset in the last report
+	reporting bool
+	reportAt  time.Duration // earliest time of the next report
+
+	patrol    []block.ExtentMarks // regions that are left
+	patrolAt  time.Duration
+	patrolled bool // the last step was the patrol's
+
+	stepping bool
+}
+
+// scrubStep collects the findings of one background check.
+type scrubStep struct {
+	scrub           uint64 // 0 for a patrol
+	compared        int64  // bytes of its range that were compared on all replicas
+	checked         int64
+	repaired        int64
+	lost, conflicts []block.Range
+}
+
+// adoptScrub starts, resumes or cancels a scrub. Progress does not change the volume's version, so
+// a map that ends the current scrub may be the older one, and is read again.
+func (c *Core) adoptScrub(s Scrub) {
+	k := &c.scrub
+	if s.ID <= k.ended {
+		s = Scrub{}
+	}
+	if s.ID == k.current.ID {
+		return
+	}
+	if k.current.ID != 0 {
+		c.reads.want()
+	}
+	s.Damaged = slices.Clone(s.Damaged)
+	k.current, k.reported, k.reportAt = s, s.Offset, c.now+scrubReportEvery
+}
+
+// settleScrub starts the next background check, and reports progress.
+func (c *Core) settleScrub() {
+	k := &c.scrub
+	if k.current.ID == 0 && len(k.patrol) == 0 {
+		return
+	}
+	if !k.stepping && c.mayScrub() {
+		if k.patrolled = len(k.patrol) > 0 && (!k.patrolled || k.current.ID == 0 || k.current.Done); k.patrolled {
+			c.patrolNext()
+		} else if k.current.ID != 0 && !k.current.Done {
+			c.scrubNext()
+		}
+	}
+	if s := k.current; s.ID != 0 && !k.reporting && c.now >= k.reportAt && (s.Done || s.Offset != k.reported) {
+		s.Damaged = slices.Clone(s.Damaged)
+		k.reporting = true
+		c.act(ReportScrub{Scrub: s})
+	}
+}
+
+// mayScrub reports whether the replicas can be compared, and no more urgent copying is under way.
+func (c *Core) mayScrub() bool {
+	return c.serving && c.info.Checksums && c.handover == handoverNone && c.reconciliation.finished() && !c.reconciliation.due &&
+		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool {
+			return cp.resync != nil || cp.switching || cp.state == replicaLive && !cp.checksums
+		})
+}
+
+func (c *Core) scrubNext() {
+	s := &c.scrub.current
+	for s.Offset < c.info.Size {
+		set, stop := c.stretch(s.Offset, min(c.info.Size, s.Offset+RepairStep))
+		if set >= firstSet {
+			c.startScrubStep(s.ID, s.Offset, stop-s.Offset)
+			return
+		}
+		s.Offset = min(c.info.Size, (s.Offset>>c.runShift+1)<<c.runShift)
+	}
+	s.Done, c.scrub.reportAt = true, c.now
+}
+
+func (c *Core) startScrubStep(id uint64, off, length int64) {
+	c.scrub.stepping = true
+	c.startStep(&repair{off: off, length: length, verifies: true, optional: true, step: &scrubStep{scrub: id}})
+}
+
+func (t *scrubStep) add(a Check, r *CheckResult, compared bool) {
+	if compared {
+		t.compared += a.Length
+	}
+	t.checked += r.Checked
+	t.lost, t.conflicts = append(t.lost, r.Lost...), append(t.conflicts, r.Conflicts...)
+	for _, f := range r.Findings {
+		if f.Type == EventBlocksRepaired || f.Type == EventBlocksOutvoted {
+			t.repaired += f.Blocks
+		}
+	}
+}
+
+// stepEnded adds a finished step to its scrub, unless that was cancelled.
+func (c *Core) stepEnded(m *repair) {
+	c.scrub.stepping = false
+	s, t := &c.scrub.current, m.step
+	if t.scrub == 0 || t.scrub != s.ID || m.off != s.Offset {
+		return
+	}
+	s.Offset += m.length
+	s.Checked += t.checked
+	s.Repaired += t.repaired
+	s.Partial = s.Partial || t.compared < m.length
+	s.Lost += s.addDamaged(t.lost)
+	s.Conflicts += s.addDamaged(t.conflicts)
+}
+
+// addDamaged lists ranges as far as there is room, and returns the number of their blocks.
+func (s *Scrub) addDamaged(ranges []block.Range) (blocks int64) {
+	for _, r := range ranges {
+		blocks += r.Length / block.ChecksumBlock
+		if n := len(s.Damaged); n > 0 && s.Damaged[n-1].Offset+s.Damaged[n-1].Length == r.Offset {
+			s.Damaged[n-1].Length += r.Length
+		} else if n < MaxDamagedRanges {
+			s.Damaged = append(s.Damaged, r)
+		}
+	}
+	return blocks
+}
+
+// ScrubReported takes the result of ReportScrub.
+func (c *Core) ScrubReported(a ReportScrub, err error) {
+	k := &c.scrub
+	k.reporting = false
+	switch {
+	case a.Scrub.ID != k.current.ID:
+	case err != nil:
+		if k.reportAt = c.now + RetryEvery; errors.Is(err, block.ErrStale) || errors.Is(err, block.ErrNotFound) {
+			c.reads.want()
+		}
+	case a.Scrub.Done:
+		k.ended, k.current = a.Scrub.ID, Scrub{}
+	default:
+		if k.reported = a.Scrub.Offset; !k.current.Done {
+			k.reportAt = c.now + scrubReportEvery
+		}
+	}
+}
+
+// startPatrol asks the replicas that are alone in some run for their busy regions, once the previous
+// patrol has ended.
+func (c *Core) startPatrol() {
+	k := &c.scrub
+	if c.now < k.patrolAt || len(k.patrol) > 0 {
+		return
+	}
+	k.patrolAt = c.now + PatrolEvery
+	for _, cp := range c.replicas {
+		if cp.holdsData() && cp.state == replicaLive && cp.checksums && !c.coveredElsewhere(cp, isComplete) {
+			cp.busy++
+			c.act(ListStale{Copy: cp})
+		}
+	}
+}
+
+// StaleListed takes the result of ListStale. After an error, the next patrol tries again.
+func (c *Core) StaleListed(cp *Copy, regions []block.ExtentMarks, err error) {
+	cp.busy--
+	if err != nil {
+		return
+	}
+	for _, m := range regions {
+		if set := c.runs.committed(m.Extent.RunOf()); set != nil && set.sources() == 1 && m.Regions != 0 {
+			c.scrub.patrol = append(c.scrub.patrol, m)
+		}
+	}
+}
+
+func (c *Core) patrolNext() {
+	k := &c.scrub
+	m := &k.patrol[0]
+	some := c.regionBatch(m.Regions)
+	off, length := c.regionRange(m.Extent, some)
+	if m.Regions &^= some; m.Regions == 0 {
+		k.patrol = k.patrol[1:]
+	}
+	if length > 0 {
+		c.startScrubStep(0, off, length)
+	}
+}

@@ -1,0 +1,111 @@
+// Package vote decides which replica has the right content of a block. See server/primary/CHECKS.md.
+package vote
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Rules describe the replicas of a block.
+type Rules struct {
+	Sources int  // the first so many replicas vote, and are in order of preference
+	Equal   bool // the sources should be identical
+	// Preferred means that the first source has content that the others must take if possible.
+	Preferred bool
+}
+
+// None is the Winner of a lost block.
+const None = -1
+
+// Outcome is the decision about a block.
+type Outcome struct {
+	Winner int // an index into the replicas, or None
+	// Voted means that only a vote has rejected the sources that differ and are not known to be bad.
+	Voted bool
+	// Conflict means that the sources differ without a majority. Winner is then the preferred one.
+	Conflict bool
+}
+
+// Decide chooses among the replicas of a block.
+func Decide(replicas []block.Inspected, r Rules) Outcome {
+	sources := replicas[:r.Sources]
+	first := slices.IndexFunc(sources, served)
+	switch {
+	case !r.Equal && r.Preferred && sources[0].Condition.Readable():
+		return Outcome{Winner: 0}
+	case !r.Equal && first != None:
+		return Outcome{Winner: first}
+	case first != None:
+		return amongServed(sources, first)
+	}
+	if match := expected(replicas, sources); match != None {
+		return Outcome{Winner: match}
+	}
+	return Outcome{Winner: amongUnverified(sources, r)}
+}
+
+// served reports whether a block is as trustworthy as its replica can make it.
+func served(b block.Inspected) bool {
+	return b.Condition == block.Good || b.Condition == block.Unchecked
+}
+
+func good(b block.Inspected) bool { return b.Condition == block.Good }
+
+func intact(b block.Inspected) bool { return !b.Condition.Bad() }
+
+func amongServed(sources []block.Inspected, first int) Outcome {
+	votes := served
+	if !slices.ContainsFunc(sources, good) { // a block that has lost its checksum is no worse
+		votes = intact
+	}
+	if winner := majority(sources, votes); winner != None {
+		return Outcome{Winner: winner, Voted: true}
+	}
+	return Outcome{Winner: first, Voted: true, Conflict: true}
+}
+
+func amongUnverified(sources []block.Inspected, r Rules) int {
+	switch {
+	case r.Equal && slices.ContainsFunc(sources, func(b block.Inspected) bool { return b.Expects }):
+		return None
+	case !r.Equal && r.Preferred && intact(sources[0]):
+		return 0
+	}
+	if winner := majority(sources, intact); winner != None {
+		return winner
+	}
+	plausible := slices.IndexFunc(sources, func(b block.Inspected) bool { return b.Condition == block.Plausible })
+	if plausible != None || r.Equal {
+		return plausible
+	}
+	return slices.IndexFunc(sources, intact)
+}
+
+// majority returns the first voter whose content more than half of the voters have, or None.
+func majority(sources []block.Inspected, votes func(block.Inspected) bool) int {
+	for n, candidate := range sources {
+		lead := 0
+		for _, b := range sources {
+			switch {
+			case !votes(b):
+			case b.Hash == candidate.Hash:
+				lead++
+			default:
+				lead--
+			}
+		}
+		if votes(candidate) && lead > 0 {
+			return n
+		}
+	}
+	return None
+}
+
+// expected returns a replica whose content has the checksum that a bad source expects, or None.
+func expected(replicas, sources []block.Inspected) int {
+	return slices.IndexFunc(replicas, func(b block.Inspected) bool {
+		return b.Condition != block.Unreadable &&
+			slices.ContainsFunc(sources, func(bad block.Inspected) bool { return bad.Expects && bad.Expected == b.Sum })
+	})
+}
