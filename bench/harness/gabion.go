@@ -22,6 +22,8 @@ type gabion struct {
 	tcp                bool // the client uses TCP, not the UNIX socket
 	tls                bool // every connection uses TLS
 
+	serverFlags, volumeFlags []string
+
 	servers []*cluster.Server // the first is the volume's primary
 	mounts  []string
 }
@@ -38,7 +40,8 @@ func (g *gabion) Start(ctx context.Context, dir string, size int64) (Target, err
 		}
 		t.PIDs = append(t.PIDs, s.PID())
 	}
-	err := g.servers[0].CreateVolume(ctx, volumeName, fmt.Sprint(size), "--replicas", fmt.Sprint(g.copies), "--rack", "r1", "--durability", "flush")
+	policy := append([]string{"--replicas", fmt.Sprint(g.copies), "--rack", "r1", "--durability", "flush"}, g.volumeFlags...)
+	err := g.servers[0].CreateVolume(ctx, volumeName, fmt.Sprint(size), policy...)
 	if err != nil {
 		return t, err
 	}
@@ -57,7 +60,7 @@ func (g *gabion) Start(ctx context.Context, dir string, size int64) (Target, err
 // addServer starts the next server, with room for a volume of size bytes.
 func (g *gabion) addServer(ctx context.Context, dir, rack string, size int64) (*cluster.Server, error) {
 	node := fmt.Sprint("n", len(g.servers)+1)
-	o := cluster.Options{Binary: g.binary, Dir: filepath.Join(dir, node), Node: node, Rack: rack, TLS: g.tls, Flags: []string{"--io-mode", g.mode}}
+	o := cluster.Options{Binary: g.binary, Dir: filepath.Join(dir, node), Node: node, Rack: rack, TLS: g.tls, Flags: append([]string{"--io-mode", g.mode}, g.serverFlags...)}
 	if g.memory {
 		mount, err := g.mount(ctx, filepath.Join(o.Dir, "disk"), size)
 		if err != nil {

@@ -18,21 +18,22 @@ import (
 )
 
 type config struct {
-	binary  string
-	before  string
-	copies  int
-	mode    string
-	jobs    string
-	peers   string
-	dir     string
-	rounds  int
-	length  time.Duration
-	size    int64
-	calls   bool
-	rebuild bool
-	tls     bool
-	save    string
-	jobsDir string
+	binary    string
+	before    string
+	copies    int
+	mode      string
+	jobs      string
+	peers     string
+	dir       string
+	rounds    int
+	length    time.Duration
+	size      int64
+	calls     bool
+	rebuild   bool
+	tls       bool
+	checksums string
+	save      string
+	jobsDir   string
 
 	limits, neighbour bool
 	durability        string
@@ -56,6 +57,7 @@ func main() {
 	flag.StringVar(&c.save, "save", "", "also write the result to this JSON `file`")
 	flag.BoolVar(&c.rebuild, "rebuild", false, "measure a rebuild instead: its speed against cp, and its effect on write latency; requires root")
 	flag.BoolVar(&c.tls, "tls", false, "use TCP, and TLS on every connection except those of the peer named plain")
+	flag.StringVar(&c.checksums, "checksums", "", "compare with a volume without checksums; `cache` is cached, or uncached for a volume ten times what the cache covers")
 	flag.BoolVar(&c.limits, "limits", false, "measure instead how closely volumes follow their rate limits over 30 s")
 	flag.BoolVar(&c.neighbour, "neighbour", false, "measure instead a volume's write latency beside a noisy neighbour on the disks in -dir")
 	flag.StringVar(&c.durability, "durability", "write-through", "`policy` of the volumes of -limits and -neighbour: write-through or flush")
@@ -79,6 +81,9 @@ func defaultPeers(c config) string {
 	}
 	if c.tls {
 		return peers + ",plain"
+	}
+	if c.checksums != "" {
+		return peers + ",unchecked"
 	}
 	if c.copies > 1 {
 		return peers + ",one-copy"
@@ -125,7 +130,7 @@ func run(ctx context.Context, c config) (err error) {
 }
 
 func comparePeers(ctx context.Context, c config, dir string, jobs []job, peers []Peer) (err error) {
-	result := Result{Host: describeHost(), Copies: c.copies, Mode: c.mode, TLS: c.tls, Size: c.size, Seconds: c.length.Seconds()}
+	result := Result{Host: describeHost(), Copies: c.copies, Mode: c.mode, TLS: c.tls, Checksums: c.checksums, Size: c.size, Seconds: c.length.Seconds()}
 	for _, p := range peers {
 		defer func() { err = errors.Join(err, p.Stop()) }() // also cleans up after a failed start
 		target, err := p.Start(ctx, filepath.Join(dir, p.Name()), c.size)

@@ -30,11 +30,18 @@ type Target struct {
 }
 
 func newPeers(c config) ([]Peer, error) {
+	flags, err := checksumFlags(c.checksums, c.size)
+	if err != nil {
+		return nil, err
+	}
 	var peers []Peer
 	for _, name := range splitNames(c.peers) {
 		g := &gabion{name: name, binary: c.binary, copies: c.copies, mode: c.mode, memory: c.copies > 1, tcp: c.tls, tls: c.tls}
 		switch name {
 		case "gabion":
+			g.serverFlags = flags
+		case "unchecked":
+			g.volumeFlags = []string{"--checksums=false"}
 		case "plain":
 			g.tls = false
 		case "one-copy":
@@ -50,7 +57,7 @@ func newPeers(c config) ([]Peer, error) {
 			peers = append(peers, &nbdkit{})
 			continue
 		default:
-			return nil, fmt.Errorf("no peer %q; the peers are gabion, plain, one-copy, before and nbdkit", name)
+			return nil, fmt.Errorf("no peer %q; the peers are gabion, plain, unchecked, one-copy, before and nbdkit", name)
 		}
 		peers = append(peers, g)
 	}

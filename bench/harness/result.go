@@ -12,14 +12,15 @@ import (
 
 // Result holds all measurements of a run. bench/baseline stores it as JSON.
 type Result struct {
-	Host    Host        `json:"host"`
-	Copies  int         `json:"copies"`
-	Mode    string      `json:"io_mode"`
-	TLS     bool        `json:"tls,omitempty"`
-	Size    int64       `json:"volume_bytes"`
-	Seconds float64     `json:"round_seconds"`
-	Peers   []PeerInfo  `json:"peers"`
-	Jobs    []JobResult `json:"jobs"`
+	Host      Host        `json:"host"`
+	Copies    int         `json:"copies"`
+	Mode      string      `json:"io_mode"`
+	TLS       bool        `json:"tls,omitempty"`
+	Checksums string      `json:"checksums,omitempty"`
+	Size      int64       `json:"volume_bytes"`
+	Seconds   float64     `json:"round_seconds"`
+	Peers     []PeerInfo  `json:"peers"`
+	Jobs      []JobResult `json:"jobs"`
 }
 
 // PeerInfo is one server of the run. The first is compared with each of the others.
@@ -168,8 +169,12 @@ func (r Result) printRatios(w io.Writer, a, b string) {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', tabwriter.AlignRight)
 	_, _ = fmt.Fprintln(t, "job\tIOPS\tCPU/req\tp50\tp99\tgoals\t")
 	for _, j := range r.Jobs {
+		goals := j.verdict(a, b)
+		if least, ok := checksumGoals[r.Checksums]; ok && b == "unchecked" {
+			goals = verdict([]goal{{j.Name, "iops", false, least}}, j.Name, func(metric string) float64 { return j.ratio(metric, a, b) })
+		}
 		_, _ = fmt.Fprintf(t, "%s\t%.2f×\t%.2f×\t%.2f×\t%.2f×\t%s\t\n", j.Name,
-			j.ratio("iops", a, b), j.ratio("cpu", a, b), j.ratio("p50", a, b), j.ratio("p99", a, b), j.verdict(a, b))
+			j.ratio("iops", a, b), j.ratio("cpu", a, b), j.ratio("p50", a, b), j.ratio("p99", a, b), goals)
 	}
 	_ = t.Flush()
 }
