@@ -47,6 +47,8 @@ func TestParameters(t *testing.T) {
 		{map[string]string{"fsType": "xfs", driver.FSTypeKey: "ext4"}, parameters{}, "are the same setting"},
 		{map[string]string{"type": "any", "Type": "ssd"}, parameters{}, "are the same setting"},
 		{map[string]string{"iops": "99"}, parameters{}, "it must be a whole number from 100"},
+		{map[string]string{"checksums": "False"}, parameters{Policy{Checksums: ChecksumsOff}, ""}, ""},
+		{map[string]string{"checksums": "crc32"}, parameters{}, "it must be true or false"},
 		{map[string]string{"throughput": "4"}, parameters{}, "it must be a rate from 5MiB/s"},
 		{map[string]string{"kmskeyid": "k"}, parameters{}, "node-stage-secret-name"},
 		{map[string]string{"CSI.storage.k8s.io/node-stage-secret-name": "x"}, parameters{}, "is unknown"}, // the sidecar would ignore it

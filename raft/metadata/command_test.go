@@ -138,6 +138,8 @@ func (s *script) command(verb string, a args) *metapb.Command {
 			Name: a.positional()[0], Rack: a.str("rack", "r1"), MaxVolumes: uint32(a.num("max", 0)), RegisteredAt: 7}}}
 	case "plan", "cancel", "set", "pause", "limit", "cordon", "assign", "pin":
 		a.planning(verb, c)
+	case "scrub", "cancel-scrub", "report", "corrupt":
+		s.integrity(verb, a, c)
 	case "record":
 		c.Kind = &metapb.Command_RecordEvent{RecordEvent: &metapb.RecordEvent{Event: &metapb.Event{Type: a.str("type", ""),
 			Message: a.str("message", ""), VolumeId: id(a.str("volume", ""))}}}

@@ -21,6 +21,8 @@ type generator struct {
 	moving bool // most commands are about moves and policies
 	// sharing: all commands are about shared attachments, or prepare for them.
 	sharing bool
+	// scrubbing: half of the commands are about scrubs and corruption.
+	scrubbing bool
 }
 
 func (g *generator) one(of ...string) string { return of[g.IntN(len(of))] }
@@ -38,6 +40,8 @@ func (g *generator) command(v *View) *metapb.Command {
 		c.Kind = g.putNode()
 	case g.sharing:
 		g.share(c, v)
+	case g.scrubbing && g.IntN(2) == 0:
+		g.scrub(c, v)
 	case g.moving != g.seldom():
 		g.planning(c, v)
 	default:

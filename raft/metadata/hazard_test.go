@@ -284,7 +284,7 @@ func TestH82OneCommandPerVolumeAndDisk(t *testing.T) {
 		s.must(c)
 	}
 	leave := fenced(s.View(), "v1", &metapb.FencedCommand{Kind: &metapb.FencedCommand_Leave{Leave: &metapb.Leave{DiskId: id("d2"), Least: 1}}})
-	leave.Level = Level
+	leave.Level = LevelCopies
 	if r := s.must(leave); len(r.Events) != 1 || s.View().RunCount(volumeID("v1")) != runs {
 		t.Errorf("%d events, %d runs", len(r.Events), s.View().RunCount(volumeID("v1")))
 	}

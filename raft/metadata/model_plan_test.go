@@ -115,6 +115,10 @@ func (m *model) plan(e *metapb.VolumeMove) error {
 
 func (m *model) setPolicy(c *metapb.SetPolicy) error {
 	v := m.volumes[c.VolumeId]
+	if c.Changes.Checksums != nil {
+		v.setChecksums(*c.Changes.Checksums)
+		return nil
+	}
 	if wider := *v; c.Changes.Replicas > v.replicas {
 		wider.replicas = c.Changes.Replicas
 		delete(m.volumes, c.VolumeId)

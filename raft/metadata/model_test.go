@@ -38,11 +38,14 @@ func TestLongLogsAgainstModel(t *testing.T) {
 func againstModel(t failer, g *generator, commands int) {
 	s := newChecked(t)
 	m := &model{nodes: map[string]modelNode{}, disks: map[string]modelDisk{}, volumes: map[string]*modelVolume{}, dead: map[string]bool{},
-		consumers: map[string]modelConsumer{}}
+		consumers: map[string]modelConsumer{}, corruption: map[string]modelCorruption{}}
 	for range commands {
 		c := g.command(s.View())
 		want := m.apply(c)
 		r := s.apply(c)
+		if r.Changed && c.Level >= 9 {
+			m.enableChecksums()
+		}
 		if !errors.Is(r.Err, want) || want == nil && r.Err != nil {
 			t.Fatalf("%v\nthe state machine says %v, the model %v", c, r.Err, want)
 		}
@@ -57,12 +60,14 @@ type drawn struct{ t *rapid.T }
 func (d drawn) IntN(n int) int { return rapid.IntRange(0, n-1).Draw(d.t, "") }
 
 type model struct {
-	nodes     map[string]modelNode
-	disks     map[string]modelDisk
-	volumes   map[string]*modelVolume // by id
-	dead      map[string]bool         // ids of deleted volumes
-	consumers map[string]modelConsumer
-	paused    bool
+	nodes      map[string]modelNode
+	disks      map[string]modelDisk
+	volumes    map[string]*modelVolume // by id
+	dead       map[string]bool         // ids of deleted volumes
+	consumers  map[string]modelConsumer
+	paused     bool
+	checksums  bool // the state has reached level 9
+	corruption map[string]modelCorruption
 }
 
 type modelNode struct{ process, rack, directory string }
@@ -103,6 +108,7 @@ type modelVolume struct {
 	pending      bool
 	snapshot     bool
 	encrypted    bool
+	sums         modelIntegrity
 }
 
 type modelAttachment struct {
@@ -120,7 +126,7 @@ type modelMember struct {
 
 func (m *model) apply(c *metapb.Command) error {
 	if f := c.GetFenced(); c.Level < 9 && (c.GetPlanMoves() != nil || c.GetSetPolicy() != nil || c.GetSetRebalance() != nil || c.GetCreateVolume().GetConverge() ||
-		f.GetDropReplica() != nil || f.GetConfirmWriteThrough() != nil || f.GetLeave().GetFull()) {
+		f.GetDropReplica() != nil || f.GetConfirmWriteThrough() != nil || f.GetLeave().GetFull() || usesChecksums(c)) {
 		return block.ErrUnavailable
 	}
 	if a := c.GetAttachVolume().GetAttachment(); c.Level < 9 && (a.GetShared() || a.GetSoleWriter() || c.GetCreateVolume().GetPolicy().GetEncrypted()) {
@@ -149,7 +155,7 @@ func (m *model) apply(c *metapb.Command) error {
 		return block.ErrUnavailable
 	}
 	switch k := c.Kind.(type) {
-	case *metapb.Command_InitCluster, *metapb.Command_RecordEvent:
+	case *metapb.Command_InitCluster:
 		return nil
 	case *metapb.Command_PutConsumer:
 		m.consumers[k.PutConsumer.Consumer.Name] = modelConsumer{k.PutConsumer.Consumer.Rack, k.PutConsumer.Consumer.MaxVolumes}
@@ -168,7 +174,7 @@ func (m *model) apply(c *metapb.Command) error {
 	case *metapb.Command_RemoveNode:
 		return m.removeNode(k.RemoveNode.Name, c.Level)
 	case *metapb.Command_MarkDisks:
-		return m.mark(k.MarkDisks)
+		return m.mark(k.MarkDisks, c.Time)
 	case *metapb.Command_PutDisks:
 		if _, ok := m.nodes[k.PutDisks.Node]; !ok {
 			return block.ErrNotFound
@@ -211,10 +217,10 @@ func (m *model) apply(c *metapb.Command) error {
 	case *metapb.Command_Fenced:
 		return m.fenced(k.Fenced, c.Level)
 	}
-	panic("unknown command")
+	return m.applyIntegrity(c)
 }
 
-func (m *model) mark(c *metapb.MarkDisks) error {
+func (m *model) mark(c *metapb.MarkDisks, now int64) error {
 	for _, id := range c.Disks {
 		d, ok := m.disks[id]
 		if !ok {
@@ -224,6 +230,7 @@ func (m *model) mark(c *metapb.MarkDisks) error {
 		case metapb.MarkDisks_DRAINED:
 			d.drained = true
 		case metapb.MarkDisks_KEPT:
+			m.endDrain(id, now)
 			d.drained = false
 		case metapb.MarkDisks_LOST:
 			d.lost = true
@@ -248,6 +255,7 @@ func (m *model) removeNode(name string, level uint32) error {
 		if v.primary == name && len(v.members) == 0 {
 			for _, made := range m.cuts(id) {
 				made.pending, made.format = false, v.format
+				made.sums.complete = level >= 9 && !made.sums.off
 				made.version++
 			}
 		}
@@ -307,7 +315,7 @@ func (m *model) create(c *metapb.CreateVolume, level uint32) error {
 	oneRack := c.Policy.Access == metapb.Policy_SAME_RACK
 	for _, v := range m.volumes {
 		if v.name == c.Name {
-			if (v.wanted == c.Size || c.Source != "" && c.Size == 0) && v.source == c.Source && v.snapshot == c.Snapshot && v.replicas == c.Policy.Replicas && v.durability == c.Policy.Durability && v.oneRack == oneRack && (!oneRack || c.Rack == "" || c.Rack == v.rack) {
+			if (v.wanted == c.Size || c.Source != "" && c.Size == 0) && v.source == c.Source && v.snapshot == c.Snapshot && v.sums.off != c.Policy.WantsChecksums() && v.replicas == c.Policy.Replicas && v.durability == c.Policy.Durability && v.oneRack == oneRack && (!oneRack || c.Rack == "" || c.Rack == v.rack) {
 				return nil
 			}
 			return block.ErrExists
@@ -332,9 +340,12 @@ func (m *model) create(c *metapb.CreateVolume, level uint32) error {
 	if err := m.provision(v); err != nil && !v.snapshot { // a snapshot takes what its source has
 		return err
 	}
+	v.sums.off = !c.Policy.WantsChecksums()
+	v.sums.complete = level >= 9 && !v.sums.off && (source == nil || source.sums.complete)
 	m.volumes[c.Id] = v
 	if source != nil && source.primary == "" {
 		v.pending, v.format = false, source.format
+		v.sums.complete = level >= 9 && !v.sums.off
 		v.version++
 	} else if source != nil {
 		source.version++
@@ -397,7 +408,7 @@ func (m *model) cuts(source string) (all []*modelVolume) {
 	return all
 }
 
-func (m *model) takeCut(v *modelVolume, source string, c *metapb.TakeCut) error {
+func (m *model) takeCut(v *modelVolume, source string, c *metapb.TakeCut, level uint32) error {
 	made := m.volumes[c.VolumeId]
 	if made == nil || !made.pending || made.source != source || c.Generation <= made.generation {
 		return block.ErrPrecondition
@@ -416,6 +427,7 @@ func (m *model) takeCut(v *modelVolume, source string, c *metapb.TakeCut) error 
 		}
 	}
 	made.members, made.runs, made.format = members, maps.Clone(v.runs), v.format
+	made.sums.complete = level >= 9 && made.sums.complete && v.sums.complete
 	made.move = v.move.only(func(uint32) bool {
 		return made.replicas == v.replicas && made.oneRack == v.oneRack && made.rack == v.rack
 	})
@@ -760,7 +772,7 @@ func (m *model) fenced(c *metapb.FencedCommand, level uint32) error {
 	var err error
 	switch k := c.Kind.(type) {
 	case *metapb.FencedCommand_TakeCut:
-		err = m.takeCut(v, c.Fence.VolumeId, k.TakeCut)
+		err = m.takeCut(v, c.Fence.VolumeId, k.TakeCut, level)
 	case *metapb.FencedCommand_FinishCut:
 		err = m.finishCut(c.Fence.VolumeId, k.FinishCut.VolumeId)
 	case *metapb.FencedCommand_Takeover:
@@ -1000,7 +1012,7 @@ func (m *model) firstFault(r *metapb.Run) error {
 func (m *model) describe() string {
 	var lines []string
 	for id, v := range m.volumes {
-		parts := []string{m.describePlan(id)}
+		parts := []string{m.describePlan(id), m.describeIntegrity(id)}
 		for d, mem := range v.members {
 			there := !v.pending && mem.moved > 0 && m.disks[d].state != metapb.Disk_FAILED && !m.disks[d].lost
 			leaves := !v.pending && (m.disks[d].drained || m.disks[d].lost) && v.uses(d)
@@ -1023,7 +1035,7 @@ func (m *model) describe() string {
 		lines = append(lines, "dead "+id)
 	}
 	for id, d := range m.disks {
-		lines = append(lines, fmt.Sprintf("disk %s %s %s %t %t", id, d.node, d.state, d.drained, d.lost))
+		lines = append(lines, fmt.Sprintf("disk %s %s %s %t %t %v", id, d.node, d.state, d.drained, d.lost, m.corruption[id].incidents))
 	}
 	sort.Strings(lines)
 	return named(strings.Join(lines, "\n"))
@@ -1033,7 +1045,7 @@ func describe(view *View) string {
 	var lines []string
 	for _, v := range view.Volumes(Position{}, 0) {
 		id := volumeID(v.Id)
-		parts := []string{describePlan(view, id)}
+		parts := []string{describePlan(view, id), describeIntegrity(view, id)}
 		m := view.Map(id)
 		for _, mem := range m.Members {
 			parts = append(parts, fmt.Sprintf("member %s %t %d %s %d %t %t", mem.DiskId, mem.State == metapb.Member_IN, mem.AdmittedGeneration, mem.Incarnation.GetInstance(),
@@ -1056,7 +1068,7 @@ func describe(view *View) string {
 		lines = append(lines, "dead "+id.String())
 	}
 	for _, d := range view.Disks() {
-		lines = append(lines, fmt.Sprintf("disk %s %s %s %t %t", d.Id, d.Node, d.State, d.Drained, d.Lost))
+		lines = append(lines, fmt.Sprintf("disk %s %s %s %t %t %v", d.Id, d.Node, d.State, d.Drained, d.Lost, d.Corruption.GetIncidents()))
 	}
 	sort.Strings(lines)
 	return named(strings.Join(lines, "\n"))

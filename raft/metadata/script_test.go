@@ -50,6 +50,8 @@ func (s *script) run(t *testing.T, d *datadriven.TestData) string {
 		return named(b.String())
 	case "layouts":
 		return named(s.showLayouts())
+	case "integrity":
+		return named(s.showIntegrity())
 	case "family":
 		return named(fmt.Sprintln(s.View().Family(volumeID(a.id(0))), s.View().Relatives(volumeID(a.id(0)))))
 	case "setup": // the lines that follow are commands that must succeed

@@ -28,7 +28,7 @@ func otherPolicy() *metapb.Policy {
 	return &metapb.Policy{
 		Replicas: 2, Spread: metapb.Policy_NODE, Access: metapb.Policy_SAME_RACK,
 		Durability: metapb.Policy_WRITE_THROUGH, OnFull: metapb.Policy_ERROR, BlockSize: 512, FsType: "xfs", DiskType: "ssd", Encrypted: true,
-		Iops: proto.Uint64(3000), Throughput: proto.Uint64(125 << 20),
+		Iops: proto.Uint64(3000), Throughput: proto.Uint64(125 << 20), Checksums: proto.Bool(false),
 	}
 }
 
@@ -131,7 +131,7 @@ func TestPolicyComparison(t *testing.T) {
 	check(p.Differences(defaultPolicy()))
 	check(p.Differences(otherPolicy()), "replicas 3>2", "spread rack>node", "access cluster>rack",
 		"durability flush>write-through", "on-full wait>error", "block size 4096>512", "file system >xfs", "disk type >ssd", "encrypted false>true",
-		"iops unlimited>3000", "throughput unlimited>125MiB/s")
+		"iops unlimited>3000", "throughput unlimited>125MiB/s", "checksums true>false")
 	check(p.CloneConflicts(otherPolicy()), "replicas 3>2", "spread rack>node", "access cluster>rack", "block size 4096>512", "disk type >ssd", "encrypted false>true")
 }
 
