@@ -150,7 +150,7 @@ func (d *disk) open(cluster block.ClusterID, g block.Geometry, process block.UUI
 	s, err := replica.Open(replica.Config{
 		FS: vfstest.Inject(d.mem, d.hook), Paths: []string{diskPath}, StateDir: d.state, Cluster: cluster, Geometry: g,
 		Mode: d.host.mode, Boot: d.host.boot, Process: process, Registry: registry{d.host.server.cell}, Log: slog.New(slog.DiscardHandler),
-		Changed: func(block.DiskID) {}, Space: func() {}, Clock: promises{d.host.world},
+		Changed: func(block.DiskID) {}, Space: func() {}, Clock: promises{d.host.world}, ChecksumCache: d.host.server.switches.checksumCache,
 		Relatives: func(id block.VolumeID) []block.VolumeID { return d.host.server.cell.state.View().Relatives(id) },
 	})
 	if err != nil {

@@ -102,7 +102,7 @@ func randomRunWith(t *testing.T, seed uint64, copies int, extra func(o *owner, e
 		copies: copies, moves: *movesFlag, sockets: 1 + r.IntN(4), size: (1 + r.Int64N(5)) * runSize,
 		writeThrough: r.IntN(5) == 0, errorOnFull: r.IntN(5) == 0, direct: r.IntN(4) == 0,
 		timeout: 1500*time.Millisecond + time.Duration(r.Int64N(int64(2*time.Second))),
-		relayed: r.IntN(4) == 0 || *relayedFlag,
+		relayed: r.IntN(4) == 0 || *relayedFlag, unchecked: r.IntN(5) == 0, tinyCache: r.IntN(3) == 0, restless: r.IntN(2) == 0,
 	})
 	defer func() {
 		if p := recover(); p != nil {

@@ -135,6 +135,7 @@ func (s *server) start() {
 	s.cell.hear(s)
 	s.register()
 	s.later(reportEvery, s.report)
+	s.keepCheckpointing()
 	s.tick()
 }
 

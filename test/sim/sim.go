@@ -24,6 +24,9 @@ var traceFlag = flag.Bool("tell", false, "print the whole trace")
 type switches struct {
 	parseLate   bool // breaks a rule: a reader that was held up parses all the same
 	sharedDisks bool // primaries are told that other volumes use their disks
+
+	earlyCheckpoints bool  // most checkpoints come long before they are due
+	checksumCache    int64 // of each disk, in bytes; 0: the default
 }
 
 // setup configures a run.
@@ -42,6 +45,9 @@ type setup struct {
 	direct       bool // O_DIRECT disks
 	relayed      bool // clients are plain ones behind a relay, not devices
 	shared       bool // attachments are shared, so several consumers can write
+	unchecked    bool // the policy has checksums off
+	tinyCache    bool // each disk caches as few checksums as it can
+	restless     bool // checkpoints come early
 	sockets      int
 	timeout      time.Duration
 }
@@ -79,7 +85,10 @@ func start(t *testing.T, seed uint64, c setup) *sim {
 	cryptotest.SetGlobalRandom(t, seed)
 	w := newWorld(t, seed)
 	w.aloud = *traceFlag
-	s := &sim{world: w, setup: c, cell: newCell(w), net: newNetwork(w), epochKnown: 1, switches: &switches{}}
+	s := &sim{world: w, setup: c, cell: newCell(w), net: newNetwork(w), epochKnown: 1, switches: &switches{earlyCheckpoints: c.restless}}
+	if c.tinyCache {
+		s.switches.checksumCache = 1
+	}
 	s.disks, s.copies = max(s.disks, 1), max(s.copies, 1)
 	s.nodes = max(s.nodes, s.copies)
 	if s.sockets == 0 {
@@ -176,6 +185,9 @@ func (s *sim) policy() *metapb.Policy {
 	}
 	if s.writeThrough {
 		p.Durability = metapb.Policy_WRITE_THROUGH
+	}
+	if s.unchecked && !s.legacy {
+		p.Checksums = new(bool)
 	}
 	if s.errorOnFull {
 		p.OnFull = metapb.Policy_ERROR

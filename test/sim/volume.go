@@ -322,6 +322,18 @@ func (v *volume) do(a primary.Action) {
 			v.tracef("disk %d: runs %v are here, %v are gone: %s", diskOf(m), a.Here, a.Gone, outcome(err))
 			return err
 		}, func(err error) { v.event(func(c *primary.Core) { c.Settled(a, err) }) })
+	default:
+		v.copyData(a)
+	}
+}
+
+// copyData carries out an action of a clone or a repair.
+func (v *volume) copyData(a primary.Action) {
+	switch a := a.(type) {
+	case primary.Check:
+		v.check(a)
+	case primary.ListStale:
+		v.listStale(a)
 	case primary.CutCopy:
 		v.cutCopy(a)
 	case primary.FinishCopy:
@@ -354,6 +366,8 @@ func (v *volume) askCell(a primary.Action) {
 		v.cell.reportFull(v.id, a, func(r primary.Remedy, err error) {
 			v.post(life, func() { v.event(func(c *primary.Core) { c.FullReported(a, r, err) }) })
 		})
+	case primary.ReportScrub:
+		v.reportScrub(a)
 	case primary.AskTurn:
 		v.takeTurn(a)
 	case primary.MoveOver: // nothing limits moves here

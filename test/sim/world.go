@@ -21,6 +21,7 @@ type world struct {
 	reports     []primary.Event // of all cores
 	effects     int             // writes, trims and zeroes that reached a disk
 	transitions map[string]int  // from one state to another: how often
+	buffers     [][]byte        // that checks no longer use
 	rand        *rand.Rand
 	now         time.Duration
 	queue       events
