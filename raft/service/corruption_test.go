@@ -60,9 +60,9 @@ func TestIncidents(t *testing.T) {
 	check(&metapb.DiskErrors{CorruptBlocks: 50}, 1)
 	g.restart()
 	g.after(time.Hour)
-	before := g.index()
+	before := g.service.machine.View().Index()
 	check(&metapb.DiskErrors{CorruptBlocks: 50}, 1) // a new leader does not count it again
-	if g.index() != before {
+	if g.service.machine.View().Index() != before {
 		t.Error("unchanged totals made a log entry")
 	}
 	check(&metapb.DiskErrors{CorruptBlocks: 50, DamagedPages: 1}, 2)
@@ -120,13 +120,13 @@ func TestCorruptingDiskNeedsATarget(t *testing.T) {
 		g.drained(d, false)
 		says(t, g.status(), "disk "+d.Id, "keeps corrupting", "no other disk can take its data")
 	}
-	used := &metapb.DiskContent{DiskId: d.Id, Used: map[string]int64{p.fence.VolumeId: gib}}
+	used := &metapb.DiskContent{DiskId: d.Id, Used: map[string]int64{p.fence.VolumeId: 10 * gib}}
 	if _, err := g.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n2", Contents: []*metapb.DiskContent{used}}); err != nil {
 		t.Fatal(err)
 	}
 	g.corrupt(d, 3)
 	stays()
-	spare := disk(3, gib)
+	spare := disk(3, 4*gib)
 	g.disks = append(g.disks, spare)
 	stays()
 	spare.Capacity, spare.Available = 100*gib, 100*gib
