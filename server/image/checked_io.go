@@ -2,6 +2,7 @@ package image
 
 import (
 	"errors"
+	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -157,14 +158,33 @@ func (i *Image) persistHealed(blocks []int64) error {
 	if len(blocks) == 0 {
 		return nil
 	}
-	err := i.checkpoint(noRegions)
+	verdicts := make([]block.Verdict, len(blocks))
+	for n, at := range blocks {
+		verdicts[n] = block.Verdict{Kind: block.Vouch, Offset: at}
+	}
+	err := i.persist(verdicts)
 	if !errors.Is(err, block.ErrNoSpace) {
 		return err
 	}
-	verdicts := make([]block.Verdict, len(blocks))
-	for n, at := range blocks {
-		verdicts[n] = block.Verdict{Kind: block.CondemnBlind, Offset: at}
+	for n := range verdicts {
+		verdicts[n].Kind = block.CondemnBlind
 	}
 	_, undone := i.amend(verdicts)
 	return errors.Join(err, undone)
+}
+
+// persist makes it durable whether blocks are condemned, as the verdicts have left them. It looks at
+// them afterwards, because on a full disk the cache may have dropped the change.
+func (i *Image) persist(verdicts []block.Verdict) error {
+	err := i.checkpoint(noRegions)
+	for n := 0; err == nil && n < len(verdicts); n++ {
+		v := verdicts[n]
+		err = i.sums.each(v.Offset, v.Offset+grain, false, func(p *cachedPage) error {
+			if is := len(p.condemnedIn(v.Offset, v.Offset+grain)) > 0; is == (v.Kind == block.Vouch) {
+				return fmt.Errorf("%s on disk %s: %w", sumFile, i.disk.name, block.ErrNoSpace)
+			}
+			return nil
+		})
+	}
+	return err
 }

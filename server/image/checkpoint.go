@@ -105,7 +105,8 @@ type settled struct {
 }
 
 func (i *Image) checkpoint(which selection) error {
-	if !i.index.anyStale() {
+	// A caller that needs durability must wait for a running checkpoint, which clears memory first.
+	if which != noRegions && !i.index.anyStale() {
 		return nil
 	}
 	i.moves.Lock() // no extent may lose its checksums meanwhile
@@ -164,7 +165,7 @@ func (x *index) selectStale(which selection) (plan []settled) {
 	aged := which == agedRegions && x.running[previous] == 0
 	x.mu.Unlock()
 	x.each(func(r *record) {
-		if r.stale == 0 {
+		if r.stale == 0 || !x.present(r.extent) { // the pages of a truncated extent are unknown
 			return
 		}
 		next := settled{record: r}

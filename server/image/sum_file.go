@@ -88,15 +88,17 @@ func (s *sums) read(p *cachedPage, wait bool) (pageFound, error) {
 	o := s.index.origin(p.number)
 	found := pageIntact
 	if o.stored {
-		intact, err := s.readStored(p, wait)
-		switch {
-		case err != nil, !intact && !wait:
+		if done, err := s.readStored(p, wait); !done {
 			return pageMissed, err
-		case intact:
-		case o.doubted:
-			p.data.reset(interrupted)
-		default:
-			p.data.reset(destroyed)
+		}
+		lost := destroyed
+		if o.doubted {
+			lost = interrupted
+		}
+		switch intact := p.data.salvage(p.number, lost); {
+		case !intact && !wait:
+			return pageMissed, nil
+		case !intact && !o.doubted:
 			found = pageDamaged
 			s.disk.log.Warn("a page of head.sum is damaged; its checksums will be rebuilt", "disk_id", s.disk.name,
 				"volume_id", s.name, "offset", p.start, "length", p.end-p.start)
@@ -116,23 +118,24 @@ func (s *sums) read(p *cachedPage, wait bool) (pageFound, error) {
 	return pageDoubted, nil
 }
 
-func (s *sums) readStored(p *cachedPage, wait bool) (intact bool, err error) {
+// readStored reads a page from the file. What is missing or unreadable becomes zeros, which are
+// never valid.
+func (s *sums) readStored(p *cachedPage, wait bool) (done bool, err error) {
 	f := s.file.Load()
 	switch {
 	case f == nil:
-		return false, nil
-	case wait:
-		err = readUpTo(*f, p.data[:], p.number*pageSize)
-	default:
-		if n, _ := (*f).TryReadAt(p.data[:], p.number*pageSize); n < pageSize {
-			return false, nil
-		}
+		clear(p.data[:])
+		return true, nil
+	case !wait:
+		n, _ := (*f).TryReadAt(p.data[:], p.number*pageSize)
+		return n == pageSize, nil
 	}
-	if errors.Is(err, block.ErrIO) {
+	if err = readUpTo(*f, p.data[:], p.number*pageSize); errors.Is(err, block.ErrIO) {
 		s.disk.doubt(err)
-		return false, nil
+		clear(p.data[:])
+		return true, nil
 	}
-	return err == nil && p.data.valid(p.number), err
+	return err == nil, err
 }
 
 // write stores a page, without a sync. Any error but ErrNoSpace has ended the instance.

@@ -8,20 +8,20 @@ import (
 
 // The layout of head.sum; CHECKSUMS.md has the table.
 const (
-	sumFile     = "head.sum"
-	sumsPerPage = 896
-	sumsAt      = 64
-	statesAt    = sumsAt + 4*sumsPerPage
-	pageSpan    = sumsPerPage * grain // bytes of data that a page covers
-	pagedBits   = 32                  // width of slot.paged
+	sumFile        = "head.sum"
+	sumSector      = 512 // bytes that a device writes atomically
+	sectorsPerPage = pageSize / sumSector
+	sumsPerSector  = 112
+	sumsPerPage    = sectorsPerPage * sumsPerSector
+	sumsAt         = 8 // in a sector
+	statesAt       = sumsAt + 4*sumsPerSector
+	pageSpan       = sumsPerPage * grain // bytes of data that a page covers
+	pagedBits      = 32                  // width of slot.paged
 	// maxExtentPages is the number of pages of the largest extent.
 	maxExtentPages = (block.MaxExtentSize + pageSpan - 1) / pageSpan
 )
 
-var (
-	sumMagic = [8]byte{'G', 'A', 'B', 'I', 'O', 'N', 'C', 'S'}
-	zerosCRC = crc32.Checksum(make([]byte, grain), castagnoli)
-)
+var zerosCRC = crc32.Checksum(make([]byte, grain), castagnoli)
 
 // blockSum returns the checksum of the block at the start of p. It is 0 for zeros.
 func blockSum(p []byte) uint32 {
@@ -69,44 +69,73 @@ func (e entry) condition(sum uint32) block.Condition {
 	return block.Condemned
 }
 
-// sumPage is a page of head.sum, in its stored form.
+// sumPage is a page of head.sum, in its stored form. Each sector is valid on its own, so that a torn
+// write loses nothing that was durable.
 type sumPage [pageSize]byte
 
+func (p *sumPage) sector(k int) *sumsSector { return (*sumsSector)(p[k*sumSector:]) }
+
 func (p *sumPage) get(n int) entry {
-	return entry{sum: le.Uint32(p[sumsAt+4*n:]), state: sumState(p[statesAt+n/2] >> (n % 2 * 4) & 0xf)}
+	s, n := p.sector(n/sumsPerSector), n%sumsPerSector
+	return entry{sum: le.Uint32(s[sumsAt+4*n:]), state: sumState(s[statesAt+n/2] >> (n % 2 * 4) & 0xf)}
 }
 
 func (p *sumPage) set(n int, e entry) {
-	le.PutUint32(p[sumsAt+4*n:], e.sum)
+	s, n := p.sector(n/sumsPerSector), n%sumsPerSector
+	le.PutUint32(s[sumsAt+4*n:], e.sum)
 	shift := n % 2 * 4
-	p[statesAt+n/2] = p[statesAt+n/2]&^(0xf<<shift) | byte(e.state)<<shift
+	s[statesAt+n/2] = s[statesAt+n/2]&^(0xf<<shift) | byte(e.state)<<shift
 }
 
 // reset gives all blocks one state, and the checksum of zeros.
 func (p *sumPage) reset(state sumState) {
-	clear(p[:statesAt])
-	for n := statesAt; n < pageSize; n++ {
-		p[n] = byte(state) * 0x11
+	for k := range sectorsPerPage {
+		p.sector(k).reset(state)
 	}
 }
 
-// seal completes the header, so that the page can be written.
+// seal completes the sectors' headers, so that the page can be written.
 func (p *sumPage) seal(number int64) {
-	copy(p[4:], sumMagic[:])
-	le.PutUint64(p[12:], uint64(number))
-	le.PutUint32(p[:], crc32.Checksum(p[4:], castagnoli))
+	for k := range sectorsPerPage {
+		s := p.sector(k)
+		le.PutUint32(s[4:], sectorNumber(number, k))
+		le.PutUint32(s[:], crc32.Checksum(s[4:], castagnoli))
+	}
 }
 
-// valid reports whether p is an intact page with this number.
-func (p *sumPage) valid(number int64) bool {
-	if [8]byte(p[4:12]) != sumMagic || le.Uint64(p[12:]) != uint64(number) ||
-		le.Uint32(p[:]) != crc32.Checksum(p[4:], castagnoli) {
+// salvage resets the sectors that are not intact parts of the page with this number. It reports
+// whether all were intact.
+func (p *sumPage) salvage(number int64, lost sumState) (intact bool) {
+	intact = true
+	for k := range sectorsPerPage {
+		if s := p.sector(k); !s.valid(sectorNumber(number, k)) {
+			s.reset(lost)
+			intact = false
+		}
+	}
+	return intact
+}
+
+// sectorNumber is the position of a page's k-th sector in the file, modulo 2³².
+func sectorNumber(page int64, k int) uint32 { return uint32(page*sectorsPerPage + int64(k)) }
+
+type sumsSector [sumSector]byte
+
+func (s *sumsSector) reset(state sumState) {
+	clear(s[:statesAt])
+	for n := statesAt; n < sumSector; n++ {
+		s[n] = byte(state) * 0x11
+	}
+}
+
+func (s *sumsSector) valid(number uint32) bool {
+	if le.Uint32(s[4:]) != number || le.Uint32(s[:]) != crc32.Checksum(s[4:], castagnoli) {
 		return false
 	}
 	const ones = 0x1111111111111111
-	for n := statesAt; n < pageSize; n += 8 {
+	for n := statesAt; n < sumSector; n += 8 {
 		// Adding 8-sumStates sets the top bit of every unknown state that lacks it.
-		if states := le.Uint64(p[n:]); (states|(states+ones*uint64(8-sumStates)))&(8*ones) != 0 {
+		if states := le.Uint64(s[n:]); (states|(states+ones*uint64(8-sumStates)))&(8*ones) != 0 {
 			return false
 		}
 	}

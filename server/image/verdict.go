@@ -163,7 +163,7 @@ func (i *Image) resolve(verdicts []block.Verdict) error {
 	}
 	healed, err := i.amend(others)
 	if err == nil && (condemns || healed) {
-		err = i.checkpoint(noRegions)
+		err = i.persist(others)
 	}
 	return err
 }
@@ -179,6 +179,11 @@ func (i *Image) amend(verdicts []block.Verdict) (healed bool, err error) {
 	defer i.index.finish(&a)
 	states := [...]sumState{block.Vouch: trusted, block.Condemn: condemned, block.CondemnBlind: condemnedBlind}
 	err = i.sums.each(off, end, false, func(p *cachedPage) error {
+		if len(p.condemnedIn(off, end)) > 0 { // as in change: a killed process may have written them
+			if err := i.sync(); err != nil {
+				return err
+			}
+		}
 		p.locked(func() {
 			for ; len(verdicts) > 0 && verdicts[0].Offset < p.end; verdicts = verdicts[1:] {
 				v := verdicts[0]
