@@ -248,6 +248,13 @@ func (x *index) loadInTurn(e block.ExtentIndex) error {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.makeGroup(e).live = live
+	for n := range live {
+		// Damage since the open can set dirty bits, and writes then start without a commit.
+		if r := &live[n]; r.legacy() && r.unflushed != 0 {
+			_, stored := x.coverageOf(r.extent)
+			x.setCoverage(r.extent, true, stored)
+		}
+	}
 	return nil
 }
 

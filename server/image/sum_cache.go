@@ -126,6 +126,14 @@ func (c *sumCache) wait() {
 	c.waiters--
 }
 
+// unlocked releases mu during io. It also takes it back after a panic, for the callers' deferred
+// unlocks.
+func (c *sumCache) unlocked(io func()) {
+	c.mu.Unlock()
+	defer c.mu.Lock()
+	io()
+}
+
 func (c *sumCache) notify() {
 	if c.waiters > 0 {
 		c.changed.Broadcast()
@@ -207,9 +215,9 @@ func (c *sumCache) load(p *cachedPage, s *sums, number int64, wait bool) (*cache
 	p.start, p.end = s.layout.span(number)
 	s.pages[number] = p
 	c.clean.push(p)
-	c.mu.Unlock()
-	found, err := s.read(p, wait)
-	c.mu.Lock()
+	var found pageFound
+	var err error
+	c.unlocked(func() { found, err = s.read(p, wait) })
 	defer c.notify()
 	p.loading = false
 	if found == pageMissed {
@@ -256,12 +264,12 @@ func (c *sumCache) writeBack(p *cachedPage, expendable bool) error {
 	defer pageCopies.Put(content)
 	*content, p.writing = *p.data, true
 	c.setDirty(p, false)
-	c.mu.Unlock()
-	err := p.owner.write(p.number, content)
-	if expendable && errors.Is(err, block.ErrNoSpace) {
-		p.owner.index.doubtPage(p.number)
-	}
-	c.mu.Lock()
+	var err error
+	c.unlocked(func() {
+		if err = p.owner.write(p.number, content); expendable && errors.Is(err, block.ErrNoSpace) {
+			p.owner.index.doubtPage(p.number)
+		}
+	})
 	if p.writing = false; err != nil {
 		c.setDirty(p, true)
 	}
