@@ -191,6 +191,7 @@ func FuzzServer(f *testing.F) {
 	cut := block.Cut{Name: "copy", Runs: []block.RunIndex{0, 7}}
 	f.Add(frame(request{op: opCut, cookie: 1, generation: 1, offset: 4, length: 4096}, putCut(cut)))
 	f.Add(frame(request{op: opFinishCut, cookie: 1, generation: 1}, make([]byte, volumeSize)))
+	f.Add(frame(request{op: opResolve, cookie: 1, generation: 1}, putVerdicts([]block.Verdict{{Kind: block.Save, Offset: 4096}})))
 	f.Add(frame(request{op: opOffer, cookie: 1, generation: 1, length: 4096}, putOffer(make([]byte, 4096), 7)))
 	f.Add(frame(request{op: opFill, cookie: 1, generation: 1, length: 8192}, putSums([]uint64{2, 0, 0, 0})))
 	f.Fuzz(func(t *testing.T, p []byte) {
