@@ -11,6 +11,10 @@ func FuzzDecodeHeader(f *testing.F) {
 	h := header{extentSize: extent, volume: volA, generation: 3, content: 2, size: 1 << 40, counter: 9}
 	f.Add(h.encode(), []byte{})
 	f.Add([]byte("GABIONIX"), h.encode())
+	old := h.encode()
+	h.format2, h.counter = true, 10
+	f.Add(old, h.encode())
+	f.Add(old, h.encode()[:headerSector])
 	f.Fuzz(func(t *testing.T, a, b []byte) {
 		pages := make([]byte, headerSize)
 		copy(pages[:pageSize], a)
@@ -26,6 +30,9 @@ func FuzzDecodeHeader(f *testing.F) {
 		if err != nil || again != h {
 			t.Fatalf("%+v became %+v, %v", h, again, err)
 		}
+		if (oldSlots(pages, h) == 2) == h.format2 {
+			t.Fatalf("%+v needs %d upgrades", h, oldSlots(pages, h))
+		}
 	})
 }
 
@@ -38,6 +45,11 @@ func FuzzDecodeRecord(f *testing.F) {
 	f.Add(p[:], q[:], uint32(5))
 	f.Add(p[:], []byte{1}, uint32(5))
 	f.Add([]byte{}, q[:], uint32(4))
+	var summedB [slotSize]byte
+	s.flags, s.stale, s.paged = s.flags|summed|suspect, 6, 1<<18
+	s.encode(summedB[:])
+	f.Add(p[:], summedB[:], uint32(5))
+	f.Add([]byte{1}, summedB[:], uint32(5))
 	f.Fuzz(func(t *testing.T, a, b []byte, e uint32) {
 		var pa, pb [slotSize]byte
 		copy(pa[:], a)
@@ -60,8 +72,48 @@ func FuzzDecodeRecord(f *testing.F) {
 			}
 		}
 		if stateA == damaged {
-			if s.flags&present != 0 && (s.behind&s.unflushed != ^uint64(0) || s.flags&written == 0) {
+			if s.flags&present != 0 && (s.behind&s.unflushed != ^uint64(0) || s.flags&written == 0 || s.hasSums() && s.stale != everywhere) {
 				t.Fatalf("beside a damaged slot: %+v", s)
+			}
+		}
+	})
+}
+
+// FuzzSumPage checks that any bytes give known states, and that damage stays within its sector.
+func FuzzSumPage(f *testing.F) {
+	var sample sumPage
+	sample.set(sumsPerPage-1, entry{7, condemned})
+	sample.seal(3)
+	f.Add(sample[:], uint32(3), false, uint16(0))
+	f.Add(sample[:], uint32(4), false, uint16(4095))
+	f.Add(fill(0x67, pageSize), uint32(0), true, uint16(512))
+	f.Add(fill(0x65, pageSize), uint32(1<<31), true, uint16(7))
+	f.Fuzz(func(t *testing.T, content []byte, n uint32, seal bool, flip uint16) {
+		var p sumPage
+		number := int64(n)
+		if copy(p[:], content); seal { // so that the fuzzer need not guess CRCs
+			p.seal(number)
+		}
+		p.salvage(number, destroyed)
+		var again sumPage
+		for n := range sumsPerPage {
+			if p.get(n).state >= sumStates {
+				t.Fatalf("entry %d is %+v", n, p.get(n))
+			}
+			again.set(n, p.get(n))
+		}
+		again.seal(number)
+		again[flip%pageSize] ^= 1
+		if again.salvage(number, destroyed) {
+			t.Fatal("a flipped bit went unnoticed")
+		}
+		for n := range sumsPerPage {
+			expected := p.get(n)
+			if n/sumsPerSector == int(flip%pageSize/sumSector) {
+				expected = entry{state: destroyed}
+			}
+			if again.get(n) != expected {
+				t.Fatalf("entry %d is %+v, not %+v", n, again.get(n), expected)
 			}
 		}
 	})

@@ -12,7 +12,12 @@ import (
 // the work, and then cuts the power. The successor sees the first process's unsynced writes in the
 // page cache, and must not assume that they are durable.
 func TestKillAtEveryOperation(t *testing.T) {
-	for at := 1; ; at += strikeEvery {
+	t.Run("plain", func(t *testing.T) { killAtEveryOperation(t, false, 3*strikeEvery) })
+	t.Run("checksums", func(t *testing.T) { killAtEveryOperation(t, true, strikeEvery) })
+}
+
+func killAtEveryOperation(t *testing.T, sums bool, step int) {
+	for at := 1; ; at += step {
 		m := labFS(t)
 		n := 0
 		dying := vfstest.Inject(m, func(vfstest.Op) error {
@@ -21,10 +26,10 @@ func TestKillAtEveryOperation(t *testing.T) {
 			}
 			return nil
 		})
-		finished := survives(func() { lifetime(t, dying, true, func() {}) })
+		finished := survives(func() { lifetime(t, dying, true, sums, func() {}) })
 		m.Kill()
 		// A step's confirmed result must also hold before the next sync.
-		d := lifetime(t, m, false, func() {
+		d := lifetime(t, m, false, sums, func() {
 			d := openDisk(t, m.Crash(0))
 			i := getImage(t, d, volA)
 			if lost := i.Lost([]block.RunIndex{0, 1, 2}); len(lost) > 0 {
@@ -35,7 +40,7 @@ func TestKillAtEveryOperation(t *testing.T) {
 			ok(t, d.Close())
 		})
 		for seed := range uint64(3) {
-			judge(t, at, m.Crash(seed))
+			judge(t, at, m.Crash(seed), sums)
 		}
 		ok(t, d.Close())
 		if finished {
@@ -58,7 +63,7 @@ func survives(f func()) (finished bool) {
 
 // lifetime is a repeatable workload. The first process finds old bytes where it allocates extent
 // group 1 and restores group 2. look is called after steps that no data sync follows.
-func lifetime(t *testing.T, fs vfs.FS, first bool, look func()) *Disk {
+func lifetime(t *testing.T, fs vfs.FS, first, sums bool, look func()) *Disk {
 	d, err := Open(fs, labConfig())
 	ok(t, err)
 	i, err := d.CreateImage(Description{ID: volA, Name: "a", Size: 33 * extent})
@@ -71,11 +76,16 @@ func lifetime(t *testing.T, fs vfs.FS, first bool, look func()) *Disk {
 		ok(t, i.img.Sync())
 	}
 	ok(t, i.Seal(2, 0))
+	ok(t, i.SetChecksums(sums))
 	ok(t, i.Birth(2, []block.RunIndex{0, 1}))
 	ok(t, i.Restore(2, []block.RunIndex{2}))
 	look()
+	if sums { // as a new primary does
+		vouchAfterCrash(t, i, 0)
+	}
 	ok(t, do(i, put(1, 0, fill(1, 4096))))
 	ok(t, do(i, put(2, 5*region, fill(2, 512))))
+	ok(t, i.Checkpoint())
 	ok(t, i.Grow(36*extent))
 	look()
 	ok(t, do(i, put(3, 36*extent-4096, fill(3, 4096))))
@@ -83,7 +93,7 @@ func lifetime(t *testing.T, fs vfs.FS, first bool, look func()) *Disk {
 	ok(t, i.ClearMarks(3, Unflushed))
 	ok(t, do(i, put(4, 0, fill(4, 4096))))
 	ok(t, i.Sync())
-	comeAndGo(t, d)
+	comeAndGo(t, d, sums)
 	g := block.Generation(2)
 	if first {
 		g = 1
@@ -110,10 +120,11 @@ func judgeCut(t *testing.T, at int, d *Disk) {
 
 // comeAndGo migrates extent group 0 off the disk and group 1 onto it, whatever state the previous
 // process left.
-func comeAndGo(t *testing.T, d *Disk) {
+func comeAndGo(t *testing.T, d *Disk, sums bool) {
 	i, err := d.CreateImage(Description{ID: volB, Name: "b", Size: 32 * extent})
 	ok(t, err)
 	ok(t, i.Seal(2, 0))
+	ok(t, i.SetChecksums(sums))
 	ok(t, i.Settle(2, nil, []block.RunIndex{0, 1}))
 	ok(t, i.Birth(2, []block.RunIndex{0}))
 	ok(t, do(i, put(1, 0, fill(5, 4096))))
@@ -140,9 +151,12 @@ func judgeMoves(t *testing.T, at int, d *Disk) {
 	isAll(t, get(t, i, 16*extent+4096, extent), 0)
 }
 
-func judge(t *testing.T, at int, fs vfs.FS) {
+func judge(t *testing.T, at int, fs vfs.FS, sums bool) {
 	t.Helper()
 	d := openDisk(t, fs)
+	if sums {
+		judgeSums(t, at, d)
+	}
 	i, err := d.Image(volA)
 	if err != nil {
 		t.Fatalf("killed before operation %d: %v", at, err)
@@ -163,4 +177,31 @@ func judge(t *testing.T, at int, fs vfs.FS) {
 	judgeMoves(t, at, d)
 	judgeCut(t, at, d)
 	ok(t, d.Close())
+}
+
+// vouchAfterCrash vouches for an extent, which may have doubts but no bad or unchecked blocks.
+func vouchAfterCrash(t *testing.T, i *Image, e block.ExtentIndex) {
+	t.Helper()
+	found, err := inspectExtent(i, e)
+	ok(t, err)
+	for n, b := range found {
+		if b.Condition != block.Good && b.Condition != block.Plausible && b.Condition != block.Suspect {
+			t.Fatalf("block %d of extent %d has condition %d", n, e, b.Condition)
+		}
+	}
+	ok(t, i.Resolve(vouchers(int64(e)*extent, found)))
+}
+
+// judgeSums turns checksums on, so that all later reads are verified. Only the extents that were
+// written last need a verdict for that.
+func judgeSums(t *testing.T, at int, d *Disk) {
+	t.Helper()
+	for _, id := range []block.VolumeID{volA, volB, volC} {
+		ok(t, getImage(t, d, id).SetChecksums(true))
+	}
+	vouchAfterCrash(t, getImage(t, d, volA), 0)
+	vouchAfterCrash(t, getImage(t, d, volB), 16)
+	if n := d.Integrity(); n.CorruptBlocks+n.DamagedPages != 0 {
+		t.Fatalf("killed before operation %d: %+v", at, n)
+	}
 }

@@ -38,6 +38,8 @@ type model struct {
 	attempt    bool     // a clone not known to be in use, which another may replace
 	older      *model   // what it replaces, while it does
 	buf        []byte
+	filling    block.Range // an interrupted fill may have left zeros here
+	sums       sumsModel
 }
 
 // stage is the progress of an extent group's migration to or from the disk.
@@ -59,6 +61,7 @@ func (m *model) forget(r block.RunIndex) {
 	delete(m.born, r)
 	delete(m.missed, r)
 	delete(m.whole, r)
+	m.sums.forget(r)
 	maps.DeleteFunc(m.sectors, func(n int64, _ *sectorModel) bool { return n*sectorSize/extent/block.ExtentsPerRun == int64(r) })
 }
 
@@ -74,6 +77,7 @@ func newModel(id block.VolumeID) *model {
 	return &model{
 		id: id, origin: id, born: map[block.RunIndex]bool{}, missed: map[block.RunIndex]bool{}, whole: map[block.RunIndex]bool{},
 		moves: map[block.RunIndex]stage{}, sectors: map[int64]*sectorModel{}, buf: make([]byte, extent),
+		sums: newSumsModel(),
 	}
 }
 
@@ -123,6 +127,9 @@ type world struct {
 	cut    func() // called before every file operation
 	busy   bool   // in cut: its own operations are not cut
 	ops    int
+	// summing decides whether a seal turns checksums on. If it is nil, none does.
+	summing func() bool
+	tearing string // the file whose pages the power cut under check has destroyed
 }
 
 func newWorld(t testing.TB) *world {
@@ -158,7 +165,13 @@ func (w *world) open() {
 	ok(w.t, err)
 }
 
-func (w *world) image(id block.VolumeID) *Image { return getImage(w.t, w.disk, id) }
+func (w *world) image(id block.VolumeID) *Image {
+	i := getImage(w.t, w.disk, id)
+	if on := w.vols[id].sums.on; on != i.sums.on.Load() { // as the first seal after an open does
+		ok(w.t, i.SetChecksums(on))
+	}
+	return i
+}
 
 func (w *world) create(id block.VolumeID, size int64) {
 	m := newModel(id)
@@ -176,6 +189,8 @@ func (w *world) seal(id block.VolumeID, g block.Generation) {
 	m.generation[1] = g
 	ok(w.t, w.image(id).Seal(g, 0))
 	m.generation[0] = g
+	m.sums.on = w.summing != nil && w.summing()
+	ok(w.t, w.image(id).SetChecksums(m.sums.on))
 }
 
 func (w *world) birth(id block.VolumeID, r block.RunIndex) {
@@ -199,6 +214,9 @@ func (w *world) restore(id block.VolumeID, r block.RunIndex) {
 		ok(w.t, err)
 	}
 	m.missed[r], m.whole[r] = true, true
+	for e := r.First(); e < r.First()+block.ExtentsPerRun && !m.sums.on; e++ {
+		m.sums.plain[e] = true
+	}
 	ok(w.t, i.Restore(m.generation[0], []block.RunIndex{r}))
 	m.born[r] = true
 }
@@ -233,6 +251,8 @@ func (w *world) remove(id block.VolumeID, r block.RunIndex) {
 
 func (w *world) write(id block.VolumeID, op block.Op, noHole bool, off, length int64) {
 	m := w.vols[id]
+	off, length = m.sums.widen(off, length)
+	m.sums.begin(off, length)
 	m.next++
 	data := make([]byte, 0, length)
 	for s := off / sectorSize; s < (off+length)/sectorSize; s++ {
@@ -248,9 +268,7 @@ func (w *world) write(id block.VolumeID, op block.Op, noHole bool, off, length i
 		io.Data = data
 	}
 	ok(w.t, do(w.image(id), io))
-	for s := off / sectorSize; s < (off+length)/sectorSize; s++ {
-		m.sector(s).acked = m.sector(s).current()
-	}
+	m.acknowledge(off, length)
 }
 
 func (w *world) sync(id block.VolumeID) {
@@ -275,6 +293,7 @@ func (w *world) clear(id block.VolumeID, equal bool) {
 		clear(m.whole)
 	}
 	ok(w.t, w.image(id).ClearMarks(block.Sequence(m.next), kinds))
+	m.sums.checkpoint(true)
 }
 
 func (w *world) grow(id block.VolumeID, size int64) {
@@ -309,6 +328,7 @@ func (w *world) begin(source, id block.VolumeID, g block.Generation) {
 			m.sectors[n] = &sectorModel{durable: now, acked: now, equal: s.equal, flushed: now}
 		}
 	}
+	m.sums = src.sums.clone()
 	w.making, w.source = m, source
 }
 
@@ -340,6 +360,18 @@ func (w *world) delete(id block.VolumeID) {
 // check opens a disk after a power cut, or a kill, and compares. With adopt
 // the model takes over what it finds.
 func (w *world) check(fs vfs.FS, killed, adopt bool) error {
+	return w.inspect(fs, killed, adopt, func(m *model, i *Image) error {
+		if adopt {
+			m.sums.crashed()
+		} else if err := w.checkSums(m, i); err != nil {
+			return err
+		}
+		return m.check(i, killed, adopt)
+	})
+}
+
+// inspect opens a disk after a power cut or a kill, and calls check for each volume.
+func (w *world) inspect(fs vfs.FS, killed, adopt bool, check func(*model, *Image) error) error {
 	if _, err := Probe(fs, "/disk"); errors.Is(err, block.ErrNotFound) && !w.made {
 		_, err := Init(fs, "/disk", labCluster, w.config.Geometry)
 		return err
@@ -352,7 +384,9 @@ func (w *world) check(fs vfs.FS, killed, adopt bool) error {
 	if err != nil {
 		return err
 	}
-	defer d.Close()
+	if !adopt || w.summing == nil || w.ops%2 == 0 { // otherwise the next life finds the stale bits
+		defer d.Close()
+	}
 	there := d.Images()
 	for _, id := range slices.SortedFunc(maps.Keys(w.vols), compareVolumes) {
 		m := w.vols[id]
@@ -375,7 +409,7 @@ func (w *world) check(fs vfs.FS, killed, adopt bool) error {
 				w.vols[id] = m
 			}
 		}
-		if err := m.check(i, killed, adopt); err != nil {
+		if err := check(m, i); err != nil {
 			return fmt.Errorf("volume %s: %w", id, err)
 		}
 	}
@@ -553,7 +587,8 @@ func (m *model) checkSector(n int64, p []byte, marks Marks, killed, adopt bool) 
 	if !known {
 		return fmt.Errorf("sector %d is foreign or torn: %x", n, p[:32])
 	}
-	if number != s.current() && number != s.acked && (killed || number != s.durable && !slices.Contains(s.since, number)) {
+	punched := number == 0 && uint64(n*sectorSize-m.filling.Offset) < uint64(m.filling.Length)
+	if number != s.current() && number != s.acked && !punched && (killed || number != s.durable && !slices.Contains(s.since, number)) {
 		return fmt.Errorf("sector %d holds %d; durable %d, since %v, acknowledged %d", n, number, s.durable, s.since, s.acked)
 	}
 	if number != s.equal && marks&Behind == 0 || number != s.flushed && marks&Unflushed == 0 {
@@ -569,8 +604,9 @@ func (m *model) checkSector(n int64, p []byte, marks Marks, killed, adopt bool) 
 	return nil
 }
 
-// torn is what a power cut leaves that damages every page of an index that is being written.
-func (w *world) torn() *vfstest.Mem {
+// torn is what a power cut leaves that damages every page of a file that is being written. It
+// is nil if there is no such page.
+func (w *world) torn(name string) (torn *vfstest.Mem) {
 	before, after := w.fs.Crash(0), w.fs.Crash(1)
 	for id := range w.vols {
 		path := "/disk/volumes/" + id.String()
@@ -582,23 +618,27 @@ func (w *world) torn() *vfstest.Mem {
 		if err != nil {
 			continue // being deleted
 		}
-		p, err := vfs.ReadFile(old, indexFile, 1<<20)
+		p, err := vfs.ReadFile(old, name, 1<<20)
+		if name == sumFile && errors.Is(err, block.ErrNotFound) {
+			continue
+		}
 		ok(w.t, err)
-		q, err := vfs.ReadFile(now, indexFile, 1<<20)
+		q, err := vfs.ReadFile(now, name, 1<<20)
 		ok(w.t, err)
 		p = append(p, make([]byte, max(0, len(q)-len(p)))...)
-		f, err := old.Open(indexFile, 0)
+		f, err := old.Open(name, 0)
 		ok(w.t, err)
 		for at := 0; at < len(q); at += pageSize {
 			end := min(at+pageSize, len(q))
 			if !bytes.Equal(p[at:end], q[at:end]) {
 				_, err = f.WriteAt(fill(0x5a, end-at), int64(at))
 				ok(w.t, err)
+				torn = before
 			}
 		}
 		ok(w.t, f.Sync())
 	}
-	return before
+	return torn
 }
 
 // TestPowerCutAtEveryOperation runs one workload and, before each of its file
@@ -608,21 +648,25 @@ func TestPowerCutAtEveryOperation(t *testing.T) {
 	for _, mode := range []Mode{Buffered, Direct} {
 		t.Run(mode.String(), func(t *testing.T) {
 			w := newWorld(t)
-			w.config.Mode = mode
+			if w.config.Mode = mode; mode == Direct {
+				seals := 0
+				w.useChecksums(func() bool { seals++; return seals != 1 && seals != 7 })
+			}
 			cuts := 0
 			w.cut = func() {
 				if w.ops%strikeEvery != 0 {
 					return
 				}
 				for seed := range uint64(3) {
+					if w.summing != nil && seed == uint64(w.ops%2) { // these checks take longer
+						continue
+					}
 					cuts++
 					if err := w.check(w.fs.Crash(seed*uint64(w.ops)+min(seed, 1)), false, false); err != nil {
 						t.Fatalf("power cut before operation %d, seed %d: %v", w.ops, seed, err)
 					}
 				}
-				if err := w.check(w.torn(), false, false); err != nil {
-					t.Fatalf("power cut before operation %d, in the middle of pages: %v", w.ops, err)
-				}
+				w.checkTorn()
 			}
 			everything(w)
 			w.cut()
@@ -755,6 +799,9 @@ func randomLives(t *testing.T, seed uint64) {
 	if rng.IntN(3) == 0 {
 		w.config.Mode = Direct
 	}
+	if seed%4 != 0 {
+		w.useChecksums(func() bool { return rng.IntN(5) != 0 })
+	}
 	w.init()
 	for range 6 {
 		left := 20 + rng.IntN(400)
@@ -773,6 +820,11 @@ func randomLives(t *testing.T, seed uint64) {
 			w.fs = w.fs.Crash(rng.Uint64())
 		}
 		// Look without leaving a trace, then again for good.
+		if w.summing != nil {
+			if err := w.inspect(w.fs.Crash(1), killed, false, w.checkSums); err != nil {
+				t.Fatalf("seed %d, killed %v: %v", seed, killed, err)
+			}
+		}
 		if err := w.check(w.fs, killed, true); err != nil {
 			t.Fatalf("seed %d, killed %v: %v", seed, killed, err)
 		}
@@ -861,6 +913,8 @@ func randomStep(w *world, rng *rand.Rand, id block.VolumeID, m *model) {
 		return
 	}
 	switch n := rng.IntN(100); {
+	case n < 18 && w.summing != nil:
+		w.sumsStep(rng, id, r)
 	case n < 60:
 		w.writeSome(rng, id, r)
 	case n < 75:

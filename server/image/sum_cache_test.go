@@ -1,0 +1,151 @@
+package image
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"testing"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// TestLargeExtents crashes an image whose extents have several pages, also per paged bit.
+func TestLargeExtents(t *testing.T) {
+	for _, size := range []int64{64 << 20, 1 << 30} {
+		t.Run(fmt.Sprint(size>>20, "MiB"), func(t *testing.T) {
+			l, rng := newSumsLab(t, size), rand.New(rand.NewPCG(1, uint64(size)))
+			var places []int64 // of two blocks, in different pages
+			for _, page := range []int64{0, 1, 2, 9, 10, 11, 17, l.sums.layout.perExtent - 1} {
+				for _, first := range []int64{0, l.sums.layout.perExtent} {
+					_, end := l.sums.layout.span(first + page)
+					places = append(places, end-grain)
+				}
+			}
+			for round := range uint64(40) {
+				for range rng.IntN(30) {
+					if at := places[rng.IntN(len(places))]; rng.IntN(6) == 0 {
+						ok(t, l.Checkpoint())
+					} else if rng.IntN(5) == 0 {
+						ok(t, do(l.Image, erase(block.OpTrim, false, down(at/2), at-down(at/2)+grain)))
+					} else {
+						ok(t, do(l.Image, put(1, at, fill(byte(rng.Uint32()), 2*grain))))
+					}
+				}
+				stale := map[block.ExtentIndex]uint64{}
+				for _, s := range l.Stale() {
+					stale[s.Extent] = s.Regions
+				}
+				l.crash(round)
+				for _, at := range places {
+					for _, at := range []int64{at, at + grain} {
+						e := l.index.geometry.Extent(at)
+						if b := inspected(t, l.Image, at); b.Condition != block.Good && stale[e]&l.index.geometry.Regions(e, at, grain) != 0 && b.Condition <= block.Suspect {
+							ok(t, verdict(l.Image, block.Vouch, at, b.Sum))
+						}
+						hasCondition(t, l.Image, at, block.Good)
+					}
+				}
+				if n := l.disk.Integrity(); n.CorruptBlocks+n.DamagedPages != 0 {
+					t.Fatalf("round %d: %+v", round, n)
+				}
+				age(t, l.Image)
+			}
+		})
+	}
+}
+
+// TestCacheStaysWithinItsBudget races reads, writes, evictions, checkpoints and removals over a
+// working set that is ten times as large as the cache.
+func TestCacheStaysWithinItsBudget(t *testing.T) {
+	const pages, workers, budget = 16, 6, 16 * cachedPageCost
+	m := labFS(t)
+	d := openDisk(t, m, func(c *Config) { c.Cache = NewCacheBudget(budget) })
+	images := []*Image{summedImage(t, d, volA, 6*pages*extent), summedImage(t, d, volB, 6*pages*extent)}
+	var running errgroup.Group
+	for w := range int64(workers) {
+		running.Go(func() error {
+			rng, i := rand.New(rand.NewPCG(2, uint64(w))), images[w%2]
+			content, p := map[int64]byte{}, make([]byte, grain)
+			for range 1000 {
+				at := rng.Int64N(5*pages)*extent + w*grain
+				if done, _ := i.TryReadAt(p, at); !done {
+					if err := i.ReadAt(p, at); err != nil {
+						return err
+					}
+				}
+				if size := d.Integrity().CacheBytes; size > budget || !bytes.Equal(p, fill(content[at], grain)) {
+					return fmt.Errorf("the cache has %d bytes, and the block at %d starts with %d", size, at, p[0])
+				}
+				content[at]++
+				if err := writeQuickly(i, put(1, at, fill(content[at], grain))); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	for _, i := range images {
+		running.Go(func() (err error) {
+			last := []block.RunIndex{5}
+			for n := 0; n < 40 && err == nil; n++ {
+				d.TrimChecksums()
+				err = errors.Join(i.Checkpoint(), do(i, put(1, 5*pages*extent, blocksOf("m"))), i.ClearMarks(1, Behind|Unflushed),
+					i.Settle(1, nil, last), i.Arrive(1, last))
+			}
+			return err
+		})
+	}
+	ok(t, running.Wait())
+	age(t, images[0])
+	after := getImage(t, openDisk(t, m.Crash(0)), volA)
+	ok(t, after.SetChecksums(true))
+	for at := int64(0); at < after.Size(); at += extent {
+		hasCondition(t, after, at, block.Good)
+		hasCondition(t, after, at+2*grain, block.Good)
+	}
+}
+
+// writeQuickly writes on a fast path if it can.
+func writeQuickly(i *Image, w *block.IO) error {
+	if err := i.Reserve(w); err != nil {
+		return err
+	}
+	if done, err := i.TryWrite(w); done {
+		return err
+	}
+	return i.Write(w)
+}
+
+func TestHeadSumIsSmallAndShared(t *testing.T) {
+	const size = 64 << 20
+	l := newSumsLab(t, size)
+	for at := int64(0); at < size; at += pageSpan { // every page that a full extent has
+		ok(t, do(l.Image, put(1, at, blocksOf("a"))))
+	}
+	age(t, l.Image)
+	sums, err := l.sums.allocated()
+	ok(t, err)
+	if sums != 19*pageSize || sums > size*12/10000 {
+		t.Errorf("%s takes %d bytes", sumFile, sums)
+	}
+	before := spaceUsed(t, l.disk)
+	ok(t, l.Cut(into(l.Image, volB, 1)))
+	ok(t, l.FinishCut(t.Context(), volB))
+	if grown := spaceUsed(t, l.disk) - before; grown >= sums/2 {
+		t.Errorf("the snapshot takes %d bytes", grown)
+	}
+	clone := getImage(t, l.disk, volB)
+	ok(t, clone.SetChecksums(true))
+	ok(t, do(l.Image, put(2, 0, blocksOf("b"))))
+	age(t, l.Image)
+	hasCondition(t, clone, 0, block.Good)
+	tamper(t, clone, pageSpan, []byte{1})
+	hasCondition(t, clone, pageSpan, block.Corrupt)
+	ok(t, l.Settle(1, nil, allRuns(l.Image)))
+	if sums, err = l.sums.allocated(); sums != 0 || err != nil {
+		t.Errorf("%d bytes are left after a removal: %v", sums, err)
+	}
+}

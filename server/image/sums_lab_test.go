@@ -1,0 +1,107 @@
+package image
+
+import (
+	"testing"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+	"github.com/gabion-storage/gabion/server/vfs/vfstest"
+)
+
+// sumsLab is volA with checksums, on a memory disk with the smallest cache.
+type sumsLab struct {
+	*Image
+	t      *testing.T
+	mem    *vfstest.Mem
+	rules  vfstest.Rules
+	config Config
+}
+
+func newSumsLab(t *testing.T, extentSize int64) *sumsLab {
+	t.Helper()
+	l := &sumsLab{t: t, mem: vfstest.NewMem(), config: labConfig()}
+	l.config.Geometry.ExtentSize, l.config.Cache = extentSize, NewCacheBudget(1)
+	ok(t, l.mem.MkdirAll("/disk"))
+	ok(t, l.mem.MkdirAll("/state"))
+	_, err := Init(l.mem, "/disk", labCluster, l.config.Geometry)
+	ok(t, err)
+	l.Image = summedImage(t, l.open(), volA, block.ExtentsPerRun*extentSize)
+	return l
+}
+
+func (l *sumsLab) open() *Disk {
+	return openDisk(l.t, vfstest.Inject(l.mem, l.rules.Hook), func(c *Config) { *c = l.config })
+}
+
+// crash cuts the power, and opens the image again.
+func (l *sumsLab) crash(seed uint64) {
+	l.t.Helper()
+	l.mem = l.mem.Crash(seed)
+	l.rules.Clear()
+	l.Image = getImage(l.t, l.open(), volA)
+	ok(l.t, l.SetChecksums(true))
+}
+
+// dir opens the image's directory.
+func (l *sumsLab) dir() vfs.Dir {
+	dir, err := l.mem.OpenDir("/disk/volumes/" + volA.String())
+	ok(l.t, err)
+	return dir
+}
+
+// summedImage creates an image with checksums, and allocates all its extents.
+func summedImage(t *testing.T, d *Disk, id block.VolumeID, size int64) *Image {
+	t.Helper()
+	i, err := d.CreateImage(Description{ID: id, Name: "vol", Size: size})
+	ok(t, err)
+	ok(t, i.Seal(1, 0))
+	ok(t, i.SetChecksums(true))
+	ok(t, i.Birth(1, allRuns(i)))
+	return i
+}
+
+// age runs the checkpoints after which no region is stale.
+func age(t *testing.T, i *Image) {
+	t.Helper()
+	ok(t, i.Checkpoint())
+	ok(t, i.Checkpoint())
+	if stale := i.Stale(); len(stale) > 0 {
+		t.Fatalf("still stale: %x", stale)
+	}
+}
+
+// tamper changes head.img behind the image's back.
+func tamper(t *testing.T, i *Image, off int64, p []byte) {
+	t.Helper()
+	ok(t, i.writeData(p, off))
+	ok(t, i.img.Sync())
+}
+
+func inspected(t *testing.T, i *Image, off int64) block.Inspected {
+	t.Helper()
+	var found [1]block.Inspected
+	ok(t, i.Inspect(block.Inspection{Offset: off, Length: grain}, found[:]))
+	return found[0]
+}
+
+// hasCondition checks a block's condition, and that reads agree with it.
+func hasCondition(t *testing.T, i *Image, off int64, expected block.Condition) {
+	t.Helper()
+	if found := inspected(t, i, off).Condition; found != expected {
+		t.Fatalf("the block at %d has condition %d, want %d", off, found, expected)
+	}
+	p := make([]byte, grain)
+	if expected.Readable() {
+		ok(t, i.ReadAt(p, off))
+		return
+	}
+	want(t, i.ReadAt(p, off), block.ErrCorrupt)
+	want(t, i.ReadAt(p[:512], off+1024), block.ErrCorrupt)
+	if done, err := i.TryReadAt(p, off); done || err != nil {
+		t.Fatalf("TryReadAt of the block at %d: %v, %v", off, done, err)
+	}
+}
+
+func verdict(i *Image, kind block.VerdictKind, off int64, sum uint32) error {
+	return i.Resolve([]block.Verdict{{Kind: kind, Offset: off, Sum: sum}})
+}

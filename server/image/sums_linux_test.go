@@ -1,0 +1,114 @@
+package image
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+func realSummed(t *testing.T, mode Mode) *Image {
+	t.Helper()
+	fs, c := realDisk(t)
+	c.Mode = mode
+	d, err := Open(fs, c)
+	if errors.Is(err, block.ErrUnsupported) {
+		t.Skip(err)
+	}
+	ok(t, err)
+	t.Cleanup(func() { _ = d.Close() })
+	return summedImage(t, d, volA, 16*extent)
+}
+
+// outcome is a reusable completion.
+type outcome chan error
+
+func (c outcome) Complete(err error) { c <- err }
+func (outcome) Settle()              {}
+
+// poster executes operations that must take the asynchronous path. The file system declines an
+// operation that is alone, so a read of the last block accompanies it.
+type poster struct {
+	t                *testing.T
+	i                *Image
+	company          *block.IO
+	done, companions outcome
+}
+
+func newPoster(t *testing.T, i *Image) *poster {
+	company := &block.IO{Op: block.OpRead, Offset: i.Size() - grain, Length: grain, Data: vfs.AlignedBuffer(grain)}
+	return &poster{t: t, i: i, company: company, done: make(outcome, 1), companions: make(outcome, 1)}
+}
+
+func (p *poster) post(w *block.IO) error {
+	accompanied := p.i.Post(p.company, p.companions)
+	posted := p.i.Post(w, p.done)
+	p.i.Submit(false)
+	if accompanied {
+		ok(p.t, <-p.companions)
+	}
+	if !posted {
+		p.t.Skip("the system has no asynchronous I/O")
+	}
+	return <-p.done
+}
+
+func TestPostVerifiesAndSums(t *testing.T) {
+	i := realSummed(t, Direct)
+	p, data := newPoster(t, i), vfs.AlignedBuffer(2*grain)
+	ok(t, do(i, put(1, 0, blocksOf("abc"))))
+	copy(data, blocksOf("xy"))
+	w := put(2, 0, data)
+	ok(t, i.Reserve(w))
+	ok(t, p.post(w))
+	for _, buffer := range [][]byte{data[:grain], make([]byte, grain+16)[16:]} {
+		read := func(off int64) error {
+			return p.post(&block.IO{Op: block.OpRead, Offset: off, Length: grain, Data: buffer})
+		}
+		ok(t, read(0))
+		isAll(t, buffer, 'x')
+		tamper(t, i, grain, []byte{1})
+		want(t, read(grain), block.ErrCorrupt)
+		ok(t, i.img.PunchHole(2*grain, grain))
+		want(t, read(2*grain), block.ErrCorrupt)
+	}
+	if pins := i.disk.cache.pins; pins != 0 {
+		t.Errorf("%d pages stay pinned", pins)
+	}
+}
+
+func TestChecksumsDoNotAllocate(t *testing.T) {
+	if strikeEvery > 1 {
+		t.Skip("the race detector makes pools drop buffers")
+	}
+	for _, mode := range []Mode{Buffered, Direct} {
+		t.Run(mode.String(), func(t *testing.T) {
+			i, p := realSummed(t, mode), vfs.AlignedBuffer(2*grain)
+			w, part, posts := put(1, extent-grain, p), put(1, extent+512, p[:512]), newPoster(t, i)
+			read := &block.IO{Op: block.OpRead, Offset: w.Offset, Length: w.Length, Data: p}
+			ok(t, do(i, w))
+			paths := map[string]func() error{
+				"Write":  func() error { return do(i, w) },
+				"ReadAt": func() error { return errors.Join(i.ReadAt(p, w.Offset), i.ReadAt(p[:512], 512)) },
+			}
+			if mode == Direct {
+				paths["Post"] = func() error { return errors.Join(i.Reserve(w), posts.post(w), posts.post(read)) }
+			} else {
+				paths["partial Write"] = func() error { return do(i, part) }
+				paths["TryWrite"] = func() error { return writeQuickly(i, w) }
+				paths["TryReadAt"] = func() error { _, err := i.TryReadAt(p, w.Offset); return err }
+				paths["WriteCached"] = func() error {
+					ok(t, i.Reserve(w))
+					_, err := i.WriteCached(w)
+					return err
+				}
+			}
+			for name, path := range paths {
+				if n := testing.AllocsPerRun(50, func() { p[0]++; ok(t, path()) }); n > 0 {
+					t.Errorf("%s allocates %v times", name, n)
+				}
+			}
+		})
+	}
+}

@@ -1,0 +1,300 @@
+package image
+
+import (
+	"bytes"
+	"errors"
+	"hash/crc32"
+	"testing"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// selfSummed returns a block that ends in its own CRC-32C.
+func selfSummed(b byte) []byte {
+	p := fill(b, grain-4)
+	return le.AppendUint32(p, crc32.Checksum(p, castagnoli))
+}
+
+func TestChecksumsRevealDamage(t *testing.T) {
+	const at = 2 * block.DigestBlock
+	flipped := blocksOf("a")
+	flipped[grain-1] ^= 0x10
+	for name, c := range map[string]struct{ written, found []byte }{
+		"flipped bit":             {blocksOf("a"), flipped},
+		"misplaced block":         {blocksOf("a"), blocksOf("n")},
+		"lost write":              {blocksOf("a"), blocksOf("o")},
+		"lost write with own CRC": {selfSummed('a'), selfSummed('o')},
+		"zeros":                   {blocksOf("a"), blocksOf(".")},
+		"hole":                    {blocksOf("a"), nil},
+		"never written":           {nil, blocksOf("g")},
+		"in an unwritten page":    {nil, blocksOf("g")},
+	} {
+		t.Run(name, func(t *testing.T) {
+			l := newSumsLab(t, extent)
+			if name != "in an unwritten page" {
+				ok(t, do(l.Image, put(1, 0, blocksOf("n"))))
+			}
+			expected := uint32(0)
+			if c.written != nil {
+				ok(t, do(l.Image, put(2, at, c.written)))
+				expected = blockSum(c.written)
+			}
+			age(t, l.Image)
+			if c.found == nil {
+				ok(t, l.img.PunchHole(at, grain))
+				ok(t, l.img.Sync())
+			} else {
+				tamper(t, l.Image, at, c.found)
+			}
+			for range 2 { // from the cache, and from the file
+				isCorrupt(t, l.Image, at, expected)
+				l.crash(0)
+			}
+			hasCondition(t, l.Image, at, block.Corrupt)
+			ok(t, do(l.Image, put(3, at, blocksOf("r"))))
+			hasCondition(t, l.Image, at, block.Good)
+			if n := l.disk.Integrity(); n.CorruptBlocks != 1 || n.RepairedBlocks != 1 || n.DamagedPages != 0 {
+				t.Errorf("%+v", n)
+			}
+		})
+	}
+}
+
+// isCorrupt checks that no operation passes a block off as data or as a hole.
+func isCorrupt(t *testing.T, i *Image, at int64, expected uint32) {
+	t.Helper()
+	hasCondition(t, i, at, block.Corrupt)
+	hasCondition(t, i, at+grain, block.Good)
+	if b := inspected(t, i, at); !b.Expects || b.Expected != expected {
+		t.Errorf("%+v does not expect %x", b, expected)
+	}
+	want(t, i.ReadAt(make([]byte, extent), 0), block.ErrCorrupt)
+	want(t, i.Digest(1, at, block.DigestBlock, make([]uint64, 1)), block.ErrCorrupt)
+	if hole, err := i.IsHole(at-grain, 3*grain); hole || err != nil {
+		t.Errorf("IsHole: %v, %v", hole, err)
+	}
+	status, err := i.Status(nil, at-grain, 3*grain, 9)
+	ok(t, err)
+	if len(status) != 3 || !status[0].Hole || status[1] != (block.Status{Length: grain}) || !status[2].Hole {
+		t.Errorf("status %+v", status)
+	}
+}
+
+func TestDamageToHeadSumIsNotCorruption(t *testing.T) {
+	for name, damage := range map[string]func(vfs.Dir, vfs.File) error{
+		"flipped": func(_ vfs.Dir, f vfs.File) error { _, err := f.WriteAt([]byte{1}, pageSize+100); return err },
+		"zeroed":  func(_ vfs.Dir, f vfs.File) error { return f.PunchHole(pageSize, pageSize) },
+		"misplaced": func(_ vfs.Dir, f vfs.File) error {
+			p := make([]byte, pageSize)
+			_, err := f.ReadAt(p, 0)
+			_, failed := f.WriteAt(p, pageSize)
+			return errors.Join(err, failed)
+		},
+		"truncated": func(_ vfs.Dir, f vfs.File) error { return f.Truncate(pageSize + 10) },
+		"deleted":   func(dir vfs.Dir, _ vfs.File) error { return dir.Unlink(sumFile) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			l := newSumsLab(t, extent)
+			ok(t, do(l.Image, put(1, 0, blocksOf("a"))))
+			ok(t, do(l.Image, put(2, extent, blocksOf("bc"))))
+			age(t, l.Image)
+			f, err := l.dir().Open(sumFile, 0)
+			ok(t, err)
+			ok(t, damage(l.dir(), f))
+			l.crash(1)
+			hasCondition(t, l.Image, extent, block.Uncovered)
+			hasCondition(t, l.Image, 2*extent, block.Good)
+			if n := l.disk.Integrity(); n.CorruptBlocks != 0 || n.DamagedPages != 1 {
+				t.Errorf("%+v", n)
+			}
+			ok(t, verdict(l.Image, block.Vouch, extent, blockSum(blocksOf("b"))))
+			age(t, l.Image)
+			l.crash(0)
+			hasCondition(t, l.Image, extent, block.Good)
+			hasCondition(t, l.Image, extent+grain, block.Uncovered)
+			if n := l.disk.Integrity(); n.DamagedPages != 0 {
+				t.Errorf("the page was not rewritten: %+v", n)
+			}
+		})
+	}
+}
+
+func TestPartialWriteKeepsABlockBad(t *testing.T) {
+	l := newSumsLab(t, extent)
+	ok(t, do(l.Image, put(1, 0, blocksOf("abcd"))))
+	tamper(t, l.Image, grain, []byte{1})
+	ok(t, verdict(l.Image, block.CondemnBlind, 3*grain, 0))
+	for _, w := range []*block.IO{
+		put(2, grain+512, fill(9, 512)), put(2, 0, fill(9, grain+512)), put(2, 2*grain-512, fill(9, 1024)),
+		erase(block.OpTrim, false, grain, 512), put(2, 3*grain, fill(9, 512)),
+	} {
+		want(t, do(l.Image, w), block.ErrCorrupt)
+	}
+	hasCondition(t, l.Image, grain, block.Corrupt)
+	hasCondition(t, l.Image, 3*grain, block.Condemned)
+	isAll(t, get(t, l.Image, 0, grain), 'a')
+	isAll(t, get(t, l.Image, 2*grain, grain), 'c')
+}
+
+func TestCondemnedBlockIsGoodWithItsRightContent(t *testing.T) {
+	l := newSumsLab(t, extent)
+	ok(t, do(l.Image, put(1, 0, blocksOf("x"))))
+	ok(t, verdict(l.Image, block.Condemn, 0, blockSum(blocksOf("a"))))
+	l.crash(0)
+	tamper(t, l.Image, 0, blocksOf("x"))
+	hasCondition(t, l.Image, 0, block.Condemned)
+	tamper(t, l.Image, 0, blocksOf("a"))
+	hasCondition(t, l.Image, 0, block.Good)
+	ok(t, l.SetChecksums(false))
+	want(t, verdict(l.Image, block.CondemnBlind, 0, 0), block.ErrPrecondition)
+}
+
+func TestStaleBitsClearUnderLoadElsewhere(t *testing.T) {
+	l := newSumsLab(t, extent)
+	ok(t, do(l.Image, put(1, 0, blocksOf("a"))))
+	ok(t, do(l.Image, put(1, 5*region, blocksOf("aa"))))
+	ok(t, do(l.Image, put(1, extent, blocksOf("a"))))
+	for range 2 {
+		running := writeOf(put(2, 5*region, blocksOf("bb")))
+		ok(t, l.prepare(&running))
+		ok(t, l.Checkpoint())
+		l.index.finish(&running)
+	}
+	if stale := l.Stale(); len(stale) != 1 || stale[0] != (block.ExtentMarks{Regions: 3 << 5}) {
+		t.Fatalf("stale: %x", stale)
+	}
+	tamper(t, l.Image, 0, []byte{1})
+	tamper(t, l.Image, 5*region, []byte{1})
+	l.crash(0)
+	hasCondition(t, l.Image, 0, block.Corrupt)
+	hasCondition(t, l.Image, 5*region, block.Suspect)
+	hasCondition(t, l.Image, 5*region+grain, block.Plausible)
+	if !l.Suspect() {
+		t.Error("the image is not suspect")
+	}
+}
+
+func TestSlowWriteKeepsItsStaleBit(t *testing.T) {
+	l := newSumsLab(t, extent)
+	running := writeOf(put(1, 0, blocksOf("a")))
+	ok(t, l.prepare(&running))
+	for range 3 {
+		ok(t, l.Checkpoint())
+		ok(t, l.ClearMarks(1, Behind|Unflushed))
+	}
+	if len(l.Stale()) != 1 {
+		t.Error("the bit was cleared under a running write")
+	}
+	l.index.finish(&running)
+	age(t, l.Image)
+}
+
+func TestChecksumsOnAFullDisk(t *testing.T) {
+	l := newSumsLab(t, extent)
+	ok(t, do(l.Image, put(1, 0, blocksOf("ab"))))
+	ok(t, verdict(l.Image, block.CondemnBlind, grain, 0))
+	ok(t, l.rules.Add("write head.sum * enospc"))
+	want(t, do(l.Image, put(2, grain, blocksOf("h"))), block.ErrNoSpace)
+	hasCondition(t, l.Image, grain, block.Condemned)
+	want(t, verdict(l.Image, block.CondemnBlind, 15*extent, 0), block.ErrNoSpace)
+	for e := int64(1); e < 15; e++ { // more pages than the cache has
+		ok(t, do(l.Image, put(3, e*extent, blocksOf("c"))))
+	}
+	want(t, l.Checkpoint(), block.ErrNoSpace)
+	want(t, l.Checkpoint(), block.ErrNoSpace)
+	ok(t, l.Sync())
+	ok(t, l.ClearMarks(3, Behind|Unflushed))
+	if stale := l.Stale(); len(stale) != 15 {
+		t.Errorf("stale: %x", stale)
+	}
+	hasCondition(t, l.Image, extent, block.Suspect) // its page was dropped
+	l.rules.Clear()
+	age(t, l.Image)
+	l.crash(0)
+	hasCondition(t, l.Image, grain, block.Condemned)
+	for e := range block.ExtentIndex(14) {
+		vouchAfterCrash(t, l.Image, e+1)
+		isAll(t, get(t, l.Image, int64(e+1)*extent, grain), 'c')
+	}
+}
+
+func TestDroppedVerdictIsNotDurable(t *testing.T) {
+	l := newSumsLab(t, extent)
+	verdicts := []block.Verdict{{Kind: block.CondemnBlind}}
+	_, err := l.amend(verdicts)
+	ok(t, err)
+	ok(t, l.rules.Add("write head.sum #1 enospc"))
+	for e := int64(1); e <= minCachedPages; e++ {
+		ok(t, do(l.Image, put(1, e*extent, blocksOf("a"))))
+	}
+	want(t, l.persist(verdicts), block.ErrNoSpace)
+}
+
+func TestFailedWriteIsNotCorruption(t *testing.T) {
+	l := newSumsLab(t, extent)
+	ok(t, do(l.Image, put(1, 0, blocksOf("ab"))))
+	ok(t, l.rules.Add("write head.img #1 enospc short=4096"))
+	want(t, do(l.Image, put(2, 0, blocksOf("cd"))), block.ErrNoSpace)
+	hasCondition(t, l.Image, 0, block.Suspect)
+	hasCondition(t, l.Image, grain, block.Plausible)
+}
+
+func TestSaveKeepsTheMinority(t *testing.T) {
+	l := newSumsLab(t, extent)
+	ok(t, do(l.Image, put(1, 0, blocksOf("abc"))))
+	ok(t, verdict(l.Image, block.Save, grain, 0))
+	ok(t, do(l.Image, put(2, 0, blocksOf("xyz"))))
+	l.crash(0)
+	saved, err := vfs.ReadFile(l.dir(), minorityFile, 1<<20)
+	ok(t, err)
+	if !bytes.Equal(saved, blocksOf(".b")) {
+		t.Errorf("%s has %d other bytes", minorityFile, len(saved))
+	}
+	ok(t, l.disk.Quarantine(volA, "deleted"))
+	ok(t, l.disk.Purge(volA))
+}
+
+func TestFormat1StaysUntilChecksumsAreOn(t *testing.T) {
+	m := labFS(t)
+	l := &sumsLab{t: t, mem: m, config: labConfig()}
+	versions := func(a, b uint32) {
+		t.Helper()
+		p, err := vfs.ReadFile(l.dir(), indexFile, 1<<20)
+		ok(t, err)
+		if le.Uint32(p[8:]) != a || le.Uint32(p[pageSize+8:]) != b {
+			t.Fatalf("versions %d and %d", le.Uint32(p[8:]), le.Uint32(p[pageSize+8:]))
+		}
+		for at := headerSize; at < len(p) && a == 1; at += slotSize {
+			if slotFlags(le.Uint32(p[at+12:]))&^(present|written) != 0 || bytes.Count(p[at+40:at+60], []byte{0}) != 20 {
+				t.Fatalf("an older server cannot read the slot %x", p[at:at+slotSize])
+			}
+		}
+	}
+	i := newImage(t, l.open(), volA, 2*extent)
+	ok(t, i.SetChecksums(false))
+	ok(t, do(i, put(1, 0, blocksOf("a"))))
+	ok(t, i.Checkpoint())
+	ok(t, i.disk.Close())
+	versions(1, 1)
+	_, err := l.dir().Stat(sumFile)
+	want(t, err, block.ErrNotFound)
+
+	l.crash(0)
+	versions(2, 2)
+	hasCondition(t, l.Image, 0, block.Unchecked)
+	hasCondition(t, l.Image, extent, block.Good)
+	ok(t, do(l.Image, put(2, grain, blocksOf("b"))))
+	hasCondition(t, l.Image, grain, block.Good)
+	hasBlocks(t, l.Image, "ab")
+}
+
+func TestRecordDamagedWhileOpenLeavesDataUnchecked(t *testing.T) {
+	i := newImage(t, openDisk(t, labFS(t)), volA, extent)
+	ok(t, i.ClearMarks(0, Behind|Unflushed)) // drops the records from memory
+	_, err := i.index.file.WriteAt([]byte{0xff}, groupOffset(0))
+	ok(t, err)
+	ok(t, do(i, put(1, 0, blocksOf("a"))))
+	ok(t, i.SetChecksums(true))
+	hasCondition(t, i, 0, block.Unchecked)
+}
