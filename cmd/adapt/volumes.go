@@ -214,7 +214,10 @@ func nodesOf(list []*metapb.Attachment, volume string) (nodes []string) {
 
 func troubleFrom(c *metapb.Condition) controller.Trouble {
 	t := controller.Trouble{Reason: "Impaired", Message: c.GetProblem() + " " + c.GetRemedy()}
-	if c.GetSeverity() == metapb.Condition_ERROR {
+	switch {
+	case c.GetDamage(): // the rest of the volume is served
+		t.Reason = "DataDamaged"
+	case c.GetSeverity() == metapb.Condition_ERROR:
 		t.Severe, t.Reason = true, "NotServed"
 	}
 	return t

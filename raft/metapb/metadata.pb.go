@@ -2279,6 +2279,7 @@ type Condition struct {
 	Object        string                 `protobuf:"bytes,2,opt,name=object,proto3" json:"object,omitempty"` // "disk <id>", "node <name>", "volume <name>"
 	Problem       string                 `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"`
 	Remedy        string                 `protobuf:"bytes,4,opt,name=remedy,proto3" json:"remedy,omitempty"`
+	Damage        bool                   `protobuf:"varint,5,opt,name=damage,proto3" json:"damage,omitempty"` // some blocks are lost or conflict; the others are served
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2339,6 +2340,13 @@ func (x *Condition) GetRemedy() string {
 		return x.Remedy
 	}
 	return ""
+}
+
+func (x *Condition) GetDamage() bool {
+	if x != nil {
+		return x.Damage
+	}
+	return false
 }
 
 type GetCapacityRequest struct {
@@ -4508,12 +4516,13 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"disk_types\x18\x15 \x03(\v2\x17.gabion.v1.TypeCapacityR\tdiskTypes\x12-\n" +
 	"\btls_mode\x18\x16 \x01(\x0e2\x12.gabion.v1.TLSModeR\atlsMode\x12\x1b\n" +
-	"\tplain_nbd\x18\x17 \x01(\bR\bplainNbd\"\xce\x01\n" +
+	"\tplain_nbd\x18\x17 \x01(\bR\bplainNbd\"\xe6\x01\n" +
 	"\tCondition\x129\n" +
 	"\bseverity\x18\x01 \x01(\x0e2\x1d.gabion.v1.Condition.SeverityR\bseverity\x12\x16\n" +
 	"\x06object\x18\x02 \x01(\tR\x06object\x12\x18\n" +
 	"\aproblem\x18\x03 \x01(\tR\aproblem\x12\x16\n" +
-	"\x06remedy\x18\x04 \x01(\tR\x06remedy\"<\n" +
+	"\x06remedy\x18\x04 \x01(\tR\x06remedy\x12\x16\n" +
+	"\x06damage\x18\x05 \x01(\bR\x06damage\"<\n" +
 	"\bSeverity\x12\x18\n" +
 	"\x14SEVERITY_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aWARNING\x10\x01\x12\t\n" +

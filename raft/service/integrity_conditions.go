@@ -72,7 +72,9 @@ func damageCondition(vol *metapb.Volume) *metapb.Condition {
 		remedy = fmt.Sprintf("A snapshot cannot be overwritten: `gabion volume scrub %s` lists the damaged ranges. Delete it when its other data is no longer needed.", vol.GetId())
 	}
 	detail := cmp.Or(strings.TrimSuffix(vol.GetIntegrity().GetDamage().GetMessage(), "."), "its primary gave no details")
-	return condition(metapb.Condition_ERROR, "volume "+vol.GetName(), fmt.Sprintf("It has damaged data that cannot be repaired: %s.", detail), remedy)
+	c := condition(metapb.Condition_ERROR, "volume "+vol.GetName(), fmt.Sprintf("It has damaged data that cannot be repaired: %s.", detail), remedy)
+	c.Damage = true
+	return c
 }
 
 // overdue does not count the time in which a volume had no checksums.

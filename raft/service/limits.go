@@ -152,6 +152,7 @@ func boundConditions(list []*metapb.Condition) []*metapb.Condition {
 	}
 	for i, c := range list {
 		list[i] = condition(c.GetSeverity(), clip(c.GetObject()), clip(c.GetProblem()), clip(c.GetRemedy()))
+		list[i].Damage = c.GetDamage()
 	}
 	return list
 }
