@@ -118,15 +118,15 @@ func (d *Disk) probeDevice(p []byte) error {
 
 // Resolve carries out verdicts on blocks in ascending order, within block.MaxFill bytes. The caller
 // must have excluded writes to them since Inspect. Saved and condemned blocks are durable when it
-// returns; a crash may undo a Vouch. ErrPrecondition: a block must be condemned, but checksums are
-// off. Other errors are those of Write.
+// returns. A crash may undo a Vouch, until a call without verdicts has returned. ErrPrecondition: a
+// block must be condemned, but checksums are off. Other errors are those of Write.
 func (i *Image) Resolve(verdicts []block.Verdict) error {
 	if err := i.enter(); err != nil {
 		return err
 	}
 	defer i.leave()
 	if len(verdicts) == 0 {
-		return nil
+		return i.checkpoint(noRegions)
 	}
 	off := verdicts[0].Offset
 	length := verdicts[len(verdicts)-1].Offset + grain - off

@@ -18,9 +18,10 @@ const (
 // checkPlan is the work of one step of a check. Positions are relative to the step's start.
 type checkPlan struct {
 	*Checker
-	batches [][]CheckCall
-	outcome CheckResult // if all calls succeed
-	filled  []*int64    // bytes written by each fill
+	batches  [][]CheckCall
+	outcome  CheckResult // if all calls succeed
+	resolved bool        // the verdicts were carried out
+	filled   []*int64    // bytes written by each fill
 
 	winners         [block.MaxFill / checkBlock]int // an index into replicas, or vote.None
 	data            block.BlockSet                  // the winner is not zeros
@@ -53,7 +54,7 @@ func (k *Checker) plan() *checkPlan {
 		return p
 	}
 	writes := p.writes() // first, because it may add blocks to read
-	p.batches = [][]CheckCall{p.resolutions(), p.reads(), writes}
+	p.batches = [][]CheckCall{p.resolutions(), p.reads(), writes, p.stores()}
 	return p
 }
 
@@ -87,7 +88,11 @@ func (p *checkPlan) planWin(at int64, blocks []block.Inspected, o vote.Outcome) 
 			p.outcome.SourceDamaged = p.outcome.SourceDamaged || !b.Condition.Readable() || !same && p.Equal
 			if i == o.Winner && !b.Condition.Readable() {
 				p.judge(i, block.Vouch, at, b.Sum)
+			} else if p.overruled(i, b, o) {
+				p.outvote(i, at)
 			}
+			continue
+		case !same && p.Cautious && b.Condition.Readable():
 			continue
 		case !same || p.All:
 			p.wrong[i].Add(at)
@@ -95,9 +100,8 @@ func (p *checkPlan) planWin(at int64, blocks []block.Inspected, o vote.Outcome) 
 		outvoted := !same && o.Voted && i < len(p.Sources) && !b.Condition.Bad() &&
 			(b.Condition == block.Good || b.Condition == block.Unchecked || winner.Condition != block.Good)
 		switch {
-		case outvoted:
-			p.judge(i, block.Save, at, 0)
-			p.note(core.EventBlocksOutvoted, p.replicas[i].Disk, at)
+		case outvoted, !same && p.overruled(i, b, o):
+			p.outvote(i, at)
 		case b.Condition.Bad(), b.Condition == block.Uncovered && !same && p.Equal && i < len(p.Sources):
 			p.note(core.EventBlocksRepaired, p.replicas[i].Disk, at)
 		case b.Condition == block.Uncovered:
@@ -107,6 +111,17 @@ func (p *checkPlan) planWin(at int64, blocks []block.Inspected, o vote.Outcome) 
 			p.judge(i, block.Vouch, at, b.Sum)
 		}
 	}
+}
+
+// overruled reports whether a source's block loses to a replica that is not in sync. The checksum
+// that chose the winner may be the outdated part.
+func (p *checkPlan) overruled(i int, b block.Inspected, o vote.Outcome) bool {
+	return i < len(p.Sources) && o.Winner >= len(p.Sources) && b.Condition != block.Unreadable
+}
+
+func (p *checkPlan) outvote(i int, at int64) {
+	p.judge(i, block.Save, at, 0)
+	p.note(core.EventBlocksOutvoted, p.replicas[i].Disk, at)
 }
 
 // planConflict saves every version of a block and changes none.
@@ -137,6 +152,9 @@ func (p *checkPlan) planLoss(at int64, blocks []block.Inspected) {
 	for i, b := range blocks {
 		switch {
 		case b.Condition == block.Condemned, pending && b.Condition != block.Corrupt:
+		case i >= len(p.Sources) && sum == 0: // the zeros of an empty target would match
+			p.judge(i, block.CondemnBlind, at, 0)
+			condemns = true
 		case p.isTarget(i):
 			p.judge(i, kind, at, sum)
 			condemns = true
@@ -156,6 +174,19 @@ func (p *checkPlan) resolutions() (calls []CheckCall) {
 				return v.Resolve(ctx, p.generation, verdicts)
 			}))
 		}
+	}
+	return calls
+}
+
+// stores returns the calls that make the verdicts of this and earlier checks durable.
+func (p *checkPlan) stores() (calls []CheckCall) {
+	if !p.Store {
+		return nil
+	}
+	for _, cp := range p.Targets {
+		calls = append(calls, verifierCall(cp, CheckResolves, func(ctx context.Context, v Verifier) error {
+			return v.Resolve(ctx, p.generation, nil)
+		}))
 	}
 	return calls
 }
@@ -218,6 +249,15 @@ func (p *checkPlan) reads() (calls []CheckCall) {
 		}
 	}
 	return calls
+}
+
+// addFailedTo adds the findings of a failed step that a retry may not make again.
+func (p *checkPlan) addFailedTo(r *CheckResult) {
+	for _, f := range p.outcome.Findings {
+		if f.Type == core.EventBlocksOutvoted && p.resolved || f.Type == core.EventBlocksLost {
+			r.Findings = core.AddFinding(r.Findings, f)
+		}
+	}
 }
 
 // addTo adds a completed step to the result of its check.

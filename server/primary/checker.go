@@ -19,7 +19,7 @@ type CheckCall struct {
 // CheckCallKind says what a CheckCall does.
 type CheckCallKind uint8
 
-// The kinds of calls, in the order in which a step makes them.
+// The kinds of calls.
 const (
 	CheckInspects CheckCallKind = iota
 	CheckResolves
@@ -72,10 +72,15 @@ func (k *Checker) Next() []CheckCall {
 			k.found, k.planned = nil, nil
 		default:
 			batch := k.planned.batches[0]
+			k.planned.resolved = k.planned.resolved || len(batch) > 0 && batch[0].Kind != CheckResolves
 			if k.planned.batches = k.planned.batches[1:]; len(batch) > 0 {
 				return batch
 			}
 		}
+	}
+	if k.result.Err != nil && k.planned != nil {
+		k.planned.addFailedTo(&k.result)
+		k.planned = nil
 	}
 	return nil
 }

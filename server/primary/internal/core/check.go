@@ -29,6 +29,8 @@ type Check struct {
 	Targets  []*Copy // the replicas to repair, which may be among the sources
 
 	Equal     bool // the sources should be identical
+	Cautious  bool // it only replaces blocks that their replicas cannot serve
+	Store     bool // it ends by making all verdicts so far durable
 	Preferred bool // the first source's content must win if possible
 	Resync    bool // the only target is not in sync, so it takes a block.Fill
 	Tentative bool // there are more sources, so the check ends at a block that these cannot serve
@@ -66,7 +68,7 @@ type Finding struct {
 	First  int64 // the offset of the first
 }
 
-// giveUpAfter is the number of failed attempts after which a copy leaves out unreadable blocks.
+// giveUpAfter is how often unreadable blocks fail the copy of a run before it leaves them out.
 const giveUpAfter = 2
 
 // verifies reports whether a replica was sealed with checksums.
@@ -94,12 +96,13 @@ func (c *Core) planCheck(a Check, set *replicaSet, from *Copy) (_ Check, ok bool
 	a.Sources, a.Preferred, a.Uncached = []*Copy{from}, from == m.from, m.step != nil
 	a.Equal = (m.verifies || m.resyncing != nil) && len(m.bad) == 0 && !m.amidWrite && !c.diverged &&
 		c.reconciliation.finished() && !c.reconciliation.due
+	a.Cautious, a.Store = m.verifies && !a.Equal, m.step != nil && m.step.stores
 	if a.MayBeSlow = a.MayBeSlow || m.step != nil; m.paced {
 		a.Turn = m.turn
 	}
 	if j := m.resyncing; j != nil {
-		a.Resync, a.GiveUp = true, j.attempts >= giveUpAfter || j.host != nil && c.migration.attempts >= giveUpAfter
-		if j.host == nil && !m.thorough {
+		a.Resync, a.GiveUp = true, c.damage.unreadable[c.geometry.Run(a.Offset)] >= giveUpAfter
+		if j.host == nil && !m.thorough && !c.info.Unchecked {
 			a.Tentative = true
 			return a, true
 		}
@@ -151,6 +154,7 @@ func (c *Core) checkEnded(a Check, r *CheckResult) {
 		c.diverged = true
 	}
 	if r.Unreadable && a.Resync && m.resyncing.life == m.life {
+		c.damage.noteUnreadable(c.geometry.Run(a.Offset))
 		c.lose(m.resyncing, errNoSource)
 	}
 	if r.SourceDamaged {

@@ -3,6 +3,8 @@ package core
 import (
 	"slices"
 	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
 )
 
 // damageEvery is the shortest interval between two batches of events about damaged data.
@@ -12,6 +14,15 @@ const damageEvery = 5 * time.Second
 type damage struct {
 	pending   []Finding
 	notBefore time.Duration
+	// unreadable counts, by run, the attempts to copy it that unreadable blocks have failed.
+	unreadable map[block.RunIndex]int
+}
+
+func (d *damage) noteUnreadable(run block.RunIndex) {
+	if d.unreadable == nil {
+		d.unreadable = map[block.RunIndex]int{}
+	}
+	d.unreadable[run]++
 }
 
 // AddFinding adds the blocks of f to a list that has one entry per type and disk.
@@ -45,7 +56,7 @@ func (c *Core) reportDamage() {
 		case EventChecksumsRebuilt:
 			c.report(f.Type, f.Disk, "rebuilt the checksums of %s after damage to head.sum on disk %s, the first at offset %d", blocks, f.Disk, f.First)
 		case EventBlocksOutvoted:
-			c.report(f.Type, f.Disk, "disk %s differed from the majority of the replicas in %s, the first at offset %d; its content was saved in minority.img before it was overwritten",
+			c.report(f.Type, f.Disk, "other replicas overruled disk %s in %s, the first at offset %d; its content was saved in minority.img first",
 				f.Disk, blocks, f.First)
 		case EventBlocksLost:
 			c.report(f.Type, f.Disk, "no replica has the content of %s, the first at offset %d; reading such a block fails until it is overwritten", blocks, f.First)

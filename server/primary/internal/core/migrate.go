@@ -245,6 +245,7 @@ func (c *Core) migrated(cmd MoveRun) {
 		c.addReplica(host, mb)
 	}
 	c.commitRun(cmd.Run)
+	delete(c.damage.unreadable, cmd.Run.Index)
 	host.unsettled = append(host.unsettled, cmd.Run.Index)
 	if to.state == replicaResyncing {
 		to.adopted, to.hostLife = to.life, host.life

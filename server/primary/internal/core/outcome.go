@@ -67,7 +67,7 @@ func (c *Core) evaluateIO(io *IO) outcome {
 		return outcomeOK
 	case kind == block.OpRead && isRangeError(err):
 		return c.unreadable(io)
-	case kind != block.OpRead && !cp.required(): // abort its resync
+	case kind != block.OpRead && !cp.required() && !(cp.verifies() && errors.Is(err, block.ErrCorrupt)): // abort its resync
 		c.lose(cp, err)
 		return outcomeOK
 	case errors.Is(err, block.ErrCorrupt): // a partial write to an unreadable block

@@ -309,6 +309,7 @@ func (c *Core) lose(cp *Copy, err error) {
 	if cp.resync != nil {
 		c.resyncFailed(cp, err)
 	}
+	c.scrubLoses(cp)
 	if cp.guest != nil {
 		c.lose(cp.guest, err)
 	}

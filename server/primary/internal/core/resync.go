@@ -275,6 +275,7 @@ func (c *Core) markedIn(m Membership) {
 		cp.commitPending = false
 		return
 	}
+	clear(c.damage.unreadable)
 	cp.refusal.expires = 0 // advice to mark it out predates the resync
 	copied := int64(0)
 	if cp.resync != nil {

@@ -10,6 +10,8 @@ import (
 
 const (
 	scrubReportEvery = 2 * time.Second
+	// scrubStoreEvery is the distance in bytes at which a scrub makes the checksums it adds durable.
+	scrubStoreEvery = 64 << 20
 	// PatrolEvery is the interval at which the busy regions of an only replica are checked.
 	PatrolEvery = time.Hour
 )
@@ -26,6 +28,7 @@ func (ListStale) action()   {}
 // scrubbing is the state of the background checks: a scrub and a patrol, which take turns.
 type scrubbing struct {
 	current   Scrub  // its ID is 0 if there is none
+	safe      Scrub  // as far as no crash can undo it
 	ended     uint64 // the ID of the last scrub whose end was recorded
 	reported  int64  // the offset in the last report
 	reporting bool
@@ -41,6 +44,7 @@ type scrubbing struct {
 // scrubStep collects the findings of one background check.
 type scrubStep struct {
 	scrub           uint64 // 0 for a patrol
+	stores          bool   // it makes added checksums durable
 	compared        int64  // bytes of its range that were compared on all replicas
 	checked         int64
 	repaired        int64
@@ -62,6 +66,19 @@ func (c *Core) adoptScrub(s Scrub) {
 	}
 	s.Damaged = slices.Clone(s.Damaged)
 	k.current, k.reported, k.reportAt = s, s.Offset, c.now+scrubReportEvery
+	k.markSafe()
+}
+
+func (k *scrubbing) markSafe() {
+	k.safe = k.current
+	k.safe.Damaged = slices.Clone(k.current.Damaged)
+}
+
+// scrubLoses notes that a replica which leaves service may forget the checksums that it has gained.
+func (c *Core) scrubLoses(cp *Copy) {
+	if k := &c.scrub; k.current.ID != 0 && c.info.Unchecked && cp.holdsData() && (k.stepping || k.current.Offset != k.safe.Offset) {
+		k.current.Partial = true
+	}
 }
 
 // settleScrub starts the next background check, and reports progress.
@@ -70,26 +87,25 @@ func (c *Core) settleScrub() {
 	if k.current.ID == 0 && len(k.patrol) == 0 {
 		return
 	}
-	if !k.stepping && c.mayScrub() {
-		if k.patrolled = len(k.patrol) > 0 && (!k.patrolled || k.current.ID == 0 || k.current.Done); k.patrolled {
+	if !k.stepping && c.mayCheck() {
+		// A patrol does not wait for copying, because a rebuild is when a replica is alone.
+		scrubs := k.current.ID != 0 && !k.current.Done && !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.resync != nil })
+		if k.patrolled = len(k.patrol) > 0 && (!k.patrolled || !scrubs); k.patrolled {
 			c.patrolNext()
-		} else if k.current.ID != 0 && !k.current.Done {
+		} else if scrubs {
 			c.scrubNext()
 		}
 	}
-	if s := k.current; s.ID != 0 && !k.reporting && c.now >= k.reportAt && (s.Done || s.Offset != k.reported) {
-		s.Damaged = slices.Clone(s.Damaged)
+	if s := k.safe; k.current.ID != 0 && !k.reporting && c.now >= k.reportAt && (s.Done || s.Offset != k.reported) {
 		k.reporting = true
 		c.act(ReportScrub{Scrub: s})
 	}
 }
 
-// mayScrub reports whether the replicas can be compared, and no more urgent copying is under way.
-func (c *Core) mayScrub() bool {
+// mayCheck reports whether the replicas can be compared.
+func (c *Core) mayCheck() bool {
 	return c.serving && c.info.Checksums && c.handover == handoverNone && c.reconciliation.finished() && !c.reconciliation.due &&
-		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool {
-			return cp.resync != nil || cp.switching || cp.state == replicaLive && !cp.checksums
-		})
+		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.switching || cp.state == replicaLive && !cp.checksums })
 }
 
 func (c *Core) scrubNext() {
@@ -97,17 +113,19 @@ func (c *Core) scrubNext() {
 	for s.Offset < c.info.Size {
 		set, stop := c.stretch(s.Offset, min(c.info.Size, s.Offset+RepairStep))
 		if set >= firstSet {
-			c.startScrubStep(s.ID, s.Offset, stop-s.Offset)
+			stores := c.info.Unchecked && (stop == c.info.Size || stop%min(scrubStoreEvery, c.geometry.RunSize()) < RepairStep)
+			c.startScrubStep(&scrubStep{scrub: s.ID, stores: stores}, s.Offset, stop-s.Offset)
 			return
 		}
 		s.Offset = min(c.info.Size, (s.Offset>>c.runShift+1)<<c.runShift)
 	}
 	s.Done, c.scrub.reportAt = true, c.now
+	c.scrub.markSafe()
 }
 
-func (c *Core) startScrubStep(id uint64, off, length int64) {
+func (c *Core) startScrubStep(t *scrubStep, off, length int64) {
 	c.scrub.stepping = true
-	c.startStep(&repair{off: off, length: length, verifies: true, optional: true, step: &scrubStep{scrub: id}})
+	c.startStep(&repair{off: off, length: length, verifies: true, optional: true, step: t})
 }
 
 func (t *scrubStep) add(a Check, r *CheckResult, compared bool) {
@@ -136,6 +154,9 @@ func (c *Core) stepEnded(m *repair) {
 	s.Partial = s.Partial || t.compared < m.length
 	s.Lost += s.addDamaged(t.lost)
 	s.Conflicts += s.addDamaged(t.conflicts)
+	if t.stores || !c.info.Unchecked {
+		c.scrub.markSafe()
+	}
 }
 
 // addDamaged lists ranges as far as there is room, and returns the number of their blocks.
@@ -208,6 +229,6 @@ func (c *Core) patrolNext() {
 		k.patrol = k.patrol[1:]
 	}
 	if length > 0 {
-		c.startScrubStep(0, off, length)
+		c.startScrubStep(new(scrubStep), off, length)
 	}
 }

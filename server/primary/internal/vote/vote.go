@@ -23,7 +23,8 @@ type Outcome struct {
 	Winner int // an index into the replicas, or None
 	// Voted means that only a vote has rejected the sources that differ and are not known to be bad.
 	Voted bool
-	// Conflict means that the sources differ without a majority. Winner is then the preferred one.
+	// Conflict means that the sources differ without a majority. Winner is then the one that another
+	// replica agrees with, or else the preferred one.
 	Conflict bool
 }
 
@@ -37,7 +38,7 @@ func Decide(replicas []block.Inspected, r Rules) Outcome {
 	case !r.Equal && first != None:
 		return Outcome{Winner: first}
 	case first != None:
-		return amongServed(sources, first)
+		return amongServed(sources, replicas[r.Sources:], first)
 	}
 	if match := expected(replicas, sources); match != None {
 		return Outcome{Winner: match}
@@ -54,7 +55,7 @@ func good(b block.Inspected) bool { return b.Condition == block.Good }
 
 func intact(b block.Inspected) bool { return !b.Condition.Bad() }
 
-func amongServed(sources []block.Inspected, first int) Outcome {
+func amongServed(sources, others []block.Inspected, first int) Outcome {
 	votes := served
 	if !slices.ContainsFunc(sources, good) { // a block that has lost its checksum is no worse
 		votes = intact
@@ -62,20 +63,27 @@ func amongServed(sources []block.Inspected, first int) Outcome {
 	if winner := majority(sources, votes); winner != None {
 		return Outcome{Winner: winner, Voted: true}
 	}
+	if seconded := slices.IndexFunc(sources, func(b block.Inspected) bool {
+		return served(b) && slices.ContainsFunc(others, func(o block.Inspected) bool { return served(o) && o.Hash == b.Hash && o.Hash != 0 })
+	}); seconded != None {
+		first = seconded
+	}
 	return Outcome{Winner: first, Voted: true, Conflict: true}
 }
 
 func amongUnverified(sources []block.Inspected, r Rules) int {
+	plausible := slices.IndexFunc(sources, func(b block.Inspected) bool { return b.Condition == block.Plausible })
 	switch {
 	case r.Equal && slices.ContainsFunc(sources, func(b block.Inspected) bool { return b.Expects }):
 		return None
+	case slices.ContainsFunc(sources, func(b block.Inspected) bool { return b.Condition == block.Condemned }):
+		return plausible // the others may only have lost the same verdict
 	case !r.Equal && r.Preferred && intact(sources[0]):
 		return 0
 	}
 	if winner := majority(sources, intact); winner != None {
 		return winner
 	}
-	plausible := slices.IndexFunc(sources, func(b block.Inspected) bool { return b.Condition == block.Plausible })
 	if plausible != None || r.Equal {
 		return plausible
 	}
@@ -103,9 +111,13 @@ func majority(sources []block.Inspected, votes func(block.Inspected) bool) int {
 }
 
 // expected returns a replica whose content has the checksum that a bad source expects, or None.
+// Zeros count only on a source, because any other replica has them until it is filled.
 func expected(replicas, sources []block.Inspected) int {
-	return slices.IndexFunc(replicas, func(b block.Inspected) bool {
-		return b.Condition != block.Unreadable &&
-			slices.ContainsFunc(sources, func(bad block.Inspected) bool { return bad.Expects && bad.Expected == b.Sum })
-	})
+	for n, b := range replicas {
+		if b.Condition != block.Unreadable && (n < len(sources) || b.Hash != 0) &&
+			slices.ContainsFunc(sources, func(bad block.Inspected) bool { return bad.Expects && bad.Expected == b.Sum }) {
+			return n
+		}
+	}
+	return None
 }
