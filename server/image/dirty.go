@@ -236,7 +236,9 @@ func (x *index) marked(r *record) slot {
 	s.unflushed |= r.wanted
 	legacy, stored := x.coverageOf(r.extent)
 	if !x.summing {
-		x.setCoverage(r.extent, true, stored)
+		if !x.format2 { // otherwise uncover does it, after a pending clone has its checksums
+			x.setCoverage(r.extent, true, stored)
+		}
 		return s
 	}
 	if s.stale |= r.wanted | r.wantedStale; !legacy {

@@ -131,8 +131,10 @@ func (w *world) scrub(id block.VolumeID, e block.ExtentIndex) {
 	ok(w.t, i.Resolve(vouchers(off, found)))
 	maps.DeleteFunc(s.condemned, func(at int64, _ bool) bool { return extentAt(at) == e })
 	w.checkpoint(id) // makes the vouchers durable
-	delete(s.shaky, e)
-	delete(s.plain, e)
+	if off+extent <= i.Size() { // otherwise growth can reveal blocks that it has not seen
+		delete(s.shaky, e)
+		delete(s.plain, e)
+	}
 }
 
 // fill gives whole blocks new content, with zeros in every third. offer makes it start as a copy

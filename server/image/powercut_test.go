@@ -600,6 +600,8 @@ func (m *model) checkSector(n int64, p []byte, marks Marks, killed, adopt bool) 
 		s.durable, s.since, s.acked = number, nil, number
 	case adopt && number != s.current(): // a write in flight at the kill never took effect
 		s.since, s.acked = append(s.since, number), number
+	case adopt: // or it did
+		s.acked = number
 	}
 	return nil
 }
