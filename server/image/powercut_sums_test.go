@@ -130,7 +130,7 @@ func (w *world) scrub(id block.VolumeID, e block.ExtentIndex) {
 	s.begin(off, extent)
 	ok(w.t, i.Resolve(vouchers(off, found)))
 	maps.DeleteFunc(s.condemned, func(at int64, _ bool) bool { return extentAt(at) == e })
-	w.checkpoint(id) // makes the vouchers durable
+	w.checkpoint(id)            // makes the vouchers durable
 	if off+extent <= i.Size() { // otherwise growth can reveal blocks that it has not seen
 		delete(s.shaky, e)
 		delete(s.plain, e)
