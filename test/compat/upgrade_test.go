@@ -83,12 +83,14 @@ func (p *populated) forceRaftSnapshot(t *testing.T) {
 	}
 }
 
-// One server at a time is upgraded under load. No request fails and no byte is wrong.
+// One server at a time is upgraded under load. No request fails and no byte is wrong. Existing data
+// gains checksums once the last server is upgraded.
 func TestRollingUpgrade(t *testing.T) {
 	t.Parallel()
 	eachRelease(t, func(t *testing.T, released *build) {
 		p := populate(t, released)
 		n1, n2, n3 := p.servers[0], p.servers[1], p.servers[2]
+		older := p.withoutChecksums(t)
 		loads := []*load{
 			p.flush.startLoad(t, p.flush.follow(t, n1, n2, n3), p.random),
 			p.through.startLoad(t, p.through.follow(t, n2, n3, n1), p.random),
@@ -112,8 +114,10 @@ func TestRollingUpgrade(t *testing.T) {
 		p.checkMixed(t, n2, n1)
 		progress()
 
+		older.requireOldFormat(t)
 		p.upgradePrimary(t, n2, n3)
 		p.waitCurrentLevel(t)
+		older.requireChecksums(t)
 		for _, l := range loads {
 			l.stop(t)
 		}
