@@ -101,6 +101,7 @@ func (s *sim) judgeCut() {
 		d = s.afresh(d)
 	}
 	s.verify(d)
+	s.scrubAway()
 	if err := s.log.Verify(s, s.volume().Size); err != nil {
 		s.failf("the files of volume %q: %v", s.volume().Name, err)
 	}

@@ -16,7 +16,8 @@ import (
 //
 // A replicated volume must lose no data while one replica fails. So only one node, the victim, may
 // lose data until the volume is healthy again. A bold run also makes other nodes unreachable,
-// without data loss. A run with blackouts exceeds the guarantee, so the cache epoch may rise.
+// without data loss. A run with blackouts exceeds the guarantee, so the cache epoch may rise. A run
+// that damages data keeps its victim, and never leaves it with the only replica.
 type faults struct {
 	*owner
 	kinds     []func()
@@ -35,8 +36,13 @@ func newFaults(o *owner) *faults {
 	kinds := []func(){
 		f.kill, f.powerCut, f.missing, f.strike, f.hang, f.badSync, f.badWrite, f.badRead, f.fill, f.metadataTrouble, f.metadataDown,
 		f.badConn, f.badConn, f.stopServer, f.newSession, f.grow, f.moveAway, f.grantAnew, f.drain, f.drain, f.copyVolume,
+		f.orderScrub, f.orderScrub, f.corruptSums, f.toggleChecksums,
 	}
-	if o.nodes > 1 {
+	if o.rots {
+		kinds = append(kinds, f.kill, f.powerCut, f.handOver)
+		f.kinds = append(f.kinds, f.orderScrub, f.corruptData, f.corruptData, f.corruptData, f.corruptData)
+		f.pause /= 4
+	} else if o.nodes > 1 {
 		kinds = append(kinds, f.cutOff, f.slowDown, f.muteLinks, f.kill, f.powerCut, f.succeed, f.succeed, f.handOver)
 		f.bold = o.chance(30)
 	}
@@ -53,7 +59,7 @@ func newFaults(o *owner) *faults {
 			f.kinds = append(f.kinds, k)
 		}
 	}
-	if o.copies > 1 && o.chance(8) {
+	if o.copies > 1 && !o.rots && o.chance(8) {
 		f.kinds = append(f.kinds, f.blackout)
 	}
 	return f
@@ -81,7 +87,7 @@ func (f *faults) ambush(kind string) {
 	case "plan":
 		window = 300 * time.Millisecond
 	case "drop-replica", "confirm-write-through": // both promise durability
-		if f.chance(30) {
+		if !f.rots && f.chance(30) {
 			fault = f.blackout
 		}
 	case "move":
@@ -109,7 +115,7 @@ func (f *faults) weak() *server {
 	if f.copies == 1 {
 		return f.anyDisk().host.server
 	}
-	if f.victim == nil || f.whole() {
+	if f.victim == nil || !f.rots && f.whole() {
 		if f.victim != nil {
 			f.victim.host.calm()
 		}
@@ -204,7 +210,10 @@ func (f *faults) badSync() {
 }
 
 func (f *faults) badWrite() {
-	rules := []string{"write head.img #1 eio", "write head.idx #1 eio", "datasync head.idx #1 eio", "punch head.img #1 eio", "zero head.img #1 eio"}
+	rules := []string{
+		"write head.img #1 eio", "write head.idx #1 eio", "datasync head.idx #1 eio", "punch head.img #1 eio", "zero head.img #1 eio",
+		"write head.sum #1 eio", "datasync head.sum #1 eio",
+	}
 	d := f.weakDisk()
 	f.tracef("disk %d: a write will fail", d.n)
 	d.arm(rules[f.rand.IntN(len(rules))])

@@ -54,6 +54,7 @@ type disk struct {
 
 	unsynced map[block.VolumeID][]*block.Request // the client writes since the last sync
 
+	harm      harm
 	badReads  int     // number of injected read errors
 	badBlocks []int64 // offsets of image blocks that cannot be read until they are overwritten
 
@@ -114,10 +115,12 @@ func (d *disk) hook(op vfstest.Op) error {
 			return errDead
 		}
 	}
-	if err := d.meetBadBlocks(op); err != nil {
-		return err
+	err := d.meetBadBlocks(op)
+	if err == nil {
+		err = d.rules.Hook(op)
 	}
-	return d.rules.Hook(op)
+	d.harm.misread = d.harm.misread || err != nil && op.Kind == "read"
+	return err
 }
 
 // meetBadBlocks fails a read that touches a bad block. Overwriting the whole block repairs it.
@@ -176,7 +179,11 @@ func (promises) Wait(context.Context, time.Duration, <-chan struct{}) error { re
 
 // check finds out whether the instance has ended; the server then opens the disk again.
 func (d *disk) check() (ended bool) {
-	if d.store == nil || d.ended || d.host.dead || d.store.Reports()[0].Online {
+	if d.store == nil || d.ended || d.host.dead {
+		return false
+	}
+	r := d.store.Reports()[0]
+	if d.judgeIntegrity(r.Integrity.CorruptBlocks, r.Integrity.DamagedPages); r.Online {
 		return false
 	}
 	d.ended, d.torn = true, d.tears

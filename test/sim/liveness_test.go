@@ -40,7 +40,7 @@ type stalled struct {
 func TestLivenessWithFullDisks(t *testing.T) {
 	eachSeed(t, 20, func(t *testing.T, seed uint64) {
 		s := newStalled(t, seed)
-		steps := []func(){s.resync, s.resync, s.grow, s.handOver, s.restartPrimary, s.repairOnRead}
+		steps := []func(){s.resync, s.resync, s.grow, s.handOver, s.restartPrimary, s.repairOnRead, s.scrubAll}
 		for range s.rand.IntN(4) {
 			steps[s.rand.IntN(len(steps))]()
 			s.useNeighbours()
@@ -181,6 +181,12 @@ func (s *stalled) repairOnRead() {
 	s.until("the bad block is rewritten", func() bool { return len(d.badBlocks) == 0 })
 }
 
+func (s *stalled) scrubAll() {
+	if s.hasChecksums() && s.scrub().FoundDamage() {
+		s.failf("a scrub found damage beside the waiting writes")
+	}
+}
+
 func (s *stalled) takeSnapshot() {
 	if s.snapshot = s.cut("snapshot", true); s.snapshot == nil {
 		s.failf("the snapshot was refused")
@@ -196,6 +202,10 @@ func TestLivenessWithALostExtentGroup(t *testing.T) {
 		dead := s.holders(block.RunIndex(s.rand.IntN(scatteredRuns)))
 		for off := int64(0); off < s.size; off += runSize {
 			dev.submit(write(off+blockSize, blockSize))
+		}
+		if s.chance(50) { // its steps must not keep readable ranges locked
+			s.startScrub()
+			s.run(s.between(0, 100*time.Millisecond))
 		}
 		s.run(s.between(0, 2*time.Millisecond))
 		for _, d := range dead {

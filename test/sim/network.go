@@ -18,6 +18,8 @@ type network struct {
 	orders  map[transfer]order
 
 	acknowledged map[*block.Request]time.Duration // client writes
+
+	overwhelmed bool // a scenario damages more than checksums can repair
 }
 
 func newNetwork(w *world) *network {

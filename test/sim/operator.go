@@ -31,7 +31,17 @@ func (f *faults) upgrade() {
 	}
 }
 
-func (f *faults) changeReplicas() { f.change(&metapb.Policy{Replicas: 1 + f.rand.Uint32N(3)}) }
+func (f *faults) changeReplicas() { f.change(&metapb.Policy{Replicas: f.someReplicas()}) }
+
+// fewestReplicas is the replica count below which the operator never goes.
+func (f *faults) fewestReplicas() int {
+	if f.rots {
+		return 2
+	}
+	return 1
+}
+
+func (f *faults) someReplicas() uint32 { return uint32(max(f.fewestReplicas(), 1+f.rand.IntN(3))) }
 
 func (f *faults) changeDurability() {
 	next := metapb.Policy_WRITE_THROUGH
@@ -76,7 +86,7 @@ func (f *faults) canHold(replicas uint32, diskType string) bool {
 // clonePolicy returns a policy for a clone to converge to, or nil if it inherits its source's.
 func (f *faults) clonePolicy() *metapb.Policy {
 	p := f.policy()
-	p.Replicas, p.DiskType = 1+f.rand.Uint32N(3), oneOf(f.rand, "", f.anyDisk().diskType)
+	p.Replicas, p.DiskType = f.someReplicas(), oneOf(f.rand, "", f.anyDisk().diskType)
 	if !f.cell.planned() || !f.canHold(p.Replicas, p.DiskType) || f.chance(60) {
 		return nil
 	}
@@ -229,5 +239,5 @@ func (f *faults) legal(m *metapb.Move, r *metapb.Run) bool {
 		return false
 	}
 	next := slices.DeleteFunc(append(slices.Clone(r.Disks), m.ToDisk), func(d string) bool { return d == "" || d == m.FromDisk })
-	return len(next) >= 1 && len(next) <= 3 && f.net.onDistinctNodes(next) && f.net.racks(next) >= min(f.net.racks(r.Disks), len(next))
+	return len(next) >= f.fewestReplicas() && len(next) <= 3 && f.net.onDistinctNodes(next) && f.net.racks(next) >= min(f.net.racks(r.Disks), len(next))
 }

@@ -97,13 +97,15 @@ func randomRunWith(t *testing.T, seed uint64, copies int, extra func(o *owner, e
 		copies = drawn
 	}
 	nodes := copies + r.IntN(4)
-	s := start(t, seed, setup{
+	c := setup{
 		nodes: nodes, racks: oneOf(r, 0, 2, 3, 3), disks: 1 + r.IntN(3), unequal: r.IntN(4) > 0, scatter: r.IntN(3) == 0, legacy: r.IntN(6) == 0,
 		copies: copies, moves: *movesFlag, sockets: 1 + r.IntN(4), size: (1 + r.Int64N(5)) * runSize,
 		writeThrough: r.IntN(5) == 0, errorOnFull: r.IntN(5) == 0, direct: r.IntN(4) == 0,
 		timeout: 1500*time.Millisecond + time.Duration(r.Int64N(int64(2*time.Second))),
 		relayed: r.IntN(4) == 0 || *relayedFlag, unchecked: r.IntN(5) == 0, tinyCache: r.IntN(3) == 0, restless: r.IntN(2) == 0,
-	})
+	}
+	c.rots = copies > 1 && !c.legacy && !c.unchecked && r.IntN(3) == 0
+	s := start(t, seed, c)
 	defer func() {
 		if p := recover(); p != nil {
 			s.dump()
@@ -177,6 +179,7 @@ func (s *sim) problem() string {
 func (s *sim) atRest(o *owner, losses bool) {
 	s.t.Helper()
 	began := s.now
+	s.scrubAway()
 	s.verify(o.dev)
 	if err := s.log.Verify(s, s.volume().Size); err != nil {
 		s.failf("the files themselves: %v", err)
@@ -210,4 +213,8 @@ func (s *sim) atRest(o *owner, losses bool) {
 		s.failf("the cache epoch rose to %d although all was flushed and quiet", s.epoch())
 	}
 	s.verify(o.dev)
+	if s.hasChecksums() {
+		s.until("all is well", func() bool { return s.problem() == "" })
+		s.scrubFinds(0, 0, 0)
+	}
 }

@@ -46,6 +46,7 @@ type setup struct {
 	relayed      bool // clients are plain ones behind a relay, not devices
 	shared       bool // attachments are shared, so several consumers can write
 	unchecked    bool // the policy has checksums off
+	rots         bool // faults damage the data of one node
 	tinyCache    bool // each disk caches as few checksums as it can
 	restless     bool // checkpoints come early
 	sockets      int

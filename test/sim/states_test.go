@@ -26,6 +26,7 @@ var rows = []string{
 	"moved: replace in a snapshot", "moved: add in a snapshot", "moved: drop in a snapshot",
 	"moved: replace in a clone", "moved: add in a clone", "moved: drop in a clone",
 	"moved: during a pause", "moved: without the planner",
+	"event: BlocksRepaired", "event: ChecksumsRebuilt",
 }
 
 // TestEveryStateIsMet: random runs with three replicas reach every transition, the rarest once in a

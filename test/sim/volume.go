@@ -407,6 +407,8 @@ func (v *volume) tell(a primary.Action) {
 	case primary.Report:
 		v.tracef("report: %s", a.Event.Type)
 		v.reports = append(v.reports, a.Event)
+		v.count("event: %s", a.Event.Type)
+		v.net.judgeEvent(a.Event)
 	case primary.Retire:
 		v.tracef("volume: retired: %s", outcome(a.Reason))
 		v.volumes = slices.DeleteFunc(v.volumes, func(o *volume) bool { return o == v })
