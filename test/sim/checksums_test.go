@@ -35,11 +35,11 @@ func filled(t *testing.T, seed uint64, c setup) (*sim, *device) {
 	return s, dev
 }
 
-// flip damages one block of a file on each disk, differently.
+// flip inverts a random bit in one sector of a file, on each disk.
 func (s *sim) flip(name string, off int64, disks ...*disk) {
 	s.t.Helper()
 	for _, d := range disks {
-		if err := s.damage(d, name, s.flipped(off)); err != nil {
+		if err := s.damage(d, name, s.flipped(off, grain)); err != nil {
 			s.failf("damage %s of disk %d: %v", name, d.n, err)
 		}
 	}

@@ -18,7 +18,7 @@ const (
 	dataFile     = "head.img"
 	sumFile      = "head.sum"
 	minorityFile = "minority.img"
-	sumPage      = 4096 // bytes; with the simulator's geometry, one page covers an extent
+	sumPage      = 4096 // bytes; here an extent has one page, and uses only its first sector
 )
 
 // harm records what can explain a report of damage on a disk.
@@ -64,10 +64,10 @@ func (s *sim) blockOf(d *disk, name string, off int64) []byte {
 	return p
 }
 
-// flipped returns the change that inverts a random bit of the block at off.
-func (s *sim) flipped(off int64) func(vfs.File) error {
+// flipped returns the change that inverts a random bit of a range.
+func (s *sim) flipped(off, length int64) func(vfs.File) error {
 	return func(f vfs.File) error {
-		p, at := make([]byte, 1), off+s.rand.Int64N(blockSize)
+		p, at := make([]byte, 1), off+s.rand.Int64N(length)
 		if _, err := f.ReadAt(p, at); err != nil {
 			return err
 		}
@@ -233,7 +233,7 @@ func (f *faults) corruptData() {
 	}
 	switch f.rand.IntN(4) {
 	case 0:
-		apply("flipped", f.flipped(off))
+		apply("flipped", f.flipped(off, blockSize))
 	case 1:
 		apply("misplaced", overwritten(off, f.blockOf(d, dataFile, oneOf(f.rand, f.hot...))))
 	case 2:
@@ -252,7 +252,7 @@ func (f *faults) corruptSums() {
 	}
 	at, how := int64(geometry.Extent(off))*sumPage, f.rand.IntN(3)
 	err := f.damage(d, sumFile, []func(vfs.File) error{
-		f.flipped(at), overwritten(at, make([]byte, sumPage)), func(file vfs.File) error { return file.Truncate(at + f.rand.Int64N(2)*grain) },
+		f.flipped(at, grain), overwritten(at, make([]byte, sumPage)), func(file vfs.File) error { return file.Truncate(at + f.rand.Int64N(2)*grain) },
 	}[how])
 	f.tracef("disk %d: the checksums at %d are damaged, kind %d: %s", d.n, off, how, outcome(err))
 }
