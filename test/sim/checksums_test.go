@@ -321,10 +321,14 @@ func TestScrubResumes(t *testing.T) {
 func TestPatrol(t *testing.T) {
 	s, dev := filled(t, 1, setup{})
 	s.net.overwhelmed = true
+	s.server.find(s.id).handOver() // the next primary patrols between two checkpoints
+	s.run(time.Second)
 	s.do(dev, write(victimAt, blockSize))
 	s.flip(dataFile, victimAt, s.on(0))
-	for end := s.now + time.Hour + time.Minute; s.now < end; s.run(5 * time.Second) {
-		s.do(dev, write(0, blockSize), write(blockSize, blockSize))
+	// Here a region is one block. Writes that move through its extent keep it stale.
+	for n := range int64(12*60 + 2) {
+		s.do(dev, write(filledSize+n%32*blockSize, blockSize))
+		s.run(5 * time.Second)
 	}
 	s.lacksOnlyTheVictim(s.afterBlackoutOfFlushed(dev))
 }
