@@ -150,6 +150,15 @@ func TestCondemnedBlockIsGoodWithItsRightContent(t *testing.T) {
 	want(t, verdict(l.Image, block.CondemnBlind, 0, 0), block.ErrPrecondition)
 }
 
+func TestWriteOverACondemnedBlockIsDurable(t *testing.T) {
+	l := newSumsLab(t, extent)
+	ok(t, do(l.Image, put(1, 0, blocksOf("x"))))
+	ok(t, verdict(l.Image, block.CondemnBlind, 0, 0))
+	ok(t, do(l.Image, put(2, 0, blocksOf("a"))))
+	l.crash(0)
+	hasBlocks(t, l.Image, "a")
+}
+
 func TestStaleBitsClearUnderLoadElsewhere(t *testing.T) {
 	l := newSumsLab(t, extent)
 	ok(t, do(l.Image, put(1, 0, blocksOf("a"))))
