@@ -164,7 +164,7 @@ func (s *sums) writeFirst(number int64, p *sumPage) error {
 	defer s.creating.Unlock()
 	f, err := s.create()
 	if err != nil {
-		return err
+		return postponed(err)
 	}
 	l, o := s.layout, s.index.origin(number)
 	if !o.stored && l.perBit > 1 {
@@ -186,6 +186,15 @@ func (s *sums) writeFirst(number int64, p *sumPage) error {
 	s.unsynced.Store(true)
 	s.index.stored(number) // before another first writer looks
 	return nil
+}
+
+// postponed turns a lack of descriptors or memory into ErrNoSpace, which loses nothing: the stale
+// bits stay set, and the next checkpoint tries again.
+func postponed(err error) error {
+	if errors.Is(err, block.ErrUnavailable) {
+		return fmt.Errorf("%w: %v", block.ErrNoSpace, err)
+	}
+	return err
 }
 
 // create returns the file, creating it if necessary. Called with creating held.
@@ -228,12 +237,18 @@ func (s *sums) sync() error {
 	s.syncs.Lock()
 	defer s.syncs.Unlock()
 	f := s.file.Load()
-	if f == nil || !s.unsynced.Swap(false) {
+	if f == nil || !s.unsynced.Load() {
 		return s.disk.Err()
 	}
-	err := s.disk.queue.run(s.disk.queue.data, (*f).Datasync)
-	if err == nil && !s.named {
-		err = s.disk.syncDir(s.name)
+	var err error
+	if !s.named {
+		if err = s.disk.syncDir(s.name); errors.Is(err, block.ErrUnavailable) {
+			return postponed(err)
+		}
+	}
+	if err == nil {
+		s.unsynced.Store(false)
+		err = s.disk.queue.run(s.disk.queue.data, (*f).Datasync)
 	}
 	if err != nil {
 		return s.disk.judge(fmt.Errorf("%s: %w: %w", sumFile, errSync, err))

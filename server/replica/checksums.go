@@ -58,7 +58,7 @@ func (s *Store) Checkpoint() {
 func (s *Store) checkpoint(d *image.Disk, img *image.Image) {
 	// Any other error means that the image was closed, or has ended the instance, which reports it.
 	if err := img.Checkpoint(); errors.Is(err, block.ErrNoSpace) {
-		s.cfg.Log.Warn("cannot store checksums because the disk's reserve is used up; free some space",
+		s.cfg.Log.Warn("cannot store checksums for lack of space or file descriptors; will retry",
 			"volume_id", img.ID().String(), "disk_id", d.ID().String(), "err", err)
 	}
 }

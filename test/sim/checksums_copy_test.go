@@ -2,10 +2,12 @@ package sim
 
 import (
 	"bytes"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -91,6 +93,9 @@ func TestPartialWriteDoesNotRestartAResync(t *testing.T) {
 	s.until("the resync has begun", func() bool { return len(late.held[looks]) > 0 })
 	w := dev.submit(write(victimAt, grain))
 	s.run(500 * time.Millisecond)
+	if m := s.server.find(s.id).core.Status().Members; !slices.ContainsFunc(m, func(m primary.MemberStatus) bool { return m.State == primary.MemberJoining }) {
+		s.failf("the write ended the resync: %v", m)
+	}
 	late.release(looks)
 	s.until("the write is answered", func() bool { return w.done })
 	s.joins(late)

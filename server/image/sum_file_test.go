@@ -1,0 +1,32 @@
+package image
+
+import (
+	"testing"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs/vfstest"
+)
+
+// A process without free descriptors postpones a checkpoint, and keeps its disk.
+func TestCheckpointWithoutDescriptors(t *testing.T) {
+	for _, allowed := range []int{0, 1} { // it fails to create head.sum, or to sync its name
+		exhausted := false
+		d := openDisk(t, vfstest.Inject(labFS(t), func(op vfstest.Op) error {
+			if exhausted && op.Kind == "opendir" {
+				if allowed--; allowed < 0 {
+					return block.ErrUnavailable
+				}
+			}
+			return nil
+		}))
+		i := summedImage(t, d, volA, block.ExtentsPerRun*extent)
+		ok(t, do(i, put(1, 0, blocksOf("a"))))
+		exhausted = true
+		want(t, i.Checkpoint(), block.ErrNoSpace)
+		ok(t, d.Err())
+		exhausted = false
+		if age(t, i); len(i.Stale()) > 0 {
+			t.Errorf("regions stay stale: %v", i.Stale())
+		}
+	}
+}
