@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 const (
@@ -356,4 +357,23 @@ func TestChecksumsSwitchUnderLoad(t *testing.T) {
 			s.scrubFinds(1, 0, 0)
 		}
 	})
+}
+
+// A full replica that crashed and lost a write does not undo that write on the others.
+func TestFullReplicaThatCrashedDoesNotWin(t *testing.T) {
+	s, dev := filled(t, 1, setup{copies: 2, timeout: never})
+	full := s.on(0)
+	s.do(dev, write(filledSize, blockSize).withFUA())
+	s.server.kill()
+	if err := s.damage(full, dataFile, func(f vfs.File) error { return f.PunchHole(filledSize, blockSize) }); err != nil {
+		t.Fatal(err)
+	}
+	full.leave(overfull)
+	s.restart()
+	s.run(time.Second)
+	s.reconnect(dev)
+	s.run(5 * time.Second)
+	full.roomAgain()
+	s.verify(dev)
+	s.same()
 }

@@ -93,7 +93,9 @@ func (c *Core) checks(m *repair, set *replicaSet) bool {
 // planCheck completes the Check of a stretch. It returns false if it has to wait for a replica.
 func (c *Core) planCheck(a Check, set *replicaSet, from *Copy) (_ Check, ok bool) {
 	m, end := a.Op.repair, a.Offset+a.Length
-	a.Sources, a.Preferred, a.Uncached = []*Copy{from}, from == m.from, m.step != nil
+	// After a crash, a lost write can match an outdated checksum, and must not undo a good block.
+	a.Preferred = from == m.from && !(m.reconciliation && from.suspect())
+	a.Sources, a.Uncached = []*Copy{from}, m.step != nil
 	a.Equal = (m.verifies || m.resyncing != nil) && len(m.bad) == 0 && !m.amidWrite && !c.diverged &&
 		c.reconciliation.finished() && !c.reconciliation.due
 	a.Cautious, a.Store = m.verifies && !a.Equal, m.step != nil && m.step.stores
