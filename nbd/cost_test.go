@@ -281,8 +281,12 @@ func TestIdleConnectionsAreSmall(t *testing.T) {
 			p.replyTo([]int{0, 4096, 1 << 20}[i%2+i/128*2])
 		}
 	}
-	eventually(t, "200 idle connections within 32 KiB each", func() bool {
-		return heap()-before < n*32<<10
+	limit := int64(32 << 10)
+	if raceEnabled { // it enlarges the stacks
+		limit += 8 << 10
+	}
+	eventually(t, "200 small idle connections", func() bool {
+		return heap()-before < n*limit
 	})
 	_ = all
 }
