@@ -73,6 +73,9 @@ func (s *Service) drainObstacle(v *metadata.View, d *metapb.Disk) string {
 	if other := v.AutomaticDrain(); other != nil {
 		return fmt.Sprintf("disk %s is draining for the same reason", other.GetId())
 	}
+	if !s.nodes.usage.known(d.GetId()) {
+		return "its server has not reported its usage yet"
+	}
 	if mayDrain(v, []string{d.GetId()}) != nil || !s.roomElsewhere(v, d) {
 		return "no other disk can take its data: add one with `gabion disk add NODE PATH`"
 	}

@@ -13,6 +13,7 @@ import (
 func (g *guarded) reportErrors(d *metapb.Disk, totals *metapb.DiskErrors) {
 	g.t.Helper()
 	in := &metapb.ReportDisksRequest{Node: "n" + strings.TrimPrefix(d.Path, "/disk"), Disks: []*metapb.Disk{d}, Errors: map[string]*metapb.DiskErrors{d.Id: totals}}
+	in.Contents = []*metapb.DiskContent{{DiskId: d.Id}}
 	if _, err := g.ReportDisks(g.t.Context(), in); err != nil {
 		g.t.Fatal(err)
 	}
@@ -130,6 +131,24 @@ func TestCorruptingDiskNeedsATarget(t *testing.T) {
 	g.disks = append(g.disks, spare)
 	stays()
 	spare.Capacity, spare.Available = 100*gib, 100*gib
+	g.after(time.Second)
+	g.drained(d, true)
+}
+
+// A new leader does not take a disk whose usage it has not heard for an empty one.
+func TestDrainWaitsForUsage(t *testing.T) {
+	g := newGuarded(t, 3)
+	d := g.disks[0]
+	g.corrupt(d, DefaultCorruptionLimit-1)
+	g.service.nodes.usage.reset()
+	g.after(10 * time.Minute)
+	in := &metapb.ReportDisksRequest{Node: "n1", Disks: []*metapb.Disk{d}, Errors: map[string]*metapb.DiskErrors{d.Id: {CorruptBlocks: 9}}}
+	if _, err := g.ReportDisks(t.Context(), in); err != nil {
+		t.Fatal(err)
+	}
+	g.after(time.Second)
+	g.drained(d, false)
+	g.reportErrors(d, in.Errors[d.Id])
 	g.after(time.Second)
 	g.drained(d, true)
 }

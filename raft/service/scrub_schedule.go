@@ -20,7 +20,7 @@ const (
 	scrubStuckAfter = 15 * time.Minute
 	// restAfterCancel is how long a volume gets no scheduled scrub after one was cancelled.
 	restAfterCancel = time.Hour
-	// A volume that lacks checksums rests after a partial scrub, twice as long after each.
+	// A partial scrub is repeated after a rest, which doubles each time.
 	minPartialRest, maxPartialRest = time.Minute, 24 * time.Hour
 )
 
@@ -87,18 +87,24 @@ func (s *Service) scheduleScrubs(ctx context.Context, v *metadata.View) error {
 		if at := (scrubPosition{running.GetId(), running.GetOffset(), running.GetChecked()}); at != p.at {
 			p = scrubProgress{at, now}
 		}
-		progress[id] = p
-		if now.Sub(p.since) < scrubStuckAfter {
-			occupy(busy, serversOf(v, v.Copies(id)))
-		} else if !running.GetManual() {
+		switch copies := v.Copies(id); {
+		case !s.fitForScrub(v, id, copies): // its primary pauses it for a resync or a move
+			p.since = now
+		case now.Sub(p.since) < scrubStuckAfter:
+			occupy(busy, serversOf(v, copies))
+		case !running.GetManual():
 			stuck = append(stuck, vol)
 		}
+		progress[id] = p
 	}
 	s.scrubs.progress = progress
 	for _, vol := range stuck {
 		if err := s.cancelScrub(ctx, vol, "it made no progress for 15 minutes"); err != nil {
 			return err
 		}
+	}
+	if !slices.ContainsFunc(v.Disks(), func(d *metapb.Disk) bool { return d.GetNode() != "" && !busy[d.GetNode()] }) {
+		return nil // after an upgrade, all volumes are due
 	}
 	slices.SortStableFunc(due, func(a, b dueScrub) int { return cmp.Compare(a.waiting, b.waiting) })
 	return s.startScrubs(ctx, v, due, busy)
@@ -164,7 +170,7 @@ func scrubDue(vol *metapb.Volume, interval time.Duration, now time.Time) bool {
 		return false
 	case interval > 0 && age >= interval:
 		return true
-	case state.GetComplete():
+	case state.GetComplete() && (state.GetPartials() == 0 || interval == 0):
 		return false
 	case state.GetPartials() == 0:
 		return true

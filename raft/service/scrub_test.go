@@ -234,3 +234,20 @@ func TestDamageIsReported(t *testing.T) {
 		g.mentions("damaged data", false)
 	}
 }
+
+// A scrub that pauses for a resync keeps its progress, and one that was partial is repeated soon.
+func TestScrubOfADegradedVolume(t *testing.T) {
+	g := newGuarded(t, 2)
+	p := g.filled("a", g.disks...)
+	g.after(7 * day)
+	p.report(&metapb.Scrub{Partial: true}, true)
+	g.after(minPartialRest)
+	g.scrubbing("a")
+	p.refresh()
+	if err := p.leave(g.disks[1], true); err != nil {
+		t.Fatal(err)
+	}
+	g.after(time.Second)
+	g.after(2 * scrubStuckAfter)
+	g.scrubbing("a")
+}

@@ -60,6 +60,13 @@ func (u *usage) of(volume, disk string) int64 {
 	return u.images[disk][volume].used
 }
 
+// known reports whether a disk's node has reported its usage to this leader.
+func (u *usage) known(disk string) bool {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.images[disk] != nil
+}
+
 // detail returns the space of a volume's image on a disk with sharing taken into account, or nil if
 // its node has not measured it. The caller must not change it.
 func (u *usage) detail(volume, disk string) *metapb.ImageUsage {
