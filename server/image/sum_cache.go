@@ -41,6 +41,29 @@ type sumCache struct {
 	pins         int
 
 	hits, misses, corrupt, repaired, damaged uint64
+	counted                                  map[corruption]bool // the latest corrupt blocks
+}
+
+// corruption identifies the damage to a block, in every image that shares the block.
+type corruption struct {
+	offset          int64
+	expected, found uint32
+}
+
+// maxCounted bounds sumCache.counted.
+const maxCounted = 1024
+
+// countCorrupt counts damage once, so that one bad block in many snapshots does not look like a disk
+// that keeps corrupting. Called with mu held.
+func (c *sumCache) countCorrupt(what corruption) {
+	if c.counted[what] {
+		return
+	}
+	if c.counted == nil || len(c.counted) == maxCounted {
+		c.counted = map[corruption]bool{}
+	}
+	c.counted[what] = true
+	c.corrupt++
 }
 
 // cachedPage is a page of head.sum in memory.

@@ -30,3 +30,17 @@ func TestCheckpointWithoutDescriptors(t *testing.T) {
 		}
 	}
 }
+
+// Snapshots share a damaged block, and the disk has corrupted only one.
+func TestSharedDamageCountsOnce(t *testing.T) {
+	d := openDisk(t, labFS(t))
+	for _, id := range []block.VolumeID{volA, volB} {
+		i := summedImage(t, d, id, block.ExtentsPerRun*extent)
+		ok(t, do(i, put(1, 0, blocksOf("a"))))
+		tamper(t, i, 0, blocksOf("x"))
+		hasCondition(t, i, 0, block.Corrupt)
+	}
+	if n := d.Integrity().CorruptBlocks; n != 1 {
+		t.Errorf("%d corrupt blocks", n)
+	}
+}

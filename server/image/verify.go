@@ -51,7 +51,7 @@ func (p *cachedPage) judge(off int64, sum uint32) block.Condition {
 	found := p.data.get(n).condition(sum)
 	if found == block.Corrupt && !p.isNoticed(n) {
 		p.noticed[n/64] |= 1 << (n % 64)
-		p.owner.disk.cache.corrupt++
+		p.owner.disk.cache.countCorrupt(corruption{off, p.data.get(n).sum, sum})
 	}
 	return found
 }
