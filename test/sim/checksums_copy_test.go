@@ -103,3 +103,14 @@ func TestPartialWriteDoesNotRestartAResync(t *testing.T) {
 		s.failf("the block was left to a scrub: %v", err)
 	}
 }
+
+// A reconciliation that met a block which no device could read does not keep later scrubs partial.
+func TestScrubAfterAnAbandonedRepair(t *testing.T) {
+	s, dev := filled(t, 1, setup{copies: 2})
+	s.do(dev, write(victimAt, blockSize).withFUA())
+	s.on(0).badBlocks, s.on(1).badBlocks = []int64{victimAt}, []int64{victimAt}
+	s.killed()
+	s.fails(dev, read(victimAt, blockSize))
+	s.do(dev, write(victimAt, blockSize))
+	s.scrubFinds(0, 0, 0)
+}

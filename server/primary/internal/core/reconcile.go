@@ -125,6 +125,8 @@ func (c *Core) Marked(a ReadMarks, dirtyBits []block.ExtentMarks, of *Copy, err 
 func (c *Core) beginReconciliation(of []*Copy, dirtyBits []block.ExtentMarks) {
 	e := &c.reconciliation
 	e.number++
+	// The dirty bits of all replicas cover every abandoned repair.
+	c.diverged = c.diverged && slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.holdsData() && !slices.Contains(of, cp) })
 	c.markReconciled(of)
 	if e.regions == nil {
 		e.regions = make(map[block.ExtentIndex]uint64)

@@ -27,12 +27,13 @@ func (ListStale) action()   {}
 
 // scrubbing is the state of the background checks: a scrub and a patrol, which take turns.
 type scrubbing struct {
-	current   Scrub  // its ID is 0 if there is none
-	safe      Scrub  // as far as no crash can undo it
-	ended     uint64 // the ID of the last scrub whose end was recorded
-	reported  int64  // the offset in the last report
-	reporting bool
-	reportAt  time.Duration // earliest time of the next report
+	current    Scrub  // its ID is 0 if there is none
+	safe       Scrub  // as far as no crash can undo it
+	ended      uint64 // the ID of the last scrub whose end was recorded
+	reconciled uint64 // the ID of the last scrub that repeated the reconciliation
+	reported   int64  // the offset in the last report
+	reporting  bool
+	reportAt   time.Duration // earliest time of the next report
 
 	patrol    []block.ExtentMarks // regions that are left
 	patrolAt  time.Duration
@@ -92,7 +93,7 @@ func (c *Core) settleScrub() {
 		scrubs := k.current.ID != 0 && !k.current.Done && !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.resync != nil })
 		if k.patrolled = len(k.patrol) > 0 && (!k.patrolled || !scrubs); k.patrolled {
 			c.patrolNext()
-		} else if scrubs {
+		} else if scrubs && !c.reconcileDiverged() {
 			c.scrubNext()
 		}
 	}
@@ -100,6 +101,20 @@ func (c *Core) settleScrub() {
 		k.reporting = true
 		c.act(ReportScrub{Scrub: s})
 	}
+}
+
+// reconcileDiverged repeats the reconciliation once per scrub if a repair was abandoned. Until then
+// the replicas may differ, so they could not be compared. It reports whether it has started.
+func (c *Core) reconcileDiverged() bool {
+	k := &c.scrub
+	if !c.diverged || k.reconciled == k.current.ID {
+		return false
+	}
+	k.reconciled = k.current.ID
+	all := slices.DeleteFunc(slices.Clone(c.replicas), func(cp *Copy) bool { return !cp.holdsData() || cp.state != replicaLive })
+	c.reconciliation.reading = true
+	c.readDirtyBits(nil, all)
+	return true
 }
 
 // mayCheck reports whether the replicas can be compared.
