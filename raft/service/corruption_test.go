@@ -13,7 +13,9 @@ import (
 func (g *guarded) reportErrors(d *metapb.Disk, totals *metapb.DiskErrors) {
 	g.t.Helper()
 	in := &metapb.ReportDisksRequest{Node: "n" + strings.TrimPrefix(d.Path, "/disk"), Disks: []*metapb.Disk{d}, Errors: map[string]*metapb.DiskErrors{d.Id: totals}}
-	in.Contents = []*metapb.DiskContent{{DiskId: d.Id}}
+	if !g.service.nodes.usage.known(d.Id) {
+		in.Contents = []*metapb.DiskContent{{DiskId: d.Id}}
+	}
 	if _, err := g.ReportDisks(g.t.Context(), in); err != nil {
 		g.t.Fatal(err)
 	}
