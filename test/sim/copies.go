@@ -153,7 +153,8 @@ func (s *sim) leftovers() error {
 	for _, n := range s.net.servers {
 		n.collect()
 		for _, d := range n.host.disks {
-			if d.broken || d.allocated(s.id) == 0 {
+			// Damage to a group that was never written stays until the group is allocated again.
+			if d.broken || d.harm.data || d.allocated(s.id) == 0 {
 				continue
 			}
 			for run := block.RunIndex(0); int64(run)*runSize < s.volume().Size; run++ {

@@ -107,6 +107,9 @@ func (s *sim) judgeCut() {
 	}
 	s.until("all of its members are in", s.whole)
 	s.forgotten()
+	if s.leftovers() != nil { // a cancelled move keeps its target while the command is in doubt
+		s.run(30 * time.Second)
+	}
 	if err := s.leftovers(); err != nil {
 		s.failf("volume %q: %v", s.volume().Name, err)
 	}
