@@ -43,9 +43,9 @@ const (
 	controllerRights = "GetVolume ListVolumes GetStatus GetCapacity GetConsumer CreateVolume CutVolume ResizeVolume DeleteVolume Attach " +
 		"Detach SetVolumePolicy RenewCredential "
 	nodeRights  = "nbd GetVolume Watch RegisterConsumer GetAttachment SetFormat RenewCredential "
-	adminRights = readerRights + controllerRights + nodeRights + "MoveVolume DeclareLost RemoveNode Cordon Drain AddDisk " +
+	adminRights = readerRights + controllerRights + nodeRights + "ScrubVolume MoveVolume DeclareLost RemoveNode Cordon Drain AddDisk " +
 		"RemoveDisk SetDisk ConfigureRebalance ConfigureTLS RotateCA CreateJoinToken RevokeJoinTokens IssueCredential RevokeCredential"
-	serverRights = readerRights + "nbd relay raft replica ConfigureTLS Enroll RegisterNode ReportDisks ReportEvent ReportFull GetPrimary " +
+	serverRights = readerRights + "nbd relay raft replica ConfigureTLS Enroll RegisterNode ReportDisks ReportEvent ReportFull ReportScrub GetPrimary " +
 		"Grant Resign PlaceRuns ReplaceDisk ReserveCopy Propose HandOver ChangeDisk GetProgress Locate GetServerTLS"
 )
 
