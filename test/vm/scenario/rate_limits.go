@@ -165,9 +165,16 @@ func limitsOnline(t *lab.T) {
 
 	d.volume.Down()
 	d.volume = t.Volume(d.plugin, d.plugin, lab.VolumeSpec{Name: "next", Size: 64 * mib, Block: true})
-	d.volume.Up("pod")
-	if got := d.queue(); got != unbounded || d.volume.Device() != device {
-		t.Errorf("the next volume has %s with a queue of %s, want %s with %s", d.volume.Device(), got, device, unbounded)
+	// The kernel releases a device a moment after its disconnect, and the plugin skips it until then.
+	t.Eventually(time.Minute, "the next volume gets the same device", func() bool {
+		if d.volume.Up("pod"); d.volume.Device() == device {
+			return true
+		}
+		d.volume.Down()
+		return false
+	})
+	if got := d.queue(); got != unbounded {
+		t.Errorf("the next volume has a queue of %s, want %s", got, unbounded)
 	}
 }
 
