@@ -287,6 +287,8 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 		cp.local, cp.fenced, cp.leaseUntil = !remote, true, 0
 		cp.size, cp.problem, cp.unsettled, cp.since = cp.requestedSize, "", s.Unsettled, 0
 		cp.quiet, cp.cleared = progress{}, progress{}
+		// Sealed in this generation, it is no longer the collector's to clean up.
+		cp.hosted = cp.hosted || !cp.recorded && len(s.Unsettled) > 0
 		if cp.inSync() && len(s.Lost) > 0 {
 			c.report("ExtentsLost", cp.Disk, "disk %s has no valid record for %s, starting at extent %d; requests to that data are blocked",
 				cp.Disk, plural(len(s.Lost), "extent"), s.Lost[0])
