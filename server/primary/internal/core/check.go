@@ -179,15 +179,16 @@ func (c *Core) repairAround(cp *Copy, off, length int64) {
 	c.startRepair(&repair{off: start, length: end - start, verifies: true, optional: true, mustWrite: true})
 }
 
-// mayMend reports whether a check could still help a request that has failed on all replicas.
-func (c *Core) mayMend(op *Op) bool {
-	return !op.mended && slices.ContainsFunc(op.bad, (*Copy).verifies)
+// mayCheckAndRetry reports whether a check could still help a request that has failed on all
+// replicas. Each request gets at most one.
+func (c *Core) mayCheckAndRetry(op *Op) bool {
+	return !op.checked && slices.ContainsFunc(op.bad, (*Copy).verifies)
 }
 
-// mend checks the window of such a request, which is tried again afterwards. Each replica may lack
-// other blocks, or only their checksums.
-func (c *Core) mend(op *Op) {
-	op.mendDue, op.mended, op.bad = false, true, nil
+// checkAndRetry starts a check of a failed request's window, and queues the request behind it. The
+// retry can succeed if the replicas lack different blocks, or only their checksums.
+func (c *Core) checkAndRetry(op *Op) {
+	op.checkDue, op.checked, op.bad = false, true, nil
 	c.setState(op, opBlocked)
 	c.startRepair(&repair{off: op.window.off, length: op.window.end - op.window.off, verifies: true, optional: true})
 	c.overtake()

@@ -30,8 +30,8 @@ type Op struct {
 	old      *Copy          // if partial, a replica that still has the old content, or nil
 	window   window         // the part of the range to do next; a mutation is always done whole
 	bad      []*Copy        // replicas that could not read the window
-	mendDue  bool           // it failed on all replicas, and a check may help
-	mended   bool           // it has had that check
+	checkDue bool           // it failed on all replicas; examine will call checkAndRetry
+	checked  bool           // checkAndRetry has been called for it
 	arrival  uint64         // how many map reads had begun when the request arrived
 	first    block.Sequence // sequence number of the first IO
 	epoch    uint64         // the migration epoch in which it started

@@ -104,8 +104,8 @@ func (c *Core) unreadable(io *IO) outcome {
 	op.bad = append(op.bad, cp)
 	index, _ := c.stretch(io.Offset, io.Offset+io.Length)
 	set := c.runs.set(index)
-	if c.unreadableEverywhere(op, set) && c.mayMend(op) {
-		op.mendDue = true
+	if c.unreadableEverywhere(op, set) && c.mayCheckAndRetry(op) {
+		op.checkDue = true
 		return outcomeAgain
 	}
 	if c.unreadableEverywhere(op, set) && !c.divisible(op) {
@@ -114,7 +114,7 @@ func (c *Core) unreadable(io *IO) outcome {
 	if op.Req.Op.Mutates() {
 		return outcomeOK
 	}
-	if c.readSource(set, io.Offset, io.Offset+io.Length, op.bad) != nil && !op.mended && (len(op.bad) == 1 || !cp.verifies()) {
+	if c.readSource(set, io.Offset, io.Offset+io.Length, op.bad) != nil && !op.checked && (len(op.bad) == 1 || !cp.verifies()) {
 		c.repairAround(cp, io.Offset, io.Length)
 	}
 	return outcomeAgain

@@ -77,7 +77,7 @@ func (c *Core) startRepair(m *repair) {
 func (c *Core) repairPartial(op *Op, err error) {
 	op.partial = false
 	m := &repair{off: op.Req.Offset, length: op.Req.Length, old: op.old, stale: op.bad, err: err}
-	if err != nil && op.mended { // the write has failed everywhere, so any content will do
+	if err != nil && op.checked { // the write has failed everywhere, so any content will do
 		m.stale = nil
 	}
 	m.next(true)

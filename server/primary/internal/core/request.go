@@ -40,8 +40,8 @@ func (c *Core) examine(op *Op) {
 		c.flush(op)
 		return
 	}
-	if op.mendDue {
-		c.mend(op)
+	if op.checkDue {
+		c.checkAndRetry(op)
 		return
 	}
 	r := op.Req
@@ -69,8 +69,8 @@ func (c *Core) examine(op *Op) {
 		off = stop
 	}
 	switch {
-	case unreadable && c.mayMend(op):
-		c.mend(op)
+	case unreadable && c.mayCheckAndRetry(op):
+		c.checkAndRetry(op)
 	case unreadable && c.divisible(op):
 		op.window.shrink()
 		op.bad = nil
@@ -306,7 +306,7 @@ func (c *Core) drop(op *Op) {
 		op.IOs = op.one[:0]
 	}
 	op.repair, op.old, op.bad, op.partial, op.unsynced, op.durable = nil, nil, nil, false, false, false
-	op.refusal, op.mendDue, op.mended = nil, false, false
+	op.refusal, op.checkDue, op.checked = nil, false, false
 	op.next, c.free = c.free, op
 }
 
