@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
 // CheckCall is one call to a replica that a Checker needs.
@@ -87,7 +88,7 @@ func (k *Checker) Next() []CheckCall {
 
 // Failed reports the error of a call.
 func (k *Checker) Failed(c CheckCall, err error) {
-	ranged := errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrCorrupt)
+	ranged := core.IsRangeError(err)
 	if c.Kind == CheckInspects && ranged {
 		i := slices.Index(k.replicas, c.Copy)
 		for n := range k.found[i] {

@@ -75,7 +75,7 @@ func (v *volume) copyDifferences(a Equalise, off, length int64) (copied int64, o
 		return 0, a.From, err
 	}
 	// A range that the target cannot read is rewritten completely.
-	unreadable := errors.Is(targetErr, block.ErrIO) || errors.Is(targetErr, block.ErrCorrupt)
+	unreadable := core.IsRangeError(targetErr)
 	if targetErr != nil && !unreadable {
 		return 0, a.To, targetErr
 	}

@@ -208,6 +208,7 @@ func (c *Core) settleChecksums() {
 	c.lose(c.replicas[i], errSwitching)
 }
 
-func isRangeError(err error) bool {
+// IsRangeError reports whether the error of a read concerns only its range, not the whole replica.
+func IsRangeError(err error) bool {
 	return errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrCorrupt)
 }

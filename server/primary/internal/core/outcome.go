@@ -65,7 +65,7 @@ func (c *Core) evaluateIO(io *IO) outcome {
 		return c.missedOutcome(cp)
 	case err == nil:
 		return outcomeOK
-	case kind == block.OpRead && isRangeError(err):
+	case kind == block.OpRead && IsRangeError(err):
 		return c.unreadable(io)
 	case kind != block.OpRead && !cp.required() && !(cp.verifies() && errors.Is(err, block.ErrCorrupt)): // abort its resync
 		c.lose(cp, err)

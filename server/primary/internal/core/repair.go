@@ -156,7 +156,7 @@ func (c *Core) windowRepaired(op *Op) {
 func (c *Core) Equalised(a Equalise, copied int64, of *Copy, err error) {
 	a.From.busy--
 	a.To.busy--
-	unreadable := of == a.From && isRangeError(err)
+	unreadable := of == a.From && IsRangeError(err)
 	if m := a.Op.repair; unreadable && a.From.verifies() { // a check tells the good blocks from the bad
 		m.thorough, m.again, err = true, true, nil
 	}
