@@ -142,12 +142,7 @@ func (k *Checker) write(cp *Copy, start, end int64, zeros bool) CheckCall {
 	if !zeros {
 		io.Op, io.Data = block.OpWrite, k.buffer[start:end]
 	}
-	return CheckCall{Copy: cp, Kind: CheckWrites, Do: func(context.Context) error {
-		if err := m.Reserve(io); err != nil {
-			return err
-		}
-		return m.Write(io)
-	}}
+	return CheckCall{Copy: cp, Kind: CheckWrites, Do: func(context.Context) error { return reserveAndWrite(m, io) }}
 }
 
 // fill is like write, for a target that is not in sync. It stores the bytes that took space.

@@ -126,16 +126,20 @@ func (v *volume) writeRange(a Equalise, off, length int64) (copied int64, of *Co
 		} else {
 			copied += int64(n)
 		}
-		err := a.To.Member.Reserve(&io)
-		if err == nil {
-			err = a.To.Member.Write(&io)
-		}
-		if err != nil {
+		if err := reserveAndWrite(a.To.Member, &io); err != nil {
 			return copied, a.To, err
 		}
 		p, off = p[n:], off+int64(n)
 	}
 	return copied, nil, nil
+}
+
+// reserveAndWrite writes to one replica, after reserving the space that the write needs.
+func reserveAndWrite(m Member, io *block.IO) error {
+	if err := m.Reserve(io); err != nil {
+		return err
+	}
+	return m.Write(io)
 }
 
 // uniformPrefix returns the length of the longest prefix of p whose blocks are either all zero or
