@@ -99,9 +99,7 @@ func (c *Core) planCheck(a Check, set *replicaSet, from *Copy) (_ Check, ok bool
 	a.Equal = (m.verifies || m.resyncing != nil) && len(m.bad) == 0 && !m.amidWrite && !c.diverged &&
 		c.reconciliation.finished() && !c.reconciliation.due
 	a.Cautious, a.Store = m.verifies && !a.Equal, m.step != nil && m.step.stores
-	if a.MayBeSlow = a.MayBeSlow || m.step != nil; m.paced {
-		a.Turn = m.turn
-	}
+	a.Turn, a.MayBeSlow = m.turn, a.MayBeSlow || m.step != nil
 	if j := m.resyncing; j != nil {
 		a.Resync, a.GiveUp = true, c.damage.unreadable[c.geometry.Run(a.Offset)] >= giveUpAfter
 		if j.host == nil && !m.thorough && !c.info.Unchecked {

@@ -25,12 +25,11 @@ type repair struct {
 	copied         int64   // bytes copied
 
 	// For checks.
-	verifies  bool         // it looks for damage in replicas that should be equal
-	mustWrite bool         // it verifies, and expects or has found blocks to rewrite
-	thorough  bool         // it is a step of a resync or migration that needs all sources
-	amidWrite bool         // it overtook an op that has left the replicas different
-	step      *scrubStep   // set for a step of a scrub or patrol
-	turn      block.DiskID // AskTurn.To
+	verifies  bool       // it looks for damage in replicas that should be equal
+	mustWrite bool       // it verifies, and expects or has found blocks to rewrite
+	thorough  bool       // it is a step of a resync or migration that needs all sources
+	amidWrite bool       // it overtook an op that has left the replicas different
+	step      *scrubStep // set for a step of a scrub or patrol
 
 	// For the op's present window.
 	from     *Copy   // preferred source; if nil, repairSource chooses
@@ -41,7 +40,8 @@ type repair struct {
 	waits int   // how many have not been answered
 	again bool  // one failed
 	full  *Copy // an in-sync target that had no room
-	paced bool  // it waited for its turn
+
+	turn block.DiskID // AskTurn.To, if the next attempt has waited for its turn; else zero
 }
 
 // readOnly reports whether the repair has not had to change any data. It then is no mutation.
@@ -119,7 +119,7 @@ func (c *Core) examineRepair(op *Op) {
 		c.mutating++
 	}
 	m.waits, m.again, m.full = len(work), false, nil
-	m.paced = false // its turn covers one attempt
+	m.turn = block.DiskID{} // its turn covers one attempt
 	c.enterEpoch(op)
 	c.setState(op, opRepairing)
 	for _, a := range work {

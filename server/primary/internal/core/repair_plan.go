@@ -62,7 +62,7 @@ func (c *Core) planRepair(op *Op) (work []Action, found obstacle) {
 		}
 		for _, cp := range targets {
 			if cp != from {
-				work = append(work, Equalise{Op: op, Offset: off, Length: stop - off, From: from, To: cp, All: all, Paced: m.paced, MayBeSlow: m.mayBeSlow(set)})
+				work = append(work, Equalise{Op: op, Offset: off, Length: stop - off, From: from, To: cp, All: all, Paced: !m.turn.IsZero(), MayBeSlow: m.mayBeSlow(set)})
 			}
 		}
 	}

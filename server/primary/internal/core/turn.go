@@ -31,7 +31,6 @@ func (c *Core) startStep(m *repair) {
 	if a.To = replicas[len(replicas)-1].Disk; m.resyncing != nil {
 		a.To = m.resyncing.Disk
 	}
-	m.turn = a.To
 	for _, cp := range replicas {
 		if cp.inSync() && isComplete(cp) && (a.From.IsZero() || cp.local) {
 			a.From = cp.Disk
@@ -47,7 +46,9 @@ func (c *Core) TurnCame(a AskTurn, paced bool) bool {
 	if c.over != nil || m.resyncing != nil && m.life != m.resyncing.life {
 		return false
 	}
-	m.paced = paced
+	if paced {
+		m.turn = a.To
+	}
 	c.startRepair(m)
 	return true
 }
