@@ -135,13 +135,8 @@ func (c *Core) Checked(a Check, r CheckResult) {
 	default:
 		c.checkEnded(a, &r)
 	}
-	answer := Equalise{Op: a.Op, From: a.Sources[0], To: a.Targets[0]}
-	if r.SourceFailed {
-		answer.From = r.Of
-	} else if r.Err != nil {
-		answer.To = r.Of
-	}
-	c.repairAnswered(answer, r.Copied, r.Of, r.Err, r.SourceFailed)
+	// A check may write to any of its replicas, so the one that failed counts as the target.
+	c.repairAnswered(a.Op, a.Sources[0], r.Of, r.Copied, r.Of, r.Err, r.SourceFailed)
 }
 
 // checkEnded applies what a complete check has found.

@@ -160,13 +160,14 @@ func (c *Core) Equalised(a Equalise, copied int64, of *Copy, err error) {
 	if m := a.Op.repair; unreadable && a.From.verifies() { // a check tells the good blocks from the bad
 		m.thorough, m.again, err = true, true, nil
 	}
-	c.repairAnswered(a, copied, of, err, unreadable)
+	c.repairAnswered(a.Op, a.From, a.To, copied, of, err, unreadable)
 }
 
-// repairAnswered takes the result of one of a repair's actions. unreadable means that err is the
-// source's failure to read the range.
-func (c *Core) repairAnswered(a Equalise, copied int64, of *Copy, err error, unreadable bool) {
-	op, m := a.Op, a.Op.repair
+// repairAnswered takes the result of one of a repair's actions. from and to are its source and
+// target, which matter only if the target had no room. of is the replica that caused err, and
+// unreadable means that it is a source that could not read the range.
+func (c *Core) repairAnswered(op *Op, from, to *Copy, copied int64, of *Copy, err error, unreadable bool) {
+	m := op.repair
 	m.waits--
 	m.copied += copied
 	c.copied += copied
@@ -176,7 +177,7 @@ func (c *Core) repairAnswered(a Equalise, copied int64, of *Copy, err error, unr
 		c.diverged = true
 	case unreadable:
 		m.bad, m.again = append(m.bad, of), true
-	case errors.Is(err, block.ErrNoSpace) && of == a.To && reversible(a):
+	case errors.Is(err, block.ErrNoSpace) && of == to && reversible(op, from, to):
 		m.from, m.reversed, m.again = of, true, true
 	case errors.Is(err, block.ErrNoSpace) && of.required(): // only the planner may have it marked out
 		m.again, m.full = true, of
@@ -225,10 +226,10 @@ func (c *Core) splitOff(op *Op) {
 
 // reversible reports whether a target that has no room may be the source instead. No client was
 // told of the content that it lacks, or read it, so the other replicas can take the old one back.
-func reversible(a Equalise) bool {
-	m := a.Op.repair
-	return m.resyncing == nil && !m.reversed && (m.from == nil || a.Op.window.blocks() == 1) &&
-		a.To.inSync() && a.To.reconciled == a.From.reconciled
+func reversible(op *Op, from, to *Copy) bool {
+	m := op.repair
+	return m.resyncing == nil && !m.reversed && (m.from == nil || op.window.blocks() == 1) &&
+		to.inSync() && to.reconciled == from.reconciled
 }
 
 // syncRepair ends a repair, after syncing it if its request is durable or the volume is
