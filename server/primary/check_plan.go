@@ -78,38 +78,66 @@ func (p *checkPlan) planWin(at int64, blocks []block.Inspected, o vote.Outcome) 
 		p.planConflict(at, blocks)
 		return
 	}
+	for i, b := range blocks {
+		switch {
+		case !p.isTarget(i):
+			p.planSource(i, at, b, winner, o)
+		case matches(b, winner):
+			p.planKeep(i, at, b, winner)
+		case !p.Cautious || !b.Condition.Readable():
+			p.planReplace(i, at, b, winner, o)
+		}
+	}
+}
+
+// planSource plans the block of a source that is not a target. Its data is left to another check.
+func (p *checkPlan) planSource(i int, at int64, b, winner block.Inspected, o vote.Outcome) {
+	if !b.Condition.Readable() || p.Equal && !matches(b, winner) {
+		p.outcome.SourceDamaged = true
+	}
+	if i == o.Winner && !b.Condition.Readable() {
+		p.judge(i, block.Vouch, at, b.Sum)
+	} else if p.overruled(i, b, o) {
+		p.outvote(i, at)
+	}
+}
+
+// matches reports whether a block has the winner's content.
+func matches(b, winner block.Inspected) bool {
+	return b.Hash == winner.Hash && b.Condition != block.Unreadable
+}
+
+// planKeep plans a target's block that has the winner's content, but may lack its checksum.
+func (p *checkPlan) planKeep(i int, at int64, b, winner block.Inspected) {
+	if p.All {
+		p.wrong[i].Add(at)
+	}
+	switch {
+	case b.Condition.Bad():
+		p.note(core.EventBlocksRepaired, p.replicas[i].Disk, at)
+	case b.Condition == block.Uncovered:
+		p.note(core.EventChecksumsRebuilt, p.replicas[i].Disk, at)
+	}
 	// Data without checksums gains them only from a comparison of all sources.
 	adopts := winner.Condition != block.Unchecked || p.Equal && !p.Resync
-	for i, b := range blocks {
-		same := b.Hash == winner.Hash && b.Condition != block.Unreadable
-		target := p.isTarget(i)
-		switch {
-		case !target:
-			p.outcome.SourceDamaged = p.outcome.SourceDamaged || !b.Condition.Readable() || !same && p.Equal
-			if i == o.Winner && !b.Condition.Readable() {
-				p.judge(i, block.Vouch, at, b.Sum)
-			} else if p.overruled(i, b, o) {
-				p.outvote(i, at)
-			}
-			continue
-		case !same && p.Cautious && b.Condition.Readable():
-			continue
-		case !same || p.All:
-			p.wrong[i].Add(at)
-		}
-		outvoted := !same && o.Voted && i < len(p.Sources) && !b.Condition.Bad() &&
-			(b.Condition == block.Good || b.Condition == block.Unchecked || winner.Condition != block.Good)
-		switch {
-		case outvoted, !same && p.overruled(i, b, o):
-			p.outvote(i, at)
-		case b.Condition.Bad(), b.Condition == block.Uncovered && !same && p.Equal && i < len(p.Sources):
-			p.note(core.EventBlocksRepaired, p.replicas[i].Disk, at)
-		case b.Condition == block.Uncovered:
-			p.note(core.EventChecksumsRebuilt, p.replicas[i].Disk, at)
-		}
-		if same && b.Condition != block.Good && (b.Condition != block.Unchecked || adopts) {
-			p.judge(i, block.Vouch, at, b.Sum)
-		}
+	if b.Condition != block.Good && (b.Condition != block.Unchecked || adopts) {
+		p.judge(i, block.Vouch, at, b.Sum)
+	}
+}
+
+// planReplace overwrites a target's block with the winner, after saving it if it may be right.
+func (p *checkPlan) planReplace(i int, at int64, b, winner block.Inspected, o vote.Outcome) {
+	p.wrong[i].Add(at)
+	source := i < len(p.Sources)
+	outvoted := o.Voted && source && !b.Condition.Bad() &&
+		(b.Condition == block.Good || b.Condition == block.Unchecked || winner.Condition != block.Good)
+	switch {
+	case outvoted, p.overruled(i, b, o):
+		p.outvote(i, at)
+	case b.Condition.Bad(), b.Condition == block.Uncovered && p.Equal && source:
+		p.note(core.EventBlocksRepaired, p.replicas[i].Disk, at)
+	case b.Condition == block.Uncovered:
+		p.note(core.EventChecksumsRebuilt, p.replicas[i].Disk, at)
 	}
 }
 
