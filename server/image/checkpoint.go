@@ -62,19 +62,6 @@ func (i *Image) uncover(e block.ExtentIndex) error {
 	return i.sums.forget(e, true)
 }
 
-// OpenImages lists the open images by volume, except those being opened or closed.
-func (d *Disk) OpenImages() (open []*Image) {
-	for _, h := range d.all() {
-		if h.mu.TryLock() {
-			if h.img != nil {
-				open = append(open, h.img)
-			}
-			h.mu.Unlock()
-		}
-	}
-	return open
-}
-
 // Checkpoint makes the checksums durable. It clears the stale bits of the regions that were not
 // written since the previous call. After ErrNoSpace, all bits stay set.
 func (i *Image) Checkpoint() error {

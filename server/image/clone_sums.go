@@ -69,12 +69,7 @@ func (i *Image) reflinkSums(c *cut, e block.ExtentIndex) error {
 		return nil
 	}
 	if c.sums == nil {
-		dir, err := i.disk.volumes.OpenDir(c.dir)
-		if err != nil {
-			return err
-		}
-		defer dir.Close()
-		if c.sums, err = dir.Open(sumFile, vfs.Create|vfs.Exclusive); err != nil {
+		if c.sums, err = i.disk.openFile(c.dir, sumFile, vfs.Create|vfs.Exclusive); err != nil {
 			return err
 		}
 	}

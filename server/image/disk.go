@@ -407,6 +407,16 @@ func (d *Disk) Counters() Counters {
 	}
 }
 
+// openFile opens a file in an image's directory.
+func (d *Disk) openFile(image, name string, flag vfs.Flag) (vfs.File, error) {
+	dir, err := d.volumes.OpenDir(image)
+	if err != nil {
+		return nil, err
+	}
+	defer dir.Close()
+	return dir.Open(name, flag)
+}
+
 // all returns every holder, sorted by volume.
 func (d *Disk) all() []*holder {
 	d.mu.Lock()

@@ -1,9 +1,22 @@
 package image
 
-import (
-	"maps"
-	"slices"
-)
+// eachOpen visits the open images by volume, except those being opened or closed.
+func (d *Disk) eachOpen(visit func(*Image)) {
+	for _, h := range d.all() {
+		if h.mu.TryLock() {
+			if h.img != nil {
+				visit(h.img)
+			}
+			h.mu.Unlock()
+		}
+	}
+}
+
+// OpenImages lists the open images by volume, except those being opened or closed.
+func (d *Disk) OpenImages() (open []*Image) {
+	d.eachOpen(func(i *Image) { open = append(open, i) })
+	return open
+}
 
 // IdleImages lists, by volume, the open images that Image and CreateImage have not returned since
 // the previous call.
@@ -12,22 +25,12 @@ func (d *Disk) IdleImages() (idle []*Image) {
 		return nil
 	}
 	defer d.leave()
-	d.mu.Lock()
-	holders := slices.Collect(maps.Values(d.holders))
-	d.mu.Unlock()
-	for _, h := range holders {
-		if !h.mu.TryLock() {
-			continue
+	d.eachOpen(func(i *Image) {
+		if i.idle {
+			idle = append(idle, i)
 		}
-		if h.img != nil {
-			if h.img.idle {
-				idle = append(idle, h.img)
-			}
-			h.img.idle = true
-		}
-		h.mu.Unlock()
-	}
-	slices.SortFunc(idle, func(a, b *Image) int { return compareVolumes(a.id, b.id) })
+		i.idle = true
+	})
 	return idle
 }
 

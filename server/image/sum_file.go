@@ -202,12 +202,7 @@ func (s *sums) create() (vfs.File, error) {
 	if f := s.file.Load(); f != nil {
 		return *f, nil
 	}
-	dir, err := s.disk.volumes.OpenDir(s.name)
-	if err != nil {
-		return nil, err
-	}
-	defer dir.Close()
-	f, err := dir.Open(sumFile, vfs.Create)
+	f, err := s.disk.openFile(s.name, sumFile, vfs.Create)
 	if err == nil {
 		s.file.Store(&f)
 	}

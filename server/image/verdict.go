@@ -64,7 +64,7 @@ func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected) error {
 	}
 	f := i.img
 	if q.Uncached && i.disk.mode != Direct {
-		if direct, err := i.openFile(imageFile, vfs.ReadOnly|vfs.Direct); err == nil { // not every file system can
+		if direct, err := i.disk.openFile(i.name, imageFile, vfs.ReadOnly|vfs.Direct); err == nil { // not every file system can
 			defer direct.Close()
 			f = direct
 		}
@@ -94,15 +94,6 @@ func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected) error {
 	}
 	i.disk.doubt(failure)
 	return i.disk.probeDevice((*buf)[:grain])
-}
-
-func (i *Image) openFile(name string, flag vfs.Flag) (vfs.File, error) {
-	dir, err := i.disk.volumes.OpenDir(i.name)
-	if err != nil {
-		return nil, err
-	}
-	defer dir.Close()
-	return dir.Open(name, flag)
 }
 
 // probeDevice returns an error if the device cannot read gabion.json into the aligned buffer p.
@@ -204,7 +195,7 @@ func (i *Image) save(blocks []block.Verdict) error {
 	if !enough {
 		return fmt.Errorf("disk %s: %w", i.disk.name, block.ErrNoSpace)
 	}
-	f, err := i.openFile(minorityFile, vfs.Create)
+	f, err := i.disk.openFile(i.name, minorityFile, vfs.Create)
 	if err != nil {
 		return err
 	}
