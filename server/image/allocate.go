@@ -118,7 +118,7 @@ func (i *Image) allocate(s slot, extents []block.ExtentIndex, runs int) error {
 	if err := i.blank(extents); err != nil {
 		return err
 	}
-	if i.sums.on.Load() {
+	if i.sums.on() {
 		s.flags |= summed
 	}
 	for _, e := range extents {

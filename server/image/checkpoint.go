@@ -34,8 +34,8 @@ func (i *Image) SetChecksums(on bool) error {
 	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.summing, x.format2 = on, x.header.format2
-	i.sums.on.Store(on)
+	x.format2 = x.header.format2
+	x.summing.Store(on)
 	return nil
 }
 
@@ -105,7 +105,7 @@ func (i *Image) checkpoint(which selection) error {
 			return err
 		}
 	}
-	if err := s.flush(s.cached()); err != nil {
+	if err := s.flush(s.cached(func(p *cachedPage) bool { return p.dirty || p.writing })); err != nil {
 		return err
 	}
 	if x.noteStored(plan) {

@@ -50,7 +50,7 @@ func (x *index) dataRegions(a *access, e block.ExtentIndex) uint64 {
 
 // missingStale returns the stale bits that an access needs and a record lacks. Called with mu held.
 func (x *index) missingStale(a *access, r *record) uint64 {
-	if !x.summing {
+	if !x.summing.Load() {
 		return 0
 	}
 	return x.geometry.Regions(r.extent, a.off, a.length) &^ r.stale
@@ -72,7 +72,7 @@ func (x *index) begin(a *access) (readiness, block.ExtentIndex) {
 			return owed, e
 		case r == nil:
 			return unloaded, e
-		case x.format2 && !x.summing && x.covered(r):
+		case x.format2 && !x.summing.Load() && x.covered(r):
 			return covered, e
 		case regions&^(r.behind&r.unflushed)|x.missingStale(a, r) != 0:
 			return unmarked, e
@@ -235,7 +235,7 @@ func (x *index) marked(r *record) slot {
 	s.behind |= r.wanted
 	s.unflushed |= r.wanted
 	legacy, stored := x.coverageOf(r.extent)
-	if !x.summing {
+	if !x.summing.Load() {
 		if !x.format2 { // otherwise uncover does it, after a pending clone has its checksums
 			x.setCoverage(r.extent, true, stored)
 		}

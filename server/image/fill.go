@@ -112,7 +112,7 @@ func (s *filling) execute(relatives []block.VolumeID) error {
 		return err
 	}
 	apply := func() error { return s.apply(zeros, relatives) }
-	if !i.sums.on.Load() {
+	if !i.sums.on() {
 		defer i.index.finish(&a)
 		return apply()
 	}

@@ -4,14 +4,14 @@ import "github.com/gabion-storage/gabion/server/block"
 
 // noteSum records the checksum of a block that has its right content.
 func (s *filling) noteSum(at int64, content []byte) {
-	if s.image.sums.on.Load() {
+	if s.image.sums.on() {
 		s.sums[at/grain] = blockSum(content)
 	}
 }
 
 // summed reports whether the stored checksums describe a range whose data needs no change.
 func (s *filling) summed() bool {
-	if !s.image.sums.on.Load() {
+	if !s.image.sums.on() {
 		return true
 	}
 	right := true

@@ -40,14 +40,14 @@ type index struct {
 	// when it was opened. Guarded by turn.
 	truncated []block.ExtentIndex
 
-	commits rounds // group commit of dirty bits
+	commits rounds      // group commit of dirty bits
+	summing atomic.Bool // writes maintain checksums; changed under mu
 
 	// mu guards the fields below. It is held briefly, never across I/O.
-	mu    sync.Mutex
-	queue []*record // records with dirty bits to commit
-	// summing means that writes maintain checksums, and format2 that the image may have some.
-	summing, format2 bool
-	doubts           map[block.ExtentIndex]*doubt
+	mu      sync.Mutex
+	queue   []*record // records with dirty bits to commit
+	format2 bool      // the image may have checksums
+	doubts  map[block.ExtentIndex]*doubt
 	// running counts the writes in flight by the period in which they began. A checkpoint that clears
 	// aged regions starts the other period.
 	running [2]int

@@ -55,7 +55,7 @@ func (i *Image) ReadAt(p []byte, off int64) error {
 
 // read is ReadAt for a range that checkRead has accepted.
 func (i *Image) read(p []byte, off int64) error {
-	if i.sums.on.Load() {
+	if i.sums.on() {
 		return i.readChecked(p, off)
 	}
 	return i.readRaw(p, off)
@@ -135,7 +135,7 @@ func (i *Image) write(w *block.IO) error {
 	if err := i.prepare(&a); err != nil {
 		return err
 	}
-	if !i.sums.on.Load() {
+	if !i.sums.on() {
 		defer i.index.finish(&a)
 		return i.execute(w)
 	}

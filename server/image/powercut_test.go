@@ -167,7 +167,7 @@ func (w *world) open() {
 
 func (w *world) image(id block.VolumeID) *Image {
 	i := getImage(w.t, w.disk, id)
-	if on := w.vols[id].sums.on; on != i.sums.on.Load() { // as the first seal after an open does
+	if on := w.vols[id].sums.on; on != i.sums.on() { // as the first seal after an open does
 		ok(w.t, i.SetChecksums(on))
 	}
 	return i

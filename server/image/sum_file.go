@@ -3,7 +3,6 @@ package image
 import (
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"sync/atomic"
 
@@ -17,7 +16,6 @@ type sums struct {
 	name   string // of the image's directory
 	index  *index
 	layout sumLayout
-	on     atomic.Bool // reads are verified and writes are summed
 
 	pages map[int64]*cachedPage // guarded by the cache's mu
 
@@ -29,6 +27,9 @@ type sums struct {
 	syncs    turn
 	named    bool // the file's name is known to be durable; guarded by syncs
 }
+
+// on reports whether reads are verified and writes are summed.
+func (s *sums) on() bool { return s.index.summing.Load() }
 
 // open opens an existing head.sum. A missing file only damages the pages that it should have.
 func (s *sums) open(dir vfs.Dir) error {
@@ -49,16 +50,20 @@ func (s *sums) open(dir vfs.Dir) error {
 
 // close discards the cached pages and closes the file. No operation may be running.
 func (s *sums) close() {
-	s.discard(s.cached())
+	s.discard(s.cached(func(*cachedPage) bool { return true }))
 	if f := s.file.Load(); f != nil {
 		_ = (*f).Close()
 	}
 }
 
-// cached lists the numbers of the cached pages, in order.
-func (s *sums) cached() []int64 {
+// cached lists the numbers of the cached pages that match, in order.
+func (s *sums) cached(match func(*cachedPage) bool) (numbers []int64) {
 	s.disk.cache.mu.Lock()
-	numbers := slices.Collect(maps.Keys(s.pages))
+	for n, p := range s.pages {
+		if match(p) {
+			numbers = append(numbers, n)
+		}
+	}
 	s.disk.cache.mu.Unlock()
 	slices.Sort(numbers)
 	return numbers

@@ -31,7 +31,7 @@ func (i *Image) Inspect(q block.Inspection, found []block.Inspected) error {
 	if err := i.hashBlocks(q, found); err != nil {
 		return i.readFailed(q.Offset, q.Length, err)
 	}
-	if !i.sums.on.Load() {
+	if !i.sums.on() {
 		for n := range found {
 			found[n].Condition = max(found[n].Condition, block.Unchecked)
 		}
@@ -147,9 +147,9 @@ func (i *Image) resolve(verdicts []block.Verdict) error {
 		}
 	}
 	switch {
-	case condemns && !i.sums.on.Load():
+	case condemns && !i.sums.on():
 		return fmt.Errorf("%w: a lost block cannot be recorded without checksums", block.ErrPrecondition)
-	case len(others) == 0 || !i.sums.on.Load():
+	case len(others) == 0 || !i.sums.on():
 		return nil
 	}
 	healed, err := i.amend(others)

@@ -153,7 +153,7 @@ func (s *sums) blockError(off int64, found block.Condition) error {
 // holeEnd returns how far, up to end, a hole at off is what the checksums expect. If the hole is
 // wrong from its start, next is the end of that first block and right is false.
 func (s *sums) holeEnd(off, end int64) (next int64, right bool, err error) {
-	if !s.on.Load() {
+	if !s.on() {
 		return end, true, nil
 	}
 	next = end
@@ -187,7 +187,7 @@ type held struct {
 
 // hold pins the pages of a range. It returns false if the operation must take the blocking path.
 func (s *sums) hold(h *held, off, length int64) bool {
-	if !s.on.Load() {
+	if !s.on() {
 		return true
 	}
 	first, last := s.layout.page(off), s.layout.page(off+length-1)
