@@ -67,7 +67,7 @@ func TestExternalStorageSuite(t *testing.T) {
 func startLab(t *testing.T) *nodelab.Lab {
 	began := time.Now()
 	l, err := nodelab.Start(t.Context(), lab.Options{
-		Grace: nodelab.Patience, Values: "node: {maxVolumes: 10}\n", FeatureGates: "SELinuxMount=true",
+		Grace: 5 * time.Minute, Values: "node: {maxVolumes: 10}\n", FeatureGates: "SELinuxMount=true",
 	}, "r1", "r1", "r2")
 	t.Cleanup(func() {
 		if t.Failed() {

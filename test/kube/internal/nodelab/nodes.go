@@ -166,9 +166,9 @@ func Ready(node *corev1.Node) bool {
 	return false
 }
 
-// Patience is the timeout for every wait on an emulated node. It is generous because the machine
-// may be busy.
-const Patience = 5 * time.Minute
+// Patience is the timeout for every wait on an emulated node. It only has to end a hung test. Six
+// tests share one node, so on a slow host a single wait can last as long as all of them together.
+const Patience = 12 * time.Minute
 
 // Kubelet sends a request to a node's kubelet. Any status other than OK is an error.
 func (n *Lab) Kubelet(ctx context.Context, node, method, path string, query url.Values) (string, error) {
