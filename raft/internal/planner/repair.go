@@ -30,6 +30,7 @@ func (p part) needs() (needs []need) {
 	case len(needs) > 0: // their targets may put the racks right
 	case p.doubled() != nil:
 		needs = append(needs, need{metapb.Move_POLICY, replaceDisk, p.doubled()})
+	case slices.ContainsFunc(p.disks, func(d *disk) bool { return d.Node == "" }): // its rack is unknown
 	case p.spreads() && p.rackCount() < min(len(p.disks), len(p.racks)):
 		needs = append(needs, need{metapb.Move_POLICY, spreadRacks, p.crowded().leastValuable()})
 	case p.home != "" && p.racks[p.home] && !p.inRack(p.home, nil):

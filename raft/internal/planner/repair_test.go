@@ -333,3 +333,15 @@ func TestLargestCommandFits(t *testing.T) {
 		t.Fatalf("the command has %d bytes", size)
 	}
 }
+
+// Orphaned disks have no known rack. They neither share one, nor show that the volume's is missing.
+func TestOrphanedDisksStartNoMoveForRacks(t *testing.T) {
+	for _, home := range []string{"", "b"} {
+		w := newWorld(t, "a1 b1 b2 c1 c2")
+		w.volume("v", "a1 b1 c1", 10).Rack = home
+		for _, id := range []string{"b1", "c1"} {
+			w.disks[id].Node, w.disks[id].State = "", metapb.Disk_FAILED
+		}
+		w.expectMoves("")
+	}
+}
