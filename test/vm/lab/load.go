@@ -215,13 +215,21 @@ const slowness = 2*time.Second + requestTimeout
 // Outage runs a fault from its beginning until it is healed, waits until the load resumes, and
 // fails the scenario if an operation took much longer than the documented bound, max(outage, T) + 1
 // s. It prints and returns the longest.
-func (l *Load) Outage(what string, fault func()) time.Duration {
+func (l *Load) Outage(what string, fault func()) time.Duration { return l.outage(what, 0, fault) }
+
+// Silence is Outage for a fault that is healed as soon as the silent sockets are closed. A request
+// may have entered one just before, and the kernel sends it again only after its timeout.
+func (l *Load) Silence(what string, fault func()) time.Duration {
+	return l.outage(what, requestTimeout, fault)
+}
+
+func (l *Load) outage(what string, resend time.Duration, fault func()) time.Duration {
 	l.Steady(30 * time.Second)
 	l.Stall()
 	began := time.Now()
 	fault()
 	outage := time.Since(began)
-	allowed := max(outage, requestTimeout) + time.Second
+	allowed := max(outage+resend, requestTimeout) + time.Second
 	l.Steady(allowed + 30*time.Second)
 	late := time.Duration(l.late.Load())
 	if l.t.Scenario.CPUs > 1 {

@@ -224,7 +224,7 @@ func tlsSockets(t *lab.T) {
 	_, controller, node := secureCell(t)
 	v := t.Volume(controller, node, lab.VolumeSpec{Name: "v", Size: 16 * mib, Block: true})
 	l := t.Load(v.Up("pod"))
-	l.Outage("packets dropped", func() {
+	l.Silence("packets dropped", func() {
 		t.Net().Drop()
 		awaitClosed(t)
 		t.Net().Heal()
@@ -242,7 +242,7 @@ func tlsFrozen(t *lab.T) {
 	l := t.Load(pod)
 	original := t.Dir + "/bulk"
 	t.Sh("dd", "if=/dev/urandom", "of="+original, "bs=1M", "count=4")
-	l.Outage("the server frozen, with full send buffers", func() {
+	l.Silence("the server frozen, with full send buffers", func() {
 		s.Process().Freeze()
 		writer := t.Start(lab.Spec{Name: "dd", Args: []string{"dd", "if=" + original, "of=" + pod + "/bulk", "bs=4M", "oflag=direct"}})
 		awaitClosed(t)
