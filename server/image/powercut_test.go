@@ -213,10 +213,13 @@ func (w *world) restore(id block.VolumeID, r block.RunIndex) {
 		_, err := i.img.WriteAt(fill(0xee, 8192), int64(r.First())*extent)
 		ok(w.t, err)
 	}
-	m.missed[r], m.whole[r] = true, true
-	for e := r.First(); e < r.First()+block.ExtentsPerRun && !m.sums.on; e++ {
-		m.sums.plain[e] = true
+	absent := true // an interrupted removal can leave unwritten extents, which Restore keeps
+	for e := r.First(); e < r.First()+block.ExtentsPerRun; e++ {
+		if absent = absent && !i.index.present(e); !m.sums.on {
+			m.sums.plain[e] = true
+		}
 	}
+	m.missed[r], m.whole[r] = true, m.whole[r] || absent
 	ok(w.t, i.Restore(m.generation[0], []block.RunIndex{r}))
 	m.born[r] = true
 }
