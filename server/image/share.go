@@ -119,12 +119,7 @@ func (s *filling) search(list []relative, limit int, found func(relative)) (rest
 // range. Only its content matters, so this needs neither its index nor any of its locks.
 func (s *filling) openRelative(id block.VolumeID) vfs.File {
 	d := s.image.disk
-	dir, err := d.volumes.OpenDir(id.String())
-	if err != nil {
-		return nil
-	}
-	defer dir.Close()
-	f, err := dir.Open(imageFile, d.mode.flag()|vfs.ReadOnly)
+	f, err := d.openFile(id.String(), imageFile, d.mode.flag()|vfs.ReadOnly)
 	if err != nil {
 		return nil
 	}
