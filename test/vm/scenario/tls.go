@@ -224,7 +224,7 @@ func tlsSockets(t *lab.T) {
 	_, controller, node := secureCell(t)
 	v := t.Volume(controller, node, lab.VolumeSpec{Name: "v", Size: 16 * mib, Block: true})
 	l := t.Load(v.Up("pod"))
-	l.Silence("packets dropped", func() {
+	l.Outage("packets dropped", func() {
 		t.Net().Drop()
 		awaitClosed(t)
 		t.Net().Heal()
