@@ -84,6 +84,15 @@ var kinds = map[string]kind{
 	metapb.Metadata_RenewCredential_FullMethodName:    keyed,
 	metapb.Metadata_RevokeCredential_FullMethodName:   keyed,
 	metapb.Metadata_GetServerTLS_FullMethodName:       reads,
+	metapb.Metadata_DiffSnapshots_FullMethodName:      reads,
+	metapb.Metadata_DiffImages_FullMethodName:         reads,
+	metapb.Metadata_RevertVolume_FullMethodName:       keyed,
+	metapb.Metadata_UpdateLoad_FullMethodName:         keyed,
+	metapb.Metadata_ExportMetadata_FullMethodName:     reads,
+	metapb.Metadata_GetRecovery_FullMethodName:        reads,
+	metapb.Metadata_AcceptLoss_FullMethodName:         keyed,
+	metapb.Metadata_ListImages_FullMethodName:         reads,
+	metapb.Metadata_GetEpoch_FullMethodName:           reads,
 }
 
 func kindOf(method string) kind { return kinds[method] }

@@ -51,6 +51,8 @@ const (
 	LevelClaims = LevelFileSizes
 	// LevelChecksums adds block checksums, scrubs and the history of corruption.
 	LevelChecksums = LevelFileSizes
+	// LevelBackups adds restores, imports, reverts, schedules and quorum recovery.
+	LevelBackups = LevelFileSizes
 )
 
 // ErrNewer reports a command or a snapshot of a newer feature level. It wraps block.ErrFormat.
@@ -155,6 +157,12 @@ var features = []feature{
 			c.GetRecordCorruption() != nil || c.GetDrainCorrupting() != nil ||
 			slices.ContainsFunc(disksIn(c), func(d *metapb.Disk) bool { return d.GetErrors() != nil || d.GetCorruption() != nil })
 	}},
+	{LevelBackups, "reverts", func(c *metapb.Command) bool { return c.GetRevertVolume() != nil }},
+	{LevelBackups, "restores and imports", func(c *metapb.Command) bool {
+		return c.GetUpdateLoad() != nil || c.GetCreateVolume().GetLoad() != nil
+	}},
+	{LevelBackups, "quorum recovery", func(c *metapb.Command) bool { return c.GetRecovery() != nil }},
+	{LevelBackups, "schedules", usesSchedules},
 }
 
 // needs returns the newest feature that a command uses, or the zero feature if it uses none.

@@ -183,6 +183,20 @@ func (d *draft) applyIntegrity(c *metapb.Command) (proto.Message, error) {
 	case *metapb.Command_DrainCorrupting:
 		return nil, d.drainCorrupting(k.DrainCorrupting)
 	}
+	return d.applyBackups(c)
+}
+
+func (d *draft) applyBackups(c *metapb.Command) (proto.Message, error) {
+	switch k := c.GetKind().(type) {
+	case *metapb.Command_RevertVolume:
+		return result(d.revertVolume(k.RevertVolume))
+	case *metapb.Command_UpdateLoad:
+		return result(d.updateLoad(k.UpdateLoad))
+	case *metapb.Command_Recovery:
+		return nil, d.applyRecovery(k.Recovery)
+	case *metapb.Command_Schedule:
+		return result(d.applySchedule(k.Schedule))
+	}
 	panic(fmt.Sprintf("metadata: Validate let %T pass", c.GetKind()))
 }
 

@@ -114,6 +114,10 @@ type Command struct {
 	//	*Command_ReportScrub
 	//	*Command_RecordCorruption
 	//	*Command_DrainCorrupting
+	//	*Command_RevertVolume
+	//	*Command_UpdateLoad
+	//	*Command_Recovery
+	//	*Command_Schedule
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -447,6 +451,42 @@ func (x *Command) GetDrainCorrupting() *DrainCorrupting {
 	return nil
 }
 
+func (x *Command) GetRevertVolume() *RevertVolume {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_RevertVolume); ok {
+			return x.RevertVolume
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetUpdateLoad() *UpdateLoadRequest {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_UpdateLoad); ok {
+			return x.UpdateLoad
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetRecovery() *RecoveryCommand {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_Recovery); ok {
+			return x.Recovery
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetSchedule() *ScheduleCommand {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_Schedule); ok {
+			return x.Schedule
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -571,6 +611,22 @@ type Command_DrainCorrupting struct {
 	DrainCorrupting *DrainCorrupting `protobuf:"bytes,39,opt,name=drain_corrupting,json=drainCorrupting,proto3,oneof"`
 }
 
+type Command_RevertVolume struct {
+	RevertVolume *RevertVolume `protobuf:"bytes,40,opt,name=revert_volume,json=revertVolume,proto3,oneof"`
+}
+
+type Command_UpdateLoad struct {
+	UpdateLoad *UpdateLoadRequest `protobuf:"bytes,41,opt,name=update_load,json=updateLoad,proto3,oneof"`
+}
+
+type Command_Recovery struct {
+	Recovery *RecoveryCommand `protobuf:"bytes,42,opt,name=recovery,proto3,oneof"`
+}
+
+type Command_Schedule struct {
+	Schedule *ScheduleCommand `protobuf:"bytes,43,opt,name=schedule,proto3,oneof"`
+}
+
 func (*Command_InitCluster) isCommand_Kind() {}
 
 func (*Command_PutNode) isCommand_Kind() {}
@@ -630,6 +686,14 @@ func (*Command_ReportScrub) isCommand_Kind() {}
 func (*Command_RecordCorruption) isCommand_Kind() {}
 
 func (*Command_DrainCorrupting) isCommand_Kind() {}
+
+func (*Command_RevertVolume) isCommand_Kind() {}
+
+func (*Command_UpdateLoad) isCommand_Kind() {}
+
+func (*Command_Recovery) isCommand_Kind() {}
+
+func (*Command_Schedule) isCommand_Kind() {}
 
 type InitCluster struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -837,6 +901,7 @@ type CreateVolume struct {
 	// must match. Since level 9.
 	Converge      bool   `protobuf:"varint,8,opt,name=converge,proto3" json:"converge,omitempty"`
 	Claim         *Claim `protobuf:"bytes,9,opt,name=claim,proto3" json:"claim,omitempty"`
+	Load          *Load  `protobuf:"bytes,10,opt,name=load,proto3" json:"load,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -930,6 +995,13 @@ func (x *CreateVolume) GetConverge() bool {
 func (x *CreateVolume) GetClaim() *Claim {
 	if x != nil {
 		return x.Claim
+	}
+	return nil
+}
+
+func (x *CreateVolume) GetLoad() *Load {
+	if x != nil {
+		return x.Load
 	}
 	return nil
 }
@@ -2249,7 +2321,8 @@ var File_command_proto protoreflect.FileDescriptor
 
 const file_command_proto_rawDesc = "" +
 	"\n" +
-	"\rcommand.proto\x12\tgabion.v1\x1a\x0fintegrity.proto\x1a\robjects.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\"\xdb\x0e\n" +
+	"\rcommand.proto\x12\tgabion.v1\x1a\x0fintegrity.proto\x1a\n" +
+	"load.proto\x1a\robjects.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\"\xd0\x10\n" +
 	"\aCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x14\n" +
@@ -2293,7 +2366,12 @@ const file_command_proto_rawDesc = "" +
 	"\fcancel_scrub\x18$ \x01(\v2\x16.gabion.v1.CancelScrubH\x00R\vcancelScrub\x12B\n" +
 	"\freport_scrub\x18% \x01(\v2\x1d.gabion.v1.ReportScrubRequestH\x00R\vreportScrub\x12J\n" +
 	"\x11record_corruption\x18& \x01(\v2\x1b.gabion.v1.RecordCorruptionH\x00R\x10recordCorruption\x12G\n" +
-	"\x10drain_corrupting\x18' \x01(\v2\x1a.gabion.v1.DrainCorruptingH\x00R\x0fdrainCorruptingB\x06\n" +
+	"\x10drain_corrupting\x18' \x01(\v2\x1a.gabion.v1.DrainCorruptingH\x00R\x0fdrainCorrupting\x12>\n" +
+	"\rrevert_volume\x18( \x01(\v2\x17.gabion.v1.RevertVolumeH\x00R\frevertVolume\x12?\n" +
+	"\vupdate_load\x18) \x01(\v2\x1c.gabion.v1.UpdateLoadRequestH\x00R\n" +
+	"updateLoad\x128\n" +
+	"\brecovery\x18* \x01(\v2\x1a.gabion.v1.RecoveryCommandH\x00R\brecovery\x128\n" +
+	"\bschedule\x18+ \x01(\v2\x1a.gabion.v1.ScheduleCommandH\x00R\bscheduleB\x06\n" +
 	"\x04kind\"\xc9\x01\n" +
 	"\vInitCluster\x12\x1d\n" +
 	"\n" +
@@ -2312,7 +2390,7 @@ const file_command_proto_rawDesc = "" +
 	"movedDisks\"E\n" +
 	"\bPutDisks\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
-	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\xfd\x01\n" +
+	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\xa2\x02\n" +
 	"\fCreateVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -2322,7 +2400,9 @@ const file_command_proto_rawDesc = "" +
 	"\x06source\x18\x06 \x01(\tR\x06source\x12\x1a\n" +
 	"\bsnapshot\x18\a \x01(\bR\bsnapshot\x12\x1a\n" +
 	"\bconverge\x18\b \x01(\bR\bconverge\x12&\n" +
-	"\x05claim\x18\t \x01(\v2\x10.gabion.v1.ClaimR\x05claim\"2\n" +
+	"\x05claim\x18\t \x01(\v2\x10.gabion.v1.ClaimR\x05claim\x12#\n" +
+	"\x04load\x18\n" +
+	" \x01(\v2\x0f.gabion.v1.LoadR\x04load\"2\n" +
 	"\fResizeVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\"8\n" +
@@ -2466,28 +2546,33 @@ var file_command_proto_goTypes = []any{
 	(*ReportScrubRequest)(nil),  // 30: gabion.v1.ReportScrubRequest
 	(*RecordCorruption)(nil),    // 31: gabion.v1.RecordCorruption
 	(*DrainCorrupting)(nil),     // 32: gabion.v1.DrainCorrupting
-	(*Security)(nil),            // 33: gabion.v1.Security
-	(*Node)(nil),                // 34: gabion.v1.Node
-	(*Disk)(nil),                // 35: gabion.v1.Disk
-	(*Policy)(nil),              // 36: gabion.v1.Policy
-	(*Claim)(nil),               // 37: gabion.v1.Claim
-	(*Attachment)(nil),          // 38: gabion.v1.Attachment
-	(*Fence)(nil),               // 39: gabion.v1.Fence
-	(*Takeover)(nil),            // 40: gabion.v1.Takeover
-	(*CommitRuns)(nil),          // 41: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),         // 42: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),       // 43: gabion.v1.ConfirmDetach
-	(*Leave)(nil),               // 44: gabion.v1.Leave
-	(*Join)(nil),                // 45: gabion.v1.Join
-	(*MoveRun)(nil),             // 46: gabion.v1.MoveRun
-	(*TakeCut)(nil),             // 47: gabion.v1.TakeCut
-	(*FinishCut)(nil),           // 48: gabion.v1.FinishCut
-	(*DropReplica)(nil),         // 49: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil), // 50: gabion.v1.ConfirmWriteThrough
-	(Volume_Format)(0),          // 51: gabion.v1.Volume.Format
-	(*Consumer)(nil),            // 52: gabion.v1.Consumer
-	(*Move)(nil),                // 53: gabion.v1.Move
-	(*Event)(nil),               // 54: gabion.v1.Event
+	(*RevertVolume)(nil),        // 33: gabion.v1.RevertVolume
+	(*UpdateLoadRequest)(nil),   // 34: gabion.v1.UpdateLoadRequest
+	(*RecoveryCommand)(nil),     // 35: gabion.v1.RecoveryCommand
+	(*ScheduleCommand)(nil),     // 36: gabion.v1.ScheduleCommand
+	(*Security)(nil),            // 37: gabion.v1.Security
+	(*Node)(nil),                // 38: gabion.v1.Node
+	(*Disk)(nil),                // 39: gabion.v1.Disk
+	(*Policy)(nil),              // 40: gabion.v1.Policy
+	(*Claim)(nil),               // 41: gabion.v1.Claim
+	(*Load)(nil),                // 42: gabion.v1.Load
+	(*Attachment)(nil),          // 43: gabion.v1.Attachment
+	(*Fence)(nil),               // 44: gabion.v1.Fence
+	(*Takeover)(nil),            // 45: gabion.v1.Takeover
+	(*CommitRuns)(nil),          // 46: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),         // 47: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 48: gabion.v1.ConfirmDetach
+	(*Leave)(nil),               // 49: gabion.v1.Leave
+	(*Join)(nil),                // 50: gabion.v1.Join
+	(*MoveRun)(nil),             // 51: gabion.v1.MoveRun
+	(*TakeCut)(nil),             // 52: gabion.v1.TakeCut
+	(*FinishCut)(nil),           // 53: gabion.v1.FinishCut
+	(*DropReplica)(nil),         // 54: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 55: gabion.v1.ConfirmWriteThrough
+	(Volume_Format)(0),          // 56: gabion.v1.Volume.Format
+	(*Consumer)(nil),            // 57: gabion.v1.Consumer
+	(*Move)(nil),                // 58: gabion.v1.Move
+	(*Event)(nil),               // 59: gabion.v1.Event
 }
 var file_command_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.Command.init_cluster:type_name -> gabion.v1.InitCluster
@@ -2520,37 +2605,42 @@ var file_command_proto_depIdxs = []int32{
 	30, // 27: gabion.v1.Command.report_scrub:type_name -> gabion.v1.ReportScrubRequest
 	31, // 28: gabion.v1.Command.record_corruption:type_name -> gabion.v1.RecordCorruption
 	32, // 29: gabion.v1.Command.drain_corrupting:type_name -> gabion.v1.DrainCorrupting
-	33, // 30: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
-	34, // 31: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
-	35, // 32: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
-	35, // 33: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
-	36, // 34: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
-	37, // 35: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
-	38, // 36: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
-	39, // 37: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
-	40, // 38: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
-	41, // 39: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
-	42, // 40: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
-	43, // 41: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	44, // 42: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
-	45, // 43: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
-	46, // 44: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
-	47, // 45: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
-	48, // 46: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
-	49, // 47: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
-	50, // 48: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	51, // 49: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
-	52, // 50: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
-	0,  // 51: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
-	18, // 52: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
-	53, // 53: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
-	36, // 54: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
-	54, // 55: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
-	56, // [56:56] is the sub-list for method output_type
-	56, // [56:56] is the sub-list for method input_type
-	56, // [56:56] is the sub-list for extension type_name
-	56, // [56:56] is the sub-list for extension extendee
-	0,  // [0:56] is the sub-list for field type_name
+	33, // 30: gabion.v1.Command.revert_volume:type_name -> gabion.v1.RevertVolume
+	34, // 31: gabion.v1.Command.update_load:type_name -> gabion.v1.UpdateLoadRequest
+	35, // 32: gabion.v1.Command.recovery:type_name -> gabion.v1.RecoveryCommand
+	36, // 33: gabion.v1.Command.schedule:type_name -> gabion.v1.ScheduleCommand
+	37, // 34: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
+	38, // 35: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
+	39, // 36: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
+	39, // 37: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
+	40, // 38: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
+	41, // 39: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
+	42, // 40: gabion.v1.CreateVolume.load:type_name -> gabion.v1.Load
+	43, // 41: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
+	44, // 42: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
+	45, // 43: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
+	46, // 44: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
+	47, // 45: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
+	48, // 46: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	49, // 47: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
+	50, // 48: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
+	51, // 49: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
+	52, // 50: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
+	53, // 51: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
+	54, // 52: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
+	55, // 53: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	56, // 54: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
+	57, // 55: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
+	0,  // 56: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
+	18, // 57: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
+	58, // 58: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
+	40, // 59: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
+	59, // 60: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
+	61, // [61:61] is the sub-list for method output_type
+	61, // [61:61] is the sub-list for method input_type
+	61, // [61:61] is the sub-list for extension type_name
+	61, // [61:61] is the sub-list for extension extendee
+	0,  // [0:61] is the sub-list for field type_name
 }
 
 func init() { file_command_proto_init() }
@@ -2559,7 +2649,11 @@ func file_command_proto_init() {
 		return
 	}
 	file_integrity_proto_init()
+	file_load_proto_init()
 	file_objects_proto_init()
+	file_recovery_proto_init()
+	file_revert_proto_init()
+	file_schedule_proto_init()
 	file_security_proto_init()
 	file_security_command_proto_init()
 	file_command_proto_msgTypes[0].OneofWrappers = []any{
@@ -2593,6 +2687,10 @@ func file_command_proto_init() {
 		(*Command_ReportScrub)(nil),
 		(*Command_RecordCorruption)(nil),
 		(*Command_DrainCorrupting)(nil),
+		(*Command_RevertVolume)(nil),
+		(*Command_UpdateLoad)(nil),
+		(*Command_Recovery)(nil),
+		(*Command_Schedule)(nil),
 	}
 	file_command_proto_msgTypes[10].OneofWrappers = []any{
 		(*FencedCommand_Takeover)(nil),

@@ -138,6 +138,7 @@ type CreateVolumeRequest struct {
 	// preferred for the first replica.
 	Racks         []string `protobuf:"bytes,4,rep,name=racks,proto3" json:"racks,omitempty"`
 	Claim         *Claim   `protobuf:"bytes,5,opt,name=claim,proto3" json:"claim,omitempty"` // informational; ignored below level 9 and in a repeated call
+	Load          *Load    `protobuf:"bytes,6,opt,name=load,proto3" json:"load,omitempty"`   // the volume is filled before it can be used. Since level 9
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -203,6 +204,13 @@ func (x *CreateVolumeRequest) GetRacks() []string {
 func (x *CreateVolumeRequest) GetClaim() *Claim {
 	if x != nil {
 		return x.Claim
+	}
+	return nil
+}
+
+func (x *CreateVolumeRequest) GetLoad() *Load {
+	if x != nil {
+		return x.Load
 	}
 	return nil
 }
@@ -4355,13 +4363,15 @@ var File_metadata_proto protoreflect.FileDescriptor
 
 const file_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\x0emetadata.proto\x12\tgabion.v1\x1a\vdisks.proto\x1a\x0fintegrity.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0esecurity.proto\x1a\vusage.proto\"\xa6\x01\n" +
+	"\x0emetadata.proto\x12\tgabion.v1\x1a\rchanges.proto\x1a\vdisks.proto\x1a\vepoch.proto\x1a\x0fintegrity.proto\x1a\n" +
+	"load.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\vusage.proto\"\xcb\x01\n" +
 	"\x13CreateVolumeRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12)\n" +
 	"\x06policy\x18\x03 \x01(\v2\x11.gabion.v1.PolicyR\x06policy\x12\x14\n" +
 	"\x05racks\x18\x04 \x03(\tR\x05racks\x12&\n" +
-	"\x05claim\x18\x05 \x01(\v2\x10.gabion.v1.ClaimR\x05claim\"\xcf\x01\n" +
+	"\x05claim\x18\x05 \x01(\v2\x10.gabion.v1.ClaimR\x05claim\x12#\n" +
+	"\x04load\x18\x06 \x01(\v2\x0f.gabion.v1.LoadR\x04load\"\xcf\x01\n" +
 	"\x10CutVolumeRequest\x12,\n" +
 	"\x06source\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06source\x126\n" +
 	"\x06volume\x18\x02 \x01(\v2\x1e.gabion.v1.CreateVolumeRequestR\x06volume\x12\x1a\n" +
@@ -4708,7 +4718,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eraft_addresses\x18\x01 \x03(\v2,.gabion.v1.LocateResponse.RaftAddressesEntryR\rraftAddresses\x1a@\n" +
 	"\x12RaftAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xf0\x1f\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\x93%\n" +
 	"\bMetadata\x12A\n" +
 	"\fCreateVolume\x12\x1e.gabion.v1.CreateVolumeRequest\x1a\x11.gabion.v1.Volume\x12;\n" +
 	"\tCutVolume\x12\x1b.gabion.v1.CutVolumeRequest\x1a\x11.gabion.v1.Volume\x12F\n" +
@@ -4720,7 +4730,11 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"MoveVolume\x12\x1c.gabion.v1.MoveVolumeRequest\x1a\x1d.gabion.v1.MoveVolumeResponse\x12?\n" +
 	"\vDeclareLost\x12\x1d.gabion.v1.DeclareLostRequest\x1a\x11.gabion.v1.Volume\x12L\n" +
-	"\vScrubVolume\x12\x1d.gabion.v1.ScrubVolumeRequest\x1a\x1e.gabion.v1.ScrubVolumeResponse\x12=\n" +
+	"\vScrubVolume\x12\x1d.gabion.v1.ScrubVolumeRequest\x1a\x1e.gabion.v1.ScrubVolumeResponse\x12R\n" +
+	"\rDiffSnapshots\x12\x1f.gabion.v1.DiffSnapshotsRequest\x1a .gabion.v1.DiffSnapshotsResponse\x12A\n" +
+	"\fRevertVolume\x12\x1e.gabion.v1.RevertVolumeRequest\x1a\x11.gabion.v1.Volume\x12=\n" +
+	"\n" +
+	"UpdateLoad\x12\x1c.gabion.v1.UpdateLoadRequest\x1a\x11.gabion.v1.Volume\x12=\n" +
 	"\x06Attach\x12\x18.gabion.v1.AttachRequest\x1a\x19.gabion.v1.AttachResponse\x12=\n" +
 	"\x06Detach\x12\x18.gabion.v1.DetachRequest\x1a\x19.gabion.v1.DetachResponse\x12K\n" +
 	"\rGetAttachment\x12\x1f.gabion.v1.GetAttachmentRequest\x1a\x19.gabion.v1.AttachResponse\x12;\n" +
@@ -4741,7 +4755,11 @@ const file_metadata_proto_rawDesc = "" +
 	"\x12ConfigureRebalance\x12$.gabion.v1.ConfigureRebalanceRequest\x1a\x1c.gabion.v1.RebalanceSettings\x12F\n" +
 	"\tGetStatus\x12\x1b.gabion.v1.GetStatusRequest\x1a\x1c.gabion.v1.GetStatusResponse\x12L\n" +
 	"\vGetCapacity\x12\x1d.gabion.v1.GetCapacityRequest\x1a\x1e.gabion.v1.GetCapacityResponse\x124\n" +
-	"\x05Watch\x12\x17.gabion.v1.WatchRequest\x1a\x10.gabion.v1.Event0\x01\x12=\n" +
+	"\x05Watch\x12\x17.gabion.v1.WatchRequest\x1a\x10.gabion.v1.Event0\x01\x12W\n" +
+	"\x0eExportMetadata\x12 .gabion.v1.ExportMetadataRequest\x1a!.gabion.v1.ExportMetadataResponse0\x01\x12L\n" +
+	"\vGetRecovery\x12\x1d.gabion.v1.GetRecoveryRequest\x1a\x1e.gabion.v1.GetRecoveryResponse\x12I\n" +
+	"\n" +
+	"AcceptLoss\x12\x1c.gabion.v1.AcceptLossRequest\x1a\x1d.gabion.v1.AcceptLossResponse\x12=\n" +
 	"\x06GetTLS\x12\x18.gabion.v1.GetTLSRequest\x1a\x19.gabion.v1.GetTLSResponse\x12@\n" +
 	"\fConfigureTLS\x12\x1e.gabion.v1.ConfigureTLSRequest\x1a\x10.gabion.v1.Trust\x128\n" +
 	"\bRotateCA\x12\x1a.gabion.v1.RotateCARequest\x1a\x10.gabion.v1.Trust\x12X\n" +
@@ -4772,7 +4790,12 @@ const file_metadata_proto_rawDesc = "" +
 	"ChangeDisk\x12\x1c.gabion.v1.ChangeDiskRequest\x1a\x1d.gabion.v1.ChangeDiskResponse\x12@\n" +
 	"\aPropose\x12\x19.gabion.v1.ProposeRequest\x1a\x1a.gabion.v1.ProposeResponse\x12L\n" +
 	"\vGetProgress\x12\x1d.gabion.v1.GetProgressRequest\x1a\x1e.gabion.v1.GetProgressResponse\x12=\n" +
-	"\x06Locate\x12\x18.gabion.v1.LocateRequest\x1a\x19.gabion.v1.LocateResponseB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"\x06Locate\x12\x18.gabion.v1.LocateRequest\x1a\x19.gabion.v1.LocateResponse\x12I\n" +
+	"\n" +
+	"DiffImages\x12\x1c.gabion.v1.DiffImagesRequest\x1a\x1d.gabion.v1.DiffImagesResponse\x12I\n" +
+	"\n" +
+	"ListImages\x12\x1c.gabion.v1.ListImagesRequest\x1a\x1d.gabion.v1.ListImagesResponse\x12C\n" +
+	"\bGetEpoch\x12\x1a.gabion.v1.GetEpochRequest\x1a\x1b.gabion.v1.GetEpochResponseB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_metadata_proto_rawDescOnce sync.Once
@@ -4868,269 +4891,305 @@ var file_metadata_proto_goTypes = []any{
 	nil,                               // 76: gabion.v1.LocateResponse.RaftAddressesEntry
 	(*Policy)(nil),                    // 77: gabion.v1.Policy
 	(*Claim)(nil),                     // 78: gabion.v1.Claim
-	(*Volume)(nil),                    // 79: gabion.v1.Volume
-	(*Attachment)(nil),                // 80: gabion.v1.Attachment
-	(*Grant)(nil),                     // 81: gabion.v1.Grant
-	(*Member)(nil),                    // 82: gabion.v1.Member
-	(*Move)(nil),                      // 83: gabion.v1.Move
-	(Volume_Format)(0),                // 84: gabion.v1.Volume.Format
-	(*Node)(nil),                      // 85: gabion.v1.Node
-	(*Disk)(nil),                      // 86: gabion.v1.Disk
-	(*TypeCapacity)(nil),              // 87: gabion.v1.TypeCapacity
-	(TLSMode)(0),                      // 88: gabion.v1.TLSMode
-	(*Event)(nil),                     // 89: gabion.v1.Event
-	(*Run)(nil),                       // 90: gabion.v1.Run
-	(*Fence)(nil),                     // 91: gabion.v1.Fence
-	(*Takeover)(nil),                  // 92: gabion.v1.Takeover
-	(*CommitRuns)(nil),                // 93: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),               // 94: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),             // 95: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                     // 96: gabion.v1.Leave
-	(*Join)(nil),                      // 97: gabion.v1.Join
-	(*MoveRun)(nil),                   // 98: gabion.v1.MoveRun
-	(*TakeCut)(nil),                   // 99: gabion.v1.TakeCut
-	(*FinishCut)(nil),                 // 100: gabion.v1.FinishCut
-	(*DropReplica)(nil),               // 101: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),       // 102: gabion.v1.ConfirmWriteThrough
-	(*DiskTraits)(nil),                // 103: gabion.v1.DiskTraits
-	(*DiskErrors)(nil),                // 104: gabion.v1.DiskErrors
-	(*ImageUsage)(nil),                // 105: gabion.v1.ImageUsage
-	(*Consumer)(nil),                  // 106: gabion.v1.Consumer
-	(*AddDiskRequest)(nil),            // 107: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),         // 108: gabion.v1.RemoveDiskRequest
-	(*SetDiskRequest)(nil),            // 109: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),             // 110: gabion.v1.CordonRequest
-	(*GetRebalanceRequest)(nil),       // 111: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil), // 112: gabion.v1.ConfigureRebalanceRequest
-	(*GetTLSRequest)(nil),             // 113: gabion.v1.GetTLSRequest
-	(*ConfigureTLSRequest)(nil),       // 114: gabion.v1.ConfigureTLSRequest
-	(*RotateCARequest)(nil),           // 115: gabion.v1.RotateCARequest
-	(*CreateJoinTokenRequest)(nil),    // 116: gabion.v1.CreateJoinTokenRequest
-	(*RevokeJoinTokensRequest)(nil),   // 117: gabion.v1.RevokeJoinTokensRequest
-	(*EnrollRequest)(nil),             // 118: gabion.v1.EnrollRequest
-	(*IssueCredentialRequest)(nil),    // 119: gabion.v1.IssueCredentialRequest
-	(*RenewCredentialRequest)(nil),    // 120: gabion.v1.RenewCredentialRequest
-	(*RevokeCredentialRequest)(nil),   // 121: gabion.v1.RevokeCredentialRequest
-	(*GetServerTLSRequest)(nil),       // 122: gabion.v1.GetServerTLSRequest
-	(*ReportFullRequest)(nil),         // 123: gabion.v1.ReportFullRequest
-	(*ReportScrubRequest)(nil),        // 124: gabion.v1.ReportScrubRequest
-	(*ReserveCopyRequest)(nil),        // 125: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),         // 126: gabion.v1.ChangeDiskRequest
-	(*ScrubVolumeResponse)(nil),       // 127: gabion.v1.ScrubVolumeResponse
-	(*RemoveDiskResponse)(nil),        // 128: gabion.v1.RemoveDiskResponse
-	(*GetRebalanceResponse)(nil),      // 129: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),         // 130: gabion.v1.RebalanceSettings
-	(*GetTLSResponse)(nil),            // 131: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                     // 132: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),   // 133: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),  // 134: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),            // 135: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),         // 136: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),  // 137: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                 // 138: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),        // 139: gabion.v1.ReportFullResponse
-	(*ReportScrubResponse)(nil),       // 140: gabion.v1.ReportScrubResponse
-	(*ReserveCopyResponse)(nil),       // 141: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),        // 142: gabion.v1.ChangeDiskResponse
+	(*Load)(nil),                      // 79: gabion.v1.Load
+	(*Volume)(nil),                    // 80: gabion.v1.Volume
+	(*Attachment)(nil),                // 81: gabion.v1.Attachment
+	(*Grant)(nil),                     // 82: gabion.v1.Grant
+	(*Member)(nil),                    // 83: gabion.v1.Member
+	(*Move)(nil),                      // 84: gabion.v1.Move
+	(Volume_Format)(0),                // 85: gabion.v1.Volume.Format
+	(*Node)(nil),                      // 86: gabion.v1.Node
+	(*Disk)(nil),                      // 87: gabion.v1.Disk
+	(*TypeCapacity)(nil),              // 88: gabion.v1.TypeCapacity
+	(TLSMode)(0),                      // 89: gabion.v1.TLSMode
+	(*Event)(nil),                     // 90: gabion.v1.Event
+	(*Run)(nil),                       // 91: gabion.v1.Run
+	(*Fence)(nil),                     // 92: gabion.v1.Fence
+	(*Takeover)(nil),                  // 93: gabion.v1.Takeover
+	(*CommitRuns)(nil),                // 94: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),               // 95: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),             // 96: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                     // 97: gabion.v1.Leave
+	(*Join)(nil),                      // 98: gabion.v1.Join
+	(*MoveRun)(nil),                   // 99: gabion.v1.MoveRun
+	(*TakeCut)(nil),                   // 100: gabion.v1.TakeCut
+	(*FinishCut)(nil),                 // 101: gabion.v1.FinishCut
+	(*DropReplica)(nil),               // 102: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),       // 103: gabion.v1.ConfirmWriteThrough
+	(*DiskTraits)(nil),                // 104: gabion.v1.DiskTraits
+	(*DiskErrors)(nil),                // 105: gabion.v1.DiskErrors
+	(*ImageUsage)(nil),                // 106: gabion.v1.ImageUsage
+	(*DiffSnapshotsRequest)(nil),      // 107: gabion.v1.DiffSnapshotsRequest
+	(*RevertVolumeRequest)(nil),       // 108: gabion.v1.RevertVolumeRequest
+	(*UpdateLoadRequest)(nil),         // 109: gabion.v1.UpdateLoadRequest
+	(*Consumer)(nil),                  // 110: gabion.v1.Consumer
+	(*AddDiskRequest)(nil),            // 111: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),         // 112: gabion.v1.RemoveDiskRequest
+	(*SetDiskRequest)(nil),            // 113: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),             // 114: gabion.v1.CordonRequest
+	(*GetRebalanceRequest)(nil),       // 115: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil), // 116: gabion.v1.ConfigureRebalanceRequest
+	(*ExportMetadataRequest)(nil),     // 117: gabion.v1.ExportMetadataRequest
+	(*GetRecoveryRequest)(nil),        // 118: gabion.v1.GetRecoveryRequest
+	(*AcceptLossRequest)(nil),         // 119: gabion.v1.AcceptLossRequest
+	(*GetTLSRequest)(nil),             // 120: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),       // 121: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),           // 122: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),    // 123: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),   // 124: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),             // 125: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),    // 126: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),    // 127: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),   // 128: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),       // 129: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),         // 130: gabion.v1.ReportFullRequest
+	(*ReportScrubRequest)(nil),        // 131: gabion.v1.ReportScrubRequest
+	(*ReserveCopyRequest)(nil),        // 132: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),         // 133: gabion.v1.ChangeDiskRequest
+	(*DiffImagesRequest)(nil),         // 134: gabion.v1.DiffImagesRequest
+	(*ListImagesRequest)(nil),         // 135: gabion.v1.ListImagesRequest
+	(*GetEpochRequest)(nil),           // 136: gabion.v1.GetEpochRequest
+	(*ScrubVolumeResponse)(nil),       // 137: gabion.v1.ScrubVolumeResponse
+	(*DiffSnapshotsResponse)(nil),     // 138: gabion.v1.DiffSnapshotsResponse
+	(*RemoveDiskResponse)(nil),        // 139: gabion.v1.RemoveDiskResponse
+	(*GetRebalanceResponse)(nil),      // 140: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),         // 141: gabion.v1.RebalanceSettings
+	(*ExportMetadataResponse)(nil),    // 142: gabion.v1.ExportMetadataResponse
+	(*GetRecoveryResponse)(nil),       // 143: gabion.v1.GetRecoveryResponse
+	(*AcceptLossResponse)(nil),        // 144: gabion.v1.AcceptLossResponse
+	(*GetTLSResponse)(nil),            // 145: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                     // 146: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),   // 147: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),  // 148: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),            // 149: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),         // 150: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),  // 151: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                 // 152: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),        // 153: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),       // 154: gabion.v1.ReportScrubResponse
+	(*ReserveCopyResponse)(nil),       // 155: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),        // 156: gabion.v1.ChangeDiskResponse
+	(*DiffImagesResponse)(nil),        // 157: gabion.v1.DiffImagesResponse
+	(*ListImagesResponse)(nil),        // 158: gabion.v1.ListImagesResponse
+	(*GetEpochResponse)(nil),          // 159: gabion.v1.GetEpochResponse
 }
 var file_metadata_proto_depIdxs = []int32{
 	77,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
 	78,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
-	4,   // 2: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
-	2,   // 3: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
-	4,   // 4: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	79,  // 5: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
-	80,  // 6: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
-	81,  // 7: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
-	82,  // 8: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
-	37,  // 9: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
-	7,   // 10: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
-	83,  // 11: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
-	79,  // 12: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
-	80,  // 13: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
-	4,   // 14: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 15: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
-	77,  // 16: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
-	4,   // 17: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 18: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 19: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 20: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 21: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
-	79,  // 22: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
-	80,  // 23: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
-	20,  // 24: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
-	4,   // 25: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 26: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 27: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
-	84,  // 28: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
-	85,  // 29: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
-	86,  // 30: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
-	86,  // 31: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
-	37,  // 32: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
-	87,  // 33: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
-	88,  // 34: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
-	0,   // 35: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	77,  // 36: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	85,  // 37: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	86,  // 38: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
-	69,  // 39: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	70,  // 40: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
-	86,  // 41: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
-	37,  // 42: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
-	44,  // 43: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
-	71,  // 44: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	72,  // 45: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
-	73,  // 46: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
-	74,  // 47: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	75,  // 48: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
-	89,  // 49: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	20,  // 50: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	1,   // 51: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	79,  // 52: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	81,  // 53: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	90,  // 54: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
-	82,  // 55: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
-	80,  // 56: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	59,  // 57: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
-	83,  // 58: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
-	79,  // 59: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
-	90,  // 60: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
-	91,  // 61: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	92,  // 62: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	93,  // 63: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
-	94,  // 64: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	95,  // 65: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	96,  // 66: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
-	97,  // 67: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
-	98,  // 68: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
-	99,  // 69: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
-	100, // 70: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
-	101, // 71: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
-	102, // 72: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	76,  // 73: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	103, // 74: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	103, // 75: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	104, // 76: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
-	105, // 77: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
-	2,   // 78: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,   // 79: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	5,   // 80: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	8,   // 81: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	10,  // 82: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	11,  // 83: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
-	12,  // 84: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	14,  // 85: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	16,  // 86: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	17,  // 87: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
-	18,  // 88: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	21,  // 89: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	23,  // 90: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	24,  // 91: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	106, // 92: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	26,  // 93: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	27,  // 94: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	33,  // 95: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	29,  // 96: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	31,  // 97: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	107, // 98: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
-	108, // 99: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
-	109, // 100: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
-	110, // 101: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
-	111, // 102: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	112, // 103: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	35,  // 104: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	38,  // 105: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	40,  // 106: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	113, // 107: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
-	114, // 108: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
-	115, // 109: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
-	116, // 110: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
-	117, // 111: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
-	118, // 112: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
-	119, // 113: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
-	120, // 114: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
-	121, // 115: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
-	122, // 116: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
-	41,  // 117: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	43,  // 118: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	46,  // 119: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	48,  // 120: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	50,  // 121: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	51,  // 122: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	53,  // 123: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	55,  // 124: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	56,  // 125: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	60,  // 126: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	62,  // 127: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	123, // 128: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	124, // 129: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
-	125, // 130: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	126, // 131: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	63,  // 132: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	65,  // 133: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	67,  // 134: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	79,  // 135: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	79,  // 136: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	6,   // 137: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	9,   // 138: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	79,  // 139: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	79,  // 140: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	13,  // 141: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	15,  // 142: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	79,  // 143: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	127, // 144: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
-	19,  // 145: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	22,  // 146: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	19,  // 147: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	79,  // 148: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	25,  // 149: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	106, // 150: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	28,  // 151: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	34,  // 152: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	30,  // 153: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	32,  // 154: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	86,  // 155: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	128, // 156: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	86,  // 157: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	85,  // 158: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	129, // 159: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	130, // 160: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	36,  // 161: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	39,  // 162: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	89,  // 163: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	131, // 164: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	132, // 165: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	132, // 166: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	133, // 167: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	134, // 168: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	135, // 169: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	136, // 170: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	136, // 171: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	137, // 172: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	138, // 173: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	42,  // 174: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	45,  // 175: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	47,  // 176: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	49,  // 177: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	58,  // 178: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	52,  // 179: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	54,  // 180: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	58,  // 181: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	57,  // 182: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	61,  // 183: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	90,  // 184: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	139, // 185: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	140, // 186: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
-	141, // 187: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	142, // 188: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	64,  // 189: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	66,  // 190: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	68,  // 191: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	135, // [135:192] is the sub-list for method output_type
-	78,  // [78:135] is the sub-list for method input_type
-	78,  // [78:78] is the sub-list for extension type_name
-	78,  // [78:78] is the sub-list for extension extendee
-	0,   // [0:78] is the sub-list for field type_name
+	79,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
+	4,   // 3: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
+	2,   // 4: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
+	4,   // 5: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	80,  // 6: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
+	81,  // 7: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
+	82,  // 8: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
+	83,  // 9: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
+	37,  // 10: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
+	7,   // 11: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
+	84,  // 12: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
+	80,  // 13: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
+	81,  // 14: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
+	4,   // 15: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 16: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
+	77,  // 17: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
+	4,   // 18: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 19: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 20: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 21: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 22: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
+	80,  // 23: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
+	81,  // 24: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
+	20,  // 25: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
+	4,   // 26: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 27: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
+	4,   // 28: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
+	85,  // 29: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
+	86,  // 30: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
+	87,  // 31: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
+	87,  // 32: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
+	37,  // 33: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
+	88,  // 34: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
+	89,  // 35: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
+	0,   // 36: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
+	77,  // 37: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	86,  // 38: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	87,  // 39: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	69,  // 40: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	70,  // 41: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
+	87,  // 42: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	37,  // 43: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
+	44,  // 44: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
+	71,  // 45: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	72,  // 46: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
+	73,  // 47: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
+	74,  // 48: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	75,  // 49: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
+	90,  // 50: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	20,  // 51: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	1,   // 52: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	80,  // 53: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	82,  // 54: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	91,  // 55: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
+	83,  // 56: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
+	81,  // 57: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	59,  // 58: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
+	84,  // 59: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
+	80,  // 60: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
+	91,  // 61: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
+	92,  // 62: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	93,  // 63: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	94,  // 64: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
+	95,  // 65: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	96,  // 66: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	97,  // 67: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
+	98,  // 68: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
+	99,  // 69: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
+	100, // 70: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
+	101, // 71: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
+	102, // 72: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
+	103, // 73: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	76,  // 74: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	104, // 75: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	104, // 76: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	105, // 77: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
+	106, // 78: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
+	2,   // 79: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,   // 80: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	5,   // 81: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	8,   // 82: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	10,  // 83: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	11,  // 84: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
+	12,  // 85: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	14,  // 86: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	16,  // 87: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	17,  // 88: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
+	107, // 89: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
+	108, // 90: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
+	109, // 91: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
+	18,  // 92: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	21,  // 93: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	23,  // 94: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	24,  // 95: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	110, // 96: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	26,  // 97: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	27,  // 98: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	33,  // 99: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	29,  // 100: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	31,  // 101: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	111, // 102: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	112, // 103: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	113, // 104: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	114, // 105: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	115, // 106: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	116, // 107: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	35,  // 108: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	38,  // 109: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	40,  // 110: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	117, // 111: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
+	118, // 112: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
+	119, // 113: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
+	120, // 114: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	121, // 115: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	122, // 116: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	123, // 117: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	124, // 118: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	125, // 119: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	126, // 120: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	127, // 121: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	128, // 122: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	129, // 123: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	41,  // 124: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	43,  // 125: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	46,  // 126: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	48,  // 127: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	50,  // 128: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	51,  // 129: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	53,  // 130: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	55,  // 131: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	56,  // 132: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	60,  // 133: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	62,  // 134: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	130, // 135: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	131, // 136: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
+	132, // 137: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	133, // 138: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	63,  // 139: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	65,  // 140: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	67,  // 141: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	134, // 142: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
+	135, // 143: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
+	136, // 144: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
+	80,  // 145: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	80,  // 146: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	6,   // 147: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	9,   // 148: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	80,  // 149: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	80,  // 150: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	13,  // 151: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	15,  // 152: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	80,  // 153: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	137, // 154: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	138, // 155: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
+	80,  // 156: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
+	80,  // 157: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
+	19,  // 158: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	22,  // 159: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	19,  // 160: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	80,  // 161: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	25,  // 162: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	110, // 163: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	28,  // 164: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	34,  // 165: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	30,  // 166: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	32,  // 167: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	87,  // 168: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	139, // 169: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	87,  // 170: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	86,  // 171: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	140, // 172: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	141, // 173: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	36,  // 174: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	39,  // 175: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	90,  // 176: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	142, // 177: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
+	143, // 178: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
+	144, // 179: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
+	145, // 180: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	146, // 181: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	146, // 182: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	147, // 183: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	148, // 184: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	149, // 185: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	150, // 186: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	150, // 187: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	151, // 188: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	152, // 189: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	42,  // 190: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	45,  // 191: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	47,  // 192: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	49,  // 193: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	58,  // 194: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	52,  // 195: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	54,  // 196: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	58,  // 197: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	57,  // 198: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	61,  // 199: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	91,  // 200: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	153, // 201: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	154, // 202: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	155, // 203: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	156, // 204: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	64,  // 205: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	66,  // 206: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	68,  // 207: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	157, // 208: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
+	158, // 209: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
+	159, // 210: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
+	145, // [145:211] is the sub-list for method output_type
+	79,  // [79:145] is the sub-list for method input_type
+	79,  // [79:79] is the sub-list for extension type_name
+	79,  // [79:79] is the sub-list for extension extendee
+	0,   // [0:79] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }
@@ -5138,10 +5197,15 @@ func file_metadata_proto_init() {
 	if File_metadata_proto != nil {
 		return
 	}
+	file_changes_proto_init()
 	file_disks_proto_init()
+	file_epoch_proto_init()
 	file_integrity_proto_init()
+	file_load_proto_init()
 	file_objects_proto_init()
 	file_rebalance_proto_init()
+	file_recovery_proto_init()
+	file_revert_proto_init()
 	file_security_proto_init()
 	file_usage_proto_init()
 	file_metadata_proto_msgTypes[5].OneofWrappers = []any{}

@@ -35,6 +35,9 @@ const (
 	Metadata_MoveVolume_FullMethodName         = "/gabion.v1.Metadata/MoveVolume"
 	Metadata_DeclareLost_FullMethodName        = "/gabion.v1.Metadata/DeclareLost"
 	Metadata_ScrubVolume_FullMethodName        = "/gabion.v1.Metadata/ScrubVolume"
+	Metadata_DiffSnapshots_FullMethodName      = "/gabion.v1.Metadata/DiffSnapshots"
+	Metadata_RevertVolume_FullMethodName       = "/gabion.v1.Metadata/RevertVolume"
+	Metadata_UpdateLoad_FullMethodName         = "/gabion.v1.Metadata/UpdateLoad"
 	Metadata_Attach_FullMethodName             = "/gabion.v1.Metadata/Attach"
 	Metadata_Detach_FullMethodName             = "/gabion.v1.Metadata/Detach"
 	Metadata_GetAttachment_FullMethodName      = "/gabion.v1.Metadata/GetAttachment"
@@ -54,6 +57,9 @@ const (
 	Metadata_GetStatus_FullMethodName          = "/gabion.v1.Metadata/GetStatus"
 	Metadata_GetCapacity_FullMethodName        = "/gabion.v1.Metadata/GetCapacity"
 	Metadata_Watch_FullMethodName              = "/gabion.v1.Metadata/Watch"
+	Metadata_ExportMetadata_FullMethodName     = "/gabion.v1.Metadata/ExportMetadata"
+	Metadata_GetRecovery_FullMethodName        = "/gabion.v1.Metadata/GetRecovery"
+	Metadata_AcceptLoss_FullMethodName         = "/gabion.v1.Metadata/AcceptLoss"
 	Metadata_GetTLS_FullMethodName             = "/gabion.v1.Metadata/GetTLS"
 	Metadata_ConfigureTLS_FullMethodName       = "/gabion.v1.Metadata/ConfigureTLS"
 	Metadata_RotateCA_FullMethodName           = "/gabion.v1.Metadata/RotateCA"
@@ -82,6 +88,9 @@ const (
 	Metadata_Propose_FullMethodName            = "/gabion.v1.Metadata/Propose"
 	Metadata_GetProgress_FullMethodName        = "/gabion.v1.Metadata/GetProgress"
 	Metadata_Locate_FullMethodName             = "/gabion.v1.Metadata/Locate"
+	Metadata_DiffImages_FullMethodName         = "/gabion.v1.Metadata/DiffImages"
+	Metadata_ListImages_FullMethodName         = "/gabion.v1.Metadata/ListImages"
+	Metadata_GetEpoch_FullMethodName           = "/gabion.v1.Metadata/GetEpoch"
 )
 
 // MetadataClient is the client API for Metadata service.
@@ -113,6 +122,12 @@ type MetadataClient interface {
 	// it. It returns at once. FAILED_PRECONDITION: the volume has no checksums, or is an unfinished
 	// snapshot or clone.
 	ScrubVolume(ctx context.Context, in *ScrubVolumeRequest, opts ...grpc.CallOption) (*ScrubVolumeResponse, error)
+	// DiffSnapshots returns one page of the ranges in which two snapshots may differ.
+	DiffSnapshots(ctx context.Context, in *DiffSnapshotsRequest, opts ...grpc.CallOption) (*DiffSnapshotsResponse, error)
+	// RevertVolume gives a detached volume the content of one of its snapshots.
+	RevertVolume(ctx context.Context, in *RevertVolumeRequest, opts ...grpc.CallOption) (*Volume, error)
+	// UpdateLoad records the progress of a restore or an import, or finishes it.
+	UpdateLoad(ctx context.Context, in *UpdateLoadRequest, opts ...grpc.CallOption) (*Volume, error)
 	// Attach allows one consumer to connect, and is idempotent by volume and node. It is refused
 	// while another node is attached, unless all attachments are read-only and none is exclusive.
 	// RESOURCE_EXHAUSTED: the node is at its volume limit.
@@ -158,6 +173,12 @@ type MetadataClient interface {
 	// Watch streams events after an index, in order and without gaps. OUT_OF_RANGE: the index is
 	// older than the retained history; read the state again, then watch.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Event], error)
+	// ExportMetadata returns a backup of the replicated state, in pieces.
+	ExportMetadata(ctx context.Context, in *ExportMetadataRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ExportMetadataResponse], error)
+	// GetRecovery returns the volumes that a quorum recovery has not opened yet, and why.
+	GetRecovery(ctx context.Context, in *GetRecoveryRequest, opts ...grpc.CallOption) (*GetRecoveryResponse, error)
+	// AcceptLoss lets a recovered volume open without the named disks.
+	AcceptLoss(ctx context.Context, in *AcceptLossRequest, opts ...grpc.CallOption) (*AcceptLossResponse, error)
 	// GetTLS returns the TLS settings, the credentials and each server's progress.
 	GetTLS(ctx context.Context, in *GetTLSRequest, opts ...grpc.CallOption) (*GetTLSResponse, error)
 	// ConfigureTLS enables or requires TLS, or changes its settings. GetTLS reports progress.
@@ -227,6 +248,12 @@ type MetadataClient interface {
 	// the log are stale and no leader can be elected to correct them. It is not forwarded. IN_USE:
 	// another server runs under the node's name.
 	Locate(ctx context.Context, in *LocateRequest, opts ...grpc.CallOption) (*LocateResponse, error)
+	// DiffImages compares two images on one of the server's disks. It is not forwarded.
+	DiffImages(ctx context.Context, in *DiffImagesRequest, opts ...grpc.CallOption) (*DiffImagesResponse, error)
+	// ListImages returns the inventory of one of the server's disks. It is not forwarded.
+	ListImages(ctx context.Context, in *ListImagesRequest, opts ...grpc.CallOption) (*ListImagesResponse, error)
+	// GetEpoch returns the server's metadata epoch. It is not forwarded.
+	GetEpoch(ctx context.Context, in *GetEpochRequest, opts ...grpc.CallOption) (*GetEpochResponse, error)
 }
 
 type metadataClient struct {
@@ -331,6 +358,36 @@ func (c *metadataClient) ScrubVolume(ctx context.Context, in *ScrubVolumeRequest
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ScrubVolumeResponse)
 	err := c.cc.Invoke(ctx, Metadata_ScrubVolume_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) DiffSnapshots(ctx context.Context, in *DiffSnapshotsRequest, opts ...grpc.CallOption) (*DiffSnapshotsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DiffSnapshotsResponse)
+	err := c.cc.Invoke(ctx, Metadata_DiffSnapshots_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) RevertVolume(ctx context.Context, in *RevertVolumeRequest, opts ...grpc.CallOption) (*Volume, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Volume)
+	err := c.cc.Invoke(ctx, Metadata_RevertVolume_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) UpdateLoad(ctx context.Context, in *UpdateLoadRequest, opts ...grpc.CallOption) (*Volume, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Volume)
+	err := c.cc.Invoke(ctx, Metadata_UpdateLoad_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -535,6 +592,45 @@ func (c *metadataClient) Watch(ctx context.Context, in *WatchRequest, opts ...gr
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Metadata_WatchClient = grpc.ServerStreamingClient[Event]
+
+func (c *metadataClient) ExportMetadata(ctx context.Context, in *ExportMetadataRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ExportMetadataResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Metadata_ServiceDesc.Streams[1], Metadata_ExportMetadata_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ExportMetadataRequest, ExportMetadataResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Metadata_ExportMetadataClient = grpc.ServerStreamingClient[ExportMetadataResponse]
+
+func (c *metadataClient) GetRecovery(ctx context.Context, in *GetRecoveryRequest, opts ...grpc.CallOption) (*GetRecoveryResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetRecoveryResponse)
+	err := c.cc.Invoke(ctx, Metadata_GetRecovery_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) AcceptLoss(ctx context.Context, in *AcceptLossRequest, opts ...grpc.CallOption) (*AcceptLossResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AcceptLossResponse)
+	err := c.cc.Invoke(ctx, Metadata_AcceptLoss_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
 
 func (c *metadataClient) GetTLS(ctx context.Context, in *GetTLSRequest, opts ...grpc.CallOption) (*GetTLSResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -816,6 +912,36 @@ func (c *metadataClient) Locate(ctx context.Context, in *LocateRequest, opts ...
 	return out, nil
 }
 
+func (c *metadataClient) DiffImages(ctx context.Context, in *DiffImagesRequest, opts ...grpc.CallOption) (*DiffImagesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DiffImagesResponse)
+	err := c.cc.Invoke(ctx, Metadata_DiffImages_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) ListImages(ctx context.Context, in *ListImagesRequest, opts ...grpc.CallOption) (*ListImagesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListImagesResponse)
+	err := c.cc.Invoke(ctx, Metadata_ListImages_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) GetEpoch(ctx context.Context, in *GetEpochRequest, opts ...grpc.CallOption) (*GetEpochResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetEpochResponse)
+	err := c.cc.Invoke(ctx, Metadata_GetEpoch_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // MetadataServer is the server API for Metadata service.
 // All implementations must embed UnimplementedMetadataServer
 // for forward compatibility.
@@ -845,6 +971,12 @@ type MetadataServer interface {
 	// it. It returns at once. FAILED_PRECONDITION: the volume has no checksums, or is an unfinished
 	// snapshot or clone.
 	ScrubVolume(context.Context, *ScrubVolumeRequest) (*ScrubVolumeResponse, error)
+	// DiffSnapshots returns one page of the ranges in which two snapshots may differ.
+	DiffSnapshots(context.Context, *DiffSnapshotsRequest) (*DiffSnapshotsResponse, error)
+	// RevertVolume gives a detached volume the content of one of its snapshots.
+	RevertVolume(context.Context, *RevertVolumeRequest) (*Volume, error)
+	// UpdateLoad records the progress of a restore or an import, or finishes it.
+	UpdateLoad(context.Context, *UpdateLoadRequest) (*Volume, error)
 	// Attach allows one consumer to connect, and is idempotent by volume and node. It is refused
 	// while another node is attached, unless all attachments are read-only and none is exclusive.
 	// RESOURCE_EXHAUSTED: the node is at its volume limit.
@@ -890,6 +1022,12 @@ type MetadataServer interface {
 	// Watch streams events after an index, in order and without gaps. OUT_OF_RANGE: the index is
 	// older than the retained history; read the state again, then watch.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[Event]) error
+	// ExportMetadata returns a backup of the replicated state, in pieces.
+	ExportMetadata(*ExportMetadataRequest, grpc.ServerStreamingServer[ExportMetadataResponse]) error
+	// GetRecovery returns the volumes that a quorum recovery has not opened yet, and why.
+	GetRecovery(context.Context, *GetRecoveryRequest) (*GetRecoveryResponse, error)
+	// AcceptLoss lets a recovered volume open without the named disks.
+	AcceptLoss(context.Context, *AcceptLossRequest) (*AcceptLossResponse, error)
 	// GetTLS returns the TLS settings, the credentials and each server's progress.
 	GetTLS(context.Context, *GetTLSRequest) (*GetTLSResponse, error)
 	// ConfigureTLS enables or requires TLS, or changes its settings. GetTLS reports progress.
@@ -959,6 +1097,12 @@ type MetadataServer interface {
 	// the log are stale and no leader can be elected to correct them. It is not forwarded. IN_USE:
 	// another server runs under the node's name.
 	Locate(context.Context, *LocateRequest) (*LocateResponse, error)
+	// DiffImages compares two images on one of the server's disks. It is not forwarded.
+	DiffImages(context.Context, *DiffImagesRequest) (*DiffImagesResponse, error)
+	// ListImages returns the inventory of one of the server's disks. It is not forwarded.
+	ListImages(context.Context, *ListImagesRequest) (*ListImagesResponse, error)
+	// GetEpoch returns the server's metadata epoch. It is not forwarded.
+	GetEpoch(context.Context, *GetEpochRequest) (*GetEpochResponse, error)
 	mustEmbedUnimplementedMetadataServer()
 }
 
@@ -998,6 +1142,15 @@ func (UnimplementedMetadataServer) DeclareLost(context.Context, *DeclareLostRequ
 }
 func (UnimplementedMetadataServer) ScrubVolume(context.Context, *ScrubVolumeRequest) (*ScrubVolumeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ScrubVolume not implemented")
+}
+func (UnimplementedMetadataServer) DiffSnapshots(context.Context, *DiffSnapshotsRequest) (*DiffSnapshotsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DiffSnapshots not implemented")
+}
+func (UnimplementedMetadataServer) RevertVolume(context.Context, *RevertVolumeRequest) (*Volume, error) {
+	return nil, status.Error(codes.Unimplemented, "method RevertVolume not implemented")
+}
+func (UnimplementedMetadataServer) UpdateLoad(context.Context, *UpdateLoadRequest) (*Volume, error) {
+	return nil, status.Error(codes.Unimplemented, "method UpdateLoad not implemented")
 }
 func (UnimplementedMetadataServer) Attach(context.Context, *AttachRequest) (*AttachResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Attach not implemented")
@@ -1055,6 +1208,15 @@ func (UnimplementedMetadataServer) GetCapacity(context.Context, *GetCapacityRequ
 }
 func (UnimplementedMetadataServer) Watch(*WatchRequest, grpc.ServerStreamingServer[Event]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
+}
+func (UnimplementedMetadataServer) ExportMetadata(*ExportMetadataRequest, grpc.ServerStreamingServer[ExportMetadataResponse]) error {
+	return status.Error(codes.Unimplemented, "method ExportMetadata not implemented")
+}
+func (UnimplementedMetadataServer) GetRecovery(context.Context, *GetRecoveryRequest) (*GetRecoveryResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetRecovery not implemented")
+}
+func (UnimplementedMetadataServer) AcceptLoss(context.Context, *AcceptLossRequest) (*AcceptLossResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AcceptLoss not implemented")
 }
 func (UnimplementedMetadataServer) GetTLS(context.Context, *GetTLSRequest) (*GetTLSResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetTLS not implemented")
@@ -1139,6 +1301,15 @@ func (UnimplementedMetadataServer) GetProgress(context.Context, *GetProgressRequ
 }
 func (UnimplementedMetadataServer) Locate(context.Context, *LocateRequest) (*LocateResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Locate not implemented")
+}
+func (UnimplementedMetadataServer) DiffImages(context.Context, *DiffImagesRequest) (*DiffImagesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DiffImages not implemented")
+}
+func (UnimplementedMetadataServer) ListImages(context.Context, *ListImagesRequest) (*ListImagesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListImages not implemented")
+}
+func (UnimplementedMetadataServer) GetEpoch(context.Context, *GetEpochRequest) (*GetEpochResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetEpoch not implemented")
 }
 func (UnimplementedMetadataServer) mustEmbedUnimplementedMetadataServer() {}
 func (UnimplementedMetadataServer) testEmbeddedByValue()                  {}
@@ -1337,6 +1508,60 @@ func _Metadata_ScrubVolume_Handler(srv interface{}, ctx context.Context, dec fun
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(MetadataServer).ScrubVolume(ctx, req.(*ScrubVolumeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_DiffSnapshots_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DiffSnapshotsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).DiffSnapshots(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_DiffSnapshots_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).DiffSnapshots(ctx, req.(*DiffSnapshotsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_RevertVolume_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RevertVolumeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).RevertVolume(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_RevertVolume_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).RevertVolume(ctx, req.(*RevertVolumeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_UpdateLoad_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(UpdateLoadRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).UpdateLoad(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_UpdateLoad_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).UpdateLoad(ctx, req.(*UpdateLoadRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1675,6 +1900,53 @@ func _Metadata_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Metadata_WatchServer = grpc.ServerStreamingServer[Event]
+
+func _Metadata_ExportMetadata_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ExportMetadataRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(MetadataServer).ExportMetadata(m, &grpc.GenericServerStream[ExportMetadataRequest, ExportMetadataResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Metadata_ExportMetadataServer = grpc.ServerStreamingServer[ExportMetadataResponse]
+
+func _Metadata_GetRecovery_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetRecoveryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).GetRecovery(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_GetRecovery_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).GetRecovery(ctx, req.(*GetRecoveryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_AcceptLoss_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AcceptLossRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).AcceptLoss(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_AcceptLoss_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).AcceptLoss(ctx, req.(*AcceptLossRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
 
 func _Metadata_GetTLS_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetTLSRequest)
@@ -2180,6 +2452,60 @@ func _Metadata_Locate_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Metadata_DiffImages_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DiffImagesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).DiffImages(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_DiffImages_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).DiffImages(ctx, req.(*DiffImagesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_ListImages_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListImagesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ListImages(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ListImages_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ListImages(ctx, req.(*ListImagesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_GetEpoch_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetEpochRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).GetEpoch(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_GetEpoch_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).GetEpoch(ctx, req.(*GetEpochRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Metadata_ServiceDesc is the grpc.ServiceDesc for Metadata service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -2226,6 +2552,18 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ScrubVolume",
 			Handler:    _Metadata_ScrubVolume_Handler,
+		},
+		{
+			MethodName: "DiffSnapshots",
+			Handler:    _Metadata_DiffSnapshots_Handler,
+		},
+		{
+			MethodName: "RevertVolume",
+			Handler:    _Metadata_RevertVolume_Handler,
+		},
+		{
+			MethodName: "UpdateLoad",
+			Handler:    _Metadata_UpdateLoad_Handler,
 		},
 		{
 			MethodName: "Attach",
@@ -2298,6 +2636,14 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetCapacity",
 			Handler:    _Metadata_GetCapacity_Handler,
+		},
+		{
+			MethodName: "GetRecovery",
+			Handler:    _Metadata_GetRecovery_Handler,
+		},
+		{
+			MethodName: "AcceptLoss",
+			Handler:    _Metadata_AcceptLoss_Handler,
 		},
 		{
 			MethodName: "GetTLS",
@@ -2411,11 +2757,28 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "Locate",
 			Handler:    _Metadata_Locate_Handler,
 		},
+		{
+			MethodName: "DiffImages",
+			Handler:    _Metadata_DiffImages_Handler,
+		},
+		{
+			MethodName: "ListImages",
+			Handler:    _Metadata_ListImages_Handler,
+		},
+		{
+			MethodName: "GetEpoch",
+			Handler:    _Metadata_GetEpoch_Handler,
+		},
 	},
 	Streams: []grpc.StreamDesc{
 		{
 			StreamName:    "Watch",
 			Handler:       _Metadata_Watch_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "ExportMetadata",
+			Handler:       _Metadata_ExportMetadata_Handler,
 			ServerStreams: true,
 		},
 	},

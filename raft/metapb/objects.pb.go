@@ -704,6 +704,9 @@ type Volume struct {
 	Exclusive     *int64           `protobuf:"varint,17,opt,name=exclusive,proto3,oneof" json:"exclusive,omitempty"`
 	Claim         *Claim           `protobuf:"bytes,18,opt,name=claim,proto3" json:"claim,omitempty"`
 	Integrity     *VolumeIntegrity `protobuf:"bytes,19,opt,name=integrity,proto3" json:"integrity,omitempty"` // may be absent, like all of its fields
+	Load          *Load            `protobuf:"bytes,20,opt,name=load,proto3" json:"load,omitempty"`           // present until a restore or an import has filled the volume
+	Recovery      *VolumeRecovery  `protobuf:"bytes,21,opt,name=recovery,proto3" json:"recovery,omitempty"`   // present while a quorum recovery keeps the volume closed
+	Schedules     *Schedules       `protobuf:"bytes,22,opt,name=schedules,proto3" json:"schedules,omitempty"` // the state of its scheduled snapshots and backups; may be absent
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -867,6 +870,27 @@ func (x *Volume) GetClaim() *Claim {
 func (x *Volume) GetIntegrity() *VolumeIntegrity {
 	if x != nil {
 		return x.Integrity
+	}
+	return nil
+}
+
+func (x *Volume) GetLoad() *Load {
+	if x != nil {
+		return x.Load
+	}
+	return nil
+}
+
+func (x *Volume) GetRecovery() *VolumeRecovery {
+	if x != nil {
+		return x.Recovery
+	}
+	return nil
+}
+
+func (x *Volume) GetSchedules() *Schedules {
+	if x != nil {
+		return x.Schedules
 	}
 	return nil
 }
@@ -2724,7 +2748,8 @@ var File_objects_proto protoreflect.FileDescriptor
 
 const file_objects_proto_rawDesc = "" +
 	"\n" +
-	"\robjects.proto\x12\tgabion.v1\x1a\x0fintegrity.proto\"\xe7\x05\n" +
+	"\robjects.proto\x12\tgabion.v1\x1a\x0fintegrity.proto\x1a\n" +
+	"load.proto\x1a\x0erecovery.proto\x1a\x0eschedule.proto\"\xe7\x05\n" +
 	"\x06Policy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x120\n" +
 	"\x06spread\x18\x02 \x01(\x0e2\x18.gabion.v1.Policy.SpreadR\x06spread\x120\n" +
@@ -2767,7 +2792,7 @@ const file_objects_proto_rawDesc = "" +
 	"_checksums\"9\n" +
 	"\x05Claim\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\xc1\x05\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\xd1\x06\n" +
 	"\x06Volume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -2791,7 +2816,10 @@ const file_objects_proto_rawDesc = "" +
 	"\x06family\x18\x10 \x01(\tR\x06family\x12!\n" +
 	"\texclusive\x18\x11 \x01(\x03H\x00R\texclusive\x88\x01\x01\x12&\n" +
 	"\x05claim\x18\x12 \x01(\v2\x10.gabion.v1.ClaimR\x05claim\x128\n" +
-	"\tintegrity\x18\x13 \x01(\v2\x1a.gabion.v1.VolumeIntegrityR\tintegrity\"A\n" +
+	"\tintegrity\x18\x13 \x01(\v2\x1a.gabion.v1.VolumeIntegrityR\tintegrity\x12#\n" +
+	"\x04load\x18\x14 \x01(\v2\x0f.gabion.v1.LoadR\x04load\x125\n" +
+	"\brecovery\x18\x15 \x01(\v2\x19.gabion.v1.VolumeRecoveryR\brecovery\x122\n" +
+	"\tschedules\x18\x16 \x01(\v2\x14.gabion.v1.SchedulesR\tschedules\"A\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04NONE\x10\x01\x12\v\n" +
@@ -3041,8 +3069,11 @@ var file_objects_proto_goTypes = []any{
 	(*ConfirmSize)(nil),         // 34: gabion.v1.ConfirmSize
 	(*ConfirmDetach)(nil),       // 35: gabion.v1.ConfirmDetach
 	(*VolumeIntegrity)(nil),     // 36: gabion.v1.VolumeIntegrity
-	(*DiskErrors)(nil),          // 37: gabion.v1.DiskErrors
-	(*Corruption)(nil),          // 38: gabion.v1.Corruption
+	(*Load)(nil),                // 37: gabion.v1.Load
+	(*VolumeRecovery)(nil),      // 38: gabion.v1.VolumeRecovery
+	(*Schedules)(nil),           // 39: gabion.v1.Schedules
+	(*DiskErrors)(nil),          // 40: gabion.v1.DiskErrors
+	(*Corruption)(nil),          // 41: gabion.v1.Corruption
 }
 var file_objects_proto_depIdxs = []int32{
 	0,  // 0: gabion.v1.Policy.spread:type_name -> gabion.v1.Policy.Spread
@@ -3055,25 +3086,28 @@ var file_objects_proto_depIdxs = []int32{
 	9,  // 7: gabion.v1.Volume.wanted_policy:type_name -> gabion.v1.Policy
 	10, // 8: gabion.v1.Volume.claim:type_name -> gabion.v1.Claim
 	36, // 9: gabion.v1.Volume.integrity:type_name -> gabion.v1.VolumeIntegrity
-	5,  // 10: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
-	6,  // 11: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
-	19, // 12: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
-	7,  // 13: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
-	8,  // 14: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
-	19, // 15: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
-	37, // 16: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
-	38, // 17: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
-	20, // 18: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
-	18, // 19: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
-	20, // 20: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
-	20, // 21: gabion.v1.Join.member:type_name -> gabion.v1.Member
-	18, // 22: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
-	20, // 23: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
-	24, // [24:24] is the sub-list for method output_type
-	24, // [24:24] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	37, // 10: gabion.v1.Volume.load:type_name -> gabion.v1.Load
+	38, // 11: gabion.v1.Volume.recovery:type_name -> gabion.v1.VolumeRecovery
+	39, // 12: gabion.v1.Volume.schedules:type_name -> gabion.v1.Schedules
+	5,  // 13: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
+	6,  // 14: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
+	19, // 15: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
+	7,  // 16: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
+	8,  // 17: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
+	19, // 18: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
+	40, // 19: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
+	41, // 20: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
+	20, // 21: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
+	18, // 22: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
+	20, // 23: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
+	20, // 24: gabion.v1.Join.member:type_name -> gabion.v1.Member
+	18, // 25: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
+	20, // 26: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
+	27, // [27:27] is the sub-list for method output_type
+	27, // [27:27] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_objects_proto_init() }
@@ -3082,6 +3116,9 @@ func file_objects_proto_init() {
 		return
 	}
 	file_integrity_proto_init()
+	file_load_proto_init()
+	file_recovery_proto_init()
+	file_schedule_proto_init()
 	file_objects_proto_msgTypes[0].OneofWrappers = []any{}
 	file_objects_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}

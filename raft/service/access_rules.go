@@ -36,18 +36,20 @@ type rule struct {
 // rules has a row for every RPC. An RPC without one is refused to every caller.
 var rules = map[string]rule{
 	// Reading. No reply contains an attachment token.
-	"GetVolume":    {allow: byObservers | byController | byNode},
-	"ListVolumes":  {allow: byObservers | byController},
-	"GetStatus":    {allow: byObservers | byController},
-	"GetCapacity":  {allow: byObservers | byController},
-	"GetConsumer":  {allow: byObservers | byController},
-	"Watch":        {allow: byObservers | byNode, local: true},
-	"ListNodes":    {allow: byObservers},
-	"ListDisks":    {allow: byObservers},
-	"GetRebalance": {allow: byObservers},
-	"ReadMap":      {allow: byObservers},
-	"LookupVolume": {allow: byObservers},
-	"GetTLS":       {allow: byObservers},
+	"GetVolume":     {allow: byObservers | byController | byNode},
+	"ListVolumes":   {allow: byObservers | byController},
+	"GetStatus":     {allow: byObservers | byController},
+	"GetCapacity":   {allow: byObservers | byController},
+	"GetConsumer":   {allow: byObservers | byController},
+	"Watch":         {allow: byObservers | byNode, local: true},
+	"ListNodes":     {allow: byObservers},
+	"ListDisks":     {allow: byObservers},
+	"GetRebalance":  {allow: byObservers},
+	"ReadMap":       {allow: byObservers},
+	"LookupVolume":  {allow: byObservers},
+	"GetTLS":        {allow: byObservers},
+	"GetRecovery":   {allow: byObservers},
+	"DiffSnapshots": {allow: byObservers},
 
 	// Managing volumes. A controller's Attach returns no token; see withholdToken.
 	"CreateVolume":    {allow: byOperators | byController},
@@ -60,6 +62,12 @@ var rules = map[string]rule{
 	"ScrubVolume":     {allow: byOperators, recorded: true},
 	"MoveVolume":      {allow: byOperators, recorded: true},
 	"DeclareLost":     {allow: byOperators, recorded: true},
+	"RevertVolume":    {allow: byOperators, recorded: true},
+	"UpdateLoad":      {allow: byOperators, recorded: true},
+
+	// Recovering the cluster. A metadata backup contains secrets.
+	"ExportMetadata": {allow: byOperators, local: true, recorded: true},
+	"AcceptLoss":     {allow: byOperators, recorded: true},
 
 	// Using volumes.
 	"RegisterConsumer": {allow: byOperators | byNode, scope: ownName((*metapb.Consumer).GetName)},
@@ -103,6 +111,9 @@ var rules = map[string]rule{
 	"GetProgress":  {allow: byPeers, local: true},
 	"Locate":       {allow: byPeers, local: true},
 	"GetServerTLS": {allow: byPeers, local: true},
+	"DiffImages":   {allow: byPeers, local: true},
+	"ListImages":   {allow: byPeers, local: true},
+	"GetEpoch":     {allow: byPeers, local: true},
 }
 
 func (set callerSet) contains(c channel.Caller) bool {

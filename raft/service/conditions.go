@@ -27,6 +27,9 @@ func (s *Service) conditions(v *metadata.View, disks []*metapb.Disk) []*metapb.C
 	list = append(list, s.degraded(v, p)...)
 	list = append(list, planConditions(v, p)...)
 	list = append(list, s.integrityConditions(v)...)
+	list = append(list, s.recoveryConditions(v)...)
+	list = append(list, s.scheduleConditions(v)...)
+	list = append(list, s.loadConditions(v)...)
 	return append(list, s.slowCuts(v)...)
 }
 

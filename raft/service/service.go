@@ -57,6 +57,10 @@ type Config struct {
 	// ChangeDisk prepares, opens or releases a disk of this server. It is nil if the server cannot
 	// have disks.
 	ChangeDisk func(context.Context, *metapb.ChangeDiskRequest) (block.DiskID, error)
+	// DiffImages compares two images on a disk of this server, and ListImages lists a disk's images.
+	// Both are nil if the server cannot have disks.
+	DiffImages func(context.Context, *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error)
+	ListImages func(context.Context, *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error)
 
 	// DownAfter is how long a node may be silent before it counts as down; 0 means 10 s.
 	DownAfter time.Duration
@@ -128,6 +132,7 @@ func New(c Config) *Service {
 	s.wait.Go(s.planLoop)
 	s.wait.Go(s.guardIntegrity)
 	s.wait.Go(s.maintainSecurity)
+	s.wait.Go(s.takeInventory)
 	s.wait.Go(func() { s.consensus.Pilot(s.life, fleet{s}) })
 	return s
 }

@@ -39,14 +39,16 @@ type visitor struct {
 // These lists repeat the service's table on purpose: granting a right takes two changes.
 const (
 	readerRights = "GetVolume ListVolumes GetStatus GetCapacity GetConsumer Watch ListNodes ListDisks GetRebalance ReadMap LookupVolume " +
-		"GetTLS RenewCredential "
+		"GetTLS GetRecovery DiffSnapshots RenewCredential "
 	controllerRights = "GetVolume ListVolumes GetStatus GetCapacity GetConsumer CreateVolume CutVolume ResizeVolume DeleteVolume Attach " +
 		"Detach SetVolumePolicy RenewCredential "
 	nodeRights  = "nbd GetVolume Watch RegisterConsumer GetAttachment SetFormat RenewCredential "
 	adminRights = readerRights + controllerRights + nodeRights + "ScrubVolume MoveVolume DeclareLost RemoveNode Cordon Drain AddDisk " +
-		"RemoveDisk SetDisk ConfigureRebalance ConfigureTLS RotateCA CreateJoinToken RevokeJoinTokens IssueCredential RevokeCredential"
+		"RemoveDisk SetDisk ConfigureRebalance ConfigureTLS RotateCA CreateJoinToken RevokeJoinTokens IssueCredential RevokeCredential " +
+		"RevertVolume UpdateLoad ExportMetadata AcceptLoss"
 	serverRights = readerRights + "nbd relay raft replica ConfigureTLS Enroll RegisterNode ReportDisks ReportEvent ReportFull ReportScrub GetPrimary " +
-		"Grant Resign PlaceRuns ReplaceDisk ReserveCopy Propose HandOver ChangeDisk GetProgress Locate GetServerTLS"
+		"Grant Resign PlaceRuns ReplaceDisk ReserveCopy Propose HandOver ChangeDisk GetProgress Locate GetServerTLS " +
+		"DiffImages ListImages GetEpoch"
 )
 
 // B165: every port and RPC refuses every client without the right to it, and says why.

@@ -14,8 +14,8 @@ import (
 )
 
 func (a *app) snapshotCommand() *cobra.Command {
-	return group("snapshot", "Create, list and delete snapshots of volumes",
-		a.snapshotCreateCommand(), a.snapshotListCommand(), a.snapshotDeleteCommand())
+	return group("snapshot", "Create, list, compare, revert to and delete snapshots of volumes",
+		a.snapshotCreateCommand(), a.snapshotListCommand(), a.snapshotDiffCommand(), a.snapshotRevertCommand(), a.snapshotDeleteCommand())
 }
 
 func (a *app) snapshotCreateCommand() *cobra.Command {

@@ -17,10 +17,11 @@ import (
 )
 
 func (a *app) volumeCommand() *cobra.Command {
-	return group("volume", "Create, list, show, resize, change, move, scrub and delete volumes",
+	return group("volume", "Create, list, show, resize, change, move, scrub, import, export and delete volumes",
 		a.volumeCreateCommand(), a.volumeListCommand(), a.withVolumeArg(a.volumeShowCommand()), a.withVolumeArg(a.volumeResizeCommand()),
 		a.withVolumeArg(a.volumeSetCommand()), a.withVolumeArg(a.volumeMapCommand()), a.withVolumeArg(a.volumeMoveCommand()),
-		a.withVolumeArg(a.volumeScrubCommand()), a.withVolumeArg(a.volumeDeclareLostCommand()), a.withVolumeArg(a.volumeDeleteCommand()))
+		a.withVolumeArg(a.volumeScrubCommand()), a.withVolumeArg(a.volumeDeclareLostCommand()), a.withVolumeArg(a.volumeDeleteCommand()),
+		a.volumeImportCommand(), a.volumeExportCommand())
 }
 
 const sizeHelp = `Write a size as 10GiB or 10Gi (powers of 1024), 10G or 10GB (powers of 1000), or

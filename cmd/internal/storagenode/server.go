@@ -138,6 +138,7 @@ func (s *Server) steps() []daemon.Step {
 		daemon.Loop("resignation", func(ctx context.Context) { s.resigner().run(ctx) }),
 		{Name: "nbd", Start: s.startNBD, Stop: s.stopNBD},
 		{Name: "handover", Stop: s.handOverAll},
+		daemon.Loop("backups", s.runBackups),
 		// Readiness fails first, so that new clients go elsewhere before connections close.
 		{Name: "readiness", Start: s.ready, Stop: s.Stopping},
 	}

@@ -134,6 +134,8 @@ func (s *Server) startService(ctx context.Context) (err error) {
 		Consensus: s.consensus, Machine: s.machine, Process: s.process.String(), Log: s.log, Faults: s.Faults,
 		ExtentSize: s.ExtentSize, DefaultReplicas: s.DefaultReplicas, HandOver: s.handOverOnRequest, RebuildAfter: s.RebuildAfter,
 		ChangeDisk:       s.changeDisk,
+		DiffImages:       s.diffImages,
+		ListImages:       s.listImages,
 		HandOverIfSmooth: s.handOverIfSmooth,
 		ScrubInterval:    s.ScrubInterval, CorruptionLimit: int(s.CorruptionLimit),
 

@@ -1,0 +1,8 @@
+package service
+
+import (
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+func (s *Service) loadConditions(*metadata.View) []*metapb.Condition { return nil }
