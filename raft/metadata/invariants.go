@@ -39,6 +39,9 @@ func checkCluster(v *View) error {
 	if err := d.initCluster(v.cluster); err != nil {
 		return broken("cluster: %v", err)
 	}
+	if v.epoch > MaxEpoch || v.epoch > 0 && v.level < LevelBackups {
+		return broken("the epoch is %d at level %d", v.epoch, v.level)
+	}
 	if v.rebalance != nil && (v.level < LevelPlanner || v.rebalance.Rate < 0) {
 		return broken("the rebalance settings are %v at level %d", v.rebalance, v.level)
 	}
@@ -99,7 +102,7 @@ func checkVolumes(v *View) error {
 		if _, dead := v.Tombstone(id); dead {
 			return broken("volume %q uses the deleted id %s", vol.Name, id)
 		}
-		for _, check := range []func(*View, *volume) error{checkVolume, checkCuts, checkAttachments, checkSharing, checkMembers, checkRuns, checkPolicies, checkFamily, checkMove, checkIntegrity} {
+		for _, check := range []func(*View, *volume) error{checkVolume, checkCuts, checkAttachments, checkSharing, checkMembers, checkRuns, checkPolicies, checkFamily, checkMove, checkIntegrity, checkRecovery} {
 			if err := check(v, vol); err != nil {
 				return err
 			}
@@ -155,7 +158,7 @@ func checkVolume(v *View, vol *volume) error {
 	case vol.unserved() && vol.Size != vol.WantedSize:
 		return broken("volume %q has no primary and waits for its growth", vol.Name)
 	case g != nil && (g.Generation == 0 || g.Generation >= vol.Version || v.Node(g.Node) == nil && v.level < LevelServers),
-		g != nil && g.Node == "" && (g.Opened || g.Process != "" || len(vol.members) > 0):
+		g != nil && g.Node == "" && (g.Opened || g.Process != "" || len(vol.members) > 0 && !vol.closed()):
 		return broken("volume %q at version %d has generation %d on node %q", vol.Name, vol.Version, g.Generation, g.Node)
 	}
 	return nil

@@ -24,8 +24,8 @@ type ReplicaSet struct {
 	Runs  []uint32 // ascending
 }
 
-// Layouts yields the layouts of all volumes that have data, by id, except pending clones. Callers
-// may keep them.
+// Layouts yields the layouts of all volumes that have data, by id, except pending clones and
+// volumes that a recovery keeps closed. Callers may keep them.
 func (v *View) Layouts() iter.Seq[Layout] {
 	return func(yield func(Layout) bool) {
 		ids := make([]string, len(v.numbered)+1)
@@ -34,7 +34,7 @@ func (v *View) Layouts() iter.Seq[Layout] {
 		}
 		diskID := func(n diskNumber) string { return ids[n] }
 		for vol := range values(v.volumes) {
-			if vol.runs.Len() > 0 && !vol.pending() && !yield(v.layout(vol, diskID)) {
+			if vol.runs.Len() > 0 && !vol.pending() && !vol.closed() && !yield(v.layout(vol, diskID)) {
 				return
 			}
 		}

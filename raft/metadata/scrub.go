@@ -76,6 +76,8 @@ func (d *draft) startScrub(c *metapb.StartScrub) (*metapb.Volume, error) {
 	}
 	kind := kindOf(v.Volume)
 	switch running := v.Integrity.GetRunning(); {
+	case v.closed():
+		return nil, v.recovered()
 	case v.pending():
 		return nil, fmt.Errorf("%w: %s %q is still being created from volume %q: scrub it when that has finished", block.ErrPrecondition, kind, v.Name, v.Source.VolumeName)
 	case !v.Policy.WantsChecksums():
@@ -242,7 +244,7 @@ func (v *View) allocatedBelow(vol *volume, offset int64) (bytes int64) {
 func (v *View) Scrubbable() iter.Seq2[block.VolumeID, *metapb.Volume] {
 	return func(yield func(block.VolumeID, *metapb.Volume) bool) {
 		for id, vol := range entries(v.volumes) {
-			if !vol.pending() && vol.Policy.WantsChecksums() && !yield(id, vol.Volume) {
+			if !vol.pending() && !vol.closed() && vol.Policy.WantsChecksums() && !yield(id, vol.Volume) {
 				return
 			}
 		}

@@ -50,7 +50,7 @@ func (l *loader) add(record *metapb.SnapshotRecord) error {
 			return corrupt("it has two heads")
 		}
 		l.v.index, l.v.cluster, l.v.rebalance = k.Head.Index, k.Head.Cluster, k.Head.Rebalance
-		l.v.events.forgotten, l.v.security = k.Head.ForgottenEvents, k.Head.Security
+		l.v.events.forgotten, l.v.security, l.v.epoch = k.Head.ForgottenEvents, k.Head.Security, k.Head.Epoch
 		return l.enter(stageHead)
 	case *metapb.SnapshotRecord_Node:
 		if l.v.Node(k.Node.Name) != nil {

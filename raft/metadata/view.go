@@ -16,6 +16,7 @@ import (
 // Holding it keeps that version of the state in memory.
 type View struct {
 	index     uint64
+	epoch     uint64
 	cluster   *metapb.InitCluster
 	rebalance *metapb.RebalanceSettings // nil until an operator changes them
 	security  *metapb.Security          // nil while TLS is off
@@ -76,6 +77,9 @@ func (v *volume) unserved() bool { return v.grant.GetNode() == "" }
 
 // Index is the log index of the last command applied, 0 before the first.
 func (v *View) Index() uint64 { return v.index }
+
+// Epoch is the metadata epoch: 0 at first, and higher after each quorum recovery.
+func (v *View) Epoch() uint64 { return v.epoch }
 
 // Cluster is what InitCluster set, nil before.
 func (v *View) Cluster() *metapb.InitCluster { return v.cluster }

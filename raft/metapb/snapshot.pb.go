@@ -225,6 +225,7 @@ type SnapshotHead struct {
 	ForgottenEvents uint64                 `protobuf:"varint,3,opt,name=forgotten_events,json=forgottenEvents,proto3" json:"forgotten_events,omitempty"` // index of the newest event no longer kept
 	Rebalance       *RebalanceSettings     `protobuf:"bytes,4,opt,name=rebalance,proto3" json:"rebalance,omitempty"`
 	Security        *Security              `protobuf:"bytes,5,opt,name=security,proto3" json:"security,omitempty"`
+	Epoch           uint64                 `protobuf:"varint,6,opt,name=epoch,proto3" json:"epoch,omitempty"` // of the last quorum recovery; 0: there was none
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -292,6 +293,13 @@ func (x *SnapshotHead) GetSecurity() *Security {
 		return x.Security
 	}
 	return nil
+}
+
+func (x *SnapshotHead) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
 }
 
 type SnapshotVolume struct {
@@ -542,13 +550,14 @@ const file_snapshot_proto_rawDesc = "" +
 	"\x05event\x18\a \x01(\v2\x10.gabion.v1.EventH\x00R\x05event\x121\n" +
 	"\bconsumer\x18\b \x01(\v2\x13.gabion.v1.ConsumerH\x00R\bconsumer\x12-\n" +
 	"\x04tail\x18\x0f \x01(\v2\x17.gabion.v1.SnapshotTailH\x00R\x04tailB\x06\n" +
-	"\x04kind\"\xee\x01\n" +
+	"\x04kind\"\x84\x02\n" +
 	"\fSnapshotHead\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x120\n" +
 	"\acluster\x18\x02 \x01(\v2\x16.gabion.v1.InitClusterR\acluster\x12)\n" +
 	"\x10forgotten_events\x18\x03 \x01(\x04R\x0fforgottenEvents\x12:\n" +
 	"\trebalance\x18\x04 \x01(\v2\x1c.gabion.v1.RebalanceSettingsR\trebalance\x12/\n" +
-	"\bsecurity\x18\x05 \x01(\v2\x13.gabion.v1.SecurityR\bsecurity\"\xee\x01\n" +
+	"\bsecurity\x18\x05 \x01(\v2\x13.gabion.v1.SecurityR\bsecurity\x12\x14\n" +
+	"\x05epoch\x18\x06 \x01(\x04R\x05epoch\"\xee\x01\n" +
 	"\x0eSnapshotVolume\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12&\n" +
 	"\x05grant\x18\x02 \x01(\v2\x10.gabion.v1.GrantR\x05grant\x12+\n" +

@@ -1,0 +1,121 @@
+package metadata
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	// epochShift puts the epoch in the high bits of generations, versions and cache epochs.
+	epochShift = 32
+	// MaxEpoch is the highest metadata epoch. It keeps those counters exact in JSON.
+	MaxEpoch = 1<<(53-epochShift) - 1
+)
+
+// MetadataRecovered is the type of the first event of a new epoch.
+const MetadataRecovered = "MetadataRecovered"
+
+// Epoch describes the epoch that a quorum recovery starts.
+type Epoch struct {
+	// Number must be above every epoch that the cluster has had, not only above the stale state's.
+	Number uint64
+	// Index is the log index of the new state. It must be above the stale state's; 0 means the next.
+	Index uint64
+	// Time is informational, in Unix nanoseconds.
+	Time int64
+	// Keep names the nodes that stay registered, with their keys. The others must join again,
+	// because any of them may have been removed since.
+	Keep []string
+	// Security replaces the security state, unless it is nil.
+	Security *metapb.Security
+}
+
+// NewEpoch returns the first state of a new epoch, given a state that may be out of date. It has no
+// attachments, join tokens or client keys, and all its volumes are closed; see RECOVERY.md.
+func NewEpoch(stale *View, e Epoch) (*View, error) {
+	switch {
+	case stale.cluster == nil:
+		return nil, fmt.Errorf("%w: this metadata belongs to no cluster yet: recover from another server or a metadata backup", block.ErrPrecondition)
+	case e.Number <= stale.epoch || e.Number > MaxEpoch:
+		return nil, fmt.Errorf("%w: the new metadata epoch must be %d to %d, not %d", block.ErrInvalid, stale.epoch+1, MaxEpoch, e.Number)
+	case e.Index != 0 && e.Index <= stale.index:
+		return nil, fmt.Errorf("%w: the new epoch must start after log index %d, not at %d", block.ErrInvalid, stale.index, e.Index)
+	}
+	d := &draft{View: *stale.own(), time: e.Time, at: LevelBackups}
+	d.index, d.epoch, d.level = cmp.Or(e.Index, stale.index+1), e.Number, max(stale.level, LevelBackups)
+	d.emit(&metapb.Event{Type: MetadataRecovered}, "metadata epoch %d starts from the state at index %d of epoch %d: all attachments and tokens are revoked",
+		d.epoch, stale.index, stale.epoch)
+	for v := range values(d.volumes) {
+		d.store(d.close(v))
+	}
+	if stale.level < LevelChecksums {
+		d.enableChecksums()
+	}
+	d.forgetNodes(e.Keep)
+	d.forgetKeys()
+	if e.Security != nil {
+		d.security = proto.CloneOf(e.Security)
+	}
+	if err := Check(&d.View); err != nil {
+		return nil, fmt.Errorf("%w: metadata epoch %d cannot start: %v", block.ErrInvalid, e.Number, err)
+	}
+	return &d.View, nil
+}
+
+// floor is above every generation, version and cache epoch of the earlier epochs.
+func (v *View) floor() uint64 { return v.epoch << epochShift }
+
+// close returns a volume without a primary, attachments or pending work.
+func (d *draft) close(v *volume) *volume {
+	next := v.changed()
+	next.Recovery = &metapb.VolumeRecovery{Unfinished: v.pending() || v.Load != nil || v.Recovery.GetUnfinished()}
+	next.grant = &metapb.Grant{Generation: max(d.floor(), v.grant.GetGeneration()+1)}
+	next.Version, next.CacheEpoch = max(next.Version, next.grant.Generation+1), max(d.floor(), v.CacheEpoch+1)
+	for _, a := range v.attachments {
+		d.countAttachment(a.Node, -1)
+	}
+	next.attachments, next.move, next.Cuts, next.Load = nil, nil, nil, nil
+	if v.pending() { // no tombstone, since it may have been finished and written since
+		next.Source.Pending = false
+	}
+	if next.Integrity != nil {
+		next.Integrity.Running = nil
+	}
+	// Only a primary can grow the replicas, so a resize in progress must be requested again.
+	d.promise(next.Volume, v.Size-v.WantedSize)
+	next.WantedSize = v.Size
+	for index := range entries(v.runs) {
+		if int64(index) >= d.Geometry().Runs(v.Size) {
+			next.runs = next.runs.Delete(index)
+			next.recountReplicas()
+		}
+	}
+	return next
+}
+
+// forgetNodes frees the names of all nodes but the kept ones, and orphans their disks.
+func (d *draft) forgetNodes(keep []string) {
+	for name := range entries(d.nodes) {
+		if !slices.Contains(keep, name) {
+			d.nodes = d.nodes.Delete(name)
+			d.orphanDisks(name, nil, fmt.Sprintf("node %q has not joined metadata epoch %d", name, d.epoch))
+		}
+	}
+}
+
+// forgetKeys deletes all join tokens and all keys but those of the remaining nodes, because any of
+// them may have been revoked since.
+func (d *draft) forgetKeys() {
+	if d.security == nil {
+		return
+	}
+	d.editSecurity().Tokens = nil
+	d.security.Version = max(d.security.Version, d.floor())
+	d.deleteCredentials(func(c *metapb.Credential) bool { return !isServer(c) || d.Node(c.Identity.Name) == nil })
+}
