@@ -2,6 +2,7 @@ package metadata
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"fmt"
 	"slices"
@@ -25,7 +26,7 @@ func (d *draft) attachVolume(c *metapb.AttachVolume) (*metapb.Attachment, error)
 	if err != nil {
 		return nil, err
 	}
-	if err := v.finished(); err != nil {
+	if err := cmp.Or(v.finished(), v.admits(a.Node)); err != nil {
 		return nil, err
 	}
 	if v.Snapshot && !a.ReadOnly {

@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"cmp"
 	"fmt"
 
 	"google.golang.org/protobuf/proto"
@@ -62,7 +63,7 @@ func (d *draft) setFormat(c *metapb.SetFormat) (*metapb.Volume, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := v.mayFormat(c.AttachmentId); err != nil {
+	if err := cmp.Or(v.loaded(), v.mayFormat(c.AttachmentId)); err != nil {
 		return nil, err
 	}
 	switch c.Format {

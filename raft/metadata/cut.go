@@ -37,7 +37,7 @@ func (d *draft) sourceOf(c *metapb.CreateVolume) (*volume, error) {
 	}
 	source, err := d.find(c.Source)
 	if err == nil {
-		err = source.finished()
+		err = cmp.Or(source.finished(), source.loaded())
 	}
 	if err == nil {
 		err = sameAsSource(source, c)

@@ -49,6 +49,6 @@ func checkIntegrityTransition(old, now *volume) error {
 // versioned returns the part of a volume that changes only with its version.
 func versioned(v *metapb.Volume) *metapb.Volume {
 	v = proto.CloneOf(v)
-	v.Integrity = nil
+	v.Integrity, v.Load = nil, nil
 	return v
 }

@@ -1,10 +1,166 @@
 package metadata
 
 import (
+	"cmp"
+	"fmt"
+	"iter"
+
+	"google.golang.org/protobuf/proto"
+
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-func (d *draft) updateLoad(*metapb.UpdateLoadRequest) (*metapb.Volume, error) {
-	return nil, block.ErrUnsupported
+// The types of events about loads; see LOADS.md.
+const (
+	LoadFailed   = "LoadFailed"
+	LoadFinished = "LoadFinished"
+)
+
+// Limits on the texts of a load, in bytes.
+const (
+	maxLoadContent = 512
+	MaxLoadFailure = 512
+)
+
+// checkNewLoad validates the load of a create command, if it has one.
+func checkNewLoad(c *metapb.CreateVolume) error {
+	l := c.Load
+	switch {
+	case l == nil:
+		return nil
+	case c.Source != "":
+		return fmt.Errorf("%w: a snapshot or clone cannot also be restored or imported", block.ErrInvalid)
+	case proto.Equal(l, &metapb.Load{Origin: l.Origin}):
+		return checkName("origin of the load", l.Origin, maxLoadContent, control)
+	case proto.Equal(l, &metapb.Load{Target: l.Target, Backup: l.Backup}):
+		return cmp.Or(checkName("backup target", l.Target, maxName, control), checkName("backup's name", l.Backup, maxLoadContent, control))
+	}
+	return fmt.Errorf("%w: a new load has either an origin, or a target and a backup, and no other field", block.ErrInvalid)
+}
+
+// loaded returns ErrPrecondition until a restore or an import has filled the volume.
+func (v *volume) loaded() error {
+	if v.Loading() {
+		return fmt.Errorf("%w: volume %q is incomplete, because it is still being loaded from %s: see `gabion volume show %s`",
+			block.ErrPrecondition, v.Name, v.Load.Content(), v.Name)
+	}
+	return nil
+}
+
+// admits refuses every consumer but the loader until the volume is loaded.
+func (v *volume) admits(node string) error {
+	if node == v.Load.GetLoader() {
+		return nil
+	}
+	return v.loaded()
+}
+
+// suspendLoad keeps loaders away from a changed volume whose record may be stale. Quorum recovery
+// calls it.
+func (v *volume) suspendLoad() {
+	if v.Loading() {
+		v.Load.Suspended, v.Load.Loader = true, ""
+	}
+}
+
+// updateLoad keeps the volume's version, because the primary does not use the load.
+func (d *draft) updateLoad(c *metapb.UpdateLoadRequest) (*metapb.Volume, error) {
+	v, err := d.find(c.VolumeId)
+	if err != nil {
+		return nil, err
+	}
+	if err := v.mayUpdateLoad(c); err != nil {
+		return nil, err
+	}
+	if !v.Loading() {
+		return v.Volume, nil
+	}
+	next := v.annotated()
+	if err := next.stepLoad(c); err != nil {
+		return nil, err
+	}
+	switch l := next.Load; {
+	case proto.Equal(l, v.Load):
+		return v.Volume, nil
+	case c.Step == metapb.UpdateLoadRequest_RELEASE:
+		d.emitVolume(LoadFinished, next, "", "volume %q was released, although it may lack parts of %s", v.Name, l.Content())
+	case c.Step == metapb.UpdateLoadRequest_FINISH:
+		d.emitVolume(LoadFinished, next, "", "volume %q was loaded from %s and is ready", v.Name, l.Content())
+	case c.Step == metapb.UpdateLoadRequest_FAIL:
+		d.emitVolume(LoadFailed, next, "", "loading volume %q failed: %s", v.Name, l.Failure)
+	}
+	return d.store(next), nil
+}
+
+// mayUpdateLoad checks that the sender of a command is entitled to it. A finished load accepts, and
+// ignores, the commands that a retry can repeat.
+func (v *volume) mayUpdateLoad(c *metapb.UpdateLoadRequest) error {
+	l, begins := v.Load, c.Step == metapb.UpdateLoadRequest_BEGIN
+	switch {
+	case l == nil:
+		return fmt.Errorf("%w: volume %q was not created by a restore or an import", block.ErrPrecondition, v.Name)
+	case c.Step == metapb.UpdateLoadRequest_RELEASE:
+		if !l.Suspended && !l.Finished {
+			return fmt.Errorf("%w: no quorum recovery has suspended the load of volume %q: let it finish, or delete the volume", block.ErrPrecondition, v.Name)
+		}
+		return nil
+	case l.Suspended:
+		return fmt.Errorf("%w: a quorum recovery suspended the load of volume %q, which may hold newer data: keep it with `gabion volume release %s`, or delete it",
+			block.ErrPrecondition, v.Name, v.Name)
+	case c.Loader != l.Loader && !(begins && (l.Finished || c.Replaces == l.Loader)):
+		return fmt.Errorf("%w: another process has taken over loading volume %q", block.ErrStale, v.Name)
+	}
+	return ValidateNodeName(c.Loader)
+}
+
+// stepLoad applies a command to the unfinished load of a volume that is not stored yet.
+func (v *volume) stepLoad(c *metapb.UpdateLoadRequest) error {
+	l := v.Load
+	switch c.Step {
+	case metapb.UpdateLoadRequest_BEGIN:
+		l.Loader = c.Loader
+	case metapb.UpdateLoadRequest_PROGRESS:
+		if c.Offset < 0 || c.Offset > v.Size {
+			return fmt.Errorf("%w: offset %d is outside volume %q, which has %d bytes", block.ErrInvalid, c.Offset, v.Name, v.Size)
+		}
+		if c.CacheEpoch != v.CacheEpoch {
+			return v.loadLost(c.CacheEpoch)
+		}
+		l.Offset, l.CacheEpoch, l.Failure = max(c.Offset, v.Loaded()), c.CacheEpoch, ""
+	case metapb.UpdateLoadRequest_FAIL:
+		l.Failure = c.Failure
+		return checkName("reason for the failure", c.Failure, MaxLoadFailure, control)
+	case metapb.UpdateLoadRequest_FINISH:
+		switch {
+		case l.Offset != v.Size:
+			return fmt.Errorf("%w: only %d of the %d bytes of volume %q are loaded", block.ErrPrecondition, l.Offset, v.Size, v.Name)
+		case l.CacheEpoch != v.CacheEpoch:
+			return v.loadLost(l.CacheEpoch)
+		case len(v.attachments) > 0:
+			return fmt.Errorf("%w: volume %q is attached to %s: detach it before the load finishes", block.ErrInUse, v.Name, nodesOf(v.attachments))
+		}
+		l.Finished, l.Failure = true, ""
+	case metapb.UpdateLoadRequest_RELEASE:
+		l.Finished, l.Suspended, l.Failure = true, false, ""
+	default:
+		return fmt.Errorf("%w: the update of the load of volume %q names no step", block.ErrInvalid, v.Name)
+	}
+	return nil
+}
+
+func (v *volume) loadLost(epoch uint64) error {
+	return fmt.Errorf("%w: the cache epoch of volume %q went from %d to %d while it was being loaded: load it again from the start",
+		block.ErrCacheLost, v.Name, epoch, v.CacheEpoch)
+}
+
+// Loading yields the volumes with an unfinished load, in id order. It scans every volume.
+func (v *View) Loading() iter.Seq[*metapb.Volume] {
+	return func(yield func(*metapb.Volume) bool) {
+		for vol := range values(v.volumes) {
+			if vol.Loading() && !yield(vol.Volume) {
+				return
+			}
+		}
+	}
 }

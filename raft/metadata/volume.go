@@ -32,7 +32,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume) (*metapb.Volume, error) {
 			return nil, fmt.Errorf("volume %q: %w", c.Name, err)
 		}
 	}
-	if err := checkClaim(c.Claim); err != nil {
+	if err := cmp.Or(checkClaim(c.Claim), checkNewLoad(c)); err != nil {
 		return nil, fmt.Errorf("volume %q: %w", c.Name, err)
 	}
 	if old := d.VolumeByName(c.Name); old != nil {
@@ -51,7 +51,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume) (*metapb.Volume, error) {
 	v := &volume{id: id, runs: newRuns(), Volume: &metapb.Volume{
 		Id: c.Id, Name: c.Name, Size: c.Size, WantedSize: c.Size, Policy: proto.CloneOf(c.Policy),
 		Version: 1, CacheEpoch: 1, CreatedAt: d.time, Rack: c.Rack, Format: metapb.Volume_NONE, Snapshot: c.Snapshot,
-		Claim: proto.CloneOf(c.Claim),
+		Claim: proto.CloneOf(c.Claim), Load: proto.CloneOf(c.Load),
 	}}
 	if source != nil {
 		v.Size = cmp.Or(c.Size, source.WantedSize)
@@ -125,6 +125,7 @@ func sameVolume(v *metapb.Volume, c *metapb.CreateVolume) error {
 	var differs differences
 	differs.add("kind", kindOf(v), kindOf(&metapb.Volume{Snapshot: c.Snapshot}))
 	differs.add("source", cmp.Or(v.GetSource().GetVolumeId(), "none"), cmp.Or(c.Source, "none"))
+	differs.add("origin", cmp.Or(v.Load.Content(), "none"), cmp.Or(c.Load.Content(), "none"))
 	if c.Size != 0 || c.Source == "" {
 		differs.add("size", fmt.Sprint(v.WantedSize), fmt.Sprint(c.Size))
 	}
@@ -143,7 +144,7 @@ func (d *draft) resizeVolume(c *metapb.ResizeVolume) (*metapb.Volume, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := v.finished(); err != nil {
+	if err := cmp.Or(v.finished(), v.loaded()); err != nil {
 		return nil, err
 	}
 	if err := block.ValidateSize(c.Size); err != nil {
@@ -194,7 +195,7 @@ func (d *draft) deleteVolume(c *metapb.DeleteVolume) error {
 	if d.at >= LevelLosses {
 		held = slices.DeleteFunc(slices.Clone(held), (*metapb.Attachment).GetRevoking)
 	}
-	if len(held) > 0 {
+	if len(held) > 0 && !v.Loading() { // nor does a loader, which may have been killed
 		return fmt.Errorf("%w: volume %q is attached to %s: detach it first", block.ErrInUse, v.Name, nodesOf(held))
 	}
 	if err := d.checkCuts(v, block.ErrInUse); err != nil {

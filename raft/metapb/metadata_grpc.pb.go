@@ -110,7 +110,8 @@ type MetadataClient interface {
 	ResizeVolume(ctx context.Context, in *ResizeVolumeRequest, opts ...grpc.CallOption) (*Volume, error)
 	// SetVolumePolicy changes the wanted policy and returns at once; the volume converges to it.
 	SetVolumePolicy(ctx context.Context, in *SetVolumePolicyRequest, opts ...grpc.CallOption) (*Volume, error)
-	// DeleteVolume succeeds if the volume does not exist, and is refused while it is attached.
+	// DeleteVolume succeeds if the volume does not exist, and is refused while it is attached, unless
+	// it is still being loaded.
 	DeleteVolume(ctx context.Context, in *DeleteVolumeRequest, opts ...grpc.CallOption) (*DeleteVolumeResponse, error)
 	// MoveVolume makes another node the primary. It returns when that node has the grant.
 	MoveVolume(ctx context.Context, in *MoveVolumeRequest, opts ...grpc.CallOption) (*MoveVolumeResponse, error)
@@ -959,7 +960,8 @@ type MetadataServer interface {
 	ResizeVolume(context.Context, *ResizeVolumeRequest) (*Volume, error)
 	// SetVolumePolicy changes the wanted policy and returns at once; the volume converges to it.
 	SetVolumePolicy(context.Context, *SetVolumePolicyRequest) (*Volume, error)
-	// DeleteVolume succeeds if the volume does not exist, and is refused while it is attached.
+	// DeleteVolume succeeds if the volume does not exist, and is refused while it is attached, unless
+	// it is still being loaded.
 	DeleteVolume(context.Context, *DeleteVolumeRequest) (*DeleteVolumeResponse, error)
 	// MoveVolume makes another node the primary. It returns when that node has the grant.
 	MoveVolume(context.Context, *MoveVolumeRequest) (*MoveVolumeResponse, error)

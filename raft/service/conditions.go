@@ -221,6 +221,7 @@ func (s *Service) volumeConditions(v *metadata.View, vol *metapb.Volume, id bloc
 	list = append(list, s.moving(v, p, vol, id)...)
 	list = append(list, s.degradation(v, p, vol)...)
 	list = append(list, s.volumeIntegrity(v, vol)...)
+	list = append(list, loadCondition(vol)...)
 	list = append(list, slices.DeleteFunc(s.nodes.complaints(v), func(c *metapb.Condition) bool { return c.GetObject() != object })...)
 	for _, a := range v.Attachments(id) {
 		if a.GetRevoking() {

@@ -74,7 +74,7 @@ func (s *Service) cutOf(v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.
 	}
 	c := &metapb.CreateVolume{
 		Id: block.NewUUID().String(), Name: in.GetVolume().GetName(), Size: in.GetVolume().GetSize(), Source: id, Snapshot: in.GetSnapshot(),
-		Claim: claimOf(v, in.GetVolume()),
+		Claim: claimOf(v, in.GetVolume()), Load: in.GetVolume().GetLoad(), // the state machine refuses a load
 	}
 	return c, s.setClonePolicy(v, c, in, like)
 }

@@ -27,7 +27,7 @@ func (s *Service) CreateVolume(ctx context.Context, in *metapb.CreateVolumeReque
 	}
 	c := &metapb.CreateVolume{
 		Id: block.NewUUID().String(), Name: in.GetName(), Size: in.GetSize(), Policy: in.GetPolicy().WithDefaults(v.Cluster()),
-		Claim: claimOf(v, in),
+		Claim: claimOf(v, in), Load: in.GetLoad(),
 	}
 	// If the name exists, the state machine compares the volume with the request instead.
 	if err := mayHave(v, c.Policy); err != nil && v.VolumeByName(c.Name) == nil {

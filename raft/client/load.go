@@ -1,0 +1,36 @@
+package client
+
+import (
+	"context"
+	"fmt"
+
+	"google.golang.org/grpc"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// levelLoads is the feature level from which every server knows CreateVolumeRequest.load.
+const levelLoads = 9
+
+// CreateVolume creates a volume; see metadata.proto. It never sends a load to an older leader, which
+// would create an empty volume that anyone can use. The receiver is a value, as for Attach.
+func (c Client) CreateVolume(ctx context.Context, in *metapb.CreateVolumeRequest, opts ...grpc.CallOption) (*metapb.Volume, error) {
+	if in.GetLoad() == nil {
+		return c.MetadataClient.CreateVolume(ctx, in, opts...)
+	}
+	status, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
+	if err != nil {
+		return nil, err
+	}
+	if level := status.GetFeatureLevel(); level < levelLoads {
+		return nil, fmt.Errorf("%w: a restore or an import needs feature level %d, but the cluster is at %d: upgrade the servers that `gabion node list -o json` shows at a lower feature level",
+			block.ErrUnavailable, levelLoads, level)
+	}
+	v, err := c.MetadataClient.CreateVolume(ctx, in, opts...)
+	if err == nil && v.GetLoad() == nil {
+		return nil, fmt.Errorf("%w: the leader is too old to restore or import, so volume %q lacks the data: delete it if it is new, and upgrade all servers",
+			block.ErrUnsupported, v.GetName())
+	}
+	return v, err
+}
