@@ -18,12 +18,13 @@ import (
 // this file, "clone" includes snapshots, and identifiers call the cloning operation a cut.
 func (v *volume) pending() bool { return v.GetSource().GetPending() }
 
-// finished returns ErrUnavailable for a pending clone.
+// finished returns ErrUnavailable for a pending clone, and while a quorum recovery keeps a volume
+// closed.
 func (v *volume) finished() error {
 	if v.pending() {
 		return fmt.Errorf("%w: volume %q is still being created from volume %q: try again when that has finished", block.ErrUnavailable, v.Name, v.Source.VolumeName)
 	}
-	return nil
+	return v.recovered()
 }
 
 // sourceOf returns the source of a new volume and checks that it can be cloned. It returns nil for

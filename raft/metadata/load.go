@@ -70,7 +70,7 @@ func (d *draft) updateLoad(c *metapb.UpdateLoadRequest) (*metapb.Volume, error) 
 	if err != nil {
 		return nil, err
 	}
-	if err := v.mayUpdateLoad(c); err != nil {
+	if err := cmp.Or(v.mayUpdateLoad(c), v.recovered()); err != nil {
 		return nil, err
 	}
 	if !v.Loading() {
