@@ -235,14 +235,20 @@ func (c *conn) resume(dev block.Device) (moved bool) {
 	if c.again && c.reason == nil {
 		return true
 	}
+	c.dropWaiting()
+	c.moving = false
+	c.room.Broadcast()
+	return false
+}
+
+// dropWaiting fails the queued requests of a closing connection. Called with mu held.
+func (c *conn) dropWaiting() {
 	for _, r := range c.waiting {
 		r.Err = errShutdown
 		c.queue(r)
 	}
 	c.wakeWriter()
-	c.waiting, c.moving = nil, false
-	c.room.Broadcast()
-	return false
+	c.waiting = nil
 }
 
 // next takes a batch of queued requests. Called with mu held.

@@ -6,6 +6,7 @@ import (
 	"io"
 	"math/rand/v2"
 	"net"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
+	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -203,6 +205,35 @@ func TestMoveThatFails(t *testing.T) {
 				}
 			})
 		}
+	}
+}
+
+// starting is an Observer that runs a function between a batch's admission and its submission.
+type starting struct {
+	block.Device
+	run func()
+}
+
+func (d starting) Started(int)                                  { d.run() }
+func (starting) Finished(block.Op, int64, time.Duration, error) {}
+
+// A batch that was admitted before a reopen failed has no Device to go to.
+func TestMoveFailsUnderAnAdmittedBatch(t *testing.T) {
+	admitted, failed := make(chan block.Stream), make(chan struct{})
+	s := serve(t, func(c *nbd.Config, s *served) {
+		refusing := &reopened{Exports: s.exports, again: func(context.Context) error { return block.ErrPermission }}
+		c.Exports = wrapped{refusing, func(dev block.Device, stream block.Stream) block.Device {
+			return starting{dev, func() { admitted <- stream; <-failed }}
+		}}
+	})
+	p := s.enter(t, false)
+	defer p.close()
+	p.write(1, 0, block4k(1))
+	(<-admitted).(relaywire.Stream).Reopen()
+	eventually(t, "the failed reopen", func() bool { return strings.Contains(s.log.String(), "followed its volume") })
+	close(failed)
+	if n := p.closed(); n != 0 || content(s.volume, 0) != 0 {
+		t.Errorf("%d bytes came, and x=%d", n, content(s.volume, 0))
 	}
 }
 

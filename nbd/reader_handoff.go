@@ -17,8 +17,11 @@ const takeoverTime = 4 * time.Millisecond
 // it queues the batch for the next Device instead.
 func (c *conn) deliver(batch []*block.Request, at where) bool {
 	c.mu.Lock()
-	if c.moving {
+	if c.moving || c.dev == nil {
 		c.setAside(batch)
+		if !c.moving { // the reopen failed after the batch was admitted
+			c.dropWaiting()
+		}
 		c.mu.Unlock()
 		return true
 	}
