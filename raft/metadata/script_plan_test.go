@@ -15,10 +15,10 @@ import (
 // planning sets the command of a script line about moves, policies or the operator's settings.
 func (a args) planning(verb string, c *metapb.Command) {
 	switch verb {
-	case "plan", "cancel": // plan v1 v2 from=d1 to=d2 runs=(0, 1) [reason=drain] [urgent=true]
+	case "plan", "cancel": // plan v1 v2 from=d1 to=d2 runs=(0, 1) [reason=drain] [urgent=true] [version=3]
 		plan := &metapb.PlanMoves{}
 		for _, v := range a.positional() {
-			e := &metapb.VolumeMove{VolumeId: id(v)}
+			e := &metapb.VolumeMove{VolumeId: id(v), Version: uint64(a.num("version", 0))}
 			if verb == "plan" {
 				e.Move = &metapb.Move{FromDisk: id(a.str("from", "")), ToDisk: id(a.str("to", "")), Runs: a.indexes("runs"), Urgent: a.d.HasArg("urgent"),
 					Reason: metapb.Move_Reason(metapb.Move_Reason_value[strings.ToUpper(a.str("reason", "policy"))])}

@@ -1839,7 +1839,8 @@ func (x *PlanMoves) GetMoves() []*VolumeMove {
 type VolumeMove struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
-	Move          *Move                  `protobuf:"bytes,2,opt,name=move,proto3" json:"move,omitempty"` // absent: cancel
+	Move          *Move                  `protobuf:"bytes,2,opt,name=move,proto3" json:"move,omitempty"`        // absent: cancel
+	Version       uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"` // the entry is skipped unless the volume has this version; 0: any
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1886,6 +1887,13 @@ func (x *VolumeMove) GetMove() *Move {
 		return x.Move
 	}
 	return nil
+}
+
+func (x *VolumeMove) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
 }
 
 // Changes the wanted policy of a volume.
@@ -2462,11 +2470,12 @@ const file_command_proto_rawDesc = "" +
 	"\x04KEPT\x10\x02\x12\b\n" +
 	"\x04LOST\x10\x03\"8\n" +
 	"\tPlanMoves\x12+\n" +
-	"\x05moves\x18\x01 \x03(\v2\x15.gabion.v1.VolumeMoveR\x05moves\"N\n" +
+	"\x05moves\x18\x01 \x03(\v2\x15.gabion.v1.VolumeMoveR\x05moves\"h\n" +
 	"\n" +
 	"VolumeMove\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12#\n" +
-	"\x04move\x18\x02 \x01(\v2\x0f.gabion.v1.MoveR\x04move\"y\n" +
+	"\x04move\x18\x02 \x01(\v2\x0f.gabion.v1.MoveR\x04move\x12\x18\n" +
+	"\aversion\x18\x03 \x01(\x04R\aversion\"y\n" +
 	"\tSetPolicy\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12+\n" +
 	"\achanges\x18\x02 \x01(\v2\x11.gabion.v1.PolicyR\achanges\x12\"\n" +

@@ -177,7 +177,11 @@ func (s *sim) trySet(changes *metapb.Policy) error {
 
 // order proposes a move of the volume in place of the planner. Nil cancels the current one.
 func (s *sim) order(m *metapb.Move) {
-	s.cell.order(&metapb.PlanMoves{Moves: []*metapb.VolumeMove{{VolumeId: s.id.String(), Move: m}}}, func() {})
+	change := &metapb.VolumeMove{VolumeId: s.id.String(), Move: m}
+	if m != nil && m.ToDisk == "" { // as the planner does for a drop
+		change.Version = s.volume().GetVersion()
+	}
+	s.cell.order(&metapb.PlanMoves{Moves: []*metapb.VolumeMove{change}}, func() {})
 }
 
 func (s *sim) cordon(n *server, cordoned bool) {

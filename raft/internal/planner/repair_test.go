@@ -322,12 +322,22 @@ func TestFamilyLargerThanACommand(t *testing.T) {
 	}
 }
 
+// A move in progress can change which replica is the right one to drop.
+func TestDropNamesTheVersionThatWasPlanned(t *testing.T) {
+	w := newWorld(t, "a1 a2 b1")
+	v := w.volume("v", "a1 a2 b1", 10)
+	v.Policy.Replicas, v.Version = 2, 7
+	if w.plan(); w.last.Changes.Moves[0].Version != 7 {
+		t.Errorf("planned %v", w.last.Changes)
+	}
+}
+
 func TestLargestCommandFits(t *testing.T) {
 	id := volumeID(0).String()
 	runs := slices.Repeat([]uint32{1<<17 - 1}, metadata.MaxPlannedRuns/metadata.MaxPlannedMoves)
 	move := &metapb.Move{FromDisk: id, ToDisk: id, Runs: runs, Reason: metapb.Move_RELIEF, Urgent: true, Bytes: block.MaxVolumeSize}
 	var c command
-	for c.add(&metapb.VolumeMove{VolumeId: id, Move: move}) {
+	for c.add(&metapb.VolumeMove{VolumeId: id, Move: move, Version: 1 << 63}) {
 	}
 	if size := proto.Size(&metapb.PlanMoves{Moves: c.changes}); size > consensus.MaxCommand-1024 {
 		t.Fatalf("the command has %d bytes", size)
