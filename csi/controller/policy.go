@@ -25,6 +25,12 @@ type Policy struct {
 	IOPS       uint64 // 0: unlimited
 	Throughput uint64 // bytes per second; 0: unlimited
 	Checksums  Checksums
+
+	SnapshotSchedule string // empty: none
+	SnapshotKeep     uint32
+	BackupSchedule   string // empty: none
+	BackupKeep       uint32
+	BackupTarget     string
 }
 
 // Types of the enumerated parameters; "" selects the default.
@@ -54,6 +60,8 @@ const (
 func (p Policy) Proto() *metapb.Policy {
 	out := &metapb.Policy{Replicas: p.Replicas, BlockSize: p.BlockSize, FsType: p.FSType, DiskType: p.DiskType, Encrypted: p.Encrypted}
 	out.Iops, out.Throughput = &p.IOPS, &p.Throughput
+	out.SnapshotSchedule, out.SnapshotKeep = p.SnapshotSchedule, p.SnapshotKeep
+	out.BackupSchedule, out.BackupKeep, out.BackupTarget = p.BackupSchedule, p.BackupKeep, p.BackupTarget
 	out.DropRemovedLimits()
 	out.SetText("spread", string(p.Spread))
 	out.SetText("access", string(p.Access))
@@ -78,6 +86,12 @@ func PolicyFromProto(p *metapb.Policy) Policy {
 		IOPS:       p.GetIops(),
 		Throughput: p.GetThroughput(),
 		Checksums:  Checksums(p.Text("checksums")),
+
+		SnapshotSchedule: p.GetSnapshotSchedule(),
+		SnapshotKeep:     p.GetSnapshotKeep(),
+		BackupSchedule:   p.GetBackupSchedule(),
+		BackupKeep:       p.GetBackupKeep(),
+		BackupTarget:     p.GetBackupTarget(),
 	}
 }
 

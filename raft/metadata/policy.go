@@ -29,6 +29,7 @@ func (d *draft) setPolicy(c *metapb.SetPolicy) (*metapb.Volume, error) {
 		return nil, fmt.Errorf("volume %q: %w", v.Name, err)
 	}
 	d.want(v, wanted)
+	d.resumeRetention(v.id, c.Changes)
 	shared := &metapb.Policy{Replicas: c.Changes.GetReplicas(), Spread: c.Changes.GetSpread(), DiskType: c.Changes.GetDiskType()}
 	if shared.Replicas == 1 { // their clones inherit the single replica, and need its durability too
 		shared.Durability = wanted.Durability
@@ -54,6 +55,9 @@ func withChanges(p, changes *metapb.Policy, anyDiskType bool) *metapb.Policy {
 func (d *draft) checkPolicy(v *volume, wanted *metapb.Policy) error {
 	if err := ValidatePolicy(wanted); err != nil {
 		return err
+	}
+	if v.Snapshot && wanted.SetsSchedules() {
+		return fmt.Errorf("%w: a snapshot never changes, so it cannot have a schedule: set one on its source", block.ErrInvalid)
 	}
 	old := v.Wanted()
 	for _, p := range old.Differences(wanted) {

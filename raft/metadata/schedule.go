@@ -1,12 +1,209 @@
 package metadata
 
 import (
+	"cmp"
+	"fmt"
+	"iter"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-func usesSchedules(c *metapb.Command) bool { return c.GetSchedule() != nil }
+// The types of events that schedules emit. A scheduled snapshot that succeeds emits VolumeReady.
+const (
+	BackupFinished   = "BackupFinished"
+	BackupFailed     = "BackupFailed"
+	BackupMissed     = "BackupMissed"
+	SnapshotFailed   = "SnapshotFailed"
+	SnapshotMissed   = "SnapshotMissed"
+	SnapshotOrphaned = "SnapshotOrphaned"
+)
 
-func (d *draft) applySchedule(*metapb.ScheduleCommand) (*metapb.Volume, error) {
-	return nil, block.ErrUnsupported
+const (
+	snapshotSchedule = metapb.ScheduleKind_SCHEDULE_SNAPSHOT
+	backupSchedule   = metapb.ScheduleKind_SCHEDULE_BACKUP
+)
+
+func usesSchedules(c *metapb.Command) bool {
+	return c.GetSchedule() != nil || c.GetCreateVolume().GetPolicy().SetsSchedules()
+}
+
+// Scheduled yields the volumes that have a schedule, or still have the state of one, by id.
+func (v *View) Scheduled() iter.Seq[*metapb.Volume] {
+	return func(yield func(*metapb.Volume) bool) {
+		for vol := range values(v.volumes) {
+			scheduled := vol.Policy.SnapshotSchedule != "" || vol.Policy.BackupSchedule != "" || vol.Schedules != nil
+			if scheduled && !vol.Snapshot && !yield(vol.Volume) {
+				return
+			}
+		}
+	}
+}
+
+// Schedulable reports whether schedules may copy a volume, and delete its older copies.
+func Schedulable(v *metapb.Volume) bool {
+	return v != nil && v.Recovery == nil && v.Load == nil && !v.GetSource().GetPending()
+}
+
+// applySchedule keeps the volume's version, so that outcomes never make a primary's fenced commands
+// stale. Only the snapshot of a new job raises it, like any other.
+func (d *draft) applySchedule(c *metapb.ScheduleCommand) (*metapb.Volume, error) {
+	v, err := d.find(c.VolumeId)
+	switch {
+	case err != nil:
+		return nil, err
+	case c.GetOrphan() != nil:
+		return nil, d.orphanSnapshot(v)
+	case c.GetExpire() != nil:
+		return nil, d.expireSnapshot(v)
+	case c.Kind != snapshotSchedule && c.Kind != backupSchedule, c.Step == nil, v.Snapshot:
+		return nil, fmt.Errorf("%w: the command is no step of a schedule of volume %q", block.ErrInvalid, v.Name)
+	case !Schedulable(v.Volume):
+		return nil, fmt.Errorf("%w: the schedules of volume %q wait until it can be used", block.ErrPrecondition, v.Name)
+	case c.GetPlan() == nil && v.Schedules.Of(c.Kind).GetTiming() == nil:
+		return nil, fmt.Errorf("%w: volume %q has no %s schedule", block.ErrPrecondition, v.Name, c.Kind.Text())
+	}
+	state := proto.CloneOf(cmp.Or(v.Schedules.Of(c.Kind), &metapb.ScheduleState{}))
+	switch step := c.Step.(type) {
+	case *metapb.ScheduleCommand_Plan_:
+		state, err = planSchedule(v, c.Kind, state, step.Plan.GetTiming())
+	case *metapb.ScheduleCommand_Begin_:
+		err = d.beginJob(v, c.Kind, state, step.Begin)
+	case *metapb.ScheduleCommand_Finish_:
+		err = d.finishJob(v, c.Kind, state, step.Finish)
+	case *metapb.ScheduleCommand_Fail_:
+		err = d.failJob(v, c.Kind, state, step.Fail)
+	case *metapb.ScheduleCommand_Miss_:
+		d.missJob(v, c.Kind, state)
+	}
+	if err != nil || proto.Equal(state, v.Schedules.Of(c.Kind)) {
+		return v.Volume, err
+	}
+	v, _ = d.volumes.Get(v.id) // beginJob changes it
+	next := v.annotated()
+	next.setSchedule(c.Kind, state)
+	return d.store(next), nil
+}
+
+// setSchedule replaces or removes a state in a volume that is not stored yet.
+func (v *volume) setSchedule(kind metapb.ScheduleKind, state *metapb.ScheduleState) {
+	s := &metapb.Schedules{Snapshot: v.Schedules.GetSnapshot(), Backup: state}
+	if kind == snapshotSchedule {
+		s = &metapb.Schedules{Snapshot: state, Backup: v.Schedules.GetBackup()}
+	}
+	if v.Schedules = s; s.Snapshot == nil && s.Backup == nil {
+		v.Schedules = nil
+	}
+}
+
+func planSchedule(v *volume, kind metapb.ScheduleKind, state *metapb.ScheduleState, timing *metapb.ScheduleTiming) (*metapb.ScheduleState, error) {
+	p := v.Policy.Schedule(kind)
+	if timing.GetSchedule() != p.Schedule {
+		return nil, fmt.Errorf("%w: the %s schedule of volume %q has changed", block.ErrPrecondition, kind.Text(), v.Name)
+	}
+	if p.Schedule == "" {
+		return nil, nil
+	}
+	if state.Target != p.Target { // the new target has no base for an incremental backup
+		state = &metapb.ScheduleState{Target: p.Target, Failures: state.Failures, RetentionSuspended: state.RetentionSuspended}
+	}
+	state.Timing, state.Missed = proto.CloneOf(timing), false
+	return state, nil
+}
+
+func (d *draft) beginJob(v *volume, kind metapb.ScheduleKind, state *metapb.ScheduleState, c *metapb.ScheduleCommand_Begin) error {
+	if state.Running != nil {
+		return nil
+	}
+	if d.VolumeByName(c.GetName()) != nil { // createVolume would return a user's snapshot, which must never expire
+		return fmt.Errorf("%w: the name %q is taken", block.ErrExists, c.GetName())
+	}
+	policy := proto.CloneOf(v.Wanted())
+	policy.ClearSchedules()
+	_, err := d.createVolume(&metapb.CreateVolume{Id: c.GetSnapshotId(), Name: c.GetName(), Source: v.Id, Snapshot: true, Policy: policy, Rack: v.Rack})
+	if err != nil {
+		return err
+	}
+	made, err := d.find(c.SnapshotId)
+	if err != nil {
+		return err
+	}
+	made = made.annotated()
+	made.Schedules = &metapb.Schedules{MadeBy: kind}
+	d.store(made)
+	state.Running = &metapb.ScheduledJob{Name: c.Name, SnapshotId: c.SnapshotId, StartedAt: d.time}
+	return nil
+}
+
+func (d *draft) finishJob(v *volume, kind metapb.ScheduleKind, state *metapb.ScheduleState, c *metapb.ScheduleCommand_Finish) error {
+	job := state.Running
+	if job == nil || job.SnapshotId != c.GetSnapshotId() {
+		return fmt.Errorf("%w: the scheduled %s of volume %q is no longer running", block.ErrPrecondition, kind.Text(), v.Name)
+	}
+	job.FinishedAt = d.time
+	state.Running, state.Last, state.Failure, state.RetentionProblem = nil, job, nil, c.RetentionProblem
+	if c.Next.GetSchedule() == state.Timing.Schedule { // otherwise it was planned again meanwhile
+		state.Timing, state.Missed = proto.CloneOf(c.Next), false
+	}
+	if kind == backupSchedule {
+		d.emitVolume(BackupFinished, v, "", "backup %q of volume %q was stored in target %q", job.Name, v.Name, state.Target)
+	}
+	return checkText("a problem of retention", c.RetentionProblem)
+}
+
+// failJob emits one event for a series of failures, so that retries do not displace other events.
+func (d *draft) failJob(v *volume, kind metapb.ScheduleKind, state *metapb.ScheduleState, c *metapb.ScheduleCommand_Fail) error {
+	if state.Failure == nil {
+		d.emitVolume(eventOf(kind, SnapshotFailed, BackupFailed), v, "", "the scheduled %s of volume %q failed: %.600s", kind.Text(), v.Name, c.GetMessage())
+	}
+	state.Failure = &metapb.ScheduleFailure{At: d.time, Message: c.GetMessage(), Attempts: state.Failure.GetAttempts() + 1}
+	state.Failures++
+	if c.GetAbandon() {
+		state.Running = nil
+	}
+	return checkText("a failure of a schedule", c.GetMessage())
+}
+
+func (d *draft) missJob(v *volume, kind metapb.ScheduleKind, state *metapb.ScheduleState) {
+	if state.Missed || !state.Overdue(time.Unix(0, d.time)) {
+		return
+	}
+	state.Missed = true
+	d.emitVolume(eventOf(kind, SnapshotMissed, BackupMissed), v, "", "volume %q missed its scheduled %s of %s",
+		v.Name, kind.Text(), time.Unix(0, state.Timing.DueAt).UTC().Format(time.RFC3339))
+}
+
+func eventOf(kind metapb.ScheduleKind, ofSnapshot, ofBackup string) string {
+	if kind == snapshotSchedule {
+		return ofSnapshot
+	}
+	return ofBackup
+}
+
+// suspendRetention is for a volume that is not stored yet, and whose policy may be outdated.
+func (v *volume) suspendRetention() {
+	for _, kind := range metapb.ScheduleKinds() {
+		if v.Policy.Schedule(kind).Schedule != "" {
+			state := proto.CloneOf(cmp.Or(v.Schedules.Of(kind), &metapb.ScheduleState{}))
+			state.RetentionSuspended = true
+			v.setSchedule(kind, state)
+		}
+	}
+}
+
+// resumeRetention ends the suspension of the schedules whose number to keep a policy change names,
+// even if the number stays the same.
+func (d *draft) resumeRetention(id block.VolumeID, changes *metapb.Policy) {
+	named := []uint32{changes.GetSnapshotKeep(), changes.GetBackupKeep()}
+
+	for i, kind := range metapb.ScheduleKinds() {
+		if v, _ := d.volumes.Get(id); named[i] != 0 && v.Schedules.Of(kind).GetRetentionSuspended() {
+			next := v.annotated()
+			next.Schedules.Of(kind).RetentionSuspended = false
+			d.store(next)
+		}
+	}
 }

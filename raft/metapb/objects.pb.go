@@ -501,11 +501,18 @@ type Policy struct {
 	Encrypted bool   `protobuf:"varint,9,opt,name=encrypted,proto3" json:"encrypted,omitempty"`              // consumers keep a LUKS2 container on the volume. Since level 9
 	// Rate limits of all reads and writes together. In a request, 0 removes the limit; a stored
 	// policy without a limit lacks the field. Since level 9.
-	Iops          *uint64 `protobuf:"varint,10,opt,name=iops,proto3,oneof" json:"iops,omitempty"`
-	Throughput    *uint64 `protobuf:"varint,11,opt,name=throughput,proto3,oneof" json:"throughput,omitempty"` // bytes per second
-	Checksums     *bool   `protobuf:"varint,12,opt,name=checksums,proto3,oneof" json:"checksums,omitempty"`   // absent means true. Since level 9
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Iops       *uint64 `protobuf:"varint,10,opt,name=iops,proto3,oneof" json:"iops,omitempty"`
+	Throughput *uint64 `protobuf:"varint,11,opt,name=throughput,proto3,oneof" json:"throughput,omitempty"` // bytes per second
+	Checksums  *bool   `protobuf:"varint,12,opt,name=checksums,proto3,oneof" json:"checksums,omitempty"`   // absent means true. Since level 9
+	// A cron expression in UTC or an interval. In a request, "none" removes the schedule; a stored
+	// policy without one lacks the field. Since level 9, like the next four fields.
+	SnapshotSchedule string `protobuf:"bytes,13,opt,name=snapshot_schedule,json=snapshotSchedule,proto3" json:"snapshot_schedule,omitempty"`
+	SnapshotKeep     uint32 `protobuf:"varint,14,opt,name=snapshot_keep,json=snapshotKeep,proto3" json:"snapshot_keep,omitempty"` // 0 means 7
+	BackupSchedule   string `protobuf:"bytes,15,opt,name=backup_schedule,json=backupSchedule,proto3" json:"backup_schedule,omitempty"`
+	BackupKeep       uint32 `protobuf:"varint,16,opt,name=backup_keep,json=backupKeep,proto3" json:"backup_keep,omitempty"`      // 0 means 7
+	BackupTarget     string `protobuf:"bytes,17,opt,name=backup_target,json=backupTarget,proto3" json:"backup_target,omitempty"` // a name in the servers' --backup-targets file; empty means "default"
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Policy) Reset() {
@@ -620,6 +627,41 @@ func (x *Policy) GetChecksums() bool {
 		return *x.Checksums
 	}
 	return false
+}
+
+func (x *Policy) GetSnapshotSchedule() string {
+	if x != nil {
+		return x.SnapshotSchedule
+	}
+	return ""
+}
+
+func (x *Policy) GetSnapshotKeep() uint32 {
+	if x != nil {
+		return x.SnapshotKeep
+	}
+	return 0
+}
+
+func (x *Policy) GetBackupSchedule() string {
+	if x != nil {
+		return x.BackupSchedule
+	}
+	return ""
+}
+
+func (x *Policy) GetBackupKeep() uint32 {
+	if x != nil {
+		return x.BackupKeep
+	}
+	return 0
+}
+
+func (x *Policy) GetBackupTarget() string {
+	if x != nil {
+		return x.BackupTarget
+	}
+	return ""
 }
 
 // The Kubernetes PersistentVolumeClaim that a volume was created for. Since level 9.
@@ -2749,7 +2791,7 @@ var File_objects_proto protoreflect.FileDescriptor
 const file_objects_proto_rawDesc = "" +
 	"\n" +
 	"\robjects.proto\x12\tgabion.v1\x1a\x0fintegrity.proto\x1a\n" +
-	"load.proto\x1a\x0erecovery.proto\x1a\x0eschedule.proto\"\xe7\x05\n" +
+	"load.proto\x1a\x0erecovery.proto\x1a\x0eschedule.proto\"\xa8\a\n" +
 	"\x06Policy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x120\n" +
 	"\x06spread\x18\x02 \x01(\x0e2\x18.gabion.v1.Policy.SpreadR\x06spread\x120\n" +
@@ -2768,7 +2810,13 @@ const file_objects_proto_rawDesc = "" +
 	"\n" +
 	"throughput\x18\v \x01(\x04H\x01R\n" +
 	"throughput\x88\x01\x01\x12!\n" +
-	"\tchecksums\x18\f \x01(\bH\x02R\tchecksums\x88\x01\x01\"4\n" +
+	"\tchecksums\x18\f \x01(\bH\x02R\tchecksums\x88\x01\x01\x12+\n" +
+	"\x11snapshot_schedule\x18\r \x01(\tR\x10snapshotSchedule\x12#\n" +
+	"\rsnapshot_keep\x18\x0e \x01(\rR\fsnapshotKeep\x12'\n" +
+	"\x0fbackup_schedule\x18\x0f \x01(\tR\x0ebackupSchedule\x12\x1f\n" +
+	"\vbackup_keep\x18\x10 \x01(\rR\n" +
+	"backupKeep\x12#\n" +
+	"\rbackup_target\x18\x11 \x01(\tR\fbackupTarget\"4\n" +
 	"\x06Spread\x12\x16\n" +
 	"\x12SPREAD_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04RACK\x10\x01\x12\b\n" +

@@ -129,6 +129,21 @@ var policyTable = []PolicyParameter{
 		optional: true,
 		field:    optionalBoolField(func(p *Policy) **bool { return &p.Checksums }),
 	},
+	scheduleRow("snapshot", "take snapshots", func(p *Policy) *string { return &p.SnapshotSchedule }),
+	keepRow("snapshot", func(p *Policy) *uint32 { return &p.SnapshotKeep }),
+	scheduleRow("backup", "back the volume up", func(p *Policy) *string { return &p.BackupSchedule }),
+	keepRow("backup", func(p *Policy) *uint32 { return &p.BackupKeep }),
+	{
+		Name: "backup target", Flag: "backup-target", Key: "backupTarget",
+		Unset:       DefaultBackupTarget,
+		Change:      ChangeInClone,
+		Online:      true,
+		help:        "`NAME` of the target for scheduled backups, from the servers' --backup-targets file",
+		defaultHelp: ` (default "` + DefaultBackupTarget + `")`,
+		optional:    true,
+		syntax:      &valueSyntax{accepts: isLabel, choices: labelSyntax},
+		field:       stringField(func(p *Policy) *string { return &p.BackupTarget }),
+	},
 }
 
 // AnyDiskType is how users say that a volume needs no particular disk type. No disk can have it.

@@ -37,7 +37,10 @@ func TestEveryPolicyFieldHasARow(t *testing.T) {
 	for _, row := range metapb.PolicyParameters() {
 		p := &metapb.Policy{}
 		if row.Values == nil {
-			row.Values = map[string][]string{"type": {"nvme"}, "iops": {"unlimited", "3000"}, "throughput": {"unlimited", "125MiB/s"}}[row.Key]
+			row.Values = map[string][]string{
+				"type": {"nvme"}, "iops": {"unlimited", "3000"}, "throughput": {"unlimited", "125MiB/s"},
+				"snapshotSchedule": {"none", "6h"}, "snapshotKeep": {"3"}, "backupSchedule": {"none", "30 2 * * *"}, "backupKeep": {"30"}, "backupTarget": {"offsite"},
+			}[row.Key]
 		}
 		for _, value := range row.Values {
 			if row.Set(p, value); cmp.Or(row.Get(p), row.Unset) != value {

@@ -73,8 +73,10 @@ func (r rate) field(in func(*Policy) **uint64) policyField {
 	}
 }
 
-// DropRemovedLimits unsets the limits that are 0, which turns a request into its stored form.
+// DropRemovedLimits unsets the limits that are 0 and the schedules that are "none", which turns a
+// request into its stored form.
 func (x *Policy) DropRemovedLimits() {
+	x.dropRemovedSchedules()
 	if x.GetIops() == 0 {
 		x.Iops = nil
 	}

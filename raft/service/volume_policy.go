@@ -24,6 +24,9 @@ func (s *Service) SetVolumePolicy(ctx context.Context, in *metapb.SetVolumePolic
 	if err != nil {
 		return nil, err
 	}
+	if err := s.checkSchedules(in.GetChanges()); err != nil {
+		return nil, err
+	}
 	c := &metapb.SetPolicy{VolumeId: vol.GetId(), Changes: withSafeDurability(vol.Wanted(), in.GetChanges()), AnyDiskType: in.GetAnyDiskType()}
 	r, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetPolicy{SetPolicy: c}})
 	if err != nil {
@@ -46,7 +49,7 @@ func withSafeDurability(old, changes *metapb.Policy) *metapb.Policy {
 // to inherit from.
 func (s *Service) setClonePolicy(v *metadata.View, c *metapb.CreateVolume, in *metapb.CutVolumeRequest, like *metapb.Volume) error {
 	requested, err := racksOf(in.GetVolume().GetRacks())
-	if err != nil {
+	if err = cmp.Or(err, s.checkSchedules(in.GetVolume().GetPolicy())); err != nil {
 		return err
 	}
 	// Below LevelPlanner no data moves after the cloning, so the state machine refuses a placement
@@ -54,6 +57,9 @@ func (s *Service) setClonePolicy(v *metadata.View, c *metapb.CreateVolume, in *m
 	c.Converge = !c.Snapshot && v.Level() >= metadata.LevelPlanner
 	asNew := c.Converge && in.GetAsNew() && like.GetName() != c.Name
 	c.Policy, c.Rack = proto.CloneOf(like.Wanted()), like.GetRack()
+	if like.GetName() != c.Name { // schedules cost space and traffic, so a clone has only those that it requests
+		c.Policy.ClearSchedules()
+	}
 	if asNew {
 		c.Policy, c.Rack = &metapb.Policy{BlockSize: c.Policy.GetBlockSize(), FsType: c.Policy.GetFsType()}, ""
 	}

@@ -17,7 +17,10 @@ func TestPolicyFlagsAndViewsFollowTheTable(t *testing.T) {
 			continue
 		}
 		if p.Values == nil {
-			p.Values = []string{map[string]string{"type": "nvme", "iops": "3000", "throughput": "7654321B/s"}[p.Flag]}
+			p.Values = []string{map[string]string{
+				"type": "nvme", "iops": "3000", "throughput": "7654321B/s",
+				"snapshot-schedule": "6h", "snapshot-keep": "3", "backup-schedule": "30 2 * * *", "backup-keep": "30", "backup-target": "offsite",
+			}[p.Flag]}
 		}
 		for _, value := range p.Values {
 			if value == p.Unset {

@@ -11,22 +11,23 @@ import (
 // The objects as -o json shows them; see app.print for the rules.
 type (
 	volumeView struct {
-		ID           string      `json:"id"`
-		Name         string      `json:"name"`
-		Size         int64       `json:"size"`
-		WantedSize   int64       `json:"wanted_size,omitempty"` // while it grows
-		Used         int64       `json:"used,omitempty"`        // bytes on disk, all replicas; list and show only
-		Exclusive    *int64      `json:"exclusive,omitempty"`   // the part of Used that is not shared, if measured
-		policyView               // in effect
-		WantedPolicy *policyView `json:"wanted_policy,omitempty"` // while it differs
-		Rack         string      `json:"rack,omitempty"`          // required (access rack) or preferred rack
-		Format       string      `json:"format,omitempty"`        // state of mkfs: started or done
-		Version      uint64      `json:"version"`
-		CacheEpoch   uint64      `json:"cache_epoch"`
-		CreatedAt    time.Time   `json:"created_at,omitzero"`
-		Snapshot     bool        `json:"snapshot,omitempty"`
-		Source       *sourceView `json:"source,omitempty"`
-		Claim        *claimView  `json:"claim,omitempty"`
+		ID           string         `json:"id"`
+		Name         string         `json:"name"`
+		Size         int64          `json:"size"`
+		WantedSize   int64          `json:"wanted_size,omitempty"` // while it grows
+		Used         int64          `json:"used,omitempty"`        // bytes on disk, all replicas; list and show only
+		Exclusive    *int64         `json:"exclusive,omitempty"`   // the part of Used that is not shared, if measured
+		policyView                  // in effect
+		WantedPolicy *policyView    `json:"wanted_policy,omitempty"` // while it differs
+		Rack         string         `json:"rack,omitempty"`          // required (access rack) or preferred rack
+		Format       string         `json:"format,omitempty"`        // state of mkfs: started or done
+		Version      uint64         `json:"version"`
+		CacheEpoch   uint64         `json:"cache_epoch"`
+		CreatedAt    time.Time      `json:"created_at,omitzero"`
+		Snapshot     bool           `json:"snapshot,omitempty"`
+		Source       *sourceView    `json:"source,omitempty"`
+		Claim        *claimView     `json:"claim,omitempty"`
+		Schedules    *schedulesView `json:"schedules,omitempty"`
 	}
 	// claimView is the Kubernetes claim that a volume was created for.
 	claimView struct {
@@ -45,6 +46,12 @@ type (
 		IOPS       uint64 `json:"iops,omitempty"`       // absent: unlimited
 		Throughput uint64 `json:"throughput,omitempty"` // bytes per second; absent: unlimited
 		Checksums  bool   `json:"checksums"`
+
+		SnapshotSchedule string `json:"snapshot_schedule,omitempty"`
+		SnapshotKeep     uint32 `json:"snapshot_keep,omitempty"` // absent: 7
+		BackupSchedule   string `json:"backup_schedule,omitempty"`
+		BackupKeep       uint32 `json:"backup_keep,omitempty"`   // absent: 7
+		BackupTarget     string `json:"backup_target,omitempty"` // absent: default
 	}
 	// sourceView is the volume that a snapshot or clone was created from.
 	sourceView struct {
@@ -144,6 +151,8 @@ func viewPolicy(p *metapb.Policy) policyView {
 		Replicas: p.GetReplicas(), Spread: p.Text("spread"), Access: p.Text("access"),
 		Durability: p.Text("durability"), OnFull: p.Text("on-full"), BlockSize: p.GetBlockSize(), Type: p.GetDiskType(),
 		Encrypted: p.GetEncrypted(), IOPS: p.GetIops(), Throughput: p.GetThroughput(), Checksums: p.WantsChecksums(),
+		SnapshotSchedule: p.GetSnapshotSchedule(), SnapshotKeep: p.GetSnapshotKeep(),
+		BackupSchedule: p.GetBackupSchedule(), BackupKeep: p.GetBackupKeep(), BackupTarget: p.GetBackupTarget(),
 	}
 }
 
@@ -163,7 +172,7 @@ func viewVolume(v *metapb.Volume) volumeView {
 		wanted := viewPolicy(p)
 		view.WantedPolicy = &wanted
 	}
-	view.Snapshot = v.GetSnapshot()
+	view.Snapshot, view.Schedules = v.GetSnapshot(), viewSchedules(v.GetSchedules())
 	if s := v.GetSource(); s != nil {
 		view.Source = &sourceView{s.GetVolumeId(), s.GetVolumeName(), unixTime(s.GetTakenAt()), s.GetPending()}
 	}

@@ -23,7 +23,8 @@ snapshots, but not for its clones.
 
 The command returns at once, and data moves in the background. Follow it with
 "gabion volume show" or "gabion rebalance".`,
-		Example: "  gabion volume set db --replicas 3 --durability flush\n  gabion volume set db --type nvme\n  gabion volume set db --iops 3000 --throughput unlimited",
+		Example: "  gabion volume set db --replicas 3 --durability flush\n  gabion volume set db --type nvme\n  gabion volume set db --iops 3000 --throughput unlimited\n" +
+			"  gabion volume set db --backup-schedule '30 2 * * *' --backup-keep 14",
 		RunE: a.action(func(ctx context.Context, args []string) error {
 			changes, err := flags.policy()
 			if err != nil {

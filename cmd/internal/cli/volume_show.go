@@ -123,6 +123,7 @@ func showVolume(t *table, d volumeDetails, diskName func(string) string) {
 		t.row("move", describeReplicaMove(d.Move, diskName))
 	}
 	d.Integrity.show(t)
+	d.Schedules.show(t)
 	for _, c := range d.Conditions {
 		t.row(c.Severity, c.Problem+" "+c.Remedy)
 	}

@@ -1,0 +1,113 @@
+package metadata
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// OrphansKept is how long scheduled snapshots outlive their volume, so that a deletion by mistake
+// can be undone.
+const OrphansKept = 24 * time.Hour
+
+// Retention returns the scheduled snapshots that have expired, including attached ones, and those
+// whose source was deleted but which are not marked as orphans yet. It scans every volume.
+func (v *View) Retention(now time.Time) (expired, orphans []*metapb.Volume) {
+	var sources []string
+	bySource := map[string][]*volume{}
+	for vol := range values(v.volumes) {
+		if !vol.madeBySchedule() {
+			continue
+		}
+		source := vol.Source.VolumeId
+		if bySource[source] == nil {
+			sources = append(sources, source)
+		}
+		bySource[source] = append(bySource[source], vol)
+	}
+	for _, source := range sources {
+		made := bySource[source]
+		for _, s := range v.expired(made, now.UnixNano()) {
+			expired = append(expired, s.Volume)
+		}
+		if v.sourceVolume(made[0]) != nil {
+			continue
+		}
+		for _, s := range made {
+			if s.Schedules.MadeBy == snapshotSchedule && s.Schedules.OrphanedAt == 0 {
+				orphans = append(orphans, s.Volume)
+			}
+		}
+	}
+	return expired, orphans
+}
+
+func (v *volume) madeBySchedule() bool {
+	return v.Snapshot && v.Schedules.GetMadeBy() != metapb.ScheduleKind_SCHEDULE_KIND_UNSPECIFIED
+}
+
+// sourceVolume returns nil if a snapshot's source was deleted.
+func (v *View) sourceVolume(snapshot *volume) *metapb.Volume {
+	id, _ := parseVolume(snapshot.Source.VolumeId)
+	return v.Volume(id)
+}
+
+// expired selects from all scheduled snapshots of one volume, which it reorders.
+func (v *View) expired(made []*volume, now int64) (list []*volume) {
+	source := v.sourceVolume(made[0])
+	if source != nil && !Schedulable(source) {
+		return nil
+	}
+	slices.SortFunc(made, func(a, b *volume) int { // newest first
+		return cmp.Or(cmp.Compare(b.CreatedAt, a.CreatedAt), b.id.Compare(a.id.UUID))
+	})
+	policy, kept := source.GetPolicy().Schedule(snapshotSchedule), 0
+	for _, s := range made {
+		state, over := source.GetSchedules().Of(s.Schedules.MadeBy), false
+		switch {
+		case s.Recovery != nil, s.Id == state.GetRunning().GetSnapshotId():
+		case s.Schedules.MadeBy == backupSchedule:
+			over = s.Id != state.GetLast().GetSnapshotId()
+		case source == nil:
+			over = s.Schedules.OrphanedAt != 0 && now-s.Schedules.OrphanedAt >= int64(OrphansKept)
+		case s.pending(): // its job was abandoned
+			over = true
+		default:
+			kept++
+			// The last snapshot is not the newest by its time if the leader's clock went back.
+			over = kept > policy.Keep && policy.Schedule != "" && !state.GetRetentionSuspended() && s.Id != state.GetLast().GetSnapshotId()
+		}
+		if over {
+			list = append(list, s)
+		}
+	}
+	return list
+}
+
+// expireSnapshot repeats the leader's decision, since the state may have changed after it.
+func (d *draft) expireSnapshot(v *volume) error {
+	if v.madeBySchedule() {
+		made := slices.DeleteFunc(d.wholeFamily(v), func(o *volume) bool { return !o.madeBySchedule() || o.Source.VolumeId != v.Source.VolumeId })
+		if slices.Contains(d.expired(made, d.time), v) {
+			return d.deleteVolume(&metapb.DeleteVolume{Id: v.Id})
+		}
+	}
+	return fmt.Errorf("%w: %s %q has not expired", block.ErrPrecondition, kindOf(v.Volume), v.Name)
+}
+
+func (d *draft) orphanSnapshot(v *volume) error {
+	if !v.madeBySchedule() || d.sourceVolume(v) != nil {
+		return fmt.Errorf("%w: %q is no scheduled snapshot of a deleted volume", block.ErrPrecondition, v.Name)
+	}
+	if v.Schedules.OrphanedAt == 0 {
+		next := v.annotated()
+		next.Schedules.OrphanedAt = d.time
+		d.store(next)
+		d.emitVolume(SnapshotOrphaned, v, "", "scheduled snapshot %q expires in %.0f hours, because volume %q was deleted", v.Name, OrphansKept.Hours(), v.Source.VolumeName)
+	}
+	return nil
+}

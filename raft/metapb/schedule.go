@@ -1,0 +1,176 @@
+package metapb
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/robfig/cron/v3"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// The values and limits of the policy's schedules.
+const (
+	// NoSchedule is how users turn a schedule off.
+	NoSchedule = "none"
+	// DefaultBackupTarget is the target of a policy that names none.
+	DefaultBackupTarget = "default"
+	// DefaultKeep is how many snapshots or backups a schedule keeps if the policy does not say.
+	DefaultKeep = 7
+	// MaxKeep is the most that a policy can ask to keep.
+	MaxKeep = 1000
+	// MinScheduleInterval is the shortest interval that the leader accepts. The policy table accepts
+	// one second, for tests.
+	MinScheduleInterval = time.Minute
+
+	day                 = 24 * time.Hour
+	maxScheduleInterval = 366 * day
+	maxScheduleText     = 128
+
+	scheduleChoices = `a cron expression in UTC such as "30 2 * * *" (Sunday is 0), @hourly, @daily, @weekly or @monthly, an interval from 1m to 366d such as 6h, or none`
+)
+
+// ScheduleKinds returns the kinds of schedule that a volume can have.
+func ScheduleKinds() [2]ScheduleKind {
+	return [...]ScheduleKind{ScheduleKind_SCHEDULE_SNAPSHOT, ScheduleKind_SCHEDULE_BACKUP}
+}
+
+// Text returns "snapshot" or "backup".
+func (x ScheduleKind) Text() string {
+	return strings.ToLower(strings.TrimPrefix(x.String(), "SCHEDULE_"))
+}
+
+// SchedulePolicy is the part of a policy that concerns one kind of schedule, with defaults applied.
+type SchedulePolicy struct {
+	Schedule string // empty: none
+	Keep     int
+	Target   string // empty for snapshots
+}
+
+// Schedule returns the settings of one kind of schedule.
+func (x *Policy) Schedule(kind ScheduleKind) SchedulePolicy {
+	if kind == ScheduleKind_SCHEDULE_SNAPSHOT {
+		return SchedulePolicy{Schedule: x.GetSnapshotSchedule(), Keep: int(cmp.Or(x.GetSnapshotKeep(), DefaultKeep))}
+	}
+	return SchedulePolicy{x.GetBackupSchedule(), int(cmp.Or(x.GetBackupKeep(), DefaultKeep)), cmp.Or(x.GetBackupTarget(), DefaultBackupTarget)}
+}
+
+// SetsSchedules reports whether any parameter of a schedule is set.
+func (x *Policy) SetsSchedules() bool {
+	return x.GetSnapshotSchedule() != "" || x.GetSnapshotKeep() != 0 || x.GetBackupSchedule() != "" || x.GetBackupKeep() != 0 || x.GetBackupTarget() != ""
+}
+
+// ClearSchedules unsets all parameters of schedules.
+func (x *Policy) ClearSchedules() {
+	x.SnapshotSchedule, x.SnapshotKeep, x.BackupSchedule, x.BackupKeep, x.BackupTarget = "", 0, "", 0, ""
+}
+
+func (x *Policy) dropRemovedSchedules() {
+	for _, schedule := range []*string{&x.SnapshotSchedule, &x.BackupSchedule} {
+		if *schedule == NoSchedule {
+			*schedule = ""
+		}
+	}
+}
+
+// Of returns the state of one kind of schedule, or nil.
+func (x *Schedules) Of(kind ScheduleKind) *ScheduleState {
+	if kind == ScheduleKind_SCHEDULE_SNAPSHOT {
+		return x.GetSnapshot()
+	}
+	return x.GetBackup()
+}
+
+// Overdue reports whether a job has not succeeded by its deadline.
+func (x *ScheduleState) Overdue(now time.Time) bool {
+	return x.GetTiming() != nil && now.UnixNano() > x.GetTiming().GetDeadlineAt()
+}
+
+// Schedule is a parsed cron expression or interval.
+type Schedule struct {
+	Interval time.Duration // 0 for a cron expression
+	cron     cron.Schedule
+}
+
+// ParseSchedule reads a schedule in the spelling that a policy stores.
+func ParseSchedule(text string) (Schedule, error) {
+	invalid := fmt.Errorf("%w: the schedule %.40q is not %s", block.ErrInvalid, text, scheduleChoices)
+	if len(text) > maxScheduleText || text != normalSchedule(text) { // upper case includes TZ=
+		return Schedule{}, invalid
+	}
+	if d, ok := ParseDuration(strings.TrimPrefix(text, "@every ")); ok {
+		if d < time.Second || d > maxScheduleInterval || d%time.Second != 0 {
+			return Schedule{}, invalid
+		}
+		return Schedule{Interval: d}, nil
+	}
+	parsed, err := cron.ParseStandard(text)
+	// A date such as 30 February never comes. The library searches five years, so 29 February does.
+	if _, ok := parsed.(*cron.SpecSchedule); err != nil || !ok || parsed.Next(time.Unix(0, 0).UTC()).IsZero() {
+		return Schedule{}, invalid
+	}
+	return Schedule{cron: parsed}, nil
+}
+
+// Next returns the schedule's first time after a moment. Intervals are counted from anchor, which
+// must not be later.
+func (s Schedule) Next(anchor, after time.Time) time.Time {
+	if s.cron != nil {
+		return s.cron.Next(after.UTC())
+	}
+	return anchor.Add((after.Sub(anchor)/s.Interval + 1) * s.Interval)
+}
+
+// ParseDuration reads a duration that is not negative, such as 90m, or a number of days, such as 7d.
+func ParseDuration(text string) (time.Duration, bool) {
+	d, err := time.ParseDuration(text)
+	if number, ok := strings.CutSuffix(text, "d"); ok {
+		var days uint64
+		days, err = strconv.ParseUint(number, 10, 16)
+		d = time.Duration(days) * day
+	}
+	return d, err == nil && d >= 0 && d <= math.MaxUint16*day
+}
+
+// ValidateBackupTarget returns ErrInvalid unless a policy can name the target.
+func ValidateBackupTarget(name string) error {
+	if !isLabel(name) {
+		return fmt.Errorf("%w: the backup target %.40q is not %s", block.ErrInvalid, name, labelSyntax)
+	}
+	return nil
+}
+
+func normalSchedule(text string) string {
+	return strings.Join(strings.Fields(strings.ToLower(text)), " ")
+}
+
+// scheduleRow and keepRow return the rows of the policy table for the kind "snapshot" or "backup".
+func scheduleRow(kind, help string, in func(*Policy) *string) PolicyParameter {
+	field := stringField(in)
+	field.set = func(p *Policy, _ []string, value string) { *in(p) = normalSchedule(value) }
+	return PolicyParameter{
+		Name: kind + " schedule", Flag: kind + "-schedule", Key: kind + "Schedule",
+		Unset: NoSchedule, Change: ChangeInClone, Online: true, optional: true, field: field,
+		help: help + " on this `SCHEDULE`: a cron expression in UTC, an interval such as 6h, or none",
+		syntax: &valueSyntax{choices: scheduleChoices, accepts: func(text string) bool {
+			_, err := ParseSchedule(normalSchedule(text))
+			return err == nil || normalSchedule(text) == NoSchedule
+		}},
+	}
+}
+
+func keepRow(kind string, in func(*Policy) *uint32) PolicyParameter {
+	return PolicyParameter{
+		Name: kind + "s to keep", Flag: kind + "-keep", Key: kind + "Keep",
+		Unset: formatNumber(DefaultKeep), Change: ChangeInClone, Online: true, optional: true, field: numberField(in),
+		help: fmt.Sprintf("`NUMBER` of scheduled %ss to keep", kind), defaultHelp: fmt.Sprintf(" (default %d)", DefaultKeep),
+		syntax: &valueSyntax{choices: fmt.Sprintf("a whole number from 1 to %d", MaxKeep), accepts: func(text string) bool {
+			n, ok := parseCount(text)
+			return ok && n >= 1 && n <= MaxKeep
+		}},
+	}
+}
