@@ -45,7 +45,7 @@ func (v *View) Scheduled() iter.Seq[*metapb.Volume] {
 
 // Schedulable reports whether schedules may copy a volume, and delete its older copies.
 func Schedulable(v *metapb.Volume) bool {
-	return v != nil && v.Recovery == nil && v.Load == nil && !v.GetSource().GetPending()
+	return v != nil && v.Recovery == nil && !v.Loading() && !v.GetRevert().GetPending() && !v.GetSource().GetPending()
 }
 
 // applySchedule keeps the volume's version, so that outcomes never make a primary's fenced commands

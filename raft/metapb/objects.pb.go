@@ -746,9 +746,10 @@ type Volume struct {
 	Exclusive     *int64           `protobuf:"varint,17,opt,name=exclusive,proto3,oneof" json:"exclusive,omitempty"`
 	Claim         *Claim           `protobuf:"bytes,18,opt,name=claim,proto3" json:"claim,omitempty"`
 	Integrity     *VolumeIntegrity `protobuf:"bytes,19,opt,name=integrity,proto3" json:"integrity,omitempty"` // may be absent, like all of its fields
-	Load          *Load            `protobuf:"bytes,20,opt,name=load,proto3" json:"load,omitempty"`           // present until a restore or an import has filled the volume
+	Load          *Load            `protobuf:"bytes,20,opt,name=load,proto3" json:"load,omitempty"`           // of a restore or an import that fills, or has filled, the volume
 	Recovery      *VolumeRecovery  `protobuf:"bytes,21,opt,name=recovery,proto3" json:"recovery,omitempty"`   // present while a quorum recovery keeps the volume closed
 	Schedules     *Schedules       `protobuf:"bytes,22,opt,name=schedules,proto3" json:"schedules,omitempty"` // the state of its scheduled snapshots and backups; may be absent
+	Revert        *Revert          `protobuf:"bytes,23,opt,name=revert,proto3" json:"revert,omitempty"`       // its latest revert to a snapshot; absent: none. Since level 9
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -937,6 +938,13 @@ func (x *Volume) GetSchedules() *Schedules {
 	return nil
 }
 
+func (x *Volume) GetRevert() *Revert {
+	if x != nil {
+		return x.Revert
+	}
+	return nil
+}
+
 // The planner's order to a volume's primary: replace, add or drop one replica of some extent
 // groups. A volume has at most one. Since level 9.
 type Move struct {
@@ -1078,11 +1086,13 @@ func (x *RebalanceSettings) GetRate() int64 {
 
 // The origin of a snapshot or clone: another volume at one point in time.
 type Source struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
-	VolumeName    string                 `protobuf:"bytes,2,opt,name=volume_name,json=volumeName,proto3" json:"volume_name,omitempty"` // at the time of the request
-	TakenAt       int64                  `protobuf:"varint,3,opt,name=taken_at,json=takenAt,proto3" json:"taken_at,omitempty"`         // the point in time; 0: not taken yet
-	Pending       bool                   `protobuf:"varint,4,opt,name=pending,proto3" json:"pending,omitempty"`                        // the replicas are incomplete, so the volume cannot be used yet
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId   string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	VolumeName string                 `protobuf:"bytes,2,opt,name=volume_name,json=volumeName,proto3" json:"volume_name,omitempty"` // at the time of the request
+	TakenAt    int64                  `protobuf:"varint,3,opt,name=taken_at,json=takenAt,proto3" json:"taken_at,omitempty"`         // the point in time; 0: not taken yet
+	Pending    bool                   `protobuf:"varint,4,opt,name=pending,proto3" json:"pending,omitempty"`                        // the replicas are incomplete, so the volume cannot be used yet
+	// Its in-sync replicas are known to be identical, even in regions with dirty bits. Since level 9.
+	Identical     bool `protobuf:"varint,5,opt,name=identical,proto3" json:"identical,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1141,6 +1151,13 @@ func (x *Source) GetTakenAt() int64 {
 func (x *Source) GetPending() bool {
 	if x != nil {
 		return x.Pending
+	}
+	return false
+}
+
+func (x *Source) GetIdentical() bool {
+	if x != nil {
+		return x.Identical
 	}
 	return false
 }
@@ -2596,6 +2613,7 @@ type TakeCut struct {
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"` // the pending clone
 	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`            // the clone's new generation, above that of every earlier attempt
 	Age           int64                  `protobuf:"varint,3,opt,name=age,proto3" json:"age,omitempty"`                          // nanoseconds from the clone's point in time to sending this command
+	Identical     bool                   `protobuf:"varint,4,opt,name=identical,proto3" json:"identical,omitempty"`              // becomes Source.identical. Since level 9
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2649,6 +2667,13 @@ func (x *TakeCut) GetAge() int64 {
 		return x.Age
 	}
 	return 0
+}
+
+func (x *TakeCut) GetIdentical() bool {
+	if x != nil {
+		return x.Identical
+	}
+	return false
 }
 
 // Records that a clone is complete and durable on all its in-sync replicas. Since level 8.
@@ -2791,7 +2816,7 @@ var File_objects_proto protoreflect.FileDescriptor
 const file_objects_proto_rawDesc = "" +
 	"\n" +
 	"\robjects.proto\x12\tgabion.v1\x1a\x0fintegrity.proto\x1a\n" +
-	"load.proto\x1a\x0erecovery.proto\x1a\x0eschedule.proto\"\xa8\a\n" +
+	"load.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\"\xa8\a\n" +
 	"\x06Policy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x120\n" +
 	"\x06spread\x18\x02 \x01(\x0e2\x18.gabion.v1.Policy.SpreadR\x06spread\x120\n" +
@@ -2840,7 +2865,7 @@ const file_objects_proto_rawDesc = "" +
 	"_checksums\"9\n" +
 	"\x05Claim\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\xd1\x06\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\xfc\x06\n" +
 	"\x06Volume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -2867,7 +2892,8 @@ const file_objects_proto_rawDesc = "" +
 	"\tintegrity\x18\x13 \x01(\v2\x1a.gabion.v1.VolumeIntegrityR\tintegrity\x12#\n" +
 	"\x04load\x18\x14 \x01(\v2\x0f.gabion.v1.LoadR\x04load\x125\n" +
 	"\brecovery\x18\x15 \x01(\v2\x19.gabion.v1.VolumeRecoveryR\brecovery\x122\n" +
-	"\tschedules\x18\x16 \x01(\v2\x14.gabion.v1.SchedulesR\tschedules\"A\n" +
+	"\tschedules\x18\x16 \x01(\v2\x14.gabion.v1.SchedulesR\tschedules\x12)\n" +
+	"\x06revert\x18\x17 \x01(\v2\x11.gabion.v1.RevertR\x06revert\"A\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04NONE\x10\x01\x12\v\n" +
@@ -2893,13 +2919,14 @@ const file_objects_proto_rawDesc = "" +
 	"\aBALANCE\x10\x05\"?\n" +
 	"\x11RebalanceSettings\x12\x16\n" +
 	"\x06paused\x18\x01 \x01(\bR\x06paused\x12\x12\n" +
-	"\x04rate\x18\x02 \x01(\x03R\x04rate\"{\n" +
+	"\x04rate\x18\x02 \x01(\x03R\x04rate\"\x99\x01\n" +
 	"\x06Source\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1f\n" +
 	"\vvolume_name\x18\x02 \x01(\tR\n" +
 	"volumeName\x12\x19\n" +
 	"\btaken_at\x18\x03 \x01(\x03R\atakenAt\x12\x18\n" +
-	"\apending\x18\x04 \x01(\bR\apending\"\xdf\x02\n" +
+	"\apending\x18\x04 \x01(\bR\apending\x12\x1c\n" +
+	"\tidentical\x18\x05 \x01(\bR\tidentical\"\xdf\x02\n" +
 	"\n" +
 	"Attachment\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1b\n" +
@@ -3051,13 +3078,14 @@ const file_objects_proto_rawDesc = "" +
 	"\vDropReplica\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12\x12\n" +
 	"\x04runs\x18\x02 \x03(\rR\x04runs\"\x15\n" +
-	"\x13ConfirmWriteThrough\"X\n" +
+	"\x13ConfirmWriteThrough\"v\n" +
 	"\aTakeCut\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x10\n" +
-	"\x03age\x18\x03 \x01(\x03R\x03age\"(\n" +
+	"\x03age\x18\x03 \x01(\x03R\x03age\x12\x1c\n" +
+	"\tidentical\x18\x04 \x01(\bR\tidentical\"(\n" +
 	"\tFinishCut\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\"!\n" +
 	"\vConfirmSize\x12\x12\n" +
@@ -3120,8 +3148,9 @@ var file_objects_proto_goTypes = []any{
 	(*Load)(nil),                // 37: gabion.v1.Load
 	(*VolumeRecovery)(nil),      // 38: gabion.v1.VolumeRecovery
 	(*Schedules)(nil),           // 39: gabion.v1.Schedules
-	(*DiskErrors)(nil),          // 40: gabion.v1.DiskErrors
-	(*Corruption)(nil),          // 41: gabion.v1.Corruption
+	(*Revert)(nil),              // 40: gabion.v1.Revert
+	(*DiskErrors)(nil),          // 41: gabion.v1.DiskErrors
+	(*Corruption)(nil),          // 42: gabion.v1.Corruption
 }
 var file_objects_proto_depIdxs = []int32{
 	0,  // 0: gabion.v1.Policy.spread:type_name -> gabion.v1.Policy.Spread
@@ -3137,25 +3166,26 @@ var file_objects_proto_depIdxs = []int32{
 	37, // 10: gabion.v1.Volume.load:type_name -> gabion.v1.Load
 	38, // 11: gabion.v1.Volume.recovery:type_name -> gabion.v1.VolumeRecovery
 	39, // 12: gabion.v1.Volume.schedules:type_name -> gabion.v1.Schedules
-	5,  // 13: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
-	6,  // 14: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
-	19, // 15: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
-	7,  // 16: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
-	8,  // 17: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
-	19, // 18: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
-	40, // 19: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
-	41, // 20: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
-	20, // 21: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
-	18, // 22: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
-	20, // 23: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
-	20, // 24: gabion.v1.Join.member:type_name -> gabion.v1.Member
-	18, // 25: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
-	20, // 26: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
-	27, // [27:27] is the sub-list for method output_type
-	27, // [27:27] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	40, // 13: gabion.v1.Volume.revert:type_name -> gabion.v1.Revert
+	5,  // 14: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
+	6,  // 15: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
+	19, // 16: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
+	7,  // 17: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
+	8,  // 18: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
+	19, // 19: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
+	41, // 20: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
+	42, // 21: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
+	20, // 22: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
+	18, // 23: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
+	20, // 24: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
+	20, // 25: gabion.v1.Join.member:type_name -> gabion.v1.Member
+	18, // 26: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
+	20, // 27: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
+	28, // [28:28] is the sub-list for method output_type
+	28, // [28:28] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_objects_proto_init() }
@@ -3166,6 +3196,7 @@ func file_objects_proto_init() {
 	file_integrity_proto_init()
 	file_load_proto_init()
 	file_recovery_proto_init()
+	file_revert_proto_init()
 	file_schedule_proto_init()
 	file_objects_proto_msgTypes[0].OneofWrappers = []any{}
 	file_objects_proto_msgTypes[2].OneofWrappers = []any{}
