@@ -55,7 +55,7 @@ func (d *draft) checkChoice(v *volume, disks []string) (server *metapb.Node, err
 		if m == nil {
 			return nil, noMember(v, disk)
 		}
-		if m.AdmittedGeneration == 0 || isOut(m) && m.Incarnation == nil && v.Source != nil {
+		if m.AdmittedGeneration == 0 || isOut(m) && m.Incarnation == nil && v.clonedFrom() != "" {
 			return nil, fmt.Errorf("%w: disk %s never had an in-sync replica of volume %q", block.ErrPrecondition, disk, v.Name)
 		}
 		n := d.number(disk)

@@ -158,6 +158,7 @@ var features = []feature{
 			slices.ContainsFunc(disksIn(c), func(d *metapb.Disk) bool { return d.GetErrors() != nil || d.GetCorruption() != nil })
 	}},
 	{LevelBackups, "reverts", func(c *metapb.Command) bool { return c.GetRevertVolume() != nil }},
+	{LevelBackups, "changed blocks", func(c *metapb.Command) bool { return c.GetFenced().GetTakeCut().GetIdentical() }},
 	{LevelBackups, "restores and imports", func(c *metapb.Command) bool {
 		return c.GetUpdateLoad() != nil || c.GetCreateVolume().GetLoad() != nil
 	}},

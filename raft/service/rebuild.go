@@ -51,6 +51,7 @@ func (c *caretaker) round(term uint64) {
 		c.markLostDisks(ctx, v, term, passed)
 	}
 	c.replacePrimaries(ctx, v)
+	c.resumeReverts(ctx, v)
 	c.forsake(ctx, v, passed)
 }
 

@@ -1,0 +1,82 @@
+package replica
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image"
+)
+
+// RevertRegistry is a Registry that knows of reverts; see raft/metadata/REVERTS.md.
+type RevertRegistry interface {
+	// RevertedIn returns the generation of a volume's latest revert, linearizably, or 0 if there was
+	// none. Images of lower generations hold discarded data.
+	RevertedIn(ctx context.Context, id block.VolumeID) (block.Generation, error)
+}
+
+// discardBeforeSeal deletes the replica's image if a revert has discarded it, so that a seal never
+// gives old data a new generation. Every member is admitted at or after the revert, so an image
+// that has reached its admission needs no lookup. Called with seat.sealing held.
+func (c *Copy) discardBeforeSeal(ctx context.Context, by block.Seal) error {
+	img, err := c.disk.Image(c.desc.ID)
+	if err != nil || img.Generation() >= by.Generation || by.Admitted > 0 && img.Generation() >= by.Admitted {
+		return nil //nolint:nilerr // the seal creates a missing image, and reports an unreadable one
+	}
+	if old, err := c.store.discarded(ctx, img); err != nil || !old {
+		return err
+	}
+	return c.store.discard(c.disk, c.desc.ID)
+}
+
+// discardBeforeClone deletes the image that a reverting volume has on this disk, to make way for
+// the clone of its snapshot.
+func (c *Copy) discardBeforeClone(ctx context.Context, volume block.VolumeID) error {
+	if img, err := c.disk.Image(volume); err != nil || !img.Sealed() {
+		return nil //nolint:nilerr // the clone itself replaces an unused or corrupt image
+	}
+	c.store.mu.Lock()
+	st := c.store.seat(key{c.disk.ID(), volume})
+	c.store.mu.Unlock()
+	select {
+	case st.sealing <- struct{}{}:
+	case <-ctx.Done():
+		return fmt.Errorf("%w: a seal of volume %s has not finished: %w", block.ErrUnavailable, volume, ctx.Err())
+	}
+	defer func() { <-st.sealing }()
+	img, err := c.disk.Image(volume) // another attempt may have replaced it meanwhile
+	if err != nil || !img.Sealed() {
+		return nil //nolint:nilerr // as above
+	}
+	if old, err := c.store.discarded(ctx, img); err != nil || !old {
+		return err
+	}
+	if err := st.end(ctx); err != nil {
+		return err
+	}
+	return c.store.discard(c.disk, volume)
+}
+
+// discarded reports whether an image predates its volume's latest revert.
+func (s *Store) discarded(ctx context.Context, img *image.Image) (bool, error) {
+	registry, ok := s.cfg.Registry.(RevertRegistry)
+	if !ok {
+		return false, nil
+	}
+	g, err := registry.RevertedIn(ctx, img.ID())
+	if err != nil {
+		// A primary would take the lookup's own sentinel for an answer of the replica.
+		return false, fmt.Errorf("%w: cannot look up whether volume %s was reverted: %v", block.ErrUnavailable, img.ID(), err)
+	}
+	return img.Generation() < g, nil
+}
+
+// discard deletes a volume's image. Its fence must be closed and drained.
+func (s *Store) discard(d *image.Disk, id block.VolumeID) error {
+	if err := d.Quarantine(id, "the volume was reverted to a snapshot"); err != nil && !errors.Is(err, block.ErrNotFound) {
+		return err
+	}
+	s.cfg.Log.Info("removing the files that a revert has discarded", "volume_id", id.String(), "disk_id", d.ID().String())
+	return d.Purge(id)
+}
