@@ -102,7 +102,7 @@ func checkVolumes(v *View) error {
 		if _, dead := v.Tombstone(id); dead {
 			return broken("volume %q uses the deleted id %s", vol.Name, id)
 		}
-		for _, check := range []func(*View, *volume) error{checkVolume, checkCuts, checkAttachments, checkSharing, checkMembers, checkRuns, checkPolicies, checkFamily, checkMove, checkIntegrity, checkRecovery} {
+		for _, check := range []func(*View, *volume) error{checkVolume, checkCuts, checkAttachments, checkSharing, checkMembers, checkRuns, checkPolicies, checkFamily, checkMove, checkIntegrity, checkLoad, checkRecovery} {
 			if err := check(v, vol); err != nil {
 				return err
 			}

@@ -43,7 +43,7 @@ func CheckTransition(from, to *View) error {
 			return broken("volume %q is gone without a tombstone", old.Name)
 		}
 		if alive {
-			err := cmp.Or(checkVolumeTransition(to, old, now), checkIntegrityTransition(old, now))
+			err := cmp.Or(checkVolumeTransition(to, old, now), checkIntegrityTransition(old, now), checkLoadTransition(old, now))
 			if err == nil && !old.pending() { // each attempt replaces a pending clone's runs
 				err = checkMoves(to, old, now)
 			}

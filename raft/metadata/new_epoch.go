@@ -74,13 +74,14 @@ func (v *View) floor() uint64 { return v.epoch << epochShift }
 // close returns a volume without a primary, attachments or pending work.
 func (d *draft) close(v *volume) *volume {
 	next := v.changed()
-	next.Recovery = &metapb.VolumeRecovery{Unfinished: v.pending() || v.Load != nil || v.Recovery.GetUnfinished()}
+	next.Recovery = &metapb.VolumeRecovery{Unfinished: v.pending() || v.Recovery.GetUnfinished()}
 	next.grant = &metapb.Grant{Generation: max(d.floor(), v.grant.GetGeneration()+1)}
 	next.Version, next.CacheEpoch = max(next.Version, next.grant.Generation+1), max(d.floor(), v.CacheEpoch+1)
 	for _, a := range v.attachments {
 		d.countAttachment(a.Node, -1)
 	}
-	next.attachments, next.move, next.Cuts, next.Load = nil, nil, nil, nil
+	next.attachments, next.move, next.Cuts = nil, nil, nil
+	next.suspendLoad()
 	if v.pending() { // no tombstone, since it may have been finished and written since
 		next.Source.Pending = false
 	}

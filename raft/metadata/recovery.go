@@ -24,7 +24,7 @@ func (d *draft) applyRecovery(*metapb.RecoveryCommand) error { return block.ErrU
 
 func checkRecovery(v *View, vol *volume) error {
 	if vol.closed() && (v.epoch == 0 || !vol.unserved() || vol.pending() || len(vol.attachments)+len(vol.Cuts) > 0 ||
-		vol.move != nil || vol.Load != nil || vol.Integrity.GetRunning() != nil) {
+		vol.move != nil || vol.Loading() && !vol.Load.Suspended || vol.Integrity.GetRunning() != nil) {
 		return broken("volume %q is closed in epoch %d, but in use", vol.Name, v.epoch)
 	}
 	return nil
