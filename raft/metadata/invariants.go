@@ -102,10 +102,8 @@ func checkVolumes(v *View) error {
 		if _, dead := v.Tombstone(id); dead {
 			return broken("volume %q uses the deleted id %s", vol.Name, id)
 		}
-		for _, check := range []func(*View, *volume) error{checkVolume, checkCuts, checkAttachments, checkSharing, checkMembers, checkRuns, checkPolicies, checkFamily, checkMove, checkIntegrity, checkLoad, checkRecovery} {
-			if err := check(v, vol); err != nil {
-				return err
-			}
+		if err := checkWholeVolume(v, vol); err != nil {
+			return err
 		}
 		sums.joinFamily(vol)
 		sums.promise(vol.Volume, vol.WantedSize)
@@ -120,6 +118,18 @@ func checkVolumes(v *View) error {
 		return broken("the provisioned total is %v, but the volumes add up to %v", v.Promises(), sums.Promises())
 	case sums.attachments != v.attachments || !sameTree(sums.loads, v.loads):
 		return broken("the attachment count is %d, but the volumes have %d, or the counts per node differ", v.attachments, sums.attachments)
+	}
+	return nil
+}
+
+func checkWholeVolume(v *View, vol *volume) error {
+	for _, check := range []func(*View, *volume) error{
+		checkVolume, checkCuts, checkRevert, checkAttachments, checkSharing, checkMembers, checkRuns, checkPolicies,
+		checkFamily, checkMove, checkIntegrity, checkLoad, checkRecovery,
+	} {
+		if err := check(v, vol); err != nil {
+			return err
+		}
 	}
 	return nil
 }
@@ -175,18 +185,18 @@ func checkCuts(v *View, vol *volume) error {
 	for i, text := range vol.Cuts {
 		id, err := parseVolume(text)
 		made, ok := v.volumes.Get(id)
-		if err != nil || !ok || !made.pending() || made.Source.VolumeId != vol.Id || slices.Contains(vol.Cuts[:i], text) {
+		if err != nil || !ok || !made.pending() || made.clonedFrom() != vol.Id || slices.Contains(vol.Cuts[:i], text) {
 			return broken("volume %s is not a pending clone of volume %q, or is listed twice", text, vol.Name)
 		}
 	}
 	if !vol.pending() {
 		return nil
 	}
-	id, err := parseVolume(vol.Source.VolumeId)
+	id, err := parseVolume(vol.clonedFrom())
 	source, ok := v.volumes.Get(id)
 	switch {
 	case err != nil || !ok || source.pending() || !slices.Contains(source.Cuts, vol.Id):
-		return broken("volume %q is a pending clone of volume %q, which does not list it", vol.Name, vol.Source.VolumeName)
+		return broken("volume %q is a pending clone of volume %s, which does not list it", vol.Name, vol.clonedFrom())
 	case vol.grant.GetOpened(), len(vol.attachments) > 0, len(vol.Cuts) > 0, vol.Size < source.WantedSize:
 		return broken("volume %q is pending, but is in use or smaller than its source %q", vol.Name, source.Name)
 	}

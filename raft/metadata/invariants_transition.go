@@ -42,7 +42,11 @@ func CheckTransition(from, to *View) error {
 		if _, dead := to.Tombstone(id); !alive && !dead {
 			return broken("volume %q is gone without a tombstone", old.Name)
 		}
-		if alive {
+		if alive && beganRevert(old, now) {
+			if err := checkRevertTransition(old, now); err != nil {
+				return err
+			}
+		} else if alive {
 			err := cmp.Or(checkVolumeTransition(to, old, now), checkIntegrityTransition(old, now), checkLoadTransition(old, now))
 			if err == nil && !old.pending() { // each attempt replaces a pending clone's runs
 				err = checkMoves(to, old, now)

@@ -82,8 +82,12 @@ func (d *draft) close(v *volume) *volume {
 	}
 	next.attachments, next.move, next.Cuts = nil, nil, nil
 	next.suspendLoad()
-	if v.pending() { // no tombstone, since it may have been finished and written since
+	next.suspendRetention()
+	if next.Source != nil { // a pending clone is kept, since it may have been finished and written since
 		next.Source.Pending = false
+	}
+	if next.Revert != nil {
+		next.Revert.Pending = false
 	}
 	if next.Integrity != nil {
 		next.Integrity.Running = nil

@@ -78,6 +78,8 @@ func (d *draft) startScrub(c *metapb.StartScrub) (*metapb.Volume, error) {
 	switch running := v.Integrity.GetRunning(); {
 	case v.closed():
 		return nil, v.recovered()
+	case v.reverting():
+		return nil, v.reverted()
 	case v.pending():
 		return nil, fmt.Errorf("%w: %s %q is still being created from volume %q: scrub it when that has finished", block.ErrPrecondition, kind, v.Name, v.Source.VolumeName)
 	case !v.Policy.WantsChecksums():
