@@ -16,15 +16,15 @@ import (
 
 // pending reports whether a volume is an unfinished clone, which cannot be attached or served. In
 // this file, "clone" includes snapshots, and identifiers call the cloning operation a cut.
-func (v *volume) pending() bool { return v.GetSource().GetPending() }
+func (v *volume) pending() bool { return v.GetSource().GetPending() || v.reverting() }
 
 // finished returns ErrUnavailable for a pending clone, and while a quorum recovery keeps a volume
 // closed.
 func (v *volume) finished() error {
-	if v.pending() {
+	if v.Source.GetPending() {
 		return fmt.Errorf("%w: volume %q is still being created from volume %q: try again when that has finished", block.ErrUnavailable, v.Name, v.Source.VolumeName)
 	}
-	return v.recovered()
+	return cmp.Or(v.reverted(), v.recovered())
 }
 
 // sourceOf returns the source of a new volume and checks that it can be cloned. It returns nil for
@@ -152,7 +152,7 @@ func (d *draft) takeCut(v *volume, c *metapb.TakeCut) error {
 	if err != nil {
 		return err
 	}
-	if made == nil || !made.pending() {
+	if made == nil || !slices.Contains(v.Cuts, made.Id) {
 		return fmt.Errorf("%w: volume %s is no longer being created from volume %q", block.ErrPrecondition, c.VolumeId, v.Name)
 	}
 	if now := made.grant.GetGeneration(); c.Generation <= now {
@@ -161,7 +161,9 @@ func (d *draft) takeCut(v *volume, c *metapb.TakeCut) error {
 	next := made.changed()
 	next.Version = max(next.Version, c.Generation+1)
 	next.grant = &metapb.Grant{Generation: c.Generation, Node: v.grant.Node, Process: v.grant.Process}
-	next.Format, next.Source.TakenAt = v.Format, d.time-min(max(c.Age, 0), d.time)
+	if next.Format = v.Format; !next.reverting() {
+		next.Source.TakenAt, next.Source.Identical = d.time-min(max(c.Age, 0), d.time), c.Identical
+	}
 	next.runs, next.members, next.move = v.runs, nil, nil
 	next.recountReplicas()
 	// The source must have been complete at the request too: a scrub can finish between the cut and
@@ -204,7 +206,7 @@ func (d *draft) cutOf(v *volume, text string) (*volume, error) {
 		return nil, nil
 	}
 	made, ok := d.volumes.Get(id)
-	if !ok || made.GetSource().GetVolumeId() != v.Id {
+	if !ok || made.GetSource().GetVolumeId() != v.Id && made.clonedFrom() != v.Id {
 		// The primary would take ErrNotFound to mean that its own volume is gone.
 		return nil, fmt.Errorf("%w: volume %s is not a clone of volume %q", block.ErrPrecondition, id, v.Name)
 	}
@@ -213,7 +215,7 @@ func (d *draft) cutOf(v *volume, text string) (*volume, error) {
 
 func (d *draft) finishCut(v *volume, c *metapb.FinishCut) error {
 	made, err := d.cutOf(v, c.VolumeId)
-	if err != nil || made == nil || !made.pending() {
+	if err != nil || made == nil || !slices.Contains(v.Cuts, made.Id) {
 		return err
 	}
 	if made.unserved() {
@@ -225,6 +227,9 @@ func (d *draft) finishCut(v *volume, c *metapb.FinishCut) error {
 		if m.State == metapb.Member_IN && (disk.GetNode() == "" || placement.Leaves(disk) && !v.lies(d.number(m.DiskId))) {
 			return fmt.Errorf("%w: volume %q was cloned on disk %s, which volume %q has since left: the primary must clone it again", block.ErrPrecondition, made.Name, m.DiskId, v.Name)
 		}
+	}
+	if made.reverting() {
+		return d.finishRevert(v, made)
 	}
 	next := made.changed()
 	next.Source.Pending = false
@@ -239,7 +244,7 @@ func (d *draft) dropCut(v *volume) {
 	if !v.pending() {
 		return
 	}
-	id, _ := parseVolume(v.Source.VolumeId)
+	id, _ := parseVolume(v.clonedFrom())
 	source, _ := d.volumes.Get(id) // a source cannot be deleted while a clone is pending
 	next := source.changed()
 	next.Cuts = without(next.Cuts, v.Id)
@@ -258,6 +263,9 @@ func (d *draft) checkCuts(v *volume, sentinel error) error {
 	}
 	var names []string
 	for made := range d.cutsOf(v) {
+		if made.reverting() {
+			return fmt.Errorf("%w: volume %q is being reverted to snapshot %q: try again when that has finished", sentinel, made.Name, v.Name)
+		}
 		names = append(names, made.Name)
 	}
 	are := "are"
@@ -279,11 +287,12 @@ func (v *View) cutsOf(vol *volume) iter.Seq[*volume] {
 	}
 }
 
-// Pending yields all unfinished snapshots and clones in id order. It scans every volume.
+// Pending yields all unfinished snapshots and clones in id order, but no reverting volume. It scans
+// every volume.
 func (v *View) Pending() iter.Seq[*metapb.Volume] {
 	return func(yield func(*metapb.Volume) bool) {
 		for vol := range values(v.volumes) {
-			if vol.pending() && !yield(vol.Volume) {
+			if vol.Source.GetPending() && !yield(vol.Volume) {
 				return
 			}
 		}

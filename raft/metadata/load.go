@@ -120,6 +120,7 @@ func (v *volume) stepLoad(c *metapb.UpdateLoadRequest) error {
 	switch c.Step {
 	case metapb.UpdateLoadRequest_BEGIN:
 		l.Loader = c.Loader
+		return nil
 	case metapb.UpdateLoadRequest_PROGRESS:
 		if c.Offset < 0 || c.Offset > v.Size {
 			return fmt.Errorf("%w: offset %d is outside volume %q, which has %d bytes", block.ErrInvalid, c.Offset, v.Name, v.Size)
@@ -127,9 +128,9 @@ func (v *volume) stepLoad(c *metapb.UpdateLoadRequest) error {
 		if c.CacheEpoch != v.CacheEpoch {
 			return v.loadLost(c.CacheEpoch)
 		}
-		l.Offset, l.CacheEpoch, l.Failure = max(c.Offset, v.Loaded()), c.CacheEpoch, ""
+		l.Offset, l.CacheEpoch = max(c.Offset, v.Loaded()), c.CacheEpoch
 	case metapb.UpdateLoadRequest_FAIL:
-		l.Failure = c.Failure
+		l.Failure, l.Permanent = c.Failure, c.Permanent
 		return checkName("reason for the failure", c.Failure, MaxLoadFailure, control)
 	case metapb.UpdateLoadRequest_FINISH:
 		switch {
@@ -140,12 +141,13 @@ func (v *volume) stepLoad(c *metapb.UpdateLoadRequest) error {
 		case len(v.attachments) > 0:
 			return fmt.Errorf("%w: volume %q is attached to %s: detach it before the load finishes", block.ErrInUse, v.Name, nodesOf(v.attachments))
 		}
-		l.Finished, l.Failure = true, ""
+		l.Finished = true
 	case metapb.UpdateLoadRequest_RELEASE:
-		l.Finished, l.Suspended, l.Failure = true, false, ""
+		l.Finished, l.Suspended = true, false
 	default:
 		return fmt.Errorf("%w: the update of the load of volume %q names no step", block.ErrInvalid, v.Name)
 	}
+	l.Failure, l.Permanent = "", false
 	return nil
 }
 

@@ -29,7 +29,7 @@ const (
 	UpdateLoadRequest_STEP_UNSPECIFIED UpdateLoadRequest_Step = 0
 	UpdateLoadRequest_BEGIN            UpdateLoadRequest_Step = 1 // become the loader, which fences the previous one
 	UpdateLoadRequest_PROGRESS         UpdateLoadRequest_Step = 2 // record offset and cache_epoch
-	UpdateLoadRequest_FAIL             UpdateLoadRequest_Step = 3 // record failure
+	UpdateLoadRequest_FAIL             UpdateLoadRequest_Step = 3 // record failure and permanent
 	UpdateLoadRequest_FINISH           UpdateLoadRequest_Step = 4 // needs the volume detached, and its size recorded as the offset
 	UpdateLoadRequest_RELEASE          UpdateLoadRequest_Step = 5 // an operator declares a suspended load finished
 )
@@ -99,7 +99,8 @@ type Load struct {
 	// A quorum recovery restored this record, so the load may have finished since, and the volume may
 	// hold newer data. No loader may begin.
 	Suspended     bool `protobuf:"varint,8,opt,name=suspended,proto3" json:"suspended,omitempty"`
-	Finished      bool `protobuf:"varint,9,opt,name=finished,proto3" json:"finished,omitempty"` // the volume can be used
+	Finished      bool `protobuf:"varint,9,opt,name=finished,proto3" json:"finished,omitempty"`    // the volume can be used
+	Permanent     bool `protobuf:"varint,10,opt,name=permanent,proto3" json:"permanent,omitempty"` // of a failure: another attempt would fail too
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -197,6 +198,13 @@ func (x *Load) GetFinished() bool {
 	return false
 }
 
+func (x *Load) GetPermanent() bool {
+	if x != nil {
+		return x.Permanent
+	}
+	return false
+}
+
 type UpdateLoadRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
@@ -206,6 +214,7 @@ type UpdateLoadRequest struct {
 	Offset        int64                  `protobuf:"varint,5,opt,name=offset,proto3" json:"offset,omitempty"`
 	CacheEpoch    uint64                 `protobuf:"varint,6,opt,name=cache_epoch,json=cacheEpoch,proto3" json:"cache_epoch,omitempty"`
 	Failure       string                 `protobuf:"bytes,7,opt,name=failure,proto3" json:"failure,omitempty"`
+	Permanent     bool                   `protobuf:"varint,8,opt,name=permanent,proto3" json:"permanent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -289,12 +298,19 @@ func (x *UpdateLoadRequest) GetFailure() string {
 	return ""
 }
 
+func (x *UpdateLoadRequest) GetPermanent() bool {
+	if x != nil {
+		return x.Permanent
+	}
+	return false
+}
+
 var File_load_proto protoreflect.FileDescriptor
 
 const file_load_proto_rawDesc = "" +
 	"\n" +
 	"\n" +
-	"load.proto\x12\tgabion.v1\"\xf3\x01\n" +
+	"load.proto\x12\tgabion.v1\"\x91\x02\n" +
 	"\x04Load\x12\x16\n" +
 	"\x06origin\x18\x01 \x01(\tR\x06origin\x12\x16\n" +
 	"\x06target\x18\x02 \x01(\tR\x06target\x12\x16\n" +
@@ -305,7 +321,9 @@ const file_load_proto_rawDesc = "" +
 	"cacheEpoch\x12\x18\n" +
 	"\afailure\x18\a \x01(\tR\afailure\x12\x1c\n" +
 	"\tsuspended\x18\b \x01(\bR\tsuspended\x12\x1a\n" +
-	"\bfinished\x18\t \x01(\bR\bfinished\"\xc8\x02\n" +
+	"\bfinished\x18\t \x01(\bR\bfinished\x12\x1c\n" +
+	"\tpermanent\x18\n" +
+	" \x01(\bR\tpermanent\"\xe6\x02\n" +
 	"\x11UpdateLoadRequest\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x16\n" +
 	"\x06loader\x18\x02 \x01(\tR\x06loader\x125\n" +
@@ -314,7 +332,8 @@ const file_load_proto_rawDesc = "" +
 	"\x06offset\x18\x05 \x01(\x03R\x06offset\x12\x1f\n" +
 	"\vcache_epoch\x18\x06 \x01(\x04R\n" +
 	"cacheEpoch\x12\x18\n" +
-	"\afailure\x18\a \x01(\tR\afailure\"X\n" +
+	"\afailure\x18\a \x01(\tR\afailure\x12\x1c\n" +
+	"\tpermanent\x18\b \x01(\bR\tpermanent\"X\n" +
 	"\x04Step\x12\x14\n" +
 	"\x10STEP_UNSPECIFIED\x10\x00\x12\t\n" +
 	"\x05BEGIN\x10\x01\x12\f\n" +

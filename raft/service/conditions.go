@@ -30,6 +30,7 @@ func (s *Service) conditions(v *metadata.View, disks []*metapb.Disk) []*metapb.C
 	list = append(list, s.recoveryConditions(v)...)
 	list = append(list, s.scheduleConditions(v)...)
 	list = append(list, s.loadConditions(v)...)
+	list = append(list, s.slowReverts(v)...)
 	return append(list, s.slowCuts(v)...)
 }
 
@@ -203,6 +204,9 @@ func (s *Service) volumeConditions(v *metadata.View, vol *metapb.Volume, id bloc
 	if vol.GetSource().GetPending() {
 		return s.slowCut(v, vol)
 	}
+	if vol.GetRevert().GetPending() {
+		return s.slowRevert(v, vol)
+	}
 	object, grant, waits := "volume "+vol.GetName(), v.Grant(id), false
 	if node := grant.GetNode(); node != "" && !s.nodes.up(node) {
 		problem := fmt.Sprintf("Its primary, node %s, is down: it has sent no heartbeat for %s", node, s.silence(node))
@@ -221,6 +225,7 @@ func (s *Service) volumeConditions(v *metadata.View, vol *metapb.Volume, id bloc
 	list = append(list, s.moving(v, p, vol, id)...)
 	list = append(list, s.degradation(v, p, vol)...)
 	list = append(list, s.volumeIntegrity(v, vol)...)
+	list = append(list, s.volumeSchedules(vol)...)
 	list = append(list, loadCondition(vol)...)
 	list = append(list, slices.DeleteFunc(s.nodes.complaints(v), func(c *metapb.Condition) bool { return c.GetObject() != object })...)
 	for _, a := range v.Attachments(id) {

@@ -33,6 +33,9 @@ func (s *Service) CreateVolume(ctx context.Context, in *metapb.CreateVolumeReque
 	if err := mayHave(v, c.Policy); err != nil && v.VolumeByName(c.Name) == nil {
 		return nil, fmt.Errorf("volume %q: %w", c.Name, err)
 	}
+	if err := s.checkSchedules(in.GetPolicy()); err != nil {
+		return nil, err
+	}
 	requested, err := racksOf(in.GetRacks())
 	if err != nil {
 		return nil, err
