@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
 )
 
 // loadView describes the restore or import that fills, or has filled, a volume.
@@ -31,13 +32,13 @@ func viewLoad(v *metapb.Volume) *loadView {
 	return view
 }
 
-// loadState describes an unfinished load in a table's cell. It is empty for any other volume.
-func loadState(v *metapb.Volume) string {
-	if !v.Loading() {
-		return ""
+// sizeCell returns a volume's size for a listing. It marks a volume that is not loaded yet, in one
+// word, so that columns can still be counted. l may be nil.
+func (l *loadView) sizeCell(size int64) string {
+	if l == nil || l.State == "finished" {
+		return block.FormatSize(size)
 	}
-	if l := viewLoad(v); l.State != "loading" {
-		return "(load " + l.State + ")"
-	}
-	return fmt.Sprintf("(loading, %d%%)", percent(v.Loaded(), v.GetSize()))
+	return fmt.Sprintf("%s(%s)", block.FormatSize(size), choose(l.State == "loading", l.State, "load-"+l.State))
 }
+
+func (l *loadView) text() string { return l.From + ", " + l.State }
