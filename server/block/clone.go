@@ -8,4 +8,7 @@ type Cut struct {
 	Size       int64      // bytes, at least the source's size
 	Generation Generation // the new volume's first; above that of every earlier attempt
 	Runs       []RunIndex // the source's extent groups committed on this disk, sorted
+	// Snapshot and Description go into the new volume's LayoutLabel.
+	Snapshot    bool
+	Description string
 }

@@ -20,6 +20,9 @@ type Seal struct {
 	Renew bool
 	// Checksums makes the replica verify and maintain block checksums until its next seal.
 	Checksums bool
+	// Layouts means that the primary maintains layout records. Any other seal ends the currency of
+	// the replica's record.
+	Layouts bool
 }
 
 // Sealed is a replica's reply to a Seal.
@@ -40,6 +43,8 @@ type Sealed struct {
 	Unsettled []RunIndex
 	// Suspect means that a crash has left checksums untrusted, in regions whose behind bits are set.
 	Suspect bool
+	// Layouts means that Seal.Layouts was set, and that the replica can store layout records.
+	Layouts bool
 }
 
 // PromiseTime is the length of a read lease ("promise"), during which the replica answers no seal

@@ -18,12 +18,13 @@ import (
 // and a temporary directory, which the next open of the disk removes.
 type cut struct {
 	block.Cut
-	dir     string      // in volumes/
-	img     vfs.File    // its head.img
-	sums    vfs.File    // its head.sum, or nil; guarded by turn
-	format2 bool        // the source may have checksums
-	limit   int64       // the source's size at the clone's point in time
-	groups  []*cutGroup // by index group; nil if the clone has no extents there
+	dir     string        // in volumes/
+	img     vfs.File      // its head.img
+	sums    vfs.File      // its head.sum, or nil; guarded by turn
+	format2 bool          // the source may have checksums
+	limit   int64         // the source's size at the clone's point in time
+	groups  []*cutGroup   // by index group; nil if the clone has no extents there
+	source  *block.Layout // the source's layout record at that point, or nil
 
 	// turn is held while reflinking a region, and while completing or removing the clone.
 	turn turn
@@ -157,7 +158,7 @@ func (i *Image) takeMoment(c *cut) error {
 	if c.limit = i.size.Load(); c.Size < c.limit {
 		return fmt.Errorf("%w: the clone has %d bytes, but its source has grown to %d", block.ErrInvalid, c.Size, c.limit)
 	}
-	c.format2 = x.format2
+	c.format2, c.source = x.format2, i.layout.last.Load()
 	for _, r := range c.Runs {
 		for e := r.First(); e < r.First()+block.ExtentsPerRun; e++ {
 			if !x.present(e) {

@@ -29,7 +29,11 @@ func (i *Image) complete(c *cut) error {
 
 // fill writes the new volume's other files, and syncs all files and the directory.
 func (c *cut) fill(d *Disk) error {
-	text, err := Description{ID: c.Volume, Name: c.Name, Size: c.Size}.encode()
+	record, whole, err := c.firstLayout(d.ID(), d.identity.Geometry)
+	if err != nil {
+		return err
+	}
+	text, err := Description{ID: c.Volume, Name: c.Name, Size: c.Size, Whole: whole}.encode()
 	if err != nil {
 		return err
 	}
@@ -38,10 +42,15 @@ func (c *cut) fill(d *Disk) error {
 		return err
 	}
 	defer dir.Close()
+	if record != nil {
+		if err := writeNewLayout(dir, record); err != nil {
+			return err
+		}
+	}
 	return errors.Join(
 		c.img.Sync(),
 		c.syncSums(),
-		writeNew(dir, indexFile, func(f vfs.File) error { return c.writeIndex(f, d.identity.Geometry) }),
+		writeNew(dir, indexFile, func(f vfs.File) error { return c.writeIndex(f, d.identity.Geometry, record != nil) }),
 		writeNew(dir, volumeFile, func(f vfs.File) error { return writeAll(f, text) }),
 		dir.Sync(),
 	)
@@ -49,8 +58,9 @@ func (c *cut) fill(d *Disk) error {
 
 // writeIndex writes both pages of each record. The clone has no unflushed bits. It inherits the
 // behind bits, because a replica that is out lacks the same data in both volumes.
-func (c *cut) writeIndex(f vfs.File, g block.Geometry) error {
+func (c *cut) writeIndex(f vfs.File, g block.Geometry, hasLayout bool) error {
 	h := header{extentSize: g.ExtentSize, volume: c.Volume, generation: c.Generation, content: c.Generation, size: c.Size, format2: c.format2}
+	h.layoutCurrent = hasLayout
 	if err := writeAll(f, h.pages()); err != nil {
 		return err
 	}

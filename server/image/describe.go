@@ -63,6 +63,9 @@ type Description struct {
 	Size    int64 // bytes; replaced by the image's own size when the file is written
 	Version block.Version
 	Policy  map[string]string // in effect: "replicas", "durability", …
+	// Whole means that, by its layout record, the image is in sync and has every allocated extent
+	// group. The image maintains it, and ignores the value that it is given.
+	Whole bool
 }
 
 type volumeJSON struct {
@@ -73,12 +76,13 @@ type volumeJSON struct {
 	Size    int64             `json:"size"`
 	Version block.Version     `json:"version"`
 	Policy  map[string]string `json:"policy,omitempty"`
+	Whole   bool              `json:"whole"`
 }
 
 const volumeType = "gabion-volume"
 
 func (d Description) encode() ([]byte, error) {
-	p := encodeJSON(volumeJSON{volumeType, jsonFormat, d.ID, d.Name, d.Size, d.Version, d.Policy})
+	p := encodeJSON(volumeJSON{volumeType, jsonFormat, d.ID, d.Name, d.Size, d.Version, d.Policy, d.Whole})
 	if len(p) > jsonLimit {
 		return nil, fmt.Errorf("describe volume %s: %w: %d bytes, at most %d", d.ID, block.ErrTooLarge, len(p), jsonLimit)
 	}
@@ -90,7 +94,7 @@ func decodeDescription(p []byte) (Description, error) {
 	if err := decodeJSON(p, volumeType, &j); err != nil {
 		return Description{}, err
 	}
-	return Description{ID: j.ID, Name: j.Name, Size: j.Size, Version: j.Version, Policy: j.Policy}, nil
+	return Description{ID: j.ID, Name: j.Name, Size: j.Size, Version: j.Version, Policy: j.Policy, Whole: j.Whole}, nil
 }
 
 func encodeJSON(v any) []byte {

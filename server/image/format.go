@@ -18,6 +18,7 @@ const (
 	headerSize    = 2 * pageSize
 	headerPayload = 68  // bytes before the CRC
 	headerSector  = 508 // bytes before the second CRC of version 2
+	headerLayout  = 72  // in the extension area: repeats the counter while the layout record is current
 )
 
 var (
@@ -35,6 +36,9 @@ type header struct {
 	size       int64            // of the volume, bytes; only grows
 	counter    uint64           // odd: in page 0, even: in page 1
 	format2    bool             // version 2: the records may describe checksums
+	// layoutCurrent means that everything that used the image since its layout record was stored has
+	// maintained that record. A server that does not know the field writes zeros over it.
+	layoutCurrent bool
 }
 
 func (h *header) offset() int64 { return int64((h.counter+1)%2) * pageSize }
@@ -53,6 +57,9 @@ func (h *header) encode() []byte {
 	le.PutUint64(p[52:], h.counter)
 	le.PutUint64(p[60:], uint64(h.generation-h.content))
 	le.PutUint32(p[headerPayload:], crc32.Checksum(p[:headerPayload], castagnoli))
+	if h.layoutCurrent {
+		le.PutUint64(p[headerLayout:], h.counter)
+	}
 	if h.format2 {
 		le.PutUint32(p[headerSector:], crc32.Checksum(p[headerPayload+4:headerSector], castagnoli))
 	}
@@ -93,6 +100,7 @@ func decodeHeader(p []byte) (header, error) {
 		format2:    v == idxVersion,
 	}
 	h.content = h.generation - block.Generation(le.Uint64(p[60:]))
+	h.layoutCurrent = h.counter != 0 && le.Uint64(p[headerLayout:]) == h.counter
 	copy(h.volume.UUID[:], p[20:36])
 	if err := (block.Geometry{ExtentSize: h.extentSize}).Validate(); err != nil {
 		return header{}, fmt.Errorf("%w: %w", block.ErrCorrupt, err)

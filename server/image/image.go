@@ -22,12 +22,13 @@ const (
 // ErrIO from a mutating operation or Sync means that the disk instance has failed. After
 // Quarantine, CloseIfIdle or Disk.Close, all operations return ErrShutdown.
 type Image struct {
-	disk  *Disk
-	id    block.VolumeID
-	name  string // the volume's id as text
-	img   vfs.File
-	index index
-	sums  sums
+	disk   *Disk
+	id     block.VolumeID
+	name   string // the volume's id as text
+	img    vfs.File
+	index  index
+	sums   sums
+	layout layoutState
 
 	// gate is held shared by every operation, and exclusively by close, so that
 	// no descriptor is closed, and its number reused, under a running operation.
@@ -145,6 +146,12 @@ func (i *Image) describe(d Description) error {
 	}
 	i.descMu.Lock()
 	defer i.descMu.Unlock()
+	d.Whole = i.descOK && i.desc.Whole
+	return i.writeDescription(d)
+}
+
+// writeDescription replaces volume.json. Called with descMu held.
+func (i *Image) writeDescription(d Description) error {
 	d.Size = i.size.Load()
 	p, err := d.encode()
 	if err != nil {

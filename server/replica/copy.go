@@ -90,7 +90,10 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 		if unsettled, err = compare(img, by.Born, moved); err != nil {
 			return block.Sealed{}, c.wrap("seal", err)
 		}
-		if err := c.outwait(ctx, img.Generation(), by); err != nil {
+		if err = c.outwait(ctx, img.Generation(), by); err == nil && !by.Layouts {
+			err = img.AbandonLayout()
+		}
+		if err != nil {
 			return block.Sealed{}, c.wrap("seal", err)
 		}
 	}
@@ -110,6 +113,7 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 	s := block.Sealed{
 		Incarnation: c.disk.Incarnation(), Generation: before,
 		Unflushed: img.Unflushed(by.Born), Lost: img.Lost(by.Born), Unsettled: unsettled, Suspect: img.Suspect(),
+		Layouts: by.Layouts,
 	}
 	if err := c.disk.Err(); err != nil {
 		return block.Sealed{}, c.wrap("seal", err)

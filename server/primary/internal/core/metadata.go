@@ -102,6 +102,10 @@ type VolumeInfo struct {
 	Checksums bool
 	// Unchecked means that some data may have no checksums yet, until a complete scrub adds them.
 	Unchecked bool
+	// Snapshot, Encrypted and Description only go into the volume's block.LayoutLabel. Every change
+	// of them costs each replica a sync.
+	Snapshot, Encrypted bool
+	Description         string
 }
 
 // Map is all the metadata that a primary needs about its volume.
@@ -189,6 +193,9 @@ type PendingCut struct {
 	Name       string
 	Size       int64            // bytes, at least this volume's
 	Generation block.Generation // of the last attempt; 0 if there was none
+	// Snapshot and Description go into the new volume's block.LayoutLabel.
+	Snapshot    bool
+	Description string
 }
 
 // Attachment is one consumer's right to connect.

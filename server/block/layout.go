@@ -1,0 +1,103 @@
+package block
+
+import (
+	"cmp"
+	"slices"
+)
+
+// Layout is a volume's membership and allocation record. Every replica stores it, so that the disks
+// alone can tell which of them hold the volume's data; see server/primary/LAYOUT.md. A Layout is
+// shared once it is built, and must not be modified.
+type Layout struct {
+	Volume VolumeID
+	// Generation and Serial order a volume's layouts. Serial counts one primary's layouts from 1; it
+	// is 0 in the layout with which a snapshot or clone is created.
+	Generation Generation
+	Serial     uint64
+	Version    Version // a lower bound on the volume's version
+	CacheEpoch CacheEpoch
+	Size       int64 // bytes
+	LayoutLabel
+
+	Members []LayoutMember // in no particular order
+	Runs    []LayoutRun    // the allocated extent groups, in order of Index
+	// Target is the disk of a migration that may be committed, or zero. It is one of Members, and
+	// may then be in sync for TargetRun although Runs does not say so.
+	Target    DiskID
+	TargetRun RunIndex
+}
+
+// LayoutLabel is the part of a Layout that says what the volume is, rather than where it is.
+type LayoutLabel struct {
+	Name      string
+	Snapshot  bool
+	Encrypted bool
+	// Description is opaque to the data plane. The control plane re-creates the volume's metadata
+	// from it. It has at most MaxLayoutDescription bytes, and may be empty.
+	Description string
+}
+
+// LayoutMember is the state of one replica, for all of the volume's extent groups on its disk.
+type LayoutMember struct {
+	Disk DiskID
+	In   bool // in sync
+	// Joining means that the replica is out, but that the command to mark it in may be committed.
+	Joining  bool
+	Admitted Generation // in which it was last admitted; 0: never
+}
+
+// LayoutRun is the placement of one extent group, on one to three of the layout's members.
+type LayoutRun struct {
+	Index RunIndex
+	Disks []DiskID
+}
+
+// Compare returns a positive number if l is newer than o, a negative one if it is older, and 0 if
+// they are the same layout. A nil layout is older than any other.
+func (l *Layout) Compare(o *Layout) int {
+	switch {
+	case l == o:
+		return 0
+	case l == nil:
+		return -1
+	case o == nil:
+		return 1
+	}
+	return cmp.Or(cmp.Compare(l.Generation, o.Generation), cmp.Compare(l.Serial, o.Serial))
+}
+
+// Member returns the replica on a disk. It is the zero value, which is out, if there is none.
+func (l *Layout) Member(disk DiskID) LayoutMember {
+	if i := slices.IndexFunc(l.Members, func(m LayoutMember) bool { return m.Disk == disk }); i >= 0 {
+		return l.Members[i]
+	}
+	return LayoutMember{}
+}
+
+// RunsOn lists the extent groups that are placed on a disk, in order.
+func (l *Layout) RunsOn(disk DiskID) (runs []RunIndex) {
+	for _, r := range l.Runs {
+		if slices.Contains(r.Disks, disk) {
+			runs = append(runs, r.Index)
+		}
+	}
+	return runs
+}
+
+// ForCut returns the first layout of a snapshot or clone that is taken while l is current.
+func (l *Layout) ForCut(c Cut) *Layout {
+	clone := &Layout{
+		Volume: c.Volume, Generation: c.Generation, Version: Version(c.Generation) + 1, CacheEpoch: 1, Size: c.Size, Runs: l.Runs,
+		LayoutLabel: LayoutLabel{Name: c.Name, Snapshot: c.Snapshot, Encrypted: l.Encrypted, Description: c.Description},
+	}
+	for _, m := range l.Members {
+		switch {
+		case !slices.ContainsFunc(l.Runs, func(r LayoutRun) bool { return slices.Contains(r.Disks, m.Disk) }):
+		case m.In:
+			clone.Members = append(clone.Members, LayoutMember{Disk: m.Disk, In: true, Admitted: c.Generation})
+		default:
+			clone.Members = append(clone.Members, LayoutMember{Disk: m.Disk})
+		}
+	}
+	return clone
+}

@@ -1,0 +1,214 @@
+package block
+
+import (
+	"encoding/binary"
+	"fmt"
+	"hash/crc32"
+	"math"
+	"slices"
+)
+
+// Limits of an encoded Layout, in bytes.
+const (
+	MaxLayoutSize        = 8 << 20 // 65,536 extent groups take 388 KiB
+	MaxLayoutDescription = 16 << 10
+)
+
+// The encoding; server/primary/LAYOUT.md has the table. An extent group has a fixed place in a
+// chunk, and everything else of variable length follows the chunks, so an allocation changes few
+// pages.
+const (
+	layoutMagic   = "GABIONLY"
+	layoutVersion = 1
+	layoutPrefix  = 20 // magic, length, CRC, version
+	layoutHead    = layoutPrefix + 76
+	memberSize    = 25
+	runsPerChunk  = 64
+	disksPerRun   = 3
+	chunkSize     = 4 + runsPerChunk*disksPerRun*2
+	maxLayoutName = 1024
+	maxRuns       = MaxVolumeSize / (MinExtentSize * ExtentsPerRun)
+)
+
+func layoutChecksum(p []byte) uint32 {
+	return crc32.Checksum(p[16:], crc32.MakeTable(crc32.Castagnoli))
+}
+
+func flagBits(first, second bool) (bits byte) {
+	if first {
+		bits |= 1
+	}
+	if second {
+		bits |= 2
+	}
+	return bits
+}
+
+// Encode returns the layout in the form in which it is stored and sent. It returns ErrTooLarge
+// beyond a limit, and ErrInvalid if the layout breaks a rule at one of its fields.
+func (l *Layout) Encode() ([]byte, error) {
+	if len(l.Name) > maxLayoutName || len(l.Description) > MaxLayoutDescription || len(l.Members) >= math.MaxUint16 {
+		return nil, fmt.Errorf("layout record: %w: a name of %d bytes, a description of %d bytes and %d members",
+			ErrTooLarge, len(l.Name), len(l.Description), len(l.Members))
+	}
+	numbers := make(map[DiskID]uint16, len(l.Members))
+	for i, m := range l.Members {
+		numbers[m.Disk] = uint16(i + 1)
+	}
+	if len(numbers) < len(l.Members) || !l.Target.IsZero() && numbers[l.Target] == 0 || ValidateSize(l.Size) != nil {
+		return nil, fmt.Errorf("layout record: %w: a member is repeated, the target is no member, or the size is impossible", ErrInvalid)
+	}
+	p, err := appendChunks(make([]byte, layoutHead), l.Runs, numbers)
+	if err != nil {
+		return nil, err
+	}
+	le, chunks := binary.LittleEndian, (len(p)-layoutHead)/chunkSize
+	for _, m := range l.Members {
+		p = append(le.AppendUint64(append(p, m.Disk.UUID[:]...), uint64(m.Admitted)), flagBits(m.In, m.Joining))
+	}
+	if p = append(append(p, l.Name...), l.Description...); len(p) > MaxLayoutSize {
+		return nil, errLayoutSize
+	}
+	copy(p, layoutMagic)
+	le.PutUint32(p[8:], uint32(len(p)))
+	le.PutUint32(p[16:], layoutVersion)
+	copy(p[20:], l.Volume.UUID[:])
+	le.PutUint64(p[36:], uint64(l.Generation))
+	le.PutUint64(p[44:], l.Serial)
+	le.PutUint64(p[52:], uint64(l.Version))
+	le.PutUint64(p[60:], uint64(l.CacheEpoch))
+	le.PutUint64(p[68:], uint64(l.Size))
+	le.PutUint32(p[76:], uint32(chunks))
+	le.PutUint32(p[80:], uint32(l.TargetRun))
+	le.PutUint16(p[84:], numbers[l.Target])
+	le.PutUint16(p[86:], uint16(len(l.Members)))
+	le.PutUint16(p[88:], uint16(len(l.Name)))
+	le.PutUint16(p[90:], uint16(len(l.Description)))
+	p[92] = flagBits(l.Snapshot, l.Encrypted)
+	le.PutUint32(p[12:], layoutChecksum(p))
+	return p, nil
+}
+
+var errLayoutSize = fmt.Errorf("layout record: %w: it exceeds %d bytes; use a cluster with larger extents", ErrTooLarge, MaxLayoutSize)
+
+func appendChunks(p []byte, runs []LayoutRun, numbers map[DiskID]uint16) ([]byte, error) {
+	le := binary.LittleEndian
+	for i, r := range runs {
+		if i > 0 && r.Index <= runs[i-1].Index || r.Index >= maxRuns || len(r.Disks) == 0 || len(r.Disks) > disksPerRun {
+			return nil, fmt.Errorf("layout record: %w: extent group %d is out of order, or has %d disks", ErrInvalid, r.Index, len(r.Disks))
+		}
+		if i == 0 || r.Index/runsPerChunk != runs[i-1].Index/runsPerChunk {
+			if len(p) > MaxLayoutSize {
+				return nil, errLayoutSize
+			}
+			p = append(le.AppendUint32(p, uint32(r.Index/runsPerChunk)), make([]byte, chunkSize-4)...)
+		}
+		entry := p[len(p)-chunkSize+4+int(r.Index%runsPerChunk)*disksPerRun*2:]
+		for k, d := range r.Disks {
+			if numbers[d] == 0 || slices.Contains(r.Disks[:k], d) {
+				return nil, fmt.Errorf("layout record: %w: disk %s of extent group %d is repeated, or no member", ErrInvalid, d, r.Index)
+			}
+			le.PutUint16(entry[2*k:], numbers[d])
+		}
+	}
+	return p, nil
+}
+
+var errLayoutMalformed = fmt.Errorf("layout record: %w: it is malformed", ErrCorrupt)
+
+// DecodeLayout decodes the layout at the start of p, and ignores what follows it. It returns
+// ErrFormat for an intact record of a newer version, and ErrCorrupt for anything else.
+func DecodeLayout(p []byte) (*Layout, error) {
+	le := binary.LittleEndian
+	if len(p) < layoutPrefix || string(p[:8]) != layoutMagic {
+		return nil, errLayoutMalformed
+	}
+	n := int64(le.Uint32(p[8:]))
+	if n < layoutPrefix || n > int64(min(len(p), MaxLayoutSize)) || le.Uint32(p[12:]) != layoutChecksum(p[:n]) {
+		return nil, fmt.Errorf("layout record: %w: its checksum does not match", ErrCorrupt)
+	}
+	if v := le.Uint32(p[16:]); v != layoutVersion {
+		return nil, fmt.Errorf("layout record: %w: version %d, but this server supports %d; use a newer server", ErrFormat, v, layoutVersion)
+	}
+	if n < layoutHead {
+		return nil, errLayoutMalformed
+	}
+	l := &Layout{
+		Volume: VolumeID{UUID(p[20:36])}, Generation: Generation(le.Uint64(p[36:])), Serial: le.Uint64(p[44:]),
+		Version: Version(le.Uint64(p[52:])), CacheEpoch: CacheEpoch(le.Uint64(p[60:])), Size: int64(le.Uint64(p[68:])),
+		TargetRun: RunIndex(le.Uint32(p[80:])), LayoutLabel: LayoutLabel{Snapshot: p[92]&1 != 0, Encrypted: p[92]&2 != 0},
+	}
+	members := layoutHead + int64(le.Uint32(p[76:]))*chunkSize
+	name := members + int64(le.Uint16(p[86:]))*memberSize
+	description := name + int64(le.Uint16(p[88:]))
+	if description+int64(le.Uint16(p[90:])) != n || description-name > maxLayoutName || n-description > MaxLayoutDescription ||
+		ValidateSize(l.Size) != nil {
+		return nil, errLayoutMalformed
+	}
+	l.Name, l.Description = string(p[name:description]), string(p[description:n])
+	if !l.decodeMembers(p[members:name], int(le.Uint16(p[84:]))) || !l.decodeChunks(p[layoutHead:members]) {
+		return nil, errLayoutMalformed
+	}
+	return l, nil
+}
+
+func (l *Layout) decodeMembers(p []byte, target int) (ok bool) {
+	seen := map[DiskID]bool{}
+	for m := range slices.Chunk(p, memberSize) {
+		disk := DiskID{UUID(m[:16])}
+		if seen[disk] || disk.IsZero() {
+			return false
+		}
+		seen[disk] = true
+		l.Members = append(l.Members, LayoutMember{
+			Disk: disk, Admitted: Generation(binary.LittleEndian.Uint64(m[16:])), In: m[24]&1 != 0, Joining: m[24]&2 != 0,
+		})
+	}
+	if target > len(l.Members) || len(l.Members) == math.MaxUint16 {
+		return false
+	}
+	if target > 0 {
+		l.Target = l.Members[target-1].Disk
+	}
+	return true
+}
+
+func (l *Layout) decodeChunks(p []byte) (ok bool) {
+	type entry = [disksPerRun * 2]byte
+	placements := map[entry][]DiskID{} // groups on the same disks share one slice
+	var next uint32
+	for chunk := range slices.Chunk(p, chunkSize) {
+		number := binary.LittleEndian.Uint32(chunk)
+		if number < next || number >= maxRuns/runsPerChunk {
+			return false
+		}
+		next = number + 1
+		for i := range runsPerChunk {
+			e := entry(chunk[4+i*len(entry{}):])
+			if e == (entry{}) {
+				continue
+			}
+			if placements[e] == nil {
+				if placements[e] = l.decodePlacement(e[:]); placements[e] == nil {
+					return false
+				}
+			}
+			l.Runs = append(l.Runs, LayoutRun{Index: RunIndex(number)*runsPerChunk + RunIndex(i), Disks: placements[e]})
+		}
+	}
+	return true
+}
+
+// decodePlacement returns the disks of an extent group, or nil if its entry is malformed.
+func (l *Layout) decodePlacement(entry []byte) (disks []DiskID) {
+	for field := range slices.Chunk(entry, 2) {
+		switch n := int(binary.LittleEndian.Uint16(field)); {
+		case n == 0:
+		case n > len(l.Members) || slices.Contains(disks, l.Members[n-1].Disk):
+			return nil
+		default:
+			disks = append(disks, l.Members[n-1].Disk)
+		}
+	}
+	return slices.Clip(disks)
+}

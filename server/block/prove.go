@@ -1,0 +1,126 @@
+package block
+
+import (
+	"cmp"
+	"slices"
+)
+
+// Evidence is what one disk's image of a volume says about its own age.
+type Evidence struct {
+	Disk DiskID
+	// Layout is the image's layout record. It is nil if the image has none, as in format 1, or if
+	// the record is damaged.
+	Layout *Layout
+	// Current means that every server and primary that used the image since Layout was stored has
+	// maintained it. Otherwise Layout was true once, but the image may have been used without it.
+	Current bool
+	// Content is the generation of the image's data. It is below the sealed generation only on a
+	// disk that was found to be rolled back.
+	Content Generation
+}
+
+// Standing says whether a set of disks has the flushed writes of an extent group.
+type Standing uint8
+
+// The standings, from worst to best.
+const (
+	Missing  Standing = iota // none of the group's disks is in the set
+	Unproven                 // the set has a replica, but a newer one may exist
+	Proven                   // every disk of RunProof.InSync holds every flushed write
+)
+
+// String returns "missing", "unproven" or "proven".
+func (v Standing) String() string { return [...]string{"missing", "unproven", "proven"}[v] }
+
+// RunProof is the verdict on one allocated extent group. Groups may share their slices.
+type RunProof struct {
+	Index    RunIndex
+	Standing Standing
+	// InSync lists the disks of the set that are in sync by the newest layout, and Stale the
+	// group's other disks in the set, which may lack flushed writes. Both have the best disk first.
+	InSync, Stale []DiskID
+	// Needs lists the disks that prevent a proof, because they are absent, rolled back or without
+	// a current record. It is empty exactly if the group is Proven.
+	Needs []DiskID
+}
+
+// Proof says what a set of disks proves about a volume.
+type Proof struct {
+	// Layout is the newest record in the set. If it is nil, nothing is known about any range.
+	Layout *Layout
+	Runs   []RunProof // one for each of Layout.Runs
+	// Complete means that every group is Proven, that no other group has a flushed write, and that
+	// none lies beyond Layout.Size. Otherwise the ranges outside Runs are of unproven age too.
+	Complete bool
+}
+
+// Prove decides which disks hold every flushed write of a volume, from its images on a set of
+// disks, one for each disk. The newest record in the set need not be the newest that was written,
+// so a group is proven only if the set has every disk that could have carried on without the rest.
+// server/primary/LAYOUT.md has the argument and its limits.
+//
+// Prove judges age, not damage: the caller must still check an extent's record and its checksums.
+func Prove(found []Evidence) Proof {
+	if len(found) == 0 {
+		return Proof{}
+	}
+	found = slices.Clone(found)
+	slices.SortFunc(found, func(a, b Evidence) int {
+		return cmp.Or(cmp.Compare(b.Content, a.Content), b.Layout.Compare(a.Layout), a.Disk.Compare(b.Disk.UUID))
+	})
+	l := slices.MaxFunc(found, func(a, b Evidence) int { return a.Layout.Compare(b.Layout) }).Layout
+	if l == nil {
+		return Proof{}
+	}
+	p := Proof{Layout: l, Runs: make([]RunProof, len(l.Runs)), Complete: len(l.Runs) > 0}
+	for i, r := range l.Runs {
+		if i > 0 && slices.Equal(r.Disks, l.Runs[i-1].Disks) && r.Index != l.TargetRun && l.Runs[i-1].Index != l.TargetRun {
+			p.Runs[i] = p.Runs[i-1]
+			p.Runs[i].Index = r.Index
+			continue
+		}
+		p.Runs[i] = proveRun(l, r, found)
+		p.Complete = p.Complete && p.Runs[i].Standing == Proven
+	}
+	return p
+}
+
+// proveRun judges one extent group of the newest layout. found has the best disk first.
+func proveRun(l *Layout, r LayoutRun, found []Evidence) RunProof {
+	p := RunProof{Index: r.Index}
+	for _, e := range found {
+		switch m := l.Member(e.Disk); {
+		case !slices.Contains(r.Disks, e.Disk):
+		case m.In && e.Content >= m.Admitted:
+			p.InSync = append(p.InSync, e.Disk)
+		default:
+			p.Stale = append(p.Stale, e.Disk)
+		}
+	}
+	for _, d := range r.Disks {
+		if m := l.Member(d); (m.In || m.Joining) && !testifies(m, found) {
+			p.Needs = append(p.Needs, d)
+		}
+	}
+	if !l.Target.IsZero() && l.TargetRun == r.Index && !testifies(l.Member(l.Target), found) {
+		p.Needs = append(p.Needs, l.Target)
+	}
+	if len(p.InSync)+len(p.Needs) == 0 { // no primary writes such a layout
+		p.Needs = r.Disks
+	}
+	switch {
+	case len(p.Needs) == 0:
+		p.Standing = Proven
+	case len(p.InSync)+len(p.Stale) > 0:
+		p.Standing = Unproven
+	}
+	return p
+}
+
+// testifies reports whether a member is in the set, and would have a newer record if it had
+// acknowledged a write under a newer layout.
+func testifies(m LayoutMember, found []Evidence) bool {
+	return slices.ContainsFunc(found, func(e Evidence) bool {
+		return e.Disk == m.Disk && e.Layout != nil && e.Current && (!m.In || e.Content >= m.Admitted)
+	})
+}

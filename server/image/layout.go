@@ -1,0 +1,229 @@
+package image
+
+import (
+	"errors"
+	"fmt"
+	"sync/atomic"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// layoutState is what an open image remembers of its layout record. The file itself is open only
+// while it is being read or written.
+type layoutState struct {
+	turn    turn // held while the file is in use; taken before index.turn
+	durable bool // this Image has synced the file and its name; guarded by turn
+	// last is the current record, if this Image stored it. A clone derives its own from it.
+	last atomic.Pointer[block.Layout]
+}
+
+// StoreLayout durably replaces the layout record, and updates "whole" in volume.json. It needs no
+// space unless the record has grown by a page.
+//
+// ErrNoSpace, ErrTooLarge and ErrFormat mean that the record could not be stored, and that the
+// previous one durably counts as not current instead. The image remains usable.
+func (i *Image) StoreLayout(l *block.Layout) error {
+	if err := i.enter(); err != nil {
+		return err
+	}
+	defer i.leave()
+	if l.Volume != i.id {
+		return fmt.Errorf("store the layout record of volume %s: %w: it belongs to volume %s", i.name, block.ErrInvalid, l.Volume)
+	}
+	i.layout.turn.Lock()
+	defer i.layout.turn.Unlock()
+	err := i.writeLayout(l)
+	if err == nil {
+		err = i.setLayout(l)
+	}
+	if errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrTooLarge) || errors.Is(err, block.ErrFormat) {
+		if failed := i.setLayout(nil); failed != nil {
+			err = failed
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("store the layout record of volume %s: %w", i.name, err)
+	}
+	return nil
+}
+
+// AbandonLayout durably makes the layout record count as not current, until the next StoreLayout.
+// It must precede any use of the image by a primary that does not maintain the record.
+func (i *Image) AbandonLayout() error {
+	if err := i.enter(); err != nil {
+		return err
+	}
+	defer i.leave()
+	i.layout.turn.Lock()
+	defer i.layout.turn.Unlock()
+	if err := i.setLayout(nil); err != nil {
+		return fmt.Errorf("abandon the layout record of volume %s: %w", i.name, err)
+	}
+	return nil
+}
+
+// setLayout records in head.idx and volume.json that l is the current record, or that none is.
+func (i *Image) setLayout(l *block.Layout) error {
+	x := &i.index
+	x.turn.Lock()
+	h := x.header
+	var err error
+	if h.layoutCurrent = l != nil; h != x.header {
+		err = x.writeHeader(h)
+	}
+	x.turn.Unlock()
+	if err == nil {
+		err = i.setWhole(l != nil && isWhole(l, i.disk.ID(), h.content, i.Lost))
+	}
+	i.layout.last.Store(l)
+	if errors.Is(err, block.ErrNoSpace) { // to the caller, that would mean that the header was written
+		return fmt.Errorf("%w: %v", block.ErrUnavailable, err)
+	}
+	return err
+}
+
+// isWhole reports whether a disk's image is in sync and has every allocated extent.
+func isWhole(l *block.Layout, disk block.DiskID, content block.Generation, lost func([]block.RunIndex) []block.ExtentIndex) bool {
+	m, runs := l.Member(disk), l.RunsOn(disk)
+	return m.In && content >= m.Admitted && len(runs) == len(l.Runs) && len(lost(runs)) == 0
+}
+
+// setWhole updates volume.json. If a full disk prevents that, a file that would wrongly call the
+// image whole is removed; the next seal restores it.
+func (i *Image) setWhole(whole bool) error {
+	i.descMu.Lock()
+	defer i.descMu.Unlock()
+	d := i.desc
+	if !i.descOK || d.Whole == whole {
+		return nil
+	}
+	d.Whole = whole
+	if err := i.writeDescription(d); !errors.Is(err, block.ErrNoSpace) {
+		return err
+	}
+	if whole {
+		return nil
+	}
+	return i.disk.judgeIO(i.inDir(func(dir vfs.Dir) error {
+		if err := dir.Unlink(volumeFile); err != nil {
+			return err
+		}
+		i.desc, i.descOK = Description{}, false
+		return dir.Sync()
+	}))
+}
+
+func (i *Image) inDir(use func(vfs.Dir) error) error {
+	dir, err := i.disk.volumes.OpenDir(i.name)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	return use(dir)
+}
+
+// writeLayout overwrites the older copy in the layout file, so a power cut leaves the newer one.
+func (i *Image) writeLayout(l *block.Layout) error {
+	record, err := l.Encode()
+	if err != nil {
+		return err
+	}
+	return i.disk.judgeIO(i.inDir(func(dir vfs.Dir) error {
+		f, c, err := i.openLayout(dir)
+		if err != nil {
+			return err
+		}
+		defer f.Close()
+		old, n := c.newest(), c.older()
+		if l.Compare(old) < 0 {
+			return fmt.Errorf("%w: record %d.%d is older than the stored %d.%d", block.ErrInvalid, l.Generation, l.Serial, old.Generation, old.Serial)
+		}
+		err = c.write(f, n, record)
+		if err == nil && (old == nil || !onlyAdds(old, l)) {
+			if old != nil { // otherwise a power cut has no record to destroy
+				err = i.syncLayout(f.Datasync)
+			}
+			if err == nil {
+				err = c.write(f, 1-n, record)
+			}
+		}
+		if err == nil {
+			err = i.syncLayout(f.Datasync)
+		}
+		if err == nil && (old == nil || !i.layout.durable) {
+			err = i.syncLayout(dir.Sync)
+		}
+		i.layout.durable = err == nil
+		return err
+	}))
+}
+
+// openLayout opens or creates the layout file, and returns its durable content. It empties a file
+// that cannot be read.
+func (i *Image) openLayout(dir vfs.Dir) (f vfs.File, c layoutCopies, err error) {
+	if f, err = dir.Open(layoutFile, vfs.Create); err != nil {
+		return nil, c, err
+	}
+	if !i.layout.durable { // a killed process may have left an unsynced copy
+		if err = i.syncLayout(f.Datasync); err == nil && i.disk.instance.doubted {
+			err = f.Evict()
+		}
+	}
+	if err == nil {
+		if c, err = readLayoutFile(dir, i.id); errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrTooLarge) {
+			err = f.Truncate(0)
+		}
+	}
+	if err != nil {
+		return nil, c, errors.Join(err, f.Close())
+	}
+	return f, c, nil
+}
+
+func (i *Image) syncLayout(sync func() error) error {
+	if err := i.disk.queue.run(i.disk.queue.index, sync); err != nil {
+		return i.disk.judge(fmt.Errorf("%s: %w: %w", layoutFile, errSync, err))
+	}
+	return nil
+}
+
+// Evidence returns the image's layout record, with what block.Prove needs to judge it.
+func (i *Image) Evidence() (e block.Evidence, err error) {
+	if err := i.enter(); err != nil {
+		return e, err
+	}
+	defer i.leave()
+	i.layout.turn.Lock()
+	defer i.layout.turn.Unlock()
+	i.index.turn.Lock()
+	h := i.index.header
+	i.index.turn.Unlock()
+	err = i.inDir(func(dir vfs.Dir) error {
+		e = readEvidence(dir, i.disk.ID(), h)
+		return nil
+	})
+	return e, err
+}
+
+// firstLayout returns the clone's encoded layout record, and whether the clone is whole. A clone has
+// no record if its source had no current one at the point in time.
+func (c *cut) firstLayout(disk block.DiskID, g block.Geometry) (record []byte, whole bool, err error) {
+	if c.source == nil {
+		return nil, false, nil
+	}
+	l := c.source.ForCut(c.Cut)
+	if record, err = l.Encode(); errors.Is(err, block.ErrTooLarge) {
+		return nil, false, nil
+	}
+	return record, isWhole(l, disk, c.Generation, func(runs []block.RunIndex) (lost []block.ExtentIndex) {
+		for _, r := range runs {
+			for e := r.First(); e < r.First()+block.ExtentsPerRun && int64(e) < g.Extents(c.Size); e++ {
+				if group := c.groups[e/slotsPerPage]; group == nil || group.present>>(e%slotsPerPage)&1 == 0 {
+					lost = append(lost, e)
+				}
+			}
+		}
+		return lost
+	}), err
+}
