@@ -1,0 +1,108 @@
+// Package backup stores incremental backups of block volumes in a directory or an S3 bucket. It
+// knows nothing of clusters: a Source supplies a snapshot, and a Sink receives a restored one.
+// FORMAT.md describes the objects, and why concurrent and interrupted operations are safe.
+package backup
+
+import (
+	"context"
+	"iter"
+	"time"
+)
+
+// Format is the version of the repository format that this package reads and writes.
+const Format = 1
+
+// ChunkSize is the unit in which a backup reads, stores and shares data.
+const ChunkSize = 1 << 20
+
+// Snapshot describes what a backup holds: all that a restore into another cluster needs.
+type Snapshot struct {
+	ClusterID      string    `json:"cluster_id"`
+	VolumeID       string    `json:"volume_id"`
+	VolumeName     string    `json:"volume_name"`
+	SnapshotID     string    `json:"snapshot_id"` // one id always stands for the same bytes
+	SnapshotName   string    `json:"snapshot_name"`
+	TakenAt        time.Time `json:"taken_at"`
+	Size           int64     `json:"size"`
+	BlockSize      int       `json:"block_size"`
+	Encrypted      bool      `json:"encrypted_volume"` // the volume holds a LUKS2 container
+	FSType         string    `json:"fs_type,omitempty"`
+	FormatState    string    `json:"format_state,omitempty"` // "none", "started" or "done"
+	Schedule       string    `json:"schedule,omitempty"`     // empty for a manual backup
+	ClaimNamespace string    `json:"claim_namespace,omitempty"`
+	ClaimName      string    `json:"claim_name,omitempty"`
+}
+
+// State says whether a backup can be restored.
+type State string
+
+// The states of a backup.
+const (
+	Finished   State = "finished"
+	Unfinished State = "unfinished" // running or abandoned: a repository cannot tell which
+	Unreadable State = "unreadable" // only ID and Problem are set
+)
+
+// Backup is the manifest of one backup.
+type Backup struct {
+	ID    string `json:"id"`
+	State State  `json:"state"`
+	Snapshot
+	Base       string    `json:"base,omitempty"` // the backup that it built on, which may be gone
+	StartedAt  time.Time `json:"started_at"`
+	FinishedAt time.Time `json:"finished_at,omitzero"`
+	Data       int64     `json:"data_bytes"`     // size of its non-zero chunks, shared ones included
+	Read       int64     `json:"read_bytes"`     // read from the snapshot, over all attempts
+	Uploaded   int64     `json:"uploaded_bytes"` // written to the store, over all attempts
+	// Suspect means that damage was found in this backup, or in one that may share chunks with it.
+	// No new backup builds on it.
+	Suspect bool   `json:"suspect,omitempty"`
+	Problem string `json:"problem,omitempty"` // why it is Unreadable
+}
+
+// Change is a range of a snapshot that may differ from an earlier one.
+type Change struct {
+	Offset, Length int64
+	Zero           bool // the range is known to read as zeros
+}
+
+// Source is the snapshot that Create backs up.
+type Source interface {
+	// ReadAt fills p from the offset, which is a multiple of ChunkSize. Calls are concurrent.
+	ReadAt(ctx context.Context, p []byte, offset int64) error
+	// Comparable reports whether Changes can compare with the snapshot of that id.
+	Comparable(ctx context.Context, snapshotID string) (bool, error)
+	// Changes yields the ranges that may differ from the snapshot with the id since, in ascending
+	// order and without overlap. If since is empty, it yields the ranges that may be non-zero. It
+	// may leave out what lies before from. It may report too much, but never too little.
+	Changes(ctx context.Context, since string, from int64) iter.Seq2[Change, error]
+}
+
+// Sink receives a restored snapshot. It must read as zeros wherever Restore has not written.
+type Sink interface {
+	// WriteAt writes at most ChunkSize bytes, and does not keep p. Calls are concurrent and do not
+	// overlap. Each begins at a multiple of 64 KiB, and ends at one or at the end of the volume.
+	WriteAt(ctx context.Context, p []byte, offset int64) error
+}
+
+// Progress is the state of a running Create, Restore or Verify.
+type Progress struct {
+	ID string // of the backup
+	// Offset is the position before which all work is complete. In a restore it is a safe value
+	// for RestoreOptions.From, once the caller has flushed the sink.
+	Offset int64
+	Size   int64 // of the volume; the last report has Offset == Size
+	Data   int64 // bytes of volume data that this call has read, restored or verified
+	Stored int64 // bytes of chunks that this call has uploaded or downloaded
+}
+
+// ProgressFunc receives progress after every chunk, on the goroutine that called the operation. An
+// error ends the operation. It may be nil.
+type ProgressFunc func(Progress) error
+
+func (f ProgressFunc) report(p Progress) error {
+	if f == nil {
+		return nil
+	}
+	return f(p)
+}

@@ -1,0 +1,228 @@
+package backup
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+)
+
+// builder turns the base's index into the snapshot's, one shard at a time. The result depends only
+// on the base and the snapshot's content, so two processes may build the same backup at once.
+type builder struct {
+	creation
+	checkpoint
+	id       backupID
+	work     *pipeline
+	buffers  chan []byte // unused chunk buffers
+	savedAt  int64       // the value of read in the last checkpoint
+	progress Progress
+}
+
+// build uploads the remaining chunks and the index, and returns the reference to its root.
+func (b *builder) build(ctx context.Context, baseSnapshotID string) (ref, error) {
+	b.buffers = make(chan []byte, b.r.workers)
+	b.work = newPipeline(ctx, b.r.workers)
+	err := b.applyChanges(ctx, baseSnapshotID)
+	b.work.stop()
+	var root ref
+	if err == nil {
+		root, err = b.writeTable(ctx, rootPlace, b.root)
+	}
+	if err != nil && b.read > b.savedAt {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
+		defer cancel()
+		_ = b.save(ctx) // otherwise the next attempt resumes from the previous checkpoint
+	}
+	return root, err
+}
+
+func (b *builder) applyChanges(ctx context.Context, since string) error {
+	if err := b.report(b.next * ChunkSize); err != nil {
+		return err
+	}
+	if since != "" {
+		if ok, err := b.source.Comparable(ctx, since); err != nil {
+			return err
+		} else if !ok {
+			since = ""
+		}
+	}
+	p := planner{size: b.snapshot.Size, relative: since != "", next: b.next, do: func(s step) error { return b.apply(ctx, s) }}
+	if from := b.next * ChunkSize; from < p.size {
+		if err := p.run(b.source.Changes(ctx, since, from)); err != nil {
+			return err
+		}
+	}
+	if err := ctx.Err(); err != nil { // a canceled source may have ended its changes early
+		return err
+	}
+	return b.closeShard(ctx)
+}
+
+func (b *builder) apply(ctx context.Context, s step) error {
+	for s.first < s.end {
+		shard := uint32(s.first / shardChunks)
+		end := min(s.end, (int64(shard)+1)*shardChunks)
+		_, stored := b.root[shard]
+		if !s.zero || stored || b.isOpen(shard) {
+			if err := b.openShard(ctx, shard); err != nil {
+				return err
+			}
+			if err := b.applyInShard(ctx, step{s.first, end, s.zero}); err != nil {
+				return err
+			}
+		}
+		s.first = end
+	}
+	return nil
+}
+
+func (b *builder) applyInShard(ctx context.Context, s step) error {
+	if s.zero {
+		return b.work.add(nil, func() error {
+			for chunk := s.first; chunk < s.end; chunk++ {
+				delete(b.chunks, uint32(chunk%shardChunks))
+			}
+			b.next = s.end
+			return nil
+		})
+	}
+	for chunk := s.first; chunk < s.end; chunk++ {
+		c := chunkUpload{chunk: chunk, entry: b.chunks[uint32(chunk%shardChunks)]}
+		err := b.work.add(
+			func(ctx context.Context) error { return b.upload(ctx, &c) },
+			func() error { return b.record(ctx, c) })
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// chunkUpload is the work on one chunk.
+type chunkUpload struct {
+	chunk          int64
+	entry          entry // the base's at first, and then the snapshot's; zero for a hole
+	read, uploaded int64
+}
+
+// upload reads a chunk, and stores it unless it is zero or equals the base's. It runs concurrently.
+func (b *builder) upload(ctx context.Context, c *chunkUpload) (err error) {
+	var buffer []byte
+	select {
+	case buffer = <-b.buffers:
+	default:
+		buffer = make([]byte, ChunkSize)
+	}
+	defer func() { b.buffers <- buffer }()
+
+	offset := c.chunk * ChunkSize
+	c.read = min(ChunkSize, b.snapshot.Size-offset)
+	if err := b.source.ReadAt(ctx, buffer[:c.read], offset); err != nil {
+		return fmt.Errorf("reading snapshot %s at offset %d: %w", b.snapshot.SnapshotName, offset, err)
+	}
+	content := trimZeros(buffer[:c.read])
+	if len(content) == 0 {
+		c.entry = entry{}
+		return nil
+	}
+	if hash := b.r.codec.digest(content); hash != c.entry.hash {
+		c.entry = entry{ref{b.id.owner, hash}, uint32(len(content))}
+		c.uploaded, err = b.r.write(ctx, b.id.group.key(place(c.chunk/shardChunks), c.entry.ref), content)
+	}
+	return err
+}
+
+// trimZeros returns data without its trailing zeros.
+func trimZeros(data []byte) []byte {
+	var zeros [4096]byte
+	for len(data) >= len(zeros) && bytes.Equal(data[len(data)-len(zeros):], zeros[:]) {
+		data = data[:len(data)-len(zeros)]
+	}
+	return bytes.TrimRight(data, "\x00")
+}
+
+// record enters an uploaded chunk in the index.
+func (b *builder) record(ctx context.Context, c chunkUpload) error {
+	if slot := uint32(c.chunk % shardChunks); c.entry.bytes == 0 {
+		delete(b.chunks, slot)
+	} else {
+		b.chunks[slot] = c.entry
+	}
+	b.next = c.chunk + 1
+	b.read += c.read
+	b.uploaded += c.uploaded
+	b.progress.Data += c.read
+	b.progress.Stored += c.uploaded
+	// A large volume has large checkpoints. They stay below 1 % of the data.
+	if b.read-b.savedAt >= max(b.r.checkpointEvery, 100*entrySize*int64(len(b.root))) {
+		if err := b.save(ctx); err != nil {
+			return err
+		}
+	}
+	return b.report(b.next * ChunkSize)
+}
+
+// save writes a checkpoint. It is also where a backup notices that it was deleted.
+func (b *builder) save(ctx context.Context) error {
+	if err := b.r.checkAlive(ctx, b.id); err != nil {
+		return err
+	}
+	size, err := b.r.writeCheckpoint(ctx, b.id, b.checkpoint)
+	if err == nil {
+		b.savedAt = b.read
+		b.uploaded += size
+	}
+	return err
+}
+
+func (b *builder) report(offset int64) error {
+	b.progress.ID, b.progress.Size = b.id.String(), b.snapshot.Size
+	b.progress.Offset = min(offset, b.snapshot.Size)
+	return b.options.Progress.report(b.progress)
+}
+
+func (b *builder) isOpen(shard uint32) bool { return b.chunks != nil && b.shard == shard }
+
+func (b *builder) openShard(ctx context.Context, shard uint32) (err error) {
+	if b.isOpen(shard) {
+		return nil
+	}
+	if err := b.closeShard(ctx); err != nil {
+		return err
+	}
+	chunks := table{}
+	if e, ok := b.root[shard]; ok {
+		if chunks, err = b.r.readShard(ctx, b.id.group, shard, e.ref, b.snapshot.Size); err != nil {
+			return err
+		}
+	}
+	b.shard, b.chunks = shard, chunks
+	return nil
+}
+
+// closeShard completes the open shard's chunks, and stores its index if that changed.
+func (b *builder) closeShard(ctx context.Context) error {
+	if err := b.work.drain(); err != nil || b.chunks == nil {
+		return err
+	}
+	if len(b.chunks) == 0 {
+		delete(b.root, b.shard)
+	} else if b.r.codec.digest(b.chunks.encode()) != b.root[b.shard].hash {
+		at, err := b.writeTable(ctx, place(b.shard), b.chunks)
+		if err != nil {
+			return err
+		}
+		b.root[b.shard] = entry{at, uint32(b.chunks.bytes())}
+	}
+	b.chunks = nil
+	return nil
+}
+
+func (b *builder) writeTable(ctx context.Context, p place, t table) (ref, error) {
+	content := t.encode()
+	at := ref{b.id.owner, b.r.codec.digest(content)}
+	size, err := b.r.write(ctx, b.id.group.key(p, at), content)
+	b.uploaded += size
+	return at, err
+}

@@ -1,0 +1,111 @@
+package backup
+
+import (
+	"bytes"
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/json"
+	"fmt"
+
+	"golang.org/x/crypto/scrypt"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	defaultCost = 15 // scrypt needs 32 MiB
+	maxCost     = 17
+	saltSize    = 32
+)
+
+// config is the one object that is neither compressed nor encrypted. It never changes.
+type config struct {
+	Format     int         `json:"format"`
+	Encryption *encryption `json:"encryption"` // null if there is none
+}
+
+type encryption struct {
+	Cost     int    `json:"scrypt_log_n"`
+	Salt     []byte `json:"salt"`
+	Check    []byte `json:"key_check"`
+	Checksum []byte `json:"checksum"` // tells damage to the other fields from a wrong key
+}
+
+type keys struct{ cipher, hash, check []byte }
+
+func newConfig(secret []byte, cost int) (config, error) {
+	if secret == nil {
+		return config{Format: Format}, nil
+	}
+	e := &encryption{Cost: cost, Salt: randomBytes(saltSize)}
+	k, err := e.derive(secret)
+	if err != nil {
+		return config{}, err
+	}
+	e.Check = k.check
+	e.Checksum = e.sum()
+	return config{Format: Format, Encryption: e}, nil
+}
+
+func (e *encryption) sum() []byte {
+	sum := sha256.Sum256(bytes.Join([][]byte{{byte(e.Cost)}, e.Salt, e.Check}, nil))
+	return sum[:]
+}
+
+func (e *encryption) derive(secret []byte) (*keys, error) {
+	k, err := scrypt.Key(secret, e.Salt, 1<<e.Cost, 8, 1, 96)
+	if err != nil {
+		return nil, fmt.Errorf("%w: deriving the key: %v", block.ErrInvalid, err)
+	}
+	return &keys{cipher: k[:32], hash: k[32:64], check: k[64:]}, nil
+}
+
+// checkFormat reads only the version of a JSON object, since a newer one may differ in all else.
+func checkFormat(key string, data []byte) error {
+	var header struct {
+		Format int `json:"format"`
+	}
+	if err := json.Unmarshal(data, &header); err != nil || header.Format < 1 {
+		return damaged(key, "is not JSON with a format version")
+	}
+	if header.Format > Format {
+		return fmt.Errorf("%w: object %s has backup format %d, and this program reads format %d; use a newer gabion", block.ErrFormat, key, header.Format, Format)
+	}
+	return nil
+}
+
+func parseConfig(data []byte) (config, error) {
+	if err := checkFormat(configKey, data); err != nil {
+		return config{}, err
+	}
+	var c config
+	decoder := json.NewDecoder(bytes.NewReader(data))
+	decoder.DisallowUnknownFields()
+	if err := decoder.Decode(&c); err != nil {
+		return config{}, damaged(configKey, "has an invalid field")
+	}
+	if e := c.Encryption; e != nil && (e.Cost < 1 || e.Cost > maxCost || len(e.Salt) != saltSize || !bytes.Equal(e.Checksum, e.sum())) {
+		return config{}, damaged(configKey, "has invalid encryption parameters; replace it with its copy in config-copies/")
+	}
+	return c, nil
+}
+
+// unlock returns the keys, or nil for a repository without encryption.
+func (c config) unlock(secret []byte) (*keys, error) {
+	switch {
+	case c.Encryption == nil && secret == nil:
+		return nil, nil
+	case c.Encryption == nil:
+		return nil, fmt.Errorf("%w: a key file was given, but the repository is not encrypted; use a new directory or prefix for encrypted backups", block.ErrPermission)
+	case secret == nil:
+		return nil, fmt.Errorf("%w: the repository is encrypted; give its key file", block.ErrPermission)
+	}
+	k, err := c.Encryption.derive(secret)
+	if err != nil {
+		return nil, err
+	}
+	if !hmac.Equal(k.check, c.Encryption.Check) {
+		return nil, fmt.Errorf("%w: wrong key; give the key file that the repository was created with", block.ErrPermission)
+	}
+	return k, nil
+}

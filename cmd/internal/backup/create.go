@@ -1,0 +1,221 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// cleanupTimeout bounds the last request of an operation that failed or was canceled.
+const cleanupTimeout = 5 * time.Second
+
+// CreateOptions are the optional arguments of Create.
+type CreateOptions struct {
+	// Full reads and uploads all data, so that the backup shares nothing with earlier ones.
+	Full     bool
+	Progress ProgressFunc
+}
+
+// errAgain means that the repository changed, and that a new attempt will choose differently.
+var errAgain = errors.New("start again")
+
+// Create backs up a snapshot, building on the newest suitable backup of its volume. If a backup of
+// the same snapshot and schedule is unfinished, Create resumes it. If one is finished, Create
+// returns it, unless options.Full is set.
+func (r *Repository) Create(ctx context.Context, snapshot Snapshot, source Source, options CreateOptions) (Backup, error) {
+	if err := snapshot.validate(); err != nil {
+		return Backup{}, err
+	}
+	c := creation{r: r, snapshot: snapshot, source: source, options: options}
+	for range maxAttempts {
+		k, err := c.attempt(ctx)
+		if err == nil {
+			return k.public(), nil
+		}
+		if !errors.Is(err, errAgain) {
+			return Backup{}, err
+		}
+	}
+	return Backup{}, fmt.Errorf("%w: the backups of volume %s keep being deleted or damaged; try again, or make a full backup", block.ErrUnavailable, snapshot.VolumeName)
+}
+
+// creation is one call of Create.
+type creation struct {
+	r        *Repository
+	snapshot Snapshot
+	source   Source
+	options  CreateOptions
+}
+
+func (c creation) attempt(ctx context.Context) (known, error) {
+	all, err := c.r.catalog(ctx, groupOf(c.snapshot.VolumeID).records())
+	if err != nil {
+		return known{}, err
+	}
+	slices.Reverse(all)
+	all = slices.DeleteFunc(all, func(k known) bool {
+		return k.suspect || k.VolumeID != c.snapshot.VolumeID || k.Size > c.snapshot.Size
+	})
+	for _, k := range all {
+		if k.state == Finished && c.same(k) && !c.options.Full {
+			return k, c.reuse(ctx, k)
+		}
+	}
+	for _, k := range all {
+		if k.state != Unfinished || !c.same(k) || c.options.Full && k.Base != "" {
+			continue
+		}
+		// Without a checkpoint, nothing shows that its base was protected in time.
+		if saved, err := c.r.readCheckpoint(ctx, k); err == nil {
+			return c.resume(ctx, k, saved)
+		} else if !isDamage(err) {
+			return known{}, err
+		}
+	}
+	base, err := c.chooseBase(ctx, all)
+	if err != nil {
+		return known{}, err
+	}
+	k, saved, err := c.start(ctx, base)
+	if err != nil {
+		return known{}, err
+	}
+	return c.run(ctx, k, saved)
+}
+
+func (c creation) same(k known) bool {
+	return k.SnapshotID == c.snapshot.SnapshotID && k.Schedule == c.snapshot.Schedule && k.Size == c.snapshot.Size
+}
+
+// reuse checks that a finished backup of the snapshot is still complete.
+func (c creation) reuse(ctx context.Context, k known) error {
+	_, err := c.r.presentRoot(ctx, k)
+	if err == nil {
+		err = c.r.checkAlive(ctx, k.id)
+	}
+	if err != nil {
+		return c.abandon(ctx, k, err)
+	}
+	return c.options.Progress.report(Progress{ID: k.ID, Offset: k.Size, Size: k.Size})
+}
+
+// presentRoot returns the index of a finished backup, if all its objects exist.
+func (r *Repository) presentRoot(ctx context.Context, k known) (table, error) {
+	root, err := r.readRoot(ctx, k.id.group, *k.Root, k.Size)
+	if err != nil {
+		return nil, err
+	}
+	return root, r.checkPresent(ctx, k.id.group, root, k.Size)
+}
+
+// abandon returns errAgain if the cause means that the backup k was deleted or is damaged, so that
+// the next attempt does without it.
+func (c creation) abandon(ctx context.Context, k known, cause error) error {
+	if isDamage(cause) {
+		now, err := c.r.load(ctx, k.id)
+		if err == nil && now.state == k.state {
+			err = c.r.markSuspect(ctx, k)
+		}
+		cause = err
+	}
+	if cause == nil || errors.Is(cause, block.ErrNotFound) {
+		return errAgain
+	}
+	return cause
+}
+
+// chooseBase prefers the newest backup that the source can compare with. Any other still saves the
+// upload of unchanged chunks. It returns nil for a full backup.
+func (c creation) chooseBase(ctx context.Context, newestFirst []known) (*known, error) {
+	var newest *known
+	for _, k := range newestFirst {
+		if k.state != Finished || c.options.Full {
+			continue
+		}
+		if ok, err := c.source.Comparable(ctx, k.SnapshotID); ok || err != nil {
+			return &k, err
+		}
+		if newest == nil {
+			newest = &k
+		}
+	}
+	return newest, nil
+}
+
+// start makes a new unfinished backup. FORMAT.md explains the order of its steps.
+func (c creation) start(ctx context.Context, base *known) (known, checkpoint, error) {
+	id := newID(groupOf(c.snapshot.VolumeID))
+	k := known{id: id, state: Unfinished, record: record{
+		Format: Format, ID: id.String(), Snapshot: c.snapshot, StartedAt: c.r.now().UTC(), Chain: id.String(),
+	}}
+	if base != nil {
+		k.Chain, k.Base, k.BaseSnapshotID, k.Root = base.Chain, base.ID, base.SnapshotID, base.Root
+	}
+	saved := checkpoint{root: table{}}
+	err := c.r.writeRecord(ctx, id, startRecord, k.record)
+	if err == nil {
+		err = c.r.clearMarkers(ctx, id.group)
+	}
+	if err == nil && base != nil {
+		if err = c.r.checkAlive(ctx, base.id); err == nil {
+			saved.root, err = c.r.presentRoot(ctx, *base)
+		}
+		if err != nil {
+			err = c.abandon(ctx, *base, err)
+		}
+	}
+	if err != nil {
+		// No other process resumes a backup before its first checkpoint, so this harms nobody.
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
+		defer cancel()
+		_ = c.r.store.remove(ctx, id.record(startRecord)) // otherwise it is listed as unfinished
+		return known{}, checkpoint{}, err
+	}
+	_, err = c.r.writeCheckpoint(ctx, id, saved)
+	return k, saved, err
+}
+
+func (c creation) resume(ctx context.Context, k known, saved checkpoint) (known, error) {
+	err := c.r.checkPresent(ctx, k.id.group, saved.root, k.Size)
+	if err == nil {
+		err = c.r.checkChunksPresent(ctx, k.id.group, saved.shard, saved.chunks)
+	}
+	if err != nil {
+		return known{}, c.abandon(ctx, k, err)
+	}
+	return c.run(ctx, k, saved)
+}
+
+// run uploads the rest of an unfinished backup, and finishes it.
+func (c creation) run(ctx context.Context, k known, saved checkpoint) (known, error) {
+	b := &builder{creation: c, id: k.id, checkpoint: saved, savedAt: saved.read}
+	root, err := b.build(ctx, k.BaseSnapshotID)
+	if isDamage(err) {
+		// Another process may have finished this backup, after which its base was collected. Only a
+		// deletion of the backup itself ends the call.
+		if err := c.r.checkAlive(ctx, k.id); err != nil {
+			return known{}, err
+		}
+		return known{}, c.abandon(ctx, k, err)
+	}
+	if err == nil {
+		err = c.r.checkConfig(ctx)
+	}
+	if err != nil {
+		return known{}, err
+	}
+	k.state, k.Root, k.FinishedAt = Finished, &root, c.r.now().UTC()
+	k.Data, k.Read, k.Uploaded = b.root.bytes(), b.read, b.uploaded
+	if err := c.r.writeRecord(ctx, k.id, manifestRecord, k.record); err != nil {
+		return known{}, err
+	}
+	if err := c.r.checkAlive(ctx, k.id); err != nil {
+		return known{}, err
+	}
+	_ = c.r.store.remove(ctx, k.id.record(checkpointRecord)) // otherwise it goes with the backup
+	return k, b.report(k.Size)
+}

@@ -1,0 +1,169 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Freed counts what a deletion has removed from the store.
+type Freed struct {
+	Objects int64 `json:"objects"`
+	Bytes   int64 `json:"bytes"`
+}
+
+// Delete deletes a backup in any state, and then removes the objects that no other backup of its
+// volume needs. If the backup is gone already, Delete does only the second part, so repeating it
+// completes an interrupted call. It calls progress, unless that is nil, after every object.
+func (r *Repository) Delete(ctx context.Context, id string, progress func(Freed)) (Freed, error) {
+	parsed, err := parseID(id)
+	if err != nil {
+		return Freed{}, err
+	}
+	k, err := r.describe(ctx, parsed)
+	if err != nil && !errors.Is(err, block.ErrNotFound) {
+		return Freed{}, err
+	}
+	if errors.Is(k.problem, block.ErrFormat) {
+		return Freed{}, k.problem
+	}
+	if err := r.store.remove(ctx, parsed.record(startRecord)); err != nil {
+		return Freed{}, err
+	}
+	c := collection{r: r, group: parsed.group, progress: progress}
+	if err := c.run(ctx); err != nil {
+		return c.freed, fmt.Errorf("backup %s is deleted, but not all of its space is free (deleting it again frees the rest): %w", id, err)
+	}
+	return c.freed, nil
+}
+
+// collection removes the garbage of one group. It holds no lock: an object that it finds to be
+// garbage stays garbage, however late the removal happens. FORMAT.md has the argument.
+type collection struct {
+	r        *Repository
+	group    group
+	progress func(Freed)
+	freed    Freed
+	blocked  error // the first damage that made it keep objects
+}
+
+type candidate struct {
+	object
+	name
+}
+
+func (c *collection) run(ctx context.Context) error {
+	var batch []candidate
+	for _, prefix := range []string{c.group.data(), c.group.records()} {
+		for o, err := range c.r.store.list(ctx, prefix) {
+			if err != nil {
+				return err
+			}
+			// Removing a start record deletes a backup, which a collection never does.
+			if n, ok := parseKey(o.key); ok && (n.record != startRecord || n.temporary) {
+				batch = append(batch, candidate{o, n})
+			}
+			if len(batch) == c.r.collectBatch {
+				if err := c.collect(ctx, batch); err != nil {
+					return err
+				}
+				batch = batch[:0]
+			}
+		}
+	}
+	if err := c.collect(ctx, batch); err != nil {
+		return err
+	}
+	if err := c.r.clearMarkers(ctx, c.group); err != nil { // those of killed collections
+		return err
+	}
+	return c.blocked
+}
+
+// collect removes the garbage among objects that were listed before the call.
+func (c *collection) collect(ctx context.Context, batch []candidate) error {
+	if len(batch) == 0 {
+		return nil
+	}
+	for range maxAttempts {
+		garbage, err := c.findGarbage(ctx, batch)
+		if err == nil {
+			return c.sweep(ctx, garbage)
+		}
+		if !errors.Is(err, errAgain) {
+			return err
+		}
+	}
+	return fmt.Errorf("%w: other processes keep changing the volume's backups", block.ErrUnavailable)
+}
+
+func (c *collection) findGarbage(ctx context.Context, batch []candidate) ([]candidate, error) {
+	live, err := c.r.census(ctx, c.group)
+	if err != nil {
+		return nil, err
+	}
+	m := newMarking(c.r, c.group, live, batch)
+	for _, k := range live {
+		if err := m.mark(ctx, k); err != nil {
+			return nil, err
+		}
+	}
+	if c.blocked == nil {
+		c.blocked = m.blocked
+	}
+	return m.garbage(batch), nil
+}
+
+func (c *collection) sweep(ctx context.Context, garbage []candidate) error {
+	work := newPipeline(ctx, c.r.workers)
+	defer work.stop()
+	for _, o := range garbage {
+		err := work.add(func(ctx context.Context) error { return c.r.store.remove(ctx, o.key) }, func() error {
+			c.freed.Objects++
+			c.freed.Bytes += o.size
+			if c.progress != nil {
+				c.progress(c.freed)
+			}
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return work.drain()
+}
+
+// census returns backups from which every present and future backup of the group descends, unless
+// it is a full one. A listing alone does not: it can miss both a backup that starts during it, and
+// that backup's base, which is deleted during it. Such a start removes the marker.
+func (r *Repository) census(ctx context.Context, g group) ([]known, error) {
+	marker := fmt.Sprintf("%s%x", g.markers(), randomBytes(16))
+	if _, err := r.write(ctx, marker, nil); err != nil {
+		return nil, err
+	}
+	live, err := r.catalog(ctx, g.records())
+	if err != nil {
+		return nil, err
+	}
+	if undisturbed, err := exists(ctx, r.store, marker); err != nil {
+		return nil, err
+	} else if !undisturbed {
+		return nil, errAgain
+	}
+	return live, r.store.remove(ctx, marker)
+}
+
+// clearMarkers makes every census that is under way start again.
+func (r *Repository) clearMarkers(ctx context.Context, g group) error {
+	for o, err := range r.store.list(ctx, g.markers()) {
+		if err == nil {
+			err = r.store.remove(ctx, o.key)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}

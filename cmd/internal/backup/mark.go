@@ -1,0 +1,140 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// marking finds out which objects of one batch the live backups need. It holds one index table at a
+// time, and reads only the shards in which the batch has objects of deleted backups.
+type marking struct {
+	r        *Repository
+	group    group
+	unneeded map[string]bool // keys of deleted backups' objects that no live one has claimed so far
+	places   map[place]bool  // where those lie
+	visited  map[shardRef]bool
+	doubtful map[place]bool // a damaged index may refer to anything here
+	doubtAll bool
+	blocked  error
+}
+
+type shardRef struct {
+	shard uint32
+	ref
+}
+
+func newMarking(r *Repository, g group, live []known, batch []candidate) *marking {
+	m := &marking{r: r, group: g, unneeded: map[string]bool{}, places: map[place]bool{}, visited: map[shardRef]bool{}, doubtful: map[place]bool{}}
+	alive, chains := map[backupID]bool{}, map[backupID]bool{}
+	for _, k := range live {
+		alive[k.id], chains[k.chain()] = true, true
+	}
+	for _, o := range batch {
+		if alive[o.id] || o.record == suspectRecord && chains[o.id] {
+			continue
+		}
+		m.unneeded[o.key] = true
+		if o.record == "" {
+			m.places[o.place] = true
+		}
+	}
+	return m
+}
+
+// mark claims the objects that a live backup refers to.
+func (m *marking) mark(ctx context.Context, k known) error {
+	switch {
+	case len(m.places) == 0:
+		return nil
+	case k.state == Unreadable:
+		m.doubtAll = true
+		m.block(k, k.problem)
+		return nil
+	case k.Root == nil:
+		return nil
+	}
+	delete(m.unneeded, m.group.key(rootPlace, *k.Root))
+	root, err := m.r.readRoot(ctx, m.group, *k.Root, k.Size)
+	if err != nil {
+		keep, err := m.judge(ctx, k, err)
+		m.doubtAll = m.doubtAll || keep
+		return err
+	}
+	if len(m.visited) > m.r.collectBatch {
+		clear(m.visited) // it only saves reads
+	}
+	work := newPipeline(ctx, m.r.workers)
+	defer work.stop()
+	for _, shard := range root.slots() {
+		if at := (shardRef{shard, root[shard].ref}); m.places[place(shard)] && !m.visited[at] {
+			if err := m.addShard(ctx, work, k, at); err != nil {
+				return err
+			}
+		}
+	}
+	return work.drain()
+}
+
+func (m *marking) addShard(ctx context.Context, work *pipeline, k known, at shardRef) error {
+	var chunks table
+	var readErr error
+	return work.add(func(ctx context.Context) error {
+		chunks, readErr = m.r.readShard(ctx, m.group, at.shard, at.ref, k.Size)
+		return nil
+	}, func() error {
+		p := place(at.shard)
+		if readErr != nil {
+			keep, err := m.judge(ctx, k, readErr)
+			m.doubtful[p] = m.doubtful[p] || keep
+			return err
+		}
+		m.visited[at] = true
+		delete(m.unneeded, m.group.key(p, at.ref))
+		for _, e := range chunks {
+			delete(m.unneeded, m.group.key(p, e.ref))
+		}
+		return nil
+	})
+}
+
+// judge decides what follows if an index object of k cannot be read: a new census if k has changed,
+// and otherwise whether to keep all that the object might refer to.
+func (m *marking) judge(ctx context.Context, k known, cause error) (keep bool, err error) {
+	if !isDamage(cause) {
+		return false, cause
+	}
+	// A backup that lost the race for its base never writes a checkpoint, and needs nothing.
+	keep = k.state == Finished
+	if !keep {
+		if keep, err = exists(ctx, m.r.store, k.id.record(checkpointRecord)); err != nil {
+			return false, err
+		}
+	}
+	now, err := m.r.load(ctx, k.id)
+	if errors.Is(err, block.ErrNotFound) || err == nil && now.state != k.state {
+		return false, errAgain
+	}
+	if keep {
+		m.block(k, cause)
+	}
+	return keep, err
+}
+
+func (m *marking) block(k known, cause error) {
+	if m.blocked == nil {
+		m.blocked = fmt.Errorf("%w; backup %s may need the objects that were kept, so repair or delete it first", cause, k.id)
+	}
+}
+
+func (m *marking) garbage(batch []candidate) []candidate {
+	var garbage []candidate
+	for _, o := range batch {
+		if m.unneeded[o.key] && (o.record != "" || !m.doubtAll && !m.doubtful[o.place]) {
+			garbage = append(garbage, o)
+		}
+	}
+	return garbage
+}

@@ -1,0 +1,242 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const maxRecord = 64 << 10
+
+// record is the content of a start record or a manifest.
+type record struct {
+	Format int    `json:"format"`
+	ID     string `json:"id"`
+	Snapshot
+	StartedAt      time.Time `json:"started_at"`
+	Chain          string    `json:"chain"` // the id of the full backup that its bases lead back to
+	Base           string    `json:"base,omitempty"`
+	BaseSnapshotID string    `json:"base_snapshot_id,omitempty"`
+	// Root is the index that the record keeps alive: the backup's own in a manifest, and the base's
+	// in a start record.
+	Root *ref `json:"root,omitempty"`
+
+	FinishedAt time.Time `json:"finished_at,omitzero"`
+	Data       int64     `json:"data_bytes,omitempty"`
+	Read       int64     `json:"read_bytes,omitempty"`
+	Uploaded   int64     `json:"uploaded_bytes,omitempty"`
+}
+
+// MarshalText implements encoding.TextMarshaler.
+func (r *ref) MarshalText() ([]byte, error) { return fmt.Appendf(nil, "%x-%x", r.owner, r.hash), nil }
+
+// UnmarshalText implements encoding.TextUnmarshaler.
+func (r *ref) UnmarshalText(text []byte) error {
+	raw, err := hex.DecodeString(strings.Replace(string(text), "-", "", 1))
+	if err != nil || len(raw) != len(r.owner)+len(r.hash) {
+		return fmt.Errorf("%w: not a reference to an object", block.ErrInvalid)
+	}
+	*r = ref{owner(raw), digest(raw[len(r.owner):])}
+	return nil
+}
+
+func (s Snapshot) validate() error {
+	text := s.ClusterID + s.VolumeID + s.VolumeName + s.SnapshotID + s.SnapshotName + s.FSType +
+		s.FormatState + s.Schedule + s.ClaimNamespace + s.ClaimName
+	switch {
+	case s.VolumeID == "" || s.SnapshotID == "":
+		return fmt.Errorf("%w: a backup needs the ids of a volume and a snapshot", block.ErrInvalid)
+	case s.Size <= 0 || s.Size > MaxSize:
+		return fmt.Errorf("%w: a backup holds from 1 byte to 256 TiB, not %d bytes", block.ErrInvalid, s.Size)
+	case len(text) > 4096:
+		return fmt.Errorf("%w: the names and ids of a backup exceed 4096 bytes", block.ErrTooLarge)
+	}
+	return nil
+}
+
+func parseRecord(id backupID, kind string, data []byte) (record, error) {
+	key := id.record(kind)
+	if err := checkFormat(key, data); err != nil {
+		return record{}, err
+	}
+	var rec record
+	if json.Unmarshal(data, &rec) != nil || rec.ID != id.String() || rec.validate() != nil ||
+		groupOf(rec.VolumeID) != id.group || CheckID(rec.Chain) != nil || kind == manifestRecord && rec.Root == nil {
+		return record{}, damaged(key, "has an invalid field")
+	}
+	return rec, nil
+}
+
+func (r *Repository) readRecord(ctx context.Context, id backupID, kind string) (record, error) {
+	data, _, err := r.read(ctx, id.record(kind), maxRecord)
+	if err != nil {
+		return record{}, err
+	}
+	return parseRecord(id, kind, data)
+}
+
+func (r *Repository) writeRecord(ctx context.Context, id backupID, kind string, rec record) error {
+	data, err := json.Marshal(rec)
+	if err != nil {
+		return fmt.Errorf("%w: the description of backup %s: %v", block.ErrInvalid, id, err)
+	}
+	_, err = r.write(ctx, id.record(kind), data)
+	return err
+}
+
+// known is what the records say about a backup that was not deleted.
+type known struct {
+	record  // the manifest of a finished backup, or else the start record
+	id      backupID
+	state   State
+	problem error // why it is Unreadable
+	suspect bool
+}
+
+func (k known) public() Backup {
+	b := Backup{
+		ID: k.id.String(), State: k.state, Snapshot: k.Snapshot, Base: k.Base, StartedAt: k.StartedAt,
+		FinishedAt: k.FinishedAt, Data: k.Data, Read: k.Read, Uploaded: k.Uploaded, Suspect: k.suspect,
+	}
+	if k.problem != nil {
+		b.Problem = k.problem.Error()
+	}
+	return b
+}
+
+// chain returns the id whose suspect record covers a readable backup.
+func (k known) chain() backupID {
+	id, _ := parseID(k.Chain) // checked by parseRecord
+	return id
+}
+
+func notFound(id backupID) error {
+	return fmt.Errorf("%w: backup %s: it was deleted or never made (object %s is missing)", block.ErrNotFound, id, id.record(startRecord))
+}
+
+// describe reads the records of a backup whose start record the caller has seen.
+func (r *Repository) describe(ctx context.Context, id backupID) (known, error) {
+	k := known{id: id, state: Finished}
+	var err error
+	if k.record, err = r.readRecord(ctx, id, manifestRecord); isMissing(err) {
+		k.state = Unfinished
+		k.record, err = r.readRecord(ctx, id, startRecord)
+	}
+	switch {
+	case isMissing(err):
+		return known{}, notFound(id)
+	case isDamage(err), errors.Is(err, block.ErrFormat):
+		return known{id: id, state: Unreadable, problem: err}, nil
+	}
+	return k, err
+}
+
+// checkAlive returns ErrNotFound if the backup was deleted.
+func (r *Repository) checkAlive(ctx context.Context, id backupID) error {
+	alive, err := exists(ctx, r.store, id.record(startRecord))
+	if err == nil && !alive {
+		return notFound(id)
+	}
+	return err
+}
+
+// load describes one backup. It looks for the start record last, because a deleted backup's process
+// can still write a manifest.
+func (r *Repository) load(ctx context.Context, id backupID) (known, error) {
+	k, err := r.describe(ctx, id)
+	if err != nil {
+		return known{}, err
+	}
+	return k, r.checkAlive(ctx, id)
+}
+
+// catalog describes the backups whose records lie below the prefix, oldest first.
+func (r *Repository) catalog(ctx context.Context, prefix string) ([]known, error) {
+	var ids []backupID
+	suspect := map[backupID]bool{}
+	for o, err := range r.store.list(ctx, prefix) {
+		if err != nil {
+			return nil, err
+		}
+		switch n, ok := parseKey(o.key); {
+		case !ok || n.temporary:
+		case n.record == startRecord:
+			ids = append(ids, n.id)
+		case n.record == suspectRecord:
+			suspect[n.id] = true
+		}
+	}
+	all := make([]known, len(ids))
+	work := newPipeline(ctx, r.workers)
+	defer work.stop()
+	for i, id := range ids {
+		err := work.add(func(ctx context.Context) (err error) {
+			if all[i], err = r.describe(ctx, id); errors.Is(err, block.ErrNotFound) {
+				return nil
+			}
+			all[i].suspect = suspect[all[i].chain()]
+			return err
+		}, nil)
+		if err != nil {
+			return nil, err
+		}
+	}
+	if err := work.drain(); err != nil {
+		return nil, err
+	}
+	all = slices.DeleteFunc(all, func(k known) bool { return k.state == "" })
+	slices.SortFunc(all, func(a, b known) int {
+		return cmp.Or(a.TakenAt.Compare(b.TakenAt), a.StartedAt.Compare(b.StartedAt), slices.Compare(a.id.owner[:], b.id.owner[:]))
+	})
+	return all, nil
+}
+
+// List returns the backups of a volume, or of all volumes if volumeID is empty, in the order of
+// their snapshots. It includes unfinished and unreadable ones.
+func (r *Repository) List(ctx context.Context, volumeID string) ([]Backup, error) {
+	prefix := recordRoot
+	if volumeID != "" {
+		prefix = groupOf(volumeID).records()
+	}
+	all, err := r.catalog(ctx, prefix)
+	if err != nil {
+		return nil, err
+	}
+	backups := make([]Backup, 0, len(all))
+	for _, k := range all {
+		if volumeID == "" || k.VolumeID == volumeID || k.state == Unreadable {
+			backups = append(backups, k.public())
+		}
+	}
+	return backups, nil
+}
+
+// Get returns one backup, in any state, or ErrNotFound.
+func (r *Repository) Get(ctx context.Context, id string) (Backup, error) {
+	parsed, err := parseID(id)
+	if err != nil {
+		return Backup{}, err
+	}
+	k, err := r.load(ctx, parsed)
+	if err == nil && k.state != Unreadable {
+		k.suspect, err = exists(ctx, r.store, k.chain().record(suspectRecord))
+	}
+	if err != nil {
+		return Backup{}, err
+	}
+	return k.public(), nil
+}
+
+// markSuspect keeps new backups from building on k, or on any backup that may share its chunks.
+func (r *Repository) markSuspect(ctx context.Context, k known) error {
+	_, err := r.write(ctx, k.chain().record(suspectRecord), nil)
+	return err
+}

@@ -1,0 +1,154 @@
+package backup
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	defaultWorkers = 8  // requests in flight; each holds at most two chunks in memory
+	maxAttempts    = 20 // of a step that concurrent operations can force to start again
+)
+
+// Repository is a directory or an S3 prefix with backups. It is safe for concurrent use, also by
+// several processes on several machines, and needs no closing.
+type Repository struct {
+	store  store
+	codec  *codec
+	config []byte // as it was when the repository was opened
+
+	now             func() time.Time // for information and for order, never for safety
+	workers         int
+	checkpointEvery int64 // bytes read
+	collectBatch    int   // objects that a collection considers at once
+}
+
+// Open opens an existing repository. It returns ErrNotFound if the target holds none, and
+// ErrPermission if the key is wrong, missing, or given for a repository without encryption.
+func Open(ctx context.Context, t Target) (*Repository, error) { return openTarget(ctx, t, false) }
+
+// OpenOrCreate is Open, but starts a repository if the target holds none. The new repository is
+// encrypted if the target has a key file. A bucket must exist already.
+func OpenOrCreate(ctx context.Context, t Target) (*Repository, error) {
+	return openTarget(ctx, t, true)
+}
+
+func openTarget(ctx context.Context, t Target, create bool) (*Repository, error) {
+	if err := t.Validate(); err != nil {
+		return nil, err
+	}
+	secret, err := loadSecret(t.KeyFile)
+	if err != nil {
+		return nil, err
+	}
+	var s store
+	if t.isDir() {
+		s, err = openDir(t.URL, create, t.Init)
+	} else {
+		s, err = openS3(t)
+	}
+	if err == nil && create {
+		err = initialize(ctx, s, secret, defaultCost)
+	}
+	var r *Repository
+	if err == nil {
+		r, err = open(ctx, s, secret)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("backup target %s: %w", t, err)
+	}
+	return r, nil
+}
+
+// initialize writes the configuration, unless the store has one or has lost one.
+func initialize(ctx context.Context, s store, secret []byte, cost int) error {
+	if found, err := exists(ctx, s, configKey); found || err != nil {
+		return err
+	}
+	if found, err := holdsBackups(ctx, s); found || err != nil {
+		return err
+	}
+	c, err := newConfig(secret, cost)
+	if err != nil {
+		return err
+	}
+	data, err := json.Marshal(c)
+	if err != nil {
+		return err
+	}
+	data = append(data, '\n')
+	if e := c.Encryption; e != nil { // without the salt, the key would decrypt nothing
+		if err := s.put(ctx, fmt.Sprintf("config-copies/%x.json", e.Salt[:8]), data); err != nil {
+			return err
+		}
+	}
+	return s.putNew(ctx, configKey, data)
+}
+
+func holdsBackups(ctx context.Context, s store) (bool, error) {
+	for o, err := range s.list(ctx, recordRoot) {
+		if _, ours := parseKey(o.key); ours || err != nil {
+			return ours, err
+		}
+	}
+	return false, nil
+}
+
+func open(ctx context.Context, s store, secret []byte) (*Repository, error) {
+	data, err := s.get(ctx, configKey, maxRecord)
+	if isMissing(err) {
+		if found, err := holdsBackups(ctx, s); err != nil {
+			return nil, err
+		} else if found {
+			return nil, damaged(configKey, `is missing, but there are backups; restore it from config-copies/ or, without encryption, write {"format":1} to it`)
+		}
+		return nil, fmt.Errorf("%w: it holds no backup repository; check the location, and that a directory's file system is mounted", block.ErrNotFound)
+	} else if err != nil {
+		return nil, err
+	}
+	c, err := parseConfig(data)
+	if err != nil {
+		return nil, err
+	}
+	k, err := c.unlock(secret)
+	if err != nil {
+		return nil, err
+	}
+	r := &Repository{store: s, config: data, now: time.Now, workers: defaultWorkers, checkpointEvery: 16 << 20, collectBatch: 50_000}
+	r.codec, err = newCodec(k)
+	return r, err
+}
+
+// checkConfig fails if the configuration changed, as when two first backups race on a server that
+// ignores conditional writes.
+func (r *Repository) checkConfig(ctx context.Context) error {
+	data, err := r.store.get(ctx, configKey, maxRecord)
+	if err != nil && !isDamage(err) {
+		return err
+	}
+	if !bytes.Equal(data, r.config) {
+		return fmt.Errorf("%w: object %s changed after the repository was opened; try again", block.ErrPrecondition, configKey)
+	}
+	return nil
+}
+
+// read returns an object's content, of at most limit bytes, and its stored size.
+func (r *Repository) read(ctx context.Context, key string, limit int) (content []byte, size int64, err error) {
+	stored, err := r.store.get(ctx, key, storedLimit(limit))
+	if err != nil {
+		return nil, 0, err
+	}
+	content, err = r.codec.open(key, stored, limit)
+	return content, int64(len(stored)), err
+}
+
+// write stores content, and returns its stored size.
+func (r *Repository) write(ctx context.Context, key string, content []byte) (int64, error) {
+	stored := r.codec.seal(key, content)
+	return int64(len(stored)), r.store.put(ctx, key, stored)
+}

@@ -1,0 +1,126 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	holeSize  = 64 << 10 // the smallest run of zeros within a chunk that Restore does not write
+	maxDamage = 1000     // entries in a Report
+)
+
+// RestoreOptions are the optional arguments of Restore.
+type RestoreOptions struct {
+	From     int64 // a Progress.Offset of an earlier attempt with the same sink
+	Progress ProgressFunc
+}
+
+// Restore writes the non-zero parts of a finished backup to the sink. It verifies every object
+// before it uses it, and stops at the first one that is missing or corrupt.
+func (r *Repository) Restore(ctx context.Context, id string, sink Sink, options RestoreOptions) error {
+	k, err := r.loadFinished(ctx, id)
+	if err != nil {
+		return err
+	}
+	if options.From < 0 || options.From > k.Size {
+		return fmt.Errorf("%w: cannot resume at offset %d, since backup %s has %d bytes", block.ErrInvalid, options.From, id, k.Size)
+	}
+	s := scan{r: r, known: k, from: options.From, notify: options.Progress}
+	s.use = func(ctx context.Context, chunk []byte, offset int64) error {
+		return writeSparse(ctx, sink, chunk, offset)
+	}
+	s.damage = func(d Damage) error {
+		// Credentials that only restore cannot write the mark, and Verify reports that.
+		_ = r.markSuspect(ctx, k)
+		return fmt.Errorf("%w: backup %s: object %s %s (%d bytes at offset %d); `gabion backup verify` lists all damage",
+			block.ErrCorrupt, id, d.Object, d.Problem, d.Length, d.Offset)
+	}
+	return s.run(ctx)
+}
+
+func writeSparse(ctx context.Context, sink Sink, chunk []byte, offset int64) error {
+	for start := 0; start < len(chunk); {
+		end := start
+		for end < len(chunk) && len(trimZeros(chunk[end:min(end+holeSize, len(chunk))])) > 0 {
+			end = min(end+holeSize, len(chunk))
+		}
+		if end > start {
+			if err := sink.WriteAt(ctx, chunk[start:end], offset+int64(start)); err != nil {
+				return err
+			}
+		}
+		start = end + holeSize
+	}
+	return nil
+}
+
+// Report is the result of Verify.
+type Report struct {
+	Objects int64    `json:"objects"` // index objects and chunks that were checked
+	Bytes   int64    `json:"bytes"`   // of volume data that is intact
+	Damaged int64    `json:"damaged"` // objects that are missing or corrupt
+	Damage  []Damage `json:"damage"`  // the first 1,000 of them
+}
+
+// Damage is a missing or corrupt object, and the range of the volume that depends on it.
+type Damage struct {
+	Object  string `json:"object"` // its name, relative to the target
+	Offset  int64  `json:"offset"`
+	Length  int64  `json:"length"`
+	Problem string `json:"problem"` // continues "The object ..."
+}
+
+// Verify reads and checks every object of a finished backup. If some are damaged, it returns the
+// report together with ErrCorrupt, and marks the backup as Suspect.
+func (r *Repository) Verify(ctx context.Context, id string, progress ProgressFunc) (Report, error) {
+	report := Report{Damage: []Damage{}}
+	add := func(d Damage) error {
+		if report.Damaged++; len(report.Damage) < maxDamage {
+			report.Damage = append(report.Damage, d)
+		}
+		return nil
+	}
+	k, err := r.loadFinished(ctx, id)
+	if d, ok := errors.AsType[*damageError](err); ok {
+		return Report{Damaged: 1, Damage: []Damage{{Object: d.key, Problem: d.problem}}}, err
+	} else if err != nil {
+		return report, err
+	}
+	s := scan{r: r, known: k, notify: progress, damage: add}
+	_, err = r.readRecord(ctx, k.id, startRecord)
+	if err = s.check(ctx, err, 0, 0); err == nil {
+		err = s.run(ctx)
+	}
+	report.Objects, report.Bytes = s.objects, s.progress.Data
+	if err != nil || report.Damaged == 0 {
+		return report, err
+	}
+	remedy := "the volume's next backup will upload everything again"
+	if r.markSuspect(ctx, k) != nil {
+		remedy = "the backup could not be marked as suspect, so make the volume's next backup a full one"
+	}
+	first := report.Damage[0]
+	return report, fmt.Errorf("%w: backup %s: object %s %s (damaged objects: %d); %s", block.ErrCorrupt, id, first.Object, first.Problem, report.Damaged, remedy)
+}
+
+func (r *Repository) loadFinished(ctx context.Context, text string) (known, error) {
+	id, err := parseID(text)
+	if err != nil {
+		return known{}, err
+	}
+	k, err := r.load(ctx, id)
+	switch {
+	case err != nil:
+		return known{}, err
+	case k.state == Unreadable:
+		return known{}, fmt.Errorf("backup %s: %w", id, k.problem)
+	case k.state == Unfinished:
+		return known{}, fmt.Errorf("%w: backup %s is unfinished (object %s is missing); back up its snapshot again to finish it, or delete it",
+			block.ErrPrecondition, id, id.record(manifestRecord))
+	}
+	return k, nil
+}

@@ -1,0 +1,231 @@
+package backup
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/cenkalti/backoff/v5"
+	"github.com/minio/minio-go/v7"
+	"github.com/minio/minio-go/v7/pkg/credentials"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	listPage       = 1000            // the most keys that S3 returns at once
+	requestTimeout = 2 * time.Minute // of one attempt, including its body
+	requestTries   = 10
+	firstBackoff   = 200 * time.Millisecond // grows by half: about 15 s over all attempts
+)
+
+// s3Store keeps objects below a prefix of a bucket.
+type s3Store struct {
+	client  *minio.Core
+	bucket  string
+	prefix  string // empty, or ends in a slash
+	backoff time.Duration
+}
+
+func openS3(t Target) (*s3Store, error) {
+	bucket, prefix, err := parseS3URL(t.URL)
+	if err != nil {
+		return nil, err
+	}
+	endpoint, err := parseEndpoint(t.endpoint())
+	if err != nil {
+		return nil, err
+	}
+	keys, err := loadAccessKeys(t.CredentialsFile)
+	if err != nil {
+		return nil, err
+	}
+	transport := &http.Transport{
+		Proxy:               http.ProxyFromEnvironment,
+		TLSClientConfig:     &tls.Config{MinVersion: tls.VersionTLS12},
+		TLSHandshakeTimeout: 15 * time.Second,
+		MaxIdleConnsPerHost: 2 * defaultWorkers,
+		IdleConnTimeout:     30 * time.Second,
+		DisableCompression:  true,
+	}
+	if t.CAFile != "" {
+		pem, err := readSmallFile("CA file", t.CAFile)
+		if err != nil {
+			return nil, err
+		}
+		transport.TLSClientConfig.RootCAs = x509.NewCertPool()
+		if !transport.TLSClientConfig.RootCAs.AppendCertsFromPEM(pem) {
+			return nil, fmt.Errorf("%w: CA file %s holds no PEM certificate", block.ErrInvalid, t.CAFile)
+		}
+	}
+	client, err := minio.NewCore(endpoint.Host, &minio.Options{
+		Creds:      credentials.NewStaticV4(keys.id, keys.secret, keys.token),
+		Secure:     endpoint.Scheme == "https",
+		Region:     t.region(),
+		Transport:  transport,
+		MaxRetries: 1, // the client's own retries do not cover a response that breaks off
+	})
+	if err != nil {
+		return nil, fmt.Errorf("%w: S3 endpoint: %v", block.ErrInvalid, err)
+	}
+	return &s3Store{client: client, bucket: bucket, prefix: prefix, backoff: firstBackoff}, nil
+}
+
+// do repeats a request, with exponential backoff, while its error may be temporary.
+func (s *s3Store) do(ctx context.Context, verb, key string, request func(context.Context) error) error {
+	delays := backoff.NewExponentialBackOff()
+	delays.InitialInterval = s.backoff
+	for try := 1; ; try++ {
+		attempt, cancel := context.WithTimeout(ctx, requestTimeout)
+		err := request(attempt)
+		cancel()
+		if err == nil || isDamage(err) {
+			return err
+		}
+		if ctx.Err() != nil {
+			return ctx.Err()
+		}
+		sentinel, remedy := classifyS3(err)
+		if !errors.Is(sentinel, block.ErrUnavailable) || try == requestTries {
+			return fmt.Errorf("%w: %s s3://%s/%s%s: %s; %s", sentinel, verb, s.bucket, s.prefix, key, strings.TrimSuffix(err.Error(), "."), remedy)
+		}
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(delays.NextBackOff()):
+		}
+	}
+}
+
+func classifyS3(err error) (sentinel error, remedy string) {
+	if _, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
+		return block.ErrPermission, "check the endpoint and the CA file"
+	}
+	if errors.Is(err, http.ErrSchemeMismatch) {
+		return block.ErrInvalid, "check whether the endpoint uses http or https"
+	}
+	response := minio.ToErrorResponse(err)
+	switch status := response.StatusCode; {
+	case response.Code == minio.NoSuchBucket:
+		return block.ErrPrecondition, "create the bucket, or check its name"
+	case status == http.StatusUnauthorized, status == http.StatusForbidden:
+		return block.ErrPermission, "check the credentials, the bucket's policy and this machine's clock"
+	case status == http.StatusInsufficientStorage, strings.Contains(response.Code, "QuotaExceeded"):
+		return block.ErrNoSpace, "delete backups, or give the bucket more space"
+	case status < 300, status >= 500, status == http.StatusRequestTimeout, status == http.StatusConflict,
+		status == http.StatusTooManyRequests, response.Code == "RequestTimeout", response.Code == "IncompleteBody",
+		response.Code == "XAmzContentSHA256Mismatch":
+		return block.ErrUnavailable, "check the endpoint, and try again"
+	}
+	return block.ErrInvalid, "check the endpoint, the region and the bucket's settings"
+}
+
+func (s *s3Store) get(ctx context.Context, key string, limit int) (data []byte, err error) {
+	err = s.do(ctx, "reading", key, func(ctx context.Context) error {
+		body, info, _, err := s.client.GetObject(ctx, s.bucket, s.prefix+key, minio.GetObjectOptions{})
+		if minio.ToErrorResponse(err).Code == minio.NoSuchKey {
+			return missing(key)
+		} else if err != nil {
+			return err
+		}
+		defer body.Close()
+		buffer := bytes.NewBuffer(make([]byte, 0, min(max(info.Size, 0), int64(limit))+bytes.MinRead))
+		if _, err := buffer.ReadFrom(io.LimitReader(body, int64(limit)+1)); err != nil {
+			return err
+		}
+		if data = buffer.Bytes(); len(data) > limit {
+			return oversized(key)
+		}
+		return nil
+	})
+	return data, err
+}
+
+// upload sends an object in one request. The server checks it against the signed SHA-256.
+func (s *s3Store) upload(ctx context.Context, key string, data []byte, options minio.PutObjectOptions) error {
+	sum := sha256.Sum256(data)
+	options.DisableContentSha256 = true // turns off the streaming signature only
+	_, err := s.client.PutObject(ctx, s.bucket, s.prefix+key, bytes.NewReader(data), int64(len(data)), "", hex.EncodeToString(sum[:]), options)
+	return err
+}
+
+func (s *s3Store) put(ctx context.Context, key string, data []byte) error {
+	return s.do(ctx, "writing", key, func(ctx context.Context) error {
+		return s.upload(ctx, key, data, minio.PutObjectOptions{})
+	})
+}
+
+func (s *s3Store) putNew(ctx context.Context, key string, data []byte) error {
+	return s.do(ctx, "writing", key, func(ctx context.Context) error {
+		var options minio.PutObjectOptions
+		options.SetMatchETagExcept("*")
+		err := s.upload(ctx, key, data, options)
+		switch minio.ToErrorResponse(err).StatusCode {
+		case http.StatusPreconditionFailed:
+			return nil
+		case http.StatusNotImplemented: // the server has no conditional writes
+			return s.upload(ctx, key, data, minio.PutObjectOptions{})
+		}
+		return err
+	})
+}
+
+func (s *s3Store) remove(ctx context.Context, key string) error {
+	return s.do(ctx, "deleting", key, func(ctx context.Context) error {
+		err := s.client.RemoveObject(ctx, s.bucket, s.prefix+key, minio.RemoveObjectOptions{})
+		if minio.ToErrorResponse(err).Code == minio.NoSuchKey {
+			return nil
+		}
+		return err
+	})
+}
+
+func (s *s3Store) list(ctx context.Context, prefix string) iter.Seq2[object, error] {
+	return func(yield func(object, error) bool) {
+		for after := ""; ; {
+			page, err := s.page(ctx, prefix, after)
+			if err != nil {
+				yield(object{}, err)
+				return
+			}
+			for _, o := range page {
+				if !yield(o, nil) {
+					return
+				}
+			}
+			if len(page) < listPage {
+				return
+			}
+			after = s.prefix + page[len(page)-1].key
+		}
+	}
+}
+
+// page returns the objects that follow a key: listPage of them, unless there are no more.
+func (s *s3Store) page(ctx context.Context, prefix, after string) (page []object, err error) {
+	err = s.do(ctx, "listing", prefix, func(ctx context.Context) error {
+		page = page[:0]
+		options := minio.ListObjectsOptions{Prefix: s.prefix + prefix, StartAfter: after, Recursive: true}
+		for info := range s.client.ListObjectsIter(ctx, s.bucket, options) {
+			if info.Err != nil {
+				return info.Err
+			}
+			page = append(page, object{key: strings.TrimPrefix(info.Key, s.prefix), size: info.Size})
+			if len(page) == listPage {
+				break
+			}
+		}
+		return ctx.Err() // the client ends a canceled listing as if it were complete
+	})
+	return page, err
+}

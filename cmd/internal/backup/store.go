@@ -1,0 +1,69 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// store holds named objects. What one call has completed, every later call on any machine sees.
+type store interface {
+	// get returns an object of at most limit bytes. A missing one is a *damageError with missing
+	// set, and a larger one is one without.
+	get(ctx context.Context, key string, limit int) ([]byte, error)
+	// put creates or replaces an object, atomically and durably.
+	put(ctx context.Context, key string, data []byte) error
+	// putNew is put, but leaves an existing object as it is.
+	putNew(ctx context.Context, key string, data []byte) error
+	// remove deletes an object, if it exists.
+	remove(ctx context.Context, key string) error
+	// list yields the objects below a prefix that ends in a slash, in any order. It need not be
+	// atomic, but it yields every object that exists from its start to its end, or an error.
+	list(ctx context.Context, prefix string) iter.Seq2[object, error]
+}
+
+type object struct {
+	key  string
+	size int64
+}
+
+// damageError reports an object that is missing or does not hold what was written.
+type damageError struct {
+	key     string
+	problem string
+	missing bool
+}
+
+func (e *damageError) Error() string {
+	return fmt.Sprintf("%v: object %s %s", block.ErrCorrupt, e.key, e.problem)
+}
+
+func (e *damageError) Unwrap() error { return block.ErrCorrupt }
+
+func missing(key string) error { return &damageError{key: key, problem: "is missing", missing: true} }
+
+func damaged(key, problem string) error { return &damageError{key: key, problem: problem} }
+
+func oversized(key string) error { return damaged(key, "is larger than the format allows") }
+
+func isMissing(err error) bool {
+	damage, ok := errors.AsType[*damageError](err)
+	return ok && damage.missing
+}
+
+func isDamage(err error) bool {
+	_, ok := errors.AsType[*damageError](err)
+	return ok
+}
+
+// exists reports whether an object is present, intact or not.
+func exists(ctx context.Context, s store, key string) (bool, error) {
+	_, err := s.get(ctx, key, maxRecord)
+	if err != nil && !isDamage(err) {
+		return false, err
+	}
+	return !isMissing(err), nil
+}

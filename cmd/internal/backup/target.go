@@ -1,0 +1,114 @@
+package backup
+
+import (
+	"cmp"
+	"fmt"
+	"net/url"
+	"os"
+	"regexp"
+	"strings"
+
+	"github.com/minio/minio-go/v7/pkg/s3utils"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Target says where a repository is. It names the files that hold secrets, and holds none itself.
+type Target struct {
+	// URL is a directory, or s3://bucket/prefix.
+	URL string `json:"url" yaml:"url"`
+	// Endpoint is the S3 server, as http(s)://host:port. The default is $AWS_ENDPOINT_URL_S3,
+	// $AWS_ENDPOINT_URL, or Amazon S3.
+	Endpoint string `json:"endpoint,omitempty" yaml:"endpoint"`
+	// Region defaults to $AWS_REGION, $AWS_DEFAULT_REGION, or what the server reports.
+	Region string `json:"region,omitempty" yaml:"region"`
+	// CAFile holds PEM certificates that replace the system's roots.
+	CAFile string `json:"ca-file,omitempty" yaml:"ca-file"`
+	// CredentialsFile is an AWS shared credentials file. Without one, the keys come from
+	// $AWS_ACCESS_KEY_ID, $AWS_SECRET_ACCESS_KEY and $AWS_SESSION_TOKEN.
+	CredentialsFile string `json:"credentials-file,omitempty" yaml:"credentials-file"`
+	// KeyFile holds the key or passphrase of an encrypted repository.
+	KeyFile string `json:"key-file,omitempty" yaml:"key-file"`
+	// Init lets OpenOrCreate start a repository in a place that looks like a bare mount point.
+	Init bool `json:"init,omitempty" yaml:"init"`
+}
+
+const s3Scheme = "s3://"
+
+var (
+	prefixPattern = regexp.MustCompile(`^([A-Za-z0-9_=-][A-Za-z0-9._=-]*/)*$`)
+	regionPattern = regexp.MustCompile(`^[A-Za-z0-9._-]{0,64}$`)
+)
+
+// String returns the URL, unless it is invalid: then it might hold a password.
+func (t Target) String() string {
+	if _, _, err := parseS3URL(t.URL); err != nil && !t.isDir() {
+		return "(invalid URL)"
+	}
+	return t.URL
+}
+
+func (t Target) isDir() bool {
+	return !strings.Contains(t.URL, "://") && !strings.HasPrefix(strings.ToLower(t.URL), "s3:")
+}
+
+// Validate checks the fields, without reading a file or contacting a server.
+func (t Target) Validate() error {
+	switch {
+	case strings.TrimSpace(t.URL) == "":
+		return fmt.Errorf("%w: the backup target is empty; give a directory or s3://BUCKET/PREFIX", block.ErrInvalid)
+	case t.isDir() && t.Endpoint+t.Region+t.CAFile+t.CredentialsFile != "":
+		return fmt.Errorf("%w: backup target %s is a directory, which takes no endpoint, region, CA file or credentials; a bucket is written s3://BUCKET/PREFIX", block.ErrInvalid, t)
+	case t.isDir():
+		return nil
+	case !regionPattern.MatchString(t.Region):
+		return fmt.Errorf("%w: the S3 region must be a name such as eu-west-1", block.ErrInvalid)
+	}
+	if _, _, err := parseS3URL(t.URL); err != nil || t.Endpoint == "" {
+		return err
+	}
+	endpoint, err := parseEndpoint(t.Endpoint)
+	if err == nil && endpoint.Scheme == "http" && t.CAFile != "" {
+		return fmt.Errorf("%w: a CA file needs an https endpoint", block.ErrInvalid)
+	}
+	return err
+}
+
+func (t Target) endpoint() string {
+	return cmp.Or(t.Endpoint, os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"), "https://s3.amazonaws.com")
+}
+
+func (t Target) region() string {
+	return cmp.Or(t.Region, os.Getenv("AWS_REGION"), os.Getenv("AWS_DEFAULT_REGION"))
+}
+
+// parseS3URL returns the bucket, and a prefix that is empty or ends in a slash. Its errors do not
+// quote the text, in case someone put credentials into it.
+func parseS3URL(text string) (bucket, prefix string, err error) {
+	rest, ok := strings.CutPrefix(text, s3Scheme)
+	bucket, prefix, _ = strings.Cut(strings.TrimRight(rest, "/")+"/", "/")
+	switch {
+	case !ok:
+		err = fmt.Errorf("%w: a backup target is a directory or s3://BUCKET/PREFIX", block.ErrInvalid)
+	case strings.ContainsAny(rest, "@:?#"):
+		err = fmt.Errorf("%w: an s3:// URL holds only a bucket and a prefix; give the endpoint separately, and credentials in a file or the environment", block.ErrInvalid)
+	case s3utils.CheckValidBucketName(bucket) != nil:
+		err = fmt.Errorf("%w: the s3:// URL must begin with a bucket name of 3 to 63 letters, digits, dots and hyphens", block.ErrInvalid)
+	case len(prefix) > 512 || !prefixPattern.MatchString(prefix):
+		err = fmt.Errorf("%w: the prefix of the s3:// URL may have 512 letters, digits and . _ = - /, and no part of it may be empty or begin with a dot", block.ErrInvalid)
+	}
+	return bucket, prefix, err
+}
+
+// parseEndpoint accepts a server's URL, or a host alone, which means https.
+func parseEndpoint(text string) (*url.URL, error) {
+	if !strings.Contains(text, "://") {
+		text = "https://" + text
+	}
+	u, err := url.Parse(text)
+	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" ||
+		u.User != nil || strings.Trim(u.Path, "/")+u.RawQuery+u.Fragment != "" {
+		return nil, fmt.Errorf("%w: the S3 endpoint must be https://HOST[:PORT] or http://HOST[:PORT], without credentials or a path", block.ErrInvalid)
+	}
+	return u, nil
+}
