@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	identityFormat = 1
+	identityFormat = 2 // the newest; a directory of the zero epoch has format 1
 	identityFile   = "identity.json"
 )
 
@@ -26,7 +26,8 @@ type identity struct {
 	Node    string          `json:"node"`
 	Stage   string          `json:"stage"`
 	// Directory tells this directory from another one of the same node.
-	Directory block.UUID `json:"directory,omitzero"`
+	Directory block.UUID          `json:"directory,omitzero"`
+	Epoch     block.MetadataEpoch `json:"epoch,omitzero"`
 }
 
 const (
@@ -34,6 +35,8 @@ const (
 	stageJoining = "joining" // has never been a member as far as it knows
 	stageReady   = "ready"   // a log or a snapshot must exist
 	stageJoined  = "joined"  // like ready, but joined instead of bootstrapped
+
+	stageRecovering = "recovering" // Rebuild has begun, and only Rebuild may continue
 )
 
 // Origin is how a data directory became part of its cluster.
@@ -55,6 +58,8 @@ func OriginOf(dir string) (Origin, block.ClusterID, error) {
 		return Blank, id.Cluster, nil
 	case err != nil:
 		return Blank, id.Cluster, err
+	case id.Stage == stageRecovering:
+		return Blank, id.Cluster, interrupted(dir)
 	case id.Stage == stageJoining:
 		return Entering, id.Cluster, nil
 	case id.Stage == stageJoined:
@@ -63,15 +68,37 @@ func OriginOf(dir string) (Origin, block.ClusterID, error) {
 	return Founded, id.Cluster, nil
 }
 
+// EpochOf returns the epoch of a directory without locking it. It is zero for a blank directory.
+func EpochOf(dir string) (block.MetadataEpoch, error) {
+	id, err := readIdentity(filepath.Join(dir, identityFile))
+	if errors.Is(err, fs.ErrNotExist) {
+		err = nil
+	}
+	return id.Epoch, err
+}
+
+func interrupted(dir string) error {
+	return fmt.Errorf("%w: the recovery of %s was interrupted: run `gabion metadata recover` again", block.ErrPrecondition, dir)
+}
+
 // Enter prepares a blank directory for joining a cluster and returns the directory id. The
 // application must register that id before Open, because an empty directory must never listen under
 // an existing voter's name. Enter is idempotent.
 func Enter(dir, node string, cluster block.ClusterID) (directory block.UUID, err error) {
+	return EnterEpoch(dir, node, cluster, block.MetadataEpoch{})
+}
+
+// EnterEpoch is Enter for a cluster that may have been recovered.
+func EnterEpoch(dir, node string, cluster block.ClusterID, epoch block.MetadataEpoch) (directory block.UUID, err error) {
 	lock, err := lockDir(dir)
 	if err != nil {
 		return block.UUID{}, err
 	}
-	id, err := identify(&Config{Dir: dir, Node: node, Cluster: cluster})
+	id, err := identify(&Config{Dir: dir, Node: node, Cluster: cluster}, epoch)
+	if err == nil && id.Epoch != epoch {
+		err = fmt.Errorf("%w: %s belongs to metadata epoch %s, but the cluster is in epoch %s: move that directory away, and join again",
+			block.ErrPrecondition, dir, id.Epoch, epoch)
+	}
 	return id.Directory, errors.Join(err, lock.Close())
 }
 
@@ -109,15 +136,17 @@ func lockDir(dir string) (*os.File, error) {
 }
 
 // identify reads the identity of the directory, or decides and records it if
-// the directory is new.
-func identify(c *Config) (identity, error) {
+// the directory is new. Only a new directory takes the given epoch.
+func identify(c *Config, epoch block.MetadataEpoch) (identity, error) {
 	path := filepath.Join(c.Dir, identityFile)
 	id, err := readIdentity(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return create(c, path)
+		return create(c, epoch, path)
 	case err != nil:
 		return identity{}, err
+	case id.Stage == stageRecovering:
+		return identity{}, interrupted(c.Dir)
 	case id.Node != c.Node:
 		return identity{}, fmt.Errorf("%w: the data directory %s belongs to node %q, not %q; start the server under its original name, or use another directory",
 			block.ErrPrecondition, c.Dir, id.Node, c.Node)
@@ -146,21 +175,29 @@ func readIdentity(path string) (identity, error) {
 	return id, nil
 }
 
-func create(c *Config, path string) (identity, error) {
+func create(c *Config, epoch block.MetadataEpoch, path string) (identity, error) {
 	if c.Cluster.IsZero() {
 		return identity{}, fmt.Errorf("%w: the data directory %s is empty: start with --bootstrap to create a cluster, or with --join to join one",
 			block.ErrPrecondition, c.Dir)
 	}
-	for _, name := range []string{"log", "snapshots"} {
-		if entries, err := os.ReadDir(filepath.Join(c.Dir, name)); err == nil && len(entries) > 0 {
-			return identity{}, fmt.Errorf("%w: %s holds %s but no identity.json: %s", block.ErrCorrupt, c.Dir, name, remedy)
-		}
+	if err := requireNoState(c.Dir); err != nil {
+		return identity{}, err
 	}
-	id := identity{Format: identityFormat, Cluster: c.Cluster, Node: c.Node, Stage: stageJoining, Directory: block.NewUUID()}
+	id := identity{Cluster: c.Cluster, Epoch: epoch, Node: c.Node, Stage: stageJoining, Directory: block.NewUUID()}
 	if c.Bootstrap {
 		id.Stage = stageNew
 	}
 	return id, id.write(path)
+}
+
+// requireNoState checks a directory that has no identity.
+func requireNoState(dir string) error {
+	for _, name := range []string{"log", "snapshots"} {
+		if entries, err := os.ReadDir(filepath.Join(dir, name)); err == nil && len(entries) > 0 {
+			return fmt.Errorf("%w: %s holds %s but no identity.json: %s", block.ErrCorrupt, dir, name, remedy)
+		}
+	}
+	return nil
 }
 
 // advance records a later stage.
@@ -171,6 +208,9 @@ func (id *identity) advance(dir, stage string) error {
 
 // write replaces the file as a whole, durably.
 func (id identity) write(path string) error {
+	if id.Format = identityFormat; id.Epoch.IsZero() {
+		id.Format = 1
+	}
 	b, err := json.MarshalIndent(id, "", "  ")
 	if err != nil {
 		return err

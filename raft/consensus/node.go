@@ -74,17 +74,10 @@ func (n *Node) open() (err error) {
 	if n.lock, err = lockDir(n.config.Dir); err != nil {
 		return err
 	}
-	if n.identity, err = identify(&n.config); err != nil {
+	if n.identity, err = identify(&n.config, block.MetadataEpoch{}); err != nil {
 		return err
 	}
-	if n.snapshots, err = openSnapshots(filepath.Join(n.config.Dir, "snapshots"), n.log); err != nil {
-		return fmt.Errorf("metadata snapshots: %w", err)
-	}
-	if n.logs, err = openLog(filepath.Join(n.config.Dir, "log"), n.config.Policy.Segment, n.config.Log); err != nil {
-		return fmt.Errorf("metadata log: %w", err)
-	}
-	n.logs.keep = func() uint64 { return n.snapshots.olderIndex() + 1 }
-	c, err := inspect(n.snapshots, n.logs, n.log)
+	c, err := n.openStores()
 	if err != nil {
 		return err
 	}
@@ -96,6 +89,18 @@ func (n *Node) open() (err error) {
 	return n.start(c)
 }
 
+// openStores opens and verifies the snapshots and the log.
+func (n *Node) openStores() (_ contents, err error) {
+	if n.snapshots, err = openSnapshots(filepath.Join(n.config.Dir, "snapshots"), n.log); err != nil {
+		return contents{}, fmt.Errorf("metadata snapshots: %w", err)
+	}
+	if n.logs, err = openLog(filepath.Join(n.config.Dir, "log"), n.config.Policy.Segment, n.config.Log); err != nil {
+		return contents{}, fmt.Errorf("metadata log: %w", err)
+	}
+	n.logs.keep = func() uint64 { return n.snapshots.olderIndex() + 1 }
+	return inspect(n.snapshots, n.logs, n.log)
+}
+
 func (n *Node) listen() error {
 	listener, err := net.Listen("tcp", n.config.Listen)
 	if err != nil {
@@ -105,7 +110,7 @@ func (n *Node) listen() error {
 	if err != nil {
 		return errors.Join(err, listener.Close())
 	}
-	n.stream = newStream(listener, address, n.identity.Cluster, n.config.Guard, n.log)
+	n.stream = newStream(listener, address, n.identity.Cluster.InEpoch(n.identity.Epoch), n.config.Guard, n.log)
 	return nil
 }
 
@@ -198,6 +203,9 @@ func (n *Node) Directory() block.UUID { return n.identity.Directory }
 
 // Cluster is the identity of the cluster this directory belongs to.
 func (n *Node) Cluster() block.ClusterID { return n.identity.Cluster }
+
+// Epoch is the metadata epoch of this directory.
+func (n *Node) Epoch() block.MetadataEpoch { return n.identity.Epoch }
 
 // Name is this node's name.
 func (n *Node) Name() string { return n.config.Node }
