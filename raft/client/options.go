@@ -7,6 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
 )
 
@@ -39,6 +40,14 @@ func policyOf(options []grpc.DialOption) (policy socket.DialPolicy) {
 // certificate, and has no effect on a plain connection.
 func OnBehalfOf(id *metapb.Identity) grpc.DialOption {
 	return grpc.WithPerRPCCredentials(headers{channel.CallerHeader: channel.Caller{Identity: id, TLS: true}.Header()})
+}
+
+// InEpoch marks calls as those of a server of a metadata epoch. Servers of other epochs refuse them.
+func InEpoch(e block.MetadataEpoch) grpc.DialOption {
+	if e.IsZero() {
+		return grpc.EmptyDialOption{}
+	}
+	return grpc.WithPerRPCCredentials(headers{channel.EpochHeader: channel.FormatEpoch(e)})
 }
 
 // headers are sent with every call.

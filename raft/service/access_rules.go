@@ -65,9 +65,12 @@ var rules = map[string]rule{
 	"RevertVolume":    {allow: byOperators, recorded: true},
 	"UpdateLoad":      {allow: byOperators, recorded: true},
 
-	// Recovering the cluster. A metadata backup contains secrets.
+	// Recovering the cluster. A metadata backup contains the sealed CA key.
 	"ExportMetadata": {allow: byOperators, local: true, recorded: true},
 	"AcceptLoss":     {allow: byOperators, recorded: true},
+
+	// Servers of different epochs share no CA. GetEpoch answers only callers that know the cluster id.
+	"GetEpoch": {allow: byObservers | byAnonymous, local: true},
 
 	// Using volumes.
 	"RegisterConsumer": {allow: byOperators | byNode, scope: ownName((*metapb.Consumer).GetName)},
@@ -113,7 +116,6 @@ var rules = map[string]rule{
 	"GetServerTLS": {allow: byPeers, local: true},
 	"DiffImages":   {allow: byPeers, local: true},
 	"ListImages":   {allow: byPeers, local: true},
-	"GetEpoch":     {allow: byPeers, local: true},
 }
 
 func (set callerSet) contains(c channel.Caller) bool {

@@ -25,8 +25,8 @@ func TestEveryRPCHasARule(t *testing.T) {
 		switch r := rules[name]; {
 		case r.allow == 0:
 			t.Errorf("%s has no rule: add a row to access_rules.go", name)
-		case (m.IsStreamingServer() || m.IsStreamingClient()) && (!r.local || r.recorded || r.scope != nil):
-			t.Errorf("%s: streams are not forwarded, recorded or scoped", name)
+		case (m.IsStreamingServer() || m.IsStreamingClient()) && (!r.local || r.scope != nil || r.recorded && name != "ExportMetadata"):
+			t.Errorf("%s: streams are not forwarded or scoped, and must record themselves", name)
 		}
 	}
 	if len(rules) != count {

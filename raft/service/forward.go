@@ -100,6 +100,7 @@ func (s *Service) whileLeads(ctx context.Context, leader string, cancel context.
 // forwarder caches connections to other servers.
 type forwarder struct {
 	policy socket.DialPolicy
+	epoch  block.MetadataEpoch
 	mu     sync.Mutex
 	conns  map[string]*channel.Channel
 }
@@ -117,13 +118,18 @@ func (f *forwarder) close() {
 	clear(f.conns)
 }
 
+// dial returns a new connection, which the caller must close.
+func (f *forwarder) dial(address string) (*channel.Channel, error) {
+	return channel.New(address, f.policy, append(client.DialOptions(), client.InEpoch(f.epoch))...)
+}
+
 func (f *forwarder) conn(address string) (*channel.Channel, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if c := f.conns[address]; c != nil {
 		return c, nil
 	}
-	c, err := channel.New(address, f.policy, client.DialOptions()...)
+	c, err := f.dial(address)
 	if err != nil {
 		return nil, fmt.Errorf("%w: server %q: %w", block.ErrUnavailable, address, err)
 	}

@@ -27,6 +27,7 @@ const (
 // deadline, authorize calls and forward them to the leader, recover from panics, convert errors to
 // statuses and name disks.
 func (s *Service) newServer() *grpc.Server {
+	s.forward.epoch = s.consensus.Epoch()
 	return grpc.NewServer(
 		grpc.Creds(handshaker{insecure.NewCredentials(), s}),
 		grpc.InTapHandle(s.screen),
@@ -60,6 +61,9 @@ func (s *Service) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo
 	}
 	p, err := s.authorize(ctx, info.FullMethod)
 	if err != nil {
+		return nil, err
+	}
+	if err := s.checkEpoch(ctx, p); err != nil {
 		return nil, err
 	}
 	if c := connectionOf(ctx); c.stranger {
@@ -112,6 +116,9 @@ func (s *Service) stream(srv any, stream grpc.ServerStream, info *grpc.StreamSer
 	}()
 	p, err := s.authorize(stream.Context(), info.FullMethod)
 	if err != nil {
+		return err
+	}
+	if err := s.checkEpoch(stream.Context(), p); err != nil {
 		return err
 	}
 	ctx, cancel := context.WithCancel(context.WithValue(stream.Context(), permitKey{}, p))

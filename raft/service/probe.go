@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/gabion-storage/gabion/raft/client"
-	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -69,7 +67,7 @@ func (s *Service) ask(ctx context.Context, n *metapb.Node) error {
 // processAt returns the id of the process at a node's registered address; older servers return "".
 // It uses a new connection, because an existing one may be backing off after earlier failures.
 func (s *Service) processAt(ctx context.Context, n *metapb.Node) (string, error) {
-	conn, err := channel.New(n.GetMetadataAddress(), s.forward.policy, client.DialOptions()...)
+	conn, err := s.forward.dial(n.GetMetadataAddress())
 	if err != nil {
 		return "", fmt.Errorf("%w: server %q: %w", block.ErrUnavailable, n.GetMetadataAddress(), err)
 	}

@@ -39,7 +39,7 @@ type visitor struct {
 // These lists repeat the service's table on purpose: granting a right takes two changes.
 const (
 	readerRights = "GetVolume ListVolumes GetStatus GetCapacity GetConsumer Watch ListNodes ListDisks GetRebalance ReadMap LookupVolume " +
-		"GetTLS GetRecovery DiffSnapshots RenewCredential "
+		"GetTLS GetRecovery GetEpoch DiffSnapshots RenewCredential "
 	controllerRights = "GetVolume ListVolumes GetStatus GetCapacity GetConsumer CreateVolume CutVolume ResizeVolume DeleteVolume Attach " +
 		"Detach SetVolumePolicy RenewCredential "
 	nodeRights  = "nbd GetVolume Watch RegisterConsumer GetAttachment SetFormat RenewCredential "
@@ -48,7 +48,7 @@ const (
 		"RevertVolume UpdateLoad ExportMetadata AcceptLoss"
 	serverRights = readerRights + "nbd relay raft replica ConfigureTLS Enroll RegisterNode ReportDisks ReportEvent ReportFull ReportScrub GetPrimary " +
 		"Grant Resign PlaceRuns ReplaceDisk ReserveCopy Propose HandOver ChangeDisk GetProgress Locate GetServerTLS " +
-		"DiffImages ListImages GetEpoch"
+		"DiffImages ListImages"
 )
 
 // B165: every port and RPC refuses every client without the right to it, and says why.
@@ -99,7 +99,7 @@ func (r *racks) visitors(t *testing.T) []visitor {
 	refusesVersion(t, s, old)
 	visitors := []visitor{
 		{"plain", nil, "requires TLS", ""},
-		{"no certificate", socket.Fixed(anonymous), "no certificate", "Enroll"},
+		{"no certificate", socket.Fixed(anonymous), "no certificate", "Enroll GetEpoch"},
 		{"expired", socket.Fixed(expired), "admin:late expired at", ""},
 		{"another cluster", socket.Fixed(foreign), "different clusters", ""},
 		{"revoked", revoked, "admin:gone were revoked", ""},
@@ -168,11 +168,25 @@ func (v visitor) callEveryRPC(t *testing.T, s *cluster.Server) {
 	service := metapb.File_metadata_proto.Services().Get(0)
 	for i := range service.Methods().Len() {
 		rpc := string(service.Methods().Get(i).Name())
-		err := metapb.FromStatus(conn.Invoke(t.Context(), fmt.Sprintf("/%s/%s", service.FullName(), rpc), new(emptypb.Empty), new(emptypb.Empty)))
+		err := metapb.FromStatus(firstReply(t.Context(), conn, fmt.Sprintf("/%s/%s", service.FullName(), rpc)))
 		if !v.expect(t, rpc, err) && !errors.Is(err, block.ErrPermission) {
 			t.Errorf("%s: not ErrPermission: %v", rpc, err)
 		}
 	}
+}
+
+// firstReply sends an empty request to a unary or streaming RPC, and waits for its first reply.
+func firstReply(ctx context.Context, conn *grpc.ClientConn, method string) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, method)
+	if err != nil {
+		return err
+	}
+	if err := stream.SendMsg(new(emptypb.Empty)); err != nil {
+		return err
+	}
+	return stream.RecvMsg(new(emptypb.Empty))
 }
 
 func (v visitor) visitEveryPort(t *testing.T, s *cluster.Server, u cluster.URIs) {
