@@ -20,7 +20,7 @@ import (
 func (s *Server) enroll(ctx context.Context) error {
 	request := &metapb.EnrollRequest{Identity: &metapb.Identity{Role: metapb.Identity_SERVER, Name: s.Node}}
 	if s.tlsLost && s.consensus == nil { // the directory's id shows that this is still the same server
-		directory, err := consensus.Enter(s.raftDir(), s.Node, s.cluster)
+		directory, err := consensus.EnterEpoch(s.raftDir(), s.Node, s.cluster, s.epoch)
 		if err != nil {
 			return err
 		}
@@ -82,7 +82,7 @@ func (s *Server) enrollWith(ctx context.Context, config *tls.Config, request *me
 		return err
 	}
 	request.PublicKey, request.SealingKey = keys.PublicDER, keys.SealingKey()
-	c, err := client.Dial(strings.Split(s.Join, ","), client.WithTLS(socket.Fixed(config)))
+	c, err := client.Dial(strings.Split(s.Join, ","), client.WithTLS(socket.Fixed(config)), client.InEpoch(s.epoch))
 	if err != nil {
 		return err
 	}

@@ -28,7 +28,7 @@ func (s *Server) joining() bool {
 	return s.origin == consensus.Entering || s.origin == consensus.Blank && s.Join != ""
 }
 
-// discoverCluster sets s.cluster to the id reported by the --join servers.
+// discoverCluster sets s.cluster and s.epoch to what the --join servers report.
 func (s *Server) discoverCluster(ctx context.Context) error {
 	if s.Join == "" {
 		return fmt.Errorf("%w: --data %s has not finished joining its cluster: start the server with --join again", block.ErrPrecondition, s.Data)
@@ -47,7 +47,13 @@ func (s *Server) discoverCluster(ctx context.Context) error {
 			return fmt.Errorf("%w: the cluster is at feature level %d, but joining requires level %d: upgrade its servers first",
 				block.ErrUnavailable, level, metadata.LevelServers)
 		}
-		s.cluster, err = clusterIn(r)
+		if s.cluster, err = clusterIn(r); err != nil {
+			return err
+		}
+		epoch, err := epochAt(ctx, c, s.cluster)
+		if err == nil {
+			s.epoch = epoch
+		}
 		return err
 	})
 }
@@ -83,7 +89,7 @@ func (s *Server) joinCluster(ctx context.Context) error {
 		return nil
 	}
 	s.WaitFor("the cluster has not accepted this server yet")
-	directory, err := consensus.Enter(s.raftDir(), s.Node, s.cluster)
+	directory, err := consensus.EnterEpoch(s.raftDir(), s.Node, s.cluster, s.epoch)
 	if err != nil {
 		return err
 	}

@@ -16,7 +16,10 @@ import (
 )
 
 func (s *Server) readOrigin(context.Context) (err error) {
-	if s.origin, s.cluster, err = consensus.OriginOf(s.raftDir()); err != nil {
+	if s.origin, s.cluster, err = consensus.OriginOf(s.raftDir()); err == nil {
+		s.epoch, err = consensus.EpochOf(s.raftDir())
+	}
+	if err != nil {
 		return fmt.Errorf("--data %s: %w", s.Data, err)
 	}
 	return nil
@@ -34,7 +37,7 @@ func (s *Server) checkData(ctx context.Context) error {
 		}
 	case s.tlsLost:
 		return s.enroll(ctx)
-	case s.origin == consensus.Founded && s.Join != "":
+	case s.origin == consensus.Founded && s.Join != "" && s.epoch.IsZero(): // a recovered server keeps its flags
 		return s.checkJoin(ctx, s.cluster)
 	case s.origin != consensus.Blank:
 		return nil
@@ -59,7 +62,8 @@ func (s *Server) checkDisks() error {
 				block.ErrPrecondition, path, id.Cluster, s.Join, s.cluster)
 		case err == nil:
 			return fmt.Errorf("%w: disk %s belongs to cluster %s, but --data %s is empty: "+
-				"a new cluster would not know the disk's volumes. Use that cluster's --data directory (restore it if it is lost), or a different disk",
+				"a new cluster would not know the disk's volumes. Use that cluster's --data directory (restore it if it is lost), or a different disk. "+
+				"After `gabion metadata recover` on another server, replace --bootstrap with --join",
 				block.ErrPrecondition, path, id.Cluster, s.Data)
 		case !errors.Is(err, block.ErrNotFound):
 			return fmt.Errorf("disk %s: %w", path, err)

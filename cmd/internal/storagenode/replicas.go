@@ -18,7 +18,7 @@ import (
 // replicaConnector implements primary.Replicas with local disks and links to remote ones.
 type replicaConnector struct {
 	node    string
-	cluster block.ClusterID
+	cluster block.ClusterID // as it is named in this server's epoch
 	store   *replica.Store
 	dialer  *link.Dialer
 	view    func() *metadata.View // the local state, which is available without a quorum

@@ -8,6 +8,7 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -17,6 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"
+	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/service"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/daemon"
@@ -80,9 +82,12 @@ type Server struct {
 	machine   *service.Machine
 	consensus *consensus.Node
 	cluster   block.ClusterID
+	epoch     block.MetadataEpoch
 	service   *service.Service
 	client    *client.Client // of this server's own service
 	geometry  block.Geometry
+
+	newerEpoch atomic.Pointer[metapb.Condition] // see watchEpoch
 
 	store         *replica.Store
 	releasing     sync.Mutex // held by releaseDisks
@@ -119,6 +124,7 @@ func (s *Server) steps() []daemon.Step {
 		{Name: "join", Start: s.joinCluster},
 		{Name: "consensus", Start: s.startConsensus, Stop: s.stopConsensus},
 		daemon.Loop("consensus watch", func(ctx context.Context) { s.watchConsensus(ctx) }),
+		daemon.Loop("epoch watch", s.watchEpoch),
 		daemon.Loop("TLS catch-up", s.catchUpTLS),
 		daemon.Loop("trust publication", s.publishTrust),
 		{Name: "metadata service", Start: s.startService, Stop: s.stopService},

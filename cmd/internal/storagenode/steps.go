@@ -168,7 +168,8 @@ func (s *Server) awaitCluster(ctx context.Context) error {
 	waits := "no Raft leader has contacted this server at " + s.consensus.Address() + " yet"
 	s.WaitFor(waits)
 	late := time.AfterFunc(leaderWarningDelay, func() {
-		s.log.Warn(waits + ": a quorum of voters must be running and able to reach that address; check --listen, --advertise and the firewall")
+		s.log.Warn(waits + ": a quorum of voters must be running and able to reach that address; check --listen, --advertise and the firewall. " +
+			"If the cluster was rebuilt with `gabion metadata recover`, move raft/ out of --data and join again")
 	})
 	defer late.Stop()
 	return process.Retry(ctx, func() error {
@@ -247,7 +248,7 @@ func (s *Server) metadata() adapt.Metadata {
 // startReplicaServer serves the local replicas to primaries on other nodes.
 func (s *Server) startReplicaServer(context.Context) error {
 	s.dialer.TLS = s.trust.Policy(trust.Replica)
-	s.replicaServer = link.New(link.Config{Cluster: s.cluster, Guard: s.guards[trust.Replica], Open: localReplicaOpener(s.store), Log: s.log, Fault: s.Faults})
+	s.replicaServer = link.New(link.Config{Cluster: s.cluster.InEpoch(s.epoch), Guard: s.guards[trust.Replica], Open: localReplicaOpener(s.store), Log: s.log, Fault: s.Faults})
 	s.serving.Go(func() {
 		if err := s.replicaServer.Serve(context.Background(), s.listeners.replica); err != nil {
 			s.group.Fail(err)
@@ -259,7 +260,7 @@ func (s *Server) startReplicaServer(context.Context) error {
 func (s *Server) stopReplicaServer(ctx context.Context) error { return s.replicaServer.Shutdown(ctx) }
 
 func (s *Server) replicas() replicaConnector {
-	return replicaConnector{node: s.Node, cluster: s.cluster, store: s.store, dialer: &s.dialer, view: s.machine.View}
+	return replicaConnector{node: s.Node, cluster: s.cluster.InEpoch(s.epoch), store: s.store, dialer: &s.dialer, view: s.machine.View}
 }
 
 func (s *Server) startVolumes(context.Context) (err error) {
@@ -275,7 +276,7 @@ func (s *Server) startVolumes(context.Context) (err error) {
 	s.registrar.readiness = s.Readiness
 	tracker := &conditionTracker{disks: s.store.Reports, volumes: s.manager.Status}
 	s.registrar.conditions = func() []*metapb.Condition {
-		return slices.Concat(s.tlsConditions(), s.mountConditions(s.store.Reports()), tracker.current())
+		return slices.Concat(s.epochConditions(), s.tlsConditions(), s.mountConditions(s.store.Reports()), tracker.current())
 	}
 	s.follower = &follower{
 		client: s.client, changed: s.manager.Changed, tracked: s.trackedVolumes, log: s.log,

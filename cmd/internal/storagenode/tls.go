@@ -107,7 +107,7 @@ func (s *Server) stopTLS(context.Context) error {
 
 // dial returns a client of some metadata servers, with this server's identity.
 func (s *Server) dial(addresses ...string) (*client.Client, error) {
-	return client.Dial(addresses, client.WithTLS(s.trust))
+	return client.Dial(addresses, client.WithTLS(s.trust), client.InEpoch(s.epoch))
 }
 
 // serveLocalCLI tells the CLI on this machine where the server's credentials are.

@@ -1,0 +1,146 @@
+package storagenode
+
+import (
+	"context"
+	"crypto/x509"
+	"errors"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"github.com/gabion-storage/gabion/cmd/internal/pki"
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/service"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
+)
+
+// This file lets a server learn its metadata epoch, and notice that a recovery has ended it.
+
+// epochInterval is the pause between two searches for a newer epoch.
+const epochInterval = 2 * time.Second
+
+// epochAt returns the epoch of the cluster that a server is joining.
+func epochAt(ctx context.Context, c *client.Client, cluster block.ClusterID) (block.MetadataEpoch, error) {
+	r, err := c.GetEpoch(ctx, &metapb.GetEpochRequest{ClusterId: cluster.String()})
+	if errors.Is(err, block.ErrUnsupported) { // a release without epochs
+		err = nil
+	}
+	return r.Epoch(), err
+}
+
+// epochAnswer is what the server at an address says about itself. It is not authenticated.
+type epochAnswer struct {
+	*metapb.GetEpochResponse
+	address string
+	leaf    *x509.Certificate // the server has this certificate's key; nil without TLS
+}
+
+// askEpochs asks several addresses at once, and returns the answers of the cluster's servers.
+func askEpochs(ctx context.Context, cluster block.ClusterID, addresses []string, useTLS bool) []epochAnswer {
+	addresses = slices.Compact(slices.Sorted(slices.Values(addresses)))
+	answers := make([]epochAnswer, len(addresses))
+	var calls sync.WaitGroup
+	for i, address := range addresses {
+		calls.Go(func() { answers[i] = askEpoch(ctx, cluster, address, useTLS) })
+	}
+	calls.Wait()
+	return slices.DeleteFunc(answers, func(a epochAnswer) bool { return a.GetEpochResponse == nil })
+}
+
+// askEpoch accepts any certificate, because every epoch has its own CA. It returns the zero value
+// if no server of the cluster answers.
+func askEpoch(ctx context.Context, cluster block.ClusterID, address string, useTLS bool) epochAnswer {
+	var leaf atomic.Pointer[x509.Certificate]
+	var policy socket.DialPolicy
+	if useTLS {
+		policy = socket.Fixed(pki.DialTLS(pki.ServerName, func(chain []*x509.Certificate) error {
+			if !leaf.CompareAndSwap(nil, chain[0]) && !leaf.Load().Equal(chain[0]) {
+				return errCertificateChanged
+			}
+			return nil
+		}))
+	}
+	c, err := client.Dial([]string{address}, client.WithTLS(policy))
+	if err != nil {
+		return epochAnswer{}
+	}
+	defer c.Close()
+	r, err := c.GetEpoch(ctx, &metapb.GetEpochRequest{ClusterId: cluster.String()})
+	if err != nil {
+		return epochAnswer{}
+	}
+	return epochAnswer{r, address, leaf.Load()}
+}
+
+// errCertificateChanged keeps an answer from being credited to the peer of another connection.
+var errCertificateChanged = errors.New("the server presented another certificate than before")
+
+// watchEpoch stops this server when it learns that the cluster was recovered without it. If the
+// source of that news is not authenticated, it only reports it.
+func (s *Server) watchEpoch(ctx context.Context) {
+	warnings := rate.Sometimes{Interval: time.Minute}
+	for ctx.Err() == nil {
+		process.Sleep(ctx, epochInterval)
+		useTLS := s.trust.Mode() >= metapb.TLSMode_TLS_OPTIONAL
+		round, cancel := context.WithTimeout(ctx, process.ContactTimeout)
+		answers := askEpochs(round, s.cluster, s.silentPeers(), useTLS)
+		cancel()
+		var condition *metapb.Condition
+		for _, a := range answers {
+			if a.GetNumber() <= s.epoch.Number {
+				continue
+			}
+			err := service.Superseded(s.epoch, a.Epoch(), a.GetNode())
+			if !useTLS || s.trust.IsServerKey(a.leaf) {
+				s.group.Fail(err)
+				return
+			}
+			warnings.Do(func() {
+				s.log.Error("an unauthenticated server reports a newer metadata epoch", "address", a.address, "err", err)
+			})
+			condition = &metapb.Condition{
+				Severity: metapb.Condition_ERROR, Object: "node " + s.Node,
+				Problem: "An unauthenticated server at " + a.address + " reports that the cluster was recovered into metadata epoch " + a.Epoch().String() + ".",
+				Remedy:  "If so, stop this server, move raft/ out of its --data, and start it with --join and a new join token.",
+			}
+		}
+		s.newerEpoch.Store(condition)
+	}
+}
+
+// silentPeers returns the metadata addresses of the servers that may be in another epoch: all known
+// ones without a leader, those that do not answer Raft on the leader, and none on a follower.
+func (s *Server) silentPeers() (addresses []string) {
+	leader, _ := s.consensus.Leader()
+	if leader != "" && leader != s.Node {
+		return nil
+	}
+	for _, n := range s.machine.View().Nodes() {
+		if n.GetName() != s.Node && time.Since(s.consensus.LastAnswer(n.GetName())) > epochInterval {
+			addresses = append(addresses, n.GetMetadataAddress())
+		}
+	}
+	if leader != "" {
+		return addresses
+	}
+	if s.Join != "" {
+		addresses = append(addresses, strings.Split(s.Join, ",")...)
+	}
+	remembered, _ := s.trust.Peers() // catchUpTLS reports the error
+	return append(addresses, remembered...)
+}
+
+// epochConditions returns what watchEpoch has to report.
+func (s *Server) epochConditions() []*metapb.Condition {
+	if c := s.newerEpoch.Load(); c != nil {
+		return []*metapb.Condition{c}
+	}
+	return nil
+}

@@ -1,0 +1,51 @@
+package cluster_test
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/test/cluster"
+)
+
+func dataDirOf(s *cluster.Server) string { return filepath.Join(s.Dir, "data") }
+
+// wipeData kills a server and empties its data directory. Its disks remain.
+func wipeData(t *testing.T, s *cluster.Server) {
+	t.Helper()
+	s.Kill()
+	check(t, os.RemoveAll(dataDirOf(s)))
+	check(t, os.Mkdir(dataDirOf(s), 0o700))
+}
+
+// tryRecover runs `gabion metadata recover` on a server's data directory.
+func tryRecover(t *testing.T, s *cluster.Server, flags ...string) (string, error) {
+	return s.CLI(t.Context(), append([]string{"metadata", "recover", "--data", dataDirOf(s)}, flags...)...)
+}
+
+// recoverMetadata kills a server, makes it the only voter of a new epoch, and starts it.
+func recoverMetadata(t *testing.T, s *cluster.Server, flags ...string) {
+	t.Helper()
+	s.Kill()
+	var err error
+	eventually(t, time.Minute, "the remaining servers have lost their leader", func() bool {
+		_, err = tryRecover(t, s, append([]string{"--yes", s.Node}, flags...)...)
+		return err == nil || !strings.Contains(err.Error(), "still has a quorum")
+	})
+	check(t, err)
+	check(t, s.Start(t.Context()))
+}
+
+// rejoinEpoch starts a stopped server that has no Raft state as a member of via's cluster.
+func rejoinEpoch(t *testing.T, s, via *cluster.Server) {
+	t.Helper()
+	s.Join = via.MetadataAddress()
+	if s.TLS {
+		token, err := via.CreateToken(t.Context())
+		check(t, err)
+		s.Token = token
+	}
+	check(t, s.Start(t.Context()))
+}
