@@ -24,6 +24,7 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 			Version: block.Version(v.Version), CacheEpoch: block.CacheEpoch(v.CacheEpoch),
 			Limits:    limitsFrom(p),
 			Checksums: m.Checksums, Unchecked: m.Checksums && !v.GetIntegrity().GetComplete(),
+			Snapshot: v.Snapshot, Encrypted: p.GetEncrypted(),
 		},
 		Generation: block.Generation(m.Grant.GetGeneration()),
 		Node:       m.Grant.GetNode(),
@@ -62,7 +63,9 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 		if err != nil {
 			return primary.Map{}, err
 		}
-		out.Cuts = append(out.Cuts, primary.PendingCut{Volume: id, Name: c.Volume.Name, Size: c.Volume.Size, Generation: block.Generation(c.Generation)})
+		out.Cuts = append(out.Cuts, primary.PendingCut{
+			Volume: id, Name: c.Volume.Name, Size: c.Volume.Size, Generation: block.Generation(c.Generation), Snapshot: c.Volume.Snapshot,
+		})
 	}
 	return out, nil
 }
@@ -136,7 +139,7 @@ func ProposeRequest(f primary.Fence, c primary.Command) *metapb.ProposeRequest {
 	case primary.ConfirmWriteThrough:
 		req.Command = &metapb.ProposeRequest_ConfirmWriteThrough{ConfirmWriteThrough: &metapb.ConfirmWriteThrough{}}
 	case primary.TakeCut:
-		req.Command = &metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: c.Volume.String(), Generation: uint64(c.Generation), Age: int64(c.Age)}}
+		req.Command = &metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: c.Volume.String(), Generation: uint64(c.Generation), Age: int64(c.Age), Identical: c.Identical}}
 	case primary.FinishCut:
 		req.Command = &metapb.ProposeRequest_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: c.Volume.String()}}
 	default:

@@ -28,6 +28,7 @@ type Identity struct {
 	Cluster  block.ClusterID
 	Format   int
 	Geometry block.Geometry
+	Epoch    block.MetadataEpoch // of the last server that opened the disk
 }
 
 type diskJSON struct {
@@ -36,10 +37,12 @@ type diskJSON struct {
 	Disk       block.DiskID    `json:"disk"`
 	Cluster    block.ClusterID `json:"cluster"`
 	ExtentSize int64           `json:"extent_size"`
+
+	Epoch block.MetadataEpoch `json:"epoch,omitzero"`
 }
 
 func (i Identity) encode() []byte {
-	return encodeJSON(diskJSON{Type: diskType, Format: i.Format, Disk: i.Disk, Cluster: i.Cluster, ExtentSize: i.Geometry.ExtentSize})
+	return encodeJSON(diskJSON{Type: diskType, Format: i.Format, Disk: i.Disk, Cluster: i.Cluster, ExtentSize: i.Geometry.ExtentSize, Epoch: i.Epoch})
 }
 
 // decodeIdentity reads gabion.json. ErrFormat: newer or foreign. ErrCorrupt: damaged.
@@ -48,7 +51,7 @@ func decodeIdentity(p []byte) (Identity, error) {
 	if err := decodeJSON(p, diskType, &j); err != nil {
 		return Identity{}, err
 	}
-	id := Identity{Disk: j.Disk, Cluster: j.Cluster, Format: j.Format, Geometry: block.Geometry{ExtentSize: j.ExtentSize}}
+	id := Identity{Disk: j.Disk, Cluster: j.Cluster, Format: j.Format, Geometry: block.Geometry{ExtentSize: j.ExtentSize}, Epoch: j.Epoch}
 	if err := id.Geometry.Validate(); err != nil || id.Disk.IsZero() || id.Cluster.IsZero() {
 		return Identity{}, fmt.Errorf("%w: an id is missing or the extent size is invalid", block.ErrCorrupt)
 	}

@@ -60,6 +60,8 @@ type Config struct {
 	Log     *slog.Logger
 	Fault   *fault.Set   // nil: none
 	Cache   *CacheBudget // memory for checksums; nil: DefaultChecksumCache for this disk alone
+
+	Epoch block.MetadataEpoch // the server's; Open records it, and refuses a disk of a later one
 }
 
 // Counters are totals since Open.
@@ -287,6 +289,9 @@ func (d *Disk) identify(c Config) (err error) {
 	if d.identity.Geometry != c.Geometry {
 		return fmt.Errorf("disk %s at %s: %w: it was formatted for extents of %d bytes, but the cluster uses %d",
 			d.name, d.path, block.ErrPrecondition, d.identity.Geometry.ExtentSize, c.Geometry.ExtentSize)
+	}
+	if err := d.enterEpoch(c.Epoch); err != nil {
+		return err
 	}
 	if d.where, err = d.dir.Identity(); err != nil {
 		return fmt.Errorf("disk %s: %w", d.name, err)

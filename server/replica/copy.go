@@ -75,6 +75,9 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 		return block.Sealed{}, c.wrap("seal", err)
 	}
 	c.seat.equal.Store(false)
+	if err := c.discardBeforeSeal(ctx, by); err != nil {
+		return block.Sealed{}, c.wrap("seal", err)
+	}
 	img, err := c.open(by.Size, by.Renew)
 	if err != nil {
 		return block.Sealed{}, c.wrap("seal", err)
@@ -225,6 +228,9 @@ func (c *Copy) FinishCut(ctx context.Context, g block.Generation, volume block.V
 	}
 	finish := img.Finish(volume) // inside the fence, so as not to finish a later primary's attempt
 	c.seat.exit()
+	if err := c.discardBeforeClone(ctx, volume); err != nil {
+		return c.wrap("clone", err)
+	}
 	return c.noteSpace(finish(ctx))
 }
 

@@ -32,6 +32,7 @@ type Config struct {
 	Paths    []string // the disks' directories, as named at start-up; Add and Remove override it
 	StateDir string   // of this server; must exist
 	Cluster  block.ClusterID
+	Epoch    block.MetadataEpoch
 	Geometry block.Geometry
 	Mode     image.Mode
 	Boot     block.UUID

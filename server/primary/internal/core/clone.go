@@ -12,14 +12,15 @@ import (
 // clone is the progress of a snapshot or clone of this volume. One runs at a time. A failed attempt
 // is restarted and then captures a later point in time.
 type clone struct {
-	wanted  []PendingCut // all pending clones, in order
-	phase   clonePhase
-	next    PendingCut    // the current clone, with this attempt's generation
-	parts   []part        // the participating replicas
-	at      time.Duration // the last Tick before the point in time
-	version block.Version // this volume's version at that point
-	left    int           // outstanding calls
-	err     error         // why the attempt fails once those calls return
+	wanted    []PendingCut // all pending clones, in order
+	phase     clonePhase
+	next      PendingCut    // the current clone, with this attempt's generation
+	parts     []part        // the participating replicas
+	at        time.Duration // the last Tick before the point in time
+	version   block.Version // this volume's version at that point
+	identical bool          // the replicas had the same content at that point
+	left      int           // outstanding calls
+	err       error         // why the attempt fails once those calls return
 
 	since       int           // the tick at which mutations were paused
 	notBefore   time.Duration // earliest start of the next attempt
@@ -155,6 +156,7 @@ var (
 // takeClone starts the clone on every in-sync replica. No mutation is in flight.
 func (c *Core) takeClone() {
 	k := &c.cloning
+	k.identical = c.planned && c.identical() // an older leader refuses the field
 	k.phase, k.parts, k.at, k.version = cloneTaking, k.parts[:0], c.now, c.info.Version
 	for _, cp := range c.replicas {
 		if cp.holdsData() {
@@ -212,7 +214,7 @@ func (c *Core) cloneCommand() (cmd Command, exclusive bool) {
 	k := &c.cloning
 	switch k.phase {
 	case cloneTaken:
-		return TakeCut{Volume: k.next.Volume, Generation: k.next.Generation}, true
+		return TakeCut{Volume: k.next.Volume, Generation: k.next.Generation, Identical: k.identical}, true
 	case cloneFinished:
 		return FinishCut{Volume: k.next.Volume}, false
 	}

@@ -272,6 +272,7 @@ type TakeCut struct {
 	Volume     block.VolumeID
 	Generation block.Generation // of the new volume, as in block.Cut
 	Age        time.Duration    // upper bound on the time between the cut and sending
+	Identical  bool             // the in-sync replicas had the same content at the cut
 }
 
 // FinishCut records that a snapshot or clone is complete and durable on every in-sync replica.
