@@ -275,7 +275,8 @@ type DiffImagesRequest struct {
 	Base          *ImageRef              `protobuf:"bytes,2,opt,name=base,proto3" json:"base,omitempty"` // absent: zeros
 	Image         *ImageRef              `protobuf:"bytes,3,opt,name=image,proto3" json:"image,omitempty"`
 	Offset        int64                  `protobuf:"varint,4,opt,name=offset,proto3" json:"offset,omitempty"`
-	Length        int64                  `protobuf:"varint,5,opt,name=length,proto3" json:"length,omitempty"`
+	Length        int64                  `protobuf:"varint,5,opt,name=length,proto3" json:"length,omitempty"` // at most 256 MiB, within the size of both images
+	Dirty         bool                   `protobuf:"varint,6,opt,name=dirty,proto3" json:"dirty,omitempty"`   // instead of comparing, list the regions in which image may differ from its other replicas
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -345,10 +346,16 @@ func (x *DiffImagesRequest) GetLength() int64 {
 	return 0
 }
 
+func (x *DiffImagesRequest) GetDirty() bool {
+	if x != nil {
+		return x.Dirty
+	}
+	return false
+}
+
 type DiffImagesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ranges        []*ChangedRange        `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	NextOffset    int64                  `protobuf:"varint,2,opt,name=next_offset,json=nextOffset,proto3" json:"next_offset,omitempty"` // the end of the compared part, which may be less than requested
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -390,13 +397,6 @@ func (x *DiffImagesResponse) GetRanges() []*ChangedRange {
 	return nil
 }
 
-func (x *DiffImagesResponse) GetNextOffset() int64 {
-	if x != nil {
-		return x.NextOffset
-	}
-	return 0
-}
-
 var File_changes_proto protoreflect.FileDescriptor
 
 const file_changes_proto_rawDesc = "" +
@@ -419,17 +419,16 @@ const file_changes_proto_rawDesc = "" +
 	"\x04size\x18\x03 \x01(\x03R\x04size\"X\n" +
 	"\bImageRef\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12/\n" +
-	"\x13admitted_generation\x18\x02 \x01(\x04R\x12admittedGeneration\"\xb0\x01\n" +
+	"\x13admitted_generation\x18\x02 \x01(\x04R\x12admittedGeneration\"\xc6\x01\n" +
 	"\x11DiffImagesRequest\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12'\n" +
 	"\x04base\x18\x02 \x01(\v2\x13.gabion.v1.ImageRefR\x04base\x12)\n" +
 	"\x05image\x18\x03 \x01(\v2\x13.gabion.v1.ImageRefR\x05image\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x03R\x06offset\x12\x16\n" +
-	"\x06length\x18\x05 \x01(\x03R\x06length\"f\n" +
+	"\x06length\x18\x05 \x01(\x03R\x06length\x12\x14\n" +
+	"\x05dirty\x18\x06 \x01(\bR\x05dirty\"E\n" +
 	"\x12DiffImagesResponse\x12/\n" +
-	"\x06ranges\x18\x01 \x03(\v2\x17.gabion.v1.ChangedRangeR\x06ranges\x12\x1f\n" +
-	"\vnext_offset\x18\x02 \x01(\x03R\n" +
-	"nextOffsetB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"\x06ranges\x18\x01 \x03(\v2\x17.gabion.v1.ChangedRangeR\x06rangesB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_changes_proto_rawDescOnce sync.Once

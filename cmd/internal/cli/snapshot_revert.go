@@ -1,5 +1,156 @@
 package cli
 
-import "github.com/spf13/cobra"
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"time"
 
-func (a *app) snapshotRevertCommand() *cobra.Command { return group("revert", "Not available yet") }
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func (a *app) snapshotRevertCommand() *cobra.Command {
+	var yes string
+	cmd := &cobra.Command{
+		Use: "revert VOLUME SNAPSHOT", Short: "Give a detached volume the content of one of its snapshots",
+		Long: `Give a detached volume the content of one of its snapshots. All writes since the
+snapshot are discarded; take another snapshot first to keep them. The volume keeps
+its name, id, policy and size, and all of its snapshots remain.
+
+The revert continues if the command is interrupted. While it runs, repeating the
+command waits for it.`,
+		Example:           "  gabion detach db\n  gabion snapshot revert db before-upgrade",
+		ValidArgsFunction: a.completeVolume,
+		Args: func(cmd *cobra.Command, args []string) error {
+			if len(args) != 2 {
+				return fmt.Errorf("name the volume and the snapshot: %s VOLUME SNAPSHOT", cmd.CommandPath())
+			}
+			return nil
+		},
+	}
+	cmd.RunE = a.action(func(ctx context.Context, args []string) error {
+		found, err := a.findVolumes(ctx, args)
+		if err != nil {
+			return err
+		}
+		volume, snapshot := found[0], found[1]
+		in := &metapb.RevertVolumeRequest{VolumeId: volume.GetId(), SnapshotId: snapshot.GetId(), Version: volume.GetVersion()}
+		if r := volume.GetRevert(); r.GetPending() && r.GetSnapshotId() == snapshot.GetId() {
+			in.Version = r.GetFromVersion()
+		} else if err := a.confirmRevert(cmd.InOrStdin(), volume, snapshot, yes); err != nil {
+			return err
+		}
+		return a.withClientFor(ctx, a.waitLimit(cmd), func(ctx context.Context, c *client.Client) error {
+			v, err := a.revertOnce(ctx, c, in, volume.GetRevert())
+			if err != nil {
+				return err
+			}
+			return a.printVolume(v, label(v)+" was reverted to snapshot "+process.Quote(snapshot.GetName()))
+		})
+	})
+	cmd.Flags().StringVar(&yes, "yes", "", "confirm with the volume's `NAME` instead of prompting (for scripts)")
+	return cmd
+}
+
+// confirmRevert requires the volume's name, from --yes or from a prompt.
+func (a *app) confirmRevert(in io.Reader, volume, snapshot *metapb.Volume, yes string) error {
+	if !snapshot.GetSnapshot() || snapshot.GetSource().GetVolumeId() != volume.GetId() {
+		return fmt.Errorf("%w: %s is not a snapshot of %s: name the volume first, and then one of its snapshots",
+			block.ErrInvalid, process.Quote(snapshot.GetName()), process.Quote(volume.GetName()))
+	}
+	if yes == "" {
+		fmt.Fprintf(a.err, "All writes to %s since snapshot %s of %s will be lost permanently. Type the volume's name to continue: ",
+			label(volume), process.Quote(snapshot.GetName()), localTime(unixTime(snapshot.GetSource().GetTakenAt())))
+		line, err := bufio.NewReader(in).ReadString('\n')
+		if err != nil && line == "" {
+			return fmt.Errorf("%w: no confirmation was entered, so nothing was changed: in scripts, use --yes NAME", block.ErrPrecondition)
+		}
+		yes = strings.TrimRight(line, "\r\n")
+	}
+	if name := volume.GetName(); yes != name {
+		return fmt.Errorf("%w: the volume's name is %s, not %s: nothing was changed", block.ErrPrecondition, process.Quote(name), process.Quote(yes))
+	}
+	return nil
+}
+
+const (
+	revertCallLimit = 3 * time.Second // for each call, so that the command can show progress
+	revertAttempts  = 5               // while background work keeps changing the volume's version
+)
+
+// revertOnce follows changes of the volume's version, such as those of a move, for as long as its
+// latest revert is still the given one. That proves that no earlier attempt took effect.
+func (a *app) revertOnce(ctx context.Context, c *client.Client, in *metapb.RevertVolumeRequest, latest *metapb.Revert) (*metapb.Volume, error) {
+	for attempt := 1; ; attempt++ {
+		v, err := a.revert(ctx, c, in)
+		if !errors.Is(err, block.ErrStale) {
+			return v, err
+		}
+		now := volumeState(ctx, c, in.GetVolumeId()).GetVolume()
+		if now == nil || now.GetRevert().GetFromVersion() != latest.GetFromVersion() || attempt == revertAttempts {
+			return nil, fmt.Errorf("%w; check the volume before you repeat the command", err)
+		}
+		in.Version = now.GetVersion()
+	}
+}
+
+// volumeState returns a volume's state, or nil if that is not available promptly.
+func volumeState(ctx context.Context, c *client.Client, id string) *metapb.GetVolumeResponse {
+	ctx, cancel := context.WithTimeout(ctx, process.ContactTimeout)
+	defer cancel()
+	state, err := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id}})
+	if err != nil {
+		return nil
+	}
+	return state
+}
+
+// revert repeats the request until the volume is usable. It gives up after --timeout if the cluster
+// has not accepted it by then.
+func (a *app) revert(ctx context.Context, c *client.Client, in *metapb.RevertVolumeRequest) (*metapb.Volume, error) {
+	bar, began, accepted := a.newProgress(), time.Now(), false
+	defer bar.clear()
+	for {
+		call, cancel := context.WithTimeout(ctx, revertCallLimit)
+		v, err := c.RevertVolume(call, in)
+		cancel()
+		if err == nil || ctx.Err() == nil && !process.Transient(err) {
+			return v, err
+		}
+		state := volumeState(ctx, c, in.GetVolumeId())
+		accepted = accepted || state.GetVolume().GetRevert().GetFromVersion() == in.GetVersion()
+		switch {
+		case ctx.Err() != nil && accepted:
+			return nil, fmt.Errorf("%s: the revert continues in the background; `gabion volume show` tells when it has finished",
+				choose(errors.Is(ctx.Err(), context.Canceled), "interrupted", "--timeout has passed"))
+		case ctx.Err() != nil, !accepted && a.timeout > 0 && time.Since(began) > a.timeout:
+			return nil, fmt.Errorf("%w; `gabion volume show` tells whether the revert has begun", err)
+		case accepted:
+			showRevert(&bar, state, time.Since(began))
+		}
+		process.Sleep(ctx, progressPollInterval)
+	}
+}
+
+// showRevert shows which of its two steps a revert has reached. Disks do not report how much of a
+// clone is done.
+func showRevert(bar *progress, state *metapb.GetVolumeResponse, elapsed time.Duration) {
+	step, what := int64(0), "opening the snapshot"
+	if state.GetBornExtents() > 0 {
+		step, what = 1, "cloning the snapshot"
+	}
+	for _, c := range state.GetConditions() {
+		if bar.reason == "" {
+			bar.explain(c.GetProblem())
+		}
+	}
+	bar.update(fmt.Sprintf("%s  %s, %s", progressBar(step, 2), what, elapsed.Round(time.Second)), fmt.Sprintf("step %d of 2: %s", step+1, what))
+}
