@@ -79,7 +79,7 @@ func (r *rebuild) keepCopy() error {
 	if err := os.RemoveAll(partial); err != nil {
 		return err
 	}
-	if err := copyDir(r.dir, partial); err != nil {
+	if err := copyTree(r.dir, partial); err != nil {
 		return errors.Join(err, os.RemoveAll(partial))
 	}
 	r.kept = kept
@@ -135,8 +135,8 @@ func (r *rebuild) dropSnapshots() error {
 	return errors.Join(err, syncDir(store.dir))
 }
 
-// copyDir copies a tree durably. Only the owner can read the copy.
-func copyDir(from, to string) error {
+// copyTree copies a tree durably. Only the owner can read the copy.
+func copyTree(from, to string) error {
 	entries, err := os.ReadDir(from)
 	if err != nil {
 		return err
@@ -147,7 +147,7 @@ func copyDir(from, to string) error {
 	for _, e := range entries {
 		copyEntry := copyFile
 		if e.IsDir() {
-			copyEntry = copyDir
+			copyEntry = copyTree
 		}
 		if err := copyEntry(filepath.Join(from, e.Name()), filepath.Join(to, e.Name())); err != nil {
 			return err

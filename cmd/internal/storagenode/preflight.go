@@ -57,6 +57,9 @@ func (s *Server) checkDisks() error {
 		id, err := image.Probe(s.fs, path)
 		switch {
 		case err == nil && s.joining() && id.Cluster == s.cluster:
+			if err := id.CheckEpoch(s.epoch); err != nil {
+				return fmt.Errorf("disk %s: %w", path, err)
+			}
 		case err == nil && s.joining():
 			return fmt.Errorf("%w: disk %s belongs to cluster %s, but --join %s is cluster %s: use a different disk",
 				block.ErrPrecondition, path, id.Cluster, s.Join, s.cluster)

@@ -201,7 +201,7 @@ func (s *Server) stopService(ctx context.Context) error {
 func (s *Server) openDisks(context.Context) (err error) {
 	s.WaitFor("opening disks")
 	s.store, err = replica.Open(replica.Config{
-		FS: s.fs, Paths: s.Disks, StateDir: s.Data, Cluster: s.cluster, Geometry: s.geometry,
+		FS: s.fs, Paths: s.Disks, StateDir: s.Data, Cluster: s.cluster, Epoch: s.epoch, Geometry: s.geometry,
 		Mode: s.ImageMode(), Boot: s.boot, Process: s.process, Registry: adapt.LocalRegistry{Registry: s.metadata(), View: s.machine.View}, Log: s.log, Fault: s.Faults,
 		Describe: describer(s.machine.View), ChecksumCache: s.ChecksumCache,
 		Changed: func(id block.DiskID) {
