@@ -21,6 +21,7 @@ const (
 // config is the one object that is neither compressed nor encrypted. It never changes.
 type config struct {
 	Format     int         `json:"format"`
+	Nonce      []byte      `json:"nonce"`      // makes the configuration of every repository different
 	Encryption *encryption `json:"encryption"` // null if there is none
 }
 
@@ -34,8 +35,9 @@ type encryption struct {
 type keys struct{ cipher, hash, check []byte }
 
 func newConfig(secret []byte, cost int) (config, error) {
+	c := config{Format: Format, Nonce: randomBytes(16)}
 	if secret == nil {
-		return config{Format: Format}, nil
+		return c, nil
 	}
 	e := &encryption{Cost: cost, Salt: randomBytes(saltSize)}
 	k, err := e.derive(secret)
@@ -44,7 +46,8 @@ func newConfig(secret []byte, cost int) (config, error) {
 	}
 	e.Check = k.check
 	e.Checksum = e.sum()
-	return config{Format: Format, Encryption: e}, nil
+	c.Encryption = e
+	return c, nil
 }
 
 func (e *encryption) sum() []byte {

@@ -3,6 +3,8 @@ package backup
 import (
 	"bytes"
 	"context"
+	"crypto/sha256"
+	"encoding/hex"
 	"encoding/json"
 	"fmt"
 	"time"
@@ -122,6 +124,12 @@ func open(ctx context.Context, s store, secret []byte) (*Repository, error) {
 	r := &Repository{store: s, config: data, now: time.Now, workers: defaultWorkers, checkpointEvery: 16 << 20, collectBatch: 50_000}
 	r.codec, err = newCodec(k)
 	return r, err
+}
+
+// ID returns 16 hexadecimal digits that identify the repository, wherever it is moved or mounted.
+func (r *Repository) ID() string {
+	sum := sha256.Sum256(r.config)
+	return hex.EncodeToString(sum[:8])
 }
 
 // checkConfig fails if the configuration changed, as when two first backups race on a server that
