@@ -23,6 +23,8 @@ type generator struct {
 	sharing bool
 	// scrubbing: half of the commands are about scrubs and corruption.
 	scrubbing bool
+	// loading: most commands are about one volume that is being loaded.
+	loading bool
 }
 
 func (g *generator) one(of ...string) string { return of[g.IntN(len(of))] }
@@ -40,6 +42,8 @@ func (g *generator) command(v *View) *metapb.Command {
 		c.Kind = g.putNode()
 	case g.sharing:
 		g.share(c, v)
+	case g.loading && !g.seldom():
+		g.load(c, v)
 	case g.scrubbing && g.IntN(2) == 0:
 		g.scrub(c, v)
 	case g.moving != g.seldom():

@@ -109,6 +109,7 @@ type modelVolume struct {
 	snapshot     bool
 	encrypted    bool
 	sums         modelIntegrity
+	load         modelLoad
 }
 
 type modelAttachment struct {
@@ -126,7 +127,7 @@ type modelMember struct {
 
 func (m *model) apply(c *metapb.Command) error {
 	if f := c.GetFenced(); c.Level < 9 && (c.GetPlanMoves() != nil || c.GetSetPolicy() != nil || c.GetSetRebalance() != nil || c.GetCreateVolume().GetConverge() ||
-		f.GetDropReplica() != nil || f.GetConfirmWriteThrough() != nil || f.GetLeave().GetFull() || usesChecksums(c)) {
+		f.GetDropReplica() != nil || f.GetConfirmWriteThrough() != nil || f.GetLeave().GetFull() || usesChecksums(c) || usesLoads(c)) {
 		return block.ErrUnavailable
 	}
 	if a := c.GetAttachVolume().GetAttachment(); c.Level < 9 && (a.GetShared() || a.GetSoleWriter() || c.GetCreateVolume().GetPolicy().GetEncrypted()) {
@@ -167,6 +168,8 @@ func (m *model) apply(c *metapb.Command) error {
 	case *metapb.Command_SetRebalance:
 		m.paused = k.SetRebalance.GetPaused()
 		return nil
+	case *metapb.Command_UpdateLoad:
+		return m.volumes[k.UpdateLoad.VolumeId].updateLoad(k.UpdateLoad)
 	case *metapb.Command_SetFormat:
 		return m.setFormat(k.SetFormat)
 	case *metapb.Command_PutNode:
@@ -188,7 +191,7 @@ func (m *model) apply(c *metapb.Command) error {
 		v := m.volumes[k.DeleteVolume.Id]
 		if v != nil {
 			for _, a := range v.attached {
-				if !a.end || c.Level < 6 {
+				if (!a.end || c.Level < 6) && !v.load.running() {
 					return block.ErrInUse
 				}
 			}
@@ -315,7 +318,7 @@ func (m *model) create(c *metapb.CreateVolume, level uint32) error {
 	oneRack := c.Policy.Access == metapb.Policy_SAME_RACK
 	for _, v := range m.volumes {
 		if v.name == c.Name {
-			if (v.wanted == c.Size || c.Source != "" && c.Size == 0) && v.source == c.Source && v.snapshot == c.Snapshot && v.sums.off != c.Policy.WantsChecksums() && v.replicas == c.Policy.Replicas && v.durability == c.Policy.Durability && v.oneRack == oneRack && (!oneRack || c.Rack == "" || c.Rack == v.rack) {
+			if v.load.origin == c.Load.GetOrigin() && (v.wanted == c.Size || c.Source != "" && c.Size == 0) && v.source == c.Source && v.snapshot == c.Snapshot && v.sums.off != c.Policy.WantsChecksums() && v.replicas == c.Policy.Replicas && v.durability == c.Policy.Durability && v.oneRack == oneRack && (!oneRack || c.Rack == "" || c.Rack == v.rack) {
 				return nil
 			}
 			return block.ErrExists
@@ -340,6 +343,7 @@ func (m *model) create(c *metapb.CreateVolume, level uint32) error {
 	if err := m.provision(v); err != nil && !v.snapshot { // a snapshot takes what its source has
 		return err
 	}
+	v.load.origin = c.Load.GetOrigin()
 	v.sums.off = !c.Policy.WantsChecksums()
 	v.sums.complete = level >= 9 && !v.sums.off && (source == nil || source.sums.complete)
 	m.volumes[c.Id] = v
@@ -381,6 +385,8 @@ func (m *model) mayCut(source *modelVolume, c *metapb.CreateVolume, level uint32
 		return block.ErrNotFound
 	case source.pending:
 		return block.ErrUnavailable
+	case source.load.running():
+		return block.ErrPrecondition
 	case c.Size != 0 && (c.Size < source.wanted || c.Snapshot && c.Size > source.wanted),
 		(c.Snapshot || !c.Converge) && (c.Policy.Replicas != source.replicas || (c.Policy.Access == metapb.Policy_SAME_RACK) != source.oneRack || c.Rack != source.rack):
 		return block.ErrInvalid
@@ -569,6 +575,8 @@ func (m *model) resize(c *metapb.ResizeVolume) error {
 		return block.ErrNotFound
 	case v.pending:
 		return block.ErrUnavailable
+	case v.load.running():
+		return block.ErrPrecondition
 	case c.Size < v.wanted:
 		return block.ErrInvalid
 	case c.Size == v.wanted:
@@ -598,6 +606,9 @@ func (m *model) attach(c *metapb.AttachVolume, level uint32) error {
 	}
 	if v.pending {
 		return block.ErrUnavailable
+	}
+	if v.load.running() && a.Node != v.load.loader {
+		return block.ErrPrecondition
 	}
 	if v.snapshot && !a.ReadOnly {
 		return block.ErrReadOnly
@@ -685,6 +696,8 @@ func (m *model) setFormat(c *metapb.SetFormat) error {
 	}
 	node, a := v.attachment(c.AttachmentId)
 	switch {
+	case v.load.running():
+		return block.ErrPrecondition
 	case node == "":
 		return block.ErrNotFound
 	case a.end:
@@ -1012,7 +1025,7 @@ func (m *model) firstFault(r *metapb.Run) error {
 func (m *model) describe() string {
 	var lines []string
 	for id, v := range m.volumes {
-		parts := []string{m.describePlan(id), m.describeIntegrity(id)}
+		parts := []string{m.describePlan(id), m.describeIntegrity(id), fmt.Sprint("load ", v.load)}
 		for d, mem := range v.members {
 			there := !v.pending && mem.moved > 0 && m.disks[d].state != metapb.Disk_FAILED && !m.disks[d].lost
 			leaves := !v.pending && (m.disks[d].drained || m.disks[d].lost) && v.uses(d)
@@ -1045,7 +1058,7 @@ func describe(view *View) string {
 	var lines []string
 	for _, v := range view.Volumes(Position{}, 0) {
 		id := volumeID(v.Id)
-		parts := []string{describePlan(view, id), describeIntegrity(view, id)}
+		parts := []string{describePlan(view, id), describeIntegrity(view, id), fmt.Sprint("load ", modelLoadOf(v.Load))}
 		m := view.Map(id)
 		for _, mem := range m.Members {
 			parts = append(parts, fmt.Sprintf("member %s %t %d %s %d %t %t", mem.DiskId, mem.State == metapb.Member_IN, mem.AdmittedGeneration, mem.Incarnation.GetInstance(),
