@@ -21,7 +21,7 @@ func (a *app) volumeCommand() *cobra.Command {
 		a.volumeCreateCommand(), a.volumeListCommand(), a.withVolumeArg(a.volumeShowCommand()), a.withVolumeArg(a.volumeResizeCommand()),
 		a.withVolumeArg(a.volumeSetCommand()), a.withVolumeArg(a.volumeMapCommand()), a.withVolumeArg(a.volumeMoveCommand()),
 		a.withVolumeArg(a.volumeScrubCommand()), a.withVolumeArg(a.volumeDeclareLostCommand()), a.withVolumeArg(a.volumeDeleteCommand()),
-		a.volumeImportCommand(), a.volumeExportCommand())
+		a.volumeImportCommand(), a.volumeExportCommand(), a.withVolumeArg(a.volumeReleaseCommand()))
 }
 
 const sizeHelp = `Write a size as 10GiB or 10Gi (powers of 1024), 10G or 10GB (powers of 1000), or

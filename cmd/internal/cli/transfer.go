@@ -1,0 +1,150 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/backup"
+	"github.com/gabion-storage/gabion/cmd/internal/credentials"
+	"github.com/gabion-storage/gabion/cmd/internal/transfer"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// redrawInterval is the shortest time between two updates of a bar.
+const redrawInterval = 100 * time.Millisecond
+
+// meter shows the progress of a transfer.
+type meter struct {
+	progress
+	verb             string // such as "restoring"
+	began, updatedAt time.Time
+}
+
+func (a *app) newMeter(verb string) *meter {
+	m := &meter{progress: a.newProgress(), verb: verb, began: time.Now()}
+	m.shownAt = m.began // without a terminal, short work prints nothing
+	return m
+}
+
+// report is a backup.ProgressFunc.
+func (m *meter) report(p backup.Progress) error {
+	if time.Since(m.updatedAt) < redrawInterval {
+		return nil
+	}
+	m.updatedAt = time.Now()
+	rate := int64(float64(p.Data) / max(time.Since(m.began).Seconds(), 1))
+	amount := fmt.Sprintf("%s of %s, %s/s", block.FormatSize(p.Offset), block.FormatSize(p.Size), block.FormatSize(rate))
+	m.update(m.verb+" "+progressBar(p.Offset, p.Size)+"  "+amount, m.verb+": "+amount)
+	return nil
+}
+
+// longAction is action for work that can take hours, and therefore has no default time limit.
+func (a *app) longAction(verb string, f func(ctx context.Context, args []string, m *meter) error) func(*cobra.Command, []string) error {
+	return func(cmd *cobra.Command, args []string) error {
+		return a.action(func(ctx context.Context, args []string) error {
+			if limit := a.waitLimit(cmd); limit > 0 {
+				var cancel context.CancelFunc
+				ctx, cancel = context.WithTimeout(ctx, limit)
+				defer cancel()
+			}
+			m := a.newMeter(verb)
+			defer m.clear()
+			err := f(ctx, args, m)
+			if err != nil && ctx.Err() != nil {
+				return fmt.Errorf("%s while %s: repeat the command to resume", choose(errors.Is(ctx.Err(), context.Canceled), "interrupted", "--timeout has passed"), verb)
+			}
+			return err
+		})(cmd, args)
+	}
+}
+
+// withCluster runs a transfer. If name is not empty, f also gets that volume or snapshot. Only the
+// first contact is bound by the default --timeout.
+func (a *app) withCluster(ctx context.Context, m *meter, name string, f func(context.Context, transfer.Cluster, *metapb.Volume) error) error {
+	var found *metapb.GetVolumeResponse
+	err := a.withClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
+		if name == "" {
+			_, err = c.GetStatus(ctx, &metapb.GetStatusRequest{})
+		} else {
+			found, err = a.findVolume(ctx, c, name)
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	return a.withClientFor(ctx, 0, func(ctx context.Context, c *client.Client) error {
+		notice := func(text string) { m.clear(); a.notice(text) }
+		return f(ctx, transfer.Cluster{API: c, TLS: credentials.ForNBD(a.identity), Notice: notice}, found.GetVolume())
+	})
+}
+
+// newVolumeFlags are the flags of a volume that a restore or an import creates.
+type newVolumeFlags struct {
+	size   int64
+	racks  []string
+	policy *policyFlags
+}
+
+// addNewVolumeFlags adds the flags. The size defaults to that of source, such as "image".
+func addNewVolumeFlags(cmd *cobra.Command, source string) *newVolumeFlags {
+	v, f := new(newVolumeFlags), cmd.Flags()
+	f.Var(volumeSizeFlag{sizeFlag{&v.size}}, "size", "size of the volume, such as 10GiB (default that of the "+source+")")
+	f.StringSliceVar(&v.racks, "rack", nil, "`RACK[,...]` where the volume will be used, as for volume create (default any)")
+	v.policy = addPolicyFlags(f)
+	return v
+}
+
+func (v *newVolumeFlags) request(name string) (*metapb.CreateVolumeRequest, error) {
+	policy, err := v.policy.policy()
+	if err != nil {
+		return nil, err
+	}
+	policy.DropRemovedLimits()
+	return &metapb.CreateVolumeRequest{Name: name, Size: v.size, Racks: v.racks, Policy: policy}, nil
+}
+
+// given reports whether the user set any of the flags.
+func (v *newVolumeFlags) given() bool {
+	for _, value := range v.policy.choices {
+		if *value != "" {
+			return true
+		}
+	}
+	return v.size != 0 || v.racks != nil || v.policy.replicas != 0
+}
+
+// namedArgs requires one argument, not empty, for each name.
+func namedArgs(names ...string) cobra.PositionalArgs {
+	return func(cmd *cobra.Command, args []string) error {
+		if len(args) > len(names) {
+			return fmt.Errorf("unexpected argument %.40q: %s", args[len(names)], cmd.UseLine())
+		}
+		for i, name := range names {
+			if i == len(args) || args[i] == "" {
+				return fmt.Errorf("missing %s: %s", name, cmd.UseLine())
+			}
+		}
+		return nil
+	}
+}
+
+// imageView describes a raw image that a command wrote.
+type imageView struct {
+	File    string    `json:"file"`
+	Size    int64     `json:"size"`
+	TakenAt time.Time `json:"taken_at"`            // the point in time that it shows
+	LUKS    bool      `json:"encrypted,omitempty"` // it is a LUKS2 container
+}
+
+func (a *app) printImage(v imageView, volume string) error {
+	return a.print(v, func(t *table) {
+		t.line(fmt.Sprintf("%s (%s) holds %s%s as of %s", v.File, block.FormatSize(v.Size), choose(v.LUKS, "the LUKS2 container of ", ""), volume, localTime(v.TakenAt)))
+	})
+}

@@ -1,0 +1,134 @@
+package transfer
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// PartialSuffix is added to the name of an image file until it is whole.
+const PartialSuffix = ".gabion-partial"
+
+// recordSize is the length of the record that follows the image in a partial file.
+const recordSize = 8 + sha256.Size
+
+// partial is a sparse file that gets its name only when it is whole.
+type partial struct {
+	fileSink
+	to     Destination
+	origin string
+	size   int64
+	saved  int64 // the offset in the record
+	named  bool  // commit has renamed it
+}
+
+func openPartial(to Destination) (output, error) {
+	if target, err := filepath.EvalSymlinks(to.Path); err == nil { // replace a link's target, not the link
+		to.Path = target
+	}
+	file, err := os.OpenFile(to.Path+PartialSuffix, os.O_RDWR|os.O_CREATE|unix.O_NOFOLLOW, 0o600)
+	if err != nil {
+		return nil, fileError(err)
+	}
+	// Another error means that the file system has no locks.
+	if errors.Is(unix.Flock(int(file.Fd()), unix.LOCK_EX|unix.LOCK_NB), unix.EWOULDBLOCK) || !hasItsName(file) {
+		return nil, errors.Join(fmt.Errorf("%w: another process is writing %s", block.ErrInUse, to.Path), file.Close())
+	}
+	return &partial{fileSink: fileSink{file}, to: to}, nil
+}
+
+// hasItsName is false if the previous holder of the lock has renamed or removed the file.
+func hasItsName(file *os.File) bool {
+	opened, err := file.Stat()
+	if err != nil {
+		return false
+	}
+	named, err := os.Lstat(file.Name())
+	return err == nil && os.SameFile(opened, named)
+}
+
+// encodeRecord returns the record of an offset. Its digest binds the offset to the content.
+func encodeRecord(origin string, size, offset int64) []byte {
+	sum := sha256.Sum256(fmt.Appendf(nil, "gabion partial image 1\x00%s\x00%d\x00%d", origin, size, offset))
+	return append(binary.BigEndian.AppendUint64(nil, uint64(offset)), sum[:]...)
+}
+
+// decodeRecord returns the offset in a record, or 0 if it is damaged or belongs to other content.
+func decodeRecord(record []byte, origin string, size int64) int64 {
+	if len(record) != recordSize {
+		return 0
+	}
+	offset := int64(binary.BigEndian.Uint64(record))
+	if offset < 0 || offset > size || !bytes.Equal(record, encodeRecord(origin, size, offset)) {
+		return 0
+	}
+	return offset
+}
+
+func (p *partial) resumeAt(origin string, size int64) int64 {
+	record := make([]byte, recordSize)
+	if _, err := p.file.ReadAt(record, size); err != nil {
+		return 0
+	}
+	return decodeRecord(record, origin, size)
+}
+
+func (p *partial) prepare(_ context.Context, origin string, size int64) (int64, error) {
+	p.origin, p.size, p.saved = origin, size, p.resumeAt(origin, size)
+	if p.saved > 0 {
+		return p.saved, nil
+	}
+	if err := p.file.Truncate(0); err != nil {
+		return 0, fileError(err)
+	}
+	return 0, p.checkpoint(0) // fails early if the file system cannot hold so large a file
+}
+
+func (p *partial) checkpoint(offset int64) error {
+	if err := p.file.Sync(); err != nil {
+		return fileError(err)
+	}
+	p.saved = offset
+	_, err := p.file.WriteAt(encodeRecord(p.origin, p.size, offset), p.size)
+	return fileError(err)
+}
+
+func (p *partial) commit() error {
+	if err := p.file.Truncate(p.size); err != nil {
+		return fileError(err)
+	}
+	if err := p.file.Sync(); err != nil {
+		return fileError(err)
+	}
+	if _, err := os.Lstat(p.to.Path); !p.to.Overwrite && !errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("%w: %s appeared while the image was written: the whole image is in %s", block.ErrExists, p.to.Path, p.file.Name())
+	}
+	if err := os.Rename(p.file.Name(), p.to.Path); err != nil {
+		return fileError(err)
+	}
+	p.named = true
+	dir, err := os.Open(filepath.Dir(p.to.Path))
+	if err != nil {
+		return fileError(err)
+	}
+	return fileError(errors.Join(dir.Sync(), dir.Close()))
+}
+
+// release removes a file that holds nothing to resume from. A failure only leaves it behind.
+func (p *partial) release() {
+	info, err := p.file.Stat()
+	if err == nil && !p.named && (info.Size() == 0 || p.origin != "" && p.saved == 0) {
+		_ = os.Remove(p.file.Name())
+	}
+	_ = p.file.Close() // checkpoint has reported any write error
+}

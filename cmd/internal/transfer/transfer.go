@@ -1,0 +1,78 @@
+// Package transfer moves data between a cluster's volumes and backups or raw images. It is an
+// ordinary client of the metadata service and of NBD, whether a command or a server runs it.
+// DESIGN.md describes what each operation leaves behind when it is killed, and how it resumes.
+package transfer
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
+)
+
+const (
+	// patience is how long an operation outlasts an outage of the metadata service or of a volume.
+	patience = 2 * time.Minute
+	// snapshotPatience bounds the wait for a snapshot, which takes longer for a fragmented volume.
+	snapshotPatience = 15 * time.Minute
+	// cleanupPatience bounds each call that tidies up after a failure or an interruption.
+	cleanupPatience = 10 * time.Second
+)
+
+// Cluster is the cluster that operations work on. It is safe for concurrent use.
+type Cluster struct {
+	API metapb.MetadataClient // a client of package raft/client, which retries
+	TLS socket.DialPolicy     // of NBD connections; nil: plain
+	// Notice receives remarks for the user, such as a snapshot that could not be deleted. It may be
+	// nil.
+	Notice func(string)
+}
+
+func (c Cluster) noticef(format string, args ...any) {
+	if c.Notice != nil {
+		c.Notice(fmt.Sprintf(format, args...))
+	}
+}
+
+// rpc is a method of the metadata API.
+type rpc[In, Out any] func(context.Context, In, ...grpc.CallOption) (Out, error)
+
+// call bounds one call, because the operation as a whole may have no deadline.
+func call[In, Out any](ctx context.Context, method rpc[In, Out], in In) (Out, error) {
+	return callWithin(ctx, patience, method, in)
+}
+
+func callWithin[In, Out any](ctx context.Context, limit time.Duration, method rpc[In, Out], in In) (Out, error) {
+	bounded, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	out, err := method(bounded, in)
+	if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
+		err = fmt.Errorf("%w: the metadata service did not answer within %v: %v", block.ErrUnavailable, limit, err)
+	}
+	return out, err
+}
+
+// cleanupContext returns a context that outlives a cancelled ctx for a short time.
+func cleanupContext(ctx context.Context) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(context.WithoutCancel(ctx), cleanupPatience)
+}
+
+func byID(id string) *metapb.VolumeRef { return &metapb.VolumeRef{Id: id} }
+
+func (c Cluster) volume(ctx context.Context, id string) (*metapb.GetVolumeResponse, error) {
+	return call(ctx, c.API.GetVolume, &metapb.GetVolumeRequest{Volume: byID(id)})
+}
+
+// digest returns a short, stable name for a list of texts.
+func digest(parts ...string) string {
+	sum := sha256.Sum256([]byte(strings.Join(parts, "\x00")))
+	return fmt.Sprintf("%x", sum[:6])
+}
