@@ -91,10 +91,12 @@ func (m Metadata) ReportEvent(ctx context.Context, e primary.Event) error {
 	return err
 }
 
-// Standing implements replica.Registry.
+// Standing implements replica.Registry. While a quorum recovery keeps a volume closed, every disk
+// counts as a member: the lost metadata may have committed a migration to it.
 func (m Metadata) Standing(ctx context.Context, id block.VolumeID, disk block.DiskID) (g block.Generation, member bool, err error) {
-	mp, err := m.ReadMap(ctx, id)
-	return mp.Generation, slices.ContainsFunc(mp.Members, func(mb primary.Membership) bool { return mb.Disk == disk }), err
+	mp, err := m.API.ReadMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String()})
+	member = slices.ContainsFunc(mp.GetMembers(), func(mb *metapb.Member) bool { return mb.GetDiskId() == disk.String() })
+	return block.Generation(mp.GetGrant().GetGeneration()), member || mp.GetVolume().GetRecovery() != nil, err
 }
 
 // Fate implements replica.Registry.

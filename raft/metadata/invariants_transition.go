@@ -42,16 +42,8 @@ func CheckTransition(from, to *View) error {
 		if _, dead := to.Tombstone(id); !alive && !dead {
 			return broken("volume %q is gone without a tombstone", old.Name)
 		}
-		if alive && beganRevert(old, now) {
-			if err := checkRevertTransition(old, now); err != nil {
-				return err
-			}
-		} else if alive {
-			err := cmp.Or(checkVolumeTransition(to, old, now), checkIntegrityTransition(old, now), checkLoadTransition(old, now))
-			if err == nil && !old.pending() { // each attempt replaces a pending clone's runs
-				err = checkMoves(to, old, now)
-			}
-			if err != nil {
+		if alive {
+			if err := checkChange(to, old, now); err != nil {
 				return err
 			}
 		}
@@ -59,10 +51,26 @@ func CheckTransition(from, to *View) error {
 	return checkNewRuns(from, to)
 }
 
+// checkChange checks two states of one volume.
+func checkChange(to *View, old, now *volume) error {
+	switch {
+	case old.closed() && !now.closed():
+		return checkOpening(old, now)
+	case beganRevert(old, now):
+		return checkRevertTransition(old, now)
+	}
+	err := cmp.Or(checkVolumeTransition(to, old, now), checkIntegrityTransition(old, now), checkLoadTransition(old, now))
+	if err == nil && !old.pending() { // each attempt replaces a pending clone's runs
+		err = checkMoves(to, old, now)
+	}
+	return err
+}
+
 func checkVolumeTransition(to *View, old, now *volume) error {
 	fixed := func(p metapb.PolicyDifference) bool { return !p.Online || to.level < LevelPlanner }
+	renamed := now.Name != old.Name && (to.epoch == 0 || now.Name != displacedName(old.Volume))
 	switch {
-	case now.Name != old.Name || slices.ContainsFunc(old.Policy.Differences(now.Policy), fixed) || now.CreatedAt != old.CreatedAt || now.Rack != old.Rack:
+	case renamed || slices.ContainsFunc(old.Policy.Differences(now.Policy), fixed) || now.CreatedAt != old.CreatedAt || now.Rack != old.Rack:
 		return broken("volume %q became %q or got another policy or rack", old.Name, now.Name)
 	case now.Snapshot != old.Snapshot, now.GetSource().GetVolumeId() != old.GetSource().GetVolumeId(), now.pending() && !old.pending(),
 		!old.pending() && now.GetSource().GetTakenAt() != old.GetSource().GetTakenAt():
@@ -153,7 +161,9 @@ func (v *volume) same(o *volume) bool {
 func checkNewRuns(from, to *View) error {
 	for id, vol := range entries(to.volumes) {
 		var allocated *runs
-		if old, ok := from.volumes.Get(id); ok {
+		if old, ok := from.volumes.Get(id); ok && old.closed() { // its runs are not new
+			continue
+		} else if ok {
 			allocated = old.runs
 		} else {
 			allocated = newRuns()

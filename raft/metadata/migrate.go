@@ -190,7 +190,7 @@ func (v *volume) lies(on diskNumber) bool {
 
 // behind reports whether a member is an out-of-sync replica.
 func (v *View) behind(vol *volume, m *metapb.Member) bool {
-	return isOut(m) && !vol.pending() && vol.lies(v.number(m.DiskId))
+	return isOut(m) && !vol.pending() && !vol.closed() && vol.lies(v.number(m.DiskId))
 }
 
 func (v *View) diskOf(m *metapb.Member) *metapb.Disk {
@@ -204,7 +204,7 @@ func (v *View) diskOf(m *metapb.Member) *metapb.Disk {
 // tell returns a volume's members with the derived flags Leaving, Leftover and Full.
 func (v *View) tell(vol *volume) []*metapb.Member {
 	members := slices.Clone(vol.members)
-	if vol.pending() { // no primary could act on the flags
+	if vol.pending() || vol.closed() { // no primary could act on the flags
 		return members
 	}
 	for i, m := range members {
@@ -245,7 +245,7 @@ func (v *View) Unsettled() iter.Seq[block.VolumeID] {
 				return m.Leaving || m.Leftover || v.behind(vol, m) && (unopened || planned && inService(v.diskOf(m)))
 			}
 			busy := v.activeMove(vol) != nil || vol.Integrity.GetRunning() != nil || vol.awaitsWriteThrough() || slices.ContainsFunc(v.tell(vol), wanting)
-			if busy && !yield(id) {
+			if busy && !vol.closed() && !yield(id) {
 				return
 			}
 		}

@@ -18,9 +18,6 @@ const (
 	MaxEpoch = 1<<(53-epochShift) - 1
 )
 
-// MetadataRecovered is the type of the first event of a new epoch.
-const MetadataRecovered = "MetadataRecovered"
-
 // Epoch describes the epoch that a quorum recovery starts.
 type Epoch struct {
 	// Number must be above every epoch that the cluster has had, not only above the stale state's.
@@ -52,7 +49,7 @@ func NewEpoch(stale *View, e Epoch) (*View, error) {
 	d.emit(&metapb.Event{Type: MetadataRecovered}, "metadata epoch %d starts from the state at index %d of epoch %d: all attachments and tokens are revoked",
 		d.epoch, stale.index, stale.epoch)
 	for v := range values(d.volumes) {
-		d.store(d.close(v))
+		d.store(d.close(v, stale.level >= LevelBackups))
 	}
 	if stale.level < LevelChecksums {
 		d.enableChecksums()
@@ -72,9 +69,11 @@ func NewEpoch(stale *View, e Epoch) (*View, error) {
 func (v *View) floor() uint64 { return v.epoch << epochShift }
 
 // close returns a volume without a primary, attachments or pending work.
-func (d *draft) close(v *volume) *volume {
+func (d *draft) close(v *volume, recorded bool) *volume {
 	next := v.changed()
-	next.Recovery = &metapb.VolumeRecovery{Unfinished: v.pending() || v.Recovery.GetUnfinished()}
+	if !v.closed() {
+		next.Recovery = &metapb.VolumeRecovery{Unfinished: v.pending(), Version: v.Version, Generation: v.grant.GetGeneration(), Recorded: recorded}
+	}
 	next.grant = &metapb.Grant{Generation: max(d.floor(), v.grant.GetGeneration()+1)}
 	next.Version, next.CacheEpoch = max(next.Version, next.grant.Generation+1), max(d.floor(), v.CacheEpoch+1)
 	for _, a := range v.attachments {

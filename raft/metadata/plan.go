@@ -38,7 +38,7 @@ func (d *draft) planMoves(c *metapb.PlanMoves) error {
 		if err := validateMove(e.Move); err != nil {
 			return fmt.Errorf("volume %s: %w", id, err)
 		}
-		if v, ok := d.volumes.Get(id); ok && !v.pending() && (e.Version == 0 || e.Version == v.Version) {
+		if v, ok := d.volumes.Get(id); ok && !v.pending() && !v.closed() && (e.Version == 0 || e.Version == v.Version) {
 			d.planMove(v, e.Move)
 		}
 	}

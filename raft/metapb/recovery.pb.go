@@ -23,11 +23,129 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Keeps a volume closed until the disks have shown its current state.
+type ClosedVolume_State int32
+
+const (
+	ClosedVolume_STATE_UNSPECIFIED ClosedVolume_State = 0
+	ClosedVolume_PROVEN            ClosedVolume_State = 1 // it is about to open
+	ClosedVolume_WAITING           ClosedVolume_State = 2 // for missing_disks
+	ClosedVolume_UNPROVEN          ClosedVolume_State = 3 // all of its disks are inventoried, but newer data may have existed
+	ClosedVolume_UNRECORDED        ClosedVolume_State = 4 // the same, because it has no layout records
+	ClosedVolume_BLANK             ClosedVolume_State = 5 // nothing shows that it was ever written
+	ClosedVolume_REVERTING         ClosedVolume_State = 6 // its revert was interrupted before any disk had the snapshot's content
+	ClosedVolume_GONE              ClosedVolume_State = 7 // it had data, but no inventoried disk has any
+)
+
+// Enum value maps for ClosedVolume_State.
+var (
+	ClosedVolume_State_name = map[int32]string{
+		0: "STATE_UNSPECIFIED",
+		1: "PROVEN",
+		2: "WAITING",
+		3: "UNPROVEN",
+		4: "UNRECORDED",
+		5: "BLANK",
+		6: "REVERTING",
+		7: "GONE",
+	}
+	ClosedVolume_State_value = map[string]int32{
+		"STATE_UNSPECIFIED": 0,
+		"PROVEN":            1,
+		"WAITING":           2,
+		"UNPROVEN":          3,
+		"UNRECORDED":        4,
+		"BLANK":             5,
+		"REVERTING":         6,
+		"GONE":              7,
+	}
+)
+
+func (x ClosedVolume_State) Enum() *ClosedVolume_State {
+	p := new(ClosedVolume_State)
+	*p = x
+	return p
+}
+
+func (x ClosedVolume_State) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ClosedVolume_State) Descriptor() protoreflect.EnumDescriptor {
+	return file_recovery_proto_enumTypes[0].Descriptor()
+}
+
+func (ClosedVolume_State) Type() protoreflect.EnumType {
+	return &file_recovery_proto_enumTypes[0]
+}
+
+func (x ClosedVolume_State) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ClosedVolume_State.Descriptor instead.
+func (ClosedVolume_State) EnumDescriptor() ([]byte, []int) {
+	return file_recovery_proto_rawDescGZIP(), []int{2, 0}
+}
+
+type DoubtfulRange_Fate int32
+
+const (
+	DoubtfulRange_FATE_UNSPECIFIED DoubtfulRange_Fate = 0
+	DoubtfulRange_UNPROVEN         DoubtfulRange_Fate = 1 // the replica was in sync, as far as is known
+	DoubtfulRange_STALE            DoubtfulRange_Fate = 2 // the replica was marked out
+	DoubtfulRange_LOST             DoubtfulRange_Fate = 3 // no replica is left, so it would read as zeros
+)
+
+// Enum value maps for DoubtfulRange_Fate.
+var (
+	DoubtfulRange_Fate_name = map[int32]string{
+		0: "FATE_UNSPECIFIED",
+		1: "UNPROVEN",
+		2: "STALE",
+		3: "LOST",
+	}
+	DoubtfulRange_Fate_value = map[string]int32{
+		"FATE_UNSPECIFIED": 0,
+		"UNPROVEN":         1,
+		"STALE":            2,
+		"LOST":             3,
+	}
+)
+
+func (x DoubtfulRange_Fate) Enum() *DoubtfulRange_Fate {
+	p := new(DoubtfulRange_Fate)
+	*p = x
+	return p
+}
+
+func (x DoubtfulRange_Fate) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (DoubtfulRange_Fate) Descriptor() protoreflect.EnumDescriptor {
+	return file_recovery_proto_enumTypes[1].Descriptor()
+}
+
+func (DoubtfulRange_Fate) Type() protoreflect.EnumType {
+	return &file_recovery_proto_enumTypes[1]
+}
+
+func (x DoubtfulRange_Fate) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use DoubtfulRange_Fate.Descriptor instead.
+func (DoubtfulRange_Fate) EnumDescriptor() ([]byte, []int) {
+	return file_recovery_proto_rawDescGZIP(), []int{3, 0}
+}
+
+// Keeps a volume closed until the disks have shown its current state. It describes the stale state.
 type VolumeRecovery struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// It was a pending clone, or a restore or an import was filling it. That may have finished since.
-	Unfinished    bool `protobuf:"varint,1,opt,name=unfinished,proto3" json:"unfinished,omitempty"`
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Unfinished    bool                   `protobuf:"varint,1,opt,name=unfinished,proto3" json:"unfinished,omitempty"` // it was a pending clone, or was being reverted
+	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`       // 0: the stale state lacked the volume
+	Generation    uint64                 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
+	Recorded      bool                   `protobuf:"varint,4,opt,name=recorded,proto3" json:"recorded,omitempty"` // every later primary has stored layout records
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -69,8 +187,36 @@ func (x *VolumeRecovery) GetUnfinished() bool {
 	return false
 }
 
+func (x *VolumeRecovery) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *VolumeRecovery) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *VolumeRecovery) GetRecorded() bool {
+	if x != nil {
+		return x.Recorded
+	}
+	return false
+}
+
+// Only the Raft leader proposes it, from its inventory of the disks.
 type RecoveryCommand struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	// Types that are valid to be assigned to Step:
+	//
+	//	*RecoveryCommand_Adopt_
+	//	*RecoveryCommand_Open_
+	Step          isRecoveryCommand_Step `protobuf_oneof:"step"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -105,15 +251,242 @@ func (*RecoveryCommand) Descriptor() ([]byte, []int) {
 	return file_recovery_proto_rawDescGZIP(), []int{1}
 }
 
+func (x *RecoveryCommand) GetVolumeId() string {
+	if x != nil {
+		return x.VolumeId
+	}
+	return ""
+}
+
+func (x *RecoveryCommand) GetStep() isRecoveryCommand_Step {
+	if x != nil {
+		return x.Step
+	}
+	return nil
+}
+
+func (x *RecoveryCommand) GetAdopt() *RecoveryCommand_Adopt {
+	if x != nil {
+		if x, ok := x.Step.(*RecoveryCommand_Adopt_); ok {
+			return x.Adopt
+		}
+	}
+	return nil
+}
+
+func (x *RecoveryCommand) GetOpen() *RecoveryCommand_Open {
+	if x != nil {
+		if x, ok := x.Step.(*RecoveryCommand_Open_); ok {
+			return x.Open
+		}
+	}
+	return nil
+}
+
+type isRecoveryCommand_Step interface {
+	isRecoveryCommand_Step()
+}
+
+type RecoveryCommand_Adopt_ struct {
+	Adopt *RecoveryCommand_Adopt `protobuf:"bytes,2,opt,name=adopt,proto3,oneof"`
+}
+
+type RecoveryCommand_Open_ struct {
+	Open *RecoveryCommand_Open `protobuf:"bytes,3,opt,name=open,proto3,oneof"`
+}
+
+func (*RecoveryCommand_Adopt_) isRecoveryCommand_Step() {}
+
+func (*RecoveryCommand_Open_) isRecoveryCommand_Step() {}
+
+// A volume that a quorum recovery has not opened yet.
+type ClosedVolume struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Size          int64                  `protobuf:"varint,3,opt,name=size,proto3" json:"size,omitempty"`
+	Version       uint64                 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"`
+	State         ClosedVolume_State     `protobuf:"varint,5,opt,name=state,proto3,enum=gabion.v1.ClosedVolume_State" json:"state,omitempty"`
+	MissingDisks  []string               `protobuf:"bytes,6,rep,name=missing_disks,json=missingDisks,proto3" json:"missing_disks,omitempty"`     // ids of the disks that may hold it, and are not inventoried
+	Ranges        []*DoubtfulRange       `protobuf:"bytes,7,rep,name=ranges,proto3" json:"ranges,omitempty"`                                     // the first 32
+	DoubtfulBytes int64                  `protobuf:"varint,8,opt,name=doubtful_bytes,json=doubtfulBytes,proto3" json:"doubtful_bytes,omitempty"` // of all such ranges
+	Problem       string                 `protobuf:"bytes,9,opt,name=problem,proto3" json:"problem,omitempty"`
+	Remedy        string                 `protobuf:"bytes,10,opt,name=remedy,proto3" json:"remedy,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClosedVolume) Reset() {
+	*x = ClosedVolume{}
+	mi := &file_recovery_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClosedVolume) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClosedVolume) ProtoMessage() {}
+
+func (x *ClosedVolume) ProtoReflect() protoreflect.Message {
+	mi := &file_recovery_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClosedVolume.ProtoReflect.Descriptor instead.
+func (*ClosedVolume) Descriptor() ([]byte, []int) {
+	return file_recovery_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ClosedVolume) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *ClosedVolume) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ClosedVolume) GetSize() int64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *ClosedVolume) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *ClosedVolume) GetState() ClosedVolume_State {
+	if x != nil {
+		return x.State
+	}
+	return ClosedVolume_STATE_UNSPECIFIED
+}
+
+func (x *ClosedVolume) GetMissingDisks() []string {
+	if x != nil {
+		return x.MissingDisks
+	}
+	return nil
+}
+
+func (x *ClosedVolume) GetRanges() []*DoubtfulRange {
+	if x != nil {
+		return x.Ranges
+	}
+	return nil
+}
+
+func (x *ClosedVolume) GetDoubtfulBytes() int64 {
+	if x != nil {
+		return x.DoubtfulBytes
+	}
+	return 0
+}
+
+func (x *ClosedVolume) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
+func (x *ClosedVolume) GetRemedy() string {
+	if x != nil {
+		return x.Remedy
+	}
+	return ""
+}
+
+// An allocated range whose flushed writes the inventoried disks do not prove.
+type DoubtfulRange struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Offset        int64                  `protobuf:"varint,1,opt,name=offset,proto3" json:"offset,omitempty"`
+	Length        int64                  `protobuf:"varint,2,opt,name=length,proto3" json:"length,omitempty"`
+	Fate          DoubtfulRange_Fate     `protobuf:"varint,3,opt,name=fate,proto3,enum=gabion.v1.DoubtfulRange_Fate" json:"fate,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DoubtfulRange) Reset() {
+	*x = DoubtfulRange{}
+	mi := &file_recovery_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DoubtfulRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DoubtfulRange) ProtoMessage() {}
+
+func (x *DoubtfulRange) ProtoReflect() protoreflect.Message {
+	mi := &file_recovery_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DoubtfulRange.ProtoReflect.Descriptor instead.
+func (*DoubtfulRange) Descriptor() ([]byte, []int) {
+	return file_recovery_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *DoubtfulRange) GetOffset() int64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *DoubtfulRange) GetLength() int64 {
+	if x != nil {
+		return x.Length
+	}
+	return 0
+}
+
+func (x *DoubtfulRange) GetFate() DoubtfulRange_Fate {
+	if x != nil {
+		return x.Fate
+	}
+	return DoubtfulRange_FATE_UNSPECIFIED
+}
+
 type GetRecoveryRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	After         string                 `protobuf:"bytes,1,opt,name=after,proto3" json:"after,omitempty"` // the name of the previous page's last volume
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetRecoveryRequest) Reset() {
 	*x = GetRecoveryRequest{}
-	mi := &file_recovery_proto_msgTypes[2]
+	mi := &file_recovery_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -125,7 +498,7 @@ func (x *GetRecoveryRequest) String() string {
 func (*GetRecoveryRequest) ProtoMessage() {}
 
 func (x *GetRecoveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_recovery_proto_msgTypes[2]
+	mi := &file_recovery_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -138,18 +511,29 @@ func (x *GetRecoveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRecoveryRequest.ProtoReflect.Descriptor instead.
 func (*GetRecoveryRequest) Descriptor() ([]byte, []int) {
-	return file_recovery_proto_rawDescGZIP(), []int{2}
+	return file_recovery_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *GetRecoveryRequest) GetAfter() string {
+	if x != nil {
+		return x.After
+	}
+	return ""
 }
 
 type GetRecoveryResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	Epoch         uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Volumes       []*ClosedVolume        `protobuf:"bytes,2,rep,name=volumes,proto3" json:"volumes,omitempty"` // by name
+	More          bool                   `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"`
+	Strays        []*StrayVolume         `protobuf:"bytes,4,rep,name=strays,proto3" json:"strays,omitempty"` // the first 100
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetRecoveryResponse) Reset() {
 	*x = GetRecoveryResponse{}
-	mi := &file_recovery_proto_msgTypes[3]
+	mi := &file_recovery_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -161,7 +545,7 @@ func (x *GetRecoveryResponse) String() string {
 func (*GetRecoveryResponse) ProtoMessage() {}
 
 func (x *GetRecoveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_recovery_proto_msgTypes[3]
+	mi := &file_recovery_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -174,18 +558,114 @@ func (x *GetRecoveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRecoveryResponse.ProtoReflect.Descriptor instead.
 func (*GetRecoveryResponse) Descriptor() ([]byte, []int) {
-	return file_recovery_proto_rawDescGZIP(), []int{3}
+	return file_recovery_proto_rawDescGZIP(), []int{5}
 }
 
-type AcceptLossRequest struct {
+func (x *GetRecoveryResponse) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *GetRecoveryResponse) GetVolumes() []*ClosedVolume {
+	if x != nil {
+		return x.Volumes
+	}
+	return nil
+}
+
+func (x *GetRecoveryResponse) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
+func (x *GetRecoveryResponse) GetStrays() []*StrayVolume {
+	if x != nil {
+		return x.Strays
+	}
+	return nil
+}
+
+// Images of a volume that the metadata lacks and that cannot be adopted.
+type StrayVolume struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"` // from volume.json; may be empty
+	Disks         []string               `protobuf:"bytes,3,rep,name=disks,proto3" json:"disks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StrayVolume) Reset() {
+	*x = StrayVolume{}
+	mi := &file_recovery_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StrayVolume) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StrayVolume) ProtoMessage() {}
+
+func (x *StrayVolume) ProtoReflect() protoreflect.Message {
+	mi := &file_recovery_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StrayVolume.ProtoReflect.Descriptor instead.
+func (*StrayVolume) Descriptor() ([]byte, []int) {
+	return file_recovery_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *StrayVolume) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *StrayVolume) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *StrayVolume) GetDisks() []string {
+	if x != nil {
+		return x.Disks
+	}
+	return nil
+}
+
+// It succeeds without effect if the volume is open.
+type AcceptLossRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	Version  uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	// The disks to give up. They must include all missing ones. Others may be named only while the
+	// volume has no layout records.
+	Disks         []string           `protobuf:"bytes,3,rep,name=disks,proto3" json:"disks,omitempty"`
+	State         ClosedVolume_State `protobuf:"varint,4,opt,name=state,proto3,enum=gabion.v1.ClosedVolume_State" json:"state,omitempty"` // that the operator saw. ABORTED if it has changed
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AcceptLossRequest) Reset() {
 	*x = AcceptLossRequest{}
-	mi := &file_recovery_proto_msgTypes[4]
+	mi := &file_recovery_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -197,7 +677,7 @@ func (x *AcceptLossRequest) String() string {
 func (*AcceptLossRequest) ProtoMessage() {}
 
 func (x *AcceptLossRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_recovery_proto_msgTypes[4]
+	mi := &file_recovery_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -210,7 +690,35 @@ func (x *AcceptLossRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptLossRequest.ProtoReflect.Descriptor instead.
 func (*AcceptLossRequest) Descriptor() ([]byte, []int) {
-	return file_recovery_proto_rawDescGZIP(), []int{4}
+	return file_recovery_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *AcceptLossRequest) GetVolumeId() string {
+	if x != nil {
+		return x.VolumeId
+	}
+	return ""
+}
+
+func (x *AcceptLossRequest) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *AcceptLossRequest) GetDisks() []string {
+	if x != nil {
+		return x.Disks
+	}
+	return nil
+}
+
+func (x *AcceptLossRequest) GetState() ClosedVolume_State {
+	if x != nil {
+		return x.State
+	}
+	return ClosedVolume_STATE_UNSPECIFIED
 }
 
 type AcceptLossResponse struct {
@@ -221,7 +729,7 @@ type AcceptLossResponse struct {
 
 func (x *AcceptLossResponse) Reset() {
 	*x = AcceptLossResponse{}
-	mi := &file_recovery_proto_msgTypes[5]
+	mi := &file_recovery_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -233,7 +741,7 @@ func (x *AcceptLossResponse) String() string {
 func (*AcceptLossResponse) ProtoMessage() {}
 
 func (x *AcceptLossResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_recovery_proto_msgTypes[5]
+	mi := &file_recovery_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -246,18 +754,21 @@ func (x *AcceptLossResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptLossResponse.ProtoReflect.Descriptor instead.
 func (*AcceptLossResponse) Descriptor() ([]byte, []int) {
-	return file_recovery_proto_rawDescGZIP(), []int{5}
+	return file_recovery_proto_rawDescGZIP(), []int{8}
 }
 
 type ListImagesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
+	Epoch         uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"` // UNAVAILABLE until the server has applied it
+	After         string                 `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`  // the previous page's next
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListImagesRequest) Reset() {
 	*x = ListImagesRequest{}
-	mi := &file_recovery_proto_msgTypes[6]
+	mi := &file_recovery_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -269,7 +780,7 @@ func (x *ListImagesRequest) String() string {
 func (*ListImagesRequest) ProtoMessage() {}
 
 func (x *ListImagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_recovery_proto_msgTypes[6]
+	mi := &file_recovery_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -282,18 +793,42 @@ func (x *ListImagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListImagesRequest.ProtoReflect.Descriptor instead.
 func (*ListImagesRequest) Descriptor() ([]byte, []int) {
-	return file_recovery_proto_rawDescGZIP(), []int{6}
+	return file_recovery_proto_rawDescGZIP(), []int{9}
 }
 
+func (x *ListImagesRequest) GetDiskId() string {
+	if x != nil {
+		return x.DiskId
+	}
+	return ""
+}
+
+func (x *ListImagesRequest) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *ListImagesRequest) GetAfter() string {
+	if x != nil {
+		return x.After
+	}
+	return ""
+}
+
+// It omits the images of open and deleted volumes, and those that are too damaged to open.
 type ListImagesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	Images        []*FoundImage          `protobuf:"bytes,1,rep,name=images,proto3" json:"images,omitempty"`
+	Next          string                 `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"` // empty on the last page
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListImagesResponse) Reset() {
 	*x = ListImagesResponse{}
-	mi := &file_recovery_proto_msgTypes[7]
+	mi := &file_recovery_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -305,7 +840,7 @@ func (x *ListImagesResponse) String() string {
 func (*ListImagesResponse) ProtoMessage() {}
 
 func (x *ListImagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_recovery_proto_msgTypes[7]
+	mi := &file_recovery_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -318,25 +853,534 @@ func (x *ListImagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListImagesResponse.ProtoReflect.Descriptor instead.
 func (*ListImagesResponse) Descriptor() ([]byte, []int) {
-	return file_recovery_proto_rawDescGZIP(), []int{7}
+	return file_recovery_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ListImagesResponse) GetImages() []*FoundImage {
+	if x != nil {
+		return x.Images
+	}
+	return nil
+}
+
+func (x *ListImagesResponse) GetNext() string {
+	if x != nil {
+		return x.Next
+	}
+	return ""
+}
+
+type FoundImage struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`        // from volume.json; may be empty
+	Layout        []byte                 `protobuf:"bytes,3,opt,name=layout,proto3" json:"layout,omitempty"`    // the encoded layout record; empty: none
+	Current       bool                   `protobuf:"varint,4,opt,name=current,proto3" json:"current,omitempty"` // the record was maintained since it was stored
+	Content       uint64                 `protobuf:"varint,5,opt,name=content,proto3" json:"content,omitempty"` // the generation of the data
+	Sealed        uint64                 `protobuf:"varint,6,opt,name=sealed,proto3" json:"sealed,omitempty"`
+	Size          int64                  `protobuf:"varint,7,opt,name=size,proto3" json:"size,omitempty"`
+	Written       []uint32               `protobuf:"varint,8,rep,packed,name=written,proto3" json:"written,omitempty"` // extent groups that may have data, ascending
+	Absent        []uint32               `protobuf:"varint,9,rep,packed,name=absent,proto3" json:"absent,omitempty"`   // extent groups that its record places here and it lacks, ascending
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FoundImage) Reset() {
+	*x = FoundImage{}
+	mi := &file_recovery_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FoundImage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FoundImage) ProtoMessage() {}
+
+func (x *FoundImage) ProtoReflect() protoreflect.Message {
+	mi := &file_recovery_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FoundImage.ProtoReflect.Descriptor instead.
+func (*FoundImage) Descriptor() ([]byte, []int) {
+	return file_recovery_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *FoundImage) GetVolumeId() string {
+	if x != nil {
+		return x.VolumeId
+	}
+	return ""
+}
+
+func (x *FoundImage) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *FoundImage) GetLayout() []byte {
+	if x != nil {
+		return x.Layout
+	}
+	return nil
+}
+
+func (x *FoundImage) GetCurrent() bool {
+	if x != nil {
+		return x.Current
+	}
+	return false
+}
+
+func (x *FoundImage) GetContent() uint64 {
+	if x != nil {
+		return x.Content
+	}
+	return 0
+}
+
+func (x *FoundImage) GetSealed() uint64 {
+	if x != nil {
+		return x.Sealed
+	}
+	return 0
+}
+
+func (x *FoundImage) GetSize() int64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *FoundImage) GetWritten() []uint32 {
+	if x != nil {
+		return x.Written
+	}
+	return nil
+}
+
+func (x *FoundImage) GetAbsent() []uint32 {
+	if x != nil {
+		return x.Absent
+	}
+	return nil
+}
+
+// Creates, closed, a volume that only the disks know.
+type RecoveryCommand_Adopt struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Description   []byte                 `protobuf:"bytes,1,opt,name=description,proto3" json:"description,omitempty"` // from a layout record
+	Size          int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecoveryCommand_Adopt) Reset() {
+	*x = RecoveryCommand_Adopt{}
+	mi := &file_recovery_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecoveryCommand_Adopt) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecoveryCommand_Adopt) ProtoMessage() {}
+
+func (x *RecoveryCommand_Adopt) ProtoReflect() protoreflect.Message {
+	mi := &file_recovery_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecoveryCommand_Adopt.ProtoReflect.Descriptor instead.
+func (*RecoveryCommand_Adopt) Descriptor() ([]byte, []int) {
+	return file_recovery_proto_rawDescGZIP(), []int{1, 0}
+}
+
+func (x *RecoveryCommand_Adopt) GetDescription() []byte {
+	if x != nil {
+		return x.Description
+	}
+	return nil
+}
+
+func (x *RecoveryCommand_Adopt) GetSize() int64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+// Replaces a closed volume's size, members and extent groups, and opens it.
+type RecoveryCommand_Open struct {
+	state         protoimpl.MessageState       `protogen:"open.v1"`
+	Version       uint64                       `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	Sealed        uint64                       `protobuf:"varint,2,opt,name=sealed,proto3" json:"sealed,omitempty"` // the highest generation on the disks
+	Size          int64                        `protobuf:"varint,3,opt,name=size,proto3" json:"size,omitempty"`
+	Description   []byte                       `protobuf:"bytes,4,opt,name=description,proto3" json:"description,omitempty"` // empty: the state is at least as new as the disks
+	Replicas      []*RecoveryCommand_Replica   `protobuf:"bytes,5,rep,name=replicas,proto3" json:"replicas,omitempty"`
+	Placements    []*RecoveryCommand_Placement `protobuf:"bytes,6,rep,name=placements,proto3" json:"placements,omitempty"`
+	Accepted      bool                         `protobuf:"varint,7,opt,name=accepted,proto3" json:"accepted,omitempty"`                   // an operator accepted that the result is not proven
+	LostDisks     []string                     `protobuf:"bytes,8,rep,name=lost_disks,json=lostDisks,proto3" json:"lost_disks,omitempty"` // which the operator gave up
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecoveryCommand_Open) Reset() {
+	*x = RecoveryCommand_Open{}
+	mi := &file_recovery_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecoveryCommand_Open) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecoveryCommand_Open) ProtoMessage() {}
+
+func (x *RecoveryCommand_Open) ProtoReflect() protoreflect.Message {
+	mi := &file_recovery_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecoveryCommand_Open.ProtoReflect.Descriptor instead.
+func (*RecoveryCommand_Open) Descriptor() ([]byte, []int) {
+	return file_recovery_proto_rawDescGZIP(), []int{1, 1}
+}
+
+func (x *RecoveryCommand_Open) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *RecoveryCommand_Open) GetSealed() uint64 {
+	if x != nil {
+		return x.Sealed
+	}
+	return 0
+}
+
+func (x *RecoveryCommand_Open) GetSize() int64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *RecoveryCommand_Open) GetDescription() []byte {
+	if x != nil {
+		return x.Description
+	}
+	return nil
+}
+
+func (x *RecoveryCommand_Open) GetReplicas() []*RecoveryCommand_Replica {
+	if x != nil {
+		return x.Replicas
+	}
+	return nil
+}
+
+func (x *RecoveryCommand_Open) GetPlacements() []*RecoveryCommand_Placement {
+	if x != nil {
+		return x.Placements
+	}
+	return nil
+}
+
+func (x *RecoveryCommand_Open) GetAccepted() bool {
+	if x != nil {
+		return x.Accepted
+	}
+	return false
+}
+
+func (x *RecoveryCommand_Open) GetLostDisks() []string {
+	if x != nil {
+		return x.LostDisks
+	}
+	return nil
+}
+
+type RecoveryCommand_Replica struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
+	In            bool                   `protobuf:"varint,2,opt,name=in,proto3" json:"in,omitempty"`
+	Admitted      uint64                 `protobuf:"varint,3,opt,name=admitted,proto3" json:"admitted,omitempty"`     // for a replica that is in, the generation of its content
+	Distrusted    bool                   `protobuf:"varint,4,opt,name=distrusted,proto3" json:"distrusted,omitempty"` // it is out, and must be compared in full
+	Chosen        bool                   `protobuf:"varint,5,opt,name=chosen,proto3" json:"chosen,omitempty"`         // it is in only because no better one exists
+	Leftover      bool                   `protobuf:"varint,6,opt,name=leftover,proto3" json:"leftover,omitempty"`     // it may hold extent groups that are placed elsewhere
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecoveryCommand_Replica) Reset() {
+	*x = RecoveryCommand_Replica{}
+	mi := &file_recovery_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecoveryCommand_Replica) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecoveryCommand_Replica) ProtoMessage() {}
+
+func (x *RecoveryCommand_Replica) ProtoReflect() protoreflect.Message {
+	mi := &file_recovery_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecoveryCommand_Replica.ProtoReflect.Descriptor instead.
+func (*RecoveryCommand_Replica) Descriptor() ([]byte, []int) {
+	return file_recovery_proto_rawDescGZIP(), []int{1, 2}
+}
+
+func (x *RecoveryCommand_Replica) GetDiskId() string {
+	if x != nil {
+		return x.DiskId
+	}
+	return ""
+}
+
+func (x *RecoveryCommand_Replica) GetIn() bool {
+	if x != nil {
+		return x.In
+	}
+	return false
+}
+
+func (x *RecoveryCommand_Replica) GetAdmitted() uint64 {
+	if x != nil {
+		return x.Admitted
+	}
+	return 0
+}
+
+func (x *RecoveryCommand_Replica) GetDistrusted() bool {
+	if x != nil {
+		return x.Distrusted
+	}
+	return false
+}
+
+func (x *RecoveryCommand_Replica) GetChosen() bool {
+	if x != nil {
+		return x.Chosen
+	}
+	return false
+}
+
+func (x *RecoveryCommand_Replica) GetLeftover() bool {
+	if x != nil {
+		return x.Leftover
+	}
+	return false
+}
+
+type RecoveryCommand_Placement struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Disks         []string               `protobuf:"bytes,1,rep,name=disks,proto3" json:"disks,omitempty"`
+	Runs          []uint32               `protobuf:"varint,2,rep,packed,name=runs,proto3" json:"runs,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecoveryCommand_Placement) Reset() {
+	*x = RecoveryCommand_Placement{}
+	mi := &file_recovery_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecoveryCommand_Placement) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecoveryCommand_Placement) ProtoMessage() {}
+
+func (x *RecoveryCommand_Placement) ProtoReflect() protoreflect.Message {
+	mi := &file_recovery_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecoveryCommand_Placement.ProtoReflect.Descriptor instead.
+func (*RecoveryCommand_Placement) Descriptor() ([]byte, []int) {
+	return file_recovery_proto_rawDescGZIP(), []int{1, 3}
+}
+
+func (x *RecoveryCommand_Placement) GetDisks() []string {
+	if x != nil {
+		return x.Disks
+	}
+	return nil
+}
+
+func (x *RecoveryCommand_Placement) GetRuns() []uint32 {
+	if x != nil {
+		return x.Runs
+	}
+	return nil
 }
 
 var File_recovery_proto protoreflect.FileDescriptor
 
 const file_recovery_proto_rawDesc = "" +
 	"\n" +
-	"\x0erecovery.proto\x12\tgabion.v1\"0\n" +
+	"\x0erecovery.proto\x12\tgabion.v1\"\x86\x01\n" +
 	"\x0eVolumeRecovery\x12\x1e\n" +
 	"\n" +
 	"unfinished\x18\x01 \x01(\bR\n" +
-	"unfinished\"\x11\n" +
-	"\x0fRecoveryCommand\"\x14\n" +
-	"\x12GetRecoveryRequest\"\x15\n" +
-	"\x13GetRecoveryResponse\"\x13\n" +
-	"\x11AcceptLossRequest\"\x14\n" +
-	"\x12AcceptLossResponse\"\x13\n" +
-	"\x11ListImagesRequest\"\x14\n" +
-	"\x12ListImagesResponseB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"unfinished\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x03 \x01(\x04R\n" +
+	"generation\x12\x1a\n" +
+	"\brecorded\x18\x04 \x01(\bR\brecorded\"\xf4\x05\n" +
+	"\x0fRecoveryCommand\x12\x1b\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x128\n" +
+	"\x05adopt\x18\x02 \x01(\v2 .gabion.v1.RecoveryCommand.AdoptH\x00R\x05adopt\x125\n" +
+	"\x04open\x18\x03 \x01(\v2\x1f.gabion.v1.RecoveryCommand.OpenH\x00R\x04open\x1a=\n" +
+	"\x05Adopt\x12 \n" +
+	"\vdescription\x18\x01 \x01(\fR\vdescription\x12\x12\n" +
+	"\x04size\x18\x02 \x01(\x03R\x04size\x1a\xaf\x02\n" +
+	"\x04Open\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x16\n" +
+	"\x06sealed\x18\x02 \x01(\x04R\x06sealed\x12\x12\n" +
+	"\x04size\x18\x03 \x01(\x03R\x04size\x12 \n" +
+	"\vdescription\x18\x04 \x01(\fR\vdescription\x12>\n" +
+	"\breplicas\x18\x05 \x03(\v2\".gabion.v1.RecoveryCommand.ReplicaR\breplicas\x12D\n" +
+	"\n" +
+	"placements\x18\x06 \x03(\v2$.gabion.v1.RecoveryCommand.PlacementR\n" +
+	"placements\x12\x1a\n" +
+	"\baccepted\x18\a \x01(\bR\baccepted\x12\x1d\n" +
+	"\n" +
+	"lost_disks\x18\b \x03(\tR\tlostDisks\x1a\xa2\x01\n" +
+	"\aReplica\x12\x17\n" +
+	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12\x0e\n" +
+	"\x02in\x18\x02 \x01(\bR\x02in\x12\x1a\n" +
+	"\badmitted\x18\x03 \x01(\x04R\badmitted\x12\x1e\n" +
+	"\n" +
+	"distrusted\x18\x04 \x01(\bR\n" +
+	"distrusted\x12\x16\n" +
+	"\x06chosen\x18\x05 \x01(\bR\x06chosen\x12\x1a\n" +
+	"\bleftover\x18\x06 \x01(\bR\bleftover\x1a5\n" +
+	"\tPlacement\x12\x14\n" +
+	"\x05disks\x18\x01 \x03(\tR\x05disks\x12\x12\n" +
+	"\x04runs\x18\x02 \x03(\rR\x04runsB\x06\n" +
+	"\x04step\"\xc0\x03\n" +
+	"\fClosedVolume\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
+	"\x04size\x18\x03 \x01(\x03R\x04size\x12\x18\n" +
+	"\aversion\x18\x04 \x01(\x04R\aversion\x123\n" +
+	"\x05state\x18\x05 \x01(\x0e2\x1d.gabion.v1.ClosedVolume.StateR\x05state\x12#\n" +
+	"\rmissing_disks\x18\x06 \x03(\tR\fmissingDisks\x120\n" +
+	"\x06ranges\x18\a \x03(\v2\x18.gabion.v1.DoubtfulRangeR\x06ranges\x12%\n" +
+	"\x0edoubtful_bytes\x18\b \x01(\x03R\rdoubtfulBytes\x12\x18\n" +
+	"\aproblem\x18\t \x01(\tR\aproblem\x12\x16\n" +
+	"\x06remedy\x18\n" +
+	" \x01(\tR\x06remedy\"y\n" +
+	"\x05State\x12\x15\n" +
+	"\x11STATE_UNSPECIFIED\x10\x00\x12\n" +
+	"\n" +
+	"\x06PROVEN\x10\x01\x12\v\n" +
+	"\aWAITING\x10\x02\x12\f\n" +
+	"\bUNPROVEN\x10\x03\x12\x0e\n" +
+	"\n" +
+	"UNRECORDED\x10\x04\x12\t\n" +
+	"\x05BLANK\x10\x05\x12\r\n" +
+	"\tREVERTING\x10\x06\x12\b\n" +
+	"\x04GONE\x10\a\"\xb3\x01\n" +
+	"\rDoubtfulRange\x12\x16\n" +
+	"\x06offset\x18\x01 \x01(\x03R\x06offset\x12\x16\n" +
+	"\x06length\x18\x02 \x01(\x03R\x06length\x121\n" +
+	"\x04fate\x18\x03 \x01(\x0e2\x1d.gabion.v1.DoubtfulRange.FateR\x04fate\"?\n" +
+	"\x04Fate\x12\x14\n" +
+	"\x10FATE_UNSPECIFIED\x10\x00\x12\f\n" +
+	"\bUNPROVEN\x10\x01\x12\t\n" +
+	"\x05STALE\x10\x02\x12\b\n" +
+	"\x04LOST\x10\x03\"*\n" +
+	"\x12GetRecoveryRequest\x12\x14\n" +
+	"\x05after\x18\x01 \x01(\tR\x05after\"\xa2\x01\n" +
+	"\x13GetRecoveryResponse\x12\x14\n" +
+	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x121\n" +
+	"\avolumes\x18\x02 \x03(\v2\x17.gabion.v1.ClosedVolumeR\avolumes\x12\x12\n" +
+	"\x04more\x18\x03 \x01(\bR\x04more\x12.\n" +
+	"\x06strays\x18\x04 \x03(\v2\x16.gabion.v1.StrayVolumeR\x06strays\"G\n" +
+	"\vStrayVolume\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
+	"\x05disks\x18\x03 \x03(\tR\x05disks\"\x95\x01\n" +
+	"\x11AcceptLossRequest\x12\x1b\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x14\n" +
+	"\x05disks\x18\x03 \x03(\tR\x05disks\x123\n" +
+	"\x05state\x18\x04 \x01(\x0e2\x1d.gabion.v1.ClosedVolume.StateR\x05state\"\x14\n" +
+	"\x12AcceptLossResponse\"X\n" +
+	"\x11ListImagesRequest\x12\x17\n" +
+	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x14\n" +
+	"\x05after\x18\x03 \x01(\tR\x05after\"W\n" +
+	"\x12ListImagesResponse\x12-\n" +
+	"\x06images\x18\x01 \x03(\v2\x15.gabion.v1.FoundImageR\x06images\x12\x12\n" +
+	"\x04next\x18\x02 \x01(\tR\x04next\"\xe7\x01\n" +
+	"\n" +
+	"FoundImage\x12\x1b\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
+	"\x06layout\x18\x03 \x01(\fR\x06layout\x12\x18\n" +
+	"\acurrent\x18\x04 \x01(\bR\acurrent\x12\x18\n" +
+	"\acontent\x18\x05 \x01(\x04R\acontent\x12\x16\n" +
+	"\x06sealed\x18\x06 \x01(\x04R\x06sealed\x12\x12\n" +
+	"\x04size\x18\a \x01(\x03R\x04size\x12\x18\n" +
+	"\awritten\x18\b \x03(\rR\awritten\x12\x16\n" +
+	"\x06absent\x18\t \x03(\rR\x06absentB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_recovery_proto_rawDescOnce sync.Once
@@ -350,23 +1394,45 @@ func file_recovery_proto_rawDescGZIP() []byte {
 	return file_recovery_proto_rawDescData
 }
 
-var file_recovery_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_recovery_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_recovery_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_recovery_proto_goTypes = []any{
-	(*VolumeRecovery)(nil),      // 0: gabion.v1.VolumeRecovery
-	(*RecoveryCommand)(nil),     // 1: gabion.v1.RecoveryCommand
-	(*GetRecoveryRequest)(nil),  // 2: gabion.v1.GetRecoveryRequest
-	(*GetRecoveryResponse)(nil), // 3: gabion.v1.GetRecoveryResponse
-	(*AcceptLossRequest)(nil),   // 4: gabion.v1.AcceptLossRequest
-	(*AcceptLossResponse)(nil),  // 5: gabion.v1.AcceptLossResponse
-	(*ListImagesRequest)(nil),   // 6: gabion.v1.ListImagesRequest
-	(*ListImagesResponse)(nil),  // 7: gabion.v1.ListImagesResponse
+	(ClosedVolume_State)(0),           // 0: gabion.v1.ClosedVolume.State
+	(DoubtfulRange_Fate)(0),           // 1: gabion.v1.DoubtfulRange.Fate
+	(*VolumeRecovery)(nil),            // 2: gabion.v1.VolumeRecovery
+	(*RecoveryCommand)(nil),           // 3: gabion.v1.RecoveryCommand
+	(*ClosedVolume)(nil),              // 4: gabion.v1.ClosedVolume
+	(*DoubtfulRange)(nil),             // 5: gabion.v1.DoubtfulRange
+	(*GetRecoveryRequest)(nil),        // 6: gabion.v1.GetRecoveryRequest
+	(*GetRecoveryResponse)(nil),       // 7: gabion.v1.GetRecoveryResponse
+	(*StrayVolume)(nil),               // 8: gabion.v1.StrayVolume
+	(*AcceptLossRequest)(nil),         // 9: gabion.v1.AcceptLossRequest
+	(*AcceptLossResponse)(nil),        // 10: gabion.v1.AcceptLossResponse
+	(*ListImagesRequest)(nil),         // 11: gabion.v1.ListImagesRequest
+	(*ListImagesResponse)(nil),        // 12: gabion.v1.ListImagesResponse
+	(*FoundImage)(nil),                // 13: gabion.v1.FoundImage
+	(*RecoveryCommand_Adopt)(nil),     // 14: gabion.v1.RecoveryCommand.Adopt
+	(*RecoveryCommand_Open)(nil),      // 15: gabion.v1.RecoveryCommand.Open
+	(*RecoveryCommand_Replica)(nil),   // 16: gabion.v1.RecoveryCommand.Replica
+	(*RecoveryCommand_Placement)(nil), // 17: gabion.v1.RecoveryCommand.Placement
 }
 var file_recovery_proto_depIdxs = []int32{
-	0, // [0:0] is the sub-list for method output_type
-	0, // [0:0] is the sub-list for method input_type
-	0, // [0:0] is the sub-list for extension type_name
-	0, // [0:0] is the sub-list for extension extendee
-	0, // [0:0] is the sub-list for field type_name
+	14, // 0: gabion.v1.RecoveryCommand.adopt:type_name -> gabion.v1.RecoveryCommand.Adopt
+	15, // 1: gabion.v1.RecoveryCommand.open:type_name -> gabion.v1.RecoveryCommand.Open
+	0,  // 2: gabion.v1.ClosedVolume.state:type_name -> gabion.v1.ClosedVolume.State
+	5,  // 3: gabion.v1.ClosedVolume.ranges:type_name -> gabion.v1.DoubtfulRange
+	1,  // 4: gabion.v1.DoubtfulRange.fate:type_name -> gabion.v1.DoubtfulRange.Fate
+	4,  // 5: gabion.v1.GetRecoveryResponse.volumes:type_name -> gabion.v1.ClosedVolume
+	8,  // 6: gabion.v1.GetRecoveryResponse.strays:type_name -> gabion.v1.StrayVolume
+	0,  // 7: gabion.v1.AcceptLossRequest.state:type_name -> gabion.v1.ClosedVolume.State
+	13, // 8: gabion.v1.ListImagesResponse.images:type_name -> gabion.v1.FoundImage
+	16, // 9: gabion.v1.RecoveryCommand.Open.replicas:type_name -> gabion.v1.RecoveryCommand.Replica
+	17, // 10: gabion.v1.RecoveryCommand.Open.placements:type_name -> gabion.v1.RecoveryCommand.Placement
+	11, // [11:11] is the sub-list for method output_type
+	11, // [11:11] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_recovery_proto_init() }
@@ -374,18 +1440,23 @@ func file_recovery_proto_init() {
 	if File_recovery_proto != nil {
 		return
 	}
+	file_recovery_proto_msgTypes[1].OneofWrappers = []any{
+		(*RecoveryCommand_Adopt_)(nil),
+		(*RecoveryCommand_Open_)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_recovery_proto_rawDesc), len(file_recovery_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   8,
+			NumEnums:      2,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
 		GoTypes:           file_recovery_proto_goTypes,
 		DependencyIndexes: file_recovery_proto_depIdxs,
+		EnumInfos:         file_recovery_proto_enumTypes,
 		MessageInfos:      file_recovery_proto_msgTypes,
 	}.Build()
 	File_recovery_proto = out.File

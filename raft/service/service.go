@@ -99,6 +99,7 @@ type Service struct {
 	asked     asked
 	serving   serving
 	scrubs    scrubSchedule
+	stock     stocktaking
 	questions singleflight.Group  // probes in flight, by node
 	reviews   *semaphore.Weighted // Kubernetes token reviews in flight
 	strangers strangerHosts
@@ -123,6 +124,7 @@ func New(c Config) *Service {
 		nodes: newNodes(c.DownAfter, c.Clock), events: newLimiter(), forward: newForwarder(c.Authenticator), attaches: newUnderway(),
 		movement: newMovement(c.Clock), reviews: semaphore.NewWeighted(maxReviews),
 	}
+	s.forward.epoch = c.Consensus.Epoch()
 	s.server = s.newServer()
 	metapb.RegisterMetadataServer(s.server, s)
 	s.life, s.stop = context.WithCancel(context.Background())

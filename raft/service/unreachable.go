@@ -33,7 +33,7 @@ func (s *Service) degradedVolumes(v *metadata.View) iter.Seq[*metapb.Volume] {
 		for _, disk := range slices.Sorted(maps.Keys(contents)) {
 			for _, id := range contents[disk].Volumes {
 				vol := v.Volume(id)
-				if seen[vol.GetId()] || len(v.Attachments(id)) > 0 {
+				if seen[vol.GetId()] || vol.GetRecovery() != nil || len(v.Attachments(id)) > 0 {
 					continue
 				}
 				if seen[vol.GetId()] = true; !yield(vol) {

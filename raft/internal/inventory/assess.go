@@ -1,0 +1,188 @@
+package inventory
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// maxRanges bounds the doubtful ranges that are reported for one volume.
+const maxRanges = 32
+
+// Assessment is what an inventory shows about a closed volume.
+type Assessment struct {
+	*metapb.ClosedVolume // without problem and remedy
+	// Open is the command that opens the volume with the best replicas in the inventory. Unless the
+	// state is PROVEN, it needs an operator's consent. It is nil if the state is GONE.
+	Open *metapb.RecoveryCommand
+	// Recorded means that the assessment rests on a layout record, not on the stale metadata.
+	Recorded bool
+}
+
+// assessor holds the facts about one volume.
+type assessor struct {
+	view    *metadata.View
+	volume  *metapb.Volume
+	listed  func(block.DiskID) bool
+	all     []*Image // newest content first
+	usable  []*Image // the same, without those that a revert has discarded
+	byDisk  map[block.DiskID]*Image
+	newest  *block.Layout // the newest record; may be nil
+	base    *block.Layout // the same if it has extent groups, otherwise the stale metadata
+	proof   block.Proof   // zero unless base is a record
+	trusted bool          // base is the stale metadata, and no primary has run since
+	groups  []group
+}
+
+// Assess judges a closed volume. It treats the discarded disks as if they were not inventoried.
+func (inv Inventory) Assess(v *metadata.View, id block.VolumeID, discard ...block.DiskID) Assessment {
+	a := &assessor{view: v, volume: v.Volume(id), byDisk: map[block.DiskID]*Image{}}
+	a.listed = func(d block.DiskID) bool { return inv[d] != nil && !slices.Contains(discard, d) }
+	a.all = slices.DeleteFunc(inv.images(id), func(img *Image) bool { return !a.listed(img.Disk) })
+	a.chooseBase(id)
+	a.chooseSources()
+
+	result := Assessment{Recorded: a.recorded(), ClosedVolume: &metapb.ClosedVolume{
+		Id: a.volume.Id, Name: a.volume.Name, Version: a.volume.Version, Size: a.size(),
+	}}
+	for _, d := range a.missing() {
+		result.MissingDisks = append(result.MissingDisks, d.String())
+	}
+	a.listDoubts(result.ClosedVolume)
+	if result.State = a.state(result.ClosedVolume); result.State != metapb.ClosedVolume_GONE {
+		result.Open = &metapb.RecoveryCommand{VolumeId: a.volume.Id, Step: &metapb.RecoveryCommand_Open_{Open: a.open(result.ClosedVolume)}}
+	}
+	return result
+}
+
+func (a *assessor) recorded() bool { return a.proof.Layout != nil }
+
+// chooseBase decides whether the newest record or the stale metadata says where the data is.
+func (a *assessor) chooseBase(id block.VolumeID) {
+	reverted := a.volume.Revert.GetGeneration()
+	if l := newest(a.all); l != nil {
+		described, _ := metapb.ParseDescription(id, l.Description) // nil if there is none
+		reverted = max(reverted, described.GetRevert().GetGeneration())
+	}
+	var evidence []block.Evidence
+	for _, img := range a.all {
+		if uint64(img.Sealed) >= reverted {
+			a.usable, a.byDisk[img.Disk], evidence = append(a.usable, img), img, append(evidence, img.Evidence)
+		}
+	}
+	if a.newest = newest(a.usable); a.newest != nil && len(a.newest.Runs) > 0 {
+		a.base, a.proof = a.newest, block.Prove(evidence)
+		return
+	}
+	a.base = staleLayout(a.view, id)
+	r := a.volume.Recovery
+	a.trusted = r.Recorded && !r.Unfinished && a.newest == nil &&
+		!slices.ContainsFunc(a.usable, func(img *Image) bool { return uint64(img.Sealed) > r.Generation })
+}
+
+// staleLayout returns the members and extent groups that the metadata has.
+func staleLayout(v *metadata.View, id block.VolumeID) *block.Layout {
+	l := &block.Layout{}
+	for _, m := range v.Members(id) {
+		l.Members = append(l.Members, block.LayoutMember{
+			Disk: diskID(m.DiskId), In: m.State == metapb.Member_IN, Admitted: block.Generation(m.AdmittedGeneration),
+		})
+	}
+	for run := range v.Runs(id) {
+		r := block.LayoutRun{Index: block.RunIndex(run.Index)}
+		for _, d := range run.Disks {
+			r.Disks = append(r.Disks, diskID(d))
+		}
+		l.Runs = append(l.Runs, r)
+	}
+	return l
+}
+
+// size is the largest known, because a volume never shrinks.
+func (a *assessor) size() int64 {
+	size := max(a.volume.Size, a.base.Size)
+	for _, img := range a.all {
+		size = max(size, img.Size)
+	}
+	return size
+}
+
+// missing returns the disks that may hold the volume and are not inventoried. A volume without
+// known data may have been written on any disk.
+func (a *assessor) missing() []block.DiskID {
+	disks := map[block.DiskID]bool{}
+	for _, r := range a.base.Runs {
+		for _, d := range r.Disks {
+			disks[d] = true
+		}
+	}
+	if !a.base.Target.IsZero() {
+		disks[a.base.Target] = true
+	}
+	if len(a.base.Runs) == 0 {
+		for _, d := range a.view.Disks() {
+			if !d.Removed {
+				disks[diskID(d.Id)] = true
+			}
+		}
+	}
+	return slices.DeleteFunc(sortedDisks(disks), a.listed)
+}
+
+// listDoubts adds the ranges that are not proven, joining neighbours with the same fate.
+func (a *assessor) listDoubts(c *metapb.ClosedVolume) {
+	size := a.view.Geometry().RunSize()
+	for _, g := range a.groups {
+		if g.fate == metapb.DoubtfulRange_FATE_UNSPECIFIED {
+			continue
+		}
+		offset := int64(g.index) * size
+		length := max(0, min(size, c.Size-offset))
+		c.DoubtfulBytes += length
+		switch n := len(c.Ranges); {
+		case n > 0 && c.Ranges[n-1].Fate == g.fate && c.Ranges[n-1].Offset+c.Ranges[n-1].Length == offset:
+			c.Ranges[n-1].Length += length
+		case n < maxRanges:
+			c.Ranges = append(c.Ranges, &metapb.DoubtfulRange{Offset: offset, Length: length, Fate: g.fate})
+		}
+	}
+}
+
+func (a *assessor) state(c *metapb.ClosedVolume) metapb.ClosedVolume_State {
+	r := a.volume.Recovery
+	hasData := slices.ContainsFunc(a.groups, func(g group) bool { return len(g.sources) > 0 })
+	switch {
+	case !hasData && r.Unfinished && a.volume.Revert != nil:
+		return metapb.ClosedVolume_REVERTING
+	case !hasData && (len(a.groups) > 0 || r.Unfinished || r.Version == 0):
+		return metapb.ClosedVolume_GONE
+	case !hasData:
+		return metapb.ClosedVolume_BLANK
+	case len(c.MissingDisks) > 0:
+		return metapb.ClosedVolume_WAITING
+	case len(c.Ranges) == 0:
+		return metapb.ClosedVolume_PROVEN
+	case a.recorded():
+		return metapb.ClosedVolume_UNPROVEN
+	}
+	return metapb.ClosedVolume_UNRECORDED
+}
+
+// open builds the command for an assessed volume.
+func (a *assessor) open(c *metapb.ClosedVolume) *metapb.RecoveryCommand_Open {
+	o := &metapb.RecoveryCommand_Open{Version: c.Version, Size: c.Size, Accepted: c.State != metapb.ClosedVolume_PROVEN, LostDisks: c.MissingDisks}
+	for _, img := range a.all {
+		o.Sealed = max(o.Sealed, uint64(img.Sealed))
+	}
+	if l, r := a.newest, a.volume.Recovery; l != nil {
+		o.Sealed = max(o.Sealed, uint64(l.Generation))
+		if cmp.Or(cmp.Compare(uint64(l.Generation), r.Generation), cmp.Compare(uint64(l.Version), r.Version)) > 0 {
+			o.Description = []byte(l.Description)
+		}
+	}
+	o.Replicas, o.Placements = a.place(len(c.Ranges) > 0)
+	return o
+}
