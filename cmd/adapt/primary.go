@@ -24,7 +24,7 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 			Version: block.Version(v.Version), CacheEpoch: block.CacheEpoch(v.CacheEpoch),
 			Limits:    limitsFrom(p),
 			Checksums: m.Checksums, Unchecked: m.Checksums && !v.GetIntegrity().GetComplete(),
-			Snapshot: v.Snapshot, Encrypted: p.GetEncrypted(),
+			Snapshot: v.Snapshot, Description: v.Description(), Encrypted: p.GetEncrypted(),
 		},
 		Generation: block.Generation(m.Grant.GetGeneration()),
 		Node:       m.Grant.GetNode(),
@@ -64,7 +64,7 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 			return primary.Map{}, err
 		}
 		out.Cuts = append(out.Cuts, primary.PendingCut{
-			Volume: id, Name: c.Volume.Name, Size: c.Volume.Size, Generation: block.Generation(c.Generation), Snapshot: c.Volume.Snapshot,
+			Volume: id, Name: c.Volume.Name, Size: c.Volume.Size, Generation: block.Generation(c.Generation), Snapshot: c.Volume.Snapshot, Description: c.Volume.Description(),
 		})
 	}
 	return out, nil
