@@ -318,7 +318,7 @@ func TestIdentity(t *testing.T) {
 func TestBootstrapCutShort(t *testing.T) {
 	dir := t.TempDir()
 	c := single(t, dir, newList())
-	if _, err := create(&c, filepath.Join(dir, "identity.json")); err != nil {
+	if _, err := create(&c, block.MetadataEpoch{}, filepath.Join(dir, "identity.json")); err != nil {
 		t.Fatal(err)
 	}
 	s, err := openLog(filepath.Join(dir, "log"), 64<<10, testLog(t))
