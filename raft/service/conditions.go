@@ -201,6 +201,9 @@ func diskConditions(disks []*metapb.Disk) (list []*metapb.Condition) {
 
 // volumeConditions lists the problems of a volume that the leader knows of.
 func (s *Service) volumeConditions(v *metadata.View, vol *metapb.Volume, id block.VolumeID) (list []*metapb.Condition) {
+	if vol.GetRecovery() != nil {
+		return s.closedConditions(v, vol)
+	}
 	if vol.GetSource().GetPending() {
 		return s.slowCut(v, vol)
 	}
