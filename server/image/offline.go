@@ -1,0 +1,102 @@
+package image
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// OfflineDisk reads a disk that no server uses. Unlike Disk, it never writes, syncs or repairs, so
+// it works on a read-only mount.
+type OfflineDisk struct {
+	Identity
+	dir vfs.Dir // holds the lock
+}
+
+// OpenOffline takes a disk's lock, which keeps servers out until Close. ErrInUse: another process
+// has it. ErrFormat, ErrNotFound, ErrCorrupt as Probe.
+func OpenOffline(fs vfs.FS, path string) (*OfflineDisk, error) {
+	dir, err := fs.OpenDir(path)
+	if err != nil {
+		return nil, fmt.Errorf("disk %s: %w", path, err)
+	}
+	id, _, err := readIdentity(dir, path)
+	if err == nil {
+		if err = dir.Lock(); err != nil {
+			err = fmt.Errorf("disk %s: %w", path, err)
+		}
+	}
+	if err != nil {
+		_ = dir.Close()
+		return nil, err
+	}
+	return &OfflineDisk{Identity: id, dir: dir}, nil
+}
+
+// Close releases the lock. The disk's images must be closed first.
+func (d *OfflineDisk) Close() error { return d.dir.Close() }
+
+// Images lists the volumes that have an image here, sorted. It omits unfinished images.
+func (d *OfflineDisk) Images() ([]block.VolumeID, error) {
+	return d.volumesIn(volumesDir, func(name string) string { return name })
+}
+
+// Quarantined lists the volume of each quarantined image, sorted.
+func (d *OfflineDisk) Quarantined() ([]block.VolumeID, error) {
+	ids, err := d.volumesIn(quarantineDir, func(name string) string {
+		id, _, _ := strings.Cut(name, ".")
+		return id
+	})
+	if errors.Is(err, block.ErrNotFound) {
+		return nil, nil
+	}
+	return ids, err
+}
+
+func (d *OfflineDisk) volumesIn(name string, idOf func(entry string) string) (ids []block.VolumeID, err error) {
+	dir, err := d.dir.OpenDir(name)
+	if err != nil {
+		return nil, err
+	}
+	defer dir.Close()
+	entries, err := dir.ReadDir()
+	for _, e := range entries {
+		if id, err := block.ParseUUID(idOf(e.Name)); err == nil && e.Dir {
+			ids = append(ids, block.VolumeID{UUID: id})
+		}
+	}
+	return ids, err
+}
+
+func (d *OfflineDisk) imageDir(id block.VolumeID) (vfs.Dir, error) {
+	volumes, err := d.dir.OpenDir(volumesDir)
+	if err != nil {
+		return nil, err
+	}
+	defer volumes.Close()
+	return volumes.OpenDir(id.String())
+}
+
+// Describe reads an image's volume.json, even if its other files are damaged.
+func (d *OfflineDisk) Describe(id block.VolumeID) (Description, error) {
+	dir, err := d.imageDir(id)
+	if err != nil {
+		return Description{}, err
+	}
+	defer dir.Close()
+	p, err := vfs.ReadFile(dir, volumeFile, jsonLimit)
+	if err != nil {
+		return Description{}, err
+	}
+	desc, err := decodeDescription(p)
+	if err == nil && desc.ID != id {
+		err = fmt.Errorf("%w: it describes volume %s", block.ErrCorrupt, desc.ID)
+	}
+	if err != nil {
+		return Description{}, fmt.Errorf("%s: %w", volumeFile, err)
+	}
+	return desc, nil
+}
