@@ -19,10 +19,14 @@ type Volumes struct{ API metapb.MetadataClient }
 var (
 	_ controller.CloneMover    = Volumes{}
 	_ controller.PolicyChanger = Volumes{}
+	_ controller.Restorer      = Volumes{}
 )
 
 // MovesClones implements controller.CloneMover.
 func (Volumes) MovesClones() {}
+
+// RestoresBackups implements controller.Restorer.
+func (Volumes) RestoresBackups() {}
 
 // CreateVolume implements controller.VolumeService.
 func (v Volumes) CreateVolume(ctx context.Context, w controller.Wish) (controller.Volume, error) {
@@ -36,6 +40,9 @@ func (v Volumes) CreateVolume(ctx context.Context, w controller.Wish) (controlle
 	}
 	if !w.Snapshot { // a snapshot inherits its policy
 		in.Policy = w.Policy.Proto()
+	}
+	if b := w.Restore; b != (controller.Backup{}) {
+		in.Load = &metapb.Load{Target: b.Target, Backup: b.ID}
 	}
 	var r *metapb.Volume
 	if w.Source.IsZero() {
@@ -184,6 +191,7 @@ func volumeFrom(v *metapb.Volume) (controller.Volume, error) {
 	out := controller.Volume{
 		ID: id, Name: v.GetName(), Size: v.GetPolicy().UsableSize(v.GetWantedSize()),
 		Policy: controller.PolicyFromProto(v.Wanted()), Rack: v.GetRack(), Snapshot: v.GetSnapshot(),
+		Restore: restoreFrom(v),
 	}
 	if s := v.GetSource(); s != nil {
 		out.Source = controller.Source{TakenAt: time.Unix(0, s.GetTakenAt()), Pending: s.GetPending()}
@@ -192,6 +200,19 @@ func volumeFrom(v *metapb.Volume) (controller.Volume, error) {
 		}
 	}
 	return out, nil
+}
+
+// restoreFrom describes a volume's unfinished load.
+func restoreFrom(v *metapb.Volume) controller.Restore {
+	if !v.Loading() {
+		return controller.Restore{}
+	}
+	l := v.GetLoad()
+	r := controller.Restore{Running: true, Percent: int(100 * v.Loaded() / max(v.GetSize(), 1)), Problem: l.GetFailure(), Failed: l.GetPermanent()}
+	if l.GetSuspended() { // the volume may hold newer data, so only an operator may delete it
+		r.Problem, r.Failed = fmt.Sprintf("a quorum recovery suspended the restore: see `gabion volume show %s`", v.GetName()), false
+	}
+	return r
 }
 
 func attachmentID(a *metapb.Attachment) (block.AttachmentID, error) {

@@ -16,6 +16,11 @@ func (c *Controller) CreateVolume(ctx context.Context, in *csispec.CreateVolumeR
 	if err != nil {
 		return nil, err
 	}
+	if wish.Restore != (Backup{}) {
+		if err := c.mayRestore(wish, in.GetVolumeContentSource() != nil); err != nil {
+			return nil, err
+		}
+	}
 	if in.GetVolumeContentSource() != nil {
 		if wish, err = c.copied(ctx, wish, sizes, in.GetVolumeContentSource()); err != nil {
 			return nil, err
@@ -27,6 +32,9 @@ func (c *Controller) CreateVolume(ctx context.Context, in *csispec.CreateVolumeR
 	}
 	if v.Policy.Encrypted != wish.Policy.Encrypted { // the service reads false as "inherit" in a repeated clone
 		return nil, fmt.Errorf("%w: volume %q exists with encrypted %t", block.ErrExists, v.Name, v.Policy.Encrypted)
+	}
+	if err := c.restored(ctx, v, wish.Restore); err != nil {
+		return nil, err
 	}
 	out := describe(v)
 	out.VolumeContext, out.ContentSource = p.context(), in.GetVolumeContentSource()
@@ -53,6 +61,9 @@ func wishOf(in *csispec.CreateVolumeRequest) (w Wish, s span, p parameters, err 
 	}
 	w = Wish{Name: in.GetName(), Policy: p.policy}
 	w.Claim = Claim{Namespace: in.GetParameters()[claimNamespaceKey], Name: in.GetParameters()[claimNameKey]}
+	if w.Restore, err = backupOf(in.GetParameters(), w.Claim); err != nil {
+		return w, s, p, err
+	}
 	w.Policy.FSType = p.formats(in.GetVolumeCapabilities())
 	if w.Size, err = s.pick(minimum(in.GetVolumeCapabilities(), p.fsType)); err != nil {
 		return w, s, p, err

@@ -26,7 +26,7 @@ func TestParameters(t *testing.T) {
 			parameters{Policy{Replicas: 3, Spread: SpreadRack, Access: AccessCell, Durability: Flush, OnFull: OnFullWait, BlockSize: 4096}, "ext4"}, ""},
 		{map[string]string{"csi.storage.k8s.io/pvc/name": "x", "csi.storage.k8s.io/pvc/namespace": "y", "csi.storage.k8s.io/pv/name": "z"}, parameters{}, ""},
 		{map[string]string{"csi.storage.k8s.io/node-stage-secret-name": "x", "csi.storage.k8s.io/node-stage-secret-namespace": "y"}, parameters{}, ""},
-		{map[string]string{"csi.storage.k8s.io/pvc/names": "x"}, parameters{}, "is unknown; the valid parameters are access, blockSize,"},
+		{map[string]string{"csi.storage.k8s.io/pvc/names": "x"}, parameters{}, "is unknown; the valid parameters are access, "},
 		{map[string]string{"": ""}, parameters{}, `"" is unknown`},
 		{map[string]string{"replicas": "4"}, parameters{}, `"replicas" is "4"; it must be 1, 2 or 3`},
 		{map[string]string{"replicas": "0"}, parameters{}, "it must be 1, 2 or 3"},
@@ -59,7 +59,7 @@ func TestParameters(t *testing.T) {
 		if c.says == "" && (err != nil || got != c.want) {
 			t.Errorf("%v: %v, %v", c.given, got, err)
 		}
-		if c.says != "" && (!errors.Is(err, block.ErrInvalid) || !strings.Contains(err.Error(), c.says) || len(err.Error()) > 400) {
+		if c.says != "" && (!errors.Is(err, block.ErrInvalid) || !strings.Contains(err.Error(), c.says) || len(err.Error()) > 600) {
 			t.Errorf("%v: %v", c.given, err)
 		}
 	}
@@ -78,7 +78,7 @@ func TestSuggestions(t *testing.T) {
 		}
 	}
 	for foreign, key := range foreignKeys {
-		if _, ok := known[fold(key)]; !ok || fold(foreign) != foreign {
+		if _, ok := known[fold(key)]; !ok && restoreKey(key) == "" || fold(foreign) != foreign {
 			t.Errorf("%q suggests %q, and can never match or be followed", foreign, key)
 		}
 	}

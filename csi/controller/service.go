@@ -64,6 +64,8 @@ type Wish struct {
 	Source   block.VolumeID
 	Snapshot bool  // read-only; requires Source, and takes no Size or Policy
 	Claim    Claim // informational
+	// Restore is the backup to fill the volume from. It excludes Source, and needs a Restorer.
+	Restore Backup
 }
 
 // Claim names a Kubernetes PersistentVolumeClaim. It is zero if the request names none.
@@ -81,6 +83,7 @@ type Volume struct {
 
 	Snapshot bool
 	Source   Source // zero if the volume was created empty
+	Restore  Restore
 }
 
 // Source describes the origin of a snapshot or clone.

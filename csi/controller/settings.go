@@ -48,6 +48,9 @@ func (c class) keys() string {
 			keys = append(keys, p.Key)
 		}
 	}
+	if c == storageClass {
+		keys = append(keys, restoreKeys()...)
+	}
 	slices.Sort(keys)
 	return strings.Join(keys, ", ")
 }
@@ -62,13 +65,14 @@ func (c class) read(given map[string]string) (settings, error) {
 	var problems []string
 	wrongKey := false
 	for _, key := range slices.Sorted(maps.Keys(given)) {
-		if isSidecarKey(key) {
+		restores := restoreKey(key) != "" // backupOf reads these
+		if isSidecarKey(key) || restores && c == storageClass {
 			continue
 		}
 		p, ok := known[fold(key)]
 		value, valid := canonical(p, given[key])
 		switch other, twice := spelled[p.Key]; {
-		case !ok:
+		case !ok && !restores:
 			problems, wrongKey = append(problems, describeUnknown(key)), true
 		case !c.takes(p):
 			problems, wrongKey = append(problems, fmt.Sprintf("parameter %.80q cannot change on an existing volume", key)), true

@@ -37,6 +37,7 @@ var foreignKeys = map[string]string{
 	"iopspergb": "iops", "provisionediopsoncreate": "iops", "diskiopsreadwrite": "iops",
 	"provisionedthroughputoncreate": "throughput", "diskmbpsreadwrite": "throughput",
 	"failuredomain": "spread", "filesystem": shortFSTypeKey,
+	"frombackup": restoreBackupKey, "restorefrom": restoreBackupKey, "restore": restoreBackupKey,
 }
 
 // describeUnknown names a key that is no parameter, with the one that was probably meant.
