@@ -1,5 +1,5 @@
 # Builds two images with the same static binary. The node image, which the Helm chart uses for all
-# its pods, adds the file system tools to Debian. `make image` builds it with buildah, and so does:
+# its pods, adds file system tools and CA certificates to Debian. `make image` builds it, and so does:
 #
 #   docker build --target node --build-arg VERSION=$(git describe --tags --always) -t gabion-node .
 #
@@ -27,13 +27,15 @@ RUN go build -trimpath -buildvcs=false -ldflags "-s -w -X main.version=${VERSION
 # `make packages` checks that this image has every program that the plugin and the chart call.
 FROM ${BASE_IMAGE} AS node
 RUN apt-get update \
-	&& apt-get install -y --no-install-recommends e2fsprogs xfsprogs util-linux mount kmod cryptsetup-bin dmsetup \
+	&& apt-get install -y --no-install-recommends e2fsprogs xfsprogs util-linux mount kmod cryptsetup-bin dmsetup ca-certificates \
 	&& rm -rf /var/lib/apt/lists/* /var/cache/apt/*
 COPY --from=build /gabion /usr/local/bin/gabion
 ENTRYPOINT ["gabion", "csi", "--mode", "node"]
 
 FROM scratch AS server
 COPY --from=build /gabion /gabion
+# for backups to S3 over HTTPS
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 USER 65532:65532
 # metadata, raft, replicas, NBD, metrics
 EXPOSE 7400 7401 7402 10809 7480

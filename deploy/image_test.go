@@ -103,6 +103,8 @@ func TestPackagedImageHasEveryProgram(t *testing.T) {
 		t.Error(missing)
 	}
 
+	in("test", "-s", "/etc/ssl/certs/ca-certificates.crt") // for backups to S3 over HTTPS
+
 	// These tools also need their configuration files and ciphers.
 	in("bash", "-euc", `cd /tmp; truncate -s 320M ext4 xfs luks
 		mkfs.ext4 -q ext4; e2fsck -p ext4; truncate -s 400M ext4; resize2fs ext4; mkfs.xfs -q xfs

@@ -26,6 +26,7 @@ import (
 const everything = `
 imagePullSecrets: [{name: pull}]
 tls: {plainNBD: true, certificateLifetime: 720h, serverSecret: own}
+backups: {secret: targets}
 networkPolicy: {nodeCIDRs: [10.0.0.0/8], metricsFrom: [{namespaceSelector: {}}]}
 servers: ["10.0.0.1:7400", "10.0.0.2:7400"]
 server: {hostNetwork: true, diskType: fast, nodeSelector: {gabion.dev/server: null}, tolerations: [{operator: Exists}], extraArgs: [--log-level=debug]}

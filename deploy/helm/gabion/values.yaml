@@ -27,6 +27,12 @@ encryption:
   # that name no secret of their own. It need not exist until then. See docs/encryption.md.
   defaultSecret: gabion-encryption
 
+backups:
+  # A Secret in this namespace with the servers' backup targets in the key `targets.yaml`, and the
+  # credentials, CA and key files that it names in further keys. Scheduled backups and restored claims
+  # need it; see docs/kubernetes-backups.md.
+  secret: ""
+
 networkPolicy:
   enabled: true # needs a network plugin that enforces policies; does not cover hostNetwork pods
   # The address ranges of your nodes. The node plugin uses the host network, so a policy can select

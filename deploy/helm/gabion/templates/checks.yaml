@@ -9,6 +9,9 @@
 {{- fail (printf "tls.%s has no effect, because `servers` lists external servers without TLS: remove it, or set tls.externalServers" $key) }}
 {{- end }}
 {{- end }}
+{{- if and ($v.backups).secret (not $v.server.enabled) }}
+{{- fail "backups.secret applies only to this chart's servers, but server.enabled is false: start the external servers with --backup-targets instead" }}
+{{- end }}
 {{- if and (not $v.server.enabled) (not $v.servers) }}
 {{- fail "servers: server.enabled is false, so list the existing servers, as HOST:PORT of their metadata port" }}
 {{- end }}

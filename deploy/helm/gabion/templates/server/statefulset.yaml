@@ -85,6 +85,9 @@ spec:
             {{- if hasKey $s "corruptionLimit" }}
             - --corruption-limit={{ int64 $s.corruptionLimit }}
             {{- end }}
+            {{- if (.Values.backups).secret }}
+            - --backup-targets=/etc/gabion/backups/targets.yaml
+            {{- end }}
             - --default-replicas={{ $s.defaultReplicas }}
             - {{ printf "--listen=%s" .Values.listen | quote }}
             - --advertise=$(POD_IP)
@@ -160,6 +163,9 @@ spec:
           volumeMounts:
             # Makes disks visible that the node mounts or remounts later.
             - {name: gabion, mountPath: {{ $s.directory | quote }}, mountPropagation: HostToContainer}
+            {{- if (.Values.backups).secret }}
+            - {name: backups, mountPath: /etc/gabion/backups, readOnly: true}
+            {{- end }}
             {{- if $trust }}
             {{- include "gabion.trust.mount" . | nindent 12 }}
             - {name: trust, mountPath: /etc/gabion/trust, readOnly: true}
@@ -170,6 +176,10 @@ spec:
       volumes:
         - name: gabion
           hostPath: {path: {{ $s.directory | quote }}, type: DirectoryOrCreate}
+        {{- with (.Values.backups).secret }}
+        - name: backups # optional, so that a deleted Secret keeps no server from restarting
+          secret: {secretName: {{ . | quote }}, optional: true, defaultMode: 256} # 0400
+        {{- end }}
         {{- if $trust }}
         {{- include "gabion.trust.volume" . | nindent 8 }}
         - name: trust
