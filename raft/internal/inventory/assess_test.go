@@ -1,0 +1,91 @@
+package inventory
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// bare is an image without a layout record.
+func bare(n int, generation block.Generation, written ...uint32) *Image {
+	return &Image{Evidence: block.Evidence{Disk: disk(n), Content: generation}, Sealed: generation, Written: written}
+}
+
+func TestImagesWithoutRecords(t *testing.T) {
+	agreeing := []*Image{bare(1, 1, 0), bare(2, 1, 0), bare(3, 1, 0)}
+	for name, test := range map[string]struct {
+		level   uint32
+		images  []*Image
+		missing []block.DiskID
+		state   metapb.ClosedVolume_State
+		sources [][]block.DiskID // of each extent group, once it is open
+	}{
+		"not opened since the upgrade": {9, agreeing, nil, metapb.ClosedVolume_PROVEN, [][]block.DiskID{disks(1, 2, 3)}},
+		"metadata of level 8":          {8, agreeing, nil, metapb.ClosedVolume_UNRECORDED, [][]block.DiskID{disks(1, 2, 3)}},
+		"a disk is missing":            {9, agreeing, disks(3), metapb.ClosedVolume_WAITING, [][]block.DiskID{disks(1, 2)}},
+		"a later primary":              {9, []*Image{bare(1, 1, 0), bare(2, 2, 0), bare(3, 2, 0)}, nil, metapb.ClosedVolume_UNRECORDED, [][]block.DiskID{disks(2, 3)}},
+		"an unknown extent group":      {9, []*Image{bare(1, 1, 0), bare(2, 1, 0), bare(3, 1, 0), bare(4, 1, 1)}, nil, metapb.ClosedVolume_UNRECORDED, [][]block.DiskID{disks(1, 2, 3), disks(4)}},
+		"moved":                        {8, []*Image{bare(1, 1), bare(2, 1), bare(3, 1), bare(5, 1, 0)}, nil, metapb.ClosedVolume_UNRECORDED, [][]block.DiskID{disks(5)}},
+		"deleted":                      {9, nil, nil, metapb.ClosedVolume_GONE, nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newCluster(t, test.level)
+			c.allocate()
+			c.recover()
+			a := inventoryOf(test.images, test.missing...).Assess(c.state.View(), volumeID)
+			if a.State != test.state || (a.Open == nil) != (test.sources == nil) {
+				t.Fatalf("assessed as %v", a)
+			}
+			if a.Open != nil {
+				c.commit(a.Open)
+			}
+			for index, want := range test.sources {
+				if got := c.sources(block.RunIndex(index)); !slices.Equal(got, want) {
+					t.Errorf("extent group %d is in sync on %v, want %v", index, got, want)
+				}
+			}
+		})
+	}
+}
+
+func TestBlankVolumeNeedsEveryDiskAndAnOperator(t *testing.T) {
+	c := newCluster(t, metadata.Level)
+	c.recover()
+	for _, missing := range [][]block.DiskID{nil, disks(6)} {
+		if a := inventoryOf(nil, missing...).Assess(c.state.View(), volumeID); a.State != metapb.ClosedVolume_BLANK || len(a.MissingDisks) != len(missing) {
+			t.Errorf("without %v: %v", missing, a.ClosedVolume)
+		}
+	}
+}
+
+func TestInterruptedRevertIgnoresOldImagesAndRepeats(t *testing.T) {
+	c := newCluster(t, metadata.Level)
+	c.allocate()
+	snapshot := block.VolumeID{UUID: block.UUID{0xbb}}
+	c.apply(&metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{
+		Id: snapshot.String(), Name: "s", Source: volumeID.String(), Snapshot: true, Policy: c.state.View().Volume(volumeID).Policy,
+	}}})
+	c.fenced(&metapb.FencedCommand{Kind: &metapb.FencedCommand_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: snapshot.String(), Generation: 1}}})
+	c.fenced(&metapb.FencedCommand{Kind: &metapb.FencedCommand_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: snapshot.String()}}})
+	c.apply(&metapb.Command{Kind: &metapb.Command_RevertVolume{RevertVolume: &metapb.RevertVolume{
+		VolumeId: volumeID.String(), SnapshotId: snapshot.String(), Version: c.state.View().Volume(volumeID).Version,
+	}}})
+	c.recover()
+	inv := inventoryOf([]*Image{bare(1, 1, 0), bare(2, 1, 0), bare(3, 1, 0)})
+	for n := 1; n <= 3; n++ {
+		inv[disk(n)][snapshot] = bare(n, 1, 0)
+	}
+	a := inv.Assess(c.state.View(), volumeID)
+	if a.State != metapb.ClosedVolume_REVERTING {
+		t.Fatalf("assessed as %v", a.ClosedVolume)
+	}
+	c.commit(inv.Assess(c.state.View(), snapshot).Open)
+	c.commit(a.Open)
+	if v := c.state.View(); !v.Volume(volumeID).Revert.Pending || fmt.Sprint(v.Volume(snapshot).Cuts) != fmt.Sprint([]block.VolumeID{volumeID}) {
+		t.Errorf("the revert was not repeated: %v", v.Volume(volumeID))
+	}
+}
