@@ -1,0 +1,72 @@
+package service
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// A revert whose caller has gone, and whose snapshot has lost its primary, gets another primary and
+// never expires.
+func TestRevertOutlivesItsCaller(t *testing.T) {
+	w, d, all, v := mates(t, 3)
+	snapshot := w.serve(v, "n2", d...).snapshotNow("v", "snap", true)
+	_, id, err := findID(w.service.machine.View(), snapshot)
+	wantError(t, err, nil)
+	in := &metapb.RevertVolumeRequest{VolumeId: v, SnapshotId: snapshot, Version: w.volume("v").Volume.Version}
+	ctx, cancel := context.WithCancel(t.Context())
+	gone := make(chan error)
+	go func() { _, err := w.service.RevertVolume(ctx, in); gone <- err }()
+	_, err = w.service.machine.until(t.Context(), func(v *metadata.View) bool { return len(v.Volume(id).GetCuts()) > 0 })
+	wantError(t, err, nil)
+	cancel()
+	if <-gone == nil {
+		t.Fatal("the call succeeded before the clone")
+	}
+
+	all[1].server.Stop()
+	w.clock.pass(time.Minute)
+	w.hear(d[0], all[0])
+	w.hear(d[2], all[2])
+	c := &caretaker{Service: w.service}
+	state, _ := w.node.Leadership()
+	c.round(state.Term)
+	node := w.service.machine.View().Grant(id).GetNode()
+	if node == "n2" {
+		t.Fatal("the snapshot's primary was not replaced")
+	}
+	for range 3 {
+		c.forsake(t.Context(), w.service.machine.View(), unaskedKept)
+	}
+	says(t, w.volume("v").Conditions, "volume v", "being reverted to snapshot snap")
+	says(t, w.status(), "volume v", "being reverted to snapshot snap")
+
+	p := w.serve(snapshot, node, d...)
+	cut := p.asked()
+	p.take(cut)
+	p.finish(cut)
+	entries := w.index()
+	if vol, err := w.RevertVolume(t.Context(), in); err != nil || vol.Revert.Pending || w.index() != entries {
+		t.Errorf("the repeated call: %v, %v", vol, err)
+	}
+}
+
+func TestRevertNeedsAReachableSnapshot(t *testing.T) {
+	w, d, all, v := mates(t, 3)
+	p := w.serve(v, "n2", d...)
+	wantError(t, p.leave(d[0], true), nil)
+	snapshot := p.snapshotNow("v", "snap", true)
+	all[1].server.Stop()
+	all[2].server.Stop()
+	w.clock.pass(time.Minute)
+	w.hear(d[0], all[0])
+	_, err := w.RevertVolume(t.Context(), &metapb.RevertVolumeRequest{VolumeId: v, SnapshotId: snapshot, Version: w.volume("v").Volume.Version})
+	wantError(t, err, block.ErrPrecondition, "was not reverted", "no reachable in-sync replica")
+	if got := w.volume("v"); got.Volume.Revert != nil || got.BornExtents == 0 {
+		t.Errorf("the volume lost its data: %v", got)
+	}
+}
