@@ -95,7 +95,7 @@ func (o *output) open(source string, size int64) (err error) {
 	}
 	switch unknown := errors.Is(err, block.ErrNotFound); {
 	case !info.Mode().IsRegular(), unknown && info.Size() > 0:
-		return mustNotExist(partial) // no rescue has written it
+		return errExists(partial) // no rescue is writing it
 	case err != nil && !unknown:
 		return fmt.Errorf("%s: %w: remove it and %s to start over", o.path+checkpointSuffix, err, partial)
 	case o.Source != source || o.Offset > min(size, info.Size()):
@@ -117,11 +117,15 @@ func parentOf(path string) string {
 	return cmp.Or(dir, ".")
 }
 
+func errExists(path string) error {
+	return fmt.Errorf("%s: %w, and rescue overwrites nothing: remove it, or choose another file", path, block.ErrExists)
+}
+
 func mustNotExist(path string) error {
 	_, err := os.Lstat(path)
 	switch {
 	case err == nil:
-		return fmt.Errorf("%s: %w, and rescue overwrites nothing: remove it, or choose another file", path, block.ErrExists)
+		return errExists(path)
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
 	}

@@ -101,6 +101,17 @@ func TestDiskRestoredFromAnOldCopy(t *testing.T) {
 	}
 }
 
+// The old copy's dirty bit explains the difference, but must not make it win.
+func TestOldCopyTakenUnderLoad(t *testing.T) {
+	l := newLab(t, true)
+	l.flushed("ab", 0, 1, 'o')
+	check(t, errors.Join(l.image('a').Checkpoint(), l.image('a').Checkpoint()))
+	l.record("bc")
+	l.flushed("b", 0, 1, 'n')
+	l.settle("b")
+	mentions(t, l.rescue("abc", "").Notes, "/a lacks the newest layout record")
+}
+
 func TestUnflushedWriteIsNoConflict(t *testing.T) {
 	l := newLab(t, true)
 	l.write("a", 0, 1, 'n')
