@@ -128,14 +128,23 @@ func (s series) resume(ctx context.Context, snapshots []*metapb.Volume) error {
 	if err != nil {
 		return err
 	}
+	options := s.options
+	options.Full = false // that would abandon an incremental backup instead of finishing it
 	for _, b := range list {
 		if b.State != backup.Unfinished || b.Schedule != s.options.Schedule ||
 			!slices.ContainsFunc(snapshots, func(v *metapb.Volume) bool { return v.GetId() == b.SnapshotID }) {
 			continue
 		}
 		s.noticef("first finishing backup %s of %s", b.ID, b.TakenAt.Local().Format(time.DateTime))
-		if _, err := s.BackUpSnapshot(ctx, s.repo, b.SnapshotID, s.options); err != nil {
+		done, err := s.BackUpSnapshot(ctx, s.repo, b.SnapshotID, options)
+		if err != nil {
 			return fmt.Errorf("finishing backup %s, which `gabion backup delete` gives up: %w", b.ID, err)
+		}
+		if done.ID == b.ID {
+			continue
+		}
+		if _, err := s.repo.Delete(ctx, b.ID, nil); err != nil { // it was killed too early to be resumed
+			s.noticef("backup %s replaces backup %s, which could not be deleted: %v", done.ID, b.ID, err)
 		}
 	}
 	return nil

@@ -168,6 +168,8 @@ func (in *Input) changed() error {
 	return fmt.Errorf("%w: %s changed during the import: stop its writer, delete the volume and import it again", block.ErrPrecondition, in.file.Name())
 }
 
-func roundUp(n int64) int64 { return (n + block.SizeQuantum - 1) / block.SizeQuantum * block.SizeQuantum }
+func roundUp(n int64) int64 {
+	return (n + block.SizeQuantum - 1) / block.SizeQuantum * block.SizeQuantum
+}
 
 func isBlockDevice(info fs.FileInfo) bool { return info.Mode().Type() == fs.ModeDevice }

@@ -1,0 +1,86 @@
+package cluster_test
+
+import (
+	"os"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/s3test"
+	"github.com/gabion-storage/gabion/test/cluster"
+)
+
+func TestBackupSurvivesTheCluster(t *testing.T) {
+	t.Parallel()
+	v, _ := directoryVault(t)
+	backUpAndDestroy(t, v)
+}
+
+func TestS3BackupSurvivesTheCluster(t *testing.T) {
+	store := s3test.Start(t)
+	key := filepath.Join(tempDir(t), "key")
+	check(t, os.WriteFile(key, []byte("a passphrase that is long enough for a test\n"), 0o600))
+	backUpAndDestroy(t, vault{"--target", "s3://" + store.Bucket + "/prod", "--endpoint", store.Endpoint, "--credentials-file", store.CredentialsFile, "--key-file", key})
+}
+
+// backUpAndDestroy backs up a volume of a cluster with TLS twice while it is written. It destroys
+// the cluster, and restores the incremental backup into a file and into a new cluster.
+func backUpAndDestroy(t *testing.T, v vault) {
+	const size = 48 * mib
+	var disks []cluster.Options
+	for range 3 {
+		disks = append(disks, cluster.Options{Disks: []string{mount(t, "xfs", 2*smallestXFS)}})
+	}
+	old := threeRacks(t, "48MiB", withTLS(disks), "--io-mode", "direct", "--extent-size", "4MiB")
+	c, random := old.follow(t), seeded(t)
+	var writes atomic.Int64
+	var stop atomic.Bool
+	var writer sync.WaitGroup
+	defer writer.Wait()
+	defer stop.Store(true)
+	writer.Go(func() {
+		for !stop.Load() {
+			off, n := random.Int64N(size/4096-16)*4096, 4096*(1+random.IntN(16))
+			var err error
+			if writes.Add(1)%4 == 0 {
+				err = c.Trim(off, int64(n))
+			} else {
+				_, err = c.WriteAt(noise(random.Uint64(), off, n), off)
+			}
+			if err != nil {
+				t.Errorf("the writer failed: %v", err)
+				return
+			}
+		}
+	})
+	at := old.servers[0]
+	var backups []savedBackup
+	for range 2 {
+		before := writes.Load()
+		eventually(t, patience, "it writes", func() bool { return writes.Load() > before+100 })
+		backups = append(backups, v.create(t, at, "v"))
+	}
+	stop.Store(true)
+	writer.Wait()
+	last := backups[1]
+	if kept := snapshotNames(t, at, "v"); len(kept) != 1 || kept[0] != last.SnapshotName {
+		t.Fatalf("the snapshots are %v, want only that of the newest backup, %s", kept, last.SnapshotName)
+	}
+	want := bytesOf(t, at, last.SnapshotName)
+
+	for _, s := range old.servers {
+		s.Kill()
+		check(t, os.RemoveAll(filepath.Join(s.Dir, "data")))
+		check(t, os.RemoveAll(filepath.Join(s.Disks[0], "volumes")))
+	}
+	cli(t, at, v.command("delete", backups[0].ID)...)
+	mentions(t, cli(t, at, v.command("verify", last.ID)...), "intact")
+	file := filepath.Join(tempDir(t), "v.img")
+	cli(t, at, v.command("restore", last.ID, "--file", file)...)
+	sameBytes(t, "the restored file", bytesOfFile(t, file), want)
+
+	fresh := start(t, "--default-replicas", "1")
+	cli(t, fresh, v.command("restore", last.ID, "v")...)
+	sameBytes(t, "the restored volume", bytesOf(t, fresh, "v"), want)
+}
