@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"io"
 	"iter"
+	"net"
 	"net/http"
 	"strings"
 	"time"
@@ -51,12 +52,14 @@ func openS3(t Target) (*s3Store, error) {
 		return nil, err
 	}
 	transport := &http.Transport{
-		Proxy:               http.ProxyFromEnvironment,
-		TLSClientConfig:     &tls.Config{MinVersion: tls.VersionTLS12},
-		TLSHandshakeTimeout: 15 * time.Second,
-		MaxIdleConnsPerHost: 2 * defaultWorkers,
-		IdleConnTimeout:     30 * time.Second,
-		DisableCompression:  true,
+		Proxy:                 http.ProxyFromEnvironment,
+		TLSClientConfig:       &tls.Config{MinVersion: tls.VersionTLS12},
+		DialContext:           (&net.Dialer{Timeout: 10 * time.Second}).DialContext,
+		TLSHandshakeTimeout:   15 * time.Second,
+		ResponseHeaderTimeout: time.Minute,
+		MaxIdleConnsPerHost:   2 * defaultWorkers,
+		IdleConnTimeout:       30 * time.Second,
+		DisableCompression:    true,
 	}
 	if t.CAFile != "" {
 		pem, err := readSmallFile("CA file", t.CAFile)

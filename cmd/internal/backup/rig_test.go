@@ -1,0 +1,235 @@
+package backup
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	testSecret = "correct horse battery staple"
+	testSize   = 2*shardSize + ChunkSize + 4096 // three shards; the last chunk is short
+)
+
+// sparse is a volume's content: a text at the start of some chunks, and zeros elsewhere.
+type sparse map[int64]string
+
+// history is the snapshots of one volume. Each keeps, changes, drops and adds chunks.
+func history() []sparse {
+	return []sparse{
+		{0: "a", 1: "b", 1024: "c", 2049: "d"},
+		{0: "a", 1: "B", 1024: "c", 2049: "d"},
+		{0: "a", 1: "B", 7: "e", 2049: "d"},
+		{0: "A", 1: "b", 7: "e", 1025: "f", 2049: "d"},
+	}
+}
+
+func snapshotOf(n int) Snapshot {
+	return Snapshot{
+		ClusterID: "cluster", VolumeID: "volume", VolumeName: "payroll", SnapshotID: fmt.Sprint(n),
+		SnapshotName: fmt.Sprint("payroll-", n), TakenAt: time.Unix(int64(n), 0).UTC(), Size: testSize, BlockSize: 4096,
+	}
+}
+
+// sparseSource is one snapshot of a history.
+type sparseSource struct {
+	history      []sparse
+	n            int
+	incomparable bool
+	reads        atomic.Int64
+}
+
+func sourceOf(n int) *sparseSource { return &sparseSource{history: history(), n: n} }
+
+func (s *sparseSource) ReadAt(_ context.Context, p []byte, offset int64) error {
+	s.reads.Add(1)
+	clear(p)
+	copy(p, s.history[s.n][offset/ChunkSize])
+	return nil
+}
+
+func (s *sparseSource) Comparable(context.Context, string) (bool, error) { return !s.incomparable, nil }
+
+func (s *sparseSource) Changes(_ context.Context, since string, _ int64) iter.Seq2[Change, error] {
+	now, before := s.history[s.n], sparse{}
+	if since != "" {
+		before = s.history[since[0]-'0']
+	}
+	both := maps.Clone(now)
+	maps.Copy(both, before)
+	return func(yield func(Change, error) bool) {
+		for _, chunk := range slices.Sorted(maps.Keys(both)) {
+			if now[chunk] != before[chunk] && !yield(Change{chunk * ChunkSize, ChunkSize, now[chunk] == ""}, nil) {
+				return
+			}
+		}
+	}
+}
+
+// sinkFunc serializes the writes of a restore.
+type sinkFunc struct {
+	mu    sync.Mutex
+	write func(p []byte, offset int64)
+}
+
+func (s *sinkFunc) WriteAt(_ context.Context, p []byte, offset int64) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.write(p, offset)
+	return nil
+}
+
+func (s sparse) sink() Sink {
+	return &sinkFunc{write: func(p []byte, offset int64) {
+		end := bytes.IndexByte(p, 0)
+		if offset%ChunkSize != 0 || end < 0 || bytes.Count(p, []byte{0}) != len(p)-end {
+			s[-1] = "unexpected write"
+			return
+		}
+		s[offset/ChunkSize] = string(p[:end])
+	}}
+}
+
+// rig is a repository in memory.
+type rig struct {
+	*memory
+	t        *testing.T
+	template Repository
+}
+
+func newRig(t *testing.T, secret []byte) *rig {
+	t.Helper()
+	m := &memory{objects: map[string][]byte{}}
+	must(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4))
+	r, err := open(t.Context(), memoryStore{memory: m}, secret)
+	must(t, err)
+	r.workers, r.checkpointEvery = 1, ChunkSize
+	return &rig{m, t, *r}
+}
+
+func (g *rig) fork() *rig { return &rig{g.clone(), g.t, g.template} }
+
+// process returns the repository as a new process sees it. The hook may be nil.
+func (g *rig) process(h hook) *Repository {
+	r := g.template
+	r.store = memoryStore{g.memory, h}
+	return &r
+}
+
+func create(r *Repository, n int) (Backup, error) {
+	return r.Create(context.Background(), snapshotOf(n), sourceOf(n), CreateOptions{})
+}
+
+func (g *rig) create(n int) Backup {
+	g.t.Helper()
+	b, err := create(g.process(nil), n)
+	must(g.t, err)
+	return b
+}
+
+func (g *rig) delete(id string) {
+	g.t.Helper()
+	_, err := g.process(nil).Delete(g.t.Context(), id, nil)
+	must(g.t, err)
+}
+
+func (g *rig) list() []Backup {
+	g.t.Helper()
+	all, err := g.process(nil).List(g.t.Context(), "")
+	must(g.t, err)
+	return all
+}
+
+// check restores every finished backup, and expects the given ones among them.
+func (g *rig) check(ids ...string) {
+	g.t.Helper()
+	for _, b := range g.list() {
+		if b.State == Unreadable || b.Suspect {
+			g.t.Fatalf("damage is reported: %+v", b)
+		}
+		if b.State == Finished {
+			expectContent(g.t, g.process(nil), b.ID, history()[b.SnapshotID[0]-'0'])
+			ids = slices.DeleteFunc(ids, func(id string) bool { return id == b.ID })
+		}
+	}
+	if len(ids) > 0 {
+		g.t.Fatalf("finished backups are gone: %v", ids)
+	}
+}
+
+// deleteAll expects that deleting every backup leaves no object of any.
+func (g *rig) deleteAll() {
+	g.t.Helper()
+	for _, b := range g.list() {
+		g.delete(b.ID)
+	}
+	g.delete(newID(groupOf("volume")).String())
+	if left := slices.Concat(g.keys(dataRoot), g.keys(recordRoot), g.keys(markerRoot)); len(left) > 0 {
+		g.t.Fatalf("objects remain: %v", left)
+	}
+}
+
+// chunkKey returns the key of the only stored chunk with that content.
+func (g *rig) chunkKey(text string) string {
+	g.t.Helper()
+	hash := fmt.Sprintf("%x", g.template.codec.digest([]byte(text)))
+	keys := slices.DeleteFunc(g.keys(dataRoot), func(key string) bool { return !strings.HasSuffix(key, hash) })
+	if len(keys) != 1 {
+		g.t.Fatalf("chunk %q is stored as %v", text, keys)
+	}
+	return keys[0]
+}
+
+func expectContent(t *testing.T, r *Repository, id string, want sparse) {
+	t.Helper()
+	got := sparse{}
+	must(t, r.Restore(context.Background(), id, got.sink(), RestoreOptions{}))
+	if !maps.Equal(got, want) {
+		t.Fatalf("backup %s restores as %v, want %v", id, got, want)
+	}
+}
+
+func must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// expectError wants the sentinel, and every part in the message.
+func expectError(t *testing.T, err, sentinel error, parts ...string) {
+	t.Helper()
+	if !errors.Is(err, sentinel) || slices.ContainsFunc(parts, func(p string) bool { return !strings.Contains(err.Error(), p) }) {
+		t.Fatalf("got error %v, want %q with %q", err, sentinel, parts)
+	}
+}
+
+// unlessDeleted drops the error of an operation whose backup was deleted under it.
+func unlessDeleted(err error) error {
+	if errors.Is(err, block.ErrNotFound) {
+		return nil
+	}
+	return err
+}
+
+func writeFile(t *testing.T, text string) string {
+	t.Helper()
+	name := filepath.Join(t.TempDir(), "file")
+	must(t, os.WriteFile(name, []byte(text), 0o600))
+	return name
+}
+
+func soak() bool { return os.Getenv("GABION_SOAK") != "" }

@@ -1,0 +1,127 @@
+package backup
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// checkStore tests the contract of a store.
+func checkStore(t *testing.T, s store) {
+	ctx := t.Context()
+	_, err := s.get(ctx, "a/b/one", 9)
+	if !isMissing(err) {
+		t.Fatalf("reading a missing object: %v", err)
+	}
+	must(t, s.putNew(ctx, "a/b/one", []byte("first")))
+	must(t, s.put(ctx, "a/b/one", []byte("second")))
+	must(t, s.putNew(ctx, "a/b/one", []byte("third")))
+	must(t, s.put(ctx, "a/two", nil))
+	must(t, s.put(ctx, "ab/three", nil))
+	if data, err := s.get(ctx, "a/b/one", 6); err != nil || string(data) != "second" {
+		t.Fatalf("read %q, %v", data, err)
+	}
+	_, err = s.get(ctx, "a/b/one", 5)
+	expectError(t, err, block.ErrCorrupt, "a/b/one", "larger")
+	if got := listAll(t, s, "a/"); !slices.Equal(got, []object{{"a/b/one", 6}, {"a/two", 0}}) {
+		t.Fatalf("listed %v", got)
+	}
+	for _, key := range []string{"a/b/one", "a/b/one", "a/two", "ab/three"} {
+		must(t, s.remove(ctx, key))
+	}
+	if got := listAll(t, s, "a/"); len(got) > 0 {
+		t.Fatalf("listed %v", got)
+	}
+
+	canceled, cancel := context.WithCancel(ctx)
+	cancel()
+	err = nil
+	for _, err = range s.list(canceled, "a/") {
+		break
+	}
+	expectError(t, err, context.Canceled) // and not an empty listing
+}
+
+func listAll(t *testing.T, s store, prefix string) []object {
+	t.Helper()
+	var all []object
+	for o, err := range s.list(t.Context(), prefix) {
+		must(t, err)
+		all = append(all, o)
+	}
+	slices.SortFunc(all, func(a, b object) int { return strings.Compare(a.key, b.key) })
+	return all
+}
+
+func TestDirectoryStore(t *testing.T) {
+	d, err := openDir(t.TempDir(), false, false)
+	must(t, err)
+	checkStore(t, d)
+	for i := range listPage + 1 {
+		must(t, os.WriteFile(d.path(fmt.Sprint("a/", i)), nil, 0o600))
+	}
+	if got := len(listAll(t, d, "a/")); got != listPage+1 {
+		t.Fatalf("listed %d files", got)
+	}
+}
+
+func TestDirectoryRepository(t *testing.T) {
+	target := Target{URL: t.TempDir(), Init: true}
+	r, err := OpenOrCreate(t.Context(), target)
+	must(t, err)
+	first, err := create(r, 0)
+	must(t, err)
+	second, err := create(r, 2)
+	must(t, err)
+	// A killed write leaves a temporary file.
+	must(t, os.WriteFile(filepath.Join(target.URL, listAll(t, r.store, dataRoot)[0].key+"~123"), nil, 0o600))
+
+	moved := Target{URL: filepath.Join(t.TempDir(), "moved")}
+	must(t, os.Rename(target.URL, moved.URL))
+	must(t, os.Mkdir(target.URL, 0o700)) // as after an unmount
+	_, err = r.List(t.Context(), "")
+	expectError(t, err, block.ErrUnavailable, "unmounted")
+	_, err = r.Verify(t.Context(), first.ID, nil)
+	expectError(t, err, block.ErrUnavailable, "unmounted")
+	expectError(t, r.store.put(t.Context(), "a/b", nil), block.ErrUnavailable, "unmounted")
+
+	again, err := Open(t.Context(), moved)
+	if must(t, err); again.ID() != r.ID() || r.ID() == newRig(t, nil).template.ID() {
+		t.Fatalf("repository %s reopened as %s", r.ID(), again.ID())
+	}
+	_, err = again.Delete(t.Context(), first.ID, nil)
+	must(t, err)
+	expectContent(t, again, second.ID, history()[2])
+	_, err = again.Delete(t.Context(), second.ID, nil)
+	must(t, err)
+	if left, err := filepath.Glob(moved.URL + "/*/*"); err != nil || len(left) > 0 {
+		t.Fatalf("files remain: %v, %v", left, err)
+	}
+}
+
+func TestBareMountPointDoesNotBecomeARepository(t *testing.T) {
+	mountPoint := t.TempDir()
+	for _, dir := range []string{mountPoint, mountPoint + "/gabion", mountPoint + "/a/b"} {
+		_, err := OpenOrCreate(t.Context(), Target{URL: dir})
+		expectError(t, err, block.ErrPrecondition, "--init")
+		_, err = Open(t.Context(), Target{URL: dir, Init: true})
+		expectError(t, err, block.ErrNotFound, "mounted")
+	}
+	if entries, err := os.ReadDir(mountPoint); err != nil || len(entries) > 0 {
+		t.Fatalf("the mount point holds %v, %v", entries, err)
+	}
+	_, err := OpenOrCreate(t.Context(), Target{URL: mountPoint + "/a/b", Init: true})
+	must(t, err)
+	for _, dir := range []string{"/a/b", "/new"} { // an existing repository, and a new one beside other files
+		_, err = OpenOrCreate(t.Context(), Target{URL: mountPoint + dir})
+		must(t, err)
+	}
+	_, err = OpenOrCreate(t.Context(), Target{URL: writeFile(t, "")})
+	expectError(t, err, block.ErrInvalid, "not a directory")
+}
