@@ -1,0 +1,271 @@
+package cluster_test
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/cluster"
+)
+
+// grownLineageSize has a second extent group, which the early snapshots lack.
+const grownLineageSize = 72 * mib
+
+// Changed blocks stay complete and tight through everything that can happen to a volume's snapshots,
+// and a revert leaves nothing of the discarded data on any disk.
+func TestChangedBlocksAndReverts(t *testing.T) {
+	t.Parallel()
+	random := seeded(t)
+	l := &lineage{site: newSite(t, 3, smallestXFS, smallestXFS)}
+	l.awaitVoters(t)
+	cli(t, l.servers[0], "volume", "create", "v", "--size", "48MiB", "--replicas", "3")
+	l.members = map[string]*lineageMember{"v": {blocks: map[int64]uint64{}}}
+	l.snapshot(t, "v", "blank")
+	l.attachLineage(t, l.servers[0])
+	t.Cleanup(func() { _ = l.members["v"].conn.Close() })
+	check(t, l.write("v", 0, 8*mib))
+
+	inOrder(t, []step{
+		{"writes and a trim", func(t *testing.T) {
+			l.snapshot(t, "v", "a")
+			l.scatter(t, "v", random)
+			l.snapshot(t, "v", "b")
+			check(t, l.members["v"].conn.trim(mib, mib))
+			maps.DeleteFunc(l.members["v"].blocks, func(off int64, _ uint64) bool { return off/mib == 1 })
+			l.snapshot(t, "v", "c")
+			l.verifyDiffs(t, "a b", "b a", "b c", "c c", "a", "blank a", "a blank")
+			mentions(t, cli(t, l.servers[0], "snapshot", "diff", "b", "c"), "OFFSET", "1048576         1048576         zero")
+			mentions(t, cliRefuses(t, l.servers[0], 1, "snapshot", "diff", "a", "v"), "only snapshots")
+		}},
+		{"a deleted snapshot in between", func(t *testing.T) {
+			cli(t, l.servers[0], "snapshot", "delete", "b")
+			delete(l.members, "b")
+			l.verifyDiffs(t, "a c")
+		}},
+		{"a resync", func(t *testing.T) {
+			// The leader asks the first member, which is then the resynced one.
+			first := l.stateOf(t, "c").Places[0].Node
+			n := slices.IndexFunc(l.servers, func(s *cluster.Server) bool { return s.Node == first })
+			away, other := l.servers[n], l.servers[(n+1)%3]
+			l.withoutServer(t, away, other, func() {
+				l.attachLineage(t, other)
+				l.scatter(t, "v", random)
+				l.snapshot(t, "v", "d")
+				l.verifyDiffs(t, "c d")
+			})
+			l.verifyDiffs(t, "c d", "a d")
+		}},
+		{"a move of every replica", func(t *testing.T) {
+			l.moveAll(t, "a")
+			l.verifyDiffs(t, "a c", "c d", "d a")
+		}},
+		{"growth", func(t *testing.T) {
+			cli(t, l.servers[0], "volume", "resize", "v", "--size", "72MiB")
+			l.attachLineage(t, l.servers[0])
+			check(t, l.write("v", 66*mib, 2*mib))
+			l.snapshot(t, "v", "e")
+			l.verifyDiffs(t, "d e", "e d")
+		}},
+		{"a revert without one server", l.revertWithoutServer},
+		{"a repeated revert", func(t *testing.T) {
+			r := l.stateOf(t, "v").Volume.Revert
+			cli(t, l.servers[0], "detach", "v")
+			_, err := api(t, l.servers[0]).RevertVolume(t.Context(), &metapb.RevertVolumeRequest{VolumeId: l.members["v"].id, SnapshotId: r.SnapshotId, Version: r.FromVersion})
+			check(t, err)
+			l.attachLineage(t, l.servers[0])
+			l.verifyLineage(t)
+		}},
+		{"reverts to a blank and a later snapshot", func(t *testing.T) {
+			for _, name := range []string{"blank", "e"} {
+				l.revertTo(t, name)
+				check(t, l.write("v", 2*mib, lineageBlock))
+				l.verifyLineage(t)
+				l.awaitCleanDisks(t)
+			}
+		}},
+	})
+}
+
+func (l *lineage) stateOf(t *testing.T, name string) *metapb.GetVolumeResponse {
+	t.Helper()
+	v, err := api(t, l.servers[0]).GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
+	check(t, err)
+	return v
+}
+
+// attachLineage connects to "v". The connection outlives the current step.
+func (l *lineage) attachLineage(t *testing.T, s *cluster.Server) {
+	t.Helper()
+	v := l.members["v"]
+	if v.conn != nil {
+		_ = v.conn.disconnect() // its server may have stopped
+	}
+	eventually(t, time.Minute, "the volume is served", func() bool {
+		u, err := s.Attach(t.Context(), "v")
+		if err == nil {
+			v.id = u.VolumeID()
+			v.conn, err = openTCP(s, u)
+		}
+		return err == nil
+	})
+}
+
+// withoutServer runs f with other as the first server while away is stopped, and waits for the
+// resync afterwards.
+func (l *lineage) withoutServer(t *testing.T, away, other *cluster.Server, f func()) {
+	t.Helper()
+	all := l.servers
+	check(t, away.Stop())
+	l.servers = []*cluster.Server{other}
+	f()
+	l.servers = all
+	ready(t, away)
+	eventually(t, time.Minute, "all replicas are in sync", func() bool {
+		for name := range l.members {
+			if slices.ContainsFunc(l.stateOf(t, name).Members, func(m *metapb.Member) bool { return m.State != metapb.Member_IN }) {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// moveAll drains the disks of a snapshot, and then returns them to service.
+func (l *lineage) moveAll(t *testing.T, name string) {
+	t.Helper()
+	for _, m := range l.stateOf(t, name).Members {
+		cli(t, l.servers[0], "disk", "drain", m.DiskId)
+		defer cli(t, l.servers[0], "disk", "drain", "--undo", m.DiskId)
+	}
+	eventually(t, 2*time.Minute, "the drained disks are empty", func() bool {
+		disks, err := api(t, l.servers[0]).ListDisks(t.Context(), &metapb.ListDisksRequest{})
+		return err == nil && !slices.ContainsFunc(disks.Disks, func(d *metapb.Disk) bool { return d.Drained && d.Runs > 0 })
+	})
+}
+
+func (l *lineage) revertWithoutServer(t *testing.T) {
+	before := l.stateOf(t, "v").Volume
+	mentions(t, cliRefuses(t, l.servers[0], 1, "snapshot", "revert", "v", "a", "--yes", "v"), "detach it first")
+	mentions(t, cliRefuses(t, l.servers[0], 1, "snapshot", "revert", "v", "a"), "nothing was changed")
+	mentions(t, cliRefuses(t, l.servers[0], 1, "snapshot", "revert", "v", "a", "--yes", "a"), "nothing was changed")
+	mentions(t, cliRefuses(t, l.servers[0], 1, "snapshot", "revert", "a", "v", "--yes", "a"), "name the volume first")
+	l.verifyLineage(t)
+	l.withoutServer(t, l.servers[2], l.servers[0], func() {
+		l.revertTo(t, "a")
+		// The stopped server still has the discarded data of this extent group.
+		check(t, l.write("v", 70*mib, lineageBlock))
+		l.verifyLineage(t)
+		l.snapshot(t, "v", "f")
+	})
+	if after := l.stateOf(t, "v").Volume; after.Id != before.Id || after.Size != before.Size || after.CacheEpoch <= before.CacheEpoch {
+		t.Errorf("volume %v became %v", before, after)
+	}
+	l.awaitCleanDisks(t)
+	l.verifyDiffs(t, "a f", "e f", "f e")
+}
+
+func (l *lineage) revertTo(t *testing.T, snapshot string) {
+	t.Helper()
+	cli(t, l.servers[0], "detach", "v")
+	mentions(t, cli(t, l.servers[0], "snapshot", "revert", "v", snapshot, "--yes", "v"), "was reverted to snapshot "+snapshot)
+	l.members["v"].blocks = maps.Clone(l.members[snapshot].blocks)
+	l.attachLineage(t, l.servers[0])
+}
+
+// lineageContent returns what "v" must contain.
+func (l *lineage) lineageContent() []byte {
+	want := make([]byte, grownLineageSize)
+	for off, seed := range l.members["v"].blocks {
+		copy(want[off:], noise(seed, off, lineageBlock))
+	}
+	return want
+}
+
+func (l *lineage) verifyLineage(t *testing.T) {
+	t.Helper()
+	got := make([]byte, grownLineageSize)
+	for off := 0; off < len(got); off += 4 * mib {
+		check(t, l.members["v"].conn.read(int64(off), got[off:off+4*mib]))
+	}
+	if want := l.lineageContent(); !bytes.Equal(got, want) {
+		t.Fatalf("the volume is wrong at %d", firstDifference(got, want))
+	}
+}
+
+// awaitCleanDisks waits until the images of "v" hold each block of its content three times, and no
+// other data.
+func (l *lineage) awaitCleanDisks(t *testing.T) {
+	t.Helper()
+	check(t, l.members["v"].conn.flush())
+	want, zeros := l.lineageContent(), make([]byte, lineageBlock)
+	eventually(t, time.Minute, "the disks hold only the volume's current data", func() bool {
+		right := 0
+		for _, s := range l.servers {
+			for _, disk := range s.Disks {
+				got, err := os.ReadFile(filepath.Join(disk, "volumes", l.members["v"].id, "head.img"))
+				if !errors.Is(err, fs.ErrNotExist) {
+					check(t, err)
+				}
+				for off := 0; off < len(got); off += lineageBlock {
+					switch b := got[off : off+lineageBlock]; {
+					case bytes.Equal(b, zeros):
+					case bytes.Equal(b, want[off:off+lineageBlock]):
+						right++
+					default:
+						return false
+					}
+				}
+			}
+		}
+		return right == 3*len(l.members["v"].blocks)
+	})
+}
+
+// verifyDiffs runs `snapshot diff` with each list of arguments. It must report every block that
+// differs, call only zeros zero, and add at most 5 % and 16 blocks.
+func (l *lineage) verifyDiffs(t *testing.T, lists ...string) {
+	t.Helper()
+	for _, list := range lists {
+		names := strings.Fields(list)
+		base, snapshot := map[int64]uint64{}, l.members[names[len(names)-1]].blocks
+		if len(names) == 2 {
+			base = l.members[names[0]].blocks
+		}
+		reported := map[int64]bool{}
+		for line := range strings.Lines(cli(t, l.servers[0], append([]string{"snapshot", "diff", "-o", "json"}, names...)...)) {
+			var r struct {
+				Offset, Length int64
+				Kind           string
+			}
+			check(t, json.Unmarshal([]byte(line), &r))
+			for off := r.Offset; off < r.Offset+r.Length; off += lineageBlock {
+				if reported[off] = true; r.Kind == "zero" && snapshot[off] != 0 {
+					t.Fatalf("diff %s calls the data at %d zero", list, off)
+				}
+			}
+		}
+		differing := 0
+		for off, size := int64(0), l.stateOf(t, names[len(names)-1]).Volume.Size; off < size; off += lineageBlock {
+			if base[off] == snapshot[off] {
+				continue
+			}
+			if differing++; !reported[off] {
+				t.Fatalf("diff %s misses the block at %d", list, off)
+			}
+		}
+		result := fmt.Sprintf("diff %s reports %d blocks, of which %d differ", list, len(reported), differing)
+		if t.Log(result); len(reported) > differing+differing/20+16 {
+			t.Error("that is too many")
+		}
+	}
+}
