@@ -73,6 +73,7 @@ func Prove(found []Evidence) Proof {
 		return Proof{}
 	}
 	p := Proof{Layout: l, Runs: make([]RunProof, len(l.Runs)), Complete: len(l.Runs) > 0}
+	p.Complete = p.Complete && !slices.ContainsFunc(found, l.contradictedBy)
 	for i, r := range l.Runs {
 		if i > 0 && slices.Equal(r.Disks, l.Runs[i-1].Disks) && r.Index != l.TargetRun && l.Runs[i-1].Index != l.TargetRun {
 			p.Runs[i] = p.Runs[i-1]
@@ -83,6 +84,16 @@ func Prove(found []Evidence) Proof {
 		p.Complete = p.Complete && p.Runs[i].Standing == Proven
 	}
 	return p
+}
+
+// contradictedBy reports whether an in-sync replica knows of an extent group that l lacks, although l
+// is newer. Then l comes from metadata that was restored from a backup, without a recovery.
+func (l *Layout) contradictedBy(e Evidence) bool {
+	m := l.Member(e.Disk)
+	return m.In && e.Content >= m.Admitted && e.Layout != nil && slices.ContainsFunc(e.Layout.Runs, func(r LayoutRun) bool {
+		_, ok := slices.BinarySearchFunc(l.Runs, r.Index, func(o LayoutRun, i RunIndex) int { return cmp.Compare(o.Index, i) })
+		return !ok
+	})
 }
 
 // proveRun judges one extent group of the newest layout. found has the best disk first.

@@ -136,11 +136,8 @@ func (i *Image) writeLayout(l *block.Layout) error {
 		}
 		defer f.Close()
 		old, n := c.newest(), c.older()
-		if l.Compare(old) < 0 {
-			return fmt.Errorf("%w: record %d.%d is older than the stored %d.%d", block.ErrInvalid, l.Generation, l.Serial, old.Generation, old.Serial)
-		}
 		err = c.write(f, n, record)
-		if err == nil && (old == nil || !onlyAdds(old, l)) {
+		if err == nil && (old == nil || l.Compare(old) <= 0 || !onlyAdds(old, l)) {
 			if old != nil { // otherwise a power cut has no record to destroy
 				err = i.syncLayout(f.Datasync)
 			}

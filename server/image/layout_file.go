@@ -112,3 +112,22 @@ func readEvidence(dir vfs.Dir, disk block.DiskID, h header) block.Evidence {
 	e.Current = h.layoutCurrent && e.Layout != nil
 	return e
 }
+
+// ReadEvidence reads the layout record in the directory of an image that is not open. It writes
+// nothing. It fails only if head.idx has no valid header.
+func ReadEvidence(dir vfs.Dir, disk block.DiskID) (block.Evidence, error) {
+	f, err := dir.Open(indexFile, vfs.ReadOnly)
+	if err != nil {
+		return block.Evidence{}, missingIsCorrupt(err)
+	}
+	defer f.Close()
+	pages := make([]byte, headerSize)
+	if err := readUpTo(f, pages, 0); err != nil {
+		return block.Evidence{}, err
+	}
+	h, err := newestHeader(pages)
+	if err != nil {
+		return block.Evidence{}, fmt.Errorf("%s: %w", indexFile, err)
+	}
+	return readEvidence(dir, disk, h), nil
+}

@@ -35,6 +35,8 @@ type (
 	Poster = core.Poster
 	// Verifier is a Member that has block checksums.
 	Verifier = core.Verifier
+	// LayoutKeeper is a Member that can store layout records.
+	LayoutKeeper = core.LayoutKeeper
 	// Replicas finds the Member for a disk.
 	Replicas = core.Replicas
 	// Metadata is the primary's view of the metadata service.
@@ -143,6 +145,8 @@ type (
 	ReportScrub = core.ReportScrub
 	// AskTurn waits until a resync, migration or scrub may take its next step.
 	AskTurn = core.AskTurn
+	// StoreLayout replaces a replica's layout record.
+	StoreLayout = core.StoreLayout
 	// HangUp closes the link to a remote replica.
 	HangUp = core.HangUp
 	// Place asks where to allocate extent groups.

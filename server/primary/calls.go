@@ -26,6 +26,8 @@ func (v *volume) call(a Action) {
 			err = a.Copy.Member.Birth(v.ctx, v.core.Generation(), a.Runs)
 		}
 		v.event(func(c *Core) { c.Born(a.Copy, err) })
+	case StoreLayout:
+		v.storeLayout(a)
 	case GrowCopy:
 		err := v.hit("primary.grow")
 		if err == nil {
@@ -132,6 +134,7 @@ func (v *volume) sealMember(a SealCopy) (Member, block.Sealed, error) {
 	if err != nil {
 		return nil, block.Sealed{}, err
 	}
+	_, a.Seal.Layouts = member.(LayoutKeeper)
 	sealed, err := member.Seal(ctx, a.Seal)
 	if err == nil && a.Chosen {
 		err = v.restoreChosen(ctx, member, a, &sealed)
@@ -159,6 +162,11 @@ func (v *volume) restoreChosen(ctx context.Context, member Member, a SealCopy, s
 	}
 	s.Lost, s.Generation = nil, g
 	return err
+}
+
+func (v *volume) storeLayout(a StoreLayout) {
+	err := a.Copy.Member.(LayoutKeeper).StoreLayout(v.ctx, v.core.Generation(), a.Layout)
+	v.event(func(c *Core) { c.LayoutStored(a, err) })
 }
 
 func (v *volume) arrive(a ArriveRun) {

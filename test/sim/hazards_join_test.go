@@ -311,7 +311,7 @@ func TestH53FromThePastAtAnOpen(t *testing.T) {
 				s.do(n1, w, flush())
 				s.same()
 				s.server.cutPower()
-				s.on(0).mem = past
+				s.on(0).mem, s.net.ledger(s.id).excused = past, true
 				s.on(1).missing, s.on(2).missing = alone, alone
 				for _, n := range s.net.servers[1:] {
 					n.kill()

@@ -240,6 +240,7 @@ func TestH42OutBeforeAcknowledged(t *testing.T) {
 func outBeforeAcknowledged(t *testing.T, f fate, late bool) {
 	s, n1 := onThree(t, 1)
 	c := s.on(2)
+	n1.timeout = time.Minute // or a resend could arrive after the resync
 	s.cell.next("leave", f, f)
 	if late {
 		c.holdNext(writes)

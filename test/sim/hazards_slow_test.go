@@ -13,7 +13,7 @@ import (
 func TestB158OneSlowMember(t *testing.T) {
 	for _, longer := range []time.Duration{50 * time.Millisecond, 500 * time.Millisecond} {
 		t.Run(fmt.Sprint("slower by ", longer), func(t *testing.T) {
-			s, n1 := onThree(t, 1)
+			s, n1 := onThree(t, 2)
 			c := s.on(2)
 			s.net.slowDown(c.host.server, longer)
 			for i := range int64(20) {

@@ -75,6 +75,7 @@ const (
 	grows
 	looks   // reads of dirty bits and digests
 	repairs // repair writes
+	records // writes of layout records
 	kinds
 )
 

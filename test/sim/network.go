@@ -18,6 +18,8 @@ type network struct {
 	orders  map[transfer]order
 
 	acknowledged map[*block.Request]time.Duration // client writes
+	arrived      map[*block.Request]time.Duration // flushes that are not answered yet
+	ledgers      map[block.VolumeID]*ledger
 
 	overwhelmed bool // a scenario damages more than checksums can repair
 }
@@ -26,6 +28,7 @@ func newNetwork(w *world) *network {
 	return &network{
 		world: w, routes: map[[2]*server]*route{}, moments: map[block.VolumeID]*moments{},
 		orders: map[transfer]order{}, acknowledged: map[*block.Request]time.Duration{},
+		arrived: map[*block.Request]time.Duration{}, ledgers: map[block.VolumeID]*ledger{},
 	}
 }
 

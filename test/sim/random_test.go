@@ -203,6 +203,7 @@ func (s *sim) atRest(o *owner, losses bool) {
 	if err := errors.Join(s.alike(), s.leftovers()); err != nil {
 		s.failf("at rest: %v", err)
 	}
+	s.provenAtRest()
 	if s.cell.lastOrder > began {
 		s.failf("the planner ordered a move at %v, after its plan was empty", s.cell.lastOrder)
 	}

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 
@@ -188,7 +189,11 @@ func (n *network) judgeDrop(before, after *metadata.View, t transfer, was, is *m
 
 // noteWrite and noteSync track the client writes that a replica has not synced.
 func (v *volume) noteWrite(m primary.Member, w *block.Request, err error) {
-	if d := memberOf(m).disk; err == nil {
+	d, l := memberOf(m).disk, v.net.ledger(v.id)
+	if err == nil || errors.Is(err, block.ErrCorrupt) { // a repair completes the write
+		l.reached[w] = append(l.reached[w], d)
+	}
+	if err == nil {
 		d.unsynced[v.id] = append(d.unsynced[v.id], w)
 	}
 }
@@ -204,6 +209,7 @@ func (v *volume) noteDone(r *block.Request) {
 	if r.Op.Mutates() && r.Err == nil {
 		v.net.acknowledged[r] = v.now
 	}
+	v.noteAnswer(r)
 }
 
 // judgeWriteThrough fails if the cache epoch rises while write-through is in effect. The write

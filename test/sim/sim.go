@@ -107,6 +107,7 @@ func start(t *testing.T, seed uint64, c setup) *sim {
 	}
 	s.cell.scatter, s.cell.fenced, s.cell.ordering = s.scatter, s.net.taken, s.net.noteOrders
 	s.cell.judge = func(before, after *metadata.View) error {
+		s.net.noteCommand(before, after)
 		return errors.Join(s.net.judgeEpochs(before, after), s.net.judgeMoves(before, after), judgeWriteThrough(before, after))
 	}
 	s.server = s.net.servers[0]

@@ -305,6 +305,7 @@ func (v *volume) do(a primary.Action) {
 		m := a.Copy.Member
 		v.call(births, m, func() error {
 			err := m.Restore(ctx, g, a.Runs)
+			v.noteErased(m, err, a.Runs...)
 			v.tracef("disk %d: restore %v: %s", diskOf(m), a.Runs, outcome(err))
 			return err
 		}, func(err error) { v.event(func(c *primary.Core) { c.Restored(a.Copy, err) }) })
@@ -312,6 +313,7 @@ func (v *volume) do(a primary.Action) {
 		m := a.Copy.Member
 		v.call(births, m, func() error {
 			err := m.Arrive(ctx, g, []block.RunIndex{a.Run})
+			v.noteErased(m, err, a.Run)
 			v.tracef("disk %d: run %d arrives: %s", diskOf(m), a.Run, outcome(err))
 			return err
 		}, func(err error) { v.event(func(c *primary.Core) { c.Arrived(a.Copy, err) }) })
@@ -319,6 +321,7 @@ func (v *volume) do(a primary.Action) {
 		m := a.Copy.Member
 		v.call(births, m, func() error {
 			err := m.Settle(ctx, g, a.Here, a.Gone)
+			v.noteErased(m, err, a.Gone...)
 			v.tracef("disk %d: runs %v are here, %v are gone: %s", diskOf(m), a.Here, a.Gone, outcome(err))
 			return err
 		}, func(err error) { v.event(func(c *primary.Core) { c.Settled(a, err) }) })
@@ -327,9 +330,11 @@ func (v *volume) do(a primary.Action) {
 	}
 }
 
-// copyData carries out an action of a clone or a repair.
+// copyData carries out an action of a clone, a repair or a layout record.
 func (v *volume) copyData(a primary.Action) {
 	switch a := a.(type) {
+	case primary.StoreLayout:
+		v.storeLayout(a)
 	case primary.Check:
 		v.check(a)
 	case primary.ListStale:
@@ -453,6 +458,7 @@ func (v *volume) seal(a primary.SealCopy) {
 		}
 		v.call(seals, m, func() (err error) {
 			sealed, err = m.Seal(context.Background(), a.Seal)
+			delete(v.net.ledger(v.id).records, m.disk)
 			v.tracef("disk %d: seal at %d: %s, unflushed %t, lost %v", m.disk.n, g, outcome(err), sealed.Unflushed, sealed.Lost)
 			return err
 		}, answer)

@@ -177,6 +177,9 @@ func (c *conn) arrive(m *message) {
 
 func (c *conn) parse(m *message) {
 	m.call.parsed++
+	if m.req.Op == block.OpFlush {
+		c.server.net.arrived[m.req] = c.now
+	}
 	c.tracef("conn %d: parsed %s", c.n, m.call)
 	c.volume.event(func(core *primary.Core) {
 		if core.Throttles() {

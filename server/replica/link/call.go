@@ -65,6 +65,7 @@ func (c *Client) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) 
 		return block.Sealed{}, err
 	}
 	r.flags = uint8(bit(by.Renew, flagRenew) | bit(by.Heir, flagHeir) | bit(by.Checksums, flagChecksums))
+	r.flags |= uint8(bit(by.Layouts && c.version >= layoutVersion, flagLayouts))
 	answer, err := c.do(ctx, r, putRuns(by.Born))
 	if err != nil {
 		if ctx.Err() != nil {
@@ -144,9 +145,12 @@ func (c *Client) Cut(ctx context.Context, g block.Generation, cut block.Cut) err
 	if len(cut.Name) > maxName {
 		return fmt.Errorf("%w: a name of %d bytes", block.ErrTooLarge, len(cut.Name))
 	}
-	payload := putCut(cut)
+	payload, flags := putCut(cut), uint8(0)
+	if c.version >= layoutVersion {
+		payload, flags = putCutDescription(payload, cut.Description), flagDescribed|uint8(bit(cut.Snapshot, flagSnapshot))
+	}
 	_, err := c.do(ctx, request{
-		op: opCut, generation: g, number: uint64(cut.Generation), offset: int64(len(cut.Name)), length: cut.Size, payload: len(payload),
+		op: opCut, flags: flags, generation: g, number: uint64(cut.Generation), offset: int64(len(cut.Name)), length: cut.Size, payload: len(payload),
 	}, payload)
 	if err != nil && ctx.Err() != nil {
 		c.fail(ctx.Err())

@@ -35,12 +35,17 @@ func putCut(c block.Cut) []byte {
 }
 
 // decodeCut reads a request that check has accepted.
-func decodeCut(r *request, p []byte) block.Cut {
-	runs := volumeSize + r.offset
-	return block.Cut{
-		Volume: decodeVolume(p), Name: string(p[volumeSize:runs]), Size: r.length,
-		Generation: block.Generation(r.number), Runs: decodeRuns(p[runs:]),
+func decodeCut(r *request, p []byte) (c block.Cut, err error) {
+	c = block.Cut{
+		Volume: decodeVolume(p), Name: string(p[volumeSize:][:r.offset]), Size: r.length,
+		Generation: block.Generation(r.number), Snapshot: r.flags&flagSnapshot != 0,
 	}
+	runs := p[volumeSize+r.offset:]
+	if r.flags&flagDescribed != 0 {
+		runs, c.Description, err = decodeCutDescription(runs)
+	}
+	c.Runs = decodeRuns(runs)
+	return c, err
 }
 
 func decodeVolume(p []byte) block.VolumeID { return block.VolumeID{UUID: block.UUID(p[:volumeSize])} }
@@ -55,7 +60,7 @@ func putSealed(s block.Sealed) []byte {
 	p = append(p, s.Incarnation.Process[:]...)
 	p = append(p, s.Incarnation.Instance[:]...)
 	p = le.AppendUint64(p, uint64(s.Generation))
-	p = le.AppendUint32(p, uint32(bit(s.Unflushed, 1)|bit(s.Suspect, 2))|uint32(len(s.Unsettled))<<8)
+	p = le.AppendUint32(p, uint32(bit(s.Unflushed, 1)|bit(s.Suspect, 2)|bit(s.Layouts, 4))|uint32(len(s.Unsettled))<<8)
 	for _, e := range s.Lost {
 		p = le.AppendUint32(p, uint32(e))
 	}
@@ -71,7 +76,7 @@ func decodeSealed(p []byte) (s block.Sealed, err error) {
 	copy(s.Incarnation.Instance[:], p[32:])
 	s.Generation = block.Generation(le.Uint64(p[48:]))
 	flags := le.Uint32(p[56:])
-	s.Unflushed, s.Suspect = flags&1 != 0, flags&2 != 0
+	s.Unflushed, s.Suspect, s.Layouts = flags&1 != 0, flags&2 != 0, flags&4 != 0
 	p = p[sealedSize:]
 	lost := len(p) - 4*int(flags>>8)
 	if lost < 0 {

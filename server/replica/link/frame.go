@@ -40,6 +40,7 @@ const (
 	opInspect
 	opResolve
 	opStale
+	opStoreLayout
 	opEnd // no opcode; one more than the last
 )
 
@@ -54,7 +55,10 @@ const (
 	flagSecured
 	flagChecksums // for opSeal
 
-	flagUncached = flagChecksums // for opInspect
+	flagUncached  = flagChecksums // for opInspect
+	flagLayouts   = flagDirty     // for opSeal
+	flagSnapshot  = flagEqual     // for opCut
+	flagDescribed = flagDirty     // for opCut: the payload ends with a description
 )
 
 const (
@@ -173,6 +177,8 @@ func (r *request) check() error {
 		ok = r.fill().Validate() == nil && r.payload == 0
 	case opResolve:
 		ok = r.payload%verdictSize == 0 && r.payload <= maxBlocks*verdictSize
+	case opStoreLayout:
+		ok = r.payload <= block.MaxLayoutSize
 	case opTrim, opZero, opIsHole:
 		ok = r.payload == 0 && r.length > 0
 	case opSeal, opBirth, opRestore, opArrive:

@@ -43,6 +43,7 @@ const (
 	fillVersion     = 5 // adds fills, which share blocks between related volumes
 	tlsVersion      = 5 // adds the upgrade of a plain connection to TLS
 	checksumVersion = 5 // adds block checksums
+	layoutVersion   = 5 // adds layout records
 )
 
 type greeting struct {

@@ -231,10 +231,11 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 	switch j.op {
 	case opSeal:
 		var s block.Sealed
+		_, keeper := c.copy.(LayoutKeeper)
 		s, err = c.copy.Seal(c.ctx, block.Seal{
 			Generation: g, Admitted: block.Generation(j.number), Heir: j.flags&flagHeir != 0,
 			Size: j.length, Born: decodeRuns(payload), Moved: block.Generation(j.offset), Renew: j.flags&flagRenew != 0,
-			Checksums: j.flags&flagChecksums != 0,
+			Checksums: j.flags&flagChecksums != 0, Layouts: keeper && j.flags&flagLayouts != 0,
 		})
 		if c.version < moveVersion {
 			s.Unsettled = nil
@@ -254,7 +255,9 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 		runs := decodeRuns(payload)
 		err = c.copy.Settle(c.ctx, g, runs[:j.number], runs[j.number:])
 	case opCut:
-		err = c.copy.Cut(c.ctx, g, decodeCut(&j.request, payload))
+		err = c.cut(j)
+	case opStoreLayout:
+		err = c.storeLayout(j)
 	case opFinishCut:
 		err = c.copy.FinishCut(c.ctx, g, decodeVolume(payload))
 	case opEndCut:
@@ -286,6 +289,14 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 		err = fmt.Errorf("%w: a reply of %d bytes", block.ErrTooLarge, len(answer))
 	}
 	return answer, err
+}
+
+func (c *conn) cut(j *job) error {
+	cut, err := decodeCut(&j.request, j.io.Data)
+	if err != nil {
+		return err
+	}
+	return c.copy.Cut(c.ctx, j.generation, cut)
 }
 
 // finish queues a job's reply. One goroutine at a time sends replies, including those of jobs that

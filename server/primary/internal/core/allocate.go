@@ -126,6 +126,8 @@ func (c *Core) startAllocation() {
 	var participants []*Copy
 	for _, cp := range b.replicas {
 		switch {
+		case cp.state == replicaSealed && !cp.hasLayout(1): // no record may name a disk that has none itself
+			return
 		case cp.state == replicaLive, cp.state == replicaResyncing, cp.state == replicaSealed && !cp.inSync():
 			participants = append(participants, cp)
 		case cp.commitPending: // wait until it is known whether it is marked in

@@ -43,7 +43,7 @@ const cleanupBatch = 4
 
 // startCleanup tells a replica which migrated runs to keep and which to delete.
 func (c *Core) startCleanup(cp *Copy) {
-	if len(cp.unsettled) == 0 || cp.settle.running || cp.deferred || c.migrationPending(cp) || !c.epochDrained(cp.since) {
+	if len(cp.unsettled) == 0 || cp.settle.running || cp.deferred || c.migrationPending(cp) || !c.knowsRemovals(cp) || !c.epochDrained(cp.since) {
 		return
 	}
 	if cp.resync != nil && cp.resync.phase == resyncRestoring { // Restore could recreate a deleted run

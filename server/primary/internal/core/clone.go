@@ -109,7 +109,7 @@ func (c *Core) settleClone() {
 			c.settleClone()
 		}
 	case clonePausing:
-		if c.mutating == 0 && c.cmd == nil {
+		if c.mutating == 0 && c.cmd == nil && c.layoutCoversClone() {
 			c.takeClone()
 		}
 	case cloneFinishing:
@@ -163,6 +163,7 @@ func (c *Core) takeClone() {
 			k.parts = append(k.parts, part{cp, cp.Member, cp.life})
 			c.act(CutCopy{Copy: cp, Member: cp.Member, Cut: block.Cut{
 				Volume: k.next.Volume, Name: k.next.Name, Size: k.next.Size, Generation: k.next.Generation, Runs: c.runs.allocatedOn(cp),
+				Snapshot: k.next.Snapshot, Description: k.next.Description,
 			}})
 		}
 	}

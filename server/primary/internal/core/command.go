@@ -151,6 +151,7 @@ func (c *Core) adopt(m Map) {
 	size, epoch := c.info.Size, c.info.CacheEpoch
 	c.info = m.Volume
 	c.info.Size, c.info.CacheEpoch = size, epoch
+	c.layouts.relabel(c.info)
 	c.wantedSize = max(c.wantedSize, m.Volume.WantedSize)
 	c.throttle.setLimits(c.latest, m.Volume.Limits)
 	c.adoptAttachments(m.Attachments)
@@ -245,6 +246,7 @@ func (m *Map) disksOf(run block.RunIndex) []block.DiskID {
 func (c *Core) applied() {
 	k := c.cmd
 	c.cmd, c.holdSend = nil, false
+	c.layouts.apply(k.cmd)
 	switch cmd := k.cmd.(type) {
 	case Takeover:
 		c.takenOver(cmd, k.epoch)

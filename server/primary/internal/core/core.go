@@ -47,6 +47,7 @@ type Core struct {
 	scrub          scrubbing
 	damage         damage
 	barrier        barrier
+	layouts        layouts
 	throttle       throttle
 	sharing        share
 	cmd            *command // sent, outcome not yet known
@@ -120,6 +121,8 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	for _, r := range m.Runs {
 		c.commitRun(r)
 	}
+	c.layouts.label = labelOf(m.Volume)
+	c.layouts.changeAll()
 	c.throttle.setLimits(now, m.Volume.Limits)
 	c.adoptAttachments(m.Attachments)
 	c.adoptPlan(m)
@@ -158,6 +161,7 @@ func (c *Core) settle() {
 		c.settleScrub()
 		c.settleLock()
 	}
+	c.settleLayouts()
 	c.settleAllocation()
 	c.settleSpace()
 	c.settleSessions()
@@ -215,6 +219,7 @@ func (c *Core) Tick(now time.Duration) {
 		return
 	}
 	c.countStranded()
+	c.wakeForLateLayouts()
 	c.failRefused()
 	c.reportDamage()
 	c.startPatrol()

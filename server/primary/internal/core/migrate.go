@@ -56,7 +56,7 @@ func (c *Core) settleMigration() {
 			c.lose(m.to, errCancelled)
 		}
 		// Without a source, give up and free the slot for other volumes.
-		if !m.to.commitPending && !c.coveredElsewhere(m.to, isComplete) {
+		if !c.announced(m.to) && !c.coveredElsewhere(m.to, isComplete) {
 			c.lose(m.to, errNoSource)
 		}
 		// A lost guest fails the migration, unless MoveRun may be committed.
@@ -163,7 +163,7 @@ func (c *Core) allocateTarget() {
 		c.migrationFailed(host.problem)
 	case host.recorded && !host.inSync(): // it must resync first
 		c.migrationFailed(fmt.Sprintf("the replica on target disk %s is marked out and must resync first", host.Disk))
-	case host.state != replicaLive && (host.state != replicaSealed || host.recorded), !host.cleanedUp(), to.busy > 0:
+	case host.state != replicaLive && (host.state != replicaSealed || host.recorded), !host.cleanedUp(), to.busy > 0, !host.hasLayout(1):
 	default:
 		to.Member, to.local, to.fenced, to.size, to.state = host.Member, host.local, true, host.size, replicaSealed
 		to.sealed.Incarnation = host.sealed.Incarnation

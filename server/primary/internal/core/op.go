@@ -33,6 +33,7 @@ type Op struct {
 	checkDue bool           // it failed on all replicas; examine will call checkAndRetry
 	checked  bool           // checkAndRetry has been called for it
 	arrival  uint64         // how many map reads had begun when the request arrived
+	layout   uint64         // the last committed change of the layout when the request arrived
 	first    block.Sequence // sequence number of the first IO
 	epoch    uint64         // the migration epoch in which it started
 	ticks    int            // ticks since it started
@@ -92,7 +93,7 @@ const (
 	opFree       opState = iota
 	opQueued             // waits in the range lock
 	opReady              // to be examined by the next Take
-	opBlocked            // waits for a replica, a lease or the end of a pause
+	opBlocked            // waits for a replica, a lease, a layout record or the end of a pause
 	opAllocating         // waits for the allocation of a run
 	opSpace              // waits for space on a replica
 	opThrottled          // waits for the volume's rate limits
@@ -150,7 +151,7 @@ func (c *Core) takeOp() *Op {
 func (c *Core) newOp(cn *Conn, r *block.Request) *Op {
 	op := c.takeOp()
 	op.Req, op.conn, op.window = r, cn, wholeRange(r.Offset, r.Offset+r.Length)
-	op.arrival = c.reads.started
+	op.arrival, op.layout = c.reads.started, c.layouts.committed
 	op.submitted, op.resends, op.charged, op.shared = c.latest, cn.Number > 0, false, false
 	op.hurried = false
 	if r.Op != block.OpWrite {

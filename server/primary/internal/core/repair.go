@@ -236,6 +236,10 @@ func reversible(op *Op, from, to *Copy) bool {
 // write-through. No cache epoch would tell a reader that a power failure had undone it.
 func (c *Core) syncRepair(op *Op) {
 	m := op.repair
+	if op.Req != nil && m.err == nil && op.Req.Op.Mutates() && !c.layoutCovers(op) {
+		c.setState(op, opBlocked)
+		return
+	}
 	// A resync has its own final sync.
 	if !c.syncsWrites() && !op.durable || m.resyncing != nil || m.readOnly() {
 		c.repaired(op)

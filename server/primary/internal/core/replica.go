@@ -74,6 +74,7 @@ type Copy struct {
 	barrier uint64 // the barrier's number when its last completed sync began
 	refusal refusal
 	room    room
+	layout  keptLayout
 
 	strandedFor int              // ticks for which it could neither serve nor be marked out
 	lastServed  block.Generation // in which it was last admitted, before this one
@@ -212,6 +213,7 @@ func (c *Core) settleReplicas() {
 				c.act(SealCopy{Copy: cp, Volume: c.info, Chosen: cp.membership.Chosen, Seal: block.Seal{
 					Generation: c.generation, Admitted: cp.membership.Admitted, Heir: c.sameNode, Size: cp.requestedSize, Born: c.runs.allocatedOn(cp), Moved: cp.membership.Moved,
 					Renew: cp.recorded && !cp.required() && c.coveredElsewhere(cp, isComplete), Checksums: cp.checksums,
+					Layouts: true,
 				}})
 			}
 		case replicaSealed:
@@ -278,6 +280,9 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 	case slices.ContainsFunc(s.Unsettled, func(r block.RunIndex) bool { return c.runs.at(r) < firstSet }):
 		c.closeLink(member)
 		c.unreachable(cp, fmt.Errorf("%w: the disk holds extent groups that are missing from the metadata; the metadata was probably restored from an older backup", block.ErrPrecondition))
+	case cp.layout.kept && !s.Layouts: // only the seal of a new generation makes it disown its record
+		c.closeLink(member)
+		c.end(errDowngraded)
 	case cp.sealOutdated: // the seal listed outdated runs; repeat it
 		c.closeLink(member)
 	default:
@@ -287,6 +292,7 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 		cp.local, cp.fenced, cp.leaseUntil = !remote, true, 0
 		cp.size, cp.problem, cp.unsettled, cp.since = cp.requestedSize, "", s.Unsettled, 0
 		cp.quiet, cp.cleared = progress{}, progress{}
+		c.layoutSealed(cp)
 		// Sealed in this generation, it is no longer the collector's to clean up.
 		cp.hosted = cp.hosted || !cp.recorded && len(s.Unsettled) > 0
 		if cp.inSync() && len(s.Lost) > 0 {

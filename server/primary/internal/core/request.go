@@ -83,6 +83,8 @@ func (c *Core) examine(op *Op) {
 		c.setState(op, opBlocked)
 	case len(op.IOs) == 0: // a trim of an unallocated range
 		c.finish(op, nil)
+	case r.Op.Mutates() && !c.layoutCovers(op):
+		c.setState(op, opBlocked)
 	case !c.withinLimits(op):
 		c.setState(op, opThrottled)
 	case !c.withinShare(op):
@@ -220,6 +222,9 @@ func (c *Core) returned(op *Op) {
 	}
 	o := c.evaluate(op)
 	if op.Undone && o.outcome == outcomeOK { // the replica that refused is not required
+		o.outcome = outcomeAgain
+	}
+	if o.outcome == outcomeOK && op.Req.Op.Mutates() && !c.layoutCovers(op) { // the layout changed meanwhile
 		o.outcome = outcomeAgain
 	}
 	if op.Req.Op.Mutates() && !op.Undone { // otherwise partial keeps its value

@@ -82,7 +82,7 @@ func (c *Core) startResync(cp *Copy) {
 	if cp.waitsForRoom() && !cp.room.expected(c.now) {
 		return
 	}
-	if !c.coveredElsewhere(cp, isComplete) || !c.serving || cp.resync != nil {
+	if !c.coveredElsewhere(cp, isComplete) || !c.serving || cp.resync != nil || !c.knowsRemovals(cp) {
 		return
 	}
 	cp.resync, cp.room.lacking = new(resync), false
@@ -226,7 +226,7 @@ func (c *Core) resyncSynced(cp *Copy) {
 func (c *Core) joinCommand() Command {
 	for _, cp := range c.replicas {
 		whole := cp.state == replicaResyncing && cp.resync.phase == resyncDone && cp.size >= c.wantedSize &&
-			!c.allocation.without(cp)
+			!c.allocation.without(cp) && c.announced(cp)
 		switch {
 		case whole && cp.host != nil:
 			return c.migrationCommand()

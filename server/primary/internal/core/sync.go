@@ -19,6 +19,10 @@ func (c *Core) flush(op *Op) {
 			return
 		}
 	}
+	if !c.layoutCoversFlush(op) {
+		c.setState(op, opBlocked)
+		return
+	}
 	c.setState(op, opSyncing)
 	op.pending = 0
 	for _, cp := range c.replicas {

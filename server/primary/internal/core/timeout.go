@@ -95,7 +95,7 @@ func (op *Op) doneAt(off int64) bool {
 // not a failure while another replica's sync is slow too.
 func (c *Core) hangs(cp *Copy) bool {
 	long := false
-	for _, k := range []*call{&cp.allocate, &cp.grow, &cp.clear, &cp.lease, &cp.settle, &cp.sync} {
+	for _, k := range []*call{&cp.allocate, &cp.grow, &cp.clear, &cp.lease, &cp.settle, &cp.layout.call, &cp.sync} {
 		if !k.running {
 			k.ticks = 0
 			continue

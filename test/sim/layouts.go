@@ -1,0 +1,224 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image"
+	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/vfs/vfstest"
+)
+
+// The invariants of layout records. They compare what block.Prove concludes from the durable records
+// with what really reached each disk.
+
+// ledger is the truth about one volume's extent groups.
+type ledger struct {
+	written map[block.RunIndex]time.Duration // when the first write was acknowledged
+	flushed map[block.RunIndex]bool          // a FLUSH has covered a write
+	lacking map[holding]bool                 // the disk lacks an acknowledged write, or its sync
+	reached map[*block.Request][]*disk       // by writes that are not answered yet
+	records map[*disk]durableRecord
+	// excused means that a disk has lost or given up its record, so some groups may be unproven.
+	excused bool
+}
+
+type holding struct {
+	disk *disk
+	run  block.RunIndex
+}
+
+// durableRecord is what a power cut would leave of a replica's record.
+type durableRecord struct {
+	block.Evidence
+	exists bool         // the disk has an image
+	of     *vfstest.Mem // the file system that it was read from
+}
+
+func (n *network) ledger(id block.VolumeID) *ledger {
+	if n.ledgers[id] == nil {
+		n.ledgers[id] = &ledger{
+			written: map[block.RunIndex]time.Duration{}, flushed: map[block.RunIndex]bool{}, lacking: map[holding]bool{},
+			reached: map[*block.Request][]*disk{}, records: map[*disk]durableRecord{},
+		}
+	}
+	return n.ledgers[id]
+}
+
+func (n *network) allDisks() (list []*disk) {
+	for _, s := range n.servers {
+		list = append(list, s.host.disks...)
+	}
+	return list
+}
+
+func (v *volume) storeLayout(a primary.StoreLayout) {
+	m, g := a.Copy.Member, v.core.Generation()
+	v.call(records, m, func() error {
+		err := memberOf(m).StoreLayout(context.Background(), g, a.Layout)
+		v.tracef("disk %d: layout %d.%d: %s", diskOf(m), g, a.Layout.Serial, outcome(err))
+		l := v.net.ledger(v.id)
+		l.excused = l.excused || errors.Is(err, block.ErrNoSpace)
+		delete(l.records, memberOf(m).disk)
+		v.net.judgeLayouts(v.id)
+		return err
+	}, func(err error) { v.event(func(c *primary.Core) { c.LayoutStored(a, err) }) })
+}
+
+// noteErased records that a disk has discarded its content of some extent groups.
+func (v *volume) noteErased(m primary.Member, err error, runs ...block.RunIndex) {
+	if err != nil {
+		return
+	}
+	l := v.net.ledger(v.id)
+	delete(l.records, memberOf(m).disk)
+	for _, run := range runs {
+		if _, ok := l.written[run]; ok && !holdsInSync(v.cell.state.View(), v.id, run, memberOf(m).disk) {
+			l.lacking[holding{memberOf(m).disk, run}] = true
+		}
+	}
+	v.net.judgeLayouts(v.id)
+}
+
+func holdsInSync(view *metadata.View, id block.VolumeID, run block.RunIndex, d *disk) bool {
+	r := view.Run(id, run)
+	return r != nil && slices.Contains(inSync(view, id, r), d.id.String())
+}
+
+// noteAnswer updates the ledger for a request that the primary has answered. Other invariants see to
+// it that an in-sync replica lacks nothing.
+func (v *volume) noteAnswer(r *block.Request) {
+	l, view := v.net.ledger(v.id), v.cell.state.View()
+	reached, arrived := l.reached[r], v.net.arrived[r]
+	delete(l.reached, r)
+	delete(v.net.arrived, r)
+	if r.Err != nil || !r.Op.Mutates() && r.Op != block.OpFlush {
+		return
+	}
+	before := len(l.lacking) + len(l.written) + len(l.flushed)
+	lacks := func(d *disk, w *block.Request) {
+		for run := geometry.Run(w.Offset); run <= geometry.Run(w.Offset+w.Length-1); run++ {
+			if _, ok := l.written[run]; ok && !holdsInSync(view, v.id, run, d) {
+				l.lacking[holding{d, run}] = true
+			}
+		}
+	}
+	for run := geometry.Run(r.Offset); r.Op == block.OpWrite && run <= geometry.Run(r.Offset+r.Length-1); run++ {
+		if _, ok := l.written[run]; !ok {
+			l.written[run] = v.now
+		}
+	}
+	for _, d := range v.net.allDisks() {
+		if r.Op.Mutates() && (!slices.Contains(reached, d) || r.FUA && slices.Contains(d.unsynced[v.id], r)) {
+			lacks(d, r)
+		}
+		for _, w := range d.unsynced[v.id] {
+			if at, ok := v.net.acknowledged[w]; r.Op == block.OpFlush && ok && at < arrived {
+				lacks(d, w)
+			}
+		}
+	}
+	for run, at := range l.written {
+		if r.Op == block.OpFlush && at < arrived {
+			l.flushed[run] = true
+		}
+	}
+	if len(l.lacking)+len(l.written)+len(l.flushed) > before {
+		v.net.judgeLayouts(v.id)
+	}
+}
+
+// noteCommand updates the ledgers for replicas that have caught up, and for clones that are ready.
+func (n *network) noteCommand(before, after *metadata.View) {
+	for id, vol := range volumesOf(after) {
+		l := n.ledger(id)
+		maps.DeleteFunc(l.lacking, func(h holding, _ bool) bool { return holdsInSync(after, id, h.run, h.disk) })
+		if source := before.Volume(id).GetSource(); source.GetPending() && !vol.GetSource().GetPending() {
+			for r := range after.Runs(id) {
+				l.written[block.RunIndex(r.Index)], l.flushed[block.RunIndex(r.Index)] = n.now, true
+			}
+			l.excused = n.ledger(volumeID(source.VolumeId)).excused
+			clear(l.records)
+			n.judgeLayouts(id)
+		}
+	}
+}
+
+// evidence returns the durable records of a volume on all disks, the oldest first.
+func (n *network) evidence(id block.VolumeID) (found []block.Evidence) {
+	l := n.ledger(id)
+	for _, d := range n.allDisks() {
+		if l.records[d].of != d.mem {
+			l.records[d] = d.durableRecord(id)
+		}
+		if r := l.records[d]; r.exists {
+			found = append(found, r.Evidence)
+		}
+	}
+	slices.SortStableFunc(found, func(a, b block.Evidence) int { return a.Layout.Compare(b.Layout) })
+	return found
+}
+
+func (d *disk) durableRecord(id block.VolumeID) durableRecord {
+	r := durableRecord{of: d.mem}
+	dir, err := d.mem.Crash(0).OpenDir(diskPath + "/volumes/" + id.String())
+	if err != nil {
+		return r
+	}
+	defer dir.Close()
+	r.Evidence, err = image.ReadEvidence(dir, d.id)
+	r.exists = err == nil
+	return r
+}
+
+// judgeLayouts fails if some set of disks proves something untrue, or if all disks together leave a
+// written group unproven. A set proves the most if it has every disk whose record is not newer than
+// its newest, so it is enough to try those sets.
+func (n *network) judgeLayouts(id block.VolumeID) {
+	l, found := n.ledger(id), n.evidence(id)
+	proven := map[block.RunIndex]bool{}
+	for k := range found {
+		p := block.Prove(found[:k+1])
+		clear(proven)
+		for _, r := range p.Runs {
+			proven[r.Index] = r.Standing == block.Proven
+			for _, d := range r.InSync {
+				if proven[r.Index] && l.lacking[holding{n.disk(d), r.Index}] {
+					n.failf("layout %d.%d vouches for disk %d, which lacks a write to extent group %d", p.Layout.Generation, p.Layout.Serial, n.disk(d).n, r.Index)
+				}
+			}
+		}
+		for run := range l.flushed {
+			if p.Complete && !proven[run] {
+				n.failf("layout %d.%d counts as complete without extent group %d, which has a flushed write", p.Layout.Generation, p.Layout.Serial, run)
+			}
+		}
+	}
+	for run := range l.written {
+		if !proven[run] && !l.excused {
+			n.failf("all disks together do not prove extent group %d: %+v", run, block.Prove(found).Runs)
+		}
+	}
+}
+
+// provenAtRest requires that the records prove exactly the placements of the metadata, also after a
+// disk had no room for its record.
+func (s *sim) provenAtRest() {
+	s.t.Helper()
+	clear(s.net.ledger(s.id).records)
+	p := block.Prove(s.net.evidence(s.id))
+	if want := len(s.view().Map(s.id).Runs); !p.Complete || len(p.Runs) != want || p.Layout.Size != s.volume().Size {
+		s.failf("the records do not prove the %d extent groups of the idle volume: %+v", want, p)
+	}
+	for _, r := range p.Runs {
+		holders := s.holders(r.Index)
+		if len(r.InSync) != len(holders) || slices.ContainsFunc(holders, func(d *disk) bool { return !slices.Contains(r.InSync, d.id) }) {
+			s.failf("the records vouch for %v in extent group %d", r.InSync, r.Index)
+		}
+	}
+}
