@@ -277,6 +277,7 @@ func TestH70BackupMadeDuringADrain(t *testing.T) {
 
 	s.server.kill()
 	newest := s.view()
+	s.net.ledger(s.id).excused = true // the primary records the outdated map
 	s.cell.state.Restore(backup)
 	s.restart()
 	s.run(20 * time.Second) // it is refused, or not

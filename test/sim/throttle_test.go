@@ -18,10 +18,12 @@ func TestRandomThrottled(t *testing.T) {
 			}
 			for at := time.Duration(0); o.now+at < end; at += o.between(0, 6*time.Second) {
 				o.after(at, o.burst)
-				o.after(at+5*time.Millisecond, func() {
-					st := o.status()
-					throttled, yielding = throttled+st.Throttled, yielding+st.Yielding
-				})
+				for _, later := range []time.Duration{500 * time.Microsecond, 5 * time.Millisecond} {
+					o.after(at+later, func() {
+						st := o.status()
+						throttled, yielding = throttled+st.Throttled, yielding+st.Yielding
+					})
+				}
 			}
 		})
 	})

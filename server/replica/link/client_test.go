@@ -51,7 +51,7 @@ func TestCalls(t *testing.T) {
 	must(t, c.Write(&block.IO{Generation: 5, Sequence: 8, Op: block.OpTrim, Offset: 4096, Length: 1 << 20}))
 	must(t, c.Write(&block.IO{Generation: 5, Sequence: 9, Op: block.OpZero, Offset: 0, Length: 512, NoHole: true}))
 	want := []string{
-		"seal {Generation:5 Admitted:3 Heir:true Size:1073741824 Born:[0 7] Moved:4 Renew:true Checksums:false}", "promise 5", "end promise 4",
+		"seal {Generation:5 Admitted:3 Heir:true Size:1073741824 Born:[0 7] Moved:4 Renew:true Checksums:false Layouts:false}", "promise 5", "end promise 4",
 		"birth 5 [2]", "arrive 5 [8 9]", "settle 5 [8] [9 10]",
 		fmt.Sprintf("cut 5 %+v", cut), fmt.Sprintf("finish cut 5 %v", cut.Volume), fmt.Sprintf("end cut 5 %v", cut.Volume), "grow 5 2147483648", "sync 5", "clear 5 99 true",
 		"trim 4096 1048576 nohole=false seq=8", "zero 0 512 nohole=true seq=9",
