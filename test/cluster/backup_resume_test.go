@@ -2,6 +2,7 @@ package cluster_test
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -13,8 +14,9 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// slowly is a rate limit under which slowSize takes long enough for a checkpoint and a kill.
-const slowly, slowSize = "--throughput=8MiB", 48 * mib
+// Under these rate limits, slowSize takes long enough for a checkpoint and a kill. That of a load is
+// lifted afterwards; that of a snapshot cannot be.
+const slowly, slowReads, slowSize = "--throughput=4MiB", "--throughput=8MiB", 48 * mib
 
 // interruptions is a server with a volume "source", its content as a file, and a backup of it.
 type interruptions struct {
@@ -35,7 +37,7 @@ func TestInterruptedTransfersResume(t *testing.T) {
 	// They mostly wait for their rate limits, so they run at once whatever -parallel allows.
 	done := make(chan bool)
 	steps := []step{
-		{"backup", r.killedBackup}, {"export", r.killedExport}, {"second loader", r.secondLoader},
+		{"backup", r.killedBackup}, {"lost base", r.killedAndBaseDeleted}, {"export", r.killedExport}, {"second loader", r.secondLoader},
 		{"restore", func(t *testing.T) { r.killedLoad(t, "restored", r.vault.command("restore", r.backup.ID, "restored")) }},
 		{"import", func(t *testing.T) { r.killedLoad(t, "imported", []string{"volume", "import", "imported", r.image}) }},
 	}
@@ -114,7 +116,7 @@ func (r *interruptions) killedServer(t *testing.T) {
 func (r *interruptions) slowClone(t *testing.T, name string) {
 	t.Helper()
 	cli(t, r.s, "volume", "create", name, "--from", "source")
-	cli(t, r.s, "volume", "set", name, slowly)
+	cli(t, r.s, "volume", "set", name, slowReads)
 }
 
 func (r *interruptions) killedBackup(t *testing.T) {
@@ -141,6 +143,24 @@ func (r *interruptions) killedBackup(t *testing.T) {
 	if kept := snapshotNames(t, r.s, "saved"); len(kept) != 2 || !slices.Contains(kept, last.SnapshotName) || !slices.Contains(kept, "backup-of-my-own") {
 		t.Errorf("the snapshots are %v", kept)
 	}
+}
+
+// killedAndBaseDeleted resumes an incremental backup whose changes can no longer be listed.
+func (r *interruptions) killedAndBaseDeleted(t *testing.T) {
+	cli(t, r.s, "volume", "create", "rebased", "--from", "source")
+	v, dir := directoryVault(t)
+	base, want := v.create(t, r.s, "rebased"), noise(1, 0, slowSize)
+	clear(want[slowSize-mib:]) // the base has data here
+	useVolume(t, r.s, "rebased", func(c *client.Client) {
+		_, err := c.WriteAt(want[:slowSize-mib], 0)
+		check(t, errors.Join(err, c.Trim(slowSize-mib, mib)))
+	})
+	cli(t, r.s, "volume", "set", "rebased", slowReads)
+	killWhen(t, r.s, v.command("create", "rebased"), func() bool { return used(t, dir) > slowSize+26*mib })
+	cli(t, r.s, "snapshot", "delete", base.SnapshotName)
+	file := filepath.Join(tempDir(t), "image")
+	cli(t, r.s, v.command("restore", v.create(t, r.s, "rebased").ID, "--file", file)...)
+	sameBytes(t, "the backup", bytesOfFile(t, file), want)
 }
 
 func (r *interruptions) killedExport(t *testing.T) {

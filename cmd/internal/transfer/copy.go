@@ -12,7 +12,7 @@ import (
 
 const (
 	pieceSize   = 1 << 20  // of one read
-	batchPieces = 16       // read and written concurrently
+	batchPieces = 8        // read and written concurrently
 	sparseUnit  = 64 << 10 // zeros of this length are not written
 )
 
