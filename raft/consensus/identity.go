@@ -15,7 +15,8 @@ import (
 )
 
 const (
-	identityFormat = 2 // the newest; a directory of the zero epoch has format 1
+	identityFormat = 1
+	epochFormat    = 2 // has an epoch, which binaries of format 1 would ignore
 	identityFile   = "identity.json"
 )
 
@@ -28,6 +29,14 @@ type identity struct {
 	// Directory tells this directory from another one of the same node.
 	Directory block.UUID          `json:"directory,omitzero"`
 	Epoch     block.MetadataEpoch `json:"epoch,omitzero"`
+}
+
+// format returns the oldest format that can hold the identity.
+func (id identity) format() int {
+	if id.Epoch.IsZero() {
+		return identityFormat
+	}
+	return epochFormat
 }
 
 const (
@@ -169,8 +178,8 @@ func readIdentity(path string) (identity, error) {
 	if err := json.Unmarshal(b, &id); err != nil {
 		return id, fmt.Errorf("%w: %s: %w", block.ErrCorrupt, path, err)
 	}
-	if id.Format > identityFormat {
-		return id, fmt.Errorf("%w: %s has format %d, this binary knows %d: start the newer binary", block.ErrFormat, path, id.Format, identityFormat)
+	if id.Format > id.format() {
+		return id, fmt.Errorf("%w: %s has format %d, this binary knows %d: start the newer binary", block.ErrFormat, path, id.Format, id.format())
 	}
 	return id, nil
 }
@@ -208,9 +217,7 @@ func (id *identity) advance(dir, stage string) error {
 
 // write replaces the file as a whole, durably.
 func (id identity) write(path string) error {
-	if id.Format = identityFormat; id.Epoch.IsZero() {
-		id.Format = 1
-	}
+	id.Format = id.format()
 	b, err := json.MarshalIndent(id, "", "  ")
 	if err != nil {
 		return err

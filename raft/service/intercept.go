@@ -27,7 +27,6 @@ const (
 // deadline, authorize calls and forward them to the leader, recover from panics, convert errors to
 // statuses and name disks.
 func (s *Service) newServer() *grpc.Server {
-	s.forward.epoch = s.consensus.Epoch()
 	return grpc.NewServer(
 		grpc.Creds(handshaker{insecure.NewCredentials(), s}),
 		grpc.InTapHandle(s.screen),
