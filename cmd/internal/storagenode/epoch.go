@@ -4,6 +4,9 @@ import (
 	"context"
 	"crypto/x509"
 	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -11,6 +14,7 @@ import (
 	"time"
 
 	"golang.org/x/time/rate"
+	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/cmd/internal/pki"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
@@ -67,12 +71,13 @@ func askEpoch(ctx context.Context, cluster block.ClusterID, address string, useT
 			return nil
 		}))
 	}
-	c, err := client.Dial([]string{address}, client.WithTLS(policy))
+	// Unlike a client.Client, this connection does not retry a server that is down.
+	c, err := grpc.NewClient("passthrough:///"+address, append(client.DialOptions(), client.WithTLS(policy))...)
 	if err != nil {
 		return epochAnswer{}
 	}
 	defer c.Close()
-	r, err := c.GetEpoch(ctx, &metapb.GetEpochRequest{ClusterId: cluster.String()})
+	r, err := metapb.NewMetadataClient(c).GetEpoch(ctx, &metapb.GetEpochRequest{ClusterId: cluster.String()})
 	if err != nil {
 		return epochAnswer{}
 	}
@@ -99,7 +104,7 @@ func (s *Server) watchEpoch(ctx context.Context) {
 			}
 			err := service.Superseded(s.epoch, a.Epoch(), a.GetNode())
 			if !useTLS || s.trust.IsServerKey(a.leaf) {
-				s.group.Fail(err)
+				s.group.Fail(errors.Join(err, pki.WriteFile(s.supersededFile(), []byte(a.Epoch().String()+"\n"))))
 				return
 			}
 			warnings.Do(func() {
@@ -113,6 +118,19 @@ func (s *Server) watchEpoch(ctx context.Context) {
 		}
 		s.newerEpoch.Store(condition)
 	}
+}
+
+// supersededFile names the newer epoch that watchEpoch has found. It keeps old voters under a
+// supervisor from serving clients between their restarts.
+func (c *Config) supersededFile() string { return filepath.Join(c.raftDir(), "superseded") }
+
+// checkNotSuperseded refuses a data directory that has a supersededFile.
+func (c *Config) checkNotSuperseded() error {
+	if _, err := os.Stat(c.supersededFile()); err == nil {
+		return fmt.Errorf("%w: %s records that the cluster was recovered without this server: "+
+			"move raft/ out of its --data, and start it with --join (and a new join token, with TLS)", block.ErrPrecondition, c.supersededFile())
+	}
+	return nil
 }
 
 // silentPeers returns the metadata addresses of the servers that may be in another epoch: all known

@@ -22,7 +22,7 @@ func (s *Server) readOrigin(context.Context) (err error) {
 	if err != nil {
 		return fmt.Errorf("--data %s: %w", s.Data, err)
 	}
-	return nil
+	return s.checkNotSuperseded()
 }
 
 // checkData checks that the flags fit the data directory, and discovers the cluster to join. It

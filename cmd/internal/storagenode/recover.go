@@ -86,27 +86,27 @@ func Recover(ctx context.Context, c RecoverConfig) (r Recovery, err error) {
 	if err := c.Confirm(r); err != nil {
 		return r, err
 	}
-	seed, err := newSeed(from, r.Epoch, keeper)
+	seed, err := c.seed(from, r.Epoch, keeper)
 	if err != nil {
 		return r, err
 	}
-	r.Kept, err = consensus.Rebuild(c.raftDir(), seed)
+	r.Kept, err = consensus.Rebuild(c.server().raftDir(), seed)
 	return r, err
 }
 
-func (c RecoverConfig) raftDir() string { return (&Config{Data: c.Data}).raftDir() }
+func (c RecoverConfig) server() *Config { return &Config{Data: c.Data} }
 
 // load reads the data directory, and the backup if there is one.
 func (c RecoverConfig) load() (source, error) {
 	machine := service.NewMachine()
-	stored, err := consensus.Replay(c.raftDir(), machine, c.Log)
+	stored, err := consensus.Replay(c.server().raftDir(), machine, c.Log)
 	from := source{stored, machine.View()}
 	switch {
 	case err != nil:
-		return from, fmt.Errorf("cannot read %s; recover another server, or move that directory away and use --from: %w", c.raftDir(), err)
+		return from, fmt.Errorf("cannot read %s; recover another server, or move that directory away and use --from: %w", c.server().raftDir(), err)
 	case c.Backup != "" && stored.Index > 0 && !stored.Interrupted:
 		return from, fmt.Errorf("%w: --data %s already holds metadata of epoch %s: start its server, recover from it without --from, or move %s away",
-			block.ErrExists, c.Data, stored.Epoch, c.raftDir())
+			block.ErrExists, c.Data, stored.Epoch, c.server().raftDir())
 	case c.Backup != "":
 		return c.loadBackup(stored)
 	case from.state.Cluster() == nil:
@@ -152,8 +152,8 @@ func readMetadataBackup(path string) (metadata.BackupHeader, *metadata.View, err
 	return metadata.DecodeBackup(file)
 }
 
-// newSeed derives the first state of an epoch, with a new CA if the cluster uses TLS.
-func newSeed(from source, epoch block.MetadataEpoch, keeper *trust.Keeper) (seed consensus.Seed, err error) {
+// seed derives the first state of an epoch, with a new CA if the cluster uses TLS.
+func (c RecoverConfig) seed(from source, epoch block.MetadataEpoch, keeper *trust.Keeper) (seed consensus.Seed, err error) {
 	floor := epoch.Number << 32 // above every log index and TLS version of the earlier epochs
 	first := metadata.Epoch{Number: epoch.Number, Index: max(floor, from.Index+1), Time: time.Now().UnixNano(), Keep: []string{from.Node}}
 	if stale := keeper.Newest(from.state.Security()); stale != nil {
@@ -171,7 +171,9 @@ func newSeed(from source, epoch block.MetadataEpoch, keeper *trust.Keeper) (seed
 	}
 	return consensus.Seed{
 		Cluster: from.Cluster, Epoch: epoch, Node: from.Node, Directory: directory, Index: first.Index,
-		State:   func(w io.Writer) error { return metadata.Encode(w, state) },
-		Prepare: func() error { return keeper.Adopt(state.Security()) },
+		State: func(w io.Writer) error { return metadata.Encode(w, state) },
+		Prepare: func() error {
+			return errors.Join(os.RemoveAll(c.server().supersededFile()), keeper.Adopt(state.Security()))
+		},
 	}, nil
 }

@@ -8,8 +8,8 @@ import (
 	"slices"
 	"strings"
 	"syscall"
+	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
@@ -31,6 +31,9 @@ func checkOwner(data string) error {
 	return nil
 }
 
+// surveyTimeout is how long a server may be silent before a recovery counts it as lost.
+const surveyTimeout = 10 * time.Second
+
 // survey asks all known servers for their epoch and leader. It tries with and without TLS, because
 // the mode in a stale state may have changed.
 func (c RecoverConfig) survey(ctx context.Context, from source) []epochAnswer {
@@ -38,7 +41,7 @@ func (c RecoverConfig) survey(ctx context.Context, from source) []epochAnswer {
 	for _, n := range from.state.Nodes() {
 		addresses = append(addresses, n.GetMetadataAddress())
 	}
-	ctx, cancel := context.WithTimeout(ctx, process.ContactTimeout)
+	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
 	defer cancel()
 	plain := make(chan []epochAnswer)
 	go func() { plain <- askEpochs(ctx, from.Cluster, addresses, false) }()
