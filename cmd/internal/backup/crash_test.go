@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -134,34 +136,54 @@ func TestFrozenDeleteSparesTheSameDataUploadedAgain(t *testing.T) {
 	})
 }
 
+// The deletion is slow as well: its removals of data may arrive after the backup has finished.
 func TestFrozenBackupSurvivesTheDeletionOfItsBase(t *testing.T) {
 	g := newRig(t, nil)
 	base := g.create(0)
-	everyRequest(g, freeze(func(g *rig) { g.delete(base.ID) }), func(g *rig, h hook) {
-		b, err := create(g.process(h), 1)
-		must(t, err)
-		g.check(b.ID)
-	})
+	for _, slow := range []bool{false, true} {
+		var late []func()
+		everyRequest(g, freeze(func(g *rig) {
+			_, err := g.process(func(verb, key string, apply func()) error {
+				if slow && verb == "remove" && strings.HasPrefix(key, dataRoot) {
+					late = append(late, apply)
+				} else {
+					apply()
+				}
+				return nil
+			}).Delete(t.Context(), base.ID, nil)
+			must(t, err)
+		}), func(g *rig, h hook) {
+			late = nil
+			b, err := create(g.process(h), 1)
+			must(t, err)
+			for _, apply := range late {
+				apply()
+			}
+			g.check(b.ID)
+		})
+	}
 }
 
 func TestFrozenBackupThatWasDeletedDoesNotFinish(t *testing.T) {
 	g := newRig(t, nil)
 	g.create(0)
-	failures := 0
-	everyRequest(g, freeze((*rig).deleteAll), func(g *rig, h hook) {
-		_, err := create(g.process(h), 1)
+	var deleted []Backup
+	everyRequest(g, freeze(func(g *rig) {
+		deleted = g.list()
+		g.deleteAll()
+	}), func(g *rig, h hook) {
+		deleted = nil
+		b, err := create(g.process(h), 1)
 		must(t, unlessDeleted(err))
-		if g.check(); err != nil {
-			failures++
-			if all := g.list(); len(all) > 0 {
-				t.Fatalf("a deleted backup is listed: %+v", all)
-			}
+		if slices.ContainsFunc(deleted, func(d Backup) bool { return d.ID == b.ID && d.State == Unfinished }) {
+			t.Fatal("a backup reported success after its deletion")
 		}
+		if all := g.list(); err != nil && len(all) > 0 {
+			t.Fatalf("a deleted backup is listed: %+v", all)
+		}
+		g.check()
 		g.deleteAll()
 	})
-	if failures == 0 {
-		t.Fatal("the backup never reported its deletion")
-	}
 }
 
 func TestTwoProcessesRunOneBackup(t *testing.T) {
