@@ -3,8 +3,10 @@ package backup
 import (
 	"bytes"
 	"context"
+	"encoding/json"
 	"iter"
 	"math/rand/v2"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -146,6 +148,25 @@ func TestManifestAndRepeatedCreate(t *testing.T) {
 	g.delete(scheduled.ID)
 	if g.check(other.ID); g.objects[foreign] == nil {
 		t.Fatal("an unknown object was removed")
+	}
+}
+
+// The files hold the objects of repositories in format 1. Never regenerate them.
+func TestFormat1StaysReadable(t *testing.T) {
+	for name, secret := range map[string][]byte{"plain": nil, "encrypted": []byte(testSecret)} {
+		data, err := os.ReadFile("testdata/format1-" + name + ".json")
+		must(t, err)
+		m := &memory{}
+		must(t, json.Unmarshal(data, &m.objects))
+		r, err := open(t.Context(), memoryStore{memory: m}, secret)
+		must(t, err)
+		g := &rig{m, t, *r}
+		all := g.list()
+		if len(all) != 2 || all[0].Snapshot != snapshotOf(0) || all[1].State != Unfinished {
+			t.Fatalf("the %s repository lists %+v", name, all)
+		}
+		g.create(3) // resumes
+		g.check(all[0].ID, all[1].ID)
 	}
 }
 

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -103,6 +105,34 @@ func TestDirectoryRepository(t *testing.T) {
 	if left, err := filepath.Glob(moved.URL + "/*/*"); err != nil || len(left) > 0 {
 		t.Fatalf("files remain: %v, %v", left, err)
 	}
+}
+
+// Deletions remove empty directories and temporary files while backups write into them.
+func TestConcurrentUseOfADirectory(t *testing.T) {
+	target := Target{URL: t.TempDir(), Init: true}
+	var processes errgroup.Group
+	for n := range 3 {
+		processes.Go(func() error {
+			r, err := OpenOrCreate(t.Context(), target)
+			if err != nil {
+				return err
+			}
+			for range 3 {
+				b, err := create(r, n)
+				if err == nil {
+					_, err = r.Verify(t.Context(), b.ID, nil)
+				}
+				if err == nil {
+					_, err = r.Delete(t.Context(), b.ID, nil)
+				}
+				if err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	must(t, processes.Wait())
 }
 
 func TestBareMountPointDoesNotBecomeARepository(t *testing.T) {
