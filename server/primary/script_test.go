@@ -750,6 +750,9 @@ func describeCommand(c Command) string {
 	case ConfirmWriteThrough:
 		return "confirm write-through"
 	case TakeCut:
+		if c.Identical {
+			return fmt.Sprintf("take identical %s@%d", volumeName(c.Volume), c.Generation)
+		}
 		return fmt.Sprintf("take %s@%d", volumeName(c.Volume), c.Generation)
 	case FinishCut:
 		return "finish " + volumeName(c.Volume)

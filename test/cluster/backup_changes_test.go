@@ -93,6 +93,7 @@ func TestChangedBlocksAndReverts(t *testing.T) {
 				l.awaitCleanDisks(t)
 			}
 		}},
+		{"a rescue after a revert", l.rescueAfterRevert},
 	})
 }
 
@@ -172,6 +173,25 @@ func (l *lineage) revertWithoutServer(t *testing.T) {
 	}
 	l.awaitCleanDisks(t)
 	l.verifyDiffs(t, "a f", "e f", "f e")
+}
+
+// rescueAfterRevert loses the cluster right after a revert, which one server has missed.
+func (l *lineage) rescueAfterRevert(t *testing.T) {
+	cli(t, l.servers[0], "detach", "v")
+	check(t, l.servers[2].Stop())
+	cli(t, l.servers[0], "snapshot", "revert", "v", "c", "--yes", "v")
+	l.members["v"].blocks = l.members["c"].blocks
+	file := filepath.Join(t.TempDir(), "v.raw")
+	args := []string{"rescue", "assemble", "v", file}
+	for _, s := range l.servers {
+		s.Kill()
+		args = append(args, s.Disks...)
+	}
+	cli(t, l.servers[0], args...)
+	got, err := os.ReadFile(file)
+	if want := l.lineageContent(); err != nil || !bytes.Equal(got, want) {
+		t.Errorf("the rescued image is wrong at %d: %v", firstDifference(got, want), err)
+	}
 }
 
 func (l *lineage) revertTo(t *testing.T, snapshot string) {
