@@ -27,6 +27,8 @@ type (
 		Snapshot     bool           `json:"snapshot,omitempty"`
 		Source       *sourceView    `json:"source,omitempty"`
 		Claim        *claimView     `json:"claim,omitempty"`
+		Load         *loadView      `json:"load,omitempty"`
+		RevertingTo  string         `json:"reverting_to,omitempty"` // the snapshot's name, until the revert has finished
 		Schedules    *schedulesView `json:"schedules,omitempty"`
 	}
 	// claimView is the Kubernetes claim that a volume was created for.
@@ -173,6 +175,10 @@ func viewVolume(v *metapb.Volume) volumeView {
 		view.WantedPolicy = &wanted
 	}
 	view.Snapshot, view.Schedules = v.GetSnapshot(), viewSchedules(v.GetSchedules())
+	view.Load = viewLoad(v)
+	if r := v.GetRevert(); r.GetPending() {
+		view.RevertingTo = r.GetSnapshotName()
+	}
 	if s := v.GetSource(); s != nil {
 		view.Source = &sourceView{s.GetVolumeId(), s.GetVolumeName(), unixTime(s.GetTakenAt()), s.GetPending()}
 	}

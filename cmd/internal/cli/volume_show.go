@@ -33,7 +33,7 @@ func (a *app) volumeListCommand() *cobra.Command {
 					t.row("NAME", "SIZE", "USED", "REPLICAS", "SPREAD", "ACCESS", "DURABILITY", "AGE", "ID", "TYPE", "EXCLUSIVE", "CLAIM")
 					for _, v := range views {
 						wanted := cmp.Or(v.WantedPolicy, &v.policyView)
-						t.row(process.Quote(v.Name), block.FormatSize(v.Size), block.FormatSize(v.Used), converging(v.Replicas, wanted.Replicas), v.Spread, v.Access,
+						t.row(process.Quote(v.Name), v.Load.sizeCell(v.Size), block.FormatSize(v.Used), converging(v.Replicas, wanted.Replicas), v.Spread, v.Access,
 							converging(v.Durability, wanted.Durability), age(v.CreatedAt), v.ID, cmp.Or(v.Type, metapb.AnyDiskType), measuredSize(v.Exclusive), v.Claim.text())
 					}
 				})
@@ -76,20 +76,6 @@ func showVolume(t *table, d volumeDetails, diskName func(string) string) {
 			primary += ", not open yet"
 		}
 	}
-	var attached []string
-	for _, t := range d.Attachments {
-		line := t.Node
-		if t.ReadOnly {
-			line += " (read-only)"
-		}
-		if t.Shared {
-			line += " (shared)"
-		}
-		if t.Detaching {
-			line += " (being detached)"
-		}
-		attached = append(attached, line)
-	}
 	t.row("name", process.Quote(d.Name))
 	t.row("id", d.ID)
 	if d.Claim != nil {
@@ -97,6 +83,12 @@ func showVolume(t *table, d volumeDetails, diskName func(string) string) {
 	}
 	if s := d.Source; s != nil {
 		t.row(choose(d.Snapshot, "snapshot of", "clone of"), process.Quote(s.VolumeName)+", "+s.when())
+	}
+	if d.Load != nil {
+		t.row("loaded from", d.Load.text())
+	}
+	if d.RevertingTo != "" {
+		t.row("reverting to", "snapshot "+process.Quote(d.RevertingTo))
 	}
 	t.row("size", size)
 	t.row("policy", describePolicy(d.volume.GetPolicy()))
@@ -109,7 +101,7 @@ func showVolume(t *table, d volumeDetails, diskName func(string) string) {
 	if d.Format != "" {
 		t.row("formatting", d.Format)
 	}
-	t.row("attached to", strings.Join(attached, ", "))
+	t.row("attached to", describeAttachments(d.Attachments))
 	t.row("primary", primary)
 	t.row("allocated", count(d.BornExtents, "extent"))
 	if d.Used > 0 {
@@ -127,6 +119,24 @@ func showVolume(t *table, d volumeDetails, diskName func(string) string) {
 	for _, c := range d.Conditions {
 		t.row(c.Severity, c.Problem+" "+c.Remedy)
 	}
+}
+
+func describeAttachments(list []attachmentView) string {
+	var attached []string
+	for _, t := range list {
+		line := t.Node
+		if t.ReadOnly {
+			line += " (read-only)"
+		}
+		if t.Shared {
+			line += " (shared)"
+		}
+		if t.Detaching {
+			line += " (being detached)"
+		}
+		attached = append(attached, line)
+	}
+	return strings.Join(attached, ", ")
 }
 
 func describeReplica(m memberView) string {
