@@ -143,15 +143,15 @@ func (d *draft) finishJob(v *volume, kind metapb.ScheduleKind, state *metapb.Sch
 	if job == nil || job.SnapshotId != c.GetSnapshotId() {
 		return fmt.Errorf("%w: the scheduled %s of volume %q is no longer running", block.ErrPrecondition, kind.Text(), v.Name)
 	}
-	job.FinishedAt = d.time
+	job.FinishedAt, job.BackupId = d.time, c.BackupId
 	state.Running, state.Last, state.Failure, state.RetentionProblem = nil, job, nil, c.RetentionProblem
 	if c.Next.GetSchedule() == state.Timing.Schedule { // otherwise it was planned again meanwhile
 		state.Timing, state.Missed = proto.CloneOf(c.Next), false
 	}
 	if kind == backupSchedule {
-		d.emitVolume(BackupFinished, v, "", "backup %q of volume %q was stored in target %q", job.Name, v.Name, state.Target)
+		d.emitVolume(BackupFinished, v, "", "backup %s of volume %q was stored in target %q", job.BackupId, v.Name, state.Target)
 	}
-	return checkText("a problem of retention", c.RetentionProblem)
+	return checkText("a finished job", c.RetentionProblem, c.BackupId)
 }
 
 // failJob emits one event for a series of failures, so that retries do not displace other events.

@@ -314,10 +314,11 @@ func (x *ScheduleTiming) GetDeadlineAt() int64 {
 
 type ScheduledJob struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // of the snapshot, and of the backup
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // of its snapshot
 	SnapshotId    string                 `protobuf:"bytes,2,opt,name=snapshot_id,json=snapshotId,proto3" json:"snapshot_id,omitempty"`
 	StartedAt     int64                  `protobuf:"varint,3,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
 	FinishedAt    int64                  `protobuf:"varint,4,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`
+	BackupId      string                 `protobuf:"bytes,5,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"` // of a finished backup, in its target
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -378,6 +379,13 @@ func (x *ScheduledJob) GetFinishedAt() int64 {
 		return x.FinishedAt
 	}
 	return 0
+}
+
+func (x *ScheduledJob) GetBackupId() string {
+	if x != nil {
+		return x.BackupId
+	}
+	return ""
 }
 
 type ScheduleFailure struct {
@@ -722,6 +730,7 @@ type ScheduleCommand_Finish struct {
 	SnapshotId       string                 `protobuf:"bytes,1,opt,name=snapshot_id,json=snapshotId,proto3" json:"snapshot_id,omitempty"`
 	Next             *ScheduleTiming        `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
 	RetentionProblem string                 `protobuf:"bytes,3,opt,name=retention_problem,json=retentionProblem,proto3" json:"retention_problem,omitempty"`
+	BackupId         string                 `protobuf:"bytes,4,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -773,6 +782,13 @@ func (x *ScheduleCommand_Finish) GetNext() *ScheduleTiming {
 func (x *ScheduleCommand_Finish) GetRetentionProblem() string {
 	if x != nil {
 		return x.RetentionProblem
+	}
+	return ""
+}
+
+func (x *ScheduleCommand_Finish) GetBackupId() string {
+	if x != nil {
+		return x.BackupId
 	}
 	return ""
 }
@@ -963,7 +979,7 @@ const file_schedule_proto_rawDesc = "" +
 	"\bschedule\x18\x01 \x01(\tR\bschedule\x12\x15\n" +
 	"\x06due_at\x18\x02 \x01(\x03R\x05dueAt\x12\x1f\n" +
 	"\vdeadline_at\x18\x03 \x01(\x03R\n" +
-	"deadlineAt\"\x83\x01\n" +
+	"deadlineAt\"\xa0\x01\n" +
 	"\fScheduledJob\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vsnapshot_id\x18\x02 \x01(\tR\n" +
@@ -971,11 +987,12 @@ const file_schedule_proto_rawDesc = "" +
 	"\n" +
 	"started_at\x18\x03 \x01(\x03R\tstartedAt\x12\x1f\n" +
 	"\vfinished_at\x18\x04 \x01(\x03R\n" +
-	"finishedAt\"W\n" +
+	"finishedAt\x12\x1b\n" +
+	"\tbackup_id\x18\x05 \x01(\tR\bbackupId\"W\n" +
 	"\x0fScheduleFailure\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1a\n" +
-	"\battempts\x18\x03 \x01(\rR\battempts\"\xd2\x06\n" +
+	"\battempts\x18\x03 \x01(\rR\battempts\"\xef\x06\n" +
 	"\x0fScheduleCommand\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12+\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x17.gabion.v1.ScheduleKindR\x04kind\x125\n" +
@@ -991,12 +1008,13 @@ const file_schedule_proto_rawDesc = "" +
 	"\x05Begin\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vsnapshot_id\x18\x02 \x01(\tR\n" +
-	"snapshotId\x1a\x85\x01\n" +
+	"snapshotId\x1a\xa2\x01\n" +
 	"\x06Finish\x12\x1f\n" +
 	"\vsnapshot_id\x18\x01 \x01(\tR\n" +
 	"snapshotId\x12-\n" +
 	"\x04next\x18\x02 \x01(\v2\x19.gabion.v1.ScheduleTimingR\x04next\x12+\n" +
-	"\x11retention_problem\x18\x03 \x01(\tR\x10retentionProblem\x1a:\n" +
+	"\x11retention_problem\x18\x03 \x01(\tR\x10retentionProblem\x12\x1b\n" +
+	"\tbackup_id\x18\x04 \x01(\tR\bbackupId\x1a:\n" +
 	"\x04Fail\x12\x18\n" +
 	"\amessage\x18\x01 \x01(\tR\amessage\x12\x18\n" +
 	"\aabandon\x18\x02 \x01(\bR\aabandon\x1a\x06\n" +

@@ -21,6 +21,17 @@ func (s *Service) CommitSchedule(ctx context.Context, c *metapb.ScheduleCommand)
 	return vol, err
 }
 
+// AwaitSnapshot waits until a scheduled snapshot is ready, like CutVolume. Unlike it, it never
+// creates one. It returns ErrNotFound if the snapshot was deleted.
+func (s *Service) AwaitSnapshot(ctx context.Context, id string) (*metapb.Volume, error) {
+	vol, _, err := findID(s.machine.View(), id)
+	if err != nil || !vol.GetSource().GetPending() {
+		return vol, err
+	}
+	s.asked.add(id)
+	return s.made(ctx, vol)
+}
+
 // checkSchedules refuses a requested policy whose intervals are too short. Servers with fault
 // injection, which only tests run, accept intervals of seconds.
 func (s *Service) checkSchedules(p *metapb.Policy) error {

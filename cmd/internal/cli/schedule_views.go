@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 	"time"
@@ -26,7 +27,8 @@ type (
 		RetentionSuspended bool      `json:"retention_suspended,omitempty"`
 	}
 	jobView struct {
-		Name       string    `json:"name"`
+		Name       string    `json:"name"` // of its snapshot
+		BackupID   string    `json:"backup_id,omitempty"`
 		StartedAt  time.Time `json:"started_at"`
 		FinishedAt time.Time `json:"finished_at,omitzero"`
 	}
@@ -61,7 +63,7 @@ func viewJob(j *metapb.ScheduledJob) *jobView {
 	if j == nil {
 		return nil
 	}
-	return &jobView{j.GetName(), unixTime(j.GetStartedAt()), unixTime(j.GetFinishedAt())}
+	return &jobView{j.GetName(), j.GetBackupId(), unixTime(j.GetStartedAt()), unixTime(j.GetFinishedAt())}
 }
 
 func (v *schedulesView) show(t *table) {
@@ -86,7 +88,7 @@ func (v *schedulesView) show(t *table) {
 func (v *scheduleView) describe() string {
 	parts := []string{"none yet"}
 	if v.Last != nil {
-		parts[0] = fmt.Sprintf("last %s, as of %s", v.Last.Name, v.Last.StartedAt.Local().Format(time.DateTime))
+		parts[0] = fmt.Sprintf("last %s, as of %s", cmp.Or(v.Last.BackupID, v.Last.Name), v.Last.StartedAt.Local().Format(time.DateTime))
 	}
 	if v.Running != nil {
 		parts = append(parts, v.Running.Name+" is in progress")

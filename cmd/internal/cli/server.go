@@ -40,6 +40,8 @@ func addServerFlags(f *pflag.FlagSet, c *storagenode.Config) {
 	f.DurationVar(&c.RebuildAfter, "rebuild-after", 10*time.Minute, "rebuild a disk's replicas elsewhere after it has been failed or unreachable for this long;\n"+
 		"0 disables this. The Raft leader's value applies, so use the same value on all servers")
 	addChecksumFlags(f, c)
+	f.StringVar(&c.BackupTargets, "backup-targets", "", "YAML `FILE` that names the targets of scheduled backups and of restores into Kubernetes claims;\n"+
+		"read again at every use. The Raft leader runs these jobs, so give all servers the same targets")
 	f.Var(newChoice(&c.IOMode, image.Auto.String(), image.Direct.String(), image.Buffered.String()), "io-mode",
 		"how to access image files: direct bypasses the page cache, buffered uses it,\n"+
 			"auto chooses for each disk")

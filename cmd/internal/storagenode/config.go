@@ -52,6 +52,8 @@ type Config struct {
 	ChecksumCache   int64         // bytes; 0: image.DefaultChecksumCache
 	ScrubInterval   time.Duration // 0: never
 	CorruptionLimit uint32        // incidents that drain a disk; 0: none do
+
+	BackupTargets string // absolute path of the file; empty: none
 }
 
 // Ports holds a server's TCP ports. 0 selects a free port.
@@ -92,6 +94,9 @@ func (c *Config) Complete() error {
 		return err
 	}
 	if err := c.completeAddresses(); err != nil {
+		return err
+	}
+	if err := c.completeBackupTargets(); err != nil {
 		return err
 	}
 	if err := c.completeTLS(); err != nil {

@@ -1,0 +1,122 @@
+package schedule
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	// maxLateness is how long after its time a job counts as missed, unless the next is due earlier.
+	maxLateness = 24 * time.Hour
+	// The pause after a failed attempt doubles each time.
+	minPause, maxPause = 5 * time.Second, 15 * time.Minute
+)
+
+// scan adopts changed schedules, reports missed jobs, and returns the due ones by kind. For a volume
+// that needs none of this, it only compares a few fields.
+func (r *runner) scan(ctx context.Context, v *metadata.View, now time.Time) map[metapb.ScheduleKind][]dueJob {
+	due, defined := map[metapb.ScheduleKind][]dueJob{}, r.definedTargets()
+	var steps []*metapb.ScheduleCommand
+	for vol := range v.Scheduled() {
+		if !metadata.Schedulable(vol) {
+			continue
+		}
+		for _, kind := range metapb.ScheduleKinds() {
+			p, state := vol.GetPolicy().Schedule(kind), vol.GetSchedules().Of(kind)
+			switch {
+			case p.Schedule == "" && state == nil:
+				continue
+			case p.Schedule == "" || p.Schedule != state.GetTiming().GetSchedule() || p.Target != state.GetTarget():
+				if len(steps) < stepsPerRound {
+					steps, r.sweepAt = append(steps, plan(vol, kind, now)), time.Time{}
+				}
+				continue
+			case state.Overdue(now) && !state.GetMissed() && len(steps) < stepsPerRound:
+				steps = append(steps, &metapb.ScheduleCommand{VolumeId: vol.GetId(), Kind: kind, Step: &metapb.ScheduleCommand_Miss_{Miss: &metapb.ScheduleCommand_Miss{}}})
+			}
+			since := dueSince(state)
+			if kind == backups && state.GetLast() == nil && state.GetFailure() == nil && !defined(p.Target) {
+				since = 0 // the attempt fails, which reports a mistyped name long before the first backup
+			}
+			if since <= now.UnixNano() && r.jobs[jobKey{kind, vol.GetId()}] == nil {
+				due[kind] = append(due[kind], dueJob{vol, since})
+			}
+		}
+	}
+	r.commitAll(ctx, steps)
+	return due
+}
+
+// definedTargets returns a test for target names, which reads the file at most once.
+func (r *runner) definedTargets() func(name string) bool {
+	read := sync.OnceValues(r.Targets)
+	return func(name string) bool {
+		set, _ := read() // a job reports the error
+		_, ok := set[name]
+		return ok
+	}
+}
+
+// dueSince returns the time of the next attempt. Retries queue behind the jobs that were due before
+// their pause ended, so failing volumes cannot take every turn.
+func dueSince(state *metapb.ScheduleState) int64 {
+	if f := state.GetFailure(); f != nil {
+		return f.GetAt() + int64(pause(f.GetAttempts()))
+	}
+	if running := state.GetRunning(); running != nil {
+		return min(running.GetStartedAt(), state.GetTiming().GetDueAt())
+	}
+	return state.GetTiming().GetDueAt()
+}
+
+// pause returns the time to wait after some failed attempts, at least one.
+func pause(attempts uint32) time.Duration { return min(minPause<<min(attempts-1, 16), maxPause) }
+
+func plan(vol *metapb.Volume, kind metapb.ScheduleKind, now time.Time) *metapb.ScheduleCommand {
+	step := &metapb.ScheduleCommand_Plan{Timing: timingAfter(vol.GetPolicy().Schedule(kind).Schedule, now, now)}
+	return &metapb.ScheduleCommand{VolumeId: vol.GetId(), Kind: kind, Step: &metapb.ScheduleCommand_Plan_{Plan: step}}
+}
+
+// timingAfter returns the timing of a schedule's first job after a moment, or nil for no schedule.
+func timingAfter(text string, anchor, after time.Time) *metapb.ScheduleTiming {
+	s, err := metapb.ParseSchedule(text)
+	if err != nil { // the text is empty: the state machine stores no other invalid one
+		return nil
+	}
+	due := s.Next(anchor, after)
+	lateness := maxLateness
+	if following := s.Next(due, due); following.After(due) {
+		lateness = min(lateness, following.Sub(due))
+	}
+	return &metapb.ScheduleTiming{Schedule: text, DueAt: due.UnixNano(), DeadlineAt: due.Add(lateness).UnixNano()}
+}
+
+// nextTiming returns the timing that follows a successful job. The job stands for all that were due
+// when it began, so there is one catch-up job after downtime.
+func nextTiming(t *metapb.ScheduleTiming, job *metapb.ScheduledJob) *metapb.ScheduleTiming {
+	if job.GetStartedAt() < t.GetDueAt() { // it ran early
+		return t
+	}
+	return timingAfter(t.GetSchedule(), time.Unix(0, t.GetDueAt()), time.Unix(0, job.GetStartedAt()))
+}
+
+// commitAll commits steps that a later round repeats if they fail.
+func (r *runner) commitAll(ctx context.Context, steps []*metapb.ScheduleCommand) {
+	for _, step := range steps {
+		_, err := r.Metadata.CommitSchedule(ctx, step)
+		switch {
+		case err == nil, errors.Is(err, block.ErrNotFound), errors.Is(err, block.ErrPrecondition), errors.Is(err, block.ErrInUse): // the volume changed, or is busy
+		case ctx.Err() != nil:
+			return
+		default:
+			r.Log.Warn("cannot commit a step of a schedule; will retry", "volume_id", step.GetVolumeId(), "err", err)
+			return
+		}
+	}
+}
