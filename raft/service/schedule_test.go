@@ -42,7 +42,8 @@ func TestSchedulesInPolicies(t *testing.T) {
 
 func TestSchedulesNeedTheFeatureLevel(t *testing.T) {
 	w := cloneWorld(t, metadata.LevelBackups-1)
-	_, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "x", Size: gib, Policy: &metapb.Policy{BackupSchedule: "1h"}})
+	// A client would retry until the servers are upgraded.
+	_, err := w.service.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "x", Size: gib, Policy: &metapb.Policy{BackupSchedule: "1h"}})
 	wantError(t, err, block.ErrUnavailable, "(schedules)")
 }
 
