@@ -16,7 +16,7 @@ import (
 
 // Under these rate limits, slowSize takes long enough for a checkpoint and a kill. That of a load is
 // lifted afterwards; that of a snapshot cannot be.
-const slowly, slowReads, slowSize = "--throughput=4MiB", "--throughput=8MiB", 48 * mib
+const slowly, slowReads, slowSize = "--throughput=5MiB", "--throughput=8MiB", 48 * mib
 
 // interruptions is a server with a volume "source", its content as a file, and a backup of it.
 type interruptions struct {
