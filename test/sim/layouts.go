@@ -24,6 +24,7 @@ type ledger struct {
 	lacking map[holding]bool                 // the disk lacks an acknowledged write, or its sync
 	reached map[*block.Request][]*disk       // by writes that are not answered yet
 	records map[*disk]durableRecord
+	cut     block.Generation // of the attempt that created a clone; earlier ones have other content
 	// excused means that a disk has lost or given up its record, so some groups may be unproven.
 	excused bool
 }
@@ -143,6 +144,7 @@ func (n *network) noteCommand(before, after *metadata.View) {
 				l.written[block.RunIndex(r.Index)], l.flushed[block.RunIndex(r.Index)] = n.now, true
 			}
 			l.excused = n.ledger(volumeID(source.VolumeId)).excused
+			l.cut = block.Generation(after.Grant(id).GetGeneration())
 			clear(l.records)
 			n.judgeLayouts(id)
 		}
@@ -184,7 +186,9 @@ func (n *network) judgeLayouts(id block.VolumeID) {
 	proven := map[block.RunIndex]bool{}
 	for k := range found {
 		p := block.Prove(found[:k+1])
-		clear(proven)
+		if clear(proven); p.Layout == nil || p.Layout.Generation < l.cut {
+			continue
+		}
 		for _, r := range p.Runs {
 			proven[r.Index] = r.Standing == block.Proven
 			for _, d := range r.InSync {

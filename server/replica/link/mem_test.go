@@ -93,7 +93,7 @@ func (m *memCopy) Seal(_ context.Context, by block.Seal) (block.Sealed, error) {
 	}
 	s := block.Sealed{
 		Incarnation: block.Incarnation{Boot: id(4), Process: id(5), Instance: id(6)},
-		Generation:  m.sealed, Suspect: by.Checksums, Unflushed: true, Lost: []block.ExtentIndex{3, 1 << 20}, Unsettled: []block.RunIndex{4, 1 << 16},
+		Generation:  m.sealed, Suspect: by.Checksums, Layouts: by.Layouts, Unflushed: true, Lost: []block.ExtentIndex{3, 1 << 20}, Unsettled: []block.RunIndex{4, 1 << 16},
 	}
 	m.sealed, m.born = by.Generation, by.Born
 	m.calls = append(m.calls, fmt.Sprintf("seal %+v", by))

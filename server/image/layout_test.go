@@ -1,0 +1,211 @@
+package image
+
+import (
+	"errors"
+	"slices"
+	"testing"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+	"github.com/gabion-storage/gabion/server/vfs/vfstest"
+)
+
+var otherDisk = block.DiskID{UUID: block.UUID{0xdd}}
+
+// layoutOn returns a layout of volA with its first extent groups on a disk and on otherDisk.
+func layoutOn(d *Disk, serial uint64, runs int, otherIn bool) *block.Layout {
+	l := &block.Layout{
+		Volume: volA, Generation: 1, Serial: serial, Size: block.MaxVolumeSize,
+		Members: []block.LayoutMember{{Disk: d.ID(), In: true, Admitted: 1}, {Disk: otherDisk, In: otherIn}},
+	}
+	disks := []block.DiskID{d.ID(), otherDisk}
+	for r := range block.RunIndex(runs) {
+		l.Runs = append(l.Runs, block.LayoutRun{Index: r, Disks: disks})
+	}
+	return l
+}
+
+func dirOf(t *testing.T, m *vfstest.Mem, id block.VolumeID) vfs.Dir {
+	t.Helper()
+	dir, err := m.OpenDir("/disk/volumes/" + id.String())
+	ok(t, err)
+	t.Cleanup(func() { _ = dir.Close() })
+	return dir
+}
+
+// currentSerial returns the serial of volA's record, or 0 if it has no current one.
+func currentSerial(t *testing.T, m *vfstest.Mem) uint64 {
+	t.Helper()
+	e, err := ReadEvidence(dirOf(t, m, volA), block.DiskID{})
+	if ok(t, err); !e.Current {
+		return 0
+	}
+	return e.Layout.Serial
+}
+
+func saysWhole(t *testing.T, m *vfstest.Mem, id block.VolumeID) bool {
+	t.Helper()
+	p, err := vfs.ReadFile(dirOf(t, m.Crash(0), id), volumeFile, jsonLimit)
+	if errors.Is(err, block.ErrNotFound) {
+		return false
+	}
+	ok(t, err)
+	d, err := decodeDescription(p)
+	ok(t, err)
+	return d.Whole
+}
+
+// A power cut at any step leaves the old or the new record, also after a kill at any step.
+func TestLayoutSurvivesPowerCuts(t *testing.T) {
+	for killAt := range 16 {
+		m := labFS(t)
+		var stored, storing uint64
+		steps, dead := -1<<30, false
+		hook := func(op vfstest.Op) error {
+			if op.Kind != "datasync" && op.Kind != "syncdir" { // the most is unsynced just before these
+				return nil
+			}
+			for seed := uint64(0); storing > 0 && seed < 4 && !dead; seed++ {
+				if got := currentSerial(t, m.Crash(seed*uint64(killAt+1))); got < stored || got > storing {
+					t.Fatalf("kill at step %d: record %d survived while %d replaced %d", killAt, got, storing, stored)
+				}
+			}
+			if steps++; steps == killAt {
+				m.Kill()
+				dead = true
+			}
+			return nil
+		}
+		d := openDisk(t, vfstest.Inject(m, hook))
+		i := newImage(t, d, volA, 16*extent)
+		steps = -1
+		for n, runs := range []int{1, 2, 900, 900} {
+			storing = uint64(n + 1)
+			if err := i.StoreLayout(layoutOn(d, storing, runs, n < 3)); dead {
+				dead, d = false, openDisk(t, vfstest.Inject(m, hook))
+				i = getImage(t, d, volA)
+			} else if ok(t, err); currentSerial(t, m.Crash(0)) != storing {
+				t.Fatalf("record %d is not durable", storing)
+			} else {
+				stored = storing
+			}
+		}
+		storing = 0
+	}
+}
+
+func TestAllocationCostsOneSync(t *testing.T) {
+	var syncs, written int64
+	d := openDisk(t, vfstest.Inject(labFS(t), func(op vfstest.Op) error {
+		switch op.Kind {
+		case "sync", "datasync", "syncdir":
+			syncs++
+		case "write":
+			written += op.Length
+		}
+		return nil
+	}))
+	i := newImage(t, d, volA, 32*extent)
+	before := layoutOn(d, 1, 65536, true)
+	before.Runs = slices.Delete(before.Runs, 30000, 30001)
+	ok(t, i.StoreLayout(before))
+	syncs, written = 0, 0
+	ok(t, i.StoreLayout(layoutOn(d, 2, 65536, true)))
+	if syncs != 1 || written != 2*pageSize {
+		t.Errorf("%d syncs and %d bytes", syncs, written)
+	}
+}
+
+func TestLayoutOnAFullDisk(t *testing.T) {
+	m := labFS(t)
+	d := openDisk(t, m)
+	i := newImage(t, d, volA, 32*extent)
+	ok(t, i.StoreLayout(layoutOn(d, 1, 1, true)))
+	m.SetCapacity(1)
+	ok(t, i.StoreLayout(layoutOn(d, 2, 1, false)))
+	if got := currentSerial(t, m.Crash(0)); got != 2 || !saysWhole(t, m, volA) {
+		t.Errorf("after a mark-out: record %d", got)
+	}
+	want(t, i.StoreLayout(layoutOn(d, 3, 2000, false)), block.ErrNoSpace)
+	if got := currentSerial(t, m.Crash(0)); got != 0 || saysWhole(t, m, volA) || d.Err() != nil {
+		t.Errorf("after a record that does not fit: record %d, disk: %v", got, d.Err())
+	}
+	m.SetCapacity(1 << 30)
+	ok(t, i.StoreLayout(layoutOn(d, 3, 2000, false)))
+	if got := currentSerial(t, m.Crash(0)); got != 3 {
+		t.Errorf("with room again: record %d", got)
+	}
+}
+
+func TestDamageDoesNotUndoAMarkOut(t *testing.T) {
+	for page := range int64(2) {
+		m := labFS(t)
+		d := openDisk(t, m)
+		i := newImage(t, d, volA, 16*extent)
+		ok(t, i.StoreLayout(layoutOn(d, 1, 1, true)))
+		ok(t, i.StoreLayout(layoutOn(d, 2, 1, false)))
+		f, err := dirOf(t, m, volA).Open(layoutFile, 0)
+		ok(t, err)
+		_, err = f.WriteAt([]byte{0xff}, page*pageSize+50)
+		ok(t, errors.Join(err, f.Close()))
+		if got := currentSerial(t, m); got != 2 {
+			t.Errorf("damage to copy %d leaves record %d", page, got)
+		}
+	}
+}
+
+// An older server's seal writes a header whose extension area is zeros.
+func TestOlderServerEndsCurrency(t *testing.T) {
+	m := labFS(t)
+	d := openDisk(t, m)
+	i := newImage(t, d, volA, 16*extent)
+	ok(t, i.StoreLayout(layoutOn(d, 1, 1, true)))
+	ok(t, i.Seal(2, 1))
+	if currentSerial(t, m) != 1 {
+		t.Error("this server's seal ended the record's currency")
+	}
+	h := i.index.header
+	h.counter, h.generation = h.counter+1, 3
+	page := h.encode()
+	clear(page[headerPayload+4:])
+	_, err := i.index.file.WriteAt(page, h.offset())
+	if ok(t, err); currentSerial(t, m) != 0 {
+		t.Error("the record is still current")
+	}
+}
+
+func TestWholeImagesAndClones(t *testing.T) {
+	m := labFS(t)
+	d := openDisk(t, m)
+	i := newImage(t, d, volA, 32*extent)
+	spread, out := layoutOn(d, 2, 2, true), layoutOn(d, 4, 1, true)
+	spread.Runs[1].Disks, out.Members[0].In = []block.DiskID{otherDisk}, false
+	for n, c := range []struct {
+		name   string
+		layout *block.Layout
+		whole  bool
+	}{
+		{"all groups", layoutOn(d, 1, 1, true), true},
+		{"a group elsewhere", spread, false},
+		{"a lost group", layoutOn(d, 3, 2, true), false},
+		{"marked out", out, false},
+		{"in again", layoutOn(d, 5, 1, false), true},
+	} {
+		ok(t, i.StoreLayout(c.layout))
+		ok(t, i.SetDescription(Description{ID: volA, Name: c.name, Whole: !c.whole}))
+		cut := block.Cut{
+			Volume: block.VolumeID{UUID: block.UUID{1, byte(n)}}, Name: "s", Size: i.Size(), Generation: 7,
+			Runs: []block.RunIndex{0}, Snapshot: true, Description: "opaque",
+		}
+		ok(t, i.Cut(cut))
+		ok(t, i.FinishCut(t.Context(), cut.Volume))
+		if saysWhole(t, m, volA) != c.whole || saysWhole(t, m, cut.Volume) != c.whole {
+			t.Errorf("%s: the volume or its snapshot does not say whole: %t", c.name, c.whole)
+		}
+		e, err := ReadEvidence(dirOf(t, m.Crash(0), cut.Volume), d.ID())
+		ok(t, err)
+		if !e.Current || e.Layout.Generation != 7 || e.Layout.LayoutLabel != (block.LayoutLabel{Name: "s", Snapshot: true, Description: "opaque"}) {
+			t.Errorf("%s: the snapshot has %+v", c.name, e.Layout)
+		}
+	}
+}

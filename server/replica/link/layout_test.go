@@ -1,0 +1,69 @@
+package link
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func (m *memCopy) StoreLayout(_ context.Context, g block.Generation, l *block.Layout) error {
+	if m.note("layout %d %+v", g, l); l == nil {
+		return block.ErrTooLarge
+	}
+	return nil
+}
+
+func TestLayoutCalls(t *testing.T) {
+	m := newCopy()
+	c, ctx := dial(t, m), t.Context()
+	seal := block.Seal{Generation: 2, Size: hello.Size, Layouts: true}
+	if s, err := c.Seal(ctx, seal); err != nil || !s.Layouts {
+		t.Errorf("%+v, %v", s, err)
+	}
+	l := &block.Layout{
+		Volume: hello.Volume, Generation: 2, Serial: 4, Size: hello.Size, Members: []block.LayoutMember{{Disk: hello.Disk, In: true}},
+		Runs: []block.LayoutRun{{Index: 9, Disks: []block.DiskID{hello.Disk}}},
+	}
+	must(t, c.StoreLayout(ctx, 2, l))
+	huge := *l
+	huge.Description = strings.Repeat("x", block.MaxLayoutDescription+1)
+	if err := c.StoreLayout(ctx, 2, &huge); !errors.Is(err, block.ErrTooLarge) {
+		t.Errorf("a record beyond the limits: %v", err)
+	}
+	cut := block.Cut{Name: "s", Size: hello.Size, Generation: 1, Runs: []block.RunIndex{9}, Snapshot: true, Description: "seven b"}
+	must(t, c.Cut(ctx, 2, cut))
+	want := []string{fmt.Sprintf("seal %+v", seal), fmt.Sprintf("layout 2 %+v", l), "layout 2 <nil>", fmt.Sprintf("cut 2 %+v", cut)}
+	if !slices.Equal(m.calls, want) {
+		t.Errorf("the copy saw %q", m.calls)
+	}
+}
+
+func TestOlderServerHasNoLayouts(t *testing.T) {
+	a, b := net.Pipe()
+	go func() {
+		_, _ = receive(b)
+		_ = answer(b, layoutVersion-1, nil)
+	}()
+	c, err := new(Dialer).Connect(t.Context(), a, hello)
+	must(t, err)
+	defer c.Close()
+	if err := c.StoreLayout(t.Context(), 1, &block.Layout{}); !errors.Is(err, block.ErrUnsupported) {
+		t.Errorf("got %v", err)
+	}
+}
+
+func FuzzCutDescription(f *testing.F) {
+	f.Add(putCutDescription(putRuns([]block.RunIndex{1, 2}), "text"))
+	f.Fuzz(func(t *testing.T, p []byte) {
+		runs, text, err := decodeCutDescription(p)
+		if err == nil && len(putCutDescription(slices.Clone(runs), text)) != len(p) {
+			t.Fatalf("%x was split into %x and %q", p, runs, text)
+		}
+	})
+}
