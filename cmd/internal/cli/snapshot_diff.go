@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"context"
 	"fmt"
+	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
@@ -126,6 +127,7 @@ func (w *changeWriter) release() error {
 
 func (a *app) printChanges(ctx context.Context, api client.Differ, base, snapshot string) error {
 	w, bar := changeWriter{out: bufio.NewWriter(a.out), json: a.output == "json"}, a.newProgress()
+	bar.shownAt = time.Now() // a quick comparison needs no line of progress
 	defer bar.clear()
 	var size int64
 	for page, err := range client.ChangePages(ctx, api, base, snapshot, 0) {
