@@ -1,0 +1,41 @@
+package storagenode
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/gabion-storage/gabion/raft/consensus"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func TestRecoveryIsRefusedWhileAQuorumExists(t *testing.T) {
+	type answers = []*metapb.GetEpochResponse
+	three, five := []string{"n1", "n2", "n3"}, []string{"n1", "n2", "n3", "n4", "n5"}
+	for _, c := range []struct {
+		name              string
+		voters            []string
+		answers           answers
+		survivor, refused bool
+	}{
+		{"nobody answers", three, nil, true, false},
+		{"the only voter", []string{"n1"}, nil, true, false},
+		{"a leader", three, answers{{Node: "n9", HasLeader: true}}, false, true},
+		{"a leader of a later epoch", three, answers{{Node: "n2", Number: 1, HasLeader: true}}, true, true},
+		{"another survivor of three", three, answers{{Node: "n2"}}, true, true},
+		{"one voter and a backup", three, answers{{Node: "n2"}}, false, false},
+		{"two voters in an election", three, answers{{Node: "n2"}, {Node: "n3"}}, false, true},
+		{"one of five answers twice", five, answers{{Node: "n2"}, {Node: "n2"}}, true, false},
+		{"a learner", three, answers{{Node: "n4"}}, true, false},
+		{"a voter of another epoch", three, answers{{Node: "n2", Number: 1}}, true, false},
+	} {
+		var got []epochAnswer
+		for _, a := range c.answers {
+			got = append(got, epochAnswer{GetEpochResponse: a})
+		}
+		err := checkNoQuorum(source{Stored: consensus.Stored{Node: "n1", Voters: c.voters}}, got, c.survivor)
+		if errors.Is(err, block.ErrInUse) != c.refused {
+			t.Errorf("%s: %v; want a refusal: %v", c.name, err, c.refused)
+		}
+	}
+}
