@@ -5,14 +5,20 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 // snapshot takes a snapshot of a volume, or returns its snapshot of that name.
 func (c Cluster) snapshot(ctx context.Context, volumeID, name string) (*metapb.Volume, error) {
-	return callWithin(ctx, snapshotPatience, c.API.CutVolume,
-		&metapb.CutVolumeRequest{Source: byID(volumeID), Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true})
+	in := &metapb.CutVolumeRequest{Source: byID(volumeID), Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true}
+	v, err := callWithin(ctx, process.CallTimeout, c.API.CutVolume, in)
+	if !process.Transient(err) || ctx.Err() != nil {
+		return v, err
+	}
+	c.noticef("waiting for a snapshot: %v", err)
+	return callWithin(ctx, snapshotPatience, c.API.CutVolume, in)
 }
 
 // snapshotsOf lists a volume's snapshots by name.
