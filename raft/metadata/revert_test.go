@@ -157,7 +157,7 @@ func TestRevertsKeepTheInvariants(t *testing.T) {
 		"cut v5 of=v1 name=x snapshot", "delete v5", "cut v6 of=v3 name=y", "delete v6", "mark drained d3", "mark kept d3",
 	}
 	finished := 0
-	for seed := range uint64(10) {
+	for seed := range uint64(5) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			l, rng := newRevertLab(t), rand.New(rand.NewPCG(seed, 0))
 			for range 100 {

@@ -74,12 +74,13 @@ func diffIsExact(t *testing.T, d *Disk) {
 	ok(t, do(i, put(4, 9*grain, aligned(fill(4, grain)))))
 	expected := make([]block.Change, diffSize/grain)
 	copy(expected, []block.Change{same, data, data, same, zero, zero, zero, zero, same, data})
-	// The source has unsynced writes, as a snapshot has after a repair.
-	for _, now := range []*Image{i, snapshotOf(t, i)} {
+	verify := func(now *Image) {
 		if got := changes(t, base, now); !slices.Equal(got, expected) {
 			t.Errorf("got %v, want %v and then no change", got, expected[:10])
 		}
 	}
+	verify(i) // it has unsynced writes, as a snapshot has after a repair
+	verify(snapshotOf(t, i))
 }
 
 func diffAssumesDamage(t *testing.T, d *Disk) {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"testing"
+	"testing/synctest"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
@@ -36,7 +37,9 @@ func revertLab(t *testing.T) (n *node, s *Store, reverts *revertRegistry, vol, s
 	return n, s, reverts, vol, snap
 }
 
-func TestCloneReplacesOnlyADiscardedImage(t *testing.T) {
+func TestCloneReplacesOnlyADiscardedImage(t *testing.T) { synctest.Test(t, cloneOverImages) }
+
+func cloneOverImages(t *testing.T) {
 	n, s, reverts, vol, snap := revertLab(t)
 	cloneBack := func(g block.Generation) error {
 		n.must(snap.Cut(t.Context(), 2, block.Cut{Volume: vol.desc.ID, Name: "v", Size: vol.desc.Size, Generation: g, Runs: []block.RunIndex{0}}))
@@ -63,29 +66,33 @@ func TestCloneReplacesOnlyADiscardedImage(t *testing.T) {
 
 func TestSealNeverRevivesADiscardedImage(t *testing.T) {
 	for name, admitted := range map[string]block.Generation{"a member that was down": 6, "no member": 0} {
-		t.Run(name, func(t *testing.T) {
-			n, s, reverts, vol, _ := revertLab(t)
-			reverts.generation, reverts.err = 5, block.ErrNotFound
-			_, err := n.copy(s, vol.desc, 0).Seal(t.Context(), block.Seal{Generation: 7, Admitted: admitted, Size: vol.desc.Size})
-			if !errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrNotFound) {
-				t.Fatalf("without an answer from the metadata service: %v", err)
-			}
-			reverts.err = nil
-			if _, sealed := n.admitted(s, vol, 7, admitted, 0); sealed.Generation != 0 || len(sealed.Lost) != block.ExtentsPerRun {
-				t.Errorf("the old image survived: %+v", sealed)
-			}
-			if left := vol.disk.Quarantined(); len(left) > 0 {
-				t.Errorf("%v remain in quarantine", left)
-			}
-		})
+		t.Run(name, func(t *testing.T) { synctest.Test(t, func(t *testing.T) { sealDiscarded(t, admitted) }) })
+	}
+}
+
+func sealDiscarded(t *testing.T, admitted block.Generation) {
+	n, s, reverts, vol, _ := revertLab(t)
+	reverts.generation, reverts.err = 5, block.ErrNotFound
+	_, err := n.copy(s, vol.desc, 0).Seal(t.Context(), block.Seal{Generation: 7, Admitted: admitted, Size: vol.desc.Size})
+	if !errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrNotFound) {
+		t.Fatalf("without an answer from the metadata service: %v", err)
+	}
+	reverts.err = nil
+	if _, sealed := n.admitted(s, vol, 7, admitted, 0); sealed.Generation != 0 || len(sealed.Lost) != block.ExtentsPerRun {
+		t.Errorf("the old image survived: %+v", sealed)
+	}
+	if left := vol.disk.Quarantined(); len(left) > 0 {
+		t.Errorf("%v remain in quarantine", left)
 	}
 }
 
 func TestDiffRefusesARolledBackImage(t *testing.T) {
-	n, s, _, _, snap := revertLab(t)
-	m, err := block.NewChangeMap(0, extent)
-	n.must(err)
-	if err := s.Diff(t.Context(), snap.Disk(), InSyncImage{}, InSyncImage{snap.desc.ID, 3}, m); !errors.Is(err, block.ErrStale) {
-		t.Errorf("got %v", err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		n, s, _, _, snap := revertLab(t)
+		m, err := block.NewChangeMap(0, extent)
+		n.must(err)
+		if err := s.Diff(t.Context(), snap.Disk(), InSyncImage{}, InSyncImage{snap.desc.ID, 3}, m); !errors.Is(err, block.ErrStale) {
+			t.Errorf("got %v", err)
+		}
+	})
 }
