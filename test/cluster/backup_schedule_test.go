@@ -85,7 +85,7 @@ func TestScheduledBackups(t *testing.T) {
 		disks = append(disks, cluster.Options{Disks: []string{mount(t, "xfs", 320*mib)}})
 	}
 	// Fault injection permits intervals of seconds.
-	c.racks = threeRacks(t, "16MiB", withTLS(disks), "--backup-targets", filepath.Join(c.dir, "targets.yaml"), "--fault-injection")
+	c.racks = threeRacks(t, "16MiB", withTLS(disks), "--backup-targets", filepath.Join(c.dir, "targets.yaml"), "--fault-injection", "--io-mode", "direct")
 	leader := c.leader(t)
 	c.at = c.servers[(slices.Index(c.servers, leader)+1)%3]
 	c.service = api(t, c.at)
@@ -144,7 +144,7 @@ func (c *scheduled) stopSchedules(t *testing.T) (last string) {
 	if c.volume(t, "manual") == nil {
 		t.Error("the manual snapshot is gone")
 	}
-	list := cli(t, c.at, "backup", "list", "--from", filepath.Join(c.dir, "backups"), "--key-file", filepath.Join(c.dir, "key"), "-o", "json")
+	list := cli(t, c.at, "backup", "list", "--target", filepath.Join(c.dir, "backups"), "--key-file", filepath.Join(c.dir, "key"), "-o", "json")
 	if strings.Count(list, `"state"`) != 2 || strings.Count(list, `"finished"`) != 2 || !strings.Contains(list, last) {
 		t.Errorf("want two finished backups, among them %s: %s", last, list)
 	}
