@@ -276,7 +276,7 @@ func (s *Server) startVolumes(context.Context) (err error) {
 	s.registrar.readiness = s.Readiness
 	tracker := &conditionTracker{disks: s.store.Reports, volumes: s.manager.Status}
 	s.registrar.conditions = func() []*metapb.Condition {
-		return slices.Concat(s.epochConditions(), s.tlsConditions(), s.mountConditions(s.store.Reports()), tracker.current())
+		return slices.Concat(s.epochConditions(), s.backupConditions(), s.tlsConditions(), s.mountConditions(s.store.Reports()), tracker.current())
 	}
 	s.follower = &follower{
 		client: s.client, changed: s.manager.Changed, tracked: s.trackedVolumes, log: s.log,
