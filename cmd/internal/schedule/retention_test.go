@@ -126,3 +126,27 @@ func TestSnapshotsOfADeletedVolume(t *testing.T) {
 	w.wantSnapshots()
 	w.wantBackups("default", "01:00", "02:00", "03:00")
 }
+
+func TestRetentionWaitsAfterQuorumRecovery(t *testing.T) {
+	w := newWorld(t)
+	db := w.create("db", &metapb.Policy{SnapshotSchedule: "1h", SnapshotKeep: 1, BackupSchedule: "1h", BackupKeep: 1})
+	w.passHours(1)
+	recovered, err := metadata.NewEpoch(w.state.View(), metadata.Epoch{Number: 1, Keep: []string{"n1"}})
+	w.check(err)
+	w.state.Restore(recovered)
+	w.passHours(1)
+	w.wantSnapshots("01:00", "01:00") // the volume is closed
+
+	for _, vol := range recovered.Volumes(metadata.Position{}, 0) {
+		open := &metapb.RecoveryCommand_Open_{Open: &metapb.RecoveryCommand_Open{Version: vol.GetVersion(), Size: vol.GetSize()}}
+		w.must(&metapb.Command{Kind: &metapb.Command_Recovery{Recovery: &metapb.RecoveryCommand{VolumeId: vol.GetId(), Step: open}}})
+	}
+	w.pass(0)
+	w.wantSnapshots("02:00", "01:00", "02:00")
+	w.wantBackups("default", "01:00", "02:00")
+
+	w.set(db, &metapb.Policy{BackupKeep: 1})
+	w.passHours(1)
+	w.wantSnapshots("03:00", "01:00", "02:00", "03:00")
+	w.wantBackups("default", "03:00")
+}

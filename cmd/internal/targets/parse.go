@@ -67,7 +67,7 @@ func decode(data []byte) (*yaml.Node, error) {
 // eachEntry visits the entries of a mapping, which may be null, and refuses repeated keys.
 func eachEntry(mapping *yaml.Node, what string, visit func(key, value *yaml.Node) error) error {
 	if mapping.Kind != yaml.MappingNode && !isNull(mapping) {
-		return errorAt(mapping, `%s must consist of "key: value" lines`, what)
+		return errorAt(mapping, `%s must consist of "key: value" lines, with an ordinary space after each colon`, what)
 	}
 	lines := map[string]int{}
 	for i := 0; i+1 < len(mapping.Content); i += 2 {
