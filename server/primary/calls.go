@@ -43,11 +43,7 @@ func (v *volume) call(a Action) {
 	case ArriveRun:
 		v.arrive(a)
 	case SettleRuns:
-		err := v.hit("primary.settle")
-		if err == nil {
-			err = a.Copy.Member.Settle(v.ctx, v.core.Generation(), a.Here, a.Gone)
-		}
-		v.event(func(c *Core) { c.Settled(a, err) })
+		v.settle(a)
 	case CutCopy:
 		v.startClone(a)
 	case FinishCopy:
@@ -180,6 +176,14 @@ func (v *volume) arrive(a ArriveRun) {
 		}
 		c.Arrived(a.Copy, err)
 	})
+}
+
+func (v *volume) settle(a SettleRuns) {
+	err := v.hit("primary.settle")
+	if err == nil {
+		err = a.Copy.Member.Settle(v.ctx, v.core.Generation(), a.Here, a.Gone)
+	}
+	v.event(func(c *Core) { c.Settled(a, err) })
 }
 
 func (v *volume) startClone(a CutCopy) {

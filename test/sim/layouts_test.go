@@ -7,6 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary"
 )
 
 // These scenarios hold back layout records, so that the invariants in layouts.go see the moments
@@ -56,7 +57,8 @@ func TestJoinIsAnnounced(t *testing.T) {
 	b.hold(records)
 	c.hold(records)
 	s.net.join(c.host.server)
-	if s.run(4 * time.Second); s.status().Copied > 0 {
+	resyncing := func(m primary.MemberStatus) bool { return m.State == primary.MemberJoining }
+	if s.run(4 * time.Second); slices.ContainsFunc(s.status().Members, resyncing) {
 		s.failf("a replica was resynced while its own record had it in sync")
 	}
 	c.release(records)

@@ -1,0 +1,75 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary"
+)
+
+// The driver's part in connecting to replicas, and in leaving them.
+
+func (v *volume) seal(a primary.SealCopy) {
+	if !slices.Contains(v.copies, a.Copy) {
+		v.copies = append(v.copies, a.Copy)
+	}
+	m := v.reach(a.Copy.Disk)
+	if m == nil {
+		err := fmt.Errorf("%w: no disk %s", block.ErrUnavailable, a.Copy.Disk)
+		v.later(time.Millisecond, func() { v.event(func(c *primary.Core) { c.Sealed(a.Copy, nil, block.Sealed{}, err) }) })
+		return
+	}
+	var sealed block.Sealed
+	g, answered := v.core.Generation(), false
+	if m.link != nil { // a local one is waited for
+		v.later(sealTimeout, func() {
+			if !answered {
+				m.link.fail("a seal takes too long")
+			}
+		})
+	}
+	answer := func(err error) {
+		answered = true
+		if err != nil && m.link != nil {
+			m.link.fail("not sealed")
+		}
+		v.event(func(c *primary.Core) { c.Sealed(a.Copy, m.asMember(), sealed, err) })
+	}
+	// A link starts with a hello, which tells the replica which attempt is newer.
+	v.ask(m, func() error { return m.open(a.Volume) }, func(err error) {
+		if err != nil {
+			answer(err)
+			return
+		}
+		v.call(seals, m, func() (err error) {
+			a.Seal.Layouts = !m.disk.older
+			sealed, err = m.Seal(context.Background(), a.Seal)
+			delete(v.net.ledger(v.id).records, m.disk)
+			v.tracef("disk %d: seal at %d: %s, unflushed %t, lost %v", m.disk.n, g, outcome(err), sealed.Unflushed, sealed.Lost)
+			return err
+		}, answer)
+	})
+}
+
+// hangUp ends the links of a volume that is not served here any more, once nothing is in flight.
+func (v *volume) hangUp() {
+	v.later(v.between(time.Millisecond, 50*time.Millisecond), func() {
+		if v.core.Running() > 0 {
+			v.hangUp()
+			return
+		}
+		for _, cp := range v.copies {
+			if p, ok := cp.Member.(primary.Poster); ok {
+				p.Close()
+			}
+			if cp.Member != nil {
+				memberOf(cp.Member).abandon()
+			}
+		}
+	})
+}
+
+const sealTimeout = 10 * time.Second
