@@ -125,7 +125,7 @@ func (s Schedule) Next(anchor, after time.Time) time.Time {
 	return anchor.Add((after.Sub(anchor)/s.Interval + 1) * s.Interval)
 }
 
-// ParseDuration reads a duration that is not negative, such as 90m, or a number of days, such as 7d.
+// ParseDuration reads a duration that is not negative, such as 90m, or days, such as 7d.
 func ParseDuration(text string) (time.Duration, bool) {
 	d, err := time.ParseDuration(text)
 	if number, ok := strings.CutSuffix(text, "d"); ok {

@@ -1,5 +1,5 @@
-// Package schedule runs the jobs of the Raft leader's server: scheduled snapshots and backups, their
-// retention, and the restores that clients leave to the cluster. SCHEDULES.md has the design.
+// Package schedule runs the jobs of the Raft leader's server: scheduled snapshots and backups,
+// their retention, and the restores that clients leave to the cluster. See SCHEDULES.md.
 package schedule
 
 import (
@@ -22,7 +22,8 @@ type Metadata interface {
 }
 
 // Transfers moves data between volumes and backups. BackUp and Restore resume an earlier attempt,
-// also of another server, and call progress whenever they advance. Restore records its own failures.
+// also of another server, and call progress whenever they advance. Restore records its own
+// failures.
 type Transfers interface {
 	BackUp(ctx context.Context, to *backup.Repository, snapshot *metapb.Volume, progress func()) (backup.Backup, error)
 	Restore(ctx context.Context, from *backup.Repository, volume *metapb.Volume, progress func()) error

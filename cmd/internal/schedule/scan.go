@@ -18,8 +18,8 @@ const (
 	minPause, maxPause = 5 * time.Second, 15 * time.Minute
 )
 
-// scan adopts changed schedules, reports missed jobs, and returns the due ones by kind. For a volume
-// that needs none of this, it only compares a few fields.
+// scan adopts changed schedules, reports missed jobs, and returns the due ones by kind. For a
+// volume that needs none of this, it only compares a few fields.
 func (r *runner) scan(ctx context.Context, v *metadata.View, now time.Time) map[metapb.ScheduleKind][]dueJob {
 	due, defined := map[metapb.ScheduleKind][]dueJob{}, r.definedTargets()
 	var steps []*metapb.ScheduleCommand

@@ -45,8 +45,8 @@ func DialTransfers(term context.Context, s Server) (*ClusterTransfers, error) {
 	return &ClusterTransfers{c, transfer.Cluster{API: c, TLS: s.NBD, Notice: func(text string) { s.Log.Info(text) }}}, nil
 }
 
-// confine allows only the calls that transfers need, of which none creates or deletes a volume. After
-// the term it allows none, so that a former leader's cleanup cannot detach its successor.
+// confine allows only the calls that transfers need, of which none creates or deletes a volume.
+// After the term it allows none, so that a former leader's cleanup cannot detach its successor.
 func confine(term context.Context) grpc.UnaryClientInterceptor {
 	needed := []string{"GetVolume", "Attach", "Detach", "DiffSnapshots", "UpdateLoad"}
 	return func(ctx context.Context, method string, in, out any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
