@@ -1,5 +1,5 @@
 # Builds two images with the same static binary. The node image, which the Helm chart uses for all
-# its pods, adds file system tools and CA certificates to Debian. `make image` builds it, and so does:
+# its pods, adds file system tools and CA certificates to Debian. `make image` builds it, as does:
 #
 #   docker build --target node --build-arg VERSION=$(git describe --tags --always) -t gabion-node .
 #

@@ -29,8 +29,8 @@ encryption:
 
 backups:
   # A Secret in this namespace with the servers' backup targets in the key `targets.yaml`, and the
-  # credentials, CA and key files that it names in further keys. Scheduled backups and restored claims
-  # need it; see docs/kubernetes-backups.md.
+  # credentials, CA and key files that it names in further keys. Scheduled backups and restored
+  # claims need it; see docs/kubernetes-backups.md.
   secret: ""
 
 networkPolicy:
