@@ -33,7 +33,7 @@ const (
 	ClosedVolume_UNRECORDED        ClosedVolume_State = 4 // the same, because it has no layout records
 	ClosedVolume_BLANK             ClosedVolume_State = 5 // nothing shows that it was ever written
 	ClosedVolume_REVERTING         ClosedVolume_State = 6 // its revert was interrupted before any disk had the snapshot's content
-	ClosedVolume_GONE              ClosedVolume_State = 7 // it had data, but no inventoried disk has any
+	ClosedVolume_GONE              ClosedVolume_State = 7 // it had data, but none of its disks has any
 )
 
 // Enum value maps for ClosedVolume_State.
@@ -312,6 +312,7 @@ type ClosedVolume struct {
 	DoubtfulBytes int64                  `protobuf:"varint,8,opt,name=doubtful_bytes,json=doubtfulBytes,proto3" json:"doubtful_bytes,omitempty"` // of all such ranges
 	Problem       string                 `protobuf:"bytes,9,opt,name=problem,proto3" json:"problem,omitempty"`
 	Remedy        string                 `protobuf:"bytes,10,opt,name=remedy,proto3" json:"remedy,omitempty"`
+	NoReplica     bool                   `protobuf:"varint,11,opt,name=no_replica,json=noReplica,proto3" json:"no_replica,omitempty"` // no inventoried disk has any of its data, so no loss can be accepted
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -414,6 +415,13 @@ func (x *ClosedVolume) GetRemedy() string {
 		return x.Remedy
 	}
 	return ""
+}
+
+func (x *ClosedVolume) GetNoReplica() bool {
+	if x != nil {
+		return x.NoReplica
+	}
+	return false
 }
 
 // An allocated range whose flushed writes the inventoried disks do not prove.
@@ -1313,7 +1321,7 @@ const file_recovery_proto_rawDesc = "" +
 	"\tPlacement\x12\x14\n" +
 	"\x05disks\x18\x01 \x03(\tR\x05disks\x12\x12\n" +
 	"\x04runs\x18\x02 \x03(\rR\x04runsB\x06\n" +
-	"\x04step\"\xc0\x03\n" +
+	"\x04step\"\xdf\x03\n" +
 	"\fClosedVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -1325,7 +1333,9 @@ const file_recovery_proto_rawDesc = "" +
 	"\x0edoubtful_bytes\x18\b \x01(\x03R\rdoubtfulBytes\x12\x18\n" +
 	"\aproblem\x18\t \x01(\tR\aproblem\x12\x16\n" +
 	"\x06remedy\x18\n" +
-	" \x01(\tR\x06remedy\"y\n" +
+	" \x01(\tR\x06remedy\x12\x1d\n" +
+	"\n" +
+	"no_replica\x18\v \x01(\bR\tnoReplica\"y\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\n" +
 	"\n" +

@@ -38,6 +38,7 @@ type listedDisk struct {
 	incarnation *metapb.Incarnation
 	images      inventory.Listing // nil if err is set
 	err         error
+	since       time.Time // of the first attempt
 }
 
 // ListImages implements the API, for the disks of this server.
@@ -85,7 +86,9 @@ func (s *Service) listDisks(term uint64) (listed bool) {
 		if old.images != nil && proto.Equal(old.incarnation, d.GetIncarnation()) {
 			continue
 		}
-		listed = true
+		if listed = true; old.err == nil {
+			old.since = s.config.Clock()
+		}
 		group.Go(func() error {
 			images, err := s.listDisk(v, id)
 			if err != nil && old.err == nil {
@@ -93,7 +96,7 @@ func (s *Service) listDisks(term uint64) (listed bool) {
 			}
 			s.stock.mu.Lock()
 			defer s.stock.mu.Unlock()
-			s.stock.disks[id] = listedDisk{d.GetIncarnation(), images, err}
+			s.stock.disks[id] = listedDisk{d.GetIncarnation(), images, err, old.since}
 			return nil
 		})
 	}
@@ -135,7 +138,7 @@ func (s *Service) listDisk(v *metadata.View, id block.DiskID) (inventory.Listing
 }
 
 // inventory returns the listings of the disks that are reachable now. pending has the reachable
-// disks that this leader has not tried to list yet.
+// disks that this leader may yet list, for example when their server has started.
 func (s *Service) inventory(v *metadata.View) (inv inventory.Inventory, pending map[string]bool) {
 	state, _ := s.consensus.Leadership()
 	reachable := s.reachableDisks(v)
@@ -148,6 +151,8 @@ func (s *Service) inventory(v *metadata.View) (inv inventory.Inventory, pending 
 			pending[d.GetId()] = true
 		case l.err == nil:
 			inv[id] = l.images
+		case s.config.Clock().Sub(l.since) < listingTimeout:
+			pending[d.GetId()] = true
 		}
 	}
 	return inv, pending

@@ -25,13 +25,13 @@ func (s *Service) GetRecovery(ctx context.Context, in *metapb.GetRecoveryRequest
 		return nil, err
 	}
 	out := &metapb.GetRecoveryResponse{Epoch: v.Epoch()}
-	inv, _ := s.inventory(v)
+	inv, pending := s.inventory(v)
 	for _, vol := range v.Closed(in.GetAfter(), closedPerPage+1) {
 		if out.More = len(out.Volumes) == closedPerPage; out.More {
 			break
 		}
 		c := assess(v, inv, vol).ClosedVolume
-		problem, remedy := explainClosed(c)
+		problem, remedy := explainClosed(c, len(pending))
 		c.Problem, c.Remedy = nameDisks(v, problem), remedy
 		out.Volumes = append(out.Volumes, c)
 	}
@@ -98,8 +98,12 @@ func disksToDiscard(a inventory.Assessment, inv inventory.Inventory, named []str
 	return discard, nil
 }
 
-// explainClosed says why a volume is closed, and what an operator can do.
-func explainClosed(c *metapb.ClosedVolume) (problem, remedy string) {
+// explainClosed says why a volume is closed, and what an operator can do. It gives no advice while
+// disks are pending, because those may hold the volume.
+func explainClosed(c *metapb.ClosedVolume, pending int) (problem, remedy string) {
+	if pending > 0 {
+		return "The leader is still listing " + count(pending, "disk") + ".", "Check again in a moment."
+	}
 	const allJoined = "Start all servers with all their disks, also those added after the metadata backup."
 	accept := "`gabion recovery accept-loss " + c.GetId() + "`"
 	switch c.GetState() {
@@ -111,6 +115,9 @@ func explainClosed(c *metapb.ClosedVolume) (problem, remedy string) {
 			problem = "The other disks do not prove " + block.FormatSize(c.GetDoubtfulBytes()) + " of it."
 		}
 		remedy = "Start a server with the missing disks. If they will not return, " + accept + " shows what would be lost."
+		if c.GetNoReplica() {
+			problem, remedy = "No other disk has data of it.", "Start a server with the missing disks. If they will not return, delete the volume."
+		}
 	case metapb.ClosedVolume_UNPROVEN:
 		problem = fmt.Sprintf("A replica or its layout record is lost or outdated, so %s of it may lack writes.", block.FormatSize(c.GetDoubtfulBytes()))
 		remedy = allJoined + " Then " + accept + " continues from the best replicas."
@@ -143,9 +150,9 @@ func (s *Service) recoveryConditions(v *metadata.View) (list []*metapb.Condition
 	if len(closed) == 0 {
 		return nil
 	}
-	inv, _ := s.inventory(v)
+	inv, pending := s.inventory(v)
 	for _, vol := range closed[:min(len(closed), degradedNamed)] {
-		list = append(list, closedCondition(v, inv, vol))
+		list = append(list, closedCondition(assess(v, inv, vol), len(pending)))
 	}
 	if more := len(closed) - degradedNamed; more > 0 {
 		list = append(list, condition(metapb.Condition_ERROR, "cluster",
@@ -156,11 +163,11 @@ func (s *Service) recoveryConditions(v *metadata.View) (list []*metapb.Condition
 
 // closedConditions replaces all other conditions of a closed volume, which rest on stale metadata.
 func (s *Service) closedConditions(v *metadata.View, vol *metapb.Volume) []*metapb.Condition {
-	inv, _ := s.inventory(v)
-	return []*metapb.Condition{closedCondition(v, inv, vol)}
+	inv, pending := s.inventory(v)
+	return []*metapb.Condition{closedCondition(assess(v, inv, vol), len(pending))}
 }
 
-func closedCondition(v *metadata.View, inv inventory.Inventory, vol *metapb.Volume) *metapb.Condition {
-	problem, remedy := explainClosed(assess(v, inv, vol).ClosedVolume)
-	return condition(metapb.Condition_ERROR, "volume "+vol.GetName(), "The quorum recovery keeps it closed. "+problem, remedy)
+func closedCondition(a inventory.Assessment, pending int) *metapb.Condition {
+	problem, remedy := explainClosed(a.ClosedVolume, pending)
+	return condition(metapb.Condition_ERROR, "volume "+a.GetName(), "The quorum recovery keeps it closed. "+problem, remedy)
 }

@@ -146,7 +146,7 @@ func resolveMissingDisk(ctx context.Context, c *client.Client, volumes []*metapb
 }
 
 func mayAcceptLoss(v *metapb.ClosedVolume, named []string) error {
-	if v.GetState() == metapb.ClosedVolume_GONE {
+	if v.GetNoReplica() {
 		return fmt.Errorf("%w: no inventoried disk has data of volume %s: bring its disks back, or delete it", block.ErrPrecondition, process.Quote(v.GetName()))
 	}
 	if slices.ContainsFunc(v.GetMissingDisks(), func(id string) bool { return !slices.Contains(named, id) }) {

@@ -86,7 +86,8 @@ func (f *follower) event(e *metapb.Event) error {
 			f.changed(id)
 		}
 	}
-	if e.GetType() == "VolumeDeleted" {
+	// After an adoption, the collector runs only to stop reporting the volume as unknown.
+	if e.GetType() == metadata.VolumeDeleted || e.GetType() == metadata.VolumeAdopted {
 		f.notify(f.deleted, e.GetVolumeId())
 	}
 	return nil

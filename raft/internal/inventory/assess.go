@@ -16,7 +16,7 @@ const maxRanges = 32
 type Assessment struct {
 	*metapb.ClosedVolume // without problem and remedy
 	// Open is the command that opens the volume with the best replicas in the inventory. Unless the
-	// state is PROVEN, it needs an operator's consent. It is nil if the state is GONE.
+	// state is PROVEN, it needs an operator's consent. It is nil if NoReplica is set.
 	Open *metapb.RecoveryCommand
 	// Recorded means that the assessment rests on a layout record, not on the stale metadata.
 	Recorded bool
@@ -52,8 +52,11 @@ func (inv Inventory) Assess(v *metadata.View, id block.VolumeID, discard ...bloc
 		result.MissingDisks = append(result.MissingDisks, d.String())
 	}
 	a.listDoubts(result.ClosedVolume)
-	if result.State = a.state(result.ClosedVolume); result.State != metapb.ClosedVolume_GONE {
+	result.State = a.state(result.ClosedVolume)
+	if result.NoReplica = result.State == metapb.ClosedVolume_GONE; !result.NoReplica {
 		result.Open = &metapb.RecoveryCommand{VolumeId: a.volume.Id, Step: &metapb.RecoveryCommand_Open_{Open: a.open(result.ClosedVolume)}}
+	} else if len(result.MissingDisks) > 0 { // they may have all of it
+		result.State = metapb.ClosedVolume_WAITING
 	}
 	return result
 }

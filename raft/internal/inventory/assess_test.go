@@ -30,6 +30,7 @@ func TestImagesWithoutRecords(t *testing.T) {
 		"a later primary":              {9, []*Image{bare(1, 1, 0), bare(2, 2, 0), bare(3, 2, 0)}, nil, metapb.ClosedVolume_UNRECORDED, [][]block.DiskID{disks(2, 3)}},
 		"an unknown extent group":      {9, []*Image{bare(1, 1, 0), bare(2, 1, 0), bare(3, 1, 0), bare(4, 1, 1)}, nil, metapb.ClosedVolume_UNRECORDED, [][]block.DiskID{disks(1, 2, 3), disks(4)}},
 		"moved":                        {8, []*Image{bare(1, 1), bare(2, 1), bare(3, 1), bare(5, 1, 0)}, nil, metapb.ClosedVolume_UNRECORDED, [][]block.DiskID{disks(5)}},
+		"all its disks are missing":    {9, agreeing, disks(1, 2, 3), metapb.ClosedVolume_WAITING, nil},
 		"deleted":                      {9, nil, nil, metapb.ClosedVolume_GONE, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
