@@ -151,7 +151,7 @@ func rescueState(v rescue.Volume) string {
 		totals[r.Problem] += r.Length
 	}
 	var parts []string
-	for _, p := range []rescue.Problem{rescue.Missing, rescue.Corrupt, rescue.Stale, rescue.Conflict, rescue.Unproven} {
+	for _, p := range []rescue.Problem{rescue.Unfinished, rescue.Missing, rescue.Corrupt, rescue.Stale, rescue.Conflict, rescue.Unproven} {
 		if totals[p] > 0 {
 			parts = append(parts, block.FormatSize(totals[p])+" "+choose(p == rescue.Conflict, "in conflict", string(p)))
 		}

@@ -52,13 +52,12 @@ func (d *Disks) Assemble(ctx context.Context, id block.VolumeID, path string, pr
 		return Result{}, err
 	}
 	defer func() { err = errors.Join(err, out.close()) }()
-	r := Result{Volume: v.Volume, Resumed: out.Offset}
+	r := Result{Resumed: out.Offset}
 	a := assembler{out: out, geometry: v.geometry, progress: progress, savedAt: time.Now()}
 	if err := a.run(ctx, v); err != nil {
 		return Result{}, err
 	}
-	r.Counts, r.Ranges = out.Counts, out.Ranges.sorted()
-	r.Whole = len(r.Ranges) == 0
+	r.Volume, r.Counts = v.with(out.Ranges), out.Counts
 	r.File, err = out.finish(r.Whole)
 	return r, err
 }

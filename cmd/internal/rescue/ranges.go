@@ -15,6 +15,8 @@ const (
 	Stale    Problem = "stale"    // it comes from a replica that is known to be outdated
 	Unproven Problem = "unproven" // an absent disk may have newer data
 	Conflict Problem = "conflict" // replicas that must be equal are not
+	// Unfinished covers a whole volume whose restore or import is not known to have finished.
+	Unfinished Problem = "unfinished"
 )
 
 // Range is a part of a volume that has a problem.

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -188,6 +189,19 @@ func TestMigrations(t *testing.T) {
 	l.record("abc")
 	l.flushed("c", 0, 1, 'n')
 	l.rescue("abc", "")
+}
+
+func TestUnfinishedLoad(t *testing.T) {
+	l := newLab(t, true)
+	for finished, problems := range map[bool]string{false: "unfinished 0+3072", true: ""} {
+		described := &metapb.Volume{Id: labVolume.String(), Name: "db", Policy: &metapb.Policy{Replicas: 2}, Load: &metapb.Load{Origin: "backup b1", Finished: finished}}
+		l.layout.Description = described.Description()
+		l.record("abc")
+		l.rescue("abc", problems)
+		if listed := l.mustOpen("abc").List()[0]; listed.Whole != finished {
+			t.Errorf("finished %t: got %+v", finished, listed)
+		}
+	}
 }
 
 func TestTwoVolumesOfOneName(t *testing.T) {

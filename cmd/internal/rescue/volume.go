@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 )
@@ -145,8 +146,21 @@ func (v *volume) survey() Volume {
 			found.add(p.Range)
 		}
 	}
+	return v.with(found)
+}
+
+// with returns the volume with the problems of its ranges, and with that of an unfinished load.
+func (v *volume) with(found ranges) Volume {
 	out := v.Volume
-	out.Ranges, out.Whole = found.sorted(), len(found) == 0 && v.Size > 0
+	out.Ranges = found.sorted()
+	if l := v.proof.Layout; l != nil {
+		// The description may be empty, and then says nothing.
+		if described, err := metapb.ParseDescription(v.ID, l.Description); err == nil && described.Loading() {
+			detail := "the disks do not show that its restore or import finished, so it may be partial; it came from " + described.GetLoad().Content()
+			out.Ranges = slices.Insert(out.Ranges, 0, Range{Length: v.Size, Problem: Unfinished, Detail: detail})
+		}
+	}
+	out.Whole = len(out.Ranges) == 0 && v.Size > 0
 	return out
 }
 
