@@ -15,6 +15,8 @@ import (
 
 	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/gabion-storage/gabion/cmd/internal/pki"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
@@ -44,6 +46,7 @@ type epochAnswer struct {
 	*metapb.GetEpochResponse
 	address string
 	leaf    *x509.Certificate // the server has this certificate's key; nil without TLS
+	earlier bool              // it runs a release without epochs, and told nothing else
 }
 
 // askEpochs asks several addresses at once, and returns the answers of the cluster's servers.
@@ -78,10 +81,13 @@ func askEpoch(ctx context.Context, cluster block.ClusterID, address string, useT
 	}
 	defer c.Close()
 	r, err := metapb.NewMetadataClient(c).GetEpoch(ctx, &metapb.GetEpochRequest{ClusterId: cluster.String()})
+	if status.Code(err) == codes.Unimplemented {
+		return epochAnswer{GetEpochResponse: &metapb.GetEpochResponse{}, address: address, earlier: true}
+	}
 	if err != nil {
 		return epochAnswer{}
 	}
-	return epochAnswer{r, address, leaf.Load()}
+	return epochAnswer{GetEpochResponse: r, address: address, leaf: leaf.Load()}
 }
 
 // errCertificateChanged keeps an answer from being credited to the peer of another connection.

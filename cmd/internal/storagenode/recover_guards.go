@@ -54,6 +54,10 @@ func (c RecoverConfig) survey(ctx context.Context, from source) []epochAnswer {
 func checkNoQuorum(from source, answers []epochAnswer, survivor bool) error {
 	var available []string
 	for _, a := range answers {
+		if a.earlier {
+			return fmt.Errorf("%w: the server at %s runs an earlier release, which cannot tell whether it has a quorum and would not notice a recovery, "+
+				"so nothing was changed: stop that server", block.ErrInUse, a.address)
+		}
 		if a.GetHasLeader() {
 			return fmt.Errorf("%w: the metadata service still has a quorum (node %q at %s has a leader in epoch %s), so nothing was changed: "+
 				"start this server normally, or let it join that cluster", block.ErrInUse, a.GetNode(), a.address, a.Epoch())

@@ -2,7 +2,10 @@ package storagenode
 
 import (
 	"errors"
+	"net"
 	"testing"
+
+	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -37,5 +40,19 @@ func TestRecoveryIsRefusedWhileAQuorumExists(t *testing.T) {
 		if errors.Is(err, block.ErrInUse) != c.refused {
 			t.Errorf("%s: %v; want a refusal: %v", c.name, err, c.refused)
 		}
+	}
+}
+
+func TestRecoveryIsRefusedBesideAnEarlierRelease(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	earlier := grpc.NewServer() // it does not know GetEpoch
+	go earlier.Serve(l)
+	defer earlier.Stop()
+	answers := askEpochs(t.Context(), block.ClusterID{}, []string{l.Addr().String()}, false)
+	if err := checkNoQuorum(source{}, answers, true); !errors.Is(err, block.ErrInUse) {
+		t.Errorf("got %v, want a refusal", err)
 	}
 }
