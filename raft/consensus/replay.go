@@ -18,6 +18,7 @@ type Stored struct {
 	Epoch       block.MetadataEpoch
 	Node        string
 	Index       uint64   // of the last entry; 0: the directory holds no state
+	Committed   uint64   // of the snapshot; later entries may not have been committed
 	Voters      []string // of the newest configuration
 	Interrupted bool     // Rebuild has begun and not finished
 }
@@ -50,16 +51,22 @@ func Replay(dir string, m Machine, log *slog.Logger) (_ Stored, err error) {
 			s.Voters = append(s.Voters, string(server.ID))
 		}
 	}
-	return s, n.ReplayInto(m)
+	s.Committed, err = n.ReplayInto(m)
+	return s, err
 }
 
 // ReplayInto loads this node's snapshot and whole log into an empty machine. It needs no leader. It
-// can fail if a leader changes the log meanwhile.
-func (n *Node) ReplayInto(m Machine) error {
-	from, err := n.restoreInto(m)
-	if err != nil {
-		return err
+// can fail if a leader changes the log meanwhile. It returns the snapshot's index, up to which all
+// entries are known to be committed.
+func (n *Node) ReplayInto(m Machine) (committed uint64, err error) {
+	if committed, err = n.restoreInto(m); err != nil {
+		return 0, err
 	}
+	return committed, n.applyLog(m, committed)
+}
+
+// applyLog applies the commands after an index.
+func (n *Node) applyLog(m Machine, from uint64) error {
 	last, err := n.logs.LastIndex()
 	if err != nil {
 		return err

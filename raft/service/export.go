@@ -28,14 +28,15 @@ func (s *Service) ExportMetadata(in *metapb.ExportMetadataRequest, stream grpc.S
 		Epoch: s.consensus.Epoch(), Node: s.consensus.Name(), CreatedAt: s.config.Clock().UTC(), Voters: voters,
 		Confirmed: s.catchUp(ctx) == nil,
 	}
-	machine := s.machine
+	v := s.machine.View()
 	if !header.Confirmed && !s.consensus.Replayed() { // without a leader, a restarted server does not apply its log
-		machine = NewMachine()
-		if err := s.consensus.ReplayInto(machine); err != nil {
+		machine := NewMachine()
+		committed, err := s.consensus.ReplayInto(machine)
+		if err != nil {
 			return err
 		}
+		v = machine.View().WithoutTombstonesAfter(committed)
 	}
-	v := machine.View()
 	if v.Cluster() == nil {
 		return fmt.Errorf("%w: node %q has no metadata yet: ask another server", block.ErrUnavailable, header.Node)
 	}

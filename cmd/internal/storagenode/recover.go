@@ -100,7 +100,7 @@ func (c RecoverConfig) server() *Config { return &Config{Data: c.Data} }
 func (c RecoverConfig) load() (source, error) {
 	machine := service.NewMachine()
 	stored, err := consensus.Replay(c.server().raftDir(), machine, c.Log)
-	from := source{stored, machine.View()}
+	from := source{stored, machine.View().WithoutTombstonesAfter(stored.Committed)}
 	switch {
 	case err != nil:
 		return from, fmt.Errorf("cannot read %s; recover another server, or move that directory away and use --from: %w", c.server().raftDir(), err)
