@@ -53,6 +53,9 @@ func (d *draft) removeDisk(c *metapb.RemoveDisk) error {
 	if !known || old.Removed {
 		return nil
 	}
+	if err := d.mayRemoveInRecovery(old.Disk); err != nil {
+		return err
+	}
 	switch names := d.dependents(old); {
 	case names == nil:
 	case inService(old.Disk):

@@ -39,6 +39,15 @@ func (v *View) Closed(after string, limit int) []*metapb.Volume {
 	return v.Select(Position{Name: after}, limit, func(vol *metapb.Volume) bool { return vol.Recovery != nil && vol.Name != after })
 }
 
+// mayRemoveInRecovery keeps a working disk while the stale state may not know what it holds.
+func (v *View) mayRemoveInRecovery(disk *metapb.Disk) error {
+	if closed := v.Closed("", 1); len(closed) > 0 && inService(disk) {
+		return fmt.Errorf("%w: disk %s may hold data of volume %q, which the quorum recovery keeps closed: first open or delete the volumes in `gabion recovery status`",
+			block.ErrInUse, disk.Id, closed[0].Name)
+	}
+	return nil
+}
+
 func (d *draft) applyRecovery(c *metapb.RecoveryCommand) error {
 	id, err := parseVolume(c.VolumeId)
 	if err != nil {

@@ -192,6 +192,17 @@ func TestRecoveredVolumeIsNotFormattedLoadedOrExpired(t *testing.T) {
 	}
 }
 
+func TestWorkingDiskStaysWhileAVolumeIsClosed(t *testing.T) {
+	s := prepared(t, "a")
+	s.recover("n1")
+	removal := &metapb.Command{Level: Level, Kind: &metapb.Command_RemoveDisk{RemoveDisk: &metapb.RemoveDisk{DiskId: id("d1")}}}
+	if r := s.apply(removal); !errors.Is(r.Err, block.ErrInUse) {
+		t.Fatalf("removing a disk that only looks empty: %v", r.Err)
+	}
+	s.must(remove("v1"))
+	s.must(removal)
+}
+
 // No description on a disk can produce a state that breaks an invariant or cannot be loaded.
 func FuzzAdopt(f *testing.F) {
 	snapshot := described("v2", "a", 1)

@@ -163,11 +163,14 @@ func (s *Service) inventory(v *metadata.View) (inv inventory.Inventory, pending 
 func (s *Service) commitInventory() (settled bool) {
 	v := s.machine.View()
 	inv, pending := s.inventory(v)
-	settled = len(pending) == 0
+	settled = true
 	for _, stranger := range inv.Strangers(v) {
 		if stranger.Adopt != nil {
 			settled = s.commitRecovery(stranger.Adopt) && settled
 		}
+	}
+	if len(pending) > 0 { // any of them may have a newer record
+		return false
 	}
 	v = s.machine.View()
 	for _, vol := range v.Closed("", 0) {

@@ -33,6 +33,7 @@ type assessor struct {
 	newest  *block.Layout // the newest record; may be nil
 	base    *block.Layout // the same if it has extent groups, otherwise the stale metadata
 	proof   block.Proof   // zero unless base is a record
+	later   *block.Layout // the stale metadata, if it is newer than the record in base
 	trusted bool          // base is the stale metadata, and no primary has run since
 	groups  []group
 }
@@ -78,12 +79,29 @@ func (a *assessor) chooseBase(id block.VolumeID) {
 	}
 	if a.newest = newest(a.usable); a.newest != nil && len(a.newest.Runs) > 0 {
 		a.base, a.proof = a.newest, block.Prove(evidence)
+		if a.compareWithMetadata(a.newest) < 0 {
+			a.later = staleLayout(a.view, id)
+		}
 		return
 	}
 	a.base = staleLayout(a.view, id)
 	r := a.volume.Recovery
 	a.trusted = r.Recorded && !r.Unfinished && a.newest == nil &&
 		!slices.ContainsFunc(a.usable, func(img *Image) bool { return uint64(img.Sealed) > r.Generation })
+}
+
+// compareWithMetadata returns a positive number if a record is newer than the stale metadata.
+func (a *assessor) compareWithMetadata(l *block.Layout) int {
+	r := a.volume.Recovery
+	return cmp.Or(cmp.Compare(uint64(l.Generation), r.Generation), cmp.Compare(uint64(l.Version), r.Version))
+}
+
+// laterRuns returns the extent groups of metadata that is newer than the record.
+func (a *assessor) laterRuns() []block.LayoutRun {
+	if a.later == nil {
+		return nil
+	}
+	return a.later.Runs
 }
 
 // staleLayout returns the members and extent groups that the metadata has.
@@ -117,7 +135,7 @@ func (a *assessor) size() int64 {
 // known data may have been written on any disk.
 func (a *assessor) missing() []block.DiskID {
 	disks := map[block.DiskID]bool{}
-	for _, r := range a.base.Runs {
+	for _, r := range slices.Concat(a.base.Runs, a.laterRuns()) {
 		for _, d := range r.Disks {
 			disks[d] = true
 		}
@@ -180,9 +198,9 @@ func (a *assessor) open(c *metapb.ClosedVolume) *metapb.RecoveryCommand_Open {
 	for _, img := range a.all {
 		o.Sealed = max(o.Sealed, uint64(img.Sealed))
 	}
-	if l, r := a.newest, a.volume.Recovery; l != nil {
+	if l := a.newest; l != nil {
 		o.Sealed = max(o.Sealed, uint64(l.Generation))
-		if cmp.Or(cmp.Compare(uint64(l.Generation), r.Generation), cmp.Compare(uint64(l.Version), r.Version)) > 0 {
+		if a.compareWithMetadata(l) > 0 {
 			o.Description = []byte(l.Description)
 		}
 	}

@@ -31,6 +31,7 @@ func TestImagesWithoutRecords(t *testing.T) {
 		"an unknown extent group":      {9, []*Image{bare(1, 1, 0), bare(2, 1, 0), bare(3, 1, 0), bare(4, 1, 1)}, nil, metapb.ClosedVolume_UNRECORDED, [][]block.DiskID{disks(1, 2, 3), disks(4)}},
 		"moved":                        {8, []*Image{bare(1, 1), bare(2, 1), bare(3, 1), bare(5, 1, 0)}, nil, metapb.ClosedVolume_UNRECORDED, [][]block.DiskID{disks(5)}},
 		"all its disks are missing":    {9, agreeing, disks(1, 2, 3), metapb.ClosedVolume_WAITING, nil},
+		"moved, with leftovers":        {8, []*Image{bare(1, 1, 0), bare(2, 1, 0), bare(3, 1, 0), bare(5, 2, 0)}, nil, metapb.ClosedVolume_UNRECORDED, [][]block.DiskID{disks(5)}},
 		"deleted":                      {9, nil, nil, metapb.ClosedVolume_GONE, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -50,6 +51,32 @@ func TestImagesWithoutRecords(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// The metadata has the volume on disks 1 to 3. A record from before it moved there must not win.
+func TestRecordOlderThanTheMetadata(t *testing.T) {
+	recorded := func(on ...int) (images []*Image) {
+		l := &block.Layout{Volume: volumeID, Generation: 1, Serial: 1, Version: 1, Runs: []block.LayoutRun{{Disks: disks(on...)}}}
+		for _, n := range on {
+			img := bare(n, 1, 0)
+			img.Layout, img.Current = l, true
+			l.Members, images = append(l.Members, block.LayoutMember{Disk: disk(n), In: true, Admitted: 1}), append(images, img)
+		}
+		return images
+	}
+	c := newCluster(t, metadata.Level)
+	c.allocate()
+	c.recover()
+	v := c.state.View()
+	if a := inventoryOf(recorded(4, 5, 6), disks(1, 2, 3)...).Assess(v, volumeID); a.State != metapb.ClosedVolume_WAITING || len(a.MissingDisks) != 3 {
+		t.Errorf("without the newer disks: %v", a.ClosedVolume)
+	}
+	if a := inventoryOf(recorded(4, 5, 6)).Assess(v, volumeID); a.State != metapb.ClosedVolume_UNPROVEN || a.Ranges[0].Fate != metapb.DoubtfulRange_STALE {
+		t.Errorf("with the newer disks emptied: %v", a.ClosedVolume)
+	}
+	if a := inventoryOf(recorded(1, 2, 3)).Assess(v, volumeID); a.State != metapb.ClosedVolume_PROVEN {
+		t.Errorf("with an older record that agrees: %v", a.ClosedVolume)
 	}
 }
 

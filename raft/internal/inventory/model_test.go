@@ -57,7 +57,7 @@ func (h *history) step() {
 
 func (h *history) store() {
 	h.serial++
-	l := &block.Layout{Volume: volumeID, Generation: h.generation, Serial: h.serial, Size: int64(max(4, len(h.runs))) * groupSize}
+	l := &block.Layout{Volume: volumeID, Generation: h.generation, Serial: h.serial, Version: block.Version(3 + h.serial), Size: int64(max(4, len(h.runs))) * groupSize}
 	for index, r := range h.runs {
 		l.Runs = append(l.Runs, block.LayoutRun{Index: block.RunIndex(index), Disks: slices.Clone(r)})
 	}

@@ -27,11 +27,18 @@ func (a *assessor) chooseSources() {
 		proven := a.trusted || a.recorded() && a.proof.Runs[i].Standing == block.Proven
 		a.groups = append(a.groups, a.judge(r, inSync, proven))
 	}
+	complete := a.proof.Complete && !slices.ContainsFunc(a.groups, func(g group) bool { return g.fate == metapb.DoubtfulRange_STALE })
+	for _, r := range a.laterRuns() {
+		if !placed[uint32(r.Index)] && !complete { // otherwise it has no flushed write
+			placed[uint32(r.Index)] = true
+			a.groups = append(a.groups, a.judge(r, nil, false))
+		}
+	}
 	// A replica refuses to open while it has written groups that the metadata lacks.
 	extra := map[uint32]bool{}
 	for _, img := range a.usable {
 		for _, index := range img.Written {
-			if !placed[index] && (inSync[img.Disk] || !a.proof.Complete) {
+			if !placed[index] && (inSync[img.Disk] || !complete) {
 				extra[index] = true
 			}
 		}
@@ -43,7 +50,7 @@ func (a *assessor) chooseSources() {
 				r.Disks = append(r.Disks, img.Disk)
 			}
 		}
-		a.groups = append(a.groups, a.judge(r, inSync, a.proof.Complete))
+		a.groups = append(a.groups, a.judge(r, inSync, complete))
 	}
 	slices.SortFunc(a.groups, func(x, y group) int { return cmp.Compare(x.index, y.index) })
 }
@@ -72,21 +79,33 @@ func (a *assessor) judge(r block.LayoutRun, inSync map[block.DiskID]bool, proven
 			g.sources = append(g.sources, d)
 		}
 	}
-	if !proven && !a.recorded() && len(g.sources) > 1 { // one that missed a takeover was marked out
-		best := slices.MaxFunc(g.sources, func(x, y block.DiskID) int { return cmp.Compare(a.byDisk[x].Content, a.byDisk[y].Content) })
-		g.sources = slices.DeleteFunc(g.sources, func(d block.DiskID) bool { return a.byDisk[d].Content < a.byDisk[best].Content })
-	}
-	if len(g.sources) > 0 {
-		if !proven {
-			g.fate = metapb.DoubtfulRange_UNPROVEN
+	best := slices.IndexFunc(a.usable, written)
+	switch {
+	case len(g.sources) == 0 && best < 0:
+		g.fate = metapb.DoubtfulRange_LOST
+	case len(g.sources) == 0:
+		g.sources, g.fate = []block.DiskID{a.usable[best].Disk}, metapb.DoubtfulRange_STALE
+	case a.superseded(g):
+		g.fate = metapb.DoubtfulRange_STALE
+	case !proven:
+		g.fate = metapb.DoubtfulRange_UNPROVEN
+		if !a.recorded() && best >= 0 { // an older replica missed a takeover, or the group has moved
+			newest := a.usable[best]
+			g.sources = slices.DeleteFunc(g.sources, func(d block.DiskID) bool { return a.byDisk[d].Content < newest.Content })
+			if len(g.sources) == 0 {
+				g.sources = []block.DiskID{newest.Disk}
+			}
 		}
-		return g
-	}
-	g.fate = metapb.DoubtfulRange_LOST
-	if i := slices.IndexFunc(a.usable, written); i >= 0 {
-		g.sources, g.fate = []block.DiskID{a.usable[i].Disk}, metapb.DoubtfulRange_STALE
 	}
 	return g
+}
+
+// superseded reports whether metadata that is newer than the record has a group in sync only on
+// other disks than its sources.
+func (a *assessor) superseded(g group) bool {
+	runs := a.laterRuns()
+	i, found := slices.BinarySearchFunc(runs, g.index, func(r block.LayoutRun, index block.RunIndex) int { return cmp.Compare(r.Index, index) })
+	return found && !slices.ContainsFunc(runs[i].Disks, func(d block.DiskID) bool { return a.later.Member(d).In && slices.Contains(g.sources, d) })
 }
 
 // placementOf returns a group's disks. A replica is in or out for all its groups, so a disk that is
