@@ -93,7 +93,7 @@ func (c creation) same(k known) bool {
 
 // reuse checks that a finished backup of the snapshot is still complete.
 func (c creation) reuse(ctx context.Context, k known) error {
-	_, err := c.r.presentRoot(ctx, k)
+	_, err := c.presentRoot(ctx, k)
 	if err == nil {
 		err = c.r.checkAlive(ctx, k.id)
 	}
@@ -104,12 +104,17 @@ func (c creation) reuse(ctx context.Context, k known) error {
 }
 
 // presentRoot returns the index of a finished backup, if all its objects exist.
-func (r *Repository) presentRoot(ctx context.Context, k known) (table, error) {
-	root, err := r.readRoot(ctx, k.id.group, *k.Root, k.Size)
+func (c creation) presentRoot(ctx context.Context, k known) (table, error) {
+	root, err := c.r.readRoot(ctx, k.id.group, *k.Root, k.Size)
 	if err != nil {
 		return nil, err
 	}
-	return root, r.checkPresent(ctx, k.id.group, root, k.Size)
+	return root, c.r.checkPresent(ctx, k.id.group, root, k.Size, c.checking)
+}
+
+// checking reports that the backup is alive before its first chunk, which can take many minutes.
+func (c creation) checking() error {
+	return c.options.Progress.report(Progress{Size: c.snapshot.Size})
 }
 
 // abandon returns errAgain if the cause means that the backup k was deleted or is damaged, so that
@@ -162,7 +167,7 @@ func (c creation) start(ctx context.Context, base *known) (known, checkpoint, er
 	}
 	if err == nil && base != nil {
 		if err = c.r.checkAlive(ctx, base.id); err == nil {
-			saved.root, err = c.r.presentRoot(ctx, *base)
+			saved.root, err = c.presentRoot(ctx, *base)
 		}
 		if err != nil {
 			err = c.abandon(ctx, *base, err)
@@ -180,7 +185,7 @@ func (c creation) start(ctx context.Context, base *known) (known, checkpoint, er
 }
 
 func (c creation) resume(ctx context.Context, k known, saved checkpoint) (known, error) {
-	err := c.r.checkPresent(ctx, k.id.group, saved.root, k.Size)
+	err := c.r.checkPresent(ctx, k.id.group, saved.root, k.Size, c.checking)
 	if err == nil {
 		err = c.r.checkChunksPresent(ctx, k.id.group, saved.shard, saved.chunks)
 	}

@@ -102,8 +102,9 @@ func (r *Repository) readShard(ctx context.Context, g group, shard uint32, at re
 	return parseTable(g.key(place(shard), at), data, ChunkSize, shardLength(size, shard))
 }
 
-// checkPresent reads an index, and checks in listings that all its chunks exist.
-func (r *Repository) checkPresent(ctx context.Context, g group, root table, size int64) error {
+// checkPresent reads an index, and checks in listings that all its chunks exist. It calls checked
+// after each shard.
+func (r *Repository) checkPresent(ctx context.Context, g group, root table, size int64, checked func() error) error {
 	work := newPipeline(ctx, r.workers)
 	defer work.stop()
 	for _, shard := range root.slots() {
@@ -113,7 +114,7 @@ func (r *Repository) checkPresent(ctx context.Context, g group, root table, size
 				return err
 			}
 			return r.checkChunksPresent(ctx, g, shard, chunks)
-		}, nil)
+		}, checked)
 		if err != nil {
 			return err
 		}

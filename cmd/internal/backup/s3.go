@@ -121,7 +121,7 @@ func classifyS3(err error) (sentinel error, remedy string) {
 	switch status := response.StatusCode; {
 	case response.Code == minio.NoSuchBucket:
 		return block.ErrPrecondition, "create the bucket, or check its name"
-	case status == http.StatusUnauthorized, status == http.StatusForbidden:
+	case status == http.StatusUnauthorized, status == http.StatusForbidden, strings.Contains(response.Code, "Token"):
 		return block.ErrPermission, "check the credentials, the bucket's policy and this machine's clock"
 	case status == http.StatusInsufficientStorage, strings.Contains(response.Code, "QuotaExceeded"):
 		return block.ErrNoSpace, "delete backups, or give the bucket more space"
@@ -130,7 +130,7 @@ func classifyS3(err error) (sentinel error, remedy string) {
 		response.Code == "XAmzContentSHA256Mismatch":
 		return block.ErrUnavailable, "check the endpoint, and try again"
 	}
-	return block.ErrInvalid, "check the endpoint, the region and the bucket's settings"
+	return block.ErrPrecondition, "check the endpoint, the region and the bucket's settings"
 }
 
 func (s *s3Store) get(ctx context.Context, key string, limit int) (data []byte, err error) {
