@@ -33,6 +33,7 @@ type attempt struct {
 	vol      *metapb.Volume // as of the last step
 	progress func()
 	abandon  bool // the job's snapshot is of no use to a later attempt
+	read     bool // the target was open, so the snapshot may be what fails
 }
 
 // attempt begins or resumes a job and commits its outcome, unless ctx ends first.
@@ -53,7 +54,8 @@ func (c *Config) attempt(ctx context.Context, kind metapb.ScheduleKind, vol *met
 	}
 	c.Log.Warn("a scheduled "+kind.Text()+" failed; will retry", "volume_id", vol.GetId(), "err", err)
 	attempts := a.state().GetFailure().GetAttempts() + 1
-	fail := &metapb.ScheduleCommand_Fail{Message: message(err), Abandon: a.abandon || attempts%attemptsPerJob == 0 && a.state().Overdue(c.Clock())}
+	hopeless := a.read && attempts%attemptsPerJob == 0 && a.state().Overdue(c.Clock())
+	fail := &metapb.ScheduleCommand_Fail{Message: message(err), Abandon: a.abandon || hopeless}
 	if err := a.commit(ctx, &metapb.ScheduleCommand{Step: &metapb.ScheduleCommand_Fail_{Fail: fail}}); err != nil {
 		c.Log.Warn("cannot record that a scheduled "+kind.Text()+" failed", "volume_id", vol.GetId(), "err", err)
 	}
@@ -117,6 +119,7 @@ func (a *attempt) backUp(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	a.read = true
 	made, err := a.Transfers.BackUp(ctx, repository, snapshot, a.progress)
 	if err != nil {
 		return fmt.Errorf("target %q: %w", name, err)

@@ -62,7 +62,7 @@ func (r *runner) release(ctx context.Context, v *metadata.View, snapshot *metapb
 	return true
 }
 
-// expireBackups deletes the backups that a finished one has made surplus. It decides anew before
+// expireBackups deletes the backups that a finished one has made surplus. It decides again before
 // each deletion, because deletions take long and the policy may change meanwhile.
 func (a *attempt) expireBackups(ctx context.Context, repository *backup.Repository, minAge time.Duration, newest backup.Backup) error {
 	list, err := repository.List(ctx, a.vol.GetId())
@@ -75,7 +75,7 @@ func (a *attempt) expireBackups(ctx context.Context, repository *backup.Reposito
 		}
 		expired := expiredBackups(list, newest, p.Keep, a.Clock().Add(-minAge))
 		for loading := range v.Loading() {
-			expired = slices.DeleteFunc(expired, func(id string) bool { return id == loading.GetLoad().GetBackup() })
+			expired = slices.DeleteFunc(expired, func(id string) bool { return readsBackup(loading.GetLoad(), id) })
 		}
 		if len(expired) == 0 {
 			return nil
@@ -88,6 +88,11 @@ func (a *attempt) expireBackups(ctx context.Context, repository *backup.Reposito
 		list = slices.DeleteFunc(list, func(b backup.Backup) bool { return b.ID == oldest })
 	}
 	return err
+}
+
+// readsBackup reports whether a load restores a backup, whether the cluster or a client runs it.
+func readsBackup(l *metapb.Load, id string) bool {
+	return l.GetBackup() == id || l.GetOrigin() == "backup "+id
 }
 
 // expiredBackups returns the ids of the backups that retention deletes, newest first. It considers

@@ -19,6 +19,14 @@ func (w *world) passHours(n int) {
 	}
 }
 
+func TestRetentionSparesTheBackupOfAnyRestore(t *testing.T) {
+	for _, l := range []*metapb.Load{{Target: "offsite", Backup: "b1"}, {Origin: "backup b1"}} {
+		if !readsBackup(l, "b1") || readsBackup(l, "b2") {
+			t.Errorf("%v is not recognised as a restore of b1 alone", l)
+		}
+	}
+}
+
 func TestSnapshotRetention(t *testing.T) {
 	w := newWorld(t)
 	db := w.create("db", &metapb.Policy{SnapshotSchedule: "1h", SnapshotKeep: 2})
