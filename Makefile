@@ -3,7 +3,7 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build image dist packages demo test unit interop cluster sanity chart space security compat vm power kube podnet conformance sim soak fuzz bench check lint generate clean
+.PHONY: help setup build image dist packages demo test unit interop cluster sanity chart space security backups s3 compat vm power kube podnet conformance sim soak fuzz bench check lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
@@ -37,11 +37,12 @@ BENCH  ?=
 # These packages test real server processes. The simulator has its own target.
 PROCESSES := ./test/interop ./test/cluster ./test/sanity
 UNITS      = $(shell $(GO) list ./... | grep -v -e /test/interop -e /test/cluster -e /test/sanity -e /test/sim)
-# The tests in test/cluster/space_* and tls_* take minutes, so they have their own targets too.
+# The tests in test/cluster/space_*, tls_*, backup_* and recovery_* take minutes, so they have their
+# own targets too.
 tests_in   = ^($(shell sed -n 's/^func \(Test\w*\).*/\1/p' $(1:%=test/cluster/%_*_test.go) | paste -sd '|'))$$
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: ## install the Debian packages that the tests use, if any is missing
 	@.ci/setup
@@ -69,13 +70,19 @@ interop: setup build ## test third-party NBD clients against a real server
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 20m ./test/interop
 
 cluster: setup build ## test real servers: crashes, full disks, bad clients, memory and size limits
-	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m ./test/cluster -skip '$(call tests_in,space tls)'
+	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m ./test/cluster -skip '$(call tests_in,space tls backup recovery)'
 
 space: setup build ## test placement, rebalancing, policy changes and disk commands on small XFS disks
 	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 2 -timeout 20m -v ./test/cluster -run '$(call tests_in,space)'
 
 security: setup build ## test TLS on real servers: every port and RPC, renewal, rotation, lockouts, captures
 	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m ./test/cluster -run '$(call tests_in,tls)'
+
+backups: setup build ## test backups, schedules, reverts, quorum recovery and rescue on real servers
+	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 3 -timeout 20m ./test/cluster -run '$(call tests_in,backup recovery)' -skip '^TestS3'
+
+s3: setup build ## test backups against a real S3 server; installs MinIO with micromamba
+	GABION_BINARY=$(CURDIR)/$(BINARY) .ci/s3 $(GO) test -count=1 -timeout 20m -run '^TestS3' ./cmd/internal/backup ./test/cluster
 
 sanity: setup build ## run csi-sanity and the CSI field cases against a real server
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 20m ./test/sanity
@@ -114,6 +121,7 @@ sim: ## simulate random schedules; SEED=n replays one
 soak: setup build ## run the tests that take hours or thousands of rounds
 	GABION_SOAK=1 GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 6h -v -p 1 $(PROCESSES)
 	GABION_SOAK=1 $(GO) test -count=1 -timeout 1h -v ./raft/consensus -run B125
+	GABION_SOAK=1 $(GO) test -count=1 -timeout 1h -v ./cmd/internal/backup
 	$(GO) test -count=1 -timeout 6h -v ./test/sim -run TestRandom -runs 50000
 
 fuzz: ## run every fuzz target for FUZZTIME
