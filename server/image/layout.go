@@ -22,7 +22,8 @@ type layoutState struct {
 // space unless the record has grown by a page.
 //
 // ErrNoSpace, ErrTooLarge and ErrFormat mean that the record could not be stored, and that the
-// previous one durably counts as not current instead. The image remains usable.
+// previous one durably counts as not current instead. The image remains usable. ErrNoSpace also
+// stands for a lack of file descriptors or memory.
 func (i *Image) StoreLayout(l *block.Layout) error {
 	if err := i.enter(); err != nil {
 		return err
@@ -37,9 +38,15 @@ func (i *Image) StoreLayout(l *block.Layout) error {
 	if err == nil {
 		err = i.setLayout(l)
 	}
+	if err == nil {
+		err = i.setWhole(isWhole(l, i.disk.ID(), i.Content(), i.Lost))
+	}
+	if errors.Is(err, block.ErrUnavailable) { // out of descriptors or memory, which the header does not need
+		err = fmt.Errorf("%w: %v", block.ErrNoSpace, err)
+	}
 	if errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrTooLarge) || errors.Is(err, block.ErrFormat) {
-		if failed := i.setLayout(nil); failed != nil {
-			err = failed
+		if failed := i.abandonLayout(); failed != nil { // the cause must not pass for one of these
+			err = fmt.Errorf("%w: %v", block.ErrUnavailable, failed)
 		}
 	}
 	if err != nil {
@@ -57,30 +64,33 @@ func (i *Image) AbandonLayout() error {
 	defer i.leave()
 	i.layout.turn.Lock()
 	defer i.layout.turn.Unlock()
-	if err := i.setLayout(nil); err != nil {
+	if err := i.abandonLayout(); err != nil {
 		return fmt.Errorf("abandon the layout record of volume %s: %w", i.name, err)
 	}
 	return nil
 }
 
-// setLayout records in head.idx and volume.json that l is the current record, or that none is.
+func (i *Image) abandonLayout() error {
+	if err := i.setLayout(nil); err != nil {
+		return err
+	}
+	if err := i.setWhole(false); errors.Is(err, block.ErrIO) { // the next StoreLayout retries after others
+		return err
+	}
+	return nil
+}
+
+// setLayout records in head.idx that l is the current record, or that none is.
 func (i *Image) setLayout(l *block.Layout) error {
+	i.layout.last.Store(l)
 	x := &i.index
 	x.turn.Lock()
+	defer x.turn.Unlock()
 	h := x.header
-	var err error
-	if h.layoutCurrent = l != nil; h != x.header {
-		err = x.writeHeader(h)
+	if h.layoutCurrent = l != nil; h == x.header {
+		return nil
 	}
-	x.turn.Unlock()
-	if err == nil {
-		err = i.setWhole(l != nil && isWhole(l, i.disk.ID(), h.content, i.Lost))
-	}
-	i.layout.last.Store(l)
-	if errors.Is(err, block.ErrNoSpace) { // to the caller, that would mean that the header was written
-		return fmt.Errorf("%w: %v", block.ErrUnavailable, err)
-	}
-	return err
+	return x.writeHeader(h)
 }
 
 // isWhole reports whether a disk's image is in sync and has every allocated extent.

@@ -209,3 +209,25 @@ func TestWholeImagesAndClones(t *testing.T) {
 		}
 	}
 }
+
+func TestLayoutWithoutFileDescriptors(t *testing.T) {
+	m, exhausted := labFS(t), false
+	d := openDisk(t, vfstest.Inject(m, func(op vfstest.Op) error {
+		if exhausted && (op.Kind == "open" || op.Kind == "opendir") {
+			return block.ErrUnavailable
+		}
+		return nil
+	}))
+	i := newImage(t, d, volA, 16*extent)
+	ok(t, i.StoreLayout(layoutOn(d, 1, 1, true)))
+	exhausted = true
+	want(t, i.StoreLayout(layoutOn(d, 2, 1, false)), block.ErrNoSpace)
+	if got := currentSerial(t, m.Crash(0)); got != 0 {
+		t.Errorf("record %d is still current", got)
+	}
+	exhausted = false
+	ok(t, i.StoreLayout(layoutOn(d, 2, 1, false)))
+	if got := currentSerial(t, m.Crash(0)); got != 2 {
+		t.Errorf("after the retry: record %d", got)
+	}
+}

@@ -210,13 +210,19 @@ func (c *Copy) Settle(_ context.Context, g block.Generation, here, gone []block.
 
 // Cut starts a snapshot or clone of the extent groups' current contents on this disk; see
 // image.Image.Cut.
-func (c *Copy) Cut(_ context.Context, g block.Generation, cut block.Cut) error {
+func (c *Copy) Cut(ctx context.Context, g block.Generation, cut block.Cut) error {
 	img, err := c.enter(g)
 	if err != nil {
 		return err
 	}
-	defer c.seat.exit()
-	return c.noteSpace(img.Cut(cut))
+	err = c.noteSpace(img.Cut(cut))
+	c.seat.exit()
+	if errors.Is(err, block.ErrNoSpace) { // the image that a revert replaces may be all that can make room
+		if failed := c.discardBeforeClone(ctx, cut.Volume); failed != nil {
+			return fmt.Errorf("%w; discarding the replaced image failed: %v", err, failed)
+		}
+	}
+	return err
 }
 
 // FinishCut returns when the clone is complete and durable; see image.Image.FinishCut. A seal

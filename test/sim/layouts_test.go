@@ -167,3 +167,45 @@ func TestNoRoomForARecord(t *testing.T) {
 	s.run(6 * time.Second)
 	s.proves(1, block.Proven, s.on(0))
 }
+
+// The newer server has sealed the replica, but the primary never heard of it.
+func TestDowngradeAfterALostSeal(t *testing.T) {
+	s, n1 := onThree(t, 1)
+	c := s.on(2)
+	s.net.ledger(s.id).excused = true
+	c.hold(seals)
+	s.killed()
+	n1.submit(read(0, blockSize))
+	s.until("the seal has arrived", func() bool { return len(c.held[seals]) > 0 })
+	generation := s.view().Grant(s.id).Generation
+	c.older = true
+	c.host.server.kill()
+	c.release(seals)
+	c.host.server.start()
+	s.within(20*time.Second, "a new generation", func() bool { return s.view().Grant(s.id).Generation > generation })
+}
+
+func TestSlowRecords(t *testing.T) {
+	t.Run("one replica is marked out after 2 s", func(t *testing.T) {
+		s, n1 := onThree(t, 1)
+		s.on(2).hold(records)
+		w := n1.submit(write(runSize, blockSize))
+		s.within(2900*time.Millisecond, "the write", func() bool { return w.done })
+		s.done(w)
+	})
+	t.Run("all replicas are waited for", func(t *testing.T) {
+		s, n1 := onThree(t, 1)
+		n1.timeout = time.Minute
+		for i := range 3 {
+			s.on(i).hold(records)
+		}
+		w := n1.submit(write(runSize, blockSize))
+		if s.waits(20*time.Second, w); s.complete() != 3 || s.status().Hung {
+			s.failf("a replica was blamed, although all are slow")
+		}
+		for i := range 3 {
+			s.on(i).release(records)
+		}
+		s.done(w)
+	})
+}

@@ -17,6 +17,7 @@ type member struct {
 	near          *server // where the primary runs
 	life          int     // of that process
 	link          *link   // nil: the disk is the primary's own
+	older         bool    // it was reached through a server without layout records
 }
 
 // reach returns a handle on a disk's replica, or nil if no server has opened that disk.
@@ -25,7 +26,7 @@ func (v *volume) reach(id block.DiskID) *member {
 	if d == nil {
 		return nil
 	}
-	m := &member{disk: d, near: v.server, life: v.life}
+	m := &member{disk: d, near: v.server, life: v.life, older: d.older}
 	if d.host != v.host {
 		m.link = v.net.connect(v.server, d)
 	}
@@ -56,6 +57,9 @@ type far struct{ *member }
 var _ primary.Poster = far{}
 
 func (far) Post(*block.IO, block.Completion) { panic("sim: nothing is posted") }
+
+// KeepsLayouts reports what the link's greeting says of the server.
+func (f far) KeepsLayouts() bool { return !f.older }
 
 // Err reports whether the link has ended.
 func (f far) Err() error {

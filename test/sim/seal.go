@@ -45,7 +45,7 @@ func (v *volume) seal(a primary.SealCopy) {
 			return
 		}
 		v.call(seals, m, func() (err error) {
-			a.Seal.Layouts = !m.disk.older
+			a.Seal.Layouts = !m.older
 			sealed, err = m.Seal(context.Background(), a.Seal)
 			delete(v.net.ledger(v.id).records, m.disk)
 			v.tracef("disk %d: seal at %d: %s, unflushed %t, lost %v", m.disk.n, g, outcome(err), sealed.Unflushed, sealed.Lost)

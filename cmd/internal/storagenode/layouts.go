@@ -12,3 +12,6 @@ var (
 	_ primary.LayoutKeeper = (*link.Client)(nil)
 	_ link.LayoutKeeper    = (*replica.Copy)(nil)
 )
+
+// Without this method, a primary would not notice that a server was downgraded.
+var _ = (*link.Client).KeepsLayouts

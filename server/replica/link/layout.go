@@ -14,10 +14,13 @@ type LayoutKeeper interface {
 	StoreLayout(ctx context.Context, g block.Generation, l *block.Layout) error
 }
 
+// KeepsLayouts reports whether the server's release knows layout records.
+func (c *Client) KeepsLayouts() bool { return c.version >= layoutVersion }
+
 // StoreLayout durably replaces the replica's layout record. A record beyond the limits is sent as an
 // empty one, so that the replica gives up its old record and answers ErrTooLarge.
 func (c *Client) StoreLayout(ctx context.Context, g block.Generation, l *block.Layout) error {
-	if c.version < layoutVersion {
+	if !c.KeepsLayouts() {
 		return fmt.Errorf("%w: the server of disk %s is too old for layout records: upgrade it", block.ErrUnsupported, c.hello.Disk)
 	}
 	record, err := l.Encode()

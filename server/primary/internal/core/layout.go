@@ -53,7 +53,8 @@ type layoutChange struct {
 type keptLayout struct {
 	call    call
 	stored  uint64 // the last serial that it stored, or that it answered with having no record
-	kept    bool   // a seal has shown that it can store records
+	offered bool   // a seal went to a server that keeps records, whatever its outcome
+	kept    bool   // its last seal has shown that it can store records
 	unable  bool   // its last seal has shown that it cannot, so nothing waits for its record
 	due     bool   // it was sealed, or had no room, since it last stored a record
 	retryAt int    // tick before which a record that did not fit is not sent again
@@ -204,6 +205,17 @@ func (c *Core) LayoutStored(a StoreLayout, err error) {
 		cp.deferred = true
 	}
 	c.wake(opBlocked)
+}
+
+// downgraded reports whether a seal went to an older server than an earlier one of this generation.
+// That server finds the generation in the header and leaves it, so an old record would stay current.
+func (k *keptLayout) downgraded(m Member) bool {
+	remote, ok := m.(interface{ KeepsLayouts() bool })
+	if !ok {
+		return false
+	}
+	k.offered = k.offered || remote.KeepsLayouts()
+	return k.offered && !remote.KeepsLayouts()
 }
 
 // layoutSealed notes what a seal says about a replica's record, which may have been lost with its

@@ -262,7 +262,8 @@ func (c *Core) admitting() bool {
 	})
 }
 
-// Sealed takes the result of SealCopy. member and s are valid only if err is nil.
+// Sealed takes the result of SealCopy. s is valid only if err is nil. After an error, member is
+// nil unless the seal was sent.
 func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 	cp.busy--
 	cp.state, cp.switching = replicaUnreachable, false
@@ -271,6 +272,9 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 		c.depose(err)
 	case c.over != nil:
 		c.closeLink(member)
+	case cp.layout.downgraded(member) && err == nil:
+		c.closeLink(member)
+		c.end(errDowngraded)
 	case err == nil && s.Incarnation == cp.failed:
 		c.closeLink(member)
 		c.unreachable(cp, fmt.Errorf("%w: the disk has not been reopened since it failed", block.ErrIO))
@@ -280,9 +284,6 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 	case slices.ContainsFunc(s.Unsettled, func(r block.RunIndex) bool { return c.runs.at(r) < firstSet }):
 		c.closeLink(member)
 		c.unreachable(cp, fmt.Errorf("%w: the disk holds extent groups that are missing from the metadata; the metadata was probably restored from an older backup", block.ErrPrecondition))
-	case cp.layout.kept && !s.Layouts: // only the seal of a new generation makes it disown its record
-		c.closeLink(member)
-		c.end(errDowngraded)
 	case cp.sealOutdated: // the seal listed outdated runs; repeat it
 		c.closeLink(member)
 	default:

@@ -10,7 +10,7 @@ import (
 // Timeouts for replicas. They count ticks instead of time, so a primary that was itself stalled
 // does not blame its replicas. A silent link has its own timeout.
 const (
-	LateTicks = 10 // 2 s: a remote read, or a mutation that another replica completed
+	LateTicks = 10 // 2 s: a remote read, or a mutation or record that another replica completed
 	LongTicks = 75 // 15 s: a sync, unless others are slow too, or any other call
 
 	excusedTicks   = 5   // 1 s: grace period after congestion
@@ -91,8 +91,8 @@ func (op *Op) doneAt(off int64) bool {
 	return false
 }
 
-// hangs ages a replica's calls by one tick and reports whether one has timed out. A slow sync is
-// not a failure while another replica's sync is slow too.
+// hangs ages a replica's calls by one tick and reports whether one has timed out. A slow sync or
+// layout record is not a failure while another replica's is slow too.
 func (c *Core) hangs(cp *Copy) bool {
 	long := false
 	for _, k := range []*call{&cp.allocate, &cp.grow, &cp.clear, &cp.lease, &cp.settle, &cp.layout.call, &cp.sync} {
@@ -101,8 +101,21 @@ func (c *Core) hangs(cp *Copy) bool {
 			continue
 		}
 		k.ticks++
-		others := k == &cp.sync && slices.ContainsFunc(c.replicas, func(o *Copy) bool { return o != cp && o.sync.running && o.sync.ticks >= LateTicks })
+		others := (k == &cp.sync || k == &cp.layout.call) && slices.ContainsFunc(c.replicas, func(o *Copy) bool {
+			return o != cp && (o.sync.late() || k == &cp.layout.call && o.layout.call.late())
+		})
 		long = long || k.ticks >= LongTicks && !others && !c.excuses(cp, k.ticks)
 	}
-	return long
+	return long || c.lagsWithLayout(cp)
+}
+
+func (k *call) late() bool { return k.running && k.ticks >= LateTicks }
+
+// lagsWithLayout reports whether requests are blocked while a replica is late with a layout record
+// that the others have. A write that waits for the record has no I/O that could time out instead.
+func (c *Core) lagsWithLayout(cp *Copy) bool {
+	k := &cp.layout.call
+	has := func(o *Copy) bool { return o.hasLayout(c.layouts.committed) }
+	return k.late() && c.count[opBlocked] > 0 && cp.holdsData() && !has(cp) && !c.excuses(cp, k.ticks) &&
+		c.coveredElsewhere(cp, func(o *Copy) bool { return isComplete(o) && has(o) })
 }
