@@ -217,7 +217,7 @@ linters:
           deny: *module
         # Apply sees no clock, randomness or I/O: times and ids come in the command.
         metadata:
-          files: ["**/raft/metadata/**", "**/raft/placement/**", "**/raft/internal/planner/**", "!$test"]
+          files: ["**/raft/metadata/**", "**/raft/placement/**", "**/raft/internal/planner/**", "**/raft/internal/inventory/**", "!$test"]
           list-mode: lax
           allow:
             - github.com/gabion-storage/gabion/server/block
