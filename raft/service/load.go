@@ -45,7 +45,9 @@ func loadCondition(vol *metapb.Volume) []*metapb.Condition {
 	}
 	l, object := vol.GetLoad(), "volume "+vol.GetName()
 	remedy := "Wait for the command that loads it. If that has ended, repeat it to resume, or delete the volume."
-	if l.GetTarget() != "" {
+	if l.GetTarget() != "" && l.GetPermanent() {
+		remedy = "The cluster has given up. Delete the volume, and restore again when the cause is removed."
+	} else if l.GetTarget() != "" {
 		remedy = "The cluster keeps trying to restore it. To give up, delete the volume."
 	}
 	problem := fmt.Sprintf("The volume is not ready: it is being loaded from %s (%s of %s).",
