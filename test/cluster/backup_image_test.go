@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -142,7 +143,7 @@ func (r images) concurrentBackups(t *testing.T) {
 // Without reflink there are no snapshots, so only a detached volume can be read.
 func TestImagesAndBackupsWithoutReflink(t *testing.T) {
 	t.Parallel()
-	s := layout(t, cluster.Options{Disks: []string{mount(t, "ext4", smallestXFS)}, Flags: []string{"--extent-size", "4MiB", "--default-replicas", "1"}})
+	s := layout(t, cluster.Options{Disks: []string{mount(t, "ext4", 2*smallestXFS)}, Flags: []string{"--extent-size", "4MiB", "--default-replicas", "1"}})
 	ready(t, s)
 	r, file := newImages(t, s), filepath.Join(tempDir(t), "v.img")
 	v, _ := directoryVault(t)
@@ -157,4 +158,16 @@ func TestImagesAndBackupsWithoutReflink(t *testing.T) {
 	clear(r.content[:mib])
 	cli(t, s, v.command("restore", v.create(t, s, "v").ID, "restored")...)
 	sameBytes(t, "the restored volume", bytesOf(t, s, "restored"), r.content)
+
+	// An interruption frees the volume, and leaves nothing that could not be resumed.
+	cli(t, s, "volume", "import", "slow", imageFile(t, noise(3, 0, slowSize)))
+	cli(t, s, "volume", "set", "slow", slowly)
+	before := len(v.list(t, s))
+	command := exec.CommandContext(t.Context(), s.Binary, append(v.command("create", "slow"), "--server", s.MetadataAddress())...)
+	check(t, command.Start())
+	eventually(t, time.Minute, "the backup begins", func() bool { return len(v.list(t, s)) > before })
+	check(t, command.Process.Signal(os.Interrupt))
+	if err := command.Wait(); cluster.ExitCode(err) != 1 || len(v.list(t, s)) != before || len(show(t, s, "slow").Attachments) > 0 {
+		t.Errorf("after %v, the backups are %v and the attachments %v", err, v.list(t, s), show(t, s, "slow").Attachments)
+	}
 }

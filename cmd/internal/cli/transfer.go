@@ -57,7 +57,7 @@ func (a *app) longAction(verb string, f func(ctx context.Context, args []string,
 			defer m.clear()
 			err := f(ctx, args, m)
 			if err != nil && ctx.Err() != nil {
-				return fmt.Errorf("%s while %s: repeat the command to resume", choose(errors.Is(ctx.Err(), context.Canceled), "interrupted", "--timeout has passed"), verb)
+				return fmt.Errorf("%s while %s: repeat the command to finish", choose(errors.Is(ctx.Err(), context.Canceled), "interrupted", "--timeout has passed"), verb)
 			}
 			return err
 		})(cmd, args)

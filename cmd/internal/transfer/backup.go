@@ -105,7 +105,7 @@ func (s series) extend(ctx context.Context) (backup.Backup, error) {
 		if err != nil {
 			return backup.Backup{}, err
 		}
-		return backUpDevice(ctx, s.repo, d, s.options)
+		return s.backUpDetached(ctx, d)
 	}
 	b, err := s.BackUpSnapshot(ctx, s.repo, snapshot.GetId(), s.options)
 	if err != nil {
@@ -116,6 +116,28 @@ func (s series) extend(ctx context.Context) (backup.Backup, error) {
 		s.discard(ctx, old, consumer)
 	}
 	return b, nil
+}
+
+// backUpDetached backs up a volume without a snapshot. After a failure the volume must be free for
+// its users, who may change it, so the backup cannot be resumed and is deleted.
+func (s series) backUpDetached(ctx context.Context, d *device) (backup.Backup, error) {
+	b, failure := backUpDevice(ctx, s.repo, d, s.options)
+	if failure == nil {
+		return b, nil
+	}
+	ctx, cancel := cleanupContext(ctx)
+	defer cancel()
+	list, err := s.repo.List(ctx, s.of.GetId())
+	for _, b := range list {
+		if err == nil && b.State == backup.Unfinished && b.SnapshotID == d.contentID() {
+			_, err = s.repo.Delete(ctx, b.ID, nil)
+		}
+	}
+	if err != nil {
+		s.noticef("`gabion backup list` may show an unfinished backup, which you can delete: %v", err)
+	}
+	s.noticef(startsOver)
+	return b, failure
 }
 
 // resume finishes the unfinished backups of the given snapshots. The next backup builds on them, so
@@ -132,18 +154,18 @@ func (s series) resume(ctx context.Context, snapshots []*metapb.Volume) error {
 	options.Full = false // that would abandon an incremental backup instead of finishing it
 	for _, b := range list {
 		if b.State != backup.Unfinished || b.Schedule != s.options.Schedule ||
-			!slices.ContainsFunc(snapshots, func(v *metapb.Volume) bool { return v.GetId() == b.SnapshotID }) {
+			!slices.ContainsFunc(snapshots, func(v *metapb.Volume) bool { return v.GetId() == snapshotOf(b.SnapshotID) }) {
 			continue
 		}
 		s.noticef("first finishing backup %s of %s", b.ID, b.TakenAt.Local().Format(time.DateTime))
-		done, err := s.BackUpSnapshot(ctx, s.repo, b.SnapshotID, options)
+		done, err := s.BackUpSnapshot(ctx, s.repo, snapshotOf(b.SnapshotID), options)
 		if err != nil {
 			return fmt.Errorf("finishing backup %s, which `gabion backup delete` gives up: %w", b.ID, err)
 		}
 		if done.ID == b.ID {
 			continue
 		}
-		if _, err := s.repo.Delete(ctx, b.ID, nil); err != nil { // it was killed too early to be resumed
+		if _, err := s.repo.Delete(ctx, b.ID, nil); err != nil { // it could not be resumed
 			s.noticef("backup %s replaces backup %s, which could not be deleted: %v", done.ID, b.ID, err)
 		}
 	}
@@ -156,7 +178,7 @@ func (s series) discardUnlessBegun(ctx context.Context, snapshot *metapb.Volume)
 	ctx, cancel := cleanupContext(ctx)
 	defer cancel()
 	list, err := s.repo.List(ctx, s.of.GetId())
-	if err == nil && !slices.ContainsFunc(list, func(b backup.Backup) bool { return b.SnapshotID == snapshot.GetId() }) {
+	if err == nil && !slices.ContainsFunc(list, func(b backup.Backup) bool { return snapshotOf(b.SnapshotID) == snapshot.GetId() }) {
 		s.discard(ctx, snapshot, s.options.consumer(s.repo))
 	}
 }

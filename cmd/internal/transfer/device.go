@@ -54,10 +54,15 @@ func (c Cluster) open(ctx context.Context, volumeID, consumer string, readOnly b
 	} else {
 		d.conn, err = nbd.Follow(ctx, targets, nbd.Config{Timeout: replyTimeout, Patience: patience})
 	}
+	var now *metapb.GetVolumeResponse
+	if err == nil {
+		now, err = c.volume(ctx, volumeID) // connecting may have raised the cache epoch
+	}
 	if err != nil {
 		d.abandon(ctx)
 		return nil, fmt.Errorf("opening volume %q: %w", d.volume.GetName(), err)
 	}
+	d.volume = now.GetVolume()
 	return d, nil
 }
 

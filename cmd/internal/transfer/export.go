@@ -36,8 +36,12 @@ func (c Cluster) Export(ctx context.Context, v *metapb.Volume, to Destination, r
 		size := d.volume.GetSize()
 		err = fillOutput(ctx, out, d.contentID(), size, contentOfImage(d, size), report)
 		d.abandon(ctx)
+		if err != nil && !d.volume.GetSnapshot() {
+			out.forget()
+			c.noticef(startsOver)
+		}
 	}
-	if s := e.temporary; s != nil && err != nil && out.resumeAt(s.GetId(), s.GetSize()) > 0 {
+	if s := e.temporary; s != nil && err != nil && e.holdsPartOf(s) {
 		c.noticef("snapshot %s and %s are kept, so that repeating the command resumes", s.GetName(), to.Path+PartialSuffix)
 	} else if s != nil { // before the commit, after which no repetition would get this far
 		c.discard(ctx, s, e.consumer)
@@ -76,7 +80,14 @@ func (e *export) openSource(ctx context.Context, v *metapb.Volume) (d *device, e
 	if e.temporary, err = e.snapshot(ctx, v.GetId(), e.name); err != nil {
 		return e.openDetached(ctx, v, e.consumer, err)
 	}
-	return e.open(ctx, e.temporary.GetId(), e.consumer, true)
+	if d, err = e.open(ctx, e.temporary.GetId(), e.consumer, true); err == nil {
+		e.temporary = d.volume // with its present cache epoch
+	}
+	return d, err
+}
+
+func (e *export) holdsPartOf(snapshot *metapb.Volume) bool {
+	return e.out.resumeAt(contentID(snapshot.GetId(), snapshot.GetCacheEpoch()), snapshot.GetSize()) > 0
 }
 
 // dropStale deletes the snapshot of an earlier attempt, unless the output holds a part of it.
@@ -88,7 +99,7 @@ func (e *export) dropStale(ctx context.Context, v *metapb.Volume) error {
 		return nil
 	case err != nil, !old.GetSnapshot(), old.GetSource().GetVolumeId() != v.GetId():
 		return err
-	case e.out.resumeAt(old.GetId(), old.GetSize()) > 0:
+	case e.holdsPartOf(old):
 		e.noticef("resuming the export of volume %q as of %s", v.GetName(), time.Unix(0, old.GetSource().GetTakenAt()).Format(time.DateTime))
 		return nil
 	}

@@ -129,11 +129,7 @@ func (l loader) evict(ctx context.Context) error {
 
 // write writes what the volume still lacks, and records that it is complete.
 func (l loader) write(ctx context.Context, d *device, write content, report backup.ProgressFunc) error {
-	r, err := l.volume(ctx, l.volumeID) // connecting may have raised the cache epoch
-	if err != nil {
-		return err
-	}
-	v := r.GetVolume()
+	v := d.volume
 	save := func(offset int64) error {
 		if err := d.conn.Flush(); err != nil {
 			return fmt.Errorf("flushing volume %q: %w", v.GetName(), err)

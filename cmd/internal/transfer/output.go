@@ -29,6 +29,8 @@ type output interface {
 	checkpoint(offset int64) error
 	// commit publishes the complete image.
 	commit() error
+	// forget tells release that no later attempt can resume.
+	forget()
 	// release closes the output, and keeps what a later attempt can use.
 	release()
 }

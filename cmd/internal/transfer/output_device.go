@@ -54,4 +54,6 @@ func (d rawDevice) checkpoint(int64) error { return fileError(d.file.Sync()) }
 
 func (rawDevice) commit() error { return nil }
 
+func (rawDevice) forget() {}
+
 func (d rawDevice) release() { _ = d.file.Close() } // checkpoint has reported any write error

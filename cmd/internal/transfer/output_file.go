@@ -124,6 +124,8 @@ func (p *partial) commit() error {
 	return fileError(errors.Join(dir.Sync(), dir.Close()))
 }
 
+func (p *partial) forget() { p.saved = 0 }
+
 // release removes a file that holds nothing to resume from. A failure only leaves it behind.
 func (p *partial) release() {
 	info, err := p.file.Stat()

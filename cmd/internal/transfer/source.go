@@ -3,6 +3,7 @@ package transfer
 import (
 	"context"
 	"errors"
+	"fmt"
 	"iter"
 	"strings"
 	"time"
@@ -18,13 +19,28 @@ import (
 // source is a read-only device as a backup.Source.
 type source struct{ *device }
 
-// contentID stands for the bytes of a read-only device. A volume cannot change while its read-only
+// contentID stands for the bytes of a volume or snapshot that cannot be written. Accepting a loss
+// can change even those. It raises the cache epoch, so any epoch but the first is part of the id.
+func contentID(id string, epoch uint64) string {
+	if epoch <= 1 {
+		return id
+	}
+	return fmt.Sprintf("%s@%d", id, epoch)
+}
+
+// snapshotOf returns the id that a content id was made from.
+func snapshotOf(contentID string) string {
+	id, _, _ := strings.Cut(contentID, "@")
+	return id
+}
+
+// contentID identifies what a read-only device shows. A volume cannot change while its read-only
 // attachment lasts, so that attachment's id serves in place of a snapshot's.
 func (d *device) contentID() string {
 	if d.volume.GetSnapshot() {
-		return d.volume.GetId()
+		return contentID(d.volume.GetId(), d.volume.GetCacheEpoch())
 	}
-	return d.attachment.GetId()
+	return contentID(d.attachment.GetId(), d.volume.GetCacheEpoch())
 }
 
 // takenAt returns the point in time that a read-only device shows.
@@ -56,25 +72,26 @@ func (s source) describe(ctx context.Context) (backup.Snapshot, error) {
 }
 
 // Comparable implements backup.Source.
-func (s source) Comparable(ctx context.Context, snapshotID string) (bool, error) {
+func (s source) Comparable(ctx context.Context, since string) (bool, error) {
 	if !s.volume.GetSnapshot() {
 		return false, nil
 	}
-	r, err := s.cluster.volume(ctx, snapshotID)
+	r, err := s.cluster.volume(ctx, snapshotOf(since))
 	if errors.Is(err, block.ErrNotFound) {
 		return false, nil
 	}
-	return r.GetVolume().GetSnapshot() && r.GetVolume().GetRecovery() == nil, err
+	base := r.GetVolume()
+	return base.GetSnapshot() && base.GetRecovery() == nil && contentID(base.GetId(), base.GetCacheEpoch()) == since, err
 }
 
-// Changes implements backup.Source. If the base disappears meanwhile, or the cluster is too old to
+// Changes implements backup.Source. If the base disappears or changes, or the cluster is too old to
 // compare snapshots, the rest of the volume counts as changed.
 func (s source) Changes(ctx context.Context, since string, from int64) iter.Seq2[backup.Change, error] {
 	return func(yield func(backup.Change, error) bool) {
 		at := from
 		if since != "" {
 			complete := true
-			for r, err := range client.Changes(ctx, boundedDiffer{s.cluster.API}, since, s.volume.GetId(), from) {
+			for r, err := range client.Changes(ctx, differ{s, since}, snapshotOf(since), s.volume.GetId(), from) {
 				if errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrUnsupported) {
 					complete = false
 					break
@@ -96,9 +113,20 @@ func (s source) Changes(ctx context.Context, since string, from int64) iter.Seq2
 	}
 }
 
-// boundedDiffer gives each page its own deadline.
-type boundedDiffer struct{ api client.Differ }
+// differ accepts a page of changes only if the base still has the content that was backed up.
+type differ struct {
+	source
+	since string
+}
 
-func (b boundedDiffer) DiffSnapshots(ctx context.Context, in *metapb.DiffSnapshotsRequest, _ ...grpc.CallOption) (*metapb.DiffSnapshotsResponse, error) {
-	return call(ctx, b.api.DiffSnapshots, in)
+func (d differ) DiffSnapshots(ctx context.Context, in *metapb.DiffSnapshotsRequest, _ ...grpc.CallOption) (*metapb.DiffSnapshotsResponse, error) {
+	page, err := call(ctx, d.cluster.API.DiffSnapshots, in)
+	if err != nil {
+		return nil, err
+	}
+	same, err := d.Comparable(ctx, d.since)
+	if err == nil && !same {
+		err = fmt.Errorf("%w: snapshot %s is no longer as it was backed up", block.ErrNotFound, in.GetBaseId())
+	}
+	return page, err
 }
