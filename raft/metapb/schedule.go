@@ -122,7 +122,7 @@ func (s Schedule) Next(anchor, after time.Time) time.Time {
 	if s.cron != nil {
 		return s.cron.Next(after.UTC())
 	}
-	return anchor.Add((after.Sub(anchor)/s.Interval + 1) * s.Interval)
+	return after.Add(s.Interval - after.Sub(anchor)%s.Interval)
 }
 
 // ParseDuration reads a duration that is not negative, such as 90m, or days, such as 7d.

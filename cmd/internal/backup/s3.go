@@ -98,7 +98,7 @@ func (s *s3Store) do(ctx context.Context, verb, key string, request func(context
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
-		sentinel, remedy := classifyS3(err)
+		remedy, sentinel := classifyS3(err)
 		if !errors.Is(sentinel, block.ErrUnavailable) || try == requestTries {
 			return fmt.Errorf("%w: %s s3://%s/%s%s: %s; %s", sentinel, verb, s.bucket, s.prefix, key, strings.TrimSuffix(err.Error(), "."), remedy)
 		}
@@ -110,27 +110,27 @@ func (s *s3Store) do(ctx context.Context, verb, key string, request func(context
 	}
 }
 
-func classifyS3(err error) (sentinel error, remedy string) {
+func classifyS3(err error) (remedy string, sentinel error) {
 	if _, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
-		return block.ErrPermission, "check the endpoint and the CA file"
+		return "check the endpoint and the CA file", block.ErrPermission
 	}
 	if errors.Is(err, http.ErrSchemeMismatch) {
-		return block.ErrInvalid, "check whether the endpoint uses http or https"
+		return "check whether the endpoint uses http or https", block.ErrInvalid
 	}
 	response := minio.ToErrorResponse(err)
 	switch status := response.StatusCode; {
 	case response.Code == minio.NoSuchBucket:
-		return block.ErrPrecondition, "create the bucket, or check its name"
+		return "create the bucket, or check its name", block.ErrPrecondition
 	case status == http.StatusUnauthorized, status == http.StatusForbidden, strings.Contains(response.Code, "Token"):
-		return block.ErrPermission, "check the credentials, the bucket's policy and this machine's clock"
+		return "check the credentials, the bucket's policy and this machine's clock", block.ErrPermission
 	case status == http.StatusInsufficientStorage, strings.Contains(response.Code, "QuotaExceeded"):
-		return block.ErrNoSpace, "delete backups, or give the bucket more space"
+		return "delete backups, or give the bucket more space", block.ErrNoSpace
 	case status < 300, status >= 500, status == http.StatusRequestTimeout, status == http.StatusConflict,
 		status == http.StatusTooManyRequests, response.Code == "RequestTimeout", response.Code == "IncompleteBody",
 		response.Code == "XAmzContentSHA256Mismatch":
-		return block.ErrUnavailable, "check the endpoint, and try again"
+		return "check the endpoint, and try again", block.ErrUnavailable
 	}
-	return block.ErrPrecondition, "check the endpoint, the region and the bucket's settings"
+	return "check the endpoint, the region and the bucket's settings", block.ErrPrecondition
 }
 
 func (s *s3Store) get(ctx context.Context, key string, limit int) (data []byte, err error) {
