@@ -126,7 +126,8 @@ func TestCuts(t *testing.T) {
 		Cuts:   []*metapb.Cut{{Volume: &metapb.Volume{Id: id.String(), Name: "snap", Size: 8192}, Generation: 3}},
 	}
 	got, err := Map(m)
-	if want := (primary.PendingCut{Volume: id, Name: "snap", Size: 8192, Generation: 3}); err != nil || len(got.Cuts) != 1 || got.Cuts[0] != want || !got.Waits() {
+	want := primary.PendingCut{Volume: id, Name: "snap", Size: 8192, Generation: 3, Description: m.Cuts[0].Volume.Description()}
+	if err != nil || len(got.Cuts) != 1 || got.Cuts[0] != want || !got.Waits() {
 		t.Errorf("%+v, %v", got.Cuts, err)
 	}
 	m.Cuts[0].Volume.Id = "nonsense"
