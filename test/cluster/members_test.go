@@ -222,7 +222,7 @@ func troubles() []trouble {
 		{name: "killed", begin: func(_ *testing.T, s *cluster.Server) { s.Kill() }, end: func(t *testing.T, s *cluster.Server) { ready(t, s) }, lasts: brief, rounds: rounds},
 		{name: "frozen", begin: signal(syscall.SIGSTOP), end: signal(syscall.SIGCONT), lasts: time.Duration(scaled(1, 60)) * time.Second, rounds: scaled(1, 10)},
 		{name: "cut off", begin: func(t *testing.T, s *cluster.Server) { check(t, s.In.Cut()) }, end: func(t *testing.T, s *cluster.Server) { check(t, s.In.Mend()) }, lasts: brief, rounds: rounds},
-		{name: "its disk is full", begin: func(t *testing.T, s *cluster.Server) { stuff(t, s.Disks[0]) }, end: func(t *testing.T, s *cluster.Server) { check(t, os.Remove(ballast(s.Disks[0]))) }, stays: true, lasts: brief, rounds: rounds},
+		{name: "its disk is full", begin: stuffAroundImages, end: func(t *testing.T, s *cluster.Server) { check(t, os.Remove(ballast(s.Disks[0]))) }, stays: true, lasts: brief, rounds: rounds},
 		{name: "each answer 30 ms late", begin: func(t *testing.T, s *cluster.Server) { arm(t, s, `{"point":"link.request","delay":"30ms"}`) }, end: disarm, stays: true, lasts: brief, rounds: rounds},
 		{name: "its disk cannot write", begin: func(t *testing.T, s *cluster.Server) { arm(t, s, `{"point":"disk.write","error":"io","count":1}`) }, end: passes, lasts: brief, rounds: rounds},
 		{name: "its disk cannot sync", begin: func(t *testing.T, s *cluster.Server) { arm(t, s, `{"point":"disk.sync","error":"io","count":1}`) }, end: passes, lasts: brief, rounds: rounds},
@@ -237,6 +237,20 @@ func check(t *testing.T, err error) {
 }
 
 func ballast(disk string) string { return filepath.Join(disk, "ballast") }
+
+// stuffAroundImages fills a disk, after allocating the holes that a resync punched into its images.
+// Writes to those would need space.
+func stuffAroundImages(t *testing.T, s *cluster.Server) {
+	t.Helper()
+	images, err := filepath.Glob(filepath.Join(s.Disks[0], "volumes", "*", "head.img"))
+	check(t, err)
+	for _, path := range images {
+		f, err := os.OpenFile(path, os.O_WRONLY, 0)
+		check(t, err)
+		check(t, errors.Join(unix.Fallocate(int(f.Fd()), 0, 0, loadSize), f.Close()))
+	}
+	stuff(t, s.Disks[0])
+}
 
 // stuff fills a disk completely.
 func stuff(t *testing.T, disk string) {
