@@ -36,7 +36,9 @@ BENCH  ?=
 
 # These packages test real server processes. The simulator has its own target.
 PROCESSES := ./test/interop ./test/cluster ./test/sanity
-UNITS      = $(shell $(GO) list ./... | grep -v -e /test/interop -e /test/cluster -e /test/sanity -e /test/sim)
+# These packages start no goroutines, and the race detector makes their model tests take minutes.
+PURE      := ./raft/metadata ./raft/placement ./raft/internal/planner
+UNITS      = $(shell $(GO) list ./... | grep -v $(patsubst .%,-e %,$(PROCESSES) $(PURE) ./test/sim))
 # The tests in test/cluster/space_*, tls_*, backup_* and recovery_* take minutes, so they have their
 # own targets too.
 tests_in   = ^($(shell sed -n 's/^func \(Test\w*\).*/\1/p' $(1:%=test/cluster/%_*_test.go) | paste -sd '|'))$$
@@ -63,7 +65,8 @@ test: setup unit interop cluster sanity chart ## run the unit, interop, cluster,
 
 unit: build ## run unit tests, scripts and fuzz seeds with -race, and a short simulation
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -race -timeout 20m $(UNITS)
-	$(GO) test -timeout 20m ./test/sim
+	$(GO) test -race -run H82 ./raft/metadata
+	$(GO) test -timeout 20m $(PURE) ./test/sim
 	$(GO) test -run 'B129|AtEveryOperation' ./raft/consensus ./server/image
 
 interop: setup build ## test third-party NBD clients against a real server
