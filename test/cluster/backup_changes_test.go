@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -59,6 +60,10 @@ func TestChangedBlocksAndReverts(t *testing.T) {
 			away, other := l.servers[n], l.servers[(n+1)%3]
 			l.withoutServer(t, away, other, func() {
 				l.attachLineage(t, other)
+				// Reads finish a new primary's reconciliation. Until then, dirty regions count as changed.
+				for off := int64(0); off < lineageSize; off += 4 * mib {
+					check(t, l.members["v"].conn.read(off, make([]byte, 4*mib)))
+				}
 				l.scatter(t, "v", random)
 				l.snapshot(t, "v", "d")
 				l.verifyDiffs(t, "c d")
@@ -99,7 +104,10 @@ func TestChangedBlocksAndReverts(t *testing.T) {
 
 func (l *lineage) stateOf(t *testing.T, name string) *metapb.GetVolumeResponse {
 	t.Helper()
-	v, err := api(t, l.servers[0]).GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
+	c, err := client.Dial([]string{l.servers[0].MetadataAddress()}) // it retries during an election
+	check(t, err)
+	defer c.Close()
+	v, err := c.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
 	check(t, err)
 	return v
 }
@@ -148,8 +156,9 @@ func (l *lineage) moveAll(t *testing.T, name string) {
 		cli(t, l.servers[0], "disk", "drain", m.DiskId)
 		defer cli(t, l.servers[0], "disk", "drain", "--undo", m.DiskId)
 	}
+	service := api(t, l.servers[0])
 	eventually(t, 2*time.Minute, "the drained disks are empty", func() bool {
-		disks, err := api(t, l.servers[0]).ListDisks(t.Context(), &metapb.ListDisksRequest{})
+		disks, err := service.ListDisks(t.Context(), &metapb.ListDisksRequest{})
 		return err == nil && !slices.ContainsFunc(disks.Disks, func(d *metapb.Disk) bool { return d.Drained && d.Runs > 0 })
 	})
 }

@@ -119,36 +119,44 @@ func (c *scheduled) breakAndRepairTarget(t *testing.T) {
 	t.Helper()
 	c.writeTargets(t, "mislaid")
 	eventually(t, patience, "the metrics show the failure", func() bool {
-		return c.leaderMetric(t, "gabion_volume_backup_failing") == 1 && c.leaderMetric(t, "gabion_volume_backup_overdue") == 1
+		return c.leaderMetric(t, "gabion_volume_backup_failing") == 1 && c.leaderMetric(t, "gabion_volume_backup_overdue") == 1 &&
+			c.leaderMetric(t, "gabion_volume_last_backup_timestamp_seconds") > 0
 	})
 	status, _ := c.at.CLI(t.Context(), "status") // its exit code depends on the resync of the killed server
 	mentions(t, status, "volume v", "backup is overdue", "backup failed", "mislaid")
 	mentions(t, cli(t, c.at, "volume", "show", "v"), "backup schedule 1s", "mislaid", "The last good one began")
-	if len(eventsOf(t, c.at, "BackupFailed")) == 0 || c.leaderMetric(t, "gabion_volume_last_backup_timestamp_seconds") == 0 {
-		t.Error("there is no event, or no time of the last backup")
+	if len(eventsOf(t, c.at, "BackupFailed")) == 0 {
+		t.Error("there is no event")
 	}
 	c.writeTargets(t, "key")
-	eventually(t, 3*patience, "the failure ends", func() bool { return c.leaderMetric(t, "gabion_volume_backup_failing") == 0 })
+	eventually(t, 3*patience, "the failure ends", func() bool {
+		v := c.volume(t, "v") // the metric alone is also 0 during an election
+		return v != nil && v.GetSchedules().GetBackup().GetFailure() == nil && c.leaderMetric(t, "gabion_volume_backup_failing") == 0
+	})
 }
 
 // stopSchedules checks what retention has left, and returns the id of the last backup.
 func (c *scheduled) stopSchedules(t *testing.T) (last string) {
 	t.Helper()
 	cli(t, c.at, "volume", "set", "v", "--snapshot-schedule", "7d", "--backup-schedule", "7d")
-	eventually(t, patience, "only the snapshots to keep and the last backup's remain", func() bool {
+	eventually(t, patience, "only the snapshots and backups to keep, and the last backup's snapshot, remain", func() bool {
 		s := c.volume(t, "v").GetSchedules()
 		last = s.GetBackup().GetLast().GetBackupId()
 		return s.GetBackup().GetTiming().GetSchedule() == "7d" && s.GetBackup().GetRunning() == nil && s.GetSnapshot().GetRunning() == nil &&
-			c.snapshots(t, metapb.ScheduleKind_SCHEDULE_SNAPSHOT) == 2 && c.snapshots(t, metapb.ScheduleKind_SCHEDULE_BACKUP) == 1
+			c.snapshots(t, metapb.ScheduleKind_SCHEDULE_SNAPSHOT) == 2 && c.snapshots(t, metapb.ScheduleKind_SCHEDULE_BACKUP) == 1 &&
+			c.keepsTwoBackups(t, last)
 	})
 	if c.volume(t, "manual") == nil {
 		t.Error("the manual snapshot is gone")
 	}
-	list := cli(t, c.at, "backup", "list", "--target", filepath.Join(c.dir, "backups"), "--key-file", filepath.Join(c.dir, "key"), "-o", "json")
-	if strings.Count(list, `"state"`) != 2 || strings.Count(list, `"finished"`) != 2 || !strings.Contains(list, last) {
-		t.Errorf("want two finished backups, among them %s: %s", last, list)
-	}
 	return last
+}
+
+// keepsTwoBackups reports whether the target has exactly two backups, both finished, and one with an id.
+func (c *scheduled) keepsTwoBackups(t *testing.T, id string) bool {
+	t.Helper()
+	list := cli(t, c.at, "backup", "list", "--target", filepath.Join(c.dir, "backups"), "--key-file", filepath.Join(c.dir, "key"), "-o", "json")
+	return strings.Count(list, `"state"`) == 2 && strings.Count(list, `"finished"`) == 2 && strings.Contains(list, id)
 }
 
 // restore requests restores as the CSI controller does.
