@@ -100,7 +100,7 @@ func (r *rebuild) writeSnapshot() error {
 	if err := makeDir(store.dir); err != nil {
 		return err
 	}
-	// Nobody dials the only voter, and it corrects its address when it registers.
+	// No server dials the only voter, and it corrects its address when it registers.
 	alone := hraft.Configuration{Servers: []hraft.Server{{Suffrage: hraft.Voter, ID: hraft.ServerID(r.Node), Address: "recovered.invalid:0"}}}
 	sink, err := store.Create(1, r.Index, firstTerm, alone, r.Index, nil)
 	if err != nil {

@@ -97,7 +97,7 @@ func TestRevertKeepsTheVolumeAndReplacesItsData(t *testing.T) {
 		t.Errorf("the reverted volume is %v with %d runs", v.Volume, v.runs.Len())
 	}
 	if m := v.member(id("d3")); !isOut(m) || m.MovedGeneration != 3 || !slices.Contains(slices.Collect(l.View().Unsettled()), v.id) {
-		t.Errorf("nobody will clean the disk that the snapshot does not use: %v", m)
+		t.Errorf("no primary will clean the disk that the snapshot does not use: %v", m)
 	}
 	l.refuses("declare-lost v1 disks=(d1, d3)", block.ErrPrecondition, "never had an in-sync replica")
 	l.do("delete v3", "attach a2 v1", "grant v1")

@@ -50,7 +50,7 @@ func TestInterruptedTransfersResume(t *testing.T) {
 	t.Run("server", r.killedServer)
 }
 
-// notOffered checks that nobody can use a volume, and that the listings say why.
+// notOffered checks that no client can use a volume, and that the listings say why.
 func notOffered(t *testing.T, s *cluster.Server, name string) {
 	t.Helper()
 	for _, args := range [][]string{

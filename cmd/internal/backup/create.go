@@ -174,7 +174,7 @@ func (c creation) start(ctx context.Context, base *known) (known, checkpoint, er
 		}
 	}
 	if err != nil {
-		// No other process resumes a backup before its first checkpoint, so this harms nobody.
+		// No other process resumes a backup before its first checkpoint, so removing it is safe.
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 		defer cancel()
 		_ = c.r.store.remove(ctx, id.record(startRecord)) // otherwise it is listed as unfinished

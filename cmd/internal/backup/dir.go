@@ -177,7 +177,7 @@ func (d *dirStore) writeOnce(key string, data []byte, publish func(from, to stri
 		_ = os.Remove(f.Name()) // otherwise it goes with its backup
 		return err
 	}
-	// Whoever made the directories may not have synced them yet.
+	// The process that made the directories may not have synced them yet.
 	for key != "." {
 		key = path.Dir(key)
 		if err := syncDir(d.path(key)); err != nil {

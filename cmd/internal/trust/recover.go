@@ -32,7 +32,7 @@ func (k *Keeper) Successor(stale *metapb.Security, version uint64) (*metapb.Secu
 	})
 }
 
-// IsServerKey reports whether a certificate, whoever signed it, has the key of a registered server.
+// IsServerKey reports whether a certificate, from any issuer, has the key of a registered server.
 func (k *Keeper) IsServerKey(leaf *x509.Certificate) bool {
 	holder := k.view.Load().holders[string(pki.Fingerprint(leaf.RawSubjectPublicKeyInfo))]
 	return holder.GetIdentity().GetRole() == metapb.Identity_SERVER
