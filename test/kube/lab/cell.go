@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"os"
 	"path/filepath"
 	"strings"
 	"time"
@@ -19,6 +20,7 @@ import (
 type Cell struct {
 	Servers []*cluster.Server
 	API     *client.Client // of the metadata service
+	Backups string         // the directory of the backup target "default"
 	admin   cluster.Credentials
 	binary  string
 	address string // of all servers
@@ -27,8 +29,12 @@ type Cell struct {
 // startCell starts a server named "server-RACK" for each rack, the first of which bootstraps the
 // cluster with TLS. The others join with their ServiceAccount tokens.
 func startCell(ctx context.Context, release Release, dir, binary string, cell Options) (*Cell, error) {
-	c := &Cell{binary: binary, address: cmp.Or(cell.Address, "127.0.0.1")}
-	flags := []string{"--fault-injection"}
+	c := &Cell{binary: binary, address: cmp.Or(cell.Address, "127.0.0.1"), Backups: filepath.Join(dir, "backups")}
+	targets := filepath.Join(dir, "targets.yaml")
+	if err := os.WriteFile(targets, fmt.Appendf(nil, "targets: {default: {url: %q}}\n", c.Backups), 0o600); err != nil {
+		return c, err
+	}
+	flags := []string{"--fault-injection", "--backup-targets", targets}
 	if cell.Address != "" {
 		// Virtual machines appear to connect from this host, and local devices need direct I/O.
 		flags = append(flags, "--listen=0.0.0.0", "--advertise="+cell.Address, "--io-mode=direct")
