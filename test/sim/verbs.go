@@ -178,7 +178,7 @@ func (s *sim) trySet(changes *metapb.Policy) error {
 // order proposes a move of the volume in place of the planner. Nil cancels the current one.
 func (s *sim) order(m *metapb.Move) {
 	change := &metapb.VolumeMove{VolumeId: s.id.String(), Move: m}
-	if m != nil && m.ToDisk == "" { // as the planner does for a drop
+	if m != nil { // as the planner does
 		change.Version = s.volume().GetVersion()
 	}
 	s.cell.order(&metapb.PlanMoves{Moves: []*metapb.VolumeMove{change}}, func() {})

@@ -322,13 +322,15 @@ func TestFamilyLargerThanACommand(t *testing.T) {
 	}
 }
 
-// A move in progress can change which replica is the right one to drop.
-func TestDropNamesTheVersionThatWasPlanned(t *testing.T) {
-	w := newWorld(t, "a1 a2 b1")
-	v := w.volume("v", "a1 a2 b1", 10)
-	v.Policy.Replicas, v.Version = 2, 7
-	if w.plan(); w.last.Changes.Moves[0].Version != 7 {
-		t.Errorf("planned %v", w.last.Changes)
+// A move in progress can change which replica is the right one to drop or replace.
+func TestMovesNameTheVersionThatWasPlanned(t *testing.T) {
+	for _, replicas := range []uint32{2, 3} {
+		w := newWorld(t, "a1 a2 b1 c1")
+		v := w.volume("v", "a1 a2 b1", 10)
+		v.Policy.Replicas, v.Version = replicas, 7
+		if w.plan(); w.last.Changes.Moves[0].Version != 7 {
+			t.Errorf("planned %v", w.last.Changes)
+		}
 	}
 }
 

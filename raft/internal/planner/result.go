@@ -66,13 +66,9 @@ func (r *round) emit(t *transfer, c *command, out *Result) {
 		move := t.moveOf(parts, t.toCopy(w).Bytes)
 		moves = append(moves, activeMove{w, t.groups, move.Runs})
 		if move != parts[0].move {
-			change := &metapb.VolumeMove{VolumeId: parts[0].Id, Move: move}
-			if move.ToDisk == "" {
-				// The choice of the replica to drop depends on the others, which a move in progress
-				// can change before this command commits.
-				change.Version = parts[0].Version
-			}
-			changes = append(changes, change)
+			// The choice of disks depends on the other replicas, which a move in progress can change
+			// before this command commits.
+			changes = append(changes, &metapb.VolumeMove{VolumeId: parts[0].Id, Move: move, Version: parts[0].Version})
 		}
 	}
 	deferred := map[string]bool{}
