@@ -17,10 +17,15 @@ func Mount(image, point, fstype string, size int64) error {
 	if err := errors.Join(f.Truncate(size), f.Close(), os.Mkdir(point, 0o700)); err != nil {
 		return err
 	}
-	for _, line := range [][]string{{"mkfs." + fstype, "-q", image}, {"mount", "-o", "loop", image, point}} {
-		if out, err := exec.Command(line[0], line[1:]...).CombinedOutput(); err != nil {
-			return fmt.Errorf("%q: %w: %s", line, err, out)
-		}
+	if err := run("mkfs."+fstype, "-q", image); err != nil {
+		return err
+	}
+	return run("mount", "-o", "loop", image, point)
+}
+
+func run(line ...string) error {
+	if out, err := exec.Command(line[0], line[1:]...).CombinedOutput(); err != nil {
+		return fmt.Errorf("%q: %w: %s", line, err, out)
 	}
 	return nil
 }

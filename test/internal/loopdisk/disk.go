@@ -1,0 +1,126 @@
+package loopdisk
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"sync"
+)
+
+// Disk is an XFS file system that a test can hang, copy and revert. Its loop device is backed by a
+// file in a second, private XFS file system.
+type Disk struct {
+	// Point is where the disk is mounted.
+	Point string
+
+	backing string
+
+	mu     sync.Mutex
+	frozen []func() error // thaws one frozen file system each
+}
+
+// New mounts a disk of the given size on the new directory point. Its other files and directories
+// are named point plus a suffix. The caller must call Close.
+func New(point string, size int64) (*Disk, error) {
+	d := &Disk{Point: point, backing: point + ".backing"}
+	// The backing file system is sparse, and has room for copies of the disk.
+	err := Mount(point+".img", d.backing, "xfs", 4*size)
+	if err == nil {
+		err = Mount(d.image(), point, "xfs", size)
+	}
+	if err != nil {
+		return nil, errors.Join(err, d.Close())
+	}
+	return d, nil
+}
+
+func (d *Disk) image() string { return filepath.Join(d.backing, "disk.img") }
+
+// Hang stops the device until Resume. The next write to the device never completes, and all later
+// requests queue behind it. Data in the page cache stays readable and writable.
+func (d *Disk) Hang() error { return d.freeze(d.backing) }
+
+// Freeze blocks every change to the disk's file system until Resume. Reads continue.
+func (d *Disk) Freeze() error { return d.freeze(d.Point) }
+
+func (d *Disk) freeze(point string) error {
+	thaw, err := freeze(point)
+	if err != nil {
+		return err
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.frozen = append(d.frozen, thaw)
+	return nil
+}
+
+// Resume ends Hang and Freeze, if any. A process that waits for the disk cannot be killed, so call
+// it before stopping the server.
+func (d *Disk) Resume() error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	var err error
+	for ; len(d.frozen) > 0; d.frozen = d.frozen[:len(d.frozen)-1] {
+		err = errors.Join(err, d.frozen[len(d.frozen)-1]())
+	}
+	return err
+}
+
+// Snapshot saves a consistent copy of the disk under a name, as a hypervisor or LVM does. The disk
+// may be in use.
+func (d *Disk) Snapshot(name string) error {
+	thaw, err := freeze(d.Point)
+	if err != nil {
+		return err
+	}
+	return errors.Join(run("cp", "--reflink=always", d.image(), d.saved(name)), thaw())
+}
+
+// Revert mounts the content that Snapshot saved. No process may be using the disk.
+func (d *Disk) Revert(name string) error {
+	if err := run("umount", d.Point); err != nil {
+		return err
+	}
+	if err := run("cp", "--reflink=always", "--remove-destination", d.saved(name), d.image()); err != nil {
+		return err
+	}
+	// The kernel may still know the file system's UUID from the previous mount.
+	return run("mount", "-o", "loop,nouuid", d.image(), d.Point)
+}
+
+func (d *Disk) saved(name string) string { return filepath.Join(d.backing, name+".snapshot") }
+
+// Close resumes and unmounts the disk.
+func (d *Disk) Close() error {
+	err := d.Resume()
+	Unmount(d.Point)
+	Unmount(d.backing)
+	return err
+}
+
+// freeze freezes the file system that is mounted on point. A child process thaws it when its input
+// closes, so a test that crashes or times out leaves nothing frozen.
+func freeze(point string) (thaw func() error, err error) {
+	// fsfreeze would otherwise freeze the file system that contains the directory.
+	if err := run("mountpoint", "-q", point); err != nil {
+		return nil, err
+	}
+	guard := exec.Command("sh", "-c", `trap '' INT TERM HUP; fsfreeze -f "$0" || exit; echo; read -r _; fsfreeze -u "$0"`, point)
+	guard.Stderr = os.Stderr
+	input, inErr := guard.StdinPipe()
+	output, outErr := guard.StdoutPipe()
+	if err := errors.Join(inErr, outErr); err != nil {
+		return nil, err
+	}
+	if err := guard.Start(); err != nil {
+		return nil, err
+	}
+	thaw = func() error { return errors.Join(input.Close(), guard.Wait()) }
+	if _, err := io.ReadFull(output, make([]byte, 1)); err != nil {
+		return nil, fmt.Errorf("freezing %s: %w", point, errors.Join(err, thaw()))
+	}
+	return thaw, nil
+}
