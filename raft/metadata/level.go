@@ -13,7 +13,7 @@ import (
 
 // Level is the highest feature level that this binary can apply. Proposers use View.Level instead,
 // because a level above 1 takes effect only when all nodes have announced it.
-const Level = LevelFileSizes
+const Level = LevelHealth
 
 // The feature levels, each with what it added.
 const (
@@ -55,6 +55,8 @@ const (
 	LevelBackups = LevelFileSizes
 	// LevelHistory adds the archive of older events, and the outages of nodes.
 	LevelHistory = LevelFileSizes
+	// LevelHealth adds the detection of servers and disks that work only in part.
+	LevelHealth = 10
 )
 
 // ErrNewer reports a command or a snapshot of a newer feature level. It wraps block.ErrFormat.
