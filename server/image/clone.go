@@ -218,7 +218,7 @@ func (i *Image) clone(c *cut, e block.ExtentIndex, region int) {
 		return
 	}
 	off := int64(e)*x.geometry.ExtentSize + int64(region)*x.geometry.RegionSize()
-	if err := c.img.CloneRange(i.img, off, min(x.geometry.RegionSize(), c.limit-off)); err != nil {
+	if err := i.disk.reflinkOrCopy(c.img, i.img, off, min(off+x.geometry.RegionSize(), c.limit)); err != nil {
 		i.abandonCut(c, err)
 		return
 	}

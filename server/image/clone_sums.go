@@ -73,7 +73,7 @@ func (i *Image) reflinkSums(c *cut, e block.ExtentIndex) error {
 			return err
 		}
 	}
-	return c.sums.CloneRange(*source, off, end-off)
+	return i.disk.reflinkOrCopy(c.sums, *source, off, end)
 }
 
 // describeSums completes the clone's record of the n-th extent of the group.

@@ -146,7 +146,7 @@ func (s *filling) reflink(source vfs.File, blocks block.BlockSet) error {
 		return nil
 	}
 	for start, end := range blocks.Ranges() {
-		err := i.img.CloneRange(source, s.Offset+start, end-start)
+		_, _, err := reflinkBlocks(i.img, source, s.Offset+start, s.Offset+end)
 		if err == nil {
 			continue
 		}
