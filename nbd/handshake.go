@@ -29,6 +29,7 @@ var (
 type negotiation struct {
 	*conn
 	peer     io.ReadWriter // nc, or secured after STARTTLS
+	fixed    bool          // the client set C_FIXED_NEWSTYLE
 	noZeroes bool
 	metaName string // the export that the metadata context was chosen for
 	meta     bool
@@ -79,7 +80,7 @@ func (n *negotiation) greet() error {
 	if f&^(wire.ClientFixed|wire.ClientNoZeroes) != 0 {
 		return fmt.Errorf("%w: client flags %#x", errHandshake, f)
 	}
-	n.noZeroes = f&wire.ClientNoZeroes != 0
+	n.fixed, n.noZeroes = f&wire.ClientFixed != 0, f&wire.ClientNoZeroes != 0
 	return nil
 }
 

@@ -25,6 +25,8 @@ func (n *negotiation) startTLS(id uint32, data []byte) error {
 	switch {
 	case !n.clientGuard().OffersTLS():
 		return n.refuse(id, refusedUnsup, "this server does not support TLS")
+	case !n.fixed:
+		return n.refuse(id, wire.RepErrInvalid, "STARTTLS needs the client flag C_FIXED_NEWSTYLE")
 	case len(data) != 0:
 		return n.refuse(id, wire.RepErrInvalid, "STARTTLS takes no data")
 	case n.Secured():

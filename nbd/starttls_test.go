@@ -53,6 +53,19 @@ func TestTLSB168RequiredBeforeEveryOption(t *testing.T) {
 	enter(t, "unix", s.unix, "v", false).close()
 }
 
+func TestTLSNeedsFixedNewstyle(t *testing.T) {
+	nc, err := net.Dial("tcp", serve(t, nil).tcp)
+	must(t, err)
+	p := &peer{t: t, nc: nc}
+	defer p.close()
+	must(t, nc.SetDeadline(time.Now().Add(time.Minute)))
+	_, err = nc.Write(make([]byte, clientFlagsSize))
+	must(t, err)
+	p.read(18)
+	p.option(wire.OptStartTLS, nil, wire.RepErrInvalid, "C_FIXED_NEWSTYLE")
+	p.option(protocol.NEGOTIATION_ID_OPTION_LIST, nil, wire.RepErrTLS, "TLS is required")
+}
+
 func TestTLSB168EarlierOptionsAreForgotten(t *testing.T) {
 	s := serve(t, func(c *nbd.Config, s *served) {
 		s.tls.Set(tlstest.Optional)
