@@ -2706,13 +2706,16 @@ type ReportDisksRequest struct {
 	// With usage_base 0, contents replace the usage of the disks they name. Otherwise they are
 	// changes to the usage of that version (0 bytes removes an entry), and a leader with another
 	// version ignores them.
-	UsageBase     uint64                 `protobuf:"varint,7,opt,name=usage_base,json=usageBase,proto3" json:"usage_base,omitempty"`
-	UsageVersion  uint64                 `protobuf:"varint,8,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"`                                           // of the node's usage once contents are applied
-	Traits        map[string]*DiskTraits `protobuf:"bytes,9,rep,name=traits,proto3" json:"traits,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`  // by disk id
-	BusyDisks     []string               `protobuf:"bytes,10,rep,name=busy_disks,json=busyDisks,proto3" json:"busy_disks,omitempty"`                                                    // of any node, that this node's clients use now; at most 1,024
-	Unready       bool                   `protobuf:"varint,11,opt,name=unready,proto3" json:"unready,omitempty"`                                                                        // the server is starting or stopping
-	Errors        map[string]*DiskErrors `protobuf:"bytes,12,rep,name=errors,proto3" json:"errors,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by disk id
-	Traffic       *NodeTraffic           `protobuf:"bytes,13,opt,name=traffic,proto3" json:"traffic,omitempty"`                                                                         // absent from an older server
+	UsageBase    uint64                     `protobuf:"varint,7,opt,name=usage_base,json=usageBase,proto3" json:"usage_base,omitempty"`
+	UsageVersion uint64                     `protobuf:"varint,8,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"`                                                                                     // of the node's usage once contents are applied
+	Traits       map[string]*DiskTraits     `protobuf:"bytes,9,rep,name=traits,proto3" json:"traits,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`                                            // by disk id
+	BusyDisks    []string                   `protobuf:"bytes,10,rep,name=busy_disks,json=busyDisks,proto3" json:"busy_disks,omitempty"`                                                                                              // of any node, that this node's clients use now; at most 1,024
+	Unready      bool                       `protobuf:"varint,11,opt,name=unready,proto3" json:"unready,omitempty"`                                                                                                                  // the server is starting or stopping
+	Errors       map[string]*DiskErrors     `protobuf:"bytes,12,rep,name=errors,proto3" json:"errors,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`                                           // by disk id
+	Traffic      *NodeTraffic               `protobuf:"bytes,13,opt,name=traffic,proto3" json:"traffic,omitempty"`                                                                                                                   // absent from an older server
+	Impairments  map[string]Disk_Impairment `protobuf:"bytes,20,rep,name=impairments,proto3" json:"impairments,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value,enum=gabion.v1.Disk_Impairment"` // HUNG or SLOW, by disk id
+	// By node, whether its replica port answers this server's probes. At most 32 entries.
+	ReplicaPorts  map[string]bool `protobuf:"bytes,21,rep,name=replica_ports,json=replicaPorts,proto3" json:"replica_ports,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2838,6 +2841,20 @@ func (x *ReportDisksRequest) GetTraffic() *NodeTraffic {
 	return nil
 }
 
+func (x *ReportDisksRequest) GetImpairments() map[string]Disk_Impairment {
+	if x != nil {
+		return x.Impairments
+	}
+	return nil
+}
+
+func (x *ReportDisksRequest) GetReplicaPorts() map[string]bool {
+	if x != nil {
+		return x.ReplicaPorts
+	}
+	return nil
+}
+
 // The space used by the replicas on a disk.
 type DiskContent struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2902,6 +2919,7 @@ func (x *DiskContent) GetDetails() map[string]*ImageUsage {
 type ReportDisksResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	UsageVersion  uint64                 `protobuf:"varint,1,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"` // the leader's current version; 0: none, or an older leader
+	ProbeNodes    []string               `protobuf:"bytes,2,rep,name=probe_nodes,json=probeNodes,proto3" json:"probe_nodes,omitempty"`        // whose replica ports the server should probe; at most 8
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2941,6 +2959,13 @@ func (x *ReportDisksResponse) GetUsageVersion() uint64 {
 		return x.UsageVersion
 	}
 	return 0
+}
+
+func (x *ReportDisksResponse) GetProbeNodes() []string {
+	if x != nil {
+		return x.ProbeNodes
+	}
+	return nil
 }
 
 type ReportEventRequest struct {
@@ -4616,7 +4641,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
 	"\vextent_size\x18\x02 \x01(\x03R\n" +
-	"extentSize\"\xc4\x06\n" +
+	"extentSize\"\x89\t\n" +
 	"\x12ReportDisksRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
 	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x124\n" +
@@ -4635,7 +4660,9 @@ const file_metadata_proto_rawDesc = "" +
 	" \x03(\tR\tbusyDisks\x12\x18\n" +
 	"\aunready\x18\v \x01(\bR\aunready\x12A\n" +
 	"\x06errors\x18\f \x03(\v2).gabion.v1.ReportDisksRequest.ErrorsEntryR\x06errors\x120\n" +
-	"\atraffic\x18\r \x01(\v2\x16.gabion.v1.NodeTrafficR\atraffic\x1a?\n" +
+	"\atraffic\x18\r \x01(\v2\x16.gabion.v1.NodeTrafficR\atraffic\x12P\n" +
+	"\vimpairments\x18\x14 \x03(\v2..gabion.v1.ReportDisksRequest.ImpairmentsEntryR\vimpairments\x12T\n" +
+	"\rreplica_ports\x18\x15 \x03(\v2/.gabion.v1.ReportDisksRequest.ReplicaPortsEntryR\freplicaPorts\x1a?\n" +
 	"\x11MaxFileSizesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1aP\n" +
@@ -4644,7 +4671,13 @@ const file_metadata_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\v2\x15.gabion.v1.DiskTraitsR\x05value:\x028\x01\x1aP\n" +
 	"\vErrorsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
-	"\x05value\x18\x02 \x01(\v2\x15.gabion.v1.DiskErrorsR\x05value:\x028\x01\"\xa7\x02\n" +
+	"\x05value\x18\x02 \x01(\v2\x15.gabion.v1.DiskErrorsR\x05value:\x028\x01\x1aZ\n" +
+	"\x10ImpairmentsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x120\n" +
+	"\x05value\x18\x02 \x01(\x0e2\x1a.gabion.v1.Disk.ImpairmentR\x05value:\x028\x01\x1a?\n" +
+	"\x11ReplicaPortsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01\"\xa7\x02\n" +
 	"\vDiskContent\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x124\n" +
 	"\x04used\x18\x02 \x03(\v2 .gabion.v1.DiskContent.UsedEntryR\x04used\x12=\n" +
@@ -4654,9 +4687,11 @@ const file_metadata_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1aQ\n" +
 	"\fDetailsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
-	"\x05value\x18\x02 \x01(\v2\x15.gabion.v1.ImageUsageR\x05value:\x028\x01\":\n" +
+	"\x05value\x18\x02 \x01(\v2\x15.gabion.v1.ImageUsageR\x05value:\x028\x01\"[\n" +
 	"\x13ReportDisksResponse\x12#\n" +
-	"\rusage_version\x18\x01 \x01(\x04R\fusageVersion\"<\n" +
+	"\rusage_version\x18\x01 \x01(\x04R\fusageVersion\x12\x1f\n" +
+	"\vprobe_nodes\x18\x02 \x03(\tR\n" +
+	"probeNodes\"<\n" +
 	"\x12ReportEventRequest\x12&\n" +
 	"\x05event\x18\x01 \x01(\v2\x10.gabion.v1.EventR\x05event\"\x15\n" +
 	"\x13ReportEventResponse\"D\n" +
@@ -4865,7 +4900,7 @@ func file_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
+var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 77)
 var file_metadata_proto_goTypes = []any{
 	(Condition_Severity)(0),           // 0: gabion.v1.Condition.Severity
 	(LookupVolumeResponse_State)(0),   // 1: gabion.v1.LookupVolumeResponse.State
@@ -4941,324 +4976,330 @@ var file_metadata_proto_goTypes = []any{
 	nil,                               // 71: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
 	nil,                               // 72: gabion.v1.ReportDisksRequest.TraitsEntry
 	nil,                               // 73: gabion.v1.ReportDisksRequest.ErrorsEntry
-	nil,                               // 74: gabion.v1.DiskContent.UsedEntry
-	nil,                               // 75: gabion.v1.DiskContent.DetailsEntry
-	nil,                               // 76: gabion.v1.LocateResponse.RaftAddressesEntry
-	(*Policy)(nil),                    // 77: gabion.v1.Policy
-	(*Claim)(nil),                     // 78: gabion.v1.Claim
-	(*Load)(nil),                      // 79: gabion.v1.Load
-	(*Volume)(nil),                    // 80: gabion.v1.Volume
-	(*Attachment)(nil),                // 81: gabion.v1.Attachment
-	(*Grant)(nil),                     // 82: gabion.v1.Grant
-	(*Member)(nil),                    // 83: gabion.v1.Member
-	(*Move)(nil),                      // 84: gabion.v1.Move
-	(*VolumeHealth)(nil),              // 85: gabion.v1.VolumeHealth
-	(Volume_Format)(0),                // 86: gabion.v1.Volume.Format
-	(*Node)(nil),                      // 87: gabion.v1.Node
-	(*Disk)(nil),                      // 88: gabion.v1.Disk
-	(*TypeCapacity)(nil),              // 89: gabion.v1.TypeCapacity
-	(TLSMode)(0),                      // 90: gabion.v1.TLSMode
-	(*Cause)(nil),                     // 91: gabion.v1.Cause
-	(*NodeTraffic)(nil),               // 92: gabion.v1.NodeTraffic
-	(*Event)(nil),                     // 93: gabion.v1.Event
-	(*Run)(nil),                       // 94: gabion.v1.Run
-	(*Fence)(nil),                     // 95: gabion.v1.Fence
-	(*Takeover)(nil),                  // 96: gabion.v1.Takeover
-	(*CommitRuns)(nil),                // 97: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),               // 98: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),             // 99: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                     // 100: gabion.v1.Leave
-	(*Join)(nil),                      // 101: gabion.v1.Join
-	(*MoveRun)(nil),                   // 102: gabion.v1.MoveRun
-	(*TakeCut)(nil),                   // 103: gabion.v1.TakeCut
-	(*FinishCut)(nil),                 // 104: gabion.v1.FinishCut
-	(*DropReplica)(nil),               // 105: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),       // 106: gabion.v1.ConfirmWriteThrough
-	(*DiskTraits)(nil),                // 107: gabion.v1.DiskTraits
-	(*DiskErrors)(nil),                // 108: gabion.v1.DiskErrors
-	(*ImageUsage)(nil),                // 109: gabion.v1.ImageUsage
-	(*DiffSnapshotsRequest)(nil),      // 110: gabion.v1.DiffSnapshotsRequest
-	(*RevertVolumeRequest)(nil),       // 111: gabion.v1.RevertVolumeRequest
-	(*UpdateLoadRequest)(nil),         // 112: gabion.v1.UpdateLoadRequest
-	(*Consumer)(nil),                  // 113: gabion.v1.Consumer
-	(*AddDiskRequest)(nil),            // 114: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),         // 115: gabion.v1.RemoveDiskRequest
-	(*SetDiskRequest)(nil),            // 116: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),             // 117: gabion.v1.CordonRequest
-	(*GetRebalanceRequest)(nil),       // 118: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil), // 119: gabion.v1.ConfigureRebalanceRequest
-	(*ListEventsRequest)(nil),         // 120: gabion.v1.ListEventsRequest
-	(*GetTrafficRequest)(nil),         // 121: gabion.v1.GetTrafficRequest
-	(*ExportMetadataRequest)(nil),     // 122: gabion.v1.ExportMetadataRequest
-	(*GetRecoveryRequest)(nil),        // 123: gabion.v1.GetRecoveryRequest
-	(*AcceptLossRequest)(nil),         // 124: gabion.v1.AcceptLossRequest
-	(*GetTLSRequest)(nil),             // 125: gabion.v1.GetTLSRequest
-	(*ConfigureTLSRequest)(nil),       // 126: gabion.v1.ConfigureTLSRequest
-	(*RotateCARequest)(nil),           // 127: gabion.v1.RotateCARequest
-	(*CreateJoinTokenRequest)(nil),    // 128: gabion.v1.CreateJoinTokenRequest
-	(*RevokeJoinTokensRequest)(nil),   // 129: gabion.v1.RevokeJoinTokensRequest
-	(*EnrollRequest)(nil),             // 130: gabion.v1.EnrollRequest
-	(*IssueCredentialRequest)(nil),    // 131: gabion.v1.IssueCredentialRequest
-	(*RenewCredentialRequest)(nil),    // 132: gabion.v1.RenewCredentialRequest
-	(*RevokeCredentialRequest)(nil),   // 133: gabion.v1.RevokeCredentialRequest
-	(*GetServerTLSRequest)(nil),       // 134: gabion.v1.GetServerTLSRequest
-	(*ReportFullRequest)(nil),         // 135: gabion.v1.ReportFullRequest
-	(*ReportScrubRequest)(nil),        // 136: gabion.v1.ReportScrubRequest
-	(*ReserveCopyRequest)(nil),        // 137: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),         // 138: gabion.v1.ChangeDiskRequest
-	(*DiffImagesRequest)(nil),         // 139: gabion.v1.DiffImagesRequest
-	(*ListImagesRequest)(nil),         // 140: gabion.v1.ListImagesRequest
-	(*GetEpochRequest)(nil),           // 141: gabion.v1.GetEpochRequest
-	(*ScrubVolumeResponse)(nil),       // 142: gabion.v1.ScrubVolumeResponse
-	(*DiffSnapshotsResponse)(nil),     // 143: gabion.v1.DiffSnapshotsResponse
-	(*RemoveDiskResponse)(nil),        // 144: gabion.v1.RemoveDiskResponse
-	(*GetRebalanceResponse)(nil),      // 145: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),         // 146: gabion.v1.RebalanceSettings
-	(*ListEventsResponse)(nil),        // 147: gabion.v1.ListEventsResponse
-	(*GetTrafficResponse)(nil),        // 148: gabion.v1.GetTrafficResponse
-	(*ExportMetadataResponse)(nil),    // 149: gabion.v1.ExportMetadataResponse
-	(*GetRecoveryResponse)(nil),       // 150: gabion.v1.GetRecoveryResponse
-	(*AcceptLossResponse)(nil),        // 151: gabion.v1.AcceptLossResponse
-	(*GetTLSResponse)(nil),            // 152: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                     // 153: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),   // 154: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),  // 155: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),            // 156: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),         // 157: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),  // 158: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                 // 159: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),        // 160: gabion.v1.ReportFullResponse
-	(*ReportScrubResponse)(nil),       // 161: gabion.v1.ReportScrubResponse
-	(*ReserveCopyResponse)(nil),       // 162: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),        // 163: gabion.v1.ChangeDiskResponse
-	(*DiffImagesResponse)(nil),        // 164: gabion.v1.DiffImagesResponse
-	(*ListImagesResponse)(nil),        // 165: gabion.v1.ListImagesResponse
-	(*GetEpochResponse)(nil),          // 166: gabion.v1.GetEpochResponse
+	nil,                               // 74: gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	nil,                               // 75: gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	nil,                               // 76: gabion.v1.DiskContent.UsedEntry
+	nil,                               // 77: gabion.v1.DiskContent.DetailsEntry
+	nil,                               // 78: gabion.v1.LocateResponse.RaftAddressesEntry
+	(*Policy)(nil),                    // 79: gabion.v1.Policy
+	(*Claim)(nil),                     // 80: gabion.v1.Claim
+	(*Load)(nil),                      // 81: gabion.v1.Load
+	(*Volume)(nil),                    // 82: gabion.v1.Volume
+	(*Attachment)(nil),                // 83: gabion.v1.Attachment
+	(*Grant)(nil),                     // 84: gabion.v1.Grant
+	(*Member)(nil),                    // 85: gabion.v1.Member
+	(*Move)(nil),                      // 86: gabion.v1.Move
+	(*VolumeHealth)(nil),              // 87: gabion.v1.VolumeHealth
+	(Volume_Format)(0),                // 88: gabion.v1.Volume.Format
+	(*Node)(nil),                      // 89: gabion.v1.Node
+	(*Disk)(nil),                      // 90: gabion.v1.Disk
+	(*TypeCapacity)(nil),              // 91: gabion.v1.TypeCapacity
+	(TLSMode)(0),                      // 92: gabion.v1.TLSMode
+	(*Cause)(nil),                     // 93: gabion.v1.Cause
+	(*NodeTraffic)(nil),               // 94: gabion.v1.NodeTraffic
+	(*Event)(nil),                     // 95: gabion.v1.Event
+	(*Run)(nil),                       // 96: gabion.v1.Run
+	(*Fence)(nil),                     // 97: gabion.v1.Fence
+	(*Takeover)(nil),                  // 98: gabion.v1.Takeover
+	(*CommitRuns)(nil),                // 99: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),               // 100: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),             // 101: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                     // 102: gabion.v1.Leave
+	(*Join)(nil),                      // 103: gabion.v1.Join
+	(*MoveRun)(nil),                   // 104: gabion.v1.MoveRun
+	(*TakeCut)(nil),                   // 105: gabion.v1.TakeCut
+	(*FinishCut)(nil),                 // 106: gabion.v1.FinishCut
+	(*DropReplica)(nil),               // 107: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),       // 108: gabion.v1.ConfirmWriteThrough
+	(*DiskTraits)(nil),                // 109: gabion.v1.DiskTraits
+	(*DiskErrors)(nil),                // 110: gabion.v1.DiskErrors
+	(Disk_Impairment)(0),              // 111: gabion.v1.Disk.Impairment
+	(*ImageUsage)(nil),                // 112: gabion.v1.ImageUsage
+	(*DiffSnapshotsRequest)(nil),      // 113: gabion.v1.DiffSnapshotsRequest
+	(*RevertVolumeRequest)(nil),       // 114: gabion.v1.RevertVolumeRequest
+	(*UpdateLoadRequest)(nil),         // 115: gabion.v1.UpdateLoadRequest
+	(*Consumer)(nil),                  // 116: gabion.v1.Consumer
+	(*AddDiskRequest)(nil),            // 117: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),         // 118: gabion.v1.RemoveDiskRequest
+	(*SetDiskRequest)(nil),            // 119: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),             // 120: gabion.v1.CordonRequest
+	(*GetRebalanceRequest)(nil),       // 121: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil), // 122: gabion.v1.ConfigureRebalanceRequest
+	(*ListEventsRequest)(nil),         // 123: gabion.v1.ListEventsRequest
+	(*GetTrafficRequest)(nil),         // 124: gabion.v1.GetTrafficRequest
+	(*ExportMetadataRequest)(nil),     // 125: gabion.v1.ExportMetadataRequest
+	(*GetRecoveryRequest)(nil),        // 126: gabion.v1.GetRecoveryRequest
+	(*AcceptLossRequest)(nil),         // 127: gabion.v1.AcceptLossRequest
+	(*GetTLSRequest)(nil),             // 128: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),       // 129: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),           // 130: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),    // 131: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),   // 132: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),             // 133: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),    // 134: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),    // 135: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),   // 136: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),       // 137: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),         // 138: gabion.v1.ReportFullRequest
+	(*ReportScrubRequest)(nil),        // 139: gabion.v1.ReportScrubRequest
+	(*ReserveCopyRequest)(nil),        // 140: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),         // 141: gabion.v1.ChangeDiskRequest
+	(*DiffImagesRequest)(nil),         // 142: gabion.v1.DiffImagesRequest
+	(*ListImagesRequest)(nil),         // 143: gabion.v1.ListImagesRequest
+	(*GetEpochRequest)(nil),           // 144: gabion.v1.GetEpochRequest
+	(*ScrubVolumeResponse)(nil),       // 145: gabion.v1.ScrubVolumeResponse
+	(*DiffSnapshotsResponse)(nil),     // 146: gabion.v1.DiffSnapshotsResponse
+	(*RemoveDiskResponse)(nil),        // 147: gabion.v1.RemoveDiskResponse
+	(*GetRebalanceResponse)(nil),      // 148: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),         // 149: gabion.v1.RebalanceSettings
+	(*ListEventsResponse)(nil),        // 150: gabion.v1.ListEventsResponse
+	(*GetTrafficResponse)(nil),        // 151: gabion.v1.GetTrafficResponse
+	(*ExportMetadataResponse)(nil),    // 152: gabion.v1.ExportMetadataResponse
+	(*GetRecoveryResponse)(nil),       // 153: gabion.v1.GetRecoveryResponse
+	(*AcceptLossResponse)(nil),        // 154: gabion.v1.AcceptLossResponse
+	(*GetTLSResponse)(nil),            // 155: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                     // 156: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),   // 157: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),  // 158: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),            // 159: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),         // 160: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),  // 161: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                 // 162: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),        // 163: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),       // 164: gabion.v1.ReportScrubResponse
+	(*ReserveCopyResponse)(nil),       // 165: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),        // 166: gabion.v1.ChangeDiskResponse
+	(*DiffImagesResponse)(nil),        // 167: gabion.v1.DiffImagesResponse
+	(*ListImagesResponse)(nil),        // 168: gabion.v1.ListImagesResponse
+	(*GetEpochResponse)(nil),          // 169: gabion.v1.GetEpochResponse
 }
 var file_metadata_proto_depIdxs = []int32{
-	77,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
-	78,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
-	79,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
+	79,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
+	80,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
+	81,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
 	4,   // 3: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
 	2,   // 4: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
 	4,   // 5: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	80,  // 6: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
-	81,  // 7: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
-	82,  // 8: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
-	83,  // 9: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
+	82,  // 6: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
+	83,  // 7: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
+	84,  // 8: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
+	85,  // 9: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
 	37,  // 10: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
 	7,   // 11: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
-	84,  // 12: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
-	80,  // 13: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
-	81,  // 14: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
-	85,  // 15: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
+	86,  // 12: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
+	82,  // 13: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
+	83,  // 14: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
+	87,  // 15: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
 	4,   // 16: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 17: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
-	77,  // 18: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
+	79,  // 18: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
 	4,   // 19: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 20: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 21: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 22: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 23: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
-	80,  // 24: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
-	81,  // 25: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
+	82,  // 24: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
+	83,  // 25: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
 	20,  // 26: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
 	4,   // 27: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 28: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 29: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
-	86,  // 30: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
-	87,  // 31: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
-	88,  // 32: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
-	88,  // 33: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
+	88,  // 30: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
+	89,  // 31: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
+	90,  // 32: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
+	90,  // 33: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
 	37,  // 34: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
-	89,  // 35: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
-	90,  // 36: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
-	91,  // 37: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
+	91,  // 35: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
+	92,  // 36: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
+	93,  // 37: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
 	0,   // 38: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	77,  // 39: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	87,  // 40: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	88,  // 41: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	79,  // 39: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	89,  // 40: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	90,  // 41: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
 	69,  // 42: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
 	70,  // 43: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
-	88,  // 44: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	90,  // 44: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
 	37,  // 45: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
 	44,  // 46: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
 	71,  // 47: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
 	72,  // 48: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
 	73,  // 49: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
-	92,  // 50: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
-	74,  // 51: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	75,  // 52: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
-	93,  // 53: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	20,  // 54: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	1,   // 55: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	80,  // 56: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	82,  // 57: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	94,  // 58: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
-	83,  // 59: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
-	81,  // 60: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	59,  // 61: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
-	84,  // 62: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
-	80,  // 63: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
-	94,  // 64: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
-	95,  // 65: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	96,  // 66: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	97,  // 67: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
-	98,  // 68: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	99,  // 69: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	100, // 70: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
-	101, // 71: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
-	102, // 72: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
-	103, // 73: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
-	104, // 74: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
-	105, // 75: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
-	106, // 76: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	76,  // 77: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	107, // 78: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	107, // 79: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	108, // 80: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
-	109, // 81: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
-	2,   // 82: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,   // 83: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	5,   // 84: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	8,   // 85: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	10,  // 86: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	11,  // 87: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
-	12,  // 88: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	14,  // 89: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	16,  // 90: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	17,  // 91: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
-	110, // 92: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
-	111, // 93: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
-	112, // 94: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
-	18,  // 95: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	21,  // 96: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	23,  // 97: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	24,  // 98: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	113, // 99: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	26,  // 100: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	27,  // 101: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	33,  // 102: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	29,  // 103: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	31,  // 104: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	114, // 105: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
-	115, // 106: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
-	116, // 107: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
-	117, // 108: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
-	118, // 109: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	119, // 110: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	35,  // 111: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	38,  // 112: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	40,  // 113: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	120, // 114: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
-	121, // 115: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
-	122, // 116: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
-	123, // 117: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
-	124, // 118: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
-	125, // 119: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
-	126, // 120: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
-	127, // 121: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
-	128, // 122: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
-	129, // 123: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
-	130, // 124: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
-	131, // 125: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
-	132, // 126: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
-	133, // 127: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
-	134, // 128: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
-	41,  // 129: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	43,  // 130: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	46,  // 131: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	48,  // 132: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	50,  // 133: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	51,  // 134: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	53,  // 135: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	55,  // 136: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	56,  // 137: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	60,  // 138: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	62,  // 139: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	135, // 140: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	136, // 141: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
-	137, // 142: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	138, // 143: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	63,  // 144: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	65,  // 145: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	67,  // 146: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	139, // 147: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
-	140, // 148: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
-	141, // 149: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
-	80,  // 150: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	80,  // 151: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	6,   // 152: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	9,   // 153: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	80,  // 154: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	80,  // 155: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	13,  // 156: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	15,  // 157: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	80,  // 158: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	142, // 159: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
-	143, // 160: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
-	80,  // 161: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
-	80,  // 162: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
-	19,  // 163: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	22,  // 164: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	19,  // 165: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	80,  // 166: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	25,  // 167: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	113, // 168: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	28,  // 169: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	34,  // 170: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	30,  // 171: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	32,  // 172: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	88,  // 173: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	144, // 174: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	88,  // 175: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	87,  // 176: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	145, // 177: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	146, // 178: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	36,  // 179: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	39,  // 180: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	93,  // 181: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	147, // 182: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
-	148, // 183: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
-	149, // 184: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
-	150, // 185: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
-	151, // 186: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
-	152, // 187: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	153, // 188: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	153, // 189: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	154, // 190: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	155, // 191: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	156, // 192: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	157, // 193: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	157, // 194: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	158, // 195: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	159, // 196: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	42,  // 197: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	45,  // 198: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	47,  // 199: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	49,  // 200: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	58,  // 201: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	52,  // 202: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	54,  // 203: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	58,  // 204: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	57,  // 205: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	61,  // 206: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	94,  // 207: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	160, // 208: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	161, // 209: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
-	162, // 210: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	163, // 211: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	64,  // 212: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	66,  // 213: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	68,  // 214: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	164, // 215: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
-	165, // 216: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
-	166, // 217: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
-	150, // [150:218] is the sub-list for method output_type
-	82,  // [82:150] is the sub-list for method input_type
-	82,  // [82:82] is the sub-list for extension type_name
-	82,  // [82:82] is the sub-list for extension extendee
-	0,   // [0:82] is the sub-list for field type_name
+	94,  // 50: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
+	74,  // 51: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	75,  // 52: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	76,  // 53: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	77,  // 54: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
+	95,  // 55: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	20,  // 56: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	1,   // 57: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	82,  // 58: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	84,  // 59: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	96,  // 60: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
+	85,  // 61: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
+	83,  // 62: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	59,  // 63: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
+	86,  // 64: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
+	82,  // 65: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
+	96,  // 66: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
+	97,  // 67: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	98,  // 68: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	99,  // 69: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
+	100, // 70: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	101, // 71: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	102, // 72: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
+	103, // 73: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
+	104, // 74: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
+	105, // 75: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
+	106, // 76: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
+	107, // 77: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
+	108, // 78: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	78,  // 79: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	109, // 80: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	109, // 81: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	110, // 82: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
+	111, // 83: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
+	112, // 84: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
+	2,   // 85: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,   // 86: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	5,   // 87: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	8,   // 88: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	10,  // 89: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	11,  // 90: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
+	12,  // 91: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	14,  // 92: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	16,  // 93: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	17,  // 94: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
+	113, // 95: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
+	114, // 96: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
+	115, // 97: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
+	18,  // 98: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	21,  // 99: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	23,  // 100: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	24,  // 101: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	116, // 102: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	26,  // 103: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	27,  // 104: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	33,  // 105: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	29,  // 106: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	31,  // 107: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	117, // 108: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	118, // 109: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	119, // 110: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	120, // 111: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	121, // 112: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	122, // 113: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	35,  // 114: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	38,  // 115: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	40,  // 116: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	123, // 117: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
+	124, // 118: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
+	125, // 119: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
+	126, // 120: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
+	127, // 121: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
+	128, // 122: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	129, // 123: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	130, // 124: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	131, // 125: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	132, // 126: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	133, // 127: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	134, // 128: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	135, // 129: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	136, // 130: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	137, // 131: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	41,  // 132: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	43,  // 133: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	46,  // 134: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	48,  // 135: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	50,  // 136: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	51,  // 137: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	53,  // 138: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	55,  // 139: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	56,  // 140: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	60,  // 141: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	62,  // 142: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	138, // 143: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	139, // 144: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
+	140, // 145: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	141, // 146: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	63,  // 147: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	65,  // 148: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	67,  // 149: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	142, // 150: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
+	143, // 151: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
+	144, // 152: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
+	82,  // 153: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	82,  // 154: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	6,   // 155: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	9,   // 156: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	82,  // 157: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	82,  // 158: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	13,  // 159: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	15,  // 160: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	82,  // 161: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	145, // 162: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	146, // 163: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
+	82,  // 164: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
+	82,  // 165: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
+	19,  // 166: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	22,  // 167: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	19,  // 168: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	82,  // 169: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	25,  // 170: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	116, // 171: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	28,  // 172: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	34,  // 173: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	30,  // 174: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	32,  // 175: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	90,  // 176: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	147, // 177: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	90,  // 178: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	89,  // 179: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	148, // 180: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	149, // 181: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	36,  // 182: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	39,  // 183: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	95,  // 184: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	150, // 185: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
+	151, // 186: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
+	152, // 187: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
+	153, // 188: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
+	154, // 189: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
+	155, // 190: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	156, // 191: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	156, // 192: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	157, // 193: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	158, // 194: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	159, // 195: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	160, // 196: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	160, // 197: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	161, // 198: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	162, // 199: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	42,  // 200: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	45,  // 201: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	47,  // 202: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	49,  // 203: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	58,  // 204: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	52,  // 205: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	54,  // 206: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	58,  // 207: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	57,  // 208: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	61,  // 209: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	96,  // 210: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	163, // 211: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	164, // 212: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	165, // 213: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	166, // 214: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	64,  // 215: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	66,  // 216: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	68,  // 217: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	167, // 218: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
+	168, // 219: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
+	169, // 220: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
+	153, // [153:221] is the sub-list for method output_type
+	85,  // [85:153] is the sub-list for method input_type
+	85,  // [85:85] is the sub-list for extension type_name
+	85,  // [85:85] is the sub-list for extension extendee
+	0,   // [0:85] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }
@@ -5301,7 +5342,7 @@ func file_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_metadata_proto_rawDesc), len(file_metadata_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   75,
+			NumMessages:   77,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

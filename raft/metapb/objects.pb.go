@@ -485,6 +485,62 @@ func (Disk_State) EnumDescriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{13, 0}
 }
 
+// Why a disk that has not failed makes too little progress.
+type Disk_Impairment int32
+
+const (
+	Disk_IMPAIRMENT_UNSPECIFIED Disk_Impairment = 0 // none
+	Disk_HUNG                   Disk_Impairment = 1 // it completes no write
+	Disk_SLOW                   Disk_Impairment = 2 // it takes seconds for a small write, without being busy
+	Disk_UNREACHABLE            Disk_Impairment = 3 // other servers cannot reach its node's replica port
+	Disk_FLAPPING               Disk_Impairment = 4 // its node keeps going down and returning
+)
+
+// Enum value maps for Disk_Impairment.
+var (
+	Disk_Impairment_name = map[int32]string{
+		0: "IMPAIRMENT_UNSPECIFIED",
+		1: "HUNG",
+		2: "SLOW",
+		3: "UNREACHABLE",
+		4: "FLAPPING",
+	}
+	Disk_Impairment_value = map[string]int32{
+		"IMPAIRMENT_UNSPECIFIED": 0,
+		"HUNG":                   1,
+		"SLOW":                   2,
+		"UNREACHABLE":            3,
+		"FLAPPING":               4,
+	}
+)
+
+func (x Disk_Impairment) Enum() *Disk_Impairment {
+	p := new(Disk_Impairment)
+	*p = x
+	return p
+}
+
+func (x Disk_Impairment) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Disk_Impairment) Descriptor() protoreflect.EnumDescriptor {
+	return file_objects_proto_enumTypes[9].Descriptor()
+}
+
+func (Disk_Impairment) Type() protoreflect.EnumType {
+	return &file_objects_proto_enumTypes[9]
+}
+
+func (x Disk_Impairment) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Disk_Impairment.Descriptor instead.
+func (Disk_Impairment) EnumDescriptor() ([]byte, []int) {
+	return file_objects_proto_rawDescGZIP(), []int{13, 1}
+}
+
 // Every field has a row in the table in policy.go.
 type Policy struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -1880,9 +1936,10 @@ type Disk struct {
 	FileSystem   string `protobuf:"bytes,16,opt,name=file_system,json=fileSystem,proto3" json:"file_system,omitempty"`
 	AssignedType string `protobuf:"bytes,17,opt,name=assigned_type,json=assignedType,proto3" json:"assigned_type,omitempty"` // set by an operator; overrides reported_type. Since level 9
 	// An operator removed it: it is lost and has no node, whatever nodes report. Since level 9.
-	Removed       bool        `protobuf:"varint,18,opt,name=removed,proto3" json:"removed,omitempty"`
-	Errors        *DiskErrors `protobuf:"bytes,19,opt,name=errors,proto3" json:"errors,omitempty"`         // as last reported; set by the leader, not replicated
-	Corruption    *Corruption `protobuf:"bytes,20,opt,name=corruption,proto3" json:"corruption,omitempty"` // absent: none was reported. Nodes do not send it. Since level 9
+	Removed       bool            `protobuf:"varint,18,opt,name=removed,proto3" json:"removed,omitempty"`
+	Errors        *DiskErrors     `protobuf:"bytes,19,opt,name=errors,proto3" json:"errors,omitempty"`                                         // as last reported; set by the leader, not replicated
+	Corruption    *Corruption     `protobuf:"bytes,20,opt,name=corruption,proto3" json:"corruption,omitempty"`                                 // absent: none was reported. Nodes do not send it. Since level 9
+	Impairment    Disk_Impairment `protobuf:"varint,21,opt,name=impairment,proto3,enum=gabion.v1.Disk_Impairment" json:"impairment,omitempty"` // set by the leader, not replicated
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2055,6 +2112,13 @@ func (x *Disk) GetCorruption() *Corruption {
 		return x.Corruption
 	}
 	return nil
+}
+
+func (x *Disk) GetImpairment() Disk_Impairment {
+	if x != nil {
+		return x.Impairment
+	}
+	return Disk_IMPAIRMENT_UNSPECIFIED
 }
 
 // An entry in the cluster's history, for operators and watchers.
@@ -3006,7 +3070,7 @@ const file_objects_proto_rawDesc = "" +
 	"\n" +
 	"\x06LEADER\x10\x01\x12\t\n" +
 	"\x05VOTER\x10\x02\x12\v\n" +
-	"\aLEARNER\x10\x03\"\xbf\x05\n" +
+	"\aLEARNER\x10\x03\"\xd8\x06\n" +
 	"\x04Disk\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x12\n" +
@@ -3031,14 +3095,24 @@ const file_objects_proto_rawDesc = "" +
 	"\x06errors\x18\x13 \x01(\v2\x15.gabion.v1.DiskErrorsR\x06errors\x125\n" +
 	"\n" +
 	"corruption\x18\x14 \x01(\v2\x15.gabion.v1.CorruptionR\n" +
-	"corruption\"@\n" +
+	"corruption\x12:\n" +
+	"\n" +
+	"impairment\x18\x15 \x01(\x0e2\x1a.gabion.v1.Disk.ImpairmentR\n" +
+	"impairment\"@\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\n" +
 	"\n" +
 	"\x06ONLINE\x10\x01\x12\n" +
 	"\n" +
 	"\x06FAILED\x10\x02\x12\b\n" +
-	"\x04FULL\x10\x03\"\xfa\x01\n" +
+	"\x04FULL\x10\x03\"[\n" +
+	"\n" +
+	"Impairment\x12\x1a\n" +
+	"\x16IMPAIRMENT_UNSPECIFIED\x10\x00\x12\b\n" +
+	"\x04HUNG\x10\x01\x12\b\n" +
+	"\x04SLOW\x10\x02\x12\x0f\n" +
+	"\vUNREACHABLE\x10\x03\x12\f\n" +
+	"\bFLAPPING\x10\x04\"\xfa\x01\n" +
 	"\x05Event\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x12\n" +
@@ -3105,7 +3179,7 @@ func file_objects_proto_rawDescGZIP() []byte {
 	return file_objects_proto_rawDescData
 }
 
-var file_objects_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
+var file_objects_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
 var file_objects_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_objects_proto_goTypes = []any{
 	(Policy_Spread)(0),          // 0: gabion.v1.Policy.Spread
@@ -3117,75 +3191,77 @@ var file_objects_proto_goTypes = []any{
 	(Member_State)(0),           // 6: gabion.v1.Member.State
 	(Node_Role)(0),              // 7: gabion.v1.Node.Role
 	(Disk_State)(0),             // 8: gabion.v1.Disk.State
-	(*Policy)(nil),              // 9: gabion.v1.Policy
-	(*Claim)(nil),               // 10: gabion.v1.Claim
-	(*Volume)(nil),              // 11: gabion.v1.Volume
-	(*Move)(nil),                // 12: gabion.v1.Move
-	(*RebalanceSettings)(nil),   // 13: gabion.v1.RebalanceSettings
-	(*Source)(nil),              // 14: gabion.v1.Source
-	(*Attachment)(nil),          // 15: gabion.v1.Attachment
-	(*Consumer)(nil),            // 16: gabion.v1.Consumer
-	(*Grant)(nil),               // 17: gabion.v1.Grant
-	(*Run)(nil),                 // 18: gabion.v1.Run
-	(*Incarnation)(nil),         // 19: gabion.v1.Incarnation
-	(*Member)(nil),              // 20: gabion.v1.Member
-	(*Node)(nil),                // 21: gabion.v1.Node
-	(*Disk)(nil),                // 22: gabion.v1.Disk
-	(*Event)(nil),               // 23: gabion.v1.Event
-	(*Fence)(nil),               // 24: gabion.v1.Fence
-	(*Takeover)(nil),            // 25: gabion.v1.Takeover
-	(*CommitRuns)(nil),          // 26: gabion.v1.CommitRuns
-	(*Leave)(nil),               // 27: gabion.v1.Leave
-	(*Join)(nil),                // 28: gabion.v1.Join
-	(*MoveRun)(nil),             // 29: gabion.v1.MoveRun
-	(*DropReplica)(nil),         // 30: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil), // 31: gabion.v1.ConfirmWriteThrough
-	(*TakeCut)(nil),             // 32: gabion.v1.TakeCut
-	(*FinishCut)(nil),           // 33: gabion.v1.FinishCut
-	(*ConfirmSize)(nil),         // 34: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),       // 35: gabion.v1.ConfirmDetach
-	(*VolumeIntegrity)(nil),     // 36: gabion.v1.VolumeIntegrity
-	(*Load)(nil),                // 37: gabion.v1.Load
-	(*VolumeRecovery)(nil),      // 38: gabion.v1.VolumeRecovery
-	(*Schedules)(nil),           // 39: gabion.v1.Schedules
-	(*Revert)(nil),              // 40: gabion.v1.Revert
-	(*DiskErrors)(nil),          // 41: gabion.v1.DiskErrors
-	(*Corruption)(nil),          // 42: gabion.v1.Corruption
+	(Disk_Impairment)(0),        // 9: gabion.v1.Disk.Impairment
+	(*Policy)(nil),              // 10: gabion.v1.Policy
+	(*Claim)(nil),               // 11: gabion.v1.Claim
+	(*Volume)(nil),              // 12: gabion.v1.Volume
+	(*Move)(nil),                // 13: gabion.v1.Move
+	(*RebalanceSettings)(nil),   // 14: gabion.v1.RebalanceSettings
+	(*Source)(nil),              // 15: gabion.v1.Source
+	(*Attachment)(nil),          // 16: gabion.v1.Attachment
+	(*Consumer)(nil),            // 17: gabion.v1.Consumer
+	(*Grant)(nil),               // 18: gabion.v1.Grant
+	(*Run)(nil),                 // 19: gabion.v1.Run
+	(*Incarnation)(nil),         // 20: gabion.v1.Incarnation
+	(*Member)(nil),              // 21: gabion.v1.Member
+	(*Node)(nil),                // 22: gabion.v1.Node
+	(*Disk)(nil),                // 23: gabion.v1.Disk
+	(*Event)(nil),               // 24: gabion.v1.Event
+	(*Fence)(nil),               // 25: gabion.v1.Fence
+	(*Takeover)(nil),            // 26: gabion.v1.Takeover
+	(*CommitRuns)(nil),          // 27: gabion.v1.CommitRuns
+	(*Leave)(nil),               // 28: gabion.v1.Leave
+	(*Join)(nil),                // 29: gabion.v1.Join
+	(*MoveRun)(nil),             // 30: gabion.v1.MoveRun
+	(*DropReplica)(nil),         // 31: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 32: gabion.v1.ConfirmWriteThrough
+	(*TakeCut)(nil),             // 33: gabion.v1.TakeCut
+	(*FinishCut)(nil),           // 34: gabion.v1.FinishCut
+	(*ConfirmSize)(nil),         // 35: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 36: gabion.v1.ConfirmDetach
+	(*VolumeIntegrity)(nil),     // 37: gabion.v1.VolumeIntegrity
+	(*Load)(nil),                // 38: gabion.v1.Load
+	(*VolumeRecovery)(nil),      // 39: gabion.v1.VolumeRecovery
+	(*Schedules)(nil),           // 40: gabion.v1.Schedules
+	(*Revert)(nil),              // 41: gabion.v1.Revert
+	(*DiskErrors)(nil),          // 42: gabion.v1.DiskErrors
+	(*Corruption)(nil),          // 43: gabion.v1.Corruption
 }
 var file_objects_proto_depIdxs = []int32{
 	0,  // 0: gabion.v1.Policy.spread:type_name -> gabion.v1.Policy.Spread
 	1,  // 1: gabion.v1.Policy.access:type_name -> gabion.v1.Policy.Access
 	2,  // 2: gabion.v1.Policy.durability:type_name -> gabion.v1.Policy.Durability
 	3,  // 3: gabion.v1.Policy.on_full:type_name -> gabion.v1.Policy.OnFull
-	9,  // 4: gabion.v1.Volume.policy:type_name -> gabion.v1.Policy
+	10, // 4: gabion.v1.Volume.policy:type_name -> gabion.v1.Policy
 	4,  // 5: gabion.v1.Volume.format:type_name -> gabion.v1.Volume.Format
-	14, // 6: gabion.v1.Volume.source:type_name -> gabion.v1.Source
-	9,  // 7: gabion.v1.Volume.wanted_policy:type_name -> gabion.v1.Policy
-	10, // 8: gabion.v1.Volume.claim:type_name -> gabion.v1.Claim
-	36, // 9: gabion.v1.Volume.integrity:type_name -> gabion.v1.VolumeIntegrity
-	37, // 10: gabion.v1.Volume.load:type_name -> gabion.v1.Load
-	38, // 11: gabion.v1.Volume.recovery:type_name -> gabion.v1.VolumeRecovery
-	39, // 12: gabion.v1.Volume.schedules:type_name -> gabion.v1.Schedules
-	40, // 13: gabion.v1.Volume.revert:type_name -> gabion.v1.Revert
+	15, // 6: gabion.v1.Volume.source:type_name -> gabion.v1.Source
+	10, // 7: gabion.v1.Volume.wanted_policy:type_name -> gabion.v1.Policy
+	11, // 8: gabion.v1.Volume.claim:type_name -> gabion.v1.Claim
+	37, // 9: gabion.v1.Volume.integrity:type_name -> gabion.v1.VolumeIntegrity
+	38, // 10: gabion.v1.Volume.load:type_name -> gabion.v1.Load
+	39, // 11: gabion.v1.Volume.recovery:type_name -> gabion.v1.VolumeRecovery
+	40, // 12: gabion.v1.Volume.schedules:type_name -> gabion.v1.Schedules
+	41, // 13: gabion.v1.Volume.revert:type_name -> gabion.v1.Revert
 	5,  // 14: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
 	6,  // 15: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
-	19, // 16: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
+	20, // 16: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
 	7,  // 17: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
 	8,  // 18: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
-	19, // 19: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
-	41, // 20: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
-	42, // 21: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
-	20, // 22: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
-	18, // 23: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
-	20, // 24: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
-	20, // 25: gabion.v1.Join.member:type_name -> gabion.v1.Member
-	18, // 26: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
-	20, // 27: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
-	28, // [28:28] is the sub-list for method output_type
-	28, // [28:28] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	20, // 19: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
+	42, // 20: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
+	43, // 21: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
+	9,  // 22: gabion.v1.Disk.impairment:type_name -> gabion.v1.Disk.Impairment
+	21, // 23: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
+	19, // 24: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
+	21, // 25: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
+	21, // 26: gabion.v1.Join.member:type_name -> gabion.v1.Member
+	19, // 27: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
+	21, // 28: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
+	29, // [29:29] is the sub-list for method output_type
+	29, // [29:29] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_objects_proto_init() }
@@ -3205,7 +3281,7 @@ func file_objects_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_objects_proto_rawDesc), len(file_objects_proto_rawDesc)),
-			NumEnums:      9,
+			NumEnums:      10,
 			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   0,

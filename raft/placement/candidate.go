@@ -20,7 +20,7 @@ type candidate struct {
 
 	room           bool // it can allocate a run
 	aboveHighWater bool
-	up             bool // its node is up
+	up             bool // its node is up, and the primary can write to it
 	member         bool // of the volume, with or without runs
 	holds          bool // it is in one of the volume's replica sets
 	out            bool // it is marked out
@@ -33,8 +33,8 @@ type standing int
 const (
 	ready    standing = iota
 	behind            // its node is up, but it is marked out or not admitted
-	away              // its node is down
-	cordoned          // like the following ones, still better than blocking writes
+	away              // its node is down, or the disk is hung or unreachable
+	cordoned          // or slow or flapping; like the following ones, still better than blocking writes
 	leaving           // draining or lost
 	missed            // cordoned or leaving, and its node is down
 )
@@ -103,11 +103,12 @@ func (c Cell) placer(q Request) *placer {
 func fileSystemOf(d *metapb.Disk) string { return cmp.Or(d.FileSystem, d.Id) }
 
 func (p *placer) candidate(n *metapb.Node, d *metapb.Disk, growth int64) *candidate {
+	up := n.Up && (!d.Stalled() || d.Impairment == metapb.Disk_UNREACHABLE && n.Name == p.q.Near)
 	c := &candidate{
 		id: d.Id, node: n.Name, rack: n.Rack, fileSystem: fileSystemOf(d), hash: mixString(d.Id),
 		capacity: float64(max(d.Capacity, 1)), available: float64(max(d.Available, 1)),
 		room:           d.State == metapb.Disk_ONLINE && d.Capacity > 0 && d.Available >= max(p.q.ExtentSize, 1),
-		aboveHighWater: AboveHighWater(d), up: n.Up, serving: n.Up,
+		aboveHighWater: AboveHighWater(d), up: up, serving: up,
 	}
 	c.load = 1 - c.share() + float64(growth+ExpectedGrowth(p.q.Size, d))/c.capacity
 	if i := slices.IndexFunc(p.q.Members, func(m *metapb.Member) bool { return m.DiskId == d.Id }); i >= 0 {
@@ -118,13 +119,13 @@ func (p *placer) candidate(n *metapb.Node, d *metapb.Disk, growth int64) *candid
 		}
 	}
 	switch {
-	case (Leaves(d) || n.Cordoned) && !n.Up:
+	case (Leaves(d) || n.Cordoned) && !up:
 		c.standing = missed
 	case Leaves(d):
 		c.standing = leaving
-	case n.Cordoned:
+	case n.Cordoned, up && d.Impaired():
 		c.standing = cordoned
-	case !n.Up:
+	case !up:
 		c.standing = away
 	}
 	return c

@@ -81,7 +81,7 @@ func refused(wish []string, refusals []error) error {
 func (c Cell) ready() map[string]int {
 	room := map[string]bool{}
 	for _, d := range c.Disks {
-		if d.State == metapb.Disk_ONLINE && d.Available > 0 {
+		if d.State == metapb.Disk_ONLINE && d.Available > 0 && !d.Impaired() {
 			room[d.Node] = true
 		}
 	}

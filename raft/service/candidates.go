@@ -52,7 +52,7 @@ func (s *Service) assess(v *metadata.View, id block.VolumeID, entry string) (lis
 	slices.SortStableFunc(nodes, func(a, b *metapb.Node) int {
 		return cmp.Or(first(a.GetRack() == vol.GetRack(), b.GetRack() == vol.GetRack()), cmp.Compare(room[b.GetName()], room[a.GetName()]))
 	})
-	attachments := v.Attachments(id)
+	attachments, impaired := v.Attachments(id), s.impairedNodes(disks, has)
 	for _, n := range nodes {
 		c := primaries.Candidate{Node: n.GetName(), Entry: n.GetName() == entry}
 		switch {
@@ -60,8 +60,12 @@ func (s *Service) assess(v *metadata.View, id block.VolumeID, entry string) (lis
 			c.Fitness = primaries.NoReplica
 		case has[c.Node] == behind:
 			c.Fitness = primaries.OutOfSync
+		case impaired[c.Node] == primaries.Hung:
+			c.Fitness = primaries.Hung
 		case consumes[c.Node]:
 			c.Fitness = primaries.Unsafe
+		case impaired[c.Node] == primaries.Impaired:
+			c.Fitness = primaries.Impaired
 		case !n.GetUp() || s.serving.health(n).unready:
 			c.Fitness = primaries.Unready
 		case n.GetCordoned() || !keepsData[c.Node]:
@@ -75,6 +79,28 @@ func (s *Service) assess(v *metadata.View, id block.VolumeID, entry string) (lis
 		list = append(list, c)
 	}
 	return list
+}
+
+// impairedNodes rates the nodes of a volume's eligible disks as Fit, Impaired or Hung. A node's best
+// disk decides, since the primary can mark the others out.
+func (s *Service) impairedNodes(disks []*metapb.Disk, has copies) map[string]primaries.Fitness {
+	rating := map[string]primaries.Fitness{}
+	holdsReplica := func(node string) bool { return len(has) == 0 || has[node] != noCopy }
+	for _, d := range disks {
+		fitness := primaries.Fit
+		switch {
+		case d.GetState() == metapb.Disk_FAILED:
+			continue
+		case d.GetImpairment() == metapb.Disk_HUNG:
+			fitness = primaries.Hung
+		case d.Impaired() || slices.ContainsFunc(s.nodes.brokenPaths(d.GetNode()), holdsReplica):
+			fitness = primaries.Impaired
+		}
+		if other, rated := rating[d.GetNode()]; !rated || fitness < other {
+			rating[d.GetNode()] = fitness
+		}
+	}
+	return rating
 }
 
 // consumerDistance returns how far a node is from the nearest consumer. A consumer's rack is known

@@ -23,7 +23,7 @@ func (d *diagnosis) describeActivity() {
 			work[w.From] = work[w.From].plus(plannedWork{1, w.Bytes, w.Reason})
 		}
 	}
-	trials := rebuildTrials
+	trials, impaired := rebuildTrials, d.service.nodes.replaceable(d.view)
 	for _, c := range d.causes {
 		if len(c.disks) == 0 || len(c.volumes) == 0 {
 			continue
@@ -32,7 +32,8 @@ func (d *diagnosis) describeActivity() {
 		for _, disk := range c.disks {
 			planned = planned.plus(work[disk])
 		}
-		switch unavailable := c.kind == rackDown || c.kind == nodeDown || c.kind == diskFailed; {
+		timed := impaired[c.disks[0]] && c == d.impairment(d.disks[c.disks[0]])
+		switch unavailable := c.kind == rackDown || c.kind == nodeDown || c.kind == diskFailed || timed; {
 		case planned.moves > 0 || c.leaving:
 			d.describeMoves(c, planned)
 		case unavailable:
@@ -57,7 +58,7 @@ func (w plannedWork) plus(o plannedWork) plannedWork {
 
 func (d *diagnosis) describeMoves(c *cause, planned plannedWork) {
 	activity := "Moving data to other disks"
-	if slices.ContainsFunc(c.disks, func(disk string) bool { return !d.reachable(disk) }) {
+	if slices.ContainsFunc(c.disks, func(disk string) bool { return !d.reachable(disk) || d.disks[disk].Stalled() }) {
 		activity = "Rebuilding the replicas on other disks"
 	}
 	switch {

@@ -8,11 +8,16 @@ const (
 	rackDown
 	nodeDown
 	diskFailed
+	diskHung
+	portUnreachable
 	diskFull
 	volumeClosed
 	volumeBlocked
 	volumeDamaged
 	quorumAtRisk
+	nodeFlapping
+	diskSlow
+	pathBroken
 	rebuilding
 	resyncing
 	diskCorrupting
@@ -47,11 +52,16 @@ func (k causeKind) about() (name, several string) {
 		rackDown:         {"RackDown", "racks are down"},
 		nodeDown:         {"NodeDown", "nodes are down"},
 		diskFailed:       {"DiskFailed", "disks have failed"},
+		diskHung:         {"DiskHung", "disks are hung"},
+		portUnreachable:  {"ReplicaPortUnreachable", "nodes have an unreachable replica port"},
 		diskFull:         {"DiskFull", "disks are full"},
 		volumeClosed:     {"VolumeClosed", "volumes are closed by the quorum recovery"},
 		volumeBlocked:    {"VolumeBlocked", "volumes have blocked I/O"},
 		volumeDamaged:    {"VolumeDamaged", "volumes have damaged data"},
 		quorumAtRisk:     {"QuorumAtRisk"},
+		nodeFlapping:     {"NodeFlapping", "nodes are flapping"},
+		diskSlow:         {"DiskSlow", "disks are very slow"},
+		pathBroken:       {"ReplicaPathBroken", "nodes cannot reach other nodes' replica ports"},
 		rebuilding:       {"Rebuild", "lost disks still hold data"},
 		resyncing:        {"Resync", "nodes have replicas that missed writes"},
 		diskCorrupting:   {"DiskCorrupting", "disks keep corrupting data"},

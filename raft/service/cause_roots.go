@@ -55,7 +55,7 @@ func (d *diagnosis) diskState(disk *metapb.Disk) *cause {
 	return nil
 }
 
-// diskConditions returns the conditions of the disks' states.
+// diskConditions returns the conditions of the disks' states and impairments.
 func (d *diagnosis) diskConditions(disks []*metapb.Disk) (list []*metapb.Condition) {
 	for i, disk := range disks {
 		for _, x := range diskConditions(disks[i : i+1]) {
@@ -63,7 +63,7 @@ func (d *diagnosis) diskConditions(disks []*metapb.Disk) (list []*metapb.Conditi
 			list = append(list, x)
 		}
 	}
-	return list
+	return append(list, d.impairmentConditions(disks)...)
 }
 
 // retirement returns the reason why a disk's data must be elsewhere, now or soon, or nil.
@@ -73,6 +73,8 @@ func (d *diagnosis) retirement(disk *metapb.Disk) *cause {
 		return c
 	}
 	switch {
+	case disk.Impaired():
+		return d.impairment(disk)
 	case !d.reachable(disk.GetId()) && !disk.GetRemoved():
 		return d.cause(diskFailed, object)
 	case d.service.corrupting(disk):
@@ -109,9 +111,9 @@ func (d *diagnosis) leavingDisk(disk *metapb.Disk, x *metapb.Condition, empty bo
 func (d *diagnosis) root(r replica) *cause {
 	disk := d.disks[r.disk]
 	switch {
-	case r.resyncs:
+	case r.resyncs && !disk.Impaired():
 		return d.resync(disk.GetNode())
-	case !r.reachable || placement.Leaves(disk):
+	case !r.reachable || disk.Impaired() || placement.Leaves(disk):
 		return d.retirement(disk)
 	}
 	return d.diskState(disk)
@@ -198,7 +200,7 @@ func (d *diagnosis) volumeComplaint(vol *metapb.Volume, l metadata.Layout, x *me
 	for _, r := range replicas {
 		disk := d.disks[r.disk]
 		switch {
-		case blocked && !r.out && !r.reachable:
+		case blocked && !r.out && (!r.reachable || disk.Stalled()):
 			d.root(r).affects(vol, true)
 			return d.root(r)
 		case blocked && !r.out && disk.GetState() == metapb.Disk_FULL:

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/gabion-storage/gabion/raft/internal/primaries"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -30,11 +31,14 @@ func (s *Service) Resign(ctx context.Context, in *metapb.ResignRequest) (*metapb
 	if err != nil {
 		return nil, err
 	}
-	next, err := s.successor(ctx, v, id, in.GetTo())
+	gaveUp := in.GetTo() == "" && !in.GetOrderly()
+	next, err := s.next(v, id, in.GetTo(), func(node string) bool {
+		return !(gaveUp && s.asImpaired(v, id, node)) && s.answers(ctx, v, node)
+	})
 	if err != nil {
 		return nil, err
 	}
-	if in.GetTo() == "" && !in.GetOrderly() {
+	if gaveUp {
 		s.serving.setGaveUp(v.Node(v.Grant(id).GetNode()), s.config.Clock())
 	}
 	why := in.GetWhy()
@@ -46,6 +50,15 @@ func (s *Service) Resign(ctx context.Context, in *metapb.ResignRequest) (*metapb
 		c.Resigned = in.GetGeneration()
 	}
 	return &metapb.ResignResponse{Node: next.GetName()}, s.grant(ctx, c)
+}
+
+// asImpaired reports whether a node is no better than a volume's impaired primary. If all disks
+// stall together, the volume must not circle among their nodes.
+func (s *Service) asImpaired(v *metadata.View, id block.VolumeID, node string) bool {
+	_, disks := s.eligible(v, id)
+	rating := s.impairedNodes(disks, copiesOf(v, id))
+	primary := rating[v.Grant(id).GetNode()]
+	return rating[node] == primaries.Hung || primary != primaries.Fit && rating[node] >= primary
 }
 
 // successor returns the next primary of a volume: the requested node, or the best candidate. It

@@ -45,7 +45,7 @@ func (s *Service) reach(v *metadata.View) reach {
 
 func (r reach) reachable(disk string) bool {
 	d := r.disks[disk]
-	return r.up[d.GetNode()] && d.GetState() != metapb.Disk_FAILED
+	return r.up[d.GetNode()] && d.GetState() != metapb.Disk_FAILED && d.GetImpairment() != metapb.Disk_HUNG
 }
 
 // replica is the state of a volume on one disk that holds some of its data.
@@ -99,7 +99,7 @@ func (r reach) replicas(l metadata.Layout) (list []replica, least int) {
 func (r reach) mayResync(vol *metapb.Volume, disk string) bool {
 	d := r.disks[disk]
 	noRoom := d.GetState() == metapb.Disk_FULL || placement.AboveHighWater(d) && r.hindered["volume "+vol.GetName()]
-	return r.reachable(disk) && !placement.Leaves(d) && !noRoom
+	return r.reachable(disk) && !d.Stalled() && !placement.Leaves(d) && !noRoom
 }
 
 // starves reports whether a replica presumably blocks writes although the primary does not say so:

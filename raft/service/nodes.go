@@ -32,6 +32,10 @@ type nodes struct {
 	lives   map[string]life
 	reports map[string]*metapb.Disk        // by disk id
 	wrong   map[string][]*metapb.Condition // by node, as it reported last
+	ports   replicaPorts
+
+	began     time.Time       // when the term's observations started
+	inherited map[string]bool // the disks that were lost then, on nodes without an outage
 }
 
 // life is the liveness record of one node.
@@ -40,6 +44,9 @@ type life struct {
 	heard  bool      // seen is a real sign of life
 	silent bool      // it failed a probe and was not heard from since
 	back   time.Time // when it last returned from being down; zero: never
+
+	blamed  bool // a replica on it was marked out since its last sign of life
+	returns interruptions
 }
 
 func newNodes(downAfter time.Duration, clock func() time.Time) *nodes {
@@ -61,6 +68,12 @@ func (n *nodes) begin(v *metadata.View, term uint64) {
 	clear(n.reports)
 	clear(n.wrong)
 	n.usage.reset()
+	n.ports, n.began, n.inherited = replicaPorts{}, n.clock(), map[string]bool{}
+	for _, d := range v.Disks() {
+		if d.GetLost() && v.Outage(d.GetNode()) == nil {
+			n.inherited[d.GetId()] = true
+		}
+	}
 	for _, node := range v.Nodes() {
 		n.lives[node.GetName()] = life{seen: n.clock()}
 	}
@@ -78,7 +91,10 @@ func (n *nodes) heard(v *metadata.View, node string, disks []*metapb.Disk) {
 	if known && !n.isUp(l) {
 		l.back = n.clock()
 	}
-	l.seen, l.heard, l.silent = n.clock(), true, false
+	if known && (!n.isUp(l) || l.blamed && n.clock().Sub(l.seen) >= missedBeat) {
+		l.returns.add(n.clock())
+	}
+	l.seen, l.heard, l.silent, l.blamed = n.clock(), true, false, false
 	n.lives[node] = l
 	for _, d := range disks {
 		if known := diskOf(v, d.GetId()); known.GetNode() == node {
@@ -200,7 +216,7 @@ func (n *nodes) heardWithin(node string, d time.Duration) bool {
 }
 
 // lost reports whether the leader of a term has itself observed that a disk is unavailable:
-// orphaned, failed, or on a node that was silent for downAfter. It is false until begin has run for
+// orphaned, failed, hung, or on a node that was silent for downAfter. It is false until begin has run for
 // that term.
 func (n *nodes) lost(v *metadata.View, disk string, term uint64) bool {
 	d, failed := diskOf(v, disk), n.failed(v, disk)
@@ -209,7 +225,7 @@ func (n *nodes) lost(v *metadata.View, disk string, term uint64) bool {
 	return n.term == term && (failed || n.clock().Sub(n.lives[d.GetNode()].seen) >= n.downAfter)
 }
 
-// failed reports whether a disk is orphaned or was last reported as failed.
+// failed reports whether a disk is orphaned or was last reported as failed or hung.
 func (n *nodes) failed(v *metadata.View, disk string) bool {
 	d := diskOf(v, disk)
 	n.mu.Lock()
@@ -217,7 +233,7 @@ func (n *nodes) failed(v *metadata.View, disk string) bool {
 	if r := n.reports[disk]; r != nil && r.GetNode() == d.GetNode() {
 		d = r
 	}
-	return d.GetState() == metapb.Disk_FAILED
+	return d.GetState() == metapb.Disk_FAILED || d.GetImpairment() == metapb.Disk_HUNG
 }
 
 // all are the registered nodes, with what the leader knows of them.
@@ -248,6 +264,10 @@ func (n *nodes) asReported(list []*metapb.Disk) []*metapb.Disk {
 				r.Drained, r.Lost, r.AssignedType, r.Corruption = d.GetDrained(), d.GetLost(), d.GetAssignedType(), d.GetCorruption()
 			}
 			list[i] = r
+		}
+		if impairment := n.impairmentOf(list[i]); impairment != list[i].GetImpairment() {
+			list[i] = proto.CloneOf(list[i])
+			list[i].Impairment = impairment
 		}
 	}
 	return list
@@ -299,18 +319,21 @@ func (s *Service) ListDisks(ctx context.Context, _ *metapb.ListDisksRequest) (*m
 	return &metapb.ListDisksResponse{Disks: slices.DeleteFunc(s.shownDisks(v, s.nodes.disks(v)), gone)}, nil
 }
 
-// shownDisks adds derived fields to disks: the runs left to move, and whether the node is down.
+// shownDisks adds derived fields to disks: the runs left to move, and the problem of a disk whose
+// node is down or that is impaired.
 func (s *Service) shownDisks(v *metadata.View, list []*metapb.Disk) []*metapb.Disk {
 	contents := v.Contents(placement.Leaves)
 	for i, d := range list {
 		node := d.GetNode()
 		down := node != "" && d.GetProblem() == "" && !s.shownUp(v, node)
-		if !down && !placement.Leaves(d) {
+		if !down && !placement.Leaves(d) && !d.Impaired() {
 			continue
 		}
 		d = proto.CloneOf(d)
 		if d.Runs = contents[d.GetId()].Runs; down {
-			d.Problem = "node " + node + " is down"
+			d.Problem, d.Impairment = "node "+node+" is down", metapb.Disk_IMPAIRMENT_UNSPECIFIED
+		} else if d.Impaired() {
+			d.Problem = impairmentProblem(d)
 		}
 		list[i] = d
 	}

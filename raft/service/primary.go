@@ -128,6 +128,9 @@ func (s *Service) Propose(ctx context.Context, in *metapb.ProposeRequest) (*meta
 		return nil, err
 	}
 	s.trackMove(v, f)
+	if leave := f.GetLeave(); leave != nil && !leave.GetFull() {
+		s.nodes.markedOut(diskOf(v, leave.GetDiskId()).GetNode())
+	}
 	return &metapb.ProposeResponse{Index: index, Version: vol.GetVersion()}, nil
 }
 
@@ -148,13 +151,14 @@ func (s *Service) trackMove(before *metadata.View, f *metapb.FencedCommand) {
 
 // least returns how many replicas must stay in sync when one is marked out. To a partitioned
 // primary every other node looks dead, so its report alone cannot go below the policy's minimum.
-// That takes either the replica's own report that it restarted, or this leader being unable to
-// reach it too.
+// That takes either the replica's own report that it restarted, or this leader finding it
+// unavailable too. A primary whose own disk is hung is no better than the replica.
 func (s *Service) least(v *metadata.View, volume string, c *metapb.Leave) uint32 {
 	leadership, _ := s.consensus.Leadership()
-	if c.GetRestarted() || leadership.Leads && s.nodes.lost(v, c.GetDiskId(), leadership.Term) {
+	vol, id, _ := findID(v, volume) // the state machine refuses a missing volume
+	unavailable := s.nodes.lost(v, c.GetDiskId(), leadership.Term) || s.nodes.portUnreachable(diskOf(v, c.GetDiskId()).GetNode())
+	if c.GetRestarted() || leadership.Leads && unavailable && !s.primaryHangs(v, id) {
 		return 1
 	}
-	vol, _, _ := findID(v, volume) // the state machine refuses a missing volume
 	return uint32(placement.MinReplicas(int(vol.GetPolicy().GetReplicas())))
 }

@@ -145,7 +145,7 @@ func (b *primaryBalancer) mayHandOver(v *metadata.View, id block.VolumeID) bool 
 	vol, grant, members := v.Volume(id), v.Grant(id), v.Copies(id)
 	unsettled := func(m *metapb.Member) bool {
 		d := diskOf(v, m.GetDiskId())
-		reachable := b.outage(v, d) == ""
+		reachable := b.outage(v, d) == "" && !b.nodes.portUnreachable(d.GetNode()) && !b.nodes.cutOff(grant.GetNode(), d.GetNode())
 		if m.GetState() == metapb.Member_IN {
 			return !reachable || b.serving.health(v.Node(d.GetNode())).unready
 		}

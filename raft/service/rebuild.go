@@ -74,7 +74,7 @@ func (c *caretaker) markLostDisks(ctx context.Context, v *metadata.View, term ui
 	var lost []string
 	for _, id := range slices.Sorted(maps.Keys(c.away)) {
 		switch {
-		case c.away[id] < c.config.RebuildAfter || len(lost) == lostAtOnce:
+		case c.away[id] < c.config.RebuildAfter || diskOf(v, id).GetLost() || len(lost) == lostAtOnce:
 		case diskOf(v, id).GetNode() == "" && !v.Holds(id):
 			c.away[id] = 0 // orphaned and empty: check again after another period
 		default:
@@ -91,11 +91,12 @@ func (c *caretaker) markLostDisks(ctx context.Context, v *metadata.View, term ui
 	}
 }
 
-// trackOutages updates how long each disk has been unavailable.
+// trackOutages updates how long each disk has been unavailable or impaired. An impaired disk is
+// timed even while it is lost, because a restart of its server clears that mark.
 func (c *caretaker) trackOutages(v *metadata.View, term uint64, passed time.Duration) {
-	away := map[string]time.Duration{}
+	away, impaired := map[string]time.Duration{}, c.nodes.replaceable(v)
 	for _, d := range v.Disks() {
-		if id := d.GetId(); !d.GetLost() && c.nodes.lost(v, id, term) {
+		if id := d.GetId(); impaired[id] || !d.GetLost() && c.nodes.lost(v, id, term) {
 			if before, known := c.away[id]; known {
 				away[id] = before + passed
 			} else {

@@ -118,7 +118,7 @@ func reportedDisks(v *metadata.View, node string, in diskReport) (disks []*metap
 			continue
 		}
 		d.ReportedType, d.FileSystem, d.AssignedType, d.Removed = "", "", "", false
-		d.Errors, d.Corruption = nil, nil
+		d.Errors, d.Corruption, d.Impairment = nil, nil, metapb.Disk_IMPAIRMENT_UNSPECIFIED
 		if storesTraits {
 			t := cmp.Or(in.GetTraits()[d.GetId()], &metapb.DiskTraits{Type: old.GetReportedType(), FileSystem: old.GetFileSystem()})
 			d.ReportedType, d.FileSystem = t.GetType(), t.GetFileSystem()
@@ -195,15 +195,16 @@ func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 		return nil, fmt.Errorf("%w: server process %.300q of node %q is not the registered one", block.ErrNotFound, p, in.GetNode())
 	}
 	in.Disks = reportedDisks(v, node.GetName(), in)
-	if !sameDisks(v, in.GetNode(), in.GetDisks()) {
-		put := &metapb.PutDisks{Node: in.GetNode(), Disks: in.GetDisks()}
+	stored := slices.DeleteFunc(slices.Clone(in.GetDisks()), func(d *metapb.Disk) bool { return s.nodes.staysLost(v, in, d) })
+	if !sameDisks(v, in.GetNode(), stored) {
+		put := &metapb.PutDisks{Node: in.GetNode(), Disks: stored}
 		if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: put}}); err != nil {
 			return nil, err
 		}
 	}
 	v = s.machine.View()
 	for _, d := range in.GetDisks() {
-		d.Errors = in.GetErrors()[d.GetId()]
+		d.Errors, d.Impairment = in.GetErrors()[d.GetId()], reportedImpairment(in, d.GetId())
 	}
 	s.nodes.heard(v, in.GetNode(), in.GetDisks())
 	s.recordCorruption(ctx, v, node, in.GetDisks())
@@ -211,5 +212,7 @@ func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 	s.serving.setUnready(node, in.GetUnready())
 	s.traffic.heard(in.GetNode(), in.GetTraffic(), s.config.Clock())
 	s.copying.heard(in.GetNode(), busyNodes(v, in), s.config.Clock())
-	return &metapb.ReportDisksResponse{UsageVersion: s.nodes.usage.apply(v, in)}, nil
+	return &metapb.ReportDisksResponse{
+		UsageVersion: s.nodes.usage.apply(v, in), ProbeNodes: s.nodes.witnessed(v, in.GetNode(), in.GetReplicaPorts()),
+	}, nil
 }

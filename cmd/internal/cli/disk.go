@@ -87,7 +87,7 @@ func (a *app) diskListCommand() *cobra.Command {
 					t.row("NODE", "PATH", "STATE", "CAPACITY", "AVAILABLE", "MODE", "ID", "LEAVING", "LEFT", "TYPE", "DAMAGE", "PROBLEM")
 					for _, d := range views {
 						leaving, left := drainColumns(d.Drained, d.Lost, d.Left)
-						t.row(d.Node, d.Path, d.State, block.FormatSize(d.Capacity), block.FormatSize(d.Available), d.IOMode, d.ID, leaving, left, d.Type, d.damage(), d.Problem)
+						t.row(d.Node, d.Path, cmp.Or(d.Impairment, d.State), block.FormatSize(d.Capacity), block.FormatSize(d.Available), d.IOMode, d.ID, leaving, left, d.Type, d.damage(), d.Problem)
 					}
 				})
 			})

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -45,6 +46,7 @@ type (
 		MaxFileSize int64  `json:"max_file_size,omitempty"` // bytes; absent: unknown
 		Type        string `json:"type,omitempty"`          // absent: unknown
 		Removed     bool   `json:"removed,omitempty"`       // listed until its replicas are rebuilt
+		Impairment  string `json:"impairment,omitempty"`    // hung, slow, unreachable or flapping
 
 		// Totals since its server started.
 		CorruptBlocks        uint64 `json:"corrupt_blocks"`
@@ -64,12 +66,19 @@ func viewNode(n *metapb.Node) nodeView {
 	}
 }
 
+func impairmentName(d *metapb.Disk) string {
+	if !d.Impaired() {
+		return ""
+	}
+	return strings.ToLower(d.GetImpairment().String())
+}
+
 func viewDisk(d *metapb.Disk) diskView {
 	return diskView{
 		ID: d.GetId(), Node: d.GetNode(), Path: d.GetPath(), State: diskStates[d.GetState()], Problem: d.GetProblem(),
 		Capacity: d.GetCapacity(), Available: d.GetAvailable(), IOMode: d.GetIoMode(), Reflink: d.GetReflink(),
 		Drained: d.GetDrained(), Lost: d.GetLost(), Left: d.GetRuns(), MaxFileSize: d.GetMaxFileSize(),
-		Type: placement.DiskType(d), Removed: d.GetRemoved(),
+		Type: placement.DiskType(d), Removed: d.GetRemoved(), Impairment: impairmentName(d),
 		CorruptBlocks: d.GetErrors().GetCorruptBlocks(), DamagedChecksumPages: d.GetErrors().GetDamagedPages(), ReadErrors: d.GetErrors().GetReadErrors(),
 		Incidents: viewAll(unixTime, d.GetCorruption().GetIncidents()),
 	}

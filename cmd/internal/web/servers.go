@@ -120,6 +120,8 @@ func diskState(d *metapb.Disk, serverUp bool) string {
 		return "unreachable"
 	case d.GetState() == metapb.Disk_FAILED:
 		return "failed"
+	case d.Impaired():
+		return word(d.GetImpairment())
 	case d.GetDrained() && d.GetRuns() > 0:
 		return "draining"
 	case d.GetDrained():

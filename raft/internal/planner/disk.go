@@ -136,7 +136,8 @@ func (r *round) loadDisks() {
 	for _, reported := range slices.SortedFunc(slices.Values(r.Cell.Disks), byID) {
 		d, node := r.disk(reported.Id), nodes[reported.Node]
 		d.Disk, d.class = reported, class{node.GetRack(), placement.DiskType(reported), reported.Reflink}
-		d.reachable, d.cordoned = node.GetUp() && d.State != metapb.Disk_FAILED, node.GetCordoned()
+		d.reachable = node.GetUp() && d.State != metapb.Disk_FAILED && d.Impairment != metapb.Disk_HUNG
+		d.cordoned = node.GetCordoned()
 		if key := (fileSystem{d.Node, d.FileSystem}); d.reachable && key.id != "" {
 			d.space = cmp.Or(spaces[key], d.space)
 			spaces[key] = d.space
@@ -172,7 +173,7 @@ func (r *round) addRack(diskType, rack string) {
 func (r *round) buildPools() {
 	pools := map[class]*pool{}
 	for _, d := range r.disks {
-		if !d.reachable || d.cordoned || placement.Leaves(d.Disk) || d.capacity == 0 {
+		if !d.reachable || d.cordoned || d.Impaired() || placement.Leaves(d.Disk) || d.capacity == 0 {
 			continue
 		}
 		if pools[d.class] == nil {

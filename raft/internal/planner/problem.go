@@ -67,6 +67,7 @@ const (
 	targetOutOfSync
 	targetFull
 	targetCordoned
+	targetImpaired
 	targetDown
 	targetFileTooLarge
 	tooManyMembers
@@ -79,6 +80,8 @@ func (r *round) hindrance(j *job, p part, d *disk) hindrance {
 		return noTarget
 	case !r.withinFile(p.volume, p.runs[0], d):
 		return targetFileTooLarge
+	case d.Impaired() && d != j.from:
+		return targetImpaired
 	case !d.reachable, d.Lost:
 		return targetDown
 	case d.cordoned:
@@ -124,6 +127,8 @@ func (r *round) obstacle(j *job, p part) string {
 		return fmt.Sprintf("no %s has enough free space: add disks to node %s, or delete data", wanted, nodes)
 	case targetCordoned:
 		return fmt.Sprintf("no %s takes new data: undo the cordon of node %s, or add a node", wanted, nodes)
+	case targetImpaired:
+		return fmt.Sprintf("no %s is healthy: resolve the problem of node %s, or add a node", wanted, nodes)
 	case targetDown:
 		return fmt.Sprintf("no %s can be reached: start node %s, or add one%s", wanted, nodes, giveUp)
 	case targetFileTooLarge:

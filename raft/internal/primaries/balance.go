@@ -88,6 +88,8 @@ func (h Handover) Why() string {
 		return "the previous primary has no in-sync replica"
 	case h.From.Fitness == Unsafe:
 		return "the previous primary has it attached as a device and uses buffered I/O"
+	case h.From.Fitness == Impaired, h.From.Fitness == Hung:
+		return "the previous primary has a problem with its disk, server or network"
 	case h.From.Fitness != Fit:
 		return "the previous primary is cordoned or being drained"
 	case h.To.Distance < h.From.Distance:

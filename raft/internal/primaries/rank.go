@@ -17,7 +17,9 @@ const (
 	OtherRack         // the first replica would go to this node, but should be in another rack
 	Retiring          // the node is cordoned, or its replica is being drained
 	Unready           // its server is starting or stopping
+	Impaired          // its disk is slow, its server flaps, or it is cut off on the replica port
 	Unsafe            // it uses the volume as a kernel device, and its disks are buffered
+	Hung              // its disk completes no writes
 	OutOfSync
 	NoReplica
 )
