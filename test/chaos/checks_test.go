@@ -1,0 +1,190 @@
+package chaos
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+)
+
+// namedWithin is the age from which `gabion status` must name a fault.
+const namedWithin = 30 * time.Second
+
+// object is how the status names a server or a disk.
+func (n *node) object() string { return "node " + n.Node }
+func (d *disk) object() string { return "disk " + d.id }
+
+func (d *disk) image(volumeID string) string {
+	return filepath.Join(d.Point, "volumes", volumeID, "head.img")
+}
+
+// expectCause lets a fault that has just begun last for namedWithin. The next status must then have
+// a cause of one of the kinds for the object.
+func (r *run) expectCause(object string, kinds ...string) {
+	var first time.Duration
+	for began := time.Now(); ; r.pass(2 * time.Second) {
+		due := time.Since(began) >= namedWithin
+		status, kind := query[statusView](r, "status"), ""
+		r.note("causes: %v", status.Causes)
+		for _, c := range status.Causes {
+			if c.Object == object && slices.Contains(kinds, c.Kind) {
+				kind = c.Kind
+			}
+		}
+		if kind != "" && first == 0 {
+			first = time.Since(began)
+		}
+		switch {
+		case due && kind == "":
+			r.failf("after %v the status has no cause %s for %s, only %v", namedWithin, strings.Join(kinds, " or "), object, status.Causes)
+		case due:
+			r.report("  the status has %s, and first named the fault after %.0fs", kind, first.Seconds())
+			return
+		}
+	}
+}
+
+func (r *run) awaitAllIsWell() {
+	r.await("the cluster heals", func() error {
+		out, err := r.gabion(r.ctx, "status")
+		if err == nil && !strings.Contains(out, "All is well") {
+			err = errors.New(out)
+		}
+		return err
+	})
+}
+
+// scrub repeats a scrub until one covers all replicas, and returns the number of repaired blocks.
+// The command fails if blocks are lost or conflict.
+func (r *run) scrub(name string) (repaired int) {
+	r.await("a scrub of "+name+" is complete", func() error {
+		result := query[struct {
+			Repaired int
+			Partial  bool
+		}](r, "volume", "scrub", name)
+		if repaired += result.Repaired; result.Partial {
+			return errors.New("it is partial")
+		}
+		return nil
+	})
+	return repaired
+}
+
+// verifyReplicas compares the image of each replica with the model. The volume must be idle.
+func (v *volume) verifyReplicas() {
+	v.await("the replicas of "+v.name+" stay in place", func() error {
+		before := v.do("volume", "map", v.name)
+		state := v.show(v.name)
+		err := v.compareImages(state, decode[[]placedRange](v.run, before))
+		// Balancing may move a replica at any time, and then deletes the old image.
+		if err != nil && before == v.do("volume", "map", v.name) && slices.Equal(state.Members, v.show(v.name).Members) {
+			v.failf("a replica of %s (%s) differs from the model: %w", v.name, v.id, err)
+		}
+		return err
+	})
+}
+
+type placedRange struct {
+	Offset, Length int64
+	Nodes          []string
+}
+
+func (v *volume) compareImages(state volumeView, ranges []placedRange) error {
+	if len(ranges) == 0 {
+		return errors.New("it has no allocated range")
+	}
+	for _, placed := range ranges {
+		if len(placed.Nodes) < state.Replicas {
+			return fmt.Errorf("offset %d is only on %v, want %d replicas", placed.Offset, placed.Nodes, state.Replicas)
+		}
+		for offset, end := placed.Offset, placed.Offset+placed.Length; offset < end; offset += groupSize {
+			for _, name := range placed.Nodes {
+				if err := v.compareGroup(state, name, offset, min(groupSize, end-offset)); err != nil {
+					return err
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// compareGroup checks a server's replica of one extent group. The map names no disks, so if the
+// volume uses several of that server, one of them must have the data.
+func (v *volume) compareGroup(state volumeView, server string, offset, length int64) error {
+	failures := []error{fmt.Errorf("%s lacks the extent group at %d", server, offset)}
+	for _, m := range state.Members {
+		if m.Node != server {
+			continue
+		}
+		d, data := v.disk(m.DiskID), make([]byte, length)
+		image, err := os.Open(d.image(v.id))
+		if err == nil {
+			if _, err = image.ReadAt(data, offset); err == io.EOF { // the rest is a hole
+				err = nil
+			}
+			image.Close()
+		}
+		if err == nil {
+			err = v.log.Read(offset).Returned(data)
+		}
+		if err == nil {
+			return nil
+		}
+		failures = append(failures, fmt.Errorf("%v, which is %s: %w", d, m.State, err))
+	}
+	return errors.Join(failures...)
+}
+
+// verifyEverything checks each volume, snapshot and backup, and that there are no others.
+func (r *run) verifyEverything() {
+	volumes, bases := map[string]*volume{}, map[string]content{}
+	known := []*volume{r.steady, r.quiet}
+	for _, u := range r.users {
+		known = append(append(known, u.volume, u.previous), u.snapshots...)
+		for name, model := range u.bases {
+			bases[name] = model
+		}
+		for _, b := range u.backups {
+			r.do("backup", "verify", b.id)
+			r.match("backup "+b.id, r.download(b.id), b.content)
+		}
+	}
+	for _, v := range known {
+		if v != nil {
+			volumes[v.name] = v
+		}
+	}
+	all := r.listAll()
+	var tasks []<-chan struct{}
+	for _, listed := range all {
+		v := volumes[listed.Name]
+		delete(volumes, listed.Name)
+		if model, ok := bases[listed.Name]; ok {
+			v = &volume{run: r, name: listed.Name, content: model}
+		}
+		if v == nil {
+			r.failf("%s should not exist", listed.Name)
+		}
+		tasks = append(tasks, r.start(func() {
+			if repaired := r.scrub(v.name); repaired > 0 {
+				r.failf("the final scrub of %s repaired %d blocks", v.name, repaired)
+			}
+			v.verify()
+			v.verifyReplicas()
+		}))
+		if len(tasks) >= 4 { // at a time
+			r.join(tasks[len(tasks)-4])
+		}
+	}
+	for _, done := range tasks {
+		r.join(done)
+	}
+	for name := range volumes {
+		r.failf("%s is not listed", name)
+	}
+	r.report("every replica of %d volumes and snapshots is scrubbed and equals the model", len(all))
+}

@@ -1,0 +1,198 @@
+package chaos
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/loopdisk"
+)
+
+const (
+	// With one rack more than replicas, every server's data can be rebuilt or drained.
+	servers  = 4
+	diskSize = 2 << 30
+	dataSize = 512 << 20
+)
+
+// Every server has its own network namespace, so all use the same ports.
+var ports = cluster.Ports{Metadata: 7400, Raft: 7401, Replica: 7402, NBD: 10809, HTTP: 7480}
+
+// node is a server with the network and file systems that faults act on.
+type node struct {
+	*cluster.Server
+	rack  *cluster.Rack
+	data  *loopdisk.Disk
+	disks []*disk
+	// running is the id of the process that must not exit, or 0 while the test stops the server.
+	running atomic.Int64
+}
+
+type disk struct {
+	*loopdisk.Disk
+	id   string
+	node *node
+}
+
+func (d *disk) String() string { return d.node.Node + ":" + filepath.Base(d.Point) }
+
+// fileSystems returns the server's disks and its --data.
+func (n *node) fileSystems() (all []*loopdisk.Disk) {
+	if n.data != nil {
+		all = append(all, n.data)
+	}
+	for _, d := range n.disks {
+		all = append(all, d.Disk)
+	}
+	return all
+}
+
+func (r *run) startCluster() {
+	network, err := cluster.NewSwitch()
+	r.must(err)
+	for range servers {
+		r.addServer(network)
+	}
+	r.must(os.Mkdir(r.backupTarget(), 0o700))
+	_, err = r.nodes[0].CLI(r.ctx, "credentials", "create", "admin:chaos", "--file", string(r.credentials()))
+	r.must(err)
+	r.await("there are three voters", func() error {
+		if s := query[statusView](r, "status"); len(s.Voters) < 3 || s.DisksOnline < 2*servers {
+			return fmt.Errorf("the status is %+v", s)
+		}
+		return nil
+	})
+	for _, listed := range query[[]diskView](r, "disk", "list") {
+		for _, d := range r.disks() {
+			if d.Point == listed.Path {
+				d.id = listed.ID
+			}
+		}
+	}
+}
+
+func (r *run) addServer(network *cluster.Switch) {
+	n := new(node)
+	r.nodes = append(r.nodes, n)
+	name := fmt.Sprint("n", len(r.nodes))
+	o := cluster.Options{
+		Binary: os.Getenv("GABION_BINARY"), Dir: filepath.Join(r.dir, name), Node: name, Rack: "rack-" + name,
+		TLS: true, Ports: &ports,
+		// The cluster must heal without an operator, so a disk that corrupts blocks is not retired.
+		Flags: []string{"--rebuild-after=20s", "--corruption-limit=0"},
+	}
+	r.must(os.Mkdir(o.Dir, 0o700))
+	var err error
+	n.rack, err = network.Rack()
+	r.must(err)
+	o.In = n.rack
+	n.data, err = loopdisk.New(filepath.Join(o.Dir, "data"), dataSize)
+	r.must(err)
+	for _, name := range []string{"a", "b"} {
+		d, err := loopdisk.New(filepath.Join(o.Dir, name), diskSize)
+		r.must(err)
+		n.disks, o.Disks = append(n.disks, &disk{Disk: d, node: n}), append(o.Disks, d.Point)
+	}
+	if first := r.nodes[0]; n == first {
+		o.Flags = append(o.Flags, fmt.Sprint("--extent-size=", extentSize))
+	} else {
+		o.Join = first.MetadataAddress()
+		o.Token, err = first.CreateToken(r.ctx)
+		r.must(err)
+	}
+	n.Server, err = cluster.New(o)
+	r.must(err)
+	r.startServer(n)
+}
+
+// startServer starts a server, and fails the run if it later exits by itself.
+func (r *run) startServer(n *node) {
+	r.must(n.Start(r.ctx))
+	pid, exited := int64(n.PID()), n.Exited()
+	n.running.Store(pid)
+	r.start(func() {
+		select {
+		case <-exited:
+			if n.running.Load() == pid {
+				r.failf("%s has exited: see %s", n.Node, n.LogPath())
+			}
+		case <-r.ctx.Done():
+		}
+	})
+}
+
+func (n *node) kill() {
+	n.running.Store(0)
+	n.Kill()
+}
+
+func (r *run) disks() (all []*disk) {
+	for _, n := range r.nodes {
+		all = append(all, n.disks...)
+	}
+	return all
+}
+
+func (r *run) disk(id string) *disk {
+	for _, d := range r.disks() {
+		if d.id == id {
+			return d
+		}
+	}
+	r.failf("the cluster names an unknown disk %q", id)
+	return nil
+}
+
+func (r *run) resumeDisks() {
+	for _, n := range r.nodes {
+		for _, d := range n.fileSystems() {
+			if err := d.Resume(); err != nil {
+				r.t.Error(err)
+			}
+		}
+	}
+}
+
+func (r *run) stopCluster() {
+	for _, n := range r.nodes {
+		if n.Server != nil {
+			n.kill()
+		}
+		for _, d := range n.fileSystems() {
+			if err := d.Close(); err != nil {
+				r.t.Error(err)
+			}
+		}
+		if n.rack != nil {
+			n.rack.Close()
+		}
+	}
+}
+
+// saveEvidence stores the cluster's state next to the logs, and returns its status.
+func (r *run) saveEvidence() (status string) {
+	if _, err := os.Stat(string(r.credentials())); err != nil {
+		return "the cluster did not start"
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+	status, err := r.gabion(ctx, "status", "--all")
+	if err != nil {
+		status = err.Error()
+	}
+	r.note("%s", status)
+	metrics := make([]string, len(r.nodes))
+	for i, n := range r.nodes {
+		metrics[i] = fmt.Sprintf("%s:%d", n.Host(), ports.HTTP)
+	}
+	bundle := filepath.Join(r.dir, "support.tar.gz")
+	if _, err := r.gabion(ctx, "support-bundle", bundle, "--timeout=5s", "--metrics", strings.Join(metrics, ",")); err != nil {
+		r.note("%v", err)
+	}
+	return status
+}

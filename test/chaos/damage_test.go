@@ -1,0 +1,129 @@
+package chaos
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io/fs"
+	"math/rand/v2"
+	"os"
+	"syscall"
+	"time"
+
+	"github.com/gabion-storage/gabion/test/internal/loopdisk"
+)
+
+// dirtyBitsLifetime is long enough for a primary to clear the dirty bits of a write. After that,
+// they no longer show what an older copy of a disk lacks.
+const dirtyBitsLifetime = 40 * time.Second
+
+func (r *run) revertDisk(random *rand.Rand) {
+	d := r.chooseDisk(r.quiet, random)
+	r.rollBack(d.node, d.Disk)
+}
+
+// revertServer also reverts --data, like a snapshot of a virtual machine.
+func (r *run) revertServer(random *rand.Rand) {
+	n := r.chooseDisk(r.quiet, random).node
+	r.rollBack(n, n.fileSystems()...)
+}
+
+// rollBack copies file systems of a running server, and later restarts the server with the copies.
+func (r *run) rollBack(n *node, fileSystems ...*loopdisk.Disk) {
+	if len(fileSystems) > 1 { // the copies must show one moment
+		r.must(n.Signal(syscall.SIGSTOP))
+	}
+	for _, d := range fileSystems {
+		r.must(d.Snapshot("old"))
+	}
+	r.must(n.Signal(syscall.SIGCONT))
+	r.quiet.fill(groupSize)
+	r.pass(dirtyBitsLifetime)
+	// A replica elsewhere may be out, for example because the machine is busy. Reverting the other
+	// one would then be a second fault.
+	r.await("the other servers have all data", func() error {
+		n.kill()
+		err := r.inSyncExcept(n)
+		if err != nil {
+			r.note("the revert is postponed: %v", err)
+			r.startServer(n)
+			r.pass(5 * time.Second)
+		}
+		return err
+	})
+	for _, d := range fileSystems {
+		r.must(d.Revert("old"))
+	}
+	r.startServer(n)
+}
+
+// inSyncExcept returns an error if a volume has data that is in sync only on n.
+func (r *run) inSyncExcept(n *node) error {
+	for _, listed := range r.listAll() {
+		out, err := r.try("volume", "show", listed.Name)
+		if hasCode(err, "not_found") {
+			continue
+		}
+		r.must(err)
+		for _, m := range decode[volumeView](r, out).Members {
+			if m.Node != n.Node && m.State != "in" {
+				return fmt.Errorf("the replica of %s on %s is %s", listed.Name, m.Node, m.State)
+			}
+		}
+	}
+	return nil
+}
+
+// corrupt overwrites blocks of the volumes with three replicas on one disk, while they are in use.
+// Reads, snapshots, backups and moves meet the bad blocks, and then scrubs repair the rest.
+func (r *run) corrupt(random *rand.Rand) {
+	d := r.chooseDisk(r.quiet, random)
+	found := func() (blocks int) {
+		for _, listed := range query[[]diskView](r, "disk", "list") {
+			if listed.ID == d.id {
+				blocks = listed.CorruptBlocks
+			}
+		}
+		return blocks
+	}
+	before, damaged := found(), 0
+	for _, v := range r.listAll() {
+		if v.Replicas == 3 {
+			damaged += r.overwriteBlocks(d.image(v.ID), v.Size, random)
+		}
+	}
+	r.report("  %d blocks are overwritten", damaged)
+	r.pass(8 * time.Second)
+	// Snapshots and clones inherit bad blocks, so no new ones may be taken during the scrubs.
+	r.pauseOperations()
+	for _, v := range r.listAll() {
+		r.scrub(v.Name)
+	}
+	r.await("`gabion disk list` counts the corrupt blocks", func() error {
+		if damaged > 0 && found() == before {
+			return fmt.Errorf("it still shows %d for %v", before, d)
+		}
+		return nil
+	})
+}
+
+// overwriteBlocks damages some blocks of an image that hold data, and returns their number.
+func (r *run) overwriteBlocks(path string, size int64, random *rand.Rand) (damaged int) {
+	image, err := os.OpenFile(path, os.O_RDWR, 0)
+	if errors.Is(err, fs.ErrNotExist) {
+		return 0
+	}
+	r.must(err)
+	defer image.Close()
+	data, zeros := make([]byte, blockSize), make([]byte, blockSize)
+	for range 32 {
+		offset := random.Int64N(size/blockSize) * blockSize
+		if n, _ := image.ReadAt(data, offset); n == blockSize && !bytes.Equal(data, zeros) {
+			_, err := image.WriteAt([]byte("corrupt"), offset+random.Int64N(blockSize-8))
+			r.must(err)
+			damaged++
+		}
+	}
+	r.must(image.Sync())
+	return damaged
+}

@@ -1,0 +1,258 @@
+package chaos
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// fault breaks one server or disk, and undoes the damage to the machine before it returns. What it
+// did to the data is left to the cluster.
+type fault struct {
+	name    string
+	seconds time.Duration // its usual duration, including the healing
+	do      func(*run, *rand.Rand)
+}
+
+var faults = []fault{
+	{"kill", 45, (*run).killServer},
+	{"restarts", 25, (*run).restartServer},
+	{"flapping", 90, (*run).flap},
+	{"partition", 45, (*run).partition},
+	{"no-inbound", 45, (*run).blockInbound},
+	{"no-outbound", 45, (*run).blockOutbound},
+	{"replica-port", 45, (*run).blockReplicaPort},
+	{"hung-disk", 50, (*run).hangDisk},
+	{"slow-disk", 60, (*run).slowDisk},
+	{"full-data", 45, (*run).fillData},
+	{"hung-data", 45, (*run).hangData},
+	{"reverted-disk", 60, (*run).revertDisk},
+	{"reverted-server", 60, (*run).revertServer},
+	{"corruption", 20, (*run).corrupt},
+}
+
+// schedule returns the named faults, or all, in the seed's order. With a length, it returns as many
+// as fit, and at least one.
+func schedule(seed uint64, names string, length time.Duration) (plan []fault, err error) {
+	var chosen []fault
+	var all []string
+	for _, f := range faults {
+		all = append(all, f.name)
+	}
+	if names == "" {
+		names = strings.Join(all, ",")
+	}
+	for name := range strings.SplitSeq(names, ",") {
+		i := slices.Index(all, name)
+		if i < 0 {
+			return nil, fmt.Errorf("there is no fault %q; the faults are %s", name, strings.Join(all, ", "))
+		}
+		chosen = append(chosen, faults[i])
+	}
+	random := rand.New(rand.NewPCG(seed, 0))
+	for left := length; ; {
+		before := len(plan)
+		for _, i := range random.Perm(len(chosen)) {
+			if cost := chosen[i].seconds * time.Second; length == 0 || len(plan) == 0 || cost <= left {
+				plan, left = append(plan, chosen[i]), left-cost
+			}
+		}
+		if length == 0 || len(plan)-before < len(chosen) {
+			return plan, nil
+		}
+	}
+}
+
+// inject runs a fault, and waits until the cluster has healed.
+func (r *run) inject(f fault, random *rand.Rand) {
+	r.pass(time.Duration(2000+random.IntN(3000)) * time.Millisecond) // operations get under way
+	r.report("%s", f.name)
+	f.do(r, random)
+	r.victim.Store(nil)
+	ended := time.Now()
+	r.pauseOperations()
+	r.awaitAllIsWell()
+	healed := time.Since(ended)
+	r.quiet.verify()
+	r.quiet.verifyReplicas()
+	r.calm.Store(false)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.report("  all is well after %.0fs; the slowest request took %.1fs", healed.Seconds(), r.longestPause.Seconds())
+	r.longestPause = 0
+}
+
+// chooseDisk returns a disk with a replica of v. Half of the time, it is the primary's.
+func (r *run) chooseDisk(v *volume, random *rand.Rand) *disk {
+	state := r.show(v.name)
+	member, primary := pick(random, state.Members), random.IntN(2) == 0
+	for _, m := range state.Members {
+		if primary && m.Node == state.Primary.Node {
+			member = m
+		}
+	}
+	d := r.disk(member.DiskID)
+	r.victim.Store(d.node)
+	r.report("  of %v (%s); the primary of %s is %s", d, d.id, v.name, state.Primary.Node)
+	return d
+}
+
+// chooseServer returns the Raft leader, or a server with a replica that is being written.
+func (r *run) chooseServer(random *rand.Rand) *node {
+	state, leader := r.show(r.steady.name), query[statusView](r, "status").Leader
+	name := pick(random, []string{leader, state.Primary.Node, pick(random, state.Members).Node})
+	i := slices.IndexFunc(r.nodes, func(n *node) bool { return n.Node == name })
+	if i < 0 { // an election or a failover is in progress
+		i = random.IntN(len(r.nodes))
+	}
+	n := r.nodes[i]
+	r.victim.Store(n)
+	r.report("  of %s; the leader is %s, and the primary of %s is %s", n.Node, leader, r.steady.name, state.Primary.Node)
+	return n
+}
+
+// repeatedly runs cycle again and again until hold returns.
+func (r *run) repeatedly(cycle, hold func()) {
+	for done := r.start(hold); ; {
+		cycle()
+		select {
+		case <-done:
+			r.join(done)
+			return
+		default:
+		}
+	}
+}
+
+func (r *run) killServer(random *rand.Rand) {
+	n := r.chooseServer(random)
+	n.kill()
+	r.expectCause(n.object(), "NodeDown")
+	r.startServer(n)
+}
+
+// restartServer kills a server again while it resyncs.
+func (r *run) restartServer(random *rand.Rand) {
+	n := r.chooseServer(random)
+	for range 3 {
+		n.kill()
+		r.startServer(n)
+		r.pass(time.Duration(random.IntN(2000)) * time.Millisecond)
+	}
+}
+
+func (r *run) flap(random *rand.Rand) {
+	n := r.chooseServer(random)
+	r.repeatedly(func() {
+		r.must(n.Signal(syscall.SIGSTOP))
+		r.pass(3500 * time.Millisecond)
+		r.must(n.Signal(syscall.SIGCONT))
+		r.pass(2500 * time.Millisecond)
+	}, func() { r.expectCause(n.object(), "NodeFlapping", "NodeDown") })
+}
+
+func (r *run) partition(random *rand.Rand) {
+	n := r.chooseServer(random)
+	r.must(n.rack.Cut())
+	r.expectCause(n.object(), "NodeDown")
+	r.must(n.rack.Mend())
+}
+
+// dropReplies makes a server drop the packets that it sends from some of its ports to a network.
+// Connections to those ports hang, and those that the server opens still work.
+func (r *run) dropReplies(n *node, to string, from ...int) (undo func()) {
+	rules := func(verb string) {
+		for _, port := range from {
+			out, err := exec.Command("nsenter", "--net", "--target", strconv.Itoa(n.rack.Namespace()), "--",
+				"ip", "rule", verb, "to", to, "ipproto", "tcp", "sport", strconv.Itoa(port), "blackhole").CombinedOutput()
+			if err != nil {
+				r.failf("ip rule %s: %w: %s", verb, err, out)
+			}
+		}
+	}
+	rules("add")
+	return func() { rules("del") }
+}
+
+var clusterPorts = []int{ports.Metadata, ports.Raft, ports.Replica, ports.NBD}
+
+// blockInbound is a one-way partition: the server reaches the others, but nothing reaches it.
+func (r *run) blockInbound(random *rand.Rand) {
+	n := r.chooseServer(random)
+	undo := r.dropReplies(n, "all", clusterPorts...)
+	r.expectCause(n.object(), "NodeDown", "ReplicaPortUnreachable", "VoterBehind")
+	undo()
+}
+
+// blockOutbound is the opposite: servers and clients reach the server, but it reaches no other.
+func (r *run) blockOutbound(random *rand.Rand) {
+	n := r.chooseServer(random)
+	var undos []func()
+	for _, other := range r.nodes {
+		if other != n {
+			undos = append(undos, r.dropReplies(other, n.Host(), clusterPorts...))
+		}
+	}
+	r.expectCause(n.object(), "NodeDown", "ReplicaPathBroken")
+	for _, undo := range undos {
+		undo()
+	}
+}
+
+func (r *run) blockReplicaPort(random *rand.Rand) {
+	n := r.chooseServer(random)
+	undo := r.dropReplies(n, "all", ports.Replica)
+	r.expectCause(n.object(), "ReplicaPortUnreachable")
+	undo()
+}
+
+func (r *run) hangDisk(random *rand.Rand) {
+	d := r.chooseDisk(r.steady, random)
+	r.must(d.Hang())
+	r.expectCause(d.object(), "DiskHung")
+	r.must(d.Resume())
+}
+
+// slowDisk lets the device work for a moment every three seconds.
+func (r *run) slowDisk(random *rand.Rand) {
+	d := r.chooseDisk(r.steady, random)
+	r.repeatedly(func() {
+		r.must(d.Hang())
+		r.pass(3 * time.Second)
+		r.must(d.Resume())
+	}, func() { r.expectCause(d.object(), "DiskSlow", "DiskHung") })
+}
+
+// fillData keeps taking all free space of --data, as a runaway log would.
+func (r *run) fillData(random *rand.Rand) {
+	n := r.chooseServer(random)
+	filler, err := os.Create(filepath.Join(n.data.Point, "filler"))
+	r.must(err)
+	defer filler.Close()
+	var size int64
+	r.repeatedly(func() {
+		for step := int64(dataSize); step >= blockSize; step /= 2 {
+			for unix.Fallocate(int(filler.Fd()), 0, size, step) == nil {
+				size += step
+			}
+		}
+		r.pass(time.Second)
+	}, func() { r.expectCause(n.object(), "DataDirectory", "VoterBehind") })
+	r.must(os.Remove(filler.Name()))
+}
+
+func (r *run) hangData(random *rand.Rand) {
+	n := r.chooseServer(random)
+	r.must(n.data.Hang())
+	r.expectCause(n.object(), "DataDirectory", "VoterBehind")
+	r.must(n.data.Resume())
+}
