@@ -3,7 +3,7 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build image dist packages demo test unit interop cluster sanity chart space security backups monitoring web s3 compat vm power kube podnet conformance sim soak fuzz bench check lint generate clean
+.PHONY: help setup build image dist packages demo test unit interop cluster sanity chart space security backups monitoring chaos web s3 compat vm power kube podnet conformance sim soak fuzz bench check lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
@@ -21,6 +21,10 @@ SEED     ?= 0
 BASE     ?= 0
 RUNS     ?= 500
 FUZZTIME ?= 30s
+# The chaos test also takes SEED. FAULTS lists its faults (default: all). LENGTH, such as 2m or 1h,
+# is the approximate time to spend on them; with 0, each runs once.
+FAULTS ?=
+LENGTH ?= 0
 # VM tests:
 # KERNEL lists Debian cloud kernel series; "latest" is the newest.
 # PARALLEL is the number of concurrent guests (default: the number of CPUs plus one).
@@ -38,7 +42,7 @@ BENCH  ?=
 PROCESSES := ./test/interop ./test/cluster ./test/sanity
 # These packages start no goroutines, and the race detector makes their model tests take minutes.
 PURE      := ./raft/metadata ./raft/placement ./raft/internal/planner
-UNITS      = $(shell $(GO) list ./... | grep -v $(patsubst .%,-e %,$(PROCESSES) $(PURE) ./test/sim))
+UNITS      = $(shell $(GO) list ./... | grep -v $(patsubst .%,-e %,$(PROCESSES) $(PURE) ./test/sim ./test/chaos))
 # The tests in test/cluster/space_*, tls_*, backup_*, recovery_* and monitoring_* take minutes, so
 # they have their own targets too.
 tests_in   = ^($(shell sed -n 's/^func \(Test\w*\).*/\1/p' $(1:%=test/cluster/%_*_test.go) | paste -sd '|'))$$
@@ -86,6 +90,9 @@ backups: setup build ## test backups, schedules, reverts, quorum recovery and re
 
 monitoring: setup build ## test status, events, top, the support bundle, alerts and the dashboard on real servers
 	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 3 -timeout 20m ./test/cluster -run '$(call tests_in,monitoring)'
+
+chaos: setup build ## run all operations at once under faults, on real servers; SEED=n LENGTH=2m FAULTS=name
+	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 0 -v ./test/chaos -seed $(SEED) -length $(LENGTH) -faults '$(FAULTS)'
 
 web: setup build ## test the web page in headless Chromium against real servers
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/web -count=1 -timeout 20m ./...
