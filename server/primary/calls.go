@@ -57,6 +57,8 @@ func (v *volume) call(a Action) {
 		v.equalise(a)
 	case Check:
 		v.check(a)
+	case Survey:
+		v.survey(a)
 	case ListStale:
 		v.listStale(a)
 	case ReportScrub:

@@ -43,6 +43,9 @@ func (k *Checker) plan() *checkPlan {
 			blocks[i] = k.found[i][at/checkBlock]
 		}
 		o := vote.Decide(blocks, vote.Rules{Sources: len(k.Sources), Equal: k.Equal, Preferred: k.Preferred})
+		if i := slices.Index(k.Sources, k.Leaving); o.Conflict && i >= 0 && blocks[i].Condition.Readable() {
+			o.Winner = i
+		}
 		if p.winners[at/checkBlock] = o.Winner; o.Winner == vote.None {
 			p.planLoss(at, blocks)
 		} else {

@@ -534,7 +534,7 @@ func kind(a Action) string {
 		return "restore"
 	case ReadMarks:
 		return "marks"
-	case Equalise:
+	case Equalise, Check:
 		return "equalise"
 	case CutCopy:
 		return "cut"
@@ -655,6 +655,8 @@ func (s *script) answer(a Action) {
 		s.marks(a)
 	case Equalise:
 		s.equalise(a)
+	case Check:
+		s.check(a)
 	case HangUp:
 		s.printf("release %s", diskName(a.Member.Disk()))
 	case Place:

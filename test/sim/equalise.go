@@ -178,6 +178,7 @@ func isZero(p []byte) bool { return bytes.Count(p, []byte{0}) == len(p) }
 // takeTurn models pacing: now and then a step of a resync or migration waits before it locks its
 // range.
 func (v *volume) takeTurn(a primary.AskTurn) {
+	v.count("step")
 	var wait time.Duration
 	if v.chance(5) {
 		wait = v.between(0, 100*time.Millisecond)

@@ -40,6 +40,7 @@ func (v *volume) opened(m, before primary.Map, err error) {
 	} else {
 		v.core = primary.NewCore(v.geometry, m, v.now, before)
 		v.core.TakeTurns()
+		v.core.SkipHoles()
 		v.tracef("volume: opened in generation %d, cache epoch %d", m.Generation, m.Volume.CacheEpoch)
 		v.event(func(c *primary.Core) {
 			c.Tick(v.now)
@@ -354,6 +355,8 @@ func (v *volume) copyData(a primary.Action) {
 		v.storeLayout(a)
 	case primary.Check:
 		v.check(a)
+	case primary.Survey:
+		v.survey(a)
 	case primary.ListStale:
 		v.listStale(a)
 	case primary.CutCopy:

@@ -27,6 +27,9 @@ type Check struct {
 	Sequence block.Sequence
 	Sources  []*Copy // the replicas that vote, in order of preference
 	Targets  []*Copy // the replicas to repair, which may be among the sources
+	// Leaving is the replica that is about to be deleted, or nil. In a conflict, the target of a
+	// migration takes its version, which would otherwise be lost.
+	Leaving *Copy
 
 	Equal     bool // the sources should be identical
 	Cautious  bool // it only replaces blocks that their replicas cannot serve
@@ -84,6 +87,9 @@ func (m *repair) checksAlone(set *replicaSet) bool {
 
 // checks reports whether a repair of a stretch is a Check instead of an Equalise for each target.
 func (c *Core) checks(m *repair, set *replicaSet) bool {
+	if m.compares(set) {
+		return true
+	}
 	if !slices.ContainsFunc(set.replicas, (*Copy).verifies) {
 		return false
 	}
@@ -95,13 +101,13 @@ func (c *Core) planCheck(a Check, set *replicaSet, from *Copy) (_ Check, ok bool
 	m, end := a.Op.repair, a.Offset+a.Length
 	// After a crash, a lost write can match an outdated checksum, and must not undo a good block.
 	a.Preferred = from == m.from && !(m.reconciliation && from.suspect())
-	a.Sources, a.Uncached = []*Copy{from}, m.step != nil
+	a.Sources, a.Uncached = []*Copy{from}, m.step != nil || m.leaving != nil
 	a.Equal = (m.verifies || m.resyncing != nil) && len(m.bad) == 0 && !m.amidWrite && !c.diverged &&
 		c.reconciliation.finished() && !c.reconciliation.due
 	a.Cautious, a.Store = m.verifies && !a.Equal, m.step != nil && m.step.stores
-	a.Turn, a.MayBeSlow = m.turn, a.MayBeSlow || m.step != nil
+	a.Turn, a.Leaving = m.turn, m.leaving
 	if j := m.resyncing; j != nil {
-		a.Resync, a.GiveUp = true, c.damage.unreadable[c.geometry.Run(a.Offset)] >= giveUpAfter
+		a.Resync, a.GiveUp = true, j.verifies() && c.damage.unreadable[c.geometry.Run(a.Offset)] >= giveUpAfter
 		if j.host == nil && !m.thorough && !c.info.Unchecked {
 			a.Tentative = true
 			return a, true
@@ -109,7 +115,10 @@ func (c *Core) planCheck(a Check, set *replicaSet, from *Copy) (_ Check, ok bool
 		if slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
 			return cp.inSync() && !cp.serves(c.geometry, a.Offset, end) && !a.Op.skips(cp)
 		}) {
-			return a, false
+			if m.thorough || c.info.Unchecked {
+				return a, false
+			}
+			a.Tentative = true
 		}
 	}
 	for {
@@ -153,7 +162,10 @@ func (c *Core) checkEnded(a Check, r *CheckResult) {
 		c.lose(m.resyncing, errNoSource)
 	}
 	if r.SourceDamaged {
-		c.startRepair(&repair{off: a.Offset, length: a.Length, verifies: true, optional: true})
+		c.repairSources(a)
+	}
+	if m.verification != nil {
+		m.verification.add(a, r)
 	}
 	if m.step != nil {
 		set := c.runs.committed(block.RunIndex(a.Offset >> c.runShift))

@@ -78,6 +78,7 @@ type Core struct {
 	problem string // why an allocation that requests wait for is failing
 
 	takesTurns bool // see turn.go
+	skipsHoles bool // see survey.go
 
 	requests int64 // answered
 	copied   int64 // bytes copied by repairs

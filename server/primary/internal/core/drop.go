@@ -6,27 +6,21 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A drop is a migration without a target: it flushes the replicas that stay and commits
+// A drop is a migration without a target: it verifies and flushes the replicas that stay, and commits
 // DropReplica. See "Dropping a replica" in server/primary/DESIGN.md.
 
-// startDrop selects the planned runs that can do without the replica now.
+// startDrop begins a batch of the planned runs that can do without the replica now.
 func (c *Core) startDrop() {
 	m := &c.migration
 	if !c.mayDrop() {
 		return
 	}
-	from := c.replicaOn(m.plan.From)
-	var runs []block.RunIndex
-	for r, set := range c.plannedRuns() {
-		if set.restAre(from, isCurrent) && len(runs) < MaxRunsPerBirth {
-			runs = append(runs, r)
-		}
+	m.phase, m.from, m.checks.batchEnds = migrationVerifying, c.replicaOn(m.plan.From), c.now+dropEvery
+	if c.verifyNext() {
+		c.settleVerification()
+	} else {
+		c.endBatch()
 	}
-	if len(runs) == 0 {
-		m.notBefore = c.now + RetryEvery
-		return
-	}
-	m.phase, m.from, m.dropping = migrationDropping, from, runs
 }
 
 // mayDrop reports whether the volume as a whole is ready to lose a replica. A wanted write-through

@@ -130,6 +130,8 @@ type Move struct {
 	To     block.DiskID     // zero: drop a replica
 	Runs   []block.RunIndex // those that are left, in the order to move them
 	Urgent bool             // a write waits for it, perhaps of another volume
+	// Balances means that the move only evens out the use of space, so it yields to clients.
+	Balances bool
 }
 
 // Waits reports whether the volume has work that only a primary can finish: a growth, a clone, a

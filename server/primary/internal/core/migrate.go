@@ -20,7 +20,8 @@ type migration struct {
 	to    *Copy // the guest on the new disk
 
 	dropping  []block.RunIndex // the runs of a drop
-	cancelled bool             // the plan no longer includes this migration
+	checks    dropChecks
+	cancelled bool // the plan no longer includes this migration
 
 	plan        Move          // the planner's order, less the runs that are done
 	due         bool          // some replica has runs to migrate
@@ -38,6 +39,7 @@ const (
 	migrationSealing                   // the target disk is being sealed
 	migrationAllocating                // Arrive is under way
 	migrationCopying                   // the guest resyncs, or MoveRun is pending
+	migrationVerifying                 // the replicas that a drop keeps are being checked
 	migrationDropping                  // the other replicas are being flushed, or DropReplica is pending
 )
 
@@ -47,6 +49,8 @@ var errCancelled = errors.New("the move was cancelled")
 func (c *Core) settleMigration() {
 	m := &c.migration
 	switch m.phase {
+	case migrationVerifying:
+		c.settleVerification()
 	case migrationDropping:
 		c.settleDrop()
 	case migrationSealing:
@@ -206,9 +210,10 @@ func (c *Core) allRegions() (dirtyBits []block.ExtentMarks) {
 }
 
 // copiesLater reports whether a replica is a guest that has not begun to copy any part of a range.
-// It needs no write there: the repair will queue behind the write, and copy its data.
+// It needs no write there: the repair will queue behind the write, and copy its data. During the
+// survey it is not yet known which regions get a repair.
 func (c *Core) copiesLater(cp *Copy, off, end int64) bool {
-	if cp.host == nil || cp.state != replicaResyncing || cp.resync.phase != resyncComparing {
+	if cp.host == nil || cp.state != replicaResyncing || cp.resync.phase != resyncComparing || cp.resync.surveying() {
 		return false
 	}
 	x := c.geometry.Extent(off)
@@ -286,7 +291,7 @@ func (c *Core) endMigration() {
 		to.life++
 		c.examineSyncing(to)
 	}
-	if m.phase != migrationDropping { // a drop takes no slot
+	if m.phase != migrationVerifying && m.phase != migrationDropping { // a drop takes no slot
 		c.act(MoveOver{})
 	}
 	m.phase, m.from, m.to, m.dropping, m.cancelled = migrationIdle, nil, nil, nil, false

@@ -7,9 +7,14 @@ package core
 // parked reports whether ops of this state wait for something that may take long or never happen.
 func (s opState) parked() bool { return s >= opBlocked && s <= opYielding }
 
+// parked counts the parked ops.
+func (c *Core) parked() int {
+	return c.count[opBlocked] + c.count[opAllocating] + c.count[opSpace] + c.held()
+}
+
 // settleLock lets repairs overtake if one has been queued, or an op has been parked.
 func (c *Core) settleLock() {
-	if c.reorder && c.count[opBlocked]+c.count[opAllocating]+c.count[opSpace]+c.held() > 0 {
+	if c.reorder && c.parked() > 0 {
 		c.overtake()
 	}
 	c.reorder = false

@@ -16,6 +16,7 @@ func (c *Core) adoptPlan(mp Map) {
 	m, next := &c.migration, mp.Move
 	if next.From != m.plan.From || next.To != m.plan.To || next.Urgent && !m.plan.Urgent {
 		m.attempts, m.lastFailure, m.notBefore = 0, "", c.now
+		m.checks.held, m.checks.giveUpAt = nil, 0
 	}
 	next.Runs = slices.Clone(next.Runs)
 	c.planned, m.plan, m.due = mp.Planned, next, len(next.Runs) > 0
@@ -27,7 +28,7 @@ func (c *Core) adoptPlan(mp Map) {
 	}
 	switch m.phase {
 	case migrationIdle, migrationPlacing:
-	case migrationDropping:
+	case migrationVerifying, migrationDropping:
 		m.cancelled = !next.orders(m.from.Disk, block.DiskID{}, m.dropping...)
 	default:
 		from, to, _ := change(m.was, m.run)

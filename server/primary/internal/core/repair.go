@@ -31,6 +31,12 @@ type repair struct {
 	amidWrite bool       // it overtook an op that has left the replicas different
 	step      *scrubStep // set for a step of a scrub or patrol
 
+	// For checks that precede the deletion of a replica; see verify.go.
+	leaving      *Copy         // that replica
+	spared       bool          // it had no room, so it is only a source
+	verification *verification // set for a step of a drop
+	delays       *resync       // the migration that waits for this repair of its sources
+
 	// For the op's present window.
 	from     *Copy   // preferred source; if nil, repairSource chooses
 	bad      []*Copy // not usable as a source
@@ -103,6 +109,9 @@ func (c *Core) examineRepair(op *Op) {
 		c.diverged = c.diverged || !m.verifies
 		if m.err == nil {
 			m.err = errUnreadable
+		}
+		if m.verification != nil {
+			m.verification.doubtful = true
 		}
 		if m.resyncing != nil { // never invent content for a block that no replica can read
 			c.lose(m.resyncing, errNoSource)
@@ -177,6 +186,8 @@ func (c *Core) repairAnswered(op *Op, from, to *Copy, copied int64, of *Copy, er
 		c.diverged = true
 	case unreadable:
 		m.bad, m.again = append(m.bad, of), true
+	case errors.Is(err, block.ErrNoSpace) && of == m.leaving && m.verifies && !m.spared:
+		m.spared, m.again = true, true
 	case errors.Is(err, block.ErrNoSpace) && of == to && reversible(op, from, to):
 		m.from, m.reversed, m.again = of, true, true
 	case errors.Is(err, block.ErrNoSpace) && of.required(): // only the planner may have it marked out
@@ -202,6 +213,9 @@ func (c *Core) repairAnswered(op *Op, from, to *Copy, copied int64, of *Copy, er
 	case m.full == nil, m.next(op.window.shrink()): // each full replica may lack other blocks
 		c.setState(op, opReady)
 	case m.optional:
+		if m.verification != nil {
+			m.verification.full = m.full
+		}
 		c.windowRepaired(op)
 	case op.Req == nil && op.window != m.whole():
 		c.splitOff(op)
@@ -278,6 +292,10 @@ func (c *Core) repaired(op *Op) {
 	switch {
 	case m.reconciliation:
 		c.reconciliation.running--
+	case m.verification != nil:
+		m.verification.running--
+	case m.delays != nil:
+		m.delays.running--
 	case m.step != nil && c.over == nil:
 		c.stepEnded(m)
 	case m.resyncing != nil && m.resyncing.life == m.life:

@@ -53,7 +53,7 @@ func (c *Core) planRepair(op *Op) (work []Action, found obstacle) {
 		}
 		all := m.resyncing != nil && m.resyncing.host != nil && c.mayDiffer(m, set, off, stop)
 		if c.checks(m, set) {
-			a, ok := c.planCheck(Check{Op: op, Offset: off, Length: stop - off, Targets: targets, All: all, MayBeSlow: m.mayBeSlow(set)}, set, from)
+			a, ok := c.planCheck(Check{Op: op, Offset: off, Length: stop - off, Targets: targets, All: all, MayBeSlow: c.mayBeSlow(m)}, set, from)
 			if !ok {
 				return nil, replicaMissing
 			}
@@ -62,7 +62,7 @@ func (c *Core) planRepair(op *Op) (work []Action, found obstacle) {
 		}
 		for _, cp := range targets {
 			if cp != from {
-				work = append(work, Equalise{Op: op, Offset: off, Length: stop - off, From: from, To: cp, All: all, Paced: !m.turn.IsZero(), MayBeSlow: m.mayBeSlow(set)})
+				work = append(work, Equalise{Op: op, Offset: off, Length: stop - off, From: from, To: cp, All: all, Paced: !m.turn.IsZero(), MayBeSlow: c.mayBeSlow(m)})
 			}
 		}
 	}
@@ -91,6 +91,7 @@ func (c *Core) targets(op *Op, set *replicaSet, off, end int64) (list []*Copy, o
 	}
 	for _, cp := range set.replicas {
 		switch {
+		case op.repair.spared && cp == op.repair.leaving:
 		case cp.writable(c.geometry, off, end):
 			list = append(list, cp)
 		case op.skips(cp):

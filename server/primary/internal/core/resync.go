@@ -17,6 +17,7 @@ type resync struct {
 	after     block.Sequence      // the last mutation that was not sent to it
 	dirtyBits []block.ExtentMarks // regions to compare, starting at next
 	next      int
+	survey    *survey // of the latest run that had one
 	// Repairs in progress, regions in total, regions started, and bytes copied.
 	running, total, done int
 	copied               int64
@@ -185,6 +186,9 @@ func (c *Core) resyncRegions(cp *Copy, dirtyBits []block.ExtentMarks) {
 func (c *Core) compareAhead(cp *Copy) {
 	j := cp.resync
 	for j.next < len(j.dirtyBits) && j.running < resyncAhead {
+		if !c.skipHoles(cp) {
+			return
+		}
 		m := &j.dirtyBits[j.next]
 		if m.Regions == 0 {
 			j.next++
@@ -198,7 +202,7 @@ func (c *Core) compareAhead(cp *Copy) {
 			continue
 		}
 		j.running++
-		c.startStep(&repair{off: off, length: length, resyncing: cp, life: cp.life})
+		c.startStep(&repair{off: off, length: length, resyncing: cp, life: cp.life, leaving: c.leavingFor(cp)})
 	}
 	switch {
 	case j.next < len(j.dirtyBits) || j.running > 0:

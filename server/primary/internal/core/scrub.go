@@ -34,6 +34,7 @@ type scrubbing struct {
 	reported   int64  // the offset in the last report
 	reporting  bool
 	reportAt   time.Duration // earliest time of the next report
+	survey     *survey       // of the run that the scrub has reached
 
 	patrol    []block.ExtentMarks // regions that are left
 	patrolAt  time.Duration
@@ -66,7 +67,7 @@ func (c *Core) adoptScrub(s Scrub) {
 		c.reads.want()
 	}
 	s.Damaged = slices.Clone(s.Damaged)
-	k.current, k.reported, k.reportAt = s, s.Offset, c.now+scrubReportEvery
+	k.current, k.reported, k.reportAt, k.survey = s, s.Offset, c.now+scrubReportEvery, nil
 	k.markSafe()
 }
 
@@ -124,18 +125,43 @@ func (c *Core) mayCheck() bool {
 }
 
 func (c *Core) scrubNext() {
-	s := &c.scrub.current
+	k, s := &c.scrub, &c.scrub.current
 	for s.Offset < c.info.Size {
-		set, stop := c.stretch(s.Offset, min(c.info.Size, s.Offset+RepairStep))
-		if set >= firstSet {
+		run := block.RunIndex(s.Offset >> c.runShift)
+		set := c.runs.committed(run)
+		if set == nil {
+			_, s.Offset = c.runRange(run)
+			continue
+		}
+		if k.survey == nil || k.survey.run != run {
+			k.survey = c.surveyForScrub(run, set)
+		}
+		if k.survey.waits > 0 {
+			return
+		}
+		var stop int64
+		if s.Offset, stop = c.nextData(k.survey, s.Offset); s.Offset < stop {
 			stores := c.info.Unchecked && (stop == c.info.Size || stop%min(scrubStoreEvery, c.geometry.RunSize()) < RepairStep)
 			c.startScrubStep(&scrubStep{scrub: s.ID, stores: stores}, s.Offset, stop-s.Offset)
 			return
 		}
-		s.Offset = min(c.info.Size, (s.Offset>>c.runShift+1)<<c.runShift)
+		if !c.info.Unchecked {
+			k.markSafe()
+		}
 	}
-	s.Done, c.scrub.reportAt = true, c.now
-	c.scrub.markSafe()
+	s.Done, k.reportAt = true, c.now
+	k.markSafe()
+}
+
+// surveyForScrub surveys a run. A scrub that adds checksums skips nothing, because holes need them
+// too. Nor does one that lacks an in-sync replica: its checks wait for that.
+func (c *Core) surveyForScrub(run block.RunIndex, set *replicaSet) *survey {
+	if c.info.Unchecked || slices.ContainsFunc(set.replicas, func(cp *Copy) bool { return cp.inSync() && !isCurrent(cp) && !cp.stranded() }) {
+		return c.startSurvey(run, nil, false)
+	}
+	of := set.current()
+	c.scrub.current.Partial = c.scrub.current.Partial || len(of) < len(set.replicas)
+	return c.startSurvey(run, of, false)
 }
 
 func (c *Core) startScrubStep(t *scrubStep, off, length int64) {

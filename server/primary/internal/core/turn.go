@@ -64,19 +64,9 @@ func (c *Core) CopyIsUrgent() bool { return c.short.on || c.migration.plan.Urgen
 // Migrates reports whether the repair is a step of a migration.
 func (a Equalise) Migrates() bool { return a.To.host != nil }
 
-// mayBeSlow reports whether a repair is a step of a migration, other than the rebuild of a run that
-// is down to its last replica.
-func (m *repair) mayBeSlow(set *replicaSet) bool {
-	if m.resyncing == nil || m.resyncing.host == nil {
-		return false
-	}
-	current := 0
-	for _, cp := range set.replicas {
-		if isCurrent(cp) {
-			current++
-		}
-	}
-	return current >= min(2, len(set.replicas)-1) // the set includes the guest
+// mayBeSlow reports whether a repair is a step of a scrub or of a move that only balances space.
+func (c *Core) mayBeSlow(m *repair) bool {
+	return m.step != nil || m.resyncing != nil && m.resyncing.host != nil && c.migration.plan.Balances
 }
 
 // ServesClients reports whether requests go to the replica.

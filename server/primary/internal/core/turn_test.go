@@ -2,20 +2,21 @@ package core
 
 import "testing"
 
-func TestOnlyMigrationsOfSafeDataMayBeSlow(t *testing.T) {
-	in := &Copy{state: replicaLive, recorded: true, reconciled: 1, membership: Membership{In: true}}
+func TestOnlyBalancingAndScrubsMayBeSlow(t *testing.T) {
 	out, guest := &Copy{recorded: true}, &Copy{host: new(Copy)}
 	for name, c := range map[string]struct {
-		replicas []*Copy // the last is the target
-		want     bool
+		step           repair
+		balances, want bool
 	}{
-		"resync":                        {[]*Copy{in, in, out}, false},
-		"drain of a single replica":     {[]*Copy{in, guest}, true},
-		"rebuild from two replicas":     {[]*Copy{in, in, out, guest}, true},
-		"rebuild from the last replica": {[]*Copy{in, out, guest}, false},
+		"resync":                    {step: repair{resyncing: out}},
+		"resync during balancing":   {step: repair{resyncing: out}, balances: true},
+		"rebuild, drain or replica": {step: repair{resyncing: guest}},
+		"check before a drop":       {step: repair{verification: new(verification)}},
+		"balancing":                 {step: repair{resyncing: guest}, balances: true, want: true},
+		"scrub":                     {step: repair{step: new(scrubStep)}, want: true},
 	} {
-		m := repair{resyncing: c.replicas[len(c.replicas)-1]}
-		if got := m.mayBeSlow(&replicaSet{replicas: c.replicas}); got != c.want {
+		core := Core{migration: migration{plan: Move{Balances: c.balances}}}
+		if got := core.mayBeSlow(&c.step); got != c.want {
 			t.Errorf("%s: got %v", name, got)
 		}
 	}

@@ -1,0 +1,163 @@
+package core
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Before a drop, the replicas that stay are checked and repaired, with the leaving one as a source.
+// See "Before a replica is deleted" in server/primary/CHECKS.md.
+
+const (
+	// dropEvery is how long verified runs are collected for one DropReplica. A new primary repeats
+	// that much work, and one run.
+	dropEvery = 2 * time.Second
+	// lastCopyWait is how long a drop waits for a leaving replica that cannot be read, if it may have
+	// the last copy of a block.
+	lastCopyWait = 5 * time.Minute
+)
+
+// dropChecks is what a drop remembers from one batch of runs to the next.
+type dropChecks struct {
+	current   *verification           // of the last run in migration.dropping
+	batchEnds time.Duration           // when the verified runs are dropped
+	held      map[block.RunIndex]bool // failed runs, which wait until the others are done; never iterated
+	why       string                  // the reason for the last of them
+	giveUpAt  time.Duration           // the end of lastCopyWait; 0 if it has not begun
+}
+
+// verification is the progress of checking one run.
+type verification struct {
+	survey  *survey
+	offset  int64 // of the next step
+	running int
+
+	conflicts []block.Range // the first that were found
+	doubtful  bool          // a lost block may be intact on a replica that could not be read
+	full      *Copy         // it had no room for a repair
+}
+
+// verifyNext starts to verify the next run that can do without the replica, if there is one.
+func (c *Core) verifyNext() bool {
+	m := &c.migration
+	for r, set := range c.plannedRuns() {
+		if set.restAre(m.from, isCurrent) && !m.checks.held[r] && !slices.Contains(m.dropping, r) {
+			off, _ := c.runRange(r)
+			m.checks.current = &verification{survey: c.startSurvey(r, set.current(), false), offset: off}
+			m.dropping = append(m.dropping, r)
+			return true
+		}
+	}
+	return false
+}
+
+// settleVerification advances the checks of a drop, and ends its batch when that is due.
+func (c *Core) settleVerification() {
+	m, k := &c.migration, &c.migration.checks
+	if m.cancelled || c.handover != handoverNone || !c.mayDrop() || !c.keptAre(isCurrent) {
+		c.endMigration()
+		return
+	}
+	for c.verifyAhead(k.current) {
+		if why := c.objection(k.current); why != "" {
+			if k.held == nil {
+				k.held = map[block.RunIndex]bool{}
+			}
+			k.held[k.current.survey.run], k.why, m.dropping = true, why, m.dropping[:len(m.dropping)-1]
+		}
+		if n := len(m.dropping); n == MaxRunsPerBirth || n > 0 && c.now >= k.batchEnds || !c.verifyNext() {
+			c.endBatch()
+			return
+		}
+	}
+}
+
+// verifyAhead keeps up to resyncAhead checks running, and reports whether all have ended.
+func (c *Core) verifyAhead(v *verification) bool {
+	if v.survey.waits > 0 {
+		return false
+	}
+	_, end := c.runRange(v.survey.run)
+	for v.offset < end && v.running < resyncAhead {
+		var off int64
+		if off, v.offset = c.nextData(v.survey, v.offset); off < v.offset {
+			v.running++
+			c.startStep(&repair{
+				off: off, length: v.offset - off, verifies: true, optional: true, leaving: c.migration.from, verification: v,
+			})
+		}
+	}
+	return v.running == 0
+}
+
+// add notes what one check has found.
+func (v *verification) add(a Check, r *CheckResult) {
+	if len(v.conflicts) == 0 {
+		v.conflicts = r.Conflicts
+	}
+	asked := slices.Contains(a.Sources, a.Op.repair.leaving)
+	v.doubtful = v.doubtful || len(r.Lost) > 0 && (r.Unreadable || !asked)
+}
+
+// objection says why a verified run must keep the leaving replica. It is empty if it need not.
+func (c *Core) objection(v *verification) string {
+	k, from := &c.migration.checks, c.migration.from.Disk
+	if v.doubtful && k.giveUpAt == 0 {
+		k.giveUpAt = c.now + lastCopyWait
+	}
+	switch {
+	case len(v.conflicts) > 0:
+		return fmt.Sprintf("the replicas differ without a majority at offset %d, so the one on disk %s is kept until that block is overwritten",
+			v.conflicts[0].Offset, from)
+	case v.full != nil:
+		return fmt.Sprintf("disk %s has no room to repair its replica, so the one on disk %s is kept", v.full.Disk, from)
+	case v.doubtful && c.now < k.giveUpAt:
+		return fmt.Sprintf("extent group %d has damaged blocks whose last copy may be on disk %s, which cannot be read; the drop waits for up to %.0f minutes",
+			v.survey.run, from, lastCopyWait.Minutes())
+	}
+	return ""
+}
+
+// endBatch goes on to drop the verified runs. If there are none, the drop is tried again later.
+func (c *Core) endBatch() {
+	m := &c.migration
+	switch {
+	case len(m.dropping) > 0:
+		m.phase = migrationDropping
+	case len(m.checks.held) > 0:
+		m.checks.held = nil
+		c.migrationFailed(m.checks.why)
+	default:
+		m.notBefore = c.now + RetryEvery
+		c.endMigration()
+	}
+}
+
+// compares reports whether a repair is a check even without checksums, because a replica that could
+// correct the others is about to be deleted.
+func (m *repair) compares(set *replicaSet) bool {
+	return m.leaving != nil && (m.verifies || isCurrent(m.leaving) && set.sources() > 1)
+}
+
+// leavingFor returns the replica that a guest replaces, or nil. In a cluster without a planner, some
+// servers may be too old for checks.
+func (c *Core) leavingFor(cp *Copy) *Copy {
+	if cp.host == nil || !c.planned {
+		return nil
+	}
+	return c.migration.from
+}
+
+// repairSources starts the check of sources that a step has found damaged. A migration waits for
+// it, so that the leaving replica can still be a source.
+func (c *Core) repairSources(a Check) {
+	m, next := a.Op.repair, &repair{off: a.Offset, length: a.Length, verifies: true, optional: true}
+	if j := m.resyncing; m.leaving != nil && j != nil && j.life == m.life {
+		next.leaving, next.delays = m.leaving, j.resync
+		j.resync.running++
+	}
+	c.startRepair(next)
+}

@@ -1,0 +1,143 @@
+package sim
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Scrubs, moves, full resyncs and drops skip holes, but no block that matters.
+
+const (
+	sparseRuns = 5
+	sparseAt   = 2<<20 + victimAt // the only block of a sparse extent group, besides its first
+)
+
+// sparse returns a volume with two blocks in each extent group.
+func sparse(t *testing.T, c setup) (*sim, *device) {
+	t.Helper()
+	c.size = sparseRuns * runSize
+	s := start(t, 1, c)
+	dev := s.device("n1")
+	var disks []*disk
+	for n := range s.copies {
+		disks = append(disks, s.on(n))
+	}
+	for run := range int64(sparseRuns) {
+		s.allocate(dev, block.RunIndex(run), disks...)
+		s.do(dev, write(run*runSize+sparseAt, blockSize), flush())
+	}
+	s.run(70 * time.Second)
+	return s, dev
+}
+
+func TestWorkFollowsTheData(t *testing.T) {
+	for name, work := range map[string]func(*sim){
+		"scrub": func(s *sim) { s.scrubFinds(0, 0, 0) },
+		"drain": func(s *sim) { s.evacuate(s.on(2)) },
+		"rebuild": func(s *sim) {
+			s.on(2).host.server.kill()
+			s.leaves(s.on(2))
+			s.evacuate(s.on(2))
+			s.on(2).host.server.start()
+		},
+		"drop": func(s *sim) {
+			s.orderDrop(2, s.on(2), 0, 1, 2, 3, 4)
+			s.emptied(s.on(2))
+		},
+		"full resync": func(s *sim) {
+			s.on(2).host.server.kill()
+			s.leaves(s.on(2))
+			if err := s.damage(s.on(2), "head.idx", overwritten(2*blockSize, make([]byte, 16*blockSize))); err != nil {
+				s.failf("destroy the extent records: %v", err)
+			}
+			s.on(2).host.server.start()
+			s.joins(s.on(2))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s, _ := sparse(t, setup{copies: 3, nodes: 4})
+			before := s.transitions["step"]
+			if work(s); s.transitions["step"]-before != 2*sparseRuns {
+				s.failf("%d steps for %d blocks", s.transitions["step"]-before, 2*sparseRuns)
+			}
+			s.settled()
+		})
+	}
+}
+
+// A scrub visits a block that is a hole on some or all replicas, or that should be one.
+func TestScrubSkipsNoDamage(t *testing.T) {
+	const at = runSize + sparseAt
+	for name, c := range map[string]struct {
+		harm           func(*sim)
+		repaired, lost int64
+	}{
+		"punched on one": {func(s *sim) { s.punch(at, s.on(1)) }, 1, 0},
+		"punched on all": {func(s *sim) { s.punch(at, s.on(0)); s.punch(at, s.on(1)) }, 0, 1},
+		"data in a hole": {func(s *sim) { s.flip(dataFile, at+1<<20, s.on(1)) }, 1, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s, _ := sparse(t, setup{copies: 2})
+			s.net.overwhelmed = true
+			c.harm(s)
+			s.scrubFinds(c.repaired, c.lost, 0)
+			s.scrubFinds(0, c.lost, 0) // a condemned block is found again
+		})
+	}
+}
+
+// A move does not turn a block that is missing from its source into zeros.
+func TestMoveSkipsNoLostBlock(t *testing.T) {
+	for _, condemned := range []bool{false, true} {
+		t.Run(fmt.Sprint("condemned=", condemned), func(t *testing.T) {
+			s, dev := sparse(t, setup{nodes: 2})
+			s.net.overwhelmed = true
+			if s.punch(sparseAt, s.on(0)); condemned {
+				s.scrubFinds(0, 1, 0)
+			}
+			s.evacuate(s.on(0))
+			s.fails(dev, read(sparseAt, blockSize))
+		})
+	}
+}
+
+// A write into a hole reaches the target of a move, although the survey has not seen it.
+func TestWriteDuringASurvey(t *testing.T) {
+	s, dev := sparse(t, setup{copies: 2, nodes: 3})
+	s.on(0).hold(looks)
+	s.drain(s.on(1))
+	s.until("the survey has begun", func() bool { return len(s.on(0).held[looks]) > 0 })
+	s.on(0).hold(writes)
+	s.on(1).hold(writes)
+	var all []*call
+	for run := range int64(sparseRuns) {
+		all = append(all, dev.submit(write(run*runSize+1<<20, blockSize)))
+	}
+	s.run(50 * time.Millisecond)
+	s.on(0).release(looks)
+	s.run(50 * time.Millisecond)
+	s.on(0).release(writes)
+	s.on(1).release(writes)
+	s.done(all...)
+	s.emptied(s.on(1))
+	s.settled()
+}
+
+// A replica that missed a trim learns of it from replicas that were moved since.
+func TestMoveKeepsTheRecordOfATrim(t *testing.T) {
+	s, dev := sparse(t, setup{copies: 2, nodes: 3})
+	absent := s.on(1)
+	s.cell.manualUntil = never
+	absent.host.server.kill()
+	s.do(dev, trim(sparseAt, blockSize), flush())
+	s.setPaused(false)
+	s.order(&metapb.Move{FromDisk: s.on(0).id.String(), ToDisk: s.on(2).id.String(), Runs: []uint32{0, 1, 2, 3, 4}, Reason: metapb.Move_DRAIN})
+	s.emptied(s.on(0))
+	absent.host.server.start()
+	s.joins(absent)
+	s.settled()
+}
