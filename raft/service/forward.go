@@ -30,11 +30,7 @@ const leaderTimeout = time.Second
 // awaitLeader waits until this server knows a leader, for at most leaderTimeout or half of the
 // caller's remaining time, so that the caller still receives the reason.
 func (s *Service) awaitLeader(ctx context.Context) {
-	timeout := leaderTimeout
-	if deadline, limited := ctx.Deadline(); limited {
-		timeout = min(timeout, time.Until(deadline)/2)
-	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := halfOf(ctx, leaderTimeout)
 	defer cancel()
 	for {
 		_, changed := s.consensus.Leadership()

@@ -76,6 +76,7 @@ func (s *Service) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo
 	if p.local {
 		return s.execute(ctx, req.(proto.Message), handler)
 	}
+	s.awaitStart(ctx, info.FullMethod)
 	if info.FullMethod != metapb.Metadata_GetStatus_FullMethodName {
 		s.awaitLeader(ctx)
 	}

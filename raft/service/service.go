@@ -62,6 +62,10 @@ type Config struct {
 	DiffImages func(context.Context, *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error)
 	ListImages func(context.Context, *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error)
 
+	// Started is closed when this server has registered its disks and serves volumes. If it is nil,
+	// no call waits for that, or for heartbeats.
+	Started <-chan struct{}
+
 	// DownAfter is how long a node may be silent before it counts as down; 0 means 10 s.
 	DownAfter time.Duration
 	// RebuildAfter is how long a disk may be failed or unreachable before its replicas are rebuilt
@@ -105,6 +109,7 @@ type Service struct {
 	questions singleflight.Group  // probes in flight, by node
 	reviews   *semaphore.Weighted // Kubernetes token reviews in flight
 	strangers strangerHosts
+	created   time.Time
 
 	life context.Context // for work that outlives its caller; ends with Stop
 	stop func()
@@ -126,7 +131,7 @@ func New(c Config) *Service {
 		nodes: newNodes(c.DownAfter, c.Clock), events: newLimiter(), forward: newForwarder(c.Authenticator), attaches: newUnderway(),
 		movement: newMovement(c.Clock), reviews: semaphore.NewWeighted(maxReviews),
 	}
-	s.forward.epoch = c.Consensus.Epoch()
+	s.forward.epoch, s.created = c.Consensus.Epoch(), time.Now()
 	s.server = s.newServer()
 	metapb.RegisterMetadataServer(s.server, s)
 	s.life, s.stop = context.WithCancel(context.Background())

@@ -27,6 +27,9 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 		if v = s.machine.View(); v.Cluster() == nil { // just started: the client should ask another server
 			return nil, err
 		}
+	} else {
+		s.awaitReports(ctx)
+		v = s.machine.View()
 	}
 	leader, _ := s.consensus.Leader()
 	voters, _ := s.consensus.Members()

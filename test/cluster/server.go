@@ -24,6 +24,9 @@ import (
 // busy.
 const patience = 60 * time.Second
 
+// acceptTemporaryStorage keeps the status healthy wherever the temporary directory is.
+const acceptTemporaryStorage = "GABION_ACCEPT_RISK=volatile,barriers"
+
 // Options say what server to start. Only Binary and Dir are needed.
 type Options struct {
 	Binary string
@@ -194,7 +197,7 @@ func (s *Server) Launch() error {
 	}
 	cmd := exec.Command(line[0], line[1:]...)
 	cmd.Stdout, cmd.Stderr = log, log
-	cmd.Env = slices.Concat(os.Environ(), []string{"GABION_JOIN_TOKEN=" + s.Token}, s.Env)
+	cmd.Env = slices.Concat(os.Environ(), []string{"GABION_JOIN_TOKEN=" + s.Token, acceptTemporaryStorage}, s.Env)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // nothing is left behind
 	if err := cmd.Start(); err != nil {
 		return err

@@ -2,11 +2,14 @@ package cli
 
 import (
 	"context"
+	"os"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/gabion-storage/gabion/cmd/internal/hostcheck"
 	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/service"
@@ -24,6 +27,9 @@ func addServerFlags(f *pflag.FlagSet, c *storagenode.Config) {
 	f.StringSliceVar(&c.Disks, "disk", nil, "`DIR[,...]` with one directory per disk, each the root of a dedicated file system")
 	f.Var(diskTypeFlag{&c.DiskType}, "disk-type", "type of this server's disks; auto detects nvme, ssd or hdd for each")
 	f.BoolVar(&c.RequireMounts, "require-mounts", false, "turn an empty directory into a disk only if it is a mount point")
+	f.StringSliceVar(&c.AcceptedRisks, "accept-risk", strings.FieldsFunc(os.Getenv("GABION_ACCEPT_RISK"), func(r rune) bool { return r == ',' }),
+		"do not warn in \"gabion status\" of these host checks, `CHECK[,...]`: "+strings.Join(hostcheck.Risks(), ", ")+";\n"+
+			"the environment variable GABION_ACCEPT_RISK sets the default")
 	f.StringVar(&c.Listen, "listen", "127.0.0.1", "`ADDR` to listen on")
 	f.StringVar(&c.Advertise, "advertise", "", "`HOST` at which clients and other servers reach this server (default from --listen)")
 	f.IntVar(&c.Ports.Metadata, "metadata-port", 7400, "`PORT` for the metadata API")

@@ -6,32 +6,35 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/cmd/internal/hostcheck"
 	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-const nbdMajor = 43
-
 func serverChecks(data string, disks []string) (checks []check) {
+	var dirs directories
 	if data != "" {
-		checks = append(checks, check{"data", data, func() []Finding { return dataDirectory(data) }})
+		checks = append(checks, check{"data", data, func() []Finding { return dirs.data(nearestExisting(data)) }})
 	}
 	if len(disks) == 0 {
 		return append(checks, check{name: "disk", run: func() []Finding {
 			return found(Skipped, "no disk was given", "add the server's --disk and --data flags")
 		}})
 	}
-	for i, path := range disks {
-		others := slices.Clone(disks[:i])
-		if data != "" {
-			others = append(others, nearestExisting(data))
-		}
-		checks = append(checks, check{"disk", path, func() []Finding { return disk(path, others) }})
+	for _, path := range disks {
+		checks = append(checks, check{"disk", path, func() []Finding { return dirs.disk(path) }})
 	}
 	return checks
+}
+
+// directories holds the directories that were checked so far.
+type directories struct {
+	mu   sync.Mutex // a check that timed out may still run
+	list []hostcheck.Dir
 }
 
 // nearestExisting returns the path or, if a daemon has yet to create it, its nearest ancestor.
@@ -50,36 +53,19 @@ func scratch(dir string) (int, error) {
 	return unix.Open(dir, unix.O_TMPFILE|unix.O_RDWR|unix.O_CLOEXEC, 0o600)
 }
 
-func dataDirectory(path string) []Finding {
-	path = nearestExisting(path)
-	fs, problem := fileSystem(path)
-	return orOK(problem, "writable, on "+fs)
+// data checks --data. It lists only the host checks that fail.
+func (d *directories) data(path string) []Finding {
+	if problem := unwritable(path); problem != nil {
+		return problem
+	}
+	findings := slices.DeleteFunc(d.hostChecks(path, true), func(f Finding) bool { return f.Status == OK })
+	for i := range findings {
+		findings[i].Check = ""
+	}
+	return orOK(findings, "writable, on safe storage")
 }
 
-// fileSystem returns the type of a directory's file system, or why a server cannot rely on it.
-func fileSystem(path string) (string, []Finding) {
-	var id vfs.Identity
-	dir, err := vfs.OS{}.OpenDir(path)
-	if err == nil {
-		defer dir.Close()
-		id, err = dir.Identity()
-	}
-	if err == nil {
-		err = unix.Faccessat(unix.AT_FDCWD, path, unix.W_OK|unix.X_OK, unix.AT_EACCESS)
-	}
-	switch {
-	case err != nil:
-		return "", found(Error, "it is not a writable directory: "+err.Error(), "mount it for writing, and give it to the user that runs the server")
-	case unix.Major(id.Device) == nbdMajor:
-		return "", found(Error, "it is on an NBD device, which can deadlock the server", "use a local disk")
-	case id.Type == "tmpfs", id.Type == "overlay":
-		return id.Type, found(Warning, "it is on "+id.Type+", which does not outlive a reboot or a container", "use a file system on a local disk")
-	}
-	return id.Type, nil
-}
-
-// disk checks a --disk. It should share no file system with the other paths.
-func disk(path string, others []string) (findings []Finding) {
+func (d *directories) disk(path string) (findings []Finding) {
 	add := func(check string, list []Finding) {
 		list[0].Check = check
 		findings = append(findings, list[0])
@@ -93,32 +79,47 @@ func disk(path string, others []string) (findings []Finding) {
 	default:
 		add("disk", ok("disk "+id.Disk.String()+" of cluster "+id.Cluster.String()))
 	}
-	add("mount-point", unless(storagenode.IsMountPoint(path), "it is a mount point",
-		"it is not a mount point, so volumes would fill the parent's file system", "mount the disk's file system there"))
-	other, shared := storagenode.SharesFileSystem(path, others)
-	add("shared-file-system", unless(!shared, "no other given directory is on its file system",
-		"it shares a file system with "+other+", so they fill up and fail together", "give each disk its own file system"))
-	fs, problem := fileSystem(path)
-	if problem != nil {
-		add("file-system", problem)
-		if problem[0].Status == Error {
-			return findings
-		}
-	} else {
-		add("file-system", unless(fs == "xfs", fs, "it is on "+fs+", which may limit the size of volumes (16 TiB on ext4)", "use XFS"))
+	if problem := unwritable(path); problem != nil {
+		add(hostcheck.FileSystem, problem)
+		return findings
 	}
+	findings = append(findings, d.hostChecks(path, false)...)
 	add("reflink", feature(path, reflink, "snapshots and clones", "use XFS made with reflink=1"))
 	add("direct-io", feature(path, directIO, "--io-mode direct and volumes attached to this host", "use XFS, or --io-mode buffered"))
 	add("holes", feature(path, punchHole, "freeing trimmed space", "use XFS"))
 	return findings
 }
 
-// unless returns a warning unless a condition is met.
-func unless(met bool, fine, problem, remedy string) []Finding {
-	if met {
-		return ok(fine)
+// unwritable returns an error unless the path is a directory that this user can write to.
+func unwritable(path string) []Finding {
+	if err := unix.Faccessat(unix.AT_FDCWD, path+"/", unix.W_OK|unix.X_OK, unix.AT_EACCESS); err != nil {
+		return found(Error, "it is not a writable directory: "+err.Error(), "mount it for writing, and give it to the user that runs the server")
 	}
-	return found(Warning, problem, remedy)
+	return nil
+}
+
+// hostChecks runs the checks that a server runs too, on one more directory.
+func (d *directories) hostChecks(path string, data bool) (findings []Finding) {
+	dir, err := hostcheck.Stat(path)
+	if err != nil {
+		return found(Error, err.Error(), "check the directory's mount")
+	}
+	dir.Data = data
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.list = append(d.list, dir)
+	all := hostcheck.Local().Check(d.list)
+	for _, f := range slices.DeleteFunc(all, func(f hostcheck.Finding) bool { return f.Dir != dir }) {
+		status := OK
+		if f.Failed() {
+			status = Warning
+			if f.Check == hostcheck.NetworkDevice {
+				status = Error
+			}
+		}
+		findings = append(findings, Finding{Check: f.Check, Status: status, Message: f.Message, Remedy: f.Remedy})
+	}
+	return findings
 }
 
 // feature tries a file system feature on a scratch file.

@@ -26,8 +26,9 @@ type Config struct {
 	Data     string   // absolute
 	Disks    []string // absolute
 
-	DiskType      string // of all disks; empty: detect it
-	RequireMounts bool   // format only mount points
+	DiskType      string   // of all disks; empty: detect it
+	RequireMounts bool     // format only mount points
+	AcceptedRisks []string // host checks whose failure is no warning
 
 	Listen    string // host to bind
 	Advertise string // host at which clients and peers reach this server
@@ -64,6 +65,9 @@ const noSocket = "none"
 // Complete fills in defaults and validates the config without changing anything on the host.
 func (c *Config) Complete() error {
 	if err := c.Options.Complete(); err != nil {
+		return err
+	}
+	if err := c.checkAcceptedRisks(); err != nil {
 		return err
 	}
 	if c.KubeNode == "" {

@@ -12,7 +12,6 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"golang.org/x/sys/unix"
 
-	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -80,29 +79,6 @@ func (s *Server) checkMount(path string) error {
 			block.ErrPrecondition)
 	}
 	return nil
-}
-
-// mountConditions warns of working disks that --require-mounts would not have formatted.
-func (c *Config) mountConditions(disks []replica.Report) []*metapb.Condition {
-	if !c.RequireMounts {
-		return nil
-	}
-	var paths []string
-	for _, d := range disks {
-		// Examine the parent only: the disk itself may hang.
-		if d.Online && onDevice(filepath.Dir(d.Path), d.Device) {
-			paths = append(paths, d.Path)
-		}
-	}
-	if paths == nil {
-		return nil
-	}
-	return []*metapb.Condition{{
-		Severity: metapb.Condition_WARNING, Object: "node " + c.Node,
-		Problem: adapt.TruncateText("These disks are not mount points, so volumes can fill the file system that contains them: " + strings.Join(paths, ", ") + "."),
-		Remedy: "Mount a file system at another path, and move each there with `gabion disk replace DISK PATH`. " +
-			"To accept plain directories, turn off --require-mounts (the chart's server.requireMounts).",
-	}}
 }
 
 // fileSystemID identifies a mounted file system in the cluster.

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 
 	"github.com/gabion-storage/gabion/raft/consensus"
@@ -28,7 +27,6 @@ func (s *Server) readOrigin(context.Context) (err error) {
 // checkData checks that the flags fit the data directory, and discovers the cluster to join. It
 // prevents an empty --data from bootstrapping a new cluster over another cluster's disks (H70).
 func (s *Server) checkData(ctx context.Context) error {
-	s.warnShared()
 	switch {
 	case s.joining():
 		s.WaitFor("no server of --join has answered yet")
@@ -114,34 +112,7 @@ func (dryRunDir) Lock() error                             { return nil } // a st
 func (dryRunDir) Mkdir(string) error                      { return errDryRun }
 func (dryRunDir) Open(string, vfs.Flag) (vfs.File, error) { return nil, errDryRun }
 
-// IsMountPoint reports whether --require-mounts accepts a directory.
-func IsMountPoint(path string) bool {
-	device, err := deviceOf(path)
-	return err == nil && !onDevice(path+"/..", device)
-}
-
-// SharesFileSystem returns the first of the other paths that is on the file system of path.
-func SharesFileSystem(path string, others []string) (other string, shared bool) {
-	device, err := deviceOf(path)
-	if i := slices.IndexFunc(others, func(o string) bool { return err == nil && onDevice(o, device) }); i >= 0 {
-		return others[i], true
-	}
-	return "", false
-}
-
 func (c *Config) raftDir() string { return filepath.Join(c.Data, "raft") }
-
-// warnShared warns about disks that share a file system with each other or with --data. That is
-// fine for a trial, but they fill up together, and a mount that is missing at the first start looks
-// the same.
-func (s *Server) warnShared() {
-	paths := append([]string{s.Data}, s.Disks...)
-	for i, path := range paths {
-		if other, shared := SharesFileSystem(path, paths[:i]); shared {
-			s.log.Warn("a disk is not on a dedicated file system", "path", path, "shared_with", other)
-		}
-	}
-}
 
 // requireUsableDisk fails if every disk of a cluster's only server has failed. In a larger cluster
 // the server still votes, and has to run so that its disks can be replaced.

@@ -66,6 +66,7 @@ type Server struct {
 	Faults  *fault.Set // nil: no injection
 	group   *daemon.Group
 
+	started   chan struct{} // closed by ready
 	unlock    func() error
 	listeners listeners
 	serving   sync.WaitGroup // goroutines that serve a listener
@@ -163,7 +164,7 @@ func New(c Config, logTo io.Writer) (*Server, error) {
 	s := &Server{
 		Config: c, log: log, version: daemon.ReadVersion(c.Version),
 		process: block.NewUUID(), boot: boot, fs: vfs.OS{}, machine: service.NewMachine(),
-		locating: make(chan struct{}, maxLocating),
+		locating: make(chan struct{}, maxLocating), started: make(chan struct{}),
 	}
 	if c.FaultInjection {
 		s.Faults = &fault.Set{}

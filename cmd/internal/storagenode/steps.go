@@ -133,6 +133,7 @@ func (s *Server) startService(ctx context.Context) (err error) {
 	s.service = service.New(service.Config{
 		Consensus: s.consensus, Machine: s.machine, Process: s.process.String(), Log: s.log, Faults: s.Faults,
 		ExtentSize: s.ExtentSize, DefaultReplicas: s.DefaultReplicas, HandOver: s.handOverOnRequest, RebuildAfter: s.RebuildAfter,
+		Started:          s.started,
 		ChangeDisk:       s.changeDisk,
 		DiffImages:       s.diffImages,
 		ListImages:       s.listImages,
@@ -275,9 +276,10 @@ func (s *Server) startVolumes(context.Context) (err error) {
 	s.registrar.busy = s.manager.BusyDisks
 	s.registrar.traffic = &trafficMeter{table: &s.traffic, sampled: time.Now()}
 	s.registrar.readiness = s.Readiness
+	host := newHostChecker(&s.Config, s.store.Reports, s.log)
 	tracker := &conditionTracker{disks: s.store.Reports, volumes: s.manager.Status}
 	s.registrar.conditions = func() []*metapb.Condition {
-		return slices.Concat(s.epochConditions(), s.backupConditions(), s.tlsConditions(), s.mountConditions(s.store.Reports()), tracker.current())
+		return slices.Concat(s.epochConditions(), s.backupConditions(), s.tlsConditions(), host.conditions(), tracker.current())
 	}
 	s.follower = &follower{
 		client: s.client, changed: s.manager.Changed, tracked: s.trackedVolumes, log: s.log,
@@ -343,6 +345,8 @@ func (s *Server) stopNBD(ctx context.Context) error {
 
 func (s *Server) ready(context.Context) error {
 	s.Open()
+	close(s.started)
+	s.registrar.reportNow()
 	s.log.Info("ready", "node", s.Node, "cluster_id", s.cluster.String(), "metadata", s.listeners.metadata.Addr().String(),
 		"nbd", s.listeners.nbd.Addr().String(), "socket", s.NBDSocket, "http", s.listeners.http.Addr().String())
 	return nil

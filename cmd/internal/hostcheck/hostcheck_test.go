@@ -1,0 +1,85 @@
+package hostcheck
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"golang.org/x/sys/unix"
+	mountutils "k8s.io/mount-utils"
+)
+
+// fakeHost has one file system for each minor number of major 8.
+func fakeHost(t *testing.T) Host {
+	t.Helper()
+	h := Host{sysfs: t.TempDir()}
+	inTree := func(name string) string {
+		path := filepath.Join(h.sysfs, name)
+		if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+			t.Fatal(err)
+		}
+		return path
+	}
+	var err error
+	for _, name := range []string{"sda/sda1/partition", "sda/sda2/partition", "sdb/size", "sdc/size", "zram0/size", "nbd3/size"} {
+		err = errors.Join(err, os.WriteFile(inTree(name), nil, 0o600))
+	}
+	for name, target := range map[string]string{
+		"dm-0/slaves/a": "md0", "md0/slaves/a": "sdc", "md0/slaves/b": "sda/sda2", "dm-1/slaves/a": "nbd3", "cycle/slaves/a": "cycle",
+		"dev/block/8:1": "sda/sda1", "dev/block/8:2": "sda/sda2", "dev/block/8:3": "sdb", "dev/block/8:4": "dm-0",
+		"dev/block/8:5": "zram0", "dev/block/8:6": "dm-1", "dev/block/8:7": "cycle",
+	} {
+		err = errors.Join(err, os.Symlink(inTree(target), inTree(name)))
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	for minor := 1; minor <= 7; minor++ {
+		h.mounts = append(h.mounts, mountutils.MountInfo{Major: 8, Minor: minor, MountPoint: "/elsewhere", FsType: "xfs"})
+	}
+	h.mounts = append(h.mounts,
+		mountutils.MountInfo{Major: 8, Minor: 8, MountPoint: "/", FsType: "overlay"},
+		mountutils.MountInfo{Major: 8, Minor: 9, MountPoint: "/run", FsType: "tmpfs"},
+		mountutils.MountInfo{Major: 8, Minor: 10, MountPoint: "/fast", FsType: "ext4", SuperOptions: []string{"rw", "nobarrier"}},
+		mountutils.MountInfo{Minor: 40, MountPoint: "/pool", FsType: "btrfs", SuperOptions: []string{"nobarrier"}},
+	)
+	return h
+}
+
+func TestChecks(t *testing.T) {
+	disk := func(path string, minor uint32) Dir {
+		return Dir{Path: path, Device: unix.Mkdev(8, minor), MountPoint: true}
+	}
+	data := func(minor uint32) Dir { return Dir{Path: "/data", Data: true, Device: unix.Mkdev(8, minor)} }
+	h := fakeHost(t)
+	for name, c := range map[string]struct {
+		dirs []Dir
+		want []string // "CHECK PATH"
+	}{
+		"separate drives":        {[]Dir{disk("/a", 1), disk("/b", 3), disk("/c", 7)}, nil},
+		"data beside a disk":     {[]Dir{data(1), disk("/a", 2)}, nil},
+		"two partitions":         {[]Dir{disk("/a", 1), disk("/b", 2)}, []string{"shared-device /b"}},
+		"LVM over RAID":          {[]Dir{disk("/a", 1), disk("/b", 4)}, []string{"shared-device /b"}},
+		"one file system":        {[]Dir{disk("/a", 1), disk("/b", 1)}, []string{"shared-file-system /b"}},
+		"plain directory":        {[]Dir{data(3), {Path: "/a", Device: unix.Mkdev(8, 3)}}, []string{"mount-point /a", "shared-file-system /a"}},
+		"RAM disk":               {[]Dir{disk("/a", 5)}, []string{"volatile /a"}},
+		"LVM over NBD":           {[]Dir{data(6)}, []string{"nbd-device /data"}},
+		"container":              {[]Dir{data(8)}, []string{"volatile /data"}},
+		"tmpfs":                  {[]Dir{disk("/a", 9)}, []string{"file-system /a", "volatile /a"}},
+		"no barriers":            {[]Dir{data(10)}, []string{"barriers /data"}},
+		"subvolume, no barriers": {[]Dir{disk("/pool/a", 99)}, []string{"file-system /pool/a", "barriers /pool/a"}},
+	} {
+		var got []string
+		for _, f := range h.Check(c.dirs) {
+			if f.Failed() {
+				got = append(got, f.Check+" "+f.Dir.Path)
+			}
+		}
+		if !slices.Equal(got, c.want) {
+			t.Errorf("%s: %s, want %s", name, strings.Join(got, ", "), strings.Join(c.want, ", "))
+		}
+	}
+}
