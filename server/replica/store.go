@@ -45,8 +45,8 @@ type Config struct {
 	// image.DefaultChecksumCache.
 	ChecksumCache int64
 
-	// Changed is called when a disk fails or recovers, and Space when space may be available after
-	// an out-of-space error. Add and Remove call Changed too. Neither may block.
+	// Changed is called when a disk fails, hangs or is reopened, and Space when space may be
+	// available after an out-of-space error. Add and Remove call Changed too. Neither may block.
 	Changed func(block.DiskID)
 	Space   func()
 
@@ -74,6 +74,7 @@ type Report struct {
 	Path                string
 	Capacity, Available int64
 	Online, Full        bool
+	Hung, Slow          bool   // it is online, but completes no writes, or takes seconds for one
 	Problem             string // why the disk is not online
 	Mode                string
 	Type                string // empty: unknown
@@ -121,17 +122,18 @@ type slot struct {
 	neighbours neighbours
 
 	// Guarded by Store.mu.
-	stop      func() // ends the tasks
-	hardware  hardware
-	id        block.DiskID
-	claimed   block.DiskID // open here, or being opened
-	disk      *image.Disk  // nil: failed
-	problem   error
-	ended     bool // an instance ended since the start
-	usage     image.Usage
-	images    measured
-	unknown   []block.VolumeID
-	integrity image.Integrity // of the instances that have ended
+	stop       func() // ends the tasks
+	hardware   hardware
+	id         block.DiskID
+	claimed    block.DiskID // open here, or being opened
+	disk       *image.Disk  // nil: failed
+	problem    error
+	hung, slow bool // the prober's verdicts
+	ended      bool // an instance ended since the start
+	usage      image.Usage
+	images     measured
+	unknown    []block.VolumeID
+	integrity  image.Integrity // of the instances that have ended
 }
 
 // hardware describes the device below a disk.
@@ -182,8 +184,8 @@ func Open(cfg Config) (*Store, error) {
 }
 
 // Copy returns a handle to a volume's replica, bound to the disk's current open instance. No file
-// is created until it is sealed. ErrUnavailable means that the disk is not on this node or has
-// failed.
+// is created until it is sealed. ErrUnavailable means that the disk is not on this node, has
+// failed or is hung.
 func (s *Store) Copy(desc image.Description, id block.DiskID) (*Copy, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -194,6 +196,9 @@ func (s *Store) Copy(desc image.Description, id block.DiskID) (*Copy, error) {
 	sl := s.slots[i]
 	if sl.disk == nil || sl.disk.Err() != nil {
 		return nil, fmt.Errorf("%w: disk %s (%s) has failed: %v", block.ErrUnavailable, id, sl.path, sl.problem)
+	}
+	if sl.hung { // a seal would only time out
+		return nil, fmt.Errorf("%w: disk %s (%s) is hung", block.ErrUnavailable, id, sl.path)
 	}
 	seat := s.seat(key{id, desc.ID})
 	seat.copies++
@@ -247,7 +252,7 @@ func (s *Store) Reports() []Report {
 		case sl.disk.Err() != nil:
 			r.Problem = fmt.Sprint(sl.disk.Err())
 		default:
-			r.Online = true
+			r.Online, r.Hung, r.Slow = true, sl.hung, sl.slow
 			r.Capacity, r.Available = sl.usage.Capacity, max(0, sl.usage.Available)
 			r.Full = full(sl.usage)
 			r.Type, r.Device = sl.hardware.diskType, sl.hardware.device

@@ -37,6 +37,7 @@ type registrar struct {
 	log        *slog.Logger
 	changed    chan struct{} // capacity 1: report now
 	usage      usageReport   // used by run only
+	ports      portWatch
 }
 
 // reportNow triggers an immediate heartbeat. It does not block.
@@ -115,6 +116,19 @@ func errorsOf(disks []replica.Report) map[string]*metapb.DiskErrors {
 	return totals
 }
 
+// impairmentsOf returns the disks that are hung or slow, by id.
+func impairmentsOf(disks []replica.Report) map[string]metapb.Disk_Impairment {
+	impaired := map[string]metapb.Disk_Impairment{}
+	for _, d := range disks {
+		if d.Hung {
+			impaired[d.ID.String()] = metapb.Disk_HUNG
+		} else if d.Slow {
+			impaired[d.ID.String()] = metapb.Disk_SLOW
+		}
+	}
+	return impaired
+}
+
 // run sends heartbeats until ctx ends.
 func (r *registrar) run(ctx context.Context) {
 	tick := time.NewTicker(heartbeatInterval)
@@ -143,6 +157,7 @@ func (r *registrar) send(ctx context.Context) error {
 	in.Disks, in.MaxFileSizes = describeDisks(disks)
 	in.Traits = traitsOf(r.node.GetName(), disks)
 	in.Errors = errorsOf(disks)
+	in.Impairments, in.ReplicaPorts = impairmentsOf(disks), r.ports.report()
 	in.BusyDisks = r.busyDisks()
 	in.Unready = r.readiness != nil && r.readiness() != nil
 	if r.traffic != nil {
@@ -150,6 +165,7 @@ func (r *registrar) send(ctx context.Context) error {
 	}
 	r.usage.addTo(in, disks)
 	out, err := r.client.ReportDisks(ctx, in)
+	r.ports.ask(out.GetProbeNodes())
 	if err == nil && r.usage.answered(out.GetUsageVersion()) {
 		r.reportNow()
 	}

@@ -22,6 +22,7 @@ type replicaConnector struct {
 	store   *replica.Store
 	dialer  *link.Dialer
 	view    func() *metadata.View // the local state, which is available without a quorum
+	ports   *portWatch
 }
 
 // Without these optional interfaces, copies would silently lose their sharing.
@@ -57,6 +58,7 @@ func (c replicaConnector) Member(ctx context.Context, v primary.VolumeInfo, disk
 		Relatives: relatives[:min(len(relatives), link.MaxRelatives)],
 	}, dialTimeout)
 	if err != nil {
+		c.ports.suspect(node)
 		return nil, fmt.Errorf("node %q: %w", node, err)
 	}
 	return remote, nil

@@ -19,61 +19,89 @@ const (
 	// How long a volume must be unservable before this server resigns.
 	isolationTimeout = time.Second
 	hungDiskTimeout  = 3 * time.Second // longer: a slow disk recovers faster than a failover reconciles
+	resignAgainAfter = time.Second
 )
 
 // resigner resigns as primary of volumes that this server cannot serve, because it cannot reach any
-// of their other replicas or because its own disk is hung. Those replicas may be healthy and
-// reachable from another server. In that case the metadata service, which this server can still
+// of their other replicas or because its own disk is hung or slow. Those replicas may be healthy
+// and reachable from another server. In that case the metadata service, which this server can still
 // reach, does not let it continue without them (H41).
 type resigner struct {
 	node           string
 	client         metapb.MetadataClient
 	volumes        func() []primary.VolumeStatus
 	remoteReplicas func(primary.VolumeStatus) []primary.MemberStatus
+	impaired       func() map[block.VolumeID]metapb.Disk_Impairment
 	log            *slog.Logger
-	since          map[block.VolumeID]time.Time // when each became unservable
+	ordeals        map[block.VolumeID]ordeal
 }
+
+// ordeal is the time for which a volume has been unservable.
+type ordeal struct{ since, resigned time.Time }
 
 // run checks the volumes until ctx ends.
 func (a *resigner) run(ctx context.Context) {
-	a.since = map[block.VolumeID]time.Time{}
 	for ; ctx.Err() == nil; process.Sleep(ctx, resignCheckInterval) {
-		now, unservable := time.Now(), map[block.VolumeID]time.Time{}
+		now, unservable, impaired := time.Now(), map[block.VolumeID]ordeal{}, a.impaired()
 		for _, v := range a.volumes() {
-			why, limit := a.diagnose(v)
+			why, limit := a.diagnose(v, impaired[v.ID])
 			if why == "" {
 				continue
 			}
-			since, known := a.since[v.ID]
+			o, known := a.ordeals[v.ID]
 			if !known {
-				since = now
+				o.since = now
 			}
-			if now.Sub(since) >= limit {
+			// The second wait applies if no other server can take over.
+			if now.Sub(o.since) >= limit && now.Sub(o.resigned) >= max(limit, resignAgainAfter) {
 				a.resign(ctx, v, why)
-				since = time.Now() // wait again, in case no other server can take over
+				o.resigned = time.Now()
 			}
-			unservable[v.ID] = since
+			unservable[v.ID] = o
 		}
-		a.since = unservable
+		a.ordeals = unservable
 	}
 }
 
-// diagnose returns why this server cannot serve a volume that has remote replicas, and how long to
-// tolerate that. The reason is empty if the volume is healthy or no request is blocked.
-func (a *resigner) diagnose(v primary.VolumeStatus) (why string, limit time.Duration) {
+// diagnose returns why another server should serve a volume, and how long to tolerate that. The
+// reason is empty if the volume is healthy, no request is blocked, or all its replicas are here.
+func (a *resigner) diagnose(v primary.VolumeStatus, disk metapb.Disk_Impairment) (why string, limit time.Duration) {
+	blank := len(v.Members) == 0 // any server can make the first allocation
 	remote := a.remoteReplicas(v)
 	answers := func(m primary.MemberStatus) bool {
 		return m.State == primary.MemberIn || m.State == primary.MemberJoining
 	}
 	switch {
-	case len(remote) == 0:
+	case len(remote) == 0 && !blank:
 		return "", 0
+	case disk == metapb.Disk_HUNG:
+		return "its disk is not responding", resignCheckInterval // a refused seal depends on the disk for a moment
 	case v.Hung:
 		return "its disk is not responding", hungDiskTimeout
-	case v.Blocked > 0 && !slices.ContainsFunc(remote, answers):
+	case !blank && v.Blocked > 0 && !slices.ContainsFunc(remote, answers):
 		return "it cannot reach any other replica", isolationTimeout
+	case disk == metapb.Disk_SLOW:
+		return "its disk is very slow", hungDiskTimeout
 	}
 	return "", 0
+}
+
+// impairedVolumes returns the open volumes that depend on a local disk that is hung or slow.
+func (s *Server) impairedVolumes() map[block.VolumeID]metapb.Disk_Impairment {
+	impaired := map[block.VolumeID]metapb.Disk_Impairment{}
+	for _, d := range s.store.Reports() {
+		if !d.Hung && !d.Slow {
+			continue
+		}
+		for _, id := range s.manager.Dependents(d.ID) {
+			if d.Hung {
+				impaired[id] = metapb.Disk_HUNG
+			} else if impaired[id] != metapb.Disk_HUNG {
+				impaired[id] = metapb.Disk_SLOW
+			}
+		}
+	}
+	return impaired
 }
 
 func (a *resigner) resign(ctx context.Context, v primary.VolumeStatus, why string) {

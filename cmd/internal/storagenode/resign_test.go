@@ -42,7 +42,8 @@ func TestH41PrimaryIsTheSickOne(t *testing.T) {
 		hung.Hung, alone.Hung = true, true
 		began, given := time.Now(), resigned{volumes: map[string]int{}}
 		a := &resigner{
-			node: "n1", client: given, log: slog.New(slog.DiscardHandler),
+			impaired: func() map[block.VolumeID]metapb.Disk_Impairment { return nil },
+			node:     "n1", client: given, log: slog.New(slog.DiscardHandler),
 			remoteReplicas: func(v primary.VolumeStatus) []primary.MemberStatus { return v.Members },
 			volumes: func() []primary.VolumeStatus {
 				all := []primary.VolumeStatus{

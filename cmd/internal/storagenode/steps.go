@@ -261,7 +261,7 @@ func (s *Server) startReplicaServer(context.Context) error {
 func (s *Server) stopReplicaServer(ctx context.Context) error { return s.replicaServer.Shutdown(ctx) }
 
 func (s *Server) replicas() replicaConnector {
-	return replicaConnector{node: s.Node, cluster: s.cluster.InEpoch(s.epoch), store: s.store, dialer: &s.dialer, view: s.machine.View}
+	return replicaConnector{node: s.Node, cluster: s.cluster.InEpoch(s.epoch), store: s.store, dialer: &s.dialer, view: s.machine.View, ports: &s.registrar.ports}
 }
 
 func (s *Server) startVolumes(context.Context) (err error) {
@@ -290,7 +290,7 @@ func (s *Server) startVolumes(context.Context) (err error) {
 }
 
 func (s *Server) resigner() *resigner {
-	return &resigner{client: s.client, volumes: s.manager.Status, remoteReplicas: s.remoteReplicas, log: s.log, node: s.Node}
+	return &resigner{client: s.client, volumes: s.manager.Status, remoteReplicas: s.remoteReplicas, impaired: s.impairedVolumes, log: s.log, node: s.Node}
 }
 
 // remoteReplicas returns a volume's replicas on other nodes.

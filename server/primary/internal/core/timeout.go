@@ -21,6 +21,9 @@ const (
 // Marking it out would only add a resync to its load.
 func (c *Core) Congested(cp *Copy) { cp.excused = c.ticks + excusedTicks }
 
+// MayDelay reports whether requests can come to wait for the replica's disk.
+func (cp *Copy) MayDelay() bool { return cp.busy > 0 || cp.state > replicaSealed }
+
 // excuses reports whether congestion explains that a replica has not answered for so many ticks.
 func (c *Core) excuses(cp *Copy, waited int) bool {
 	return c.ticks <= cp.excused && waited < congestedTicks

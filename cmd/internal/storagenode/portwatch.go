@@ -1,0 +1,134 @@
+package storagenode
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+const (
+	portProbeEvery = 2 * time.Second // also the timeout of a probe
+	idlePortRounds = 3               // without a suspect, only one in so many rounds probes
+	portNeighbours = 2               // probed besides the suspects
+	maxPortSuspect = 30              // with the neighbours, what a heartbeat can report
+)
+
+// portWatch probes other servers' replica ports, for the leader's verdicts. It probes the suspects,
+// and the next nodes by name. Those show whether this server reaches any port, and reveal a blocked
+// port that no volume uses. The zero value is ready to use.
+type portWatch struct {
+	mu      sync.Mutex
+	asked   []string        // by the leader
+	failed  map[string]bool // nodes to which a primary could not connect since the last round
+	answers map[string]bool // of the last round, by node; nil if there is nothing to report
+}
+
+// suspect records that a primary could not connect to a replica on a node.
+func (w *portWatch) suspect(node string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.failed == nil {
+		w.failed = map[string]bool{}
+	}
+	w.failed[node] = true
+}
+
+// ask records which nodes the leader wants probed.
+func (w *portWatch) ask(nodes []string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.asked = nodes
+}
+
+// report returns the answers for a heartbeat. The caller must not change them.
+func (w *portWatch) report() map[string]bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.answers
+}
+
+// takeSuspects returns the nodes that the next round must probe, the leader's first.
+func (w *portWatch) takeSuspects() []string {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	list := slices.Concat(w.asked, slices.Sorted(maps.Keys(w.failed)))
+	for _, node := range slices.Sorted(maps.Keys(w.answers)) {
+		if !w.answers[node] {
+			list = append(list, node)
+		}
+	}
+	w.failed = nil
+	return list
+}
+
+// record stores the answers of a round, and reports whether the leader has news to hear.
+func (w *portWatch) record(answers map[string]bool) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if len(w.asked) == 0 && !slices.Contains(slices.Collect(maps.Values(answers)), false) {
+		answers = nil
+	}
+	changed := !maps.Equal(answers, w.answers)
+	w.answers = answers
+	return changed
+}
+
+// watchReplicaPorts runs the server's portWatch until ctx ends.
+func (s *Server) watchReplicaPorts(ctx context.Context) {
+	tick := time.NewTicker(portProbeEvery)
+	defer tick.Stop()
+	w := &s.registrar.ports
+	for round := 1; ; round++ {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+		}
+		var answers map[string]bool
+		if suspects := w.takeSuspects(); len(suspects) > 0 || round%idlePortRounds == 0 {
+			answers = s.probePorts(ctx, portTargets(s.machine.View(), s.Node, suspects))
+		}
+		if w.record(answers) {
+			s.registrar.reportNow()
+		}
+	}
+}
+
+// portTargets returns the suspects and this node's neighbours, except nodes that are down.
+func portTargets(v *metadata.View, self string, suspects []string) (targets []*metapb.Node) {
+	add := func(n *metapb.Node, limit int) {
+		if len(targets) < limit && n.GetName() != self && n.GetReplicaAddress() != "" && v.Outage(n.GetName()) == nil && !slices.Contains(targets, n) {
+			targets = append(targets, n)
+		}
+	}
+	for _, name := range suspects {
+		add(v.Node(name), maxPortSuspect)
+	}
+	nodes, limit := v.Nodes(), len(targets)+portNeighbours
+	at := slices.IndexFunc(nodes, func(n *metapb.Node) bool { return n.GetName() == self })
+	for i := range nodes {
+		add(nodes[(at+1+i)%len(nodes)], limit)
+	}
+	return targets
+}
+
+func (s *Server) probePorts(ctx context.Context, nodes []*metapb.Node) map[string]bool {
+	ctx, cancel := context.WithTimeout(ctx, portProbeEvery)
+	defer cancel()
+	errs := make([]error, len(nodes))
+	var probes sync.WaitGroup
+	for i, n := range nodes {
+		probes.Go(func() { errs[i] = s.dialer.Probe(ctx, n.GetReplicaAddress()) })
+	}
+	probes.Wait()
+	answers := map[string]bool{}
+	for i, n := range nodes {
+		answers[n.GetName()] = errs[i] == nil
+	}
+	return answers
+}

@@ -1,0 +1,23 @@
+package primary
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Dependents returns the open volumes whose requests may wait for a disk: they use a replica on it,
+// or are sealing one, even if the metadata does not name it yet.
+func (m *Manager) Dependents(disk block.DiskID) (ids []block.VolumeID) {
+	m.mu.Lock()
+	list := m.list()
+	m.mu.Unlock()
+	for _, v := range list {
+		v.mu.Lock()
+		if slices.ContainsFunc(v.core.Copies(), func(cp *Copy) bool { return cp.Disk == disk && cp.MayDelay() }) {
+			ids = append(ids, v.id)
+		}
+		v.mu.Unlock()
+	}
+	return ids
+}
