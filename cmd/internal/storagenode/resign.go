@@ -76,7 +76,7 @@ func (a *resigner) diagnose(v primary.VolumeStatus, disk metapb.Disk_Impairment)
 		return "", 0
 	case disk == metapb.Disk_HUNG:
 		return "its disk is not responding", resignCheckInterval // a refused seal depends on the disk for a moment
-	case v.Hung:
+	case v.Hung && !blank:
 		return "its disk is not responding", hungDiskTimeout
 	case !blank && v.Blocked > 0 && !slices.ContainsFunc(remote, answers):
 		return "it cannot reach any other replica", isolationTimeout
