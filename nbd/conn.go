@@ -47,7 +47,7 @@ type conn struct {
 	// of descriptors cannot cost an open Device.
 	link   *link
 	wait   deadlines // nc, then link; guarded by mu
-	born   uint64    // the stall number when the connection was accepted
+	born   uint64    // the stall number at accept; a plain connection's reader renews it
 	volume string    // the export name without its token, for logs and fault points
 
 	// Set by the handshake.
@@ -59,6 +59,7 @@ type conn struct {
 	observer   Observer        // the first Device's Observer, or nil
 	size       int64           // as last reported by the Device
 	info       block.Info
+	plain      atomic.Bool // it is in transmission, and its client does not resend
 	structured bool
 	allocation bool // base:allocation was negotiated
 	slot       int  // header size of a read reply; 0 during the handshake
@@ -150,6 +151,7 @@ func (c *conn) serve() {
 		c.over()
 	default:
 		c.relink()
+		c.plain.Store(!c.info.Resends)
 		c.reader.age.fresh(c.srv.now())
 		c.srv.running.Go(c.write)
 		c.readOn(nil)

@@ -78,10 +78,36 @@ func TestH01ParkedWriteAndItsResend(t *testing.T) {
 	}
 }
 
-// H02, a stopped process: requests that sat in any socket during the stop are never executed.
-func TestH02BytesParsedLateAfterAStop(t *testing.T) {
+// A plain client that waits through a stop of the process gets its replies.
+func TestPlainClientSurvivesAStop(t *testing.T) {
 	var boot atomic.Int64
 	s := serve(t, func(c *nbd.Config, _ *served) {
+		c.BootTime = func() time.Duration { return time.Duration(boot.Load()) }
+	})
+	busy, idle := s.enter(t, false), s.enter(t, false)
+	defer busy.close()
+	defer idle.close()
+	write := func(p *peer, value byte) {
+		t.Helper()
+		p.write(uint64(value), 0, block4k(value))
+		if r := p.reply(); r.errno != 0 || content(s.volume, 0) != value {
+			t.Fatalf("write %d: errno %d, x=%d", value, r.errno, content(s.volume, 0))
+		}
+	}
+	write(busy, 1)
+	write(idle, 2)
+	boot.Add(int64(3 * time.Second))
+	write(busy, 3)
+	eventually(t, "the stall in the statistics", func() bool { return s.Stats().Stalls == 1 })
+	write(busy, 4)
+	write(idle, 5)
+}
+
+// H02, a stopped process: requests that sat in a resending client's socket are never executed.
+func TestH02BytesParsedLateAfterAStop(t *testing.T) {
+	var boot atomic.Int64
+	s := serve(t, func(c *nbd.Config, s *served) {
+		s.volume.Resends = true
 		c.BootTime = func() time.Duration { return time.Duration(boot.Load()) }
 	})
 	a, b := s.enter(t, false), s.enter(t, false)

@@ -59,8 +59,8 @@ func (s *Server) beats() {
 	}
 }
 
-// beatOnce renews the heartbeat. After a gap it first increments the stall number, which closes all
-// existing connections. A reader thus always sees the stale heartbeat or the new number.
+// beatOnce renews the heartbeat. After a gap it first increments the stall number, which closes the
+// connections of resending clients. A reader thus always sees the stale heartbeat or the new number.
 func (s *Server) beatOnce() {
 	now := s.cfg.BootTime()
 	gap := now - time.Duration(s.beat.Load())
@@ -70,16 +70,29 @@ func (s *Server) beatOnce() {
 	}
 	number := s.stall.Add(1)
 	s.beat.Store(int64(now))
-	s.cfg.Log.Warn("the process was stopped; closing all connections so that clients resend their requests", "length", gap)
+	s.cfg.Log.Warn("the process was stopped; closing the connections of kernel devices, which resend their requests", "length", gap)
 	for _, c := range s.snapshot() {
-		if c.born < number {
+		if !c.plain.Load() && c.born < number {
 			c.abort(errStalled)
 		}
 	}
 }
 
-// stalled reports whether the process was suspended since a connection was accepted at stall number
-// born. The reader calls it after each read, before parsing.
+// lostToStall reports whether a stall ends the connection. The reader calls it after each read,
+// before parsing. A plain client hangs up before it resends, so it keeps an open connection.
+func (c *conn) lostToStall() bool {
+	if !c.srv.stalled(c.born) {
+		return false
+	}
+	number := c.srv.stall.Load()
+	if c.info.Resends || hungUp(uintptr(c.link.fd)) {
+		return true
+	}
+	c.born = number
+	return false
+}
+
+// stalled reports whether the process was suspended since the stall number was born.
 func (s *Server) stalled(born uint64) bool {
 	// Load this first, because beatOnce stores it after the stall number.
 	beat := time.Duration(s.beat.Load())

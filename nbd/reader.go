@@ -119,7 +119,7 @@ func (c *conn) read(p []byte) error {
 	if err != nil {
 		return fmt.Errorf("nbd: read: %w", err)
 	}
-	if c.srv.stalled(c.born) {
+	if c.lostToStall() {
 		return errStalled
 	}
 	rd.readAt = c.srv.now()

@@ -341,13 +341,13 @@ func stopped(t *testing.T, pid int) bool {
 	return true
 }
 
-// Requests that sat unread while the process was stopped are never executed, because the client has
-// since resent them elsewhere.
+// A request that sat unread while the process was stopped is never executed if its client has hung
+// up, because the client may have resent it. Plain clients that wait keep their connections.
 func TestH02StoppedServer(t *testing.T) {
 	s := start(t)
 	u := volume(t, s, "v", "64MiB", "--durability", "flush")
 	held := connect(t, s, u)
-	idle := connect(t, s, u)
+	idle, waiting := connect(t, s, u), connect(t, s, u)
 	page := func(b byte) []byte { return bytes.Repeat([]byte{b}, 4096) }
 	if err := held.write(0, page(1)); err != nil {
 		t.Fatal(err)
@@ -359,15 +359,24 @@ func TestH02StoppedServer(t *testing.T) {
 	if _, err := held.send(cmdWrite, 0, 0, 4096, page(2)); err != nil {
 		t.Fatal(err)
 	}
+	_, err := waiting.send(cmdWrite, 0, 4096, 4096, page(4))
+	check(t, err)
 	<-time.After(2 * time.Second) // longer than the client's timeout of one second
+	check(t, held.Conn.(*net.UnixConn).CloseWrite())
 	if err := s.Signal(syscall.SIGCONT); err != nil {
 		t.Fatal(err)
 	}
-	for name, r := range map[string]*raw{"with a request": held, "without": idle} {
-		_ = r.SetReadDeadline(time.Now().Add(20 * time.Second))
-		if cookie, err := r.receive(nil); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
-			t.Errorf("the connection %s was not closed: cookie %d, %v", name, cookie, err)
-		}
+	for _, r := range []*raw{held, idle, waiting} {
+		check(t, r.SetReadDeadline(time.Now().Add(20*time.Second)))
+	}
+	if cookie, err := held.receive(nil); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
+		t.Errorf("the abandoned connection was not closed: cookie %d, %v", cookie, err)
+	}
+	if _, err := waiting.receive(nil); err != nil {
+		t.Errorf("the client that waited: %v", err)
+	}
+	if err := idle.once(cmdFlush, 0, 0, 0, nil, nil); err != nil {
+		t.Errorf("the idle client: %v", err)
 	}
 	again := connect(t, s, u)
 	p := make([]byte, 4096)

@@ -22,8 +22,7 @@ type raw struct {
 	size   uint64
 	flags  uint16
 	cookie uint64
-	// again reconnects, as every long-lived client does: a server closes its connections after
-	// stalling for a second, which can happen on a busy machine. nil disables reconnecting.
+	// again reconnects, as every long-lived client does. nil disables reconnecting.
 	again func() (*raw, error)
 }
 

@@ -167,7 +167,7 @@ func (s *Server) nbdMetrics() daemon.Samples {
 		Metric("nbd_handshakes", "Connections that have not named an export yet.").
 		Metric("nbd_payload_bytes", "Bytes of write payloads in flight beyond the per-connection allowances.").
 		Metric("nbd_reply_bytes", "Bytes of read replies in flight beyond the per-connection allowances.").
-		Metric("nbd_stalls_total", "Times that the process or host was paused for so long that the server closed all connections.").
+		Metric("nbd_stalls_total", "Times that the process or host was paused for so long that the server closed the connections of kernel devices.").
 		Metric("nbd_silenced_lines_total", "Log lines suppressed by rate limiting.")
 	return d.Collector(func(emit process.Emit) {
 		st := s.nbd.Stats()
