@@ -93,17 +93,17 @@ func (s *sums) read(p *cachedPage, wait bool) (pageFound, error) {
 	o := s.index.origin(p.number)
 	found := pageIntact
 	if o.stored {
-		if done, err := s.readStored(p, wait); !done {
+		if !wait { // even a read with RWF_NOWAIT can block on a hung device
+			return pageMissed, nil
+		}
+		if err := s.readStored(p); err != nil {
 			return pageMissed, err
 		}
 		lost := destroyed
 		if o.doubted {
 			lost = interrupted
 		}
-		switch intact := p.data.salvage(p.number, lost); {
-		case !intact && !wait:
-			return pageMissed, nil
-		case !intact && !o.doubted:
+		if intact := p.data.salvage(p.number, lost); !intact && !o.doubted {
 			found = pageDamaged
 			s.disk.log.Warn("a page of head.sum is damaged; its checksums will be rebuilt", "disk_id", s.disk.name,
 				"volume_id", s.name, "offset", p.start, "length", p.end-p.start)
@@ -125,22 +125,19 @@ func (s *sums) read(p *cachedPage, wait bool) (pageFound, error) {
 
 // readStored reads a page from the file. What is missing or unreadable becomes zeros, which are
 // never valid.
-func (s *sums) readStored(p *cachedPage, wait bool) (done bool, err error) {
+func (s *sums) readStored(p *cachedPage) error {
 	f := s.file.Load()
-	switch {
-	case f == nil:
+	if f == nil {
 		clear(p.data[:])
-		return true, nil
-	case !wait:
-		n, _ := (*f).TryReadAt(p.data[:], p.number*pageSize)
-		return n == pageSize, nil
+		return nil
 	}
-	if err = readUpTo(*f, p.data[:], p.number*pageSize); errors.Is(err, block.ErrIO) {
+	err := readUpTo(*f, p.data[:], p.number*pageSize)
+	if errors.Is(err, block.ErrIO) {
 		s.disk.doubt(err)
 		clear(p.data[:])
-		return true, nil
+		return nil
 	}
-	return err == nil, err
+	return err
 }
 
 // write stores a page, without a sync. Any error but ErrNoSpace has ended the instance.

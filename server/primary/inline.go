@@ -7,22 +7,22 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A write that may wait for the page cache still runs on the submitting goroutine. Copying costs
-// less than a handoff, especially while the payload is in this CPU's cache, and concurrent writers
-// would only queue for the file's lock. Writes above inlineSize go to workers. So do all writes
-// after a Submit has spent inlineTime, because a slow disk benefits from concurrency.
+// A read or write of the page cache runs on the submitting goroutine, although a slow disk can block
+// it. Copying costs less than a handoff, especially while the payload is in this CPU's cache, and
+// concurrent writers would only queue for the file's lock. IOs above inlineSize go to workers. So do
+// all IOs after a Submit has spent inlineTime, because a slow disk benefits from concurrency.
 const (
 	inlineTime = 4 * time.Millisecond
 	inlineSize = 1 << 20
 )
 
-// inline holds the writes that the goroutine in Submit executes itself although they may block. It
+// inline holds the IOs that the goroutine in Submit executes itself although they may block. It
 // starts them after the rest of its batch is reported or handed off. If it stalls, handOff takes
-// over the remaining writes, so a slow disk delays only its own requests.
+// over the remaining IOs, so a slow disk delays only its own requests.
 type inline struct {
 	// These fields belong to the goroutine: the stream that called Submit, whether that stream was
 	// asked for permission to block, and when the permission ends. Outside Submit, stream is nil
-	// and all writes that may block go to workers.
+	// and all IOs that may block go to workers.
 	stream block.Stream
 	asked  bool
 	until  time.Time
@@ -38,9 +38,9 @@ type inline struct {
 // begin is called at the start of a Submit, and with nil at its end.
 func (l *inline) begin(s block.Stream) { l.stream, l.asked, l.until = s, false, time.Time{} }
 
-// put queues a write for doInline, or returns false if it is not eligible.
+// put queues an IO for doInline, or returns false if it is not eligible.
 func (l *inline) put(io *IO) bool {
-	if l.stream == nil || io.Op != block.OpWrite || io.Length > inlineSize {
+	if l.stream == nil || io.Op != block.OpWrite && io.Op != block.OpRead || io.Length > inlineSize {
 		return false
 	}
 	l.mu.Lock()
@@ -49,7 +49,7 @@ func (l *inline) put(io *IO) bool {
 	return true
 }
 
-// take returns the next write, or nil.
+// take returns the next IO, or nil.
 func (l *inline) take() *IO {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -84,7 +84,7 @@ func (l *inline) did(io *IO) {
 	l.done = append(l.done, io)
 }
 
-// report moves the completed writes to finished.
+// report moves the completed IOs to finished.
 func (l *inline) report(finished []*IO) []*IO {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -94,7 +94,7 @@ func (l *inline) report(finished []*IO) []*IO {
 	return finished
 }
 
-// doInline submits the posted IOs and executes the queued writes while it is allowed to block. It
+// doInline submits the posted IOs and executes the queued ones while it is allowed to block. It
 // passes the rest to workers.
 func (v *volume) doInline(s *scratch) {
 	l := &s.inline
@@ -107,7 +107,11 @@ func (v *volume) doInline(s *scratch) {
 			continue
 		}
 		done := false
-		if l.mayWait() {
+		switch {
+		case !l.mayWait():
+		case io.Op == block.OpRead:
+			done, io.Err = io.Member.TryRead(io.Generation, io.Data, io.Offset)
+		default:
 			done, io.Err = io.Member.WriteCached(&io.IO)
 		}
 		if done || io.Err != nil {
@@ -119,7 +123,7 @@ func (v *volume) doInline(s *scratch) {
 	s.finished = l.report(s.finished)
 }
 
-// handOff passes a stalled goroutine's unstarted writes to workers and reports its completed ones.
+// handOff passes a stalled goroutine's unstarted IOs to workers and reports its completed ones.
 func (v *volume) handOff(l *inline) {
 	for io := l.take(); io != nil; io = l.take() {
 		io.Copy.Tag.(*lane).put(io)

@@ -39,15 +39,12 @@ func (v *volume) read(op *Op, s *scratch) {
 			continue
 		}
 		left--
-		done := true
-		if io.Copy == nil {
+		switch {
+		case io.Copy == nil:
 			clear(io.Data)
-		} else {
-			done, io.Err = io.Member.TryRead(io.Generation, io.Data, io.Offset)
-		}
-		if done || io.Err != nil {
 			s.finished = append(s.finished, io)
-		} else if !s.post(io) {
+		case s.post(io), s.inline.put(io):
+		default:
 			io.Copy.Tag.(*lane).put(io)
 		}
 	}

@@ -87,12 +87,9 @@ func (f *osFile) Submit(wait bool) {
 	}
 }
 
-// rawLimit is the longest read that does not notify Go's scheduler of the system call. With
-// RWF_NOWAIT it copies from the page cache in a few microseconds, and the notification would add a
-// tenth. Writes always notify the scheduler: a frozen file system blocks them despite RWF_NOWAIT,
-// which would otherwise stall the whole process.
-const rawLimit = 64 << 10
-
+// try must notify Go's scheduler of the call, because RWF_NOWAIT does not always hold. A frozen file
+// system blocks a write, and from Linux 6.12 a read waits for room in the device's queue to start
+// read-ahead. A blocked raw system call would stall the whole process.
 func (f *osFile) try(call uintptr, refused *atomic.Bool, p []byte, off int64) (int, error) {
 	if f.direct || refused.Load() {
 		return 0, block.ErrUnsupported
@@ -102,13 +99,7 @@ func (f *osFile) try(call uintptr, refused *atomic.Bool, p []byte, off int64) (i
 	}
 	iov := unix.Iovec{Base: &p[0]}
 	iov.SetLen(len(p))
-	var n uintptr
-	var errno unix.Errno
-	if len(p) <= rawLimit && call == unix.SYS_PREADV2 {
-		n, _, errno = unix.RawSyscall6(call, uintptr(f.fd), uintptr(unsafe.Pointer(&iov)), 1, uintptr(off), 0, unix.RWF_NOWAIT)
-	} else {
-		n, _, errno = unix.Syscall6(call, uintptr(f.fd), uintptr(unsafe.Pointer(&iov)), 1, uintptr(off), 0, unix.RWF_NOWAIT)
-	}
+	n, _, errno := unix.Syscall6(call, uintptr(f.fd), uintptr(unsafe.Pointer(&iov)), 1, uintptr(off), 0, unix.RWF_NOWAIT)
 	runtime.KeepAlive(p)
 	switch errno {
 	case 0:

@@ -73,9 +73,9 @@ type File interface {
 	// WriteAt writes p. On an error the first n bytes are written and, after ErrNoSpace, nothing
 	// beyond them.
 	WriteAt(p []byte, off int64) (n int, err error)
-	// TryReadAt and TryWriteAt never wait for a device, and may transfer only part of p. If they
-	// transfer nothing, they return ErrWouldBlock (temporary) or ErrUnsupported (permanent for this
-	// file), both unwrapped.
+	// TryReadAt and TryWriteAt do not wait for a transfer, but a frozen file system or a full device
+	// queue blocks them. They may transfer only part of p. If they transfer nothing, they return
+	// ErrWouldBlock (temporary) or ErrUnsupported (permanent for this file), both unwrapped.
 	TryReadAt(p []byte, off int64) (int, error)
 	TryWriteAt(p []byte, off int64) (int, error)
 	// PostRead and PostWrite queue an asynchronous ReadAt or WriteAt for the next Submit, on a file

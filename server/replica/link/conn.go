@@ -359,7 +359,13 @@ func (c *conn) tryRead(j *job) bool {
 	n := replySize + int(j.length)
 	c.room(n)
 	p := c.out.grow(n)
-	done, err := c.copy.TryRead(j.generation, p[replySize:], j.offset)
+	var done bool
+	var err error
+	c.inline(func(wait bool) { // a full device queue blocks even this read
+		if wait {
+			done, err = c.copy.TryRead(j.generation, p[replySize:], j.offset)
+		}
+	})
 	if done && err == nil {
 		(&reply{flags: c.flags(), cookie: j.cookie}).put(p, p[replySize:])
 		return true
