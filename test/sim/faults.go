@@ -36,14 +36,14 @@ func newFaults(o *owner) *faults {
 	kinds := []func(){
 		f.kill, f.powerCut, f.missing, f.strike, f.hang, f.badSync, f.badWrite, f.badRead, f.fill, f.metadataTrouble, f.metadataDown,
 		f.badConn, f.badConn, f.stopServer, f.newSession, f.grow, f.moveAway, f.grantAnew, f.drain, f.drain, f.copyVolume,
-		f.orderScrub, f.orderScrub, f.corruptSums, f.toggleChecksums,
+		f.orderScrub, f.orderScrub, f.corruptSums, f.toggleChecksums, f.hangDevice, f.slowDisk,
 	}
 	if o.rots {
 		kinds = append(kinds, f.kill, f.powerCut, f.handOver)
 		f.kinds = append(f.kinds, f.orderScrub, f.corruptData, f.corruptData, f.corruptData, f.corruptData)
 		f.pause /= 4
 	} else if o.nodes > 1 {
-		kinds = append(kinds, f.cutOff, f.slowDown, f.muteLinks, f.kill, f.powerCut, f.succeed, f.succeed, f.handOver)
+		kinds = append(kinds, f.cutOff, f.cutOneWay, f.slowDown, f.muteLinks, f.kill, f.powerCut, f.succeed, f.succeed, f.handOver)
 		f.bold = o.chance(30)
 	}
 	if !o.legacy {

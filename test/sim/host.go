@@ -61,6 +61,7 @@ type disk struct {
 
 	held [kinds][]func() // operations that hang, per kind; nil: none is held
 	one  [kinds]bool     // only the first of them
+	lag  time.Duration   // if set, every operation takes up to this much longer
 }
 
 // kind is a class of disk operations that a scenario can stall.
@@ -235,7 +236,7 @@ func (h *host) calm() {
 	h.faultIn = 0
 	for _, d := range h.disks {
 		d.rules.Clear()
-		d.tears, d.missing = false, false
+		d.tears, d.missing, d.lag = false, false, 0
 		d.roomAgain()
 		for k := range kinds {
 			d.release(k)
@@ -249,10 +250,14 @@ func (d *disk) holdNext(k kind) {
 	d.one[k] = true
 }
 
-// do lets an operation take effect now or, if its kind is held, later.
+// do lets an operation take effect now or, if its kind is held or the disk is slow, later.
 func (d *disk) do(k kind, f func()) {
 	if d.held[k] != nil && !(d.one[k] && len(d.held[k]) > 0) {
 		d.held[k] = append(d.held[k], func() { d.do(k, f) })
+		return
+	}
+	if d.lag > 0 {
+		d.host.after(d.host.between(0, d.lag), f)
 		return
 	}
 	f()

@@ -55,6 +55,7 @@ func (n *network) named(node string) *server {
 // route is the network path between two nodes, in both directions.
 type route struct {
 	cut    bool
+	deaf   *server       // if set, the partition holds only the messages to this node
 	since  time.Duration // when the partition began or ended
 	before time.Duration // during a partition, when the previous one ended
 	given  time.Duration // end of the last partition that outlasted the primary's timeout
@@ -90,8 +91,18 @@ func (n *network) route(a, b *server) *route {
 // cut silently partitions two nodes.
 func (n *network) cut(a, b *server) {
 	n.tracef("network: %s and %s are cut off", a.node, b.node)
-	if r := n.route(a, b); !r.cut {
+	r := n.route(a, b)
+	if r.deaf = nil; !r.cut {
 		r.cut, r.since, r.before = true, n.now, r.since
+	}
+}
+
+// cutOneWay holds the messages from one node to another. Those in the other direction still arrive.
+func (n *network) cutOneWay(from, to *server) {
+	if r := n.route(from, to); !r.cut {
+		n.cut(from, to)
+		n.tracef("network: only the messages to %s are held", to.node)
+		r.deaf = to
 	}
 }
 
@@ -240,20 +251,20 @@ func (l *link) expect(answer func(error)) func(error) {
 
 // there brings f to the process at the far end, here to the near one.
 func (l *link) there(d time.Duration, f func()) {
-	l.pass(d, func() { l.to.post(l.lives[1], f) })
+	l.pass(l.to, d, func() { l.to.post(l.lives[1], f) })
 }
 
 func (l *link) here(d time.Duration, f func()) {
-	l.pass(d, func() {
+	l.pass(l.from, d, func() {
 		if !l.mute {
 			l.from.post(l.lives[0], f)
 		}
 	})
 }
 
-func (l *link) pass(d time.Duration, f func()) {
+func (l *link) pass(to *server, d time.Duration, f func()) {
 	l.after(d+l.between(20*time.Microsecond, 300*time.Microsecond+l.route.slow), func() {
-		if !l.route.cut {
+		if r := l.route; !r.cut || r.deaf != nil && r.deaf != to {
 			f()
 			return
 		}
