@@ -18,13 +18,13 @@ import (
 const dirtyBitsLifetime = 40 * time.Second
 
 func (r *run) revertDisk(random *rand.Rand) {
-	d := r.chooseDisk(r.quiet, random)
+	d := r.pinQuietVolume(random)
 	r.rollBack(d.node, d.Disk)
 }
 
 // revertServer also reverts --data, like a snapshot of a virtual machine.
 func (r *run) revertServer(random *rand.Rand) {
-	n := r.chooseDisk(r.quiet, random).node
+	n := r.pinQuietVolume(random).node
 	r.rollBack(n, n.fileSystems()...)
 }
 
@@ -37,7 +37,11 @@ func (r *run) rollBack(n *node, fileSystems ...*loopdisk.Disk) {
 		r.must(d.Snapshot("old"))
 	}
 	r.must(n.Signal(syscall.SIGCONT))
-	r.quiet.fill(groupSize)
+	// The copies have dirty bits for recent writes, which would give the rollback away. So write to
+	// an extent that has been idle.
+	offset := groupSize/2 + r.rollbacks%8*extentSize
+	r.rollbacks++
+	r.quiet.fill(offset, offset+extentSize)
 	r.pass(dirtyBitsLifetime)
 	// A replica elsewhere may be out, for example because the machine is busy. Reverting the other
 	// one would then be a second fault.
@@ -77,7 +81,7 @@ func (r *run) inSyncExcept(n *node) error {
 // corrupt overwrites blocks of the volumes with three replicas on one disk, while they are in use.
 // Reads, snapshots, backups and moves meet the bad blocks, and then scrubs repair the rest.
 func (r *run) corrupt(random *rand.Rand) {
-	d := r.chooseDisk(r.quiet, random)
+	d := r.pinQuietVolume(random)
 	found := func() (blocks int) {
 		for _, listed := range query[[]diskView](r, "disk", "list") {
 			if listed.ID == d.id {

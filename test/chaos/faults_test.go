@@ -77,13 +77,15 @@ func (r *run) inject(f fault, random *rand.Rand) {
 	r.pass(time.Duration(2000+random.IntN(3000)) * time.Millisecond) // operations get under way
 	r.report("%s", f.name)
 	f.do(r, random)
-	r.victim.Store(nil)
 	ended := time.Now()
+	r.pass(2 * time.Second) // operations also begin while the cluster heals
 	r.pauseOperations()
 	r.awaitAllIsWell()
 	healed := time.Since(ended)
 	r.quiet.verify()
 	r.quiet.verifyReplicas()
+	r.victim.Store(nil)
+	r.pinned.Store(false)
 	r.calm.Store(false)
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -1,6 +1,7 @@
 package chaos
 
 import (
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -252,13 +253,40 @@ func (r *run) drainDisks(random *rand.Rand) {
 	for ; !r.stopping.Load(); r.pass(time.Duration(5+random.IntN(10)) * time.Second) {
 		d := pick(random, r.disks())
 		command := pick(random, [][]string{{"disk", "drain", d.id}, {"node", "drain", d.node.Node}})
-		// A drain of the victim would take the data away from the fault.
-		if r.calm.Load() || r.victim.Load() == d.node {
-			continue
+		r.draining.Store(true)
+		if !r.calm.Load() && !r.disturbsFault(d, command[0] == "node") {
+			r.operate("drain", func() {
+				r.do(append(command, "--wait")...)
+				r.do(append(command, "--undo")...)
+			})
 		}
-		r.operate("drain", func() {
-			r.do(append(command, "--wait")...)
-			r.do(append(command, "--undo")...)
-		})
+		r.draining.Store(false)
 	}
+}
+
+// disturbsFault reports whether a drain of the disk, or of its whole server, would take away the
+// data that the current fault is meant to hit.
+func (r *run) disturbsFault(d *disk, wholeServer bool) bool {
+	if !r.pinned.Load() {
+		return r.victim.Load() == d.node
+	}
+	for _, m := range r.show(r.quiet.name).Members {
+		if m.DiskID == d.id || wholeServer && m.Node == d.node.Node {
+			return true
+		}
+	}
+	return false
+}
+
+// pinQuietVolume keeps drains away from the quiet volume until the current fault ends, and returns
+// one of its disks.
+func (r *run) pinQuietVolume(random *rand.Rand) *disk {
+	r.pinned.Store(true)
+	r.await("the current drain ends", func() error {
+		if r.draining.Load() {
+			return errors.New("it is still running")
+		}
+		return nil
+	})
+	return r.chooseDisk(r.quiet, random)
 }

@@ -34,9 +34,13 @@ type run struct {
 	quiet  *volume // attached throughout, and written only by the faults that revert disks
 	users  []*user
 
+	rollbacks int64
+
 	victim   atomic.Pointer[node] // the server with a fault, if any
 	calm     atomic.Bool          // no new operation starts, so that the status can become clean
 	active   atomic.Int64         // operations in progress
+	draining atomic.Bool
+	pinned   atomic.Bool // no drain may start that would move the quiet volume
 	stopping atomic.Bool
 	requests atomic.Int64
 	sessions atomic.Int64

@@ -47,14 +47,14 @@ type volume struct {
 	epoch    uint64
 }
 
-// create makes an attached volume, and writes its first extent group in full.
+// create makes an attached volume, and writes the first half of its first extent group.
 func (r *run) create(name string, replicas int) *volume {
 	r.do("volume", "create", name, "--size", fmt.Sprint(initialSize), "--replicas", fmt.Sprint(replicas))
 	v := r.attach(name)
 	id, err := block.ParseUUID(v.id)
 	r.must(err)
 	v.content = content{checker.New(block.VolumeID{UUID: id}, blockSize, false), initialSize}
-	v.fill(groupSize)
+	v.fill(0, groupSize/2)
 	return v
 }
 
@@ -140,9 +140,9 @@ func (v *volume) read(offset, length int64) {
 	})
 }
 
-// fill overwrites the start of the volume and flushes.
-func (v *volume) fill(length int64) {
-	for offset := int64(0); offset < length; offset += extentSize {
+// fill overwrites the extents in [from, to) and flushes.
+func (v *volume) fill(from, to int64) {
+	for offset := from; offset < to; offset += extentSize {
 		data, w := make([]byte, extentSize), v.log.Write(offset, extentSize, false)
 		w.Fill(data)
 		v.request("a write", func() error { _, err := v.conn.WriteAt(data, offset); return err })
