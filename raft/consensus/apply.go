@@ -27,13 +27,19 @@ func (n *Node) Apply(ctx context.Context, command []byte) (response any, index u
 	if err := n.enter(ctx); err != nil {
 		return nil, 0, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
 	}
-	future := n.raft.Apply(wrap(command), patience(ctx))
-	select {
-	case err = <-n.await(future):
-	case <-ctx.Done():
-		return nil, 0, fmt.Errorf("%w: the command was submitted and may still be committed: %w", block.ErrUnknown, ctx.Err())
+	// A failed append would cost a sole voter its leadership, and with it reads and heartbeats.
+	if n.logs.stalled(time.Now()) > behindAfter*n.config.Timing.Election || n.logs.starved.Load() && n.storageFull() {
+		n.gate.leave()
+		return nil, 0, fmt.Errorf("%w: on node %s, %s", block.ErrUnavailable, n.config.Node, n.storageProblem(time.Now()))
 	}
-	if err != nil {
+	future, done := n.submit(func() hraft.ApplyFuture { return n.raft.Apply(wrap(command), patience(ctx)) })
+	if future == nil {
+		return nil, 0, outcome(errNotLeader)
+	}
+	switch err := n.outwait(ctx, done); {
+	case err != nil && errors.Is(err, ctx.Err()):
+		return nil, 0, fmt.Errorf("%w: the command was submitted and may still be committed: %w", block.ErrUnknown, err)
+	case err != nil:
 		return nil, 0, outcome(err)
 	}
 	if h, ok := future.Response().(halted); ok {
@@ -52,6 +58,46 @@ func (n *Node) await(future hraft.Future) <-chan error {
 	return done
 }
 
+// submit is like await, for a request that waits until Raft's main loop accepts it. It returns no
+// future if another leader appears first.
+func (n *Node) submit(request func() hraft.ApplyFuture) (hraft.ApplyFuture, <-chan error) {
+	var future hraft.ApplyFuture
+	accepted, done := make(chan error), make(chan error, 1)
+	n.gate.wait.Go(func() {
+		future = request()
+		close(accepted)
+		done <- future.Error()
+	})
+	n.gate.leave()
+	if n.outwait(context.Background(), accepted) != nil {
+		return nil, nil
+	}
+	return future, done
+}
+
+// outwait waits for a result of Raft's main loop. It gives up when another leader appears, because
+// the loop may hang in a write.
+func (n *Node) outwait(ctx context.Context, done <-chan error) error {
+	for {
+		_, changed := n.leadership.get()
+		if _, replaced := n.successor(); replaced {
+			select {
+			case err := <-done:
+				return err
+			case <-time.After(n.config.Timing.Election): // a loop that works has answered by now
+				return errNotLeader
+			}
+		}
+		select {
+		case err := <-done:
+			return err
+		case <-changed:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
 // outcome classifies a Raft error by whether the entry may have reached the log.
 func outcome(err error) error {
 	switch {
@@ -67,55 +113,4 @@ func patience(ctx context.Context) time.Duration {
 		return max(min(time.Until(deadline), acceptance), time.Millisecond)
 	}
 	return acceptance
-}
-
-// Read returns when this node has applied everything committed before the call, so a following read
-// of the machine is linearizable. The machine has reached at least index. ErrUnavailable means that
-// this node is not the leader, or cannot confirm that it is.
-func (n *Node) Read(ctx context.Context) (index uint64, err error) {
-	if err := n.enter(ctx); err != nil {
-		return 0, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
-	}
-	term, err := n.term(ctx)
-	if err != nil {
-		n.gate.leave()
-		return 0, err
-	}
-	index = n.raft.CommitIndex()
-	select {
-	case err = <-n.await(n.raft.VerifyLeader()):
-	case <-ctx.Done():
-		err = ctx.Err()
-	}
-	switch {
-	case err != nil:
-		return 0, fmt.Errorf("%w: leadership not confirmed: %w", block.ErrUnavailable, err)
-	case n.raft.CurrentTerm() != term: // lost and won back: others may have committed in between
-		return 0, fmt.Errorf("%w: leadership changed", block.ErrUnavailable)
-	case !n.fsm.applied.wait(ctx, index, n.failed):
-		return 0, fmt.Errorf("%w: the log is not applied up to index %d yet", block.ErrUnavailable, index)
-	}
-	return index, nil
-}
-
-// term is the term this node leads. A leader that is about to commit its first
-// entry is waited for; a follower is refused at once.
-func (n *Node) term(ctx context.Context) (uint64, error) {
-	for {
-		state, changed := n.leadership.get()
-		term := n.raft.CurrentTerm()
-		if state == (Leadership{Leads: true, Term: term}) && n.raft.State() == hraft.Leader {
-			return term, nil
-		}
-		if n.raft.State() != hraft.Leader {
-			return 0, fmt.Errorf("%w: no leader of the metadata service is known here: a majority of its voters must run and reach each other", block.ErrUnavailable)
-		}
-		select {
-		case <-changed:
-		case <-ctx.Done():
-			return 0, fmt.Errorf("%w: waiting for the new leader's first commit: %w", block.ErrUnavailable, ctx.Err())
-		case <-n.quit:
-			return 0, fmt.Errorf("%w: the metadata service is stopping", block.ErrShutdown)
-		}
-	}
 }

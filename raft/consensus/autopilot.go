@@ -26,17 +26,21 @@ type Server struct {
 	Rack    string
 	Address string // of its raft port
 	Alive   bool   // sent a heartbeat recently
+	Leaving bool   // is about to be removed, so another server should take its vote
 }
 
 // Progress is a server's own report of its replication progress.
 type Progress struct {
 	LastContact         time.Duration // since it heard the leader; negative: never
 	LastTerm, LastIndex uint64        // of its log
+	// Problem says why its data directory is hung, full, failing or outdated, and Warning why it is
+	// nearly full. Each is a clause that starts with "--data", or empty.
+	Problem, Warning string
 }
 
 // Progress returns this node's replication progress.
 func (n *Node) Progress() Progress {
-	p := Progress{LastContact: -1, LastIndex: n.raft.LastIndex()}
+	p := Progress{LastContact: -1, LastIndex: n.raft.LastIndex(), Problem: n.storageProblem(time.Now()), Warning: n.storageWarning()}
 	p.LastTerm, _ = strconv.ParseUint(n.raft.Stats()["last_log_term"], 10, 64)
 	if at := n.raft.LastContact(); !at.IsZero() {
 		p.LastContact = time.Since(at)
@@ -73,10 +77,12 @@ func (n *Node) pilotTerm(ctx context.Context, app Application, term Leadership) 
 	auto := autopilot.New(n.raft, p, autopilot.WithPromoter(votes), autopilot.WithLogger(newLogger(n.config.Log, "autopilot")),
 		autopilot.WithUpdateInterval(t.Survey), autopilot.WithReconcileInterval(t.Survey))
 	auto.Start(ctx)
+	defer n.surveys.set(nil)
 	defer func() { <-auto.Stop() }()
 	tick := time.NewTicker(t.Survey)
 	defer tick.Stop()
 	for {
+		n.abdicateIfUnsound(ctx)
 		p.admit(ctx)
 		state, changed := n.Leadership()
 		if state != term {
@@ -123,7 +129,7 @@ func (p *pilot) AutopilotConfig() *autopilot.Config {
 	return &autopilot.Config{
 		CleanupDeadServers:      true, // of those whose registration is gone: see promoter
 		LastContactThreshold:    4 * t.Election,
-		MaxTrailingLogs:         1000,
+		MaxTrailingLogs:         maxTrailing,
 		ServerStabilizationTime: t.Stable,
 	}
 }
@@ -144,28 +150,36 @@ func (p *pilot) KnownServers() map[hraft.ServerID]*autopilot.Server {
 			ID: id, Name: s.Name, Address: hraft.ServerAddress(s.Address), NodeStatus: status, NodeType: autopilot.NodeVoter,
 			RaftVersion: int(hraft.ProtocolVersionMax), IsLeader: s.Name == p.node.config.Node, Meta: map[string]string{metaRack: s.Rack},
 		}
+		if s.Leaving || s.Name == p.node.config.Node && p.node.storageFull() {
+			known[id].Meta[metaLeaving] = "true"
+		}
 	}
 	return known
 }
 
 // FetchServerStats implements autopilot.ApplicationIntegration. A server that times out is reported
-// as unhealthy; otherwise the library would reuse its previous answer.
+// as unhealthy; otherwise the library would reuse its previous answer. So is one that cannot append.
 func (p *pilot) FetchServerStats(ctx context.Context, servers map[hraft.ServerID]*autopilot.Server) map[hraft.ServerID]*autopilot.ServerStats {
 	stats := make(map[hraft.ServerID]*autopilot.ServerStats, len(servers))
+	answers := make(map[string]Progress, len(servers))
 	var mu sync.Mutex
 	var wait sync.WaitGroup
 	for id, s := range servers {
 		wait.Go(func() {
 			said, err := p.ask(ctx, s.Name)
-			if err != nil {
+			if err != nil || s.Name != p.node.config.Node && (said.Problem != "" || p.node.Standing(s.Name).Lag != "") {
 				said.LastContact = math.MaxInt64
 			}
 			mu.Lock()
 			defer mu.Unlock()
 			stats[id] = &autopilot.ServerStats{LastContact: said.LastContact, LastTerm: said.LastTerm, LastIndex: said.LastIndex}
+			if err == nil {
+				answers[s.Name] = said
+			}
 		})
 	}
 	wait.Wait()
+	p.node.surveys.set(answers)
 	return stats
 }
 

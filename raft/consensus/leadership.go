@@ -40,6 +40,17 @@ func (l *leadership) set(to Leadership) {
 	l.wake()
 }
 
+// depose ends a leadership of a term before the given one, and reports whether there was one.
+func (l *leadership) depose(term uint64) bool {
+	l.mu.Lock()
+	led := l.now.Leads && l.now.Term < term
+	if led {
+		l.now = Leadership{}
+	}
+	l.mu.Unlock()
+	return led
+}
+
 // wake wakes all waiters.
 func (l *leadership) wake() {
 	l.mu.Lock()
@@ -66,6 +77,9 @@ func (n *Node) Leadership() (Leadership, <-chan struct{}) { return n.leadership.
 // Leader is the name and raft address of the leader as this node knows it,
 // empty if it knows none.
 func (n *Node) Leader() (node, address string) {
+	if c, ok := n.successor(); ok {
+		return c.node, c.address
+	}
 	a, id := n.raft.LeaderWithID()
 	return string(id), string(a)
 }

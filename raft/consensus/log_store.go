@@ -10,7 +10,9 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 	wal "github.com/hashicorp/raft-wal"
+	walfs "github.com/hashicorp/raft-wal/fs"
 	"github.com/hashicorp/raft-wal/metadb"
+	"github.com/hashicorp/raft-wal/segment"
 )
 
 // logStore wraps raft-wal. It recovers from failed writes, keeps the log back to the older
@@ -24,9 +26,23 @@ type logStore struct {
 	// older of the kept snapshots.
 	keep func() uint64
 
-	mu     sync.RWMutex // held to exchange wal
-	wal    *wal.WAL
-	broken bool // by a failed write; raft's main goroutine only
+	meta *metadb.BoltMetaDB // term, vote and the list of segments; open throughout
+	mu   sync.RWMutex       // held to exchange wal
+	wal  *wal.WAL           // readable even if broken
+
+	changing sync.Mutex // serializes changes of the log, and guards the next two
+	broken   bool       // by a failed change
+	next     uint64     // if broken: the index after the last one that counts
+
+	// gap is a truncated tail that no append has replaced yet. If that append fails, Raft still
+	// believes that the log has those entries.
+	gap atomic.Pointer[span]
+
+	starved atomic.Bool // the tail is a missingSegment
+
+	voting  sync.Mutex            // serializes writes of the term and vote
+	failure atomic.Pointer[error] // of the last write; nil: it succeeded
+	stable  atomic.Int64          // like writing, for the term and vote
 
 	bytes   atomic.Int64 // payload appended by this process, and found after the snapshot at its start
 	writing atomic.Int64 // start of the write in progress, Unix nanoseconds; 0: none
@@ -35,22 +51,35 @@ type logStore struct {
 	before atomic.Value // func() error
 }
 
-func openLog(dir string, segment int, log *slog.Logger) (*logStore, error) {
+type span struct{ first, last uint64 }
+
+func openLog(dir string, size int, log *slog.Logger) (*logStore, error) {
 	if err := makeDir(dir); err != nil {
 		return nil, err
 	}
-	s := &logStore{dir: dir, segment: segment, log: log, keep: func() uint64 { return 0 }}
-	return s, s.open()
+	s := &logStore{dir: dir, segment: size, log: log, keep: func() uint64 { return 0 }, meta: &metadb.BoltMetaDB{}}
+	if err := s.open(); err != nil {
+		return s, errors.Join(err, s.meta.Close())
+	}
+	return s, nil
 }
 
+// open replaces the WAL, or keeps the previous one if it fails. A failed write needs that: raft-wal
+// counts the entries of a batch as appended before they are, and refuses their indexes afterwards.
 func (s *logStore) open() error {
-	meta := &metadb.BoltMetaDB{}
-	if err := finishRotation(s.dir, meta, s.segment); err != nil {
-		return errors.Join(err, meta.Close())
+	if err := finishRotation(s.dir, s.meta, s.segment); err != nil {
+		return err
 	}
-	w, err := wal.Open(s.dir, wal.WithMetaStore(meta), wal.WithSegmentSize(s.segment), wal.WithLogger(newLogger(s.log, "wal")))
+	s.starved.Store(false)
+	w, err := wal.Open(s.dir, wal.WithMetaStore(sharedMeta{s.meta}), wal.WithSegmentSize(s.segment),
+		wal.WithSegmentFiler(segment.NewFiler(s.dir, segmentFiles{walfs.New(), &s.starved})), wal.WithLogger(newLogger(s.log, "wal")))
 	if err != nil {
-		return errors.Join(err, meta.Close())
+		return err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.wal != nil {
+		_ = s.wal.Close() // its only error is that of sharedMeta
 	}
 	s.wal = w
 	return nil
@@ -59,18 +88,7 @@ func (s *logStore) open() error {
 func (s *logStore) close() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.wal.Close()
-}
-
-// reopen after a failed write: the writer of raft-wal counts the entries of a
-// batch as appended before they are, and refuses the index for ever after.
-func (s *logStore) reopen() error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if err := s.wal.Close(); err != nil {
-		s.log.Warn("closing the raft log after a failed write", "err", err)
-	}
-	return s.open()
+	return errors.Join(s.wal.Close(), s.meta.Close())
 }
 
 // FirstIndex implements hraft.LogStore.
@@ -89,6 +107,10 @@ func (s *logStore) LastIndex() (uint64, error) {
 
 // GetLog implements hraft.LogStore.
 func (s *logStore) GetLog(index uint64, l *hraft.Log) error {
+	if g := s.gap.Load(); g != nil && g.first <= index && index <= g.last {
+		*l = hraft.Log{Index: index} // term 0 matches no leader's entry, so Raft replaces it
+		return nil
+	}
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	err := s.wal.GetLog(index, l)
@@ -106,16 +128,15 @@ func (s *logStore) StoreLog(l *hraft.Log) error { return s.StoreLogs([]*hraft.Lo
 func (s *logStore) StoreLogs(logs []*hraft.Log) error {
 	s.writing.Store(time.Now().UnixNano())
 	defer s.writing.Store(0)
-	if s.broken {
-		if err := s.recover(logs[0].Index); err != nil {
-			return err
-		}
+	s.changing.Lock()
+	defer s.changing.Unlock()
+	if !s.broken || logs[0].Index < s.next {
+		s.next = logs[0].Index
 	}
-	err := s.store(logs)
-	if err != nil {
-		s.broken = true
-		return fmt.Errorf("raft log: %w", err)
+	if err := s.change(func() error { return s.store(logs) }); err != nil {
+		return err
 	}
+	s.gap.Store(nil)
 	for _, l := range logs {
 		s.bytes.Add(int64(len(l.Data)))
 	}
@@ -133,43 +154,70 @@ func (s *logStore) store(logs []*hraft.Log) error {
 	return s.wal.StoreLogs(logs)
 }
 
+// change calls write, after repairing the log if necessary. changing is held, and next is set.
+func (s *logStore) change(write func() error) (err error) {
+	if s.broken || s.starved.Load() {
+		err = s.recover()
+	}
+	if err == nil {
+		err = write()
+	}
+	if s.broken = err != nil; s.broken {
+		err = fmt.Errorf("write the Raft log in %s: %w", s.dir, err)
+		s.failure.Store(&err)
+		return fmt.Errorf("--data fails: %w", err)
+	}
+	s.failure.Store(nil)
+	return nil
+}
+
 // recover makes the log usable after a failed write. Entries of that write
 // that did reach the disk are taken out: raft does not count them and is about
 // to write other ones in their place.
-func (s *logStore) recover(next uint64) error {
-	if err := s.reopen(); err != nil {
-		return fmt.Errorf("raft log: reopen after a failed write: %w", err)
+func (s *logStore) recover() error {
+	if err := s.open(); err != nil {
+		return fmt.Errorf("reopen after a failed write: %w", err)
 	}
 	last, err := s.wal.LastIndex()
-	if err == nil && last >= next {
-		err = s.wal.DeleteRange(next, last)
+	if err == nil && last >= s.next {
+		err = s.wal.DeleteRange(s.next, last)
 	}
 	if err != nil {
-		return fmt.Errorf("raft log: undo a failed write: %w", err)
+		return fmt.Errorf("undo a failed write: %w", err)
 	}
-	s.broken = false
 	return nil
 }
+
+// hasGap reports whether GetLog makes up entries, which must never reach another server.
+func (s *logStore) hasGap() bool { return s.gap.Load() != nil }
 
 // DeleteRange implements hraft.LogStore. Truncation at the front stops at keep. Deleting everything
 // (after installing a snapshot) or the tail (after a conflict with the leader) is unrestricted.
 func (s *logStore) DeleteRange(low, high uint64) error {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	first, err := s.wal.FirstIndex()
+	s.changing.Lock()
+	defer s.changing.Unlock()
+	first, last, err := bounds(s)
 	if err != nil {
 		return err
 	}
-	last, err := s.wal.LastIndex()
-	if err != nil {
-		return err
+	if !s.broken {
+		s.next = last + 1
 	}
-	if low <= first && high < last {
+	switch {
+	case low <= first && high < last:
 		if high = min(high, max(s.keep(), 1)-1); high < first {
 			return nil
 		}
+	case low <= first:
+		s.next = min(s.next, low)
+		s.gap.Store(nil)
+	case high >= last:
+		s.next = min(s.next, low)
+		if g := s.gap.Load(); g == nil || low < g.first {
+			s.gap.Store(&span{low, high})
+		}
 	}
-	return s.wal.DeleteRange(low, high)
+	return s.change(func() error { return s.wal.DeleteRange(low, high) })
 }
 
 // IsMonotonic implements hraft.MonotonicLogStore: no gaps, ever.
@@ -202,24 +250,34 @@ func (s *logStore) SetUint64(key []byte, value uint64) error {
 // insist retries a write of the term or vote until it succeeds. Raft would panic on an error, and a
 // full metadata disk must not stop this server's volumes. Close blocks meanwhile.
 func (s *logStore) insist(write func() error) error {
-	warned := false
+	s.voting.Lock()
+	defer s.voting.Unlock()
+	s.stable.Store(time.Now().UnixNano())
+	defer s.stable.Store(0)
+	var failure *error
 	for {
 		s.mu.RLock()
 		err := write()
 		s.mu.RUnlock()
 		if err == nil {
+			s.failure.CompareAndSwap(failure, nil)
 			return nil
 		}
-		if !warned {
-			s.log.Error("raft cannot write its term or vote and keeps retrying: free space on the metadata disk", "err", err)
-			warned = true
+		if failure == nil {
+			s.log.Error("raft cannot write its term or vote and keeps retrying: free space on the file system of --data", "err", err)
 		}
+		failure = new(fmt.Errorf("write the Raft term in %s: %w", s.dir, err))
+		s.failure.Store(failure)
 		time.Sleep(time.Second)
 	}
 }
 
-// stalled reports whether the write in progress has taken longer than limit.
-func (s *logStore) stalled(limit time.Duration) bool {
-	since := s.writing.Load()
-	return since != 0 && time.Now().UnixNano()-since > int64(limit)
+// stalled returns how long the oldest write in progress has taken.
+func (s *logStore) stalled(now time.Time) (longest time.Duration) {
+	for _, since := range []int64{s.writing.Load(), s.stable.Load()} {
+		if since != 0 {
+			longest = max(longest, time.Duration(now.UnixNano()-since))
+		}
+	}
+	return longest
 }

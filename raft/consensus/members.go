@@ -3,6 +3,7 @@ package consensus
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	hraft "github.com/hashicorp/raft"
 
@@ -31,6 +32,9 @@ func (n *Node) Admit(ctx context.Context, node, address string) error {
 				return err
 			}
 		}
+	}
+	if voters, learners := n.Members(); !slices.Contains(voters, node) && !slices.Contains(learners, node) {
+		n.followers.admitted(node, n.raft.CurrentTerm())
 	}
 	return n.readdress(ctx, hraft.ServerID(node), hraft.ServerAddress(address))
 }

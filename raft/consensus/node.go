@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
@@ -34,6 +35,16 @@ type Node struct {
 	held      uint64 // newest index in the log at the start
 
 	leadership leadership
+	followers  followers
+	surveys    surveys
+	claims     claims
+	storage    storage
+	sizes      sizes
+	ahead      atomic.Pointer[string] // see memberAhead; nil: none, or this node has caught up
+
+	started chan struct{} // closed when raft is set
+	closing chan struct{} // closed when Close has handed over leadership
+	prompt  chan struct{} // a read waits for heartbeats
 
 	gate   gate          // calls in progress
 	quit   chan struct{} // ends our goroutines
@@ -56,14 +67,20 @@ func Open(config Config) (*Node, error) {
 	n := &Node{
 		config: config, log: config.Log.With("component", "consensus"),
 		quit: make(chan struct{}), nudged: make(chan struct{}, 1), failed: make(chan struct{}),
+		started: make(chan struct{}), closing: make(chan struct{}), prompt: make(chan struct{}, 1),
 	}
 	n.leadership.init()
 	n.moved.by = map[hraft.ServerID]move{}
 	n.close = sync.OnceValue(n.shut)
 	n.fsm = &fsm{machine: config.Machine, nudge: n.nudge, fail: n.fail}
 	if err := n.open(); err != nil {
-		return nil, errors.Join(err, n.release())
+		err = errors.Join(err, n.release())
+		n.wait.Wait()
+		return nil, err
 	}
+	n.wait.Go(n.promptHeartbeats)
+	n.wait.Go(n.watchStorage)
+	n.wait.Go(n.logStorage)
 	n.wait.Go(n.lead)
 	n.wait.Go(n.compact)
 	return n, nil
@@ -124,8 +141,8 @@ func (n *Node) start(c contents) error {
 			// raft cannot be shut down. Batches do what is needed here.
 			MaxRPCsInFlight: 1,
 		}),
-		hangs: func() bool { return n.logs.stalled(hungAfter * n.config.Timing.Election) },
-		moved: &n.moved,
+		hangs: n.withholds,
+		moved: &n.moved, followers: &n.followers, screen: n.screen,
 	}
 	config := n.config.raft()
 	if err := n.bootstrap(c, config, trans); err != nil {
@@ -133,6 +150,10 @@ func (n *Node) start(c contents) error {
 	}
 	alone := c.empty() && n.identity.Stage == stageReady || c.onlyVoter(n.config.Node)
 	if alone {
+		if name := n.memberAhead(c, trans); name != "" {
+			n.ahead.Store(&name)
+			config.HeartbeatTimeout, config.ElectionTimeout = forever, forever
+		}
 		config.HeartbeatTimeout += time.Millisecond
 		config.ElectionTimeout += time.Millisecond
 	}
@@ -147,15 +168,13 @@ func (n *Node) start(c contents) error {
 		return errors.Join(err, trans.Close())
 	}
 	n.raft, n.trans = raft, trans
+	close(n.started)
 	n.followLeader()
 	n.fsm.applied.advance(c.snapshot)
-	if alone {
-		// There is no leader to wait for. A shorter timeout makes raft look
-		// at its timer now instead of after one of the older length.
-		reload := raft.ReloadableConfig()
-		reload.HeartbeatTimeout = n.config.Timing.Election
-		reload.ElectionTimeout = n.config.Timing.Election
-		if err := raft.ReloadConfig(reload); err != nil {
+	if n.ahead.Load() != nil {
+		n.wait.Go(n.awaitOtherVoters)
+	} else if alone { // there is no leader to wait for
+		if err := n.resetTimeouts(); err != nil {
 			return errors.Join(err, raft.Shutdown().Error())
 		}
 	}
@@ -242,6 +261,7 @@ func (n *Node) shut() error {
 			n.log.Info("leadership not handed over", "err", err)
 		}
 	}
+	close(n.closing)
 	n.gate.drain()
 	close(n.quit)
 	n.stream.leave()

@@ -7,8 +7,11 @@ import (
 	autopilot "github.com/hashicorp/raft-autopilot"
 )
 
-// metaRack is the key of a server's rack in autopilot's metadata.
-const metaRack = "rack"
+// The keys of a server's metadata in autopilot.
+const (
+	metaRack    = "rack"
+	metaLeaving = "leaving"
+)
 
 // promoter passes the choice of voters to autopilot: at most one step per round, and only from a
 // survey that includes the previous step.
@@ -39,6 +42,7 @@ func (p promoter) CalculatePromotionsAndDemotions(_ *autopilot.Config, s *autopi
 	next, ok := nextStep(list, to)
 	switch id := hraft.ServerID(next.name); {
 	case !ok:
+		changes.Leader = hraft.ServerID(nextLeader(list, to))
 	case next.promote:
 		changes.Promotions = []hraft.ServerID{id}
 		// Two voters tolerate no failure, so promote the third in the same round.
@@ -57,7 +61,7 @@ func (p promoter) electors(s *autopilot.State, now time.Time) (list []Elector, s
 		health, registered := server.Health, server.Server.NodeStatus != autopilot.NodeLeft
 		lasts := now.Sub(health.StableSince) >= p.stable
 		list = append(list, Elector{
-			Name: string(id), Rack: server.Server.Meta[metaRack],
+			Name: string(id), Rack: server.Server.Meta[metaRack], Leaving: server.Server.Meta[metaLeaving] != "",
 			Voter: server.HasVotingRights(), Leader: server.State == autopilot.RaftLeader,
 			Alive: registered && (health.Healthy || !lasts), Fit: registered && health.Healthy && lasts, Healthy: registered && health.Healthy,
 		})

@@ -4,8 +4,11 @@ import (
 	"io/fs"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
+	"time"
 
 	hraft "github.com/hashicorp/raft"
+	"golang.org/x/sync/singleflight"
 )
 
 // Stats is what metrics show. Sizes are bytes on disk.
@@ -23,13 +26,32 @@ type Stats struct {
 	SnapshotBytes int64
 }
 
+// sizes keeps the part of Stats that comes from the disk.
+type sizes struct {
+	reading singleflight.Group
+	last    atomic.Pointer[Stats]
+}
+
+// statsPatience bounds the wait for the disk, after which Stats repeats the previous sizes.
+const statsPatience = 500 * time.Millisecond
+
 // Stats is cheap enough for a scrape: it reads three directories.
-func (n *Node) Stats() Stats {
-	state, _ := n.leadership.get()
-	s := Stats{
-		Leads: state.Leads, Term: n.raft.CurrentTerm(),
-		LastIndex: n.raft.LastIndex(), CommitIndex: n.raft.CommitIndex(), AppliedIndex: n.raft.AppliedIndex(),
+func (n *Node) Stats() (s Stats) {
+	select {
+	case <-n.sizes.reading.DoChan("", func() (any, error) { n.sizes.last.Store(n.readSizes()); return nil, nil }):
+	case <-time.After(statsPatience):
 	}
+	if last := n.sizes.last.Load(); last != nil {
+		s = *last
+	}
+	state, _ := n.leadership.get()
+	s.Leads, s.Term = state.Leads, n.raft.CurrentTerm()
+	s.LastIndex, s.CommitIndex, s.AppliedIndex = n.raft.LastIndex(), n.raft.CommitIndex(), n.raft.AppliedIndex()
+	return s
+}
+
+func (n *Node) readSizes() *Stats {
+	s := new(Stats)
 	if ids, err := n.snapshots.ids(); err == nil && len(ids) > 0 {
 		s.SnapshotIndex, _ = parseSnapshotID(ids[0])
 	}

@@ -233,6 +233,9 @@ type transport struct {
 	hangs func() bool
 	moved *moved
 
+	followers *followers
+	screen    func(claim) error // sees every heartbeat first
+
 	answered sync.Map // by hraft.ServerID: the time.Time of its last answer
 }
 
@@ -247,14 +250,4 @@ func (n *Node) LastAnswer(node string) time.Time {
 		return at.(time.Time)
 	}
 	return time.Time{}
-}
-
-var errHangs = errors.New("not sent: a write to the raft log is stalled")
-
-// AppendEntries implements hraft.Transport.
-func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest, resp *hraft.AppendEntriesResponse) error {
-	if t.hangs() {
-		return errHangs
-	}
-	return t.send(id, target, func(at hraft.ServerAddress) error { return t.NetworkTransport.AppendEntries(id, at, args, resp) }, &resp.RPCHeader)
 }

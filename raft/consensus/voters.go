@@ -22,6 +22,8 @@ type Elector struct {
 	Fit bool
 	// Healthy means healthy at this moment.
 	Healthy bool
+	// Leaving means that it should vote only if the fault tolerance needs it.
+	Leaving bool
 }
 
 // A step is one change of one server.
@@ -80,8 +82,8 @@ func quorum(voters int) int { return voters/2 + 1 }
 func (l Losses) survives() bool { return len(l.Fatal) == 0 && l.Servers >= 0 }
 
 // electorate returns the best set of voters for a cluster size: first the most tolerated failures,
-// then survival of any one rack's failure, then the fewest changes. It always includes the leader
-// and promotes only fit servers.
+// then survival of any one rack's failure, then the fewest leaving servers, then the fewest
+// changes. It includes the leader unless that is leaving, and promotes only fit servers.
 //
 // Non-voters of one rack are interchangeable, so it enumerates only the subsets of current voters
 // and fills up the rest.
@@ -93,13 +95,15 @@ func electorate(electors []Elector, servers int) []string {
 		}
 	}
 	slices.SortFunc(voters, byName)
-	spare := sparesOf(electors)
+	staying := slices.DeleteFunc(slices.Clone(electors), func(e Elector) bool { return e.Leaving })
 	var best *option
-	for kept := range uint32(1) << min(len(voters), maxVoters) {
-		for size := 1; size <= wanted(servers); size += 2 {
-			o := newOption(voters, kept, spare, size)
-			if o != nil && (best == nil || o.better(best)) {
-				best = o
+	for _, spare := range []map[string][]Elector{sparesOf(staying), sparesOf(electors)} {
+		for kept := range uint32(1) << min(len(voters), maxVoters) {
+			for size := 1; size <= wanted(servers); size += 2 {
+				o := newOption(voters, kept, spare, size)
+				if o != nil && (best == nil || o.better(best)) {
+					best = o
+				}
 			}
 		}
 	}
@@ -151,7 +155,7 @@ func newOption(voters []Elector, kept uint32, spare map[string][]Elector, size i
 			if v.Alive {
 				racks[v.Rack]++
 			}
-		case v.Leader:
+		case v.Leader && !v.Leaving:
 			return nil
 		}
 	}
@@ -193,12 +197,24 @@ func (o *option) names() []string {
 	return names
 }
 
+// leaving counts the live servers that are leaving. The dead ones already count as failures.
+func (o *option) leaving() (n int) {
+	for _, e := range o.set {
+		if e.Leaving && e.Alive {
+			n++
+		}
+	}
+	return n
+}
+
 func (o *option) better(than *option) bool {
 	switch {
 	case o.losses.Servers != than.losses.Servers:
 		return o.losses.Servers > than.losses.Servers
 	case o.losses.survives() != than.losses.survives():
 		return o.losses.survives()
+	case o.leaving() != than.leaving():
+		return o.leaving() < than.leaving()
 	case o.changes != than.changes:
 		return o.changes < than.changes
 	}
@@ -216,6 +232,20 @@ func nextStep(electors []Elector, to []string) (next step, ok bool) {
 		}
 	}
 	return step{}, false
+}
+
+// nextLeader returns the voter that should take over from a leader that is not among the target
+// voters, or "". The new leader then demotes the old one.
+func nextLeader(electors []Elector, to []string) (name string) {
+	for _, e := range slices.SortedFunc(slices.Values(electors), byName) {
+		switch chosen := slices.Contains(to, e.Name); {
+		case chosen && e.Leader:
+			return ""
+		case chosen && e.Voter && e.Healthy && name == "":
+			name = e.Name
+		}
+	}
+	return name
 }
 
 // stepsTo returns all changes towards the target, best first. Promotions precede demotions, because

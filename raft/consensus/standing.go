@@ -1,0 +1,85 @@
+package consensus
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
+)
+
+// Standing is the leader's judgement of a member's log. The zero value is a sound member.
+type Standing struct {
+	// Problem and Warning are the member's own report of its data directory; see Progress.
+	Problem, Warning string
+	// Lag says why the leader finds that the member does not keep up with the log.
+	Lag string
+}
+
+// Sound reports whether the member can be relied on to append.
+func (s Standing) Sound() bool { return s.Problem == "" && s.Lag == "" }
+
+// surveys keeps the members' last answers to the leader's survey.
+type surveys struct {
+	mu sync.Mutex
+	by map[string]Progress // without those that did not answer
+}
+
+func (s *surveys) set(by map[string]Progress) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.by = by
+}
+
+func (s *surveys) get(name string) (Progress, bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	p, answered := s.by[name]
+	return p, answered
+}
+
+// Standing judges a member. Only the leader can judge others than itself. It never waits.
+func (n *Node) Standing(name string) Standing {
+	if name == n.config.Node {
+		return Standing{Problem: n.storageProblem(time.Now()), Warning: n.storageWarning()}
+	}
+	state, _ := n.Leadership()
+	if !state.Leads {
+		return Standing{}
+	}
+	p, _ := n.surveys.get(name)
+	return Standing{Problem: p.Problem, Warning: p.Warning, Lag: n.lag(name, state.Term)}
+}
+
+// soundVoter returns the other voter that is best suited to lead.
+func (n *Node) soundVoter() (best hraft.Server, found bool) {
+	var newest uint64
+	for _, s := range n.raft.GetConfiguration().Configuration().Servers {
+		name := string(s.ID)
+		p, answered := n.surveys.get(name)
+		lately := time.Since(n.LastAnswer(name)) < n.config.Timing.Election
+		if s.Suffrage == hraft.Voter && name != n.config.Node && answered && lately && n.Standing(name).Sound() && p.LastIndex >= newest {
+			best, found, newest = s, true, p.LastIndex
+		}
+	}
+	return best, found
+}
+
+// abdicateIfUnsound transfers leadership if this node's data directory has a problem. If Raft's main
+// loop already hangs in a write, the transport has the followers elect another leader instead.
+func (n *Node) abdicateIfUnsound(ctx context.Context) {
+	problem := n.storageProblem(time.Now())
+	if problem == "" || n.hangs() {
+		return
+	}
+	to, found := n.soundVoter()
+	if !found || n.enter(ctx) != nil {
+		return
+	}
+	n.log.Warn("giving up leadership of the metadata service", "node", string(to.ID), "err", problem)
+	err := n.outwait(ctx, n.await(n.raft.LeadershipTransferToServer(to.ID, to.Address)))
+	if err != nil && !errors.Is(err, errNotLeader) {
+		n.log.Info("leadership not handed over", "err", err)
+	}
+}
