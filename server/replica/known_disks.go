@@ -166,7 +166,7 @@ func (s *Store) writeKnown(known knownDisks) error {
 		return fmt.Errorf("%w: %s would exceed %d bytes: use shorter paths", block.ErrTooLarge, knownFile, knownLimit)
 	}
 	if err := vfs.Replace(dir, knownFile, b); err != nil {
-		return err
+		return fmt.Errorf("--data %s: cannot record the disks' paths: %w", s.cfg.StateDir, err)
 	}
 	s.known = known
 	return nil
