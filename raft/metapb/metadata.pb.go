@@ -1735,6 +1735,7 @@ func (*ListNodesRequest) Descriptor() ([]byte, []int) {
 type ListNodesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Nodes         []*Node                `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	Standings     map[string]*Standing   `protobuf:"bytes,2,rep,name=standings,proto3" json:"standings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by node; omits those with nothing to report
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1772,6 +1773,13 @@ func (*ListNodesResponse) Descriptor() ([]byte, []int) {
 func (x *ListNodesResponse) GetNodes() []*Node {
 	if x != nil {
 		return x.Nodes
+	}
+	return nil
+}
+
+func (x *ListNodesResponse) GetStandings() map[string]*Standing {
+	if x != nil {
+		return x.Standings
 	}
 	return nil
 }
@@ -4244,7 +4252,9 @@ type GetProgressResponse struct {
 	LastContact   int64                  `protobuf:"varint,1,opt,name=last_contact,json=lastContact,proto3" json:"last_contact,omitempty"` // nanoseconds since the last contact with the leader; negative: never
 	LastTerm      uint64                 `protobuf:"varint,2,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
 	LastIndex     uint64                 `protobuf:"varint,3,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
-	Process       string                 `protobuf:"bytes,4,opt,name=process,proto3" json:"process,omitempty"` // the responding process; empty from an older server
+	Process       string                 `protobuf:"bytes,4,opt,name=process,proto3" json:"process,omitempty"`                            // the responding process; empty from an older server
+	DataProblem   string                 `protobuf:"bytes,5,opt,name=data_problem,json=dataProblem,proto3" json:"data_problem,omitempty"` // why its data directory is hung, full, failing or outdated; empty: it works
+	DataWarning   string                 `protobuf:"bytes,6,opt,name=data_warning,json=dataWarning,proto3" json:"data_warning,omitempty"` // why it is nearly full
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4303,6 +4313,20 @@ func (x *GetProgressResponse) GetLastIndex() uint64 {
 func (x *GetProgressResponse) GetProcess() string {
 	if x != nil {
 		return x.Process
+	}
+	return ""
+}
+
+func (x *GetProgressResponse) GetDataProblem() string {
+	if x != nil {
+		return x.DataProblem
+	}
+	return ""
+}
+
+func (x *GetProgressResponse) GetDataWarning() string {
+	if x != nil {
+		return x.DataWarning
 	}
 	return ""
 }
@@ -4433,7 +4457,7 @@ var File_metadata_proto protoreflect.FileDescriptor
 const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"\x0emetadata.proto\x12\tgabion.v1\x1a\rchanges.proto\x1a\vdisks.proto\x1a\vepoch.proto\x1a\fhealth.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
-	"load.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\rtraffic.proto\x1a\vusage.proto\"\xcb\x01\n" +
+	"load.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\rtraffic.proto\x1a\vusage.proto\x1a\fvoters.proto\"\xcb\x01\n" +
 	"\x13CreateVolumeRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12)\n" +
@@ -4552,9 +4576,13 @@ const file_metadata_proto_rawDesc = "" +
 	"\x18RegisterConsumerResponse\"(\n" +
 	"\x12GetConsumerRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"\x12\n" +
-	"\x10ListNodesRequest\":\n" +
+	"\x10ListNodesRequest\"\xd8\x01\n" +
 	"\x11ListNodesResponse\x12%\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x0f.gabion.v1.NodeR\x05nodes\"'\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x0f.gabion.v1.NodeR\x05nodes\x12I\n" +
+	"\tstandings\x18\x02 \x03(\v2+.gabion.v1.ListNodesResponse.StandingsEntryR\tstandings\x1aQ\n" +
+	"\x0eStandingsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12)\n" +
+	"\x05value\x18\x02 \x01(\v2\x13.gabion.v1.StandingR\x05value:\x028\x01\"'\n" +
 	"\x11RemoveNodeRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"\x14\n" +
 	"\x12RemoveNodeResponse\"J\n" +
@@ -4786,13 +4814,15 @@ const file_metadata_proto_rawDesc = "" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\"(\n" +
 	"\x12GetProgressRequest\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\"\x8e\x01\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\"\xd4\x01\n" +
 	"\x13GetProgressResponse\x12!\n" +
 	"\flast_contact\x18\x01 \x01(\x03R\vlastContact\x12\x1b\n" +
 	"\tlast_term\x18\x02 \x01(\x04R\blastTerm\x12\x1d\n" +
 	"\n" +
 	"last_index\x18\x03 \x01(\x04R\tlastIndex\x12\x18\n" +
-	"\aprocess\x18\x04 \x01(\tR\aprocess\"\x9d\x01\n" +
+	"\aprocess\x18\x04 \x01(\tR\aprocess\x12!\n" +
+	"\fdata_problem\x18\x05 \x01(\tR\vdataProblem\x12!\n" +
+	"\fdata_warning\x18\x06 \x01(\tR\vdataWarning\"\x9d\x01\n" +
 	"\rLocateRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x12\n" +
@@ -4900,7 +4930,7 @@ func file_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 77)
+var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 78)
 var file_metadata_proto_goTypes = []any{
 	(Condition_Severity)(0),           // 0: gabion.v1.Condition.Severity
 	(LookupVolumeResponse_State)(0),   // 1: gabion.v1.LookupVolumeResponse.State
@@ -4971,335 +5001,339 @@ var file_metadata_proto_goTypes = []any{
 	(*GetProgressResponse)(nil),       // 66: gabion.v1.GetProgressResponse
 	(*LocateRequest)(nil),             // 67: gabion.v1.LocateRequest
 	(*LocateResponse)(nil),            // 68: gabion.v1.LocateResponse
-	nil,                               // 69: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	nil,                               // 70: gabion.v1.RegisterNodeRequest.TraitsEntry
-	nil,                               // 71: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	nil,                               // 72: gabion.v1.ReportDisksRequest.TraitsEntry
-	nil,                               // 73: gabion.v1.ReportDisksRequest.ErrorsEntry
-	nil,                               // 74: gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	nil,                               // 75: gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	nil,                               // 76: gabion.v1.DiskContent.UsedEntry
-	nil,                               // 77: gabion.v1.DiskContent.DetailsEntry
-	nil,                               // 78: gabion.v1.LocateResponse.RaftAddressesEntry
-	(*Policy)(nil),                    // 79: gabion.v1.Policy
-	(*Claim)(nil),                     // 80: gabion.v1.Claim
-	(*Load)(nil),                      // 81: gabion.v1.Load
-	(*Volume)(nil),                    // 82: gabion.v1.Volume
-	(*Attachment)(nil),                // 83: gabion.v1.Attachment
-	(*Grant)(nil),                     // 84: gabion.v1.Grant
-	(*Member)(nil),                    // 85: gabion.v1.Member
-	(*Move)(nil),                      // 86: gabion.v1.Move
-	(*VolumeHealth)(nil),              // 87: gabion.v1.VolumeHealth
-	(Volume_Format)(0),                // 88: gabion.v1.Volume.Format
-	(*Node)(nil),                      // 89: gabion.v1.Node
-	(*Disk)(nil),                      // 90: gabion.v1.Disk
-	(*TypeCapacity)(nil),              // 91: gabion.v1.TypeCapacity
-	(TLSMode)(0),                      // 92: gabion.v1.TLSMode
-	(*Cause)(nil),                     // 93: gabion.v1.Cause
-	(*NodeTraffic)(nil),               // 94: gabion.v1.NodeTraffic
-	(*Event)(nil),                     // 95: gabion.v1.Event
-	(*Run)(nil),                       // 96: gabion.v1.Run
-	(*Fence)(nil),                     // 97: gabion.v1.Fence
-	(*Takeover)(nil),                  // 98: gabion.v1.Takeover
-	(*CommitRuns)(nil),                // 99: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),               // 100: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),             // 101: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                     // 102: gabion.v1.Leave
-	(*Join)(nil),                      // 103: gabion.v1.Join
-	(*MoveRun)(nil),                   // 104: gabion.v1.MoveRun
-	(*TakeCut)(nil),                   // 105: gabion.v1.TakeCut
-	(*FinishCut)(nil),                 // 106: gabion.v1.FinishCut
-	(*DropReplica)(nil),               // 107: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),       // 108: gabion.v1.ConfirmWriteThrough
-	(*DiskTraits)(nil),                // 109: gabion.v1.DiskTraits
-	(*DiskErrors)(nil),                // 110: gabion.v1.DiskErrors
-	(Disk_Impairment)(0),              // 111: gabion.v1.Disk.Impairment
-	(*ImageUsage)(nil),                // 112: gabion.v1.ImageUsage
-	(*DiffSnapshotsRequest)(nil),      // 113: gabion.v1.DiffSnapshotsRequest
-	(*RevertVolumeRequest)(nil),       // 114: gabion.v1.RevertVolumeRequest
-	(*UpdateLoadRequest)(nil),         // 115: gabion.v1.UpdateLoadRequest
-	(*Consumer)(nil),                  // 116: gabion.v1.Consumer
-	(*AddDiskRequest)(nil),            // 117: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),         // 118: gabion.v1.RemoveDiskRequest
-	(*SetDiskRequest)(nil),            // 119: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),             // 120: gabion.v1.CordonRequest
-	(*GetRebalanceRequest)(nil),       // 121: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil), // 122: gabion.v1.ConfigureRebalanceRequest
-	(*ListEventsRequest)(nil),         // 123: gabion.v1.ListEventsRequest
-	(*GetTrafficRequest)(nil),         // 124: gabion.v1.GetTrafficRequest
-	(*ExportMetadataRequest)(nil),     // 125: gabion.v1.ExportMetadataRequest
-	(*GetRecoveryRequest)(nil),        // 126: gabion.v1.GetRecoveryRequest
-	(*AcceptLossRequest)(nil),         // 127: gabion.v1.AcceptLossRequest
-	(*GetTLSRequest)(nil),             // 128: gabion.v1.GetTLSRequest
-	(*ConfigureTLSRequest)(nil),       // 129: gabion.v1.ConfigureTLSRequest
-	(*RotateCARequest)(nil),           // 130: gabion.v1.RotateCARequest
-	(*CreateJoinTokenRequest)(nil),    // 131: gabion.v1.CreateJoinTokenRequest
-	(*RevokeJoinTokensRequest)(nil),   // 132: gabion.v1.RevokeJoinTokensRequest
-	(*EnrollRequest)(nil),             // 133: gabion.v1.EnrollRequest
-	(*IssueCredentialRequest)(nil),    // 134: gabion.v1.IssueCredentialRequest
-	(*RenewCredentialRequest)(nil),    // 135: gabion.v1.RenewCredentialRequest
-	(*RevokeCredentialRequest)(nil),   // 136: gabion.v1.RevokeCredentialRequest
-	(*GetServerTLSRequest)(nil),       // 137: gabion.v1.GetServerTLSRequest
-	(*ReportFullRequest)(nil),         // 138: gabion.v1.ReportFullRequest
-	(*ReportScrubRequest)(nil),        // 139: gabion.v1.ReportScrubRequest
-	(*ReserveCopyRequest)(nil),        // 140: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),         // 141: gabion.v1.ChangeDiskRequest
-	(*DiffImagesRequest)(nil),         // 142: gabion.v1.DiffImagesRequest
-	(*ListImagesRequest)(nil),         // 143: gabion.v1.ListImagesRequest
-	(*GetEpochRequest)(nil),           // 144: gabion.v1.GetEpochRequest
-	(*ScrubVolumeResponse)(nil),       // 145: gabion.v1.ScrubVolumeResponse
-	(*DiffSnapshotsResponse)(nil),     // 146: gabion.v1.DiffSnapshotsResponse
-	(*RemoveDiskResponse)(nil),        // 147: gabion.v1.RemoveDiskResponse
-	(*GetRebalanceResponse)(nil),      // 148: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),         // 149: gabion.v1.RebalanceSettings
-	(*ListEventsResponse)(nil),        // 150: gabion.v1.ListEventsResponse
-	(*GetTrafficResponse)(nil),        // 151: gabion.v1.GetTrafficResponse
-	(*ExportMetadataResponse)(nil),    // 152: gabion.v1.ExportMetadataResponse
-	(*GetRecoveryResponse)(nil),       // 153: gabion.v1.GetRecoveryResponse
-	(*AcceptLossResponse)(nil),        // 154: gabion.v1.AcceptLossResponse
-	(*GetTLSResponse)(nil),            // 155: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                     // 156: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),   // 157: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),  // 158: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),            // 159: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),         // 160: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),  // 161: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                 // 162: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),        // 163: gabion.v1.ReportFullResponse
-	(*ReportScrubResponse)(nil),       // 164: gabion.v1.ReportScrubResponse
-	(*ReserveCopyResponse)(nil),       // 165: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),        // 166: gabion.v1.ChangeDiskResponse
-	(*DiffImagesResponse)(nil),        // 167: gabion.v1.DiffImagesResponse
-	(*ListImagesResponse)(nil),        // 168: gabion.v1.ListImagesResponse
-	(*GetEpochResponse)(nil),          // 169: gabion.v1.GetEpochResponse
+	nil,                               // 69: gabion.v1.ListNodesResponse.StandingsEntry
+	nil,                               // 70: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	nil,                               // 71: gabion.v1.RegisterNodeRequest.TraitsEntry
+	nil,                               // 72: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	nil,                               // 73: gabion.v1.ReportDisksRequest.TraitsEntry
+	nil,                               // 74: gabion.v1.ReportDisksRequest.ErrorsEntry
+	nil,                               // 75: gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	nil,                               // 76: gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	nil,                               // 77: gabion.v1.DiskContent.UsedEntry
+	nil,                               // 78: gabion.v1.DiskContent.DetailsEntry
+	nil,                               // 79: gabion.v1.LocateResponse.RaftAddressesEntry
+	(*Policy)(nil),                    // 80: gabion.v1.Policy
+	(*Claim)(nil),                     // 81: gabion.v1.Claim
+	(*Load)(nil),                      // 82: gabion.v1.Load
+	(*Volume)(nil),                    // 83: gabion.v1.Volume
+	(*Attachment)(nil),                // 84: gabion.v1.Attachment
+	(*Grant)(nil),                     // 85: gabion.v1.Grant
+	(*Member)(nil),                    // 86: gabion.v1.Member
+	(*Move)(nil),                      // 87: gabion.v1.Move
+	(*VolumeHealth)(nil),              // 88: gabion.v1.VolumeHealth
+	(Volume_Format)(0),                // 89: gabion.v1.Volume.Format
+	(*Node)(nil),                      // 90: gabion.v1.Node
+	(*Disk)(nil),                      // 91: gabion.v1.Disk
+	(*TypeCapacity)(nil),              // 92: gabion.v1.TypeCapacity
+	(TLSMode)(0),                      // 93: gabion.v1.TLSMode
+	(*Cause)(nil),                     // 94: gabion.v1.Cause
+	(*NodeTraffic)(nil),               // 95: gabion.v1.NodeTraffic
+	(*Event)(nil),                     // 96: gabion.v1.Event
+	(*Run)(nil),                       // 97: gabion.v1.Run
+	(*Fence)(nil),                     // 98: gabion.v1.Fence
+	(*Takeover)(nil),                  // 99: gabion.v1.Takeover
+	(*CommitRuns)(nil),                // 100: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),               // 101: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),             // 102: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                     // 103: gabion.v1.Leave
+	(*Join)(nil),                      // 104: gabion.v1.Join
+	(*MoveRun)(nil),                   // 105: gabion.v1.MoveRun
+	(*TakeCut)(nil),                   // 106: gabion.v1.TakeCut
+	(*FinishCut)(nil),                 // 107: gabion.v1.FinishCut
+	(*DropReplica)(nil),               // 108: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),       // 109: gabion.v1.ConfirmWriteThrough
+	(*Standing)(nil),                  // 110: gabion.v1.Standing
+	(*DiskTraits)(nil),                // 111: gabion.v1.DiskTraits
+	(*DiskErrors)(nil),                // 112: gabion.v1.DiskErrors
+	(Disk_Impairment)(0),              // 113: gabion.v1.Disk.Impairment
+	(*ImageUsage)(nil),                // 114: gabion.v1.ImageUsage
+	(*DiffSnapshotsRequest)(nil),      // 115: gabion.v1.DiffSnapshotsRequest
+	(*RevertVolumeRequest)(nil),       // 116: gabion.v1.RevertVolumeRequest
+	(*UpdateLoadRequest)(nil),         // 117: gabion.v1.UpdateLoadRequest
+	(*Consumer)(nil),                  // 118: gabion.v1.Consumer
+	(*AddDiskRequest)(nil),            // 119: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),         // 120: gabion.v1.RemoveDiskRequest
+	(*SetDiskRequest)(nil),            // 121: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),             // 122: gabion.v1.CordonRequest
+	(*GetRebalanceRequest)(nil),       // 123: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil), // 124: gabion.v1.ConfigureRebalanceRequest
+	(*ListEventsRequest)(nil),         // 125: gabion.v1.ListEventsRequest
+	(*GetTrafficRequest)(nil),         // 126: gabion.v1.GetTrafficRequest
+	(*ExportMetadataRequest)(nil),     // 127: gabion.v1.ExportMetadataRequest
+	(*GetRecoveryRequest)(nil),        // 128: gabion.v1.GetRecoveryRequest
+	(*AcceptLossRequest)(nil),         // 129: gabion.v1.AcceptLossRequest
+	(*GetTLSRequest)(nil),             // 130: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),       // 131: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),           // 132: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),    // 133: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),   // 134: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),             // 135: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),    // 136: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),    // 137: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),   // 138: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),       // 139: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),         // 140: gabion.v1.ReportFullRequest
+	(*ReportScrubRequest)(nil),        // 141: gabion.v1.ReportScrubRequest
+	(*ReserveCopyRequest)(nil),        // 142: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),         // 143: gabion.v1.ChangeDiskRequest
+	(*DiffImagesRequest)(nil),         // 144: gabion.v1.DiffImagesRequest
+	(*ListImagesRequest)(nil),         // 145: gabion.v1.ListImagesRequest
+	(*GetEpochRequest)(nil),           // 146: gabion.v1.GetEpochRequest
+	(*ScrubVolumeResponse)(nil),       // 147: gabion.v1.ScrubVolumeResponse
+	(*DiffSnapshotsResponse)(nil),     // 148: gabion.v1.DiffSnapshotsResponse
+	(*RemoveDiskResponse)(nil),        // 149: gabion.v1.RemoveDiskResponse
+	(*GetRebalanceResponse)(nil),      // 150: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),         // 151: gabion.v1.RebalanceSettings
+	(*ListEventsResponse)(nil),        // 152: gabion.v1.ListEventsResponse
+	(*GetTrafficResponse)(nil),        // 153: gabion.v1.GetTrafficResponse
+	(*ExportMetadataResponse)(nil),    // 154: gabion.v1.ExportMetadataResponse
+	(*GetRecoveryResponse)(nil),       // 155: gabion.v1.GetRecoveryResponse
+	(*AcceptLossResponse)(nil),        // 156: gabion.v1.AcceptLossResponse
+	(*GetTLSResponse)(nil),            // 157: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                     // 158: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),   // 159: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),  // 160: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),            // 161: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),         // 162: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),  // 163: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                 // 164: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),        // 165: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),       // 166: gabion.v1.ReportScrubResponse
+	(*ReserveCopyResponse)(nil),       // 167: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),        // 168: gabion.v1.ChangeDiskResponse
+	(*DiffImagesResponse)(nil),        // 169: gabion.v1.DiffImagesResponse
+	(*ListImagesResponse)(nil),        // 170: gabion.v1.ListImagesResponse
+	(*GetEpochResponse)(nil),          // 171: gabion.v1.GetEpochResponse
 }
 var file_metadata_proto_depIdxs = []int32{
-	79,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
-	80,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
-	81,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
+	80,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
+	81,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
+	82,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
 	4,   // 3: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
 	2,   // 4: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
 	4,   // 5: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	82,  // 6: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
-	83,  // 7: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
-	84,  // 8: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
-	85,  // 9: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
+	83,  // 6: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
+	84,  // 7: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
+	85,  // 8: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
+	86,  // 9: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
 	37,  // 10: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
 	7,   // 11: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
-	86,  // 12: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
-	82,  // 13: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
-	83,  // 14: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
-	87,  // 15: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
+	87,  // 12: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
+	83,  // 13: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
+	84,  // 14: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
+	88,  // 15: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
 	4,   // 16: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 17: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
-	79,  // 18: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
+	80,  // 18: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
 	4,   // 19: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 20: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 21: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 22: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 23: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
-	82,  // 24: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
-	83,  // 25: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
+	83,  // 24: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
+	84,  // 25: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
 	20,  // 26: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
 	4,   // 27: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 28: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
 	4,   // 29: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
-	88,  // 30: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
-	89,  // 31: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
-	90,  // 32: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
-	90,  // 33: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
-	37,  // 34: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
-	91,  // 35: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
-	92,  // 36: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
-	93,  // 37: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
-	0,   // 38: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	79,  // 39: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	89,  // 40: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	90,  // 41: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
-	69,  // 42: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	70,  // 43: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
-	90,  // 44: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
-	37,  // 45: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
-	44,  // 46: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
-	71,  // 47: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	72,  // 48: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
-	73,  // 49: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
-	94,  // 50: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
-	74,  // 51: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	75,  // 52: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	76,  // 53: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	77,  // 54: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
-	95,  // 55: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	20,  // 56: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	1,   // 57: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	82,  // 58: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	84,  // 59: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	96,  // 60: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
-	85,  // 61: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
-	83,  // 62: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	59,  // 63: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
-	86,  // 64: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
-	82,  // 65: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
-	96,  // 66: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
-	97,  // 67: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	98,  // 68: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	99,  // 69: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
-	100, // 70: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	101, // 71: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	102, // 72: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
-	103, // 73: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
-	104, // 74: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
-	105, // 75: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
-	106, // 76: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
-	107, // 77: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
-	108, // 78: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	78,  // 79: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	109, // 80: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	109, // 81: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	110, // 82: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
-	111, // 83: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
-	112, // 84: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
-	2,   // 85: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,   // 86: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	5,   // 87: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	8,   // 88: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	10,  // 89: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	11,  // 90: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
-	12,  // 91: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	14,  // 92: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	16,  // 93: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	17,  // 94: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
-	113, // 95: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
-	114, // 96: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
-	115, // 97: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
-	18,  // 98: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	21,  // 99: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	23,  // 100: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	24,  // 101: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	116, // 102: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	26,  // 103: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	27,  // 104: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	33,  // 105: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	29,  // 106: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	31,  // 107: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	117, // 108: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
-	118, // 109: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
-	119, // 110: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
-	120, // 111: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
-	121, // 112: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	122, // 113: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	35,  // 114: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	38,  // 115: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	40,  // 116: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	123, // 117: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
-	124, // 118: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
-	125, // 119: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
-	126, // 120: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
-	127, // 121: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
-	128, // 122: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
-	129, // 123: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
-	130, // 124: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
-	131, // 125: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
-	132, // 126: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
-	133, // 127: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
-	134, // 128: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
-	135, // 129: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
-	136, // 130: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
-	137, // 131: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
-	41,  // 132: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	43,  // 133: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	46,  // 134: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	48,  // 135: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	50,  // 136: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	51,  // 137: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	53,  // 138: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	55,  // 139: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	56,  // 140: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	60,  // 141: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	62,  // 142: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	138, // 143: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	139, // 144: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
-	140, // 145: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	141, // 146: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	63,  // 147: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	65,  // 148: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	67,  // 149: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	142, // 150: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
-	143, // 151: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
-	144, // 152: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
-	82,  // 153: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	82,  // 154: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	6,   // 155: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	9,   // 156: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	82,  // 157: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	82,  // 158: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	13,  // 159: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	15,  // 160: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	82,  // 161: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	145, // 162: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
-	146, // 163: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
-	82,  // 164: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
-	82,  // 165: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
-	19,  // 166: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	22,  // 167: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	19,  // 168: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	82,  // 169: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	25,  // 170: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	116, // 171: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	28,  // 172: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	34,  // 173: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	30,  // 174: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	32,  // 175: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	90,  // 176: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	147, // 177: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	90,  // 178: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	89,  // 179: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	148, // 180: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	149, // 181: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	36,  // 182: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	39,  // 183: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	95,  // 184: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	150, // 185: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
-	151, // 186: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
-	152, // 187: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
-	153, // 188: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
-	154, // 189: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
-	155, // 190: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	156, // 191: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	156, // 192: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	157, // 193: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	158, // 194: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	159, // 195: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	160, // 196: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	160, // 197: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	161, // 198: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	162, // 199: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	42,  // 200: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	45,  // 201: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	47,  // 202: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	49,  // 203: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	58,  // 204: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	52,  // 205: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	54,  // 206: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	58,  // 207: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	57,  // 208: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	61,  // 209: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	96,  // 210: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	163, // 211: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	164, // 212: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
-	165, // 213: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	166, // 214: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	64,  // 215: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	66,  // 216: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	68,  // 217: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	167, // 218: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
-	168, // 219: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
-	169, // 220: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
-	153, // [153:221] is the sub-list for method output_type
-	85,  // [85:153] is the sub-list for method input_type
-	85,  // [85:85] is the sub-list for extension type_name
-	85,  // [85:85] is the sub-list for extension extendee
-	0,   // [0:85] is the sub-list for field type_name
+	89,  // 30: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
+	90,  // 31: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
+	69,  // 32: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
+	91,  // 33: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
+	91,  // 34: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
+	37,  // 35: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
+	92,  // 36: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
+	93,  // 37: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
+	94,  // 38: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
+	0,   // 39: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
+	80,  // 40: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	90,  // 41: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	91,  // 42: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	70,  // 43: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	71,  // 44: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
+	91,  // 45: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	37,  // 46: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
+	44,  // 47: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
+	72,  // 48: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	73,  // 49: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
+	74,  // 50: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
+	95,  // 51: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
+	75,  // 52: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	76,  // 53: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	77,  // 54: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	78,  // 55: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
+	96,  // 56: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	20,  // 57: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	1,   // 58: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	83,  // 59: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	85,  // 60: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	97,  // 61: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
+	86,  // 62: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
+	84,  // 63: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	59,  // 64: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
+	87,  // 65: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
+	83,  // 66: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
+	97,  // 67: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
+	98,  // 68: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	99,  // 69: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	100, // 70: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
+	101, // 71: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	102, // 72: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	103, // 73: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
+	104, // 74: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
+	105, // 75: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
+	106, // 76: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
+	107, // 77: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
+	108, // 78: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
+	109, // 79: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	79,  // 80: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	110, // 81: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
+	111, // 82: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	111, // 83: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	112, // 84: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
+	113, // 85: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
+	114, // 86: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
+	2,   // 87: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,   // 88: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	5,   // 89: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	8,   // 90: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	10,  // 91: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	11,  // 92: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
+	12,  // 93: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	14,  // 94: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	16,  // 95: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	17,  // 96: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
+	115, // 97: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
+	116, // 98: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
+	117, // 99: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
+	18,  // 100: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	21,  // 101: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	23,  // 102: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	24,  // 103: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	118, // 104: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	26,  // 105: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	27,  // 106: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	33,  // 107: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	29,  // 108: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	31,  // 109: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	119, // 110: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	120, // 111: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	121, // 112: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	122, // 113: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	123, // 114: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	124, // 115: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	35,  // 116: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	38,  // 117: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	40,  // 118: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	125, // 119: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
+	126, // 120: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
+	127, // 121: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
+	128, // 122: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
+	129, // 123: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
+	130, // 124: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	131, // 125: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	132, // 126: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	133, // 127: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	134, // 128: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	135, // 129: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	136, // 130: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	137, // 131: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	138, // 132: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	139, // 133: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	41,  // 134: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	43,  // 135: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	46,  // 136: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	48,  // 137: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	50,  // 138: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	51,  // 139: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	53,  // 140: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	55,  // 141: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	56,  // 142: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	60,  // 143: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	62,  // 144: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	140, // 145: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	141, // 146: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
+	142, // 147: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	143, // 148: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	63,  // 149: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	65,  // 150: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	67,  // 151: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	144, // 152: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
+	145, // 153: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
+	146, // 154: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
+	83,  // 155: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	83,  // 156: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	6,   // 157: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	9,   // 158: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	83,  // 159: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	83,  // 160: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	13,  // 161: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	15,  // 162: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	83,  // 163: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	147, // 164: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	148, // 165: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
+	83,  // 166: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
+	83,  // 167: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
+	19,  // 168: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	22,  // 169: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	19,  // 170: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	83,  // 171: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	25,  // 172: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	118, // 173: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	28,  // 174: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	34,  // 175: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	30,  // 176: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	32,  // 177: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	91,  // 178: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	149, // 179: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	91,  // 180: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	90,  // 181: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	150, // 182: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	151, // 183: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	36,  // 184: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	39,  // 185: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	96,  // 186: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	152, // 187: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
+	153, // 188: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
+	154, // 189: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
+	155, // 190: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
+	156, // 191: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
+	157, // 192: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	158, // 193: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	158, // 194: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	159, // 195: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	160, // 196: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	161, // 197: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	162, // 198: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	162, // 199: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	163, // 200: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	164, // 201: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	42,  // 202: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	45,  // 203: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	47,  // 204: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	49,  // 205: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	58,  // 206: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	52,  // 207: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	54,  // 208: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	58,  // 209: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	57,  // 210: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	61,  // 211: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	97,  // 212: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	165, // 213: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	166, // 214: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	167, // 215: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	168, // 216: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	64,  // 217: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	66,  // 218: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	68,  // 219: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	169, // 220: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
+	170, // 221: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
+	171, // 222: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
+	155, // [155:223] is the sub-list for method output_type
+	87,  // [87:155] is the sub-list for method input_type
+	87,  // [87:87] is the sub-list for extension type_name
+	87,  // [87:87] is the sub-list for extension extendee
+	0,   // [0:87] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }
@@ -5321,6 +5355,7 @@ func file_metadata_proto_init() {
 	file_security_proto_init()
 	file_traffic_proto_init()
 	file_usage_proto_init()
+	file_voters_proto_init()
 	file_metadata_proto_msgTypes[5].OneofWrappers = []any{}
 	file_metadata_proto_msgTypes[35].OneofWrappers = []any{}
 	file_metadata_proto_msgTypes[61].OneofWrappers = []any{
@@ -5342,7 +5377,7 @@ func file_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_metadata_proto_rawDesc), len(file_metadata_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   77,
+			NumMessages:   78,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

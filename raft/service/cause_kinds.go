@@ -14,6 +14,8 @@ const (
 	volumeClosed
 	volumeBlocked
 	volumeDamaged
+	dataDirectory
+	voterBehind
 	quorumAtRisk
 	nodeFlapping
 	diskSlow
@@ -58,6 +60,8 @@ func (k causeKind) about() (name, several string) {
 		volumeClosed:     {"VolumeClosed", "volumes are closed by the quorum recovery"},
 		volumeBlocked:    {"VolumeBlocked", "volumes have blocked I/O"},
 		volumeDamaged:    {"VolumeDamaged", "volumes have damaged data"},
+		dataDirectory:    {"DataDirectory", "servers have a problem with --data"},
+		voterBehind:      {"VoterBehind", "servers cannot keep up with the metadata log"},
 		quorumAtRisk:     {"QuorumAtRisk"},
 		nodeFlapping:     {"NodeFlapping", "nodes are flapping"},
 		diskSlow:         {"DiskSlow", "disks are very slow"},

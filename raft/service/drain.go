@@ -35,6 +35,9 @@ func (s *Service) Drain(ctx context.Context, in *metapb.DrainRequest) (*metapb.D
 			return nil, err
 		}
 	}
+	if err := s.drainDiskless(ctx, v, in); err != nil {
+		return nil, err
+	}
 	s.movement.wake()
 	v = s.machine.View()
 	marked := slices.DeleteFunc(s.nodes.disks(v), func(d *metapb.Disk) bool { return !slices.Contains(disks, d.GetId()) })

@@ -18,18 +18,27 @@ func faultTolerance(electors []consensus.Elector) (sentence string, wrong *metap
 	}
 	voting := slices.DeleteFunc(slices.Clone(electors), func(e consensus.Elector) bool { return !e.Voter })
 	voters := fmt.Sprintf("%s in %s", count(l.Voters, "voter"), count(rackCount(voting), "rack"))
-	down := downVoters(electors)
-	if len(down) > 0 {
-		voters += fmt.Sprintf(", %s down", strings.Join(down, " and "))
+	down, behind := strings.Join(downVoters(electors), " and "), strings.Join(behindVoters(electors), " and ")
+	var remedies []string
+	if down != "" {
+		voters += fmt.Sprintf(", %s down", down)
+		remedies = append(remedies, fmt.Sprintf("start the server of %s, or a replacement with --join", down))
 	}
-	if l.Servers <= 0 && len(down) == 0 { // one voter, or two on the way to three
+	if behind != "" {
+		voters += fmt.Sprintf(", %s unable to keep up with the log", behind)
+		remedies = append(remedies, "resolve the problem of "+behind)
+	}
+	if l.Servers <= 0 && remedies == nil { // one voter, or two on the way to three
 		return voters + "; cannot survive the loss of a server" + more(len(electors)), nil
 	}
 	switch {
 	case l.Servers <= 0:
-		const problem, remedy = "cannot survive the loss of another server", "start the server of %s, or a replacement with --join"
-		return fmt.Sprintf("%s; %s: "+remedy, voters, problem, strings.Join(down, " and ")),
-			condition(metapb.Condition_WARNING, "metadata", fmt.Sprintf("It has %s, and %s.", voters, problem), capital(fmt.Sprintf(remedy, strings.Join(down, " and ")))+".")
+		problem, remedy := "cannot survive the loss of another server", strings.Join(remedies, "; ")
+		if l.Servers < 0 {
+			problem = "may be unable to commit changes"
+		}
+		return fmt.Sprintf("%s; %s: %s", voters, problem, remedy),
+			condition(metapb.Condition_WARNING, "metadata", fmt.Sprintf("It has %s, and %s.", voters, problem), capital(remedy)+".")
 	case len(l.Fatal) == 0:
 		if l.Servers == 1 {
 			return voters + "; survives the loss of any one server or rack", nil
@@ -58,7 +67,17 @@ func more(servers int) string {
 
 func downVoters(electors []consensus.Elector) (names []string) {
 	for _, e := range electors {
-		if e.Voter && !e.Alive {
+		if e.Voter && !e.Alive && !e.Healthy {
+			names = append(names, e.Name)
+		}
+	}
+	return names
+}
+
+// behindVoters returns the voters that are up, but cannot be relied on to append.
+func behindVoters(electors []consensus.Elector) (names []string) {
+	for _, e := range electors {
+		if e.Voter && !e.Alive && e.Healthy {
 			names = append(names, e.Name)
 		}
 	}

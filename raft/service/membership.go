@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/consensus"
@@ -19,9 +20,11 @@ type fleet struct{ *Service }
 
 // Servers implements consensus.Application.
 func (f fleet) Servers() (list []consensus.Server) {
-	for _, n := range f.machine.View().Nodes() {
+	v := f.machine.View()
+	leaving := leavingNodes(v)
+	for _, n := range v.Nodes() {
 		list = append(list, consensus.Server{
-			Name: n.GetName(), Rack: n.GetRack(), Address: n.GetRaftAddress(), Alive: f.nodes.lately(n.GetName()),
+			Name: n.GetName(), Rack: n.GetRack(), Address: n.GetRaftAddress(), Alive: f.nodes.lately(n.GetName()), Leaving: leaving[n.GetName()],
 		})
 	}
 	return list
@@ -41,7 +44,10 @@ func (f fleet) Progress(ctx context.Context, name string) (consensus.Progress, e
 	if err != nil {
 		return consensus.Progress{}, metapb.FromStatus(err)
 	}
-	return consensus.Progress{LastContact: time.Duration(r.GetLastContact()), LastTerm: r.GetLastTerm(), LastIndex: r.GetLastIndex()}, nil
+	return consensus.Progress{
+		LastContact: time.Duration(r.GetLastContact()), LastTerm: r.GetLastTerm(), LastIndex: r.GetLastIndex(),
+		Problem: clip(r.GetDataProblem()), Warning: clip(r.GetDataWarning()),
+	}, nil
 }
 
 // GetProgress implements the API.
@@ -52,6 +58,7 @@ func (s *Service) GetProgress(_ context.Context, in *metapb.GetProgressRequest) 
 	p := s.consensus.Progress()
 	return &metapb.GetProgressResponse{
 		LastContact: int64(p.LastContact), LastTerm: p.LastTerm, LastIndex: p.LastIndex, Process: s.config.Process,
+		DataProblem: strings.ToValidUTF8(p.Problem, ""), DataWarning: strings.ToValidUTF8(p.Warning, ""),
 	}, nil
 }
 
@@ -120,13 +127,14 @@ func (s *Service) roles() map[string]metapb.Node_Role {
 }
 
 // electors returns the registered servers, and the removed ones that still vote because autopilot
-// demotes one at a time.
+// demotes one at a time. A server is Healthy if it is up, and Alive if it can also append.
 func (s *Service) electors(v *metadata.View) (list []consensus.Elector) {
-	roles := s.roles()
+	roles, leaving := s.roles(), leavingNodes(v)
 	for _, n := range s.shownNodes(v) {
-		role, up := roles[n.GetName()], n.GetUp()
+		role := roles[n.GetName()]
+		up := n.GetUp() || role == metapb.Node_LEADER
 		list = append(list, consensus.Elector{
-			Name: n.GetName(), Rack: n.GetRack(), Alive: up || role == metapb.Node_LEADER,
+			Name: n.GetName(), Rack: n.GetRack(), Healthy: up, Alive: up && s.consensus.Standing(n.GetName()).Sound(), Leaving: leaving[n.GetName()],
 			Voter: role == metapb.Node_VOTER || role == metapb.Node_LEADER, Leader: role == metapb.Node_LEADER,
 		})
 	}

@@ -297,7 +297,7 @@ func (s *Service) ListNodes(ctx context.Context, _ *metapb.ListNodesRequest) (*m
 	for _, n := range list {
 		n.Role, n.Outdated = roles[n.GetName()], outdated[n.GetName()]
 	}
-	return &metapb.ListNodesResponse{Nodes: list}, nil
+	return &metapb.ListNodesResponse{Nodes: list, Standings: s.standings(v)}, nil
 }
 
 // outdated counts the out-of-sync replicas of each node.

@@ -197,6 +197,7 @@ func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 	in.Disks = reportedDisks(v, node.GetName(), in)
 	stored := slices.DeleteFunc(slices.Clone(in.GetDisks()), func(d *metapb.Disk) bool { return s.nodes.staysLost(v, in, d) })
 	if !sameDisks(v, in.GetNode(), stored) {
+		s.nodes.heard(v, in.GetNode(), nil) // the node is up even if nothing can be committed
 		put := &metapb.PutDisks{Node: in.GetNode(), Disks: stored}
 		if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: put}}); err != nil {
 			return nil, err

@@ -61,18 +61,11 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 	d := s.diagnose(v, disks)
 	switch {
 	case err != nil: // only the leader knows which nodes are up
-		out.Conditions = d.each(noQuorum, condition(metapb.Condition_ERROR, "metadata",
-			fmt.Sprintf("No leader confirms this status, so it may be out of date (%v).", err),
-			"Check that a majority of the voters are running, can reach each other and can write to --data. Open volumes keep serving I/O meanwhile."))
-		out.Conditions = append(out.Conditions, d.diskConditions(disks)...)
+		out.Conditions = append(s.leaderlessConditions(d, err), d.diskConditions(disks)...)
 	case v.Cluster() != nil:
 		out.Conditions = s.conditions(d, disks)
-		var wrong *metapb.Condition
-		electors := s.electors(v)
-		if out.Endurance, wrong = faultTolerance(electors); wrong != nil {
-			out.Conditions = append(out.Conditions, wrong)
-			d.traceQuorum(wrong, missedVoters(electors))
-		}
+		endurance, quorum := s.quorumConditions(d)
+		out.Endurance, out.Conditions = endurance, append(out.Conditions, quorum...)
 		d.traceReplicas()
 		d.describeActivity()
 	}

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -21,7 +22,7 @@ reports that the drain is complete. Interrupting --wait does not stop the drain.
 func (a *app) nodeDrainCommand() *cobra.Command {
 	return a.drainCommand("node", &cobra.Command{
 		Use: "drain NAME", Short: "Move all data from a node to other nodes",
-		Long: "Move all data from a node's disks to other nodes. This also works if the node is\npermanently down.\n\n" + drainHelp,
+		Long: "Move all data from a node's disks to other nodes. This also works if the node is\npermanently down. If the quorum needs the node's vote, another server takes it.\n\n" + drainHelp,
 		Args: nodeArgument,
 	})
 }
@@ -64,7 +65,13 @@ func (a *app) drainCommand(kind string, cmd *cobra.Command) *cobra.Command {
 			return err
 		}
 		views := viewAll(viewDisk, disks)
-		return a.print(views, func(t *table) { t.line(kind + " " + name + " " + drainSummary(undo, views)) })
+		var vote string
+		if kind == "node" && !undo && !slices.ContainsFunc(views, func(d diskView) bool { return d.Left > 0 }) {
+			if vote, err = a.voteSummary(ctx, cmd, name, wait); err != nil {
+				return err
+			}
+		}
+		return a.print(views, func(t *table) { t.line(kind + " " + name + " " + cmp.Or(vote, drainSummary(undo, views))) })
 	})
 	cmd.Flags().BoolVar(&undo, "undo", false, "cancel the drain")
 	cmd.Flags().BoolVar(&wait, "wait", false, "show progress until the drain is complete; has no time limit unless --timeout is given")

@@ -91,9 +91,9 @@ func (a *app) nodeReadyCommand() *cobra.Command {
 	var period time.Duration
 	cmd := &cobra.Command{
 		Use: "ready NAME", Short: "Check that a node is up and its replicas are in sync",
-		Long: `Succeed only if the node's server is up and all replicas on its disks are in
-sync. Only then is it safe to stop the next server. Use this in rolling-upgrade
-scripts and Kubernetes probes.
+		Long: `Succeed only if the node's server is up and keeps up with the metadata log, and
+all replicas on its disks are in sync. Only then is it safe to stop the next
+server. Use this in rolling-upgrade scripts and Kubernetes probes.
 
 For some seconds after a restart, a replica that missed writes can still count
 as in sync. --for 15s outlasts that time.`,
@@ -129,7 +129,11 @@ func (a *app) readyNode(ctx context.Context, name string) (n *metapb.Node, err e
 		case n.GetOutdated() > 0:
 			return fmt.Errorf("%w: node %q has %s; %s", block.ErrUnavailable, name, count(n.GetOutdated(), "stale replica"), resyncOutlook(ctx, c, name))
 		}
-		return nil
+		standing, err := standingOf(ctx, c, name)
+		if problem := standing.GetProblem(); problem != "" {
+			return fmt.Errorf("%w: node %q is not ready: %s; see `gabion status`", block.ErrUnavailable, name, problem)
+		}
+		return err
 	})
 	return n, err
 }

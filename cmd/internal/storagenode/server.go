@@ -142,6 +142,7 @@ func (s *Server) steps() []daemon.Step {
 		daemon.Loop("heartbeats", func(ctx context.Context) { s.registrar.run(ctx) }),
 		daemon.Loop("replica port watch", s.watchReplicaPorts),
 		daemon.Loop("metadata watch", func(ctx context.Context) { s.follower.run(ctx) }),
+		daemon.Loop("leader watch", s.followLeader),
 		daemon.Loop("recheck", s.recheckRestartedDisks),
 		daemon.Loop("resignation", func(ctx context.Context) { s.resigner().run(ctx) }),
 		{Name: "nbd", Start: s.startNBD, Stop: s.stopNBD},

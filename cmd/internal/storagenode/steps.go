@@ -11,6 +11,7 @@ import (
 	"runtime/debug"
 	"slices"
 	"strconv"
+	"syscall"
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
@@ -109,7 +110,9 @@ func (s *Server) startConsensus(context.Context) (err error) {
 	if s.origin == consensus.Blank && !s.joining() {
 		config.Cluster = block.ClusterID{UUID: block.NewUUID()}
 	}
-	if s.consensus, err = consensus.Open(config); err != nil {
+	if s.consensus, err = consensus.Open(config); errors.Is(err, syscall.ENOSPC) {
+		return fmt.Errorf("--data %s is full: free space on its file system: %w", s.Data, err)
+	} else if err != nil {
 		return err
 	}
 	s.cluster = s.consensus.Cluster()

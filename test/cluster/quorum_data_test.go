@@ -1,0 +1,127 @@
+package cluster_test
+
+import (
+	"context"
+	"os"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/cluster"
+)
+
+// heartbeatsContinue waits until the leader has heard from a node twice more.
+func heartbeatsContinue(t *testing.T, at *cluster.Server, node string) {
+	t.Helper()
+	service, since := api(t, at), time.Now().Add(3*time.Second)
+	eventually(t, time.Minute, "heartbeats of "+node+" continue", func() bool {
+		r, _ := service.ListNodes(t.Context(), &metapb.ListNodesRequest{})
+		for _, n := range r.GetNodes() {
+			if n.GetName() == node {
+				return n.GetUp() && n.GetSeenAt() > since.UnixNano()
+			}
+		}
+		return false
+	})
+}
+
+func metricsAnswer(t *testing.T, s *cluster.Server) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	defer cancel()
+	_, _, err := s.Get(ctx, "/metrics")
+	check(t, err)
+}
+
+// The device of the leader's --data hangs. Another server leads, and the old leader stays a complete
+// storage node: it serves, allocates, follows changes of its volumes, and reopens a failed disk.
+func TestHungDataDirectory(t *testing.T) {
+	t.Parallel()
+	for _, busy := range []bool{false, true} {
+		t.Run(map[bool]string{false: "idle", true: "during an append"}[busy], func(t *testing.T) {
+			t.Parallel()
+			o, data := ownDataDisk(t)
+			o.TLS = busy
+			r := threeRacks(t, "4MiB", []cluster.Options{o, {TLS: busy}, {TLS: busy}}, "--fault-injection")
+			t.Cleanup(func() { check(t, data.Resume()) })
+			n1, n2 := r.servers[0], r.servers[1]
+			local := connect(t, n1, volume(t, n1, "local", "4MiB", "--replicas", "1", "--rack", n1.Rack))
+			unwritten := connect(t, n1, r.uris)
+			use(t, local)
+			soundQuorum(t, r.servers)
+
+			check(t, data.Hang())
+			if busy {
+				use(t, unwritten) // needs an allocation
+			}
+			eventually(t, time.Minute, "another server leads", func() bool {
+				s := namedBy(t, n1, "DataDirectory", "n1", "--data hangs")
+				return s.GetLeader() != "n1" && s.GetEndurance() != ""
+			})
+			mentions(t, cliRefuses(t, n2, 1, "node", "ready", "n1"), "--data hangs")
+			heartbeatsContinue(t, n2, "n1")
+			metricsAnswer(t, n1)
+			use(t, local)
+			use(t, unwritten)
+			cli(t, n2, "volume", "resize", "local", "--size", "8MiB") // the primary must confirm it
+
+			arm(t, n1, `{"point":"disk.write","error":"io","count":1}`)
+			use(t, unwritten)
+			r.whole(t)
+
+			check(t, data.Resume())
+			soundQuorum(t, r.servers)
+		})
+	}
+}
+
+// The only server reports its frozen --data, and keeps serving.
+func TestOnlyServerWithFrozenData(t *testing.T) {
+	t.Parallel()
+	o, data := ownDataDisk(t)
+	s := layout(t, o)
+	t.Cleanup(func() { check(t, data.Resume()) })
+	ready(t, s)
+	r := connect(t, s, volume(t, s, "v", "4MiB", "--replicas", "1"))
+	use(t, r)
+	check(t, data.Freeze())
+	cliRefuses(t, s, 1, "volume", "create", "a", "--size", "4MiB", "--replicas", "1", "--timeout", "1s") // blocks the log
+	namedBy(t, s, "DataDirectory", "n1", "--data hangs")
+	heartbeatsContinue(t, s, "n1")
+	mentions(t, cliRefuses(t, s, 1, "volume", "create", "b", "--size", "4MiB", "--replicas", "1", "--timeout", "3s"), "--data hangs")
+	metricsAnswer(t, s)
+	use(t, r)
+	check(t, data.Resume())
+	cli(t, s, "volume", "create", "b", "--size", "4MiB", "--replicas", "1")
+}
+
+// The only server warns of a nearly full --data, reports a full one, and still starts its disk after
+// a remount.
+func TestOnlyServerWithFullData(t *testing.T) {
+	t.Parallel()
+	o, data := ownDataDisk(t)
+	o.Disks, o.Flags = []string{mount(t, "ext4", 160*mib)}, []string{"--extent-size", "4MiB"}
+	s := layout(t, o)
+	ready(t, s)
+	u := volume(t, s, "v", "4MiB", "--replicas", "1")
+	writeNoise(t, connect(t, s, u), 1, 0, 4*mib)
+
+	var fs unix.Statfs_t
+	check(t, unix.Statfs(data.Point, &fs))
+	f, err := os.Create(data.Point + "/syslog")
+	check(t, err)
+	check(t, unix.Fallocate(int(f.Fd()), 0, 0, int64(fs.Bavail)*fs.Bsize-16*mib))
+	check(t, f.Close())
+	namedBy(t, s, "DataDirectory", "n1", "--data is nearly full")
+	cli(t, s, "node", "ready", "n1")
+
+	fillData(t, data)
+	namedBy(t, s, "DataDirectory", "n1", "--data is full")
+	check(t, s.Stop())
+	remount(t, o.Disks[0])
+	ready(t, s)
+	verifyNoise(t, connect(t, s, u), 1, 0, 4*mib)
+	namedBy(t, s, "DataDirectory", "n1", "--data is full")
+}
