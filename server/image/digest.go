@@ -56,7 +56,7 @@ func (i *Image) Digest(seed uint64, off, length int64, sums []uint64) error {
 
 // verifyHole returns ErrCorrupt if the checksums expect data in a hole.
 func (i *Image) verifyHole(off, end int64) error {
-	next, right, err := i.sums.holeEnd(off, end)
+	next, right, err := i.sums.holeEnd(off, end, block.Condition.Readable)
 	if err == nil && (!right || next < end) {
 		err = i.errorAt("digest", off, end-off, fmt.Errorf("%w: data is missing on disk %s", block.ErrCorrupt, i.disk.name))
 	}

@@ -54,7 +54,7 @@ func (i *Image) IsHole(off, length int64) (bool, error) {
 		return false, i.readFailed(off, length, err)
 	}
 	if hole {
-		next, right, err := i.sums.holeEnd(off, off+length)
+		next, right, err := i.sums.holeEnd(off, off+length, block.Condition.Readable)
 		return right && next == off+length, err
 	}
 	return false, nil

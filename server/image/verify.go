@@ -150,30 +150,32 @@ func (s *sums) blockError(off int64, found block.Condition) error {
 	return fmt.Errorf("%w: the block at %d on disk %s %s", block.ErrCorrupt, off, s.disk.name, what)
 }
 
-// holeEnd returns how far, up to end, a hole at off is what the checksums expect. If the hole is
-// wrong from its start, next is the end of that first block and right is false.
-func (s *sums) holeEnd(off, end int64) (next int64, right bool, err error) {
+// holeEnd returns how far, up to end, the blocks of a hole at off all have a condition that accept
+// takes, or all have one that it rejects. right tells which.
+func (s *sums) holeEnd(off, end int64, accept func(block.Condition) bool) (next int64, right bool, err error) {
 	if !s.on() {
 		return end, true, nil
 	}
-	next = end
+	next, right = end, true
 	for at := down(off); at < next && err == nil; {
 		_, stop := s.layout.span(s.layout.page(at))
 		stop = min(stop, up(end))
 		err = s.each(at, stop, true, func(p *cachedPage) error {
 			p.entries(at, stop, func(at int64, e entry) {
-				if !e.condition(0).Readable() {
+				switch ok := accept(e.condition(0)); {
+				case at == down(off):
+					right = ok
+				case ok != right:
 					next = min(next, at)
 				}
 			})
 			return nil
 		})
-		at = stop
+		if at = stop; !right { // the next page may be one that each skips
+			next = min(next, stop)
+		}
 	}
-	if next <= off {
-		return min(end, down(off)+grain), false, err
-	}
-	return next, true, err
+	return next, right, err
 }
 
 // maxHeld is the largest number of pages that a non-blocking operation uses.
