@@ -36,10 +36,11 @@ type config struct {
 	calls                     bool
 	progress                  io.Writer
 
-	rebuild, limits, neighbour bool
-	durability                 string
-	plots                      string
-	reports                    []string // the saved files to plot
+	rebuild, drain, scrub bool
+	limits, neighbour     bool
+	durability            string
+	plots                 string
+	reports               []string // the saved files to plot
 }
 
 func parseFlags(args []string, diagnostics io.Writer) (config, error) {
@@ -72,7 +73,9 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 	f.StringVar(&c.saveTo, "save", "", "also write the results to this JSON `file`, after every round")
 	f.StringVar(&c.profiles, "profile", "", "keep a CPU profile of each Gabion server and round in this `directory`")
 	f.BoolVar(&c.calls, "syscalls", false, "also count system calls per request, in one more, slower round under strace")
-	f.BoolVar(&c.rebuild, "rebuild", false, "measure a rebuild instead: its speed against cp, and its effect on write latency")
+	f.BoolVar(&c.rebuild, "rebuild", false, "measure a rebuild instead: its speed when idle and under writes, and its effect on their latency")
+	f.BoolVar(&c.drain, "drain", false, "like -rebuild, for a drain, which also verifies the replicas that stay")
+	f.BoolVar(&c.scrub, "scrub", false, "measure instead a scrub of scattered blocks against one of adjacent blocks")
 	f.BoolVar(&c.limits, "limits", false, "measure instead how closely volumes follow their rate limits over 30 s")
 	f.BoolVar(&c.neighbour, "neighbour", false, "measure instead a volume's write latency beside a noisy neighbour on the disks in -dir")
 	f.StringVar(&c.durability, "durability", "write-through", "`policy` of the volumes of -limits and -neighbour: write-through or flush")
@@ -85,6 +88,7 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 }
 
 func (c config) validate() error {
+	special := len(slices.DeleteFunc([]bool{c.rebuild, c.drain, c.scrub, c.limits || c.neighbour}, func(set bool) bool { return !set }))
 	switch {
 	case (c.plots == "") != (len(c.reports) == 0):
 		return errors.New("-plot needs saved files as arguments, and nothing else takes arguments")
@@ -96,10 +100,10 @@ func (c config) validate() error {
 		return errors.New("-io-mode must be direct, buffered or auto")
 	case c.diskSize != 0 && (c.diskSize < stateDiskSize || c.diskKind() != memoryDisks):
 		return errors.New("-disk-size must be at least 512 MiB, and needs disks in memory: root, mkfs.xfs and no -dir")
-	case c.tls && (c.rebuild || c.limits || c.neighbour):
-		return errors.New("-rebuild, -limits and -neighbour do not support -tls")
-	case c.rebuild && (c.limits || c.neighbour):
-		return errors.New("-rebuild cannot be combined with -limits or -neighbour")
+	case c.tls && special > 0:
+		return errors.New("-rebuild, -drain, -scrub, -limits and -neighbour do not support -tls")
+	case special > 1:
+		return errors.New("-rebuild, -drain and -scrub cannot be combined with each other, or with -limits or -neighbour")
 	}
 	for _, p := range c.described {
 		if c.peers == "" && !slices.ContainsFunc(c.setups(), func(s Setup) bool { return s.Replicas == p.Replicas() }) {

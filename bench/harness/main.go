@@ -62,7 +62,10 @@ func run(ctx context.Context, c config, out io.Writer) (err error) {
 	if err != nil {
 		return err
 	}
-	if c.rebuild {
+	if c.scrub {
+		return errors.Join(runScrub(ctx, c, s), context.Cause(ctx))
+	}
+	if c.rebuild || c.drain {
 		return errors.Join(runRebuild(ctx, c, s), context.Cause(ctx))
 	}
 	return compare(ctx, c, s, out)

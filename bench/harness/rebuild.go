@@ -12,8 +12,6 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/gabion-storage/gabion/bench/internal/peer"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -26,8 +24,8 @@ const (
 	moveTimeout = 10 * time.Minute
 )
 
-// rebuildBench moves one replica of a volume back and forth between two servers. It starts each
-// move with a drain, which copies from the primary's replica exactly as a rebuild does.
+// rebuildBench moves one replica of a volume back and forth between two servers. A drain
+// starts each move. For a rebuild, the drained server is stopped first.
 type rebuildBench struct {
 	config
 	api           metapb.MetadataClient
@@ -53,24 +51,29 @@ func runRebuild(ctx context.Context, c config, s *storage) (err error) {
 	if err := b.start(ctx, g); err != nil {
 		return err
 	}
-	conn, err := grpc.NewClient(g.Servers[0].MetadataAddress(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	conn, err := dialMetadata(g.Servers[0])
 	if err != nil {
 		return err
 	}
 	defer func() { _ = conn.Close() }()
 	b.api = metapb.NewMetadataClient(conn)
 
-	var speed, latency []float64
+	what := "rebuild"
+	if c.drain {
+		what = "drain"
+	}
+	var speed, loaded, latency []float64
 	for i := range c.rounds {
 		r, err := b.round(ctx)
 		if err != nil {
 			return err
 		}
-		fmt.Printf("round %d/%d: cp %.0f MiB/s; rebuild %.0f MiB/s idle, %.0f under load; write p99 %.0f µs before, %.0f during\n",
-			i+1, c.rounds, r.cp, r.idle, r.loaded, r.p99Before, r.p99During)
-		speed, latency = append(speed, r.idle/r.cp), append(latency, r.p99During/r.p99Before)
+		fmt.Printf("round %d/%d: cp %.0f MiB/s; %s %.0f MiB/s idle, %.0f under load; write p99 %.0f µs before, %.0f during\n",
+			i+1, c.rounds, r.cp, what, r.idle, r.loaded, r.p99Before, r.p99During)
+		speed, loaded, latency = append(speed, r.idle/r.cp), append(loaded, r.loaded/r.idle), append(latency, r.p99During/r.p99Before)
 	}
-	fmt.Printf("idle rebuild ÷ cp: %.2f (target ≥ 0.8)\nwrite p99 during ÷ before: %.2f (target ≤ 2)\n", median(speed), median(latency))
+	fmt.Printf("idle %s ÷ cp: %.2f (a rebuild's target: ≥ 0.8)\n", what, median(speed))
+	fmt.Printf("%s under load ÷ idle: %.2f (target ≥ 0.4)\nwrite p99 during ÷ before: %.2f (target ≤ 5)\n", what, median(loaded), median(latency))
 	return b.volume.(peer.Checker).Check(ctx)
 }
 
@@ -85,20 +88,25 @@ func (b *rebuildBench) start(ctx context.Context, g *peer.Gabion) (err error) {
 	if err != nil {
 		return err
 	}
+	b.load.targets[0].PIDs = nil // some of these servers will be stopped
 	b.image, b.holder = images[0], g.Servers[2]
 	b.spare, err = g.AddServer(ctx, b.holder.Rack)
 	return err
 }
 
 func (b *rebuildBench) round(ctx context.Context) (r rebuildRound, err error) {
-	time.Sleep(coolDown)
+	if err := b.prepare(ctx); err != nil {
+		return r, err
+	}
 	if r.cp, err = b.cp(ctx); err != nil {
 		return r, err
 	}
 	if r.idle, err = b.move(ctx); err != nil {
 		return r, err
 	}
-	time.Sleep(coolDown)
+	if err := b.prepare(ctx); err != nil {
+		return r, err
+	}
 	before, err := b.load.run(ctx, b.job.lasting(b.length))
 	if err != nil {
 		return r, err
@@ -114,6 +122,35 @@ func (b *rebuildBench) round(ctx context.Context) (r rebuildRound, err error) {
 	err = errors.Join(err, mover.Wait())
 	r.p99Before, r.p99During = before.P99Micros, during.P99Micros
 	return r, err
+}
+
+// prepare readies the cluster for the next move. For a rebuild, it starts the spare server and stops
+// the holder of the replica.
+func (b *rebuildBench) prepare(ctx context.Context) error {
+	if b.drain {
+		time.Sleep(coolDown)
+		return nil
+	}
+	select {
+	case <-b.spare.Exited():
+		if err := b.spare.Start(ctx); err != nil {
+			return err
+		}
+	default:
+	}
+	time.Sleep(coolDown / 2)
+	if err := b.holder.Stop(); err != nil {
+		return err
+	}
+	for began := time.Now(); time.Since(began) < moveTimeout && ctx.Err() == nil; {
+		time.Sleep(coolDown / 2)
+		// The call fails while the servers elect a leader.
+		state, _ := b.api.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: "bench"}})
+		if slices.ContainsFunc(state.GetMembers(), func(m *metapb.Member) bool { return m.GetState() != metapb.Member_IN }) {
+			return nil
+		}
+	}
+	return cmp.Or(ctx.Err(), fmt.Errorf("the replica on the stopped server %s was not marked out", b.holder.Node))
 }
 
 // cp copies the primary's image durably to the spare server's file system, and returns MiB/s.

@@ -1,0 +1,99 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/gabion-storage/gabion/bench/internal/peer"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/cluster"
+)
+
+const (
+	scrubBlocks    = 50
+	scrubBlockSize = 4096
+	// scrubStride is the default size of an extent group, so each scattered block allocates one.
+	scrubStride = 1 << 30
+)
+
+// scrubTimes holds the duration of `gabion volume scrub`, and of the scrub itself, in milliseconds.
+type scrubTimes struct{ command, recorded float64 }
+
+// runScrub compares the scrubs of two volumes with the same data, adjacent in one and scattered in
+// the other.
+func runScrub(ctx context.Context, c config, s *storage) (err error) {
+	g := &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto"), Checksums: true}
+	d := &disks{storage: s, dir: s.dir}
+	defer func() { err = errors.Join(err, g.Stop(), d.release()) }()
+	if _, err := g.Start(ctx, peer.Setup{Dir: s.dir, Replicas: cmp.Or(c.copies, 3), Disks: d}); err != nil {
+		return err
+	}
+	if err := errors.Join(writeBlocks(ctx, c, g, "adjacent", scrubBlockSize), writeBlocks(ctx, c, g, "scattered", scrubStride)); err != nil {
+		return err
+	}
+	conn, err := dialMetadata(g.Servers[0])
+	if err != nil {
+		return err
+	}
+	defer func() { _ = conn.Close() }()
+	api := metapb.NewMetadataClient(conn)
+
+	var command, recorded []float64
+	for i := range c.rounds {
+		adjacent, first := timeScrub(ctx, g.Servers[0], api, "adjacent")
+		scattered, second := timeScrub(ctx, g.Servers[0], api, "scattered")
+		if err := errors.Join(first, second); err != nil {
+			return err
+		}
+		fmt.Printf("round %d/%d: command %.0f ms adjacent, %.0f scattered; from order to result %.1f ms adjacent, %.1f scattered\n",
+			i+1, c.rounds, adjacent.command, scattered.command, adjacent.recorded, scattered.recorded)
+		command, recorded = append(command, scattered.command/adjacent.command), append(recorded, scattered.recorded/adjacent.recorded)
+	}
+	fmt.Printf("gabion volume scrub, scattered ÷ adjacent: %.2f (target ≤ 3)\nfrom order to result, scattered ÷ adjacent: %.2f\n",
+		median(command), median(recorded))
+	return nil
+}
+
+func dialMetadata(s *cluster.Server) (*grpc.ClientConn, error) {
+	return grpc.NewClient(s.MetadataAddress(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+}
+
+// writeBlocks creates a volume, and writes a block every stride bytes.
+func writeBlocks(ctx context.Context, c config, g *peer.Gabion, name string, stride int64) error {
+	j, err := loadJob(c.jobsDir, writeDepth1)
+	if err != nil {
+		return err
+	}
+	v, err := g.Create(ctx, name, scrubBlocks*scrubStride)
+	if err != nil {
+		return err
+	}
+	l := load{targets: []peer.Target{v.Target()}, size: scrubBlocks * scrubStride}
+	_, err = l.run(ctx, j.counting(scrubBlocks).with(fmt.Sprint("rw=write:", stride-scrubBlockSize), "end_fsync=1"))
+	return err
+}
+
+// timeScrub scrubs a volume, and fails unless that has compared all its data on all replicas.
+func timeScrub(ctx context.Context, s *cluster.Server, api metapb.MetadataClient, name string) (t scrubTimes, err error) {
+	began := time.Now()
+	if _, err := s.CLI(ctx, "volume", "scrub", name, "--timeout", moveTimeout.String()); err != nil {
+		return t, err
+	}
+	t.command = time.Since(began).Seconds() * 1e3
+	state, err := api.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
+	if err != nil {
+		return t, err
+	}
+	last := state.GetVolume().GetIntegrity().GetLast()
+	if last.GetPartial() || last.GetChecked() != scrubBlocks*scrubBlockSize {
+		return t, fmt.Errorf("the scrub of %s ended with {%v}, want %d blocks checked on all replicas", name, last, scrubBlocks)
+	}
+	t.recorded = time.Duration(last.GetFinishedAt()-last.GetStartedAt()).Seconds() * 1e3
+	return t, nil
+}
