@@ -32,7 +32,7 @@ func (v *volume) check(a Check) {
 	release()
 	r := k.Result()
 	if !a.Turn.IsZero() {
-		v.endTurn(a.Turn, a.Length, r.Copied, restAfter(a.MayBeSlow, max(r.Copied, r.Checked), time.Since(began)))
+		v.m.streamTo(a.Turn, a.MayBeSlow).Done(a.Length-r.Copied, restAfter(max(r.Copied, r.Checked), time.Since(began)))
 	}
 	v.event(func(c *Core) { c.Checked(a, r) })
 }

@@ -13,11 +13,10 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/internal/pace"
 )
 
-// While clients are active, copying rests after each step for this multiple of the step's duration.
-// A resync, or a rebuild from the last replica, yields less: redundancy matters more.
 const (
-	migrationRest = 15
-	resyncRest    = 1
+	// While clients are active, balancing and scrubs rest after each step for this multiple of the
+	// step's duration. Other copying does not rest.
+	yieldingRest = 15
 	// A step counts as no faster than this many bytes a second, because the page cache hides the
 	// cost of write-back.
 	fastestCopy = 500 << 20
@@ -42,10 +41,16 @@ type CopyAdviser interface {
 	ReserveCopy(ctx context.Context, from, to block.DiskID, reserve bool) (CopyAdvice, error)
 }
 
+// streamKey names a stream. A disk has two, so that a rebuild does not wait while a scrub rests.
+type streamKey struct {
+	to     block.DiskID
+	yields bool
+}
+
 // pacer is a server's state for pacing. The zero value is ready.
 type pacer struct {
 	mu        sync.Mutex
-	streams   map[block.DiskID]*pace.Stream
+	streams   map[streamKey]*pace.Stream
 	busyUntil map[block.DiskID]time.Duration
 }
 
@@ -71,17 +76,21 @@ func (p *pacer) markBusy(replicas []*Copy, now time.Duration) {
 	}
 }
 
-func (m *Manager) streamTo(disk block.DiskID) *pace.Stream {
-	p := &m.pacer
+func (m *Manager) streamTo(disk block.DiskID, yields bool) *pace.Stream {
+	p, key := &m.pacer, streamKey{disk, yields}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.streams == nil {
-		p.streams = map[block.DiskID]*pace.Stream{}
+		p.streams = map[streamKey]*pace.Stream{}
 	}
-	if p.streams[disk] == nil {
-		p.streams[disk] = pace.NewStream(disk, m.askAdvice)
+	switch {
+	case p.streams[key] != nil:
+	case yields:
+		p.streams[key] = pace.NewStream(disk, m.askAdvice)
+	default:
+		p.streams[key] = pace.NewSteadyStream(disk, m.askAdvice)
 	}
-	return p.streams[disk]
+	return p.streams[key]
 }
 
 func (m *Manager) askAdvice(ctx context.Context, from, to block.DiskID, reserve bool) (CopyAdvice, error) {
@@ -134,7 +143,7 @@ func (v *volume) untilUrgent() context.Context {
 
 func (v *volume) awaitTurn(a core.AskTurn) {
 	step := pace.Step{From: a.From, Bytes: a.Length, Busy: len(v.m.BusyDisks()) > 0}
-	stream := v.m.streamTo(a.To)
+	stream := v.m.streamTo(a.To, a.MayBeSlow)
 	paced := stream.Wait(v.untilUrgent(), step)
 	v.event(func(c *Core) {
 		if !c.TurnCame(a, paced) && paced {
@@ -154,15 +163,10 @@ func (v *volume) slotsFor(run block.RunIndex) chan struct{} {
 	return v.m.migrations
 }
 
-// restAfter returns how long copying rests after a step that moved so many bytes.
-func restAfter(mayBeSlow bool, moved int64, took time.Duration) time.Duration {
-	if mayBeSlow && moved > 0 {
-		return max(took, time.Duration(moved)*time.Second/fastestCopy) * migrationRest
+// restAfter returns how long a yielding stream rests after a step that moved so many bytes.
+func restAfter(moved int64, took time.Duration) time.Duration {
+	if moved > 0 {
+		return max(took, time.Duration(moved)*time.Second/fastestCopy) * yieldingRest
 	}
-	return took * resyncRest
-}
-
-// endTurn accounts for a finished step that had waited for its turn.
-func (v *volume) endTurn(to block.DiskID, length, copied int64, rest time.Duration) {
-	v.m.streamTo(to).Done(length-copied, rest)
+	return took
 }

@@ -21,7 +21,7 @@ func (v *volume) equalise(a Equalise) {
 	began := time.Now()
 	copied, of, err := v.repair(a)
 	if a.Paced {
-		v.endTurn(a.To.Disk, a.Length, copied, restAfter(a.MayBeSlow, copied, time.Since(began)))
+		v.m.streamTo(a.To.Disk, a.MayBeSlow).Done(a.Length-copied, restAfter(copied, time.Since(began)))
 	}
 	v.event(func(c *Core) { c.Equalised(a, copied, of, err) })
 }

@@ -58,3 +58,20 @@ func TestScrubOfScatteredBlocks(t *testing.T) {
 		t.Errorf("the scrub took %v requests and repaired %d blocks; want %d to %d, and 1", requests, result.Repaired, blocks, 20*blocks)
 	}
 }
+
+// Without checksums, neither of two replicas that differ is dropped until the block is overwritten.
+func TestConflictKeepsASurplusReplica(t *testing.T) {
+	t.Parallel()
+	r := new(racks)
+	n1, n2 := r.addServer(t, nil), r.addServer(t, nil)
+	v := r.specimen(t, n1, "v", 4*mib, "--replicas", "2", "--checksums=false")
+	v.corrupt(t, n2, mib)
+	cli(t, n1, "volume", "set", "v", "--replicas", "1")
+	awaitStatus(t, n1, "majority")
+	if members := v.state(t, api(t, n1)).GetMembers(); len(members) != 2 {
+		t.Fatalf("the replicas are %v, want both", members)
+	}
+	check(t, connect(t, n1, v.uris).write(mib, v.model[mib:mib+checksumBlock]))
+	v.await(t, n1, "one replica is left", func(state *metapb.GetVolumeResponse) bool { return len(state.GetMembers()) == 1 })
+	v.verify(t, n1)
+}

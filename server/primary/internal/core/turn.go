@@ -9,8 +9,9 @@ import (
 // AskTurn waits until a resync, migration or scrub may compare and copy a range. The range is not
 // locked meanwhile. The result goes to TurnCame.
 type AskTurn struct {
-	From, To block.DiskID // From is the likely source
-	Length   int64
+	From, To  block.DiskID // From is the likely source
+	Length    int64
+	MayBeSlow bool // it should yield to clients as far as possible
 
 	repair *repair
 }
@@ -26,7 +27,7 @@ func (c *Core) startStep(m *repair) {
 		c.startRepair(m)
 		return
 	}
-	a := AskTurn{Length: m.length, repair: m}
+	a := AskTurn{Length: m.length, MayBeSlow: c.mayBeSlow(m), repair: m}
 	replicas := c.runs.committed(block.RunIndex(m.off >> c.runShift)).replicas
 	if a.To = replicas[len(replicas)-1].Disk; m.resyncing != nil {
 		a.To = m.resyncing.Disk

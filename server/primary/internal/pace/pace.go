@@ -12,9 +12,12 @@ import (
 
 const (
 	adviceLife = 500 * time.Millisecond
-	// burst is how many steps start together while clients are active. They overlap, and so disturb
-	// clients for little longer than one.
+	// burst is how many steps of a yielding stream start together while clients are active. They
+	// overlap, and so disturb clients for little longer than one.
 	burst = 4
+	// width is how many steps of a steady stream run at a time while clients are active. A request
+	// then waits behind that much copying at most.
+	width = 2
 	// maxRest bounds the pause after a burst, so that copying advances under any load. It is also
 	// how long a step that never reports back delays the next.
 	maxRest = 200 * time.Millisecond
@@ -40,9 +43,11 @@ type Step struct {
 	Busy  bool  // clients are active on this server, which the leader may not know yet
 }
 
-// Stream paces all copying from one server to one disk. It is safe for concurrent use.
+// Stream paces copying from one server to one disk. While clients are active, a yielding stream rests
+// between bursts of steps, and a steady one runs fewer steps at a time. It is safe for concurrent use.
 type Stream struct {
 	to       block.DiskID
+	steady   bool
 	ask      Ask
 	turn     chan struct{} // held by the first waiter; guards advice and askedAt
 	advice   Advice
@@ -55,9 +60,17 @@ type Stream struct {
 	burstLeft  int           // steps that may still join the current burst
 	rest       time.Duration // the longest that a step of the current burst asked for
 	restUntil  time.Time
+	running    int // steps of a steady stream that have not reported back
 }
 
-// NewStream returns the stream to a disk.
+// NewSteadyStream returns a stream to a disk that never rests.
+func NewSteadyStream(to block.DiskID, ask Ask) *Stream {
+	s := NewStream(to, ask)
+	s.steady = true
+	return s
+}
+
+// NewStream returns a yielding stream to a disk.
 func NewStream(to block.DiskID, ask Ask) *Stream {
 	return &Stream{to: to, ask: ask, turn: make(chan struct{}, 1), finished: make(chan struct{}, 1)}
 }
@@ -86,12 +99,17 @@ func (s *Stream) Wait(ctx context.Context, step Step) bool {
 }
 
 // Done ends an admitted step. unused is the part of its range that needed no copying. While clients
-// are active, the next step waits for rest, multiplied by the number of contending streams.
+// are active, the next step of a yielding stream waits for rest, multiplied by the number of
+// contending streams.
 func (s *Stream) Done(unused int64, rest time.Duration) {
 	s.mu.Lock()
 	s.credit, s.burstLeft = s.credit+unused, 0
-	s.rest = max(s.rest, rest)
-	s.restUntil = time.Now().Add(min(s.rest*time.Duration(s.contenders), maxRest))
+	if s.steady {
+		s.running = max(s.running-1, 0)
+	} else {
+		s.rest = max(s.rest, rest)
+		s.restUntil = time.Now().Add(min(s.rest*time.Duration(s.contenders), maxRest))
+	}
 	s.mu.Unlock()
 	select {
 	case s.finished <- struct{}{}:
@@ -132,9 +150,18 @@ func (s *Stream) admit(step Step) time.Duration {
 	if s.contenders = s.advice.Contenders; step.Busy {
 		s.contenders = max(s.contenders, 1)
 	}
-	if s.burstLeft > 0 {
+	switch {
+	case s.steady:
+		if s.contenders > 0 && s.running >= width {
+			if rest := time.Until(s.restUntil); rest > 0 {
+				return rest
+			}
+			s.running = 0
+		}
+		s.running, s.restUntil = s.running+1, time.Now().Add(maxRest)
+	case s.burstLeft > 0:
 		s.burstLeft--
-	} else if s.contenders > 0 {
+	case s.contenders > 0:
 		if rest := time.Until(s.restUntil); rest > 0 {
 			return rest
 		}

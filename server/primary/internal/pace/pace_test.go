@@ -100,3 +100,36 @@ func TestACheapStepDoesNotShortenTheRest(t *testing.T) {
 		}
 	})
 }
+
+func TestSteadyStreamNeverRests(t *testing.T) {
+	const ms = time.Millisecond
+	for name, c := range map[string]struct {
+		advice Advice
+		busy   bool
+		want   time.Duration
+	}{
+		"idle":          {want: 25 * ms},
+		"local clients": {busy: true, want: 100 * ms / width},
+		"many streams":  {advice: Advice{Contenders: 8}, want: 100 * ms / width},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				if took := copyAll(t.Context(), NewSteadyStream(block.DiskID{}, always(c.advice, nil)), c.busy, 0); took != c.want {
+					t.Errorf("took %v, want %v", took, c.want)
+				}
+			})
+		})
+	}
+}
+
+func TestSteadyStreamOutlastsStepsThatHang(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, began := NewSteadyStream(block.DiskID{}, always(Advice{}, nil)), time.Now()
+		for range width + 1 {
+			s.Wait(t.Context(), Step{Bytes: mib, Busy: true})
+		}
+		if time.Since(began) != maxRest {
+			t.Errorf("waited for %v, want %v", time.Since(began), maxRest)
+		}
+	})
+}
