@@ -1,0 +1,188 @@
+package cluster_test
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/loopdisk"
+)
+
+// spared is four servers in the racks r1, r2, r3 and r3, so that a replica in r3 has a spare.
+type spared struct {
+	racks
+	service metapb.MetadataClient
+}
+
+// newSpared starts the servers with the given options, by index.
+func newSpared(t *testing.T, options map[int]cluster.Options) *spared {
+	t.Helper()
+	c := new(spared)
+	for i, rack := range []string{"r1", "r2", "r3", "r3"} {
+		o := options[i]
+		o.Node, o.Rack, o.Flags = fmt.Sprint("n", i+1), rack, append(o.Flags, "--rebuild-after", "10s")
+		if i == 0 {
+			o.Flags = append(o.Flags, "--extent-size", "256KiB") // six extent groups in 24 MiB
+		} else {
+			o.Join = c.servers[0].MetadataAddress()
+		}
+		s := layout(t, o)
+		c.servers = append(c.servers, s)
+		ready(t, s)
+	}
+	c.service = api(t, c.servers[0])
+	return c
+}
+
+// hangingDisk returns a disk that can really hang. The caller must resume it before servers stop.
+func hangingDisk(t *testing.T) *loopdisk.Disk {
+	t.Helper()
+	needRoot(t)
+	need(t, "mkfs.xfs", "fsfreeze")
+	d, err := loopdisk.New(filepath.Join(tempDir(t), "disk"), smallestXFS)
+	check(t, err)
+	t.Cleanup(func() { check(t, d.Close()) })
+	return d
+}
+
+// avoidingSpare runs f, which allocates volumes, while n4 takes no data.
+func (c *spared) avoidingSpare(t *testing.T, f func()) {
+	t.Helper()
+	cli(t, c.servers[0], "node", "cordon", "n4")
+	f()
+	cli(t, c.servers[0], "node", "uncordon", "n4")
+}
+
+// create makes the volume v on n1, n2 and n3, with its primary on the given node, and fills it.
+func (c *spared) create(t *testing.T, primary string) {
+	t.Helper()
+	c.avoidingSpare(t, func() {
+		c.uris = volume(t, c.servers[0], "v", "24MiB", "--replicas", "3", "--durability", "flush")
+		r := connect(t, c.servers[0], c.uris)
+		for off := int64(0); off < 24*mib; off += 4 * mib {
+			check(t, r.write(off, make([]byte, 4096)))
+		}
+		check(t, r.flush())
+		check(t, r.disconnect())
+	})
+	cli(t, c.servers[0], "volume", "move", "v", "--to", primary)
+	if held := c.held(t, c.service); held["n3"] != 6 {
+		t.Fatalf("the extent groups are on %v", held)
+	}
+}
+
+func (c *spared) causes(t *testing.T) []shownCause {
+	t.Helper()
+	var status struct {
+		Causes []shownCause `json:"causes"`
+	}
+	check(t, json.Unmarshal([]byte(cli(t, c.servers[0], "status", "-o", "json")), &status))
+	return status.Causes
+}
+
+// impaired returns the impairments that `disk list` shows, as "node state".
+func (c *spared) impaired(t *testing.T) (list []string) {
+	t.Helper()
+	for line := range strings.Lines(cli(t, c.servers[0], "disk", "list")) {
+		if f := strings.Fields(line); len(f) > 2 && slices.Contains([]string{"hung", "slow", "unreachable", "flapping"}, f[2]) {
+			list = append(list, f[0]+" "+f[2])
+		}
+	}
+	return list
+}
+
+// awaitNamed waits until the status has a cause, and n3's disk alone has the matching state.
+func (c *spared) awaitNamed(t *testing.T, kind, state string) {
+	t.Helper()
+	took := eventually(t, 2*time.Minute, "the status has the cause "+kind, func() bool {
+		named := slices.ContainsFunc(c.causes(t), func(x shownCause) bool { return x.Kind == kind })
+		return named && slices.Equal(c.impaired(t), []string{"n3 " + state})
+	})
+	t.Logf("%s after %v:\n%s", kind, took, cli(t, c.servers[0], "status"))
+}
+
+// avoids checks that a new volume in n3's rack gets neither its primary nor a replica there.
+func (c *spared) avoids(t *testing.T) {
+	t.Helper()
+	fresh := racks{servers: c.servers, uris: volume(t, c.servers[0], "fresh", "4MiB", "--replicas", "3", "--rack", "r3")}
+	r := connect(t, c.servers[2], fresh.uris)
+	check(t, r.writeFUA(0, make([]byte, 4096)))
+	if held, primary := fresh.held(t, c.service), fresh.granted(t, c.servers[0])(); held["n4"] != 1 || primary == "n3" {
+		t.Errorf("a new volume is on %v, with its primary on %s", held, primary)
+	}
+}
+
+func (c *spared) awaitWell(t *testing.T) {
+	t.Helper()
+	var causes []shownCause
+	defer func() { t.Logf("remaining causes: %+v", causes) }()
+	eventually(t, 2*time.Minute, "the cluster heals", func() bool {
+		causes = c.causes(t)
+		return len(causes) == 0 && c.impaired(t) == nil
+	})
+}
+
+// answersPromptly checks that a server's metrics and status do not wait for its disk.
+func answersPromptly(t *testing.T, s *cluster.Server) {
+	t.Helper()
+	began := time.Now()
+	status, _, err := s.Get(t.Context(), "/metrics")
+	if took := time.Since(began); err != nil || status != http.StatusOK || took > 2*time.Second {
+		t.Errorf("/metrics: status %d after %v: %v", status, took, err)
+	}
+	if text := cli(t, s, "status"); strings.Contains(text, "is down") {
+		t.Errorf("the heartbeats have stopped:\n%s", text)
+	}
+}
+
+// steadyWriter writes durably over one plain connection until stop, which returns the longest pause
+// after it has verified the last content of every extent group.
+func steadyWriter(t *testing.T, r *raw) (stop func() time.Duration) {
+	t.Helper()
+	const groups, size = 6, 4096
+	quit, ended := make(chan struct{}), make(chan error, 1)
+	var longest time.Duration
+	var rounds uint64
+	r.again = nil // the connection must survive
+	go func() {
+		pace := time.NewTicker(20 * time.Millisecond)
+		defer pace.Stop()
+		for ; ; rounds++ {
+			for off := int64(0); off < groups*4*mib; off += 4 * mib {
+				<-pace.C
+				began := time.Now()
+				if err := r.writeFUA(off, noise(rounds, off, size)); err != nil {
+					ended <- err
+					return
+				}
+				longest = max(longest, time.Since(began))
+			}
+			select {
+			case <-quit:
+				ended <- nil
+				return
+			default:
+			}
+		}
+	}()
+	return func() time.Duration {
+		t.Helper()
+		close(quit)
+		check(t, <-ended)
+		got := make([]byte, size)
+		for off := int64(0); off < groups*4*mib; off += 4 * mib {
+			if check(t, r.read(off, got)); !slices.Equal(got, noise(rounds, off, size)) {
+				t.Errorf("wrong data at %d", off)
+			}
+		}
+		t.Logf("the longest pause was %v", longest)
+		return longest
+	}
+}

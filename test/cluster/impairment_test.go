@@ -1,0 +1,176 @@
+package cluster_test
+
+import (
+	"slices"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/loopdisk"
+)
+
+const hangPause = 10 * time.Second
+
+// A disk hangs under a volume in use. The client pauses briefly, the disk is reported and avoided,
+// and the replica is rebuilt on the spare while the disk still hangs.
+func TestHungDisk(t *testing.T) {
+	t.Parallel()
+	for _, tc := range []struct {
+		name, primary, mode string
+		entry               int // the client's server
+		hang                func(*loopdisk.Disk) error
+	}{
+		{"device under a replica", "n1", "direct", 0, (*loopdisk.Disk).Hang},
+		{"device under the primary", "n3", "direct", 2, (*loopdisk.Disk).Hang},
+		{"file system under the primary", "n3", "buffered", 0, (*loopdisk.Disk).Freeze},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			t.Parallel()
+			disk := hangingDisk(t)
+			c := newSpared(t, map[int]cluster.Options{2: {Disks: []string{disk.Point}, Flags: []string{"--io-mode", tc.mode}}})
+			defer func() { check(t, disk.Resume()) }()
+			c.create(t, tc.primary)
+			stop := steadyWriter(t, connect(t, c.servers[tc.entry], c.uris))
+			check(t, tc.hang(disk))
+			c.awaitNamed(t, "DiskHung", "hung")
+			answersPromptly(t, c.servers[2])
+			c.avoids(t)
+			t.Logf("rebuilt after another %v", c.only(t, c.servers[2]))
+			if pause := stop(); pause > hangPause {
+				t.Errorf("a write paused for %v", pause)
+			}
+			answersPromptly(t, c.servers[2])
+			check(t, disk.Resume())
+			c.awaitWell(t)
+		})
+	}
+}
+
+// The disk hangs just before a volume's first write, which no spare can take: the allocation goes
+// ahead with two of three replicas, and the third catches up later.
+func TestHungDiskDuringFirstAllocation(t *testing.T) {
+	t.Parallel()
+	for _, primary := range []string{"n3", "n1"} {
+		t.Run("primary on "+primary, func(t *testing.T) {
+			t.Parallel()
+			disk := hangingDisk(t)
+			r := threeRacks(t, "24MiB", []cluster.Options{{}, {}, {Disks: []string{disk.Point}}})
+			defer func() { check(t, disk.Resume()) }()
+			cli(t, r.servers[0], "volume", "move", "v", "--to", primary)
+			conn := connect(t, r.servers[2], r.uris)
+			if granted := r.granted(t, r.servers[0])(); granted != primary {
+				t.Fatalf("the primary is %s", granted)
+			}
+			check(t, disk.Hang())
+			if pause := steadyWriter(t, conn)(); pause > hangPause {
+				t.Errorf("the first write paused for %v", pause)
+			}
+			check(t, disk.Resume())
+			r.whole(t)
+			r.identical(t)
+		})
+	}
+}
+
+// A device that answers only every three seconds never hangs for long, and is replaced all the same.
+func TestSlowDisk(t *testing.T) {
+	t.Parallel()
+	disk := hangingDisk(t)
+	c := newSpared(t, map[int]cluster.Options{2: {Disks: []string{disk.Point}}})
+	c.create(t, "n3")
+	stop := steadyWriter(t, connect(t, c.servers[0], c.uris))
+	func() {
+		defer repeatedly(t, 3*time.Second, 10*time.Millisecond, disk.Hang, disk.Resume)()
+		c.awaitNamed(t, "DiskSlow", "slow")
+		eventually(t, time.Minute, "the primary leaves", func() bool { return c.granted(t, c.servers[0])() != "n3" })
+		c.avoids(t)
+		c.only(t, c.servers[2])
+	}()
+	stop()
+	c.awaitWell(t)
+}
+
+// A server freezes again and again, never for long enough to count as down.
+func TestFlappingServer(t *testing.T) {
+	t.Parallel()
+	c := newSpared(t, nil)
+	c.create(t, "n1")
+	victim := c.servers[2]
+	stop := steadyWriter(t, connect(t, c.servers[0], c.uris))
+	check(t, victim.Stop())
+	ready(t, victim)
+	c.awaitWell(t) // a restart is no flapping
+	func() {
+		signal := func(s syscall.Signal) func() error { return func() error { return victim.Signal(s) } }
+		defer repeatedly(t, 3*time.Second, 2*time.Second, signal(syscall.SIGSTOP), signal(syscall.SIGCONT))()
+		c.awaitNamed(t, "NodeFlapping", "flapping")
+		c.only(t, victim)
+	}()
+	stop()
+	c.awaitWell(t)
+}
+
+// repeatedly applies a fault for one period and lifts it for the other, until stop is called.
+func repeatedly(t *testing.T, on, off time.Duration, apply, lift func() error) (stop func()) {
+	quit, ended := make(chan struct{}), make(chan struct{})
+	go func() {
+		defer close(ended)
+		for {
+			if err := apply(); err != nil {
+				t.Error(err)
+			}
+			<-time.After(on)
+			if err := lift(); err != nil {
+				t.Error(err)
+			}
+			select {
+			case <-quit:
+				return
+			case <-time.After(off):
+			}
+		}
+	}()
+	return func() { close(quit); <-ended }
+}
+
+// A firewall drops the packets of one server's replica port, and of no other port.
+func TestReplicaPortUnreachable(t *testing.T) {
+	t.Parallel()
+	if !ownNetwork(t) {
+		return
+	}
+	network, err := cluster.NewSwitch()
+	check(t, err)
+	options := map[int]cluster.Options{}
+	for i := range 4 {
+		rack, err := network.Rack()
+		check(t, err)
+		t.Cleanup(rack.Close)
+		options[i] = cluster.Options{In: rack}
+	}
+	c := newSpared(t, options)
+	c.create(t, "n1")
+	victim := c.servers[2]
+	stop := steadyWriter(t, connect(t, c.servers[0], c.uris))
+	check(t, victim.In.CutPorts(victim.Ports.Replica))
+	c.awaitNamed(t, "ReplicaPortUnreachable", "unreachable")
+	c.avoids(t)
+	c.only(t, victim)
+	if pause := stop(); pause > hangPause {
+		t.Errorf("a write paused for %v", pause)
+	}
+	check(t, victim.In.MendPorts(victim.Ports.Replica))
+
+	// Now the same server reaches no other. That says nothing about their disks.
+	others := slices.DeleteFunc(c.ports(func(p cluster.Ports) []int { return []int{p.Replica} }), func(p int) bool { return p == victim.Ports.Replica })
+	check(t, victim.In.CutPorts(others...))
+	eventually(t, 2*time.Minute, "only the isolated server is reported", func() bool {
+		return slices.Equal(c.causes(t), []shownCause{{Kind: "ReplicaPathBroken", Object: "node n3"}})
+	})
+	if impaired := c.impaired(t); impaired != nil {
+		t.Errorf("healthy disks are impaired: %v", impaired)
+	}
+	check(t, victim.In.MendPorts(others...))
+	c.awaitWell(t)
+}
