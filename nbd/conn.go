@@ -32,8 +32,8 @@ type request struct {
 	arena *buffer.Buffer            // holds the reply header and a small read's data, or nil
 	at    int                       // offset in arena
 	head  [wire.OffsetDataSize]byte // the header, if no arena had room
-	// taken is the number of bytes that the request holds of its direction's share.
-	taken int64
+	taken int64                     // the bytes that the request holds of its direction's share
+	loan
 }
 
 // conn is one client connection. The reader goroutine owns all fields that mu does not guard.
@@ -89,6 +89,7 @@ type conn struct {
 	inflight  int          // requests not recycled
 	dev       block.Device // nil if none is open
 	busy      int          // outstanding calls and requests on dev
+	lent      lent         // see abandon.go
 	moving    bool         // dev is being replaced; see handover.go
 	again     bool         // its replacement must be replaced too
 	waiting   []*request   // requests queued for the next Device
@@ -352,15 +353,13 @@ func (c *conn) TryReadBuffer(br *block.Request) bool {
 // arena space directly after its header.
 func (c *conn) place(r *request, weight int64) {
 	n := int(r.Length)
+	c.mu.Lock()
 	r.taken = weight
-	if n <= maxSmall {
-		c.mu.Lock()
-		if c.gathering && c.reserve(r, c.slot+n) {
-			r.Data = r.arena.Data[r.at+c.slot : r.at+c.slot+n : r.at+c.slot+n]
-			c.mu.Unlock()
-			return
-		}
-		c.mu.Unlock()
+	inArena := n <= maxSmall && c.gathering && c.reserve(r, c.slot+n)
+	c.mu.Unlock()
+	if inArena {
+		r.Data = r.arena.Data[r.at+c.slot : r.at+c.slot+n : r.at+c.slot+n]
+		return
 	}
 	r.buf = c.srv.pools.Get(n)
 	r.Data = r.buf.Data[:n:n]
@@ -378,8 +377,12 @@ func (c *conn) Complete(br *block.Request) {
 func (c *conn) complete(r *request) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if r.abandoned {
+		c.releaseMemory(r)
+		return
+	}
 	if r.submitted {
-		c.release(1)
+		c.takeBack(r)
 		if r.Err != nil && c.cameBack(r) {
 			return
 		}

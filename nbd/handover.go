@@ -22,23 +22,22 @@ var errChanged = fmt.Errorf("nbd: the reopened export differs from the one negot
 
 // use acquires the Device for one call, and used releases it. It waits during a handover, and
 // returns nil if the connection is closing.
-func (c *conn) use() block.Device {
+func (c *conn) use() (dev block.Device, device int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for c.moving && c.reason == nil {
 		c.room.Wait()
 	}
 	if c.reason != nil {
-		return nil
+		return nil, 0
 	}
-	c.busy++
-	return c.dev
+	return c.dev, c.lend(nil)
 }
 
-func (c *conn) used() {
+func (c *conn) used(device int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.release(1)
+	c.endCall(device)
 }
 
 // release drops n references to the Device. Called with mu held.
@@ -139,16 +138,18 @@ func (c *conn) move() {
 	c.srv.cfg.Log.Debug("connection followed its volume to the new primary", "volume_id", c.volume, "took", c.srv.now()-began, "err", c.why())
 }
 
-// leave disconnects the Device once it has no outstanding calls or requests.
+// leave disconnects the Device once it has no outstanding calls or requests, or is abandoned.
 func (c *conn) leave() {
 	c.mu.Lock()
-	for c.busy > 0 {
-		c.room.Wait()
-	}
+	drained := c.awaitDevice()
 	dev := c.dev
 	c.dev = nil
 	c.mu.Unlock()
-	dev.Disconnect()
+	if drained {
+		dev.Disconnect()
+	} else {
+		c.srv.running.Go(dev.Disconnect)
+	}
 	c.Limit(block.Limits{}, nil)
 }
 
@@ -226,11 +227,11 @@ func (c *conn) resume(dev block.Device) (moved bool) {
 			break
 		}
 		batch := c.next()
-		c.busy += 1 + len(batch)
+		device := c.lend(batch)
 		c.mu.Unlock()
 		dev.Submit(batch)
 		c.mu.Lock()
-		c.release(1)
+		c.endCall(device)
 	}
 	if c.again && c.reason == nil {
 		return true

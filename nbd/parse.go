@@ -222,12 +222,12 @@ func (c *conn) within(h wire.Request) bool {
 	if inside(c.size) {
 		return true
 	}
-	dev := c.use()
+	dev, device := c.use()
 	if dev == nil {
 		return false
 	}
 	size := dev.Info().Size
-	c.used()
+	c.used(device)
 	if size < block.MaxVolumeSize {
 		// A Device whose volume may have moved reports MaxVolumeSize; only the next Device knows
 		// the real size.

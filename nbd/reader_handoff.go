@@ -27,14 +27,14 @@ func (c *conn) deliver(batch []*block.Request, at where) bool {
 	}
 	reads, dev := c.reads, c.dev
 	c.between = at == between
-	c.busy += 1 + len(batch)
+	device := c.lend(batch)
 	c.mu.Unlock()
 
 	dev.Submit(batch)
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.release(1)
+	c.endCall(device)
 	if c.reads != reads {
 		return false // the reader state now belongs to another goroutine
 	}
@@ -73,6 +73,9 @@ func (c *conn) takeOver() {
 	c.gathering = false
 	c.wakeWriter()
 	handOff := c.handOff
+	if c.lent.abandoned > 0 { // an abandoned Device may still read the batch
+		c.reader.batch = nil
+	}
 	c.mu.Unlock()
 	handOff()
 

@@ -64,11 +64,11 @@ func (c *conn) answerStatus() {
 		if r.reqOne {
 			limit = 1
 		}
-		if dev := c.use(); dev == nil {
+		if dev, device := c.use(); dev == nil {
 			r.Err = errShutdown
 		} else {
 			found, r.Err = dev.Status(found[:0], r.Offset, r.Length, limit)
-			c.used()
+			c.used(device)
 		}
 		if r.Err == nil {
 			r.Err = c.describe(r, found)

@@ -23,7 +23,8 @@ func TestHungDisk(t *testing.T) {
 	}{
 		{"device under a replica", "n1", "direct", 0, (*loopdisk.Disk).Hang},
 		{"device under the primary", "n3", "direct", 2, (*loopdisk.Disk).Hang},
-		{"file system under the primary", "n3", "buffered", 0, (*loopdisk.Disk).Freeze},
+		{"file system under the primary", "n3", "direct", 2, (*loopdisk.Disk).Freeze},
+		{"device under the primary of a relay", "n3", "buffered", 0, (*loopdisk.Disk).Hang},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			t.Parallel()
