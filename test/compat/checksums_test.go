@@ -11,7 +11,6 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/raft/metadata"
-	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -27,9 +26,7 @@ func wrongBlock() []byte { return bytes.Repeat([]byte("X"), blockSize) }
 // withoutChecksums makes one replica of the snapshot differ. It returns nil if the release has
 // checksums.
 func (p *populated) withoutChecksums(t *testing.T) *olderData {
-	status, err := p.api.GetStatus(bounded(t), &metapb.GetStatusRequest{})
-	check(t, err)
-	if status.GetFeatureLevel() >= metadata.LevelChecksums {
+	if p.level(t) >= metadata.LevelChecksums {
 		return nil
 	}
 	return &olderData{p, slices.Clone(p.all), p.snapshot.corrupt(t, p.servers[1])}

@@ -27,20 +27,14 @@ func newCluster(t *testing.T, released *build, bootstrapFlags ...string) *testCl
 	current.binary.get(t) // so that no compiler competes with the running cluster
 	c := &testCluster{released: released}
 	for i := 1; i <= 3; i++ {
-		o := cluster.Options{Binary: released.binary.get(t), Dir: tempDir(t), Node: fmt.Sprint("n", i), Rack: fmt.Sprint("r", i)}
+		o := cluster.Options{Binary: released.binary.get(t), Node: fmt.Sprint("n", i), Rack: fmt.Sprint("r", i)}
 		o.Flags = []string{"--io-mode", "direct", "--insecure"} // as in the chart; buffered refuses local numbered sessions
 		if i == 1 {
 			o.Flags = append(o.Flags, bootstrapFlags...)
 		} else {
 			o.Join = c.servers[0].MetadataAddress()
 		}
-		s, err := cluster.Start(t.Context(), o)
-		check(t, err)
-		t.Cleanup(func() {
-			s.Kill()
-			logOnFailure(t, s.Node, s.Log())
-		})
-		c.servers = append(c.servers, s)
+		c.servers = append(c.servers, startServer(t, o))
 	}
 	var err error
 	c.api, err = client.Dial(c.addresses())
@@ -48,6 +42,18 @@ func newCluster(t *testing.T, released *build, bootstrapFlags ...string) *testCl
 	t.Cleanup(func() { c.api.Close() })
 	c.waitReady(t)
 	return c
+}
+
+func startServer(t *testing.T, o cluster.Options) *cluster.Server {
+	t.Helper()
+	o.Dir = tempDir(t)
+	s, err := cluster.Start(t.Context(), o)
+	check(t, err)
+	t.Cleanup(func() {
+		s.Kill()
+		logOnFailure(t, s.Node, s.Log())
+	})
+	return s
 }
 
 // tempDir is shorter than t.TempDir: the path of a UNIX socket has at most 107 bytes.
@@ -132,6 +138,14 @@ func (c *testCluster) startCurrent(t *testing.T, servers ...*cluster.Server) {
 			return err
 		})
 	}
+}
+
+// level returns the cluster's feature level.
+func (c *testCluster) level(t *testing.T) uint32 {
+	t.Helper()
+	status, err := c.api.GetStatus(bounded(t), &metapb.GetStatusRequest{})
+	check(t, err)
+	return status.GetFeatureLevel()
 }
 
 // waitCurrentLevel waits until a fully upgraded cluster has enabled the newest features.

@@ -11,12 +11,10 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// A release's disks have no layout records. rescue returns their data, but does not vouch for it.
+// rescue returns the data of a release's disks. It vouches for it only if they have layout records.
 func TestRescueOfReleasedDisks(t *testing.T) {
 	eachRelease(t, func(t *testing.T, released *build) {
-		s, err := cluster.Start(t.Context(), cluster.Options{Binary: released.binary.get(t), Dir: tempDir(t), Flags: []string{"--extent-size", "256KiB"}})
-		check(t, err)
-		t.Cleanup(s.Kill)
+		s := startServer(t, cluster.Options{Binary: released.binary.get(t), Flags: []string{"--extent-size", "256KiB"}})
 		uris, err := s.Volume(bounded(t), "db", "16MiB", "--replicas", "1")
 		check(t, err)
 		const off = groupSize + blockSize
@@ -30,10 +28,12 @@ func TestRescueOfReleasedDisks(t *testing.T) {
 		s.Binary = current.binary.get(t)
 		file := filepath.Join(tempDir(t), "db.raw")
 		out, err := s.CLI(bounded(t), "rescue", "assemble", "db", file, s.Disks[0])
-		if cluster.ExitCode(err) != 1 || !strings.Contains(err.Error(), "16MiB unproven") || !strings.Contains(out, "format 1") {
+		if !released.lacks(t, "rescue assemble") {
+			check(t, err)
+		} else if file += ".incomplete"; cluster.ExitCode(err) != 1 || !strings.Contains(err.Error(), "16MiB unproven") || !strings.Contains(out, "format 1") {
 			t.Fatalf("%v\n%s", err, out)
 		}
-		got, err := os.ReadFile(file + ".incomplete")
+		got, err := os.ReadFile(file)
 		if check(t, err); !bytes.Equal(got, want) {
 			t.Error("the image differs from the volume")
 		}

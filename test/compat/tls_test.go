@@ -1,12 +1,15 @@
 package compat
 
 import (
+	"bytes"
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
 
 	nbd "github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/test/cluster"
 )
 
 // A released --insecure cluster is upgraded and switched to required TLS under load. The clients
@@ -14,6 +17,9 @@ import (
 func TestSwitchToTLS(t *testing.T) {
 	t.Parallel()
 	eachRelease(t, func(t *testing.T, released *build) {
+		if !released.lacks(t, "tls enable") {
+			return // see TestUpgradeWithTLS
+		}
 		c, random := newCluster(t, released, "--extent-size", fmt.Sprint(extentSize)), seeded(t)
 		n1, n2, n3 := c.servers[0], c.servers[1], c.servers[2]
 		local, plain, secured := c.create(t, "local"), c.create(t, "plain"), c.create(t, "secured")
@@ -62,6 +68,58 @@ func TestSwitchToTLS(t *testing.T) {
 			v.verify(t)
 		}
 	})
+}
+
+// The keys, certificates and TLS mode of a release survive a rolling upgrade, and its servers and
+// the upgraded ones accept each other meanwhile.
+func TestUpgradeWithTLS(t *testing.T) {
+	t.Parallel()
+	eachRelease(t, func(t *testing.T, released *build) {
+		if released.lacks(t, "tls enable") {
+			return // see TestSwitchToTLS
+		}
+		current.binary.get(t)
+		first := startServer(t, cluster.Options{Binary: released.binary.get(t), Node: "n1", Rack: "r1", TLS: true})
+		token, err := first.CLI(bounded(t), "token", "create")
+		check(t, err)
+		servers := []*cluster.Server{first}
+		for _, n := range []string{"2", "3"} {
+			servers = append(servers, startServer(t, cluster.Options{
+				Binary: first.Binary, Node: "n" + n, Rack: "r" + n, TLS: true, Join: first.MetadataAddress(), Token: strings.TrimSpace(token),
+			}))
+		}
+		uris, err := first.Volume(bounded(t), "db", "16MiB", "--replicas", "3")
+		check(t, err)
+		want, got := make([]byte, blockSize), make([]byte, blockSize)
+		for _, s := range servers {
+			conn := open(t, nbd.Target{Network: "unix", Address: s.Socket, Export: uris.Export()})
+			copy(want, s.Node)
+			check(t, errors.Join(conn.WriteDurable(want, 0), conn.Close()))
+			waitForNodes(t, servers)
+			check(t, s.Stop())
+			s.Binary = current.binary.get(t)
+			check(t, s.Start(t.Context()))
+			waitForNodes(t, servers)
+			conn = open(t, nbd.Target{Network: "unix", Address: s.Socket, Export: uris.Export()})
+			if _, err := conn.ReadAt(got, 0); errors.Join(err, conn.Close()) != nil || !bytes.Equal(got, want) {
+				t.Fatalf("after the upgrade of %s the volume has %q: %v", s.Node, got[:2], err)
+			}
+		}
+		if _, err := nbd.Dial(bounded(t), target(first, uris.Export()), nbd.Config{}); !strings.Contains(fmt.Sprint(err), "TLS") {
+			t.Errorf("a plain NBD client got %v, want a demand for TLS", err)
+		}
+	})
+}
+
+// waitForNodes waits until each server's own CLI reports it ready.
+func waitForNodes(t *testing.T, servers []*cluster.Server) {
+	t.Helper()
+	for _, s := range servers {
+		eventually(t, func() error {
+			_, err := s.CLI(bounded(t), "node", "ready", s.Node)
+			return err
+		})
+	}
 }
 
 // run runs a command of the current CLI, and returns its output.

@@ -26,6 +26,8 @@ type populated struct {
 	// has one replica, so no resync can hide it either.
 	idle, single *volume
 	all          []*volume
+
+	level9 *level9
 }
 
 func populate(t *testing.T, released *build) *populated {
@@ -42,6 +44,7 @@ func populate(t *testing.T, released *build) *populated {
 	p.snapshot = p.flush.snapshot(t, "snapshot")
 	p.clone = p.snapshot.clone(t, "clone")
 	p.all = append(p.all, p.snapshot, p.clone)
+	p.level9 = p.populateLevel9(t)
 	p.forceRaftSnapshot(t)
 
 	// n3 misses overwrites and a new extent group. The last group stays unallocated.
@@ -192,6 +195,7 @@ func (p *populated) resyncReleasedReplica(t *testing.T, old, upgraded *cluster.S
 
 // checkUpgraded restores the release's snapshot and verifies all data.
 func (p *populated) checkUpgraded(t *testing.T) {
+	p.level9.check(t)
 	restored := p.snapshot.clone(t, "restored")
 	restored.write(t, p.servers[0], p.random, volumeSize)
 	for _, v := range append(p.all, restored) {
