@@ -3,7 +3,7 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build image dist packages demo test unit interop cluster sanity chart space security backups monitoring chaos web s3 compat vm power kube podnet conformance sim soak fuzz bench check lint generate clean
+.PHONY: help setup build image dist packages demo test unit interop cluster sanity chart space security backups monitoring chaos web s3 compat vm power kube podnet conformance sim soak fuzz bench check vuln lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
@@ -148,6 +148,9 @@ bench: setup build ## compare with the release, local files and other systems; n
 
 check: setup lint ## lint, and check that generated files are up to date
 	@.ci/generate --check
+
+vuln: build ## scan the binary for known vulnerabilities; VULNDB=URL selects the database
+	@.ci/vuln $(BINARY)
 
 lint: ## run golangci-lint, including the import rules between layers
 	$(TOOL) golangci-lint run ./...
