@@ -108,7 +108,7 @@ func (l *level9) check(t *testing.T) {
 		t.Errorf("the added disk is not online, drained and of its type: %v", disks)
 	}
 	l.checkBackups(t)
-	l.run(t, "metadata", "recover", "--data", l.path("recovered"), "--node", "n1", "--from", l.path("metadata"))
+	l.run(t, "metadata", "recover", "--data", tempDir(t), "--node", "n1", "--from", l.path("metadata"))
 }
 
 // checkBackups adds a backup to the release's series, deletes the first, and restores the rest.

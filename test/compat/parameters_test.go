@@ -36,8 +36,8 @@ func parameterWords(t *testing.T, b *build) (words []string) {
 // on the structure of its parser nor on the wording of its errors.
 func (p *controller) discoverParameters(t *testing.T, words []string) (accepted []parameter) {
 	const freeText = "free-text"
-	ctx := bounded(t)
 	for _, key := range words {
+		ctx := bounded(t)
 		for _, value := range append([]string{freeText}, words...) {
 			created, err := p.CreateVolume(ctx, createRequest("class", map[string]string{key: value}))
 			if status.Code(err) == codes.InvalidArgument {
