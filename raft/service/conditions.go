@@ -30,6 +30,7 @@ func (s *Service) conditions(d *diagnosis, disks []*metapb.Disk) []*metapb.Condi
 		d.traceComplaints(s.nodes.complaints(v)),
 		s.degraded(v, d.plan),
 		planConditions(d),
+		unplaceableConditions(d),
 		s.integrityConditions(d),
 		s.recoveryConditions(d),
 		s.scheduleConditions(d),
@@ -259,9 +260,8 @@ func (s *Service) volumeConditions(v *metadata.View, vol *metapb.Volume, id bloc
 				confirmation(waits)))
 		}
 	}
-	if err := checkLastRun(v, id, vol.GetWantedSize()); err != nil {
-		list = append(list, condition(metapb.Condition_WARNING, object,
-			fmt.Sprintf("It cannot grow to %s, and is served at its present size.", block.FormatSize(vol.GetWantedSize())), fmt.Sprintf("It is %v.", err)))
+	if c := hardwareOf(v).unplaceable(vol); c != nil {
+		list = append(list, c)
 	} else if vol.GetWantedSize() > vol.GetSize() {
 		list = append(list, condition(metapb.Condition_WARNING, object,
 			fmt.Sprintf("It is growing to %s: the primary, node %s, has not yet confirmed the new size.", block.FormatSize(vol.GetWantedSize()), grant.GetNode()), confirmation(waits)))

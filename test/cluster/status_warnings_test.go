@@ -1,0 +1,111 @@
+package cluster_test
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/loopdisk"
+)
+
+// strictServer starts a server that accepts no risk.
+func strictServer(t *testing.T, disks ...string) *cluster.Server {
+	t.Helper()
+	s := layout(t, cluster.Options{
+		Dir: mount(t, "xfs", smallestXFS), Disks: disks, Flags: []string{"--default-replicas", "1"}, Env: []string{"GABION_ACCEPT_RISK="},
+	})
+	ready(t, s)
+	return s
+}
+
+// warnsLikeDoctor checks that the status and doctor report the same problem of a server's storage,
+// and that --accept-risk silences the status.
+func warnsLikeDoctor(t *testing.T, s *cluster.Server, checkName, problem string) {
+	t.Helper()
+	mentions(t, cli(t, s, "status", "--all"), "WARNING: node n1", problem, "--accept-risk "+checkName)
+	cliRefuses(t, s, 1, "status", "--check")
+	mentions(t, cli(t, s, "doctor", "--role", "server", "--disk", strings.Join(s.Disks, ",")), checkName, problem)
+
+	check(t, s.Stop())
+	s.Flags = append(s.Flags, "--accept-risk", checkName)
+	ready(t, s)
+	cli(t, s, "status", "--check")
+}
+
+func TestStatusWarnsOfADiskInMemory(t *testing.T) {
+	t.Parallel()
+	needRoot(t)
+	disk := tempDir(t)
+	system(t, "mount", "-t", "tmpfs", "tmpfs", disk)
+	t.Cleanup(func() { loopdisk.Unmount(disk) })
+	warnsLikeDoctor(t, strictServer(t, disk), "volatile", "it is on tmpfs")
+}
+
+func TestStatusWarnsOfARemountWithoutBarriers(t *testing.T) {
+	t.Parallel()
+	disk := mount(t, "ext4", 64*mib)
+	s := strictServer(t, disk)
+	cli(t, s, "status", "--check")
+	system(t, "mount", "-o", "remount,nobarrier", disk)
+	eventually(t, time.Minute, "the status warns", func() bool { return !strings.Contains(cli(t, s, "status"), allIsWell) })
+	warnsLikeDoctor(t, s, "barriers", "it is mounted with nobarrier")
+}
+
+func TestStatusWarnsOfTwoPartitionsOfOneDrive(t *testing.T) {
+	t.Parallel()
+	needRoot(t)
+	need(t, "losetup", "addpart", "mkfs.ext4")
+	image := filepath.Join(tempDir(t), "image")
+	check(t, os.WriteFile(image, nil, 0o600))
+	check(t, os.Truncate(image, 160*mib))
+	drive := strings.TrimSpace(system(t, "losetup", "--find", "--show", "--partscan", image))
+	t.Cleanup(func() { check(t, exec.Command("losetup", "--detach", drive).Run()) })
+	var disks []string
+	for number, firstSector := range map[string]string{"1": "2048", "2": "163840"} {
+		system(t, "addpart", drive, number, firstSector, "131072")
+		partition, disk := drive+"p"+number, tempDir(t)
+		system(t, "mkfs.ext4", "-q", partition)
+		system(t, "mount", partition, disk)
+		t.Cleanup(func() { loopdisk.Unmount(disk) })
+		disks = append(disks, disk)
+	}
+	warnsLikeDoctor(t, strictServer(t, disks...), "shared-device", "it shares the device "+filepath.Base(drive))
+}
+
+// The planner knows only volumes with data, so nothing else reports these.
+func TestStatusWarnsOfAnEmptyVolumeThatCannotBeWritten(t *testing.T) {
+	t.Parallel()
+	n1 := start(t, "--default-replicas", "1", "--disk-type", "hdd")
+	n2 := layout(t, cluster.Options{Node: "n2", Rack: "r2", Join: n1.MetadataAddress(), Flags: []string{"--disk-type", "ssd"}})
+	ready(t, n2)
+	policies := map[string]string{"pair": "--replicas 2", "fast": "--type ssd", "near": "--access rack --rack r2", "any": ""}
+	for name, flags := range policies {
+		cli(t, n1, append([]string{"volume", "create", name, "--size", "4MiB"}, strings.Fields(flags)...)...)
+	}
+	cli(t, n1, "status", "--check")
+
+	cli(t, n1, "disk", "remove", "n2:"+n2.Disks[0])
+	status := cli(t, n1, "status", "--all")
+	mentions(t, status, "3 volumes cannot be placed",
+		"volume pair: It cannot be written: it needs 2 nodes with a disk, and the cluster has 1.",
+		`volume fast: It cannot be written: it needs 1 node with a disk of type "ssd"`,
+		`volume near: It cannot be written: it needs 1 node with a disk in rack "r2"`)
+	mentions(t, cli(t, n1, "volume", "show", "pair"), "cannot be written")
+
+	cli(t, n1, "disk", "add", "n2", tempDir(t))
+	cli(t, n1, "status", "--check")
+}
+
+func TestStatusWarnsOfAVolumeBeyondTheLargestFile(t *testing.T) {
+	t.Parallel()
+	xfs := mount(t, "xfs", smallestXFS)
+	s := strictServer(t, xfs, mount(t, "ext4", 64*mib))
+	cli(t, s, "volume", "create", "large", "--size", "20TiB")
+	cli(t, s, "status", "--check")
+	cli(t, s, "disk", "remove", "n1:"+xfs)
+	mentions(t, cli(t, s, "status", "--all"), "volume large: Writes near its end will fail", "add disks with XFS")
+}
