@@ -15,7 +15,8 @@ import (
 )
 
 // logger passes the library's log lines on to slog. A warning that repeats
-// (a peer that is down is one every heartbeat) passes once per interval.
+// (a peer that is down is one every heartbeat) passes once per interval. One that routine
+// work causes too is only information, until it has lasted for a while.
 type logger struct {
 	to    *slog.Logger
 	name  string
@@ -30,8 +31,9 @@ func newLogger(to *slog.Logger, name string) hclog.Logger {
 // quiet remembers the warnings of the last interval. Messages are constants of
 // the library, so there are few; the bound is for safety only.
 type quiet struct {
-	mu   sync.Mutex
-	seen map[string]seen
+	mu     sync.Mutex
+	seen   map[string]seen
+	series map[string]recurrence // of transient messages
 }
 
 type seen struct {
@@ -81,7 +83,10 @@ func (l *logger) Log(lv hclog.Level, msg string, args ...any) {
 		return
 	}
 	if to >= slog.LevelWarn {
-		ok, suppressed := l.quiet.pass(msg, time.Now())
+		if isTransient(msg) && !l.quiet.lasts(seriesOf(msg, args), time.Now()) {
+			to = slog.LevelInfo
+		}
+		ok, suppressed := l.quiet.pass(to.String()+msg, time.Now())
 		if !ok {
 			return
 		}

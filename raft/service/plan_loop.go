@@ -37,9 +37,7 @@ type plan struct {
 func (s *Service) planLoop() {
 	for {
 		cost, err := s.planRound()
-		if err != nil && s.life.Err() == nil {
-			s.log.Warn("cannot commit the planned moves; will retry", "err", err)
-		}
+		s.logRetry("cannot commit the planned moves; will retry", err)
 		periodic := time.After(max(planEvery, idleRestFactor*cost))
 		select {
 		case <-time.After(max(minPlanRest, busyRestFactor*cost)):

@@ -44,7 +44,7 @@ func (s *Service) answersSince(ctx context.Context, v *metadata.View, node strin
 			s.nodes.heard(s.machine.View(), node, nil)
 		case s.consensus.LastAnswer(node).After(halfway): // too busy for a new connection, but alive
 		case s.life.Err() == nil && s.nodes.missed(node, began):
-			s.log.Warn("node did not answer a probe; other nodes may take over its volumes", "node", node, "err", err)
+			s.log.Info("node did not answer a probe; other nodes may take over its volumes", "node", node, "err", err)
 		}
 		return nil, nil
 	})

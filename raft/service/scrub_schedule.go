@@ -62,12 +62,8 @@ func (s *Service) integrityRound(term uint64) {
 	}
 	ctx, cancel := context.WithTimeout(s.life, defaultDeadline)
 	defer cancel()
-	if err := s.scheduleScrubs(ctx, v); err != nil && s.life.Err() == nil {
-		s.log.Warn("cannot schedule a scrub; will retry", "err", err)
-	}
-	if err := s.drainCorrupting(ctx, v); err != nil && s.life.Err() == nil {
-		s.log.Warn("cannot drain a disk that corrupts data; will retry", "err", err)
-	}
+	s.logRetry("cannot schedule a scrub; will retry", s.scheduleScrubs(ctx, v))
+	s.logRetry("cannot drain a disk that corrupts data; will retry", s.drainCorrupting(ctx, v))
 }
 
 func (s *Service) scheduleScrubs(ctx context.Context, v *metadata.View) error {

@@ -29,9 +29,7 @@ type securityLoop struct {
 func (s *Service) maintainSecurity() {
 	l := &securityLoop{Service: s}
 	s.whileLeading(securityEvery, func(uint64) {
-		if err := l.round(); err != nil && s.life.Err() == nil {
-			s.log.Warn("cannot update the TLS state; retrying", "err", err)
-		}
+		s.logRetry("cannot update the TLS state; retrying", l.round())
 	})
 }
 

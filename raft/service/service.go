@@ -236,6 +236,18 @@ func (s *Service) whileLeading(period time.Duration, round func(term uint64)) {
 	}
 }
 
+// logRetry logs the error of a round of background work, if any. A change of leader interrupts
+// such work, which is routine.
+func (s *Service) logRetry(msg string, err error) {
+	switch {
+	case err == nil || s.life.Err() != nil:
+	case errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrUnknown):
+		s.log.Info(msg, "err", err)
+	default:
+		s.log.Warn(msg, "err", err)
+	}
+}
+
 // beginTerm starts failure detection and planning for the current term. It is idempotent, so
 // readers call it too instead of waiting for lead.
 func (s *Service) beginTerm() {

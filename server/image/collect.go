@@ -180,7 +180,7 @@ func (d *Disk) putAside(h *holder, id block.VolumeID, reason string) error {
 		return fmt.Errorf("quarantine volume %s on disk %s: %w", id, d.name, d.judgeIO(err))
 	}
 	h.exists.Store(false)
-	d.log.Warn("image quarantined", "disk_id", d.name, "volume_id", id.String(), "reason", reason)
+	d.log.Info("image quarantined", "disk_id", d.name, "volume_id", id.String(), "reason", reason)
 	return nil
 }
 

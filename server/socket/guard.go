@@ -2,12 +2,14 @@ package socket
 
 import (
 	"errors"
+	"io"
 	"log/slog"
 	"maps"
 	"net"
 	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -155,6 +157,11 @@ func (g *Guard) admit(e *Entry) error {
 
 func (g *Guard) refused(conn net.Conn, reason error) {
 	total := g.refusals.Add(1)
+	for _, closed := range []error{net.ErrClosed, io.EOF, syscall.ECONNRESET, syscall.EPIPE} {
+		if errors.Is(reason, closed) { // either side stopped during the handshake
+			return
+		}
+	}
 	g.mu.Lock()
 	due := time.Since(g.loggedAt) >= logInterval
 	if due {

@@ -99,7 +99,11 @@ func (s *Server) handOverAll(ctx context.Context) error {
 				handedOver++
 				return nil
 			}
-			s.log.Warn("handover failed; the volume may be unavailable until this server restarts", "volume_id", v.ID, "volume", v.Name, "err", err)
+			log := s.log.Warn
+			if len(s.machine.View().Attachments(v.ID)) == 0 { // no client waits for it
+				log = s.log.Info
+			}
+			log("handover failed; the volume may be unavailable until this server restarts", "volume_id", v.ID, "volume", v.Name, "err", err)
 			unserved = append(unserved, process.Quote(v.Name))
 			return nil
 		})
