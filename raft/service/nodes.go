@@ -43,6 +43,7 @@ type life struct {
 	seen   time.Time // the last sign of life, or the start of the term
 	heard  bool      // seen is a real sign of life
 	silent bool      // it failed a probe and was not heard from since
+	probed time.Time // when it last answered a probe
 	back   time.Time // when it last returned from being down; zero: never
 
 	blamed  bool // a replica on it was marked out since its last sign of life
@@ -207,12 +208,12 @@ func (n *nodes) settled(node string) {
 	}
 }
 
-// heardWithin reports whether a node gave a real sign of life within d.
+// heardWithin reports whether a node gave a real sign of life, or answered a probe, within d.
 func (n *nodes) heardWithin(node string, d time.Duration) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	l := n.lives[node]
-	return l.heard && n.clock().Sub(l.seen) < d
+	return l.heard && n.clock().Sub(l.seen) < d || n.clock().Sub(l.probed) < d
 }
 
 // lost reports whether the leader of a term has itself observed that a disk is unavailable:

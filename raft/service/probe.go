@@ -41,7 +41,7 @@ func (s *Service) answersSince(ctx context.Context, v *metadata.View, node strin
 		err := s.ask(ctx, s.machine.View().Node(node))
 		switch {
 		case err == nil:
-			s.nodes.heard(s.machine.View(), node, nil)
+			s.nodes.answered(node)
 		case s.consensus.LastAnswer(node).After(halfway): // too busy for a new connection, but alive
 		case s.life.Err() == nil && s.nodes.missed(node, began):
 			s.log.Info("node did not answer a probe; other nodes may take over its volumes", "node", node, "err", err)
@@ -53,6 +53,17 @@ func (s *Service) answersSince(ctx context.Context, v *metadata.View, node strin
 	case <-ctx.Done():
 	}
 	return s.nodes.up(node)
+}
+
+// answered records that a node answered a probe. That does not postpone the time at which it counts
+// as down: a server that is reachable but reaches no other can neither serve nor resign.
+func (n *nodes) answered(node string) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if l, known := n.lives[node]; known {
+		l.probed = n.clock()
+		n.lives[node] = l
+	}
 }
 
 // ask returns nil if the registered server of a node answers.
