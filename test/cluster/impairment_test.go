@@ -36,6 +36,9 @@ func TestHungDisk(t *testing.T) {
 			check(t, tc.hang(disk))
 			c.awaitNamed(t, "DiskHung", "hung")
 			answersPromptly(t, c.servers[2])
+			if metric(t, c.servers[2], "gabion_disk_hung") != 1 {
+				t.Error("the metrics do not show the hung disk")
+			}
 			c.avoids(t)
 			t.Logf("rebuilt after another %v", c.only(t, c.servers[2]))
 			if pause := stop(); pause > hangPause {

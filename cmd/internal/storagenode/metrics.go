@@ -19,6 +19,8 @@ func (s *Server) diskMetrics() daemon.Samples {
 		Metric("disk_capacity_bytes", "Capacity of the disk, excluding the reserve.", "disk_id", "path").
 		Metric("disk_available_bytes", "Free space on the disk, excluding the reserve.", "disk_id", "path").
 		Metric("disk_online", "1 if the disk is usable, 0 if it has failed; see the log and `gabion disk list`.", "disk_id", "path").
+		Metric("disk_hung", "1 while the disk completes no writes.", "disk_id", "path").
+		Metric("disk_slow", "1 while small writes take seconds although the disk is not busy.", "disk_id", "path").
 		Metric("disk_trims_written_total", "Trims that wrote zeros because the file system cannot punch holes.", "disk_id", "path").
 		Metric("disk_unknown_volumes", "Volumes on the disk that the metadata service does not know; they are left alone.", "disk_id", "path").
 		Metric("disk_images", "Replicas of volumes and snapshots on the disk.", "disk_id", "path").
@@ -33,6 +35,8 @@ func (s *Server) diskMetrics() daemon.Samples {
 			labels := []string{r.ID.String(), r.Path}
 			emit(d["disk_online"], process.Gauge, boolValue(r.Online), labels...)
 			if r.Online {
+				emit(d["disk_hung"], process.Gauge, boolValue(r.Hung), labels...)
+				emit(d["disk_slow"], process.Gauge, boolValue(r.Slow), labels...)
 				emit(d["disk_capacity_bytes"], process.Gauge, float64(r.Capacity), labels...)
 				emit(d["disk_available_bytes"], process.Gauge, float64(r.Available), labels...)
 				emit(d["disk_trims_written_total"], process.Counter, float64(r.TrimsWritten), labels...)

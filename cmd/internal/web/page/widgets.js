@@ -18,8 +18,8 @@ const shapes = {
 const states = {
   good: ["healthy", "up", "online", "in sync", "finished"],
   busy: ["resyncing", "draining", "moving", "running"],
-  warning: ["warning", "degraded", "full", "out of sync", "overdue", "suspect", "unreachable"],
-  error: ["error", "down", "failed", "lost", "damaged", "blocked", "unreadable"],
+  warning: ["warning", "degraded", "full", "out of sync", "overdue", "suspect", "unreachable", "slow", "flapping"],
+  error: ["error", "down", "failed", "hung", "lost", "damaged", "blocked", "unreadable"],
 };
 
 export const toneOf = (state) =>

@@ -1,0 +1,91 @@
+package progress
+
+import "testing"
+
+// disk completes a given amount of work in every tick of a probe.
+type disk struct {
+	Judge
+	total    Work
+	everHung bool
+}
+
+func (d *disk) wait(ticks int, perTick Work) {
+	for range ticks {
+		d.total = Work{d.total.Written + perTick.Written, d.total.Ops + perTick.Ops, d.total.Bytes + perTick.Bytes}
+		d.Waiting(d.total)
+		d.everHung = d.everHung || d.Hung()
+	}
+}
+
+func (d *disk) probes(n, ticks int, perTick Work) {
+	for range n {
+		d.wait(ticks, perTick)
+		d.Done()
+	}
+}
+
+func TestVerdicts(t *testing.T) {
+	trickle := Work{Written: 8, Ops: 1, Bytes: 4096}
+	for _, tc := range []struct {
+		name          string
+		probes, ticks int
+		perTick       Work
+		hung, slow    bool
+	}{
+		{"healthy", 100, 0, Work{}, false, false},
+		{"just in time", 100, lateTicks - 1, Work{}, false, false},
+		{"one long hang", 1, 400, Work{}, true, false},
+		{"reads do not excuse a frozen file system", 1, hungTicks, Work{Ops: 1000, Bytes: 1 << 30}, true, false},
+		{"three late probes", 3, 8, trickle, false, false},
+		{"four late probes", 4, 8, trickle, false, true},
+		{"hangs again and again", 4, 24, Work{}, true, true},
+		{"a trickle beside an endless probe", 1, 4 * hungTicks, trickle, false, true},
+		{"overloaded by small writes", 10, 200, Work{Written: 200, Ops: 25, Bytes: 100 << 10}, false, false},
+		{"overloaded by write-back", 10, 200, Work{Written: 1 << 14, Ops: 8, Bytes: 8 << 20}, false, false},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			d := new(disk)
+			if d.probes(tc.probes, tc.ticks, tc.perTick); d.everHung != tc.hung || d.Slow() != tc.slow {
+				t.Errorf("hung: %t, slow: %t", d.everHung, d.Slow())
+			}
+			if d.probes(promptProbes, 0, Work{}); d.Hung() || d.Slow() {
+				t.Errorf("after its recovery: hung: %t, slow: %t", d.Hung(), d.Slow())
+			}
+		})
+	}
+}
+
+func TestHangEndsWithTheFirstWrite(t *testing.T) {
+	d := new(disk)
+	if d.wait(hungTicks-1, Work{}); d.Hung() {
+		t.Fatal("hung too early")
+	}
+	if d.wait(1, Work{}); !d.Hung() {
+		t.Fatal("not hung after 4 s")
+	}
+	if d.wait(1, Work{Written: 1}); d.Hung() {
+		t.Fatal("still hung")
+	}
+}
+
+const sampleStat = "     120        3     2000       40      300        7     6000      900        0      500      940\n"
+
+func TestParseStat(t *testing.T) {
+	if w, ok := parseStat(sampleStat); !ok || w != (Work{Written: 6000, Ops: 420, Bytes: 8000 * 512}) {
+		t.Errorf("got %+v, %t", w, ok)
+	}
+	for _, stat := range []string{"", "1 2 3 4", "0 0 0 0 0 0 0 0 0 0 0", "1 2 3 4 5 6 x"} {
+		if _, ok := parseStat(stat); ok {
+			t.Errorf("%q was accepted", stat)
+		}
+	}
+}
+
+func FuzzParseStat(f *testing.F) {
+	f.Add(sampleStat)
+	f.Fuzz(func(t *testing.T, stat string) {
+		if w, ok := parseStat(stat); ok && w.Ops == 0 {
+			t.Errorf("%q has no operations, but counts as statistics", stat)
+		}
+	})
+}
