@@ -123,6 +123,8 @@ func (s *Service) recoveryObstacle(v *metadata.View, p *plan, id block.VolumeID,
 	switch d := diskOf(v, m.GetDiskId()); {
 	case m.GetLeaving():
 		return s.hindrance(v, p, id, d.GetId())
+	case s.shownUp(v, d.GetNode()) && s.nodes.asReported([]*metapb.Disk{d})[0].Stalled():
+		return "The replica resyncs when its disk is neither hung nor unreachable. Otherwise it is rebuilt after --rebuild-after."
 	case s.shownUp(v, d.GetNode()) && s.nodes.failed(v, d.GetId()):
 		return fmt.Sprintf("The replica cannot resync, because its disk has failed: repair it, or rebuild elsewhere with `gabion disk drain %s`.", d.GetId())
 	case s.shownUp(v, d.GetNode()) && m.GetFull():
@@ -287,6 +289,9 @@ func (s *Service) memberConditions(v *metadata.View, id block.VolumeID, primary 
 			continue
 		}
 		list = append(list, diskConditions(disks[i:i+1])...)
+		if x := progressCondition(disks[i]); x != nil {
+			list = append(list, x)
+		}
 		if node := disks[i].GetNode(); node != "" && node != primary && !s.shownUp(v, node) {
 			list = append(list, condition(metapb.Condition_ERROR, "node "+node,
 				fmt.Sprintf("The node is down, so the volume's replica on disk %s is unreachable.", m.GetDiskId()),

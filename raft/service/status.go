@@ -53,7 +53,7 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 	disks := s.wantedDisks(v)
 	for _, d := range disks {
 		out.Disks++
-		if d.GetState() == metapb.Disk_ONLINE && s.shownUp(v, d.GetNode()) {
+		if d.GetState() == metapb.Disk_ONLINE && !d.Stalled() && s.shownUp(v, d.GetNode()) {
 			out.DisksOnline++
 		}
 	}
