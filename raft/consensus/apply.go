@@ -28,13 +28,13 @@ func (n *Node) Apply(ctx context.Context, command []byte) (response any, index u
 		return nil, 0, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
 	}
 	// A failed append would cost a sole voter its leadership, and with it reads and heartbeats.
-	if n.logs.stalled(time.Now()) > behindAfter*n.config.Timing.Election || n.logs.starved.Load() && n.storageFull() {
+	if n.stuck() || n.logs.starved.Load() && n.storageFull() {
 		n.gate.leave()
-		return nil, 0, fmt.Errorf("%w: on node %s, %s", block.ErrUnavailable, n.config.Node, n.storageProblem(time.Now()))
+		return nil, 0, fmt.Errorf("%w: %w", block.ErrUnavailable, n.storageError())
 	}
-	future, done := n.submit(func() hraft.ApplyFuture { return n.raft.Apply(wrap(command), patience(ctx)) })
-	if future == nil {
-		return nil, 0, outcome(errNotLeader)
+	future, done, err := n.submit(func() hraft.ApplyFuture { return n.raft.Apply(wrap(command), patience(ctx)) })
+	if err != nil {
+		return nil, 0, outcome(err)
 	}
 	switch err := n.outwait(ctx, done); {
 	case err != nil && errors.Is(err, ctx.Err()):
@@ -58,9 +58,8 @@ func (n *Node) await(future hraft.Future) <-chan error {
 	return done
 }
 
-// submit is like await, for a request that waits until Raft's main loop accepts it. It returns no
-// future if another leader appears first.
-func (n *Node) submit(request func() hraft.ApplyFuture) (hraft.ApplyFuture, <-chan error) {
+// submit is like await, for a request that waits until Raft's main loop accepts it.
+func (n *Node) submit(request func() hraft.ApplyFuture) (hraft.ApplyFuture, <-chan error, error) {
 	var future hraft.ApplyFuture
 	accepted, done := make(chan error), make(chan error, 1)
 	n.gate.wait.Go(func() {
@@ -69,14 +68,14 @@ func (n *Node) submit(request func() hraft.ApplyFuture) (hraft.ApplyFuture, <-ch
 		done <- future.Error()
 	})
 	n.gate.leave()
-	if n.outwait(context.Background(), accepted) != nil {
-		return nil, nil
+	if err := n.outwait(context.Background(), accepted); err != nil {
+		return nil, nil, err
 	}
-	return future, done
+	return future, done, nil
 }
 
-// outwait waits for a result of Raft's main loop. It gives up when another leader appears, because
-// the loop may hang in a write.
+// outwait waits for a result of Raft's main loop. The loop may hang in a write, so it gives up when
+// that has lasted too long, or another leader appears.
 func (n *Node) outwait(ctx context.Context, done <-chan error) error {
 	for {
 		_, changed := n.leadership.get()
@@ -87,6 +86,9 @@ func (n *Node) outwait(ctx context.Context, done <-chan error) error {
 			case <-time.After(n.config.Timing.Election): // a loop that works has answered by now
 				return errNotLeader
 			}
+		}
+		if n.stuck() {
+			return n.storageError()
 		}
 		select {
 		case err := <-done:

@@ -81,9 +81,17 @@ func (n *Node) storageProblem(now time.Time) string {
 		return fmt.Sprintf("--data fails: %v", p.err)
 	}
 	if ahead := n.ahead.Load(); ahead != nil {
-		return fmt.Sprintf("--data is an older copy: node %s has newer metadata than %s", *ahead, n.config.Dir)
+		return fmt.Sprintf("--data is an older copy: node %s has newer metadata than %s (it waits for a leader; "+
+			"if no other server has a vote, see `gabion metadata recover`)", *ahead, n.config.Dir)
 	}
 	return ""
+}
+
+// stuck reports whether a write to the log has taken so long that commands fail instead of waiting.
+func (n *Node) stuck() bool { return n.logs.stalled(time.Now()) > behindAfter*n.config.Timing.Election }
+
+func (n *Node) storageError() error {
+	return fmt.Errorf("on node %s, %s", n.config.Node, n.storageProblem(time.Now()))
 }
 
 // storageWarning says why the data directory may soon have a problem, or returns "".
@@ -100,7 +108,8 @@ func (n *Node) storageFull() bool {
 	return p != nil && p.full
 }
 
-// logStorage logs when a problem of the data directory begins and ends.
+// logStorage logs when a problem of the data directory begins and ends, and wakes the calls that wait
+// for a log that is stuck.
 func (n *Node) logStorage() {
 	for had := false; n.pause(n.config.Timing.Survey); {
 		problem := n.storageProblem(time.Now())
@@ -109,6 +118,8 @@ func (n *Node) logStorage() {
 		} else if problem == "" && had {
 			n.log.Info("the data directory works again")
 		}
-		had = problem != ""
+		if had = problem != ""; n.stuck() {
+			n.leadership.wake()
+		}
 	}
 }

@@ -84,7 +84,7 @@ func (d *diagnosis) standing(node string, x consensus.Standing, voter bool) []*m
 	switch {
 	case x.Problem != "":
 		c = condition(metapb.Condition_ERROR, object, fmt.Sprintf("The server's %s.%s", x.Problem, effect),
-			"Free space on the file system of --data, or check its device and the kernel log. The server then catches up by itself.")
+			"If --data is full, free space on its file system; if it hangs or fails, check its device and the kernel log. The server then catches up by itself.")
 	case x.Lag != "":
 		kind, c = voterBehind, condition(metapb.Condition_WARNING, object,
 			fmt.Sprintf("The server does not keep up with the metadata log: %s.%s", x.Lag, effect),
