@@ -97,7 +97,8 @@ func (d *Disk) saved(name string) string { return filepath.Join(d.backing, name+
 func (d *Disk) Close() error {
 	err := d.Resume()
 	Unmount(d.Point)
-	Unmount(d.backing)
+	// The kernel releases the loop device in the background. An error means that nothing is mounted.
+	_ = run("umount", "--lazy", d.backing)
 	return err
 }
 
