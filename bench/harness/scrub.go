@@ -22,8 +22,9 @@ const (
 	scrubStride = 1 << 30
 )
 
-// scrubTimes holds the duration of `gabion volume scrub`, and of the scrub itself, in milliseconds.
-type scrubTimes struct{ command, recorded float64 }
+// scrubTimes holds the duration of `gabion volume scrub`, that of the scrub itself, and the servers'
+// CPU time during the command, in milliseconds.
+type scrubTimes struct{ command, recorded, cpu float64 }
 
 // runScrub compares the scrubs of two volumes with the same data, adjacent in one and scattered in
 // the other.
@@ -46,13 +47,13 @@ func runScrub(ctx context.Context, c config, s *storage) (err error) {
 
 	var command, recorded []float64
 	for i := range c.rounds {
-		adjacent, first := timeScrub(ctx, g.Servers[0], api, "adjacent")
-		scattered, second := timeScrub(ctx, g.Servers[0], api, "scattered")
+		adjacent, first := timeScrub(ctx, g.Servers, api, "adjacent")
+		scattered, second := timeScrub(ctx, g.Servers, api, "scattered")
 		if err := errors.Join(first, second); err != nil {
 			return err
 		}
-		fmt.Printf("round %d/%d: command %.0f ms adjacent, %.0f scattered; from order to result %.1f ms adjacent, %.1f scattered\n",
-			i+1, c.rounds, adjacent.command, scattered.command, adjacent.recorded, scattered.recorded)
+		fmt.Printf("round %d/%d: adjacent and scattered: command %.0f and %.0f ms; from order to result %.1f and %.1f ms; CPU %.0f and %.0f ms\n",
+			i+1, c.rounds, adjacent.command, scattered.command, adjacent.recorded, scattered.recorded, adjacent.cpu, scattered.cpu)
 		command, recorded = append(command, scattered.command/adjacent.command), append(recorded, scattered.recorded/adjacent.recorded)
 	}
 	fmt.Printf("gabion volume scrub, scattered ÷ adjacent: %.2f (target ≤ 3)\nfrom order to result, scattered ÷ adjacent: %.2f\n",
@@ -80,12 +81,25 @@ func writeBlocks(ctx context.Context, c config, g *peer.Gabion, name string, str
 }
 
 // timeScrub scrubs a volume, and fails unless that has compared all its data on all replicas.
-func timeScrub(ctx context.Context, s *cluster.Server, api metapb.MetadataClient, name string) (t scrubTimes, err error) {
+func timeScrub(ctx context.Context, servers []*cluster.Server, api metapb.MetadataClient, name string) (t scrubTimes, err error) {
+	var pids []int
+	for _, s := range servers {
+		pids = append(pids, s.PID())
+	}
+	_, before, err := readClocks(pids)
+	if err != nil {
+		return t, err
+	}
 	began := time.Now()
-	if _, err := s.CLI(ctx, "volume", "scrub", name, "--timeout", moveTimeout.String()); err != nil {
+	if _, err := servers[0].CLI(ctx, "volume", "scrub", name, "--timeout", moveTimeout.String()); err != nil {
 		return t, err
 	}
 	t.command = time.Since(began).Seconds() * 1e3
+	_, after, err := readClocks(pids)
+	if err != nil {
+		return t, err
+	}
+	t.cpu = (after - before).Seconds() * 1e3
 	state, err := api.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
 	if err != nil {
 		return t, err

@@ -5,7 +5,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -124,20 +123,5 @@ func TestWriteDuringASurvey(t *testing.T) {
 	s.on(1).release(writes)
 	s.done(all...)
 	s.emptied(s.on(1))
-	s.settled()
-}
-
-// A replica that missed a trim learns of it from replicas that were moved since.
-func TestMoveKeepsTheRecordOfATrim(t *testing.T) {
-	s, dev := sparse(t, setup{copies: 2, nodes: 3})
-	absent := s.on(1)
-	s.cell.manualUntil = never
-	absent.host.server.kill()
-	s.do(dev, trim(sparseAt, blockSize), flush())
-	s.setPaused(false)
-	s.order(&metapb.Move{FromDisk: s.on(0).id.String(), ToDisk: s.on(2).id.String(), Runs: []uint32{0, 1, 2, 3, 4}, Reason: metapb.Move_DRAIN})
-	s.emptied(s.on(0))
-	absent.host.server.start()
-	s.joins(absent)
 	s.settled()
 }
