@@ -34,6 +34,7 @@ func (s *Service) conditions(d *diagnosis, disks []*metapb.Disk) []*metapb.Condi
 		s.integrityConditions(d),
 		s.recoveryConditions(d),
 		s.scheduleConditions(d),
+		doomedSchedules(d),
 		loadConditions(d),
 		s.slowReverts(d),
 		s.slowCuts(d),
@@ -253,6 +254,9 @@ func (s *Service) volumeConditions(v *metadata.View, vol *metapb.Volume, id bloc
 	list = append(list, s.degradation(v, p, vol)...)
 	list = append(list, s.volumeIntegrity(v, vol)...)
 	list = append(list, s.volumeSchedules(vol)...)
+	if c := doomedSchedule(v, vol); c != nil {
+		list = append(list, c)
+	}
 	list = append(list, loadCondition(vol)...)
 	list = append(list, slices.DeleteFunc(s.nodes.complaints(v), func(c *metapb.Condition) bool { return c.GetObject() != object })...)
 	for _, a := range v.Attachments(id) {

@@ -109,3 +109,16 @@ func TestStatusWarnsOfAVolumeBeyondTheLargestFile(t *testing.T) {
 	cli(t, s, "disk", "remove", "n1:"+xfs)
 	mentions(t, cli(t, s, "status", "--all"), "volume large: Writes near its end will fail", "add disks with XFS")
 }
+
+func TestStatusWarnsOfAScheduleThatWillFail(t *testing.T) {
+	t.Parallel()
+	s := strictServer(t, mount(t, "ext4", 256*mib))
+	r := connect(t, s, volume(t, s, "v", "4MiB"))
+	writeNoise(t, r, 1, 0, mib)
+	cli(t, s, "status", "--check")
+	cli(t, s, "volume", "set", "v", "--snapshot-schedule", "@yearly")
+	mentions(t, cli(t, s, "status", "--all"), "volume v: Its schedule will fail", "no reflink")
+	mentions(t, cli(t, s, "volume", "show", "v"), "Its schedule will fail")
+	cli(t, s, "volume", "set", "v", "--snapshot-schedule", "none")
+	cli(t, s, "status", "--check")
+}
