@@ -24,7 +24,7 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 			Version: block.Version(v.Version), CacheEpoch: block.CacheEpoch(v.CacheEpoch),
 			Limits:    limitsFrom(p),
 			Checksums: m.Checksums, Unchecked: m.Checksums && !v.GetIntegrity().GetComplete(),
-			Snapshot: v.Snapshot, Description: v.Description(), Encrypted: p.GetEncrypted(),
+			Snapshot: v.Snapshot, Description: v.Description(), Encrypted: p.GetEncrypted(), Stamps: m.Stamps,
 		},
 		Generation: block.Generation(m.Grant.GetGeneration()),
 		Node:       m.Grant.GetNode(),
@@ -185,7 +185,7 @@ func runTo(r primary.Run) *metapb.Run {
 
 // MoveRunTo converts a MoveRun command to its protobuf form.
 func MoveRunTo(c primary.MoveRun) *metapb.MoveRun {
-	return &metapb.MoveRun{Run: runTo(c.Run), Members: MembersTo(c.Members)}
+	return &metapb.MoveRun{Run: runTo(c.Run), Members: MembersTo(c.Members), Stamp: uint64(c.Stamp)}
 }
 
 func memberFrom(m *metapb.Member) (primary.Membership, error) {
@@ -198,6 +198,7 @@ func memberFrom(m *metapb.Member) (primary.Membership, error) {
 		Disk: block.DiskID{UUID: id}, In: m.State == metapb.Member_IN,
 		Incarnation: inc, Admitted: block.Generation(m.AdmittedGeneration), Chosen: m.Chosen,
 		Moved: block.Generation(m.MovedGeneration), Leaving: m.Leaving, Leftover: m.Leftover, Full: m.Full,
+		Stamp: block.Stamp(m.Stamp),
 	}, err
 }
 
@@ -218,7 +219,7 @@ func MemberTo(m primary.Membership) *metapb.Member {
 	}
 	return &metapb.Member{
 		DiskId: m.Disk.String(), State: state,
-		Incarnation: IncarnationTo(m.Incarnation), AdmittedGeneration: uint64(m.Admitted),
+		Incarnation: IncarnationTo(m.Incarnation), AdmittedGeneration: uint64(m.Admitted), Stamp: uint64(m.Stamp),
 	}
 }
 

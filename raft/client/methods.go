@@ -74,6 +74,7 @@ var kinds = map[string]kind{
 	metapb.Metadata_ReportFull_FullMethodName:         keyed,
 	metapb.Metadata_ScrubVolume_FullMethodName:        keyed, // a repeated call joins the scrub
 	metapb.Metadata_ReportScrub_FullMethodName:        keyed,
+	metapb.Metadata_ReportStamps_FullMethodName:       keyed,
 	metapb.Metadata_GetRebalance_FullMethodName:       reads,
 	metapb.Metadata_ReserveCopy_FullMethodName:        keyed, // a lost share only delays copying
 	metapb.Metadata_GetTLS_FullMethodName:             reads,

@@ -23,7 +23,7 @@ const (
 
 func topicOf(e *metapb.Event) topic {
 	switch e.GetType() {
-	case BlocksLost, ReplicasDisagree, LossDeclared, CacheEpochRaised, "BlocksOutvoted", "ExtentsLost":
+	case BlocksLost, ReplicasDisagree, LossDeclared, replicaRolledBack, CacheEpochRaised, "BlocksOutvoted", "ExtentsLost":
 		return topicLoss
 	case ConsumerRegistered: // an autoscaler adds consumers all day
 		return topicVolumes

@@ -33,10 +33,11 @@ func (d *draft) declareLost(c *metapb.DeclareLost) (*metapb.Volume, error) {
 	next.members = nil
 	for _, m := range v.members {
 		if m = proto.CloneOf(m); slices.Contains(c.Disks, m.DiskId) {
-			m.State, m.Chosen = metapb.Member_IN, m.Chosen || m.State == metapb.Member_OUT
+			m.State, m.Chosen = metapb.Member_IN, m.Chosen || m.State == metapb.Member_OUT || m.RolledBack
 		} else {
 			m.State, m.Chosen = metapb.Member_OUT, false
 		}
+		m.RolledBack = false
 		next.members = append(next.members, m)
 	}
 	next.CacheEpoch++
@@ -71,6 +72,11 @@ func (d *draft) checkChoice(v *volume, disks []string) (server *metapb.Node, err
 		return nil, fmt.Errorf("%w: no replica of volume %q was chosen to be kept", block.ErrInvalid, v.Name)
 	}
 	in := d.disksIn(v)
+	for _, m := range v.members {
+		if m.RolledBack {
+			delete(in, d.number(m.DiskId))
+		}
+	}
 	for index, r := range entries(v.runs) {
 		switch n := r.among(chosen); {
 		case n == 0:

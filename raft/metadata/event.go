@@ -51,6 +51,7 @@ const (
 	MemberLeft            = "MemberLeft"
 	MemberJoined          = "MemberJoined"
 	CopyMoved             = "CopyMoved"
+	replicaRolledBack     = "ReplicaRolledBack"
 	MovePlanned           = "MovePlanned"
 	MovePaused            = "MovePaused"
 	MoveResumed           = "MoveResumed"

@@ -100,6 +100,8 @@ func checkVolumeTransition(to *View, old, now *volume) error {
 		case next == nil && to.level >= LevelPlanner && to.vacated(old, m) && now.grant.GetGeneration() > old.grant.GetGeneration():
 		case next == nil:
 			return broken("disk %s is no longer a member of volume %q", m.DiskId, old.Name)
+		case next.Stamp < m.Stamp && !old.pending():
+			return broken("the stamp of member %s of volume %q went from %d to %d", m.DiskId, old.Name, m.Stamp, next.Stamp)
 		case next.AdmittedGeneration < m.AdmittedGeneration,
 			m.State == metapb.Member_OUT && next.State == metapb.Member_IN && next.AdmittedGeneration != now.grant.GetGeneration() && !declared(old, now):
 			return broken("member %s of volume %q went from %s, admitted in %d, to %s in %d",
@@ -152,7 +154,7 @@ func declared(old, now *volume) bool {
 // same reports whether two states of a volume are equal, apart from the integrity record.
 func (v *volume) same(o *volume) bool {
 	return (v.Volume == o.Volume || proto.Equal(versioned(v.Volume), versioned(o.Volume))) && proto.Equal(v.grant, o.grant) && proto.Equal(v.move, o.move) && v.runs.Len() == o.runs.Len() &&
-		slices.EqualFunc(v.members, o.members, func(a, b *metapb.Member) bool { return proto.Equal(a, b) }) &&
+		slices.EqualFunc(v.members, o.members, sameButForStamps) &&
 		slices.EqualFunc(v.attachments, o.attachments, func(a, b *metapb.Attachment) bool { return proto.Equal(a, b) })
 }
 

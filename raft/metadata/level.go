@@ -169,6 +169,7 @@ var features = []feature{
 	{LevelBackups, "quorum recovery", func(c *metapb.Command) bool { return c.GetRecovery() != nil }},
 	{LevelBackups, "schedules", usesSchedules},
 	{LevelHistory, "outages", func(c *metapb.Command) bool { return c.GetRecordOutage() != nil }},
+	{LevelHealth, "stamps", usesStamps},
 }
 
 // needs returns the newest feature that a command uses, or the zero feature if it uses none.

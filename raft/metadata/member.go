@@ -22,7 +22,7 @@ func (d *draft) leave(v *volume, c *metapb.Leave) error {
 		return nil
 	}
 	m = proto.CloneOf(m)
-	m.State, m.Chosen = metapb.Member_OUT, false
+	m.State, m.Chosen, m.RolledBack = metapb.Member_OUT, false, false
 	v.setMember(m)
 	least, why := 1, "the disk is unreachable"
 	switch {
@@ -65,7 +65,7 @@ func (d *draft) join(v *volume, m *metapb.Member) error {
 	case m.State != metapb.Member_IN || m.AdmittedGeneration != v.grant.Generation:
 		return fmt.Errorf("%w: member %s of volume %q joins without being admitted in generation %d",
 			block.ErrInvalid, m.DiskId, v.Name, v.grant.Generation)
-	case proto.Equal(old, record(m, 0)):
+	case sameButForStamps(old, record(m, 0)):
 		return nil
 	case old.State == metapb.Member_IN && !proto.Equal(old.Incarnation, m.Incarnation):
 		return fmt.Errorf("%w: member %s of volume %q is in sync under another incarnation: it must be marked out first, or admitted by a takeover",
@@ -75,6 +75,7 @@ func (d *draft) join(v *volume, m *metapb.Member) error {
 		return err
 	}
 	v.setMember(record(m, 0))
+	v.raiseStamp(m.DiskId, old.Stamp)
 	if old.State == metapb.Member_OUT {
 		why := "the replica is in sync again"
 		if d.at >= LevelMoves && !v.lies(d.number(m.DiskId)) {

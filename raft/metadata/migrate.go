@@ -78,6 +78,7 @@ func (d *draft) moveRun(v *volume, c *metapb.MoveRun) error {
 		return fmt.Errorf("extent group %d of volume %q: %w", index, v.Name, err)
 	}
 	v.runs = v.runs.Set(index, next)
+	v.raiseStamp(c.Run.Disks[place], c.Stamp)
 	if from := was[place]; from == 0 {
 		v.recountReplicas()
 	} else {
@@ -174,7 +175,7 @@ func (d *draft) mayTake(v *volume, was, next replicas, place int, sealed []*meta
 // record copies a member from a command, resetting the fields that a primary may not set.
 func record(m *metapb.Member, moved uint64) *metapb.Member {
 	m = proto.CloneOf(m)
-	m.MovedGeneration, m.Leaving, m.Leftover, m.Full = moved, false, false, false
+	m.MovedGeneration, m.Leaving, m.Leftover, m.Full, m.RolledBack = moved, false, false, false, false
 	return m
 }
 

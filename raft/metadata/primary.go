@@ -178,6 +178,7 @@ func (d *draft) admit(v *volume, m *metapb.Member) (*metapb.Member, error) {
 	}
 	old := v.member(m.DiskId)
 	next := record(m, old.GetMovedGeneration())
+	next.Stamp = max(next.Stamp, old.GetStamp())
 	switch now := m.AdmittedGeneration == v.grant.Generation; {
 	case m.State == metapb.Member_IN && now:
 		if old.GetState() == metapb.Member_OUT && v.lies(d.number(m.DiskId)) {
@@ -195,6 +196,7 @@ func (d *draft) admit(v *volume, m *metapb.Member) (*metapb.Member, error) {
 		return nil, fmt.Errorf("%w: member %s of volume %q has no state", block.ErrInvalid, id, v.Name)
 	}
 	next.Incarnation, next.AdmittedGeneration, next.Chosen = old.Incarnation, old.AdmittedGeneration, old.Chosen && m.State == metapb.Member_IN
+	next.RolledBack = old.RolledBack && m.State == metapb.Member_IN
 	return next, nil
 }
 

@@ -105,7 +105,7 @@ type draft struct {
 func (d *draft) changes(from *View) bool {
 	return d.cluster != from.cluster || d.nodes != from.nodes || d.disks != from.disks || d.volumes != from.volumes ||
 		d.names != from.names || d.tombstones != from.tombstones || d.consumers != from.consumers ||
-		d.security != from.security || len(d.emitted) > 0
+		d.security != from.security || d.level != from.level || len(d.emitted) > 0
 }
 
 func (d *draft) apply(c *metapb.Command) (proto.Message, error) {
@@ -178,6 +178,8 @@ func (d *draft) applyIntegrity(c *metapb.Command) (proto.Message, error) {
 		return nil, d.cancelScrub(k.CancelScrub)
 	case *metapb.Command_ReportScrub:
 		return nil, d.reportScrub(k.ReportScrub)
+	case *metapb.Command_ReportStamps:
+		return nil, d.reportStamps(k.ReportStamps)
 	case *metapb.Command_RecordOutage:
 		return nil, d.recordOutage(k.RecordOutage)
 	case *metapb.Command_RecordCorruption:

@@ -340,7 +340,7 @@ func (v *View) Map(id block.VolumeID) *metapb.VolumeMap {
 		return nil
 	}
 	m := &metapb.VolumeMap{Index: v.index, Volume: vol.Volume, Grant: vol.grant, Members: v.tell(vol), Move: v.activeMove(vol), Planned: v.planned()}
-	m.Checksums = v.Checksums(vol.Volume)
+	m.Checksums, m.Stamps = v.Checksums(vol.Volume), v.Stamps()
 	m.Runs = slices.AppendSeq(make([]*metapb.Run, 0, vol.runs.Len()), v.Runs(id))
 	for _, a := range vol.attachments {
 		m.Attachments = append(m.Attachments, WithoutToken(a))

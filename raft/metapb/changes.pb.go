@@ -221,6 +221,7 @@ type ImageRef struct {
 	state              protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId           string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
 	AdmittedGeneration uint64                 `protobuf:"varint,2,opt,name=admitted_generation,json=admittedGeneration,proto3" json:"admitted_generation,omitempty"` // an image sealed at a lower generation is not the admitted one
+	Stamp              uint64                 `protobuf:"varint,3,opt,name=stamp,proto3" json:"stamp,omitempty"`                                                     // an image with a lower stamp was rolled back
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -265,6 +266,13 @@ func (x *ImageRef) GetVolumeId() string {
 func (x *ImageRef) GetAdmittedGeneration() uint64 {
 	if x != nil {
 		return x.AdmittedGeneration
+	}
+	return 0
+}
+
+func (x *ImageRef) GetStamp() uint64 {
+	if x != nil {
+		return x.Stamp
 	}
 	return 0
 }
@@ -416,10 +424,11 @@ const file_changes_proto_rawDesc = "" +
 	"\x06ranges\x18\x01 \x03(\v2\x17.gabion.v1.ChangedRangeR\x06ranges\x12\x1f\n" +
 	"\vnext_offset\x18\x02 \x01(\x03R\n" +
 	"nextOffset\x12\x12\n" +
-	"\x04size\x18\x03 \x01(\x03R\x04size\"X\n" +
+	"\x04size\x18\x03 \x01(\x03R\x04size\"n\n" +
 	"\bImageRef\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12/\n" +
-	"\x13admitted_generation\x18\x02 \x01(\x04R\x12admittedGeneration\"\xc6\x01\n" +
+	"\x13admitted_generation\x18\x02 \x01(\x04R\x12admittedGeneration\x12\x14\n" +
+	"\x05stamp\x18\x03 \x01(\x04R\x05stamp\"\xc6\x01\n" +
 	"\x11DiffImagesRequest\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12'\n" +
 	"\x04base\x18\x02 \x01(\v2\x13.gabion.v1.ImageRefR\x04base\x12)\n" +

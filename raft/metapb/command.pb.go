@@ -119,6 +119,7 @@ type Command struct {
 	//	*Command_Recovery
 	//	*Command_Schedule
 	//	*Command_RecordOutage
+	//	*Command_ReportStamps
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -497,6 +498,15 @@ func (x *Command) GetRecordOutage() *RecordOutage {
 	return nil
 }
 
+func (x *Command) GetReportStamps() *ReportStampsRequest {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_ReportStamps); ok {
+			return x.ReportStamps
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -641,6 +651,10 @@ type Command_RecordOutage struct {
 	RecordOutage *RecordOutage `protobuf:"bytes,44,opt,name=record_outage,json=recordOutage,proto3,oneof"`
 }
 
+type Command_ReportStamps struct {
+	ReportStamps *ReportStampsRequest `protobuf:"bytes,50,opt,name=report_stamps,json=reportStamps,proto3,oneof"`
+}
+
 func (*Command_InitCluster) isCommand_Kind() {}
 
 func (*Command_PutNode) isCommand_Kind() {}
@@ -710,6 +724,8 @@ func (*Command_Recovery) isCommand_Kind() {}
 func (*Command_Schedule) isCommand_Kind() {}
 
 func (*Command_RecordOutage) isCommand_Kind() {}
+
+func (*Command_ReportStamps) isCommand_Kind() {}
 
 type InitCluster struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -2346,7 +2362,7 @@ var File_command_proto protoreflect.FileDescriptor
 const file_command_proto_rawDesc = "" +
 	"\n" +
 	"\rcommand.proto\x12\tgabion.v1\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
-	"load.proto\x1a\robjects.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\"\x90\x11\n" +
+	"load.proto\x1a\robjects.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\x1a\fstamps.proto\"\xd7\x11\n" +
 	"\aCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x14\n" +
@@ -2396,7 +2412,8 @@ const file_command_proto_rawDesc = "" +
 	"updateLoad\x128\n" +
 	"\brecovery\x18* \x01(\v2\x1a.gabion.v1.RecoveryCommandH\x00R\brecovery\x128\n" +
 	"\bschedule\x18+ \x01(\v2\x1a.gabion.v1.ScheduleCommandH\x00R\bschedule\x12>\n" +
-	"\rrecord_outage\x18, \x01(\v2\x17.gabion.v1.RecordOutageH\x00R\frecordOutageB\x06\n" +
+	"\rrecord_outage\x18, \x01(\v2\x17.gabion.v1.RecordOutageH\x00R\frecordOutage\x12E\n" +
+	"\rreport_stamps\x182 \x01(\v2\x1e.gabion.v1.ReportStampsRequestH\x00R\freportStampsB\x06\n" +
 	"\x04kind\"\xc9\x01\n" +
 	"\vInitCluster\x12\x1d\n" +
 	"\n" +
@@ -2577,29 +2594,30 @@ var file_command_proto_goTypes = []any{
 	(*RecoveryCommand)(nil),     // 35: gabion.v1.RecoveryCommand
 	(*ScheduleCommand)(nil),     // 36: gabion.v1.ScheduleCommand
 	(*RecordOutage)(nil),        // 37: gabion.v1.RecordOutage
-	(*Security)(nil),            // 38: gabion.v1.Security
-	(*Node)(nil),                // 39: gabion.v1.Node
-	(*Disk)(nil),                // 40: gabion.v1.Disk
-	(*Policy)(nil),              // 41: gabion.v1.Policy
-	(*Claim)(nil),               // 42: gabion.v1.Claim
-	(*Load)(nil),                // 43: gabion.v1.Load
-	(*Attachment)(nil),          // 44: gabion.v1.Attachment
-	(*Fence)(nil),               // 45: gabion.v1.Fence
-	(*Takeover)(nil),            // 46: gabion.v1.Takeover
-	(*CommitRuns)(nil),          // 47: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),         // 48: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),       // 49: gabion.v1.ConfirmDetach
-	(*Leave)(nil),               // 50: gabion.v1.Leave
-	(*Join)(nil),                // 51: gabion.v1.Join
-	(*MoveRun)(nil),             // 52: gabion.v1.MoveRun
-	(*TakeCut)(nil),             // 53: gabion.v1.TakeCut
-	(*FinishCut)(nil),           // 54: gabion.v1.FinishCut
-	(*DropReplica)(nil),         // 55: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil), // 56: gabion.v1.ConfirmWriteThrough
-	(Volume_Format)(0),          // 57: gabion.v1.Volume.Format
-	(*Consumer)(nil),            // 58: gabion.v1.Consumer
-	(*Move)(nil),                // 59: gabion.v1.Move
-	(*Event)(nil),               // 60: gabion.v1.Event
+	(*ReportStampsRequest)(nil), // 38: gabion.v1.ReportStampsRequest
+	(*Security)(nil),            // 39: gabion.v1.Security
+	(*Node)(nil),                // 40: gabion.v1.Node
+	(*Disk)(nil),                // 41: gabion.v1.Disk
+	(*Policy)(nil),              // 42: gabion.v1.Policy
+	(*Claim)(nil),               // 43: gabion.v1.Claim
+	(*Load)(nil),                // 44: gabion.v1.Load
+	(*Attachment)(nil),          // 45: gabion.v1.Attachment
+	(*Fence)(nil),               // 46: gabion.v1.Fence
+	(*Takeover)(nil),            // 47: gabion.v1.Takeover
+	(*CommitRuns)(nil),          // 48: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),         // 49: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 50: gabion.v1.ConfirmDetach
+	(*Leave)(nil),               // 51: gabion.v1.Leave
+	(*Join)(nil),                // 52: gabion.v1.Join
+	(*MoveRun)(nil),             // 53: gabion.v1.MoveRun
+	(*TakeCut)(nil),             // 54: gabion.v1.TakeCut
+	(*FinishCut)(nil),           // 55: gabion.v1.FinishCut
+	(*DropReplica)(nil),         // 56: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 57: gabion.v1.ConfirmWriteThrough
+	(Volume_Format)(0),          // 58: gabion.v1.Volume.Format
+	(*Consumer)(nil),            // 59: gabion.v1.Consumer
+	(*Move)(nil),                // 60: gabion.v1.Move
+	(*Event)(nil),               // 61: gabion.v1.Event
 }
 var file_command_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.Command.init_cluster:type_name -> gabion.v1.InitCluster
@@ -2637,38 +2655,39 @@ var file_command_proto_depIdxs = []int32{
 	35, // 32: gabion.v1.Command.recovery:type_name -> gabion.v1.RecoveryCommand
 	36, // 33: gabion.v1.Command.schedule:type_name -> gabion.v1.ScheduleCommand
 	37, // 34: gabion.v1.Command.record_outage:type_name -> gabion.v1.RecordOutage
-	38, // 35: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
-	39, // 36: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
-	40, // 37: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
-	40, // 38: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
-	41, // 39: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
-	42, // 40: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
-	43, // 41: gabion.v1.CreateVolume.load:type_name -> gabion.v1.Load
-	44, // 42: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
-	45, // 43: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
-	46, // 44: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
-	47, // 45: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
-	48, // 46: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
-	49, // 47: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	50, // 48: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
-	51, // 49: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
-	52, // 50: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
-	53, // 51: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
-	54, // 52: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
-	55, // 53: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
-	56, // 54: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	57, // 55: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
-	58, // 56: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
-	0,  // 57: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
-	18, // 58: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
-	59, // 59: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
-	41, // 60: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
-	60, // 61: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
-	62, // [62:62] is the sub-list for method output_type
-	62, // [62:62] is the sub-list for method input_type
-	62, // [62:62] is the sub-list for extension type_name
-	62, // [62:62] is the sub-list for extension extendee
-	0,  // [0:62] is the sub-list for field type_name
+	38, // 35: gabion.v1.Command.report_stamps:type_name -> gabion.v1.ReportStampsRequest
+	39, // 36: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
+	40, // 37: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
+	41, // 38: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
+	41, // 39: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
+	42, // 40: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
+	43, // 41: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
+	44, // 42: gabion.v1.CreateVolume.load:type_name -> gabion.v1.Load
+	45, // 43: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
+	46, // 44: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
+	47, // 45: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
+	48, // 46: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
+	49, // 47: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
+	50, // 48: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	51, // 49: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
+	52, // 50: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
+	53, // 51: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
+	54, // 52: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
+	55, // 53: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
+	56, // 54: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
+	57, // 55: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	58, // 56: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
+	59, // 57: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
+	0,  // 58: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
+	18, // 59: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
+	60, // 60: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
+	42, // 61: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
+	61, // 62: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
+	63, // [63:63] is the sub-list for method output_type
+	63, // [63:63] is the sub-list for method input_type
+	63, // [63:63] is the sub-list for extension type_name
+	63, // [63:63] is the sub-list for extension extendee
+	0,  // [0:63] is the sub-list for field type_name
 }
 
 func init() { file_command_proto_init() }
@@ -2685,6 +2704,7 @@ func file_command_proto_init() {
 	file_schedule_proto_init()
 	file_security_proto_init()
 	file_security_command_proto_init()
+	file_stamps_proto_init()
 	file_command_proto_msgTypes[0].OneofWrappers = []any{
 		(*Command_InitCluster)(nil),
 		(*Command_PutNode)(nil),
@@ -2721,6 +2741,7 @@ func file_command_proto_init() {
 		(*Command_Recovery)(nil),
 		(*Command_Schedule)(nil),
 		(*Command_RecordOutage)(nil),
+		(*Command_ReportStamps)(nil),
 	}
 	file_command_proto_msgTypes[10].OneofWrappers = []any{
 		(*FencedCommand_Takeover)(nil),

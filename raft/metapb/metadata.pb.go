@@ -3596,6 +3596,7 @@ type VolumeMap struct {
 	Move          *Move                  `protobuf:"bytes,8,opt,name=move,proto3" json:"move,omitempty"`               // absent while it is paused
 	Planned       bool                   `protobuf:"varint,9,opt,name=planned,proto3" json:"planned,omitempty"`        // the planner orders all moves, so Member.leaving starts none
 	Checksums     bool                   `protobuf:"varint,10,opt,name=checksums,proto3" json:"checksums,omitempty"`   // the policy wants them, and the cluster can no longer go below level 9
+	Stamps        bool                   `protobuf:"varint,11,opt,name=stamps,proto3" json:"stamps,omitempty"`         // the cluster can no longer go below level 10, so every server keeps stamps
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3696,6 +3697,13 @@ func (x *VolumeMap) GetPlanned() bool {
 func (x *VolumeMap) GetChecksums() bool {
 	if x != nil {
 		return x.Checksums
+	}
+	return false
+}
+
+func (x *VolumeMap) GetStamps() bool {
+	if x != nil {
+		return x.Stamps
 	}
 	return false
 }
@@ -4457,7 +4465,7 @@ var File_metadata_proto protoreflect.FileDescriptor
 const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"\x0emetadata.proto\x12\tgabion.v1\x1a\rchanges.proto\x1a\vdisks.proto\x1a\vepoch.proto\x1a\fhealth.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
-	"load.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\rtraffic.proto\x1a\vusage.proto\x1a\fvoters.proto\"\xcb\x01\n" +
+	"load.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\fstamps.proto\x1a\rtraffic.proto\x1a\vusage.proto\x1a\fvoters.proto\"\xcb\x01\n" +
 	"\x13CreateVolumeRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12)\n" +
@@ -4761,7 +4769,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04LIVE\x10\x01\x12\r\n" +
 	"\tTOMBSTONE\x10\x02\x12\v\n" +
-	"\aUNKNOWN\x10\x03\"\xff\x02\n" +
+	"\aUNKNOWN\x10\x03\"\x97\x03\n" +
 	"\tVolumeMap\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12)\n" +
 	"\x06volume\x18\x02 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12&\n" +
@@ -4773,7 +4781,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\x04move\x18\b \x01(\v2\x0f.gabion.v1.MoveR\x04move\x12\x18\n" +
 	"\aplanned\x18\t \x01(\bR\aplanned\x12\x1c\n" +
 	"\tchecksums\x18\n" +
-	" \x01(\bR\tchecksums\"P\n" +
+	" \x01(\bR\tchecksums\x12\x16\n" +
+	"\x06stamps\x18\v \x01(\bR\x06stamps\"P\n" +
 	"\x03Cut\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12\x1e\n" +
 	"\n" +
@@ -4834,7 +4843,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eraft_addresses\x18\x01 \x03(\v2,.gabion.v1.LocateResponse.RaftAddressesEntryR\rraftAddresses\x1a@\n" +
 	"\x12RaftAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xa9&\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xfa&\n" +
 	"\bMetadata\x12A\n" +
 	"\fCreateVolume\x12\x1e.gabion.v1.CreateVolumeRequest\x1a\x11.gabion.v1.Volume\x12;\n" +
 	"\tCutVolume\x12\x1b.gabion.v1.CutVolumeRequest\x1a\x11.gabion.v1.Volume\x12F\n" +
@@ -4904,7 +4913,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\vReplaceDisk\x12\x1d.gabion.v1.ReplaceDiskRequest\x1a\x0e.gabion.v1.Run\x12I\n" +
 	"\n" +
 	"ReportFull\x12\x1c.gabion.v1.ReportFullRequest\x1a\x1d.gabion.v1.ReportFullResponse\x12L\n" +
-	"\vReportScrub\x12\x1d.gabion.v1.ReportScrubRequest\x1a\x1e.gabion.v1.ReportScrubResponse\x12L\n" +
+	"\vReportScrub\x12\x1d.gabion.v1.ReportScrubRequest\x1a\x1e.gabion.v1.ReportScrubResponse\x12O\n" +
+	"\fReportStamps\x12\x1e.gabion.v1.ReportStampsRequest\x1a\x1f.gabion.v1.ReportStampsResponse\x12L\n" +
 	"\vReserveCopy\x12\x1d.gabion.v1.ReserveCopyRequest\x1a\x1e.gabion.v1.ReserveCopyResponse\x12I\n" +
 	"\n" +
 	"ChangeDisk\x12\x1c.gabion.v1.ChangeDiskRequest\x1a\x1d.gabion.v1.ChangeDiskResponse\x12@\n" +
@@ -5074,36 +5084,38 @@ var file_metadata_proto_goTypes = []any{
 	(*GetServerTLSRequest)(nil),       // 139: gabion.v1.GetServerTLSRequest
 	(*ReportFullRequest)(nil),         // 140: gabion.v1.ReportFullRequest
 	(*ReportScrubRequest)(nil),        // 141: gabion.v1.ReportScrubRequest
-	(*ReserveCopyRequest)(nil),        // 142: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),         // 143: gabion.v1.ChangeDiskRequest
-	(*DiffImagesRequest)(nil),         // 144: gabion.v1.DiffImagesRequest
-	(*ListImagesRequest)(nil),         // 145: gabion.v1.ListImagesRequest
-	(*GetEpochRequest)(nil),           // 146: gabion.v1.GetEpochRequest
-	(*ScrubVolumeResponse)(nil),       // 147: gabion.v1.ScrubVolumeResponse
-	(*DiffSnapshotsResponse)(nil),     // 148: gabion.v1.DiffSnapshotsResponse
-	(*RemoveDiskResponse)(nil),        // 149: gabion.v1.RemoveDiskResponse
-	(*GetRebalanceResponse)(nil),      // 150: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),         // 151: gabion.v1.RebalanceSettings
-	(*ListEventsResponse)(nil),        // 152: gabion.v1.ListEventsResponse
-	(*GetTrafficResponse)(nil),        // 153: gabion.v1.GetTrafficResponse
-	(*ExportMetadataResponse)(nil),    // 154: gabion.v1.ExportMetadataResponse
-	(*GetRecoveryResponse)(nil),       // 155: gabion.v1.GetRecoveryResponse
-	(*AcceptLossResponse)(nil),        // 156: gabion.v1.AcceptLossResponse
-	(*GetTLSResponse)(nil),            // 157: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                     // 158: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),   // 159: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),  // 160: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),            // 161: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),         // 162: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),  // 163: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                 // 164: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),        // 165: gabion.v1.ReportFullResponse
-	(*ReportScrubResponse)(nil),       // 166: gabion.v1.ReportScrubResponse
-	(*ReserveCopyResponse)(nil),       // 167: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),        // 168: gabion.v1.ChangeDiskResponse
-	(*DiffImagesResponse)(nil),        // 169: gabion.v1.DiffImagesResponse
-	(*ListImagesResponse)(nil),        // 170: gabion.v1.ListImagesResponse
-	(*GetEpochResponse)(nil),          // 171: gabion.v1.GetEpochResponse
+	(*ReportStampsRequest)(nil),       // 142: gabion.v1.ReportStampsRequest
+	(*ReserveCopyRequest)(nil),        // 143: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),         // 144: gabion.v1.ChangeDiskRequest
+	(*DiffImagesRequest)(nil),         // 145: gabion.v1.DiffImagesRequest
+	(*ListImagesRequest)(nil),         // 146: gabion.v1.ListImagesRequest
+	(*GetEpochRequest)(nil),           // 147: gabion.v1.GetEpochRequest
+	(*ScrubVolumeResponse)(nil),       // 148: gabion.v1.ScrubVolumeResponse
+	(*DiffSnapshotsResponse)(nil),     // 149: gabion.v1.DiffSnapshotsResponse
+	(*RemoveDiskResponse)(nil),        // 150: gabion.v1.RemoveDiskResponse
+	(*GetRebalanceResponse)(nil),      // 151: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),         // 152: gabion.v1.RebalanceSettings
+	(*ListEventsResponse)(nil),        // 153: gabion.v1.ListEventsResponse
+	(*GetTrafficResponse)(nil),        // 154: gabion.v1.GetTrafficResponse
+	(*ExportMetadataResponse)(nil),    // 155: gabion.v1.ExportMetadataResponse
+	(*GetRecoveryResponse)(nil),       // 156: gabion.v1.GetRecoveryResponse
+	(*AcceptLossResponse)(nil),        // 157: gabion.v1.AcceptLossResponse
+	(*GetTLSResponse)(nil),            // 158: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                     // 159: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),   // 160: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),  // 161: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),            // 162: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),         // 163: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),  // 164: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                 // 165: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),        // 166: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),       // 167: gabion.v1.ReportScrubResponse
+	(*ReportStampsResponse)(nil),      // 168: gabion.v1.ReportStampsResponse
+	(*ReserveCopyResponse)(nil),       // 169: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),        // 170: gabion.v1.ChangeDiskResponse
+	(*DiffImagesResponse)(nil),        // 171: gabion.v1.DiffImagesResponse
+	(*ListImagesResponse)(nil),        // 172: gabion.v1.ListImagesResponse
+	(*GetEpochResponse)(nil),          // 173: gabion.v1.GetEpochResponse
 }
 var file_metadata_proto_depIdxs = []int32{
 	80,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
@@ -5253,84 +5265,86 @@ var file_metadata_proto_depIdxs = []int32{
 	62,  // 144: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
 	140, // 145: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
 	141, // 146: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
-	142, // 147: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	143, // 148: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	63,  // 149: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	65,  // 150: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	67,  // 151: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	144, // 152: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
-	145, // 153: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
-	146, // 154: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
-	83,  // 155: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	83,  // 156: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	6,   // 157: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	9,   // 158: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	83,  // 159: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	83,  // 160: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	13,  // 161: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	15,  // 162: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	83,  // 163: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	147, // 164: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
-	148, // 165: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
-	83,  // 166: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
-	83,  // 167: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
-	19,  // 168: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	22,  // 169: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	19,  // 170: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	83,  // 171: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	25,  // 172: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	118, // 173: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	28,  // 174: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	34,  // 175: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	30,  // 176: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	32,  // 177: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	91,  // 178: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	149, // 179: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	91,  // 180: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	90,  // 181: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	150, // 182: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	151, // 183: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	36,  // 184: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	39,  // 185: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	96,  // 186: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	152, // 187: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
-	153, // 188: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
-	154, // 189: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
-	155, // 190: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
-	156, // 191: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
-	157, // 192: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	158, // 193: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	158, // 194: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	159, // 195: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	160, // 196: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	161, // 197: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	162, // 198: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	162, // 199: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	163, // 200: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	164, // 201: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	42,  // 202: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	45,  // 203: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	47,  // 204: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	49,  // 205: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	58,  // 206: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	52,  // 207: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	54,  // 208: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	58,  // 209: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	57,  // 210: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	61,  // 211: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	97,  // 212: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	165, // 213: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	166, // 214: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
-	167, // 215: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	168, // 216: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	64,  // 217: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	66,  // 218: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	68,  // 219: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	169, // 220: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
-	170, // 221: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
-	171, // 222: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
-	155, // [155:223] is the sub-list for method output_type
-	87,  // [87:155] is the sub-list for method input_type
+	142, // 147: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
+	143, // 148: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	144, // 149: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	63,  // 150: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	65,  // 151: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	67,  // 152: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	145, // 153: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
+	146, // 154: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
+	147, // 155: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
+	83,  // 156: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	83,  // 157: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	6,   // 158: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	9,   // 159: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	83,  // 160: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	83,  // 161: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	13,  // 162: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	15,  // 163: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	83,  // 164: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	148, // 165: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	149, // 166: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
+	83,  // 167: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
+	83,  // 168: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
+	19,  // 169: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	22,  // 170: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	19,  // 171: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	83,  // 172: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	25,  // 173: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	118, // 174: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	28,  // 175: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	34,  // 176: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	30,  // 177: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	32,  // 178: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	91,  // 179: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	150, // 180: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	91,  // 181: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	90,  // 182: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	151, // 183: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	152, // 184: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	36,  // 185: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	39,  // 186: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	96,  // 187: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	153, // 188: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
+	154, // 189: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
+	155, // 190: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
+	156, // 191: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
+	157, // 192: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
+	158, // 193: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	159, // 194: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	159, // 195: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	160, // 196: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	161, // 197: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	162, // 198: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	163, // 199: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	163, // 200: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	164, // 201: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	165, // 202: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	42,  // 203: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	45,  // 204: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	47,  // 205: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	49,  // 206: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	58,  // 207: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	52,  // 208: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	54,  // 209: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	58,  // 210: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	57,  // 211: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	61,  // 212: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	97,  // 213: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	166, // 214: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	167, // 215: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	168, // 216: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
+	169, // 217: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	170, // 218: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	64,  // 219: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	66,  // 220: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	68,  // 221: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	171, // 222: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
+	172, // 223: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
+	173, // 224: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
+	156, // [156:225] is the sub-list for method output_type
+	87,  // [87:156] is the sub-list for method input_type
 	87,  // [87:87] is the sub-list for extension type_name
 	87,  // [87:87] is the sub-list for extension extendee
 	0,   // [0:87] is the sub-list for field type_name
@@ -5353,6 +5367,7 @@ func file_metadata_proto_init() {
 	file_recovery_proto_init()
 	file_revert_proto_init()
 	file_security_proto_init()
+	file_stamps_proto_init()
 	file_traffic_proto_init()
 	file_usage_proto_init()
 	file_voters_proto_init()

@@ -85,6 +85,7 @@ const (
 	Metadata_ReplaceDisk_FullMethodName        = "/gabion.v1.Metadata/ReplaceDisk"
 	Metadata_ReportFull_FullMethodName         = "/gabion.v1.Metadata/ReportFull"
 	Metadata_ReportScrub_FullMethodName        = "/gabion.v1.Metadata/ReportScrub"
+	Metadata_ReportStamps_FullMethodName       = "/gabion.v1.Metadata/ReportStamps"
 	Metadata_ReserveCopy_FullMethodName        = "/gabion.v1.Metadata/ReserveCopy"
 	Metadata_ChangeDisk_FullMethodName         = "/gabion.v1.Metadata/ChangeDisk"
 	Metadata_Propose_FullMethodName            = "/gabion.v1.Metadata/Propose"
@@ -242,6 +243,9 @@ type MetadataClient interface {
 	// ReportScrub records a scrub's progress without changing the volume's version. It ignores a
 	// scrub that has ended. ABORTED: the generation is not the current one.
 	ReportScrub(ctx context.Context, in *ReportScrubRequest, opts ...grpc.CallOption) (*ReportScrubResponse, error)
+	// ReportStamps records the stamps that replicas have stored. It ignores deleted volumes and the
+	// reports of replaced primaries.
+	ReportStamps(ctx context.Context, in *ReportStampsRequest, opts ...grpc.CallOption) (*ReportStampsResponse, error)
 	// ReserveCopy takes a share of the cluster's rate limit for background copying.
 	ReserveCopy(ctx context.Context, in *ReserveCopyRequest, opts ...grpc.CallOption) (*ReserveCopyResponse, error)
 	// ChangeDisk makes a server open or release one of its disks. It is not forwarded.
@@ -889,6 +893,16 @@ func (c *metadataClient) ReportScrub(ctx context.Context, in *ReportScrubRequest
 	return out, nil
 }
 
+func (c *metadataClient) ReportStamps(ctx context.Context, in *ReportStampsRequest, opts ...grpc.CallOption) (*ReportStampsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportStampsResponse)
+	err := c.cc.Invoke(ctx, Metadata_ReportStamps_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *metadataClient) ReserveCopy(ctx context.Context, in *ReserveCopyRequest, opts ...grpc.CallOption) (*ReserveCopyResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReserveCopyResponse)
@@ -1116,6 +1130,9 @@ type MetadataServer interface {
 	// ReportScrub records a scrub's progress without changing the volume's version. It ignores a
 	// scrub that has ended. ABORTED: the generation is not the current one.
 	ReportScrub(context.Context, *ReportScrubRequest) (*ReportScrubResponse, error)
+	// ReportStamps records the stamps that replicas have stored. It ignores deleted volumes and the
+	// reports of replaced primaries.
+	ReportStamps(context.Context, *ReportStampsRequest) (*ReportStampsResponse, error)
 	// ReserveCopy takes a share of the cluster's rate limit for background copying.
 	ReserveCopy(context.Context, *ReserveCopyRequest) (*ReserveCopyResponse, error)
 	// ChangeDisk makes a server open or release one of its disks. It is not forwarded.
@@ -1324,6 +1341,9 @@ func (UnimplementedMetadataServer) ReportFull(context.Context, *ReportFullReques
 }
 func (UnimplementedMetadataServer) ReportScrub(context.Context, *ReportScrubRequest) (*ReportScrubResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportScrub not implemented")
+}
+func (UnimplementedMetadataServer) ReportStamps(context.Context, *ReportStampsRequest) (*ReportStampsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportStamps not implemented")
 }
 func (UnimplementedMetadataServer) ReserveCopy(context.Context, *ReserveCopyRequest) (*ReserveCopyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReserveCopy not implemented")
@@ -2436,6 +2456,24 @@ func _Metadata_ReportScrub_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Metadata_ReportStamps_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportStampsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ReportStamps(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ReportStamps_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ReportStamps(ctx, req.(*ReportStampsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Metadata_ReserveCopy_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReserveCopyRequest)
 	if err := dec(in); err != nil {
@@ -2818,6 +2856,10 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReportScrub",
 			Handler:    _Metadata_ReportScrub_Handler,
+		},
+		{
+			MethodName: "ReportStamps",
+			Handler:    _Metadata_ReportStamps_Handler,
 		},
 		{
 			MethodName: "ReserveCopy",

@@ -1643,6 +1643,10 @@ type Member struct {
 	// The generation in which an extent group last moved off the disk, until a Join confirms that the
 	// disk has discarded the leftover data. 0: no leftover data. Since level 7.
 	MovedGeneration uint64 `protobuf:"varint,6,opt,name=moved_generation,json=movedGeneration,proto3" json:"moved_generation,omitempty"`
+	// The highest stamp that the replica is known to have stored. Since level 10.
+	Stamp uint64 `protobuf:"varint,10,opt,name=stamp,proto3" json:"stamp,omitempty"`
+	// It is marked in, but its disk was rolled back and no other replica can resync it. Since level 10.
+	RolledBack bool `protobuf:"varint,11,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`
 	// The remaining fields are computed for responses and never stored.
 	Leaving       bool `protobuf:"varint,7,opt,name=leaving,proto3" json:"leaving,omitempty"`   // the disk is drained or lost, and still has extent groups to move
 	Leftover      bool `protobuf:"varint,8,opt,name=leftover,proto3" json:"leftover,omitempty"` // the disk is reachable and may hold data for the primary to discard
@@ -1721,6 +1725,20 @@ func (x *Member) GetMovedGeneration() uint64 {
 		return x.MovedGeneration
 	}
 	return 0
+}
+
+func (x *Member) GetStamp() uint64 {
+	if x != nil {
+		return x.Stamp
+	}
+	return 0
+}
+
+func (x *Member) GetRolledBack() bool {
+	if x != nil {
+		return x.RolledBack
+	}
+	return false
 }
 
 func (x *Member) GetLeaving() bool {
@@ -2531,6 +2549,7 @@ type MoveRun struct {
 	// The new placement: one disk replaced in its position, or (since level 9) one appended.
 	Run           *Run      `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`
 	Members       []*Member `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"` // the newly sealed replica, if the disk had no extent group yet
+	Stamp         uint64    `protobuf:"varint,3,opt,name=stamp,proto3" json:"stamp,omitempty"`    // stored by the new disk after it had the whole group. Since level 10
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2577,6 +2596,13 @@ func (x *MoveRun) GetMembers() []*Member {
 		return x.Members
 	}
 	return nil
+}
+
+func (x *MoveRun) GetStamp() uint64 {
+	if x != nil {
+		return x.Stamp
+	}
+	return 0
 }
 
 // Removes a disk from extent groups that have more replicas than the volume wants. Their other
@@ -3030,14 +3056,18 @@ const file_objects_proto_rawDesc = "" +
 	"\vIncarnation\x12\x12\n" +
 	"\x04boot\x18\x01 \x01(\tR\x04boot\x12\x18\n" +
 	"\aprocess\x18\x02 \x01(\tR\aprocess\x12\x1a\n" +
-	"\binstance\x18\x03 \x01(\tR\binstance\"\xf9\x02\n" +
+	"\binstance\x18\x03 \x01(\tR\binstance\"\xb0\x03\n" +
 	"\x06Member\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12-\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x17.gabion.v1.Member.StateR\x05state\x128\n" +
 	"\vincarnation\x18\x03 \x01(\v2\x16.gabion.v1.IncarnationR\vincarnation\x12/\n" +
 	"\x13admitted_generation\x18\x04 \x01(\x04R\x12admittedGeneration\x12\x16\n" +
 	"\x06chosen\x18\x05 \x01(\bR\x06chosen\x12)\n" +
-	"\x10moved_generation\x18\x06 \x01(\x04R\x0fmovedGeneration\x12\x18\n" +
+	"\x10moved_generation\x18\x06 \x01(\x04R\x0fmovedGeneration\x12\x14\n" +
+	"\x05stamp\x18\n" +
+	" \x01(\x04R\x05stamp\x12\x1f\n" +
+	"\vrolled_back\x18\v \x01(\bR\n" +
+	"rolledBack\x12\x18\n" +
 	"\aleaving\x18\a \x01(\bR\aleaving\x12\x1a\n" +
 	"\bleftover\x18\b \x01(\bR\bleftover\x12\x12\n" +
 	"\x04full\x18\t \x01(\bR\x04full\"/\n" +
@@ -3145,10 +3175,11 @@ const file_objects_proto_rawDesc = "" +
 	"\x05least\x18\x03 \x01(\rR\x05least\x12\x12\n" +
 	"\x04full\x18\x04 \x01(\bR\x04full\"1\n" +
 	"\x04Join\x12)\n" +
-	"\x06member\x18\x01 \x01(\v2\x11.gabion.v1.MemberR\x06member\"X\n" +
+	"\x06member\x18\x01 \x01(\v2\x11.gabion.v1.MemberR\x06member\"n\n" +
 	"\aMoveRun\x12 \n" +
 	"\x03run\x18\x01 \x01(\v2\x0e.gabion.v1.RunR\x03run\x12+\n" +
-	"\amembers\x18\x02 \x03(\v2\x11.gabion.v1.MemberR\amembers\":\n" +
+	"\amembers\x18\x02 \x03(\v2\x11.gabion.v1.MemberR\amembers\x12\x14\n" +
+	"\x05stamp\x18\x03 \x01(\x04R\x05stamp\":\n" +
 	"\vDropReplica\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12\x12\n" +
 	"\x04runs\x18\x02 \x03(\rR\x04runs\"\x15\n" +

@@ -889,6 +889,7 @@ type FoundImage struct {
 	Size          int64                  `protobuf:"varint,7,opt,name=size,proto3" json:"size,omitempty"`
 	Written       []uint32               `protobuf:"varint,8,rep,packed,name=written,proto3" json:"written,omitempty"` // extent groups that may have data, ascending
 	Absent        []uint32               `protobuf:"varint,9,rep,packed,name=absent,proto3" json:"absent,omitempty"`   // extent groups that its record places here and it lacks, ascending
+	Stamp         uint64                 `protobuf:"varint,10,opt,name=stamp,proto3" json:"stamp,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -984,6 +985,13 @@ func (x *FoundImage) GetAbsent() []uint32 {
 		return x.Absent
 	}
 	return nil
+}
+
+func (x *FoundImage) GetStamp() uint64 {
+	if x != nil {
+		return x.Stamp
+	}
+	return 0
 }
 
 // Creates, closed, a volume that only the disks know.
@@ -1379,7 +1387,7 @@ const file_recovery_proto_rawDesc = "" +
 	"\x05after\x18\x03 \x01(\tR\x05after\"W\n" +
 	"\x12ListImagesResponse\x12-\n" +
 	"\x06images\x18\x01 \x03(\v2\x15.gabion.v1.FoundImageR\x06images\x12\x12\n" +
-	"\x04next\x18\x02 \x01(\tR\x04next\"\xe7\x01\n" +
+	"\x04next\x18\x02 \x01(\tR\x04next\"\xfd\x01\n" +
 	"\n" +
 	"FoundImage\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x12\n" +
@@ -1390,7 +1398,9 @@ const file_recovery_proto_rawDesc = "" +
 	"\x06sealed\x18\x06 \x01(\x04R\x06sealed\x12\x12\n" +
 	"\x04size\x18\a \x01(\x03R\x04size\x12\x18\n" +
 	"\awritten\x18\b \x03(\rR\awritten\x12\x16\n" +
-	"\x06absent\x18\t \x03(\rR\x06absentB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"\x06absent\x18\t \x03(\rR\x06absent\x12\x14\n" +
+	"\x05stamp\x18\n" +
+	" \x01(\x04R\x05stampB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_recovery_proto_rawDescOnce sync.Once

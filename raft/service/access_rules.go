@@ -104,6 +104,7 @@ var rules = map[string]rule{
 	"ReportEvent":  {allow: byPeers},
 	"ReportFull":   {allow: byPeers},
 	"ReportScrub":  {allow: byPeers},
+	"ReportStamps": {allow: byPeers},
 	"GetPrimary":   {allow: byPeers},
 	"Grant":        {allow: byPeers},
 	"Resign":       {allow: byPeers},

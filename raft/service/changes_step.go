@@ -95,7 +95,7 @@ func (d *diff) markUnequal(ctx context.Context, m *block.ChangeMap, c compared, 
 }
 
 func (c compared) imageOn(m *metapb.Member) *metapb.ImageRef {
-	return &metapb.ImageRef{VolumeId: c.GetId(), AdmittedGeneration: m.GetAdmittedGeneration()}
+	return &metapb.ImageRef{VolumeId: c.GetId(), AdmittedGeneration: m.GetAdmittedGeneration(), Stamp: m.GetStamp()}
 }
 
 // ask completes a request for m's range of a snapshot's image, and sends it to the member's server.

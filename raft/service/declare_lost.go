@@ -56,7 +56,7 @@ func (s *Service) DeclareLost(ctx context.Context, in *metapb.DeclareLostRequest
 func completeCopies(v *metadata.View, id block.VolumeID, there func(disk string) bool) func(func(uint32, []string) bool) {
 	counts := map[string]bool{} // each disk is asked once, however many runs there are
 	for _, m := range v.Members(id) {
-		counts[m.GetDiskId()] = m.GetState() == metapb.Member_IN && there(m.GetDiskId())
+		counts[m.GetDiskId()] = m.GetState() == metapb.Member_IN && !m.GetRolledBack() && there(m.GetDiskId())
 	}
 	return func(yield func(uint32, []string) bool) {
 		for run := range v.Runs(id) {

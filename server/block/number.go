@@ -13,6 +13,8 @@ type (
 	SessionNumber uint64
 	// Sequence orders a primary's writes within one generation.
 	Sequence uint64
+	// Stamp dates a replica's content. It rises while the volume is written, across generations.
+	Stamp uint64
 )
 
 // Incarnation identifies one period in which a disk is open. Equal incarnations mean that the same

@@ -17,6 +17,9 @@ type Evidence struct {
 	// Content is the generation of the image's data. It is below the sealed generation only on a
 	// disk that was found to be rolled back.
 	Content Generation
+	// Stamp is the image's stamp. Of two in-sync replicas, the one with the lower stamp may have been
+	// rolled back.
+	Stamp Stamp
 }
 
 // Standing says whether a set of disks has the flushed writes of an extent group.
@@ -36,8 +39,9 @@ func (v Standing) String() string { return [...]string{"missing", "unproven", "p
 type RunProof struct {
 	Index    RunIndex
 	Standing Standing
-	// InSync lists the disks of the set that are in sync by the newest layout, and Stale the
-	// group's other disks in the set, which may lack flushed writes. Both have the best disk first.
+	// InSync lists the disks of the set that are in sync by the newest layout and have the highest
+	// stamp among those. Stale lists the group's other disks in the set, which may lack flushed
+	// writes. Both have the best disk first.
 	InSync, Stale []DiskID
 	// Needs lists the disks that prevent a proof, because they are absent, rolled back or without
 	// a current record. It is empty exactly if the group is Proven.
@@ -66,7 +70,7 @@ func Prove(found []Evidence) Proof {
 	}
 	found = slices.Clone(found)
 	slices.SortFunc(found, func(a, b Evidence) int {
-		return cmp.Or(cmp.Compare(b.Content, a.Content), b.Layout.Compare(a.Layout), a.Disk.Compare(b.Disk.UUID))
+		return cmp.Or(cmp.Compare(b.Content, a.Content), cmp.Compare(b.Stamp, a.Stamp), b.Layout.Compare(a.Layout), a.Disk.Compare(b.Disk.UUID))
 	})
 	l := slices.MaxFunc(found, func(a, b Evidence) int { return a.Layout.Compare(b.Layout) }).Layout
 	if l == nil {
@@ -99,10 +103,20 @@ func (l *Layout) contradictedBy(e Evidence) bool {
 // proveRun judges one extent group of the newest layout. found has the best disk first.
 func proveRun(l *Layout, r LayoutRun, found []Evidence) RunProof {
 	p := RunProof{Index: r.Index}
+	inSync := func(e Evidence) bool {
+		m := l.Member(e.Disk)
+		return slices.Contains(r.Disks, e.Disk) && m.In && e.Content >= m.Admitted
+	}
+	var newest Stamp
 	for _, e := range found {
-		switch m := l.Member(e.Disk); {
+		if inSync(e) {
+			newest = max(newest, e.Stamp)
+		}
+	}
+	for _, e := range found {
+		switch {
 		case !slices.Contains(r.Disks, e.Disk):
-		case m.In && e.Content >= m.Admitted:
+		case inSync(e) && e.Stamp == newest:
 			p.InSync = append(p.InSync, e.Disk)
 		default:
 			p.Stale = append(p.Stale, e.Disk)

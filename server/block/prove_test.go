@@ -14,6 +14,13 @@ func holding(l *Layout, letters string) (found []Evidence) {
 	return found
 }
 
+func stamped(found []Evidence) []Evidence {
+	for i := range found {
+		found[i].Stamp++
+	}
+	return found
+}
+
 // tell lists each group as: standing, in-sync disks, stale disks, needed disks.
 func tell(p Proof) (text string) {
 	letters := func(list []DiskID) (s string) {
@@ -56,6 +63,7 @@ func TestProve(t *testing.T) {
 		"it has not moved on":      {holding(moving, "ab"), "proven a//; proven a//; proven a//; complete true"},
 		"a group has no disk":      {holding(spread, "ab"), "proven ab//; missing //cd; complete false"},
 		"generation before serial": {slices.Concat(holding(left, "a"), holding(reopened, "bc")), "proven bc/a/; complete true"},
+		"a was rolled back":        {append(holding(all, "a"), stamped(holding(all, "bc"))...), "proven bc/a/; complete true"},
 		"c has no record":          {append(holding(all, "ab"), Evidence{Disk: c, Content: 5}), "unproven abc//c; complete false"},
 		"an older server used c":   {append(holding(all, "ab"), Evidence{Disk: c, Layout: all, Content: 6}), "unproven cab//c; complete false"},
 		"c was rolled back": {

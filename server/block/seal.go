@@ -23,6 +23,9 @@ type Seal struct {
 	// Layouts means that the primary maintains layout records. Any other seal ends the currency of
 	// the replica's record.
 	Layouts bool
+	// Stamp is the highest stamp that the replica is known to have stored. An image with a lower one
+	// was rolled back.
+	Stamp Stamp
 }
 
 // Sealed is a replica's reply to a Seal.
@@ -45,6 +48,8 @@ type Sealed struct {
 	Suspect bool
 	// Layouts means that Seal.Layouts was set, and that the replica can store layout records.
 	Layouts bool
+	// Stamp is the replica's stamp after the seal.
+	Stamp Stamp
 }
 
 // PromiseTime is the length of a read lease ("promise"), during which the replica answers no seal

@@ -19,6 +19,7 @@ const (
 	headerPayload = 68  // bytes before the CRC
 	headerSector  = 508 // bytes before the second CRC of version 2
 	headerLayout  = 72  // in the extension area: repeats the counter while the layout record is current
+	headerStamp   = 80  // in the extension area: the stamp and its CRC, or zeros
 )
 
 var (
@@ -38,6 +39,7 @@ type header struct {
 	// layoutCurrent means that everything that used the image since its layout record was stored has
 	// maintained that record. A server that does not know the field writes zeros over it.
 	layoutCurrent bool
+	stamp         block.Stamp // only grows, unless a server of an earlier release writes zeros over it
 }
 
 func (h *header) offset() int64 { return int64((h.counter+1)%2) * pageSize }
@@ -58,6 +60,10 @@ func (h *header) encode() []byte {
 	le.PutUint32(p[headerPayload:], crc32c.Checksum(p[:headerPayload]))
 	if h.layoutCurrent {
 		le.PutUint64(p[headerLayout:], h.counter)
+	}
+	if h.stamp != 0 {
+		le.PutUint64(p[headerStamp:], uint64(h.stamp))
+		le.PutUint32(p[headerStamp+8:], crc32c.Checksum(p[:headerStamp+8]))
 	}
 	if h.format2 {
 		le.PutUint32(p[headerSector:], crc32c.Checksum(p[headerPayload+4:headerSector]))
@@ -100,6 +106,10 @@ func decodeHeader(p []byte) (header, error) {
 	}
 	h.content = h.generation - block.Generation(le.Uint64(p[60:]))
 	h.layoutCurrent = h.counter != 0 && le.Uint64(p[headerLayout:]) == h.counter
+	h.stamp = block.Stamp(le.Uint64(p[headerStamp:]))
+	if h.stamp != 0 && le.Uint32(p[headerStamp+8:]) != crc32c.Checksum(p[:headerStamp+8]) {
+		return header{}, fmt.Errorf("%w: no valid header", block.ErrCorrupt)
+	}
 	copy(h.volume.UUID[:], p[20:36])
 	if err := (block.Geometry{ExtentSize: h.extentSize}).Validate(); err != nil {
 		return header{}, fmt.Errorf("%w: %w", block.ErrCorrupt, err)

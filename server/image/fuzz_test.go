@@ -12,7 +12,7 @@ func FuzzDecodeHeader(f *testing.F) {
 	f.Add(h.encode(), []byte{})
 	f.Add([]byte("GABIONIX"), h.encode())
 	old := h.encode()
-	h.format2, h.counter = true, 10
+	h.format2, h.counter, h.stamp = true, 10, 7
 	f.Add(old, h.encode())
 	f.Add(old, h.encode()[:headerSector])
 	f.Fuzz(func(t *testing.T, a, b []byte) {

@@ -105,7 +105,7 @@ func writeNewLayout(dir vfs.Dir, record []byte) error {
 // readEvidence reads the layout record in an image's directory, given the image's header. A record
 // that is missing, damaged, unreadable or of a newer version counts as none.
 func readEvidence(dir vfs.Dir, disk block.DiskID, h header) block.Evidence {
-	e := block.Evidence{Disk: disk, Content: h.content}
+	e := block.Evidence{Disk: disk, Content: h.content, Stamp: h.stamp}
 	if c, err := readLayoutFile(dir, h.volume); err == nil {
 		e.Layout = c.newest()
 	}

@@ -43,6 +43,10 @@ type (
 	Metadata = core.Metadata
 	// FullReporter is a Metadata whose planner can make room on full disks.
 	FullReporter = core.FullReporter
+	// StampKeeper is a Member that can store stamps.
+	StampKeeper = core.StampKeeper
+	// StampReporter is a Metadata that witnesses stamps.
+	StampReporter = core.StampReporter
 	// ScrubReporter is a Metadata that orders scrubs.
 	ScrubReporter = core.ScrubReporter
 )
@@ -59,6 +63,8 @@ type (
 	Move = core.Move
 	// Scrub is the progress of one verification of all replicas.
 	Scrub = core.Scrub
+	// ReplicaStamp says that a replica has stored a stamp.
+	ReplicaStamp = core.ReplicaStamp
 	// Remedy is the planner's answer to a full disk.
 	Remedy = core.Remedy
 	// Membership is the metadata record of one replica.
@@ -147,6 +153,10 @@ type (
 	AskTurn = core.AskTurn
 	// StoreLayout replaces a replica's layout record.
 	StoreLayout = core.StoreLayout
+	// StoreStamp raises a replica's stamp.
+	StoreStamp = core.StoreStamp
+	// ReportStamps records the stamps of a volume's replicas in the metadata.
+	ReportStamps = core.ReportStamps
 	// HangUp closes the link to a remote replica.
 	HangUp = core.HangUp
 	// Place asks where to allocate extent groups.

@@ -28,6 +28,8 @@ func (v *volume) call(a Action) {
 		v.event(func(c *Core) { c.Born(a.Copy, err) })
 	case StoreLayout:
 		v.storeLayout(a)
+	case StoreStamp, ReportStamps:
+		v.stamp(a)
 	case GrowCopy:
 		err := v.hit("primary.grow")
 		if err == nil {

@@ -81,11 +81,12 @@ func (v *volume) syncAll(ctx context.Context) error {
 	v.mu.Lock()
 	v.durable = durable
 	v.mu.Unlock()
+	equal := v.stampFinally(ctx, plan, errs) && plan.Equal && durable
 	for i, cp := range plan.Copies {
 		switch err := errs[i]; {
 		case err == nil:
 			calls.Go(func() { // a failure only leaves extra dirty bits
-				_ = v.await(ctx, func() error { return cp.Member.ClearMarks(ctx, g, plan.Upto, plan.Equal && durable) })
+				_ = v.await(ctx, func() error { return cp.Member.ClearMarks(ctx, g, plan.Upto, equal) })
 			})
 		case cp.Local() && !errors.Is(err, block.ErrStale):
 			errs[i] = fmt.Errorf("volume %s: final sync of disk %s: %w", v.name, cp.Disk, err)

@@ -41,6 +41,7 @@ type Manager struct {
 	lookups, grants, queries, commands callQueue
 	waking                             *workQueue
 	pacer                              pacer
+	witness                            *witness
 
 	// pairs maps two disks to a chan struct{} that limits their concurrent repair steps, so that a
 	// hung disk blocks only its own repairs.
@@ -83,7 +84,7 @@ func New(cfg Config) (*Manager, error) {
 		return nil, err
 	}
 	m := &Manager{
-		cfg: cfg, log: cfg.Log,
+		cfg: cfg, log: cfg.Log, witness: newWitness(cfg.Metadata),
 		events: make(chan Event, eventsKept), checks: make(chan struct{}, maxChecks),
 		migrations: make(chan struct{}, maxMigrations), rebuilds: make(chan struct{}, maxMigrations),
 		volumes: make(map[block.VolumeID]*opening), toCheck: make(map[block.VolumeID]*workCheck),
@@ -98,6 +99,7 @@ func New(cfg Config) (*Manager, error) {
 	m.ctx, m.cancel = context.WithCancel(context.Background())
 	m.wg.Go(m.runTicker)
 	m.wg.Go(m.runReporter)
+	m.wg.Go(func() { m.witness.run(m.ctx) })
 	return m, nil
 }
 

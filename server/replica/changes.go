@@ -12,6 +12,7 @@ import (
 type InSyncImage struct {
 	Volume   block.VolumeID
 	Admitted block.Generation
+	Stamp    block.Stamp
 }
 
 // Diff marks the blocks of m in which a snapshot's image may differ from that of base on the same
@@ -49,6 +50,10 @@ func (s *Store) inSyncImage(disk block.DiskID, want InSyncImage) (*image.Image, 
 		if err == nil && img.Content() < want.Admitted {
 			return nil, fmt.Errorf("%w: disk %s has volume %s as of generation %d, but was admitted in generation %d",
 				block.ErrStale, disk, want.Volume, img.Content(), want.Admitted)
+		}
+		if err == nil && img.Stamp() < want.Stamp {
+			return nil, fmt.Errorf("%w: disk %s was rolled back: it has volume %s with stamp %d, but once stored stamp %d",
+				block.ErrStale, disk, want.Volume, img.Stamp(), want.Stamp)
 		}
 		return img, err
 	}

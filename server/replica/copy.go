@@ -82,15 +82,9 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 	if err != nil {
 		return block.Sealed{}, c.wrap("seal", err)
 	}
-	before := img.Content()
 	var unsettled []block.RunIndex
 	if g >= img.Generation() { // otherwise img.Seal rejects the generation below
-		moved := by.Moved
-		// Since the rollback or the clone, any group may have migrated away.
-		if before < by.Admitted || !img.Sealed() {
-			moved = max(moved, before)
-		}
-		if unsettled, err = compare(img, by.Born, moved); err != nil {
+		if unsettled, err = examine(img, by); err != nil {
 			return block.Sealed{}, c.wrap("seal", err)
 		}
 		if err = c.outwait(ctx, img.Generation(), by); err == nil && !by.Layouts {
@@ -100,6 +94,7 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 			return block.Sealed{}, c.wrap("seal", err)
 		}
 	}
+	before := img.Content()
 	if err := img.Seal(g, by.Admitted); err != nil {
 		return block.Sealed{}, c.wrap("seal", err)
 	}
@@ -116,7 +111,7 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 	s := block.Sealed{
 		Incarnation: c.disk.Incarnation(), Generation: before,
 		Unflushed: img.Unflushed(by.Born), Lost: img.Lost(by.Born), Unsettled: unsettled, Suspect: img.Suspect(),
-		Layouts: by.Layouts,
+		Layouts: by.Layouts, Stamp: img.Stamp(),
 	}
 	if err := c.disk.Err(); err != nil {
 		return block.Sealed{}, c.wrap("seal", err)
@@ -125,6 +120,19 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 	c.ticket.Store(t)
 	c.seat.open(t)
 	return s, nil
+}
+
+// examine records whether the image was rolled back, and returns the extent groups to settle.
+func examine(img *image.Image, by block.Seal) ([]block.RunIndex, error) {
+	if err := img.RequireStamp(by.Stamp, by.Admitted); err != nil {
+		return nil, err
+	}
+	moved := by.Moved
+	// Since the rollback or the clone, any group may have migrated away.
+	if img.Content() < by.Admitted || !img.Sealed() {
+		moved = max(moved, img.Generation())
+	}
+	return compare(img, by.Born, moved)
 }
 
 // compare returns the extent groups to settle. It rejects a volume map that lacks groups which were

@@ -48,7 +48,7 @@ const (
 		"RevertVolume UpdateLoad ExportMetadata AcceptLoss"
 	serverRights = readerRights + "nbd relay raft replica ConfigureTLS Enroll RegisterNode ReportDisks ReportEvent ReportFull ReportScrub GetPrimary " +
 		"Grant Resign PlaceRuns ReplaceDisk ReserveCopy Propose HandOver ChangeDisk GetProgress Locate GetServerTLS " +
-		"DiffImages ListImages"
+		"DiffImages ListImages ReportStamps"
 )
 
 // B165: every port and RPC refuses every client without the right to it, and says why.

@@ -152,6 +152,11 @@ func (c *cell) apply(kind string, cmd *metapb.Command) metadata.Result {
 		c.leader.noteProgress(cmd.GetFenced())
 		c.countCommand(before, cmd)
 	}
+	if after.Stamps() && !before.Stamps() { // each server notices that in its copy of the state
+		for id := range volumesOf(after) {
+			c.tell(id)
+		}
+	}
 	for _, e := range r.Events {
 		if id, err := block.ParseUUID(e.VolumeId); err == nil {
 			c.tell(block.VolumeID{UUID: id})

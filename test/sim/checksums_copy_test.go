@@ -109,7 +109,7 @@ func TestScrubAfterAnAbandonedRepair(t *testing.T) {
 	s, dev := filled(t, 1, setup{copies: 2})
 	s.do(dev, write(victimAt, blockSize).withFUA())
 	s.on(0).badBlocks, s.on(1).badBlocks = []int64{victimAt}, []int64{victimAt}
-	s.killed()
+	s.killedAll()
 	s.fails(dev, read(victimAt, blockSize))
 	s.do(dev, write(victimAt, blockSize))
 	s.scrubFinds(0, 0, 0)

@@ -310,7 +310,7 @@ func TestScrubResumes(t *testing.T) {
 		s.on(0).hold(looks)
 		s.run(time.Second)
 	}
-	s.killed()
+	s.server.find(s.id).handOver()
 	s.on(0).release(looks)
 	if r := s.scrubbed(); r.Id != 1 || r.Repaired != 2 || r.Partial || r.Checked != filledSize+blockSize {
 		s.failf("the scrub ended with {%v}", r)

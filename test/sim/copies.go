@@ -154,7 +154,7 @@ func (s *sim) leftovers() error {
 		n.collect()
 		for _, d := range n.host.disks {
 			// Damage to a group that was never written stays until the group is allocated again.
-			if d.broken || d.harm.data || d.allocated(s.id) == 0 {
+			if d.broken || d.rolledBack || d.harm.data || d.allocated(s.id) == 0 {
 				continue
 			}
 			for run := block.RunIndex(0); int64(run)*runSize < s.volume().Size; run++ {

@@ -29,6 +29,7 @@ type faults struct {
 	bold      bool
 	blackouts bool
 	parted    bool // after an outage, the victim may hold the only in-sync replica
+	past      rollbacks
 }
 
 func newFaults(o *owner) *faults {
@@ -61,6 +62,10 @@ func newFaults(o *owner) *faults {
 	}
 	if o.copies > 1 && !o.rots && o.chance(8) {
 		f.kinds = append(f.kinds, f.blackout)
+	}
+	if o.copies > 1 && !o.rots && o.chance(50) {
+		f.kinds = append(f.kinds, f.backUp, f.rollBack, f.rollBack, f.rollBack)
+		o.after(o.between(0, time.Second), f.backUp)
 	}
 	return f
 }
@@ -127,7 +132,7 @@ func (f *faults) weak() *server {
 
 // frail returns a server that may become unreachable but must not lose data.
 func (f *faults) frail() *server {
-	if f.bold {
+	if f.bold && !f.recoversFromRollback() {
 		f.parted = true
 		return f.anyServer()
 	}
@@ -173,6 +178,9 @@ func (f *faults) powerCut() {
 }
 
 func (f *faults) blackout() {
+	if f.recoversFromRollback() {
+		return
+	}
 	f.blackouts = true
 	for _, s := range f.net.servers {
 		s.cutPower()

@@ -210,6 +210,10 @@ func TestH27RecordBeforeData(t *testing.T) {
 				}
 				break
 			}
+			if n1.broken == nil { // the power cut may have followed the answer
+				n1.connect()
+				s.back(n1)
+			}
 			if n1.broken != nil {
 				n1 = s.afresh(n1)
 			}

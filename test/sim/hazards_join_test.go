@@ -274,7 +274,7 @@ func TestH53DiskFromThePast(t *testing.T) {
 			s.on(1).host.server.start()
 			s.same()
 			c.host.server.cutPower()
-			c.mem = past
+			c.mem, s.net.ledger(s.id).excused = past, true
 			c.hold(seals)
 			c.host.server.start()
 			s.until("its seal", func() bool { return len(c.held[seals]) > 0 })

@@ -55,6 +55,8 @@ type disk struct {
 
 	unsynced map[block.VolumeID][]*block.Request // the client writes since the last sync
 
+	rolledBack bool // it was restored from a backup, with data that no metadata knows of any more
+
 	harm      harm
 	badReads  int     // number of injected read errors
 	badBlocks []int64 // offsets of image blocks that cannot be read until they are overwritten

@@ -182,6 +182,9 @@ func (d *disk) durableRecord(id block.VolumeID) durableRecord {
 // written group unproven. A set proves the most if it has every disk whose record is not newer than
 // its newest, so it is enough to try those sets.
 func (n *network) judgeLayouts(id block.VolumeID) {
+	if n.rolledBack { // a restored disk proves its older content; provenAtRest still applies
+		return
+	}
 	l, found := n.ledger(id), n.evidence(id)
 	proven := map[block.RunIndex]bool{}
 	for k := range found {

@@ -22,6 +22,7 @@ type network struct {
 	ledgers      map[block.VolumeID]*ledger
 
 	overwhelmed bool // a scenario damages more than checksums can repair
+	rolledBack  bool // a disk was restored from a backup
 }
 
 func newNetwork(w *world) *network {

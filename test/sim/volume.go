@@ -353,6 +353,8 @@ func (v *volume) copyData(a primary.Action) {
 	switch a := a.(type) {
 	case primary.StoreLayout:
 		v.storeLayout(a)
+	case primary.StoreStamp:
+		v.storeStamp(a)
 	case primary.Check:
 		v.check(a)
 	case primary.Survey:
@@ -393,6 +395,8 @@ func (v *volume) askCell(a primary.Action) {
 		})
 	case primary.ReportScrub:
 		v.reportScrub(a)
+	case primary.ReportStamps:
+		v.reportStamps(a)
 	case primary.AskTurn:
 		v.takeTurn(a)
 	case primary.MoveOver: // nothing limits moves here

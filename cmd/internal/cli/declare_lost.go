@@ -33,7 +33,9 @@ data.
 
 Without --replica, the command only lists the replicas. It is refused while all
 of the volume has a reachable in-sync replica. If no single disk holds the whole
-volume, name several. DISK is NODE:PATH, a disk id, or a unique prefix of an id.`,
+volume, name several. DISK is NODE:PATH, a disk id, or a unique prefix of an id.
+
+A replica whose disk was rolled back to an older state counts as stale.`,
 		Example: `  gabion volume declare-lost db
   gabion volume declare-lost db --replica n3:/disks/1`,
 	}
@@ -100,6 +102,9 @@ func showReplicas(t *table, members []memberView, diskName func(string) string) 
 			if !m.LeftAt.IsZero() {
 				since = age(m.LeftAt)
 			}
+		}
+		if m.RolledBack {
+			state, since = "rolled-back", "unknown"
 		}
 		t.row(diskName(m.DiskID), m.Rack, choose(m.Away, "no", "yes"), state, since, fmt.Sprint(m.Generation))
 	}

@@ -116,6 +116,8 @@ type (
 		LeftAt     time.Time `json:"left_at,omitzero"`  // when it was marked out, if known
 		Leaving    bool      `json:"leaving,omitempty"` // its data is moving to other disks
 		Runs       int64     `json:"runs"`              // extent groups on this disk
+		// RolledBack means that it is marked in, but its disk has older content that is not served.
+		RolledBack bool `json:"rolled_back,omitempty"`
 	}
 	eventView struct {
 		Index      uint64    `json:"index"`
@@ -219,7 +221,7 @@ func viewDetails(r *metapb.GetVolumeResponse) volumeDetails {
 		d.Move = &replicaMoveView{m.GetFromDisk(), m.GetToDisk(), int64(len(m.GetRuns())), strings.ToLower(m.GetReason().String()), m.GetUrgent()}
 	}
 	for i, m := range r.GetMembers() {
-		view := memberView{DiskID: m.GetDiskId(), State: memberStates[m.GetState()], Generation: m.GetAdmittedGeneration()}
+		view := memberView{DiskID: m.GetDiskId(), State: memberStates[m.GetState()], Generation: m.GetAdmittedGeneration(), RolledBack: m.GetRolledBack()}
 		if at := r.GetPlaces(); i < len(at) { // an older server sends no places
 			view.Node, view.Rack, view.Away, view.LeftAt = at[i].GetNode(), at[i].GetRack(), at[i].GetAway(), unixTime(at[i].GetLeftAt())
 			view.Used, view.Exclusive, view.Leaving, view.Runs = at[i].GetUsed(), at[i].Exclusive, m.GetLeaving(), at[i].GetRuns()

@@ -46,7 +46,7 @@ type replica struct {
 // compareAge is negative if r is newer than o, by the generation of its data and then by its record.
 func (r *replica) compareAge(o *replica) int {
 	a, b := r.image.Evidence, o.image.Evidence
-	return cmp.Or(cmp.Compare(b.Content, a.Content), b.Layout.Compare(a.Layout))
+	return cmp.Or(cmp.Compare(b.Content, a.Content), cmp.Compare(b.Stamp, a.Stamp), b.Layout.Compare(a.Layout))
 }
 
 // openVolume opens a volume's images. One that cannot be opened becomes a note.

@@ -46,5 +46,5 @@ func (s *Server) diffImages(ctx context.Context, in *metapb.DiffImagesRequest) (
 
 func inSyncImage(ref *metapb.ImageRef) (replica.InSyncImage, error) {
 	id, err := metapb.ParseVolumeID("volume id", ref.GetVolumeId())
-	return replica.InSyncImage{Volume: id, Admitted: block.Generation(ref.GetAdmittedGeneration())}, err
+	return replica.InSyncImage{Volume: id, Admitted: block.Generation(ref.GetAdmittedGeneration()), Stamp: block.Stamp(ref.GetStamp())}, err
 }

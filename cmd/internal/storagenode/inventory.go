@@ -65,7 +65,7 @@ func (s *Server) findImage(disk block.DiskID, volume block.VolumeID) (*metapb.Fo
 	}
 	found := &metapb.FoundImage{
 		VolumeId: volume.String(), Name: adapt.TruncateText(f.Description.Name),
-		Current: f.Current, Content: uint64(f.Content), Sealed: uint64(f.Sealed), Size: f.Size,
+		Current: f.Current, Content: uint64(f.Content), Sealed: uint64(f.Sealed), Size: f.Size, Stamp: uint64(f.Stamp),
 	}
 	for _, run := range f.Written {
 		found.Written = append(found.Written, uint32(run))

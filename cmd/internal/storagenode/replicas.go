@@ -2,6 +2,7 @@ package storagenode
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"strconv"
@@ -87,11 +88,19 @@ func description(v primary.VolumeInfo) image.Description {
 
 func (c replicaConnector) CheckUnwritten(ctx context.Context, id block.VolumeID, members []primary.Membership) error {
 	except := make([]block.DiskID, 0, len(members))
+	var admitted block.Generation
+	var stamp block.Stamp
 	for _, m := range members {
-		except = append(except, m.Disk)
+		except, admitted, stamp = append(except, m.Disk), max(admitted, m.Admitted), max(stamp, m.Stamp)
 	}
 	checked := make(chan error, 1)
-	go func() { checked <- c.store.CheckUnwritten(id, except) }() // a disk may hang
+	go func() { // a disk may hang
+		err := c.store.CheckUnwritten(id, except)
+		if errors.Is(err, block.ErrPrecondition) {
+			err = c.store.CheckUnwritten(id, append(except, c.store.Predating(id, admitted, stamp)...))
+		}
+		checked <- err
+	}()
 	select {
 	case err := <-checked:
 		return err

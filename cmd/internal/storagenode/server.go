@@ -144,6 +144,7 @@ func (s *Server) steps() []daemon.Step {
 		daemon.Loop("metadata watch", func(ctx context.Context) { s.follower.run(ctx) }),
 		daemon.Loop("leader watch", s.followLeader),
 		daemon.Loop("recheck", s.recheckRestartedDisks),
+		daemon.Loop("stamps", s.enableStamps),
 		daemon.Loop("resignation", func(ctx context.Context) { s.resigner().run(ctx) }),
 		{Name: "nbd", Start: s.startNBD, Stop: s.stopNBD},
 		{Name: "handover", Stop: s.handOverAll},

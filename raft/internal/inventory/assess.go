@@ -26,6 +26,7 @@ type Assessment struct {
 type assessor struct {
 	view    *metadata.View
 	volume  *metapb.Volume
+	members []*metapb.Member // of the stale metadata
 	listed  func(block.DiskID) bool
 	all     []*Image // newest content first
 	usable  []*Image // the same, without those that a revert has discarded
@@ -40,7 +41,7 @@ type assessor struct {
 
 // Assess judges a closed volume. It treats the discarded disks as if they were not inventoried.
 func (inv Inventory) Assess(v *metadata.View, id block.VolumeID, discard ...block.DiskID) Assessment {
-	a := &assessor{view: v, volume: v.Volume(id), byDisk: map[block.DiskID]*Image{}}
+	a := &assessor{view: v, volume: v.Volume(id), members: v.Members(id), byDisk: map[block.DiskID]*Image{}}
 	a.listed = func(d block.DiskID) bool { return inv[d] != nil && !slices.Contains(discard, d) }
 	a.all = slices.DeleteFunc(inv.images(id), func(img *Image) bool { return !a.listed(img.Disk) })
 	a.chooseBase(id)

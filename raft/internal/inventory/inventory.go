@@ -35,7 +35,7 @@ func (l Listing) Add(disk block.DiskID, found *metapb.FoundImage) error {
 		return err
 	}
 	img := &Image{
-		Evidence: block.Evidence{Disk: disk, Content: block.Generation(found.Content)},
+		Evidence: block.Evidence{Disk: disk, Content: block.Generation(found.Content), Stamp: block.Stamp(found.Stamp)},
 		Name:     found.Name, Sealed: block.Generation(found.Sealed), Size: found.Size, Written: found.Written, Absent: found.Absent,
 	}
 	if layout, err := block.DecodeLayout(found.Layout); err == nil && layout.Volume == id {
@@ -53,7 +53,7 @@ func (inv Inventory) images(id block.VolumeID) (list []*Image) {
 		}
 	}
 	slices.SortFunc(list, func(a, b *Image) int {
-		return cmp.Or(cmp.Compare(b.Content, a.Content), b.Layout.Compare(a.Layout), a.Disk.Compare(b.Disk.UUID))
+		return cmp.Or(cmp.Compare(b.Content, a.Content), cmp.Compare(b.Stamp, a.Stamp), b.Layout.Compare(a.Layout), a.Disk.Compare(b.Disk.UUID))
 	})
 	return list
 }

@@ -60,9 +60,16 @@ func (a *assessor) inSync() map[block.DiskID]bool {
 	in := map[block.DiskID]bool{}
 	for _, m := range a.base.Members {
 		img := a.byDisk[m.Disk]
-		in[m.Disk] = m.In && img != nil && img.Content >= m.Admitted
+		in[m.Disk] = m.In && img != nil && img.Content >= m.Admitted && !a.lacksStamp(img)
 	}
 	return in
+}
+
+// lacksStamp reports whether an image is older than a stamp that the stale metadata has for it. An
+// image of a later generation may have replaced the stamped one, as in a revert.
+func (a *assessor) lacksStamp(img *Image) bool {
+	return uint64(img.Content) <= a.volume.Recovery.GetGeneration() &&
+		slices.ContainsFunc(a.members, func(m *metapb.Member) bool { return diskID(m.DiskId) == img.Disk && uint64(img.Stamp) < m.Stamp })
 }
 
 // judge chooses a group's in-sync replicas or, if it has none, the newest of its other ones.
@@ -79,6 +86,7 @@ func (a *assessor) judge(r block.LayoutRun, inSync map[block.DiskID]bool, proven
 			g.sources = append(g.sources, d)
 		}
 	}
+	g.sources = a.lastStamped(g.sources)
 	best := slices.IndexFunc(a.usable, written)
 	switch {
 	case len(g.sources) == 0 && best < 0:
@@ -98,6 +106,15 @@ func (a *assessor) judge(r block.LayoutRun, inSync map[block.DiskID]bool, proven
 		}
 	}
 	return g
+}
+
+// lastStamped keeps the disks with the highest stamp. The others may have been rolled back.
+func (a *assessor) lastStamped(disks []block.DiskID) []block.DiskID {
+	var highest block.Stamp
+	for _, d := range disks {
+		highest = max(highest, a.byDisk[d].Stamp)
+	}
+	return slices.DeleteFunc(disks, func(d block.DiskID) bool { return a.byDisk[d].Stamp < highest })
 }
 
 // superseded reports whether metadata that is newer than the record has a group in sync only on
@@ -153,7 +170,7 @@ func (a *assessor) place(inDoubt bool) (replicas []*metapb.RecoveryCommand_Repli
 		m, img := a.base.Member(d), a.byDisk[d]
 		if in[d] {
 			r.Admitted = uint64(img.Content)
-		} else if r.Distrusted = inDoubt || img == nil || m.In || m.Disk.IsZero(); !r.Distrusted {
+		} else if r.Distrusted = inDoubt || img == nil || m.In || m.Disk.IsZero() || a.lacksStamp(img); !r.Distrusted {
 			r.Admitted = uint64(m.Admitted)
 		}
 		replicas = append(replicas, r)

@@ -57,7 +57,7 @@ func (c *Client) Disk() block.DiskID { return c.hello.Disk }
 // Seal seals the replica, and may be called once per Client. If ctx ends first the connection is
 // closed, because the replica's generation is then unknown.
 func (c *Client) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
-	r := request{op: opSeal, generation: by.Generation, number: uint64(by.Admitted), length: by.Size, payload: 4 * len(by.Born)}
+	r := request{op: opSeal, generation: by.Generation, number: uint64(by.Admitted), length: by.Size}
 	if c.version >= moveVersion {
 		r.offset = int64(by.Moved)
 	}
@@ -66,14 +66,16 @@ func (c *Client) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) 
 	}
 	r.flags = uint8(bit(by.Renew, flagRenew) | bit(by.Heir, flagHeir) | bit(by.Checksums, flagChecksums))
 	r.flags |= uint8(bit(by.Layouts && c.version >= layoutVersion, flagLayouts))
-	answer, err := c.do(ctx, r, putRuns(by.Born))
+	payload := appendStamp(putRuns(by.Born), by.Stamp, c.version)
+	r.payload = len(payload)
+	answer, err := c.do(ctx, r, payload)
 	if err != nil {
 		if ctx.Err() != nil {
 			c.fail(ctx.Err())
 		}
 		return block.Sealed{}, err
 	}
-	s, err := decodeSealed(answer)
+	s, err := decodeStampedSealed(answer, c.version)
 	if err != nil {
 		c.fail(err)
 	}

@@ -42,6 +42,7 @@ const (
 	opStale
 	opStoreLayout
 	opChainedSync
+	opStoreStamp
 	opEnd // no opcode; one more than the last
 )
 
@@ -94,8 +95,8 @@ type request struct {
 	cookie     uint64 // echoed in the reply; 0 for pings only
 	generation block.Generation
 	// number is the sequence for mutations and ClearMarks, the limit for status, the seed
-	// for digest, Seal.Admitted for seal, the count of extent groups to keep for settle, and the
-	// new volume's generation for Cut.
+	// for digest, Seal.Admitted for seal, the count of extent groups to keep for settle, the
+	// new volume's generation for Cut, and the stamp to store.
 	number uint64
 	offset int64 // of the range; seal: Seal.Moved; Cut: length of the name
 	length int64 // of the range; seal and grow: the volume's size; Cut: the clone's size
@@ -193,7 +194,7 @@ func (r *request) check() error {
 		ok = r.payload == 0 && r.length > 0 && r.number > 0 && r.number <= maxStatus
 	case opDigest:
 		ok = r.payload == 0 && r.length > 0 && r.length <= maxDigest
-	case opPing, opGrow, opSync, opChainedSync, opClearMarks, opMarks, opPromise, opEndPromise, opStartTLS, opStale:
+	case opPing, opGrow, opSync, opChainedSync, opClearMarks, opMarks, opPromise, opEndPromise, opStartTLS, opStale, opStoreStamp:
 		ok = r.payload == 0
 	}
 	if !ok {

@@ -34,7 +34,7 @@ const (
 	helloSize = 24       // bytes of the header
 	maxHello  = 64 << 10 // maximum payload, in bytes
 
-	newestVersion = 5
+	newestVersion = 6
 	oldestVersion = 1
 
 	promiseVersion  = 2 // adds read leases, which seals wait for
@@ -45,6 +45,7 @@ const (
 	checksumVersion = 5 // adds block checksums
 	layoutVersion   = 5 // adds layout records
 	chainVersion    = 5 // adds syncs that are chained to a write
+	stampVersion    = 6 // adds stamps
 )
 
 type greeting struct {

@@ -234,6 +234,9 @@ func FuzzReply(f *testing.F) {
 			if s, err := decodeSealed(p); err == nil && len(putSealed(s)) != len(p) {
 				t.Error("not the same")
 			}
+			if s, err := decodeStampedSealed(p, stampVersion); err == nil && !bytes.HasSuffix(p, appendStamp(nil, s.Stamp, stampVersion)) {
+				t.Error("not the same stamp")
+			}
 		case opMarks:
 			if marks, err := decodeMarks(p); err == nil && !bytes.Equal(putMarks(marks), p) {
 				t.Error("not the same")

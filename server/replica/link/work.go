@@ -250,17 +250,9 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 	g, payload := j.generation, j.io.Data
 	switch j.op {
 	case opSeal:
-		var s block.Sealed
-		_, keeper := c.copy.(LayoutKeeper)
-		s, err = c.copy.Seal(c.ctx, block.Seal{
-			Generation: g, Admitted: block.Generation(j.number), Heir: j.flags&flagHeir != 0,
-			Size: j.length, Born: decodeRuns(payload), Moved: block.Generation(j.offset), Renew: j.flags&flagRenew != 0,
-			Checksums: j.flags&flagChecksums != 0, Layouts: keeper && j.flags&flagLayouts != 0,
-		})
-		if c.version < moveVersion {
-			s.Unsettled = nil
-		}
-		answer = putSealed(s)
+		answer, err = c.seal(j)
+	case opStoreStamp:
+		err = c.storeStamp(j)
 	case opPromise:
 		err = c.copy.Promise(c.ctx, g)
 	case opEndPromise:
@@ -309,6 +301,23 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 		err = fmt.Errorf("%w: a reply of %d bytes", block.ErrTooLarge, len(answer))
 	}
 	return answer, err
+}
+
+func (c *conn) seal(j *job) ([]byte, error) {
+	runs, stamp, err := cutStamp(j.io.Data, c.version)
+	if err != nil {
+		return nil, err
+	}
+	_, keeper := c.copy.(LayoutKeeper)
+	s, err := c.copy.Seal(c.ctx, block.Seal{
+		Generation: j.generation, Admitted: block.Generation(j.number), Heir: j.flags&flagHeir != 0,
+		Size: j.length, Born: decodeRuns(runs), Moved: block.Generation(j.offset), Renew: j.flags&flagRenew != 0,
+		Checksums: j.flags&flagChecksums != 0, Layouts: keeper && j.flags&flagLayouts != 0, Stamp: stamp,
+	})
+	if c.version < moveVersion {
+		s.Unsettled = nil
+	}
+	return appendStamp(putSealed(s), s.Stamp, c.version), err
 }
 
 func (c *conn) cut(j *job) error {

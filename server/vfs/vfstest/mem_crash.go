@@ -37,6 +37,14 @@ func (m *Mem) Crash(seed uint64) *Mem {
 	return after
 }
 
+// Backup returns a copy with everything that was written, synced or not. Unlike the result of Crash
+// it passes for the same mount, as files do that are copied back in place.
+func (m *Mem) Backup() *Mem {
+	backup := m.Crash(1)
+	backup.mount--
+	return backup
+}
+
 // crash makes the choices of one power cut.
 type crash struct {
 	seed  uint64

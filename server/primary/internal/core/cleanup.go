@@ -68,8 +68,11 @@ func (c *Core) startCleanup(cp *Copy) {
 
 // Settled takes the result of SettleRuns.
 func (c *Core) Settled(a SettleRuns, err error) {
-	// If the disk is full, retry later.
-	if cp := a.Copy; !c.answered(cp, &cp.settle, "clean up after migration", err) && cp.deferred {
+	cp := a.Copy
+	switch done := c.answered(cp, &cp.settle, "clean up after migration", err); {
+	case done && len(a.Gone) > 0:
+		c.needStamp(cp)
+	case !done && cp.deferred: // the disk is full; retry later
 		cp.unsettled = append(cp.unsettled, append(a.Here, a.Gone...)...)
 	}
 }

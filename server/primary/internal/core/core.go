@@ -49,6 +49,7 @@ type Core struct {
 	barrier        barrier
 	flushes        flushHistory
 	layouts        layouts
+	stamps         stamps
 	throttle       throttle
 	sharing        share
 	cmd            *command // sent, outcome not yet known
@@ -118,7 +119,8 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	for _, mb := range m.Members {
 		cp := c.replicaOn(mb.Disk)
 		cp.record(mb)
-		cp.lastServed = mb.Admitted
+		cp.lastServed, cp.stamp.witnessed = mb.Admitted, mb.Stamp
+		c.confirmStamp(cp, mb.Stamp)
 	}
 	for _, r := range m.Runs {
 		c.commitRun(r)
@@ -225,6 +227,7 @@ func (c *Core) Tick(now time.Duration) {
 	c.failRefused()
 	c.reportDamage()
 	c.startPatrol()
+	c.tickStamps()
 	if c.ticks%roomPollTicks == 0 && slices.ContainsFunc(c.replicas, (*Copy).awaitsFullFlag) {
 		c.reads.want()
 	}

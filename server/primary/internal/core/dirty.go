@@ -2,12 +2,12 @@ package core
 
 // clearDirtyBits clears dirty bits on replicas that are synced up to the last mutation. Each
 // replica's "unflushed" bits are cleared independently. The "behind" bits are cleared only if all
-// replicas are identical.
+// replicas are identical, and the metadata has their stamps.
 func (c *Core) clearDirtyBits() {
 	if c.mutating > 0 {
 		return
 	}
-	equal := c.ReplicasEqual()
+	equal := c.ReplicasEqual() && c.contentWitnessed()
 	for _, cp := range c.replicas {
 		// Repairs may have followed the last flush.
 		if cp.holdsData() && cp.state == replicaLive && !cp.quiet.reached(c.sequence) {

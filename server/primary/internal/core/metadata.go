@@ -106,6 +106,8 @@ type VolumeInfo struct {
 	// of them costs each replica a sync.
 	Snapshot, Encrypted bool
 	Description         string
+	// Stamps means that every server and the metadata service keep stamps. It is never unset again.
+	Stamps bool
 }
 
 // Map is all the metadata that a primary needs about its volume.
@@ -187,6 +189,8 @@ type Membership struct {
 	// Full means that the disk was last reported above its high-water mark. It is ignored in
 	// commands.
 	Full bool
+	// Stamp is the highest stamp that the replica is known to have stored. A command never lowers it.
+	Stamp block.Stamp
 }
 
 // PendingCut is a snapshot or clone that is still to be created from this volume.
@@ -254,6 +258,7 @@ type Join struct{ Member Membership }
 type MoveRun struct {
 	Run     Run          // the new placement, with one disk replaced or appended
 	Members []Membership // the target as sealed, if it is new to the volume
+	Stamp   block.Stamp  // stored by the target after it had the whole run
 }
 
 // DropReplica removes a disk from runs whose other replicas are in sync, identical and flushed. It

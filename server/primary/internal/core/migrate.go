@@ -234,7 +234,7 @@ func (c *Core) mayDiffer(m *repair, set *replicaSet, off, end int64) bool {
 
 // migrationCommand builds the command that commits the migration.
 func (c *Core) migrationCommand() MoveRun {
-	cmd, host := MoveRun{Run: c.migration.run}, c.migration.to.host
+	cmd, host := MoveRun{Run: c.migration.run, Stamp: c.migration.to.host.stamp.stored}, c.migration.to.host
 	if !host.recorded {
 		cmd.Members = []Membership{{Disk: host.Disk, In: true, Incarnation: host.sealed.Incarnation, Admitted: c.generation}}
 	}

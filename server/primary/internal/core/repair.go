@@ -203,6 +203,7 @@ func (c *Core) repairAnswered(op *Op, from, to *Copy, copied int64, of *Copy, er
 	}
 	if op.first != 0 {
 		c.mutating--
+		c.stamps.written = true
 	}
 	c.begun[op.epoch%2]--
 	switch {

@@ -75,6 +75,7 @@ type Copy struct {
 	refusal refusal
 	room    room
 	layout  keptLayout
+	stamp   keptStamp
 
 	strandedFor int              // ticks for which it could neither serve nor be marked out
 	lastServed  block.Generation // in which it was last admitted, before this one
@@ -184,10 +185,6 @@ func (cp *Copy) readable(g block.Geometry, off, end int64) bool {
 	return cp.inSync() && cp.reconciled > 0 && cp.serves(g, off, end)
 }
 
-// rolledBack reports whether a sealed replica's disk was restored from an older image of itself: it
-// does not know the generation in which it was admitted.
-func (cp *Copy) rolledBack() bool { return cp.sealed.Generation < cp.membership.Admitted }
-
 // serves reports whether the replica is live and has all extents of [off, end).
 func (cp *Copy) serves(g block.Geometry, off, end int64) bool {
 	if cp.state != replicaLive {
@@ -215,9 +212,9 @@ func (c *Core) settleReplicas() {
 				cp.busy++
 				cp.requestedSize, cp.checksums = c.wantedSize, c.info.Checksums
 				c.act(SealCopy{Copy: cp, Volume: c.info, Chosen: cp.membership.Chosen, Seal: block.Seal{
-					Generation: c.generation, Admitted: cp.membership.Admitted, Heir: c.sameNode, Size: cp.requestedSize, Born: c.runs.allocatedOn(cp), Moved: cp.membership.Moved,
+					Generation: c.generation, Admitted: cp.membership.Admitted, Heir: c.sameNode, Size: cp.requestedSize, Born: c.runs.allocatedOn(cp), Moved: c.movedOff(cp),
 					Renew: cp.recorded && !cp.required() && c.coveredElsewhere(cp, isComplete), Checksums: cp.checksums,
-					Layouts: true,
+					Layouts: true, Stamp: cp.stamp.stored,
 				}})
 			}
 		case replicaSealed:
@@ -247,7 +244,7 @@ func (c *Core) settleSealed(cp *Copy) {
 	switch {
 	case c.leavePending(cp), c.joinPending(cp), c.migrationPending(cp):
 		// Wait for the command's outcome.
-	case cp.inSync() && m.Admitted == c.generation && m.Incarnation == cp.sealed.Incarnation:
+	case cp.inSync() && m.Admitted == c.generation && cp.continuous() && !cp.rolledBack():
 		cp.state = replicaAdmitted
 		c.startSync(cp)
 	case !cp.cleanedUp(): // clean up first: Restore erases the evidence that explains leftover runs
@@ -279,6 +276,9 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 	case cp.layout.downgraded(member) && err == nil:
 		c.closeLink(member)
 		c.end(errDowngraded)
+	case err == nil && c.outdatedBy(cp, s):
+		c.closeLink(member)
+		c.end(errOutdated)
 	case err == nil && s.Incarnation == cp.failed:
 		c.closeLink(member)
 		c.unreachable(cp, fmt.Errorf("%w: the disk has not been reopened since it failed", block.ErrIO))
@@ -298,6 +298,8 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 		cp.size, cp.problem, cp.unsettled, cp.since = cp.requestedSize, "", s.Unsettled, 0
 		cp.quiet, cp.cleared = progress{}, progress{}
 		c.layoutSealed(cp)
+		c.confirmStamp(cp, s.Stamp)
+		cp.stamp.rejected = cp.stamp.rejected && cp.rolledBack()
 		// Sealed in this generation, it is no longer the collector's to clean up.
 		cp.hosted = cp.hosted || !cp.recorded && len(s.Unsettled) > 0
 		if cp.inSync() && len(s.Lost) > 0 {

@@ -121,7 +121,7 @@ func (c *Core) Restored(cp *Copy, err error) {
 
 // mirror makes the replica receive every mutation that starts from now on.
 func (c *Core) mirror(cp *Copy) {
-	cp.state = replicaResyncing
+	cp.state, cp.stamp.rejected = replicaResyncing, false
 	cp.resync.phase, cp.resync.after = resyncDraining, c.sequence
 }
 
@@ -222,6 +222,7 @@ func (j *resync) compared(copied int64) {
 func (c *Core) resyncSynced(cp *Copy) {
 	if cp.resync.phase == resyncSyncing {
 		cp.resync.phase = resyncDone
+		c.needStamp(cp)
 	}
 }
 
@@ -232,10 +233,11 @@ func (c *Core) joinCommand() Command {
 		whole := cp.state == replicaResyncing && cp.resync.phase == resyncDone && cp.size >= c.wantedSize &&
 			!c.allocation.without(cp) && c.announced(cp)
 		switch {
+		case !cp.stamped():
 		case whole && cp.host != nil:
 			return c.migrationCommand()
 		case (whole || cp.state == replicaLive && c.cleanupUnconfirmed(cp)) && cp.cleanedUp():
-			return Join{Membership{Disk: cp.Disk, In: true, Incarnation: cp.sealed.Incarnation, Admitted: c.generation}}
+			return Join{Membership{Disk: cp.Disk, In: true, Incarnation: cp.sealed.Incarnation, Admitted: c.generation, Stamp: cp.stamp.stored}}
 		}
 	}
 	return nil

@@ -107,6 +107,9 @@ func (c *Core) diagnose() (problem, remedy string) {
 		return "This server no longer serves the volume: " + c.over.Error() + ".", "Clients reconnect automatically."
 	}
 	for _, cp := range c.replicas {
+		if cp.holdsData() && cp.stamp.rejected {
+			return diagnoseRollback(cp)
+		}
 		if !cp.holdsData() || cp.problem == "" || cp.switching {
 			continue
 		}

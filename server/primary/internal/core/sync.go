@@ -107,6 +107,7 @@ func (c *Core) Synced(cp *Copy, err error) {
 		return
 	}
 	cp.toSync, cp.barrier = max(0, cp.toSync-1), cp.sync.barrier
+	c.stamps.synced = c.stamps.synced || cp.sync.upto > 0 && !cp.quiet.reached(cp.sync.upto)
 	if cp.sync.covers {
 		cp.quiet = progress{cp.sync.upto, true}
 	}
@@ -150,12 +151,15 @@ type FinalSync struct {
 	Complete bool           // every run is on one of Copies
 	// Equal means that all replicas are in sync, so all dirty bits may be cleared afterwards.
 	Equal bool
+	// Stamp, unless it is 0, is for Copies to store after their sync. Equal then holds only once the
+	// metadata has it for all of them.
+	Stamp block.Stamp
 }
 
 // PlanFinalSync returns the final sync of a stopped core. It is a function because a method would
 // expose FinalSync through the public alias of Core.
 func PlanFinalSync(c *Core) FinalSync {
-	s := FinalSync{Upto: c.sequence, Complete: true, Equal: c.ReplicasEqual()}
+	s := FinalSync{Upto: c.sequence, Complete: true, Equal: c.ReplicasEqual(), Stamp: c.finalStamp()}
 	for _, cp := range c.replicas {
 		if cp.needsFlush() && cp.syncable() { // includes a replica whose Join may be committed
 			s.Copies = append(s.Copies, cp)

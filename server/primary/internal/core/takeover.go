@@ -1,7 +1,6 @@
 package core
 
 import (
-	"fmt"
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -48,6 +47,8 @@ func (c *Core) upToDate(cp *Copy) bool {
 // when the volume opens, because only others are reachable.
 func (c *Core) shouldMarkOut(cp *Copy) bool {
 	switch {
+	case c.outranked(cp):
+		return true
 	case c.intact(cp):
 		return false
 	case c.opened:
@@ -120,12 +121,12 @@ func (c *Core) takenOver(cmd Takeover, epoch block.CacheEpoch) {
 	}
 	for _, m := range cmd.Members {
 		cp := c.replicaOn(m.Disk)
-		left := cp.inSync() && !m.In
+		left, rolledBack := cp.inSync() && !m.In, cp.rolledBack()
 		cp.record(m)
 		switch {
 		case left:
 			c.reportMarkedOut(cp)
-		case m.In && cp.state == replicaSealed && cp.sealed.Incarnation == m.Incarnation && m.Admitted == c.generation:
+		case m.In && cp.state == replicaSealed && cp.continuous() && m.Admitted == c.generation && !rolledBack:
 			cp.state, c.reconciliation.due = replicaAdmitted, true
 			c.reconcileAgain(cp)
 			c.restartResyncs(cp)
@@ -150,14 +151,6 @@ func (c *Core) reconcileAgain(cp *Copy) {
 // shares reports whether another in-sync replica holds any run of cp.
 func (c *Core) shares(cp *Copy) bool {
 	return slices.ContainsFunc(c.replicas, func(o *Copy) bool { return o != cp && o.inSync() && c.share(cp, o) })
-}
-
-// rejectRolledBack keeps a rolled-back replica out of service when no other replica can resync it.
-func (c *Core) rejectRolledBack(cp *Copy) {
-	cp.state = replicaUnreachable
-	c.closeLink(cp.Member)
-	c.unreachable(cp, fmt.Errorf("%w: the disk was rolled back to an older state: its data is from generation %d, but it was last admitted in generation %d",
-		block.ErrPrecondition, cp.sealed.Generation, cp.membership.Admitted))
 }
 
 // mayLack reports whether a sealed replica may have lost data: its host or open instance has

@@ -1,0 +1,62 @@
+package link
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const stampSize = 8 // bytes
+
+// stampKeeper is a Copy that stores stamps, like replica.Copy.
+type stampKeeper interface {
+	StoreStamp(ctx context.Context, g block.Generation, s block.Stamp) error
+}
+
+// StoreStamp durably raises the replica's stamp. ErrUnsupported: the server is too old for stamps.
+func (c *Client) StoreStamp(ctx context.Context, g block.Generation, s block.Stamp) error {
+	if c.version < stampVersion {
+		return fmt.Errorf("%w: the server of disk %s is too old for stamps: upgrade it", block.ErrUnsupported, c.hello.Disk)
+	}
+	_, err := c.do(ctx, request{op: opStoreStamp, generation: g, number: uint64(s)}, nil)
+	return err
+}
+
+func (c *conn) storeStamp(j *job) error {
+	replica, ok := c.copy.(stampKeeper)
+	if !ok {
+		return fmt.Errorf("%w: the replica on disk %s keeps no stamp", block.ErrUnsupported, c.disk)
+	}
+	return replica.StoreStamp(c.ctx, j.generation, block.Stamp(j.number))
+}
+
+// appendStamp ends the payload of a seal or of its reply with a stamp, if the version has stamps.
+func appendStamp(p []byte, s block.Stamp, version uint16) []byte {
+	if version < stampVersion {
+		return p
+	}
+	return le.AppendUint64(p, uint64(s))
+}
+
+// cutStamp is the inverse of appendStamp.
+func cutStamp(p []byte, version uint16) (rest []byte, s block.Stamp, err error) {
+	if version < stampVersion {
+		return p, 0, nil
+	}
+	n := len(p) - stampSize
+	if n < 0 {
+		return nil, 0, errPayload
+	}
+	return p[:n], block.Stamp(le.Uint64(p[n:])), nil
+}
+
+func decodeStampedSealed(p []byte, version uint16) (block.Sealed, error) {
+	p, stamp, err := cutStamp(p, version)
+	if err != nil {
+		return block.Sealed{}, err
+	}
+	s, err := decodeSealed(p)
+	s.Stamp = stamp
+	return s, err
+}

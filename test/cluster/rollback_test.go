@@ -1,0 +1,123 @@
+package cluster_test
+
+import (
+	"errors"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/loopdisk"
+)
+
+func revertibleDisk(t *testing.T) *loopdisk.Disk {
+	t.Helper()
+	need(t, "mkfs.xfs", "mount", "umount")
+	d, err := loopdisk.New(filepath.Join(tempDir(t), "disk"), smallestXFS)
+	check(t, err)
+	t.Cleanup(func() { check(t, d.Close()) })
+	return d
+}
+
+// overwrite replaces the whole content, and flushes it.
+func (v *specimen) overwrite(t *testing.T, s *cluster.Server, seed uint64) {
+	t.Helper()
+	v.model = noise(seed, 0, len(v.model))
+	conn := connect(t, s, v.uris)
+	for off := 0; off < len(v.model); off += mib {
+		check(t, conn.write(int64(off), v.model[off:off+mib]))
+	}
+	check(t, errors.Join(conn.flush(), conn.disconnect()))
+}
+
+// A disk is reverted to a snapshot from the generation in which its volume is still attached. Its
+// old checksums match its old data.
+func TestH53RevertedDiskIsResynced(t *testing.T) {
+	t.Parallel()
+	for name, quiet := range map[string]time.Duration{"at once": 0, "after the dirty bits were cleared": 35 * time.Second} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel() // it mostly waits
+			r, disk := new(racks), revertibleDisk(t)
+			n1, _, n3 := r.addServer(t, nil), r.addServer(t, nil), r.addServer(t, []string{disk.Point})
+			r.settled(t)
+			v := r.specimen(t, n1, "v", 4*mib)
+			v.overwrite(t, n1, 1)
+			time.Sleep(quiet) // the input: only time clears dirty bits
+			check(t, disk.Snapshot("old"))
+			v.overwrite(t, n1, 2)
+			time.Sleep(quiet)
+
+			before := v.state(t, api(t, n1))
+			id := v.disk(t, n3)
+			check(t, n3.Stop())
+			check(t, disk.Revert("old"))
+			if v.wrongOn(t, n3) != 0 {
+				t.Fatal("the reverted disk has the new content")
+			}
+			ready(t, n3)
+			process := func(state *metapb.GetVolumeResponse) string {
+				i := slices.IndexFunc(state.GetMembers(), func(m *metapb.Member) bool { return m.DiskId == id && m.State == metapb.Member_IN })
+				if i < 0 {
+					return ""
+				}
+				return state.Members[i].Incarnation.Process
+			}
+			v.await(t, n1, "the reverted replica is marked in", func(state *metapb.GetVolumeResponse) bool {
+				return process(state) != "" && process(state) != process(before)
+			})
+			v.verifyImages(t, r.servers...)
+			cli(t, n1, "volume", "move", "v", "--to", n3.Node)
+			v.verify(t, n3)
+			r.noCorruptionReported(t)
+		})
+	}
+}
+
+// The only replica is reported and not served, until an operator accepts its older content. A crash
+// alone raises no alarm.
+func TestH53RevertedOnlyReplicaIsReported(t *testing.T) {
+	t.Parallel()
+	r, disk := new(racks), revertibleDisk(t)
+	s := r.addServer(t, []string{disk.Point})
+	v := r.specimen(t, s, "v", 4*mib, "--replicas", "1")
+	s.Kill()
+	ready(t, s)
+	v.overwrite(t, s, 1)
+	old := v.model
+	check(t, disk.Snapshot("old"))
+	v.overwrite(t, s, 2)
+	id := v.disk(t, s)
+	check(t, s.Stop())
+	check(t, disk.Revert("old"))
+	ready(t, s)
+
+	served := make(chan bool, 1)
+	go func() {
+		conn, err := open(s, v.uris)
+		if err == nil {
+			defer conn.Close()
+			err = conn.read(0, make([]byte, checksumBlock))
+		}
+		served <- err == nil
+	}()
+	var status string
+	eventually(t, time.Minute, "the status reports the rollback", func() bool {
+		status, _ = s.CLI(t.Context(), "status")
+		return len(served) > 0 || strings.Contains(status, "rolled back") && strings.Contains(cli(t, s, "volume", "declare-lost", "v"), "rolled-back")
+	})
+	if len(served) > 0 {
+		t.Fatalf("a read ended (served: %t), and the status says:\n%s", <-served, status)
+	}
+	t.Log(status)
+	mentions(t, status, "declare-lost")
+	awaitEvent(t, s, "ReplicaRolledBack", id)
+
+	cli(t, s, "volume", "declare-lost", "v", "--replica", id, "--yes", "v")
+	<-served
+	v.model = old
+	v.verify(t, s)
+	eventually(t, time.Minute, "the cause is gone", func() bool { return !strings.Contains(cli(t, s, "status"), "rolled back") })
+}
