@@ -15,13 +15,13 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/test/cluster"
-	"github.com/gabion-storage/gabion/test/internal/loopdisk"
 )
 
 var (
 	seedFlag   = flag.Uint64("seed", 0, "the seed; 0 picks a new one")
 	faultsFlag = flag.String("faults", "", "the faults to choose from, separated by commas (default all)")
 	lengthFlag = flag.Duration("length", 0, "the approximate time to spend on faults; 0 runs each once")
+	keepFlag   = flag.Bool("keep", false, "keep the logs of a run that passes")
 )
 
 // dirVariable passes the run's directory to the process that has its own network namespace.
@@ -58,7 +58,9 @@ func TestChaos(t *testing.T) {
 	if err != nil {
 		t.Fatalf("%v\nthe logs are in %s\n%s", err, dir, repeat)
 	}
-	if err := os.RemoveAll(dir); err != nil {
+	if *keepFlag {
+		t.Log("the logs are in", dir)
+	} else if err := os.RemoveAll(dir); err != nil {
 		t.Error(err)
 	}
 }
@@ -114,7 +116,10 @@ func removeDisks(t *testing.T, dir string) {
 	}
 	for _, line := range slices.Backward(strings.Split(string(mounts), "\n")) {
 		if fields := strings.Fields(line); len(fields) > 1 && strings.HasPrefix(fields[1], dir+"/") {
-			loopdisk.Unmount(fields[1])
+			// Lazily, because a loop device may still hold a file in it.
+			if err := syscall.Unmount(fields[1], syscall.MNT_DETACH); err != nil {
+				t.Errorf("unmounting %s: %v", fields[1], err)
+			}
 		}
 	}
 	images, _ := filepath.Glob(filepath.Join(dir, "*", "*.img"))
