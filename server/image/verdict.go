@@ -85,8 +85,8 @@ func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected) error {
 				return err
 			}
 		}
-		if sum := blockSum(content); sum != 0 || !bytes.Equal(content, zeros) {
-			found[n].Sum, found[n].Hash = sum, max(1, hash.sum(content))
+		if !bytes.Equal(content, zeros) {
+			found[n].Sum, found[n].Hash = blockSum(content), max(1, hash.sum(content))
 		}
 	}
 	if failure == nil {

@@ -35,6 +35,7 @@ type scrubbing struct {
 	reporting  bool
 	reportAt   time.Duration // earliest time of the next report
 	survey     *survey       // of the run that the scrub has reached
+	ahead      *survey       // of the next allocated run, so that it does not delay the steps
 
 	patrol    []block.ExtentMarks // regions that are left
 	patrolAt  time.Duration
@@ -67,7 +68,8 @@ func (c *Core) adoptScrub(s Scrub) {
 		c.reads.want()
 	}
 	s.Damaged = slices.Clone(s.Damaged)
-	k.current, k.reported, k.reportAt, k.survey = s, s.Offset, c.now+scrubReportEvery, nil
+	k.current, k.reported, k.reportAt = s, s.Offset, c.now+scrubReportEvery
+	k.survey, k.ahead = nil, nil
 	k.markSafe()
 }
 
@@ -128,13 +130,12 @@ func (c *Core) scrubNext() {
 	k, s := &c.scrub, &c.scrub.current
 	for s.Offset < c.info.Size {
 		run := block.RunIndex(s.Offset >> c.runShift)
-		set := c.runs.committed(run)
-		if set == nil {
+		if c.runs.committed(run) == nil {
 			_, s.Offset = c.runRange(run)
 			continue
 		}
 		if k.survey == nil || k.survey.run != run {
-			k.survey = c.surveyForScrub(run, set)
+			c.scrubReaches(run)
 		}
 		if k.survey.waits > 0 {
 			return
@@ -153,9 +154,23 @@ func (c *Core) scrubNext() {
 	k.markSafe()
 }
 
+// scrubReaches provides the surveys of an allocated run and of the next one.
+func (c *Core) scrubReaches(run block.RunIndex) {
+	k := &c.scrub
+	if k.survey, k.ahead = k.ahead, nil; k.survey == nil || k.survey.run != run {
+		k.survey = c.surveyForScrub(run)
+	}
+	for run++; k.ahead == nil && int64(run) < c.geometry.Runs(c.info.Size); run++ {
+		if c.runs.committed(run) != nil {
+			k.ahead = c.surveyForScrub(run)
+		}
+	}
+}
+
 // surveyForScrub surveys a run. A scrub that adds checksums skips nothing, because holes need them
 // too. Nor does one that lacks an in-sync replica: its checks wait for that.
-func (c *Core) surveyForScrub(run block.RunIndex, set *replicaSet) *survey {
+func (c *Core) surveyForScrub(run block.RunIndex) *survey {
+	set := c.runs.committed(run)
 	if c.info.Unchecked || slices.ContainsFunc(set.replicas, func(cp *Copy) bool { return cp.inSync() && !isCurrent(cp) && !cp.stranded() }) {
 		return c.startSurvey(run, nil, false)
 	}
