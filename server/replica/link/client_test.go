@@ -30,7 +30,7 @@ func TestCalls(t *testing.T) {
 	if m.hello.Name != hello.Name || m.hello.Size != hello.Size || m.hello.Version != 7 || m.hello.Policy["replicas"] != "3" || c.Disk() != hello.Disk {
 		t.Errorf("hello arrived as %+v", m.hello)
 	}
-	s, err := c.Seal(ctx, block.Seal{Generation: 5, Admitted: 3, Size: 1 << 30, Born: []block.RunIndex{0, 7}, Moved: 4, Renew: true, Heir: true})
+	s, err := c.Seal(ctx, block.Seal{Generation: 5, Admitted: 3, Size: 1 << 30, Born: []block.RunIndex{0, 7}, Moved: 4, Renew: true, Heir: true, Stamp: 6})
 	must(t, err)
 	if s.Generation != 1 || !s.Unflushed || !slices.Equal(s.Lost, []block.ExtentIndex{3, 1 << 20}) || !slices.Equal(s.Unsettled, []block.RunIndex{4, 1 << 16}) ||
 		s.Incarnation != (block.Incarnation{Boot: id(4), Process: id(5), Instance: id(6)}) {
@@ -51,7 +51,7 @@ func TestCalls(t *testing.T) {
 	must(t, c.Write(&block.IO{Generation: 5, Sequence: 8, Op: block.OpTrim, Offset: 4096, Length: 1 << 20}))
 	must(t, c.Write(&block.IO{Generation: 5, Sequence: 9, Op: block.OpZero, Offset: 0, Length: 512, NoHole: true}))
 	want := []string{
-		"seal {Generation:5 Admitted:3 Heir:true Size:1073741824 Born:[0 7] Moved:4 Renew:true Checksums:false Layouts:false}", "promise 5", "end promise 4",
+		"seal {Generation:5 Admitted:3 Heir:true Size:1073741824 Born:[0 7] Moved:4 Renew:true Checksums:false Layouts:false Stamp:6}", "promise 5", "end promise 4",
 		"birth 5 [2]", "arrive 5 [8 9]", "settle 5 [8] [9 10]",
 		fmt.Sprintf("cut 5 %+v", cut), fmt.Sprintf("finish cut 5 %v", cut.Volume), fmt.Sprintf("end cut 5 %v", cut.Volume), "grow 5 2147483648", "sync 5", "clear 5 99 true",
 		"trim 4096 1048576 nohole=false seq=8", "zero 0 512 nohole=true seq=9",
