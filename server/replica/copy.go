@@ -163,6 +163,7 @@ func (c *Copy) describe(img *image.Image) {
 func (c *Copy) open(size int64, renew bool) (*image.Image, error) {
 	img, err := c.disk.Image(c.desc.ID)
 	if renew && errors.Is(err, block.ErrCorrupt) {
+		c.store.cfg.Log.Warn("replacing an image that cannot be opened", "volume_id", c.desc.ID.String(), "disk_id", c.disk.ID().String(), "err", err)
 		if err = c.disk.Quarantine(c.desc.ID, "it cannot be opened, and other replicas have its data: "+err.Error()); err == nil {
 			img, err = c.disk.Image(c.desc.ID)
 		}
