@@ -169,7 +169,8 @@ func whyLeaves(d *metapb.Disk, empty bool) string {
 
 // removal is the remedy for a leaving disk that is empty.
 func removal(d *metapb.Disk) string {
-	remedy := fmt.Sprintf("Run `gabion disk remove %s`. If the node's other disks are not needed either, stop the server and run `gabion node remove %s`.", d.GetId(), d.GetNode())
+	remedy := fmt.Sprintf("Run `gabion disk remove %s`. If the node's other disks are not needed either, run `gabion node drain %s --wait`, "+
+		"stop the server and run `gabion node remove %[2]s`.", d.GetId(), d.GetNode())
 	if d.GetDrained() {
 		remedy += fmt.Sprintf(" To use it again: `gabion disk drain %s --undo`.", d.GetId())
 	}

@@ -2,7 +2,9 @@ package cluster_test
 
 import (
 	"context"
+	"fmt"
 	"os"
+	"path/filepath"
 	"testing"
 	"time"
 
@@ -102,8 +104,10 @@ func TestOnlyServerWithFrozenData(t *testing.T) {
 func TestOnlyServerWithFullData(t *testing.T) {
 	t.Parallel()
 	o, data := ownDataDisk(t)
-	o.Disks, o.Flags = []string{mount(t, "ext4", 160*mib)}, []string{"--extent-size", "4MiB"}
+	socket := filepath.Join(data.Point, "data", "nbd.sock") // the default
+	o.Disks, o.Flags = []string{mount(t, "ext4", 160*mib)}, []string{"--extent-size", "4MiB", "--nbd-socket", socket}
 	s := layout(t, o)
+	s.Socket = socket
 	ready(t, s)
 	u := volume(t, s, "v", "4MiB", "--replicas", "1")
 	writeNoise(t, connect(t, s, u), 1, 0, 4*mib)
@@ -120,8 +124,13 @@ func TestOnlyServerWithFullData(t *testing.T) {
 	fillData(t, data)
 	namedBy(t, s, "DataDirectory", "n1", "--data is full")
 	check(t, s.Stop())
+	for i := 0; i < 10000 && os.WriteFile(filepath.Join(data.Point, fmt.Sprint(i)), nil, 0o600) == nil; i++ { // takes the socket's inode
+	}
 	remount(t, o.Disks[0])
 	ready(t, s)
-	verifyNoise(t, connect(t, s, u), 1, 0, 4*mib)
+	r, err := openTCP(s, u)
+	check(t, err)
+	defer r.Close()
+	verifyNoise(t, r, 1, 0, 4*mib)
 	namedBy(t, s, "DataDirectory", "n1", "--data is full")
 }

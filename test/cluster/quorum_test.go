@@ -19,17 +19,19 @@ import (
 func TestLearnerConfirmsNoRead(t *testing.T) {
 	t.Parallel()
 	r := threeRacks(t, "4MiB", nil)
+	soundQuorum(t, r.servers)
+	ready(t, layout(t, cluster.Options{Node: "n4", Rack: "r1", Join: r.servers[0].MetadataAddress()}))
 	leader := r.leader(t)
-	ready(t, layout(t, cluster.Options{Node: "n4", Rack: "r1", Join: leader.MetadataAddress()}))
 	service := api(t, leader)
 	_, err := service.ListVolumes(t.Context(), &metapb.ListVolumesRequest{})
 	check(t, err)
-	for _, s := range r.servers {
-		if s != leader {
-			check(t, s.Signal(syscall.SIGSTOP))
-			eventually(t, time.Minute, "every thread has stopped", func() bool { return allThreadsStopped(s.PID()) })
-		}
+	voters := slices.DeleteFunc(slices.Clone(r.servers), func(s *cluster.Server) bool { return s == leader })
+	for _, s := range voters {
+		check(t, s.Signal(syscall.SIGSTOP))
 	}
+	eventually(t, time.Minute, "the other voters have stopped", func() bool {
+		return allThreadsStopped(voters[0].PID()) && allThreadsStopped(voters[1].PID())
+	})
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 	defer cancel()
 	if _, err := service.ListVolumes(ctx, &metapb.ListVolumesRequest{}); err == nil {
