@@ -66,7 +66,7 @@ func ListenUnix(path, flag string) (net.Listener, error) {
 	}
 	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: path, Net: "unix"})
 	if err != nil {
-		return nil, fmt.Errorf("%w: listening on socket %s: %v", block.ErrUnavailable, path, err)
+		return nil, fmt.Errorf("%w: listening on socket %s: %w", block.ErrUnavailable, path, err)
 	}
 	l.SetUnlinkOnClose(false)
 	own, err := os.Lstat(path)

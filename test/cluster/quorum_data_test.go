@@ -104,7 +104,7 @@ func TestOnlyServerWithFrozenData(t *testing.T) {
 func TestOnlyServerWithFullData(t *testing.T) {
 	t.Parallel()
 	o, data := ownDataDisk(t)
-	socket := filepath.Join(data.Point, "data", "nbd.sock") // the default
+	socket := filepath.Join(o.Dir, "data", "nbd.sock") // the default
 	o.Disks, o.Flags = []string{mount(t, "ext4", 160*mib)}, []string{"--extent-size", "4MiB", "--nbd-socket", socket}
 	s := layout(t, o)
 	s.Socket = socket

@@ -79,6 +79,10 @@ func (s *Server) listen(context.Context) (err error) {
 		return err
 	}
 	s.listeners.socket, err = daemon.ListenUnix(s.NBDSocket, "--nbd-socket")
+	if errors.Is(err, syscall.ENOSPC) && within(s.NBDSocket, s.Data) {
+		s.log.Error("--data is full; serving NBD only over TCP until the next start", "err", err)
+		s.NBDSocket, err = "", nil
+	}
 	return err
 }
 
