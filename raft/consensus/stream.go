@@ -128,7 +128,12 @@ func (s *stream) admit(entry *socket.Entry) (net.Conn, error) {
 		return nil, err
 	}
 	got := make([]byte, len(s.hello))
-	if _, err := io.ReadFull(conn, got); err != nil || !bytes.Equal(got, s.hello) {
+	n, err := io.ReadFull(conn, got)
+	if n == 0 && err != nil { // a peer that is stopping says nothing
+		entry.Refuse(err)
+		return nil, err
+	}
+	if err != nil || !bytes.Equal(got, s.hello) {
 		entry.Refuse(errStranger)
 		return nil, errStranger
 	}
