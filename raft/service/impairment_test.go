@@ -53,6 +53,23 @@ func TestImpairedDisksAreLostUntilTheyRecover(t *testing.T) {
 	}
 }
 
+func TestIntermittentlyHungDiskIsLost(t *testing.T) {
+	w, d, look := cared(t, 4)
+	w.serve(w.createCopies("v", 3).Id, "n2", d[:3]...).commit(d[:3]...)
+	for round := 0; !w.lost(d[0]); round++ {
+		if round == 60 {
+			t.Fatal("a disk that hangs most of the time was never replaced")
+		}
+		if round%4 == 3 {
+			w.beatWith(d)
+		} else {
+			w.beatWith(d, metapb.Disk_HUNG)
+		}
+		look()
+		w.clock.pass(2 * careEvery)
+	}
+}
+
 // A volume leaves a hung disk only for a better one.
 func TestResignationAvoidsImpairedDisks(t *testing.T) {
 	w, d, _ := cared(t, 3)
@@ -123,10 +140,10 @@ func TestReplicaPortVerdicts(t *testing.T) {
 				}
 			}
 		}
-		if p.judge(began.Add(portFailsAfter - time.Second)); len(p.unreachable) > 0 {
+		if p.decide(began.Add(portFailsAfter - time.Second)); len(p.unreachable) > 0 {
 			t.Errorf("%s: a premature verdict: %v", tc.name, p.unreachable)
 		}
-		p.judge(began.Add(portFailsAfter))
+		p.decide(began.Add(portFailsAfter))
 		if got := strings.Join(slices.Sorted(maps.Keys(p.unreachable)), ""); got != tc.want {
 			t.Errorf("%s: unreachable: %q, want %q", tc.name, got, tc.want)
 		}

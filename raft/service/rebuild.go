@@ -26,6 +26,7 @@ type caretaker struct {
 	term    uint64
 	looked  time.Time                // time of the previous round in this term
 	away    map[string]time.Duration // observed unavailability, by disk id
+	strain  map[string]time.Duration // recent time spent impaired, by disk id
 	unasked map[string]time.Duration // time since a client asked for a pending clone, by id
 	behind  block.VolumeID           // the last volume handled; zero: start from the first
 }
@@ -61,7 +62,7 @@ func (c *caretaker) round(term uint64) {
 func (c *caretaker) passed(term uint64) time.Duration {
 	now := c.config.Clock()
 	if c.term != term {
-		c.term, c.looked, c.away, c.unasked = term, now, nil, nil
+		c.term, c.looked, c.away, c.strain, c.unasked = term, now, nil, nil, nil
 	}
 	passed := min(now.Sub(c.looked), 2*careEvery)
 	c.looked = now
@@ -91,19 +92,33 @@ func (c *caretaker) markLostDisks(ctx context.Context, v *metadata.View, term ui
 	}
 }
 
+// strainDecay is the healthy time that cancels one unit of impaired time.
+const strainDecay = 4
+
 // trackOutages updates how long each disk has been unavailable or impaired. An impaired disk is
-// timed even while it is lost, because a restart of its server clears that mark.
+// timed even while it is lost, because a restart of its server clears that mark. Its time runs down
+// slowly instead of restarting, so that a disk that is impaired only intermittently is replaced too.
 func (c *caretaker) trackOutages(v *metadata.View, term uint64, passed time.Duration) {
-	away, impaired := map[string]time.Duration{}, c.nodes.replaceable(v)
+	away, strain, impaired := map[string]time.Duration{}, map[string]time.Duration{}, c.nodes.replaceable(v)
 	for _, d := range v.Disks() {
-		if id := d.GetId(); impaired[id] || !d.GetLost() && c.nodes.lost(v, id, term) {
-			if before, known := c.away[id]; known {
-				away[id] = before + passed
-			} else {
-				away[id] = 0
-			}
+		id := d.GetId()
+		before, known := c.away[id]
+		if known {
+			before += passed
+		}
+		switch {
+		case impaired[id]:
+			away[id] = max(before, c.strain[id])
+			strain[id] = min(away[id], 2*c.config.RebuildAfter)
+			continue
+		case !d.GetLost() && c.nodes.lost(v, id, term):
+			away[id] = before
+		}
+		if left := c.strain[id] - passed/strainDecay; left > 0 {
+			strain[id] = left
 		}
 	}
+	c.strain = strain
 	c.away = away
 	c.progress.setOutages(away)
 }

@@ -51,7 +51,7 @@ func (n *nodes) witnessed(v *metadata.View, witness string, answers map[string]b
 	}
 	n.ports.reports[witness] = report
 	n.discardPortReports()
-	n.ports.judge(n.clock())
+	n.ports.decide(n.clock())
 	return n.ports.suspectsFor(witness)
 }
 
@@ -69,9 +69,9 @@ func (n *nodes) discardPortReports() {
 	}
 }
 
-// judge finds the unreachable ports. The second vote excludes the nodes that the first one found
+// decide finds the unreachable ports. The second vote excludes the nodes that the first one found
 // unreachable, so that the two halves of a partition do not condemn each other.
-func (p *replicaPorts) judge(now time.Time) { p.unreachable = p.vote(now, p.vote(now, nil)) }
+func (p *replicaPorts) decide(now time.Time) { p.unreachable = p.vote(now, p.vote(now, nil)) }
 
 // vote returns the nodes whose port fails for at least two witnesses, and for most of them. A
 // witness that reaches no port at all has no vote.

@@ -73,6 +73,8 @@ func (s *Service) outage(v *metadata.View, d *metapb.Disk) string {
 		return fmt.Sprintf("no server has disk %s", d.GetId())
 	case !s.nodes.up(d.GetNode()):
 		return fmt.Sprintf("node %q, which has disk %s, is down", d.GetNode(), d.GetId())
+	case s.nodes.impairment(d) == metapb.Disk_HUNG:
+		return diskName(d) + " is hung"
 	case s.nodes.failed(v, d.GetId()):
 		return diskName(d) + " has failed"
 	}

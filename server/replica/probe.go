@@ -16,12 +16,12 @@ const (
 
 // prober writes to one open instance of a disk, to learn whether it makes progress.
 type prober struct {
-	store *Store
-	slot  *slot
-	disk  *image.Disk
-	file  vfs.File // nil: not open yet
-	block [probeSize]byte
-	judge progress.Judge
+	store    *Store
+	slot     *slot
+	disk     *image.Disk
+	file     vfs.File // nil: not open yet
+	block    [probeSize]byte
+	detector progress.Detector
 }
 
 // probeLoop finds out when a disk is hung or slow. See "Hung and slow disks" in DESIGN.md.
@@ -64,11 +64,11 @@ func (p *prober) probe() {
 	for {
 		select {
 		case <-done:
-			p.judge.Done()
+			p.detector.Done()
 			p.publish()
 			return
 		case <-time.After(progress.Tick):
-			p.judge.Waiting(p.work())
+			p.detector.Waiting(p.work())
 			p.publish()
 		}
 	}
@@ -99,11 +99,11 @@ func (p *prober) work() progress.Work {
 		return w
 	}
 	c := p.disk.Counters()
-	return progress.Work{Written: c.Syncs + c.RecordSyncs, Ops: c.Syncs + c.RecordSyncs}
+	return progress.Work{Written: c.Syncs + c.RecordSyncs, Partial: true}
 }
 
 func (p *prober) publish() {
-	s, sl, hung, slow := p.store, p.slot, p.judge.Hung(), p.judge.Slow()
+	s, sl, hung, slow := p.store, p.slot, p.detector.Hung(), p.detector.Slow()
 	s.mu.Lock()
 	wasHung, wasSlow := sl.hung, sl.slow
 	sl.hung, sl.slow = hung, slow

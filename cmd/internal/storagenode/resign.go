@@ -19,7 +19,9 @@ const (
 	// How long a volume must be unservable before this server resigns.
 	isolationTimeout = time.Second
 	hungDiskTimeout  = 3 * time.Second // longer: a slow disk recovers faster than a failover reconciles
+	// The wait before another attempt doubles with each refusal, this many times at most.
 	resignAgainAfter = time.Second
+	resignDoublings  = 2
 )
 
 // resigner resigns as primary of volumes that this server cannot serve, because it cannot reach any
@@ -37,7 +39,10 @@ type resigner struct {
 }
 
 // ordeal is the time for which a volume has been unservable.
-type ordeal struct{ since, resigned time.Time }
+type ordeal struct {
+	since, resigned time.Time
+	refusals        int
+}
 
 // run checks the volumes until ctx ends.
 func (a *resigner) run(ctx context.Context) {
@@ -53,8 +58,12 @@ func (a *resigner) run(ctx context.Context) {
 				o.since = now
 			}
 			// The second wait applies if no other server can take over.
-			if now.Sub(o.since) >= limit && now.Sub(o.resigned) >= max(limit, resignAgainAfter) {
-				a.resign(ctx, v, why)
+			if now.Sub(o.since) >= limit && now.Sub(o.resigned) >= max(limit, resignAgainAfter<<min(o.refusals, resignDoublings)) {
+				if err := a.resign(ctx, v, why); err != nil {
+					if o.refusals++; o.refusals == 1 {
+						a.log.Warn("cannot serve the volume, and no other node can take over", "volume_id", v.ID, "why", why, "err", err)
+					}
+				}
 				o.resigned = time.Now()
 			}
 			unservable[v.ID] = o
@@ -104,16 +113,17 @@ func (s *Server) impairedVolumes() map[block.VolumeID]metapb.Disk_Impairment {
 	return impaired
 }
 
-func (a *resigner) resign(ctx context.Context, v primary.VolumeStatus, why string) {
+func (a *resigner) resign(ctx context.Context, v primary.VolumeStatus, why string) error {
 	ctx, cancel := context.WithTimeout(ctx, process.CallTimeout)
 	defer cancel()
 	r, err := a.client.Resign(ctx, &metapb.ResignRequest{
 		VolumeId: v.ID.String(), Generation: uint64(v.Generation), Why: fmt.Sprintf("node %q resigned: %s", a.node, why),
 	})
-	switch {
-	case err == nil:
-		a.log.Warn("cannot serve the volume; resigned so that another node takes over", "volume_id", v.ID, "why", why, "node", r.GetNode())
-	case !errors.Is(err, block.ErrStale): // ErrStale: another node has already taken over
-		a.log.Warn("cannot serve the volume, and no other node can take over", "volume_id", v.ID, "why", why, "err", err)
+	if errors.Is(err, block.ErrStale) { // another node has already taken over
+		return nil
 	}
+	if err == nil {
+		a.log.Warn("cannot serve the volume; resigned so that another node takes over", "volume_id", v.ID, "why", why, "node", r.GetNode())
+	}
+	return err
 }

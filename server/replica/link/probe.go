@@ -11,14 +11,16 @@ import (
 )
 
 // Probe returns nil if the server at addr answers a greeting before ctx ends, or is only busy: it
-// answers on other connections meanwhile. The greeting names no replica, so servers of every version
-// refuse it without touching a disk.
+// accepts the connection, and answers on others meanwhile. The greeting names no replica, so servers
+// of every version refuse it without touching a disk.
 func (d *Dialer) Probe(ctx context.Context, addr string) error {
 	p := d.peer(addr)
 	before := p.reads.Load()
 	err := d.exchangeGreetings(ctx, addr, p)
 	var late net.Error
-	if err == nil || errors.As(err, &late) && late.Timeout() && p.reads.Load() != before {
+	var op *net.OpError
+	blocked := errors.As(err, &op) && op.Op == "dial" // a firewall may spare established links
+	if err == nil || !blocked && errors.As(err, &late) && late.Timeout() && p.reads.Load() != before {
 		return nil
 	}
 	return fmt.Errorf("%w: replica port %s: %w", block.ErrUnavailable, addr, err)

@@ -12,6 +12,8 @@ const (
 	ticksPerSecond = int(time.Second / Tick)
 	lateTicks      = ticksPerSecond     // a probe that takes this long is late
 	hungTicks      = 4 * ticksPerSecond // without a completed write
+	// partialHungTicks applies instead if only syncs are counted, since one can take seconds.
+	partialHungTicks = 15 * ticksPerSecond
 
 	slowStrikes  = 4 // late probes that make a disk slow
 	promptProbes = 3 // in a row, that cancel all strikes
@@ -27,10 +29,12 @@ type Work struct {
 	Written uint64 // rises only when a write reaches the device; the unit is arbitrary
 	Ops     uint64 // reads and writes
 	Bytes   uint64 // read and written
+	// Partial means that the totals count only syncs, so a busy disk cannot be told from a slow one.
+	Partial bool
 }
 
-// Judge follows the probes of one disk. The zero value is a healthy disk.
-type Judge struct {
+// Detector follows the probes of one disk. The zero value is a healthy disk.
+type Detector struct {
 	ticks   int  // of the running probe, since its start or its last strike
 	start   Work // at the first of those ticks
 	last    Work // at the latest tick
@@ -40,41 +44,45 @@ type Judge struct {
 }
 
 // Hung reports whether the disk has completed no write for 4 s although a probe waits.
-func (j *Judge) Hung() bool { return j.stalled >= hungTicks }
+func (d *Detector) Hung() bool {
+	return d.stalled >= partialHungTicks || d.stalled >= hungTicks && !d.last.Partial
+}
 
 // Slow reports whether probes keep being late while the disk is not busy.
-func (j *Judge) Slow() bool { return j.strikes >= slowStrikes }
+func (d *Detector) Slow() bool { return d.strikes >= slowStrikes }
 
 // Waiting records that the probe has run for another tick.
-func (j *Judge) Waiting(now Work) {
-	if j.stalled > 0 && now.Written != j.last.Written {
-		j.stalled = 0
+func (d *Detector) Waiting(now Work) {
+	if d.stalled > 0 && now.Written != d.last.Written {
+		d.stalled = 0
 	}
-	if j.ticks == 0 {
-		j.start = now
+	if d.ticks == 0 {
+		d.start = now
 	}
-	j.ticks, j.stalled, j.last = j.ticks+1, j.stalled+1, now
-	if j.ticks >= hungTicks && now.Written != j.start.Written { // a trickle of writes hides no endless probe
-		j.late()
+	d.ticks, d.stalled, d.last = d.ticks+1, d.stalled+1, now
+	if d.ticks >= hungTicks && now.Written != d.start.Written { // a trickle of writes hides no endless probe
+		d.late()
 	}
 }
 
 // Done records the end of the probe.
-func (j *Judge) Done() {
-	if j.ticks >= lateTicks {
-		j.late()
-	} else if j.prompt++; j.prompt >= promptProbes {
-		j.strikes = 0
+func (d *Detector) Done() {
+	if d.ticks >= lateTicks {
+		d.late()
+	} else if d.prompt++; d.prompt >= promptProbes {
+		d.strikes = 0
 	}
-	j.ticks, j.stalled = 0, 0
+	d.ticks, d.stalled = 0, 0
 }
 
-func (j *Judge) late() {
-	perSecond := func(n uint64) uint64 { return n * uint64(ticksPerSecond) / uint64(j.ticks-1) }
-	if perSecond(j.last.Ops-j.start.Ops) < busyOpsPerSecond && perSecond(j.last.Bytes-j.start.Bytes) < busyBytesPerSecond {
-		j.strikes, j.prompt = j.strikes+1, 0
-	} else {
-		j.strikes = max(min(j.strikes, slowStrikes)-1, 0)
+func (d *Detector) late() {
+	perSecond := func(n uint64) uint64 { return n * uint64(ticksPerSecond) / uint64(d.ticks-1) }
+	switch {
+	case d.last.Partial:
+	case perSecond(d.last.Ops-d.start.Ops) < busyOpsPerSecond && perSecond(d.last.Bytes-d.start.Bytes) < busyBytesPerSecond:
+		d.strikes, d.prompt = d.strikes+1, 0
+	case !d.Slow(): // the reads of its own rebuild must not clear a slow disk
+		d.strikes = max(d.strikes-1, 0)
 	}
-	j.ticks = 0
+	d.ticks = 0
 }

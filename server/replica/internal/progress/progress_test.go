@@ -4,14 +4,14 @@ import "testing"
 
 // disk completes a given amount of work in every tick of a probe.
 type disk struct {
-	Judge
+	Detector
 	total    Work
 	everHung bool
 }
 
 func (d *disk) wait(ticks int, perTick Work) {
 	for range ticks {
-		d.total = Work{d.total.Written + perTick.Written, d.total.Ops + perTick.Ops, d.total.Bytes + perTick.Bytes}
+		d.total = Work{d.total.Written + perTick.Written, d.total.Ops + perTick.Ops, d.total.Bytes + perTick.Bytes, perTick.Partial}
 		d.Waiting(d.total)
 		d.everHung = d.everHung || d.Hung()
 	}
@@ -40,6 +40,8 @@ func TestVerdicts(t *testing.T) {
 		{"four late probes", 4, 8, trickle, false, true},
 		{"hangs again and again", 4, 24, Work{}, true, true},
 		{"a trickle beside an endless probe", 1, 4 * hungTicks, trickle, false, true},
+		{"long syncs without statistics", 10, partialHungTicks - 1, Work{Partial: true}, false, false},
+		{"a hang without statistics", 1, partialHungTicks, Work{Partial: true}, true, false},
 		{"overloaded by small writes", 10, 200, Work{Written: 200, Ops: 25, Bytes: 100 << 10}, false, false},
 		{"overloaded by write-back", 10, 200, Work{Written: 1 << 14, Ops: 8, Bytes: 8 << 20}, false, false},
 	} {
@@ -52,6 +54,14 @@ func TestVerdicts(t *testing.T) {
 				t.Errorf("after its recovery: hung: %t, slow: %t", d.Hung(), d.Slow())
 			}
 		})
+	}
+}
+
+func TestReadsDoNotClearASlowDisk(t *testing.T) {
+	d := new(disk)
+	d.probes(slowStrikes, 8, Work{Written: 8, Ops: 1})
+	if d.probes(10, 8, Work{Written: 8, Ops: 1000}); !d.Slow() {
+		t.Error("the disk is no longer slow")
 	}
 }
 
