@@ -101,6 +101,15 @@ func TestPlainClientSurvivesAStop(t *testing.T) {
 	eventually(t, "the stall in the statistics", func() bool { return s.Stats().Stalls == 1 })
 	write(busy, 4)
 	write(idle, 5)
+
+	boot.Add(int64(time.Minute))
+	busy.write(6, 0, block4k(6))
+	if n := busy.closed(); n != 0 || content(s.volume, 0) != 5 {
+		t.Errorf("a write that waited for a minute: %d bytes of replies, x=%d", n, content(s.volume, 0))
+	}
+	eventually(t, "the second stall", func() bool { return s.Stats().Stalls == 2 })
+	boot.Add(int64(time.Second))
+	write(idle, 7)
 }
 
 // H02, a stopped process: requests that sat in a resending client's socket are never executed.

@@ -10,6 +10,9 @@ const (
 	// patience is how long received bytes may stay unparsed. It is below any client's resend
 	// timeout.
 	patience = time.Second
+	// longStall is a pause after which even a plain client may have given up. Its FIN can then be
+	// stuck behind unsent data, so an open connection proves nothing.
+	longStall = 10 * time.Second
 )
 
 var (
@@ -68,6 +71,9 @@ func (s *Server) beatOnce() {
 		s.beat.Store(int64(now))
 		return
 	}
+	if gap > longStall {
+		s.suspectUntil.Store(int64(now + patience))
+	}
 	number := s.stall.Add(1)
 	s.beat.Store(int64(now))
 	s.cfg.Log.Warn("the process was stopped; closing the connections of kernel devices, which resend their requests", "length", gap)
@@ -79,13 +85,16 @@ func (s *Server) beatOnce() {
 }
 
 // lostToStall reports whether a stall ends the connection. The reader calls it after each read,
-// before parsing. A plain client hangs up before it resends, so it keeps an open connection.
+// before parsing. A plain client keeps its connection, unless it has hung up or its bytes have
+// waited through a long stall.
 func (c *conn) lostToStall() bool {
 	if !c.srv.stalled(c.born) {
 		return false
 	}
 	number := c.srv.stall.Load()
-	if c.info.Resends || hungUp(uintptr(c.link.fd)) {
+	beat, now := time.Duration(c.srv.beat.Load()), c.srv.cfg.BootTime()
+	waitedLong := now-beat > longStall || now < time.Duration(c.srv.suspectUntil.Load())
+	if c.info.Resends || waitedLong || hungUp(uintptr(c.link.fd)) {
 		return true
 	}
 	c.born = number

@@ -102,6 +102,8 @@ type Server struct {
 
 	beat  atomic.Int64  // boot time of the last heartbeat, nanoseconds
 	stall atomic.Uint64 // stalls so far; see heartbeat.go
+	// suspectUntil is the boot time until which a read may return bytes from the last long stall.
+	suspectUntil atomic.Int64
 
 	mu        sync.Mutex
 	listeners map[net.Listener]struct{}
