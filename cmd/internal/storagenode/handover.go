@@ -100,7 +100,7 @@ func (s *Server) handOverAll(ctx context.Context) error {
 				return nil
 			}
 			log := s.log.Warn
-			if len(s.machine.View().Attachments(v.ID)) == 0 { // no client waits for it
+			if v.Sessions == 0 { // no client waits for it
 				log = s.log.Info
 			}
 			log("handover failed; the volume may be unavailable until this server restarts", "volume_id", v.ID, "volume", v.Name, "err", err)
