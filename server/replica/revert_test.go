@@ -91,7 +91,7 @@ func TestDiffRefusesARolledBackImage(t *testing.T) {
 		n, s, _, _, snap := revertLab(t)
 		m, err := block.NewChangeMap(0, extent)
 		n.must(err)
-		if err := s.Diff(t.Context(), snap.Disk(), InSyncImage{}, InSyncImage{snap.desc.ID, 3}, m); !errors.Is(err, block.ErrStale) {
+		if err := s.Diff(t.Context(), snap.Disk(), InSyncImage{}, InSyncImage{Volume: snap.desc.ID, Admitted: 3}, m); !errors.Is(err, block.ErrStale) {
 			t.Errorf("got %v", err)
 		}
 	})
