@@ -23,7 +23,7 @@ var cliVolatile = surface.Volatile{
 	Value: []string{
 		"id", "volume_id", "uri", "socket_uri", "other_uris", "created_at", "taken_at", "seen_at", "time",
 		"index", "applied_index", "term", "leader", "role", "generation", "opened", "available", "healthy",
-		"version", "go", "feature_level", "message", "endurance",
+		"version", "go", "feature_level", "message", "endurance", "started_at", "finished_at",
 	},
 	Presence: []string{"used", "conditions"},
 }
