@@ -17,6 +17,26 @@ const maxStampedVolumes = 256
 // the state's level, which never falls: a server of an earlier release erases stamps.
 func (v *View) Stamps() bool { return v.level >= LevelHealth }
 
+// WithoutStamps returns the state at feature level 9, for a reader that knows no higher one. The
+// result is only for encoding.
+func (v *View) WithoutStamps() *View {
+	if !v.Stamps() {
+		return v
+	}
+	w := v.own()
+	w.level = LevelHealth - 1
+	for id, vol := range entries(v.volumes) {
+		plain := *vol
+		for _, m := range vol.members {
+			m = proto.CloneOf(m)
+			m.Stamp, m.RolledBack = 0, false
+			plain.setMember(m)
+		}
+		w.volumes = w.volumes.Set(id, &plain)
+	}
+	return w
+}
+
 func usesStamps(c *metapb.Command) bool {
 	move := c.GetFenced().GetMoveRun()
 	return c.GetReportStamps() != nil || move.GetStamp() != 0 ||

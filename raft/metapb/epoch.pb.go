@@ -25,6 +25,7 @@ const (
 
 type ExportMetadataRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	FeatureLevel  uint32                 `protobuf:"varint,1,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"` // the newest that the caller can read; 0 means 9
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -57,6 +58,13 @@ func (x *ExportMetadataRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use ExportMetadataRequest.ProtoReflect.Descriptor instead.
 func (*ExportMetadataRequest) Descriptor() ([]byte, []int) {
 	return file_epoch_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *ExportMetadataRequest) GetFeatureLevel() uint32 {
+	if x != nil {
+		return x.FeatureLevel
+	}
+	return 0
 }
 
 type ExportMetadataResponse struct {
@@ -219,8 +227,9 @@ var File_epoch_proto protoreflect.FileDescriptor
 
 const file_epoch_proto_rawDesc = "" +
 	"\n" +
-	"\vepoch.proto\x12\tgabion.v1\"\x17\n" +
-	"\x15ExportMetadataRequest\",\n" +
+	"\vepoch.proto\x12\tgabion.v1\"<\n" +
+	"\x15ExportMetadataRequest\x12#\n" +
+	"\rfeature_level\x18\x01 \x01(\rR\ffeatureLevel\",\n" +
 	"\x16ExportMetadataResponse\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\"0\n" +
 	"\x0fGetEpochRequest\x12\x1d\n" +

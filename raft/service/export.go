@@ -40,6 +40,9 @@ func (s *Service) ExportMetadata(in *metapb.ExportMetadataRequest, stream grpc.S
 	if v.Cluster() == nil {
 		return fmt.Errorf("%w: node %q has no metadata yet: ask another server", block.ErrUnavailable, header.Node)
 	}
+	if in.GetFeatureLevel() < metadata.LevelHealth { // the CLI decodes a backup to verify it
+		v = v.WithoutStamps()
+	}
 	return metadata.EncodeBackup(exportWriter{stream}, header, v)
 }
 

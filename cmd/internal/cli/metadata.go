@@ -80,7 +80,7 @@ func (a *app) backUpMetadata(ctx context.Context, c *client.Client, path string)
 
 // exportMetadata receives a whole backup file.
 func exportMetadata(ctx context.Context, c *client.Client) (file []byte, err error) {
-	stream, err := c.ExportMetadata(ctx, &metapb.ExportMetadataRequest{})
+	stream, err := c.ExportMetadata(ctx, &metapb.ExportMetadataRequest{FeatureLevel: metadata.Level})
 	for err == nil {
 		var piece *metapb.ExportMetadataResponse
 		piece, err = stream.Recv()
