@@ -15,6 +15,8 @@ const (
 const (
 	disk       = `instance="n1",disk_id="d1",path="/a"`
 	online     = `gabion_disk_online{` + disk + `}`
+	hung       = `gabion_disk_hung{` + disk + `}`
+	slow       = `gabion_disk_slow{` + disk + `}`
 	available  = `gabion_disk_available_bytes{` + disk + `}`
 	readErrors = `gabion_disk_read_errors_total{` + disk + `}`
 	corrupt    = `gabion_disk_corrupt_blocks_total{` + disk + `}`
@@ -91,6 +93,7 @@ var alertCases = []alertCase{
 	{"GabionDiskOffline", disk,
 		series{online: never, readErrors: rising, volumes("degraded"): "300x70", moves("blocked"): "300x70"},
 		series{online: "1x69 0"}},
+	{"GabionDiskImpaired", disk, series{hung: never, slow: always}, series{hung: "0x69 1", slow: never}},
 	{"GabionDiskFillingUp", disk, series{available: "4000-10x70"}, series{available: "10000-60x70"}}, // the latter is a new disk
 	{"GabionDiskNearlyFull", disk, series{available: "900x70"}, series{available: "900+5x70"}},
 	{"GabionDiskErrors", disk, series{corrupt: "0x40 1x29"}, series{corrupt: "0 5x69", readErrors: "3x30 0x39"}}, // old errors, and a restart

@@ -91,6 +91,16 @@ groups:
           description: Disk {{ $labels.path }} on {{ $labels.instance }} is not usable.
           runbook_url: https://github.com/gabion-storage/gabion/blob/main/docs/troubleshooting.md#disk-offline
 
+      - alert: GabionDiskImpaired
+        expr: |
+          max by (gabion_cluster, instance, disk_id, path) (gabion_disk_hung == 1 or gabion_disk_slow == 1)
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: A disk is hung or very slow.
+          description: Disk {{ $labels.path }} on {{ $labels.instance }} makes too little progress.
+          runbook_url: https://github.com/gabion-storage/gabion/blob/main/docs/troubleshooting.md#disk-impaired
+
       # A new disk fills quickly until it has its share, so the first half does not count.
       # The chart replaces the 24 with monitoring.rules.diskFullHours.
       - alert: GabionDiskFillingUp
