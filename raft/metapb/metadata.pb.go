@@ -2723,7 +2723,9 @@ type ReportDisksRequest struct {
 	Traffic      *NodeTraffic               `protobuf:"bytes,13,opt,name=traffic,proto3" json:"traffic,omitempty"`                                                                                                                   // absent from an older server
 	Impairments  map[string]Disk_Impairment `protobuf:"bytes,20,rep,name=impairments,proto3" json:"impairments,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value,enum=gabion.v1.Disk_Impairment"` // HUNG or SLOW, by disk id
 	// By node, whether its replica port answers this server's probes. At most 32 entries.
-	ReplicaPorts  map[string]bool `protobuf:"bytes,21,rep,name=replica_ports,json=replicaPorts,proto3" json:"replica_ports,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	ReplicaPorts map[string]bool `protobuf:"bytes,21,rep,name=replica_ports,json=replicaPorts,proto3" json:"replica_ports,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// Nanoseconds since the last four freezes of this process ended, the oldest first.
+	FreezeAges    []int64 `protobuf:"varint,22,rep,packed,name=freeze_ages,json=freezeAges,proto3" json:"freeze_ages,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2859,6 +2861,13 @@ func (x *ReportDisksRequest) GetImpairments() map[string]Disk_Impairment {
 func (x *ReportDisksRequest) GetReplicaPorts() map[string]bool {
 	if x != nil {
 		return x.ReplicaPorts
+	}
+	return nil
+}
+
+func (x *ReportDisksRequest) GetFreezeAges() []int64 {
+	if x != nil {
+		return x.FreezeAges
 	}
 	return nil
 }
@@ -4677,7 +4686,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
 	"\vextent_size\x18\x02 \x01(\x03R\n" +
-	"extentSize\"\x89\t\n" +
+	"extentSize\"\xaa\t\n" +
 	"\x12ReportDisksRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
 	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x124\n" +
@@ -4698,7 +4707,9 @@ const file_metadata_proto_rawDesc = "" +
 	"\x06errors\x18\f \x03(\v2).gabion.v1.ReportDisksRequest.ErrorsEntryR\x06errors\x120\n" +
 	"\atraffic\x18\r \x01(\v2\x16.gabion.v1.NodeTrafficR\atraffic\x12P\n" +
 	"\vimpairments\x18\x14 \x03(\v2..gabion.v1.ReportDisksRequest.ImpairmentsEntryR\vimpairments\x12T\n" +
-	"\rreplica_ports\x18\x15 \x03(\v2/.gabion.v1.ReportDisksRequest.ReplicaPortsEntryR\freplicaPorts\x1a?\n" +
+	"\rreplica_ports\x18\x15 \x03(\v2/.gabion.v1.ReportDisksRequest.ReplicaPortsEntryR\freplicaPorts\x12\x1f\n" +
+	"\vfreeze_ages\x18\x16 \x03(\x03R\n" +
+	"freezeAges\x1a?\n" +
 	"\x11MaxFileSizesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1aP\n" +

@@ -48,11 +48,30 @@ func (n *nodes) markedOut(node string) {
 	}
 }
 
+// froze records the freezes that a node reports, by their ages in nanoseconds.
+func (n *nodes) froze(node string, ages []int64) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	l, known := n.lives[node]
+	if !known {
+		return
+	}
+	l.freezes = interruptions{}
+	for _, age := range ages {
+		if age >= 0 {
+			l.freezes.add(n.clock().Add(-time.Duration(age)))
+		}
+	}
+	n.lives[node] = l
+}
+
+func (l life) flapping(now time.Time) bool { return l.returns.flapping(now) || l.freezes.flapping(now) }
+
 func (n *nodes) flapping(node string) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	l := n.lives[node]
-	return l.returns.flapping(n.clock())
+	return l.flapping(n.clock())
 }
 
 // impairmentOf returns the worst impairment of a reported disk and its node; mu is held.
@@ -63,7 +82,7 @@ func (n *nodes) impairmentOf(d *metapb.Disk) metapb.Disk_Impairment {
 		return metapb.Disk_IMPAIRMENT_UNSPECIFIED
 	case d.GetImpairment() != metapb.Disk_HUNG && n.ports.unreachable[d.GetNode()]:
 		return metapb.Disk_UNREACHABLE
-	case !d.Impaired() && l.returns.flapping(n.clock()):
+	case !d.Impaired() && l.flapping(n.clock()):
 		return metapb.Disk_FLAPPING
 	}
 	return d.GetImpairment()

@@ -48,6 +48,7 @@ type life struct {
 
 	blamed  bool // a replica on it was marked out since its last sign of life
 	returns interruptions
+	freezes interruptions // as the node itself reports them
 }
 
 func newNodes(downAfter time.Duration, clock func() time.Time) *nodes {

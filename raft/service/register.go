@@ -210,6 +210,7 @@ func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 	s.nodes.heard(v, in.GetNode(), in.GetDisks())
 	s.recordCorruption(ctx, v, node, in.GetDisks())
 	s.nodes.complains(v, in.GetNode(), in.GetConditions())
+	s.nodes.froze(in.GetNode(), in.GetFreezeAges())
 	s.serving.setUnready(node, in.GetUnready())
 	s.traffic.heard(in.GetNode(), in.GetTraffic(), s.config.Clock())
 	s.copying.heard(in.GetNode(), busyNodes(v, in), s.config.Clock())

@@ -38,6 +38,7 @@ type registrar struct {
 	changed    chan struct{} // capacity 1: report now
 	usage      usageReport   // used by run only
 	ports      portWatch
+	freezes    freezeWatch
 }
 
 // reportNow triggers an immediate heartbeat. It does not block.
@@ -158,7 +159,7 @@ func (r *registrar) send(ctx context.Context) error {
 	in.Traits = traitsOf(r.node.GetName(), disks)
 	in.Errors = errorsOf(disks)
 	in.Impairments, in.ReplicaPorts = impairmentsOf(disks), r.ports.report()
-	in.BusyDisks = r.busyDisks()
+	in.BusyDisks, in.FreezeAges = r.busyDisks(), r.freezes.ages(time.Now())
 	in.Unready = r.readiness != nil && r.readiness() != nil
 	if r.traffic != nil {
 		r.traffic.addTo(in, time.Now())

@@ -140,6 +140,7 @@ func (s *Server) steps() []daemon.Step {
 		daemon.Loop("disk watch", func(ctx context.Context) { _ = s.store.Run(ctx) }),
 		daemon.Loop("disk removal", s.followRemovals),
 		daemon.Loop("heartbeats", func(ctx context.Context) { s.registrar.run(ctx) }),
+		daemon.Loop("freeze watch", func(ctx context.Context) { s.registrar.freezes.run(ctx) }),
 		daemon.Loop("replica port watch", s.watchReplicaPorts),
 		daemon.Loop("metadata watch", func(ctx context.Context) { s.follower.run(ctx) }),
 		daemon.Loop("leader watch", s.followLeader),

@@ -1,0 +1,29 @@
+package service
+
+import (
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// A leader that saw none of a server's freezes learns of them from its heartbeat.
+func TestReportedFreezesAreFlapping(t *testing.T) {
+	w, disks, _, _ := mates(t, 2)
+	for _, tc := range []struct {
+		ages []int64
+		want bool
+	}{
+		{[]int64{12e9, 6e9, 0}, false},
+		{[]int64{18e9, 12e9, 6e9, 0}, true},
+		{[]int64{int64(time.Hour), 18e9, 12e9, 6e9, 0}, true},
+		{[]int64{38e9, 32e9, 26e9, 20e9}, false},
+		{[]int64{-1e18, -1e18, -1e18, -1e18}, false},
+		{nil, false},
+	} {
+		must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n2", Disks: disks[1:], FreezeAges: tc.ages}))
+		if got := w.service.nodes.flapping("n2"); got != tc.want {
+			t.Errorf("with freezes %v ns ago, flapping is %v", tc.ages, got)
+		}
+	}
+}
