@@ -60,6 +60,35 @@ func (s *sim) loseWrite(d *device, how rollbackCase, servers ...*server) *call {
 	return w
 }
 
+// TestRandomRollback alternates bursts of requests with backups and rollbacks. Its pauses let the
+// dirty bits be cleared, for which the usual runs are too short.
+func TestRandomRollback(t *testing.T) {
+	eachSeed(t, 8, func(t *testing.T, seed uint64) {
+		c := randomSetup(seed, 2+int(seed%2))
+		c.legacy, c.rots = false, false
+		s := start(t, seed, c)
+		o := newOwner(s)
+		f := &faults{owner: o}
+		burst := func() {
+			end := s.now + s.between(100*time.Millisecond, time.Second)
+			o.work(end)
+			s.run(end - s.now + oneOf(s.rand, atOnce, witnessed, cleared))
+		}
+		for range 4 {
+			burst()
+			f.backUp()
+			burst()
+			f.past.server = nil // there are no snapshots, so any server can be next
+			f.rollBack()
+			s.settle(o)
+			s.verify(o.dev)
+		}
+		s.converge()
+		s.settle(o)
+		s.atRest(o, false)
+	})
+}
+
 // killedAll restarts every server, so that none is a better witness than another.
 func (s *sim) killedAll() {
 	for _, n := range s.net.servers {
@@ -156,7 +185,7 @@ func TestH53RollbackOfTheOnlyReplica(t *testing.T) {
 }
 
 // TestH53RollbackIntoAResync: a backup from before the end of a resync is revealed as soon as the
-// replica is marked in, although no client has written since.
+// replica is marked in, although no client has written since and no other replica is reachable.
 func TestH53RollbackIntoAResync(t *testing.T) {
 	s, n1 := onThree(t, 1)
 	c := s.on(2)
@@ -174,9 +203,13 @@ func TestH53RollbackIntoAResync(t *testing.T) {
 	}
 	b.restore()
 	s.turned = c.host.server
-	for _, n := range s.net.servers {
+	s.turned.start()
+	r := n1.submit(read(X, blockSize))
+	s.waits(20*time.Second, r)
+	for _, n := range s.net.servers[:2] {
 		n.start()
 	}
+	s.done(r)
 	s.verify(n1)
 	s.same()
 }
