@@ -15,6 +15,11 @@ func (c *Core) startDrop() {
 	if !c.mayDrop() {
 		return
 	}
+	if c.diverged && !m.checks.reconciled { // until then a check cannot compare the replicas
+		m.checks.reconciled = true
+		c.repeatReconciliation()
+		return
+	}
 	m.phase, m.from, m.checks.batchEnds = migrationVerifying, c.replicaOn(m.plan.From), c.now+dropEvery
 	if c.verifyNext() {
 		c.settleVerification()
@@ -25,7 +30,9 @@ func (c *Core) startDrop() {
 
 // mayDrop reports whether the volume as a whole is ready to lose a replica. A wanted write-through
 // comes first, because it may be meant to make up for that replica.
-func (c *Core) mayDrop() bool { return c.reconciliation.finished() && !c.info.WantsWriteThrough }
+func (c *Core) mayDrop() bool {
+	return c.reconciliation.finished() && !c.reconciliation.due && !c.info.WantsWriteThrough
+}
 
 // isCurrent reports whether a replica is in sync and can be read everywhere.
 func isCurrent(cp *Copy) bool { return cp.inSync() && isComplete(cp) && cp.reconciled > 0 }

@@ -114,10 +114,15 @@ func (c *Core) reconcileDiverged() bool {
 		return false
 	}
 	k.reconciled = k.current.ID
+	c.repeatReconciliation()
+	return true
+}
+
+// repeatReconciliation starts to reconcile the dirty regions of all live replicas.
+func (c *Core) repeatReconciliation() {
 	all := slices.DeleteFunc(slices.Clone(c.replicas), func(cp *Copy) bool { return !cp.holdsData() || cp.state != replicaLive })
 	c.reconciliation.reading = true
 	c.readDirtyBits(nil, all)
-	return true
 }
 
 // mayCheck reports whether the replicas can be compared.

@@ -31,6 +31,8 @@ type survey struct {
 	run   block.RunIndex
 	waits int // replicas that have not answered
 	data  Regions
+	// applied means that the holes have left a resync's list of regions.
+	applied bool
 }
 
 // SkipHoles makes the core use Survey.
@@ -92,8 +94,8 @@ func (c *Core) nextData(s *survey, off int64) (start, stop int64) {
 	return start, stop
 }
 
-// surveying reports whether a resync waits for a survey.
-func (j *resync) surveying() bool { return j.survey != nil && j.survey.waits > 0 }
+// surveying reports whether a resync's list may still have regions that it will skip as holes.
+func (j *resync) surveying() bool { return j.survey != nil && !j.survey.applied }
 
 // skipHoles removes the regions without data from the next extent of a resync or migration, and
 // from the rest of its run. It returns false while it waits for the survey. Only a run with a wholly
@@ -108,7 +110,7 @@ func (c *Core) skipHoles(cp *Copy) bool {
 		}
 		j.survey = c.surveyFor(cp, run)
 	}
-	if j.surveying() {
+	if j.survey.waits > 0 {
 		return false
 	}
 	for i := 0; i < len(left) && left[i].Extent.RunOf() == run; i++ {
@@ -116,6 +118,7 @@ func (c *Core) skipHoles(cp *Copy) bool {
 		left[i].Regions &^= holes
 		j.done += bits.OnesCount64(holes)
 	}
+	j.survey.applied = true
 	return true
 }
 

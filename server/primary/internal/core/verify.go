@@ -26,7 +26,11 @@ type dropChecks struct {
 	batchEnds time.Duration           // when the verified runs are dropped
 	held      map[block.RunIndex]bool // failed runs, which wait until the others are done; never iterated
 	why       string                  // the reason for the last of them
-	giveUpAt  time.Duration           // the end of lastCopyWait; 0 if it has not begun
+	// giveUpAt is the end of lastCopyWait for the run waitsFor; 0 if no wait has begun. The wait
+	// covers other runs too, until that run passes.
+	giveUpAt   time.Duration
+	waitsFor   block.RunIndex
+	reconciled bool // this drop has repeated the reconciliation
 }
 
 // verification is the progress of checking one run.
@@ -106,7 +110,9 @@ func (v *verification) add(a Check, r *CheckResult) {
 func (c *Core) objection(v *verification) string {
 	k, from := &c.migration.checks, c.migration.from.Disk
 	if v.doubtful && k.giveUpAt == 0 {
-		k.giveUpAt = c.now + lastCopyWait
+		k.giveUpAt, k.waitsFor = c.now+lastCopyWait, v.survey.run
+	} else if !v.doubtful && v.survey.run == k.waitsFor {
+		k.giveUpAt = 0
 	}
 	switch {
 	case len(v.conflicts) > 0:
