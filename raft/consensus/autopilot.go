@@ -150,7 +150,7 @@ func (p *pilot) KnownServers() map[hraft.ServerID]*autopilot.Server {
 			ID: id, Name: s.Name, Address: hraft.ServerAddress(s.Address), NodeStatus: status, NodeType: autopilot.NodeVoter,
 			RaftVersion: int(hraft.ProtocolVersionMax), IsLeader: s.Name == p.node.config.Node, Meta: map[string]string{metaRack: s.Rack},
 		}
-		if s.Leaving || s.Name == p.node.config.Node && p.node.storageFull() {
+		if s.Leaving || s.Name == p.node.config.Node && p.node.storageFull() && !p.node.logs.starved.Load() {
 			known[id].Meta[metaLeaving] = "true"
 		}
 	}

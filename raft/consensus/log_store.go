@@ -171,6 +171,16 @@ func (s *logStore) change(write func() error) (err error) {
 	return nil
 }
 
+// retry repairs the log after a failed change that Raft may never repeat, such as a compaction.
+func (s *logStore) retry() {
+	if s.changing.TryLock() {
+		defer s.changing.Unlock()
+		if s.broken {
+			_ = s.change(func() error { return nil }) // it records a failure
+		}
+	}
+}
+
 // recover makes the log usable after a failed write. Entries of that write
 // that did reach the disk are taken out: raft does not count them and is about
 // to write other ones in their place.

@@ -120,6 +120,7 @@ func TestFailedReopenKeepsTheLog(t *testing.T) {
 func TestLeavingServersGiveUpTheirVotes(t *testing.T) {
 	for _, c := range []struct{ servers, leaving, want, way, leader string }{
 		{"A1*", "a", "a", "", ""},
+		{"A1 B2* C3x", "a", "a b c", "", ""}, // an outage during a drain leaves three voters
 		{"A1* b2", "a", "b", "+b", "b"},
 		{"A1 B2*", "a", "b", "-a", ""},
 		{"A1* b2x", "a", "a", "", ""},

@@ -36,6 +36,9 @@ func (n *Node) watchStorage() {
 		p := probe(n.config.Dir, int64(n.config.Policy.Segment))
 		n.storage.last.Store(&p)
 		n.storage.probing.Store(nil)
+		if p.err == nil && !p.full {
+			n.logs.retry()
+		}
 		if !n.pause(n.config.Timing.Survey) {
 			return
 		}

@@ -137,6 +137,9 @@ type option struct {
 	set     []Elector
 	losses  Losses
 	changes int
+	// collapses means that it leaves one of three or more voters. The return of a failed voter would
+	// then restore no fault tolerance.
+	collapses bool
 }
 
 // newOption keeps some of the present voters and fills up to size from the
@@ -146,7 +149,7 @@ func newOption(voters []Elector, kept uint32, spare map[string][]Elector, size i
 	if n > size {
 		return nil
 	}
-	o := &option{changes: len(voters) - n + size - n}
+	o := &option{changes: len(voters) - n + size - n, collapses: size == 1 && len(voters) >= 3}
 	racks := map[string]int{}
 	for i, v := range voters {
 		switch {
@@ -213,6 +216,8 @@ func (o *option) better(than *option) bool {
 		return o.losses.Servers > than.losses.Servers
 	case o.losses.survives() != than.losses.survives():
 		return o.losses.survives()
+	case o.collapses != than.collapses:
+		return than.collapses
 	case o.leaving() != than.leaving():
 		return o.leaving() < than.leaving()
 	case o.changes != than.changes:

@@ -53,6 +53,15 @@ func TestImpairedDisksAreLostUntilTheyRecover(t *testing.T) {
 	}
 }
 
+func TestNodeWithAHungDiskIsNotReady(t *testing.T) {
+	w, d, _ := cared(t, 3)
+	w.beatWith(d, metapb.Disk_HUNG)
+	standings := must(w.ListNodes(t.Context(), &metapb.ListNodesRequest{})).GetStandings()
+	if standings["n1"].GetProblem() == "" || standings["n2"].GetProblem() != "" {
+		t.Errorf("only n1 must have a problem: %v", standings)
+	}
+}
+
 func TestIntermittentlyHungDiskIsLost(t *testing.T) {
 	w, d, look := cared(t, 4)
 	w.serve(w.createCopies("v", 3).Id, "n2", d[:3]...).commit(d[:3]...)

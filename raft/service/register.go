@@ -3,6 +3,7 @@ package service
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -197,9 +198,11 @@ func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 	in.Disks = reportedDisks(v, node.GetName(), in)
 	stored := slices.DeleteFunc(slices.Clone(in.GetDisks()), func(d *metapb.Disk) bool { return s.nodes.staysLost(v, in, d) })
 	if !sameDisks(v, in.GetNode(), stored) {
-		s.nodes.heard(v, in.GetNode(), nil) // the node is up even if nothing can be committed
+		s.nodes.heard(v, in.GetNode(), nil) // the node is up even if the command never ends
 		put := &metapb.PutDisks{Node: in.GetNode(), Disks: stored}
-		if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: put}}); err != nil {
+		// A leader that cannot commit must still show what the node reports.
+		_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: put}})
+		if err != nil && !errors.Is(err, block.ErrUnavailable) && !errors.Is(err, block.ErrUnknown) && !errors.Is(err, block.ErrNoSpace) {
 			return nil, err
 		}
 	}
@@ -214,7 +217,9 @@ func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 	s.serving.setUnready(node, in.GetUnready())
 	s.traffic.heard(in.GetNode(), in.GetTraffic(), s.config.Clock())
 	s.copying.heard(in.GetNode(), busyNodes(v, in), s.config.Clock())
-	return &metapb.ReportDisksResponse{
-		UsageVersion: s.nodes.usage.apply(v, in), ProbeNodes: s.nodes.witnessed(v, in.GetNode(), in.GetReplicaPorts()),
-	}, nil
+	suspects := s.nodes.witnessed(v, in.GetNode(), in.GetReplicaPorts())
+	if err != nil {
+		return nil, err
+	}
+	return &metapb.ReportDisksResponse{UsageVersion: s.nodes.usage.apply(v, in), ProbeNodes: suspects}, nil
 }

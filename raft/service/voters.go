@@ -40,10 +40,19 @@ func (s *Service) drainDiskless(ctx context.Context, v *metadata.View, in *metap
 // standings returns the standing of each node that has a problem or is needed for the quorum.
 func (s *Service) standings(v *metadata.View) map[string]*metapb.Standing {
 	all, electors := map[string]*metapb.Standing{}, s.electors(v)
-	spare := consensus.LossesOf(electors).Servers
-	heir := slices.ContainsFunc(electors, func(e consensus.Elector) bool { return e.Alive && !e.Leaving })
+	losses := consensus.LossesOf(electors)
+	spare := losses.Servers
+	heir := slices.ContainsFunc(electors, func(e consensus.Elector) bool {
+		return e.Alive && !e.Leaving && (!e.Voter || losses.Voters < 3 || len(electors) < 3)
+	})
+	stalled := map[string]string{}
+	for _, d := range s.nodes.disks(v) {
+		if d.Stalled() && !d.GetLost() && !d.GetDrained() {
+			stalled[d.GetNode()] = fmt.Sprintf("its disk at %s is impaired: %s", d.GetPath(), impairmentProblem(d))
+		}
+	}
 	for _, e := range electors {
-		out := new(metapb.Standing)
+		out := &metapb.Standing{Problem: stalled[e.Name]}
 		if x := s.consensus.Standing(e.Name); e.Healthy && x.Problem != "" {
 			out.Problem = x.Problem
 		} else if e.Healthy && x.Lag != "" {
