@@ -155,6 +155,21 @@ func TestH53RollbackWithoutAQuorum(t *testing.T) {
 	s.unbroken(n1, 1)
 }
 
+// TestH53RollbackToAnIdleMoment: after a blackout the reverted disk alone has no unflushed bits. It
+// must not become the source of those that have the write, although no stamp was witnessed.
+func TestH53RollbackToAnIdleMoment(t *testing.T) {
+	s := start(t, 1, setup{copies: 3, writeThrough: true})
+	n1 := s.device("n1")
+	s.do(n1, write(X, blockSize), flush())
+	s.run(cleared)
+	s.cell.down = true
+	w := s.loseWrite(n1, rollbackCase{kind: frozenImage, before: cleared, after: witnessed}, s.server)
+	s.blackout()
+	s.cell.down = false
+	s.shows(n1, w)
+	s.same()
+}
+
 // TestH53RollbackOfTheOnlyReplica: requests wait and the status says why, until the newer state
 // returns.
 func TestH53RollbackOfTheOnlyReplica(t *testing.T) {

@@ -2,6 +2,7 @@ package core
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -41,6 +42,14 @@ func (c *Core) outranked(cp *Copy) bool {
 		}
 		// Neither is intact, but both have all flushed writes unless one was rolled back.
 		return !c.intact(cp) && o.state == replicaSealed && !o.rolledBack() && len(o.sealed.Lost) == 0 && o.sealed.Stamp > cp.sealed.Stamp
+	})
+}
+
+// predatesWrites reports whether another replica shows writes under a stamp that a sealed one lacks.
+// A disk that was reverted to an idle moment has no unflushed bits, and must not pass for intact.
+func (c *Core) predatesWrites(cp *Copy) bool {
+	return c.info.Stamps && slices.ContainsFunc(c.replicas, func(o *Copy) bool {
+		return o.state == replicaSealed && o.inSync() && !o.rolledBack() && o.sealed.Unflushed && o.sealed.Stamp > cp.sealed.Stamp && c.share(cp, o)
 	})
 }
 

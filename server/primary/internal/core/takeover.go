@@ -154,11 +154,11 @@ func (c *Core) shares(cp *Copy) bool {
 }
 
 // mayLack reports whether a sealed replica may have lost data: its host or open instance has
-// restarted since it was admitted, and it has unflushed or lost extents. A replica without
-// committed runs has no data to lose.
+// restarted since it was admitted, and it has unflushed or lost extents, or missed recent writes. A
+// replica without committed runs has no data to lose.
 func (c *Core) mayLack(cp *Copy) bool {
 	return cp.runs > 0 && cp.sealed.Incarnation.Since(cp.membership.Incarnation) == block.Rebooted &&
-		(cp.sealed.Unflushed || len(cp.sealed.Lost) > 0)
+		(cp.sealed.Unflushed || len(cp.sealed.Lost) > 0 || c.predatesWrites(cp))
 }
 
 // mayHaveLost reports whether that loss may include data that was acknowledged or read. On a

@@ -94,18 +94,19 @@ func (op *Op) doneAt(off int64) bool {
 	return false
 }
 
-// hangs ages a replica's calls by one tick and reports whether one has timed out. A slow sync or
-// layout record is not a failure while another replica's is slow too.
+// hangs ages a replica's calls by one tick and reports whether one has timed out. A slow sync,
+// stamp or layout record is not a failure while another replica's is slow too.
 func (c *Core) hangs(cp *Copy) bool {
 	long := false
-	for _, k := range []*call{&cp.allocate, &cp.grow, &cp.clear, &cp.lease, &cp.settle, &cp.layout.call, &cp.sync} {
+	for _, k := range []*call{&cp.allocate, &cp.grow, &cp.clear, &cp.lease, &cp.settle, &cp.stamp.call, &cp.layout.call, &cp.sync} {
 		if !k.running {
 			k.ticks = 0
 			continue
 		}
 		k.ticks++
-		others := (k == &cp.sync || k == &cp.layout.call) && slices.ContainsFunc(c.replicas, func(o *Copy) bool {
-			return o != cp && (o.sync.late() || k == &cp.layout.call && o.layout.call.late())
+		record := k == &cp.layout.call || k == &cp.stamp.call
+		others := (k == &cp.sync || record) && slices.ContainsFunc(c.replicas, func(o *Copy) bool {
+			return o != cp && (o.sync.late() || record && (o.layout.call.late() || o.stamp.call.late()))
 		})
 		long = long || k.ticks >= LongTicks && !others && !c.excuses(cp, k.ticks)
 	}
