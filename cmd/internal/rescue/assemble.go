@@ -149,6 +149,9 @@ func (a *assembler) copy(p piece, off, length int64) error {
 			}
 		}
 		c := choose(versions, !p.guessed)
+		if c.problem == Corrupt {
+			c = p.substitute(c, versions, off+at)
+		}
 		empty := bytes.Equal(c.data, zeros[:])
 		a.count(c, off+at, empty)
 		if !empty {

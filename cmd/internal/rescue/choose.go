@@ -128,3 +128,21 @@ func salvage(all []version) choice {
 	}
 	return choice{data: best.data, problem: Corrupt, detail: cause + strings.Join(disks, ", ")}
 }
+
+// substitute takes a corrupt block from a spare replica, if that has exactly the content that the
+// sources' checksums expect. Otherwise it returns c.
+func (p piece) substitute(c choice, all []version, off int64) choice {
+	data, found := make([]byte, blockSize), make([]block.Inspected, 1)
+	for _, s := range p.spares {
+		if off+blockSize > s.extent.End {
+			continue
+		}
+		s.image.ReadBlocks(data, off, found)
+		expects := func(v version) bool { return v.Expects && v.Expected == found[0].Sum }
+		objects := func(v version) bool { return v.Expects && !expects(v) }
+		if !found[0].Condition.Bad() && slices.ContainsFunc(all, expects) && !slices.ContainsFunc(all, objects) {
+			return choice{data: data, verified: true, replaced: true}
+		}
+	}
+	return c
+}

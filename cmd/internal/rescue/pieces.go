@@ -13,6 +13,7 @@ import (
 type piece struct {
 	Range
 	sources []source // the newest first
+	spares  []source // other replicas, for blocks that are bad on all sources
 	guessed bool     // no record says that the sources are in sync
 }
 
@@ -90,8 +91,9 @@ func (v *volume) pieceAt(off, size int64, proof *block.RunProof) piece {
 	p := piece{Range: Range{Offset: off}, sources: inSync}
 	switch {
 	case len(inSync) > 0 && len(proof.Needs) > 0:
-		p.Problem, p.Detail = Unproven, "newer data may be on "+v.names(proof.Needs)
+		p.spares, p.Problem, p.Detail = others, Unproven, "newer data may be on "+v.names(proof.Needs)
 	case len(inSync) > 0:
+		p.spares = others
 	case len(others) > 0 && proof == nil:
 		p.sources, p.guessed, p.Problem, p.Detail = others, true, Unproven, noRecord
 	case len(others) > 0:

@@ -53,6 +53,17 @@ func TestReplicaThatIsOut(t *testing.T) {
 	l.rescue("b", "unproven 0+1024, unproven 1024+1024, unproven 2048+1024")
 }
 
+// A replica that may be outdated still supplies a block that has the expected checksum.
+func TestSpareReplica(t *testing.T) {
+	l := newLab(t, true)
+	l.member('b').In = false
+	l.record("ac")
+	l.corrupt('a', blockSize)
+	if r := l.rescue("abc", ""); r.Replaced != blockSize {
+		t.Errorf("got %+v", r.Counts)
+	}
+}
+
 func TestAbsentDisks(t *testing.T) {
 	l := newLab(t, true)
 	l.rescue("ab", "unproven 1024+1024, unproven 2048+1024")
