@@ -69,10 +69,14 @@ func (n *Node) soundVoter() (best hraft.Server, found bool) {
 // abdicateIfUnsound transfers leadership if this node's data directory has a problem. If Raft's main
 // loop already hangs in a write, the transport has the followers elect another leader instead.
 func (n *Node) abdicateIfUnsound(ctx context.Context) {
-	problem := n.storageProblem(time.Now())
-	if problem == "" || n.hangs() {
-		return
+	if problem := n.storageProblem(time.Now()); problem != "" && !n.hangs() {
+		n.Abdicate(ctx, problem)
 	}
+}
+
+// Abdicate transfers leadership to a sound voter that answers, if there is one, and logs the problem
+// as the reason.
+func (n *Node) Abdicate(ctx context.Context, problem string) {
 	to, found := n.soundVoter()
 	if !found || n.enter(ctx) != nil {
 		return

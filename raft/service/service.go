@@ -143,6 +143,7 @@ func New(c Config) *Service {
 	s.wait.Go(s.maintainSecurity)
 	s.wait.Go(s.takeInventory)
 	s.wait.Go(s.recordOutages)
+	s.wait.Go(s.abdicateIfUnreachable)
 	s.wait.Go(func() { s.consensus.Pilot(s.life, fleet{s}) })
 	return s
 }

@@ -131,6 +131,16 @@ func (n *node) kill() {
 	n.Kill()
 }
 
+// node returns nil if no server has the name.
+func (r *run) node(name string) *node {
+	for _, n := range r.nodes {
+		if n.Node == name {
+			return n
+		}
+	}
+	return nil
+}
+
 func (r *run) disks() (all []*disk) {
 	for _, n := range r.nodes {
 		all = append(all, n.disks...)

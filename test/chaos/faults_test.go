@@ -29,6 +29,7 @@ var faults = []fault{
 	{"flapping", 90, (*run).flap},
 	{"partition", 45, (*run).partition},
 	{"no-inbound", 45, (*run).blockInbound},
+	{"unreachable-leader", 50, (*run).blockInboundOfLeader},
 	{"no-outbound", 45, (*run).blockOutbound},
 	{"replica-port", 45, (*run).blockReplicaPort},
 	{"hung-disk", 50, (*run).hangDisk},
@@ -111,12 +112,10 @@ func (r *run) chooseDisk(v *volume, random *rand.Rand) *disk {
 // chooseServer returns the Raft leader, or a server with a replica that is being written.
 func (r *run) chooseServer(random *rand.Rand) *node {
 	state, leader := r.show(r.steady.name), query[statusView](r, "status").Leader
-	name := pick(random, []string{leader, state.Primary.Node, pick(random, state.Members).Node})
-	i := slices.IndexFunc(r.nodes, func(n *node) bool { return n.Node == name })
-	if i < 0 { // an election or a failover is in progress
-		i = random.IntN(len(r.nodes))
+	n := r.node(pick(random, []string{leader, state.Primary.Node, pick(random, state.Members).Node}))
+	if n == nil { // an election or a failover is in progress
+		n = pick(random, r.nodes)
 	}
-	n := r.nodes[i]
 	r.victim.Store(n)
 	r.report("  of %s; the leader is %s, and the primary of %s is %s", n.Node, leader, r.steady.name, state.Primary.Node)
 	return n
@@ -188,8 +187,24 @@ func (r *run) dropReplies(n *node, to string, from ...int) (undo func()) {
 var clusterPorts = []int{ports.Metadata, ports.Raft, ports.Replica, ports.NBD}
 
 // blockInbound is a one-way partition: the server reaches the others, but nothing reaches it.
-func (r *run) blockInbound(random *rand.Rand) {
-	n := r.chooseServer(random)
+func (r *run) blockInbound(random *rand.Rand) { r.blockInboundOf(r.chooseServer(random)) }
+
+// blockInboundOfLeader leaves Raft working, because the leader opens its connections.
+func (r *run) blockInboundOfLeader(*rand.Rand) {
+	var leader *node
+	r.await("there is a leader", func() error {
+		name := query[statusView](r, "status").Leader
+		if leader = r.node(name); leader == nil {
+			return fmt.Errorf("the status names %q", name)
+		}
+		return nil
+	})
+	r.victim.Store(leader)
+	r.report("  of %s", leader.Node)
+	r.blockInboundOf(leader)
+}
+
+func (r *run) blockInboundOf(n *node) {
 	undo := r.dropReplies(n, "all", clusterPorts...)
 	r.expectCause(n.object(), "NodeDown", "ReplicaPortUnreachable", "VoterBehind")
 	undo()
