@@ -30,8 +30,9 @@ type logStore struct {
 	mu   sync.RWMutex       // held to exchange wal
 	wal  *wal.WAL           // readable even if broken
 
-	changing sync.Mutex // serializes changes of the log, and guards the next two
+	changing sync.Mutex // serializes changes of the log, and guards the next three
 	broken   bool       // by a failed change
+	compacts bool       // the last change was a compaction
 	next     uint64     // if broken: the index after the last one that counts
 
 	// gap is a truncated tail that no append has replaced yet. If that append fails, Raft still
@@ -133,6 +134,7 @@ func (s *logStore) StoreLogs(logs []*hraft.Log) error {
 	if !s.broken || logs[0].Index < s.next {
 		s.next = logs[0].Index
 	}
+	s.compacts = false
 	if err := s.change(func() error { return s.store(logs) }); err != nil {
 		return err
 	}
@@ -171,11 +173,11 @@ func (s *logStore) change(write func() error) (err error) {
 	return nil
 }
 
-// retry repairs the log after a failed change that Raft may never repeat, such as a compaction.
+// retry repairs the log after a failed compaction, which Raft does not repeat.
 func (s *logStore) retry() {
 	if s.changing.TryLock() {
 		defer s.changing.Unlock()
-		if s.broken {
+		if s.broken && s.compacts {
 			_ = s.change(func() error { return nil }) // it records a failure
 		}
 	}
@@ -227,6 +229,7 @@ func (s *logStore) DeleteRange(low, high uint64) error {
 			s.gap.Store(&span{low, high})
 		}
 	}
+	s.compacts = high < last && (!s.broken || s.compacts)
 	return s.change(func() error { return s.wal.DeleteRange(low, high) })
 }
 

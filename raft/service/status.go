@@ -21,15 +21,14 @@ const statusTimeout = 2 * time.Second
 // server knows, and says so.
 func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*metapb.GetStatusResponse, error) {
 	trial, cancel := context.WithTimeout(ctx, statusTimeout)
-	v, err := s.read(trial)
+	_, err := s.read(trial)
 	cancel()
-	if err != nil {
-		if v = s.machine.View(); v.Cluster() == nil { // just started: the client should ask another server
-			return nil, err
-		}
-	} else {
+	if err == nil {
 		s.awaitReports(ctx)
-		v = s.machine.View()
+	}
+	v := s.machine.View()
+	if err != nil && v.Cluster() == nil { // just started: the client should ask another server
+		return nil, err
 	}
 	leader, _ := s.consensus.Leader()
 	voters, _ := s.consensus.Members()

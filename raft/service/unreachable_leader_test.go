@@ -7,8 +7,8 @@ import (
 
 func TestLeaderNoticesThatNoHeartbeatArrives(t *testing.T) {
 	now := time.Unix(1e9, 0)
-	heard := func(ago time.Duration) life { return life{seen: now.Add(-ago * time.Second), heard: true} }
-	never := func(term time.Duration) life { return life{seen: now.Add(-term * time.Second)} }
+	heard := func(ago int) life { return life{seen: now.Add(-time.Duration(ago) * time.Second), heard: true} }
+	never := func(term int) life { return life{seen: now.Add(-time.Duration(term) * time.Second)} }
 	for name, tc := range map[string]struct {
 		lives map[string]life
 		want  bool

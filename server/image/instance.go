@@ -64,19 +64,19 @@ func openInstance(fs vfs.FS, path string, disk block.DiskID, boot block.UUID, wh
 		Type: instanceType, Format: jsonFormat, Disk: disk, Boot: boot,
 		Mount: where.Mount, Device: where.Device, Directory: where.Inode,
 	}
-	i, recorded, abandoned := &instance{fs: fs, path: path}, make(chan error), make(chan struct{})
+	i, recorded, abandoned := &instance{fs: fs, path: path}, make(chan func() error), make(chan struct{})
 	go func() { // nothing can wait for a call that hangs
-		err := i.record(now, ended)
+		result := deferOutcome(func() error { return i.record(now, ended) })
 		select {
-		case recorded <- err:
+		case recorded <- result:
 		case <-abandoned:
 			_ = i.remove()
 			i.close()
 		}
 	}()
 	select {
-	case err := <-recorded:
-		switch {
+	case result := <-recorded:
+		switch err := result(); {
 		case err == nil:
 			return i, nil
 		case i.dir == nil:
@@ -88,6 +88,18 @@ func openInstance(fs vfs.FS, path string, disk block.DiskID, boot block.UUID, wh
 		close(abandoned)
 	}
 	return unrecorded, nil
+}
+
+// deferOutcome calls f. The result returns f's error or repeats its panic, on the goroutine that
+// waits for f.
+func deferOutcome(f func() error) (result func() error) {
+	defer func() {
+		if p := recover(); p != nil {
+			result = func() error { panic(p) }
+		}
+	}()
+	err := f()
+	return func() error { return err }
 }
 
 // record adopts the instance of the file if it continues, or durably replaces it.

@@ -19,7 +19,7 @@ import (
 // did to the data is left to the cluster.
 type fault struct {
 	name    string
-	seconds time.Duration // its usual duration, including the healing
+	seconds int // its usual duration, including the healing
 	do      func(*run, *rand.Rand)
 }
 
@@ -63,7 +63,7 @@ func schedule(seed uint64, names string, length time.Duration) (plan []fault, er
 	for left := length; ; {
 		before := len(plan)
 		for _, i := range random.Perm(len(chosen)) {
-			if cost := chosen[i].seconds * time.Second; length == 0 || len(plan) == 0 || cost <= left {
+			if cost := time.Duration(chosen[i].seconds) * time.Second; length == 0 || len(plan) == 0 || cost <= left {
 				plan, left = append(plan, chosen[i]), left-cost
 			}
 		}

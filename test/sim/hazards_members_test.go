@@ -3,6 +3,7 @@ package sim
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -201,7 +202,7 @@ func TestH30LinkBreaksInService(t *testing.T) {
 	b.holdNext(writes)
 	w1 := n1.submit(write(X, blockSize))
 	s.until("w1 hangs", func() bool { return len(b.held[writes]) == 1 })
-	for _, l := range s.server.links {
+	for _, l := range slices.Clone(s.server.links) {
 		if l.disk == b {
 			l.fail("test")
 		}

@@ -9,8 +9,8 @@ import (
 func TestFreezeWatchKeepsTheLastFreezes(t *testing.T) {
 	var w freezeWatch
 	now := time.Unix(1e9, 0)
-	for _, seconds := range []time.Duration{0, 1, 3, 4, 2, 5, 6, 7, 1} {
-		now = now.Add(seconds * time.Second)
+	for _, seconds := range []int{0, 1, 3, 4, 2, 5, 6, 7, 1} {
+		now = now.Add(time.Duration(seconds) * time.Second)
 		w.check(now)
 	}
 	if got, want := w.ages(now), []int64{21e9, 14e9, 8e9, 1e9}; !slices.Equal(got, want) {
