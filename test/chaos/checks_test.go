@@ -11,8 +11,11 @@ import (
 	"time"
 )
 
-// namedWithin is the age from which `gabion status` must name a fault.
-const namedWithin = 30 * time.Second
+const (
+	// namedWithin is the age from which `gabion status` must name a fault.
+	namedWithin = 30 * time.Second
+	faultLasts  = pauseLimit + 2*time.Second
+)
 
 // object is how the status names a server or a disk.
 func (n *node) object() string { return "node " + n.Node }
@@ -22,8 +25,8 @@ func (d *disk) image(volumeID string) string {
 	return filepath.Join(d.Point, "volumes", volumeID, "head.img")
 }
 
-// expectCause lets a fault that has just begun last for namedWithin. The next status must then have
-// a cause of one of the kinds for the object.
+// expectCause lets a fault that has just begun last. From namedWithin on, every status must have a
+// cause of one of the kinds for the object.
 func (r *run) expectCause(object string, kinds ...string) {
 	var first time.Duration
 	for began := time.Now(); ; r.pass(2 * time.Second) {
@@ -41,7 +44,7 @@ func (r *run) expectCause(object string, kinds ...string) {
 		switch {
 		case due && kind == "":
 			r.failf("after %v the status has no cause %s for %s, only %v", namedWithin, strings.Join(kinds, " or "), object, status.Causes)
-		case due:
+		case due && time.Since(began) >= faultLasts:
 			r.report("  the status has %s, and first named the fault after %.0fs", kind, first.Seconds())
 			return
 		}

@@ -21,8 +21,9 @@ const (
 	// pace is the time between two requests of a writer. The load must leave two CPUs mostly idle.
 	pace = 40 * time.Millisecond
 	// pauseLimit is the longest that a request may take. It is shorter than a lasting fault, so a
-	// request cannot pass by waiting for the repair.
-	pauseLimit = 30 * time.Second
+	// request cannot pass by waiting for the repair. A server that accepts connections but opens none
+	// can cost 13 s until it counts as down, and two timeouts of 10 s.
+	pauseLimit = 40 * time.Second
 	// changesPerCapture bounds the states that a snapshot of a volume in use may have.
 	changesPerCapture = 48
 )

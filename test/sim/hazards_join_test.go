@@ -2,6 +2,7 @@ package sim
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -279,7 +280,7 @@ func TestH53DiskFromThePast(t *testing.T) {
 			c.host.server.start()
 			s.until("its seal", func() bool { return len(c.held[seals]) > 0 })
 			if interrupted == "its answer is lost" {
-				for _, l := range s.server.links {
+				for _, l := range slices.Clone(s.server.links) {
 					l.mute = l.mute || l.disk == c
 				}
 			}
