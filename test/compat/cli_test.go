@@ -25,7 +25,7 @@ var cliVolatile = surface.Volatile{
 		"index", "applied_index", "term", "leader", "role", "generation", "opened", "available", "healthy",
 		"version", "go", "feature_level", "message", "endurance", "started_at", "finished_at",
 	},
-	Presence: []string{"used", "conditions"},
+	Presence: []string{"used", "exclusive", "conditions"},
 }
 
 func TestEveryCommandIsRun(t *testing.T) {

@@ -89,7 +89,7 @@ func backupID(t *testing.T, out string) string {
 	return backup.ID
 }
 
-// check verifies the state in a fully upgraded cluster.
+// check verifies the state in a fully upgraded cluster, and stops the servers.
 func (l *level9) check(t *testing.T) {
 	if l == nil {
 		return
@@ -108,6 +108,9 @@ func (l *level9) check(t *testing.T) {
 		t.Errorf("the added disk is not online, drained and of its type: %v", disks)
 	}
 	l.checkBackups(t)
+	for _, s := range l.servers {
+		s.Kill()
+	}
 	l.run(t, "metadata", "recover", "--data", tempDir(t), "--node", "n1", "--from", l.path("metadata"))
 }
 

@@ -195,13 +195,13 @@ func (p *populated) resyncReleasedReplica(t *testing.T, old, upgraded *cluster.S
 
 // checkUpgraded restores the release's snapshot and verifies all data.
 func (p *populated) checkUpgraded(t *testing.T) {
-	p.level9.check(t)
 	restored := p.snapshot.clone(t, "restored")
 	restored.write(t, p.servers[0], p.random, volumeSize)
 	for _, v := range append(p.all, restored) {
 		v.verify(t)
 	}
 	t.Logf("verified every replica of %d volumes and snapshots", len(p.all)+1)
+	p.level9.check(t)
 }
 
 // The released servers are killed with unflushed writes, and all start again from the new binary.
