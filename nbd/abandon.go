@@ -101,9 +101,5 @@ func (c *conn) abandon() {
 		c.waiting = append(c.waiting, again)
 	}
 	c.lent, c.busy = lent{abandoned: c.lent.abandoned + 1}, 0
-	if c.between && !c.blocking { // a frozen file system blocks even the calls that must not wait
-		c.blocking, c.handOff = true, func() {}
-		c.srv.running.Go(c.takeOver)
-	}
 	c.handReplies()
 }

@@ -12,7 +12,7 @@ func (v *volume) run(op *Op, s *scratch) {
 		}
 		return
 	}
-	if s.noBlocking || v.m.cfg.Fault != nil {
+	if v.m.cfg.Fault != nil {
 		v.spawn(func(s *scratch) {
 			if err := v.hit("primary.write"); err != nil {
 				fail(op, err, s)
@@ -72,15 +72,8 @@ func (v *volume) write(op *Op, s *scratch) {
 		if io.EarlySync {
 			io.Copy.Tag.(*lane).sync.early.Store(true)
 		}
-		if syncsInline(io) && s.inline.put(io) {
-			continue
-		}
-		var done bool
-		done, io.Err = io.Member.TryWrite(&io.IO)
 		switch {
-		case done || io.Err != nil:
-			s.finished = append(s.finished, io)
-		case s.post(io), s.inline.put(io):
+		case syncsInline(io) && s.inline.put(io), s.post(io), s.inline.put(io):
 		default:
 			io.Copy.Tag.(*lane).put(io)
 		}

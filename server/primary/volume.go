@@ -48,7 +48,6 @@ type scratch struct {
 	unbuffered []*Op // started reads that got no buffer
 	inline     inline
 	posted     Member // the Member with IOs that await Submit, or nil
-	noBlocking bool   // writes need their own goroutines, since a frozen file system blocks them
 }
 
 // reported says whether the core knows all results so far.
@@ -104,16 +103,13 @@ func (v *volume) over() bool {
 	return v.core.Over() != nil
 }
 
-// event calls f on the core under its lock and executes the resulting work. Writes that this starts
-// run on their own goroutines.
+// event calls f on the core under its lock and executes the resulting work.
 func (v *volume) event(f func(*Core)) {
 	s := v.scratchPool.Get().(*scratch)
-	s.noBlocking = true
 	v.mu.Lock()
 	v.core.Now(clock.Boot())
 	f(v.core)
 	v.pump(s)
-	s.noBlocking = false
 	v.scratchPool.Put(s)
 }
 
