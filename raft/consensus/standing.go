@@ -52,33 +52,40 @@ func (n *Node) Standing(name string) Standing {
 	return Standing{Problem: p.Problem, Warning: p.Warning, Lag: n.lag(name, state.Term)}
 }
 
-// soundVoter returns the other voter that is best suited to lead.
-func (n *Node) soundVoter() (best hraft.Server, found bool) {
+// soundVoters counts the other voters that could lead, and returns the one that is best suited.
+func (n *Node) soundVoters() (best hraft.Server, count int) {
 	var newest uint64
 	for _, s := range n.raft.GetConfiguration().Configuration().Servers {
 		name := string(s.ID)
 		p, answered := n.surveys.get(name)
 		lately := time.Since(n.LastAnswer(name)) < n.config.Timing.Election
-		if s.Suffrage == hraft.Voter && name != n.config.Node && answered && lately && n.Standing(name).Sound() && p.LastIndex >= newest {
-			best, found, newest = s, true, p.LastIndex
+		if s.Suffrage == hraft.Voter && name != n.config.Node && answered && lately && n.Standing(name).Sound() {
+			if count++; p.LastIndex >= newest {
+				best, newest = s, p.LastIndex
+			}
 		}
 	}
-	return best, found
+	return best, count
 }
 
 // abdicateIfUnsound transfers leadership if this node's data directory has a problem. If Raft's main
 // loop already hangs in a write, the transport has the followers elect another leader instead.
 func (n *Node) abdicateIfUnsound(ctx context.Context) {
 	if problem := n.storageProblem(time.Now()); problem != "" && !n.hangs() {
-		n.Abdicate(ctx, problem)
+		n.abdicate(ctx, problem, 1)
 	}
 }
 
-// Abdicate transfers leadership to a sound voter that answers, if there is one, and logs the problem
-// as the reason.
+// Abdicate transfers leadership if the other sound voters can elect a leader without this node, and
+// logs the problem as the reason.
 func (n *Node) Abdicate(ctx context.Context, problem string) {
-	to, found := n.soundVoter()
-	if !found || n.enter(ctx) != nil {
+	voters, _ := n.Members()
+	n.abdicate(ctx, problem, quorum(len(voters)))
+}
+
+func (n *Node) abdicate(ctx context.Context, problem string, needed int) {
+	to, sound := n.soundVoters()
+	if sound < needed || n.enter(ctx) != nil {
 		return
 	}
 	n.log.Warn("giving up leadership of the metadata service", "node", string(to.ID), "err", problem)

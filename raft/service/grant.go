@@ -37,6 +37,7 @@ func (s *Service) Grant(ctx context.Context, in *metapb.GrantRequest) (*metapb.V
 	}); err != nil {
 		return nil, err
 	}
+	s.nodes.heard(s.machine.View(), in.GetNode(), nil) // unlike a grant that the leader chose
 	return mapOf(s.machine.View(), id)
 }
 
@@ -50,7 +51,6 @@ func (s *Service) grant(ctx context.Context, c *metapb.GrantPrimary) error {
 	if err != nil {
 		return err
 	}
-	s.nodes.heard(s.machine.View(), c.GetNode(), nil)
 	s.nodes.settled(c.GetNode())
 	if _, id, err := findID(before, c.GetVolumeId()); err == nil && len(before.Attachments(id)) > 0 {
 		s.serving.count(id, c.GetNode())
