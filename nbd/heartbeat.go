@@ -63,7 +63,8 @@ func (s *Server) beats() {
 }
 
 // beatOnce renews the heartbeat. After a gap it first increments the stall number, which closes the
-// connections of resending clients. A reader thus always sees the stale heartbeat or the new number.
+// connections of resending clients. After a long one it also closes those that hold requests.
+// A reader thus always sees the stale heartbeat or the new number.
 func (s *Server) beatOnce() {
 	now := s.cfg.BootTime()
 	gap := now - time.Duration(s.beat.Load())
@@ -78,10 +79,17 @@ func (s *Server) beatOnce() {
 	s.beat.Store(int64(now))
 	s.cfg.Log.Warn("the process was stopped; closing the connections of kernel devices, which resend their requests", "length", gap)
 	for _, c := range s.snapshot() {
-		if !c.plain.Load() && c.born < number {
+		if plain := c.plain.Load(); !plain && c.born < number || plain && gap > longStall && !c.resting() {
 			c.abort(errStalled)
 		}
 	}
+}
+
+// resting reports whether the connection holds no request, not even in part.
+func (c *conn) resting() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.idle && c.inflight == 0
 }
 
 // lostToStall reports whether a stall ends the connection. The reader calls it after each read,
