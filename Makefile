@@ -3,7 +3,7 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build image dist packages demo test unit interop cluster sanity chart space security backups monitoring chaos web s3 compat vm power kube podnet conformance sim soak fuzz bench check vuln lint generate clean
+.PHONY: help setup build image dist packages demo test unit interop cluster sanity chart space security backups monitoring faults chaos web s3 compat vm power kube podnet conformance sim soak fuzz bench check vuln lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
@@ -43,8 +43,8 @@ PROCESSES := ./test/interop ./test/cluster ./test/sanity
 # These packages start no goroutines, and the race detector makes their model tests take minutes.
 PURE      := ./raft/metadata ./raft/placement ./raft/internal/planner
 UNITS      = $(shell $(GO) list ./... | grep -v $(patsubst .%,-e %,$(PROCESSES) $(PURE) ./test/sim ./test/chaos))
-# The tests in test/cluster/space_*, tls_*, backup_*, recovery_* and monitoring_* take minutes, so
-# they have their own targets too.
+# The tests in test/cluster/space_*, tls_*, backup_*, recovery_*, monitoring_* and faults_* take
+# minutes, so they have their own targets too.
 tests_in   = ^($(shell sed -n 's/^func \(Test\w*\).*/\1/p' $(1:%=test/cluster/%_*_test.go) | paste -sd '|'))$$
 
 help: ## list the targets
@@ -77,7 +77,7 @@ interop: setup build ## test third-party NBD clients against a real server
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 20m ./test/interop
 
 cluster: setup build ## test real servers: crashes, full disks, bad clients, memory and size limits
-	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m ./test/cluster -skip '$(call tests_in,space tls backup recovery monitoring)'
+	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m ./test/cluster -skip '$(call tests_in,space tls backup recovery monitoring faults)'
 
 space: setup build ## test placement, rebalancing, policy changes and disk commands on small XFS disks
 	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 2 -timeout 20m -v ./test/cluster -run '$(call tests_in,space)'
@@ -90,6 +90,9 @@ backups: setup build ## test backups, schedules, reverts, quorum recovery and re
 
 monitoring: setup build ## test status, events, top, the support bundle, alerts and the dashboard on real servers
 	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 3 -timeout 20m ./test/cluster -run '$(call tests_in,monitoring)'
+
+faults: setup build ## test hung, slow and reverted disks, flapping servers, and a full or hung --data
+	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m -v ./test/cluster -run '$(call tests_in,faults)'
 
 chaos: setup build ## run all operations at once under faults, on real servers; SEED=n LENGTH=2m FAULTS=name
 	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 0 -v ./test/chaos -seed $(SEED) -length $(LENGTH) -faults '$(FAULTS)'
