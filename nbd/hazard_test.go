@@ -112,6 +112,25 @@ func TestPlainClientSurvivesAStop(t *testing.T) {
 	write(idle, 7)
 }
 
+// A request in flight could be resent by a failover, after its client has written newer data.
+func TestLongStopClosesABusyPlainClient(t *testing.T) {
+	var boot atomic.Int64
+	var n *atomic.Int64
+	s := serve(t, func(c *nbd.Config, s *served) {
+		c.BootTime = func() time.Duration { return time.Duration(boot.Load()) }
+		n = parked(s.volume)
+	})
+	p := s.enter(t, false)
+	p.write(1, 0, block4k(1))
+	eventually(t, "the parked write", func() bool { return n.Load() == 1 })
+	boot.Add(int64(time.Minute))
+	p.closed()
+	eventually(t, "the end of the stream", func() bool { return s.volume.Streams() == 0 })
+	if s.volume.Release(); content(s.volume, 0) != 0 {
+		t.Error("the write was executed")
+	}
+}
+
 // H02, a stopped process: requests that sat in a resending client's socket are never executed.
 func TestH02BytesParsedLateAfterAStop(t *testing.T) {
 	var boot atomic.Int64
