@@ -9,6 +9,11 @@ import (
 // SetClock replaces the monotonic clock of requests before the server serves.
 func (s *Server) SetClock(now func() time.Duration) { s.now = now }
 
+// Resting reports whether no connection holds a request.
+func (s *Server) Resting() bool {
+	return !slices.ContainsFunc(s.snapshot(), func(c *conn) bool { return !c.resting() })
+}
+
 // Prepare sets a served connection's socket options.
 func Prepare(nc net.Conn) error {
 	_, err := prepareSocket(nc)

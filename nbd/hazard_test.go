@@ -102,6 +102,7 @@ func TestPlainClientSurvivesAStop(t *testing.T) {
 	write(busy, 4)
 	write(idle, 5)
 
+	eventually(t, "both connections rest", s.Resting)
 	boot.Add(int64(time.Minute))
 	busy.write(6, 0, block4k(6))
 	if n := busy.closed(); n != 0 || content(s.volume, 0) != 5 {

@@ -51,8 +51,15 @@ func RSS(pid int) (int64, error) {
 	return 0, fmt.Errorf("/proc/%d/status has no VmRSS", pid)
 }
 
-// Files is how many descriptors a process has open.
-func Files(pid int) (int, error) {
-	entries, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid))
-	return len(entries), err
+// Files is how many descriptors a process has open, besides those with which a server probes its
+// directories in the background.
+func Files(pid int) (n int, err error) {
+	dir := fmt.Sprintf("/proc/%d/fd/", pid)
+	entries, err := os.ReadDir(dir)
+	for _, e := range entries {
+		if target, _ := os.Readlink(dir + e.Name()); !strings.HasSuffix(strings.TrimSuffix(target, " (deleted)"), "probe") {
+			n++
+		}
+	}
+	return n, err
 }
