@@ -111,7 +111,7 @@ func (l *level9) check(t *testing.T) {
 	for _, s := range l.servers {
 		s.Kill()
 	}
-	l.run(t, "metadata", "recover", "--data", tempDir(t), "--node", "n1", "--from", l.path("metadata"))
+	l.run(t, "metadata", "recover", "--data", tempDir(t), "--node", "n1", "--from", l.path("metadata"), "--yes", "n1")
 }
 
 // checkBackups adds a backup to the release's series, deletes the first, and restores the rest.
