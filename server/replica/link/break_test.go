@@ -139,12 +139,18 @@ func TestAClientThatDoesNotReadHoldsUpNoDisk(t *testing.T) {
 		runtime.Gosched()
 	}
 	p := make([]byte, replySize+smallSize)
-	for range requests {
-		_, err := io.ReadFull(conn, p)
+	for left := requests; left > 0; {
+		_, err := io.ReadFull(conn, p[:replySize])
 		must(t, err)
-		if r, sum, err := decodeReply(p); err != nil || r.payload != smallSize || sum != checksum(p[replySize:]) {
+		r, sum, err := decodeReply(p)
+		must(t, err)
+		if r.cookie == 0 { // a sign of life from a reader that was slow
+			continue
+		}
+		if _, err = io.ReadFull(conn, p[replySize:]); err != nil || r.payload != smallSize || sum != checksum(p[replySize:]) {
 			t.Fatalf("an answer of %d bytes: %v", r.payload, err)
 		}
+		left--
 	}
 }
 
