@@ -294,6 +294,11 @@ func (r *racks) oneDownThenTwo(t *testing.T) {
 	mentions(t, cliRefuses(t, primary, 1, "attach", "v", "--node", "third", "--timeout", "3s"), "unavailable") // a call waits for an election first
 	check(t, other.Launch())
 	check(t, other.WaitReady(t.Context()))
+	// The waiting write is still outstanding, so it could land after a write on another connection.
+	_ = conn.SetDeadline(time.Now().Add(time.Minute))
+	if _, err := conn.receive(nil); errors.Is(err, os.ErrDeadlineExceeded) {
+		t.Errorf("the write still waits with two replicas of three: %v", err)
+	}
 	use(t, connect(t, primary, u))
 	ready(t, lost)
 	r.again(t)
