@@ -101,6 +101,7 @@ func (c *conn) abandon() {
 		c.waiting = append(c.waiting, again)
 	}
 	c.lent, c.busy = lent{abandoned: c.lent.abandoned + 1}, 0
+	c.room.Broadcast()
 	if c.between && !c.blocking { // the Device blocks the reader without having asked
 		c.blocking, c.handOff = true, func() {}
 		c.srv.running.Go(c.takeOver)

@@ -152,7 +152,7 @@ func (c *conn) serve() {
 		c.over()
 	default:
 		c.relink()
-		c.plain.Store(!c.info.Resends)
+		c.plain.Store(c.waitsThroughStalls())
 		c.reader.age.fresh(c.srv.now())
 		c.srv.running.Go(c.write)
 		c.readOn(nil)

@@ -38,6 +38,9 @@ func (s *Server) Parting() bool {
 	})
 }
 
+// LastBeat returns the time of the latest heartbeat.
+func (s *Server) LastBeat() time.Duration { return time.Duration(s.beat.Load()) }
+
 // AwaitsPayload reports whether a connection waits for payload memory.
 func (s *Server) AwaitsPayload() bool {
 	return slices.ContainsFunc(s.snapshot(), func(c *conn) bool {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
+	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
@@ -109,8 +111,65 @@ func TestPlainClientSurvivesAStop(t *testing.T) {
 		t.Errorf("a write that waited for a minute: %d bytes of replies, x=%d", n, content(s.volume, 0))
 	}
 	eventually(t, "the second stall", func() bool { return s.Stats().Stalls == 2 })
-	boot.Add(int64(time.Second))
+	now := time.Duration(boot.Add(int64(time.Second)))
+	eventually(t, "the next heartbeat", func() bool { return s.LastBeat() == now })
 	write(idle, 7)
+}
+
+// A client that fails over by itself may have written newer data elsewhere during a short stop.
+func TestStopClosesAClientThatResendsByItself(t *testing.T) {
+	var boot atomic.Int64
+	s := serve(t, func(c *nbd.Config, _ *served) {
+		c.BootTime = func() time.Duration { return time.Duration(boot.Load()) }
+	})
+	p := greeted(t, "tcp", s.tcp)
+	p.option(relaywire.OptNoResend, nil, acknowledged, "")
+	p.open("v", false).write(1, 0, block4k(1))
+	p.reply()
+	boot.Add(int64(3 * time.Second))
+	if n := p.closed(); n != 0 {
+		t.Errorf("%d unexpected bytes before the close", n)
+	}
+}
+
+// hungStatus is a resumable Device whose Status calls hang.
+type hungStatus struct {
+	block.Device
+	hang func()
+}
+
+func (d hungStatus) Info() block.Info {
+	info := d.Device.Info()
+	info.Served = block.Served{Generation: 1}
+	return info
+}
+
+func (d hungStatus) Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error) {
+	d.hang()
+	return d.Device.Status(dst, off, length, limit)
+}
+
+func TestBlockStatusOutlivesAHungDevice(t *testing.T) {
+	var hung atomic.Bool
+	thaw := make(chan struct{})
+	defer close(thaw)
+	s := serve(t, func(c *nbd.Config, s *served) {
+		c.Exports = wrapped{s.exports, func(d block.Device, stream block.Stream) block.Device {
+			return hungStatus{d, func() {
+				if !hung.Swap(true) {
+					stream.Close(fmt.Errorf("%w: deposed", block.ErrUnavailable))
+					<-thaw
+				}
+			}}
+		}}
+	})
+	c := s.dial(t, client.Config{})
+	defer c.Abort()
+	for _, want := range []block.Status{{Length: 4096}, {Length: 4096, Hole: true, Zero: true}} {
+		if got, err := c.BlockStatus(0, 4096); err != nil || !slices.Equal(got, []block.Status{want}) {
+			t.Errorf("got %v, %v; want %v", got, err, want)
+		}
+	}
 }
 
 // A request in flight could be resent by a failover, after its client has written newer data.

@@ -85,6 +85,14 @@ func (s *Server) beatOnce() {
 	}
 }
 
+// waitsThroughStalls reports whether the client never resends a request on another connection. A
+// relay that numbers no attempts may serve a client that does.
+func (c *conn) waitsThroughStalls() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return !c.info.Resends && !c.failover.declined && (!c.relayed || c.failover.attempt.Number > 0)
+}
+
 // resting reports whether the connection holds no request, not even in part.
 func (c *conn) resting() bool {
 	c.mu.Lock()
@@ -102,7 +110,7 @@ func (c *conn) lostToStall() bool {
 	number := c.srv.stall.Load()
 	beat, now := time.Duration(c.srv.beat.Load()), c.srv.cfg.BootTime()
 	waitedLong := now-beat > longStall || now < time.Duration(c.srv.suspectUntil.Load())
-	if c.info.Resends || waitedLong || hungUp(uintptr(c.link.fd)) {
+	if !c.plain.Load() || waitedLong || hungUp(uintptr(c.link.fd)) {
 		return true
 	}
 	c.born = number

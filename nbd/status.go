@@ -58,23 +58,48 @@ func (c *conn) askStatus(r *request, h wire.Request) error {
 }
 
 func (c *conn) answerStatus() {
-	var found []block.Status
 	for r := c.status.next(); r != nil; r = c.status.next() {
 		limit := maxStatus
 		if r.reqOne {
 			limit = 1
 		}
-		if dev, device := c.use(); dev == nil {
-			r.Err = errShutdown
-		} else {
-			found, r.Err = dev.Status(found[:0], r.Offset, r.Length, limit)
-			c.used(device)
-		}
-		if r.Err == nil {
+		var found []block.Status
+		if found, r.Err = c.queryStatus(r.Offset, r.Length, limit); r.Err == nil {
 			r.Err = c.describe(r, found)
 		}
 		c.complete(r)
 	}
+}
+
+// queryStatus asks the Device on another goroutine, because its disk may hang. If the Device is
+// abandoned meanwhile, the whole range counts as data, which is always a valid answer.
+func (c *conn) queryStatus(off, length int64, limit int) ([]block.Status, error) {
+	dev, device := c.use()
+	if dev == nil {
+		return nil, errShutdown
+	}
+	var answer struct { // guarded by mu
+		found []block.Status
+		err   error
+		given bool
+	}
+	c.srv.running.Go(func() {
+		found, err := dev.Status(nil, off, length, limit)
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		answer.found, answer.err, answer.given = found, err, true
+		c.endCall(device)
+		c.room.Broadcast()
+	})
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for !answer.given {
+		if device != c.lent.abandoned {
+			return []block.Status{{Length: length}}, nil
+		}
+		c.room.Wait()
+	}
+	return answer.found, answer.err
 }
 
 // describe encodes the descriptors of r's range as its reply payload. It merges adjacent
