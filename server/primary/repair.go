@@ -16,6 +16,10 @@ import (
 // repairBuffers holds buffers of core.RepairStep bytes.
 var repairBuffers = sync.Pool{New: func() any { return new([core.RepairStep]byte) }}
 
+// contendedPiece is how much a steady stream copies at a time while clients are active. A client's
+// write can queue behind a piece, on the link and in the target's file system.
+const contendedPiece = 2 * block.DigestBlock
+
 // equalise carries out an Equalise and reports its result.
 func (v *volume) equalise(a Equalise) {
 	began := time.Now()
@@ -37,8 +41,12 @@ func (m *Manager) repairSlot(from, to block.DiskID) (release func()) {
 // repair compares a range of two replicas block by block and copies the blocks that differ. of is
 // the replica that caused err.
 func (v *volume) repair(a Equalise) (copied int64, of *Copy, err error) {
-	for off, end := a.Offset, a.Offset+a.Length; off < end; off += core.RepairStep {
-		n, of, err := v.repairStep(a, off, min(core.RepairStep, end-off))
+	piece := int64(core.RepairStep)
+	if a.Paced && !a.MayBeSlow && v.m.streamTo(a.To.Disk, false).Contended() {
+		piece = contendedPiece
+	}
+	for off, end := a.Offset, a.Offset+a.Length; off < end; off += piece {
+		n, of, err := v.repairStep(a, off, min(piece, end-off))
 		if copied += n; err != nil {
 			return copied, of, err
 		}

@@ -15,8 +15,7 @@ const (
 	// burst is how many steps of a yielding stream start together while clients are active. They
 	// overlap, and so disturb clients for little longer than one.
 	burst = 4
-	// width is how many steps of a steady stream run at a time while clients are active. A request
-	// then waits behind that much copying at most.
+	// width is how many steps of a steady stream run at a time while clients are active.
 	width = 2
 	// maxRest bounds the pause after a burst, so that copying advances under any load. It is also
 	// how long a step that never reports back delays the next.
@@ -115,6 +114,13 @@ func (s *Stream) Done(unused int64, rest time.Duration) {
 	case s.finished <- struct{}{}:
 	default:
 	}
+}
+
+// Contended reports whether clients were active when the last step was admitted.
+func (s *Stream) Contended() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.contenders > 0
 }
 
 func (s *Stream) needsCredit() bool {

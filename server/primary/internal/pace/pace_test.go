@@ -114,8 +114,12 @@ func TestSteadyStreamNeverRests(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				if took := copyAll(t.Context(), NewSteadyStream(block.DiskID{}, always(c.advice, nil)), c.busy, 0); took != c.want {
+				s := NewSteadyStream(block.DiskID{}, always(c.advice, nil))
+				if took := copyAll(t.Context(), s, c.busy, 0); took != c.want {
 					t.Errorf("took %v, want %v", took, c.want)
+				}
+				if want := name != "idle"; s.Contended() != want {
+					t.Errorf("contended: %t, want %t", s.Contended(), want)
 				}
 			})
 		})
