@@ -138,7 +138,9 @@ func (b *rebuildBench) prepare(ctx context.Context) error {
 		}
 	default:
 	}
-	time.Sleep(coolDown / 2)
+	if err := b.awaitNoImpairment(ctx); err != nil {
+		return err
+	}
 	if err := b.holder.Stop(); err != nil {
 		return err
 	}
@@ -151,6 +153,19 @@ func (b *rebuildBench) prepare(ctx context.Context) error {
 		}
 	}
 	return cmp.Or(ctx.Err(), fmt.Errorf("the replica on the stopped server %s was not marked out", b.holder.Node))
+}
+
+// awaitNoImpairment waits until every disk may receive a replica. The restarts of several rounds make
+// a server count as flapping for a while.
+func (b *rebuildBench) awaitNoImpairment(ctx context.Context) error {
+	impaired := func(d *metapb.Disk) bool { return d.GetImpairment() != metapb.Disk_IMPAIRMENT_UNSPECIFIED }
+	for began := time.Now(); time.Since(began) < moveTimeout && ctx.Err() == nil; {
+		time.Sleep(coolDown / 2)
+		if list, err := b.api.ListDisks(ctx, &metapb.ListDisksRequest{}); err == nil && !slices.ContainsFunc(list.GetDisks(), impaired) {
+			return nil
+		}
+	}
+	return cmp.Or(ctx.Err(), errors.New("a disk stays impaired"))
 }
 
 // cp copies the primary's image durably to the spare server's file system, and returns MiB/s.
