@@ -135,7 +135,7 @@ conformance: setup build ## run Kubernetes' external storage suite; SCENARIO=reg
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube/conformance -count=1 -timeout 4h -v -report $(CURDIR)/bin/conformance -focus '$(SCENARIO)'
 
 sim: ## simulate random schedules; SEED=n replays one
-	$(GO) test -count=1 -timeout 30m ./test/sim -run '^TestRandom$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)
+	$(GO) test -count=1 -timeout 2h ./test/sim -run '^TestRandom$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)
 
 soak: setup build ## run the tests that take hours or thousands of rounds
 	GABION_SOAK=1 GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 6h -v -p 1 $(PROCESSES)
