@@ -69,8 +69,10 @@ func (n *Node) awaitOtherVoters() {
 
 // resetTimeouts sets the configured timeouts. If they are shorter than the present ones, Raft looks
 // at its timer now.
-func (n *Node) resetTimeouts() error {
+func (n *Node) resetTimeouts() error { return n.setTimeouts(n.config.Timing.Election) }
+
+func (n *Node) setTimeouts(d time.Duration) error {
 	reload := n.raft.ReloadableConfig()
-	reload.HeartbeatTimeout, reload.ElectionTimeout = n.config.Timing.Election, n.config.Timing.Election
+	reload.HeartbeatTimeout, reload.ElectionTimeout = d, d
 	return n.raft.ReloadConfig(reload)
 }

@@ -76,11 +76,26 @@ func (n *Node) abdicateIfUnsound(ctx context.Context) {
 	}
 }
 
+// abstention is how many election timeouts a former leader leaves to the other voters.
+const abstention = 10
+
 // Abdicate transfers leadership if the other sound voters can elect a leader without this node, and
-// logs the problem as the reason.
+// logs the problem as the reason. It then keeps this node from standing for election, and blocks
+// meanwhile: if the successor's first attempt failed, the former leader would often win again.
 func (n *Node) Abdicate(ctx context.Context, problem string) {
 	voters, _ := n.Members()
-	n.abdicate(ctx, problem, quorum(len(voters)))
+	if n.abdicate(ctx, problem, quorum(len(voters))); n.raft.State() == hraft.Leader {
+		return
+	}
+	wait := abstention * n.config.Timing.Election
+	err := n.setTimeouts(wait)
+	select {
+	case <-time.After(wait):
+	case <-ctx.Done():
+	}
+	if err = errors.Join(err, n.resetTimeouts()); err != nil {
+		n.log.Error("cannot change the election timeout; restart this server", "err", err)
+	}
 }
 
 func (n *Node) abdicate(ctx context.Context, problem string, needed int) {

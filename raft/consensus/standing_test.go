@@ -1,0 +1,43 @@
+package consensus
+
+import (
+	"sync"
+	"testing"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
+)
+
+// A former leader that hears from no successor stands again only after its abstention.
+func TestAbdicatedLeaderAbstains(t *testing.T) {
+	c := newCluster(t)
+	c.settled()
+	old := c.leader()
+	awaitState := func(what string, reached func() bool) {
+		t.Helper()
+		for deadline := time.Now().Add(time.Minute); !reached(); time.Sleep(5 * time.Millisecond) {
+			if time.Now().After(deadline) {
+				t.Fatalf("timed out waiting until %s", what)
+			}
+		}
+	}
+	old.surveys.set(map[string]Progress{"n1": {}, "n2": {}, "n3": {}})
+	began := time.Now()
+	var abdicating sync.WaitGroup
+	defer abdicating.Wait()
+	abdicating.Go(func() {
+		for state := hraft.Leader; state == hraft.Leader && time.Since(began) < time.Minute; state = old.raft.State() {
+			old.Abdicate(t.Context(), "it is unreachable")
+		}
+	})
+	awaitState("it abstains", func() bool { return old.raft.ReloadableConfig().HeartbeatTimeout > old.config.Timing.Election })
+	for _, n := range c.all() {
+		if n != old {
+			c.stop(n.config.Node)
+		}
+	}
+	awaitState("it stands again", func() bool { return old.raft.State() == hraft.Candidate })
+	if took, want := time.Since(began), abstention*old.config.Timing.Election; took < want {
+		t.Errorf("it stood for election after %v, want at least %v", took, want)
+	}
+}
