@@ -3,7 +3,7 @@
 #
 #   docker build --target node --build-arg VERSION=$(git describe --tags --always) -t gabion-node .
 #
-# See docs/host-requirements.md for the node plugin's requirements on its host.
+# See docs/install/hosts.md for the node plugin's requirements on its host.
 #
 # The server image (the default) has an empty base. The server stores its state in the --data and
 # --disk directories, so mount both. It runs as user 65532, which must own them.

@@ -125,15 +125,15 @@ func TestEveryAlertIsTestedAndDocumented(t *testing.T) {
 		title, text, _ := strings.Cut(section, "\n")
 		sections[strings.ReplaceAll(strings.ToLower(title), " ", "-")] = text
 	}
-	table, mention := readFile(t, "../docs/alerts.md"), regexp.MustCompile(`\$labels\.(\w+)`)
+	table, mention := readFile(t, "../docs/operate/alerts.md"), regexp.MustCompile(`\$labels\.(\w+)`)
 	for _, r := range plainRules(t).rules() {
 		anchor := strings.TrimPrefix(r.Annotations["runbook_url"], page)
 		if !strings.HasPrefix(sections[anchor], "\n`"+r.Alert+"`") {
 			t.Errorf("%s links to %s, which is not a section about it", r.Alert, anchor)
 		}
-		row := fmt.Sprintf("| [`%s`](troubleshooting.md#%s) | %s | %s |", r.Alert, anchor, r.Labels["severity"], cmp.Or(r.For, "0m"))
+		row := fmt.Sprintf("| [`%s`](../troubleshooting.md#%s) | %s | %s |", r.Alert, anchor, r.Labels["severity"], cmp.Or(r.For, "0m"))
 		if !strings.Contains(table, row) {
-			t.Errorf("docs/alerts.md lacks the row %s", row)
+			t.Errorf("docs/operate/alerts.md lacks the row %s", row)
 		}
 		i := slices.IndexFunc(alertCases, func(c alertCase) bool { return c.alert == r.Alert })
 		if i < 0 {

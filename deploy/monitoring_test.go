@@ -210,7 +210,7 @@ monitoring:
 }
 
 func TestMonitoringExampleOfTheManual(t *testing.T) {
-	_, example, _ := strings.Cut(readFile(t, "../docs/alerts.md"), "```yaml\n")
+	_, example, _ := strings.Cut(readFile(t, "../docs/operate/alerts.md"), "```yaml\n")
 	example, _, _ = strings.Cut(example, "```")
 	if m := renderMonitored(t, example); len(m.monitors) != 2 || len(m.alerts.Spec.Groups) == 0 || m.objects["ConfigMap/gabion-dashboard"] == nil {
 		t.Errorf("these values do not turn on everything:\n%s", example)

@@ -295,7 +295,7 @@ func TestNotes(t *testing.T) {
 
 // What the documentation shows is what Kubernetes takes.
 func TestDocumentation(t *testing.T) {
-	text, err := os.ReadFile("../docs/kubernetes.md")
+	text, err := os.ReadFile("../docs/install/kubernetes.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -366,7 +366,7 @@ spec:
       app.kubernetes.io/component: controller
   policyTypes: [Ingress]
 ---
-# docs/host-requirements.md explains the privileges and host paths that the plugin needs.
+# docs/install/hosts.md explains the privileges and host paths that the plugin needs.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

@@ -46,8 +46,8 @@ const (
 	omittedCauses
 )
 
-// about returns the kind's name in the API, which docs/monitoring.md lists, and what follows the
-// count in a summary of several causes or volumes.
+// about returns the kind's name in the API, which docs/operate/monitoring.md lists, and what
+// follows the count in a summary of several causes or volumes.
 func (k causeKind) about() (name, several string) {
 	about := [...][2]string{
 		noQuorum:         {"NoQuorum"},

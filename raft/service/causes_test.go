@@ -313,7 +313,7 @@ func TestQuorumRiskBelongsToAVotersOutage(t *testing.T) {
 }
 
 func TestEveryKindIsInTheManual(t *testing.T) {
-	manual := string(must(os.ReadFile("../../docs/monitoring.md")))
+	manual := string(must(os.ReadFile("../../docs/operate/monitoring.md")))
 	for k := noQuorum; k <= omittedCauses; k++ {
 		if name, _ := k.about(); name == "" || !strings.Contains(manual, "`"+name+"`") {
 			t.Errorf("kind %d, %q, is not in the manual", k, name)

@@ -13,7 +13,7 @@ import (
 )
 
 // These limits keep every message that is not paged within what its receiver accepts. DESIGN.md
-// says which message each one bounds, and docs/limits.md states them for users.
+// says which message each one bounds, and docs/reference/limits.md states them for users.
 const (
 	maxNodes       = 1024
 	maxDisks       = 16384   // ever registered: the state never forgets a disk

@@ -140,7 +140,8 @@ func TestSpareBitsAfterACrash(t *testing.T) {
 	}
 }
 
-// docs/checksums.md: a crash puts only the extents written in the last two periods in doubt.
+// docs/operate/integrity.md: a crash puts only the extents written in the last two periods in
+// doubt.
 func TestScatteredWritesKeepTheBoundOnDoubt(t *testing.T) {
 	l := spareLab(t, true)
 	ok(t, l.Checkpoint())

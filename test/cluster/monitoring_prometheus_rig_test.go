@@ -97,9 +97,9 @@ type promServer string
 // they are shipped.
 func startPrometheus(t *testing.T, servers []string, controller string) promServer {
 	t.Helper()
-	example := regexp.MustCompile("(?s)```yaml\n(rule_files.*?)```").FindStringSubmatch(sourceFile(t, "docs/alerts.md"))
+	example := regexp.MustCompile("(?s)```yaml\n(rule_files.*?)```").FindStringSubmatch(sourceFile(t, "docs/operate/alerts.md"))
 	if example == nil {
-		t.Fatal("docs/alerts.md has no configuration of Prometheus")
+		t.Fatal("docs/operate/alerts.md has no configuration of Prometheus")
 	}
 	config := strings.Replace(example[1], "n1:7480, n2:7480, n3:7480", strings.Join(servers, ", "), 1) + fmt.Sprintf(`
   - job_name: gabion-controller

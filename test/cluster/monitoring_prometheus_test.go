@@ -202,8 +202,12 @@ func (c *scraped) findNamedMetrics(t *testing.T) {
 	if strings.Contains(sourceFile(t, "cmd/internal/plugin/metrics.go"), `Metric("device_health"`) {
 		known = append(known, "gabion_device_health")
 	}
-	pages, err := filepath.Glob("../../docs/*.md")
-	check(t, err)
+	var pages []string
+	for _, pattern := range []string{"docs/*.md", "docs/*/*.md", "test/*.md", "test/compat/*.md", "bench/README.md"} {
+		matches, err := filepath.Glob("../../" + pattern)
+		check(t, err)
+		pages = append(pages, matches...)
+	}
 	name := regexp.MustCompile(`\bgabion_[a-z][a-z_]*\*?`)
 	for _, file := range append(pages, "../../README.md", "../../"+alertsFile) {
 		for _, named := range name.FindAllString(sourceFile(t, strings.TrimPrefix(file, "../../")), -1) {

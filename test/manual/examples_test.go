@@ -23,23 +23,23 @@ type example struct {
 
 // walkthrough lists the examples that run on loopback. Each continues where the last one ended.
 var walkthrough = []example{
-	{page: "volumes", start: "gabion volume create db"},
+	{page: "use/volumes", start: "gabion volume create db"},
 	{page: "rate-limits", start: "gabion volume create db", after: "gabion volume delete db"},
-	{page: "install", start: "nbdinfo", before: "gabion volume create db --size 16MiB; head -c 1M /dev/urandom >x.raw"},
-	{page: "volumes", start: "gabion volume set db"},
-	{page: "snapshots", start: "gabion snapshot create db", before: "gabion detach db", after: "gabion volume delete db2"},
-	{page: "snapshots", start: "gabion detach db", before: "gabion snapshot create db before-upgrade; gabion attach db"},
+	{page: "install/machines", start: "nbdinfo", before: "gabion volume create db --size 16MiB; head -c 1M /dev/urandom >x.raw"},
+	{page: "use/volumes", start: "gabion volume set db"},
+	{page: "use/snapshots", start: "gabion snapshot create db", before: "gabion detach db", after: "gabion volume delete db2"},
+	{page: "use/snapshots", start: "gabion detach db", before: "gabion snapshot create db before-upgrade; gabion attach db"},
 	{page: "backups", start: "export GABION_BACKUP_TARGET", after: "cmp -n 1M x.raw db.img"},
 	{page: "backups", start: "gabion volume import", before: "gabion volume delete db", after: "rm db.img"},
 	{page: "backups", start: "gabion volume export", after: "cmp -n 1M x.raw db.img"},
 	{page: "backup-storage", start: "(umask 077"},
 	{page: "schedules", start: "gabion volume set db"},
-	{page: "checksums", start: "gabion volume create scratch"},
-	{page: "shared-volumes", start: "gabion volume create vm-disk"},
-	{page: "monitoring", start: "gabion volume list"},
+	{page: "operate/integrity", start: "gabion volume create scratch"},
+	{page: "use/attach", start: "gabion volume create vm-disk"},
+	{page: "operate/monitoring", start: "gabion volume list"},
 	{page: "quorum-recovery", start: "gabion metadata backup"},
-	{page: "operations", start: "gabion disk add"},
-	{page: "operations", start: "gabion disk drain n1", after: "test ! -e disks/1/gabion.json"},
+	{page: "operate/cluster", start: "gabion disk add"},
+	{page: "operate/cluster", start: "gabion disk drain n1", after: "test ! -e disks/1/gabion.json"},
 }
 
 // script returns the example's commands, with the manual's paths moved into dir.

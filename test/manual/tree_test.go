@@ -10,8 +10,9 @@ import (
 
 const (
 	root = "../.."
-	// manualPage matches the documents for users, as opposed to the packages' design documents.
-	manualPage = `^(docs/)?[\w-]+\.md$`
+	// manualPage matches the documents for users and the guides to the tests and benchmarks, as
+	// opposed to the packages' design documents.
+	manualPage = `^(docs/.+|(test/)?[\w-]+|(bench|test/compat)/README)\.md$`
 )
 
 var (

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// The procedure of docs/checksums.md#lost-blocks, with a real server.
+// The procedure of docs/operate/integrity.md#lost-blocks, with a real server.
 func TestHealingALostBlock(t *testing.T) {
 	const damaged = 8192
 	dir, ports := newSite(t)

@@ -12,7 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/nbd/kernel"
 )
 
-// nodeChecks returns the checks of docs/host-requirements.md.
+// nodeChecks returns the checks of docs/install/hosts.md.
 func (h *host) nodeChecks(state string) []check {
 	checks := []check{{name: "privileges", run: privileges}}
 	checks = append(checks, h.moduleChecks()...)
@@ -84,11 +84,11 @@ func (h *host) driverChecks(k *kernel.Linux) (checks []check) {
 			defer k.Close()
 			advice, err := r.Test()
 			if err != nil {
-				return explain(Error, err.Error(), "use a kernel that meets docs/host-requirements.md")
+				return explain(Error, err.Error(), "use a kernel that meets docs/install/hosts.md")
 			}
 			var findings []Finding
 			for _, a := range advice {
-				findings = append(findings, explain(Warning, a, "see docs/host-requirements.md")...)
+				findings = append(findings, explain(Warning, a, "see docs/install/hosts.md")...)
 			}
 			return orOK(findings, r.Met)
 		}})

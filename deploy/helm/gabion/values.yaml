@@ -24,7 +24,7 @@ tls:
 
 encryption:
   # A Secret in this namespace, with the key `passphrase`, for the classes with encrypted: "true"
-  # that name no secret of their own. It need not exist until then. See docs/encryption.md.
+  # that name no secret of their own. It need not exist until then. See docs/use/encryption.md.
   defaultSecret: gabion-encryption
 
 backups:
@@ -37,13 +37,14 @@ networkPolicy:
   enabled: true # needs a network plugin that enforces policies; does not cover hostNetwork pods
   # The address ranges of your nodes. The node plugin uses the host network, so a policy can select
   # it only by address. [] admits every source, including every pod. Some network plugins need
-  # further ranges: see docs/kubernetes.md.
+  # further ranges: see docs/install/kubernetes.md.
   nodeCIDRs: []
   # NetworkPolicy peers that may scrape metrics, for example:
   # [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
   metricsFrom: []
 
-# Prometheus and Grafana; see docs/alerts.md. podMonitor and rules need the Prometheus Operator.
+# Prometheus and Grafana; see docs/operate/alerts.md. podMonitor and rules need the Prometheus
+# Operator.
 monitoring:
   # The label gabion_cluster of all series and alerts. The default is NAMESPACE/RELEASE. Set it if
   # several Kubernetes clusters send their metrics to one place.
@@ -117,7 +118,7 @@ server:
     requests: {cpu: 250m, memory: 512Mi}
   tolerations: [] # added to the built-in ones, which keep a server on a node that is not ready
   # Each key replaces that key of the container's built-in security context, and null removes it.
-  # docs/kubernetes.md lists the built-in contexts.
+  # docs/install/kubernetes.md lists the built-in contexts.
   securityContext: {}
   extraArgs: []
 
@@ -155,7 +156,7 @@ sidecars:
 node:
   enabled: true
   kubeletDir: /var/lib/kubelet
-  loadModules: true # load nbd, tcp_diag, tls and dm-crypt; if false, see docs/host-requirements.md
+  loadModules: true # load nbd, tcp_diag, tls and dm-crypt; if false, see docs/install/hosts.md
   outageLimit: 24h # how long a pod's I/O waits for a server before it fails
   maxVolumes: 0 # volumes that the scheduler may attach to one node; 0 means 250, the maximum
   httpPort: 7481 # health and metrics, on loopback unless monitoring.podMonitor.nodes is set
@@ -173,7 +174,7 @@ openshift:
   enabled: false
 
 # StorageClasses by name; null omits one. A class is immutable: to change it, delete and recreate
-# it. Besides parameters (docs/storage-classes.md) and mountOptions, a class accepts default,
+# it. Besides parameters (docs/use/claims.md) and mountOptions, a class accepts default,
 # reclaimPolicy (Delete), volumeBindingMode (WaitForFirstConsumer) and allowedTopologies.
 storageClasses:
   gabion: # the cluster's default replica count, in distinct racks; usable from every node
@@ -187,7 +188,7 @@ storageClasses:
     mountOptions: [discard]
 
 # VolumeSnapshot support. It requires the snapshot.storage.k8s.io CRDs and the snapshot-controller;
-# docs/kubernetes.md shows how to install them. Cloning a volume needs neither.
+# docs/install/kubernetes.md shows how to install them. Cloning a volume needs neither.
 snapshots:
   enabled: false
   # The name of the VolumeSnapshotClass, which is the default class for Gabion volumes.

@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
-// The procedures of docs/kubernetes-operations.md that replace and remove a dead storage node leave
+// The procedures of docs/operate/kubernetes.md that replace and remove a dead storage node leave
 // a server on every living one. The dead node's pod does not have the highest ordinal. The test
 // stands in for the kubelets of the living nodes.
 func TestDeadStorageNode(t *testing.T) {

@@ -1,8 +1,8 @@
 # Gabion's alert rules, as a rule file of Prometheus. The chart makes its PrometheusRule of them.
 #
 # Targets need the label gabion_cluster, and the servers' job must be gabion-server: see
-# docs/alerts.md. Every rule keeps gabion_cluster and joins on it, so that clusters do not mix. No
-# rule fires per volume, because one failure can affect thousands.
+# docs/operate/alerts.md. Every rule keeps gabion_cluster and joins on it, so that clusters do
+# not mix. No rule fires per volume, because one failure can affect thousands.
 groups:
   - name: gabion-servers
     rules:

@@ -22,7 +22,7 @@
 {{- $groups = append $groups (dict "name" $group.name "rules" $rules) }}
 {{- end }}
 {{- with $unknown }}
-{{- fail (printf "monitoring.rules.disabled: there is no alert %s: docs/alerts.md lists the names" (join " or " .)) }}
+{{- fail (printf "monitoring.rules.disabled: there is no alert %s: docs/operate/alerts.md lists the names" (join " or " .)) }}
 {{- end }}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule

@@ -5,7 +5,7 @@
 {{- $trust := include "gabion.trust" . }}
 {{- $monitor := (.Values.monitoring).podMonitor }}
 {{- $scraped := and ($monitor).enabled ($monitor).nodes }}
-# docs/host-requirements.md explains the privileges and host paths that the plugin needs.
+# docs/install/hosts.md explains the privileges and host paths that the plugin needs.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
