@@ -295,16 +295,13 @@ func TestNotes(t *testing.T) {
 
 // What the documentation shows is what Kubernetes takes.
 func TestDocumentation(t *testing.T) {
-	text, err := os.ReadFile("../docs/install/kubernetes.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	blocks := regexp.MustCompile("(?s)```yaml\n(.*?)```").FindAllSubmatch(text, -1)
+	text := readFile(t, "../docs/install/kubernetes.md") + readFile(t, "../docs/use/claims.md")
+	blocks := regexp.MustCompile("(?s)```yaml\n(.*?)```").FindAllStringSubmatch(text, -1)
 	if len(blocks) < 4 {
 		t.Fatalf("%d examples", len(blocks))
 	}
 	for _, b := range blocks {
-		decode(t, string(b[1]))
+		decode(t, b[1])
 	}
 }
 

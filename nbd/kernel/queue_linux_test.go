@@ -36,7 +36,7 @@ func TestQueueDrainsInTimeAndReachesTheLimits(t *testing.T) {
 			}
 		}
 	}
-	// The table in docs/rate-limits.md.
+	// The table in docs/use/volumes.md#limits-on-kernel-devices.
 	for l, want := range map[block.Limits]Queue{
 		{}: {}, {IOPS: 100}: {5, 1280}, {Throughput: 5 << 20}: {4, 64}, {IOPS: 3000}: {}, {IOPS: 3000, Throughput: 125 << 20}: {50, 128},
 	} {

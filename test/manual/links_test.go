@@ -74,10 +74,14 @@ func TestLinks(t *testing.T) {
 }
 
 func TestIndex(t *testing.T) {
-	index := links(read(t, "README.md"))
+	const index = "docs/README.md"
+	if !slices.Contains(links(read(t, "README.md")), index) {
+		t.Errorf("README.md has no link to %s", index)
+	}
+	listed := links(read(t, index))
 	for _, page := range files(t, `^docs/.*\.md$`) {
-		if !slices.Contains(index, page) {
-			t.Errorf("README.md has no link to %s", page)
+		if page != index && !slices.Contains(listed, strings.TrimPrefix(page, "docs/")) {
+			t.Errorf("%s has no link to %s", index, page)
 		}
 	}
 }

@@ -16,18 +16,20 @@ import (
 	"github.com/gabion-storage/gabion/server/daemon"
 )
 
+const tourPage = "docs/getting-started.md"
+
 // The test replaces the tour's directory and NBD address with its own.
 const (
 	tourDir     = "/tmp/g"
 	tourAddress = "127.0.0.1:10809"
 )
 
-// step is one command of the tour, with the output that README shows for it.
+// step is one command of the tour, with the output that the page shows for it.
 type step struct{ command, output string }
 
-func parseTour(t *testing.T, readme string) []step {
+func parseTour(t *testing.T, page string) []step {
 	t.Helper()
-	_, section, _ := strings.Cut(readme, "\n## A tour by hand\n")
+	_, section, _ := strings.Cut(page, "\n## A tour by hand\n")
 	section, _, _ = strings.Cut(section, "\n## ")
 	var steps []step
 	for line := range strings.Lines(strings.Join(captures(codeBlock, section), "")) {
@@ -51,7 +53,7 @@ func shell(ctx context.Context, script string) *exec.Cmd {
 }
 
 // runSteps runs the steps in one shell, so that variables carry over, and checks each one's output
-// and exit code. A step must succeed unless README shows an error of gabion for it.
+// and exit code. A step must succeed unless the page shows an error of gabion for it.
 func runSteps(ctx context.Context, t *testing.T, steps []step) {
 	t.Helper()
 	var script strings.Builder
@@ -69,7 +71,7 @@ func runSteps(ctx context.Context, t *testing.T, steps []step) {
 			want = s.output + "[exit 1]"
 		}
 		if !regexp.MustCompile("^" + elided(want) + "$").MatchString(results[i]) {
-			t.Errorf("$ %s\n%s\nREADME.md shows:\n%s", s.command, results[i], want)
+			t.Errorf("$ %s\n%s\n%s shows:\n%s", s.command, results[i], tourPage, want)
 		}
 	}
 }
@@ -130,10 +132,10 @@ func TestTour(t *testing.T) {
 		tourDir, dir,
 		url.QueryEscape(tourDir), url.QueryEscape(dir),
 		tourAddress, fmt.Sprintf("127.0.0.1:%d", ports[1]),
-	).Replace(read(t, "README.md")))
+	).Replace(read(t, tourPage)))
 	server := slices.IndexFunc(steps, func(s step) bool { return strings.HasPrefix(s.command, "gabion server ") })
 	if server < 0 || server == len(steps)-1 {
-		t.Fatal("README.md has no tour that starts a server and then uses it")
+		t.Fatalf("%s has no tour that starts a server and then uses it", tourPage)
 	}
 
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)

@@ -8,7 +8,7 @@ import (
 // Problem says why a range of a rescued image cannot be trusted.
 type Problem string
 
-// The problems; docs/rescue.md explains each.
+// The problems; docs/recovery.md#when-the-image-is-not-whole explains each.
 const (
 	Missing  Problem = "missing"  // no disk has the range; it reads as zeros
 	Corrupt  Problem = "corrupt"  // no usable replica has an intact block

@@ -9,7 +9,7 @@ image:
 imagePullSecrets: [] # a list of {name: NAME}
 
 # false: a new cluster requires mutual TLS, and an existing one keeps its mode until you switch it;
-# see docs/kubernetes-security.md. true: no encryption and no authentication, so any client that
+# see docs/security.md. true: no encryption and no authentication, so any client that
 # reaches the metadata port can read, change and delete every volume.
 insecure: false
 
@@ -30,7 +30,7 @@ encryption:
 backups:
   # A Secret in this namespace with the servers' backup targets in the key `targets.yaml`, and the
   # credentials, CA and key files that it names in further keys. Scheduled backups and restored
-  # claims need it; see docs/kubernetes-backups.md.
+  # claims need it; see docs/backups.md.
   secret: ""
 
 networkPolicy:
@@ -188,7 +188,7 @@ storageClasses:
     mountOptions: [discard]
 
 # VolumeSnapshot support. It requires the snapshot.storage.k8s.io CRDs and the snapshot-controller;
-# docs/install/kubernetes.md shows how to install them. Cloning a volume needs neither.
+# docs/use/claims.md shows how to install them. Cloning a volume needs neither.
 snapshots:
   enabled: false
   # The name of the VolumeSnapshotClass, which is the default class for Gabion volumes.

@@ -18,7 +18,8 @@ import (
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
-// The test follows docs/install/kubernetes.md and docs/operate/kubernetes.md while one pod writes.
+// The test follows docs/install/kubernetes.md, docs/operate/kubernetes.md and
+// docs/operate/upgrade.md while one pod writes.
 func TestLifeOfACluster(t *testing.T) {
 	c := newCluster(t)
 	for _, step := range []func(){c.install, c.upgrade, c.replaceDeadNode, c.addNode, c.removeDeadNode} {
