@@ -32,8 +32,11 @@ func TestAbdicatedLeaderAbstains(t *testing.T) {
 	})
 	awaitState("it abstains", func() bool { return old.raft.ReloadableConfig().HeartbeatTimeout > old.config.Timing.Election })
 	for _, n := range c.all() {
-		if n != old {
-			c.stop(n.config.Node)
+		if n == old {
+			continue
+		}
+		if err := n.raft.Shutdown().Error(); err != nil { // Close would hand leadership back
+			t.Error(err)
 		}
 	}
 	awaitState("it stands again", func() bool { return old.raft.State() == hraft.Candidate })
