@@ -1,4 +1,5 @@
-// Command prebuild builds the Kubernetes programs into the cache, so that `make kube` starts at once.
+// Command prebuild builds Kubernetes and the container runtime into the cache, so that `make kube`
+// starts at once.
 package main
 
 import (
@@ -9,8 +10,10 @@ import (
 )
 
 func main() {
-	if _, err := lab.Programs(); err != nil {
-		fmt.Fprintln(os.Stderr, "prebuild:", err)
-		os.Exit(1)
+	for _, build := range []func() (string, error){lab.Programs, lab.Runtime} {
+		if _, err := build(); err != nil {
+			fmt.Fprintln(os.Stderr, "prebuild:", err)
+			os.Exit(1)
+		}
 	}
 }
