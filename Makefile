@@ -34,6 +34,8 @@ KERNEL   ?= 6.1,latest
 PARALLEL ?=
 SCENARIO ?=
 LONG     ?=
+# KUBE lists the packages of test/kube that make kube tests.
+KUBE ?= ./...
 # Benchmark rounds, and extra flags for the harness (see `go run ./bench/harness -h`).
 ROUNDS ?= 3
 BENCH  ?=
@@ -126,7 +128,7 @@ power: setup build ## test power loss of server VMs, with the client on the host
 	GABION_VM='$(KERNEL)' $(if $(LONG),GABION_SOAK=1) GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 1h -v ./test/cluster -run '^TestPower'
 
 kube: setup build ## test on Kubernetes (control plane on loopback, kubelets in VMs); SCENARIO=name
-	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube -p 1 -count=1 -timeout 1h -v -run '$(SCENARIO)' ./...
+	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube -p 1 -count=1 -timeout 1h -v -run '$(SCENARIO)' $(KUBE)
 
 podnet: setup image ## test the chart with the image on a pod network: install, upgrade, dead nodes
 	GABION_PODNET_IMAGE='$(IMAGE):$(VERSION)' $(GO) test -C test/kube -count=1 -timeout 30m -v ./podnet
