@@ -163,6 +163,9 @@ func (s *stalled) restartPrimary() {
 	if p.host.disks[0].badReads > 0 {
 		return // after an I/O error it would count as a reboot, and mark the replica out
 	}
+	if s.copies > 1 && s.full[0].host.server == p {
+		return // the takeover would mark the restarted replica out, and the writes could proceed
+	}
 	p.kill()
 	p.start()
 	// The device would not redial a single socket that is refused before then.
