@@ -97,7 +97,11 @@ func (s *sim) judgeCut() {
 		s.failf("attach: %v", err)
 	}
 	d := s.stage(a)
-	if s.back(d); d.broken != nil { // its replicas were migrating during a power cut
+	epoch := s.epoch()
+	s.back(d)
+	// A session can open while a restarted replica waits for its takeover, which may raise the epoch.
+	s.until("all of its members are in", s.whole)
+	if s.epoch() != epoch { // its replicas were migrating during a power cut
 		d = s.afresh(d)
 	}
 	s.verify(d)

@@ -287,7 +287,9 @@ func (f *faults) stopServer() { f.frail().stop(f.between(10*time.Millisecond, 4*
 
 // cutOff partitions a node from one or all of the others.
 func (f *faults) cutOff() {
-	f.parted = true
+	if !f.mayPartition() {
+		return
+	}
 	s, o := f.frail(), f.anyServer()
 	if o == s {
 		f.net.isolate(s)
@@ -298,7 +300,9 @@ func (f *faults) cutOff() {
 }
 
 func (f *faults) slowDown() {
-	f.parted = true
+	if !f.mayPartition() {
+		return
+	}
 	s, longer := f.frail(), f.between(time.Millisecond, time.Second)
 	f.tracef("network: %s is slow, up to %v", s.node, longer)
 	f.net.slowDown(s, longer)
@@ -307,7 +311,9 @@ func (f *faults) slowDown() {
 
 // muteLinks drops all replies on the primary's current links to a node.
 func (f *faults) muteLinks() {
-	f.parted = true
+	if !f.mayPartition() {
+		return
+	}
 	s := f.frail()
 	for _, l := range f.primary().links {
 		l.mute = l.mute || l.to == s
@@ -329,10 +335,9 @@ func (f *faults) grantAnew() {
 // healthy, without metadata, frozen, or partitioned.
 func (f *faults) succeed() {
 	p, o := f.primary(), f.anyServer()
-	if o == p || !o.up || o.frozen {
+	if o == p || !o.up || o.frozen || !f.mayPartition() {
 		return
 	}
-	f.parted = true
 	lasts := f.between(10*time.Millisecond, 8*time.Second)
 	switch f.rand.IntN(4) {
 	case 0:

@@ -26,7 +26,9 @@ func (f *faults) slowDisk() {
 
 // cutOneWay holds the messages to a node, or those from it.
 func (f *faults) cutOneWay() {
-	f.parted = true
+	if !f.mayPartition() {
+		return
+	}
 	s, inbound := f.frail(), f.chance(50)
 	for _, o := range f.net.servers {
 		switch {

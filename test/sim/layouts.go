@@ -25,6 +25,7 @@ type ledger struct {
 	reached map[*block.Request][]*disk       // by writes that are not answered yet
 	records map[*disk]durableRecord
 	cut     block.Generation // of the attempt that created a clone; earlier ones have other content
+	stamp   uint64           // the highest that a replica has stored
 	// excused means that a disk has lost or given up its record, so some groups may be unproven.
 	excused bool
 }

@@ -19,6 +19,9 @@ func (v *volume) storeStamp(a primary.StoreStamp) {
 		err := memberOf(m).StoreStamp(context.Background(), g, a.Stamp)
 		v.tracef("disk %d: stamp %d: %s", diskOf(m), a.Stamp, outcome(err))
 		delete(v.net.ledger(v.id).records, memberOf(m).disk)
+		if err == nil {
+			v.net.ledger(v.id).stamp = max(v.net.ledger(v.id).stamp, uint64(a.Stamp))
+		}
 		return err
 	}, func(err error) { v.event(func(c *primary.Core) { c.StampStored(a, err) }) })
 }
@@ -56,6 +59,7 @@ type backup struct {
 	kind  backupKind
 	disks []*disk
 	mems  []*vfstest.Mem
+	stamp uint64 // in a random run, the volume's highest stamp at the time
 }
 
 func (h *host) backUp(kind backupKind, disks ...*disk) *backup {
@@ -94,6 +98,9 @@ type rollbacks struct {
 	// is opened, so a second server could take its last replica.
 	server *server
 	recent bool // the volume may not have recovered from the last rollback
+	// unwitnessed is set if no stamp in the metadata reveals the last rollback. Only the other
+	// replicas do, so they must stay reachable; see "What is not detected" in STAMPS.md.
+	unwitnessed bool
 }
 
 // backUp copies one disk or all disks of each server.
@@ -104,7 +111,9 @@ func (f *faults) backUp() {
 			disks = []*disk{oneOf(f.rand, disks...)}
 		}
 		if !slices.ContainsFunc(disks, func(d *disk) bool { return d.id.IsZero() }) {
-			f.past.backups = append(f.past.backups, s.host.backUp(backupKind(f.rand.IntN(int(backupKinds))), disks...))
+			b := s.host.backUp(backupKind(f.rand.IntN(int(backupKinds))), disks...)
+			b.stamp = f.net.ledger(f.id).stamp
+			f.past.backups = append(f.past.backups, b)
 		}
 	}
 }
@@ -123,8 +132,28 @@ func (f *faults) rollBack() {
 	} else {
 		s.cutPower()
 	}
-	oneOf(f.rand, own...).restore()
+	b := oneOf(f.rand, own...)
+	b.restore()
+	if f.past.unwitnessed = !f.witnessed(b); f.past.unwitnessed {
+		f.net.join(s)
+	}
 	f.startAgain(s)
+}
+
+// witnessed reports whether the metadata has a later stamp for every replica in the backup.
+func (f *faults) witnessed(b *backup) bool {
+	return !slices.ContainsFunc(f.view().Members(f.id), func(m *metapb.Member) bool {
+		return m.Stamp <= b.stamp && slices.Contains(b.disks, f.net.disk(diskID(m.DiskId)))
+	})
+}
+
+// mayPartition reports whether the network may fail now, and if so notes that it does.
+func (f *faults) mayPartition() bool {
+	if f.past.unwitnessed && f.recoversFromRollback() {
+		return false
+	}
+	f.parted = true
+	return true
 }
 
 // recoversFromRollback reports whether the other servers must keep running. They are the only
