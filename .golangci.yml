@@ -81,8 +81,8 @@ linters:
         - name: var-declaration
 
     # The layers of ARCHITECTURE.md. Each rule lists its files and the packages of this module that
-    # they may import; all others are denied. Only cmd and test may import both the data plane and
-    # the control plane.
+    # they may import; all others are denied. Neither plane imports the other, or a subsystem in
+    # internal/.
     depguard:
       rules:
         raft-library:
@@ -137,6 +137,8 @@ linters:
           files: ["**/server/replica/**", "!$test"]
           list-mode: lax
           allow:
+            - github.com/gabion-storage/gabion/internal/text
+            - github.com/gabion-storage/gabion/internal/wait
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/clock
             - github.com/gabion-storage/gabion/server/fault
@@ -151,6 +153,7 @@ linters:
           files: ["**/server/replica/link/**", "!$test"]
           list-mode: lax
           allow:
+            - github.com/gabion-storage/gabion/internal/wait
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/fault
             - github.com/gabion-storage/gabion/server/buffer
@@ -161,6 +164,8 @@ linters:
           files: ["**/server/primary/**", "!$test"]
           list-mode: lax
           allow:
+            - github.com/gabion-storage/gabion/internal/text
+            - github.com/gabion-storage/gabion/internal/wait
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/clock
             - github.com/gabion-storage/gabion/server/fault
@@ -171,6 +176,7 @@ linters:
           files: ["**/server/primary/internal/core/*.go", "!$test"]
           list-mode: strict
           allow:
+            - github.com/gabion-storage/gabion/internal/text
             - cmp
             - context # for the signatures of Member and Metadata
             - crypto/subtle
@@ -187,6 +193,7 @@ linters:
           files: ["**/server/daemon/**", "!$test"]
           list-mode: lax
           allow:
+            - github.com/gabion-storage/gabion/internal/filelock
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/fault
             - github.com/gabion-storage/gabion/server/daemon
@@ -195,6 +202,10 @@ linters:
           files: ["**/nbd/**", "!$test"]
           list-mode: lax
           allow:
+            - github.com/gabion-storage/gabion/internal/text
+            - github.com/gabion-storage/gabion/internal/atomicfile
+            - github.com/gabion-storage/gabion/internal/filelock
+            - github.com/gabion-storage/gabion/internal/wait
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/clock
             - github.com/gabion-storage/gabion/server/fault
@@ -206,6 +217,7 @@ linters:
           files: ["**/csi/controller/**"]
           list-mode: lax
           allow:
+            - github.com/gabion-storage/gabion/internal/text
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/csi
             - github.com/gabion-storage/gabion/raft/metapb # for the policy table
@@ -214,6 +226,10 @@ linters:
           files: ["**/csi/**", "!**/csi/controller/**"]
           list-mode: lax
           allow:
+            - github.com/gabion-storage/gabion/internal/text
+            - github.com/gabion-storage/gabion/internal/atomicfile
+            - github.com/gabion-storage/gabion/internal/filelock
+            - github.com/gabion-storage/gabion/internal/wait
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/csi
           deny: *module
@@ -222,6 +238,7 @@ linters:
           files: ["**/raft/metadata/**", "**/raft/placement/**", "**/raft/internal/planner/**", "**/raft/internal/inventory/**", "**/internal/eventlog/**", "!$test"]
           list-mode: lax
           allow:
+            - github.com/gabion-storage/gabion/internal/text
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/raft/metapb
             - github.com/gabion-storage/gabion/raft/metadata
@@ -237,12 +254,26 @@ linters:
           files: ["**/raft/**", "!$test"]
           list-mode: lax
           allow:
+            - github.com/gabion-storage/gabion/internal/text
+            - github.com/gabion-storage/gabion/internal/atomicfile
+            - github.com/gabion-storage/gabion/internal/filelock
+            - github.com/gabion-storage/gabion/internal/wait
+            - github.com/gabion-storage/gabion/internal/units
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/fault
             - github.com/gabion-storage/gabion/server/socket
             - github.com/gabion-storage/gabion/raft
             - github.com/gabion-storage/gabion/internal/eventlog
           deny: *module
+        utilities:
+          files: ["**/internal/atomicfile/*.go", "**/internal/filelock/*.go", "**/internal/text/*.go", "**/internal/units/*.go", "**/internal/wait/*.go"]
+          list-mode: strict
+          allow: [$gostd, golang.org/x/sys/unix]
+        # Only commands and system tests import cmd.
+        subsystems:
+          files: ["!**/cmd/**", "!**/test/**", "!**/bench/**"]
+          list-mode: lax
+          deny: [{pkg: github.com/gabion-storage/gabion/cmd, desc: "cmd imports the subsystems, not the reverse"}]
         # Tests also keep the data plane and the control plane separate.
         data-plane-tests:
           files: ["**/server/**", "**/nbd/**"]

@@ -103,7 +103,7 @@ web: setup build ## test the web page in headless Chromium against real servers
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/web -count=1 -timeout 20m ./...
 
 s3: setup build ## test backups against a real S3 server; installs MinIO with micromamba
-	GABION_BINARY=$(CURDIR)/$(BINARY) .ci/s3 $(GO) test -count=1 -timeout 20m -run '^TestS3' ./cmd/internal/backup ./test/cluster
+	GABION_BINARY=$(CURDIR)/$(BINARY) .ci/s3 $(GO) test -count=1 -timeout 20m -run '^TestS3' ./internal/backup ./test/cluster
 
 sanity: setup build ## run csi-sanity and the CSI field cases against a real server
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 20m ./test/sanity
@@ -142,7 +142,7 @@ sim: ## simulate random schedules; SEED=n replays one
 soak: setup build ## run the tests that take hours or thousands of rounds
 	GABION_SOAK=1 GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 6h -v -p 1 $(PROCESSES)
 	GABION_SOAK=1 $(GO) test -count=1 -timeout 1h -v ./raft/consensus -run B125
-	GABION_SOAK=1 $(GO) test -count=1 -timeout 1h -v ./cmd/internal/backup
+	GABION_SOAK=1 $(GO) test -count=1 -timeout 1h -v ./internal/backup
 	$(GO) test -count=1 -timeout 6h -v ./test/sim -run TestRandom -runs 50000
 
 fuzz: ## run every fuzz target for FUZZTIME

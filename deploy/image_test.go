@@ -55,7 +55,7 @@ func container(t *testing.T, flags ...string) func(line ...string) string {
 func calledPrograms(t *testing.T) (programs []string) {
 	t.Helper()
 	call := regexp.MustCompile(`(?:\b(?:run|mkfs|exec\.Command|exec\.LookPath)\(|exec\.CommandContext\(\w+, |\btool: |\btool, args :?= )"([a-z][\w.-]*)"`)
-	for _, dir := range []string{"cmd", "csi", "nbd"} {
+	for _, dir := range []string{"cmd", "csi", "internal", "nbd"} {
 		err := filepath.WalkDir(filepath.Join("..", dir), func(path string, d fs.DirEntry, err error) error {
 			if err != nil || d.IsDir() || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || strings.HasSuffix(filepath.Dir(path), "test") {
 				return err

@@ -14,7 +14,7 @@ import (
 	"syscall"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/server/daemon"
 )
 

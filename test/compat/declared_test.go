@@ -57,7 +57,7 @@ func TestGoAPI(t *testing.T) {
 func TestJSONTypes(t *testing.T) {
 	eachRelease(t, func(t *testing.T, released *build) {
 		describe := func(b *build) (shapes []surface.Shape) {
-			for _, p := range b.under(t, "cmd", "server/daemon") {
+			for _, p := range b.under(t, "cmd", "internal", "server/daemon") {
 				shapes = append(shapes, surface.Shapes(p.TypesInfo)...)
 			}
 			if len(shapes) == 0 {

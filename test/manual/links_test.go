@@ -18,7 +18,7 @@ var (
 	// documentPath matches a page under docs, or an upper-case name such as nbd/DESIGN.md.
 	documentPath = regexp.MustCompile(`\b((?:docs(?:/[\w-]+)+|(?:\w+/)*[A-Z]{2,})\.md(?:#[\w-]+)?)`)
 	// sourcePath matches a path from the repository's root, but not a qualified Go name.
-	sourcePath = regexp.MustCompile(`^(bench|cmd|csi|deploy|docs|nbd|raft|server|test|\.ci)(/[\w*-]+)+(\.[a-z]+)*$`)
+	sourcePath = regexp.MustCompile(`^(bench|cmd|csi|deploy|docs|internal|nbd|raft|server|test|\.ci)(/[\w*-]+)+(\.[a-z]+)*$`)
 	goFileName = regexp.MustCompile(`^[a-z]\w*\.go$`)
 )
 

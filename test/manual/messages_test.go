@@ -49,7 +49,7 @@ func stringLiterals(t *testing.T, name string) []string {
 func productMessages(t *testing.T) []string {
 	t.Helper()
 	var messages []string
-	for _, name := range files(t, `^(cmd|csi|nbd|raft|server)/.*\.go$`) {
+	for _, name := range files(t, `^(cmd|csi|internal|nbd|raft|server)/.*\.go$`) {
 		if !notCurrent.MatchString(name) {
 			messages = append(messages, stringLiterals(t, name)...)
 		}

@@ -12,10 +12,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/credentials"
 	"github.com/gabion-storage/gabion/cmd/internal/plugin"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
-	"github.com/gabion-storage/gabion/cmd/internal/trust"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/security/credentials"
+	"github.com/gabion-storage/gabion/internal/security/trust"
 	"github.com/gabion-storage/gabion/raft/client"
 )
 

@@ -11,7 +11,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/gabion-storage/gabion/cmd/internal/plugin"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -167,7 +168,7 @@ func (a *app) attachmentOf(v *metapb.GetVolumeResponse, consumer string) (string
 		return "", err
 	}
 	return "", fmt.Errorf("%w: volume %s is attached to %s, not to %s: %s",
-		block.ErrInUse, process.Quote(v.GetVolume().GetName()), strings.Join(others, ", "), consumer, remedy)
+		block.ErrInUse, text.Quote(v.GetVolume().GetName()), strings.Join(others, ", "), consumer, remedy)
 }
 
 // detachAdvice returns the remedy for a volume that is attached only to other consumers. A local

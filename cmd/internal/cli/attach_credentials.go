@@ -12,9 +12,10 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/gabion-storage/gabion/cmd/internal/credentials"
-	"github.com/gabion-storage/gabion/cmd/internal/pki"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/security/credentials"
+	"github.com/gabion-storage/gabion/internal/security/pki"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -24,14 +25,14 @@ const noNBDCredentials = "none"
 
 // nbdAccess decides whether a consumer's NBD client uses TLS, and provides its credentials. They
 // have the role node, so the client gets none of the rights of the user who runs the command.
-func (a *app) nbdAccess(ctx context.Context, c metapb.MetadataClient, consumer, dir string) (process.NBDAccess, error) {
+func (a *app) nbdAccess(ctx context.Context, c metapb.MetadataClient, consumer, dir string) (apiclient.NBDAccess, error) {
 	own, err := a.identity.Current()
 	secure := own != nil && !a.identity.PlainNBD()
 	switch {
 	case err != nil, dir == noNBDCredentials, dir == "" && !secure:
-		return process.NBDAccess{TLS: secure}, err
+		return apiclient.NBDAccess{TLS: secure}, err
 	case own == nil:
-		return process.NBDAccess{}, fmt.Errorf("%w: --nbd-credentials needs a connection with TLS: see `gabion tls status` and --credentials", block.ErrPrecondition)
+		return apiclient.NBDAccess{}, fmt.Errorf("%w: --nbd-credentials needs a connection with TLS: see `gabion tls status` and --credentials", block.ErrPrecondition)
 	}
 	d := nbdDir{id: &metapb.Identity{Role: metapb.Identity_NODE, Name: consumer}, own: own, chosen: dir != ""}
 	if d.chosen {
@@ -45,9 +46,9 @@ func (a *app) nbdAccess(ctx context.Context, c metapb.MetadataClient, consumer, 
 	// The default directory may be unavailable, as in a container with a read-only file system.
 	if err != nil && !d.chosen && ctx.Err() == nil && !errors.Is(err, block.ErrPermission) {
 		a.notice(fmt.Sprintf("the nbds URIs name no credentials (%v): choose a directory with --nbd-credentials; the UNIX socket needs none", err))
-		return process.NBDAccess{TLS: true}, nil
+		return apiclient.NBDAccess{TLS: true}, nil
 	}
-	return process.NBDAccess{TLS: true, Dir: d.path}, err
+	return apiclient.NBDAccess{TLS: true, Dir: d.path}, err
 }
 
 // nbdRoot returns the parent of the directories that attach creates for this cluster.
@@ -139,7 +140,7 @@ func lockDir(ctx context.Context, path string) (*os.File, error) {
 	}
 	dir, err := os.Open(path)
 	for err == nil && errors.Is(unix.Flock(int(dir.Fd()), unix.LOCK_EX|unix.LOCK_NB), unix.EWOULDBLOCK) {
-		if process.Sleep(ctx, 20*time.Millisecond); ctx.Err() != nil {
+		if wait.Sleep(ctx, 20*time.Millisecond); ctx.Err() != nil {
 			return nil, errors.Join(fmt.Errorf("another process has locked %s: %w", path, ctx.Err()), dir.Close())
 		}
 	}

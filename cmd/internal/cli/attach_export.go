@@ -6,7 +6,9 @@ import (
 	"net"
 	"os"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -14,13 +16,13 @@ import (
 )
 
 type attachView struct {
-	Volume      volumeView           `json:"volume"`
-	Attached    attachmentView       `json:"attachment"`
-	URI         string               `json:"uri"`
-	SocketURI   string               `json:"socket_uri,omitempty"`      // on the server's host
-	Others      []string             `json:"other_uris,omitempty"`      // servers that relay and can take over
-	Credentials string               `json:"nbd_credentials,omitempty"` // the directory that the URIs name
-	QEMU        *process.QEMUOptions `json:"qemu,omitempty"`
+	Volume      volumeView             `json:"volume"`
+	Attached    attachmentView         `json:"attachment"`
+	URI         string                 `json:"uri"`
+	SocketURI   string                 `json:"socket_uri,omitempty"`      // on the server's host
+	Others      []string               `json:"other_uris,omitempty"`      // servers that relay and can take over
+	Credentials string                 `json:"nbd_credentials,omitempty"` // the directory that the URIs name
+	QEMU        *apiclient.QEMUOptions `json:"qemu,omitempty"`
 }
 
 // attachExport attaches a volume, and prints how an NBD client reaches it.
@@ -59,13 +61,13 @@ func viewAttachment(t *metapb.Attachment) attachmentView {
 // otherServers is the maximum number of fallback URIs that attach prints.
 const otherServers = 2
 
-func viewAttach(r *metapb.AttachResponse, access process.NBDAccess) (attachView, error) {
+func viewAttach(r *metapb.AttachResponse, access apiclient.NBDAccess) (attachView, error) {
 	view := attachView{
 		Volume:   viewVolume(r.GetVolume()),
 		Attached: viewAttachment(r.GetAttachment()),
 	}
 	if len(r.GetEndpoints()) == 0 {
-		return view, fmt.Errorf("%w: no server can serve volume %s now: check `gabion node list`", block.ErrUnavailable, process.Quote(r.GetVolume().GetName()))
+		return view, fmt.Errorf("%w: no server can serve volume %s now: check `gabion node list`", block.ErrUnavailable, text.Quote(r.GetVolume().GetName()))
 	}
 	e := r.GetEndpoints()[0]
 	view.URI, view.QEMU, view.Credentials = access.URI(r, e), access.QEMU(r, e), access.Dir
@@ -75,7 +77,7 @@ func viewAttach(r *metapb.AttachResponse, access process.NBDAccess) (attachView,
 		}
 	}
 	if isLocalSocket(e) {
-		view.SocketURI = process.SocketURI(r, e)
+		view.SocketURI = apiclient.SocketURI(r, e)
 	}
 	return view, nil
 }

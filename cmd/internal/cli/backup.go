@@ -8,9 +8,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/backup"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
-	"github.com/gabion-storage/gabion/cmd/internal/transfer"
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/backup/transfer"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -53,7 +54,7 @@ and then backs up what has changed since.`,
 			}
 			return a.print(b, func(t *table) {
 				t.line(fmt.Sprintf("backup %s of volume %s as of %s is finished: read %s, uploaded %s",
-					b.ID, process.Quote(b.VolumeName), localTime(b.TakenAt), block.FormatSize(b.Read), block.FormatSize(b.Uploaded)))
+					b.ID, text.Quote(b.VolumeName), localTime(b.TakenAt), block.FormatSize(b.Read), block.FormatSize(b.Uploaded)))
 			})
 		})
 	})
@@ -100,9 +101,9 @@ func listBackups(t *table, list []backup.Backup) {
 			continue
 		}
 		claim := claimOfBackup(b)
-		t.row(b.ID, process.Quote(b.VolumeName), choose(b.Suspect && b.State == backup.Finished, "suspect", string(b.State)),
+		t.row(b.ID, text.Quote(b.VolumeName), choose(b.Suspect && b.State == backup.Finished, "suspect", string(b.State)),
 			block.FormatSize((&metapb.Policy{Encrypted: b.Encrypted}).UsableSize(b.Size)), block.FormatSize(b.Data), block.FormatSize(b.Uploaded),
-			choose(b.Schedule == "", "no", "yes"), choose(claim == "", "", process.Quote(claim)), localTime(b.TakenAt))
+			choose(b.Schedule == "", "no", "yes"), choose(claim == "", "", text.Quote(claim)), localTime(b.TakenAt))
 	}
 }
 

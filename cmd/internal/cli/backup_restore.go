@@ -6,8 +6,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
-	"github.com/gabion-storage/gabion/cmd/internal/transfer"
+	"github.com/gabion-storage/gabion/internal/backup/transfer"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -51,7 +52,7 @@ policy is that of a new volume.`,
 		if m.clear(); err != nil {
 			return err
 		}
-		return a.printImage(imageView{file.Path, b.Size, b.TakenAt, b.Encrypted}, process.Quote(b.VolumeName))
+		return a.printImage(imageView{file.Path, b.Size, b.TakenAt, b.Encrypted}, text.Quote(b.VolumeName))
 	})
 	return cmd
 }

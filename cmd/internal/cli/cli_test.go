@@ -11,7 +11,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -159,7 +159,7 @@ func TestB062NamesAreShownUnambiguously(t *testing.T) {
 		"a\tb": `"a\tb"`, "a\nb": `"a\nb"`, "a\r": `"a\r"`, "a b": `"a b"`, " ": `" "`, `a\tb`: `"a\\tb"`, `"db"`: `"\"db\""`,
 		"\u2028": `"\u2028"`, "\u202edb": `"\u202edb"`, "\u00a0": `"\u00a0"`,
 	} {
-		if got := process.Quote(name); got != want {
+		if got := text.Quote(name); got != want {
 			t.Errorf("%q is shown as %s", name, got)
 		}
 	}

@@ -11,8 +11,10 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/gabion-storage/gabion/cmd/internal/credentials"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/security/credentials"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -35,7 +37,7 @@ func (a *app) withClientFor(ctx context.Context, limit time.Duration, f func(ctx
 		}
 		return f(ctx, a.connected)
 	}
-	return process.WithClient(ctx, a.servers, limit, a.findCredentials, func(ctx context.Context, c *client.Client) error {
+	return apiclient.WithClient(ctx, a.servers, limit, a.findCredentials, func(ctx context.Context, c *client.Client) error {
 		defer a.keepRenewed(ctx, c, limit)()
 		return f(ctx, c)
 	})
@@ -70,7 +72,7 @@ func (a *app) keepRenewed(ctx context.Context, c *client.Client, limit time.Dura
 	ctx, end := context.WithCancel(ctx)
 	var background sync.WaitGroup
 	background.Go(func() {
-		process.Sleep(ctx, a.identity.Interval())
+		wait.Sleep(ctx, a.identity.Interval())
 		a.identity.Run(ctx, c, slog.New(slog.DiscardHandler))
 	})
 	return func() { end(); background.Wait() }

@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -60,7 +60,7 @@ func (a *app) complete(cmd *cobra.Command, args []string, in *metapb.ListVolumes
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
 	return a.offer(cmd, func(ctx context.Context, c *client.Client) ([]string, error) {
-		volumes, err := process.ListVolumes(ctx, c, in)
+		volumes, err := apiclient.ListVolumes(ctx, c, in)
 		return viewAll((*metapb.Volume).GetName, volumes), err
 	})
 }

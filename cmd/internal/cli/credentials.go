@@ -9,8 +9,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/pki"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/security/pki"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -58,7 +58,7 @@ func viewStored(c *pki.Credentials, path string) storedView {
 }
 
 func (v storedView) sentence(state string) string {
-	return fmt.Sprintf("the credentials of %s in %s are %s; they are valid until %s", process.Quote(v.Identity), process.Quote(v.Path), state, localTime(v.ExpiresAt))
+	return fmt.Sprintf("the credentials of %s in %s are %s; they are valid until %s", text.Quote(v.Identity), text.Quote(v.Path), state, localTime(v.ExpiresAt))
 }
 
 func (a *app) credentialsCommand() *cobra.Command {
@@ -94,7 +94,7 @@ does not know the certificates of an external CA.`,
 				return a.print(views, func(t *table) {
 					t.row("IDENTITY", "KEY", "STATE", "EXPIRES")
 					for _, v := range views {
-						t.row(process.Quote(v.Identity), fmt.Sprintf("%.16s", v.Fingerprint), v.State, localTime(v.ExpiresAt))
+						t.row(text.Quote(v.Identity), fmt.Sprintf("%.16s", v.Fingerprint), v.State, localTime(v.ExpiresAt))
 					}
 				})
 			})
@@ -126,7 +126,7 @@ func (a *app) revoke(ctx context.Context, c metapb.MetadataClient, in *metapb.Re
 		return err
 	}
 	id, s := in.GetIdentity(), before.GetSecurity()
-	name := process.Quote(id.Text())
+	name := text.Quote(id.Text())
 	hadKey := slices.ContainsFunc(s.GetCredentials(), func(c *metapb.Credential) bool { return id.Equal(c.GetIdentity()) })
 	if !hadKey && !slices.ContainsFunc(s.GetRevoked(), id.Equal) {
 		a.notice(name + " has no registered key: unless an external CA certifies it, check the spelling with `gabion credentials list`")

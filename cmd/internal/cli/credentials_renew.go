@@ -9,9 +9,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/credentials"
-	"github.com/gabion-storage/gabion/cmd/internal/pki"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/security/credentials"
+	"github.com/gabion-storage/gabion/internal/security/pki"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -40,7 +40,7 @@ be renewed.`,
 
 // ownPaths returns where this user's credentials for the cluster are stored.
 func (a *app) ownPaths(ctx context.Context) (paths []string, err error) {
-	err = process.WithClient(ctx, a.servers, a.timeout, a.findCredentials, func(ctx context.Context, c *client.Client) error {
+	err = apiclient.WithClient(ctx, a.servers, a.timeout, a.findCredentials, func(ctx context.Context, c *client.Client) error {
 		if a.identity.Path() != "" {
 			paths = append(paths, a.identity.Path())
 		}
@@ -78,7 +78,7 @@ func (a *app) renewOwn(ctx context.Context, c metapb.MetadataClient) error {
 		errs = append(errs, err)
 	}
 	for _, err := range errs {
-		if process.Transient(err) {
+		if apiclient.Transient(err) {
 			return err
 		} else if err != nil {
 			a.notice(err.Error())
@@ -111,7 +111,7 @@ func (a *app) renewAt(ctx context.Context, path string) (storedView, error) {
 	if err != nil {
 		return storedView{}, err
 	}
-	err = process.WithClient(ctx, a.servers, a.timeout, source.CommandOptions, func(ctx context.Context, c *client.Client) error {
+	err = apiclient.WithClient(ctx, a.servers, a.timeout, source.CommandOptions, func(ctx context.Context, c *client.Client) error {
 		return source.Renew(ctx, c)
 	})
 	if err != nil {

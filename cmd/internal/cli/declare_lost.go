@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -121,7 +121,7 @@ func (a *app) confirmLoss(in io.Reader, v *metapb.GetVolumeResponse, disks []str
 		yes = answer
 	}
 	if yes != name {
-		return fmt.Errorf("%w: the volume's name is %s, not %s: nothing was changed", block.ErrPrecondition, process.Quote(name), process.Quote(yes))
+		return fmt.Errorf("%w: the volume's name is %s, not %s: nothing was changed", block.ErrPrecondition, text.Quote(name), text.Quote(yes))
 	}
 	return nil
 }

@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -100,7 +100,7 @@ func addReplacement(ctx context.Context, c metapb.MetadataClient, old *metapb.Di
 	added, err := c.AddDisk(ctx, in)
 	if err != nil {
 		return nil, fmt.Errorf("%w. The old disk is removed; finish with `gabion disk add %s %s%s`",
-			err, in.GetNode(), process.Quote(in.GetPath()), choose(in.GetType() == "", "", " --type "+in.GetType()))
+			err, in.GetNode(), text.Quote(in.GetPath()), choose(in.GetType() == "", "", " --type "+in.GetType()))
 	}
 	return added, nil
 }

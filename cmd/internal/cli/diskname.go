@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -42,41 +42,41 @@ func diskNamer(ctx context.Context, c metapb.MetadataClient) func(id string) str
 
 // resolveDisk returns the id of the disk given as NODE:PATH, as an id, or as a unique id prefix. It
 // leaves the check of a full id to the metadata service.
-func resolveDisk(ctx context.Context, c metapb.MetadataClient, text string) (string, error) {
-	if _, err := block.ParseUUID(text); err == nil {
-		return text, nil
+func resolveDisk(ctx context.Context, c metapb.MetadataClient, given string) (string, error) {
+	if _, err := block.ParseUUID(given); err == nil {
+		return given, nil
 	}
-	d, err := findDisk(ctx, c, text)
+	d, err := findDisk(ctx, c, given)
 	return d.GetId(), err
 }
 
 // findDisk returns the listed disk that is given as NODE:PATH, or as a unique id prefix.
-func findDisk(ctx context.Context, c metapb.MetadataClient, text string) (*metapb.Disk, error) {
+func findDisk(ctx context.Context, c metapb.MetadataClient, given string) (*metapb.Disk, error) {
 	r, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
 	if err != nil {
 		return nil, err
 	}
-	return matchDisk(r.GetDisks(), text)
+	return matchDisk(r.GetDisks(), given)
 }
 
-func matchDisk(disks []*metapb.Disk, text string) (*metapb.Disk, error) {
+func matchDisk(disks []*metapb.Disk, given string) (*metapb.Disk, error) {
 	var matches []*metapb.Disk
 	for _, d := range disks {
-		path, onNode := strings.CutPrefix(text, d.GetNode()+":")
-		if onNode && filepath.Clean(path) == d.GetPath() || text != "" && strings.HasPrefix(d.GetId(), strings.ToLower(text)) {
+		path, onNode := strings.CutPrefix(given, d.GetNode()+":")
+		if onNode && filepath.Clean(path) == d.GetPath() || given != "" && strings.HasPrefix(d.GetId(), strings.ToLower(given)) {
 			matches = append(matches, d)
 		}
 	}
 	switch len(matches) {
 	case 0:
-		return nil, fmt.Errorf("%w: there is no disk %.80q: see `gabion disk list`, and give NODE:PATH or an id", block.ErrNotFound, text)
+		return nil, fmt.Errorf("%w: there is no disk %.80q: see `gabion disk list`, and give NODE:PATH or an id", block.ErrNotFound, given)
 	case 1:
 		return matches[0], nil
 	}
 	names := viewAll(func(d *metapb.Disk) string {
-		return d.GetId() + choose(d.GetNode() == "", "", " ("+process.Quote(diskLocation(d))+")")
+		return d.GetId() + choose(d.GetNode() == "", "", " ("+text.Quote(diskLocation(d))+")")
 	}, matches)
-	return nil, fmt.Errorf("%w: %.80q matches %d disks: use one of the ids %s", block.ErrInvalid, text, len(matches), strings.Join(names, ", "))
+	return nil, fmt.Errorf("%w: %.80q matches %d disks: use one of the ids %s", block.ErrInvalid, given, len(matches), strings.Join(names, ", "))
 }
 
 func diskLocation(d *metapb.Disk) string { return d.GetNode() + ":" + d.GetPath() }

@@ -10,7 +10,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/gabion-storage/gabion/cmd/internal/doctor"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 const doctorHelp = `Check whether this host can run the node plugin (or attachd) and the server, and
@@ -86,7 +87,7 @@ func (a *app) runDoctor(ctx context.Context, c doctor.Config) error {
 func (v doctorView) fill(t *table) {
 	t.row("STATUS", "CHECK", "FINDING")
 	for _, f := range v.Findings {
-		t.row(string(f.Status), strings.TrimSpace(f.Check+" "+process.Quote(f.Object)), f.Message)
+		t.row(string(f.Status), strings.TrimSpace(f.Check+" "+text.Quote(f.Object)), f.Message)
 		if f.Remedy != "" {
 			t.line("\t\tRemedy: " + f.Remedy)
 		}

@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -93,7 +93,7 @@ func (w *drainWatch) obstacle(ctx context.Context, c metapb.MetadataClient, plan
 	}
 	for _, o := range plan.GetObstacles() {
 		if w.watches(o.GetDiskId()) {
-			return fmt.Sprintf("volume %s: %s %s", process.Quote(o.GetVolumeName()), withPeriod(o.GetProblem()), withPeriod(o.GetRemedy()))
+			return fmt.Sprintf("volume %s: %s %s", text.Quote(o.GetVolumeName()), withPeriod(o.GetProblem()), withPeriod(o.GetRemedy()))
 		}
 	}
 	// An older server names obstacles only in its status.

@@ -9,8 +9,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/internal/eventlog"
+	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -96,7 +97,7 @@ func (a *app) showEvents(ctx context.Context, c metapb.MetadataClient, o *eventO
 		}
 		return r.follow(ctx)
 	case o.resumes:
-		return process.PastEvents(ctx, c, o.after, r.handle)
+		return apiclient.PastEvents(ctx, c, o.after, r.handle)
 	}
 	history, err := r.history(ctx)
 	if err != nil {
@@ -128,13 +129,13 @@ type eventReader struct {
 // history lists the matching events. For JSON, it also tells the printer which of them are archived:
 // those before the oldest event that can still be watched.
 func (r *eventReader) history(ctx context.Context) (*metapb.ListEventsResponse, error) {
-	history, err := process.ListEvents(ctx, r.client, r.query)
+	history, err := apiclient.ListEvents(ctx, r.client, r.query)
 	if err != nil || !r.printer.json {
 		return history, err
 	}
 	found := errors.New("found the oldest event")
 	r.printer.archivedBefore = history.GetIndex() + 1
-	err = process.PastEvents(ctx, r.client, 0, func(e *metapb.Event) error {
+	err = apiclient.PastEvents(ctx, r.client, 0, func(e *metapb.Event) error {
 		r.printer.archivedBefore = min(r.printer.archivedBefore, e.GetIndex())
 		return found
 	})
@@ -147,7 +148,7 @@ func (r *eventReader) history(ctx context.Context) (*metapb.ListEventsResponse, 
 // catchUp prints the history after the position, and waits for a server if necessary.
 func (r *eventReader) catchUp(ctx context.Context) error {
 	var history *metapb.ListEventsResponse
-	err := process.Retry(ctx, func() (err error) {
+	err := apiclient.Retry(ctx, func() (err error) {
 		history, err = r.history(ctx)
 		return err
 	})
@@ -189,7 +190,7 @@ func (r *eventReader) watch(ctx context.Context) error {
 	defer cancel()
 	events, ended := make(chan *metapb.Event), make(chan error, 1)
 	go func(after uint64) {
-		ended <- process.Watch(ctx, r.client, after, func(e *metapb.Event) error {
+		ended <- apiclient.Watch(ctx, r.client, after, func(e *metapb.Event) error {
 			select {
 			case events <- e:
 				return nil

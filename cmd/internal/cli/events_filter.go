@@ -10,7 +10,8 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -79,7 +80,7 @@ func (e *eventFilter) diskID(ctx context.Context, c metapb.MetadataClient) (stri
 	ctx, cancel := context.WithTimeout(ctx, diskLookupTimeout)
 	defer cancel()
 	id, err := resolveDisk(ctx, c, e.disk)
-	if process.Transient(err) {
+	if apiclient.Transient(err) {
 		return "", fmt.Errorf("%w: no leader answered the lookup of disk %.80q (%v): give its full id, which is disk_id in `gabion events --raw -o json`",
 			block.ErrUnavailable, e.disk, err)
 	}

@@ -9,7 +9,7 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -73,7 +73,7 @@ func (p *eventPrinter) row(v eventGroupView) []string {
 	case v.SeveralVolumes:
 		volume = "(several)"
 	case v.VolumeName != "":
-		volume = process.Quote(v.VolumeName)
+		volume = text.Quote(v.VolumeName)
 	}
 	if v.Count > 1 {
 		message = fmt.Sprintf("%d events in %v, the first: %s", v.Count, max(v.LastTime.Sub(v.Time).Round(time.Second), time.Second), message)
@@ -82,7 +82,7 @@ func (p *eventPrinter) row(v eventGroupView) []string {
 		message += "; disk " + p.diskName(v.DiskID)
 	}
 	if v.Actor != "" {
-		message += " (by " + process.Quote(v.Actor) + ")"
+		message += " (by " + text.Quote(v.Actor) + ")"
 	}
 	cells := []string{strconv.FormatUint(v.Index, 10), v.Time.Local().Format(time.DateTime), v.Type, cmp.Or(volume, "-"), cmp.Or(v.Node, "-"), message}
 	return viewAll(printable, cells)

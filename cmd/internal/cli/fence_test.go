@@ -13,11 +13,11 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 	"go.uber.org/goleak"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
 	"github.com/gabion-storage/gabion/csi/fence"
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/kube/kubetest"
+	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/nbd/client"
 	raftclient "github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"

@@ -3,7 +3,7 @@ package cli
 import (
 	"github.com/spf13/pflag"
 
-	"github.com/gabion-storage/gabion/cmd/internal/kubetrust"
+	"github.com/gabion-storage/gabion/internal/security/kubetrust"
 )
 
 // addEnrollmentFlags adds the flags with which a pod gets its identity.

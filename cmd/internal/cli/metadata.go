@@ -10,7 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/pki"
+	"github.com/gabion-storage/gabion/internal/atomicfile"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -63,7 +63,7 @@ func (a *app) backUpMetadata(ctx context.Context, c *client.Client, path string)
 	if err != nil {
 		return err
 	}
-	if err := pki.WriteFile(path, file); err != nil {
+	if err := atomicfile.Write(path, file); err != nil {
 		return fmt.Errorf("%w: cannot write %s: %w", block.ErrIO, path, err)
 	}
 	if !header.Confirmed {

@@ -10,8 +10,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -106,7 +107,7 @@ func (a *app) confirmRecovery(ctx context.Context, in io.Reader, node, yes strin
 		yes = answer
 	}
 	if yes != node {
-		return fmt.Errorf("%w: the node's name is %s, not %s: nothing was changed", block.ErrPrecondition, process.Quote(node), process.Quote(yes))
+		return fmt.Errorf("%w: the node's name is %s, not %s: nothing was changed", block.ErrPrecondition, text.Quote(node), text.Quote(yes))
 	}
 	return ctx.Err() // an interrupt at the prompt
 }

@@ -10,7 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -105,7 +106,7 @@ as in sync. --for 15s outlasts that time.`,
 			}
 			n, err := a.readyNode(ctx, args[0])
 			for end := time.Now().Add(period); err == nil && time.Now().Before(end); {
-				process.Sleep(ctx, min(readyPoll, time.Until(end)))
+				wait.Sleep(ctx, min(readyPoll, time.Until(end)))
 				n, err = a.readyNode(ctx, args[0])
 			}
 			if err != nil {

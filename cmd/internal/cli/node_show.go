@@ -9,7 +9,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -81,7 +82,7 @@ func readNode(ctx context.Context, c *client.Client, name string) (*nodeDetails,
 	if err != nil {
 		return nil, err
 	}
-	history, err := process.ListEvents(ctx, c, &metapb.ListEventsRequest{Node: name, MaxEntries: nodeEvents})
+	history, err := apiclient.ListEvents(ctx, c, &metapb.ListEventsRequest{Node: name, MaxEntries: nodeEvents})
 	if err != nil {
 		return nil, err
 	}
@@ -184,7 +185,7 @@ func (d *nodeDetails) showDisks(t *table) {
 			replicas = strconv.Itoa(d.Volumes.ByDisk[disk.ID])
 		}
 		leaving, _ := drainColumns(disk.Drained, disk.Lost, disk.Left)
-		t.row(process.Quote(disk.Path), choose(d.Up, disk.State, "unreachable"), disk.Type, block.FormatSize(disk.Capacity), block.FormatSize(disk.Available), full, replicas, leaving, disk.damage(), disk.ID)
+		t.row(text.Quote(disk.Path), choose(d.Up, disk.State, "unreachable"), disk.Type, block.FormatSize(disk.Capacity), block.FormatSize(disk.Available), full, replicas, leaving, disk.damage(), disk.ID)
 	}
 }
 
@@ -193,6 +194,6 @@ func describeVolumes(names []string) string {
 	if len(names) == 0 {
 		return ""
 	}
-	first := viewAll(process.Quote, names[:min(len(names), namedInline)])
+	first := viewAll(text.Quote, names[:min(len(names), namedInline)])
 	return count(int64(len(names)), "volume") + ": " + strings.Join(first, ", ") + choose(len(names) > namedInline, ", ...", "")
 }

@@ -10,7 +10,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 const (
@@ -43,15 +45,15 @@ func (a *app) newProgress() progress {
 // metadata service.
 func (p *progress) follow(ctx context.Context, work string, poll func(context.Context) (done bool, err error)) error {
 	defer p.clear()
-	for ; ctx.Err() == nil; process.Sleep(ctx, progressPollInterval) {
-		call, cancel := context.WithTimeout(ctx, process.CallTimeout)
+	for ; ctx.Err() == nil; wait.Sleep(ctx, progressPollInterval) {
+		call, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 		done, err := poll(call)
 		cancel()
 		switch {
 		case err == nil && done:
 			return nil
 		case err == nil, ctx.Err() != nil:
-		case process.Transient(err):
+		case apiclient.Transient(err):
 			p.explain("The metadata service does not answer.")
 		default:
 			return err

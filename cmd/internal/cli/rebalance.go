@@ -7,7 +7,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -180,11 +181,11 @@ func (v rebalanceView) write(t *table, diskName func(id string) string) {
 		t.row("VOLUME", "REASON", "STATE", "FROM", "TO", "MOVED", "LEFT")
 	}
 	for _, m := range v.Transfers {
-		t.row(process.Quote(m.Volume), m.Reason+choose(m.Urgent, ",urgent", ""), m.State, diskName(m.FromDisk), diskName(m.ToDisk),
+		t.row(text.Quote(m.Volume), m.Reason+choose(m.Urgent, ",urgent", ""), m.State, diskName(m.FromDisk), diskName(m.ToDisk),
 			block.FormatSize(m.BytesDone), block.FormatSize(m.BytesLeft))
 	}
 	for _, o := range v.Obstacles {
-		t.line(fmt.Sprintf("\nBLOCKED volume %s: %s\n  %s", process.Quote(o.Volume), printable(o.Problem), printable(o.Remedy)))
+		t.line(fmt.Sprintf("\nBLOCKED volume %s: %s\n  %s", text.Quote(o.Volume), printable(o.Problem), printable(o.Remedy)))
 	}
 	if more := v.Running + v.Queued + v.Blocked - int64(len(v.Transfers)+len(v.Obstacles)); more > 0 {
 		t.line(fmt.Sprintf("\nThis list omits %s.", count(more, "more move")))

@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -122,7 +122,7 @@ func showRecovery(t *table, r *metapb.GetRecoveryResponse, diskName func(string)
 			disks = append(disks, diskName(id))
 		}
 		t.line(fmt.Sprintf("\nvolume %s (%s) is on %s, but not in the metadata.\n  If this persists, it cannot be adopted: copy it out with `gabion rescue`.",
-			process.Quote(s.GetName()), s.GetId(), strings.Join(disks, ", ")))
+			text.Quote(s.GetName()), s.GetId(), strings.Join(disks, ", ")))
 	}
 }
 
@@ -133,7 +133,7 @@ func describeClosed(c closedView) string {
 		"stale":    "only on a replica that is known to lack writes",
 		"lost":     "on no inventoried disk; would read as zeros",
 	}
-	text := fmt.Sprintf("volume %s (%s): %s\n  %s\n", process.Quote(c.Name), block.FormatSize(c.Size), c.State, c.Problem)
+	text := fmt.Sprintf("volume %s (%s): %s\n  %s\n", text.Quote(c.Name), block.FormatSize(c.Size), c.State, c.Problem)
 	rest := c.DoubtfulBytes
 	for _, r := range c.Ranges {
 		text += fmt.Sprintf("    %s at offset %d: %s\n", block.FormatSize(r.Length), r.Offset, meanings[r.Fate])

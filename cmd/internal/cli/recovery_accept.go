@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -87,7 +87,7 @@ func (a *app) acceptLoss(ctx context.Context, in io.Reader, o lossOptions) error
 	}
 	return a.print(viewClosed(volumes), func(t *table) {
 		for _, v := range volumes {
-			t.line("opened volume " + process.Quote(v.GetName()))
+			t.line("opened volume " + text.Quote(v.GetName()))
 		}
 	})
 }
@@ -151,11 +151,11 @@ func resolveMissingDisk(ctx context.Context, c metapb.MetadataClient, volumes []
 
 func mayAcceptLoss(v *metapb.ClosedVolume, named []string) error {
 	if v.GetNoReplica() {
-		return fmt.Errorf("%w: no inventoried disk has data of volume %s: bring its disks back, or delete it", block.ErrPrecondition, process.Quote(v.GetName()))
+		return fmt.Errorf("%w: no inventoried disk has data of volume %s: bring its disks back, or delete it", block.ErrPrecondition, text.Quote(v.GetName()))
 	}
 	if slices.ContainsFunc(v.GetMissingDisks(), func(id string) bool { return !slices.Contains(named, id) }) {
 		return fmt.Errorf("%w: volume %s waits for disks: bring them back, or give them up with --disk %s",
-			block.ErrPrecondition, process.Quote(v.GetName()), strings.Join(v.GetMissingDisks(), ","))
+			block.ErrPrecondition, text.Quote(v.GetName()), strings.Join(v.GetMissingDisks(), ","))
 	}
 	return nil
 }
@@ -175,7 +175,7 @@ func (a *app) confirmLosses(in io.Reader, volumes []*metapb.ClosedVolume, o loss
 		o.yes = answer
 	}
 	if o.yes != want {
-		return fmt.Errorf("%w: the confirmation must be %s, not %s: nothing was changed", block.ErrPrecondition, process.Quote(want), process.Quote(o.yes))
+		return fmt.Errorf("%w: the confirmation must be %s, not %s: nothing was changed", block.ErrPrecondition, text.Quote(want), text.Quote(o.yes))
 	}
 	return nil
 }

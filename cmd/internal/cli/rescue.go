@@ -10,8 +10,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
-	"github.com/gabion-storage/gabion/cmd/internal/rescue"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/rescue"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -85,7 +86,7 @@ func rescueArgs(fixed int, usage string) cobra.PositionalArgs {
 
 func (a *app) rescueAssemble(ctx context.Context, volume, file string, paths []string) error {
 	if info, err := os.Stat(file); file == "-" || err == nil && info.IsDir() {
-		return process.Usagef("FILE must be the name of a new file, not %s", process.Quote(file))
+		return process.Usagef("FILE must be the name of a new file, not %s", text.Quote(file))
 	}
 	disks, err := rescue.Open(vfs.OS{}, paths)
 	if err != nil {
@@ -124,11 +125,11 @@ func fillRescueList(t *table, volumes []rescue.Volume) {
 	}
 	t.row("NAME", "KIND", "SIZE", "DISKS", "ID", "STATE")
 	for _, v := range volumes {
-		t.row(choose(v.Name == "", "", process.Quote(v.Name)), v.Kind, block.FormatSize(v.Size), fmt.Sprint(len(v.Disks)), v.ID.String(), rescueState(v))
+		t.row(choose(v.Name == "", "", text.Quote(v.Name)), v.Kind, block.FormatSize(v.Size), fmt.Sprint(len(v.Disks)), v.ID.String(), rescueState(v))
 	}
 	for _, v := range volumes {
 		for _, note := range rescueNotes(v) {
-			t.line(choose(v.Name == "", v.ID.String(), process.Quote(v.Name)) + ": " + note)
+			t.line(choose(v.Name == "", v.ID.String(), text.Quote(v.Name)) + ": " + note)
 		}
 	}
 }

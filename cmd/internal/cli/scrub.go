@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -50,7 +50,7 @@ func (a *app) volumeScrubCommand() *cobra.Command {
 			})
 		case noWait:
 			return a.print(viewScrub(scrub), func(t *table) {
-				t.line(fmt.Sprintf("%s is being scrubbed: see `gabion volume show %s`", label(v), process.Quote(v.GetName())))
+				t.line(fmt.Sprintf("%s is being scrubbed: see `gabion volume show %s`", label(v), text.Quote(v.GetName())))
 			})
 		}
 		w := scrubWatch{volume: v, scrub: scrub, display: a.newProgress()}

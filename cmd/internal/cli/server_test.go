@@ -17,8 +17,8 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/gabion-storage/gabion/cmd/internal/demo"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
+	"github.com/gabion-storage/gabion/internal/process"
 	nbd "github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/server/daemon"
 	"github.com/gabion-storage/gabion/server/image"

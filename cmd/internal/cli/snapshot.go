@@ -7,7 +7,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -66,7 +67,7 @@ func (a *app) snapshotListCommand() *cobra.Command {
 					}
 					in.SourceId = found.GetVolume().GetId()
 				}
-				snapshots, err := process.ListVolumes(ctx, c, in)
+				snapshots, err := apiclient.ListVolumes(ctx, c, in)
 				if err != nil {
 					return err
 				}
@@ -80,7 +81,7 @@ func (a *app) snapshotListCommand() *cobra.Command {
 						if v.Source.Pending {
 							taken = "pending"
 						}
-						t.row(process.Quote(v.Name), process.Quote(v.Source.VolumeName), block.FormatSize(v.Size), block.FormatSize(v.Used), taken, v.ID, measuredSize(v.Exclusive))
+						t.row(text.Quote(v.Name), text.Quote(v.Source.VolumeName), block.FormatSize(v.Size), block.FormatSize(v.Used), taken, v.ID, measuredSize(v.Exclusive))
 					}
 				})
 			})

@@ -9,7 +9,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -51,7 +53,7 @@ command waits for it.`,
 			if err != nil {
 				return err
 			}
-			return a.printVolume(v, label(v)+" was reverted to snapshot "+process.Quote(snapshot.GetName()))
+			return a.printVolume(v, label(v)+" was reverted to snapshot "+text.Quote(snapshot.GetName()))
 		})
 	})
 	cmd.Flags().StringVar(&yes, "yes", "", "confirm with the volume's `NAME` instead of prompting (for scripts)")
@@ -62,18 +64,18 @@ command waits for it.`,
 func (a *app) confirmRevert(in io.Reader, volume, snapshot *metapb.Volume, yes string) error {
 	if !snapshot.GetSnapshot() || snapshot.GetSource().GetVolumeId() != volume.GetId() {
 		return fmt.Errorf("%w: %s is not a snapshot of %s: name the volume first, and then one of its snapshots",
-			block.ErrInvalid, process.Quote(snapshot.GetName()), process.Quote(volume.GetName()))
+			block.ErrInvalid, text.Quote(snapshot.GetName()), text.Quote(volume.GetName()))
 	}
 	if yes == "" {
 		answer, ok := a.prompt(in, fmt.Sprintf("All writes to %s since snapshot %s of %s will be lost permanently. Type the volume's name to continue:",
-			label(volume), process.Quote(snapshot.GetName()), localTime(unixTime(snapshot.GetSource().GetTakenAt()))))
+			label(volume), text.Quote(snapshot.GetName()), localTime(unixTime(snapshot.GetSource().GetTakenAt()))))
 		if !ok {
 			return fmt.Errorf("%w: no confirmation was entered, so nothing was changed: in scripts, use --yes NAME", block.ErrPrecondition)
 		}
 		yes = answer
 	}
 	if name := volume.GetName(); yes != name {
-		return fmt.Errorf("%w: the volume's name is %s, not %s: nothing was changed", block.ErrPrecondition, process.Quote(name), process.Quote(yes))
+		return fmt.Errorf("%w: the volume's name is %s, not %s: nothing was changed", block.ErrPrecondition, text.Quote(name), text.Quote(yes))
 	}
 	return nil
 }
@@ -101,7 +103,7 @@ func (a *app) revertOnce(ctx context.Context, c *client.Client, in *metapb.Rever
 
 // volumeState returns a volume's state, or nil if that is not available promptly.
 func volumeState(ctx context.Context, c *client.Client, id string) *metapb.GetVolumeResponse {
-	ctx, cancel := context.WithTimeout(ctx, process.ContactTimeout)
+	ctx, cancel := context.WithTimeout(ctx, apiclient.ContactTimeout)
 	defer cancel()
 	state, err := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id}})
 	if err != nil {
@@ -119,7 +121,7 @@ func (a *app) revert(ctx context.Context, c *client.Client, in *metapb.RevertVol
 		call, cancel := context.WithTimeout(ctx, revertCallLimit)
 		v, err := c.RevertVolume(call, in)
 		cancel()
-		if err == nil || ctx.Err() == nil && !process.Transient(err) {
+		if err == nil || ctx.Err() == nil && !apiclient.Transient(err) {
 			return v, err
 		}
 		state := volumeState(ctx, c, in.GetVolumeId())
@@ -133,7 +135,7 @@ func (a *app) revert(ctx context.Context, c *client.Client, in *metapb.RevertVol
 		case accepted:
 			showRevert(&bar, state, time.Since(began))
 		}
-		process.Sleep(ctx, progressPollInterval)
+		wait.Sleep(ctx, progressPollInterval)
 	}
 }
 

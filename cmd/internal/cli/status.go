@@ -10,7 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -107,7 +108,7 @@ func readStatus(ctx context.Context, c *client.Client) (statusView, error) {
 		Volumes: r.GetVolumes(), Snapshots: r.GetSnapshots(), Attachments: r.GetAttachments(),
 		Capacity: r.GetCapacity(), Used: r.GetUsed(), ProvisionedSize: r.GetProvisioned(),
 		DiskTypes: viewAll(viewDiskType, r.GetDiskTypes()), TLS: r.GetTlsMode().Text(), PlainNBD: r.GetPlainNbd(),
-		leaderless: process.Leaderless(r),
+		leaderless: apiclient.Leaderless(r),
 	}
 	return s, nil
 }
@@ -161,7 +162,7 @@ func conditionObject(s string, diskName func(string) string) string {
 	if _, err := block.ParseUUID(name); kind == "disk" && err == nil {
 		return "disk " + diskName(name)
 	}
-	return kind + " " + process.Quote(name)
+	return kind + " " + text.Quote(name)
 }
 
 // withPeriod ends a non-empty s with a period.

@@ -9,7 +9,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -107,7 +107,7 @@ func affected(c causeView) string {
 	if c.Volumes == 0 || strings.HasPrefix(c.Object, "volume ") && c.BlockedVolumes == 0 {
 		return ""
 	}
-	names := viewAll(process.Quote, c.Examples)
+	names := viewAll(text.Quote, c.Examples)
 	if c.Volumes > int64(len(names)) {
 		names = append(names, "...")
 	}

@@ -14,8 +14,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/cmd/internal/support"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -72,7 +73,7 @@ func (a *app) saveBundle(path string, collect func() (*support.Bundle, error)) e
 	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	switch {
 	case errors.Is(err, fs.ErrExist):
-		return fmt.Errorf("%w: %s: choose another name", block.ErrExists, process.Quote(path))
+		return fmt.Errorf("%w: %s: choose another name", block.ErrExists, text.Quote(path))
 	case err != nil:
 		return fmt.Errorf("%w: cannot create the bundle: %w", block.ErrInvalid, err)
 	}
@@ -84,7 +85,7 @@ func (a *app) saveBundle(path string, collect func() (*support.Bundle, error)) e
 		return errors.Join(fmt.Errorf("%w: cannot write the bundle: %w", block.ErrIO, err), os.Remove(path))
 	}
 	return a.print(bundleView{path, b}, func(t *table) {
-		t.line(fmt.Sprintf("saved %d of %d parts in %s", len(b.Parts)-len(failedParts(b)), len(b.Parts), process.Quote(path)))
+		t.line(fmt.Sprintf("saved %d of %d parts in %s", len(b.Parts)-len(failedParts(b)), len(b.Parts), text.Quote(path)))
 	})
 }
 

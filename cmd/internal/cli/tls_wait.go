@@ -7,7 +7,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -37,8 +39,8 @@ func (a *app) changeTLS(ctx context.Context, change tlsChange) error {
 		defer cancel()
 	}
 	display := progress{out: a.err}
-	for ; ctx.Err() == nil; process.Sleep(ctx, tlsPollInterval) {
-		err := a.withClientFor(ctx, process.CallTimeout, change.poll)
+	for ; ctx.Err() == nil; wait.Sleep(ctx, tlsPollInterval) {
+		err := a.withClientFor(ctx, apiclient.CallTimeout, change.poll)
 		switch {
 		case err == nil && len(change.awaited) == 0:
 			return a.print(change.view, func(t *table) { change.show(t, change.view) })
@@ -47,7 +49,7 @@ func (a *app) changeTLS(ctx context.Context, change tlsChange) error {
 		case change.view.Mode == "": // no server has ever answered
 			return err
 		case ctx.Err() != nil, errors.Is(err, context.DeadlineExceeded):
-		case process.Transient(err), errors.Is(err, block.ErrInUse):
+		case apiclient.Transient(err), errors.Is(err, block.ErrInUse):
 			display.explain(err.Error())
 		default:
 			return err
@@ -136,7 +138,7 @@ func orLeader(awaited []string) []string {
 // someOf lists the first few names.
 func someOf(names []string) string {
 	const few = 5
-	text := strings.Join(viewAll(process.Quote, names[:min(few, len(names))]), ", ")
+	text := strings.Join(viewAll(text.Quote, names[:min(few, len(names))]), ", ")
 	if len(names) > few {
 		text += fmt.Sprintf(" and %d more", len(names)-few)
 	}

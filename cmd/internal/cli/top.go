@@ -9,7 +9,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -116,7 +118,7 @@ func (a *app) refreshTop(ctx context.Context, c metapb.MetadataClient, o topOpti
 		switch {
 		case err == nil:
 			err = display.show(viewTraffic(r, time.Now()))
-		case ctx.Err() == nil && persist && process.Transient(err):
+		case ctx.Err() == nil && persist && apiclient.Transient(err):
 			err = display.outage("the metadata service does not answer; retrying: " + strings.Join(strings.Fields(err.Error()), " "))
 		}
 		if err != nil || shown == o.count {
@@ -125,7 +127,7 @@ func (a *app) refreshTop(ctx context.Context, c metapb.MetadataClient, o topOpti
 		if o.count == 0 {
 			timeout, persist = topRefreshTimeout, true
 		}
-		if process.Sleep(ctx, o.interval); ctx.Err() != nil {
+		if wait.Sleep(ctx, o.interval); ctx.Err() != nil {
 			return ctx.Err()
 		}
 	}

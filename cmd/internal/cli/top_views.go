@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -79,7 +79,7 @@ func (v trafficView) lines() (lines []string) {
 		fmt.Sprintf(trafficColumns, "R-IOPS", "W-IOPS", "READ/s", "WRITE/s", "R-LAT", "W-LAT", "F-LAT", width, "PRIMARY", "VOLUME"),
 		row(v.Total, "", "(all volumes)")) // a volume of this name would be quoted
 	for _, busy := range v.Volumes {
-		lines = append(lines, row(busy.operationsView, busy.Primary, process.Quote(busy.Name)))
+		lines = append(lines, row(busy.operationsView, busy.Primary, text.Quote(busy.Name)))
 	}
 	return lines
 }

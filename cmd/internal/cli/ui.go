@@ -6,7 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/web"
+	"github.com/gabion-storage/gabion/internal/web"
 	"github.com/gabion-storage/gabion/raft/client"
 )
 

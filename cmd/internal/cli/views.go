@@ -4,7 +4,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -195,7 +195,7 @@ func (c *claimView) text() string {
 	if c == nil {
 		return "-"
 	}
-	return process.Quote(c.Namespace + "/" + c.Name)
+	return text.Quote(c.Namespace + "/" + c.Name)
 }
 
 // when describes the point in time that the snapshot or clone captures.

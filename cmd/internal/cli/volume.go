@@ -7,7 +7,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -132,7 +133,7 @@ func (a *app) deleteCommand(snapshots bool) *cobra.Command {
 					return err
 				}
 				if found.GetVolume().GetSnapshot() != snapshots {
-					return fmt.Errorf("%w: %s is a %s: delete it with `gabion %s delete`", block.ErrPrecondition, process.Quote(found.GetVolume().GetName()), other, other)
+					return fmt.Errorf("%w: %s is a %s: delete it with `gabion %s delete`", block.ErrPrecondition, text.Quote(found.GetVolume().GetName()), other, other)
 				}
 				if _, err = c.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: byID(found)}); err != nil {
 					return err
@@ -167,5 +168,5 @@ func (a *app) printVolume(v *metapb.Volume, sentence string) error {
 
 // label names a volume in a message, such as "volume db (10GiB)".
 func label(v *metapb.Volume) string {
-	return fmt.Sprintf("%s %s (%s)", choose(v.GetSnapshot(), "snapshot", "volume"), process.Quote(v.GetName()), block.FormatSize(requestedSize(v)))
+	return fmt.Sprintf("%s %s (%s)", choose(v.GetSnapshot(), "snapshot", "volume"), text.Quote(v.GetName()), block.FormatSize(requestedSize(v)))
 }

@@ -5,8 +5,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
-	"github.com/gabion-storage/gabion/cmd/internal/transfer"
+	"github.com/gabion-storage/gabion/internal/backup/transfer"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -27,7 +27,7 @@ only when it is whole. Repeating the command resumes.`,
 				if m.clear(); err != nil {
 					return err
 				}
-				return a.printImage(imageView{args[1], image.Size, image.TakenAt, v.GetPolicy().GetEncrypted()}, process.Quote(v.GetName()))
+				return a.printImage(imageView{args[1], image.Size, image.TakenAt, v.GetPolicy().GetEncrypted()}, text.Quote(v.GetName()))
 			})
 		}),
 	})

@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -144,7 +144,7 @@ func showVolumeList(t *table, volumes []listedVolume) {
 	t.row("NAME", "SIZE", "USED", "REPLICAS", "HEALTH", "PRIMARY", "CONSUMER", "CLAIM", "SPREAD", "ACCESS", "DURABILITY", "TYPE", "EXCLUSIVE", "AGE", "ID")
 	for _, v := range volumes {
 		wanted := cmp.Or(v.WantedPolicy, &v.policyView)
-		t.row(process.Quote(v.Name), v.Load.sizeCell(v.Size), block.FormatSize(v.Used), converging(v.Replicas, wanted.Replicas),
+		t.row(text.Quote(v.Name), v.Load.sizeCell(v.Size), block.FormatSize(v.Used), converging(v.Replicas, wanted.Replicas),
 			v.Health, v.primary(), consumerCell(v.consumers()), v.Claim.text(), v.Spread, v.Access,
 			converging(v.Durability, wanted.Durability), cmp.Or(v.Type, metapb.AnyDiskType), measuredSize(v.Exclusive), age(v.CreatedAt), v.ID)
 	}
@@ -153,7 +153,7 @@ func showVolumeList(t *table, volumes []listedVolume) {
 // consumerCell names at most two consumers, so that one shared volume does not widen the table.
 func consumerCell(nodes []string) string {
 	const named = 2
-	cell := strings.Join(viewAll(process.Quote, nodes[:min(len(nodes), named)]), ",")
+	cell := strings.Join(viewAll(text.Quote, nodes[:min(len(nodes), named)]), ",")
 	if len(nodes) > named {
 		cell += fmt.Sprintf(",+%d", len(nodes)-named)
 	}

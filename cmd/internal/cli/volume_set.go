@@ -6,7 +6,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -69,6 +70,6 @@ func showPolicyChange(t *table, before *metapb.GetVolumeResponse, v *metapb.Volu
 		t.line("A scrub adds checksums to the existing data.")
 	}
 	if v.GetWantedPolicy() != nil || before.GetBornExtents() > 0 && len(old.CloneConflicts(wanted)) > 0 {
-		t.line(fmt.Sprintf("The change proceeds in the background: see `gabion volume show %s`.", process.Quote(v.GetName())))
+		t.line(fmt.Sprintf("The change proceeds in the background: see `gabion volume show %s`.", text.Quote(v.GetName())))
 	}
 }

@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -47,19 +47,19 @@ func showVolume(t *table, d volumeDetails, diskName func(string) string) {
 			primary += ", not open yet"
 		}
 	}
-	t.row("name", process.Quote(d.Name))
+	t.row("name", text.Quote(d.Name))
 	t.row("id", d.ID)
 	if d.Claim != nil {
 		t.row("claim", d.Claim.text())
 	}
 	if s := d.Source; s != nil {
-		t.row(choose(d.Snapshot, "snapshot of", "clone of"), process.Quote(s.VolumeName)+", "+s.when())
+		t.row(choose(d.Snapshot, "snapshot of", "clone of"), text.Quote(s.VolumeName)+", "+s.when())
 	}
 	if d.Load != nil {
 		t.row("loaded from", d.Load.text())
 	}
 	if d.RevertingTo != "" {
-		t.row("reverting to", "snapshot "+process.Quote(d.RevertingTo))
+		t.row("reverting to", "snapshot "+text.Quote(d.RevertingTo))
 	}
 	t.row("size", size)
 	t.row("policy", describePolicy(d.volume.GetPolicy()))

@@ -8,7 +8,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -50,7 +50,7 @@ func (t *tour) readCorrupt(ctx context.Context) (string, error) {
 // verifyRepair waits until the image file is correct again.
 func (t *tour) verifyRepair(ctx context.Context) (string, error) {
 	deadline := time.Now().Add(time.Minute)
-	for ; ; process.Sleep(ctx, 100*time.Millisecond) {
+	for ; ; wait.Sleep(ctx, 100*time.Millisecond) {
 		detail, err := t.verifyReplica(ctx, t.cluster.primary())
 		if !errors.Is(err, block.ErrCorrupt) || time.Now().After(deadline) {
 			return "repaired: " + detail, err

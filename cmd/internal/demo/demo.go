@@ -13,8 +13,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/credentials"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/security/credentials"
 	nbd "github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -31,11 +32,11 @@ type tour struct {
 	page    page
 
 	admin  *credentials.Source // of the first server
-	access process.NBDAccess
+	access apiclient.NBDAccess
 
 	volume *metapb.Volume
 	uri    string
-	qemu   *process.QEMUOptions
+	qemu   *apiclient.QEMUOptions
 	disk   *nbd.Client
 	size   int64 // of the pattern, in bytes
 	seed   uint64
@@ -87,7 +88,7 @@ func Run(ctx context.Context, config Config) (err error) {
 		return err
 	}
 	t.servers = t.cluster.metadata()
-	t.access = process.NBDAccess{TLS: true, Dir: filepath.Join(dir, "client")}
+	t.access = apiclient.NBDAccess{TLS: true, Dir: filepath.Join(dir, "client")}
 	if t.size, err = patternSize(dir, amount, int64(len(t.cluster))); err != nil {
 		return err
 	}
@@ -104,7 +105,7 @@ func Run(ctx context.Context, config Config) (err error) {
 }
 
 func (t *tour) withClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
-	return process.WithClient(ctx, t.servers, t.timeout, t.admin.CommandOptions, f)
+	return apiclient.WithClient(ctx, t.servers, t.timeout, t.admin.CommandOptions, f)
 }
 
 type tourStep struct {

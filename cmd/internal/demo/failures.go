@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -51,7 +51,7 @@ func (t *tour) resync(ctx context.Context, lost *child) (string, error) {
 		return "", err
 	}
 	p := t.screen.progress("resyncing", t.size)
-	for copied := int64(0); ; process.Sleep(ctx, 10*time.Millisecond) {
+	for copied := int64(0); ; wait.Sleep(ctx, 10*time.Millisecond) {
 		now, err := t.replicaStats(ctx)
 		if err != nil {
 			return "", fmt.Errorf("the replica on %s did not resync: %w", lost.name, err)

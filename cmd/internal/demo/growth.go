@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
@@ -24,7 +24,7 @@ func (t *tour) addServer(ctx context.Context) (string, error) {
 // awaitShare only watches: the planner moves a replica to the newcomer on its own.
 func (t *tour) awaitShare(ctx context.Context) (string, error) {
 	newcomer, deadline := t.cluster.newcomer(), time.Now().Add(moveTimeout)
-	for ; time.Now().Before(deadline); process.Sleep(ctx, 100*time.Millisecond) {
+	for ; time.Now().Before(deadline); wait.Sleep(ctx, 100*time.Millisecond) {
 		var v *metapb.GetVolumeResponse
 		var disks *metapb.ListDisksResponse
 		err := t.withClient(ctx, func(ctx context.Context, c *client.Client) (err error) {

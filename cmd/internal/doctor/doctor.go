@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/server/block"
 )
 

@@ -6,8 +6,8 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/csi/node"
+	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -21,7 +21,7 @@ func (d *Devices) Attach(ctx context.Context, id block.VolumeID, readOnly bool, 
 	}
 	if device, err = d.Attacher.Unlock(ctx, device, secret); err != nil {
 		if absent != nil {
-			cleanup, cancel := context.WithTimeout(context.WithoutCancel(ctx), process.CallTimeout)
+			cleanup, cancel := context.WithTimeout(context.WithoutCancel(ctx), apiclient.CallTimeout)
 			defer cancel()
 			_ = d.Manager.Detach(cleanup, id) // refused if a concurrent call uses the device
 		}

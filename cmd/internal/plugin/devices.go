@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
-	"github.com/gabion-storage/gabion/cmd/internal/luks"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/security/luks"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"

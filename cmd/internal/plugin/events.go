@@ -10,11 +10,11 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
-	"github.com/gabion-storage/gabion/cmd/internal/luks"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/node"
+	"github.com/gabion-storage/gabion/internal/security/luks"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -39,7 +39,7 @@ func (p *Plugin) reportVolumes(ctx context.Context) {
 	}
 	defer api.Close()
 	r := reporter{api: api, node: p.Node, log: p.log}
-	for process.Sleep(ctx, surveyInterval); ctx.Err() == nil; process.Sleep(ctx, surveyInterval) {
+	for wait.Sleep(ctx, surveyInterval); ctx.Err() == nil; wait.Sleep(ctx, surveyInterval) {
 		if survey, err := p.survey(ctx); err == nil {
 			r.report(ctx, survey, time.Now())
 		} else if ctx.Err() == nil {

@@ -7,11 +7,13 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/kubelet"
 	"github.com/gabion-storage/gabion/csi/mount"
 	"github.com/gabion-storage/gabion/csi/node"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -81,9 +83,9 @@ const announceEvery = time.Minute
 func (a *announcer) run(ctx context.Context) {
 	lastLogged := ""
 	for ctx.Err() == nil {
-		err := process.Retry(ctx, func() error {
+		err := apiclient.Retry(ctx, func() error {
 			err := a.once(ctx)
-			if lastLogged == "" && process.Transient(err) && ctx.Err() == nil {
+			if lastLogged == "" && apiclient.Transient(err) && ctx.Err() == nil {
 				lastLogged = err.Error()
 				a.log.Warn("cannot register this node with the metadata service; retrying", "node", a.consumer.GetName(), "err", err)
 			}
@@ -98,12 +100,12 @@ func (a *announcer) run(ctx context.Context) {
 			lastLogged = err.Error()
 			a.log.Error("the metadata service refuses this node's registration", "node", a.consumer.GetName(), "err", err)
 		}
-		process.Sleep(ctx, a.every)
+		wait.Sleep(ctx, a.every)
 	}
 }
 
 func (a *announcer) once(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, process.CallTimeout)
+	ctx, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 	defer cancel()
 	_, err := a.api.RegisterConsumer(ctx, a.consumer)
 	return err

@@ -15,14 +15,17 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
-	"github.com/gabion-storage/gabion/cmd/internal/credentials"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
 	"github.com/gabion-storage/gabion/csi/controller"
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/fence"
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/kubelet"
 	"github.com/gabion-storage/gabion/csi/node"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/security/credentials"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -197,7 +200,7 @@ func (p *Plugin) watchDevices(ctx context.Context) {
 // harmless, because devices also check both themselves.
 func (p *Plugin) watchPrimaries(ctx context.Context) {
 	for ctx.Err() == nil {
-		err := process.Watch(ctx, p.client, 0, func(e *metapb.Event) error {
+		err := apiclient.Watch(ctx, p.client, 0, func(e *metapb.Event) error {
 			matters := e.GetType() == metadata.PrimaryOpened || e.GetType() == metadata.PolicyChanged
 			if id, err := block.ParseUUID(e.GetVolumeId()); err == nil && matters {
 				p.Devices.Manager.Moved(block.VolumeID{UUID: id})
@@ -206,7 +209,7 @@ func (p *Plugin) watchPrimaries(ctx context.Context) {
 		})
 		if ctx.Err() == nil && !errors.Is(err, metapb.ErrIndexGone) {
 			p.log.Warn("watching metadata events failed; retrying", "err", err)
-			process.Sleep(ctx, process.MaxRetryDelay)
+			wait.Sleep(ctx, apiclient.MaxRetryDelay)
 		}
 	}
 }
@@ -307,7 +310,7 @@ func Run(ctx context.Context, c Config, logTo io.Writer) error {
 		return err
 	}
 	if len(missing) > 0 {
-		p.log.Warn("not protected from memory pressure: devices may fail to reconnect when memory is low", "err", process.JoinErrors(missing))
+		p.log.Warn("not protected from memory pressure: devices may fail to reconnect when memory is low", "err", text.JoinErrors(missing))
 	}
 	return p.Run(ctx)
 }

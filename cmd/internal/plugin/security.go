@@ -9,8 +9,8 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/gabion-storage/gabion/cmd/internal/credentials"
-	"github.com/gabion-storage/gabion/cmd/internal/kubetrust"
+	"github.com/gabion-storage/gabion/internal/security/credentials"
+	"github.com/gabion-storage/gabion/internal/security/kubetrust"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"

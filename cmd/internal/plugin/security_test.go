@@ -8,7 +8,7 @@ import (
 	"testing"
 	"testing/fstest"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/process"
 )
 
 func TestEnrolledNodeWithoutKubeTrustIsNeitherPlainNorReady(t *testing.T) {

@@ -7,7 +7,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/replica"
@@ -62,7 +63,7 @@ func (s *Server) openPath(ctx context.Context, path string, open func(string) (b
 
 // followRemovals releases the disks whose removal this server missed, until ctx ends.
 func (s *Server) followRemovals(ctx context.Context) {
-	for ; ctx.Err() == nil; process.Sleep(ctx, heartbeatInterval) {
+	for ; ctx.Err() == nil; wait.Sleep(ctx, heartbeatInterval) {
 		view := s.machine.View()
 		if !slices.ContainsFunc(s.store.Reports(), func(r replica.Report) bool { return s.disowned(r, view.Disk(r.ID)) }) {
 			continue
@@ -83,7 +84,7 @@ func (s *Server) disowned(local replica.Report, d *metapb.Disk) bool {
 func (s *Server) releaseDisks(ctx context.Context) error {
 	s.releasing.Lock()
 	defer s.releasing.Unlock()
-	ctx, cancel := context.WithTimeout(ctx, process.CallTimeout)
+	ctx, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 	defer cancel()
 	disks, view := s.store.Reports(), s.machine.View()
 	r, err := s.client.ListDisks(ctx, &metapb.ListDisksRequest{})

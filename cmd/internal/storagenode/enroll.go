@@ -7,8 +7,8 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/gabion-storage/gabion/cmd/internal/pki"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/security/pki"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -87,7 +87,7 @@ func (s *Server) enrollWith(ctx context.Context, config *tls.Config, request *me
 		return err
 	}
 	defer c.Close()
-	ctx, cancel := context.WithTimeout(ctx, process.CallTimeout)
+	ctx, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 	defer cancel()
 	r, err := c.Enroll(ctx, request)
 	if err != nil {

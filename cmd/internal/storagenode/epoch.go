@@ -18,8 +18,10 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/gabion-storage/gabion/cmd/internal/pki"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/atomicfile"
+	"github.com/gabion-storage/gabion/internal/security/pki"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/service"
@@ -98,9 +100,9 @@ var errCertificateChanged = errors.New("the server presented another certificate
 func (s *Server) watchEpoch(ctx context.Context) {
 	warnings := rate.Sometimes{Interval: time.Minute}
 	for ctx.Err() == nil {
-		process.Sleep(ctx, epochInterval)
+		wait.Sleep(ctx, epochInterval)
 		useTLS := s.trust.Mode() >= metapb.TLSMode_TLS_OPTIONAL
-		round, cancel := context.WithTimeout(ctx, process.ContactTimeout)
+		round, cancel := context.WithTimeout(ctx, apiclient.ContactTimeout)
 		answers := askEpochs(round, s.cluster, s.silentPeers(), useTLS)
 		cancel()
 		var condition *metapb.Condition
@@ -110,7 +112,7 @@ func (s *Server) watchEpoch(ctx context.Context) {
 			}
 			err := service.Superseded(s.epoch, a.Epoch(), a.GetNode())
 			if !useTLS || s.trust.IsServerKey(a.leaf) {
-				s.group.Fail(errors.Join(err, pki.WriteFile(s.supersededFile(), []byte(a.Epoch().String()+"\n"))))
+				s.group.Fail(errors.Join(err, atomicfile.Write(s.supersededFile(), []byte(a.Epoch().String()+"\n"))))
 				return
 			}
 			warnings.Do(func() {

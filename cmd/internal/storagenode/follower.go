@@ -6,7 +6,8 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -26,16 +27,16 @@ type follower struct {
 func (f *follower) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		var from uint64
-		err := process.Retry(ctx, func() (err error) {
+		err := apiclient.Retry(ctx, func() (err error) {
 			from, err = f.rescan(ctx)
 			return err
 		})
 		if err == nil {
-			err = process.Watch(ctx, f.client, from, f.event)
+			err = apiclient.Watch(ctx, f.client, from, f.event)
 		}
 		if ctx.Err() == nil && !errors.Is(err, metapb.ErrIndexGone) {
 			f.log.Error("watching metadata events failed; retrying", "err", err)
-			process.Sleep(ctx, process.MaxRetryDelay)
+			wait.Sleep(ctx, apiclient.MaxRetryDelay)
 		}
 	}
 }
@@ -49,11 +50,11 @@ func (f *follower) rescan(ctx context.Context) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	volumes, err := process.ListVolumes(ctx, f.client, &metapb.ListVolumesRequest{})
+	volumes, err := apiclient.ListVolumes(ctx, f.client, &metapb.ListVolumesRequest{})
 	if err != nil {
 		return 0, err
 	}
-	snapshots, err := process.ListVolumes(ctx, f.client, &metapb.ListVolumesRequest{Snapshots: true})
+	snapshots, err := apiclient.ListVolumes(ctx, f.client, &metapb.ListVolumesRequest{Snapshots: true})
 	if err != nil {
 		return 0, err
 	}

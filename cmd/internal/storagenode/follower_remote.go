@@ -4,14 +4,14 @@ import (
 	"context"
 	"sync"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 // followLeader passes the leader's events to the volumes while this server's data directory has a
 // problem. Its own state may then stand still, and its primaries would miss detaches, resizes and
 // snapshots. Events are only hints, so receiving one twice does no harm.
 func (s *Server) followLeader(ctx context.Context) {
-	for ; ctx.Err() == nil; process.Sleep(ctx, heartbeatInterval/4) {
+	for ; ctx.Err() == nil; wait.Sleep(ctx, heartbeatInterval/4) {
 		if address := s.eventSource(); address != "" {
 			s.followAt(ctx, address)
 		}
@@ -41,7 +41,7 @@ func (s *Server) followAt(ctx context.Context, address string) {
 	var running sync.WaitGroup
 	running.Go(func() { remote.run(ctx) })
 	for ctx.Err() == nil && s.eventSource() == address {
-		process.Sleep(ctx, heartbeatInterval/4)
+		wait.Sleep(ctx, heartbeatInterval/4)
 	}
 	cancel()
 	running.Wait()

@@ -12,7 +12,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
@@ -104,7 +105,7 @@ func (s *Server) handOverAll(ctx context.Context) error {
 				log = s.log.Info
 			}
 			log("handover failed; the volume may be unavailable until this server restarts", "volume_id", v.ID, "volume", v.Name, "err", err)
-			unserved = append(unserved, process.Quote(v.Name))
+			unserved = append(unserved, text.Quote(v.Name))
 			return nil
 		})
 	}
@@ -134,7 +135,7 @@ func (s *Server) awaitRemoteReplica(ctx context.Context, id block.VolumeID) erro
 		case !has(primary.MemberJoining):
 			return fmt.Errorf("%w: no other server has an in-sync replica", block.ErrPrecondition)
 		}
-		if process.Sleep(ctx, handoverPollInterval); ctx.Err() != nil {
+		if wait.Sleep(ctx, handoverPollInterval); ctx.Err() != nil {
 			return fmt.Errorf("%w: no other replica finished its resync in time", block.ErrUnavailable)
 		}
 	}
@@ -162,6 +163,6 @@ func (s *Server) awaitSessions(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, sessionGrace)
 	defer cancel()
 	for s.nbd.Stats().Connections > 0 && ctx.Err() == nil {
-		process.Sleep(ctx, handoverPollInterval)
+		wait.Sleep(ctx, handoverPollInterval)
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/replica"
@@ -51,11 +51,11 @@ func (r *registrar) reportNow() {
 
 // register announces this process until it is accepted or refused.
 func (r *registrar) register(ctx context.Context) error {
-	return process.Retry(ctx, func() error {
-		call, cancel := context.WithTimeout(ctx, process.CallTimeout)
+	return apiclient.Retry(ctx, func() error {
+		call, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 		defer cancel()
 		err := r.announce(call)
-		if process.Transient(err) && ctx.Err() == nil {
+		if apiclient.Transient(err) && ctx.Err() == nil {
 			r.log.Warn("cannot register this node with the metadata service; retrying", "node", r.node.GetName(), "err", err)
 		}
 		return err
@@ -151,7 +151,7 @@ func (r *registrar) run(ctx context.Context) {
 }
 
 func (r *registrar) send(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, process.CallTimeout)
+	ctx, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 	defer cancel()
 	disks := r.disks()
 	in := &metapb.ReportDisksRequest{Node: r.node.GetName(), Process: r.node.GetProcess(), Conditions: r.conditions()}

@@ -10,7 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
@@ -77,7 +77,7 @@ func TestRegistrationLogsWhyItWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log strings.Builder
 		r := &registrar{client: troubledService{}, log: slog.New(slog.NewTextHandler(&log, nil)), disks: func() []replica.Report { return nil }}
-		ctx, cancel := context.WithTimeout(t.Context(), 2*process.CallTimeout)
+		ctx, cancel := context.WithTimeout(t.Context(), 2*apiclient.CallTimeout)
 		defer cancel()
 		if err := r.register(ctx); err == nil || !strings.Contains(log.String(), "no leader") {
 			t.Errorf("%v, with log %q", err, &log)

@@ -10,8 +10,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
-	"github.com/gabion-storage/gabion/cmd/internal/trust"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/security/trust"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -33,7 +33,7 @@ func (s *Server) discoverCluster(ctx context.Context) error {
 	if s.Join == "" {
 		return fmt.Errorf("%w: --data %s has not finished joining its cluster: start the server with --join again", block.ErrPrecondition, s.Data)
 	}
-	return s.retryAtPeers(ctx, process.ContactTimeout, func(ctx context.Context, c *client.Client) error {
+	return s.retryAtPeers(ctx, apiclient.ContactTimeout, func(ctx context.Context, c *client.Client) error {
 		r, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
 		if s.trust.Stored() == nil && (errors.Is(err, block.ErrPermission) || r.GetTlsMode() != metapb.TLSMode_TLS_OFF) {
 			return fmt.Errorf("%w: the cluster uses TLS, so %s", block.ErrPrecondition, tokenAdvice)
@@ -67,7 +67,7 @@ func clusterIn(r *metapb.GetStatusResponse) (block.ClusterID, error) {
 // the server would silently start alone. The check passes if no server answers.
 func (s *Server) checkJoin(ctx context.Context, own block.ClusterID) error {
 	return s.withPeers(func(c *client.Client) error {
-		ctx, cancel := context.WithTimeout(ctx, process.ContactTimeout)
+		ctx, cancel := context.WithTimeout(ctx, apiclient.ContactTimeout)
 		defer cancel()
 		r, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
 		if theirs, notID := clusterIn(r); err == nil && notID == nil && theirs != own {
@@ -94,8 +94,8 @@ func (s *Server) joinCluster(ctx context.Context) error {
 		return err
 	}
 	node := s.describe(net.JoinHostPort(s.Advertise, strconv.Itoa(s.Ports.Raft)), directory)
-	err = s.retryAtPeers(ctx, process.CallTimeout, func(ctx context.Context, c *client.Client) error { return s.registerIfAbsent(ctx, c, node) })
-	if err != nil && !process.Transient(err) && s.origin == consensus.Blank {
+	err = s.retryAtPeers(ctx, apiclient.CallTimeout, func(ctx context.Context, c *client.Client) error { return s.registerIfAbsent(ctx, c, node) })
+	if err != nil && !apiclient.Transient(err) && s.origin == consensus.Blank {
 		err = errors.Join(err, consensus.Withdraw(s.raftDir()))
 	}
 	return err
@@ -118,11 +118,11 @@ func (s *Server) registerIfAbsent(ctx context.Context, c *client.Client, node *m
 // certificate alone is not one: either side's TLS state may be stale, and the quorum may need this
 // server.
 func (s *Server) rejoinIfRemoved(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, process.CallTimeout)
+	ctx, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 	defer cancel()
 	err := s.enrolled(ctx, s.rejoin)
 	switch {
-	case process.Transient(err):
+	case apiclient.Transient(err):
 		return nil
 	case errors.Is(err, block.ErrPermission) && !trust.SaysRemoved(err, s.Node):
 		s.log.Warn("cannot authenticate with the --join servers; still waiting for a leader", "err", err)
@@ -138,7 +138,7 @@ func (s *Server) rejoin(ctx context.Context) error {
 		return nil
 	}
 	return s.withPeers(func(c *client.Client) error {
-		ctx, cancel := context.WithTimeout(ctx, process.ContactTimeout)
+		ctx, cancel := context.WithTimeout(ctx, apiclient.ContactTimeout)
 		defer cancel()
 		return s.registerIfAbsent(ctx, c, s.describe(s.consensus.Address(), s.consensus.Directory()))
 	})
@@ -168,7 +168,7 @@ func (s *Server) locate(ctx context.Context, address string) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, process.ContactTimeout)
+	ctx, cancel := context.WithTimeout(ctx, apiclient.ContactTimeout)
 	defer cancel()
 	r, err := c.Locate(ctx, &metapb.LocateRequest{
 		ClusterId: s.cluster.String(), Node: s.Node, RaftAddress: s.consensus.Address(),
@@ -191,11 +191,11 @@ func (s *Server) retryAtPeers(ctx context.Context, limit time.Duration, f func(c
 	})
 }
 
-// retryJoin is process.Retry with a warning for each failure.
+// retryJoin is apiclient.Retry with a warning for each failure.
 func (s *Server) retryJoin(ctx context.Context, f func() error) error {
-	return process.Retry(ctx, func() error {
+	return apiclient.Retry(ctx, func() error {
 		err := f()
-		if process.Transient(err) && ctx.Err() == nil {
+		if apiclient.Transient(err) && ctx.Err() == nil {
 			s.log.Warn("cannot join the cluster yet; retrying", "join", s.Join, "err", err)
 		}
 		return err

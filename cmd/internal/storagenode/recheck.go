@@ -5,7 +5,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -13,7 +13,7 @@ import (
 // incarnation, until ctx ends. An open volume notices the restart through its connection.
 func (s *Server) recheckRestartedDisks(ctx context.Context) {
 	seen := map[string]*metapb.Incarnation{}
-	for ; ctx.Err() == nil; process.Sleep(ctx, heartbeatInterval) {
+	for ; ctx.Err() == nil; wait.Sleep(ctx, heartbeatInterval) {
 		view := s.machine.View()
 		for _, d := range view.Disks() {
 			if now := d.GetIncarnation(); now != nil && !proto.Equal(seen[d.GetId()], now) {

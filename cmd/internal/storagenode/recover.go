@@ -11,7 +11,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/trust"
+	"github.com/gabion-storage/gabion/internal/security/trust"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"

@@ -8,7 +8,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
@@ -46,7 +47,7 @@ type ordeal struct {
 
 // run checks the volumes until ctx ends.
 func (a *resigner) run(ctx context.Context) {
-	for ; ctx.Err() == nil; process.Sleep(ctx, resignCheckInterval) {
+	for ; ctx.Err() == nil; wait.Sleep(ctx, resignCheckInterval) {
 		now, unservable, impaired := time.Now(), map[block.VolumeID]ordeal{}, a.impaired()
 		for _, v := range a.volumes() {
 			why, limit := a.diagnose(v, impaired[v.ID])
@@ -114,7 +115,7 @@ func (s *Server) impairedVolumes() map[block.VolumeID]metapb.Disk_Impairment {
 }
 
 func (a *resigner) resign(ctx context.Context, v primary.VolumeStatus, why string) error {
-	ctx, cancel := context.WithTimeout(ctx, process.CallTimeout)
+	ctx, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 	defer cancel()
 	r, err := a.client.Resign(ctx, &metapb.ResignRequest{
 		VolumeId: v.ID.String(), Generation: uint64(v.Generation), Why: fmt.Sprintf("node %q resigned: %s", a.node, why),

@@ -3,7 +3,7 @@ package storagenode
 import (
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
+	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/server/daemon"
 )
 

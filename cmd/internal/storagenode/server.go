@@ -12,9 +12,10 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/gabion-storage/gabion/cmd/internal/kubetrust"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
-	"github.com/gabion-storage/gabion/cmd/internal/trust"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/security/kubetrust"
+	"github.com/gabion-storage/gabion/internal/security/trust"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"
@@ -48,7 +49,7 @@ func Run(ctx context.Context, c Config, logTo io.Writer) error {
 		s.log.Warn("cannot tune the Go runtime: about a quarter of the CPU time of a write is wasted", "err", slow)
 	}
 	if len(missing) > 0 {
-		s.log.Warn("not protected from memory pressure: do not attach volumes as devices on this host", "err", process.JoinErrors(missing))
+		s.log.Warn("not protected from memory pressure: do not attach volumes as devices on this host", "err", text.JoinErrors(missing))
 	}
 	return s.Run(ctx)
 }

@@ -15,8 +15,9 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
-	"github.com/gabion-storage/gabion/cmd/internal/trust"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/security/trust"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/relay"
 	"github.com/gabion-storage/gabion/raft/consensus"
@@ -180,11 +181,11 @@ func (s *Server) awaitCluster(ctx context.Context) error {
 			"If the cluster was rebuilt with `gabion metadata recover`, move raft/ out of --data and join again")
 	})
 	defer late.Stop()
-	return process.Retry(ctx, func() error {
-		call, cancel := context.WithTimeout(ctx, process.ContactTimeout)
+	return apiclient.Retry(ctx, func() error {
+		call, cancel := context.WithTimeout(ctx, apiclient.ContactTimeout)
 		defer cancel()
 		_, err := s.client.ListNodes(call, &metapb.ListNodesRequest{}) // linearizable; fails until initialization
-		if process.Transient(err) && ctx.Err() == nil {
+		if apiclient.Transient(err) && ctx.Err() == nil {
 			if refusal := s.exchangeAddresses(ctx); refusal != nil {
 				return refusal
 			}

@@ -11,8 +11,9 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/time/rate"
 
-	"github.com/gabion-storage/gabion/cmd/internal/process"
-	"github.com/gabion-storage/gabion/cmd/internal/trust"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/security/trust"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -147,7 +148,7 @@ func (s *Server) followTLS(ctx context.Context) {
 // catchUpTLS fetches the TLS state from other servers while this one has no leader: it may be
 // refusing a leader that joined while it was down.
 func (s *Server) catchUpTLS(ctx context.Context) {
-	for ; ctx.Err() == nil; process.Sleep(ctx, tlsInterval) {
+	for ; ctx.Err() == nil; wait.Sleep(ctx, tlsInterval) {
 		if s.trust.Mode() < metapb.TLSMode_TLS_OPTIONAL {
 			continue
 		}
@@ -185,7 +186,7 @@ func (s *Server) askPeers(ctx context.Context) error {
 		addresses = append(addresses, strings.Split(s.Join, ",")...)
 	}
 	slices.Sort(addresses)
-	ctx, cancel := context.WithTimeout(ctx, process.ContactTimeout)
+	ctx, cancel := context.WithTimeout(ctx, apiclient.ContactTimeout)
 	defer cancel()
 	var calls errgroup.Group
 	for _, address := range slices.Compact(addresses) {

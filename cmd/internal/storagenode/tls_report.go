@@ -5,9 +5,9 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
-	"github.com/gabion-storage/gabion/cmd/internal/pki"
-	"github.com/gabion-storage/gabion/cmd/internal/process"
-	"github.com/gabion-storage/gabion/cmd/internal/trust"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/security/pki"
+	"github.com/gabion-storage/gabion/internal/security/trust"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/daemon"
 	"github.com/gabion-storage/gabion/server/socket"

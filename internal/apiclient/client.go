@@ -1,0 +1,97 @@
+package apiclient
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// connectTimeout is how long a starting server may take to listen.
+const connectTimeout = 2 * time.Second
+
+// WithClient runs f with a client of the comma-separated metadata servers. A timeout of 0 is none.
+// It calls secure only once a server listens, because a starting server may supply the credentials.
+func WithClient(ctx context.Context, servers string, timeout time.Duration, secure func(context.Context) ([]grpc.DialOption, error), f func(context.Context, *client.Client) error) error {
+	if timeout > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, timeout)
+		defer cancel()
+	}
+	if err := process.CheckServers("--server", servers); err != nil {
+		return err
+	}
+	addresses := strings.Split(servers, ",")
+	if err := awaitListener(ctx, addresses, new(net.Dialer).DialContext); err != nil {
+		return err
+	}
+	options, err := secure(ctx)
+	if err != nil {
+		return err
+	}
+	c, err := client.Dial(addresses, options...)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	return f(ctx, c)
+}
+
+// awaitListener fails early if no server listens, whereas the client would retry for the whole
+// --timeout. It dials all addresses at once, so one that drops packets does not hide the others.
+func awaitListener(ctx context.Context, addresses []string, dial func(ctx context.Context, network, address string) (net.Conn, error)) error {
+	contact, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+	errs := make([]error, len(addresses))
+	var dials sync.WaitGroup
+	for i, address := range addresses {
+		dials.Go(func() {
+			for errs[i] == nil || contact.Err() == nil {
+				c, err := dial(contact, "tcp", strings.TrimSpace(address))
+				if err == nil {
+					errs[i] = c.Close()
+					cancel()
+					return
+				}
+				errs[i] = cmp.Or(errs[i], err) // the last error is only the deadline
+				wait.Sleep(contact, 50*time.Millisecond)
+			}
+		})
+	}
+	dials.Wait()
+	switch {
+	case slices.Contains(errs, nil):
+		return nil
+	case errors.Is(ctx.Err(), context.Canceled):
+		return ctx.Err()
+	}
+	return fmt.Errorf("%w: no metadata server listens at %s: start `gabion server`, or name one with --server or GABION_SERVER (%v)",
+		block.ErrUnavailable, strings.Join(addresses, ", "), errs[0])
+}
+
+// ListVolumes returns the volumes of all pages. It modifies the request's StartingToken.
+func ListVolumes(ctx context.Context, c metapb.MetadataClient, in *metapb.ListVolumesRequest) (all []*metapb.Volume, err error) {
+	for {
+		page, err := c.ListVolumes(ctx, in)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, page.GetVolumes()...)
+		if in.StartingToken = page.GetNextToken(); in.StartingToken == "" {
+			return all, nil
+		}
+	}
+}

@@ -1,0 +1,72 @@
+// Package atomicfile replaces and renames files so that a power cut leaves the old or the new state.
+// Disks of volumes use vfs.Replace instead, which the simulator can interrupt.
+package atomicfile
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+)
+
+// Write replaces a file durably, and keeps the access of its owner and group. Only the owner can
+// read a new file. A crash can leave a temporary file, whose name starts with a dot.
+func Write(path string, content []byte) error {
+	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*")
+	if err != nil {
+		return err
+	}
+	_, err = f.Write(content)
+	if err = errors.Join(err, copyAccess(f, path), f.Sync(), f.Close()); err == nil {
+		err = Rename(f.Name(), path)
+	}
+	if err != nil {
+		_ = os.Remove(f.Name())
+	}
+	return err
+}
+
+// copyAccess gives f the owner, the group and their permissions from the file at path, if any.
+func copyAccess(f *os.File, path string) error {
+	var old syscall.Stat_t
+	if syscall.Stat(path, &old) != nil {
+		return nil
+	}
+	_ = f.Chown(int(old.Uid), -1) // only root can give a file away
+	return errors.Join(f.Chown(-1, int(old.Gid)), f.Chmod(os.FileMode(old.Mode)&0o660))
+}
+
+// Rename renames a file within its directory, durably.
+func Rename(from, to string) error {
+	if err := os.Rename(from, to); err != nil {
+		return err
+	}
+	return SyncDir(filepath.Dir(to))
+}
+
+// RenameNew is like Rename, but fails with fs.ErrExist instead of replacing a file.
+func RenameNew(from, to string) error {
+	if unix.Renameat2(unix.AT_FDCWD, from, unix.AT_FDCWD, to, unix.RENAME_NOREPLACE) == nil {
+		return SyncDir(filepath.Dir(to))
+	}
+	if _, err := os.Lstat(to); err == nil {
+		return &fs.PathError{Op: "rename", Path: to, Err: fs.ErrExist}
+	}
+	return Rename(from, to) // some file systems, such as NFS, lack the flag
+}
+
+// SyncDir makes the entries of a directory durable.
+func SyncDir(path string) error {
+	dir, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	if err := dir.Sync(); !errors.Is(err, syscall.EINVAL) { // some network file systems have no such call
+		return err
+	}
+	return nil
+}

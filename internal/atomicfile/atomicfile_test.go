@@ -1,0 +1,56 @@
+package atomicfile
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"testing"
+)
+
+func expect(t *testing.T, path, content string, mode fs.FileMode, entries int) {
+	t.Helper()
+	got, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	info, _ := os.Stat(path)
+	list, _ := os.ReadDir(filepath.Dir(path))
+	if string(got) != content || info.Mode() != mode || len(list) != entries {
+		t.Errorf("%q with mode %v among %v, want %q with mode %v among %d", got, info.Mode(), list, content, mode, entries)
+	}
+}
+
+func TestWriteKeepsGroupAccess(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "file")
+	if err := Write(path, []byte("old")); err != nil {
+		t.Fatal(err)
+	}
+	expect(t, path, "old", 0o600, 1)
+	if err := errors.Join(os.Chmod(path, 0o644), Write(path, []byte("new"))); err != nil {
+		t.Fatal(err)
+	}
+	expect(t, path, "new", 0o640, 1)
+}
+
+func TestFailedWriteLeavesNothing(t *testing.T) {
+	dir := t.TempDir()
+	if err := os.Mkdir(filepath.Join(dir, "taken"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	err := Write(filepath.Join(dir, "taken"), nil)
+	if list, _ := os.ReadDir(dir); err == nil || len(list) != 1 {
+		t.Errorf("replacing a directory: %v, and %v is left", err, list)
+	}
+}
+
+func TestRenameNewReplacesNothing(t *testing.T) {
+	t.Chdir(t.TempDir())
+	if err := errors.Join(Write("a", []byte("a")), Write("b", []byte("b")), RenameNew("a", "c")); err != nil {
+		t.Fatal(err)
+	}
+	if err := RenameNew("b", "c"); !errors.Is(err, fs.ErrExist) {
+		t.Errorf("got %v, want ErrExist", err)
+	}
+	expect(t, "c", "a", 0o600, 2)
+}

@@ -1,0 +1,117 @@
+package schedule
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// Label is the backup.Snapshot.Schedule of scheduled backups. Retention deletes no others.
+const Label = "policy"
+
+// Consumer is the name under which backups attach their snapshots.
+const Consumer = "gabion-backup-schedule"
+
+// detachTimeout is short because a revoked attachment does not prevent a deletion, even before the
+// primary has confirmed it.
+const detachTimeout = 2 * time.Second
+
+// sweep deletes expired snapshots, and starts the grace period of those whose volume was deleted.
+func (r *runner) sweep(ctx context.Context, v *metadata.View, now time.Time) {
+	expired, orphans := v.Retention(now)
+	var steps []*metapb.ScheduleCommand
+	for _, s := range orphans {
+		steps = append(steps, &metapb.ScheduleCommand{VolumeId: s.GetId(), Step: &metapb.ScheduleCommand_Orphan_{Orphan: &metapb.ScheduleCommand_Orphan{}}})
+	}
+	for _, s := range expired {
+		busy := s.GetSchedules().GetMadeBy() == backups && r.jobs[jobKey{backups, s.GetSource().GetVolumeId()}] != nil
+		if len(steps) < stepsPerRound && !busy && r.release(ctx, v, s) {
+			steps = append(steps, &metapb.ScheduleCommand{VolumeId: s.GetId(), Step: &metapb.ScheduleCommand_Expire_{Expire: &metapb.ScheduleCommand_Expire{}}})
+		}
+	}
+	r.commitAll(ctx, steps[:min(len(steps), stepsPerRound)])
+	if len(steps) < stepsPerRound {
+		r.sweepAt = now.Add(sweepEvery)
+	}
+}
+
+// release revokes the attachment that an interrupted backup left on a snapshot. It reports false if
+// another consumer has the snapshot attached.
+func (r *runner) release(ctx context.Context, v *metadata.View, snapshot *metapb.Volume) bool {
+	id, err := metapb.ParseVolumeID("snapshot id", snapshot.GetId())
+	if err != nil {
+		return false
+	}
+	for _, a := range v.Attachments(id) {
+		switch {
+		case a.GetRevoking():
+		case a.GetNode() != Consumer:
+			return false
+		default:
+			call, cancel := context.WithTimeout(ctx, detachTimeout)
+			if err := r.Transfers.Detach(call, a); err != nil {
+				r.Log.Debug("the detach of an expired snapshot is not confirmed", "volume_id", id, "err", err)
+			}
+			cancel()
+		}
+	}
+	return true
+}
+
+// expireBackups deletes the backups that a finished one has made surplus. It decides again before
+// each deletion, because deletions take long and the policy may change meanwhile.
+func (a *attempt) expireBackups(ctx context.Context, repository *backup.Repository, minAge time.Duration, newest backup.Backup) error {
+	list, err := repository.List(ctx, a.vol.GetId())
+	for err == nil {
+		v := a.View()
+		vol := volumeOf(v, a.vol.GetId())
+		p := vol.GetPolicy().Schedule(backups)
+		if !metadata.Schedulable(vol) || p.Schedule == "" || p.Target != a.state().GetTarget() || vol.GetSchedules().GetBackup().GetRetentionSuspended() {
+			return nil
+		}
+		expired := expiredBackups(list, newest, p.Keep, a.Clock().Add(-minAge))
+		for loading := range v.Loading() {
+			expired = slices.DeleteFunc(expired, func(id string) bool { return readsBackup(loading.GetLoad(), id) })
+		}
+		if len(expired) == 0 {
+			return nil
+		}
+		oldest := expired[len(expired)-1]
+		if _, err = repository.Delete(ctx, oldest, func(backup.Freed) { a.progress() }); err == nil {
+			a.Log.Info("deleted an expired backup", "volume_id", vol.GetId(), "target", p.Target, "backup_id", oldest)
+		}
+		a.progress()
+		list = slices.DeleteFunc(list, func(b backup.Backup) bool { return b.ID == oldest })
+	}
+	return err
+}
+
+// readsBackup reports whether a load restores a backup, whether the cluster or a client runs it.
+func readsBackup(l *metapb.Load, id string) bool {
+	return l.GetBackup() == id || l.GetOrigin() == "backup "+id
+}
+
+// expiredBackups returns the ids of the backups that retention deletes, newest first. It considers
+// only earlier backups of the schedule that made newest, and spares those written after cutoff.
+// Suspect and unfinished backups do not count towards keep.
+func expiredBackups(list []backup.Backup, newest backup.Backup, keep int, cutoff time.Time) (ids []string) {
+	own := slices.DeleteFunc(slices.Clone(list), func(b backup.Backup) bool {
+		return b.State == backup.Unreadable || b.Schedule != Label || b.ClusterID != newest.ClusterID || b.VolumeID != newest.VolumeID || b.TakenAt.After(newest.TakenAt)
+	})
+	slices.SortStableFunc(own, func(a, b backup.Backup) int { return b.TakenAt.Compare(a.TakenAt) })
+	good := 0
+	for _, b := range own {
+		surplus := good >= keep || b.State == backup.Unfinished
+		if surplus && b.ID != newest.ID && !b.StartedAt.After(cutoff) && !b.FinishedAt.After(cutoff) {
+			ids = append(ids, b.ID)
+		}
+		if b.State == backup.Finished && !b.Suspect {
+			good++
+		}
+	}
+	return ids
+}

@@ -1,0 +1,184 @@
+package transfer
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// BackupOptions are the optional settings of a backup.
+type BackupOptions struct {
+	Schedule string // recorded in the backup; empty for a manual one
+	Full     bool   // build on no earlier backup
+	// Consumer is the name under which snapshots are attached. A repeated call reuses and ends the
+	// attachment that a killed one left. The default is one name per repository.
+	Consumer string
+	Progress backup.ProgressFunc
+}
+
+func (o BackupOptions) consumer(repo *backup.Repository) string {
+	return cmp.Or(o.Consumer, "gabion-backup-"+digest(repo.ID()))
+}
+
+// BackUpSnapshot backs up an existing snapshot, and neither takes nor deletes one. It reads only the
+// changes if the snapshot of an earlier backup still exists. Repeating the call resumes the backup,
+// or returns the finished one.
+func (c Cluster) BackUpSnapshot(ctx context.Context, repo *backup.Repository, snapshotID string, o BackupOptions) (backup.Backup, error) {
+	d, err := c.open(ctx, snapshotID, o.consumer(repo), true)
+	if err != nil {
+		return backup.Backup{}, err
+	}
+	return backUpDevice(ctx, repo, d, o)
+}
+
+// backUpDevice backs up a read-only device, and closes it.
+func backUpDevice(ctx context.Context, repo *backup.Repository, d *device, o BackupOptions) (backup.Backup, error) {
+	defer d.abandon(ctx)
+	about, err := source{d}.describe(ctx)
+	if err != nil {
+		return backup.Backup{}, err
+	}
+	about.Schedule = o.Schedule
+	return repo.Create(ctx, about, source{d}, backup.CreateOptions{Full: o.Full, Progress: o.Progress})
+}
+
+// backupAttempts bounds how often a backup starts again because a concurrent one interfered.
+const backupAttempts = 8
+
+// BackUp backs up a snapshot, or a volume as it is during the call. For a volume it first finishes
+// the backups that earlier calls began, and keeps one snapshot as the base of the next.
+func (c Cluster) BackUp(ctx context.Context, repo *backup.Repository, v *metapb.Volume, o BackupOptions) (b backup.Backup, err error) {
+	for range backupAttempts {
+		if v.GetSnapshot() {
+			b, err = c.BackUpSnapshot(ctx, repo, v.GetId(), o)
+		} else {
+			b, err = series{c, repo, v, o}.extend(ctx)
+		}
+		// A concurrent backup to the same repository ends the shared attachment when it finishes, and
+		// deletes older snapshots.
+		if !errors.Is(err, block.ErrNotFound) && !errors.Is(err, block.ErrInUse) || ctx.Err() != nil {
+			break
+		}
+	}
+	return b, err
+}
+
+// series is the backups of one volume in one repository.
+type series struct {
+	Cluster
+	repo    *backup.Repository
+	of      *metapb.Volume
+	options BackupOptions
+}
+
+// prefix starts the names of the series' snapshots. No user chooses such a name by accident.
+func (s series) prefix() string { return "backup-" + digest(s.of.GetId(), s.repo.ID()) + "-" }
+
+// snapshots returns the snapshots that the series took.
+func (s series) snapshots(ctx context.Context) ([]*metapb.Volume, error) {
+	list, err := s.snapshotsOf(ctx, s.of.GetId())
+	return slices.DeleteFunc(list, func(v *metapb.Volume) bool { return !strings.HasPrefix(v.GetName(), s.prefix()) }), err
+}
+
+// extend adds a backup of the volume's present content.
+func (s series) extend(ctx context.Context) (backup.Backup, error) {
+	older, err := s.snapshots(ctx)
+	if err != nil {
+		return backup.Backup{}, err
+	}
+	if err := s.resume(ctx, older); err != nil {
+		return backup.Backup{}, err
+	}
+	consumer := s.options.consumer(s.repo)
+	name := fmt.Sprintf("%s%s-%.4s", s.prefix(), time.Now().UTC().Format("20060102-150405"), block.NewUUID())
+	snapshot, err := s.snapshot(ctx, s.of.GetId(), name)
+	if err != nil {
+		d, err := s.openDetached(ctx, s.of, consumer, err)
+		if err != nil {
+			return backup.Backup{}, err
+		}
+		return s.backUpDetached(ctx, d)
+	}
+	b, err := s.BackUpSnapshot(ctx, s.repo, snapshot.GetId(), s.options)
+	if err != nil {
+		s.discardUnlessBegun(ctx, snapshot)
+		return b, err
+	}
+	for _, old := range older {
+		s.discard(ctx, old, consumer)
+	}
+	return b, nil
+}
+
+// backUpDetached backs up a volume without a snapshot. After a failure the volume must be free for
+// its users, who may change it, so the backup cannot be resumed and is deleted.
+func (s series) backUpDetached(ctx context.Context, d *device) (backup.Backup, error) {
+	b, failure := backUpDevice(ctx, s.repo, d, s.options)
+	if failure == nil {
+		return b, nil
+	}
+	ctx, cancel := cleanupContext(ctx)
+	defer cancel()
+	list, err := s.repo.List(ctx, s.of.GetId())
+	for _, b := range list {
+		if err == nil && b.State == backup.Unfinished && b.SnapshotID == d.contentID() {
+			_, err = s.repo.Delete(ctx, b.ID, nil)
+		}
+	}
+	if err != nil {
+		s.noticef("`gabion backup list` may show an unfinished backup, which you can delete: %v", err)
+	}
+	s.noticef(startsOver)
+	return b, failure
+}
+
+// resume finishes the unfinished backups of the given snapshots. The next backup builds on them, so
+// what they have uploaded is not lost.
+func (s series) resume(ctx context.Context, snapshots []*metapb.Volume) error {
+	if len(snapshots) == 0 {
+		return nil
+	}
+	list, err := s.repo.List(ctx, s.of.GetId())
+	if err != nil {
+		return err
+	}
+	options := s.options
+	options.Full = false // that would abandon an incremental backup instead of finishing it
+	for _, b := range list {
+		if b.State != backup.Unfinished || b.Schedule != s.options.Schedule ||
+			!slices.ContainsFunc(snapshots, func(v *metapb.Volume) bool { return v.GetId() == snapshotOf(b.SnapshotID) }) {
+			continue
+		}
+		s.noticef("first finishing backup %s of %s", b.ID, b.TakenAt.Local().Format(time.DateTime))
+		done, err := s.BackUpSnapshot(ctx, s.repo, snapshotOf(b.SnapshotID), options)
+		if err != nil {
+			return fmt.Errorf("finishing backup %s, which `gabion backup delete` gives up: %w", b.ID, err)
+		}
+		if done.ID == b.ID {
+			continue
+		}
+		if _, err := s.repo.Delete(ctx, b.ID, nil); err != nil { // it could not be resumed
+			s.noticef("backup %s replaces backup %s, which could not be deleted: %v", done.ID, b.ID, err)
+		}
+	}
+	return nil
+}
+
+// discardUnlessBegun deletes the snapshot of a failed backup that left nothing to resume, so that
+// repeated failures do not accumulate snapshots.
+func (s series) discardUnlessBegun(ctx context.Context, snapshot *metapb.Volume) {
+	ctx, cancel := cleanupContext(ctx)
+	defer cancel()
+	list, err := s.repo.List(ctx, s.of.GetId())
+	if err == nil && !slices.ContainsFunc(list, func(b backup.Backup) bool { return snapshotOf(b.SnapshotID) == snapshot.GetId() }) {
+		s.discard(ctx, snapshot, s.options.consumer(s.repo))
+	}
+}

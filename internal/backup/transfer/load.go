@@ -1,0 +1,175 @@
+package transfer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	// checkpointInterval is the time between two records of the offset to resume at.
+	checkpointInterval = 2 * time.Second
+	// loadAttempts bounds how often a load starts again because unflushed data was lost.
+	loadAttempts = 3
+)
+
+// content writes its non-zero bytes at and after an offset to a sink. It always writes the same
+// bytes, so a write that is repeated or delayed does no harm.
+type content func(ctx context.Context, to backup.Sink, from int64, report backup.ProgressFunc) error
+
+// checkpointed returns a ProgressFunc that also calls save at intervals, with an offset below which
+// all writes have completed.
+func checkpointed(report backup.ProgressFunc, save func(offset int64) error) backup.ProgressFunc {
+	last := time.Now()
+	return func(p backup.Progress) error {
+		if time.Since(last) >= checkpointInterval {
+			if err := save(p.Offset); err != nil {
+				return err
+			}
+			last = time.Now()
+		}
+		if report == nil {
+			return nil
+		}
+		return report(p)
+	}
+}
+
+// loader is one attempt to fill a volume; see raft/metadata/LOADS.md.
+type loader struct {
+	Cluster
+	volumeID string
+	name     string
+}
+
+// begin fences the volume's previous loader. It returns the volume, which may have finished loading.
+func (c Cluster) begin(ctx context.Context, volumeID string) (loader, *metapb.Volume, error) {
+	l := loader{c, volumeID, fmt.Sprintf("gabion-load-%s", block.NewUUID())}
+	r, err := c.volume(ctx, volumeID)
+	if err != nil {
+		return l, nil, err
+	}
+	v, err := l.update(ctx, &metapb.UpdateLoadRequest{Step: metapb.UpdateLoadRequest_BEGIN, Replaces: r.GetVolume().GetLoad().GetLoader()})
+	return l, v, err
+}
+
+func (l loader) update(ctx context.Context, in *metapb.UpdateLoadRequest) (*metapb.Volume, error) {
+	in.VolumeId, in.Loader = l.volumeID, l.name
+	return call(ctx, l.API.UpdateLoad, in)
+}
+
+// load fills a volume and makes it usable, or records why it could not.
+func (c Cluster) load(ctx context.Context, volumeID string, write content, report backup.ProgressFunc) (*metapb.Volume, error) {
+	l, v, err := c.begin(ctx, volumeID)
+	if err != nil || !v.Loading() {
+		return v, err
+	}
+	name := v.GetName()
+	for range loadAttempts {
+		if v, err = l.fill(ctx, write, report); !errors.Is(err, block.ErrCacheLost) {
+			break
+		}
+		c.noticef("a server lost unflushed data of volume %q, so loading starts again", name)
+	}
+	if err == nil {
+		return v, nil
+	}
+	if ctx.Err() == nil {
+		// To a fenced loader, this refusal says more than the error of its revoked connection.
+		if refusal := l.fail(ctx, err); errors.Is(refusal, block.ErrStale) || errors.Is(refusal, block.ErrNotFound) {
+			return nil, refusal
+		}
+	}
+	c.noticef("volume %q is incomplete and cannot be used: loading it again resumes, and `gabion volume delete` gives up", name)
+	return nil, err
+}
+
+func (l loader) fill(ctx context.Context, write content, report backup.ProgressFunc) (*metapb.Volume, error) {
+	if err := l.evict(ctx); err != nil {
+		return nil, err
+	}
+	d, err := l.open(ctx, l.volumeID, l.name, false)
+	if err != nil {
+		return nil, err
+	}
+	if err := l.write(ctx, d, write, report); err != nil {
+		d.abandon(ctx)
+		return nil, err
+	}
+	if err := d.close(ctx); err != nil {
+		return nil, err
+	}
+	return l.update(ctx, &metapb.UpdateLoadRequest{Step: metapb.UpdateLoadRequest_FINISH})
+}
+
+// evict ends the attachments of earlier loaders.
+func (l loader) evict(ctx context.Context) error {
+	r, err := l.volume(ctx, l.volumeID)
+	if err != nil {
+		return err
+	}
+	if r.GetVolume().GetLoad().GetLoader() != l.name { // the attachments may be a later loader's, or a user's
+		return fmt.Errorf("%w: another process has taken over loading volume %q", block.ErrStale, r.GetVolume().GetName())
+	}
+	for _, a := range r.GetAttachments() {
+		if err := l.end(ctx, a); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// write writes what the volume still lacks, and records that it is complete.
+func (l loader) write(ctx context.Context, d *device, write content, report backup.ProgressFunc) error {
+	v := d.volume
+	save := func(offset int64) error {
+		if err := d.conn.Flush(); err != nil {
+			return fmt.Errorf("flushing volume %q: %w", v.GetName(), err)
+		}
+		_, err := l.update(ctx, &metapb.UpdateLoadRequest{Step: metapb.UpdateLoadRequest_PROGRESS, Offset: offset, CacheEpoch: v.GetCacheEpoch()})
+		return err
+	}
+	if v.Loaded() > 0 {
+		l.noticef("resuming volume %q at %s", v.GetName(), block.FormatSize(v.Loaded()))
+	}
+	if err := write(ctx, d, v.Loaded(), checkpointed(report, save)); err != nil {
+		return err
+	}
+	return save(v.GetSize())
+}
+
+func (l loader) fail(ctx context.Context, cause error) error {
+	ctx, cancel := cleanupContext(ctx)
+	defer cancel()
+	_, err := l.update(ctx, &metapb.UpdateLoadRequest{Step: metapb.UpdateLoadRequest_FAIL, Failure: failureText(cause), Permanent: permanent(cause)})
+	return err
+}
+
+// Fail records why a load cannot start, for example because its backup target is unknown. It fences
+// the current loader.
+func (c Cluster) Fail(ctx context.Context, volumeID string, cause error) error {
+	l, v, err := c.begin(ctx, volumeID)
+	if err != nil || !v.Loading() {
+		return err
+	}
+	return l.fail(ctx, cause)
+}
+
+// failureText shortens an error to one line that the metadata service accepts.
+func failureText(err error) string {
+	text := strings.Map(func(r rune) rune {
+		if unicode.IsControl(r) {
+			return ' '
+		}
+		return r
+	}, err.Error())
+	return strings.ToValidUTF8(text[:min(len(text), metadata.MaxLoadFailure)], "")
+}

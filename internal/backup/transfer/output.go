@@ -1,0 +1,75 @@
+package transfer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Destination is where a raw image is written: a regular file or a block device.
+type Destination struct {
+	Path      string
+	Overwrite bool // replace an existing file, or write to a block device
+}
+
+// output is an open Destination.
+type output interface {
+	backup.Sink
+	// resumeAt returns the offset that an earlier attempt at the same content reached, or 0.
+	resumeAt(origin string, size int64) int64
+	// prepare returns the offset to write from. The output reads as zeros, or as the content, there
+	// and beyond.
+	prepare(ctx context.Context, origin string, size int64) (int64, error)
+	// checkpoint makes the bytes below offset durable, and records that if it can.
+	checkpoint(offset int64) error
+	// commit publishes the complete image.
+	commit() error
+	// forget tells release that no later attempt can resume.
+	forget()
+	// release closes the output, and keeps what a later attempt can use.
+	release()
+}
+
+func (d Destination) open() (output, error) {
+	info, err := os.Stat(d.Path)
+	switch {
+	case d.Path == "" || d.Path == "-":
+		return nil, fmt.Errorf("%w: name a file or a block device to write the image to", block.ErrInvalid)
+	case errors.Is(err, fs.ErrNotExist):
+		return openPartial(d)
+	case err != nil:
+		return nil, fileError(err)
+	case !info.Mode().IsRegular() && !isBlockDevice(info):
+		return nil, fmt.Errorf("%w: %s is neither a regular file nor a block device", block.ErrInvalid, d.Path)
+	case !d.Overwrite:
+		return nil, fmt.Errorf("%w: %s: choose another name, or overwrite it with --force", block.ErrExists, d.Path)
+	case isBlockDevice(info):
+		return openRawDevice(d.Path)
+	}
+	return openPartial(d)
+}
+
+// fillOutput writes content to an output, durably. The caller commits it.
+func fillOutput(ctx context.Context, out output, origin string, size int64, write content, report backup.ProgressFunc) error {
+	from, err := out.prepare(ctx, origin, size)
+	if err != nil {
+		return err
+	}
+	if err := write(ctx, out, from, checkpointed(report, out.checkpoint)); err != nil {
+		return err
+	}
+	return out.checkpoint(size)
+}
+
+// fileSink is a file as a backup.Sink.
+type fileSink struct{ file *os.File }
+
+func (s fileSink) WriteAt(_ context.Context, p []byte, offset int64) error {
+	_, err := s.file.WriteAt(p, offset)
+	return fileError(err)
+}

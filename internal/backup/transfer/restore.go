@@ -1,0 +1,127 @@
+package transfer
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Restore creates a volume with the content of a backup. The backup supplies what the request leaves
+// unset of size, block size, encryption and file system; a requested size excludes the encryption
+// header. Repeating the call resumes, or returns the finished volume.
+func (c Cluster) Restore(ctx context.Context, repo *backup.Repository, id string, in *metapb.CreateVolumeRequest, report backup.ProgressFunc) (*metapb.Volume, error) {
+	b, err := restorable(ctx, repo, id)
+	if err != nil {
+		return nil, err
+	}
+	in = proto.CloneOf(in)
+	in.Policy, in.Load = cmp.Or(in.Policy, &metapb.Policy{}), &metapb.Load{Origin: "backup " + b.ID}
+	p := in.Policy
+	p.BlockSize, p.Encrypted, p.FsType = cmp.Or(p.BlockSize, uint32(b.BlockSize)), p.Encrypted || b.Encrypted, cmp.Or(p.FsType, b.FSType)
+	if in.Size, err = p.StoredSize(in.Size); err != nil {
+		return nil, err
+	}
+	in.Size = cmp.Or(in.Size, b.Size)
+	if err := fits(b, in.Size, p); err != nil {
+		return nil, err
+	}
+	v, err := c.create(ctx, in)
+	if err != nil || !v.Loading() {
+		return v, err
+	}
+	return c.load(ctx, v.GetId(), contentOf(repo, b), report)
+}
+
+// create creates the volume of a load, or finds the one that an earlier attempt created.
+func (c Cluster) create(ctx context.Context, in *metapb.CreateVolumeRequest) (*metapb.Volume, error) {
+	v, err := call(ctx, c.API.CreateVolume, in)
+	if err == nil && !v.Loading() {
+		c.noticef("volume %q was already loaded from %s, so it is left as it is", v.GetName(), v.GetLoad().Content())
+	}
+	return v, err
+}
+
+// Fill restores a backup into a volume that was created with a load, or resumes that. It records any
+// failure in the load, unless ctx has ended.
+func (c Cluster) Fill(ctx context.Context, repo *backup.Repository, id string, v *metapb.Volume, report backup.ProgressFunc) (*metapb.Volume, error) {
+	b, err := restorable(ctx, repo, id)
+	if err == nil {
+		err = fits(b, v.GetSize(), v.GetPolicy())
+	}
+	if err == nil {
+		return c.load(ctx, v.GetId(), contentOf(repo, b), report)
+	}
+	if ctx.Err() == nil && failureText(err) != v.GetLoad().GetFailure() {
+		if failure := c.Fail(ctx, v.GetId(), err); failure != nil {
+			c.noticef("cannot record why the restore of volume %q failed: %v", v.GetName(), failure)
+		}
+	}
+	return nil, err
+}
+
+// RestoreFile writes a backup as a raw image. It needs no cluster. Repeating the call resumes.
+func RestoreFile(ctx context.Context, repo *backup.Repository, id string, to Destination, report backup.ProgressFunc) (backup.Backup, error) {
+	b, err := restorable(ctx, repo, id)
+	if err != nil {
+		return b, err
+	}
+	out, err := to.open()
+	if err != nil {
+		return b, err
+	}
+	defer out.release()
+	if err := fillOutput(ctx, out, "backup "+b.ID, b.Size, contentOf(repo, b), report); err != nil {
+		return b, err
+	}
+	return b, out.commit()
+}
+
+// restorable returns a finished backup.
+func restorable(ctx context.Context, repo *backup.Repository, id string) (backup.Backup, error) {
+	b, err := repo.Get(ctx, id)
+	switch {
+	case errors.Is(err, block.ErrNotFound):
+		return b, fmt.Errorf("%w %s: see `gabion backup list`", errNoBackup, id)
+	case err != nil:
+		return b, err
+	case b.State == backup.Unreadable:
+		return b, fmt.Errorf("%w: backup %s is unreadable: %s", block.ErrCorrupt, id, b.Problem)
+	case b.State != backup.Finished:
+		return b, fmt.Errorf("%w: backup %s is unfinished: choose a finished one from `gabion backup list`", block.ErrPrecondition, id)
+	}
+	return b, nil
+}
+
+// fits checks that a backup's content would be usable in a volume.
+func fits(b backup.Backup, size int64, p *metapb.Policy) error {
+	var want string
+	switch {
+	case p.GetEncrypted() != b.Encrypted:
+		want = fmt.Sprintf("encrypted %t", b.Encrypted)
+	case size < b.Size:
+		want = fmt.Sprintf("at least %d bytes, not %d", p.UsableSize(b.Size), p.UsableSize(size))
+	case int(p.GetBlockSize()) != b.BlockSize:
+		want = fmt.Sprintf("block size %d, not %d", b.BlockSize, p.GetBlockSize())
+	case p.GetFsType() != "" && b.FSType != "" && p.GetFsType() != b.FSType:
+		want = fmt.Sprintf("file system %s, not %s", b.FSType, p.GetFsType())
+	default:
+		return nil
+	}
+	return fmt.Errorf("%w: backup %s of volume %q needs a volume with %s", block.ErrInvalid, b.ID, b.VolumeName, want)
+}
+
+func contentOf(repo *backup.Repository, b backup.Backup) content {
+	return func(ctx context.Context, to backup.Sink, from int64, report backup.ProgressFunc) error {
+		if from >= b.Size {
+			return nil
+		}
+		return repo.Restore(ctx, b.ID, to, backup.RestoreOptions{From: from, Progress: report})
+	}
+}

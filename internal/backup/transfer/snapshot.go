@@ -1,0 +1,79 @@
+package transfer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// snapshot takes a snapshot of a volume, or returns its snapshot of that name.
+func (c Cluster) snapshot(ctx context.Context, volumeID, name string) (*metapb.Volume, error) {
+	in := &metapb.CutVolumeRequest{Source: byID(volumeID), Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true}
+	v, err := callWithin(ctx, apiclient.CallTimeout, c.API.CutVolume, in)
+	if !apiclient.Transient(err) || ctx.Err() != nil {
+		return v, err
+	}
+	c.noticef("waiting for a snapshot: %v", err)
+	return callWithin(ctx, snapshotPatience, c.API.CutVolume, in)
+}
+
+// snapshotsOf lists a volume's snapshots by name.
+func (c Cluster) snapshotsOf(ctx context.Context, volumeID string) (list []*metapb.Volume, err error) {
+	in := &metapb.ListVolumesRequest{Snapshots: true, SourceId: volumeID}
+	for {
+		page, err := call(ctx, c.API.ListVolumes, in)
+		if err != nil {
+			return nil, err
+		}
+		for _, v := range page.GetVolumes() {
+			if v.GetSnapshot() && v.GetSource().GetVolumeId() == volumeID { // an older leader ignores the filters
+				list = append(list, v)
+			}
+		}
+		if in.StartingToken = page.GetNextToken(); in.StartingToken == "" {
+			return list, nil
+		}
+	}
+}
+
+// deleteSnapshot deletes a snapshot that this package took, and the attachment that a killed process
+// may have left. Another consumer's attachment prevents it.
+func (c Cluster) deleteSnapshot(ctx context.Context, snapshot *metapb.Volume, consumer string) error {
+	if err := c.detach(ctx, snapshot.GetId(), consumer); err != nil {
+		return err
+	}
+	_, err := call(ctx, c.API.DeleteVolume, &metapb.DeleteVolumeRequest{Volume: byID(snapshot.GetId())})
+	return err
+}
+
+// discard is deleteSnapshot for a caller whose result does not depend on it.
+func (c Cluster) discard(ctx context.Context, snapshot *metapb.Volume, consumer string) {
+	ctx, cancel := cleanupContext(ctx)
+	defer cancel()
+	if err := c.deleteSnapshot(ctx, snapshot, consumer); err != nil {
+		c.noticef("snapshot %s is no longer needed, but could not be deleted: %v", snapshot.GetName(), err)
+	}
+}
+
+// startsOver is the notice for a failure to read a device of openDetached.
+const startsOver = "a volume without a snapshot may change from now on, so the next attempt starts from the beginning"
+
+// openDetached opens a volume whose snapshot failed with refusal, if that was for lack of reflink.
+// The read-only attachment keeps writers away.
+func (c Cluster) openDetached(ctx context.Context, v *metapb.Volume, consumer string, refusal error) (*device, error) {
+	if !errors.Is(refusal, block.ErrPrecondition) || v.Loading() {
+		return nil, refusal
+	}
+	d, err := c.open(ctx, v.GetId(), consumer, true)
+	if errors.Is(err, block.ErrInUse) {
+		return nil, fmt.Errorf("%w: volume %q is attached, and cannot have a snapshot: detach it first (%v)", block.ErrInUse, v.GetName(), refusal)
+	}
+	if err == nil {
+		c.noticef("volume %q cannot have a snapshot, so it is attached read-only to %s while it is read", v.GetName(), consumer)
+	}
+	return d, err
+}

@@ -1,0 +1,48 @@
+// Package text formats counts, lists and names for messages. It is pure.
+package text
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+	"unicode"
+)
+
+// Count returns a number with a regular noun, such as "1 extent" or "2 extents".
+func Count[N ~int | ~int32 | ~int64 | ~uint32 | ~uint64](n N, noun string) string {
+	if n != 1 {
+		noun += "s"
+	}
+	return fmt.Sprintf("%d %s", n, noun)
+}
+
+// FirstFew joins at most limit items, and counts the rest: "a, b and 3 more".
+func FirstFew(items []string, limit int) string {
+	return AndMore(strings.Join(items[:min(limit, len(items))], ", "), len(items)-limit)
+}
+
+// AndMore appends the number of items that a list omits, if there are any.
+func AndMore(list string, omitted int) string {
+	if omitted <= 0 {
+		return list
+	}
+	return fmt.Sprintf("%s and %d more", list, omitted)
+}
+
+// Quote returns a name unchanged if it is a single printable word, otherwise quoted and escaped.
+func Quote(name string) string {
+	q := strconv.Quote(name)
+	if q == `"`+name+`"` && !strings.ContainsFunc(name, unicode.IsSpace) {
+		return name
+	}
+	return q
+}
+
+// JoinErrors formats errors on one line.
+func JoinErrors(errs []error) string {
+	var texts []string
+	for _, err := range errs {
+		texts = append(texts, err.Error())
+	}
+	return strings.Join(texts, "; ")
+}

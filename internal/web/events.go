@@ -1,0 +1,57 @@
+package web
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// eventView is a group of similar events, described by the first.
+type eventView struct {
+	Key      string    `json:"key"`
+	Time     time.Time `json:"time"`
+	LastTime time.Time `json:"last_time,omitzero"`
+	Count    int64     `json:"count"`
+	Type     string    `json:"type"`
+	Message  string    `json:"message"`
+	VolumeID string    `json:"volume_id,omitempty"`
+	Volume   string    `json:"volume,omitempty"`
+	Several  bool      `json:"several_volumes,omitempty"` // the others do not all concern Volume
+	Server   string    `json:"server,omitempty"`
+	Actor    string    `json:"actor,omitempty"`
+
+	text string // see searchable
+}
+
+// readEvents returns the whole history, newest first.
+func (s *site) readEvents(ctx context.Context) ([]eventView, error) {
+	r, err := apiclient.ListEvents(ctx, s.cluster, &metapb.ListEventsRequest{})
+	events := viewAll(viewEvent, r.GetGroups())
+	slices.Reverse(events)
+	return events, err
+}
+
+func viewEvent(g *metapb.EventGroup) eventView {
+	e := g.GetFirst()
+	return eventView{
+		Key: fmt.Sprintf("%d.%d", e.GetIndex(), e.GetOrdinal()), Time: instant(e.GetTime()), LastTime: instant(g.GetLastTime()), Count: g.GetCount(),
+		Type: e.GetType(), Message: e.GetMessage(), VolumeID: e.GetVolumeId(), Volume: e.GetVolumeName(), Server: e.GetNode(), Actor: e.GetActor(),
+		Several: g.GetSeveralVolumes(), text: searchable(e.GetType(), e.GetMessage(), e.GetVolumeName(), e.GetNode(), e.GetActor()),
+	}
+}
+
+func (s *site) serveEvents(r *http.Request) (reading[pageView[eventView]], error) {
+	q, err := parseSearch(r.URL.Query())
+	if err != nil {
+		return reading[pageView[eventView]]{}, err
+	}
+	return derive(s.events.get(), func(all []eventView) pageView[eventView] {
+		matching := slices.DeleteFunc(slices.Clone(all), func(e eventView) bool { return !q.matches(e.text, e.VolumeID) })
+		return paginate(matching, q.page)
+	}), nil
+}

@@ -1,0 +1,109 @@
+// Package web serves the read-only page of `gabion ui`. See DESIGN.md.
+package web
+
+import (
+	"context"
+	"embed"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"path"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+//go:embed page
+var assets embed.FS
+
+// Config says what the page shows.
+type Config struct {
+	Cluster metapb.MetadataClient
+	Backups backup.Target // without a URL, the page lists no backups
+}
+
+// Serve serves the page on l until ctx ends.
+func Serve(ctx context.Context, l net.Listener, config Config) error {
+	server := http.Server{
+		Handler:           newHandler(ctx, config),
+		ReadHeaderTimeout: 5 * time.Second,
+		IdleTimeout:       time.Minute,
+		MaxHeaderBytes:    64 << 10, // browsers send the cookies of every program on localhost
+	}
+	defer context.AfterFunc(ctx, func() { _ = server.Close() })()
+	if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
+		return fmt.Errorf("%w: serve the page: %v", block.ErrIO, err)
+	}
+	return nil
+}
+
+// site holds the caches that all tabs share.
+type site struct {
+	cluster metapb.MetadataClient
+
+	status    *cache[statusView]
+	servers   *cache[serversView]
+	traffic   *cache[trafficView]
+	rebalance *cache[movesView]
+	scrubs    *cache[[]taskView]
+	events    *cache[[]eventView]
+	volumes   *cache[[]*volumeRow]
+
+	details       *volumeCaches[detailsView]
+	volumeTraffic *volumeCaches[trafficView]
+	backups       *volumeCaches[backupsView]
+}
+
+// newHandler returns the page and its endpoints. Reads end with ctx and not with their request,
+// because other requests may be waiting for them.
+func newHandler(ctx context.Context, config Config) http.Handler {
+	s := &site{cluster: config.Cluster}
+	s.status = newCache(ctx, paceLive, s.readStatus)
+	s.servers = newCache(ctx, paceLive, (&serverReader{cluster: s.cluster}).read)
+	s.traffic = newCache(ctx, paceLive, s.trafficReader(""))
+	s.rebalance = newCache(ctx, paceLive, s.readMoves)
+	s.scrubs = newCache(ctx, paceListing, (&scrubReader{site: s}).read)
+	s.events = newCache(ctx, paceListing, s.readEvents)
+	s.volumes = newCache(ctx, paceListing, s.readVolumes)
+	s.details = newVolumeCaches(ctx, paceLive, s.detailsReader)
+	s.volumeTraffic = newVolumeCaches(ctx, paceLive, s.trafficReader)
+	s.backups = newVolumeCaches(ctx, paceBackups, (&repository{target: config.Backups}).reader)
+
+	mux := http.NewServeMux()
+	mux.Handle("/api/status", whole(s.status.get))
+	mux.Handle("/api/servers", whole(s.servers.get))
+	mux.Handle("/api/activity", whole(s.activity))
+	mux.Handle("/api/traffic", endpoint(s.serveTraffic))
+	mux.Handle("/api/events", endpoint(s.serveEvents))
+	mux.Handle("/api/volumes", endpoint(s.serveVolumes))
+	mux.Handle("/api/volumes/{id}", endpoint(s.serveDetails))
+	mux.Handle("/api/volumes/{id}/backups", endpoint(func(r *http.Request) (reading[backupsView], error) {
+		return s.backups.get(r.PathValue("id"))
+	}))
+	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+		http.ServeFileFS(w, r, assets, path.Join("page", r.URL.Path))
+	})
+	return guard(mux)
+}
+
+// endpoint answers with the reading that f returns. An error of f means a malformed request.
+func endpoint[T any](f func(*http.Request) (reading[T], error)) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		answer, err := f(r)
+		if err != nil {
+			http.Error(w, err.Error(), http.StatusBadRequest)
+			return
+		}
+		w.Header().Set("Content-Type", "application/json")
+		_ = json.NewEncoder(w).Encode(answer) // it fails only if the browser has left
+	}
+}
+
+// whole is an endpoint without parameters.
+func whole[T any](f func() reading[T]) http.HandlerFunc {
+	return endpoint(func(*http.Request) (reading[T], error) { return f(), nil })
+}
