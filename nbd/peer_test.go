@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/nbd/internal/tlstest"
+	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
@@ -131,7 +131,9 @@ func (p *peer) outcome(code uint32, text string) {
 func (p *peer) startTLS(role string) {
 	p.t.Helper()
 	p.option(wire.OptStartTLS, nil, acknowledged, "")
-	p.nc = tls.Client(p.nc, tlstest.Config(p.t, role))
+	config := tlstest.Config(p.t, role)
+	config.DynamicRecordSizingDisabled = true
+	p.nc = tls.Client(p.nc, config)
 }
 
 // socket returns the connection beneath TLS.

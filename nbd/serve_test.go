@@ -13,11 +13,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
-	"github.com/gabion-storage/gabion/nbd/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
 	"go.uber.org/goleak"
 )
 
@@ -37,12 +38,13 @@ var helpers = map[string]func(){}
 // served is a server under test with one volume, "v".
 type served struct {
 	*nbd.Server
-	volume  *nbdtest.Memory
-	exports *nbdtest.Exports
-	tcp     string
-	unix    string
-	log     *syncBuffer
-	tls     *tlstest.Server // if not nil, dial and enter use TLS
+	volume      *nbdtest.Memory
+	exports     *nbdtest.Exports
+	tcp         string
+	unix        string
+	log         *syncBuffer
+	tls         *tlstest.Policy // if not nil, dial and enter use TLS
+	clientGuard *socket.Guard
 }
 
 type syncBuffer struct {
@@ -72,8 +74,9 @@ func serve(t testing.TB, change func(*nbd.Config, *served)) *served {
 	// Both clocks stand still unless a test moves them: a busy machine must not look like a stopped process.
 	cfg.BootTime = func() time.Duration { return 0 }
 	if strings.HasPrefix(t.Name(), "TestTLS") {
-		s.tls = tlstest.NewServer(t, tlstest.Required)
-		cfg.Guard, cfg.RelayGuard = s.tls.Clients, s.tls.Relays
+		s.tls = tlstest.New(t, tlstest.Required)
+		s.clientGuard = newGuard(t, s.tls.NBD())
+		cfg.Guard, cfg.RelayGuard = s.clientGuard, newGuard(t, s.tls)
 	}
 	if change != nil {
 		change(&cfg, s)
@@ -138,4 +141,10 @@ func (s *served) dial(t testing.TB, cfg client.Config) *client.Client {
 		t.Fatal(err)
 	}
 	return c
+}
+
+func newGuard(t testing.TB, p socket.Policy) *socket.Guard {
+	g := socket.NewGuard(p, slog.New(slog.DiscardHandler))
+	t.Cleanup(g.Close)
+	return g
 }

@@ -10,10 +10,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
-	"github.com/gabion-storage/gabion/nbd/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
@@ -144,7 +144,7 @@ func TestTLSOnlyServersRelay(t *testing.T) {
 	local.option(wire.OptRelay, nil, wire.RepErrTLS, "TLS is required")
 
 	s.tls.Set(tlstest.Optional)
-	for role, code := range map[string]uint32{tlstest.Node: wire.RepErrPlatform, tlstest.Relay: acknowledged} {
+	for role, code := range map[string]uint32{tlstest.Node: wire.RepErrPlatform, tlstest.Server: acknowledged} {
 		p := s.greet(t)
 		p.startTLS(role)
 		p.option(wire.OptRelay, nil, code, "")
@@ -176,7 +176,7 @@ func TestTLSFollowOutlastsARefusal(t *testing.T) {
 	eventually(t, "the end of the session", func() bool { return s.volume.Streams() == 0 })
 	done := make(chan *client.Call, 1)
 	c.Start(&client.Call{Op: block.OpFlush, Done: done})
-	eventually(t, "refused reconnections", func() bool { return s.tls.Clients.Refusals() > 2 })
+	eventually(t, "refused reconnections", func() bool { return s.clientGuard.Refusals() > 2 })
 	s.tls.Set(tlstest.Required)
 	must(t, (<-done).Err)
 }
@@ -224,6 +224,7 @@ func TestTLSSendsOnlyDataUntilDisconnect(t *testing.T) {
 	p := serve(t, nil).greet(t)
 	p.option(wire.OptStartTLS, nil, acknowledged, "")
 	config, raw := tlstest.Config(t, tlstest.Node), &recorded{Conn: p.nc}
+	config.DynamicRecordSizingDisabled = true
 	config.ClientSessionCache = tls.NewLRUClientSessionCache(1)
 	secured := tls.Client(raw, config)
 	must(t, secured.Handshake())

@@ -13,9 +13,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
-	"github.com/gabion-storage/gabion/nbd/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
@@ -87,7 +87,7 @@ func TestTLSFromURI(t *testing.T) {
 	expect(byName, "ca-cert.pem: no such file")
 	save("ca-cert.pem", "CERTIFICATE", own.Certificate[0])
 	expect(byName, "unknown authority")
-	save("ca-cert.pem", "CERTIFICATE", s.tls.Clients.Policy().ServerTLS().Certificates[0].Certificate[0])
+	save("ca-cert.pem", "CERTIFICATE", s.tls.ServerTLS().Certificates[0].Certificate[0])
 	expect(byAddress, "cannot validate certificate for 127.0.0.1")
 	expect(byName, "no certificate")
 	save("client-cert.pem", "CERTIFICATE", own.Certificate[0])

@@ -5,15 +5,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
-	"github.com/gabion-storage/gabion/nbd/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
 	"github.com/gabion-storage/gabion/nbd/relay"
 	"github.com/gabion-storage/gabion/nbd/wire"
@@ -29,15 +30,17 @@ const (
 // server is an NBD server that has its own volumes and can relay to another server.
 type server struct {
 	*nbd.Server
-	address   string
-	exports   nbdtest.Exports
-	volume    *nbdtest.Memory
-	elsewhere atomic.Pointer[string] // where it believes that volumes are served; nil: here
-	unknown   atomic.Bool            // it cannot say
-	asked     atomic.Int64
-	tls       *tlstest.Server
-	clientTLS socket.DialPolicy
-	relayTLS  socket.DialPolicy
+	address     string
+	exports     nbdtest.Exports
+	volume      *nbdtest.Memory
+	elsewhere   atomic.Pointer[string] // where it believes that volumes are served; nil: here
+	unknown     atomic.Bool            // it cannot say
+	asked       atomic.Int64
+	tls         *tlstest.Policy
+	clientGuard *socket.Guard
+	relayGuard  *socket.Guard
+	clientTLS   socket.DialPolicy
+	relayTLS    socket.DialPolicy
 }
 
 func (s *server) where(context.Context, block.VolumeID) (string, error) {
@@ -62,10 +65,11 @@ func start(t *testing.T, changes ...func(*server, *nbd.Config)) *server {
 		BootTime: func() time.Duration { return 0 }, // a busy machine must not look like a stopped process
 	}
 	if strings.HasPrefix(t.Name(), "TestTLS") {
-		s.tls = tlstest.NewServer(t, tlstest.Required)
-		config.Guard, config.RelayGuard = s.tls.Clients, s.tls.Relays
+		s.tls = tlstest.New(t, tlstest.Required)
+		s.clientGuard, s.relayGuard = newGuard(t, s.tls.NBD()), newGuard(t, s.tls)
+		config.Guard, config.RelayGuard = s.clientGuard, s.relayGuard
 		s.clientTLS = socket.Fixed(tlstest.Config(t, tlstest.Node))
-		s.relayTLS = s.tls.Relays.Policy()
+		s.relayTLS = s.tls
 	}
 	config.Exports = relay.NewWithTLS(&s.exports, s.where, s.relayTLS)
 	for _, change := range changes {
@@ -485,4 +489,10 @@ func TestIdleClientsOutliveAServerThatStops(t *testing.T) {
 	}
 	must(t, c.Flush())
 	must(t, c.Close())
+}
+
+func newGuard(t testing.TB, p socket.Policy) *socket.Guard {
+	g := socket.NewGuard(p, slog.New(slog.DiscardHandler))
+	t.Cleanup(g.Close)
+	return g
 }

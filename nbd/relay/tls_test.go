@@ -6,9 +6,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
-	"github.com/gabion-storage/gabion/nbd/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd/relay"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
@@ -75,11 +75,11 @@ func TestTLSReplacesPlainSessions(t *testing.T) {
 				defer c.Abort()
 				clients[i] = c
 			}
-			if relays, direct := plain(r.old.tls.Relays), plain(r.old.tls.Clients); relays != 2 || direct != 0 {
+			if relays, direct := plain(r.old.relayGuard), plain(r.old.clientGuard); relays != 2 || direct != 0 {
 				t.Fatalf("the primary counts %d plain relays and %d plain clients", relays, direct)
 			}
 			r.own.tls.Set(tlstest.Optional)
-			loadUntil(t, clients[0], "no relay is plain", func() bool { return plain(r.old.tls.Relays) == 0 })
+			loadUntil(t, clients[0], "no relay is plain", func() bool { return plain(r.old.relayGuard) == 0 })
 			r.old.tls.Set(tlstest.Required)
 			must(t, errors.Join(clients[0].Flush(), clients[1].Flush()))
 		})
@@ -102,7 +102,7 @@ func TestTLSReplacementAwaitsParkedWrites(t *testing.T) {
 	loadUntil(t, c, "the idle session is replaced", func() bool { return len(r.old.seen()) == 3 })
 	r.old.volume.Release()
 	must(t, outcome())
-	eventually(t, "no relay is plain", func() bool { return plain(r.old.tls.Relays) == 0 })
+	eventually(t, "no relay is plain", func() bool { return plain(r.old.relayGuard) == 0 })
 }
 
 func TestTLSClientIsNotRelayedInTheClear(t *testing.T) {

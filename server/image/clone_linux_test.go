@@ -8,6 +8,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/loopdisk"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -171,7 +172,7 @@ func mountOverTmpfs(t *testing.T) (m *mounted, stuffing string) {
 	back := filepath.Join(dir, "back")
 	ok(t, os.Mkdir(back, 0o700))
 	if err := command("mount", "-t", "tmpfs", "-o", "size=400m", "tmpfs", back); err != nil {
-		unavailable(t, err)
+		loopdisk.Unavailable(t, err)
 	}
 	t.Cleanup(func() { _ = command("umount", "-l", back) })
 	m = &mounted{t: t, file: filepath.Join(back, "fs.img"), point: filepath.Join(dir, "mnt"), state: filepath.Join(dir, "state.json")}

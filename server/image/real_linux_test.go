@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/loopdisk"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -25,19 +26,8 @@ type mounted struct {
 // skipped, except in CI.
 func mount(t *testing.T, kind string) *mounted {
 	t.Helper()
-	dir := t.TempDir()
-	m := &mounted{t: t, file: filepath.Join(dir, "fs.img"), point: filepath.Join(dir, "mnt"), state: filepath.Join(dir, "state.json")}
-	ok(t, os.WriteFile(m.file, nil, 0o600))
-	ok(t, os.Truncate(m.file, 310<<20))
-	ok(t, os.Mkdir(m.point, 0o700))
-	mkfs := map[string][]string{"xfs": {"mkfs.xfs", "-q"}, "ext4": {"mkfs.ext4", "-q", "-F", "-m", "0"}}[kind]
-	if err := command(append(mkfs, m.file)...); err != nil {
-		unavailable(t, err)
-	}
-	if err := m.mount(); err != nil {
-		unavailable(t, err)
-	}
-	t.Cleanup(func() { _ = command("umount", "-l", m.point) })
+	m := &mounted{t: t, state: filepath.Join(t.TempDir(), "state.json")}
+	m.file, m.point = loopdisk.MountTemp(t, kind, map[string][]string{"ext4": {"-F", "-m", "0"}}[kind]...)
 	return m
 }
 
@@ -70,14 +60,6 @@ func (m *mounted) open(c Config) *Disk {
 	d, err := Open(vfs.OS{}, c)
 	ok(m.t, err)
 	return d
-}
-
-func unavailable(t *testing.T, err error) {
-	t.Helper()
-	if os.Getenv("CI") == "true" {
-		t.Fatal(err)
-	}
-	t.Skip(err)
 }
 
 func command(args ...string) error {

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/loopdisk"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -80,7 +81,7 @@ func TestDenseWritesOnXFSLeaveFewFragments(t *testing.T) {
 			if mode == Direct {
 				cached, err := exec.Command("fincore", "-nbo", "RES", filepath.Join(m.point, volumesDir, volA.String(), imageFile)).Output()
 				if err != nil {
-					unavailable(t, err)
+					loopdisk.Unavailable(t, err)
 				}
 				if got := strings.TrimSpace(string(cached)); got != "0" {
 					t.Errorf("%s bytes remain in the page cache", got)
@@ -151,7 +152,7 @@ func TestWriteBackFailsDuringAnUnshare(t *testing.T) {
 	err := i.pieces.file.Unshare(0, pieceSize)
 	ok(t, os.Remove(stuffing))
 	if errors.Is(err, block.ErrUnsupported) {
-		unavailable(t, errors.Join(err, d.Close()))
+		loopdisk.Unavailable(t, errors.Join(err, d.Close()))
 	}
 	want(t, i.Sync(), block.ErrIO)
 	_ = d.Close()

@@ -12,7 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/internal/tlstest"
+	"github.com/gabion-storage/gabion/internal/tlstest"
 )
 
 func newGuard(t testing.TB, policy Policy) *Guard {
@@ -94,8 +94,7 @@ func TestTransferredConnectionFollowsTheNewPolicy(t *testing.T) {
 func TestRevocationEndsConnections(t *testing.T) {
 	for i, side := range []string{"client", "server"} {
 		t.Run("by the "+side, func(t *testing.T) {
-			p := tlstest.New(t, tlstest.Required)
-			policies := []*tlstest.Policy{p, p.Peer(tlstest.Required)}
+			policies := []*tlstest.Policy{tlstest.New(t, tlstest.Required), tlstest.New(t, tlstest.Required)}
 			client, server := securedPair(t, policies[0], policies[1])
 			policies[i].Set(tlstest.Revoked)
 			if _, err := []*TLSConn{server, client}[i].Read(make([]byte, 1)); err != io.EOF {

@@ -16,7 +16,7 @@ import (
 	"testing/iotest"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/internal/tlstest"
+	"github.com/gabion-storage/gabion/internal/tlstest"
 )
 
 func securedPair(t *testing.T, dialing, accepting Policy) (client, server *TLSConn) {

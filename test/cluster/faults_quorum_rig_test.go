@@ -12,9 +12,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/loopdisk"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
-	"github.com/gabion-storage/gabion/test/internal/loopdisk"
 )
 
 // ownDataDisk returns options that put --data on an XFS file system, which can hang or fill up.

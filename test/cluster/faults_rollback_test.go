@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/loopdisk"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
-	"github.com/gabion-storage/gabion/test/internal/loopdisk"
 )
 
 func revertibleDisk(t *testing.T) *loopdisk.Disk {

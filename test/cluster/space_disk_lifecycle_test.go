@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/loopdisk"
 	"github.com/gabion-storage/gabion/test/cluster"
-	"github.com/gabion-storage/gabion/test/internal/loopdisk"
 )
 
 // siteWithData returns three servers with one disk each, and an open volume with 8 MiB of noise.

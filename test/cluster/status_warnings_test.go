@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/loopdisk"
 	"github.com/gabion-storage/gabion/test/cluster"
-	"github.com/gabion-storage/gabion/test/internal/loopdisk"
 )
 
 // strictServer starts a server that accepts no risk.

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/loopdisk"
 	"github.com/gabion-storage/gabion/test/cluster"
-	"github.com/gabion-storage/gabion/test/internal/loopdisk"
 )
 
 // example is a code block of the manual.

@@ -15,10 +15,10 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/loopdisk"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
-	"github.com/gabion-storage/gabion/test/internal/loopdisk"
 )
 
 // site is a cluster that requires TLS, with `gabion ui` in front. Its servers are store-1, store-2

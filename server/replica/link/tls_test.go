@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/internal/tlstest"
 	"github.com/gabion-storage/gabion/server/socket"
 )
 
@@ -29,7 +29,7 @@ func newGuarded(tb testing.TB, m *memCopy, accepting, dialing tlstest.Mode) *gua
 	s, p := server(tb, m), tlstest.New(tb, accepting)
 	s.cfg.Guard = socket.NewGuard(p, s.cfg.Log)
 	tb.Cleanup(s.cfg.Guard.Close)
-	g := &guarded{accepting: p, dialing: p.Peer(dialing), guard: s.cfg.Guard, addr: listen(tb, s)}
+	g := &guarded{accepting: p, dialing: tlstest.New(tb, dialing), guard: s.cfg.Guard, addr: listen(tb, s)}
 	g.TLS = g.dialing
 	return g
 }

@@ -1,12 +1,11 @@
 package meter
 
 import (
-	"os"
-	"os/exec"
 	"path/filepath"
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/loopdisk"
 	"github.com/gabion-storage/gabion/server/block"
 	imagestore "github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -19,21 +18,6 @@ func check(t *testing.T, err error) {
 	if err != nil {
 		t.Fatal(err)
 	}
-}
-
-// mountXFS returns a small file system. Where that is not possible it skips the test, except in CI.
-func mountXFS(t *testing.T) string {
-	t.Helper()
-	file, point := filepath.Join(t.TempDir(), "fs.img"), t.TempDir()
-	for _, args := range [][]string{{"truncate", "-s", "310M", file}, {"mkfs.xfs", "-q", file}, {"mount", "-o", "loop", file, point}} {
-		out, err := exec.Command(args[0], args[1:]...).CombinedOutput()
-		if err != nil && os.Getenv("CI") != "true" {
-			t.Skipf("%v: %v: %s", args, err, out)
-		}
-		check(t, err)
-	}
-	t.Cleanup(func() { check(t, exec.Command("umount", "-l", point).Run()) })
-	return point
 }
 
 // dataFile creates an image and opens its data file.
@@ -51,7 +35,8 @@ func dataFile(t *testing.T, d *imagestore.Disk, path string, n byte) vfs.File {
 }
 
 func TestRealXFS(t *testing.T) {
-	c := imagestore.Config{Path: mountXFS(t), Cluster: block.ClusterID{UUID: block.UUID{1}}, Geometry: block.Geometry{ExtentSize: 4 * mib}}
+	_, point := loopdisk.MountTemp(t, "xfs")
+	c := imagestore.Config{Path: point, Cluster: block.ClusterID{UUID: block.UUID{1}}, Geometry: block.Geometry{ExtentSize: 4 * mib}}
 	_, err := imagestore.Init(vfs.OS{}, c.Path, c.Cluster, c.Geometry)
 	check(t, err)
 	d, err := imagestore.Open(vfs.OS{}, c)

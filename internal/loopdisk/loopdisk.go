@@ -1,0 +1,63 @@
+// Package loopdisk gives tests disks with file systems of their own, on loop devices. It needs root.
+package loopdisk
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"testing"
+)
+
+// Mount makes a file system in a new sparse image, and mounts it on a new directory.
+func Mount(image, point, fstype string, size int64, mkfsOptions ...string) error {
+	f, err := os.Create(image)
+	if err != nil {
+		return err
+	}
+	if err := errors.Join(f.Truncate(size), f.Close(), os.Mkdir(point, 0o700)); err != nil {
+		return err
+	}
+	if err := run(slices.Concat([]string{"mkfs." + fstype, "-q"}, mkfsOptions, []string{image})...); err != nil {
+		return err
+	}
+	return run("mount", "-o", "loop", image, point)
+}
+
+// MountTemp mounts a small file system until the test ends. It calls Unavailable if it cannot.
+func MountTemp(tb testing.TB, fstype string, mkfsOptions ...string) (image, point string) {
+	tb.Helper()
+	const size = 310 << 20 // XFS needs 300 MiB
+	dir := tb.TempDir()
+	image, point = filepath.Join(dir, "fs.img"), filepath.Join(dir, "mnt")
+	if err := Mount(image, point, fstype, size, mkfsOptions...); err != nil {
+		Unavailable(tb, err)
+	}
+	tb.Cleanup(func() { _ = run("umount", "--lazy", point) }) // the test may have unmounted it
+	return image, point
+}
+
+// Unavailable skips a test whose file system cannot be set up. In CI it fails the test.
+func Unavailable(tb testing.TB, err error) {
+	tb.Helper()
+	if os.Getenv("CI") == "true" {
+		tb.Fatal(err)
+	}
+	tb.Skip(err)
+}
+
+func run(line ...string) error {
+	if out, err := exec.Command(line[0], line[1:]...).CombinedOutput(); err != nil {
+		return fmt.Errorf("%q: %w: %s", line, err, out)
+	}
+	return nil
+}
+
+// Unmount unmounts everything that is mounted on a directory.
+func Unmount(point string) {
+	// Unmount by path until the stack of mounts is empty, which an error indicates.
+	for exec.Command("umount", point).Run() == nil {
+	}
+}
