@@ -33,25 +33,48 @@ func TestProto(t *testing.T) {
 	})
 }
 
+func (b *build) goAPI(t *testing.T) goapi.Module {
+	loaded := b.packages.get(t)
+	if len(loaded) == 0 {
+		t.Fatalf("%s has no packages", b.name)
+	}
+	file := func(o types.Object) string { return loaded[0].Fset.Position(o.Pos()).Filename }
+	m := goapi.Module{
+		Path:      module,
+		MayGrow:   func(o types.Object) bool { return strings.HasSuffix(file(o), "_grpc.pb.go") },
+		Generated: func(o types.Object) bool { return strings.HasSuffix(file(o), ".pb.go") },
+	}
+	for _, p := range loaded {
+		m.Packages = append(m.Packages, p.Types)
+	}
+	return m
+}
+
 func TestGoAPI(t *testing.T) {
 	eachRelease(t, func(t *testing.T, released *build) {
-		describe := func(b *build) goapi.Module {
-			loaded := b.packages.get(t)
-			if len(loaded) == 0 {
-				t.Fatalf("%s has no packages", b.name)
-			}
-			m := goapi.Module{Path: module, MayGrow: func(o types.Object) bool {
-				return strings.HasSuffix(loaded[0].Fset.Position(o.Pos()).Filename, "_grpc.pb.go")
-			}}
-			for _, p := range loaded {
-				m.Packages = append(m.Packages, p.Types)
-			}
-			return m
-		}
-		breaks, err := goapi.Breaks(describe(released), describe(current))
+		breaks, err := goapi.Breaks(released.goAPI(t), current.goAPI(t))
 		check(t, err)
 		report(t, breaks)
 	})
+}
+
+// An exported name is a promise from the next release on, so none may appear by accident.
+func TestNewExports(t *testing.T) {
+	text, err := os.ReadFile("exports.txt")
+	check(t, err)
+	reasons, err := goapi.ParseReasons(string(text))
+	check(t, err)
+	for _, name := range goapi.Added(releases[len(releases)-1].goAPI(t), current.goAPI(t)) {
+		if reason, ok := reasons[name]; ok {
+			t.Logf("%s: %s", name, reason)
+		} else {
+			t.Errorf("%s is newly exported: unexport it, or give the reason in exports.txt", name)
+		}
+		delete(reasons, name)
+	}
+	for name := range reasons {
+		t.Errorf("exports.txt lists %s, which is not a new exported name", name)
+	}
 }
 
 func TestJSONTypes(t *testing.T) {

@@ -22,6 +22,8 @@ type Module struct {
 	Packages []*types.Package
 	// MayGrow reports whether an interface may gain methods, as generated gRPC interfaces do.
 	MayGrow func(types.Object) bool
+	// Generated reports whether a tool declared the name, so that it needs no reason.
+	Generated func(types.Object) bool
 }
 
 // Breaks lists the changes that can keep a program written against released from compiling.

@@ -45,6 +45,7 @@ func Run[T any](T, map[primary.State]*primary.Core) {}
 func module(t *testing.T, sources ...string) Module {
 	t.Helper()
 	m := Module{Path: "example.org/m", MayGrow: func(o types.Object) bool { return o.Name() == "GRPCClient" }}
+	m.Generated = func(o types.Object) bool { return strings.HasPrefix(o.Name(), "Proto") }
 	for ; len(sources) > 0; sources = sources[2:] {
 		files, dir := token.NewFileSet(), sources[0]
 		file, err := parser.ParseFile(files, dir, "package "+strings.TrimPrefix(dir, "internal/")+"\n"+sources[1], 0)
