@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/gabion-storage/gabion/bench/internal/peer"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -144,28 +145,32 @@ func (b *rebuildBench) prepare(ctx context.Context) error {
 	if err := b.holder.Stop(); err != nil {
 		return err
 	}
-	for began := time.Now(); time.Since(began) < moveTimeout && ctx.Err() == nil; {
-		time.Sleep(coolDown / 2)
+	return awaitState(ctx, "the replica on the stopped server is marked out", func() bool {
 		// The call fails while the servers elect a leader.
 		state, _ := b.api.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: "bench"}})
-		if slices.ContainsFunc(state.GetMembers(), func(m *metapb.Member) bool { return m.GetState() != metapb.Member_IN }) {
-			return nil
-		}
-	}
-	return cmp.Or(ctx.Err(), fmt.Errorf("the replica on the stopped server %s was not marked out", b.holder.Node))
+		return slices.ContainsFunc(state.GetMembers(), func(m *metapb.Member) bool { return m.GetState() != metapb.Member_IN })
+	})
 }
 
 // awaitNoImpairment waits until every disk may receive a replica. The restarts of several rounds make
 // a server count as flapping for a while.
 func (b *rebuildBench) awaitNoImpairment(ctx context.Context) error {
-	impaired := func(d *metapb.Disk) bool { return d.GetImpairment() != metapb.Disk_IMPAIRMENT_UNSPECIFIED }
-	for began := time.Now(); time.Since(began) < moveTimeout && ctx.Err() == nil; {
-		time.Sleep(coolDown / 2)
-		if list, err := b.api.ListDisks(ctx, &metapb.ListDisksRequest{}); err == nil && !slices.ContainsFunc(list.GetDisks(), impaired) {
+	return awaitState(ctx, "no disk is impaired", func() bool {
+		list, err := b.api.ListDisks(ctx, &metapb.ListDisksRequest{})
+		return err == nil && !slices.ContainsFunc(list.GetDisks(), (*metapb.Disk).Impaired)
+	})
+}
+
+// awaitState polls the cluster for at most moveTimeout.
+func awaitState(ctx context.Context, what string, reached func() bool) error {
+	ctx, cancel := context.WithTimeout(ctx, moveTimeout)
+	defer cancel()
+	for wait.Sleep(ctx, coolDown/2) {
+		if reached() {
 			return nil
 		}
 	}
-	return cmp.Or(ctx.Err(), errors.New("a disk stays impaired"))
+	return fmt.Errorf("waiting until %s: %w", what, ctx.Err())
 }
 
 // cp copies the primary's image durably to the spare server's file system, and returns MiB/s.

@@ -38,6 +38,12 @@ func newRunner(t *testing.T, flags ...string) *runner {
 	if err != nil {
 		t.Fatal(err)
 	}
+	// On a busy machine, a short round can end before its first request. So rounds count requests.
+	for name, j := range jobs {
+		if j.value("runtime") != "0" {
+			jobs[name] = j.counting(32)
+		}
+	}
 	s, err := openStorage(t.Context(), c, t.TempDir())
 	t.Cleanup(func() {
 		if err := s.close(); err != nil {
