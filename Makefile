@@ -52,8 +52,11 @@ tests_in   = ^($(shell sed -n 's/^func \(Test\w*\).*/\1/p' $(1:%=test/cluster/%_
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-setup: ## install the Debian packages that the tests use, if any is missing
+setup: ## install the Debian packages of all targets; each target also installs its own
 	@.ci/setup
+
+setup-%:
+	@.ci/setup $(subst +, ,$*)
 
 build: ## build bin/gabion, one static binary
 	CGO_ENABLED=0 $(GO) build -trimpath -ldflags '-s -w -X main.version=$(VERSION)' -o $(BINARY) ./cmd/gabion
@@ -67,7 +70,7 @@ dist: ## build binaries, Debian packages and the packaged chart into dist/
 demo: build ## show a volume's life cycle on loopback servers: a corrupt block, two crashes, a new server
 	@$(BINARY) demo
 
-test: setup unit interop cluster sanity chart ## run the unit, interop, cluster, sanity and chart tests
+test: setup-test unit interop cluster sanity chart ## run the unit, interop, cluster, sanity and chart tests
 
 unit: build ## run unit tests, scripts and fuzz seeds with -race, and a short simulation
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -race -timeout 20m $(UNITS)
@@ -75,71 +78,71 @@ unit: build ## run unit tests, scripts and fuzz seeds with -race, and a short si
 	$(GO) test -timeout 20m $(PURE) ./test/sim
 	$(GO) test -run 'B129|AtEveryOperation' ./raft/consensus ./server/image
 
-interop: setup build ## test third-party NBD clients against a real server
+interop: setup-test build ## test third-party NBD clients against a real server
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 20m ./test/interop
 
-cluster: setup build ## test real servers: crashes, full disks, bad clients, memory and size limits
+cluster: setup-test build ## test real servers: crashes, full disks, bad clients, memory and size limits
 	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m ./test/cluster -skip '$(call tests_in,space tls backup recovery monitoring faults)'
 
-space: setup build ## test placement, rebalancing, policy changes and disk commands on small XFS disks
+space: setup-test build ## test placement, rebalancing, policy changes and disk commands on small XFS disks
 	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 2 -timeout 20m -v ./test/cluster -run '$(call tests_in,space)'
 
-security: setup build ## test TLS on real servers: every port and RPC, renewal, rotation, lockouts, captures
+security: setup-test build ## test TLS on real servers: every port and RPC, renewal, rotation, lockouts, captures
 	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m ./test/cluster -run '$(call tests_in,tls)'
 
-backups: setup build ## test backups, schedules, reverts, quorum recovery and rescue on real servers
+backups: setup-test build ## test backups, schedules, reverts, quorum recovery and rescue on real servers
 	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 3 -timeout 20m ./test/cluster -run '$(call tests_in,backup recovery)' -skip '^TestS3'
 
-monitoring: setup build ## test status, events, top, the support bundle, alerts and the dashboard on real servers
+monitoring: setup-test build ## test status, events, top, the support bundle, alerts and the dashboard on real servers
 	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 3 -timeout 20m ./test/cluster -run '$(call tests_in,monitoring)'
 
-faults: setup build ## test hung, slow and reverted disks, flapping servers, and a full or hung --data
+faults: setup-test build ## test hung, slow and reverted disks, flapping servers, and a full or hung --data
 	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m -v ./test/cluster -run '$(call tests_in,faults)'
 
-chaos: setup build ## run all operations at once under faults, on real servers; SEED=n LENGTH=2m FAULTS=name
+chaos: setup-test build ## run all operations at once under faults, on real servers; SEED=n LENGTH=2m FAULTS=name
 	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 0 -v ./test/chaos -seed $(SEED) -length $(LENGTH) -faults '$(FAULTS)'
 
-web: setup build ## test the web page in headless Chromium against real servers
+web: setup-test+web build ## test the web page in headless Chromium against real servers
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/web -count=1 -timeout 20m ./...
 
-s3: setup build ## test backups against a real S3 server; installs MinIO with micromamba
+s3: setup-test build ## test backups against a real S3 server; installs MinIO with micromamba
 	GABION_BINARY=$(CURDIR)/$(BINARY) .ci/s3 $(GO) test -count=1 -timeout 20m -run '^TestS3' ./internal/backup ./test/cluster
 
-sanity: setup build ## run csi-sanity and the CSI field cases against a real server
+sanity: setup-test build ## run csi-sanity and the CSI field cases against a real server
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 20m ./test/sanity
 
-chart: setup build ## test the Helm chart: rendering, validation, and bootstrap of exactly one cluster
+chart: setup-test build ## test the Helm chart: rendering, validation, and bootstrap of exactly one cluster
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C deploy -count=1 ./...
 
 # The two builds overlap, because the image's mostly waits for apt.
-packages: setup ## build and test the container image, the files in dist/, and go install
+packages: setup-test+image ## build and test the container image, the files in dist/, and go install
 	@$(MAKE) --no-print-directory --jobs 2 --output-sync image dist
 	GABION_VERSION='$(VERSION)' GABION_IMAGE='$(IMAGE):$(VERSION)' $(GO) test -C deploy -count=1 -v -run '^TestPackaged' .
 
-compat: setup ## test upgrades from each release and interface compatibility; SCENARIO=name
+compat: setup-test ## test upgrades from each release and interface compatibility; SCENARIO=name
 	$(GO) test -C test/compat ./internal/...
 	$(GO) test -C test/compat -count=1 -parallel 3 -timeout 30m -v -run '$(SCENARIO)'
 
-vm: setup ## run scenarios on real kernels in VMs; KERNEL=6.1 SCENARIO=name LONG=1
+vm: setup-test+vm ## run scenarios on real kernels in VMs; KERNEL=6.1 SCENARIO=name LONG=1
 	$(GO) run ./test/vm/run -kernel '$(KERNEL)' -scenario '$(SCENARIO)' $(if $(PARALLEL),-parallel $(PARALLEL)) $(if $(LONG),-long)
 	$(if $(SCENARIO),,@$(MAKE) --no-print-directory power)
 
-power: setup build ## test power loss of server VMs, with the client on the host (part of vm)
+power: setup-test+vm build ## test power loss of server VMs, with the client on the host (part of vm)
 	GABION_VM='$(KERNEL)' $(if $(LONG),GABION_SOAK=1) GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 1h -v ./test/cluster -run '^TestPower'
 
-kube: setup build ## test on Kubernetes (control plane on loopback, kubelets in VMs); SCENARIO=name
+kube: setup-test+vm+kube build ## test on Kubernetes (control plane on loopback, kubelets in VMs); SCENARIO=name
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube -p 1 -count=1 -timeout 1h -v -run '$(SCENARIO)' $(KUBE)
 
-podnet: setup image ## test the chart with the image on a pod network: install, upgrade, dead nodes
+podnet: setup-test+image+vm+kube+podnet image ## test the chart with the image on a pod network: install, upgrade, dead nodes
 	GABION_PODNET_IMAGE='$(IMAGE):$(VERSION)' $(GO) test -C test/kube -count=1 -timeout 30m -v ./podnet
 
-conformance: setup build ## run Kubernetes' external storage suite; SCENARIO=regexp
+conformance: setup-test+vm+kube+conformance build ## run Kubernetes' external storage suite; SCENARIO=regexp
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube/conformance -count=1 -timeout 4h -v -report $(CURDIR)/bin/conformance -focus '$(SCENARIO)'
 
 sim: ## simulate random schedules; SEED=n replays one
 	$(GO) test -count=1 -timeout 2h ./test/sim -run '^TestRandom$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)
 
-soak: setup build ## run the tests that take hours or thousands of rounds
+soak: setup-test build ## run the tests that take hours or thousands of rounds
 	GABION_SOAK=1 GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 6h -v -p 1 $(PROCESSES)
 	GABION_SOAK=1 $(GO) test -count=1 -timeout 1h -v ./raft/consensus -run B125
 	GABION_SOAK=1 $(GO) test -count=1 -timeout 1h -v ./internal/backup
@@ -148,10 +151,10 @@ soak: setup build ## run the tests that take hours or thousands of rounds
 fuzz: ## run every fuzz target for FUZZTIME
 	@.ci/fuzz $(FUZZTIME)
 
-bench: setup build ## compare with the release, local files and other systems; needs an idle machine
+bench: setup-test build ## compare with the release, local files and other systems; needs an idle machine
 	.ci/ceph $(GO) run ./bench/harness -binary $(BINARY) -rounds $(ROUNDS) $(BENCH)
 
-check: setup lint ## lint, and check that generated files are up to date
+check: setup-generate lint ## lint, and check that generated files are up to date
 	@.ci/generate --check
 
 vuln: build ## scan the binary for known vulnerabilities; VULNDB=URL selects the database
@@ -164,7 +167,7 @@ lint: ## run golangci-lint, including the import rules between layers
 	$(GO) -C test/kube tool -modfile=$(CURDIR)/.ci/tools/go.mod golangci-lint run ./...
 	$(GO) -C test/web tool -modfile=$(CURDIR)/.ci/tools/go.mod golangci-lint run ./...
 
-generate: setup ## regenerate the protobuf code and the kustomize manifests
+generate: setup-generate ## regenerate the protobuf code and the kustomize manifests
 	@.ci/generate
 
 clean: ## remove build output
