@@ -1,11 +1,13 @@
 package cluster
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"strings"
 )
 
 // Binary returns the path of the gabion binary under test: GABION_BINARY if it
@@ -18,7 +20,7 @@ func Binary(dir string) (string, error) {
 		return path, nil
 	}
 	path := filepath.Join(dir, "gabion")
-	build := exec.Command("go", "build", "-o", path, "./cmd/gabion")
+	build := exec.Command("go", "build", "-trimpath", "-o", path, "./cmd/gabion")
 	build.Dir = Root()
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := build.CombinedOutput(); err != nil {
@@ -30,5 +32,12 @@ func Binary(dir string) (string, error) {
 // Root is the directory of the source tree.
 func Root() string {
 	_, file, _, _ := runtime.Caller(0)
-	return filepath.Join(filepath.Dir(file), "..", "..")
+	root := filepath.Join(filepath.Dir(file), "..", "..")
+	if filepath.IsAbs(root) {
+		return root
+	}
+	// With -trimpath, file starts with the module's path, and in a dependency with its version.
+	module, _, _ := strings.Cut(root, "@")
+	dir, _ := exec.Command("go", "list", "-m", "-f", "{{.Dir}}", module).Output()
+	return cmp.Or(strings.TrimSpace(string(dir)), root)
 }

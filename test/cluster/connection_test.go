@@ -146,6 +146,7 @@ func TestB026StopWhileClientsSitInHandshake(t *testing.T) {
 // Random bytes, HTTP and an old protocol on every port: the server closes the connection, and other
 // clients are unaffected.
 func TestB147ForeignBytesOnEveryPort(t *testing.T) {
+	t.Parallel()
 	s := start(t)
 	u := volume(t, s, "v", "64MiB")
 	running := connect(t, s, u)
@@ -267,6 +268,7 @@ func TestB169WorkDoneForStrangers(t *testing.T) {
 // A server replaces a stale socket, leaves a live socket and unrelated files alone, and never
 // removes another server's socket.
 func TestB145StaleSocketFile(t *testing.T) {
+	t.Parallel()
 	for name, lay := range map[string]func(path string) error{
 		"regular file": func(path string) error { return os.WriteFile(path, []byte("mine"), 0o600) },
 		"directory":    func(path string) error { return os.Mkdir(path, 0o700) },
@@ -344,6 +346,7 @@ func stopped(t *testing.T, pid int) bool {
 // A request that sat unread while the process was stopped is never executed if its client has hung
 // up, because the client may have resent it. Plain clients that wait keep their connections.
 func TestH02StoppedServer(t *testing.T) {
+	t.Parallel()
 	s := start(t)
 	u := volume(t, s, "v", "64MiB", "--durability", "flush")
 	held := connect(t, s, u)
@@ -393,6 +396,7 @@ func TestH02StoppedServer(t *testing.T) {
 
 // Tokens show in no log, metric, status or process list.
 func TestB166NoTokenIsTold(t *testing.T) {
+	t.Parallel()
 	s := start(t, "--log-level", "debug")
 	u := volume(t, s, "v", "64MiB")
 	token := strings.TrimPrefix(u.Export(), u.VolumeID()+"/")
@@ -433,6 +437,7 @@ func TestB166NoTokenIsTold(t *testing.T) {
 
 // A second consumer is served only after the first is fenced.
 func TestDetachClosesAndDrains(t *testing.T) {
+	t.Parallel()
 	s := start(t)
 	cli(t, s, "volume", "create", "v", "--size", "64MiB", "--replicas", "1", "--durability", "flush")
 	a, err := s.Attach(t.Context(), "v", "--node", "a")

@@ -13,6 +13,7 @@ import (
 // Disks fill up under ext4 and XFS, with both on-full policies, and serve again when there is
 // space.
 func TestH68FullAndFreeAgain(t *testing.T) {
+	t.Parallel()
 	for _, c := range []struct {
 		fstype string
 		size   int64

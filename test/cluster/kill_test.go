@@ -20,6 +20,7 @@ import (
 // kill -9 at random moments under load. Every acknowledged byte survives, since the host stayed up.
 // Unacknowledged writes read as old or new data, never as unrelated data.
 func TestKillUnderLoad(t *testing.T) {
+	t.Parallel()
 	random := seeded(t)
 	s := start(t)
 	var loads []*load

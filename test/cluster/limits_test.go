@@ -28,6 +28,7 @@ func writeGives(t *testing.T, r *raw, off int64, want error) {
 }
 
 func TestLargestFileOfExt4(t *testing.T) {
+	t.Parallel()
 	const limit = 16<<40 - 4096
 	// The XFS disk is only there so that a volume beyond the limit exists.
 	s := layout(t, cluster.Options{Disks: []string{mount(t, "ext4", 1<<30), mount(t, "xfs", 512<<20)}})

@@ -97,6 +97,7 @@ func TestB057TimedOutCreate(t *testing.T) {
 
 // Fault injection works only on servers started with it enabled.
 func TestFaultsAreRefusedOtherwise(t *testing.T) {
+	t.Parallel()
 	s := start(t)
 	status, body, err := s.HTTP(t.Context(), "POST", "/faults", `{"point":"disk.sync","error":"io"}`)
 	if err != nil || status/100 != 4 {
@@ -108,6 +109,7 @@ func TestFaultsAreRefusedOtherwise(t *testing.T) {
 // The server is killed repeatedly during calls. Acknowledged calls persist; the others may or may
 // not have taken effect.
 func TestB122AcknowledgedCallsSurviveKills(t *testing.T) {
+	t.Parallel()
 	random := seeded(t)
 	s := start(t)
 	const workers, names = 4, 6
@@ -189,6 +191,7 @@ func churn(ctx context.Context, client metapb.MetadataClient, known map[string]f
 // A failed fsync is never forgotten: the disk's open instance ends, all its volumes go through a
 // takeover, and no FLUSH succeeds despite the loss.
 func TestH19FsyncFailsOnce(t *testing.T) {
+	t.Parallel()
 	s := start(t, "--fault-injection")
 	page := make([]byte, 4096)
 	var uris []cluster.URIs
@@ -279,6 +282,7 @@ func TestB161CallerRetriesWithoutPause(t *testing.T) {
 
 // Every caller sees a command that the service rejects as a refusal with its specific code.
 func TestH80RefusalIsNotSuccess(t *testing.T) {
+	t.Parallel()
 	s := start(t)
 	client := api(t, s)
 	create := func(name string, size int64, replicas uint32) error {

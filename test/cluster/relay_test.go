@@ -14,6 +14,7 @@ import (
 // Any server accepts a session for any volume, even with no replica or a stale one. A connection
 // still ends if the server that the client is connected to dies.
 func TestAnyServerTakesASession(t *testing.T) {
+	t.Parallel()
 	r := threeRacks(t, "64MiB", nil)
 	bare := layout(t, cluster.Options{Node: "n4", Rack: "r4", Disks: []string{}, Join: r.servers[0].MetadataAddress()})
 	ready(t, bare)

@@ -124,6 +124,7 @@ func finish(t *testing.T, what string, done func() (error, bool)) {
 // H04: a device's newer session is accepted once the older one is closed and drained, and no write
 // of the older one is applied afterwards. H05: the sockets of one session do not evict each other.
 func TestH04NewerSessionDrainsTheOlder(t *testing.T) {
+	t.Parallel()
 	s := start(t, "--allow-local-devices", "--fault-injection")
 	u := volume(t, s, "v", "64MiB")
 	d := connectDevice(t, s, u, 100)
@@ -174,6 +175,7 @@ func TestH04NewerSessionDrainsTheOlder(t *testing.T) {
 // of its export names works, and the next node reads all acknowledged data. The first node's
 // cooperation is not needed.
 func TestH72UnpublishMeansIt(t *testing.T) {
+	t.Parallel()
 	s := start(t, "--allow-local-devices", "--fault-injection")
 	client := api(t, s)
 	if err := s.CreateVolume(t.Context(), "v", "64MiB", "--durability", "flush"); err != nil {
@@ -253,6 +255,7 @@ func TestH72UnpublishMeansIt(t *testing.T) {
 // B114 under load: n1 writes continuously on all sockets and on new connections. Once the detach
 // returns, no write from n1 is acknowledged or applied.
 func TestB114ForcedDetachUnderLoad(t *testing.T) {
+	t.Parallel()
 	s := start(t, "--allow-local-devices")
 	client := api(t, s)
 	if err := s.CreateVolume(t.Context(), "v", "64MiB", "--durability", "flush"); err != nil {
@@ -327,6 +330,7 @@ func TestB114ForcedDetachUnderLoad(t *testing.T) {
 // H72 with the primary dead: a detach that it did not confirm stays in effect, and is confirmed by
 // the next process, though no client opens the volume.
 func TestH72DetachWithTheServerDead(t *testing.T) {
+	t.Parallel()
 	s := start(t, "--allow-local-devices", "--fault-injection")
 	u := volume(t, s, "v", "64MiB")
 	d := connectDevice(t, s, u, 1)
@@ -370,6 +374,7 @@ func TestH72DetachWithTheServerDead(t *testing.T) {
 // H87: a buffered disk refuses a kernel device on the same host, and names the remedy. Plain
 // clients and clients without a token see no difference.
 func TestH87BufferedDiskRefusesTheLocalConsumer(t *testing.T) {
+	t.Parallel()
 	s := start(t, "--io-mode", "buffered")
 	u := volume(t, s, "v", "64MiB")
 	d := &device{s: s, export: u.Export()}

@@ -26,6 +26,7 @@ func startOn(t *testing.T, disks ...string) *cluster.Server {
 
 // The refusals of the command line name the thing and the remedy.
 func TestRefusalsOfTheCommandLine(t *testing.T) {
+	t.Parallel()
 	s := start(t)
 	cli(t, s, "volume", "create", "taken", "--size", "1GiB", "--replicas", "1")
 	for name, c := range map[string]struct {
@@ -61,6 +62,7 @@ func TestRefusalsOfTheCommandLine(t *testing.T) {
 }
 
 func TestRefusalsOfStart(t *testing.T) {
+	t.Parallel()
 	t.Run("port in use", func(t *testing.T) {
 		s := layout(t, cluster.Options{})
 		l, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", s.Ports.NBD))
@@ -146,6 +148,7 @@ func tree(t *testing.T, dir string) string {
 
 // The first server is stopped, not dead; a supervisor starts another on the same directories.
 func TestH39SecondServerOnANode(t *testing.T) {
+	t.Parallel()
 	s := start(t)
 	u := volume(t, s, "v", "64MiB")
 	r := connect(t, s, u)
@@ -181,6 +184,7 @@ func TestH39SecondServerOnANode(t *testing.T) {
 }
 
 func TestH69StrangerOnTheDisk(t *testing.T) {
+	t.Parallel()
 	t.Run("mount missing at start", func(t *testing.T) {
 		point := mount(t, "ext4", 192<<20)
 		s := startOn(t, point)
@@ -252,6 +256,7 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 }
 
 func TestH70MetadataKnowsNothing(t *testing.T) {
+	t.Parallel()
 	block := bytes.Repeat([]byte{9}, 4096)
 	prepared := func(t *testing.T) (*cluster.Server, cluster.URIs) {
 		s := start(t)
@@ -373,6 +378,7 @@ func TestH70MetadataKnowsNothing(t *testing.T) {
 // Within one boot: a killed process keeps the cache epoch, a remounted file system does not prove
 // continuity.
 func TestH24RemountIsNotContinuity(t *testing.T) {
+	t.Parallel()
 	point := mount(t, "ext4", 128<<20)
 	s := startOn(t, point)
 	u := volume(t, s, "v", "32MiB", "--durability", "flush")

@@ -17,6 +17,7 @@ import (
 // lifecycle can be repeated from the start, acknowledged changes persist, and nothing is left
 // behind at the end.
 func TestKillAtEveryStep(t *testing.T) {
+	t.Parallel()
 	for _, point := range []string{
 		"metadata.create", "metadata.read", "metadata.commit",
 		"primary.open", "primary.seal", "primary.birth", "primary.birth-committed", "primary.write", "primary.flush",
@@ -26,6 +27,7 @@ func TestKillAtEveryStep(t *testing.T) {
 		"collect.unlink",
 	} {
 		t.Run(point, func(t *testing.T) {
+			t.Parallel()
 			s := start(t, "--fault-injection")
 			arm(t, s, fmt.Sprintf(`{"point":%q,"hold":true,"count":1}`, point))
 			l := life{s: s}

@@ -56,6 +56,7 @@ func TestB055HugeVolumeUsesNothing(t *testing.T) {
 
 // Writing 1 GiB uses 1 GiB; trim gives it back, and so does deleting the volume.
 func TestSpaceFollowsUse(t *testing.T) {
+	t.Parallel()
 	const size, piece = 1 << 30, 1 << 20
 	s := start(t)
 	disk := s.Disks[0]
@@ -98,6 +99,7 @@ func TestSpaceFollowsUse(t *testing.T) {
 // 4 KiB every 64 KiB: holes stay holes, and a small trim may or may not free space, but never
 // allocates more.
 func TestB142HolesAreHoles(t *testing.T) {
+	t.Parallel()
 	s := start(t)
 	u := volume(t, s, "v", "1GiB", "--durability", "flush")
 	r := connect(t, s, u)
@@ -127,6 +129,7 @@ func TestB142HolesAreHoles(t *testing.T) {
 // Space that another volume had, the added part of a grown volume, and partly written blocks read
 // as zeros.
 func TestB167OldTenantsData(t *testing.T) {
+	t.Parallel()
 	point := mount(t, "ext4", 192<<20)
 	s := startOn(t, point)
 	marker := bytes.Repeat([]byte("the old tenant's secret. "), 1<<20/25+1)[:1<<20]
@@ -179,6 +182,7 @@ func TestB167OldTenantsData(t *testing.T) {
 
 // The size that was asked for is the size everywhere.
 func TestB053SizeIsOneNumber(t *testing.T) {
+	t.Parallel()
 	s := start(t)
 	for name, c := range map[string]struct {
 		asked string

@@ -20,6 +20,7 @@ import (
 )
 
 func TestB051SameNameDifferentVolume(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	v := r.create(wish("n", gib))
 	for what, in := range map[string]*csispec.CreateVolumeRequest{
@@ -53,6 +54,7 @@ func TestB051SameNameDifferentVolume(t *testing.T) {
 
 // The returned, listed and served sizes agree, also after growth.
 func TestB053SizesAgree(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	const asked, rounded = gib + gib/2 + 1, gib + gib/2 + 4096
 	v := r.create(wish("v", asked))
@@ -77,6 +79,7 @@ func TestB053SizesAgree(t *testing.T) {
 }
 
 func TestB054OddRanges(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	if v := r.create(wish("tiny", 1)); v.GetCapacityBytes() < 1 || v.GetCapacityBytes() > mib {
 		t.Errorf("tiny: %v", v)
@@ -134,6 +137,7 @@ func TestB055Enormous(t *testing.T) {
 
 // Fifty repetitions at once, matching and not, leave a used volume alone.
 func TestB056DuplicatesInParallel(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	v := r.create(wish("n", gib))
 	r.mustPublish(v.GetVolumeId(), "n1")
@@ -218,6 +222,7 @@ func TestB057TimedOutCreate(t *testing.T) {
 }
 
 func TestB062Names(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	long := strings.Repeat("n", 127)
 	good := []string{long + "a", long + "b", "🧱", "ע\u05d1רית", "\u00e9", "e\u0301", "a b", "a\tb", "a\nb", "a\rb", "\n", "a/b", "..", ".", "-rf", "'; --", "%00", "{}", strings.Repeat("é", 64)}
@@ -242,6 +247,7 @@ func TestB062Names(t *testing.T) {
 
 // A volume at a page boundary is neither skipped nor listed twice.
 func TestB063Paging(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	const n = 250
 	stays := map[string]int{}
@@ -309,6 +315,7 @@ func racks(names ...string) (list []*csispec.Topology) {
 
 // The server is in rack r1, alone.
 func TestB064Topology(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	at := func(requisite, preferred []*csispec.Topology) func(*csispec.CreateVolumeRequest) {
 		return func(in *csispec.CreateVolumeRequest) {
@@ -348,6 +355,7 @@ func TestB064Topology(t *testing.T) {
 }
 
 func TestUnknownRack(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	_, err := r.tryCreate(t.Context(), wish("db", mib, func(in *csispec.CreateVolumeRequest) {
 		in.AccessibilityRequirements = &csispec.TopologyRequirement{Requisite: racks("nope")}
@@ -366,6 +374,7 @@ func (r *rig) capacity(in *csispec.GetCapacityRequest) *csispec.GetCapacityRespo
 
 // GetCapacity tracks provisioned space. Its largest size is accepted, and the next size is not.
 func TestB138B139Capacity(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	all, here := &csispec.GetCapacityRequest{}, &csispec.GetCapacityRequest{AccessibleTopology: racks("r1")[0]}
 	nowhere := &csispec.GetCapacityRequest{AccessibleTopology: racks("r2")[0], Parameters: map[string]string{"access": "rack"}}

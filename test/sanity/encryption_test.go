@@ -14,6 +14,7 @@ import (
 var encrypted = with("encrypted", "true")
 
 func TestEncryptedSizesExcludeTheHeader(t *testing.T) {
+	t.Parallel()
 	r := newSnapshotRig(t)
 	check := func(what, id string, reported, size int64) {
 		t.Helper()
@@ -48,6 +49,7 @@ func TestEncryptedSizesExcludeTheHeader(t *testing.T) {
 }
 
 func TestEncryptionRefusals(t *testing.T) {
+	t.Parallel()
 	r := newSnapshotRig(t)
 	secret, plain := r.create(wish("secret", gib, encrypted)).GetVolumeId(), r.create(wish("plain", gib, with("encrypted", "false"))).GetVolumeId()
 	r.create(wish("clone", gib, encrypted, ofVolume(secret)))

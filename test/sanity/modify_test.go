@@ -23,6 +23,7 @@ func (r *rig) stored(id string) *metapb.Volume {
 }
 
 func TestModifyVolume(t *testing.T) {
+	t.Parallel()
 	r := newSnapshotRig(t)
 	disks, err := r.api.ListDisks(t.Context(), &metapb.ListDisksRequest{})
 	want(t, "list disks", err, codes.OK)
@@ -61,6 +62,7 @@ func TestModifyVolume(t *testing.T) {
 }
 
 func TestClaimIsShown(t *testing.T) {
+	t.Parallel()
 	r := newSnapshotRig(t)
 	namespace := with("csi.storage.k8s.io/pvc/namespace", "shop")
 	id := r.create(wish("pvc-1", gib, namespace, with("csi.storage.k8s.io/pvc/name", "db"))).GetVolumeId()

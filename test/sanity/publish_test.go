@@ -69,6 +69,7 @@ func TestB059HopelessPublishesStarveNobody(t *testing.T) {
 }
 
 func TestB060WhatIsGone(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	id := r.create(wish("v", mib)).GetVolumeId()
 	unknown := block.NewUUID().String()
@@ -96,6 +97,7 @@ func TestB060WhatIsGone(t *testing.T) {
 }
 
 func TestB061DeleteOfAVolumeInUse(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	id := r.create(wish("v", gib)).GetVolumeId()
 	r.mustPublish(id, "n1")
@@ -117,6 +119,7 @@ func TestB061DeleteOfAVolumeInUse(t *testing.T) {
 
 // The total is a constant; one volume more is refused, and repeats are not counted.
 func TestB065AttachLimit(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	info, err := r.node.NodeGetInfo(t.Context(), &csispec.NodeGetInfoRequest{})
 	if err != nil || info.GetMaxVolumesPerNode() != 250 || info.GetNodeId() != "n1" {
@@ -152,6 +155,7 @@ func TestB065AttachLimit(t *testing.T) {
 
 // Which nodes may have a volume together, and how.
 func TestB066ModesOnSeveralNodes(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	id := r.create(wish("v", mib)).GetVolumeId()
 	r.mustPublish(id, "n1")
@@ -177,6 +181,7 @@ func TestB066ModesOnSeveralNodes(t *testing.T) {
 
 // A force-detached node can no longer write, whatever state it still holds.
 func TestB114ForcedDetach(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	id := r.create(wish("v", gib)).GetVolumeId()
 	r.mustPublish(id, "n1")
@@ -216,6 +221,7 @@ func TestB114ForcedDetach(t *testing.T) {
 
 // The controller is stateless: attachments are stored in the cluster.
 func TestB150SecondNode(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	id := r.create(wish("v", mib)).GetVolumeId()
 	r.mustPublish(id, "n1")
@@ -250,6 +256,7 @@ func TestB150SecondNode(t *testing.T) {
 // An abandoned publish that completes without its caller's knowledge is undone by the later
 // unpublish.
 func TestB151LatePublish(t *testing.T) {
+	t.Parallel()
 	for _, point := range []string{"metadata.commit", "metadata.log"} {
 		r := newRig(t)
 		id := r.create(wish("v", mib)).GetVolumeId()
@@ -325,6 +332,7 @@ func TestB161RetriesWithoutPause(t *testing.T) {
 
 // Two pods on one node, as the access mode says. Unpublish of one leaves the other.
 func TestB154TwoPodsOneNode(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	for mode, second := range map[csispec.VolumeCapability_AccessMode_Mode]codes.Code{
 		csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER:        codes.OK,
@@ -380,6 +388,7 @@ func TestB154TwoPodsOneNode(t *testing.T) {
 
 // Markers placed in secret fields appear in no log and no stored state.
 func TestB166SecretsReachNobody(t *testing.T) {
+	t.Parallel()
 	r := newRig(t, "--log-level", "debug")
 	secrets := func(rpc string) map[string]string { return map[string]string{"passphrase": "MARKER-" + rpc} }
 	c := mounted("", rwo)

@@ -62,6 +62,7 @@ func (r *rig) check(err error) {
 }
 
 func TestRestoreFromBackup(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	vault, targets := filepath.Join(dir, "vault"), filepath.Join(dir, "targets.yaml")
 	if err := os.WriteFile(targets, []byte("targets:\n  vault: {url: "+vault+"}\n"), 0o600); err != nil {

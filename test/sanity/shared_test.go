@@ -29,6 +29,7 @@ func (r *rig) mustShare(id, node string) map[string]string {
 }
 
 func TestReadWriteManyBlock(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	id := r.create(wish("v", gib, as(raw(rwx)))).GetVolumeId()
 	published := r.mustShare(id, "n1")
@@ -70,6 +71,7 @@ func TestReadWriteManyBlock(t *testing.T) {
 }
 
 func TestFileSystemsHaveOneWriter(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	id := r.create(wish("v", gib)).GetVolumeId()
 	for _, c := range []*csispec.VolumeCapability{mounted("", rwx), mounted("xfs", oneWriter)} {
@@ -83,6 +85,7 @@ func TestFileSystemsHaveOneWriter(t *testing.T) {
 }
 
 func TestOneWriterBesideReaders(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	id := r.create(wish("v", gib, as(raw(oneWriter)))).GetVolumeId()
 	_, err := r.publish(t.Context(), id, "n1", raw(oneWriter), true)
@@ -97,6 +100,7 @@ func TestOneWriterBesideReaders(t *testing.T) {
 }
 
 func TestOneNodeCreatesTheEncryptionHeader(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	id := r.create(wish("v", gib, encrypted, as(raw(rwx)))).GetVolumeId()
 	r.mustShare(id, "n1")

@@ -135,6 +135,7 @@ func TestB095TimedOutSnapshot(t *testing.T) {
 // A clone of a volume in use has the writes acknowledged before it, and no later ones. It has the
 // requested size and outlives its source.
 func TestB100RestoreAndClone(t *testing.T) {
+	t.Parallel()
 	r := newSnapshotRig(t)
 	v := r.create(wish("v", gib)).GetVolumeId()
 	r.mustPublish(v, "n1")
@@ -186,6 +187,7 @@ func TestB100RestoreAndClone(t *testing.T) {
 // A snapshot is deleted at any moment of an abandoned restore. Either the delete is refused, or the
 // restored volume is complete or absent.
 func TestB152SourceDeletedMeanwhile(t *testing.T) {
+	t.Parallel()
 	r := newSnapshotRig(t)
 	v := r.create(wish("v", gib)).GetVolumeId()
 	r.mustPublish(v, "n1")
