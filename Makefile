@@ -3,12 +3,15 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build image dist packages demo test unit interop cluster sanity chart space security backups monitoring faults chaos web s3 compat vm power kube podnet conformance sim soak fuzz bench check vuln lint generate clean
+.PHONY: help setup build image dist packages demo test unit manual interop cluster sanity chart space security backups monitoring faults chaos web s3 compat vm power kube podnet conformance sim soak fuzz bench check vuln lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
 TOOL    := $(GO) tool -modfile=.ci/tools/go.mod
 BINARY  := bin/gabion
+# Without the race detector, tests use the binary's build settings and so its compiled packages.
+TEST    := GABION_BINARY=$(CURDIR)/$(BINARY) CGO_ENABLED=0 $(GO) test -trimpath
+RACE    := GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -trimpath -race
 
 # IMAGE is the repository of the container image; its tag is VERSION. BASES=local makes the base
 # images on this machine, and BASES=registry pulls them.
@@ -44,7 +47,7 @@ BENCH  ?=
 PROCESSES := ./test/interop ./test/cluster ./test/sanity
 # These packages start no goroutines, and the race detector makes their model tests take minutes.
 PURE      := ./raft/metadata ./raft/placement ./raft/internal/planner
-UNITS      = $(shell $(GO) list ./... | grep -v $(patsubst .%,-e %,$(PROCESSES) $(PURE) ./test/sim ./test/chaos))
+UNITS      = $(shell $(GO) list ./... | grep -v $(patsubst .%,-e %,$(PROCESSES) $(PURE) ./test/sim ./test/chaos ./test/manual ./bench/harness))
 # The tests in test/cluster/space_*, tls_*, backup_*, recovery_*, monitoring_* and faults_* take
 # minutes, so they have their own targets too.
 tests_in   = ^($(shell sed -n 's/^func \(Test\w*\).*/\1/p' $(1:%=test/cluster/%_*_test.go) | paste -sd '|'))$$
@@ -70,37 +73,41 @@ dist: ## build binaries, Debian packages and the packaged chart into dist/
 demo: build ## show a volume's life cycle on loopback servers: a corrupt block, two crashes, a new server
 	@$(BINARY) demo
 
-test: setup-test unit interop cluster sanity chart ## run the unit, interop, cluster, sanity and chart tests
+test: setup-test unit cluster ## run the unit, cluster, manual, chart, sanity and interop tests
+	@$(MAKE) --no-print-directory --jobs 2 --output-sync manual chart sanity interop
 
-unit: build ## run unit tests, scripts and fuzz seeds with -race, and a short simulation
-	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -race -timeout 20m $(UNITS)
-	$(GO) test -race -run H82 ./raft/metadata
-	$(GO) test -timeout 20m $(PURE) ./test/sim
-	$(GO) test -run 'B129|AtEveryOperation' ./raft/consensus ./server/image
+unit: setup-test build ## run unit tests, scripts and fuzz seeds with -race, and a short simulation
+	@$(RACE) -timeout 20m $(UNITS)
+	$(RACE) -run H82 ./raft/metadata
+	$(TEST) -timeout 20m ./test/sim $(PURE)
+	$(TEST) -run 'B129|AtEveryOperation' ./raft/consensus ./server/image
+
+manual: setup-test build ## test the manual's examples, links and messages, and the benchmark harness
+	$(TEST) -count=1 -timeout 20m ./test/manual ./bench/harness
 
 interop: setup-test build ## test third-party NBD clients against a real server
-	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 20m ./test/interop
+	$(TEST) -count=1 -timeout 20m ./test/interop
 
 cluster: setup-test build ## test real servers: crashes, full disks, bad clients, memory and size limits
-	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m ./test/cluster -skip '$(call tests_in,space tls backup recovery monitoring faults)'
+	@$(TEST) -count=1 -parallel 4 -timeout 20m ./test/cluster -skip '$(call tests_in,space tls backup recovery monitoring faults)'
 
 space: setup-test build ## test placement, rebalancing, policy changes and disk commands on small XFS disks
-	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 2 -timeout 20m -v ./test/cluster -run '$(call tests_in,space)'
+	@$(TEST) -count=1 -parallel 2 -timeout 20m -v ./test/cluster -run '$(call tests_in,space)'
 
 security: setup-test build ## test TLS on real servers: every port and RPC, renewal, rotation, lockouts, captures
-	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m ./test/cluster -run '$(call tests_in,tls)'
+	@$(TEST) -count=1 -parallel 4 -timeout 20m ./test/cluster -run '$(call tests_in,tls)'
 
 backups: setup-test build ## test backups, schedules, reverts, quorum recovery and rescue on real servers
-	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 3 -timeout 20m ./test/cluster -run '$(call tests_in,backup recovery)' -skip '^TestS3'
+	@$(TEST) -count=1 -parallel 3 -timeout 20m ./test/cluster -run '$(call tests_in,backup recovery)' -skip '^TestS3'
 
 monitoring: setup-test build ## test status, events, top, the support bundle, alerts and the dashboard on real servers
-	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 3 -timeout 20m ./test/cluster -run '$(call tests_in,monitoring)'
+	@$(TEST) -count=1 -parallel 3 -timeout 20m ./test/cluster -run '$(call tests_in,monitoring)'
 
 faults: setup-test build ## test hung, slow and reverted disks, flapping servers, and a full or hung --data
-	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -parallel 4 -timeout 20m -v ./test/cluster -run '$(call tests_in,faults)'
+	@$(TEST) -count=1 -parallel 4 -timeout 20m -v ./test/cluster -run '$(call tests_in,faults)'
 
 chaos: setup-test build ## run all operations at once under faults, on real servers; SEED=n LENGTH=2m FAULTS=name
-	@GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 0 -v ./test/chaos -seed $(SEED) -length $(LENGTH) -faults '$(FAULTS)'
+	@$(TEST) -count=1 -timeout 0 -v ./test/chaos -seed $(SEED) -length $(LENGTH) -faults '$(FAULTS)'
 
 web: setup-test+web build ## test the web page in headless Chromium against real servers
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/web -count=1 -timeout 20m ./...
@@ -109,7 +116,7 @@ s3: setup-test build ## test backups against a real S3 server; installs MinIO wi
 	GABION_BINARY=$(CURDIR)/$(BINARY) .ci/s3 $(GO) test -count=1 -timeout 20m -run '^TestS3' ./internal/backup ./test/cluster
 
 sanity: setup-test build ## run csi-sanity and the CSI field cases against a real server
-	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 20m ./test/sanity
+	$(TEST) -count=1 -parallel 4 -timeout 20m ./test/sanity
 
 chart: setup-test build ## test the Helm chart: rendering, validation, and bootstrap of exactly one cluster
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C deploy -count=1 ./...
@@ -140,7 +147,7 @@ conformance: setup-test+vm+kube+conformance build ## run Kubernetes' external st
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube/conformance -count=1 -timeout 4h -v -report $(CURDIR)/bin/conformance -focus '$(SCENARIO)'
 
 sim: ## simulate random schedules; SEED=n replays one
-	$(GO) test -count=1 -timeout 2h ./test/sim -run '^TestRandom$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)
+	$(TEST) -count=1 -timeout 2h ./test/sim -run '^TestRandom$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)
 
 soak: setup-test build ## run the tests that take hours or thousands of rounds
 	GABION_SOAK=1 GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 6h -v -p 1 $(PROCESSES)
