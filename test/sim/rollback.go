@@ -99,7 +99,7 @@ type rollbacks struct {
 	server *server
 	recent bool // the volume may not have recovered from the last rollback
 	// unwitnessed is set if no stamp in the metadata reveals the last rollback. Only the other
-	// replicas do, so they must stay reachable; see "What is not detected" in STAMPS.md.
+	// replicas do, so they must stay reachable; see server/primary/STAMPS.md.
 	unwitnessed bool
 }
 
