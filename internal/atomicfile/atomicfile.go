@@ -3,6 +3,7 @@
 package atomicfile
 
 import (
+	"cmp"
 	"errors"
 	"io/fs"
 	"os"
@@ -15,13 +16,25 @@ import (
 // Write replaces a file durably, and keeps the access of its owner and group. Only the owner can
 // read a new file. A crash can leave a temporary file, whose name starts with a dot.
 func Write(path string, content []byte) error {
-	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*")
+	f, err := os.CreateTemp(Parent(path), "."+filepath.Base(path)+".*")
 	if err != nil {
 		return err
 	}
-	_, err = f.Write(content)
-	if err = errors.Join(err, copyAccess(f, path), f.Sync(), f.Close()); err == nil {
-		err = Rename(f.Name(), path)
+	if err := copyAccess(f, path); err != nil {
+		return errors.Join(err, f.Close(), os.Remove(f.Name()))
+	}
+	return Publish(f, content, path, Rename)
+}
+
+// Publish fills, syncs and closes a new temporary file, and lets rename move it to path. It removes
+// the file after a failure.
+func Publish(f *os.File, content []byte, path string, rename func(from, to string) error) error {
+	_, err := f.Write(content)
+	if err == nil {
+		err = f.Sync()
+	}
+	if err = errors.Join(err, f.Close()); err == nil {
+		err = rename(f.Name(), path)
 	}
 	if err != nil {
 		_ = os.Remove(f.Name())
@@ -36,7 +49,10 @@ func copyAccess(f *os.File, path string) error {
 		return nil
 	}
 	_ = f.Chown(int(old.Uid), -1) // only root can give a file away
-	return errors.Join(f.Chown(-1, int(old.Gid)), f.Chmod(os.FileMode(old.Mode)&0o660))
+	if err := f.Chown(-1, int(old.Gid)); err != nil && old.Mode&0o060 != 0 {
+		return err // the group would lose its access
+	}
+	return f.Chmod(os.FileMode(old.Mode) & 0o660)
 }
 
 // Rename renames a file within its directory, durably.
@@ -44,18 +60,26 @@ func Rename(from, to string) error {
 	if err := os.Rename(from, to); err != nil {
 		return err
 	}
-	return SyncDir(filepath.Dir(to))
+	return SyncDir(Parent(to))
 }
 
 // RenameNew is like Rename, but fails with fs.ErrExist instead of replacing a file.
 func RenameNew(from, to string) error {
 	if unix.Renameat2(unix.AT_FDCWD, from, unix.AT_FDCWD, to, unix.RENAME_NOREPLACE) == nil {
-		return SyncDir(filepath.Dir(to))
+		return SyncDir(Parent(to))
 	}
 	if _, err := os.Lstat(to); err == nil {
 		return &fs.PathError{Op: "rename", Path: to, Err: fs.ErrExist}
+	} else if !errors.Is(err, fs.ErrNotExist) {
+		return err
 	}
 	return Rename(from, to) // some file systems, such as NFS, lack the flag
+}
+
+// Parent is like filepath.Dir, but leaves ".." to the kernel, which follows symbolic links first.
+func Parent(path string) string {
+	dir, _ := filepath.Split(path)
+	return cmp.Or(dir, ".")
 }
 
 // SyncDir makes the entries of a directory durable.

@@ -13,6 +13,7 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/gabion-storage/gabion/internal/atomicfile"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -38,7 +39,7 @@ func openDir(root string, create, force bool) (*dirStore, error) {
 		if err := os.MkdirAll(root, 0o700); err != nil {
 			return nil, fileError(err)
 		}
-		if err := syncDir(filepath.Dir(root)); err != nil {
+		if err := atomicfile.SyncDir(filepath.Dir(root)); err != nil {
 			return nil, fileError(err)
 		}
 	}
@@ -163,24 +164,18 @@ func (d *dirStore) writeOnce(key string, data []byte, publish func(from, to stri
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
+	// Unlike atomicfile.Write, this name lets Delete find what a crash has left of a backup.
 	f, err := os.CreateTemp(dir, path.Base(key)+temporaryMark)
 	if err != nil {
 		return err
 	}
-	if _, err = f.Write(data); err == nil {
-		err = f.Sync()
-	}
-	if err = errors.Join(err, f.Close()); err == nil {
-		err = publish(f.Name(), d.path(key))
-	}
-	if err != nil {
-		_ = os.Remove(f.Name()) // otherwise it goes with its backup
+	if err := atomicfile.Publish(f, data, d.path(key), publish); err != nil {
 		return err
 	}
 	// The process that made the directories may not have synced them yet.
 	for key != "." {
 		key = path.Dir(key)
-		if err := syncDir(d.path(key)); err != nil {
+		if err := atomicfile.SyncDir(d.path(key)); err != nil {
 			return err
 		}
 	}
@@ -196,7 +191,7 @@ func (d *dirStore) remove(ctx context.Context, key string) error {
 	}
 	// Data that returns after a power failure is only garbage, but a record must stay deleted.
 	if !strings.HasPrefix(key, dataRoot) {
-		if err := syncDir(d.path(path.Dir(key))); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		if err := atomicfile.SyncDir(d.path(path.Dir(key))); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return fileError(err)
 		}
 	}
@@ -255,18 +250,6 @@ func (d *dirStore) walk(ctx context.Context, prefix string, yield func(object, e
 	}
 	yield(object{}, ctx.Err())
 	return false
-}
-
-func syncDir(name string) error {
-	dir, err := os.Open(name)
-	if err != nil {
-		return err
-	}
-	defer dir.Close()
-	if err := dir.Sync(); !errors.Is(err, syscall.EINVAL) { // some network file systems have no such call
-		return err
-	}
-	return nil
 }
 
 // fileError translates an error of the file system. It returns nil for nil.

@@ -9,7 +9,7 @@ import (
 )
 
 const (
-	holeSize  = 64 << 10 // the smallest run of zeros within a chunk that Restore does not write
+	holeSize  = 64 << 10 // the smallest run of zeros that WriteSparse does not write
 	maxDamage = 1000     // entries in a Report
 )
 
@@ -31,7 +31,7 @@ func (r *Repository) Restore(ctx context.Context, id string, sink Sink, options 
 	}
 	s := scan{r: r, known: k, from: options.From, notify: options.Progress}
 	s.use = func(ctx context.Context, chunk []byte, offset int64) error {
-		return writeSparse(ctx, sink, chunk, offset)
+		return WriteSparse(ctx, sink, chunk, offset)
 	}
 	s.damage = func(d Damage) error {
 		// Credentials that only restore cannot write the mark, and Verify reports that.
@@ -42,14 +42,15 @@ func (r *Repository) Restore(ctx context.Context, id string, sink Sink, options 
 	return s.run(ctx)
 }
 
-func writeSparse(ctx context.Context, sink Sink, chunk []byte, offset int64) error {
-	for start := 0; start < len(chunk); {
+// WriteSparse writes data to a sink, except for its 64 KiB units of zeros.
+func WriteSparse(ctx context.Context, sink Sink, data []byte, offset int64) error {
+	for start := 0; start < len(data); {
 		end := start
-		for end < len(chunk) && len(trimZeros(chunk[end:min(end+holeSize, len(chunk))])) > 0 {
-			end = min(end+holeSize, len(chunk))
+		for end < len(data) && len(trimZeros(data[end:min(end+holeSize, len(data))])) > 0 {
+			end = min(end+holeSize, len(data))
 		}
 		if end > start {
-			if err := sink.WriteAt(ctx, chunk[start:end], offset+int64(start)); err != nil {
+			if err := sink.WriteAt(ctx, data[start:end], offset+int64(start)); err != nil {
 				return err
 			}
 		}

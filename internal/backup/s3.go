@@ -20,6 +20,7 @@ import (
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -102,10 +103,8 @@ func (s *s3Store) do(ctx context.Context, verb, key string, request func(context
 		if !errors.Is(sentinel, block.ErrUnavailable) || try == requestTries {
 			return fmt.Errorf("%w: %s s3://%s/%s%s: %s; %s", sentinel, verb, s.bucket, s.prefix, key, strings.TrimSuffix(err.Error(), "."), remedy)
 		}
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, delays.NextBackOff()) {
 			return ctx.Err()
-		case <-time.After(delays.NextBackOff()):
 		}
 	}
 }

@@ -3,6 +3,7 @@ package filelock
 import (
 	"errors"
 	"os"
+	"path/filepath"
 	"strconv"
 	"testing"
 )
@@ -18,5 +19,23 @@ func TestDirNamesTheHolderUntilItCloses(t *testing.T) {
 			t.Errorf("second lock: holder %q, %v", holder, err)
 		}
 		lock.Close()
+	}
+}
+
+func TestPartialHasOneWriter(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "image.partial")
+	first, err := Partial(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer first.Close()
+	if _, err := Partial(path); !errors.Is(err, ErrHeld) {
+		t.Errorf("second writer: %v", err)
+	}
+	if err := errors.Join(os.Rename(path, path+".whole"), os.WriteFile(path, nil, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	if hasItsName(first) {
+		t.Error("a renamed file passes for the one that has its name now")
 	}
 }

@@ -51,7 +51,7 @@ func (d *Disks) Assemble(ctx context.Context, id block.VolumeID, path string, pr
 	if err != nil {
 		return Result{}, err
 	}
-	defer func() { err = errors.Join(err, out.close()) }()
+	defer func() { err = errors.Join(err, out.file.Close()) }()
 	r := Result{Resumed: out.Offset}
 	a := assembler{out: out, geometry: v.geometry, progress: progress, savedAt: time.Now()}
 	if err := a.run(ctx, v); err != nil {

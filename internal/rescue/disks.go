@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/gabion-storage/gabion/internal/atomicfile"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -124,7 +125,7 @@ func (d *Disks) Find(text string) (block.VolumeID, error) {
 
 // checkOutside refuses to create a file in one of the disks.
 func (d *Disks) checkOutside(path string) error {
-	for dir := parentOf(path); ; dir += "/.." {
+	for dir := atomicfile.Parent(path); ; dir += "/.." {
 		here, err := os.Stat(dir)
 		if err != nil {
 			return fmt.Errorf("the directory of %s: %w", path, err)

@@ -1,7 +1,6 @@
 package rescue
 
 import (
-	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -9,8 +8,8 @@ import (
 	"os"
 	"path/filepath"
 
-	"golang.org/x/sys/unix"
-
+	"github.com/gabion-storage/gabion/internal/atomicfile"
+	"github.com/gabion-storage/gabion/internal/filelock"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -55,7 +54,6 @@ func decodeCheckpoint(p []byte) (c checkpoint, err error) {
 type output struct {
 	checkpoint
 	path string // the final one
-	dir  vfs.Dir
 	file *os.File
 }
 
@@ -66,30 +64,32 @@ func openOutput(path, source string, size int64) (*output, error) {
 			return nil, err
 		}
 	}
-	dir, err := vfs.OS{}.OpenDir(parentOf(path))
+	dir, err := vfs.OS{}.OpenDir(atomicfile.Parent(path))
 	if err != nil {
 		return nil, err
 	}
-	o := &output{path: path, dir: dir}
-	if err := o.open(source, size); err != nil {
-		return nil, errors.Join(err, o.close())
+	defer dir.Close()
+	file, err := filelock.Partial(path + partialSuffix)
+	if errors.Is(err, filelock.ErrHeld) {
+		return nil, fmt.Errorf("%w: another process is writing %s: wait for it, or choose another file", block.ErrInUse, path+partialSuffix)
+	} else if err != nil {
+		return nil, err
+	}
+	o := &output{path: path, file: file}
+	if err := o.resume(dir, source, size); err != nil {
+		return nil, errors.Join(err, file.Close())
 	}
 	return o, nil
 }
 
-func (o *output) open(source string, size int64) (err error) {
-	partial := o.path + partialSuffix
-	if o.file, err = os.OpenFile(partial, os.O_RDWR|os.O_CREATE|unix.O_NOFOLLOW, 0o600); err != nil {
-		return err
-	}
-	if err := unix.Flock(int(o.file.Fd()), unix.LOCK_EX|unix.LOCK_NB); errors.Is(err, unix.EWOULDBLOCK) {
-		return fmt.Errorf("%w: another process is writing %s: wait for it, or choose another file", block.ErrInUse, partial)
-	}
+// resume loads the checkpoint from dir, or starts a new one, and drops all data beyond it.
+func (o *output) resume(dir vfs.Dir, source string, size int64) error {
+	partial := o.file.Name()
 	info, err := o.file.Stat()
 	if err != nil {
 		return err
 	}
-	text, err := vfs.ReadFile(o.dir, filepath.Base(o.path)+checkpointSuffix, maxCheckpoint)
+	text, err := vfs.ReadFile(dir, filepath.Base(o.path)+checkpointSuffix, maxCheckpoint)
 	if err == nil {
 		o.checkpoint, err = decodeCheckpoint(text)
 	}
@@ -109,12 +109,6 @@ func (o *output) open(source string, size int64) (err error) {
 		return fmt.Errorf("%w: choose a file system that holds sparse files of %s", err, block.FormatSize(size))
 	}
 	return nil
-}
-
-// parentOf is like filepath.Dir, but leaves ".." to the kernel, which follows symbolic links first.
-func parentOf(path string) string {
-	dir, _ := filepath.Split(path)
-	return cmp.Or(dir, ".")
 }
 
 func errExists(path string) error {
@@ -148,7 +142,7 @@ func (o *output) save() error {
 	if err != nil {
 		return err
 	}
-	return vfs.Replace(o.dir, filepath.Base(o.path)+checkpointSuffix, text)
+	return atomicfile.Write(o.path+checkpointSuffix, text)
 }
 
 // finish gives the image its final name, and returns that.
@@ -160,26 +154,10 @@ func (o *output) finish(whole bool) (string, error) {
 	if err := o.save(); err != nil {
 		return "", err
 	}
-	if err := renameNew(o.path+partialSuffix, final); err != nil {
+	if err := atomicfile.RenameNew(o.file.Name(), final); errors.Is(err, fs.ErrExist) {
+		return "", errExists(final)
+	} else if err != nil {
 		return "", err
 	}
-	return final, errors.Join(o.dir.Sync(), o.dir.Unlink(filepath.Base(o.path)+checkpointSuffix))
-}
-
-// renameNew renames a file unless the new name exists.
-func renameNew(from, to string) error {
-	if unix.Renameat2(unix.AT_FDCWD, from, unix.AT_FDCWD, to, unix.RENAME_NOREPLACE) == nil {
-		return nil
-	}
-	if err := mustNotExist(to); err != nil {
-		return err
-	}
-	return os.Rename(from, to) // some file systems, such as NFS, lack the flag
-}
-
-func (o *output) close() error {
-	if o.file == nil {
-		return o.dir.Close()
-	}
-	return errors.Join(o.file.Close(), o.dir.Close())
+	return final, os.Remove(o.path + checkpointSuffix)
 }

@@ -24,6 +24,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -122,9 +123,9 @@ type server struct {
 func (s *server) ready(ctx context.Context) error {
 	now := time.Now()
 	since := cmp.Or(s.awaited.Load(), &now)
-	wait, cancel := context.WithDeadline(ctx, since.Add(connectPatience))
+	connecting, cancel := context.WithDeadline(ctx, since.Add(connectPatience))
 	defer cancel()
-	err := s.conn.Ready(wait)
+	err := s.conn.Ready(connecting)
 	if !ended(err) {
 		since = nil
 	}
@@ -204,7 +205,7 @@ func (l *list) Invoke(ctx context.Context, method string, args, reply any, opts 
 		}
 		// The library's jitter would exceed lastPause; this jitter only shortens the delay.
 		pause := delays.NextBackOff()
-		if !sleep(ctx, pause/2+rand.N(pause/2)) {
+		if !wait.Sleep(ctx, pause/2+rand.N(pause/2)) {
 			if channel.IsRefusal(err) && failed.answer != nil {
 				return failed.answer // too few servers have confirmed the refusal
 			}
@@ -264,15 +265,4 @@ func again(err error, kind kind) bool {
 // ended reports whether the caller's own patience is at an end.
 func ended(err error) bool {
 	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)
-}
-
-func sleep(ctx context.Context, d time.Duration) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/test/bufconn"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -129,10 +130,10 @@ func TestTimeoutAfterOneRefusalIsTransient(t *testing.T) {
 // A node that is short of CPU may need seconds for a handshake. A call tries the other servers
 // meanwhile, and the slow connection still completes.
 func TestSlowConnectionCompletes(t *testing.T) {
-	for servers, want := range map[string]time.Duration{"slow:1": 6 * time.Second, "slow:1,fast:1": connectPatience} {
+	for servers, want := range map[string]time.Duration{"slow:1": 6 * time.Second, "slow:1,fast:1": connectTimeout} {
 		synctest.Test(t, func(t *testing.T) {
 			api, _ := dialInMemory(t, &script{}, servers, func(ctx context.Context, address string) error {
-				if address == "slow:1" && !sleep(ctx, 5*time.Second) {
+				if address == "slow:1" && !wait.Sleep(ctx, 5*time.Second) {
 					return ctx.Err()
 				}
 				return nil

@@ -19,13 +19,8 @@ func (c Client) CreateVolume(ctx context.Context, in *metapb.CreateVolumeRequest
 	if in.GetLoad() == nil {
 		return c.MetadataClient.CreateVolume(ctx, in, opts...)
 	}
-	status, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
-	if err != nil {
+	if err := c.requireLevel(ctx, levelLoads, "a restore or an import"); err != nil {
 		return nil, err
-	}
-	if level := status.GetFeatureLevel(); level < levelLoads {
-		return nil, fmt.Errorf("%w: a restore or an import needs feature level %d, but the cluster is at %d: upgrade the servers that `gabion node list -o json` shows at a lower feature level",
-			block.ErrUnavailable, levelLoads, level)
 	}
 	v, err := c.MetadataClient.CreateVolume(ctx, in, opts...)
 	if err == nil && v.GetLoad() == nil {

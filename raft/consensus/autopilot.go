@@ -63,7 +63,7 @@ func (n *Node) Pilot(ctx context.Context, app Application) {
 		case <-changed:
 		case <-ctx.Done():
 			return
-		case <-n.quit:
+		case <-n.lifetime.Done():
 			return
 		}
 	}
@@ -93,7 +93,7 @@ func (n *Node) pilotTerm(ctx context.Context, app Application, term Leadership) 
 		case <-changed:
 		case <-ctx.Done():
 			return
-		case <-n.quit:
+		case <-n.lifetime.Done():
 			return
 		}
 	}

@@ -8,6 +8,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -31,7 +32,7 @@ func (n *Node) compact() {
 		select {
 		case <-tick.C:
 		case <-n.nudged:
-		case <-n.quit:
+		case <-n.lifetime.Done():
 			return
 		}
 		n.settle()
@@ -43,7 +44,7 @@ func (n *Node) compact() {
 		}
 		if err := n.Snapshot(context.Background()); err != nil {
 			n.log.Warn("metadata snapshot failed; the log cannot be compacted until one succeeds", "err", err)
-			if !n.pause(p.Check) {
+			if !wait.Sleep(n.lifetime, p.Check) {
 				return
 			}
 			continue

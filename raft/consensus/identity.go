@@ -7,10 +7,9 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"strings"
 
-	"golang.org/x/sys/unix"
-
+	"github.com/gabion-storage/gabion/internal/atomicfile"
+	"github.com/gabion-storage/gabion/internal/filelock"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -116,7 +115,7 @@ func Withdraw(dir string) error {
 	if err := os.Remove(filepath.Join(dir, identityFile)); err != nil {
 		return err
 	}
-	return syncDir(dir)
+	return atomicfile.SyncDir(dir)
 }
 
 // lockDir locks the directory until the file is closed or the process exits.
@@ -124,24 +123,12 @@ func lockDir(dir string) (*os.File, error) {
 	if err := makeDir(dir); err != nil {
 		return nil, err
 	}
-	f, err := os.OpenFile(filepath.Join(dir, "lock"), os.O_RDWR|os.O_CREATE, 0o600)
-	if err != nil {
-		return nil, err
-	}
-	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
-		holder := make([]byte, 32)
-		n, _ := f.ReadAt(holder, 0)
-		_ = f.Close()
-		if !errors.Is(err, unix.EWOULDBLOCK) {
-			return nil, fmt.Errorf("lock %s: %w", dir, err)
-		}
+	lock, holder, err := filelock.Dir(dir)
+	if errors.Is(err, filelock.ErrHeld) {
 		return nil, fmt.Errorf("%w: the data directory %s is held by another server (pid %s); stop it, or use another directory",
-			block.ErrInUse, dir, strings.TrimSpace(string(holder[:n])))
+			block.ErrInUse, dir, holder)
 	}
-	if err := f.Truncate(0); err == nil {
-		_, _ = fmt.Fprintf(f, "%d\n", os.Getpid()) // for people only
-	}
-	return f, nil
+	return lock, err
 }
 
 // identify reads the identity of the directory, or decides and records it if
@@ -222,23 +209,7 @@ func (id identity) write(path string) error {
 	if err != nil {
 		return err
 	}
-	f, err := os.OpenFile(path+".tmp", os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
-	if err != nil {
-		return err
-	}
-	_, err = f.Write(append(b, '\n'))
-	if err = errors.Join(err, f.Sync(), f.Close()); err != nil {
-		return err
-	}
-	return replace(path+".tmp", path)
-}
-
-// replace renames and makes the rename durable.
-func replace(from, to string) error {
-	if err := os.Rename(from, to); err != nil {
-		return err
-	}
-	return syncDir(filepath.Dir(to))
+	return atomicfile.Write(path, append(b, '\n'))
 }
 
 func makeDir(dir string) error {
@@ -249,13 +220,5 @@ func makeDir(dir string) error {
 	if err != nil {
 		return err
 	}
-	return syncDir(filepath.Dir(dir))
-}
-
-func syncDir(dir string) error {
-	f, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(f.Sync(), f.Close())
+	return atomicfile.SyncDir(filepath.Dir(dir))
 }

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 // Leadership is this node's view of who leads.
@@ -104,7 +106,7 @@ func (n *Node) lead() {
 				n.log.Error("raft did not stop", "err", err)
 			}
 			return
-		case <-n.quit:
+		case <-n.lifetime.Done():
 			return
 		}
 	}
@@ -121,7 +123,7 @@ func (n *Node) establish() {
 			n.correctAddress()
 			return
 		}
-		if !n.pause(50 * time.Millisecond) {
+		if !wait.Sleep(n.lifetime, 50*time.Millisecond) {
 			return
 		}
 	}
@@ -152,16 +154,5 @@ func (n *Node) correctAddress() {
 	defer cancel()
 	if err := n.Admit(ctx, n.config.Node, n.Address()); err != nil {
 		n.log.Warn("cannot record this server's raft address", "err", err)
-	}
-}
-
-func (n *Node) pause(d time.Duration) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-n.quit:
-		return false
 	}
 }

@@ -46,10 +46,11 @@ type Node struct {
 	closing chan struct{} // closed when Close has handed over leadership
 	prompt  chan struct{} // a read waits for heartbeats
 
-	gate   gate          // calls in progress
-	quit   chan struct{} // ends our goroutines
-	wait   sync.WaitGroup
-	nudged chan struct{} // compact should look now
+	gate      gate               // calls in progress
+	lifetime  context.Context    // of the goroutines in wait
+	stopLoops context.CancelFunc // ends lifetime
+	wait      sync.WaitGroup
+	nudged    chan struct{} // compact should look now
 
 	failed chan struct{}
 	close  func() error
@@ -66,9 +67,10 @@ func Open(config Config) (*Node, error) {
 	}
 	n := &Node{
 		config: config, log: config.Log.With("component", "consensus"),
-		quit: make(chan struct{}), nudged: make(chan struct{}, 1), failed: make(chan struct{}),
+		nudged: make(chan struct{}, 1), failed: make(chan struct{}),
 		started: make(chan struct{}), closing: make(chan struct{}), prompt: make(chan struct{}, 1),
 	}
+	n.lifetime, n.stopLoops = context.WithCancel(context.Background())
 	n.leadership.init()
 	n.moved.by = map[hraft.ServerID]move{}
 	n.close = sync.OnceValue(n.shut)
@@ -263,7 +265,7 @@ func (n *Node) shut() error {
 	}
 	close(n.closing)
 	n.gate.drain()
-	close(n.quit)
+	n.stopLoops()
 	n.stream.leave()
 	err := n.raft.Shutdown().Error() // closes the transport, and the stream with it
 	n.trans.CloseStreams()           // what it dialled

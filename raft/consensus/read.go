@@ -73,7 +73,7 @@ func (n *Node) promptHeartbeats() {
 		select {
 		case <-n.prompt:
 			n.raft.VerifyLeader()
-		case <-n.quit:
+		case <-n.lifetime.Done():
 			return
 		}
 	}

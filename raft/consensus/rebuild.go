@@ -10,6 +10,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/gabion-storage/gabion/internal/atomicfile"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -83,7 +84,7 @@ func (r *rebuild) keepCopy() error {
 		return errors.Join(err, os.RemoveAll(partial))
 	}
 	r.kept = kept
-	return replace(partial, kept)
+	return atomicfile.Rename(partial, kept)
 }
 
 func (r *rebuild) enterStage(stage string) error {
@@ -118,7 +119,7 @@ func (r *rebuild) dropLog() error {
 	if err := os.RemoveAll(dropped); err != nil {
 		return err
 	}
-	if err := replace(filepath.Join(r.dir, "log"), dropped); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err := atomicfile.Rename(filepath.Join(r.dir, "log"), dropped); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 	return os.RemoveAll(dropped)
@@ -132,7 +133,7 @@ func (r *rebuild) dropSnapshots() error {
 			err = errors.Join(err, os.Remove(store.path(id)))
 		}
 	}
-	return errors.Join(err, syncDir(store.dir))
+	return errors.Join(err, atomicfile.SyncDir(store.dir))
 }
 
 // copyTree copies a tree durably. Only the owner can read the copy.
@@ -153,7 +154,7 @@ func copyTree(from, to string) error {
 			return err
 		}
 	}
-	return syncDir(to)
+	return atomicfile.SyncDir(to)
 }
 
 func copyFile(from, to string) error {

@@ -4,6 +4,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 // A sole voter elects itself. If its directory is an older copy, from before other servers got
@@ -55,7 +57,7 @@ func (n *Node) memberAhead(c contents, trans *transport) string {
 func (n *Node) awaitOtherVoters() {
 	n.log.Error("--data is an older copy: this server was the only voter then, and waits for a leader to update it. "+
 		"If no other server has a vote, run `gabion metadata recover` on the one with the newest metadata", "node", *n.ahead.Load())
-	for n.pause(n.config.Timing.Election / 5) {
+	for wait.Sleep(n.lifetime, n.config.Timing.Election/5) {
 		if (contents{configuration: n.raft.GetConfiguration().Configuration()}).onlyVoter(n.config.Node) {
 			continue
 		}

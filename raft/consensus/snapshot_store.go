@@ -18,6 +18,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/gabion-storage/gabion/internal/atomicfile"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -129,7 +130,7 @@ func (s *snapshotStore) Open(id string) (*hraft.SnapshotMeta, io.ReadCloser, err
 
 // setAside excludes a damaged snapshot from the list and keeps it for inspection.
 func (s *snapshotStore) setAside(id string) error {
-	return replace(s.path(id), filepath.Join(s.dir, id+".bad"))
+	return atomicfile.Rename(s.path(id), filepath.Join(s.dir, id+".bad"))
 }
 
 // reap deletes all but the newest ones.
@@ -286,7 +287,7 @@ func (s *snapshotSink) Close() error {
 	if err = errors.Join(err, s.f.Sync(), s.f.Close()); err != nil {
 		return errors.Join(err, os.Remove(s.f.Name()))
 	}
-	if err := replace(s.f.Name(), s.store.path(s.id)); err != nil {
+	if err := atomicfile.Rename(s.f.Name(), s.store.path(s.id)); err != nil {
 		return err
 	}
 	return s.store.reap()

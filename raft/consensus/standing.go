@@ -7,6 +7,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 // Standing is the leader's judgement of a member's log. The zero value is a sound member.
@@ -87,12 +89,9 @@ func (n *Node) Abdicate(ctx context.Context, problem string) {
 	if n.abdicate(ctx, problem, quorum(len(voters))); n.raft.State() == hraft.Leader {
 		return
 	}
-	wait := abstention * n.config.Timing.Election
-	err := n.setTimeouts(wait)
-	select {
-	case <-time.After(wait):
-	case <-ctx.Done():
-	}
+	period := abstention * n.config.Timing.Election
+	err := n.setTimeouts(period)
+	wait.Sleep(ctx, period)
 	if err = errors.Join(err, n.resetTimeouts()); err != nil {
 		n.log.Error("cannot change the election timeout; restart this server", "err", err)
 	}

@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -39,7 +40,7 @@ func (n *Node) watchStorage() {
 		if p.err == nil && !p.full {
 			n.logs.retry()
 		}
-		if !n.pause(n.config.Timing.Survey) {
+		if !wait.Sleep(n.lifetime, n.config.Timing.Survey) {
 			return
 		}
 	}
@@ -114,7 +115,7 @@ func (n *Node) storageFull() bool {
 // logStorage logs when a problem of the data directory begins and ends, and wakes the calls that wait
 // for a log that is stuck.
 func (n *Node) logStorage() {
-	for had := false; n.pause(n.config.Timing.Survey); {
+	for had := false; wait.Sleep(n.lifetime, n.config.Timing.Survey); {
 		problem := n.storageProblem(time.Now())
 		if problem != "" && !had {
 			n.log.Error("this server cannot rely on its data directory; its volumes keep serving", "err", problem)

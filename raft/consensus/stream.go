@@ -13,6 +13,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
 )
@@ -101,12 +102,10 @@ func (s *stream) accept() {
 		}
 		if err != nil { // out of descriptors, most likely
 			s.warn("cannot accept a connection on the raft port", "err", err)
-			select {
-			case <-time.After(100 * time.Millisecond):
-				continue
-			case <-s.life.Done():
+			if !wait.Sleep(s.life, 100*time.Millisecond) {
 				return
 			}
+			continue
 		}
 		entry := s.guard.Enter(conn)
 		s.wait.Go(func() { s.greet(conn, entry) })
@@ -222,9 +221,7 @@ func (s *stream) reach(address string, timeout time.Duration) (net.Conn, error) 
 		if !errors.Is(err, syscall.ECONNREFUSED) || time.Now().After(end) {
 			return conn, err
 		}
-		select {
-		case <-time.After(redialEvery):
-		case <-s.dialling.Done():
+		if !wait.Sleep(s.dialling, redialEvery) {
 			return nil, err
 		}
 	}

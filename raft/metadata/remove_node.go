@@ -2,8 +2,8 @@ package metadata
 
 import (
 	"fmt"
-	"strings"
 
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -90,15 +90,9 @@ func (v *View) Holds(disk string) bool {
 
 // someOf names volumes, not all of them if there are many.
 func someOf(names []string) string {
-	var b strings.Builder
-	for i, name := range names[:min(len(names), namedVolumes)] {
-		if i > 0 {
-			b.WriteString(", ")
-		}
-		fmt.Fprintf(&b, "volume %q", name)
+	var named []string
+	for _, name := range names {
+		named = append(named, fmt.Sprintf("volume %q", name))
 	}
-	if more := len(names) - namedVolumes; more > 0 {
-		fmt.Fprintf(&b, " and %d more", more)
-	}
-	return b.String()
+	return text.FirstFew(named, namedVolumes)
 }

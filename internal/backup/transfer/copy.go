@@ -1,7 +1,6 @@
 package transfer
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"iter"
@@ -11,9 +10,8 @@ import (
 )
 
 const (
-	pieceSize   = 1 << 20  // of one read
-	batchPieces = 8        // read and written concurrently
-	sparseUnit  = 64 << 10 // zeros of this length are not written
+	pieceSize   = 1 << 20 // of one read
+	batchPieces = 8       // read and written concurrently
 )
 
 // image is a raw image: a file, a block device or a volume.
@@ -63,7 +61,7 @@ func (c *copier) copyBatch(ctx context.Context, end int64) error {
 		copies.Go(func() {
 			p := c.buffer[i*pieceSize:][:piece.Length]
 			if errs[i] = c.from.ReadAt(ctx, p, piece.Offset); errs[i] == nil {
-				errs[i] = writeSparse(ctx, c.to, p, piece.Offset)
+				errs[i] = backup.WriteSparse(ctx, c.to, p, piece.Offset)
 			}
 		})
 	}
@@ -74,23 +72,3 @@ func (c *copier) copyBatch(ctx context.Context, end int64) error {
 	c.batch, c.progress.Offset = c.batch[:0], end
 	return c.report(c.progress)
 }
-
-// writeSparse writes p except for its units of zeros.
-func writeSparse(ctx context.Context, to backup.Sink, p []byte, offset int64) error {
-	for start := 0; start < len(p); {
-		end := start
-		for end < len(p) && !isZero(p[end:min(end+sparseUnit, len(p))]) {
-			end = min(end+sparseUnit, len(p))
-		}
-		if end > start {
-			if err := to.WriteAt(ctx, p[start:end], offset+int64(start)); err != nil {
-				return err
-			}
-		}
-		start = end + sparseUnit
-	}
-	return nil
-}
-
-// isZero reports whether p, which is not empty, holds only zeros.
-func isZero(p []byte) bool { return p[0] == 0 && bytes.Equal(p[1:], p[:len(p)-1]) }

@@ -11,8 +11,8 @@ import (
 	"os"
 	"path/filepath"
 
-	"golang.org/x/sys/unix"
-
+	"github.com/gabion-storage/gabion/internal/atomicfile"
+	"github.com/gabion-storage/gabion/internal/filelock"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -29,32 +29,20 @@ type partial struct {
 	origin string
 	size   int64
 	saved  int64 // the offset in the record
-	named  bool  // commit has renamed it
+	whole  bool  // commit has completed it, and may have renamed it
 }
 
 func openPartial(to Destination) (output, error) {
 	if target, err := filepath.EvalSymlinks(to.Path); err == nil { // replace a link's target, not the link
 		to.Path = target
 	}
-	file, err := os.OpenFile(to.Path+PartialSuffix, os.O_RDWR|os.O_CREATE|unix.O_NOFOLLOW, 0o600)
-	if err != nil {
+	file, err := filelock.Partial(to.Path + PartialSuffix)
+	if errors.Is(err, filelock.ErrHeld) {
+		return nil, fmt.Errorf("%w: another process is writing %s", block.ErrInUse, to.Path)
+	} else if err != nil {
 		return nil, fileError(err)
 	}
-	// Another error means that the file system has no locks.
-	if errors.Is(unix.Flock(int(file.Fd()), unix.LOCK_EX|unix.LOCK_NB), unix.EWOULDBLOCK) || !hasItsName(file) {
-		return nil, errors.Join(fmt.Errorf("%w: another process is writing %s", block.ErrInUse, to.Path), file.Close())
-	}
 	return &partial{fileSink: fileSink{file}, to: to}, nil
-}
-
-// hasItsName is false if the previous holder of the lock has renamed or removed the file.
-func hasItsName(file *os.File) bool {
-	opened, err := file.Stat()
-	if err != nil {
-		return false
-	}
-	named, err := os.Lstat(file.Name())
-	return err == nil && os.SameFile(opened, named)
 }
 
 // encodeRecord returns the record of an offset. Its digest binds the offset to the content.
@@ -110,18 +98,15 @@ func (p *partial) commit() error {
 	if err := p.file.Sync(); err != nil {
 		return fileError(err)
 	}
-	if _, err := os.Lstat(p.to.Path); !p.to.Overwrite && !errors.Is(err, fs.ErrNotExist) {
+	p.whole = true
+	if p.to.Overwrite {
+		return fileError(atomicfile.Rename(p.file.Name(), p.to.Path))
+	}
+	err := atomicfile.RenameNew(p.file.Name(), p.to.Path)
+	if errors.Is(err, fs.ErrExist) {
 		return fmt.Errorf("%w: %s appeared while the image was written: the whole image is in %s", block.ErrExists, p.to.Path, p.file.Name())
 	}
-	if err := os.Rename(p.file.Name(), p.to.Path); err != nil {
-		return fileError(err)
-	}
-	p.named = true
-	dir, err := os.Open(filepath.Dir(p.to.Path))
-	if err != nil {
-		return fileError(err)
-	}
-	return fileError(errors.Join(dir.Sync(), dir.Close()))
+	return fileError(err)
 }
 
 func (p *partial) forget() { p.saved = 0 }
@@ -129,7 +114,7 @@ func (p *partial) forget() { p.saved = 0 }
 // release removes a file that holds nothing to resume from. A failure only leaves it behind.
 func (p *partial) release() {
 	info, err := p.file.Stat()
-	if err == nil && !p.named && (info.Size() == 0 || p.origin != "" && p.saved == 0) {
+	if err == nil && !p.whole && (info.Size() == 0 || p.origin != "" && p.saved == 0) {
 		_ = os.Remove(p.file.Name())
 	}
 	_ = p.file.Close() // checkpoint has reported any write error

@@ -97,21 +97,34 @@ func (s *Source) Interval() time.Duration {
 
 // Run calls Renew until ctx ends. It logs each new failure once.
 func (s *Source) Run(ctx context.Context, api metapb.MetadataClient, log *slog.Logger) {
-	var logged string
+	failures := FailureLog{Log: log, Message: "cannot renew the credentials"}
 	for ctx.Err() == nil {
 		call, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 		err := s.Renew(call, api)
 		cancel()
-		if err == nil {
-			logged = ""
-		} else if ctx.Err() == nil && err.Error() != logged {
-			logged = err.Error()
-			log.Warn("cannot renew the credentials", "err", err)
-		}
+		failures.Note(ctx, err)
 		delay := s.Interval()
 		if apiclient.Transient(err) {
 			delay = min(delay, retryInterval)
 		}
 		wait.Sleep(ctx, delay)
+	}
+}
+
+// FailureLog logs the failures of a repeated task.
+type FailureLog struct {
+	Log     *slog.Logger
+	Message string
+	last    string
+}
+
+// Note logs a failure, unless it equals the previous outcome or ctx has ended.
+func (l *FailureLog) Note(ctx context.Context, err error) {
+	switch {
+	case err == nil:
+		l.last = ""
+	case ctx.Err() == nil && err.Error() != l.last:
+		l.last = err.Error()
+		l.Log.Warn(l.Message, "err", err)
 	}
 }

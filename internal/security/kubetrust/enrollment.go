@@ -60,12 +60,12 @@ func OpenEnrollment(p Plugin) (e *Enrollment, err error) {
 // enrollment.
 func (e *Enrollment) Run(ctx context.Context, api metapb.MetadataClient, log *slog.Logger) {
 	defer e.kube.Close()
-	problems := problemLog{log: log, message: "cannot update the TLS mode or the credentials; retrying"}
+	failures := credentials.FailureLog{Log: log, Message: "cannot update the TLS mode or the credentials; retrying"}
 	delays := backoff.ExponentialBackOff{InitialInterval: minPoll, Multiplier: 1.5, MaxInterval: maxPoll}
 	for ctx.Err() == nil {
 		renewed := e.source.Changed()
 		err := e.refresh(ctx, api, log)
-		problems.note(ctx, err)
+		failures.Note(ctx, err)
 		e.finish(err, renewed)
 		delay := delays.NextBackOff()
 		if err == nil && e.current().TLS {

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/security/credentials"
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -19,13 +20,13 @@ const (
 
 // Await waits until the servers have published a record.
 func (c *Client) Await(ctx context.Context, log *slog.Logger) (Record, error) {
-	problems := problemLog{log: log, message: "cannot join the cluster yet; retrying"}
+	failures := credentials.FailureLog{Log: log, Message: "cannot join the cluster yet; retrying"}
 	for {
 		r, err := c.Read(ctx)
 		if err == nil || ctx.Err() != nil {
 			return r, errors.Join(err, context.Cause(ctx))
 		}
-		problems.note(ctx, err)
+		failures.Note(ctx, err)
 		wait.Sleep(ctx, minPoll)
 	}
 }
@@ -39,36 +40,15 @@ type State interface {
 // KeepPublished publishes every change of the state until ctx ends. It also restores a ConfigMap
 // that was emptied or edited.
 func (c *Client) KeepPublished(ctx context.Context, cluster block.ClusterID, state State, log *slog.Logger) {
-	problems := problemLog{log: log, message: "cannot publish the TLS mode, which new plugins and servers need; retrying"}
+	failures := credentials.FailureLog{Log: log, Message: "cannot publish the TLS mode, which new plugins and servers need; retrying"}
 	for ctx.Err() == nil {
 		changed := state.Changed()
 		r, err := NewRecord(cluster, state.Stored())
 		if err == nil {
 			err = c.Publish(ctx, r)
 		}
-		problems.note(ctx, err)
+		failures.Note(ctx, err)
 		wait.Sleep(ctx, minPoll) // combines the changes of many enrollments
-		select {
-		case <-changed:
-		case <-time.After(maxPoll - minPoll):
-		case <-ctx.Done():
-		}
-	}
-}
-
-// problemLog logs the failure of a repeated task, unless it equals the previous outcome.
-type problemLog struct {
-	log     *slog.Logger
-	message string
-	last    string
-}
-
-func (p *problemLog) note(ctx context.Context, err error) {
-	switch {
-	case err == nil:
-		p.last = ""
-	case ctx.Err() == nil && err.Error() != p.last:
-		p.last = err.Error()
-		p.log.Warn(p.message, "err", err)
+		wait.SleepOr(ctx, maxPoll-minPoll, changed)
 	}
 }
