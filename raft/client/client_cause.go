@@ -10,6 +10,7 @@ import (
 	"syscall"
 
 	"github.com/gabion-storage/gabion/raft/internal/channel"
+	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -84,10 +85,11 @@ func (f *failures) note(s *server, err error) {
 	}
 }
 
-// expiredThere reports whether a server gave up at the call's deadline. Only the text of that cause
-// crosses the wire.
+// expiredThere reports whether a server gave up at the call's deadline.
 func expiredThere(err error) bool {
-	return errors.Is(err, block.ErrUnavailable) && strings.HasSuffix(err.Error(), context.DeadlineExceeded.Error())
+	e, ok := errors.AsType[*metapb.Error](err)
+	return errors.Is(err, block.ErrUnavailable) && (ok && e.Detail("deadline") != "" ||
+		strings.HasSuffix(err.Error(), context.DeadlineExceeded.Error())) // older servers send only the text
 }
 
 // cause explains why a call ran out of time or of servers; last is its last attempt's error. The

@@ -107,7 +107,8 @@ func (v *View) mayPutCredential(put *metapb.SecurityCommand_PutCredential) error
 	case hasToken && v.JoinToken(put.TokenDigest) == nil:
 		return ErrJoinToken
 	case vouchedFromOutside && v.revoked(id):
-		return fmt.Errorf("%w: %s was removed or revoked: to admit it again, run `gabion credentials revoke %[2]s --undo`", block.ErrPermission, id.Text())
+		err := fmt.Errorf("%w: %s was removed or revoked: to admit it again, run `gabion credentials revoke %[2]s --undo`", block.ErrPermission, id.Text())
+		return metapb.WithDetail(err, "removed", id.Text())
 	case old != nil && !old.Identity.Equal(id):
 		return fmt.Errorf("%w: this key belongs to %s: use a new key for %s (a server creates one in an empty --data)", block.ErrExists, old.Identity.Text(), id.Text())
 	case old != nil && !bytes.Equal(old.SealingKey, c.SealingKey):

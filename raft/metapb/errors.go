@@ -16,6 +16,9 @@ import (
 // without it comes from the transport or a proxy, and says nothing about what the service did.
 const errorDomain = "gabion"
 
+// refusalDomain marks the ErrorInfo of a refused certificate, which has details but is no answer.
+const refusalDomain = errorDomain + "-refusal"
+
 // Errors specific to this API, in addition to the sentinels of package block.
 var (
 	ErrPageToken   = errors.New("invalid page token")    // ask for the first page again
@@ -93,6 +96,9 @@ func ToStatus(err error) error {
 		code, reason = codes.Canceled, "CANCELED"
 	}
 	info := &errdetails.ErrorInfo{Domain: errorDomain, Reason: reason, Metadata: details(err)}
+	if errors.Is(err, context.DeadlineExceeded) {
+		info.Metadata["deadline"] = "exceeded" // the code may be another sentinel's
+	}
 	s, detailErr := status.New(code, err.Error()).WithDetails(info)
 	if detailErr != nil {
 		return status.Error(code, err.Error())
@@ -113,6 +119,9 @@ func FromStatus(err error) error {
 	e := &Error{message: s.Message(), code: s.Code(), sentinel: foreign[s.Code()]}
 	for _, d := range s.Details() {
 		info, ok := d.(*errdetails.ErrorInfo)
+		if info.GetDomain() == refusalDomain {
+			e.details = info.GetMetadata()
+		}
 		if !ok || info.GetDomain() != errorDomain {
 			continue
 		}

@@ -3,6 +3,7 @@ package trust
 import (
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -61,7 +62,8 @@ func (v *view) holderOf(leaf *x509.Certificate) (*metapb.Identity, error) {
 		if pki.Managed(leaf) {
 			remedy = "start it with a new join token"
 		}
-		return nil, fmt.Errorf("%w: %s was removed from the cluster, and its certificate is revoked: to admit it again, %s", block.ErrPermission, id.Text(), remedy)
+		err := fmt.Errorf("%w: %s was removed from the cluster, and its certificate is revoked: to admit it again, %s", block.ErrPermission, id.Text(), remedy)
+		return nil, metapb.WithDetail(err, detailRemoved, id.Text())
 	case v.revoked(id):
 		return nil, fmt.Errorf("%w: the credentials of %s were revoked", block.ErrPermission, id.Text())
 	case pki.Managed(leaf):
@@ -74,10 +76,17 @@ func (v *view) registered(leaf *x509.Certificate, id *metapb.Identity) bool {
 	return id.Equal(v.holders[string(pki.Fingerprint(leaf.RawSubjectPublicKeyInfo))].GetIdentity())
 }
 
-// SaysRemoved reports whether err is holderOf's refusal of a removed server. Only its text crosses
-// the wire.
+// detailRemoved is the error detail that names a revoked identity. The state machine sets it too,
+// when it refuses to register that identity's key.
+const detailRemoved = "removed"
+
+// SaysRemoved reports whether err is another server's refusal of a node that was removed.
 func SaysRemoved(err error, node string) bool {
-	return strings.Contains(err.Error(), "server:"+node+" was removed")
+	identity := "server:" + node
+	if e, ok := errors.AsType[*metapb.Error](err); ok && e.Detail(detailRemoved) != "" {
+		return e.Detail(detailRemoved) == identity
+	}
+	return strings.Contains(err.Error(), identity+" was removed") // older servers send only the text
 }
 
 func (v *view) revoked(id *metapb.Identity) bool {

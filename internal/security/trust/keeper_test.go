@@ -16,6 +16,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/security/pki"
@@ -220,4 +222,20 @@ func FuzzDecodeState(f *testing.F) {
 			t.Error("a flipped bit went unnoticed")
 		}
 	})
+}
+
+func TestRemovalIsRecognisedWithoutItsText(t *testing.T) {
+	k := bootstrapped(t)
+	change(k, func(s *metapb.Security) { s.Revoked = append(s.Revoked, must(metapb.ParseIdentity("server:n2"))) })
+	_, refusal := k.Identify(signed(k, "server:n2", must(pki.NewKey())))
+	reworded := status.Convert(metapb.ToStatus(refusal)).Proto()
+	reworded.Message = "other words"
+	for name, sent := range map[string]error{
+		"reworded":     status.ErrorProto(reworded),
+		"older server": status.Error(codes.Unauthenticated, refusal.Error()),
+	} {
+		if err := metapb.FromStatus(sent); !SaysRemoved(err, "n2") || SaysRemoved(err, "n3") {
+			t.Errorf("%s: %v must name n2 alone", name, err)
+		}
+	}
 }

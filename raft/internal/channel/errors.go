@@ -3,16 +3,31 @@ package channel
 import (
 	"errors"
 
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
+// refusalDomain keeps metapb.FromStatus from taking a Refusal for an answer of the service.
+const refusalDomain = "gabion-refusal"
+
 // Refusal returns the status which says that one side does not accept the other's certificate, or
 // its lack of one. The call was not executed, and another server or connection may accept it.
-// Clients of every release read it as block.ErrPermission.
-func Refusal(reason error) error { return status.Error(codes.Unauthenticated, reason.Error()) }
+// Clients of every release read it as block.ErrPermission. It carries the reason's details.
+func Refusal(reason error) error {
+	s := status.New(codes.Unauthenticated, reason.Error())
+	for _, detail := range status.Convert(metapb.ToStatus(reason)).Details() {
+		if info, ok := detail.(*errdetails.ErrorInfo); ok && len(info.Metadata) > 0 {
+			info.Domain = refusalDomain
+			if detailed, err := s.WithDetails(info); err == nil {
+				s = detailed
+			}
+		}
+	}
+	return s.Err()
+}
 
 // IsRefusal recognises a Refusal, also after metapb.FromStatus.
 func IsRefusal(err error) bool {
