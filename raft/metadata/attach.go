@@ -136,11 +136,11 @@ func (d *draft) mayTakeMore(node string) error {
 
 // countAttachment adjusts the attachment counts of a node and of the cluster.
 func (d *draft) countAttachment(node string, more int) {
-	d.attachments += more
+	d.totals.attachments += more
 	if n := d.Load(node) + more; n > 0 {
-		d.loads = d.loads.Set(node, n)
+		d.totals.attachedAt = d.totals.attachedAt.Set(node, n)
 	} else {
-		d.loads = d.loads.Delete(node)
+		d.totals.attachedAt = d.totals.attachedAt.Delete(node)
 	}
 }
 

@@ -50,7 +50,7 @@ func (v *View) serverCredentials() []*metapb.Credential { return v.credentialsWh
 
 // inUse reports whether a key may be carrying the I/O of an attached volume.
 func (v *View) inUse(c *metapb.Credential) bool {
-	_, attached := v.loads.Get(c.Identity.Name)
+	_, attached := v.totals.attachedAt.Get(c.Identity.Name)
 	return attached && !isServer(c)
 }
 

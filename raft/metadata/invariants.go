@@ -114,10 +114,10 @@ func checkVolumes(v *View) error {
 	switch {
 	case !sameTree(sums.descents, v.descents):
 		return broken("the family index does not match the volumes")
-	case sums.demand != v.demand || !sameTree(sums.pinned, v.pinned) || !sameTree(sums.typed, v.typed):
+	case sums.totals.demand != v.totals.demand || !sameTree(sums.totals.pinned, v.totals.pinned) || !sameTree(sums.totals.typed, v.totals.typed):
 		return broken("the provisioned total is %v, but the volumes add up to %v", v.Promises(), sums.Promises())
-	case sums.attachments != v.attachments || !sameTree(sums.loads, v.loads):
-		return broken("the attachment count is %d, but the volumes have %d, or the counts per node differ", v.attachments, sums.attachments)
+	case sums.totals.attachments != v.totals.attachments || !sameTree(sums.totals.attachedAt, v.totals.attachedAt):
+		return broken("the attachment count is %d, but the volumes have %d, or the counts per node differ", v.totals.attachments, sums.totals.attachments)
 	}
 	return nil
 }

@@ -108,6 +108,9 @@ func (d *draft) changes(from *View) bool {
 		d.security != from.security || d.level != from.level || len(d.emitted) > 0
 }
 
+// apply runs a valid command on the draft.
+//
+//nolint:funlen // one case for each command, which is easier to read as a single list
 func (d *draft) apply(c *metapb.Command) (proto.Message, error) {
 	if d.cluster == nil && c.GetInitCluster() == nil {
 		return nil, fmt.Errorf("%w: the cluster is not initialised: start a server with --bootstrap", block.ErrPrecondition)
@@ -166,12 +169,6 @@ func (d *draft) apply(c *metapb.Command) (proto.Message, error) {
 		return result(d.cordonNode(k.CordonNode))
 	case *metapb.Command_SetDiskType:
 		return result(d.setDiskType(k.SetDiskType))
-	}
-	return d.applyIntegrity(c)
-}
-
-func (d *draft) applyIntegrity(c *metapb.Command) (proto.Message, error) {
-	switch k := c.GetKind().(type) {
 	case *metapb.Command_StartScrub:
 		return result(d.startScrub(k.StartScrub))
 	case *metapb.Command_CancelScrub:
@@ -186,12 +183,6 @@ func (d *draft) applyIntegrity(c *metapb.Command) (proto.Message, error) {
 		return nil, d.recordCorruption(k.RecordCorruption)
 	case *metapb.Command_DrainCorrupting:
 		return nil, d.drainCorrupting(k.DrainCorrupting)
-	}
-	return d.applyBackups(c)
-}
-
-func (d *draft) applyBackups(c *metapb.Command) (proto.Message, error) {
-	switch k := c.GetKind().(type) {
 	case *metapb.Command_RevertVolume:
 		return result(d.revertVolume(k.RevertVolume))
 	case *metapb.Command_UpdateLoad:

@@ -46,10 +46,12 @@ func emptyView() *View {
 		tombstones: immutable.NewSortedMap[block.VolumeID, uint64](byVolume{}),
 		consumers:  immutable.NewSortedMap[string, *metapb.Consumer](byString{}),
 		outages:    immutable.NewSortedMap[string, *metapb.Outage](byString{}),
-		pinned:     immutable.NewSortedMap[string, placement.Demand](byString{}),
-		typed:      immutable.NewSortedMap[typedRack, placement.Demand](byTypedRack{}),
-		loads:      immutable.NewSortedMap[string, int](byString{}),
 		level:      levelFirst,
+		totals: totals{
+			pinned:     immutable.NewSortedMap[string, placement.Demand](byString{}),
+			typed:      immutable.NewSortedMap[typedRack, placement.Demand](byTypedRack{}),
+			attachedAt: immutable.NewSortedMap[string, int](byString{}),
+		},
 	}
 }
 

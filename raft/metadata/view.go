@@ -33,12 +33,15 @@ type View struct {
 	events     ring
 	archive    archive // of the events that have left the ring
 	level      uint32  // the highest of the commands that made this state
+	totals     totals
+}
 
-	// Sums over the volumes.
+// totals are sums over the volumes.
+type totals struct {
 	demand      placement.Demand                                  // of volumes not restricted to a rack
 	pinned      *immutable.SortedMap[string, placement.Demand]    // of restricted volumes, by rack; never zero
 	typed       *immutable.SortedMap[typedRack, placement.Demand] // the part of both that needs a disk type; never zero
-	loads       *immutable.SortedMap[string, int]                 // attachments by node; none is zero
+	attachedAt  *immutable.SortedMap[string, int]                 // attachments by node; never zero
 	attachments int
 }
 
@@ -180,7 +183,7 @@ func (v *View) Select(after Position, limit int, keep func(*metapb.Volume) bool)
 func (v *View) VolumeCount() int { return v.volumes.Len() }
 
 // AttachmentCount is how many attachments there are.
-func (v *View) AttachmentCount() int { return v.attachments }
+func (v *View) AttachmentCount() int { return v.totals.attachments }
 
 // Grant is a volume's current grant, nil if it was never granted or is not live.
 func (v *View) Grant(id block.VolumeID) *metapb.Grant {
@@ -241,7 +244,7 @@ func (v *View) Attachment(id block.VolumeID, node string) *metapb.Attachment {
 
 // Load is how many volumes are attached to a node.
 func (v *View) Load(node string) int {
-	n, _ := v.loads.Get(node)
+	n, _ := v.totals.attachedAt.Get(node)
 	return n
 }
 
@@ -366,12 +369,12 @@ func (v *View) Provisioned() int64 { return v.Promises().Total() }
 
 // Promises returns the provisioned sizes by replica count, rack and disk type.
 func (v *View) Promises() placement.Promises {
-	p := placement.Promises{Free: v.demand, Racks: make(map[string]placement.Demand, v.pinned.Len())}
-	for rack, d := range entries(v.pinned) {
+	p := placement.Promises{Free: v.totals.demand, Racks: make(map[string]placement.Demand, v.totals.pinned.Len())}
+	for rack, d := range entries(v.totals.pinned) {
 		p.Racks[rack] = d
 	}
 	p.Types = map[string]placement.Promises{}
-	for key, d := range entries(v.typed) {
+	for key, d := range entries(v.totals.typed) {
 		of, ok := p.Types[key.diskType]
 		if !ok {
 			of.Racks = map[string]placement.Demand{}

@@ -102,12 +102,12 @@ func (d *draft) promise(v *metapb.Volume, bytes int64) {
 	p := v.Wanted()
 	rack := pinnedTo(p, v.Rack)
 	if rack == "" {
-		d.demand[p.Replicas] += bytes
+		d.totals.demand[p.Replicas] += bytes
 	} else {
-		d.pinned = addDemand(d.pinned, rack, p.Replicas, bytes)
+		d.totals.pinned = addDemand(d.totals.pinned, rack, p.Replicas, bytes)
 	}
 	if p.DiskType != "" {
-		d.typed = addDemand(d.typed, typedRack{p.DiskType, rack}, p.Replicas, bytes)
+		d.totals.typed = addDemand(d.totals.typed, typedRack{p.DiskType, rack}, p.Replicas, bytes)
 	}
 }
 

@@ -2,10 +2,8 @@ package metadata
 
 import (
 	"bufio"
-	"bytes"
 	"crypto/sha256"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"hash"
 	"io"
@@ -14,7 +12,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 const (
@@ -163,95 +160,4 @@ func (r replicas) count() int {
 func (e *encoder) tail() {
 	e.put(&metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Tail{Tail: &metapb.SnapshotTail{
 		Records: e.records, Digest: e.digest.Sum(nil)}}})
-}
-
-// Decode reads a whole snapshot and returns a state that satisfies all invariants. It returns
-// ErrNewer, after reading only the header, for a snapshot of a newer release, and ErrCorrupt for
-// anything invalid. Memory use is bounded by the actual content, not by declared lengths.
-func Decode(r io.Reader) (*View, error) {
-	var header [headerSize]byte
-	if _, err := io.ReadFull(r, header[:]); err != nil {
-		return nil, corrupt("its header is truncated: %v", err)
-	}
-	if string(header[:len(snapshotMagic)]) != snapshotMagic {
-		return nil, corrupt("it does not begin with %q", snapshotMagic)
-	}
-	format, level := binary.BigEndian.Uint32(header[8:]), binary.BigEndian.Uint32(header[12:])
-	if format > snapshotFormat || level > Level {
-		return nil, fmt.Errorf("%w: the state snapshot has format %d and feature level %d, this binary reads %d and %d: upgrade this server",
-			ErrNewer, format, level, snapshotFormat, Level)
-	}
-	if format == 0 || level == 0 {
-		return nil, corrupt("it has format %d and level %d", format, level)
-	}
-	z, err := zstd.NewReader(r, zstd.WithDecoderConcurrency(1), zstd.WithDecoderMaxWindow(maxWindow))
-	if err != nil {
-		return nil, corrupt("%v", err)
-	}
-	defer z.Close()
-	d := &decoder{r: bufio.NewReaderSize(z, 1<<16), digest: sha256.New(), load: newLoader(level)}
-	if err := d.all(); err != nil {
-		return nil, err
-	}
-	return d.load.finish()
-}
-
-func corrupt(format string, args ...any) error {
-	return fmt.Errorf("%w: the state snapshot is not usable: %s", block.ErrCorrupt, fmt.Sprintf(format, args...))
-}
-
-type decoder struct {
-	r       *bufio.Reader
-	digest  hash.Hash
-	records uint64
-	buf     bytes.Buffer
-	load    *loader
-}
-
-// all reads up to the tail, verifies it, and requires the stream to end there.
-func (d *decoder) all() error {
-	for {
-		before := d.digest.Sum(nil)
-		record, err := d.next()
-		if err != nil {
-			return err
-		}
-		if tail := record.GetTail(); tail != nil {
-			if tail.Records != d.records || !bytes.Equal(tail.Digest, before) {
-				return corrupt("its records do not match the count and digest in its tail")
-			}
-			if _, err := d.r.ReadByte(); !errors.Is(err, io.EOF) {
-				return corrupt("it has data after its tail")
-			}
-			return nil
-		}
-		d.records++
-		if err := d.load.add(record); err != nil {
-			return err
-		}
-	}
-}
-
-func (d *decoder) next() (*metapb.SnapshotRecord, error) {
-	size, err := binary.ReadUvarint(d.r)
-	switch {
-	case err != nil:
-		return nil, corrupt("it ends after %d records: %v", d.records, err)
-	case size > maxRecord:
-		return nil, corrupt("record %d claims %d bytes", d.records, size)
-	}
-	d.buf.Reset() // grows with the bytes read, not with the declared size
-	if _, err := io.CopyN(&d.buf, d.r, int64(size)); err != nil {
-		return nil, corrupt("it ends in record %d: %v", d.records, err)
-	}
-	d.digest.Write(binary.AppendUvarint(nil, size))
-	d.digest.Write(d.buf.Bytes())
-	record := &metapb.SnapshotRecord{}
-	if err := proto.Unmarshal(d.buf.Bytes(), record); err != nil {
-		return nil, corrupt("record %d: %v", d.records, err)
-	}
-	if name := unknownIn(record.ProtoReflect()); name != "" {
-		return nil, corrupt("record %d has an unknown field or value in %s", d.records, name)
-	}
-	return record, nil
 }
