@@ -9,11 +9,11 @@ import (
 	"time"
 )
 
-// Format is the version of the repository format that this package reads and writes.
-const Format = 1
+// formatVersion is the version of the repository format that this package reads and writes.
+const formatVersion = 1
 
-// ChunkSize is the unit in which a backup reads, stores and shares data.
-const ChunkSize = 1 << 20
+// chunkSize is the unit in which a backup reads, stores and shares data.
+const chunkSize = 1 << 20
 
 // Snapshot describes what a backup holds: all that a restore into another cluster needs.
 type Snapshot struct {
@@ -68,7 +68,7 @@ type Change struct {
 
 // Source is the snapshot that Create backs up.
 type Source interface {
-	// ReadAt fills p from the offset, which is a multiple of ChunkSize. Calls are concurrent.
+	// ReadAt fills p from the offset, which is a multiple of chunkSize. Calls are concurrent.
 	ReadAt(ctx context.Context, p []byte, offset int64) error
 	// Comparable reports whether Changes can compare with the snapshot of that id.
 	Comparable(ctx context.Context, snapshotID string) (bool, error)
@@ -80,7 +80,7 @@ type Source interface {
 
 // Sink receives a restored snapshot. It must read as zeros wherever Restore has not written.
 type Sink interface {
-	// WriteAt writes at most ChunkSize bytes, and does not keep p. Calls are concurrent and do not
+	// WriteAt writes at most chunkSize bytes, and does not keep p. Calls are concurrent and do not
 	// overlap. Each begins at a multiple of 64 KiB, and ends at one or at the end of the volume.
 	WriteAt(ctx context.Context, p []byte, offset int64) error
 }

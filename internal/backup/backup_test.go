@@ -46,11 +46,11 @@ func TestUnalignedChangesAndGrowthRestoreExactly(t *testing.T) {
 		size    int64
 		changes []Change
 	}{
-		{3*ChunkSize + 512, []Change{{5, 70_000, false}, {ChunkSize - 9, 20, false}, {2*ChunkSize + 300_000, 1, false}, {3 * ChunkSize, 512, false}}},
-		{3*ChunkSize + 512, []Change{{ChunkSize - 4, 2*ChunkSize + 14, true}}},
-		{4*ChunkSize + 4096, []Change{{0, 10, true}, {10, 10, false}, {4*ChunkSize + 7, 9, false}}},
-		{4*ChunkSize + 4096, nil},
-		{4*ChunkSize + 4096, []Change{{0, 4*ChunkSize + 4096, true}}},
+		{3*chunkSize + 512, []Change{{5, 70_000, false}, {chunkSize - 9, 20, false}, {2*chunkSize + 300_000, 1, false}, {3 * chunkSize, 512, false}}},
+		{3*chunkSize + 512, []Change{{chunkSize - 4, 2*chunkSize + 14, true}}},
+		{4*chunkSize + 4096, []Change{{0, 10, true}, {10, 10, false}, {4*chunkSize + 7, 9, false}}},
+		{4*chunkSize + 4096, nil},
+		{4*chunkSize + 4096, []Change{{0, 4*chunkSize + 4096, true}}},
 	} {
 		data = append(data, make([]byte, edit.size-int64(len(data)))...)
 		for _, c := range edit.changes {
@@ -183,11 +183,11 @@ func TestBadArguments(t *testing.T) {
 	for _, from := range []int64{-1, testSize + 1} {
 		expectError(t, r.Restore(ctx, b.ID, sparse{}.sink(), RestoreOptions{From: from}), block.ErrInvalid)
 	}
-	for _, size := range []int64{0, MaxSize + 1} {
+	for _, size := range []int64{0, maxSnapshotSize + 1} {
 		_, err = r.Create(ctx, Snapshot{VolumeID: "v", SnapshotID: "s", Size: size}, sourceOf(0), CreateOptions{})
 		expectError(t, err, block.ErrInvalid)
 	}
-	_, err = r.Create(ctx, snapshotOf(1), denseSource{changes: []Change{{ChunkSize, ChunkSize, true}, {0, 1, true}}}, CreateOptions{})
+	_, err = r.Create(ctx, snapshotOf(1), denseSource{changes: []Change{{chunkSize, chunkSize, true}, {0, 1, true}}}, CreateOptions{})
 	expectError(t, err, block.ErrInvalid, "out of order")
 	g.check(b.ID)
 }

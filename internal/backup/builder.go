@@ -37,7 +37,7 @@ func (b *builder) build(ctx context.Context, baseSnapshotID string) (ref, error)
 }
 
 func (b *builder) applyChanges(ctx context.Context, since string) error {
-	if err := b.report(b.next * ChunkSize); err != nil {
+	if err := b.report(b.next * chunkSize); err != nil {
 		return err
 	}
 	if since != "" {
@@ -48,7 +48,7 @@ func (b *builder) applyChanges(ctx context.Context, since string) error {
 		}
 	}
 	p := planner{size: b.snapshot.Size, relative: since != "", next: b.next, do: func(s step) error { return b.apply(ctx, s) }}
-	if from := b.next * ChunkSize; from < p.size {
+	if from := b.next * chunkSize; from < p.size {
 		if err := p.run(b.source.Changes(ctx, since, from)); err != nil {
 			return err
 		}
@@ -112,12 +112,12 @@ func (b *builder) upload(ctx context.Context, c *chunkUpload) (err error) {
 	select {
 	case buffer = <-b.buffers:
 	default:
-		buffer = make([]byte, ChunkSize)
+		buffer = make([]byte, chunkSize)
 	}
 	defer func() { b.buffers <- buffer }()
 
-	offset := c.chunk * ChunkSize
-	c.read = min(ChunkSize, b.snapshot.Size-offset)
+	offset := c.chunk * chunkSize
+	c.read = min(chunkSize, b.snapshot.Size-offset)
 	if err := b.source.ReadAt(ctx, buffer[:c.read], offset); err != nil {
 		return fmt.Errorf("reading snapshot %s at offset %d: %w", b.snapshot.SnapshotName, offset, err)
 	}
@@ -160,7 +160,7 @@ func (b *builder) record(ctx context.Context, c chunkUpload) error {
 			return err
 		}
 	}
-	return b.report(b.next * ChunkSize)
+	return b.report(b.next * chunkSize)
 }
 
 // save writes a checkpoint. It is also where a backup notices that it was deleted.

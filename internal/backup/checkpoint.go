@@ -49,7 +49,7 @@ func parseCheckpoint(key string, data []byte, size int64) (c checkpoint, err err
 		return checkpoint{}, damaged(key, "has an invalid field")
 	}
 	if open {
-		if c.chunks, err = parseTable(key, data[checkpointHeader:split], ChunkSize, shardLength(size, c.shard)); err != nil {
+		if c.chunks, err = parseTable(key, data[checkpointHeader:split], chunkSize, shardLength(size, c.shard)); err != nil {
 			return checkpoint{}, err
 		}
 	}

@@ -31,7 +31,7 @@ type codec struct {
 func newCodec(k *keys) (*codec, error) {
 	var c codec
 	var err error
-	c.encoder, err = zstd.NewWriter(nil, zstd.WithEncoderConcurrency(codecJobs), zstd.WithWindowSize(ChunkSize),
+	c.encoder, err = zstd.NewWriter(nil, zstd.WithEncoderConcurrency(codecJobs), zstd.WithWindowSize(chunkSize),
 		zstd.WithSingleSegment(true), zstd.WithZeroFrames(true), zstd.WithEncoderCRC(false))
 	if err == nil {
 		c.decoder, err = zstd.NewReader(nil, zstd.WithDecoderConcurrency(codecJobs), zstd.WithDecodeAllCapLimit(true),

@@ -35,7 +35,7 @@ type encryption struct {
 type keys struct{ cipher, hash, check []byte }
 
 func newConfig(secret []byte, cost int) (config, error) {
-	c := config{Format: Format, Nonce: randomBytes(16)}
+	c := config{Format: formatVersion, Nonce: randomBytes(16)}
 	if secret == nil {
 		return c, nil
 	}
@@ -71,8 +71,8 @@ func checkFormat(key string, data []byte) error {
 	if err := json.Unmarshal(data, &header); err != nil || header.Format < 1 {
 		return damaged(key, "is not JSON with a format version")
 	}
-	if header.Format > Format {
-		return fmt.Errorf("%w: object %s has backup format %d, and this program reads format %d; use a newer gabion", block.ErrFormat, key, header.Format, Format)
+	if header.Format > formatVersion {
+		return fmt.Errorf("%w: object %s has backup format %d, and this program reads format %d; use a newer gabion", block.ErrFormat, key, header.Format, formatVersion)
 	}
 	return nil
 }

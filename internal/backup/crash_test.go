@@ -94,7 +94,7 @@ func TestKilledRestoreResumes(t *testing.T) {
 		if err == nil && from != testSize {
 			t.Fatalf("the restore ended at offset %d with error %v", from, err)
 		}
-		maps.DeleteFunc(got, func(chunk int64, _ string) bool { return chunk*ChunkSize >= from }) // not flushed
+		maps.DeleteFunc(got, func(chunk int64, _ string) bool { return chunk*chunkSize >= from }) // not flushed
 		rest := sparse{}
 		must(t, g.process(nil).Restore(t.Context(), b.ID, rest.sink(), RestoreOptions{From: from}))
 		written := len(got) + len(rest)
@@ -215,11 +215,11 @@ func TestRestoreOfADeletedBackupReportsNoDamage(t *testing.T) {
 
 func TestCanceledBackupSavesItsProgress(t *testing.T) {
 	g := newRig(t, nil)
-	g.template.checkpointEvery = MaxSize
+	g.template.checkpointEvery = maxSnapshotSize
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	_, err := g.process(nil).Create(ctx, snapshotOf(0), sourceOf(0), CreateOptions{Progress: func(p Progress) error {
-		if p.Data == 3*ChunkSize {
+		if p.Data == 3*chunkSize {
 			cancel()
 		}
 		return nil

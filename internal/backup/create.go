@@ -155,7 +155,7 @@ func (c creation) chooseBase(ctx context.Context, newestFirst []known) (*known, 
 func (c creation) start(ctx context.Context, base *known) (known, checkpoint, error) {
 	id := newID(groupOf(c.snapshot.VolumeID))
 	k := known{id: id, state: Unfinished, record: record{
-		Format: Format, ID: id.String(), Snapshot: c.snapshot, StartedAt: c.r.now().UTC(), Chain: id.String(),
+		Format: formatVersion, ID: id.String(), Snapshot: c.snapshot, StartedAt: c.r.now().UTC(), Chain: id.String(),
 	}}
 	if base != nil {
 		k.Chain, k.Base, k.BaseSnapshotID, k.Root = base.Chain, base.ID, base.SnapshotID, base.Root

@@ -58,8 +58,8 @@ func TestVerifyReportsAllDamageWithItsRange(t *testing.T) {
 	delete(g.objects, last)
 	report, err := g.process(nil).Verify(t.Context(), b.ID, nil)
 	expectError(t, err, block.ErrCorrupt)
-	want := []Damage{{first, ChunkSize, ChunkSize, "does not match the hash in its name"}, {last, 2049 * ChunkSize, 4096, "is missing"}}
-	if !slices.Equal(report.Damage, want) || report.Bytes != 2*ChunkSize {
+	want := []Damage{{first, chunkSize, chunkSize, "does not match the hash in its name"}, {last, 2049 * chunkSize, 4096, "is missing"}}
+	if !slices.Equal(report.Damage, want) || report.Bytes != 2*chunkSize {
 		t.Fatalf("got %+v", report)
 	}
 }

@@ -54,17 +54,17 @@ func FuzzRecords(f *testing.F) {
 	must(f, err)
 	configuration, err := json.Marshal(c)
 	must(f, err)
-	manifest, err := json.Marshal(record{Format: Format, ID: id.String(), Chain: id.String(), Snapshot: snapshotOf(0), Root: &ref{}})
+	manifest, err := json.Marshal(record{Format: formatVersion, ID: id.String(), Chain: id.String(), Snapshot: snapshotOf(0), Root: &ref{}})
 	must(f, err)
 	f.Add(configuration)
 	f.Add(manifest)
 	f.Fuzz(func(t *testing.T, data []byte) {
 		rec, recordErr := parseRecord(id, manifestRecord, data)
-		if recordErr == nil && (rec.Root == nil || rec.Size <= 0 || rec.Size > MaxSize) {
+		if recordErr == nil && (rec.Root == nil || rec.Size <= 0 || rec.Size > maxSnapshotSize) {
 			t.Fatalf("accepted %+v", rec)
 		}
 		c, configErr := parseConfig(data)
-		if configErr == nil && (c.Format != Format || c.Encryption != nil && c.Encryption.Cost > maxCost) {
+		if configErr == nil && (c.Format != formatVersion || c.Encryption != nil && c.Encryption.Cost > maxCost) {
 			t.Fatalf("accepted %+v", c)
 		}
 		for _, err := range []error{recordErr, configErr} {
@@ -104,7 +104,7 @@ func FuzzPlanner(f *testing.F) {
 	f.Add([]byte("\x00\x01\x02\x02\x02\x02\x02\x02\x02\x00\x00\x00\x00\x00\x00\x00\x02\x02"), true, uint8(0))
 	f.Add([]byte("\x00\x00\x00\x00\x00\x01\x02\x02\x02\x02\x02\x02\x00"), false, uint8(1))
 	f.Fuzz(func(t *testing.T, quarters []byte, relative bool, from uint8) {
-		const quarter, unchanged, written, zeroed = ChunkSize / 4, 0, 1, 2
+		const quarter, unchanged, written, zeroed = chunkSize / 4, 0, 1, 2
 		var source denseSource
 		for i, kind := range quarters {
 			if kind %= 3; kind != unchanged && i > 0 && kind == quarters[i-1]%3 {

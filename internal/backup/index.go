@@ -9,12 +9,12 @@ import (
 
 const (
 	shardChunks = 1024
-	shardSize   = shardChunks * ChunkSize
+	shardSize   = shardChunks * chunkSize
 	maxShards   = 1 << 18
 	entrySize   = 48
 
-	// MaxSize is the size of the largest snapshot that the format holds: 256 TiB.
-	MaxSize = maxShards * shardSize
+	// maxSnapshotSize is the size of the largest snapshot that the format holds: 256 TiB.
+	maxSnapshotSize = maxShards * shardSize
 )
 
 // ref names a data object within its place.
@@ -99,7 +99,7 @@ func (r *Repository) readShard(ctx context.Context, g group, shard uint32, at re
 	if err != nil {
 		return nil, err
 	}
-	return parseTable(g.key(place(shard), at), data, ChunkSize, shardLength(size, shard))
+	return parseTable(g.key(place(shard), at), data, chunkSize, shardLength(size, shard))
 }
 
 // checkPresent reads an index, and checks in listings that all its chunks exist. It calls checked

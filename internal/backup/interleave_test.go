@@ -68,7 +68,7 @@ func TestInterleavedProcesses(t *testing.T) {
 
 // run favors one process for a while, so that the others stay frozen for whole operations.
 func (s *scheduler) run() {
-	favorite, patience := 0, []int{3, 20, 60}[s.random.IntN(3)]
+	favorite, turnLength := 0, []int{3, 20, 60}[s.random.IntN(3)]
 	for synctest.Wait(); ; synctest.Wait() {
 		s.mu.Lock()
 		if len(s.queue) == 0 {
@@ -77,7 +77,7 @@ func (s *scheduler) run() {
 		}
 		slices.SortFunc(s.queue, func(a, b waiting) int { return cmp.Or(a.process-b.process, cmp.Compare(a.name, b.name)) })
 		i := slices.IndexFunc(s.queue, func(w waiting) bool { return w.process == favorite })
-		if i < 0 || s.random.IntN(patience) == 0 {
+		if i < 0 || s.random.IntN(turnLength) == 0 {
 			i = s.random.IntN(len(s.queue))
 		}
 		w := s.queue[i]

@@ -16,8 +16,8 @@ type marking struct {
 	unneeded map[string]bool // keys of deleted backups' objects that no live one has claimed so far
 	places   map[place]bool  // where those lie
 	visited  map[shardRef]bool
-	doubtful map[place]bool // a damaged index may refer to anything here
-	doubtAll bool
+	keepAt   map[place]bool // a damaged index may refer to anything here
+	keepAll  bool
 	blocked  error
 }
 
@@ -27,7 +27,7 @@ type shardRef struct {
 }
 
 func newMarking(r *Repository, g group, live []known, batch []candidate) *marking {
-	m := &marking{r: r, group: g, unneeded: map[string]bool{}, places: map[place]bool{}, visited: map[shardRef]bool{}, doubtful: map[place]bool{}}
+	m := &marking{r: r, group: g, unneeded: map[string]bool{}, places: map[place]bool{}, visited: map[shardRef]bool{}, keepAt: map[place]bool{}}
 	alive, chains := map[backupID]bool{}, map[backupID]bool{}
 	for _, k := range live {
 		alive[k.id], chains[k.chain()] = true, true
@@ -50,7 +50,7 @@ func (m *marking) mark(ctx context.Context, k known) error {
 	case len(m.places) == 0:
 		return nil
 	case k.state == Unreadable:
-		m.doubtAll = true
+		m.keepAll = true
 		m.block(k, k.problem)
 		return nil
 	case k.Root == nil:
@@ -59,8 +59,8 @@ func (m *marking) mark(ctx context.Context, k known) error {
 	delete(m.unneeded, m.group.key(rootPlace, *k.Root))
 	root, err := m.r.readRoot(ctx, m.group, *k.Root, k.Size)
 	if err != nil {
-		keep, err := m.judge(ctx, k, err)
-		m.doubtAll = m.doubtAll || keep
+		keep, err := m.handleUnreadable(ctx, k, err)
+		m.keepAll = m.keepAll || keep
 		return err
 	}
 	if len(m.visited) > m.r.collectBatch {
@@ -87,8 +87,8 @@ func (m *marking) addShard(ctx context.Context, work *pipeline, k known, at shar
 	}, func() error {
 		p := place(at.shard)
 		if readErr != nil {
-			keep, err := m.judge(ctx, k, readErr)
-			m.doubtful[p] = m.doubtful[p] || keep
+			keep, err := m.handleUnreadable(ctx, k, readErr)
+			m.keepAt[p] = m.keepAt[p] || keep
 			return err
 		}
 		m.visited[at] = true
@@ -100,9 +100,9 @@ func (m *marking) addShard(ctx context.Context, work *pipeline, k known, at shar
 	})
 }
 
-// judge decides what follows if an index object of k cannot be read: a new census if k has changed,
-// and otherwise whether to keep all that the object might refer to.
-func (m *marking) judge(ctx context.Context, k known, cause error) (keep bool, err error) {
+// handleUnreadable decides what follows if an index object of k cannot be read: a new census if k
+// has changed, and otherwise whether to keep all that the object might refer to.
+func (m *marking) handleUnreadable(ctx context.Context, k known, cause error) (keep bool, err error) {
 	if !isDamage(cause) {
 		return false, cause
 	}
@@ -132,7 +132,7 @@ func (m *marking) block(k known, cause error) {
 func (m *marking) garbage(batch []candidate) []candidate {
 	var garbage []candidate
 	for _, o := range batch {
-		if m.unneeded[o.key] && (o.record != "" || !m.doubtAll && !m.doubtful[o.place]) {
+		if m.unneeded[o.key] && (o.record != "" || !m.keepAll && !m.keepAt[o.place]) {
 			garbage = append(garbage, o)
 		}
 	}

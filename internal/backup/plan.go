@@ -8,7 +8,7 @@ import (
 )
 
 // chunksIn returns the number of chunks that that many bytes touch.
-func chunksIn(size int64) int64 { return (size + ChunkSize - 1) / ChunkSize }
+func chunksIn(size int64) int64 { return (size + chunkSize - 1) / chunkSize }
 
 // step is a range of chunks to read, or to record as zero.
 type step struct {
@@ -50,7 +50,7 @@ func (p *planner) run(changes iter.Seq2[Change, error]) error {
 }
 
 func (p *planner) change(start, end int64, zero bool) error {
-	touched := step{first: start / ChunkSize, end: chunksIn(end)}
+	touched := step{first: start / chunkSize, end: chunksIn(end)}
 	switch {
 	case !p.relative && zero:
 		return nil
@@ -59,7 +59,7 @@ func (p *planner) change(start, end int64, zero bool) error {
 	case !zero:
 		return p.emit(touched)
 	}
-	covered := step{chunksIn(start), end / ChunkSize, true}
+	covered := step{chunksIn(start), end / chunkSize, true}
 	if end == p.size {
 		covered.end = touched.end
 	}

@@ -54,7 +54,7 @@ func (s Snapshot) validate() error {
 	switch {
 	case s.VolumeID == "" || s.SnapshotID == "":
 		return fmt.Errorf("%w: a backup needs the ids of a volume and a snapshot", block.ErrInvalid)
-	case s.Size <= 0 || s.Size > MaxSize:
+	case s.Size <= 0 || s.Size > maxSnapshotSize:
 		return fmt.Errorf("%w: a backup holds from 1 byte to 256 TiB, not %d bytes", block.ErrInvalid, s.Size)
 	case len(text) > 4096:
 		return fmt.Errorf("%w: the names and ids of a backup exceed 4096 bytes", block.ErrTooLarge)

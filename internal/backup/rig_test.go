@@ -21,7 +21,7 @@ import (
 
 const (
 	testSecret = "correct horse battery staple"
-	testSize   = 2*shardSize + ChunkSize + 4096 // three shards; the last chunk is short
+	testSize   = 2*shardSize + chunkSize + 4096 // three shards; the last chunk is short
 )
 
 // sparse is a volume's content: a text at the start of some chunks, and zeros elsewhere.
@@ -57,7 +57,7 @@ func sourceOf(n int) *sparseSource { return &sparseSource{history: history(), n:
 func (s *sparseSource) ReadAt(_ context.Context, p []byte, offset int64) error {
 	s.reads.Add(1)
 	clear(p)
-	copy(p, s.history[s.n][offset/ChunkSize])
+	copy(p, s.history[s.n][offset/chunkSize])
 	return nil
 }
 
@@ -72,7 +72,7 @@ func (s *sparseSource) Changes(_ context.Context, since string, _ int64) iter.Se
 	maps.Copy(both, before)
 	return func(yield func(Change, error) bool) {
 		for _, chunk := range slices.Sorted(maps.Keys(both)) {
-			if now[chunk] != before[chunk] && !yield(Change{chunk * ChunkSize, ChunkSize, now[chunk] == ""}, nil) {
+			if now[chunk] != before[chunk] && !yield(Change{chunk * chunkSize, chunkSize, now[chunk] == ""}, nil) {
 				return
 			}
 		}
@@ -95,11 +95,11 @@ func (s *sinkFunc) WriteAt(_ context.Context, p []byte, offset int64) error {
 func (s sparse) sink() Sink {
 	return &sinkFunc{write: func(p []byte, offset int64) {
 		end := bytes.IndexByte(p, 0)
-		if offset%ChunkSize != 0 || end < 0 || bytes.Count(p, []byte{0}) != len(p)-end {
+		if offset%chunkSize != 0 || end < 0 || bytes.Count(p, []byte{0}) != len(p)-end {
 			s[-1] = "unexpected write"
 			return
 		}
-		s[offset/ChunkSize] = string(p[:end])
+		s[offset/chunkSize] = string(p[:end])
 	}}
 }
 
@@ -116,7 +116,7 @@ func newRig(t *testing.T, secret []byte) *rig {
 	must(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4))
 	r, err := open(t.Context(), memoryStore{memory: m}, secret)
 	must(t, err)
-	r.workers, r.checkpointEvery = 1, ChunkSize
+	r.workers, r.checkpointEvery = 1, chunkSize
 	return &rig{m, t, *r}
 }
 

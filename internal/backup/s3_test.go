@@ -128,7 +128,7 @@ func TestS3BackupsSurviveErrorsAndLongListings(t *testing.T) {
 	// An outage ends the first attempt, and the second resumes it.
 	source := &sparseSource{history: snapshots}
 	_, err := r.Create(ctx, snapshotOf(0), source, CreateOptions{Progress: func(p Progress) error {
-		if p.Offset == 500*ChunkSize {
+		if p.Offset == 500*chunkSize {
 			proxy.every.Store(1)
 		}
 		return nil

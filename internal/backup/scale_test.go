@@ -25,7 +25,7 @@ func (s *generatedSource) ReadAt(_ context.Context, p []byte, offset int64) erro
 	var seed [32]byte
 	binary.BigEndian.PutUint64(seed[:], uint64(offset))
 	for _, piece := range s.pieces {
-		if piece.Offset < offset+ChunkSize && offset < piece.Offset+piece.Length {
+		if piece.Offset < offset+chunkSize && offset < piece.Offset+piece.Length {
 			seed[8] = 1
 		}
 	}
@@ -59,8 +59,8 @@ func backUpTwice(t *testing.T, r *Repository, source *generatedSource, between f
 		return b
 	}
 	first = backUp(0)
-	for offset := int64(4096); offset < source.size; offset += 100 * ChunkSize {
-		source.pieces = append(source.pieces, Change{Offset: offset, Length: ChunkSize})
+	for offset := int64(4096); offset < source.size; offset += 100 * chunkSize {
+		source.pieces = append(source.pieces, Change{Offset: offset, Length: chunkSize})
 	}
 	between()
 	return first, backUp(1)
@@ -78,10 +78,10 @@ func (s *countingStore) put(ctx context.Context, key string, data []byte) error 
 }
 
 func TestRewritingOnePercentCostsAtMostThree(t *testing.T) {
-	source := &generatedSource{size: 100 * ChunkSize, noise: 16 << 10}
+	source := &generatedSource{size: 100 * chunkSize, noise: 16 << 10}
 	r := newRig(t, nil).process(nil)
 	if soak() {
-		source = &generatedSource{size: 4 << 30, noise: ChunkSize}
+		source = &generatedSource{size: 4 << 30, noise: chunkSize}
 		var err error
 		r, err = OpenOrCreate(t.Context(), Target{URL: t.TempDir(), Init: true, KeyFile: writeFile(t, testSecret)})
 		must(t, err)

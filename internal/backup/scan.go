@@ -40,7 +40,7 @@ func (s *scan) run(ctx context.Context) error {
 			return err
 		}
 		for _, slot := range chunks.slots() {
-			if err := s.addChunk(ctx, work, start+int64(slot)*ChunkSize, chunks[slot]); err != nil {
+			if err := s.addChunk(ctx, work, start+int64(slot)*chunkSize, chunks[slot]); err != nil {
 				return err
 			}
 		}
@@ -52,7 +52,7 @@ func (s *scan) run(ctx context.Context) error {
 }
 
 func (s *scan) addChunk(ctx context.Context, work *pipeline, offset int64, e entry) error {
-	length := min(ChunkSize, s.Size-offset)
+	length := min(chunkSize, s.Size-offset)
 	if offset+length <= s.from {
 		return nil
 	}

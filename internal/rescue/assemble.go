@@ -32,7 +32,7 @@ type Counts struct {
 type Result struct {
 	Volume // its Ranges include those that only reading the data reveals
 	Counts
-	File    string `json:"file"`                   // has IncompleteSuffix if there are Ranges
+	File    string `json:"file"`                   // has incompleteSuffix if there are Ranges
 	Resumed int64  `json:"resumed_from,omitempty"` // the offset up to which an earlier run had come
 }
 

@@ -61,7 +61,7 @@ func newLab(t *testing.T, records bool) *lab {
 	if records {
 		l.record("abc")
 	}
-	l.settle("abc")
+	l.markClean("abc")
 	return l
 }
 
@@ -119,8 +119,8 @@ func (l *lab) flushed(names string, off int64, blocks int, fill byte) {
 	copy(l.model[off:], l.write(names, off, blocks, fill))
 }
 
-// settle stores the checksums and clears the dirty bits, as an idle primary does.
-func (l *lab) settle(names string) {
+// markClean stores the checksums and clears the dirty bits, as an idle primary does.
+func (l *lab) markClean(names string) {
 	for _, name := range names {
 		check(l.t, l.image(name).ClearMarks(1, image.Behind|image.Unflushed))
 	}
@@ -182,7 +182,7 @@ func (l *lab) verify(r Result, problems string) {
 	}
 	file := l.output
 	if problems != "" {
-		file += IncompleteSuffix
+		file += incompleteSuffix
 	}
 	if left, _ := filepath.Glob(l.output + "*"); r.File != file || len(left) != 1 {
 		l.t.Errorf("the image is %s among %q, want only %s", r.File, left, file)

@@ -16,7 +16,7 @@ import (
 
 // The suffixes of the files beside the output.
 const (
-	IncompleteSuffix = ".incomplete" // a finished image in which some range has a problem
+	incompleteSuffix = ".incomplete" // a finished image in which some range has a problem
 	partialSuffix    = ".partial"    // the image while it is being written
 	checkpointSuffix = ".partial.json"
 )
@@ -59,7 +59,7 @@ type output struct {
 
 // openOutput continues the partial image of the same source, or else starts a new one.
 func openOutput(path, source string, size int64) (*output, error) {
-	for _, taken := range []string{path, path + IncompleteSuffix} {
+	for _, taken := range []string{path, path + incompleteSuffix} {
 		if err := mustNotExist(taken); err != nil {
 			return nil, err
 		}
@@ -149,7 +149,7 @@ func (o *output) save() error {
 func (o *output) finish(whole bool) (string, error) {
 	final := o.path
 	if !whole {
-		final += IncompleteSuffix
+		final += incompleteSuffix
 	}
 	if err := o.save(); err != nil {
 		return "", err

@@ -53,7 +53,7 @@ func TestResume(t *testing.T) {
 func TestNothingIsOverwritten(t *testing.T) {
 	l := newLab(t, true)
 	d := l.mustOpen("abc")
-	for _, suffix := range []string{"", IncompleteSuffix, partialSuffix, checkpointSuffix} {
+	for _, suffix := range []string{"", incompleteSuffix, partialSuffix, checkpointSuffix} {
 		file := l.output + suffix
 		check(t, os.WriteFile(file, []byte("precious"), 0o600))
 		_, err := d.Assemble(t.Context(), labVolume, l.output, nil)

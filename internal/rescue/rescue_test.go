@@ -38,7 +38,7 @@ func TestReplicaThatIsOut(t *testing.T) {
 	l.record("ac")
 	l.flushed("a", 0, 1, 'n')
 	l.flushed("c", group, 1, 'n')
-	l.settle("ac")
+	l.markClean("ac")
 	mentions(t, l.rescue("bac", "").Notes, "the replica on /b is stale")
 	l.rescue("ac", "")
 
@@ -79,7 +79,7 @@ func TestFormat1(t *testing.T) {
 	l.rescue("abc", "conflict 0+1, unproven 0+2048, unproven 2048+1024")
 
 	check(t, l.image('b').Seal(2, 1))
-	l.settle("b")
+	l.markClean("b")
 	l.rescue("abc", "unproven 0+2048, unproven 2048+1024")
 }
 
@@ -106,7 +106,7 @@ func TestDiskRestoredFromAnOldCopy(t *testing.T) {
 				l := newLab(t, true)
 				c.advance(l)
 				l.flushed(current[:1], 0, 1, 'n')
-				l.settle(current)
+				l.markClean(current)
 				l.rescue("abc", c.problems)
 			})
 		}
@@ -120,7 +120,7 @@ func TestOldCopyTakenUnderLoad(t *testing.T) {
 	check(t, errors.Join(l.image('a').Checkpoint(), l.image('a').Checkpoint()))
 	l.record("bc")
 	l.flushed("b", 0, 1, 'n')
-	l.settle("b")
+	l.markClean("b")
 	mentions(t, l.rescue("abc", "").Notes, "/a lacks the newest layout record")
 }
 

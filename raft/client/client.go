@@ -34,8 +34,8 @@ import (
 const maxMessage = 64 << 20
 
 const (
-	// connectPatience is how long calls wait for a connection before they try the next server.
-	connectPatience = 2 * time.Second
+	// connectTimeout is how long calls wait for a connection before they try the next server.
+	connectTimeout = 2 * time.Second
 	// handshakeTimeout is how long that connection may continue in the background. Servers allow a
 	// handshake as much.
 	handshakeTimeout = 10 * time.Second
@@ -99,7 +99,7 @@ func DialOptions() []grpc.DialOption {
 		grpc.WithNoProxy(), // like Raft and NBD; a proxy would also see the attachment tokens
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessage)),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 3 * time.Second}),
-		connectWithin(connectPatience),
+		connectWithin(connectTimeout),
 	}
 }
 
@@ -123,7 +123,7 @@ type server struct {
 func (s *server) ready(ctx context.Context) error {
 	now := time.Now()
 	since := cmp.Or(s.awaited.Load(), &now)
-	connecting, cancel := context.WithDeadline(ctx, since.Add(connectPatience))
+	connecting, cancel := context.WithDeadline(ctx, since.Add(connectTimeout))
 	defer cancel()
 	err := s.conn.Ready(connecting)
 	if !ended(err) {
@@ -196,7 +196,7 @@ func (l *list) Invoke(ctx context.Context, method string, args, reply any, opts 
 			return err
 		}
 		failed.note(s, err)
-		if !again(err, kind) || failed.refusal != nil && failed.shutOut >= refusalRounds*len(l.servers) {
+		if !retryable(err, kind) || failed.refusal != nil && failed.shutOut >= refusalRounds*len(l.servers) {
 			return failed.cause(err)
 		}
 		l.pass(at)
@@ -249,8 +249,8 @@ func answered(err error) bool {
 	return errors.As(err, &e) && e.Answered()
 }
 
-// again reports whether repeating a call after err is right.
-func again(err error, kind kind) bool {
+// retryable reports whether repeating a call after err is right.
+func retryable(err error, kind kind) bool {
 	switch {
 	case channel.IsRefusal(err):
 		return true
@@ -262,7 +262,7 @@ func again(err error, kind kind) bool {
 	return false
 }
 
-// ended reports whether the caller's own patience is at an end.
+// ended reports whether the caller's context has expired or was cancelled.
 func ended(err error) bool {
 	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)
 }

@@ -27,14 +27,16 @@ type move struct {
 func (m *moved) now(id hraft.ServerID, logged hraft.ServerAddress) hraft.ServerAddress {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if at, told := m.by[id]; told && (at.from == logged || logged == nowhere(id)) {
+	if at, told := m.by[id]; told && (at.from == logged || logged == placeholderAddress(id)) {
 		return at.to
 	}
 	return logged
 }
 
-// nowhere is the placeholder for a member whose address was taken by another.
-func nowhere(id hraft.ServerID) hraft.ServerAddress { return hraft.ServerAddress("moved:" + id) }
+// placeholderAddress is the placeholder for a member whose address was taken by another.
+func placeholderAddress(id hraft.ServerID) hraft.ServerAddress {
+	return hraft.ServerAddress("moved:" + id)
+}
 
 // Find records another member's current address. said is true if that member announced it.
 func (n *Node) Find(node, address string, said bool) {

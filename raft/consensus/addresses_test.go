@@ -15,7 +15,7 @@ func TestB129AllAddressesChanged(t *testing.T) {
 	if _, err := c.do(t.Context(), "a 1"); err != nil {
 		t.Fatal(err)
 	}
-	c.settled()
+	c.converged()
 	for name := range c.configs {
 		c.stop(name)
 	}
@@ -43,7 +43,7 @@ func TestB129AllAddressesChanged(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if got := c.settled(); got["a"] != "2" {
+	if got := c.converged(); got["a"] != "2" {
 		t.Errorf("%v", got)
 	}
 	for _, s := range leader.raft.GetConfiguration().Configuration().Servers {

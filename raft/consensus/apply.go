@@ -32,11 +32,11 @@ func (n *Node) Apply(ctx context.Context, command []byte) (response any, index u
 		n.gate.leave()
 		return nil, 0, fmt.Errorf("%w: %w", block.ErrUnavailable, n.storageError())
 	}
-	future, done, err := n.submit(func() hraft.ApplyFuture { return n.raft.Apply(wrap(command), patience(ctx)) })
+	future, done, err := n.submit(func() hraft.ApplyFuture { return n.raft.Apply(wrap(command), enqueueTimeout(ctx)) })
 	if err != nil {
 		return nil, 0, outcome(err)
 	}
-	switch err := n.outwait(ctx, done); {
+	switch err := n.awaitUnlessHung(ctx, done); {
 	case err != nil && errors.Is(err, ctx.Err()):
 		return nil, 0, fmt.Errorf("%w: the command was submitted and may still be committed: %w", block.ErrUnknown, err)
 	case err != nil:
@@ -68,15 +68,15 @@ func (n *Node) submit(request func() hraft.ApplyFuture) (hraft.ApplyFuture, <-ch
 		done <- future.Error()
 	})
 	n.gate.leave()
-	if err := n.outwait(context.Background(), accepted); err != nil {
+	if err := n.awaitUnlessHung(context.Background(), accepted); err != nil {
 		return nil, nil, err
 	}
 	return future, done, nil
 }
 
-// outwait waits for a result of Raft's main loop. The loop may hang in a write, so it gives up when
-// that has lasted too long, or another leader appears.
-func (n *Node) outwait(ctx context.Context, done <-chan error) error {
+// awaitUnlessHung waits for a result of Raft's main loop. The loop may hang in a write, so it gives
+// up when that has lasted too long, or another leader appears.
+func (n *Node) awaitUnlessHung(ctx context.Context, done <-chan error) error {
 	for {
 		_, changed := n.leadership.get()
 		if _, replaced := n.successor(); replaced {
@@ -110,7 +110,7 @@ func outcome(err error) error {
 	}
 }
 
-func patience(ctx context.Context) time.Duration {
+func enqueueTimeout(ctx context.Context) time.Duration {
 	if deadline, ok := ctx.Deadline(); ok {
 		return max(min(time.Until(deadline), acceptance), time.Millisecond)
 	}

@@ -170,7 +170,7 @@ func TestServersJoin(t *testing.T) {
 		f.counted(want.voters, want.learners)
 	}
 	f.must("b 2")
-	if got := f.settled(); got["a"] != "1" || got["b"] != "2" {
+	if got := f.converged(); got["a"] != "1" || got["b"] != "2" {
 		t.Errorf("%v", got)
 	}
 	for name, config := range f.configs {
@@ -187,7 +187,7 @@ func TestServersJoin(t *testing.T) {
 	name := f.voter()
 	f.stop(name)
 	f.start(name)
-	f.settled()
+	f.converged()
 	f.stop(name)
 	config := f.configs[name]
 	for _, dir := range []string{"log", "snapshots"} {
@@ -205,7 +205,7 @@ func TestServersJoin(t *testing.T) {
 func TestJoinerIsNotBlank(t *testing.T) {
 	f := newFleet(t, "r1", "r2")
 	f.must("a 1")
-	f.settled()
+	f.converged()
 	path := filepath.Join(f.configs["n2"].Dir, identityFile)
 	for deadline := time.Now().Add(20 * time.Second); ; time.Sleep(5 * time.Millisecond) {
 		id, err := readIdentity(path)
@@ -241,7 +241,7 @@ func TestB115VotersDie(t *testing.T) {
 	}
 	f.counted(5, 1)
 	f.must("d 4")
-	if got := f.settled(); len(got) != 4 {
+	if got := f.converged(); len(got) != 4 {
 		t.Errorf("%v", got)
 	}
 }
@@ -289,7 +289,7 @@ func TestAddressChanges(t *testing.T) {
 		s.Address = config.Listen
 		f.registry.servers[name] = s
 		f.registry.mu.Unlock()
-		if got := f.settled(); got[name] != "away" {
+		if got := f.converged(); got[name] != "away" {
 			t.Errorf("%s has %v", name, got)
 		}
 	}
@@ -301,7 +301,7 @@ func TestH81MixedCluster(t *testing.T) {
 	f := newFleet(t, "r1", "r2", "r3")
 	f.counted(3, 0)
 	f.must("a 1")
-	f.settled()
+	f.converged()
 	name := f.voter()
 	old := f.nodes[name]
 	for other, m := range f.lists {
@@ -320,7 +320,7 @@ func TestH81MixedCluster(t *testing.T) {
 	f.stop(name)
 	f.newer = true
 	f.start(name)
-	if got := f.settled(); got["newer"] != "b" || got["c"] != "3" {
+	if got := f.converged(); got["newer"] != "b" || got["c"] != "3" {
 		t.Errorf("%v", got)
 	}
 }

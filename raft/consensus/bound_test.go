@@ -31,7 +31,7 @@ func TestB125B159LogIsBounded(t *testing.T) {
 		})
 	}
 	wait.Wait()
-	settle := func() Stats {
+	awaitCompaction := func() Stats {
 		t.Helper()
 		var s Stats
 		for deadline := time.Now().Add(20 * time.Second); time.Now().Before(deadline); time.Sleep(5 * time.Millisecond) {
@@ -41,14 +41,14 @@ func TestB125B159LogIsBounded(t *testing.T) {
 		}
 		return s
 	}
-	after := settle()
+	after := awaitCompaction()
 	if after.LastLog < uint64(50*each) || after.LogBytes > 4<<20 || after.StableBytes > 1<<20 || len(snapshotFiles(t, c.Dir)) > keptSnapshots+1 { // one may just be replaced
 		t.Errorf("after the burst: %+v", after)
 	}
 	for i := range trickle {
 		put(t, n, fmt.Sprintf("k%d", i%1000), strings.Repeat("w", 100))
 	}
-	if s := settle(); s.LastLog-s.FirstLog > 2500 || s.LogBytes > 1<<20 || s.SnapshotIndex == 0 {
+	if s := awaitCompaction(); s.LastLog-s.FirstLog > 2500 || s.LogBytes > 1<<20 || s.SnapshotIndex == 0 {
 		t.Errorf("after the trickle: %+v", s)
 	}
 	if again := timed(t, n, "again"); again > 10*fresh+50*time.Millisecond { // wide: the machine is shared

@@ -41,7 +41,7 @@ func TestB124LeaderWithFullDisk(t *testing.T) {
 		}
 	}
 	old.logs.before.Store(func() error { return nil })
-	if got := c.settled(); got["a"] != "2" {
+	if got := c.converged(); got["a"] != "2" {
 		t.Errorf("%v", got)
 	}
 }
@@ -74,7 +74,7 @@ func TestB132FollowerAfterOneFailedAppend(t *testing.T) {
 	if _, err := c.do(t.Context(), "a 1"); err != nil {
 		t.Fatal(err)
 	}
-	c.settled()
+	c.converged()
 	leader := c.leader()
 	var follower *Node
 	for _, n := range c.all() {
@@ -96,7 +96,7 @@ func TestB132FollowerAfterOneFailedAppend(t *testing.T) {
 		t.Fatal(err)
 	}
 	<-failed
-	if got := c.settled(); got["a"] != "2" {
+	if got := c.converged(); got["a"] != "2" {
 		t.Errorf("%v", got)
 	}
 }

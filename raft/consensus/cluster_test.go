@@ -120,8 +120,8 @@ func (c *cluster) do(ctx context.Context, command string) (any, error) {
 	}
 }
 
-// settled waits until all nodes have applied the same, and returns it.
-func (c *cluster) settled() map[string]string {
+// converged waits until all nodes have applied the same, and returns it.
+func (c *cluster) converged() map[string]string {
 	c.t.Helper()
 	for deadline := time.Now().Add(40 * time.Second); time.Now().Before(deadline); time.Sleep(5 * time.Millisecond) {
 		leader := c.leader()
@@ -191,7 +191,7 @@ func TestB122LeadershipLostIsNotNotApplied(t *testing.T) {
 	wait.Wait()
 	close(stop)
 	killer.Wait()
-	if got := c.settled(); !maps.Equal(got, want) {
+	if got := c.converged(); !maps.Equal(got, want) {
 		t.Errorf("state %v\nwant %v", got, want)
 	}
 }
@@ -221,7 +221,7 @@ func TestH79LeaderHangs(t *testing.T) {
 		t.Errorf("a linearizable read of the old leader: %v", err)
 	}
 	release()
-	if got := c.settled(); got["a"] != "2" {
+	if got := c.converged(); got["a"] != "2" {
 		t.Errorf("%v", got)
 	}
 }
@@ -245,13 +245,13 @@ func TestSnapshotInstalled(t *testing.T) {
 		}
 	}
 	c.start(away)
-	if got := c.settled(); len(got) != 500 {
+	if got := c.converged(); len(got) != 500 {
 		t.Errorf("%d keys", len(got))
 	}
 	// It can also restart from its directory.
 	c.stop(away)
 	c.start(away)
-	if got := c.settled(); len(got) != 500 {
+	if got := c.converged(); len(got) != 500 {
 		t.Errorf("%d keys", len(got))
 	}
 }
@@ -260,7 +260,7 @@ func TestSnapshotInstalled(t *testing.T) {
 func TestFollowerRefuses(t *testing.T) {
 	c := newCluster(t)
 	leader := c.leader()
-	c.settled()
+	c.converged()
 	for _, n := range c.all() {
 		if n == leader {
 			continue
@@ -306,7 +306,7 @@ func TestH78MajorityGone(t *testing.T) {
 	if _, err := c.do(t.Context(), "c 1"); err != nil {
 		t.Fatal(err)
 	}
-	if got := c.settled(); got["a"] != "1" || got["c"] != "1" {
+	if got := c.converged(); got["a"] != "1" || got["c"] != "1" {
 		t.Errorf("%v", got)
 	}
 }
@@ -315,7 +315,7 @@ func TestH78MajorityGone(t *testing.T) {
 func TestB147StrangersOnTheRaftPort(t *testing.T) {
 	c := newCluster(t)
 	leader := c.leader()
-	c.settled()
+	c.converged()
 	term := leader.Stats().Term
 	seed := rand.Uint64()
 	random := rand.New(rand.NewPCG(seed, 0))
@@ -355,7 +355,7 @@ func TestB147StrangersOnTheRaftPort(t *testing.T) {
 		t.Fatal(err)
 	}
 	// A term that a stranger invented would be a large number.
-	if got := c.settled(); got["a"] != "1" || leader.Stats().Term > term+5 {
+	if got := c.converged(); got["a"] != "1" || leader.Stats().Term > term+5 {
 		t.Errorf("seed %d: %v, term %d after %d", seed, got, leader.Stats().Term, term)
 	}
 }
@@ -366,7 +366,7 @@ func TestReplayTakesLeader(t *testing.T) {
 	if _, err := c.do(t.Context(), "a 1"); err != nil {
 		t.Fatal(err)
 	}
-	c.settled()
+	c.converged()
 	for name := range c.configs {
 		c.stop(name)
 	}
@@ -376,7 +376,7 @@ func TestReplayTakesLeader(t *testing.T) {
 	}
 	c.start("n2")
 	c.start("n3")
-	c.settled()
+	c.converged()
 	if !c.nodes["n1"].Replayed() {
 		t.Error("there is a leader, and all has the same state")
 	}

@@ -12,10 +12,10 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// nudge wakes compact before its next tick.
-func (n *Node) nudge() {
+// wakeCompactor wakes compact before its next tick.
+func (n *Node) wakeCompactor() {
 	select {
-	case n.nudged <- struct{}{}:
+	case n.compactNow <- struct{}{}:
 	default:
 	}
 }
@@ -31,11 +31,11 @@ func (n *Node) compact() {
 	for {
 		select {
 		case <-tick.C:
-		case <-n.nudged:
+		case <-n.compactNow:
 		case <-n.lifetime.Done():
 			return
 		}
-		n.settle()
+		n.recordJoined()
 		nowCommands, nowBytes := n.fsm.count.Load(), n.logs.bytes.Load()
 		applied := nowCommands - commands
 		due := applied >= int64(p.Commands) || nowBytes-bytes >= p.Bytes || time.Since(at) >= p.Age

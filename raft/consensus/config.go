@@ -86,7 +86,7 @@ func (c *Config) complete() error {
 }
 
 // raft is the library's configuration. Its own snapshot policy is switched
-// off: it looks at entries only, so a quiet log would never be cut.
+// off: it looks at entries only, so a quiet log would never be truncated.
 func (c *Config) raft() *hraft.Config {
 	r := hraft.DefaultConfig()
 	r.LocalID = hraft.ServerID(c.Node)

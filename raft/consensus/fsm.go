@@ -12,10 +12,10 @@ import (
 
 // fsm is the machine as the library drives it, from its FSM goroutine.
 type fsm struct {
-	machine Machine
-	applied watermark
-	count   atomic.Int64 // commands applied by this process
-	nudge   func()       // called after each batch
+	machine       Machine
+	applied       watermark
+	count         atomic.Int64 // commands applied by this process
+	wakeCompactor func()       // called after each batch
 	// fail receives the first fatal error.
 	fail func(error)
 
@@ -63,7 +63,7 @@ func (f *fsm) ApplyBatch(logs []*hraft.Log) []any {
 			f.applied.advance(l.Index)
 		}
 	}
-	f.nudge()
+	f.wakeCompactor()
 	return responses
 }
 
@@ -99,7 +99,7 @@ func (f *fsm) Restore(r io.ReadCloser) error {
 	if err != nil {
 		f.halt(err)
 	}
-	f.nudge()
+	f.wakeCompactor()
 	return err
 }
 

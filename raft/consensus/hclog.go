@@ -18,19 +18,19 @@ import (
 // (a peer that is down is one every heartbeat) passes once per interval. One that routine
 // work causes too is only information, until it has lasted for a while.
 type logger struct {
-	to    *slog.Logger
-	name  string
-	args  []any
-	quiet *quiet
+	to         *slog.Logger
+	name       string
+	args       []any
+	logLimiter *logLimiter
 }
 
 func newLogger(to *slog.Logger, name string) hclog.Logger {
-	return &logger{to: to.With("component", name), name: name, quiet: &quiet{seen: map[string]seen{}}}
+	return &logger{to: to.With("component", name), name: name, logLimiter: &logLimiter{seen: map[string]seen{}}}
 }
 
-// quiet remembers the warnings of the last interval. Messages are constants of
+// logLimiter remembers the warnings of the last interval. Messages are constants of
 // the library, so there are few; the bound is for safety only.
-type quiet struct {
+type logLimiter struct {
 	mu     sync.Mutex
 	seen   map[string]seen
 	series map[string]recurrence // of transient messages
@@ -47,7 +47,7 @@ const (
 )
 
 // pass reports whether msg may be logged, and how often it was not since it last was.
-func (q *quiet) pass(msg string, now time.Time) (bool, int) {
+func (q *logLimiter) pass(msg string, now time.Time) (bool, int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	s, ok := q.seen[msg]
@@ -83,10 +83,10 @@ func (l *logger) Log(lv hclog.Level, msg string, args ...any) {
 		return
 	}
 	if to >= slog.LevelWarn {
-		if isTransient(msg) && !l.quiet.lasts(seriesOf(msg, args), time.Now()) {
+		if isTransient(msg) && !l.logLimiter.lasts(seriesOf(msg, args), time.Now()) {
 			to = slog.LevelInfo
 		}
-		ok, suppressed := l.quiet.pass(to.String()+msg, time.Now())
+		ok, suppressed := l.logLimiter.pass(to.String()+msg, time.Now())
 		if !ok {
 			return
 		}

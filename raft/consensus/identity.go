@@ -92,6 +92,8 @@ func interrupted(dir string) error {
 // Enter prepares a blank directory for joining a cluster and returns the directory id. The
 // application must register that id before Open, because an empty directory must never listen under
 // an existing voter's name. Enter is idempotent.
+//
+// Deprecated: use EnterEpoch, because a recovered cluster refuses a directory without its epoch.
 func Enter(dir, node string, cluster block.ClusterID) (directory block.UUID, err error) {
 	return EnterEpoch(dir, node, cluster, block.MetadataEpoch{})
 }

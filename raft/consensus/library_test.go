@@ -27,7 +27,7 @@ func entries(first, last uint64) []*hraft.Log {
 func TestH81RestOfTheBatch(t *testing.T) {
 	m := newList()
 	failed := 0
-	f := &fsm{machine: m, nudge: func() {}, fail: func(error) { failed++ }}
+	f := &fsm{machine: m, wakeCompactor: func() {}, fail: func(error) { failed++ }}
 	var batch []*hraft.Log
 	for i, command := range []string{"a 1", "newer", "b 2", "newer", "c 3"} {
 		batch = append(batch, &hraft.Log{Index: uint64(i + 10), Type: hraft.LogCommand, Data: wrap([]byte(command))})

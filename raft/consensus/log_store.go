@@ -252,17 +252,17 @@ func (s *logStore) GetUint64(key []byte) (uint64, error) {
 
 // Set implements hraft.StableStore.
 func (s *logStore) Set(key, value []byte) error {
-	return s.insist(func() error { return s.wal.Set(key, value) })
+	return s.retryUntilWritten(func() error { return s.wal.Set(key, value) })
 }
 
 // SetUint64 implements hraft.StableStore.
 func (s *logStore) SetUint64(key []byte, value uint64) error {
-	return s.insist(func() error { return s.wal.SetUint64(key, value) })
+	return s.retryUntilWritten(func() error { return s.wal.SetUint64(key, value) })
 }
 
-// insist retries a write of the term or vote until it succeeds. Raft would panic on an error, and a
-// full metadata disk must not stop this server's volumes. Close blocks meanwhile.
-func (s *logStore) insist(write func() error) error {
+// retryUntilWritten retries a write of the term or vote until it succeeds. Raft would panic on an
+// error, and a full metadata disk must not stop this server's volumes. Close blocks meanwhile.
+func (s *logStore) retryUntilWritten(write func() error) error {
 	s.voting.Lock()
 	defer s.voting.Unlock()
 	s.stable.Store(time.Now().UnixNano())

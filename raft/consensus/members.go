@@ -12,9 +12,11 @@ import (
 
 // AddVoter makes a server a voter, or corrects its address. Only the leader
 // can. ErrUnknown as for Apply; repeating it is safe.
+//
+// Deprecated: only tests choose voters by hand; Pilot does it in a server.
 func (n *Node) AddVoter(ctx context.Context, node, address string) error {
 	return n.change(ctx, func() hraft.IndexFuture {
-		return n.raft.AddVoter(hraft.ServerID(node), hraft.ServerAddress(address), 0, patience(ctx))
+		return n.raft.AddVoter(hraft.ServerID(node), hraft.ServerAddress(address), 0, enqueueTimeout(ctx))
 	})
 }
 
@@ -28,7 +30,7 @@ func (n *Node) Admit(ctx context.Context, node, address string) error {
 	}
 	for _, s := range n.raft.GetConfiguration().Configuration().Servers {
 		if s.ID != hraft.ServerID(node) && s.Address == hraft.ServerAddress(address) { // addresses must be unique
-			if err := n.readdress(ctx, s.ID, nowhere(s.ID)); err != nil {
+			if err := n.readdress(ctx, s.ID, placeholderAddress(s.ID)); err != nil {
 				return err
 			}
 		}
@@ -41,7 +43,7 @@ func (n *Node) Admit(ctx context.Context, node, address string) error {
 
 func (n *Node) readdress(ctx context.Context, id hraft.ServerID, address hraft.ServerAddress) error {
 	return n.change(ctx, func() hraft.IndexFuture { // for a voter, this changes only the address
-		return n.raft.AddNonvoter(id, address, 0, patience(ctx))
+		return n.raft.AddNonvoter(id, address, 0, enqueueTimeout(ctx))
 	})
 }
 

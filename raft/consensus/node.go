@@ -46,11 +46,11 @@ type Node struct {
 	closing chan struct{} // closed when Close has handed over leadership
 	prompt  chan struct{} // a read waits for heartbeats
 
-	gate      gate               // calls in progress
-	lifetime  context.Context    // of the goroutines in wait
-	stopLoops context.CancelFunc // ends lifetime
-	wait      sync.WaitGroup
-	nudged    chan struct{} // compact should look now
+	gate       gate               // calls in progress
+	lifetime   context.Context    // of the goroutines in wait
+	stopLoops  context.CancelFunc // ends lifetime
+	wait       sync.WaitGroup
+	compactNow chan struct{} // compact should look now
 
 	failed chan struct{}
 	close  func() error
@@ -67,14 +67,14 @@ func Open(config Config) (*Node, error) {
 	}
 	n := &Node{
 		config: config, log: config.Log.With("component", "consensus"),
-		nudged: make(chan struct{}, 1), failed: make(chan struct{}),
+		compactNow: make(chan struct{}, 1), failed: make(chan struct{}),
 		started: make(chan struct{}), closing: make(chan struct{}), prompt: make(chan struct{}, 1),
 	}
 	n.lifetime, n.stopLoops = context.WithCancel(context.Background())
 	n.leadership.init()
 	n.moved.by = map[hraft.ServerID]move{}
 	n.close = sync.OnceValue(n.shut)
-	n.fsm = &fsm{machine: config.Machine, nudge: n.nudge, fail: n.fail}
+	n.fsm = &fsm{machine: config.Machine, wakeCompactor: n.wakeCompactor, fail: n.fail}
 	if err := n.open(); err != nil {
 		err = errors.Join(err, n.release())
 		n.wait.Wait()
@@ -144,7 +144,7 @@ func (n *Node) start(c contents) error {
 			MaxRPCsInFlight: 1,
 		}),
 		hangs: n.withholds,
-		moved: &n.moved, followers: &n.followers, screen: n.screen,
+		moved: &n.moved, followers: &n.followers, checkHeartbeat: n.checkHeartbeat,
 	}
 	config := n.config.raft()
 	if err := n.bootstrap(c, config, trans); err != nil {
@@ -198,7 +198,7 @@ func (n *Node) bootstrap(c contents, config *hraft.Config, trans *transport) err
 			Suffrage: hraft.Voter, ID: config.LocalID, Address: trans.LocalAddr(),
 		}}}
 		err := hraft.BootstrapCluster(config, n.logs, n.logs, n.snapshots, trans, first)
-		if errors.Is(err, hraft.ErrCantBootstrap) { // cut short after the term, before the entry
+		if errors.Is(err, hraft.ErrCantBootstrap) { // interrupted after the term, before the entry
 			err = n.logs.StoreLog(&hraft.Log{Index: 1, Term: 1, Type: hraft.LogConfiguration, Data: hraft.EncodeConfiguration(first)})
 		}
 		if err != nil {
@@ -208,9 +208,9 @@ func (n *Node) bootstrap(c contents, config *hraft.Config, trans *transport) err
 	return n.identity.advance(n.config.Dir, stageReady)
 }
 
-// settle records that a joining node has received state, after which an empty log means data loss.
-// Only compact calls it.
-func (n *Node) settle() {
+// recordJoined records that a joining node has received state, after which an empty log means data
+// loss. Only compact calls it.
+func (n *Node) recordJoined() {
 	if n.identity.Stage != stageJoining || n.raft.LastIndex() == 0 {
 		return
 	}

@@ -88,7 +88,7 @@ func TestFailedAppendAfterTruncation(t *testing.T) {
 	if _, err := c.do(t.Context(), "a 2"); err != nil {
 		t.Fatal(err)
 	}
-	if got := c.settled(); got["a"] != "2" || got["lost"] != "" {
+	if got := c.converged(); got["a"] != "2" || got["lost"] != "" {
 		t.Errorf("%v", got)
 	}
 }

@@ -133,8 +133,8 @@ func (s *snapshotStore) setAside(id string) error {
 	return atomicfile.Rename(s.path(id), filepath.Join(s.dir, id+".bad"))
 }
 
-// reap deletes all but the newest ones.
-func (s *snapshotStore) reap() error {
+// deleteOld deletes all but the newest ones.
+func (s *snapshotStore) deleteOld() error {
 	ids, err := s.ids()
 	for i := keptSnapshots; i < len(ids); i++ {
 		err = errors.Join(err, os.Remove(s.path(ids[i])))
@@ -290,7 +290,7 @@ func (s *snapshotSink) Close() error {
 	if err := atomicfile.Rename(s.f.Name(), s.store.path(s.id)); err != nil {
 		return err
 	}
-	return s.store.reap()
+	return s.store.deleteOld()
 }
 
 // Cancel implements hraft.SnapshotSink.

@@ -11,7 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/wait"
 )
 
-// Standing is the leader's judgement of a member's log. The zero value is a sound member.
+// Standing is the leader's assessment of a member's log. The zero value is a sound member.
 type Standing struct {
 	// Problem and Warning are the member's own report of its data directory; see Progress.
 	Problem, Warning string
@@ -41,7 +41,7 @@ func (s *surveys) get(name string) (Progress, bool) {
 	return p, answered
 }
 
-// Standing judges a member. Only the leader can judge others than itself. It never waits.
+// Standing assesses a member. Only the leader can assess other members. It never waits.
 func (n *Node) Standing(name string) Standing {
 	if name == n.config.Node {
 		return Standing{Problem: n.storageProblem(time.Now()), Warning: n.storageWarning()}
@@ -103,7 +103,7 @@ func (n *Node) abdicate(ctx context.Context, problem string, needed int) {
 		return
 	}
 	n.log.Warn("giving up leadership of the metadata service", "node", string(to.ID), "err", problem)
-	err := n.outwait(ctx, n.await(n.raft.LeadershipTransferToServer(to.ID, to.Address)))
+	err := n.awaitUnlessHung(ctx, n.await(n.raft.LeadershipTransferToServer(to.ID, to.Address)))
 	if err != nil && !errors.Is(err, errNotLeader) {
 		n.log.Info("leadership not handed over", "err", err)
 	}

@@ -11,7 +11,7 @@ import (
 // A former leader that hears from no successor stands again only after its abstention.
 func TestAbdicatedLeaderAbstains(t *testing.T) {
 	c := newCluster(t)
-	c.settled()
+	c.converged()
 	old := c.leader()
 	awaitState := func(what string, reached func() bool) {
 		t.Helper()

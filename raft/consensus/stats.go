@@ -32,14 +32,14 @@ type sizes struct {
 	last    atomic.Pointer[Stats]
 }
 
-// statsPatience bounds the wait for the disk, after which Stats repeats the previous sizes.
-const statsPatience = 500 * time.Millisecond
+// statsTimeout bounds the wait for the disk, after which Stats repeats the previous sizes.
+const statsTimeout = 500 * time.Millisecond
 
 // Stats is cheap enough for a scrape: it reads three directories.
 func (n *Node) Stats() (s Stats) {
 	select {
 	case <-n.sizes.reading.DoChan("", func() (any, error) { n.sizes.last.Store(n.readSizes()); return nil, nil }):
-	case <-time.After(statsPatience):
+	case <-time.After(statsTimeout):
 	}
 	if last := n.sizes.last.Load(); last != nil {
 		s = *last

@@ -32,12 +32,12 @@ const (
 // id, inside TLS if it uses TLS. Until then it is pending in the Guard and hidden from Raft, which
 // keeps out port scanners and servers of other clusters.
 type stream struct {
-	listener  net.Listener
-	advertise net.Addr
-	hello     []byte
-	guard     *socket.Guard
-	log       *slog.Logger
-	quiet     quiet
+	listener   net.Listener
+	advertise  net.Addr
+	hello      []byte
+	guard      *socket.Guard
+	log        *slog.Logger
+	logLimiter logLimiter
 
 	accepted chan net.Conn
 	life     context.Context // ends with Close
@@ -75,10 +75,10 @@ func (p *peer) Close() (err error) {
 func newStream(listener net.Listener, advertise net.Addr, cluster block.ClusterID, guard *socket.Guard, log *slog.Logger) *stream {
 	s := &stream{
 		listener: listener, advertise: advertise, guard: guard, log: log,
-		hello:    append([]byte(greeting), cluster.UUID[:]...),
-		quiet:    quiet{seen: map[string]seen{}},
-		accepted: make(chan net.Conn),
-		peers:    map[*peer]struct{}{},
+		hello:      append([]byte(greeting), cluster.UUID[:]...),
+		logLimiter: logLimiter{seen: map[string]seen{}},
+		accepted:   make(chan net.Conn),
+		peers:      map[*peer]struct{}{},
 	}
 	s.life, s.end = context.WithCancel(context.Background())
 	s.dialling, s.leave = context.WithCancel(s.life)
@@ -161,7 +161,7 @@ func (s *stream) greet(raw net.Conn, entry *socket.Entry) {
 }
 
 func (s *stream) warn(msg string, args ...any) {
-	if ok, suppressed := s.quiet.pass(msg, time.Now()); ok {
+	if ok, suppressed := s.logLimiter.pass(msg, time.Now()); ok {
 		s.log.Warn(msg, append(args, "suppressed", suppressed)...)
 	}
 }
@@ -176,7 +176,7 @@ func (s *stream) Accept() (net.Conn, error) {
 	}
 }
 
-// Close implements net.Listener. It cuts the peers, which the library leaves
+// Close implements net.Listener. It disconnects peers, which the library leaves
 // open, and waits for their handlers: a heartbeat is handled there and may be
 // about to write a term to the log that is closed next.
 func (s *stream) Close() error {
@@ -235,8 +235,8 @@ type transport struct {
 	hangs func() bool
 	moved *moved
 
-	followers *followers
-	screen    func(claim) error // sees every heartbeat first
+	followers      *followers
+	checkHeartbeat func(claim) error // sees every heartbeat first
 
 	answered sync.Map // by hraft.ServerID: the time.Time of its last answer
 }

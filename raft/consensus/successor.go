@@ -39,7 +39,7 @@ func (cs *claims) add(c claim) bool {
 func (t *transport) SetHeartbeatHandler(handle func(hraft.RPC)) {
 	t.NetworkTransport.SetHeartbeatHandler(func(rpc hraft.RPC) {
 		if beat, ok := rpc.Command.(*hraft.AppendEntriesRequest); ok {
-			if err := t.screen(claim{string(beat.ID), string(beat.Addr), beat.Term}); err != nil {
+			if err := t.checkHeartbeat(claim{string(beat.ID), string(beat.Addr), beat.Term}); err != nil {
 				rpc.Respond(new(hraft.AppendEntriesResponse), err)
 				return
 			}
@@ -48,9 +48,9 @@ func (t *transport) SetHeartbeatHandler(handle func(hraft.RPC)) {
 	})
 }
 
-// screen notes a heartbeat. It refuses one for which Raft would write the term behind a write that
-// hangs, because each would hold a goroutine and a connection.
-func (n *Node) screen(c claim) error {
+// checkHeartbeat notes a heartbeat. It refuses one for which Raft would write the term behind a
+// write that hangs, because each would hold a goroutine and a connection.
+func (n *Node) checkHeartbeat(c claim) error {
 	select {
 	case <-n.started:
 	default:

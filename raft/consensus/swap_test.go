@@ -15,7 +15,7 @@ import (
 func TestStaleMemberAtAnothersAddress(t *testing.T) {
 	for range 2 { // without the check it fails in two of three
 		c := newCluster(t)
-		c.settled()
+		c.converged()
 		c.stop("n3")
 		for i := range 20 {
 			if _, err := c.do(t.Context(), fmt.Sprintf("k%d v", i)); err != nil {
@@ -39,7 +39,7 @@ func TestStaleMemberAtAnothersAddress(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if got := c.settled(); len(got) != 20 {
+		if got := c.converged(); len(got) != 20 {
 			t.Fatalf("%d of 20 acknowledged keys are left", len(got))
 		}
 		for name := range c.configs {

@@ -42,7 +42,7 @@ func seriesOf(msg string, args []any) string {
 }
 
 // lasts records a transient message, and reports whether it has recurred for transientFor.
-func (q *quiet) lasts(series string, now time.Time) bool {
+func (q *logLimiter) lasts(series string, now time.Time) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.series == nil || len(q.series) >= quietMessages {

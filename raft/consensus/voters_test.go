@@ -138,7 +138,7 @@ func TestElectorateIsBest(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		list := cell(t)
 		got := electorate(list, len(list))
-		chosen := judge(list, got)
+		chosen := scoreVoters(list, got)
 		for set := range 1 << len(list) {
 			var names []string
 			allowed := true
@@ -152,15 +152,15 @@ func TestElectorateIsBest(t *testing.T) {
 			if !allowed || len(names)%2 == 0 || len(names) > wanted(len(list)) {
 				continue
 			}
-			if other := judge(list, names); slices.Compare(other, chosen) > 0 {
+			if other := scoreVoters(list, names); slices.Compare(other, chosen) > 0 {
 				t.Fatalf("%+v\nchose %v (%v); %v (%v) is better", list, got, chosen, names, other)
 			}
 		}
 	})
 }
 
-// judge scores a set of voters by, in order: fault tolerance, racks, and fewest changes.
-func judge(list []Elector, set []string) []int {
+// scoreVoters scores a set of voters by, in order: fault tolerance, racks, and fewest changes.
+func scoreVoters(list []Elector, set []string) []int {
 	alive, changes, racks := 0, 0, map[string]int{}
 	for _, e := range list {
 		in := slices.Contains(set, e.Name)

@@ -15,7 +15,7 @@ import (
 )
 
 // pending reports whether a volume is an unfinished clone, which cannot be attached or served. In
-// this file, "clone" includes snapshots, and identifiers call the cloning operation a cut.
+// this file, "clone" includes snapshots, and the protobuf schema calls the cloning a cut.
 func (v *volume) pending() bool { return v.GetSource().GetPending() || v.reverting() }
 
 // finished returns ErrUnavailable for a pending clone, and while a quorum recovery keeps a volume
@@ -44,7 +44,7 @@ func (d *draft) sourceOf(c *metapb.CreateVolume) (*volume, error) {
 		err = sameAsSource(source, c)
 	}
 	if err == nil {
-		err = d.mayCut(source, d.at)
+		err = d.checkClonable(source, d.at)
 	}
 	return source, err
 }
@@ -77,10 +77,10 @@ func (v *volume) placementDifferences(p *metapb.Policy, rack string) (differs di
 	return differs
 }
 
-// mayCut refuses a source with data on a disk that cannot share blocks between files.
-func (v *View) mayCut(source *volume, level uint32) error {
+// checkClonable refuses a source with data on a disk that cannot share blocks between files.
+func (v *View) checkClonable(source *volume, level uint32) error {
 	for _, m := range source.members {
-		if disk := v.diskOf(m); !isOut(m) && !disk.GetReflink() && source.lies(v.number(m.DiskId)) {
+		if disk := v.diskOf(m); !isOut(m) && !disk.GetReflink() && source.hasDataOn(v.number(m.DiskId)) {
 			if disk.GetState() == metapb.Disk_FAILED { // it reports no features
 				if level >= LevelFileSizes && v.onWorkingDisks(source) { // the primary will mark it out
 					continue
@@ -115,16 +115,16 @@ func (v *View) onWorkingDisks(vol *volume) bool {
 // share blocks between files.
 func (v *View) MayCut(id block.VolumeID) error {
 	if vol, ok := v.volumes.Get(id); ok {
-		return v.mayCut(vol, v.Level())
+		return v.checkClonable(vol, v.Level())
 	}
 	return nil
 }
 
-// cut asks the source's primary to clone it into v, which is already stored. A source that never
-// had a primary has no data, so its clone is ready at once.
-func (d *draft) cut(source, v *volume) {
+// requestClone asks the source's primary to clone it into v, which is already stored. A source that
+// never had a primary has no data, so its clone is ready at once.
+func (d *draft) requestClone(source, v *volume) {
 	if source.unserved() {
-		d.settleCut(source, v)
+		d.finishEmptyClone(source, v)
 		return
 	}
 	next := source.changed()
@@ -133,8 +133,8 @@ func (d *draft) cut(source, v *volume) {
 	d.emitVolume(CutRequested, next, next.grant.Node, "snapshot or clone %q of volume %q was requested", v.Name, next.Name)
 }
 
-// settleCut completes a clone whose source has no data.
-func (d *draft) settleCut(source, v *volume) {
+// finishEmptyClone completes a clone whose source has no data.
+func (d *draft) finishEmptyClone(source, v *volume) {
 	next := v.changed()
 	next.Source.Pending, next.Source.TakenAt, next.Format = false, d.time, source.Format
 	d.setComplete(next, true)
@@ -148,7 +148,7 @@ func (d *draft) emitReady(v *volume) {
 
 // takeCut gives a pending clone the current extent groups and replicas of its source v.
 func (d *draft) takeCut(v *volume, c *metapb.TakeCut) error {
-	made, err := d.cutOf(v, c.VolumeId)
+	made, err := d.findClone(v, c.VolumeId)
 	if err != nil {
 		return err
 	}
@@ -166,15 +166,15 @@ func (d *draft) takeCut(v *volume, c *metapb.TakeCut) error {
 	}
 	next.runs, next.members, next.move = v.runs, nil, nil
 	next.recountReplicas()
-	// The source must have been complete at the request too: a scrub can finish between the cut and
-	// this command without changing the version.
+	// The source must have been complete at the request too: a scrub can finish between the
+	// cloning and this command without changing the version.
 	d.setComplete(next, made.Integrity.GetComplete() && v.Integrity.GetComplete())
 	if v.placementDifferences(next.Wanted(), next.Rack) == nil { // it follows its source, to keep sharing blocks
 		next.move = v.move
 	}
 	for _, m := range v.members {
-		if v.lies(d.number(m.DiskId)) {
-			next.members = append(next.members, cutMember(m, c.Generation))
+		if v.hasDataOn(d.number(m.DiskId)) {
+			next.members = append(next.members, cloneMember(m, c.Generation))
 		}
 	}
 	for _, m := range made.members { // data from an earlier attempt must be discarded
@@ -186,9 +186,9 @@ func (d *draft) takeCut(v *volume, c *metapb.TakeCut) error {
 	return nil
 }
 
-// cutMember derives a clone's replica from the source's replica on the same disk. A replica that is
-// marked out is not cloned, so it gets no incarnation: it was never in sync.
-func cutMember(m *metapb.Member, generation uint64) *metapb.Member {
+// cloneMember derives a clone's replica from the source's replica on the same disk. A replica that
+// is marked out is not cloned, so it gets no incarnation: it was never in sync.
+func cloneMember(m *metapb.Member, generation uint64) *metapb.Member {
 	next := &metapb.Member{DiskId: m.DiskId, State: m.State, AdmittedGeneration: generation}
 	if !isOut(m) {
 		next.Incarnation = proto.CloneOf(m.Incarnation)
@@ -196,8 +196,8 @@ func cutMember(m *metapb.Member, generation uint64) *metapb.Member {
 	return next
 }
 
-// cutOf returns the clone of v with the given id, or nil if it was deleted.
-func (d *draft) cutOf(v *volume, text string) (*volume, error) {
+// findClone returns the clone of v with the given id, or nil if it was deleted.
+func (d *draft) findClone(v *volume, text string) (*volume, error) {
 	id, err := parseVolume(text)
 	if err != nil {
 		return nil, err
@@ -214,7 +214,7 @@ func (d *draft) cutOf(v *volume, text string) (*volume, error) {
 }
 
 func (d *draft) finishCut(v *volume, c *metapb.FinishCut) error {
-	made, err := d.cutOf(v, c.VolumeId)
+	made, err := d.findClone(v, c.VolumeId)
 	if err != nil || made == nil || !slices.Contains(v.Cuts, made.Id) {
 		return err
 	}
@@ -224,7 +224,7 @@ func (d *draft) finishCut(v *volume, c *metapb.FinishCut) error {
 	for _, m := range made.members {
 		disk := d.diskOf(m)
 		// An operator may consider a disk empty once the source has left it.
-		if m.State == metapb.Member_IN && (disk.GetNode() == "" || placement.Leaves(disk) && !v.lies(d.number(m.DiskId))) {
+		if m.State == metapb.Member_IN && (disk.GetNode() == "" || placement.Leaves(disk) && !v.hasDataOn(d.number(m.DiskId))) {
 			return fmt.Errorf("%w: volume %q was cloned on disk %s, which volume %q has since left: the primary must clone it again", block.ErrPrecondition, made.Name, m.DiskId, v.Name)
 		}
 	}
@@ -239,8 +239,8 @@ func (d *draft) finishCut(v *volume, c *metapb.FinishCut) error {
 	return nil
 }
 
-// dropCut removes a pending clone that is being deleted from its source's list.
-func (d *draft) dropCut(v *volume) {
+// cancelClone removes a pending clone that is being deleted from its source's list.
+func (d *draft) cancelClone(v *volume) {
 	if !v.pending() {
 		return
 	}
@@ -256,13 +256,13 @@ func without(ids []string, id string) []string {
 	return slices.DeleteFunc(slices.Clone(ids), func(other string) bool { return other == id })
 }
 
-// checkCuts returns an error that wraps sentinel if the volume has pending clones.
-func (d *draft) checkCuts(v *volume, sentinel error) error {
+// checkNoPendingClones returns an error that wraps sentinel if the volume has pending clones.
+func (d *draft) checkNoPendingClones(v *volume, sentinel error) error {
 	if len(v.Cuts) == 0 {
 		return nil
 	}
 	var names []string
-	for made := range d.cutsOf(v) {
+	for made := range d.pendingClones(v) {
 		if made.reverting() {
 			return fmt.Errorf("%w: volume %q is being reverted to snapshot %q: try again when that has finished", sentinel, made.Name, v.Name)
 		}
@@ -272,11 +272,11 @@ func (d *draft) checkCuts(v *volume, sentinel error) error {
 	if len(names) == 1 {
 		are = "is"
 	}
-	return fmt.Errorf("%w: %s %s still being created from volume %q: try again when that has finished", sentinel, someOf(names), are, v.Name)
+	return fmt.Errorf("%w: %s %s still being created from volume %q: try again when that has finished", sentinel, volumeList(names), are, v.Name)
 }
 
-// cutsOf yields a volume's pending clones, oldest first.
-func (v *View) cutsOf(vol *volume) iter.Seq[*volume] {
+// pendingClones yields a volume's pending clones, oldest first.
+func (v *View) pendingClones(vol *volume) iter.Seq[*volume] {
 	return func(yield func(*volume) bool) {
 		for _, text := range vol.Cuts {
 			id, _ := parseVolume(text)

@@ -246,7 +246,7 @@ func (l *loader) addVolume(r *metapb.SnapshotVolume) error {
 	l.names.Set(v.Name, id)
 	sums := draft{View: *l.v}
 	sums.joinFamily(v)
-	sums.promise(v.Volume, v.WantedSize)
+	sums.addProvisioned(v.Volume, v.WantedSize)
 	for _, a := range v.attachments {
 		sums.countAttachment(a.Node, 1)
 	}

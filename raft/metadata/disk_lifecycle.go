@@ -60,10 +60,10 @@ func (d *draft) removeDisk(c *metapb.RemoveDisk) error {
 	case names == nil:
 	case inService(old.Disk):
 		return fmt.Errorf("%w: disk %s holds data of %s: move it first with `gabion disk drain %s --wait`, or use `gabion disk replace`",
-			block.ErrInUse, id, someOf(names), id)
+			block.ErrInUse, id, volumeList(names), id)
 	default:
 		return fmt.Errorf("%w: disk %s holds data of %s that no working disk has in sync: bring a replica back; "+
-			"if none will return, see `gabion volume declare-lost`, or delete the volume", block.ErrInUse, id, someOf(names))
+			"if none will return, see `gabion volume declare-lost`, or delete the volume", block.ErrInUse, id, volumeList(names))
 	}
 	next := proto.CloneOf(old.Disk)
 	next.Node, next.State, next.Available, next.Problem = "", metapb.Disk_FAILED, 0, "it was removed"

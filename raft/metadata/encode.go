@@ -55,6 +55,8 @@ func Encode(w io.Writer, v *View) error {
 
 // Hash is the digest of a state: equal states have equal hashes. Two servers
 // that applied the same log have the same.
+//
+// Deprecated: exported for tests only.
 func Hash(v *View) [sha256.Size]byte {
 	e := &encoder{w: io.Discard, digest: sha256.New()}
 	e.state(v)

@@ -69,7 +69,7 @@ func (s *checked) open(short string) {
 			Incarnation: &metapb.Incarnation{Boot: id("b1"), Process: id("p1"), Instance: id("i1")}}}}}}))
 }
 
-func birth(v *View, short string, from, count int) *metapb.Command {
+func allocation(v *View, short string, from, count int) *metapb.Command {
 	c := &metapb.CommitRuns{}
 	for i := range count {
 		c.Runs = append(c.Runs, &metapb.Run{Index: uint32(from + i), Disks: []string{id("d1")}})
@@ -148,7 +148,7 @@ func TestH81NewerCommandOlderVoter(t *testing.T) {
 		return c
 	}
 	plain := func() *metapb.Command { return create("v1", "alpha", 1<<30) }
-	higher, entry250, policy, enum, nested := plain(), &metapb.Command{}, plain(), plain(), birth(New().View(), "v1", 0, 2)
+	higher, entry250, policy, enum, nested := plain(), &metapb.Command{}, plain(), plain(), allocation(New().View(), "v1", 0, 2)
 	higher.Level = Level + 1
 	if err := proto.Unmarshal(protowire.AppendBytes(protowire.AppendTag(nil, 250, protowire.BytesType), []byte("new")), entry250); err != nil {
 		t.Fatal(err)
@@ -247,9 +247,9 @@ func TestH66BirthNotCommitted(t *testing.T) {
 	s.must(&metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: &metapb.PutDisks{Node: "n1", Disks: []*metapb.Disk{
 		{Id: id("d2"), Capacity: 1 << 40, Available: 1 << 40, State: metapb.Disk_ONLINE}}}}})
 	s.open("v1")
-	late := birth(s.View(), "v1", 0, 1)
+	late := allocation(s.View(), "v1", 0, 1)
 	s.open("v1")
-	elsewhere := birth(s.View(), "v1", 0, 1)
+	elsewhere := allocation(s.View(), "v1", 0, 1)
 	elsewhere.GetFenced().GetCommitRuns().Runs[0].Disks = []string{id("d2")}
 	for _, first := range []bool{true, false} {
 		if r := s.apply(proto.CloneOf(late)); !errors.Is(r.Err, block.ErrStale) {
@@ -277,7 +277,7 @@ func TestH82OneCommandPerVolumeAndDisk(t *testing.T) {
 	s.open("v1")
 	const runs = 1024
 	for from := 0; from < runs; from += maxRuns {
-		c := birth(s.View(), "v1", from, maxRuns)
+		c := allocation(s.View(), "v1", from, maxRuns)
 		for _, run := range c.GetFenced().GetCommitRuns().Runs {
 			run.Disks = append(run.Disks, id("d2"))
 		}

@@ -15,6 +15,8 @@ import (
 // Check returns an error that names the first invariant of DESIGN.md that a
 // state breaks. Tests call it after every Apply, Decode before it answers. It
 // takes time in proportion to the state.
+//
+// Deprecated: exported for tests only; Decode checks every state that it returns.
 func Check(v *View) error {
 	if v.cluster == nil {
 		if v.nodes.Len()+v.disks.Len()+v.volumes.Len()+v.tombstones.Len()+v.outages.Len()+len(v.events.kept)+len(v.archive.groups()) > 0 || v.security != nil {
@@ -106,7 +108,7 @@ func checkVolumes(v *View) error {
 			return err
 		}
 		sums.joinFamily(vol)
-		sums.promise(vol.Volume, vol.WantedSize)
+		sums.addProvisioned(vol.Volume, vol.WantedSize)
 		for _, a := range vol.attachments {
 			sums.countAttachment(a.Node, 1)
 		}
@@ -124,7 +126,7 @@ func checkVolumes(v *View) error {
 
 func checkWholeVolume(v *View, vol *volume) error {
 	for _, check := range []func(*View, *volume) error{
-		checkVolume, checkCuts, checkRevert, checkAttachments, checkSharing, checkMembers, checkRuns, checkPolicies,
+		checkVolume, checkNoPendingClones, checkRevert, checkAttachments, checkSharing, checkMembers, checkRuns, checkPolicies,
 		checkFamily, checkMove, checkIntegrity, checkLoad, checkRecovery,
 	} {
 		if err := check(v, vol); err != nil {
@@ -174,8 +176,8 @@ func checkVolume(v *View, vol *volume) error {
 	return nil
 }
 
-// checkCuts checks a volume's links to its source and to its pending clones.
-func checkCuts(v *View, vol *volume) error {
+// checkNoPendingClones checks a volume's links to its source and to its pending clones.
+func checkNoPendingClones(v *View, vol *volume) error {
 	if (vol.Source != nil || vol.Snapshot || len(vol.Cuts) > 0) && v.level < LevelCuts {
 		return broken("volume %q is a clone or has clones at level %d", vol.Name, v.level)
 	}
@@ -382,7 +384,7 @@ func checkEvents(v *View) error {
 	if len(v.events.kept) > EventsKept {
 		return broken("%d events are kept", len(v.events.kept))
 	}
-	index, ordinal := v.events.forgotten, int64(-1) // the ring may have cut one command's events in two
+	index, ordinal := v.events.forgotten, int64(-1) // the ring may hold only some of one command's events
 	for _, e := range v.events.kept {
 		if e.Index < index || e.Index > v.index || e.Index == index && int64(e.Ordinal) <= ordinal {
 			return broken("event %d of index %d comes after index %d, ordinal %d", e.Ordinal, e.Index, index, ordinal)

@@ -58,9 +58,9 @@ func validateJoinToken(t *metapb.JoinToken) error {
 }
 
 func validTrust(t *metapb.Trust) bool {
-	settled := len(t.GetPreviousCa())+len(t.GetCrossCertificate()) == 0
+	noRotation := len(t.GetPreviousCa())+len(t.GetCrossCertificate()) == 0
 	return t.GetMode() != metapb.TLSMode_TLS_OFF && sized(t.Ca, maxCertificate) &&
-		(settled || sized(t.PreviousCa, maxCertificate) && sized(t.CrossCertificate, maxCertificate) && !bytes.Equal(t.Ca, t.PreviousCa))
+		(noRotation || sized(t.PreviousCa, maxCertificate) && sized(t.CrossCertificate, maxCertificate) && !bytes.Equal(t.Ca, t.PreviousCa))
 }
 
 // validateSecurity checks the invariants that do not depend on the rest of the state.

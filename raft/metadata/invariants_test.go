@@ -18,7 +18,7 @@ func served(t failer) *checked {
 		Id: id("a1"), VolumeId: id("v1"), Node: "k1", Token: []byte("0123456789abcdef")}}}})
 	s.must(&metapb.Command{Kind: &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{Id: id("v1"), Size: 8 << 30}}})
 	s.open("v1")
-	s.must(birth(s.View(), "v1", 0, 2))
+	s.must(allocation(s.View(), "v1", 0, 2))
 	s.must(remove("v2"))
 	return s
 }

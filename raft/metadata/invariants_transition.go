@@ -11,6 +11,8 @@ import (
 
 // CheckTransition returns an error that names the first invariant broken by a change from one state
 // to a later one. It is for tests and takes time in proportion to the states.
+//
+// Deprecated: exported for tests and the simulator only.
 func CheckTransition(from, to *View) error {
 	if to.index < from.index {
 		return broken("index went from %d to %d", from.index, to.index)

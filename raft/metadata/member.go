@@ -78,7 +78,7 @@ func (d *draft) join(v *volume, m *metapb.Member) error {
 	v.raiseStamp(m.DiskId, old.Stamp)
 	if old.State == metapb.Member_OUT {
 		why := "the replica is in sync again"
-		if d.at >= LevelMoves && !v.lies(d.number(m.DiskId)) {
+		if d.at >= LevelMoves && !v.hasDataOn(d.number(m.DiskId)) {
 			why = "the leftover data of migrated extent groups was deleted"
 		}
 		d.emitMember(MemberJoined, v, m, why)
@@ -133,7 +133,7 @@ func (d *draft) pruneMembers(v *volume) {
 }
 
 func (v *View) vacated(vol *volume, m *metapb.Member) bool {
-	return m.MovedGeneration == 0 && !vol.lies(v.number(m.DiskId))
+	return m.MovedGeneration == 0 && !vol.hasDataOn(v.number(m.DiskId))
 }
 
 // sortMembers sorts members by disk id and refuses duplicates.

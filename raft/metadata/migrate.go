@@ -84,12 +84,12 @@ func (d *draft) moveRun(v *volume, c *metapb.MoveRun) error {
 	} else {
 		left := v.member(d.numbered[from-1].String())
 		v.recordLeftover(left)
-		if !v.lies(from) {
+		if !v.hasDataOn(from) {
 			d.emit(&metapb.Event{Type: CopyMoved, VolumeId: v.Id, VolumeName: v.Name, Node: d.diskOf(left).GetNode(), DiskId: left.DiskId},
 				"all data of volume %q has moved from disk %s of node %q to other disks", v.Name, left.DiskId, d.diskOf(left).GetNode())
 		}
 	}
-	d.strikeOff(v, uint32(index))
+	d.pruneMove(v, uint32(index))
 	return nil
 }
 
@@ -159,7 +159,7 @@ func (d *draft) mayTake(v *volume, was, next replicas, place int, sealed []*meta
 	}
 	m := v.member(id.String())
 	i := slices.IndexFunc(sealed, func(s *metapb.Member) bool { return s.GetDiskId() == id.String() })
-	if i >= 0 && !v.lies(next[place]) {
+	if i >= 0 && !v.hasDataOn(next[place]) {
 		m = record(sealed[i], m.GetMovedGeneration())
 		if err := checkAdmission(v, m); err != nil {
 			return err
@@ -179,8 +179,9 @@ func record(m *metapb.Member, moved uint64) *metapb.Member {
 	return m
 }
 
-// lies reports whether a disk holds any run of a volume. A member without runs is not a replica.
-func (v *volume) lies(on diskNumber) bool {
+// hasDataOn reports whether a disk holds any run of a volume. A member without runs is not a
+// replica.
+func (v *volume) hasDataOn(on diskNumber) bool {
 	for _, r := range entries(v.runs) {
 		if slices.Contains(r[:], on) {
 			return true
@@ -191,7 +192,7 @@ func (v *volume) lies(on diskNumber) bool {
 
 // behind reports whether a member is an out-of-sync replica.
 func (v *View) behind(vol *volume, m *metapb.Member) bool {
-	return isOut(m) && !vol.pending() && !vol.closed() && vol.lies(v.number(m.DiskId))
+	return isOut(m) && !vol.pending() && !vol.closed() && vol.hasDataOn(v.number(m.DiskId))
 }
 
 func (v *View) diskOf(m *metapb.Member) *metapb.Disk {
@@ -202,15 +203,15 @@ func (v *View) diskOf(m *metapb.Member) *metapb.Disk {
 	return v.Disk(id)
 }
 
-// tell returns a volume's members with the derived flags Leaving, Leftover and Full.
-func (v *View) tell(vol *volume) []*metapb.Member {
+// flaggedMembers returns a volume's members with the derived flags Leaving, Leftover and Full.
+func (v *View) flaggedMembers(vol *volume) []*metapb.Member {
 	members := slices.Clone(vol.members)
 	if vol.pending() || vol.closed() { // no primary could act on the flags
 		return members
 	}
 	for i, m := range members {
 		d := v.diskOf(m)
-		leaving := placement.Leaves(d) && vol.lies(v.number(m.DiskId))
+		leaving := placement.Leaves(d) && vol.hasDataOn(v.number(m.DiskId))
 		leftover := m.MovedGeneration > 0 && inService(d)
 		full := filled(d) && v.planned()
 		if leaving || leftover || full {
@@ -231,7 +232,7 @@ func (v *View) Copies(id block.VolumeID) []*metapb.Member {
 	if !ok {
 		return nil
 	}
-	return slices.DeleteFunc(v.tell(vol), func(m *metapb.Member) bool { return !vol.lies(v.number(m.DiskId)) })
+	return slices.DeleteFunc(v.flaggedMembers(vol), func(m *metapb.Member) bool { return !vol.hasDataOn(v.number(m.DiskId)) })
 }
 
 // Unsettled yields the volumes whose primaries have background work: a move, a scrub, runs on a
@@ -245,7 +246,7 @@ func (v *View) Unsettled() iter.Seq[block.VolumeID] {
 			wanting := func(m *metapb.Member) bool {
 				return m.Leaving || m.Leftover || v.behind(vol, m) && (unopened || planned && inService(v.diskOf(m)))
 			}
-			busy := v.activeMove(vol) != nil || vol.Integrity.GetRunning() != nil || vol.awaitsWriteThrough() || slices.ContainsFunc(v.tell(vol), wanting)
+			busy := v.activeMove(vol) != nil || vol.Integrity.GetRunning() != nil || vol.awaitsWriteThrough() || slices.ContainsFunc(v.flaggedMembers(vol), wanting)
 			if busy && !vol.closed() && !yield(id) {
 				return
 			}

@@ -333,7 +333,7 @@ func (m *model) create(c *metapb.CreateVolume, level uint32) error {
 	}
 	size, source := c.Size, m.volumes[c.Source]
 	if c.Source != "" {
-		if err := m.mayCut(source, c, level); err != nil {
+		if err := m.checkClonable(source, c, level); err != nil {
 			return err
 		}
 		size = cmp.Or(size, source.wanted)
@@ -383,7 +383,7 @@ func (m *model) provision(v *modelVolume) error {
 	return nil
 }
 
-func (m *model) mayCut(source *modelVolume, c *metapb.CreateVolume, level uint32) error {
+func (m *model) checkClonable(source *modelVolume, c *metapb.CreateVolume, level uint32) error {
 	switch {
 	case source == nil:
 		return block.ErrNotFound

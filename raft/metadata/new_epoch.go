@@ -92,7 +92,7 @@ func (d *draft) close(v *volume, recorded bool) *volume {
 		next.Integrity.Running = nil
 	}
 	// Only a primary can grow the replicas, so a resize in progress must be requested again.
-	d.promise(next.Volume, v.Size-v.WantedSize)
+	d.addProvisioned(next.Volume, v.Size-v.WantedSize)
 	next.WantedSize = v.Size
 	for index := range entries(v.runs) {
 		if int64(index) >= d.Geometry().Runs(v.Size) {

@@ -89,9 +89,9 @@ func (v *View) applicable(vol *volume, m *metapb.Move) *metapb.Move {
 	})
 }
 
-// strikeOff removes from a volume's move those of the changed runs that it no longer applies to.
+// pruneMove removes from a volume's move those of the changed runs that it no longer applies to.
 // The move ends with its last run.
-func (d *draft) strikeOff(v *volume, changed ...uint32) {
+func (d *draft) pruneMove(v *volume, changed ...uint32) {
 	changed = slices.Sorted(slices.Values(changed))
 	left := withoutRuns(v.move, func(index uint32) bool {
 		if _, found := slices.BinarySearch(changed, index); !found {

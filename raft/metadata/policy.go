@@ -69,11 +69,11 @@ func (d *draft) checkPolicy(v *volume, wanted *metapb.Policy) error {
 		return nil
 	}
 	others, size := draft{View: d.View}, v.WantedSize
-	others.promise(v.Volume, -size)
+	others.addProvisioned(v.Volume, -size)
 	if v.Snapshot {
 		size = 0
 	}
-	return d.cell().CheckCreate(others.Promises(), wanted, pinnedTo(wanted, v.Rack), size)
+	return d.placementView().CheckCreate(others.Promises(), wanted, pinnedTo(wanted, v.Rack), size)
 }
 
 // want stores a volume's wanted policy, and puts in effect what needs no work of its primary.
@@ -95,8 +95,8 @@ func (d *draft) want(v *volume, wanted *metapb.Policy) {
 	}
 	next.setEffective(next.fewestReplicas(), durability)
 	next.move = d.applicable(next, v.move)
-	d.promise(v.Volume, -v.WantedSize)
-	d.promise(next.Volume, v.WantedSize)
+	d.addProvisioned(v.Volume, -v.WantedSize)
+	d.addProvisioned(next.Volume, v.WantedSize)
 	d.emitVolume(PolicyChanged, v, v.grant.GetNode(), "the policy of %s %q was set to %s", kindOf(v.Volume), v.Name, changes)
 	if wanted.WantsChecksums() != v.Policy.WantsChecksums() {
 		d.switchChecksums(next)
@@ -144,7 +144,7 @@ func (d *draft) confirmWriteThrough(v *volume) error {
 		return nil
 	}
 	for _, m := range v.members {
-		if !isOut(m) && !admittedNow(v, m) && v.lies(d.number(m.DiskId)) {
+		if !isOut(m) && !admittedNow(v, m) && v.hasDataOn(d.number(m.DiskId)) {
 			return fmt.Errorf("%w: disk %s of volume %q is not admitted in generation %d, so it may have unsynced writes",
 				block.ErrPrecondition, m.DiskId, v.Name, v.grant.Generation)
 		}
@@ -185,7 +185,7 @@ func (d *draft) dropReplica(v *volume, c *metapb.DropReplica) error {
 	if v.runs != before {
 		v.recordLeftover(m)
 		v.recountReplicas()
-		d.strikeOff(v, c.Runs...)
+		d.pruneMove(v, c.Runs...)
 	}
 	return nil
 }

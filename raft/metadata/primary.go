@@ -181,7 +181,7 @@ func (d *draft) admit(v *volume, m *metapb.Member) (*metapb.Member, error) {
 	next.Stamp = max(next.Stamp, old.GetStamp())
 	switch now := m.AdmittedGeneration == v.grant.Generation; {
 	case m.State == metapb.Member_IN && now:
-		if old.GetState() == metapb.Member_OUT && v.lies(d.number(m.DiskId)) {
+		if old.GetState() == metapb.Member_OUT && v.hasDataOn(d.number(m.DiskId)) {
 			return nil, fmt.Errorf("%w: member %s of volume %q is marked out: it must resync before it is admitted",
 				block.ErrPrecondition, id, v.Name)
 		}

@@ -97,7 +97,7 @@ func (d *draft) adopt(id block.VolumeID, c *metapb.RecoveryCommand_Adopt) error 
 	}
 	d.store(v)
 	d.joinFamily(v)
-	d.promise(v.Volume, v.WantedSize)
+	d.addProvisioned(v.Volume, v.WantedSize)
 	d.emitVolume(VolumeAdopted, v, "", "%s %q was found on the disks and added to the metadata", kindOf(v.Volume), v.Name)
 	return nil
 }

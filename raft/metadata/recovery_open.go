@@ -32,8 +32,8 @@ func (d *draft) open(id block.VolumeID, c *metapb.RecoveryCommand_Open) error {
 	if c.Accepted && next.Source != nil {
 		next.Source.Identical = false
 	}
-	d.promise(v.Volume, -v.WantedSize)
-	d.promise(next.Volume, next.WantedSize)
+	d.addProvisioned(v.Volume, -v.WantedSize)
+	d.addProvisioned(next.Volume, next.WantedSize)
 	d.store(next)
 	if c.Accepted {
 		d.emitVolume(LossDeclared, next, next.grant.Node, "an operator opened %s %q although its disks do not prove its content; disks given up: %d",

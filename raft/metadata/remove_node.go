@@ -23,7 +23,7 @@ func (d *draft) removeNode(c *metapb.RemoveNode) error {
 	}
 	if held := d.heldBy(c.Name, d.at < LevelMoves); len(held) > 0 {
 		return fmt.Errorf("%w: disks of node %q hold data of %s: move it with `gabion node drain %s`, which also works while the node is down",
-			block.ErrInUse, c.Name, someOf(held), c.Name)
+			block.ErrInUse, c.Name, volumeList(held), c.Name)
 	}
 	d.nodes, d.outages = d.nodes.Delete(c.Name), d.outages.Delete(c.Name)
 	for id := range entries(d.volumes) {
@@ -54,8 +54,8 @@ func (d *draft) endGrant(v *volume) {
 			d.detach(next, i)
 		}
 	}
-	for made := range d.cutsOf(next) {
-		d.settleCut(next, made)
+	for made := range d.pendingClones(next) {
+		d.finishEmptyClone(next, made)
 	}
 	next.Cuts = nil
 	d.store(next)
@@ -69,7 +69,7 @@ func (v *View) heldBy(node string, members bool) (names []string) {
 			continue
 		}
 		for _, m := range vol.members {
-			if v.diskOf(m).GetNode() == node && (members || vol.lies(v.number(m.DiskId))) {
+			if v.diskOf(m).GetNode() == node && (members || vol.hasDataOn(v.number(m.DiskId))) {
 				names = append(names, vol.Name)
 				break
 			}
@@ -81,15 +81,15 @@ func (v *View) heldBy(node string, members bool) (names []string) {
 // Holds reports whether any run is on a disk. It looks at all volumes.
 func (v *View) Holds(disk string) bool {
 	for vol := range values(v.volumes) {
-		if !vol.pending() && vol.member(disk) != nil && vol.lies(v.number(disk)) {
+		if !vol.pending() && vol.member(disk) != nil && vol.hasDataOn(v.number(disk)) {
 			return true
 		}
 	}
 	return false
 }
 
-// someOf names volumes, not all of them if there are many.
-func someOf(names []string) string {
+// volumeList names volumes, not all of them if there are many.
+func volumeList(names []string) string {
 	var named []string
 	for _, name := range names {
 		named = append(named, fmt.Sprintf("volume %q", name))

@@ -53,7 +53,7 @@ func (d *draft) revertVolume(c *metapb.RevertVolume) (*metapb.Volume, error) {
 		return nil, err
 	}
 	if v.reverting() {
-		d.dropCut(v)
+		d.cancelClone(v)
 		snapshot, _ = d.volumes.Get(snapshot.id)
 	}
 	next := d.discardContent(v, snapshot)
@@ -83,7 +83,7 @@ func (d *draft) mayRevert(v, snapshot *volume) error {
 	case len(v.attachments) > 0:
 		return fmt.Errorf("%w: volume %q is attached to %s: detach it first", block.ErrInUse, v.Name, nodesOf(v.attachments))
 	}
-	return cmp.Or(v.recovered(), v.loaded(), snapshot.finished(), d.checkCuts(v, block.ErrUnavailable), d.mayCut(snapshot, d.at))
+	return cmp.Or(v.recovered(), v.loaded(), snapshot.finished(), d.checkNoPendingClones(v, block.ErrUnavailable), d.checkClonable(snapshot, d.at))
 }
 
 // discardContent returns a volume without its data and without what was known about that data. The

@@ -30,7 +30,7 @@ func TestH82ManyAtOnce(t *testing.T) {
 		for i := range volumes {
 			index++
 			commands++
-			c := birth(state.View(), fmt.Sprint("v", i+1), from, min(maxRuns, runs/volumes-from))
+			c := allocation(state.View(), fmt.Sprint("v", i+1), from, min(maxRuns, runs/volumes-from))
 			if res := state.Apply(index, c); res.Err != nil {
 				t.Fatal(res.Err)
 			}
@@ -81,7 +81,7 @@ func large(b failer, runs int) *checked {
 		state.Apply(s.next, fenced(state.View(), short, &metapb.FencedCommand{Kind: &metapb.FencedCommand_Takeover{Takeover: &metapb.Takeover{}}}))
 		for from := 0; from < 50_000; from += maxRuns {
 			s.next++
-			if r := state.Apply(s.next, birth(state.View(), short, from, min(maxRuns, 50_000-from))); r.Err != nil {
+			if r := state.Apply(s.next, allocation(state.View(), short, from, min(maxRuns, 50_000-from))); r.Err != nil {
 				b.Fatalf("%v", r.Err)
 			}
 		}
@@ -99,7 +99,7 @@ func BenchmarkBirth(b *testing.B) {
 			from = 50_000
 		}
 		s.next++
-		if r := s.Apply(s.next, birth(s.View(), "v1", from, maxRuns)); r.Err != nil {
+		if r := s.Apply(s.next, allocation(s.View(), "v1", from, maxRuns)); r.Err != nil {
 			b.Fatal(r.Err)
 		}
 	}

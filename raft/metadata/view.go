@@ -342,13 +342,13 @@ func (v *View) Map(id block.VolumeID) *metapb.VolumeMap {
 	if !ok {
 		return nil
 	}
-	m := &metapb.VolumeMap{Index: v.index, Volume: vol.Volume, Grant: vol.grant, Members: v.tell(vol), Move: v.activeMove(vol), Planned: v.planned()}
+	m := &metapb.VolumeMap{Index: v.index, Volume: vol.Volume, Grant: vol.grant, Members: v.flaggedMembers(vol), Move: v.activeMove(vol), Planned: v.planned()}
 	m.Checksums, m.Stamps = v.Checksums(vol.Volume), v.Stamps()
 	m.Runs = slices.AppendSeq(make([]*metapb.Run, 0, vol.runs.Len()), v.Runs(id))
 	for _, a := range vol.attachments {
 		m.Attachments = append(m.Attachments, WithoutToken(a))
 	}
-	for made := range v.cutsOf(vol) {
+	for made := range v.pendingClones(vol) {
 		m.Cuts = append(m.Cuts, &metapb.Cut{Volume: made.Volume, Generation: made.grant.GetGeneration()})
 	}
 	return m
@@ -392,19 +392,19 @@ func (v *View) Promises() placement.Promises {
 // Capacity is the space that can still be provisioned with the given replica count in a rack, or in
 // the cluster if rack is empty.
 func (v *View) Capacity(rack string, replicas int) placement.Capacity {
-	return v.cell().Capacity(v.Promises(), rack, replicas)
+	return v.placementView().Capacity(v.Promises(), rack, replicas)
 }
 
 // CapacityOfRacks is the space that can still be provisioned for single-rack volumes, over all
 // racks.
 func (v *View) CapacityOfRacks(replicas int) placement.Capacity {
-	return v.cell().CapacityOfRacks(v.Promises(), replicas)
+	return v.placementView().CapacityOfRacks(v.Promises(), replicas)
 }
 
 // CapacityFor is the space that can still be provisioned under a policy: in a rack or, if rack is
 // empty, wherever the policy allows.
 func (v *View) CapacityFor(p *metapb.Policy, rack string) placement.Capacity {
-	return v.cell().CapacityFor(v.Promises(), p, rack)
+	return v.placementView().CapacityFor(v.Promises(), p, rack)
 }
 
 // RackOf is a volume's rack, placement.Request.Rack: the one it was created
@@ -423,6 +423,6 @@ func (v *View) RackOf(id block.VolumeID) string {
 	return ""
 }
 
-func (v *View) cell() placement.Cell {
+func (v *View) placementView() placement.Cell {
 	return placement.Cell{Nodes: v.Nodes(), Disks: v.Disks(), Overcommit: v.cluster.GetOvercommit()}
 }

@@ -61,7 +61,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume) (*metapb.Volume, error) {
 		}
 	}
 	if !v.Snapshot {
-		if err := d.cell().CheckCreate(d.Promises(), v.Policy, pinnedTo(v.Policy, v.Rack), v.Size); err != nil {
+		if err := d.placementView().CheckCreate(d.Promises(), v.Policy, pinnedTo(v.Policy, v.Rack), v.Size); err != nil {
 			return nil, fmt.Errorf("volume %q: %w", v.Name, err)
 		}
 	}
@@ -69,10 +69,10 @@ func (d *draft) createVolume(c *metapb.CreateVolume) (*metapb.Volume, error) {
 	d.names = d.names.Set(v.Name, id)
 	d.store(v)
 	d.joinFamily(v)
-	d.promise(v.Volume, v.WantedSize)
+	d.addProvisioned(v.Volume, v.WantedSize)
 	d.emitVolume(VolumeCreated, v, "", "%s %q of %d bytes was created", kindOf(v.Volume), v.Name, v.Size)
 	if source != nil {
-		d.cut(source, v)
+		d.requestClone(source, v)
 	}
 	return d.Volume(id), nil
 }
@@ -93,9 +93,9 @@ func pinnedTo(p *metapb.Policy, rack string) string {
 	return ""
 }
 
-// promise adds bytes, which may be negative, to the provisioned space. Snapshots are read-only and
-// do not count.
-func (d *draft) promise(v *metapb.Volume, bytes int64) {
+// addProvisioned adds bytes, which may be negative, to the provisioned space. Snapshots are
+// read-only and do not count.
+func (d *draft) addProvisioned(v *metapb.Volume, bytes int64) {
 	if v.Snapshot {
 		return
 	}
@@ -161,16 +161,16 @@ func (d *draft) resizeVolume(c *metapb.ResizeVolume) (*metapb.Volume, error) {
 		return nil, fmt.Errorf("%w: snapshot %q cannot be resized: create a larger volume from it", block.ErrReadOnly, v.Name)
 	}
 	// A pending clone would end up smaller than its source.
-	if err := d.checkCuts(v, block.ErrUnavailable); err != nil {
+	if err := d.checkNoPendingClones(v, block.ErrUnavailable); err != nil {
 		return nil, err
 	}
 	more := c.Size - v.WantedSize
-	if err := d.cell().CheckGrowth(d.Promises(), v.Wanted(), pinnedTo(v.Policy, v.Rack), more); err != nil {
+	if err := d.placementView().CheckGrowth(d.Promises(), v.Wanted(), pinnedTo(v.Policy, v.Rack), more); err != nil {
 		return nil, fmt.Errorf("growing volume %q: %w", v.Name, err)
 	}
 	next := v.changed()
 	next.WantedSize = c.Size
-	d.promise(next.Volume, more)
+	d.addProvisioned(next.Volume, more)
 	if v.unserved() {
 		next.Size = c.Size
 		d.emitVolume(VolumeGrown, next, "", "volume %q grew from %d to %d bytes", v.Name, v.Size, next.Size)
@@ -198,7 +198,7 @@ func (d *draft) deleteVolume(c *metapb.DeleteVolume) error {
 	if len(held) > 0 && !v.Loading() { // nor does a loader, which may have been killed
 		return fmt.Errorf("%w: volume %q is attached to %s: detach it first", block.ErrInUse, v.Name, nodesOf(held))
 	}
-	if err := d.checkCuts(v, block.ErrInUse); err != nil {
+	if err := d.checkNoPendingClones(v, block.ErrInUse); err != nil {
 		return err
 	}
 	if err := v.seenAt(c.Version); err != nil {
@@ -207,11 +207,11 @@ func (d *draft) deleteVolume(c *metapb.DeleteVolume) error {
 	for _, a := range v.attachments {
 		d.countAttachment(a.Node, -1)
 	}
-	d.dropCut(v)
+	d.cancelClone(v)
 	d.leaveFamily(v)
 	d.volumes, d.names = d.volumes.Delete(id), d.names.Delete(v.Name)
 	d.tombstones = d.tombstones.Set(id, d.index)
-	d.promise(v.Volume, -v.WantedSize)
+	d.addProvisioned(v.Volume, -v.WantedSize)
 	d.emitVolume(VolumeDeleted, v, v.grant.GetNode(), "volume %q was deleted", v.Name)
 	return nil
 }

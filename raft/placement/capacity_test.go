@@ -13,8 +13,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// cell builds a cluster of nodes with one disk each, written "node rack capacity".
-func cell(overcommit uint32, nodes ...string) Cell {
+// cluster builds a cluster of nodes with one disk each, written "node rack capacity".
+func cluster(overcommit uint32, nodes ...string) Cell {
 	c := Cell{Overcommit: overcommit}
 	for _, text := range nodes {
 		var name, rack string
@@ -40,10 +40,10 @@ func policy(replicas uint32) *metapb.Policy {
 // TestCapacityTable is the formula of DESIGN.md by hand (B138).
 func TestCapacityTable(t *testing.T) {
 	const gib = 1 << 30
-	uneven := cell(1, "a r1 107374182400", "b r1 10737418240", "c r2 10737418240") // 100, 10, 10 GiB
+	uneven := cluster(1, "a r1 107374182400", "b r1 10737418240", "c r2 10737418240") // 100, 10, 10 GiB
 	for _, c := range []struct {
 		name      string
-		cell      Cell
+		cluster   Cell
 		demand    Demand
 		pinned    map[string]Demand
 		rack      string
@@ -61,10 +61,10 @@ func TestCapacityTable(t *testing.T) {
 		{"a rack with too few nodes", uneven, Demand{}, nil, "r2", 2, 0, 0},
 		{"a rack's share of the demand", uneven, Demand{1: 60 * gib}, nil, "r2", 1, 5 * gib, 5 * gib},
 		{"no such rack", uneven, Demand{}, nil, "r9", 1, 0, 0},
-		{"the largest volume fits a small machine", cell(0, "a r1 4096"), Demand{}, nil, "", 1, 64 << 40, 64 << 40},
-		{"ten times the capacity of a large one", cell(0, fmt.Sprint("a r1 ", int64(10<<40))), Demand{1: 1 << 40}, nil, "", 1, 99 << 40, 64 << 40},
+		{"the largest volume fits a small machine", cluster(0, "a r1 4096"), Demand{}, nil, "", 1, 64 << 40, 64 << 40},
+		{"ten times the capacity of a large one", cluster(0, fmt.Sprint("a r1 ", int64(10<<40))), Demand{1: 1 << 40}, nil, "", 1, 99 << 40, 64 << 40},
 		{"replicas out of range", uneven, Demand{}, nil, "", 4, 0, 0},
-		{"absurd capacities do not wrap", cell(1000, fmt.Sprint("a r1 ", int64(1)<<62), fmt.Sprint("b r1 ", int64(1)<<62)), Demand{}, nil, "", 1,
+		{"absurd capacities do not wrap", cluster(1000, fmt.Sprint("a r1 ", int64(1)<<62), fmt.Sprint("b r1 ", int64(1)<<62)), Demand{}, nil, "", 1,
 			1<<63 - 4096, 64 << 40},
 		{"promises to a rack are its own", uneven, Demand{}, map[string]Demand{"r1": {1: 60 * gib}}, "r2", 1, 10 * gib, 10 * gib},
 		{"and take from the rack", uneven, Demand{}, map[string]Demand{"r1": {1: 60 * gib}}, "r1", 1, 50 * gib, 50 * gib},
@@ -75,7 +75,7 @@ func TestCapacityTable(t *testing.T) {
 		{"nor does one that is promised too much", uneven, Demand{}, map[string]Demand{"r1": {1: 500 * gib}}, "", 1, 10 * gib, 10 * gib},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			got := c.cell.Capacity(Promises{Free: c.demand, Racks: c.pinned}, c.rack, c.replicas)
+			got := c.cluster.Capacity(Promises{Free: c.demand, Racks: c.pinned}, c.rack, c.replicas)
 			if want := (Capacity{c.available, c.maximum}); got != want {
 				t.Errorf("got %+v, want %+v", got, want)
 			}
@@ -86,7 +86,7 @@ func TestCapacityTable(t *testing.T) {
 // B139, for any cluster and provisioned space, both cluster-wide and per rack.
 func TestMaximumIsAcceptedAndNotMore(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		c := drawCell(t, 1)
+		c := drawCluster(t, 1)
 		promised := drawPromises(t, c)
 		for r := 1; r <= MaxReplicas; r++ {
 			for _, rack := range append(c.racks(), "", "r9") {
@@ -214,7 +214,7 @@ func placeable(c Cell, volumes []unitVolume) bool {
 // TestRacksAddUp is the last part of B138.
 func TestRacksAddUp(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		c := drawCell(t, 1)
+		c := drawCluster(t, 1)
 		promised := Promises{Racks: map[string]Demand{}}
 		for range 3 {
 			rack := rapid.SampledFrom(append(c.racks(), "", "")).Draw(t, "in")
@@ -234,8 +234,8 @@ func TestRacksAddUp(t *testing.T) {
 	})
 }
 
-// drawCell draws nodes with one or two disks of at least so many bytes.
-func drawCell(t *rapid.T, least int64) Cell {
+// drawCluster draws nodes with one or two disks of at least so many bytes.
+func drawCluster(t *rapid.T, least int64) Cell {
 	c := Cell{Overcommit: rapid.Uint32Range(0, 20).Draw(t, "overcommit")}
 	for i := range rapid.IntRange(1, 6).Draw(t, "nodes") {
 		name := fmt.Sprint("n", i)
@@ -249,14 +249,14 @@ func drawCell(t *rapid.T, least int64) Cell {
 
 // TestRefusals checks that an error says what is missing and what to do.
 func TestRefusals(t *testing.T) {
-	one := cell(1, "a r1 1073741824")
-	down := cell(1, "a r1 1073741824", "b r2 1073741824")
+	one := cluster(1, "a r1 1073741824")
+	down := cluster(1, "a r1 1073741824", "b r2 1073741824")
 	down.Nodes[1].Up = false
-	two := cell(1, "a r1 1073741824", "b r2 1073741824", "c r3 1073741824")
+	two := cluster(1, "a r1 1073741824", "b r2 1073741824", "c r3 1073741824")
 	two.Nodes[1].Up, two.Nodes[2].Up = false, false
-	full := cell(1, "a r1 1073741824", "b r2 1073741824")
+	full := cluster(1, "a r1 1073741824", "b r2 1073741824")
 	full.Disks[1].State, full.Disks[1].Available = metapb.Disk_FULL, 0
-	failed := cell(1, "a r1 1073741824")
+	failed := cluster(1, "a r1 1073741824")
 	failed.Disks[0].State = metapb.Disk_FAILED
 	inRack := policy(2)
 	inRack.Access = metapb.Policy_SAME_RACK

@@ -13,7 +13,7 @@ import (
 // Impairments refuse no allocation, and an impaired disk is used only when no healthy one is left.
 func TestImpairedDisksComeLast(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		c := drawCell(t, extent)
+		c := drawCluster(t, extent)
 		q := Request{
 			Policy: policy(rapid.Uint32Range(1, MaxReplicas).Draw(t, "replicas")), ExtentSize: extent,
 			Runs: []block.RunIndex{0}, Near: rapid.SampledFrom(c.Nodes).Draw(t, "near").Name,

@@ -17,7 +17,7 @@ const extent = 64 << 20
 // Placement keeps its guarantees in any cluster where placement is possible.
 func TestPlaceKeepsThePromises(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		c := drawCell(t, rapid.SampledFrom([]int64{1, extent, extent}).Draw(t, "least"))
+		c := drawCluster(t, rapid.SampledFrom([]int64{1, extent, extent}).Draw(t, "least"))
 		racks := map[string]string{}
 		for _, n := range c.Nodes {
 			n.Up = rapid.IntRange(0, 4).Draw(t, "up") > 0
@@ -181,7 +181,7 @@ func (f *fill) place(t interface{ Fatal(args ...any) }, runs, size int) {
 // A disk that is out, or unreachable from the primary, gets a new extent group only if no other
 // disk can take the replica. It is still preferred to a disk whose node is down.
 func TestPlaceAvoidsWhatIsBehind(t *testing.T) {
-	c := cell(1, "a r1 1073741824", "b r2 1073741824", "c r3 1073741824", "d r4 1073741824")
+	c := cluster(1, "a r1 1073741824", "b r2 1073741824", "c r3 1073741824", "d r4 1073741824")
 	late, last := c.Disks[1].Id, c.Disks[3].Id
 	for _, m := range []*metapb.Member{{DiskId: late, State: metapb.Member_OUT, AdmittedGeneration: 2}, {DiskId: late, State: metapb.Member_IN, AdmittedGeneration: 1}} {
 		for _, up := range []bool{true, false} {
@@ -225,7 +225,7 @@ func TestPlaceFollowsTheWeights(t *testing.T) {
 
 // Every extent group is placed, however small the disks are, because allocation takes no space.
 func TestPlaceHandlesWhatALargeBatchNeeds(t *testing.T) {
-	c := cell(1, fmt.Sprint("a r1 ", extent+1))
+	c := cluster(1, fmt.Sprint("a r1 ", extent+1))
 	q := Request{Policy: policy(1), ExtentSize: extent}
 	for i := range block.RunIndex(256) {
 		q.Runs = append(q.Runs, i)

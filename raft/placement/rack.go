@@ -35,7 +35,7 @@ func (c Cell) PickRack(promised Promises, p *metapb.Policy, size int64, wish []s
 	}
 	racks := slices.Clone(wish)
 	if len(racks) == 0 {
-		racks = eligible.roomiest(promised.ofType(p), int(p.GetReplicas()))
+		racks = eligible.racksByRoom(promised.ofType(p), int(p.GetReplicas()))
 	}
 	picked, found := "", false
 	var refusals []error
@@ -94,8 +94,8 @@ func (c Cell) ready() map[string]int {
 	return racks
 }
 
-// roomiest returns the racks in descending order of remaining capacity.
-func (c Cell) roomiest(promised Promises, replicas int) []string {
+// racksByRoom returns the racks in descending order of remaining capacity.
+func (c Cell) racksByRoom(promised Promises, replicas int) []string {
 	r, racks, left := c.room(promised), c.racks(), map[string]int64{}
 	for _, rack := range racks {
 		left[rack] = r.left(replicas, rack)

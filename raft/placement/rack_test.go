@@ -13,7 +13,7 @@ import (
 func TestPickRack(t *testing.T) {
 	const gib = 1 << 30
 	// r1: two nodes of 10 GiB; r2: one of 100; r3: two of 50, one of them down.
-	c := cell(1, "a r1 10737418240", "b r1 10737418240", "c r2 107374182400", "d r3 53687091200", "e r3 53687091200")
+	c := cluster(1, "a r1 10737418240", "b r1 10737418240", "c r2 107374182400", "d r3 53687091200", "e r3 53687091200")
 	c.Nodes[4].Up = false
 	all := metapb.Policy_SAME_RACK
 	for _, test := range []struct {
@@ -70,7 +70,7 @@ func TestPickRack(t *testing.T) {
 // A volume with cluster-wide access has a replica in its preferred rack, whatever the spread, and
 // the primary's own disks come first.
 func TestPlaceWithAWish(t *testing.T) {
-	c := cell(1, "a r1 1073741824", "b r2 1073741824", "c r3 1073741824", "d r3 1073741824")
+	c := cluster(1, "a r1 1073741824", "b r2 1073741824", "c r3 1073741824", "d r3 1073741824")
 	rackOf := map[string]string{}
 	for i, d := range c.Disks {
 		rackOf[d.Id] = c.Nodes[i].Rack

@@ -34,7 +34,7 @@ func (c Cell) ReplaceDisk(q Request, run *metapb.Run) (*metapb.Run, error) {
 		node := p.nodes[c.disk(id).GetNode()]
 		copies = append(copies, &candidate{id: id, node: node.GetName(), rack: node.GetRack()})
 	}
-	place := c.leaver(p, copies)
+	place := c.firstToReplace(p, copies)
 	if place < 0 {
 		return run, nil
 	}
@@ -55,8 +55,8 @@ func (c Cell) ReplaceDisk(q Request, run *metapb.Run) (*metapb.Run, error) {
 	return next, nil
 }
 
-// leaver returns the position of the replica to replace first, or -1 if no disk is leaving.
-func (c Cell) leaver(p *placer, copies []*candidate) int {
+// firstToReplace returns the position of the replica to replace first, or -1 if no disk is leaving.
+func (c Cell) firstToReplace(p *placer, copies []*candidate) int {
 	place := -1
 	for i, copied := range copies {
 		d := c.disk(copied.id)

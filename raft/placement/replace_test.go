@@ -46,7 +46,7 @@ func TestReplaceDisk(t *testing.T) {
 			if c.replicas == 0 {
 				c.replicas = 3
 			}
-			all := cell(1, c.nodes...)
+			all := cluster(1, c.nodes...)
 			q := Request{Policy: policy(c.replicas), ExtentSize: 1 << 20, Near: "a", Generation: 1}
 			if c.spread != 0 {
 				q.Policy.Spread = c.spread
@@ -90,7 +90,7 @@ func TestReplaceDisk(t *testing.T) {
 // and uses no node twice.
 func TestReplaceDiskEndsDrains(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		c := drawCell(t, extent)
+		c := drawCluster(t, extent)
 		for _, n := range c.Nodes {
 			n.Up = true
 		}
@@ -135,7 +135,7 @@ func TestReplaceDiskEndsDrains(t *testing.T) {
 
 // A leaving disk gets a new allocation only if writes would otherwise block.
 func TestPlaceAvoidsWhatLeaves(t *testing.T) {
-	c := cell(1, "a r1 1073741824", "b r2 1073741824", "c r3 1073741824", "d r4 1073741824")
+	c := cluster(1, "a r1 1073741824", "b r2 1073741824", "c r3 1073741824", "d r4 1073741824")
 	c.Disks[2].Drained, c.Disks[3].Lost = true, true
 	place := func() string {
 		t.Helper()
@@ -166,7 +166,7 @@ func TestPlaceAvoidsWhatLeaves(t *testing.T) {
 // H55: a rebuild places no extent group on a full disk.
 func TestRebuildFillsNoDisk(t *testing.T) {
 	const gib = 1 << 30
-	all := cell(1, "a r1 1099511627776", "b r2 1099511627776", "c r3 1099511627776", "d r3 1099511627776")
+	all := cluster(1, "a r1 1099511627776", "b r2 1099511627776", "c r3 1099511627776", "d r3 1099511627776")
 	q := Request{Policy: policy(3), ExtentSize: gib, Near: "a", Generation: 1}
 	run := &metapb.Run{Index: 7}
 	for i, d := range all.Disks {

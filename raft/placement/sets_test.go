@@ -38,7 +38,7 @@ func TestPlaceKeepsTheReplicaSet(t *testing.T) {
 		{name: "two full disks", sets: "abc", full: "bcdef"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			all := cell(1, "a r1 1", "b r2 1", "c r3 1", "d r1 1", "e r2 1", "f r3 1")
+			all := cluster(1, "a r1 1", "b r2 1", "c r3 1", "d r1 1", "e r2 1", "f r3 1")
 			q := Request{Policy: policy(3), Runs: []block.RunIndex{4, 5}, ExtentSize: extent, Near: "a", AllowFull: true}
 			q.Policy.DiskType = "ssd"
 			for i, d := range all.Disks {

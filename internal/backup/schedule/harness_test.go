@@ -207,7 +207,7 @@ func (w *world) BackUp(ctx context.Context, to *backup.Repository, s *metapb.Vol
 	}
 	return to.Create(ctx, backup.Snapshot{
 		ClusterID: w.state.View().Cluster().GetClusterId(), VolumeID: s.GetSource().GetVolumeId(), VolumeName: s.GetSource().GetVolumeName(),
-		SnapshotID: s.GetId(), TakenAt: time.Unix(0, s.GetCreatedAt()), Size: s.GetSize(), BlockSize: 4096, Schedule: Label,
+		SnapshotID: s.GetId(), TakenAt: time.Unix(0, s.GetCreatedAt()), Size: s.GetSize(), BlockSize: 4096, Schedule: scheduleLabel,
 	}, emptySource{}, backup.CreateOptions{Progress: reportTo(progress)})
 }
 

@@ -10,11 +10,11 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// Label is the backup.Snapshot.Schedule of scheduled backups. Retention deletes no others.
-const Label = "policy"
+// scheduleLabel is the backup.Snapshot.Schedule of scheduled backups. Retention deletes no others.
+const scheduleLabel = "policy"
 
-// Consumer is the name under which backups attach their snapshots.
-const Consumer = "gabion-backup-schedule"
+// consumerName is the name under which backups attach their snapshots.
+const consumerName = "gabion-backup-schedule"
 
 // detachTimeout is short because a revoked attachment does not prevent a deletion, even before the
 // primary has confirmed it.
@@ -49,7 +49,7 @@ func (r *runner) release(ctx context.Context, v *metadata.View, snapshot *metapb
 	for _, a := range v.Attachments(id) {
 		switch {
 		case a.GetRevoking():
-		case a.GetNode() != Consumer:
+		case a.GetNode() != consumerName:
 			return false
 		default:
 			call, cancel := context.WithTimeout(ctx, detachTimeout)
@@ -100,7 +100,7 @@ func readsBackup(l *metapb.Load, id string) bool {
 // Suspect and unfinished backups do not count towards keep.
 func expiredBackups(list []backup.Backup, newest backup.Backup, keep int, cutoff time.Time) (ids []string) {
 	own := slices.DeleteFunc(slices.Clone(list), func(b backup.Backup) bool {
-		return b.State == backup.Unreadable || b.Schedule != Label || b.ClusterID != newest.ClusterID || b.VolumeID != newest.VolumeID || b.TakenAt.After(newest.TakenAt)
+		return b.State == backup.Unreadable || b.Schedule != scheduleLabel || b.ClusterID != newest.ClusterID || b.VolumeID != newest.VolumeID || b.TakenAt.After(newest.TakenAt)
 	})
 	slices.SortStableFunc(own, func(a, b backup.Backup) int { return b.TakenAt.Compare(a.TakenAt) })
 	good := 0

@@ -104,7 +104,7 @@ func TestExpiredBackups(t *testing.T) {
 		func(b *backup.Backup) { b.ID = "newest" },
 		func(b *backup.Backup) { b.ID, b.State = "of a later leader", backup.Unfinished },
 	} {
-		b := backup.Backup{State: backup.Finished, StartedAt: at(hour), Snapshot: backup.Snapshot{ClusterID: "c", VolumeID: "v", Schedule: Label, TakenAt: at(hour)}}
+		b := backup.Backup{State: backup.Finished, StartedAt: at(hour), Snapshot: backup.Snapshot{ClusterID: "c", VolumeID: "v", Schedule: scheduleLabel, TakenAt: at(hour)}}
 		change(&b)
 		list = append(list, b)
 	}
@@ -122,7 +122,7 @@ func TestSnapshotsOfADeletedVolume(t *testing.T) {
 	db := w.create("db", &metapb.Policy{SnapshotSchedule: "2h", BackupSchedule: "1h"})
 	w.passHours(3)
 	w.wantSnapshots("03:00", "02:00")
-	_, err := w.attach(w.snapshots()[0], Consumer) // as a killed leader leaves it
+	_, err := w.attach(w.snapshots()[0], consumerName) // as a killed leader leaves it
 	w.check(err)
 	w.delete(db.GetId())
 	w.pass(sweepEvery)

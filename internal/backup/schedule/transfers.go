@@ -65,7 +65,7 @@ func (t *ClusterTransfers) Close() error { return t.client.Close() }
 
 // BackUp implements Transfers.
 func (t *ClusterTransfers) BackUp(ctx context.Context, to *backup.Repository, snapshot *metapb.Volume, progress func()) (backup.Backup, error) {
-	return t.cluster.BackUpSnapshot(ctx, to, snapshot.GetId(), transfer.BackupOptions{Schedule: Label, Consumer: Consumer, Progress: reportTo(progress)})
+	return t.cluster.BackUpSnapshot(ctx, to, snapshot.GetId(), transfer.BackupOptions{Schedule: scheduleLabel, Consumer: consumerName, Progress: reportTo(progress)})
 }
 
 // Restore implements Transfers.

@@ -87,7 +87,7 @@ func eachEntry(mapping *yaml.Node, what string, visit func(key, value *yaml.Node
 }
 
 func parseTarget(name, settings *yaml.Node, dir string) (Target, error) {
-	t, what := Target{MinAge: DefaultMinAge}, fmt.Sprintf("target %q", name.Value)
+	t, what := Target{MinAge: defaultMinAge}, fmt.Sprintf("target %q", name.Value)
 	if err := eachEntry(settings, what, t.set); err != nil {
 		return t, err
 	}

@@ -16,8 +16,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// DefaultMinAge is the MinAge of a target that sets none.
-const DefaultMinAge = 7 * 24 * time.Hour
+// defaultMinAge is the MinAge of a target that sets none.
+const defaultMinAge = 7 * 24 * time.Hour
 
 const maxFileSize = 256 << 10
 

@@ -52,7 +52,7 @@ func (c Cluster) open(ctx context.Context, volumeID, consumer string, readOnly b
 	if len(targets) == 0 {
 		err = fmt.Errorf("%w: no server can serve it now: check `gabion node list`", block.ErrUnavailable)
 	} else {
-		d.conn, err = nbd.Follow(ctx, targets, nbd.Config{Timeout: replyTimeout, Patience: patience})
+		d.conn, err = nbd.Follow(ctx, targets, nbd.Config{Timeout: replyTimeout, Patience: outageTimeout})
 	}
 	var now *metapb.GetVolumeResponse
 	if err == nil {

@@ -42,7 +42,7 @@ func (c Cluster) Export(ctx context.Context, v *metapb.Volume, to Destination, r
 		}
 	}
 	if s := e.temporary; s != nil && err != nil && e.holdsPartOf(s) {
-		c.noticef("snapshot %s and %s are kept, so that repeating the command resumes", s.GetName(), to.Path+PartialSuffix)
+		c.noticef("snapshot %s and %s are kept, so that repeating the command resumes", s.GetName(), to.Path+partialSuffix)
 	} else if s != nil { // before the commit, after which no repetition would get this far
 		c.discard(ctx, s, e.consumer)
 	}

@@ -99,7 +99,7 @@ func TestImageFileResumesAndAppearsOnlyWhenWhole(t *testing.T) {
 
 func TestPartialFileOfOtherContentIsEmptied(t *testing.T) {
 	to := Destination{Path: filepath.Join(t.TempDir(), "copy")}
-	check(t, os.WriteFile(to.Path+PartialSuffix, append(bytes.Repeat([]byte{1}, 8192), encodeRecord("a", 8192, 4096)...), 0o600))
+	check(t, os.WriteFile(to.Path+partialSuffix, append(bytes.Repeat([]byte{1}, 8192), encodeRecord("a", 8192, 4096)...), 0o600))
 	out, err := to.open()
 	check(t, err)
 	defer out.release()

@@ -16,8 +16,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// PartialSuffix is added to the name of an image file until it is whole.
-const PartialSuffix = ".gabion-partial"
+// partialSuffix is added to the name of an image file until it is whole.
+const partialSuffix = ".gabion-partial"
 
 // recordSize is the length of the record that follows the image in a partial file.
 const recordSize = 8 + sha256.Size
@@ -36,7 +36,7 @@ func openPartial(to Destination) (output, error) {
 	if target, err := filepath.EvalSymlinks(to.Path); err == nil { // replace a link's target, not the link
 		to.Path = target
 	}
-	file, err := filelock.Partial(to.Path + PartialSuffix)
+	file, err := filelock.Partial(to.Path + partialSuffix)
 	if errors.Is(err, filelock.ErrHeld) {
 		return nil, fmt.Errorf("%w: another process is writing %s", block.ErrInUse, to.Path)
 	} else if err != nil {

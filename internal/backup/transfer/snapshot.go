@@ -18,7 +18,7 @@ func (c Cluster) snapshot(ctx context.Context, volumeID, name string) (*metapb.V
 		return v, err
 	}
 	c.noticef("waiting for a snapshot: %v", err)
-	return callWithin(ctx, snapshotPatience, c.API.CutVolume, in)
+	return callWithin(ctx, snapshotTimeout, c.API.CutVolume, in)
 }
 
 // snapshotsOf lists a volume's snapshots by name.

@@ -19,12 +19,13 @@ import (
 )
 
 const (
-	// patience is how long an operation outlasts an outage of the metadata service or of a volume.
-	patience = 2 * time.Minute
-	// snapshotPatience bounds the wait for a snapshot, which takes longer for a fragmented volume.
-	snapshotPatience = 15 * time.Minute
-	// cleanupPatience bounds each call that tidies up after a failure or an interruption.
-	cleanupPatience = 10 * time.Second
+	// outageTimeout is how long an operation outlasts an outage of the metadata service or of a
+	// volume.
+	outageTimeout = 2 * time.Minute
+	// snapshotTimeout bounds the wait for a snapshot, which takes longer for a fragmented volume.
+	snapshotTimeout = 15 * time.Minute
+	// cleanupTimeout bounds each call that tidies up after a failure or an interruption.
+	cleanupTimeout = 10 * time.Second
 )
 
 // Cluster is the cluster that operations work on. It is safe for concurrent use.
@@ -47,7 +48,7 @@ type rpc[In, Out any] func(context.Context, In, ...grpc.CallOption) (Out, error)
 
 // call bounds one call, because the operation as a whole may have no deadline.
 func call[In, Out any](ctx context.Context, method rpc[In, Out], in In) (Out, error) {
-	return callWithin(ctx, patience, method, in)
+	return callWithin(ctx, outageTimeout, method, in)
 }
 
 func callWithin[In, Out any](ctx context.Context, limit time.Duration, method rpc[In, Out], in In) (Out, error) {
@@ -62,7 +63,7 @@ func callWithin[In, Out any](ctx context.Context, limit time.Duration, method rp
 
 // cleanupContext returns a context that outlives a cancelled ctx for a short time.
 func cleanupContext(ctx context.Context) (context.Context, context.CancelFunc) {
-	return context.WithTimeout(context.WithoutCancel(ctx), cleanupPatience)
+	return context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 }
 
 func byID(id string) *metapb.VolumeRef { return &metapb.VolumeRef{Id: id} }

@@ -20,14 +20,14 @@ import (
 // has credentials, which Renew checks.
 func Find(ctx context.Context, path string, servers []string) (*Source, error) {
 	if path != "" {
-		return Open(path)
+		return openExisting(path)
 	}
 	local, found := trust.Local(ctx, servers)
 	s := At("")
 	s.servers, s.borrowed = servers, local
 	err := s.reload() // fails if that server runs in a container
 	if file, exists := defaultFile(); exists && (!found || err != nil) {
-		return Open(file)
+		return openExisting(file)
 	}
 	if err != nil {
 		err = fmt.Errorf("the local server's %w: pass --credentials", err)

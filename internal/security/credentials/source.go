@@ -36,8 +36,8 @@ func At(path string) *Source {
 	return &Source{path: path, changed: make(chan struct{})}
 }
 
-// Open is At for credentials that must exist. They may have expired.
-func Open(path string) (*Source, error) {
+// openExisting is At for credentials that must exist. They may have expired.
+func openExisting(path string) (*Source, error) {
 	s := At(path)
 	return s, s.reload()
 }

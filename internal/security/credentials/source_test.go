@@ -90,7 +90,7 @@ func TestRunReportsOnlyStoredCertificates(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 3*lifetime)
 		defer cancel()
-		must(Open(file+".link")).Run(ctx, i, slog.New(slog.DiscardHandler))
+		must(openExisting(file+".link")).Run(ctx, i, slog.New(slog.DiscardHandler))
 		_, err := At(file).Current()
 		check(t, err)
 	})

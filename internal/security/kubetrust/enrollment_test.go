@@ -98,7 +98,7 @@ func (r *rig) start(p Plugin) {
 }
 
 func (r *rig) publish(mode metapb.TLSMode) {
-	record, err := NewRecord(r.cluster, &metapb.Security{Trust: &metapb.Trust{Mode: mode, Ca: r.server.ca.Certificate.Raw, PlainNbd: true}})
+	record, err := newRecord(r.cluster, &metapb.Security{Trust: &metapb.Trust{Mode: mode, Ca: r.server.ca.Certificate.Raw, PlainNbd: true}})
 	check(r.t, err)
 	r.api.change(func() { r.api.data = record.data() })
 }

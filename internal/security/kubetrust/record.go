@@ -27,8 +27,8 @@ type Record struct {
 	CAs     []*x509.Certificate // empty exactly if the mode is off
 }
 
-// NewRecord describes a cluster. Its state is nil while TLS is off.
-func NewRecord(cluster block.ClusterID, state *metapb.Security) (r Record, err error) {
+// newRecord describes a cluster. Its state is nil while TLS is off.
+func newRecord(cluster block.ClusterID, state *metapb.Security) (r Record, err error) {
 	trust := state.GetTrust()
 	r = Record{Cluster: cluster, Version: state.GetVersion(), Mode: trust.GetMode()}
 	if r.Mode != metapb.TLSMode_TLS_OFF {

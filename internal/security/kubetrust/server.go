@@ -43,7 +43,7 @@ func (c *Client) KeepPublished(ctx context.Context, cluster block.ClusterID, sta
 	failures := credentials.FailureLog{Log: log, Message: "cannot publish the TLS mode, which new plugins and servers need; retrying"}
 	for ctx.Err() == nil {
 		changed := state.Changed()
-		r, err := NewRecord(cluster, state.Stored())
+		r, err := newRecord(cluster, state.Stored())
 		if err == nil {
 			err = c.Publish(ctx, r)
 		}

@@ -121,8 +121,8 @@ func (c *Credentials) Encode() ([]byte, error) {
 	return slices.Concat(p.Chain, p.Key, p.CAs), err
 }
 
-// ParseCredentials is the inverse of Encode.
-func ParseCredentials(text []byte) (*Credentials, error) {
+// parseCredentials is the inverse of Encode.
+func parseCredentials(text []byte) (*Credentials, error) {
 	text = withoutMark(text)
 	for b, rest := pem.Decode(text); b != nil; b, rest = pem.Decode(rest) {
 		if strings.HasSuffix(b.Type, keyBlock) {

@@ -42,7 +42,7 @@ func load(path string) (*Credentials, error) {
 	if err != nil {
 		return nil, err
 	}
-	return ParseCredentials(text)
+	return parseCredentials(text)
 }
 
 func (l Layout) load(dir string) (_ *Credentials, err error) {

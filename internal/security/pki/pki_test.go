@@ -122,7 +122,7 @@ func FuzzParseJoinToken(f *testing.F) {
 func FuzzParseCredentials(f *testing.F) {
 	f.Add(must(issue(must(NewCA()), "admin:a", time.Now()).Encode()))
 	f.Fuzz(func(t *testing.T, text []byte) {
-		if c, err := ParseCredentials(text); err == nil && !must(ParseCredentials(must(c.Encode()))).Identity.Equal(c.Identity) {
+		if c, err := parseCredentials(text); err == nil && !must(parseCredentials(must(c.Encode()))).Identity.Equal(c.Identity) {
 			t.Error("the identity changed in a round trip")
 		}
 	})

@@ -68,7 +68,7 @@ func (p policy) Admit(state *tls.ConnectionState) error {
 }
 
 // ServerTLS implements socket.Policy. The handshake proves that the client has the key of its
-// certificate. Admit judges the certificate, so that the port can tell the client the reason.
+// certificate. Admit checks the certificate, so that the port can tell the client the reason.
 func (p policy) ServerTLS() *tls.Config {
 	v := p.view.Load()
 	if v.own == nil {

@@ -9,7 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// maxRanges bounds the doubtful ranges that are reported for one volume.
+// maxRanges bounds the unproven ranges that are reported for one volume.
 const maxRanges = 32
 
 // Assessment is what an inventory shows about a closed volume.
@@ -39,7 +39,7 @@ type assessor struct {
 	groups  []group
 }
 
-// Assess judges a closed volume. It treats the discarded disks as if they were not inventoried.
+// Assess evaluates a closed volume. It treats the discarded disks as if they were not inventoried.
 func (inv Inventory) Assess(v *metadata.View, id block.VolumeID, discard ...block.DiskID) Assessment {
 	a := &assessor{view: v, volume: v.Volume(id), members: v.Members(id), byDisk: map[block.DiskID]*Image{}}
 	a.listed = func(d block.DiskID) bool { return inv[d] != nil && !slices.Contains(discard, d) }
@@ -53,7 +53,7 @@ func (inv Inventory) Assess(v *metadata.View, id block.VolumeID, discard ...bloc
 	for _, d := range a.missing() {
 		result.MissingDisks = append(result.MissingDisks, d.String())
 	}
-	a.listDoubts(result.ClosedVolume)
+	a.listUnproven(result.ClosedVolume)
 	result.State = a.state(result.ClosedVolume)
 	if result.NoReplica = result.State == metapb.ClosedVolume_GONE; !result.NoReplica {
 		result.Open = &metapb.RecoveryCommand{VolumeId: a.volume.Id, Step: &metapb.RecoveryCommand_Open_{Open: a.open(result.ClosedVolume)}}
@@ -154,8 +154,8 @@ func (a *assessor) missing() []block.DiskID {
 	return slices.DeleteFunc(sortedDisks(disks), a.listed)
 }
 
-// listDoubts adds the ranges that are not proven, joining neighbours with the same fate.
-func (a *assessor) listDoubts(c *metapb.ClosedVolume) {
+// listUnproven adds the ranges that are not proven, joining neighbours with the same fate.
+func (a *assessor) listUnproven(c *metapb.ClosedVolume) {
 	size := a.view.Geometry().RunSize()
 	for _, g := range a.groups {
 		if g.fate == metapb.DoubtfulRange_FATE_UNSPECIFIED {

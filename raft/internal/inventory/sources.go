@@ -25,13 +25,13 @@ func (a *assessor) chooseSources() {
 	for i, r := range a.base.Runs {
 		placed[uint32(r.Index)] = true
 		proven := a.trusted || a.recorded() && a.proof.Runs[i].Standing == block.Proven
-		a.groups = append(a.groups, a.judge(r, inSync, proven))
+		a.groups = append(a.groups, a.assessGroup(r, inSync, proven))
 	}
 	complete := a.proof.Complete && !slices.ContainsFunc(a.groups, func(g group) bool { return g.fate == metapb.DoubtfulRange_STALE })
 	for _, r := range a.laterRuns() {
 		if !placed[uint32(r.Index)] && !complete { // otherwise it has no flushed write
 			placed[uint32(r.Index)] = true
-			a.groups = append(a.groups, a.judge(r, nil, false))
+			a.groups = append(a.groups, a.assessGroup(r, nil, false))
 		}
 	}
 	// A replica refuses to open while it has written groups that the metadata lacks.
@@ -50,7 +50,7 @@ func (a *assessor) chooseSources() {
 				r.Disks = append(r.Disks, img.Disk)
 			}
 		}
-		a.groups = append(a.groups, a.judge(r, inSync, complete))
+		a.groups = append(a.groups, a.assessGroup(r, inSync, complete))
 	}
 	slices.SortFunc(a.groups, func(x, y group) int { return cmp.Compare(x.index, y.index) })
 }
@@ -72,8 +72,8 @@ func (a *assessor) lacksStamp(img *Image) bool {
 		slices.ContainsFunc(a.members, func(m *metapb.Member) bool { return diskID(m.DiskId) == img.Disk && uint64(img.Stamp) < m.Stamp })
 }
 
-// judge chooses a group's in-sync replicas or, if it has none, the newest of its other ones.
-func (a *assessor) judge(r block.LayoutRun, inSync map[block.DiskID]bool, proven bool) group {
+// assessGroup chooses a group's in-sync replicas or, if it has none, the newest of its other ones.
+func (a *assessor) assessGroup(r block.LayoutRun, inSync map[block.DiskID]bool, proven bool) group {
 	g := group{index: r.Index, disks: r.Disks}
 	written := func(img *Image) bool { return has(img.Written, r.Index) }
 	// Without a record, only data on another disk shows that a group has left this one.
@@ -136,9 +136,9 @@ func (g group) placementOf(in map[block.DiskID]bool) (disks [placement.MaxReplic
 	return disks
 }
 
-// place returns the members and the placement of the recovered volume. If it is in doubt, the dirty
+// place returns the members and the placement of the recovered volume. If it is unproven, the dirty
 // bits may not cover the differences between its replicas.
-func (a *assessor) place(inDoubt bool) (replicas []*metapb.RecoveryCommand_Replica, placements []*metapb.RecoveryCommand_Placement) {
+func (a *assessor) place(unproven bool) (replicas []*metapb.RecoveryCommand_Replica, placements []*metapb.RecoveryCommand_Placement) {
 	in, chosen := map[block.DiskID]bool{}, map[block.DiskID]bool{}
 	for _, g := range a.groups {
 		for _, d := range g.sources {
@@ -170,7 +170,7 @@ func (a *assessor) place(inDoubt bool) (replicas []*metapb.RecoveryCommand_Repli
 		m, img := a.base.Member(d), a.byDisk[d]
 		if in[d] {
 			r.Admitted = uint64(img.Content)
-		} else if r.Distrusted = inDoubt || img == nil || m.In || m.Disk.IsZero() || a.lacksStamp(img); !r.Distrusted {
+		} else if r.Distrusted = unproven || img == nil || m.In || m.Disk.IsZero() || a.lacksStamp(img); !r.Distrusted {
 			r.Admitted = uint64(m.Admitted)
 		}
 		replicas = append(replicas, r)

@@ -38,16 +38,16 @@ func (r *round) balance() {
 	}
 }
 
-// calm reports whether a family is in a state to move for the sake of tidiness.
-func (f *family) calm() bool {
-	return !f.cloning && len(f.unsettled) == 0 && f.idle() && !slices.ContainsFunc(f.volumes, func(v *volume) bool {
+// mayRebalance reports whether a family is in a state to move for the sake of tidiness.
+func (f *family) mayRebalance() bool {
+	return !f.cloning && len(f.recentDisks) == 0 && f.idle() && !slices.ContainsFunc(f.volumes, func(v *volume) bool {
 		return len(v.stalls) > 0 || slices.ContainsFunc(v.layout, func(p part) bool { return p.redundancy() < len(p.disks) })
 	})
 }
 
 // balanceShare finds the emptiest disk that a share would bring closer to its source, if any.
 func (r *round) balanceShare(f *family, from *disk) *transfer {
-	if !f.calm() {
+	if !f.mayRebalance() {
 		return nil
 	}
 	j := &job{need: need{metapb.Move_BALANCE, freeSpace, from}, family: f, parts: f.share(from)}
@@ -89,7 +89,7 @@ func (r *round) fitsOptional(j *job, d *disk, limit float64) bool {
 // gather moves the groups of scattered families to the disks that hold most of them.
 func (r *round) gather() {
 	for _, f := range r.families {
-		if f.scattered() && f.calm() {
+		if f.scattered() && f.mayRebalance() {
 			if t := r.gatherFamily(f); t != nil {
 				r.submit(t)
 			}

@@ -73,7 +73,7 @@ func (s *space) room(limit float64) int64 {
 	return s.level(limit) - s.most()
 }
 
-// futureRoom is the number of bytes that may fit once the figures have settled.
+// futureRoom is the number of bytes that may fit once the reports show all moves.
 func (s *space) futureRoom(limit float64) int64 { return s.level(limit) - s.least() - s.committed }
 
 func (s *space) aboveHighWater() bool { return s.full || s.used > s.level(placement.HighWater) }
@@ -152,7 +152,7 @@ func (r *round) loadDisks() {
 	}
 }
 
-// disk returns the disk with an id, or nil for "". A disk that the cell lacks is unreachable.
+// disk returns the disk with an id, or nil for "". A disk that the cluster lacks is unreachable.
 func (r *round) disk(id string) *disk {
 	d := r.diskByID[id]
 	if d == nil && id != "" {

@@ -46,7 +46,7 @@ func (r *round) measure(parts []part, from *disk) (e estimate) {
 	for v, own := range byVolume(parts) {
 		var total footprint
 		for _, p := range own {
-			source := p.witness(from)
+			source := p.sizeReporter(from)
 			if !slices.Contains(sources, source) {
 				sources = append(sources, source)
 			}
@@ -78,9 +78,9 @@ func (r *round) measure(parts []part, from *disk) (e estimate) {
 	return e
 }
 
-// witness returns the replica whose report gives a part's size: its source, unless that has just
-// received data and another has not.
-func (p part) witness(from *disk) *disk {
+// sizeReporter returns the replica whose report gives a part's size: its source, unless that has
+// just received data and another has not.
+func (p part) sizeReporter(from *disk) *disk {
 	source := p.source(from)
 	if slices.Contains(p.arrived, source) {
 		for _, d := range p.disks {

@@ -107,7 +107,7 @@ func (r *round) recall(m movedData) {
 		return
 	}
 	r.next.moved = append(r.next.moved, m)
-	v.family.unsettled = append(v.family.unsettled, from, to)
+	v.family.recentDisks = append(v.family.recentDisks, from, to)
 	refilled := slices.ContainsFunc(r.Waiting, func(w Waiting) bool { return w.Disk == m.From && w.At > m.discarded+refusalLag })
 	if from != nil && !refilled {
 		from.leaving += m.Bytes
@@ -118,8 +118,8 @@ func (r *round) recall(m movedData) {
 	}
 }
 
-// warm reports whether the history covers all moves that the reports may be missing.
-func (r *round) warm() bool { return r.Now-r.next.since >= reportLag }
+// historyComplete reports whether the history covers all moves that the reports may be missing.
+func (r *round) historyComplete() bool { return r.Now-r.next.since >= reportLag }
 
 func (r *round) overflowedLately(f *family, d *disk) bool {
 	at, ok := r.next.overflows[volumeDisk{f.id, d.Id}]

@@ -8,9 +8,9 @@ import (
 	"github.com/gabion-storage/gabion/raft/placement"
 )
 
-// MaxMembers is the number of disks that a volume may have used. From then on it moves only among
+// maxMembers is the number of disks that a volume may have used. From then on it moves only among
 // those.
-const MaxMembers = 4096
+const maxMembers = 4096
 
 // goal is what a job does to its replica sets. It determines the eligible racks.
 type goal uint8
@@ -128,7 +128,7 @@ func (v *volume) accepts(d *disk) bool {
 	if m := v.member(d); m != nil {
 		return m.State == metapb.Member_IN || v.groupsOn(d) == 0
 	}
-	return len(v.members) < MaxMembers
+	return len(v.members) < maxMembers
 }
 
 // admits reports whether a part may move to a disk, apart from sizes.

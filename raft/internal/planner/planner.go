@@ -88,11 +88,11 @@ func Plan(v State, o Observed) Result {
 	r.unblockWrites()
 	r.repair()
 	r.review(metapb.Move_RELIEF)
-	if r.warm() {
+	if r.historyComplete() {
 		r.relieve()
 	}
 	r.review(metapb.Move_BALANCE)
-	if r.warm() {
+	if r.historyComplete() {
 		r.balance()
 		r.gather()
 	}

@@ -134,7 +134,7 @@ func (r *round) obstacle(j *job, p part) string {
 	case targetFileTooLarge:
 		return fmt.Sprintf("no %s can hold a file of %s: add a disk with XFS", wanted, block.FormatSize(p.WantedSize))
 	case tooManyMembers:
-		return fmt.Sprintf("it has used the maximum of %d disks: free space on those, or copy it to a new volume", MaxMembers)
+		return fmt.Sprintf("it has used the maximum of %d disks: free space on those, or copy it to a new volume", maxMembers)
 	}
 	return fmt.Sprintf("there is no %s: add a node or a disk%s", wanted, giveUp)
 }

@@ -79,7 +79,7 @@ func TestConvergesWithoutOscillation(t *testing.T) {
 		clones := random.IntN(3) > 0
 		w := untidy(t, random, clones)
 		seen := []string{w.placements()}
-		w.settle(func() {
+		w.runUntilIdle(func() {
 			now := w.placements()
 			if len(w.last.Active) > 0 {
 				t.Logf("%v: %v", w.now, w.last.Changes)

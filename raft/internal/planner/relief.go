@@ -47,8 +47,8 @@ func (r *round) movableShares(on *disk, except *family, urgent bool) (jobs []*jo
 	}
 	for _, d := range on.disks {
 		for _, f := range d.families {
-			unsettled := f.cloning || slices.Contains(f.unsettled, d)
-			if f == except || !f.idle() || unsettled && !urgent || f.rebuilds() {
+			unreliable := f.cloning || slices.Contains(f.recentDisks, d)
+			if f == except || !f.idle() || unreliable && !urgent || f.rebuilds() {
 				continue
 			}
 			j := r.newJob(need{metapb.Move_RELIEF, freeSpace, d}, f.share(d))
@@ -116,8 +116,8 @@ func (r *round) makeRoomFor(j *job) bool {
 	slices.SortStableFunc(prospects, func(a, b prospect) int { return cmp.Compare(missing(a), missing(b)) })
 	for _, p := range prospects[:min(len(prospects), roomAttempts)] {
 		r.keepDepartures(p.disk, j.urgent)
-		settling := p.arriving > 0 || p.leaving > 0
-		if missing(p) <= 0 && settling || missing(p) > 0 && r.vacate(p.disk, missing(p), j.family, j.urgent) {
+		inTransit := p.arriving > 0 || p.leaving > 0
+		if missing(p) <= 0 && inTransit || missing(p) > 0 && r.vacate(p.disk, missing(p), j.family, j.urgent) {
 			p.reserved = true
 			return true
 		}

@@ -121,7 +121,7 @@ func (r *round) repair() {
 		r.review(reason)
 		for _, j := range jobs {
 			if j.reason == reason {
-				r.report(j.job, r.pursue(j.job))
+				r.report(j.job, r.startOrQueue(j.job))
 			}
 		}
 	}
@@ -169,8 +169,8 @@ func (r *round) repairJobs() (jobs []rankedJob) {
 	return jobs
 }
 
-// pursue starts or queues a job. It returns false if the job is blocked.
-func (r *round) pursue(j *job) bool {
+// startOrQueue starts or queues a job. It returns false if the job is blocked.
+func (r *round) startOrQueue(j *job) bool {
 	if !j.parts[0].ready(j.need) {
 		return false
 	}
@@ -191,7 +191,7 @@ func (r *round) pursue(j *job) bool {
 		r.enqueue(&transfer{job: j})
 		return true
 	}
-	if t == nil && j.goal != reachHome && (!j.guessed || r.warm()) {
+	if t == nil && j.goal != reachHome && (!j.guessed || r.historyComplete()) {
 		t = r.placeAlone(j)
 	}
 	if t == nil {
@@ -214,7 +214,7 @@ func (r *round) queueFurtherReplica(j *job) {
 	}
 }
 
-// uncovered returns the parts of a job that no active transfer takes care of.
+// uncovered returns the parts of a job that no active transfer handles.
 func (j *job) uncovered() []part {
 	return without(j.parts, func(v *volume) *transfer {
 		if t := v.transfer; t != nil && t.from == j.from {

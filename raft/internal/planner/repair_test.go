@@ -96,7 +96,7 @@ func TestIneligibleTargets(t *testing.T) {
 		`of type "ssd"`:     func(_ *world, v *testVolume) { v.Policy.DiskType = "ssd" },
 		"must resync":       func(_ *world, v *testVolume) { v.extend("a1x b1", 1).out["a1x"] = true },
 		"maximum of 4096": func(_ *world, v *testVolume) {
-			v.former = slices.Repeat([]*metapb.Member{{DiskId: "z"}}, MaxMembers)
+			v.former = slices.Repeat([]*metapb.Member{{DiskId: "z"}}, maxMembers)
 		},
 	} {
 		t.Run(obstacle, func(t *testing.T) {
@@ -131,7 +131,7 @@ func TestDrain(t *testing.T) {
 		{"moves only the groups within the file size limit", "a1 a2", func(w *world) {
 			w.volume("v", "a1", 1, 1, 1)
 			w.disks["a1"].Drained, w.disks["a2"].MaxFileSize = true, 2*groupSize
-			w.expectSettled("v [a2][0 1] [a1][2]")
+			w.expectFinal("v [a2][0 1] [a1][2]")
 			w.expectBlocked("XFS")
 		}},
 		{"counts a shared file system once", "a1 a2 a2x", func(w *world) {
@@ -149,7 +149,7 @@ func TestDrain(t *testing.T) {
 			if w.expectMoves("u a2>b1 [0 1 2 3] RELIEF"); len(w.last.Problems) > 0 {
 				w.t.Fatal(w.last.Problems)
 			}
-			w.expectSettled("v [a2 b1][0 1 2]; u [b1][0 1 2 3]")
+			w.expectFinal("v [a2 b1][0 1 2]; u [b1][0 1 2 3]")
 		}},
 		{"gives up a stalled target that may have overflowed", "a1 a2", func(w *world) {
 			v := w.volume("v", "a1", 10)
@@ -193,7 +193,7 @@ func TestFamilies(t *testing.T) {
 		{"split at the same groups", "a1 a2 a3", func(w *world) {
 			draining(w, 60, 60)
 			w.fillTo(900, "a2 a3")
-			w.expectSettled("v [a3][0] [a2][1]; s [a3][0] [a2][1]")
+			w.expectFinal("v [a3][0] [a2][1]; s [a3][0] [a2][1]")
 		}},
 		{"part only if no group fits", "a1 a2 a3", func(w *world) {
 			v, _ := draining(w, 60)
@@ -224,7 +224,7 @@ func TestFamilies(t *testing.T) {
 			w.clone("s", v)
 			w.plan()
 			w.advance(v)
-			w.expectSettled("v [a1 b1 c1][0]; s [a1 b1 c1][0]")
+			w.expectFinal("v [a1 b1 c1][0]; s [a1 b1 c1][0]")
 		}},
 	})
 }
@@ -250,7 +250,7 @@ func TestPolicy(t *testing.T) {
 			if w.expectMoves("v >d1 [0] POLICY"); len(w.last.Queued) != 1 || len(w.last.Problems) != 1 {
 				w.t.Fatalf("queued %+v, problems %+v", w.last.Queued, w.last.Problems)
 			}
-			w.expectSettled("v [a1 b1 d1][0]")
+			w.expectFinal("v [a1 b1 d1][0]")
 		}},
 		{"does not size a group by a report from before it arrived", "a1 a2 b1", func(w *world) {
 			v := w.volume("v", "a1", 60).extend("a2", 1)
@@ -258,14 +258,14 @@ func TestPolicy(t *testing.T) {
 			w.disks["a1"].Drained, w.lag["a2"] = true, 4
 			w.step()
 			v.Policy.Replicas = 2
-			w.expectSettled("v [a2][0] [a2 b1][1]")
+			w.expectFinal("v [a2][0] [a2 b1][1]")
 		}},
 		{"drops the replicas that are out", "a1 b1 c1", func(w *world) {
 			v := w.volume("v", "a1 b1 c1", 10)
 			v.Policy.Replicas, v.out["a1"], v.out["b1"] = 2, true, true
 			w.expectBlocked("dropped only while")
 			v.Policy.Replicas = 1
-			w.expectSettled("v [c1][0]")
+			w.expectFinal("v [c1][0]")
 		}},
 		{"drops a replica that shares its rack", "a1 a2 b1", func(w *world) {
 			v := w.volume("v", "a1 a2 b1", 10)
@@ -278,14 +278,14 @@ func TestPolicy(t *testing.T) {
 			w.disks["a1x"].ReportedType, w.disks["b1x"].AssignedType = "ssd", "ssd"
 			v := w.volume("v", "a1 b1", 10)
 			w.clone("c", v).Policy.DiskType = "ssd"
-			w.expectSettled("v [a1 b1][0]; c [a1x b1x][0]")
+			w.expectFinal("v [a1 b1][0]; c [a1x b1x][0]")
 		}},
 		{"brings one replica into the volume's rack, or all", "a1 b1 c1 c2", func(w *world) {
 			v := w.volume("v", "a1 b1", 10)
 			v.Rack = "c"
-			w.expectSettled("v [a1 c1][0]")
+			w.expectFinal("v [a1 c1][0]")
 			v.Policy.Access = metapb.Policy_SAME_RACK
-			w.expectSettled("v [c1 c2][0]")
+			w.expectFinal("v [c1 c2][0]")
 		}},
 	})
 }
@@ -316,7 +316,7 @@ func TestFamilyLargerThanACommand(t *testing.T) {
 	if w.plan(); len(w.last.Changes.Moves) != metadata.MaxPlannedMoves {
 		t.Fatalf("%d changes", len(w.last.Changes.Moves))
 	}
-	w.settle()
+	w.runUntilIdle()
 	if used := w.measure().used; len(used) != 1 || used["a2"] != 60*mib {
 		t.Fatalf("used bytes: %v", used)
 	}

@@ -19,7 +19,7 @@ func TestRelief(t *testing.T) {
 		{"splits a volume once, although reports lag", "a1 a2 a3", func(w *world) {
 			w.volume("v", "a1", times(15, 61)...)
 			w.lag["a1"] = 4
-			w.expectSettled("v [a1][0 1 2 3 4 5 6 7 8 9 10 11 12] [a2][13 14]")
+			w.expectFinal("v [a1][0 1 2 3 4 5 6 7 8 9 10 11 12] [a2][13 14]")
 		}},
 		{"waits for the source to discard moved data", "a1 a2", func(w *world) {
 			v := w.volume("v", "a1", 64, 64)
@@ -31,7 +31,7 @@ func TestRelief(t *testing.T) {
 			w.step()
 			v.former = []*metapb.Member{{DiskId: "a1", MovedGeneration: 1}}
 			w.fillTo(920, "a1")
-			w.expectSettled("v [a2][0 1]; u [a1][0 1]")
+			w.expectFinal("v [a2][0 1]; u [a1][0 1]")
 		}},
 		{"goes on at once with the family's other disks", "a1 a2 b1 b2", func(w *world) {
 			w.volume("v", "a1 b1", 60)
@@ -80,7 +80,7 @@ func TestBalance(t *testing.T) {
 			uneven(w)
 			w.history = History{}
 			w.expectMoves("")
-			w.expectSettled("v [b1][0 1]")
+			w.expectFinal("v [b1][0 1]")
 		}},
 		{"leaves a nearly empty cluster alone", "a1 b1", func(w *world) {
 			uneven(w)
@@ -107,7 +107,7 @@ func TestBalance(t *testing.T) {
 		}},
 		{"gathers a scattered volume", "a1 a2 a3 b1 b2 c1 c2", func(w *world) {
 			w.volume("v", "a1 b1 c1", 9, 9).extend("a2 b2 c1", 9).extend("a3 b1 c2", 9)
-			w.expectSettled("v [a1 b1 c1][0 1 2 3]")
+			w.expectFinal("v [a1 b1 c1][0 1 2 3]")
 		}},
 	})
 }

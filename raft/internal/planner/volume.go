@@ -35,13 +35,13 @@ type part struct {
 
 // family is the volumes that may share blocks.
 type family struct {
-	id        block.VolumeID
-	volumes   []*volume
-	disks     []*disk
-	targets   []*disk // of its stored moves
-	active    []*transfer
-	cloning   bool    // it has a pending clone
-	unsettled []*disk // it has just moved from or to these, so its figures there are unreliable
+	id          block.VolumeID
+	volumes     []*volume
+	disks       []*disk
+	targets     []*disk // of its stored moves
+	active      []*transfer
+	cloning     bool    // it has a pending clone
+	recentDisks []*disk // it has just moved from or to these, so its figures there are unreliable
 }
 
 func (r *round) loadVolumes() {

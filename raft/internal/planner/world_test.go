@@ -313,8 +313,8 @@ func (w *world) step() bool {
 	return len(w.last.Active)+len(w.last.Queued) > 0
 }
 
-// settle steps until the planner has had no work for longer than reports lag.
-func (w *world) settle(afterEach ...func()) {
+// runUntilIdle steps until the planner has had no work for longer than reports lag.
+func (w *world) runUntilIdle(afterEach ...func()) {
 	w.t.Helper()
 	for round, quiet := 0, 0; quiet < 8; round++ {
 		if quiet++; w.step() {
@@ -360,9 +360,9 @@ func (w *world) expectMoves(want string) {
 	}
 }
 
-func (w *world) expectSettled(want string) {
+func (w *world) expectFinal(want string) {
 	w.t.Helper()
-	if w.settle(); w.placements() != want {
+	if w.runUntilIdle(); w.placements() != want {
 		w.t.Fatalf("layout: %q\nwant:   %q\nproblems: %v", w.placements(), want, w.last.Problems)
 	}
 }

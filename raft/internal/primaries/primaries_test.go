@@ -54,8 +54,8 @@ func (m *model) survey() (list []Volume) {
 	return list
 }
 
-// settle carries out plans until one is empty, and counts the handovers.
-func (m *model) settle(t *testing.T) (handovers int) {
+// converge carries out plans until one is empty, and counts the handovers.
+func (m *model) converge(t *testing.T) (handovers int) {
 	t.Helper()
 	for range 100 {
 		plan := Balance(m.survey(), WeightFor(len(m.volumes), m.nodes), 64)
@@ -94,7 +94,7 @@ func TestBalance(t *testing.T) {
 		"no fit node":                {served(9, 0, 1), map[int]Fitness{0: NoReplica, 1: OutOfSync, 2: Retiring}, []int{9, 0, 0}, 0},
 	} {
 		m := &model{3, c.fitness, c.volumes}
-		if n := m.settle(t); n != c.handovers || !slices.Equal(m.loads(), c.loads) {
+		if n := m.converge(t); n != c.handovers || !slices.Equal(m.loads(), c.loads) {
 			t.Errorf("%s: %v after %d handovers, want %v after %d", name, m.loads(), n, c.loads, c.handovers)
 		}
 	}
@@ -105,12 +105,12 @@ func TestDirectClientsMoveLast(t *testing.T) {
 	for i, entry := range []int{0, 0, 2, 0} {
 		m.volumes[i].entry = entry
 	}
-	if n := m.settle(t); n != 1 || m.volumes[2].primary != 2 {
+	if n := m.converge(t); n != 1 || m.volumes[2].primary != 2 {
 		t.Errorf("after %d handovers: %v", n, m.volumes)
 	}
 }
 
-// Random clusters settle, and stop reacting to a volume that is attached and detached in turn.
+// Random clusters converge, and stop reacting to a volume that is attached and detached in turn.
 func TestNeverOscillates(t *testing.T) {
 	for seed := range uint64(200) {
 		r := rand.New(rand.NewPCG(seed, 0))
@@ -120,14 +120,14 @@ func TestNeverOscillates(t *testing.T) {
 			replicas := r.Perm(m.nodes)[:1+r.IntN(3)]
 			m.volumes = append(m.volumes, modelVolume{slices.Min(replicas), r.IntN(consumers) - 1, r.IntN(m.nodes), replicas})
 		}
-		if n := m.settle(t); n > len(m.volumes)*3/2 {
+		if n := m.converge(t); n > len(m.volumes)*3/2 {
 			t.Errorf("seed %d: %d handovers of %d volumes", seed, n, len(m.volumes))
 		}
 		for round := range 6 {
 			m.volumes = append(m.volumes, modelVolume{replicas: []int{0}})
-			n := m.settle(t)
+			n := m.converge(t)
 			m.volumes = m.volumes[:len(m.volumes)-1]
-			if n += m.settle(t); n > 0 && round > 3 {
+			if n += m.converge(t); n > 0 && round > 3 {
 				t.Errorf("seed %d: %d handovers in round %d", seed, n, round)
 			}
 		}
