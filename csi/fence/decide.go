@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/kube"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 // The annotation that records a node's fencing state, and its values.
@@ -111,10 +112,4 @@ func split(names []string) (ours, others []string) {
 }
 
 // some formats a list of names, abbreviating a long one.
-func some(names []string) string {
-	const most = 5
-	if more := len(names) - most; more > 0 {
-		return fmt.Sprintf("%s and %d more", strings.Join(names[:most], ", "), more)
-	}
-	return strings.Join(names, ", ")
-}
+func some(names []string) string { return text.FirstFew(names, 5) }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/kube"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -90,10 +91,7 @@ const (
 // Run fences dead nodes until ctx ends.
 func (f *Fencer) Run(ctx context.Context) {
 	for ctx.Err() == nil {
-		select {
-		case <-time.After(f.poll(ctx)):
-		case <-ctx.Done():
-		}
+		wait.Sleep(ctx, f.poll(ctx))
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/atomicfile"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -34,12 +35,8 @@ func (s *Service) remember(id block.VolumeID, staging string, options []string) 
 	if err == nil {
 		err = os.MkdirAll(s.cfg.StateDir, 0o700)
 	}
-	path := s.memoryPath(id)
 	if err == nil {
-		err = os.WriteFile(path+".new", b, 0o600)
-	}
-	if err == nil {
-		err = os.Rename(path+".new", path)
+		err = atomicfile.Write(s.memoryPath(id), b)
 	}
 	if err != nil {
 		s.cfg.Log.Warn("cannot save the mount options; staging again with different options will not be rejected", "volume_id", id, "err", err)
@@ -64,8 +61,10 @@ func (s *Service) forget(id block.VolumeID) {
 	if s.cfg.StateDir == "" {
 		return
 	}
-	for _, p := range []string{s.memoryPath(id), s.memoryPath(id) + ".new"} {
-		if err := os.Remove(p); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	name := filepath.Base(s.memoryPath(id))
+	temporary, _ := fs.Glob(os.DirFS(s.cfg.StateDir), "*"+name+".*") // left by a crash
+	for _, file := range append(temporary, name) {
+		if err := os.Remove(filepath.Join(s.cfg.StateDir, file)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			s.cfg.Log.Warn("cannot remove the saved mount options", "volume_id", id, "err", err)
 		}
 	}

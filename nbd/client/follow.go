@@ -11,6 +11,7 @@ import (
 
 	"github.com/cenkalti/backoff/v5"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -114,10 +115,7 @@ func (f *follower) connect(ctx context.Context) (*session, error) {
 				return nil, fmt.Errorf("nbd: %w: no server opened the export within %v; last error: %w", block.ErrUnavailable, f.cfg.Patience, err)
 			}
 		}
-		select {
-		case <-time.After(delays.NextBackOff()):
-		case <-ctx.Done():
-		}
+		wait.Sleep(ctx, delays.NextBackOff())
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -91,7 +92,7 @@ func (m *Manager) takePatiently(ctx context.Context, r *record, s *session, flag
 		if !errors.Is(err, block.ErrInUse) || time.Now().After(end) {
 			return err
 		}
-		if n, nodeErr := m.cfg.Kernel.Node(r.Index); nodeErr != nil || n.Configured || pause(ctx, openPause) != nil {
+		if n, nodeErr := m.cfg.Kernel.Node(r.Index); nodeErr != nil || n.Configured || !wait.Sleep(ctx, openPause) {
 			return err
 		}
 	}

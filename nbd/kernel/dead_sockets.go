@@ -4,6 +4,8 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 const (
@@ -43,12 +45,7 @@ func (d *deadSockets) listen(m *Manager) (stop func()) {
 	}
 	ready := d.ready
 	d.mu.Unlock()
-	t := time.NewTimer(noticeTime)
-	defer t.Stop()
-	select {
-	case <-ready:
-	case <-t.C:
-	}
+	wait.SleepOr(context.Background(), noticeTime, ready)
 	return sync.OnceFunc(func() {
 		d.mu.Lock()
 		defer d.mu.Unlock()
@@ -69,7 +66,7 @@ func (d *deadSockets) feed(ctx context.Context, m *Manager, ready func()) {
 			told = true
 			m.cfg.Log.Warn("cannot receive events from the nbd driver; polling devices every two seconds", "err", err)
 		}
-		_ = pause(ctx, watchAgain)
+		wait.Sleep(ctx, watchAgain)
 	}
 }
 

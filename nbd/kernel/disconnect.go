@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -88,7 +89,7 @@ func (m *Manager) claim(ctx context.Context, r *record) (release func(), err err
 		} else if release, err = m.tryClaim(ctx, r); err == nil {
 			return release, nil
 		}
-		if !errors.Is(err, block.ErrInUse) || len(u.Mounts) > 0 || len(u.Holders) > 0 || pause(patience, claimLook) != nil {
+		if !errors.Is(err, block.ErrInUse) || len(u.Mounts) > 0 || len(u.Holders) > 0 || !wait.Sleep(patience, claimLook) {
 			return nil, err
 		}
 	}
@@ -171,7 +172,7 @@ func (m *Manager) awaitGone(ctx context.Context, r *record) error {
 		if there, err := m.there(r); err == nil && !there {
 			return nil
 		}
-		if pause(patience, endLook) != nil {
+		if !wait.Sleep(patience, endLook) {
 			break
 		}
 	}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/cenkalti/backoff/v5"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
 	"github.com/gabion-storage/gabion/server/socket"
@@ -277,7 +278,7 @@ func insist(ctx context.Context, step func() error) error {
 			return err
 		case ctx.Err() != nil && previous != nil:
 			return fmt.Errorf("%w; previous attempt: %v", err, previous)
-		case !transient || pause(ctx, delays.NextBackOff()) != nil:
+		case !transient || !wait.Sleep(ctx, delays.NextBackOff()):
 			return err
 		}
 		previous = err

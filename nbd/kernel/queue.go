@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -115,11 +116,7 @@ func (m *Manager) setQueue(ctx context.Context, setter QueueSetter, r *record, w
 		}
 		m.conditions.setQueue(r, result)
 	})
-	select {
-	case <-done:
-	case <-ctx.Done():
-	case <-time.After(queuePatience):
-	}
+	wait.SleepOr(ctx, queuePatience, done)
 }
 
 // queueState is this process's last change of a device's queue.

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -103,8 +104,8 @@ func (m *Manager) endSockets(ctx context.Context, r *record) error {
 			if i, err := m.cfg.Kernel.Socket(id); errors.Is(err, block.ErrNotFound) || err == nil && !i.Established {
 				break
 			}
-			if err := pause(ctx, goneLook); err != nil {
-				return fmt.Errorf("%w: cannot close a socket of %s: %w", block.ErrUnavailable, r.path(), err)
+			if !wait.Sleep(ctx, goneLook) {
+				return fmt.Errorf("%w: cannot close a socket of %s: %w", block.ErrUnavailable, r.path(), ctx.Err())
 			}
 		}
 	}
@@ -125,7 +126,7 @@ func (m *Manager) lull(ctx context.Context, index int) bool {
 		if now.Sub(busy) >= lullTime {
 			return true
 		}
-		if now.Sub(began) > lullPatience || pause(ctx, lullLook) != nil {
+		if now.Sub(began) > lullPatience || !wait.Sleep(ctx, lullLook) {
 			return false
 		}
 	}

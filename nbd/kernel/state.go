@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/atomicfile"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -66,7 +67,8 @@ type record struct {
 
 func (r *record) path() string { return devicePath(r.Index) }
 
-// state is a directory of records.
+// state is a directory of records. Other files, such as the temporary file of an interrupted save,
+// are ignored.
 type state struct{ dir string }
 
 func (s state) path(i Identity) string {
@@ -77,34 +79,12 @@ func (s state) path(i Identity) string {
 func (s state) save(r *record) error {
 	p, err := json.MarshalIndent(r, "", "\t")
 	if err == nil {
-		err = replace(s.path(r.Identity), p)
+		err = atomicfile.Write(s.path(r.Identity), p)
 	}
 	if err != nil {
 		return fmt.Errorf("%w: saving the state of volume %s: %w", block.ErrUnavailable, r.Volume, err)
 	}
 	return nil
-}
-
-func replace(path string, p []byte) error {
-	f, err := os.OpenFile(path+".new", os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
-	if err != nil {
-		return err
-	}
-	_, err = f.Write(p)
-	if err == nil {
-		err = f.Sync()
-	}
-	if err = errors.Join(err, f.Close()); err != nil {
-		return err
-	}
-	if err := os.Rename(path+".new", path); err != nil {
-		return err
-	}
-	dir, err := os.Open(filepath.Dir(path))
-	if err != nil {
-		return err
-	}
-	return errors.Join(dir.Sync(), dir.Close())
 }
 
 // load returns nil for a missing record, and an error for a damaged one.

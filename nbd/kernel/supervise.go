@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -42,7 +43,7 @@ func (k *supervisor) run(ctx context.Context) {
 			return
 		}
 		k.tell(ctx, err)
-		_ = pause(ctx, delays.NextBackOff())
+		wait.Sleep(ctx, delays.NextBackOff())
 	}
 }
 

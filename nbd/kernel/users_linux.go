@@ -1,8 +1,6 @@
 package kernel
 
 import (
-	"bufio"
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -43,12 +41,11 @@ func (l *Linux) Users(index int) (Users, error) {
 
 // mountsOf returns the mount points of a device's file system and, for raw block volumes, of its
 // node. A bound node outlives its device and would open the next device with the same number.
+// Unlike mount-utils, it does not fail on an unrelated mount that has an empty source.
 func mountsOf(mountinfo []byte, n Node) []string {
 	var points []string
-	lines := bufio.NewScanner(bytes.NewReader(mountinfo))
-	lines.Buffer(nil, 1<<20)
-	for lines.Scan() {
-		before, after, ok := strings.Cut(lines.Text(), " - ")
+	for line := range strings.Lines(string(mountinfo)) {
+		before, after, ok := strings.Cut(line, " - ")
 		f := strings.Fields(before)
 		kind := strings.Fields(after)
 		if !ok || len(f) < 5 || len(kind) == 0 {
@@ -58,27 +55,14 @@ func mountsOf(mountinfo []byte, n Node) []string {
 		fileSystem := n.Major != 0 && f[2] == fmt.Sprintf("%d:%d", n.Major, n.Minor)
 		node := (kind[0] == "devtmpfs" || kind[0] == "tmpfs") && filepath.Base(name) == devicePrefix+strconv.Itoa(n.Index)
 		if fileSystem || node {
-			points = append(points, unescape(f[4]))
+			points = append(points, mountEscapes.Replace(f[4]))
 		}
 	}
 	return points
 }
 
-// unescape undoes the octal escapes of the mount table.
-func unescape(s string) string {
-	var b strings.Builder
-	for i := 0; i < len(s); i++ {
-		if s[i] == '\\' && i+3 < len(s) {
-			if c, err := strconv.ParseUint(s[i+1:i+4], 8, 8); err == nil {
-				b.WriteByte(byte(c))
-				i += 3
-				continue
-			}
-		}
-		b.WriteByte(s[i])
-	}
-	return b.String()
-}
+// mountEscapes undoes the escapes of a path in the mount table.
+var mountEscapes = strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
 
 // openers finds the processes that have the device open.
 func (l *Linux) openers(n Node) []string {

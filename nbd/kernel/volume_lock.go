@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 	"golang.org/x/sys/unix"
 )
@@ -112,21 +113,9 @@ func lockByte(ctx context.Context, path string, id block.VolumeID) (unlock func(
 			_ = f.Close()
 			return nil, fmt.Errorf("%w: locking %s: %w", block.ErrUnavailable, path, err)
 		}
-		if err := pause(ctx, lockLook); err != nil {
+		if !wait.Sleep(ctx, lockLook) {
 			_ = f.Close()
-			return nil, fmt.Errorf("%w: another process is working on volume %s: %w", block.ErrUnavailable, id, err)
+			return nil, fmt.Errorf("%w: another process is working on volume %s: %w", block.ErrUnavailable, id, ctx.Err())
 		}
-	}
-}
-
-// pause waits for d, or until ctx ends.
-func pause(ctx context.Context, d time.Duration) error {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
 	}
 }

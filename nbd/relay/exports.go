@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/wire"
@@ -72,9 +73,7 @@ func (e *Exports) Open(ctx context.Context, name string, s block.Stream) (block.
 			return nil, earlier
 		}
 		earlier = err
-		select {
-		case <-time.After(min(max(time.Since(o.began)/50, minPause), maxPause)):
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, min(max(time.Since(o.began)/50, minPause), maxPause)) {
 			return nil, err
 		}
 	}

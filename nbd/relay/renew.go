@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 )
 
@@ -16,19 +17,12 @@ const (
 // runs until ctx ends.
 func (d *device) renew(ctx context.Context, stream relaywire.Stream) {
 	d.awaitOutdated(ctx)
-	for ; ctx.Err() == nil; pauseRenewal(ctx) {
+	for ; ctx.Err() == nil; wait.Sleep(ctx, renewPause) {
 		// New requests wait for the replacement, so it must not wait for the metadata service or
 		// for a parked write.
 		if d.describable(ctx) && d.awaitAnswers(ctx) {
 			stream.Reopen()
 		}
-	}
-}
-
-func pauseRenewal(ctx context.Context) {
-	select {
-	case <-time.After(renewPause):
-	case <-ctx.Done():
 	}
 }
 
@@ -40,7 +34,7 @@ func (d *device) awaitAnswers(ctx context.Context) bool {
 	last := d.cookie
 	d.mu.Unlock()
 	for ctx.Err() == nil && !d.answeredUpTo(last) {
-		pauseRenewal(ctx)
+		wait.Sleep(ctx, renewPause)
 	}
 	return ctx.Err() == nil
 }

@@ -3,6 +3,8 @@ package primary
 import (
 	"context"
 	"time"
+
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 // briefWait bounds the waits of a new connection for a pending ConfirmSize, and of BLOCK_STATUS for
@@ -30,14 +32,7 @@ func (v *volume) awaitSize(ctx context.Context) {
 	v.mu.Lock()
 	ch := v.resizing
 	v.mu.Unlock()
-	if ch == nil {
-		return
-	}
-	t := time.NewTimer(briefWait)
-	defer t.Stop()
-	select {
-	case <-ch:
-	case <-t.C:
-	case <-ctx.Done():
+	if ch != nil {
+		wait.SleepOr(ctx, briefWait, ch)
 	}
 }

@@ -7,6 +7,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 )
@@ -64,7 +65,7 @@ func (s *Store) checkpoint(d *image.Disk, img *image.Image) {
 }
 
 func (s *Store) checkpointLoop(ctx context.Context, sl *slot) {
-	for sleep(ctx, image.CheckpointEvery) {
+	for wait.Sleep(ctx, image.CheckpointEvery) {
 		d := s.current(sl)
 		if d == nil {
 			continue

@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/image"
 )
 
@@ -19,7 +20,7 @@ func (c *Copy) Abandon() {
 }
 
 func (s *Store) closeIdleLoop(ctx context.Context, sl *slot) {
-	for sleep(ctx, closeIdleEvery) {
+	for wait.Sleep(ctx, closeIdleEvery) {
 		if d := s.current(sl); d != nil {
 			s.redescribe(d)
 			s.closeIdle(d)

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/clock"
 )
@@ -107,13 +108,6 @@ type machine struct{}
 func (machine) Now() time.Duration { return clock.Boot() }
 
 func (machine) Wait(ctx context.Context, d time.Duration, early <-chan struct{}) error {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-	case <-early:
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-	return nil
+	wait.SleepOr(ctx, d, early)
+	return ctx.Err()
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/cenkalti/backoff/v5"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 )
@@ -55,7 +56,7 @@ func (s *Store) watch(ctx context.Context, sl *slot) {
 			}
 			continue
 		}
-		if !sleep(ctx, delays.NextBackOff()) {
+		if !wait.Sleep(ctx, delays.NextBackOff()) {
 			return
 		}
 		if s.openSlot(sl) == nil {
@@ -105,7 +106,7 @@ func (s *Store) retire(sl *slot, d *image.Disk) {
 
 // spaceLoop keeps a disk's free space up to date.
 func (s *Store) spaceLoop(ctx context.Context, sl *slot) {
-	for sleep(ctx, starvedEvery) {
+	for wait.Sleep(ctx, starvedEvery) {
 		if d := s.current(sl); d != nil {
 			s.refresh(sl, d)
 		}
@@ -135,16 +136,4 @@ func full(u image.Usage) bool { return u.Available < u.Capacity/100 }
 
 func (s *Store) aboveHighWater(u image.Usage) bool {
 	return float64(u.Capacity-u.Available) > s.cfg.HighWater*float64(u.Capacity)
-}
-
-// sleep reports false if ctx ended first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }

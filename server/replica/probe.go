@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/replica/internal/progress"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -26,7 +27,7 @@ type prober struct {
 
 // probeLoop finds out when a disk is hung or slow. See "Hung and slow disks" in DESIGN.md.
 func (s *Store) probeLoop(ctx context.Context, sl *slot) {
-	for sleep(ctx, probeEvery) {
+	for wait.Sleep(ctx, probeEvery) {
 		if d := s.current(sl); d != nil {
 			p := &prober{store: s, slot: sl, disk: d}
 			p.run(ctx)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/replica/internal/meter"
 )
@@ -31,7 +32,7 @@ func (m *measured) addTo(r *Report) { r.Used, r.Spaces = m.used, m.spaces }
 // duration of a pass, up to a minute.
 func (s *Store) measureLoop(ctx context.Context, sl *slot) {
 	m := meter.New(s.cfg.Geometry, s.cfg.Relatives)
-	for pause := measureEvery; sleep(ctx, pause); {
+	for pause := measureEvery; wait.Sleep(ctx, pause); {
 		if d := s.current(sl); d != nil {
 			began := time.Now()
 			used, spaces := m.Measure(d, scanPerPass)

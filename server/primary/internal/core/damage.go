@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -49,7 +50,7 @@ func (c *Core) reportDamage() {
 		return
 	}
 	for _, f := range d.pending {
-		blocks := plural(int(f.Blocks), "block")
+		blocks := text.Count(int(f.Blocks), "block")
 		switch f.Type {
 		case EventBlocksRepaired:
 			c.report(f.Type, f.Disk, "repaired %s that disk %s had corrupted, the first at offset %d", blocks, f.Disk, f.First)

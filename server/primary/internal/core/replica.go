@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -304,7 +305,7 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 		cp.hosted = cp.hosted || !cp.recorded && len(s.Unsettled) > 0
 		if cp.inSync() && len(s.Lost) > 0 {
 			c.report("ExtentsLost", cp.Disk, "disk %s has no valid record for %s, starting at extent %d; requests to that data are blocked",
-				cp.Disk, plural(len(s.Lost), "extent"), s.Lost[0])
+				cp.Disk, text.Count(len(s.Lost), "extent"), s.Lost[0])
 		}
 	}
 }
@@ -367,7 +368,7 @@ func (c *Core) reportUnreachable(cp *Copy) {
 	}
 	cp.reported = true
 	c.report("VolumeBlocked", cp.Disk, "requests to %s are waiting for disk %s: %s",
-		plural(cp.runs, "extent group"), cp.Disk, cp.problem)
+		text.Count(cp.runs, "extent group"), cp.Disk, cp.problem)
 }
 
 func (c *Core) live(cp *Copy) {

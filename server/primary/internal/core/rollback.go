@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -25,7 +26,7 @@ func (c *Core) rejectRolledBack(cp *Copy) {
 // diagnoseRollback describes a rejected replica for the status.
 func diagnoseRollback(cp *Copy) (problem, remedy string) {
 	return fmt.Sprintf("Disk %s was rolled back to an older state, and no other replica has its newer data: requests to its %s are blocked.",
-			cp.Disk, plural(cp.runs, "extent group")),
+			cp.Disk, text.Count(cp.runs, "extent group")),
 		"Bring back the disk's newer state or another in-sync replica. To accept the older data instead, run `gabion volume declare-lost`."
 }
 

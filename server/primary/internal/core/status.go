@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -114,7 +115,7 @@ func (c *Core) diagnose() (problem, remedy string) {
 			continue
 		}
 		problem = fmt.Sprintf("Disk %s is unreachable (%s): all flushes and the writes to its %s are blocked.",
-			cp.Disk, cp.problem, plural(cp.runs, "extent group"))
+			cp.Disk, cp.problem, text.Count(cp.runs, "extent group"))
 		if c.partlyUnavailable() {
 			problem += " Some ranges have no reachable in-sync replica; `gabion volume map` shows which can be read."
 		}
@@ -122,7 +123,7 @@ func (c *Core) diagnose() (problem, remedy string) {
 	}
 	for _, cp := range c.replicas {
 		if n := len(cp.sealed.Lost); n > 0 && cp.holdsData() {
-			return fmt.Sprintf("Disk %s has no valid record for %s: requests to that data are blocked.", cp.Disk, plural(n, "extent")),
+			return fmt.Sprintf("Disk %s has no valid record for %s: requests to that data are blocked.", cp.Disk, text.Count(n, "extent")),
 				"Restore the volume from a backup, or detach it."
 		}
 	}
@@ -177,12 +178,4 @@ func (c *Core) degraded() (problem, remedy string) {
 			"It is retried automatically; fix the cause, or delete the snapshot or clone."
 	}
 	return "", ""
-}
-
-// plural formats a count with its noun.
-func plural(n int, noun string) string {
-	if n != 1 {
-		noun += "s"
-	}
-	return fmt.Sprintf("%d %s", n, noun)
 }

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -92,7 +93,7 @@ func (s *Stream) Wait(ctx context.Context, step Step) bool {
 		if rest <= 0 {
 			return true
 		}
-		sleep(ctx, rest, s.finished)
+		wait.SleepOr(ctx, rest, s.finished)
 	}
 	return false
 }
@@ -139,7 +140,7 @@ func (s *Stream) refresh(ctx context.Context, from block.DiskID) {
 			advice.Delay = adviceLife
 		}
 	}
-	sleep(ctx, advice.Delay, nil)
+	wait.Sleep(ctx, advice.Delay)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.advice.Limited { // a new limit does not charge for earlier copying
@@ -175,12 +176,4 @@ func (s *Stream) admit(step Step) time.Duration {
 	}
 	s.credit -= step.Bytes
 	return 0
-}
-
-func sleep(ctx context.Context, d time.Duration, wake <-chan struct{}) {
-	select {
-	case <-time.After(d):
-	case <-wake:
-	case <-ctx.Done():
-	}
 }
