@@ -47,7 +47,7 @@ type conn struct {
 	// of descriptors cannot cost an open Device.
 	link   *link
 	wait   deadlines // nc, then link; guarded by mu
-	born   uint64    // the stall number at accept; a plain connection's reader renews it
+	stall  uint64    // the stall number at accept; a plain connection's reader renews it
 	volume string    // the export name without its token, for logs and fault points
 
 	// Set by the handshake.
@@ -122,7 +122,7 @@ func newConn(s *Server, nc net.Conn) (*conn, error) {
 		return nil, fmt.Errorf("nbd: %w", err)
 	}
 	c := &conn{
-		srv: s, nc: nc, raw: raw, link: link, wait: nc, born: s.stall.Load(),
+		srv: s, nc: nc, raw: raw, link: link, wait: nc, stall: s.stall.Load(),
 		wake:       make(chan struct{}, 1),
 		writerDone: make(chan struct{}),
 		ended:      make(chan struct{}),
@@ -260,7 +260,7 @@ func (c *conn) finish(reason error) {
 	orderly := errors.Is(reason, io.EOF) || errors.Is(reason, errDisconnect) || errors.Is(reason, errShutdown)
 	c.stop(reason, !orderly)
 	c.reader.drop(c)
-	if dev := c.settled(); dev != nil {
+	if dev := c.finalDevice(); dev != nil {
 		dev.Disconnect()
 	}
 	c.status.wait()

@@ -17,8 +17,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// cell is a set of servers for one volume, which holds requests on demand and records them.
-type cell struct {
+// cluster is a set of servers for one volume, which holds requests on demand and records them.
+type cluster struct {
 	*nbdtest.Memory
 	servers []*served
 
@@ -29,8 +29,8 @@ type cell struct {
 	refuse  error    // returned to every client
 }
 
-func newCell(t *testing.T, servers int, names ...string) *cell {
-	c := &cell{Memory: nbdtest.NewMemory(size)}
+func newCluster(t *testing.T, servers int, names ...string) *cluster {
+	c := &cluster{Memory: nbdtest.NewMemory(size)}
 	c.Hold = func(r *block.Request) bool {
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -56,14 +56,14 @@ func newCell(t *testing.T, servers int, names ...string) *cell {
 	return c
 }
 
-func (c *cell) hold(yes bool) {
+func (c *cluster) hold(yes bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.holding = yes
 }
 
 // awaitSent returns when n writes were sent, in all.
-func (c *cell) awaitSent(t *testing.T, n int) {
+func (c *cluster) awaitSent(t *testing.T, n int) {
 	t.Helper()
 	eventually(t, "enough was sent", func() bool {
 		c.mu.Lock()
@@ -72,7 +72,7 @@ func (c *cell) awaitSent(t *testing.T, n int) {
 	})
 }
 
-func (c *cell) follow(t *testing.T, export string, cfg client.Config) *client.Client {
+func (c *cluster) follow(t *testing.T, export string, cfg client.Config) *client.Client {
 	t.Helper()
 	var targets []client.Target
 	for _, s := range c.servers {
@@ -100,7 +100,7 @@ func write(b byte, done chan *client.Call) *client.Call {
 
 // When a server dies, only its unanswered requests are resent to the next server, in order.
 func TestFollowSendsAgainInOrder(t *testing.T) {
-	c := newCell(t, 2)
+	c := newCluster(t, 2)
 	f := c.follow(t, "v", client.Config{})
 	_, err := f.WriteAt(bytes.Repeat([]byte{1}, 4096), 0)
 	must(t, err)
@@ -140,7 +140,7 @@ func TestFollowLeavesTheSilent(t *testing.T) {
 	for i := range 5 {
 		names = append(names, fmt.Sprintf("v/token/1/%d", 7+i))
 	}
-	c := newCell(t, 2, names...)
+	c := newCluster(t, 2, names...)
 	mute, err := net.Listen("tcp", "127.0.0.1:0") // as a process that is stopped
 	must(t, err)
 	defer mute.Close()
@@ -179,7 +179,7 @@ func TestFollowEnds(t *testing.T) {
 		{"nobody takes it for too long", block.ErrUnavailable, block.ErrUnavailable},
 	} {
 		t.Run(e.name, func(t *testing.T) {
-			c := newCell(t, 2)
+			c := newCluster(t, 2)
 			f := c.follow(t, "v", client.Config{Patience: 50 * time.Millisecond})
 			c.hold(true)
 			done := make(chan *client.Call, 1)

@@ -78,8 +78,8 @@ func (c *conn) notify(err error) {
 	c.wakeWriter()
 }
 
-// settled returns the final Device of a closing connection, or nil if none is open.
-func (c *conn) settled() block.Device {
+// finalDevice returns the final Device of a closing connection, or nil if none is open.
+func (c *conn) finalDevice() block.Device {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for c.moving {
@@ -190,7 +190,7 @@ func (c *conn) openWhileConnected(timeout time.Duration) (block.Device, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	var watch sync.WaitGroup
 	watch.Go(func() {
-		poll := time.NewTicker(patience)
+		poll := time.NewTicker(holdUpLimit)
 		defer poll.Stop()
 		for opening := true; opening; {
 			select {
@@ -221,7 +221,7 @@ func (c *conn) resume(dev block.Device) (moved bool) {
 	c.dev, c.again = dev, false
 	slices.SortFunc(c.waiting, func(a, b *request) int { return cmp.Compare(a.turn, b.turn) })
 	for len(c.waiting) > 0 && c.reason == nil && !c.again {
-		if c.info.Resends && c.srv.now()-time.Duration(c.waiting[0].Start) > patience {
+		if c.info.Resends && c.srv.now()-time.Duration(c.waiting[0].Start) > holdUpLimit {
 			// The client may have resent it on another connection.
 			c.halt(errHeldUp, true)
 			break

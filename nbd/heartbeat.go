@@ -7,9 +7,9 @@ import (
 
 const (
 	beatEvery = 100 * time.Millisecond
-	// patience is how long received bytes may stay unparsed. It is below any client's resend
+	// holdUpLimit is how long received bytes may stay unparsed. It is below any client's resend
 	// timeout.
-	patience = time.Second
+	holdUpLimit = time.Second
 	// longStall is a pause after which even a plain client may have given up. Its FIN can then be
 	// stuck behind unsent data, so an open connection proves nothing.
 	longStall = 10 * time.Second
@@ -43,7 +43,7 @@ func (a *age) read(now time.Duration, backlog func() int) {
 	switch {
 	case a.empty:
 		a.fresh(now)
-	case a.old <= 0 && now-a.oldAt > patience/8:
+	case a.old <= 0 && now-a.oldAt > holdUpLimit/8:
 		a.old, a.oldAt = backlog(), now
 	}
 }
@@ -68,18 +68,18 @@ func (s *Server) beats() {
 func (s *Server) beatOnce() {
 	now := s.cfg.BootTime()
 	gap := now - time.Duration(s.beat.Load())
-	if gap <= patience {
+	if gap <= holdUpLimit {
 		s.beat.Store(int64(now))
 		return
 	}
 	if gap > longStall {
-		s.suspectUntil.Store(int64(now + patience))
+		s.suspectUntil.Store(int64(now + holdUpLimit))
 	}
 	number := s.stall.Add(1)
 	s.beat.Store(int64(now))
 	s.cfg.Log.Warn("the process was stopped; closing the connections of kernel devices, which resend their requests", "length", gap)
 	for _, c := range s.snapshot() {
-		if plain := c.plain.Load(); !plain && c.born < number || plain && gap > longStall && !c.resting() {
+		if plain := c.plain.Load(); !plain && c.stall < number || plain && gap > longStall && !c.resting() {
 			c.abort(errStalled)
 		}
 	}
@@ -104,7 +104,7 @@ func (c *conn) resting() bool {
 // before parsing. A plain client keeps its connection, unless it has hung up or its bytes have
 // waited through a long stall.
 func (c *conn) lostToStall() bool {
-	if !c.srv.stalled(c.born) {
+	if !c.srv.stalled(c.stall) {
 		return false
 	}
 	number := c.srv.stall.Load()
@@ -113,13 +113,13 @@ func (c *conn) lostToStall() bool {
 	if !c.plain.Load() || waitedLong || hungUp(uintptr(c.link.fd)) {
 		return true
 	}
-	c.born = number
+	c.stall = number
 	return false
 }
 
-// stalled reports whether the process was suspended since the stall number was born.
-func (s *Server) stalled(born uint64) bool {
+// stalled reports whether the process was suspended since it had the given stall number.
+func (s *Server) stalled(stall uint64) bool {
 	// Load this first, because beatOnce stores it after the stall number.
 	beat := time.Duration(s.beat.Load())
-	return s.stall.Load() != born || s.cfg.BootTime()-beat > patience
+	return s.stall.Load() != stall || s.cfg.BootTime()-beat > holdUpLimit
 }

@@ -323,12 +323,12 @@ func (c *conn) enter(n int, gather bool) error {
 }
 
 // tooLate returns errHeldUp if the client may have resent the unparsed requests: reading stalled
-// for longer than patience, or the data has waited that long in total and the client has
+// for longer than holdUpLimit, or the data has waited that long in total and the client has
 // disconnected. Long waits are normal with a slow disk, so a client that is still connected gets
 // its replies.
 func (c *conn) tooLate(now time.Duration) error {
 	rd := &c.reader
-	if c.info.Resends && now-rd.readAt > patience || now-rd.age.since > patience && hungUp(uintptr(c.link.fd)) {
+	if c.info.Resends && now-rd.readAt > holdUpLimit || now-rd.age.since > holdUpLimit && hungUp(uintptr(c.link.fd)) {
 		return errHeldUp
 	}
 	return nil

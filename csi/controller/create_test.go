@@ -47,7 +47,7 @@ func TestB053B054B055Sizes(t *testing.T) {
 		{"10^16", 1e16, 0, raw(writer), 0},
 		{"2^63-1", math.MaxInt64, math.MaxInt64, raw(writer), 0},
 	} {
-		service := newCell()
+		service := newCluster()
 		r, err := New(service).CreateVolume(t.Context(), &csispec.CreateVolumeRequest{
 			Name: "v", VolumeCapabilities: caps(c.cap), CapacityRange: &csispec.CapacityRange{RequiredBytes: c.required, LimitBytes: c.limit},
 		})
@@ -63,7 +63,7 @@ func TestB053B054B055Sizes(t *testing.T) {
 // B051: the same name with another size or policy is refused. If the size is within the range, the
 // existing volume is returned.
 func TestB051SameName(t *testing.T) {
-	c := New(newCell())
+	c := New(newCluster())
 	first := create(t, c, "n", gib)
 	for _, x := range []struct {
 		what            string
@@ -102,7 +102,7 @@ func TestB051FileSystem(t *testing.T) {
 		{mounted("", writer), mounted("", writer), "xfs", "ext4", true},
 		{raw(writer), raw(writer), "xfs", "ext4", false}, // a raw volume has none, and one StorageClass may serve both
 	} {
-		controller := New(newCell())
+		controller := New(newCluster())
 		ask := func(vc *csispec.VolumeCapability, fs string) error {
 			in := &csispec.CreateVolumeRequest{Name: "n", VolumeCapabilities: caps(vc), CapacityRange: &csispec.CapacityRange{RequiredBytes: gib}}
 			if fs != "" {
@@ -122,7 +122,7 @@ func TestB051FileSystem(t *testing.T) {
 
 // A volume that has grown since is still what its claim asked for.
 func TestCreateAgainAfterGrowth(t *testing.T) {
-	c := New(newCell())
+	c := New(newCluster())
 	v := create(t, c, "n", gib)
 	if _, err := c.ControllerExpandVolume(t.Context(), &csispec.ControllerExpandVolumeRequest{
 		VolumeId: v.GetVolumeId(), CapacityRange: &csispec.CapacityRange{RequiredBytes: 2 * gib},
@@ -157,7 +157,7 @@ func TestCreateRefusals(t *testing.T) {
 	} {
 		in := good()
 		change(in)
-		service := newCell()
+		service := newCluster()
 		_, err := New(service).CreateVolume(t.Context(), in)
 		if !errors.Is(err, block.ErrInvalid) || !strings.Contains(err.Error(), what) || service.made() != "" {
 			t.Errorf("%s: %v", what, err)
@@ -167,7 +167,7 @@ func TestCreateRefusals(t *testing.T) {
 
 // A file system named only in the parameters reaches the nodes in the volume context.
 func TestVolumeContext(t *testing.T) {
-	r, err := New(newCell()).CreateVolume(t.Context(), &csispec.CreateVolumeRequest{
+	r, err := New(newCluster()).CreateVolume(t.Context(), &csispec.CreateVolumeRequest{
 		Name: "v", VolumeCapabilities: caps(mounted("", writer)), Parameters: map[string]string{driver.FSTypeKey: "xfs"},
 		CapacityRange: &csispec.CapacityRange{RequiredBytes: 1},
 	})
@@ -226,7 +226,7 @@ func TestB064Topology(t *testing.T) {
 		{"no rack is named", "rack", []string{"-"}, nil, "", block.ErrNoSpace},
 		{"no wish", "rack", nil, nil, "r1", nil},
 	} {
-		r, err := New(newCell()).CreateVolume(t.Context(), &csispec.CreateVolumeRequest{
+		r, err := New(newCluster()).CreateVolume(t.Context(), &csispec.CreateVolumeRequest{
 			Name: "v", VolumeCapabilities: caps(mounted("", writer)), Parameters: map[string]string{"access": c.access},
 			AccessibilityRequirements: topology(c.requisite, c.preferred),
 		})
@@ -243,7 +243,7 @@ func TestB064Topology(t *testing.T) {
 
 // B060, B061, the controller's part: deleting a missing volume succeeds, and one in use is refused.
 func TestB061Delete(t *testing.T) {
-	service := newCell()
+	service := newCluster()
 	c := New(service)
 	del := func(id string) error {
 		_, err := c.DeleteVolume(t.Context(), &csispec.DeleteVolumeRequest{VolumeId: id})
@@ -274,7 +274,7 @@ func TestB061Delete(t *testing.T) {
 }
 
 func TestExpand(t *testing.T) {
-	service := newCell()
+	service := newCluster()
 	c := New(service)
 	v := create(t, c, "v", gib)
 	for _, x := range []struct {

@@ -19,8 +19,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// cell is a VolumeService in memory: the rules of the real one, and a list of the calls it got.
-type cell struct {
+// cluster is a VolumeService in memory: the rules of the real one, and a list of the calls it got.
+type cluster struct {
 	mu       sync.Mutex
 	volumes  map[block.VolumeID]*Volume
 	readers  map[block.VolumeID]map[string]Terms // by node
@@ -33,20 +33,20 @@ type cell struct {
 	cutting  chan struct{} // clones stay pending until it is closed
 }
 
-func newCell() *cell {
-	return &cell{
+func newCluster() *cluster {
+	return &cluster{
 		volumes: map[block.VolumeID]*Volume{}, readers: map[block.VolumeID]map[string]Terms{}, ids: map[string]block.AttachmentID{},
 		nodes: map[string]string{"n1": "r1", "n2": "r2"}, racks: []string{"r1", "r2", "r3"}, room: 1 << 50,
 	}
 }
 
-func (c *cell) call(format string, args ...any) (func(), error) {
+func (c *cluster) call(format string, args ...any) (func(), error) {
 	c.mu.Lock()
 	c.calls = append(c.calls, fmt.Sprintf(format, args...))
 	return c.mu.Unlock, c.failWith
 }
 
-func (c *cell) made() string {
+func (c *cluster) made() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := strings.Join(c.calls, " ")
@@ -54,7 +54,7 @@ func (c *cell) made() string {
 	return s
 }
 
-func (c *cell) CreateVolume(ctx context.Context, w Wish) (Volume, error) {
+func (c *cluster) CreateVolume(ctx context.Context, w Wish) (Volume, error) {
 	v, err := c.record(w)
 	if err != nil || !v.Source.Pending {
 		return v, err
@@ -79,7 +79,7 @@ func (c *cell) CreateVolume(ctx context.Context, w Wish) (Volume, error) {
 }
 
 // record makes a volume, which is pending if it has a source, or finds the one that is there.
-func (c *cell) record(w Wish) (Volume, error) {
+func (c *cluster) record(w Wish) (Volume, error) {
 	done, err := c.call("create:%s:%d", w.Name, w.Size)
 	defer done()
 	if err != nil {
@@ -116,7 +116,7 @@ func (c *cell) record(w Wish) (Volume, error) {
 
 // recordCopy is record for a request with a source, which is looked up only if no volume has the
 // name.
-func (c *cell) recordCopy(w Wish) (Volume, error) {
+func (c *cluster) recordCopy(w Wish) (Volume, error) {
 	for _, v := range c.volumes {
 		if v.Name != w.Name {
 			continue
@@ -138,13 +138,13 @@ func (c *cell) recordCopy(w Wish) (Volume, error) {
 	return *v, nil
 }
 
-func (c *cell) view(v *Volume) Volume {
+func (c *cluster) view(v *Volume) Volume {
 	out := *v
 	out.Nodes = slices.Sorted(maps.Keys(c.readers[v.ID]))
 	return out
 }
 
-func (c *cell) VolumeByName(_ context.Context, name string) (Volume, error) {
+func (c *cluster) VolumeByName(_ context.Context, name string) (Volume, error) {
 	done, err := c.call("name:%s", name)
 	defer done()
 	for _, v := range c.volumes {
@@ -155,14 +155,14 @@ func (c *cell) VolumeByName(_ context.Context, name string) (Volume, error) {
 	return Volume{}, cmp.Or(err, fmt.Errorf("%w: there is no volume %q", block.ErrNotFound, name))
 }
 
-func (c *cell) find(id block.VolumeID) (*Volume, error) {
+func (c *cluster) find(id block.VolumeID) (*Volume, error) {
 	if v := c.volumes[id]; v != nil {
 		return v, nil
 	}
 	return nil, fmt.Errorf("%w: there is no volume %s", block.ErrNotFound, id)
 }
 
-func (c *cell) VolumeByID(_ context.Context, id block.VolumeID) (Volume, error) {
+func (c *cluster) VolumeByID(_ context.Context, id block.VolumeID) (Volume, error) {
 	done, err := c.call("get")
 	defer done()
 	v, missing := c.find(id)
@@ -172,7 +172,7 @@ func (c *cell) VolumeByID(_ context.Context, id block.VolumeID) (Volume, error) 
 	return c.view(v), nil
 }
 
-func (c *cell) ListVolumes(_ context.Context, q Query) (Page, error) {
+func (c *cluster) ListVolumes(_ context.Context, q Query) (Page, error) {
 	limit, token := q.Limit, q.Token
 	done, err := c.call("list:%d:%s", limit, token)
 	defer done()
@@ -196,7 +196,7 @@ func (c *cell) ListVolumes(_ context.Context, q Query) (Page, error) {
 	return p, nil
 }
 
-func (c *cell) ResizeVolume(_ context.Context, id block.VolumeID, size int64) (Volume, error) {
+func (c *cluster) ResizeVolume(_ context.Context, id block.VolumeID, size int64) (Volume, error) {
 	done, err := c.call("resize:%d", size)
 	defer done()
 	v, missing := c.find(id)
@@ -210,7 +210,7 @@ func (c *cell) ResizeVolume(_ context.Context, id block.VolumeID, size int64) (V
 	return c.view(v), nil
 }
 
-func (c *cell) DeleteVolume(_ context.Context, id block.VolumeID) error {
+func (c *cluster) DeleteVolume(_ context.Context, id block.VolumeID) error {
 	done, err := c.call("delete")
 	defer done()
 	for node := range c.readers[id] {
@@ -225,7 +225,7 @@ func (c *cell) DeleteVolume(_ context.Context, id block.VolumeID) error {
 	return err
 }
 
-func (c *cell) Attach(_ context.Context, id block.VolumeID, node string, t Terms) (block.AttachmentID, error) {
+func (c *cluster) Attach(_ context.Context, id block.VolumeID, node string, t Terms) (block.AttachmentID, error) {
 	done, err := c.call("attach:%s:%v", node, t.ReadOnly)
 	defer done()
 	_, missing := c.find(id)
@@ -254,7 +254,7 @@ func (c *cell) Attach(_ context.Context, id block.VolumeID, node string, t Terms
 	return c.ids[key], nil
 }
 
-func (c *cell) Detach(_ context.Context, id block.VolumeID, node string) error {
+func (c *cluster) Detach(_ context.Context, id block.VolumeID, node string) error {
 	done, err := c.call("detach:%s", node)
 	defer done()
 	if node == "" {
@@ -264,7 +264,7 @@ func (c *cell) Detach(_ context.Context, id block.VolumeID, node string) error {
 	return err
 }
 
-func (c *cell) Consumer(_ context.Context, name string) error {
+func (c *cluster) Consumer(_ context.Context, name string) error {
 	done, err := c.call("consumer:%s", name)
 	defer done()
 	if _, ok := c.nodes[name]; !ok && err == nil {
@@ -276,7 +276,7 @@ func (c *cell) Consumer(_ context.Context, name string) error {
 // absentType is a disk type that the cluster lacks.
 const absentType = "tape"
 
-func (c *cell) Capacity(_ context.Context, p Policy, rack string) (Capacity, error) {
+func (c *cluster) Capacity(_ context.Context, p Policy, rack string) (Capacity, error) {
 	done, err := c.call("capacity:%d:%s:%s", p.Replicas, p.Access, rack)
 	defer done()
 	if p.DiskType == absentType {

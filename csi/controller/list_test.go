@@ -15,7 +15,7 @@ import (
 
 // B063, the controller's part: pages, tokens and bounds are passed on as they are.
 func TestB063List(t *testing.T) {
-	c := New(newCell())
+	c := New(newCluster())
 	for i := range 25 {
 		create(t, c, fmt.Sprintf("v%02d", i), gib)
 	}
@@ -58,7 +58,7 @@ func TestB063List(t *testing.T) {
 }
 
 func TestHealth(t *testing.T) {
-	service := newCell()
+	service := newCluster()
 	c := New(service)
 	for i := range 7 {
 		v := create(t, c, fmt.Sprintf("v%d", i), gib)
@@ -109,7 +109,7 @@ func TestHealth(t *testing.T) {
 
 // B138, B139, the controller's part: parameters, capabilities and the rack are what is asked for.
 func TestB138Capacity(t *testing.T) {
-	service := newCell()
+	service := newCluster()
 	service.room = 100 * gib
 	c := New(service)
 	rack := func(r string) *csispec.Topology {
@@ -154,7 +154,7 @@ func TestB138Capacity(t *testing.T) {
 
 // The advertised capabilities are exactly the implemented ones.
 func TestCapabilities(t *testing.T) {
-	r, err := New(newCell()).ControllerGetCapabilities(t.Context(), &csispec.ControllerGetCapabilitiesRequest{})
+	r, err := New(newCluster()).ControllerGetCapabilities(t.Context(), &csispec.ControllerGetCapabilitiesRequest{})
 	if err != nil || len(r.GetCapabilities()) != len(capabilities) {
 		t.Errorf("%v, %v", r, err)
 	}

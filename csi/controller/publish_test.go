@@ -46,7 +46,7 @@ func TestB066EveryModeEverywhere(t *testing.T) {
 			for _, readOnly := range []bool{false, true} {
 				name := fmt.Sprintf("%v %s ro=%v", m, kind, readOnly)
 				want := want && kind != "vfat" || kind == "raw" && shared
-				c := New(newCell())
+				c := New(newCluster())
 				v := create(t, c, "other", gib)
 				_, created := c.CreateVolume(t.Context(), &csispec.CreateVolumeRequest{Name: "v", VolumeCapabilities: caps(vc)})
 				validated, err := c.ValidateVolumeCapabilities(t.Context(), &csispec.ValidateVolumeCapabilitiesRequest{VolumeId: v.GetVolumeId(), VolumeCapabilities: caps(vc)})
@@ -75,7 +75,7 @@ func TestB066EveryModeEverywhere(t *testing.T) {
 
 // B066, B150: a repeated publish returns the same result, and is refused if the flag differs.
 func TestPublishAgain(t *testing.T) {
-	c := New(newCell())
+	c := New(newCluster())
 	v := create(t, c, "v", gib)
 	first, err := publish(t, c, v.GetVolumeId(), "n1", raw(writer), false)
 	if err != nil {
@@ -100,7 +100,7 @@ func TestPublishAgain(t *testing.T) {
 
 // B059, B060: calls for objects that do not exist.
 func TestB060WhatIsNotThere(t *testing.T) {
-	service := newCell()
+	service := newCluster()
 	c := New(service)
 	v := create(t, c, "v", gib)
 	for _, x := range []struct {
@@ -143,7 +143,7 @@ func TestB060WhatIsNotThere(t *testing.T) {
 
 // An unpublish without a node ends all of them.
 func TestB060AllNodes(t *testing.T) {
-	c := New(newCell())
+	c := New(newCluster())
 	v := create(t, c, "v", gib)
 	rox := raw(csispec.VolumeCapability_AccessMode_MULTI_NODE_READER_ONLY)
 	for _, n := range []string{"n1", "n2"} {
@@ -167,7 +167,7 @@ func TestB060AllNodes(t *testing.T) {
 }
 
 func TestValidate(t *testing.T) {
-	c := New(newCell())
+	c := New(newCluster())
 	v := create(t, c, "v", gib)
 	ask := func(in *csispec.ValidateVolumeCapabilitiesRequest) (*csispec.ValidateVolumeCapabilitiesResponse, error) {
 		return c.ValidateVolumeCapabilities(t.Context(), in)

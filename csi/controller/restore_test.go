@@ -14,27 +14,27 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// restoringCell is a cell whose restores are all in one state.
-type restoringCell struct {
-	*cell
+// restoringCluster is a cell whose restores are all in one state.
+type restoringCluster struct {
+	*cluster
 	state       Restore
 	asked       Backup
 	deleteError error
 }
 
-func (*restoringCell) RestoresBackups() {}
+func (*restoringCluster) RestoresBackups() {}
 
-func (c *restoringCell) CreateVolume(ctx context.Context, w Wish) (Volume, error) {
-	v, err := c.cell.CreateVolume(ctx, w)
+func (c *restoringCluster) CreateVolume(ctx context.Context, w Wish) (Volume, error) {
+	v, err := c.cluster.CreateVolume(ctx, w)
 	c.asked, v.Restore = w.Restore, c.state
 	return v, err
 }
 
-func (c *restoringCell) DeleteVolume(ctx context.Context, id block.VolumeID) error {
+func (c *restoringCluster) DeleteVolume(ctx context.Context, id block.VolumeID) error {
 	if c.deleteError != nil {
 		return c.deleteError
 	}
-	return c.cell.DeleteVolume(ctx, id)
+	return c.cluster.DeleteVolume(ctx, id)
 }
 
 // restoreRequest applies changes to the parameters of a valid request. "-" removes one.
@@ -48,7 +48,7 @@ func restoreRequest(changes map[string]string) *csispec.CreateVolumeRequest {
 }
 
 func TestRestoreIsOfferedOnlyWhenFinished(t *testing.T) {
-	service := &restoringCell{cell: newCell()}
+	service := &restoringCluster{cluster: newCluster()}
 	c := New(service)
 	failed := Restore{Running: true, Problem: "object x is corrupt", Failed: true}
 	for _, step := range []struct {
@@ -79,7 +79,7 @@ func TestRefusedRestoresCreateNothing(t *testing.T) {
 	cloned, mutable := restoreRequest(nil), restoreRequest(nil)
 	cloned.VolumeContentSource = &csispec.VolumeContentSource{}
 	mutable.MutableParameters = map[string]string{"restoreBackup": "b2"}
-	service := &restoringCell{cell: newCell()}
+	service := &restoringCluster{cluster: newCluster()}
 	for _, c := range []struct {
 		service VolumeService
 		in      *csispec.CreateVolumeRequest
@@ -96,7 +96,7 @@ func TestRefusedRestoresCreateNothing(t *testing.T) {
 		{service, restoreRequest(map[string]string{"fromBackup": "b1"}), block.ErrInvalid, `did you mean "restoreBackup"?`},
 		{service, cloned, block.ErrInvalid, "cannot also have a data source"},
 		{service, mutable, block.ErrInvalid, "cannot change on an existing volume"},
-		{service.cell, restoreRequest(nil), block.ErrInvalid, "not supported"},
+		{service.cluster, restoreRequest(nil), block.ErrInvalid, "not supported"},
 	} {
 		_, err := New(c.service).CreateVolume(t.Context(), c.in)
 		if calls := service.made(); !errors.Is(err, c.want) || !strings.Contains(err.Error(), c.says) || calls != "" {
@@ -107,7 +107,7 @@ func TestRefusedRestoresCreateNothing(t *testing.T) {
 
 // Kubernetes schedules no pod for a class without capacity.
 func TestRestoringClassHasCapacity(t *testing.T) {
-	r, err := New(newCell()).GetCapacity(t.Context(), &csispec.GetCapacityRequest{Parameters: restoreRequest(nil).Parameters})
+	r, err := New(newCluster()).GetCapacity(t.Context(), &csispec.GetCapacityRequest{Parameters: restoreRequest(nil).Parameters})
 	if err != nil || r.GetAvailableCapacity() == 0 {
 		t.Errorf("got %v, %v", r, err)
 	}

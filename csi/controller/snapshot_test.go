@@ -51,7 +51,7 @@ func clone(ctx context.Context, c *Controller, name string, of *csispec.VolumeCo
 // B095: timed-out, retried and concurrent calls create one snapshot with a fixed point in time.
 func TestB095OneSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		service := newCell()
+		service := newCluster()
 		c := New(service)
 		v := create(t, c, "v", gib)
 		other := create(t, c, "other", gib)
@@ -98,7 +98,7 @@ func TestB095OneSnapshot(t *testing.T) {
 // B152: a source cannot be deleted during cloning. Afterwards neither the clone nor a retry needs
 // it.
 func TestB152SourceDeleted(t *testing.T) {
-	service := newCell()
+	service := newCluster()
 	c := New(service)
 	v := create(t, c, "v", gib)
 	s := mustSnapshot(t, c, "s", v.GetVolumeId())
@@ -137,7 +137,7 @@ func TestB152SourceDeleted(t *testing.T) {
 
 // B100: a clone is at least as large as its source.
 func TestB100CopySizes(t *testing.T) {
-	c := New(newCell())
+	c := New(newCluster())
 	v := create(t, c, "v", gib+1) // 4 KiB more than 1 GiB
 	s := mustSnapshot(t, c, "s", v.GetVolumeId())
 	for i, of := range []*csispec.VolumeContentSource{ofSnapshot(s.GetSnapshotId()), ofVolume(v.GetVolumeId())} {
@@ -172,7 +172,7 @@ func TestB100CopySizes(t *testing.T) {
 
 // A clone is placed on its source's disks.
 func TestCopyKeepsPolicy(t *testing.T) {
-	c := New(newCell())
+	c := New(newCluster())
 	r, err := c.CreateVolume(t.Context(), &csispec.CreateVolumeRequest{
 		Name: "v", VolumeCapabilities: caps(mounted("xfs", writer)), Parameters: map[string]string{"replicas": "2", "access": "rack"},
 		AccessibilityRequirements: topology([]string{"r2"}, nil),
@@ -211,7 +211,7 @@ func TestCopyKeepsPolicy(t *testing.T) {
 
 // Snapshot ids and volume ids are not interchangeable, even in a delete.
 func TestIDsAreOfOneKind(t *testing.T) {
-	service := newCell()
+	service := newCluster()
 	c := New(service)
 	v := create(t, c, "v", gib).GetVolumeId()
 	s := mustSnapshot(t, c, "s", v).GetSnapshotId()
@@ -250,18 +250,18 @@ func TestSnapshotRefusals(t *testing.T) {
 		"id is empty":   {Name: "s"},
 		`"keep"`:        {Name: "s", SourceVolumeId: block.NewUUID().String(), Parameters: map[string]string{"keep": "1d", snapshotMetadataKeys[0]: "x"}},
 	} {
-		service := newCell()
+		service := newCluster()
 		if _, err := New(service).CreateSnapshot(t.Context(), in); !errors.Is(err, block.ErrInvalid) || !strings.Contains(err.Error(), what) || service.made() != "" {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
-	if _, err := New(newCell()).DeleteSnapshot(t.Context(), &csispec.DeleteSnapshotRequest{}); !errors.Is(err, block.ErrInvalid) {
+	if _, err := New(newCluster()).DeleteSnapshot(t.Context(), &csispec.DeleteSnapshotRequest{}); !errors.Is(err, block.ErrInvalid) {
 		t.Errorf("delete without an id: %v", err)
 	}
 }
 
 func TestListSnapshots(t *testing.T) {
-	c := New(newCell())
+	c := New(newCluster())
 	a, b := create(t, c, "a", gib).GetVolumeId(), create(t, c, "b", gib).GetVolumeId()
 	var of [2]*csispec.Snapshot
 	for i := range 5 {

@@ -209,7 +209,7 @@ func TestDeadlines(t *testing.T) {
 	if err := e.create(t.Context(), &csispec.CreateVolumeRequest{Name: "v"}); err != nil {
 		t.Error(err)
 	}
-	if d := <-left; d <= 0 || d > patience {
+	if d := <-left; d <= 0 || d > defaultTimeout {
 		t.Errorf("without a deadline: %v left", d)
 	}
 	const whole = 5 * time.Second // wide: the machine is shared

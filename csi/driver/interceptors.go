@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	// patience is the timeout of a call without a deadline.
-	patience = 2 * time.Minute
+	// defaultTimeout is the timeout of a call without a deadline.
+	defaultTimeout = 2 * time.Minute
 	// reserve is how long before the caller's deadline a call times out, so that its error still
 	// arrives. It is capped at a tenth of the available time.
 	reserve = 500 * time.Millisecond
@@ -96,7 +96,7 @@ func (c *calls) recover(ctx context.Context, req any, info *grpc.UnaryServerInfo
 }
 
 func (c *calls) deadline(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-	left := patience
+	left := defaultTimeout
 	if end, ok := ctx.Deadline(); ok {
 		left = time.Until(end)
 		left -= min(reserve, left/10)

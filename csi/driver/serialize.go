@@ -7,8 +7,8 @@ import (
 )
 
 const (
-	// turnPatience is how long a call waits for its key before the caller must retry.
-	turnPatience = 5 * time.Second
+	// turnTimeout is how long a call waits for its key before the caller must retry.
+	turnTimeout = 5 * time.Second
 	// maxInLine limits the calls that hold or wait for one key.
 	maxInLine = 64
 )
@@ -33,12 +33,12 @@ func (t *turns) take(ctx context.Context, key string) (done func(), err error) {
 	if l == nil {
 		return nil, ErrPending
 	}
-	patience := time.NewTimer(turnPatience)
-	defer patience.Stop()
+	timer := time.NewTimer(turnTimeout)
+	defer timer.Stop()
 	select {
 	case l.taken <- struct{}{}:
 		return func() { <-l.taken; t.leave(key, l) }, nil
-	case <-patience.C:
+	case <-timer.C:
 	case <-ctx.Done():
 	}
 	t.leave(key, l)

@@ -34,7 +34,7 @@ func TestTurns(t *testing.T) {
 		}
 		other()
 		begin := time.Now()
-		if _, err := turns.take(t.Context(), "v"); !errors.Is(err, ErrPending) || time.Since(begin) != turnPatience {
+		if _, err := turns.take(t.Context(), "v"); !errors.Is(err, ErrPending) || time.Since(begin) != turnTimeout {
 			t.Errorf("%v after %v", err, time.Since(begin))
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)

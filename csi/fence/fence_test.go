@@ -73,30 +73,30 @@ func (s *storage) Revoke(_ context.Context, a Attachment) error {
 	return nil
 }
 
-// cell is a Kubernetes cluster with a storage service and a clock.
-type cell struct {
+// cluster is a Kubernetes cluster with a storage service and a clock.
+type cluster struct {
 	t   *testing.T
 	api *kubetest.API
 	storage
 	now time.Time
 }
 
-func newCell(t *testing.T) *cell {
-	c := &cell{t: t, api: kubetest.New(t), storage: storage{attached: map[string][]Attachment{}}, now: time.Unix(1e9, 0)}
+func newCluster(t *testing.T) *cluster {
+	c := &cluster{t: t, api: kubetest.New(t), storage: storage{attached: map[string][]Attachment{}}, now: time.Unix(1e9, 0)}
 	for _, name := range []string{"n2", "n3"} {
 		c.put(name, kube.True)
 	}
 	return c
 }
 
-func (c *cell) controller() *Fencer {
+func (c *cluster) controller() *Fencer {
 	return New(Config{
 		API: c.api.Client(c.t), Storage: &c.storage, Grace: 15 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: func() time.Time { return c.now },
 	})
 }
 
 // put changes a node's reported state, and keeps its taints and annotations.
-func (c *cell) put(name, ready string, attached ...string) {
+func (c *cluster) put(name, ready string, attached ...string) {
 	n := nodeAs("", false, ready, attached...)
 	n.Metadata.Name, n.Metadata.UID = name, "uid of "+name
 	if old := c.api.Node(name); old.Metadata.Name != "" {
@@ -106,7 +106,7 @@ func (c *cell) put(name, ready string, attached ...string) {
 }
 
 // look has controllers look at the nodes, one after the other.
-func (c *cell) look(all ...*Fencer) {
+func (c *cluster) look(all ...*Fencer) {
 	c.t.Helper()
 	for _, f := range all {
 		nodes, err := f.API.Nodes(c.t.Context())
@@ -118,7 +118,7 @@ func (c *cell) look(all ...*Fencer) {
 }
 
 // die lets n1 be silent until the first controller marks it.
-func (c *cell) die(all ...*Fencer) {
+func (c *cluster) die(all ...*Fencer) {
 	c.t.Helper()
 	c.put("n1", kube.Unknown, ours)
 	c.look(all...)
@@ -126,7 +126,7 @@ func (c *cell) die(all ...*Fencer) {
 	c.look(all[0])
 }
 
-func (c *cell) want(annotation string, tainted bool) {
+func (c *cluster) want(annotation string, tainted bool) {
 	c.t.Helper()
 	n := c.api.Node("n1")
 	if n.Metadata.Annotations[Annotation] != annotation || slices.ContainsFunc(n.Spec.Taints, isTaint) != tainted {
@@ -134,7 +134,7 @@ func (c *cell) want(annotation string, tainted bool) {
 	}
 }
 
-func (c *cell) events() string {
+func (c *cluster) events() string {
 	var out strings.Builder
 	for _, e := range c.api.Events() {
 		fmt.Fprintf(&out, "%s %s %s: %s\n", e.InvolvedObject.Name, e.Type, e.Reason, e.Message)
@@ -145,7 +145,7 @@ func (c *cell) events() string {
 // The full fencing lifecycle, with two controllers that both process every node and one that starts
 // midway.
 func TestFence(t *testing.T) {
-	c := newCell(t)
+	c := newCluster(t)
 	mine := kube.Taint{Key: "mine", Effect: "NoSchedule"}
 	c.put("n1", kube.True, ours)
 	n := c.api.Node("n1")
@@ -186,7 +186,7 @@ func TestFence(t *testing.T) {
 
 // No taint without proof; then the reason is an event, once.
 func TestNoTaintWithoutProof(t *testing.T) {
-	c := newCell(t)
+	c := newCluster(t)
 	c.attach("n1")
 	c.refusal = fmt.Errorf("%w: node \"s1\" has not confirmed it yet", block.ErrUnavailable)
 	f := c.controller()
@@ -205,7 +205,7 @@ func TestNoTaintWithoutProof(t *testing.T) {
 
 // A node that was silent during a storage outage keeps all its attachments.
 func TestStorageIsDown(t *testing.T) {
-	c := newCell(t)
+	c := newCluster(t)
 	a := c.attach("n1")
 	c.down = fmt.Errorf("%w: no leader", block.ErrUnavailable)
 	f := c.controller()
@@ -223,7 +223,7 @@ func TestStorageIsDown(t *testing.T) {
 // A volume that no server can serve blocks no other volume, and does not keep the node fenced
 // forever.
 func TestStrandedVolume(t *testing.T) {
-	c := newCell(t)
+	c := newCluster(t)
 	a := c.attach("n1")
 	c.refusal = fmt.Errorf("%w: node \"s1\" is down", ErrStranded)
 	f := c.controller()
@@ -241,7 +241,7 @@ func TestStrandedVolume(t *testing.T) {
 // A controller that was stopped between looking and acting ends no attachment that was made after
 // the fence.
 func TestLateStep(t *testing.T) {
-	c := newCell(t)
+	c := newCluster(t)
 	old := c.attach("n1")
 	a, b := c.controller(), c.controller()
 	c.die(a, b)
@@ -267,7 +267,7 @@ func TestLateStep(t *testing.T) {
 // Nodes are not considered dead if most are silent at once, or if the controller could not observe
 // the silence.
 func TestControlPlaneTrouble(t *testing.T) {
-	c := newCell(t)
+	c := newCluster(t)
 	f := c.controller()
 	c.put("n2", kube.Unknown)
 	c.die(f)

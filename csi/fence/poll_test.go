@@ -18,7 +18,7 @@ func TestPauseIsBounded(t *testing.T) {
 		{took: 9 * time.Second, want: 10 * time.Second},
 		{took: 10 * time.Second, fails: true, want: 2 * time.Second},
 	} {
-		c := newCell(t)
+		c := newCluster(t)
 		c.api.Down(tc.fails)
 		f := c.controller()
 		f.Clock = func() time.Time { c.now = c.now.Add(tc.took); return c.now }
@@ -39,7 +39,7 @@ func TestGraceAcrossFailedLists(t *testing.T) {
 		"an outage":        ".....xxxx.........",
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := newCell(t)
+			c := newCluster(t)
 			c.put("n1", kube.Unknown, ours)
 			f := c.controller()
 			for _, list := range schedule {

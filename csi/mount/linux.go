@@ -255,15 +255,15 @@ func (l *Linux) Unmount(point string) error {
 // A mount can be briefly busy without being in use, because a forked process holds its parent's
 // descriptors until exec.
 const (
-	busyPatience = time.Second
-	busyLook     = 20 * time.Millisecond
+	busyTimeout = time.Second
+	busyPoll    = 20 * time.Millisecond
 )
 
 func unmount(point string) error {
 	layer, last := lastMountOfLayer(point)
 	err := unix.Unmount(point, unix.UMOUNT_NOFOLLOW)
-	for end := time.Now().Add(busyPatience); errors.Is(err, unix.EBUSY) && time.Now().Before(end); {
-		time.Sleep(busyLook)
+	for end := time.Now().Add(busyTimeout); errors.Is(err, unix.EBUSY) && time.Now().Before(end); {
+		time.Sleep(busyPoll)
 		err = unix.Unmount(point, unix.UMOUNT_NOFOLLOW)
 	}
 	switch {

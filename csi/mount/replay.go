@@ -111,7 +111,7 @@ func createLayer(v view, size int64) (l openLayer, err error) {
 // awaitRemoval waits briefly until a closed layer has released the device below it. The kernel
 // removes a layer asynchronously.
 func awaitRemoval(layer Number) {
-	for end := time.Now().Add(busyPatience); time.Now().Before(end); time.Sleep(busyLook) {
+	for end := time.Now().Add(busyTimeout); time.Now().Before(end); time.Sleep(busyPoll) {
 		if _, err := os.Stat("/sys/dev/block/" + layer.String()); err != nil {
 			return
 		}
@@ -225,8 +225,8 @@ func releaseLayer(v view) error {
 	defer m.close()
 	name := v.named(layerPrefix)
 	err = m.remove(name, 0)
-	for end := time.Now().Add(busyPatience); errors.Is(err, unix.EBUSY) && time.Now().Before(end); {
-		time.Sleep(busyLook)
+	for end := time.Now().Add(busyTimeout); errors.Is(err, unix.EBUSY) && time.Now().Before(end); {
+		time.Sleep(busyPoll)
 		err = m.remove(name, 0)
 	}
 	if errors.Is(err, unix.EBUSY) {

@@ -195,7 +195,7 @@ func configureLoop(mode int, config *unix.LoopConfig) (int, string, error) {
 		if !errors.Is(err, unix.EBUSY) && !errors.Is(err, unix.ENXIO) {
 			return -1, "", fmt.Errorf("%w: configuring %s: %w", block.ErrIO, path, err)
 		}
-		time.Sleep(busyLook)
+		time.Sleep(busyPoll)
 	}
 	return -1, "", fmt.Errorf("%w: other programs took each of %d free loop devices first", block.ErrUnavailable, loopAttempts)
 }
@@ -221,7 +221,7 @@ func releaseView(path string, volume block.VolumeID) error {
 	if err := controlView(path, volume, unix.LOOP_CLR_FD); err != nil {
 		return err
 	}
-	for end := time.Now().Add(busyPatience); ; time.Sleep(busyLook) {
+	for end := time.Now().Add(busyTimeout); ; time.Sleep(busyPoll) {
 		if _, ok := isViewOf(path, volume); !ok {
 			return nil
 		}

@@ -33,7 +33,7 @@ func (s *Service) stageFilesystem(f *flight, dev Device, v Volume, r stageReques
 	if made {
 		undo.add(func() error { return s.cfg.Mounter.Remove(r.point) })
 	}
-	s.remember(r.id, r.point, options.Strings())
+	s.saveOptions(r.id, r.point, options.Strings())
 	undo.add(func() error { return s.clear(f, r.point) })
 	if err := s.cfg.Mounter.Mount(m, r.point); err != nil {
 		return err
@@ -87,7 +87,7 @@ func (s *Service) prepare(ctx context.Context, v Volume, r stageRequest, p plan,
 }
 
 func (s *Service) setFormat(ctx context.Context, r stageRequest, v Volume, to FormatState) error {
-	ctx, cancel := context.WithTimeout(ctx, metadataPatience)
+	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
 	defer cancel()
 	if err := s.cfg.Volumes.SetFormat(ctx, r.id, v.Attachment, to); err != nil {
 		return fmt.Errorf("cannot record the format state: %w", err)

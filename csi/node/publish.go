@@ -71,7 +71,7 @@ func (s *Service) source(ctx context.Context, now facts, r publishRequest) (stri
 	stage := func(why string) error {
 		return fmt.Errorf("%w: volume %s %s: stage it first", block.ErrPrecondition, r.id, why)
 	}
-	anew := func(why string) error {
+	mustRestage := func(why string) error {
 		return fmt.Errorf("%w: volume %s %s: %s", block.ErrPrecondition, r.id, why, restage)
 	}
 	d := now.device
@@ -81,9 +81,9 @@ func (s *Service) source(ctx context.Context, now facts, r publishRequest) (stri
 	case !now.attached:
 		return "", stage("is not attached")
 	case !r.attachment.IsZero() && r.attachment != d.Attachment:
-		return "", anew("is still staged from an earlier attachment")
+		return "", mustRestage("is still staged from an earlier attachment")
 	case d.Condition.State == Failed:
-		return "", anew("has a device that failed (" + d.Condition.Message + ")")
+		return "", mustRestage("has a device that failed (" + d.Condition.Message + ")")
 	case r.raw && mounted && fs.Number == d.Number:
 		return "", fmt.Errorf("%w: volume %s is staged as a file system, not as raw block", block.ErrPrecondition, r.id)
 	case r.raw && (!bound || node.Node != d.Number || node.Orphaned()):

@@ -20,11 +20,11 @@ const (
 	// MaxVolumes is the default and the highest volume limit of a node. It is far below the nbd
 	// driver's device limit.
 	MaxVolumes = 250
-	// metadataPatience is the timeout of a metadata query in a call that can no longer be
+	// metadataTimeout is the timeout of a metadata query in a call that can no longer be
 	// cancelled.
-	metadataPatience = 30 * time.Second
-	// detachPatience is the timeout for detaching a device, also in the rollback of a failed stage.
-	detachPatience = time.Minute
+	metadataTimeout = 30 * time.Second
+	// detachTimeout is the timeout for detaching a device, also in the rollback of a failed stage.
+	detachTimeout = time.Minute
 )
 
 // Config configures a Node service. All fields except StateDir and MaxVolumes are required.

@@ -114,7 +114,7 @@ func (s *Service) staged(f *flight, now facts, r stageRequest) (bool, error) {
 	case r.fs != "" && string(r.fs) != fs.Type:
 		return false, fmt.Errorf("%w: volume %s is staged at %s as %s, not %s", block.ErrExists, r.id, r.point, fs.Type, r.fs)
 	}
-	if was, known := s.recall(r.id, r.point); known {
+	if was, known := s.loadOptions(r.id, r.point); known {
 		if o, err := r.options(mount.FS(fs.Type)); err != nil || !slices.Equal(was, o.Strings()) {
 			return false, fmt.Errorf("%w: volume %s is staged at %s with other mount options", block.ErrExists, r.id, r.point)
 		}
@@ -194,7 +194,7 @@ func (s *Service) clear(f *flight, point string) error {
 // describe looks up the current attachment, which must be the caller's, so that a late call from an
 // earlier attachment has no effect.
 func (s *Service) describe(ctx context.Context, r stageRequest) (Volume, error) {
-	ctx, cancel := context.WithTimeout(ctx, metadataPatience)
+	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
 	defer cancel()
 	v, err := s.cfg.Volumes.Describe(ctx, r.id)
 	if err != nil {
@@ -224,7 +224,7 @@ func (s *Service) attach(f *flight, now facts, r stageRequest, v Volume) (Device
 }
 
 func (s *Service) detach(ctx context.Context, id block.VolumeID) error {
-	ctx, cancel := context.WithTimeout(ctx, detachPatience)
+	ctx, cancel := context.WithTimeout(ctx, detachTimeout)
 	defer cancel()
 	if err := s.releaseViews(id); err != nil {
 		// A failed device reaches no server, so an open view of it need not block the detach.

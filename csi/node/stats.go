@@ -15,8 +15,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// askPatience is the timeout of a usage query, unless the caller's deadline is earlier.
-const askPatience = 5 * time.Second
+// usageTimeout is the timeout of a usage query, unless the caller's deadline is earlier.
+const usageTimeout = 5 * time.Second
 
 // NodeGetVolumeStats implements the Node service. It bypasses the volume's operation queue, and
 // omits the usage if the file system does not respond in time.
@@ -132,11 +132,11 @@ const unreplayed = "the file system's journal was not replayed, so the latest wr
 
 // usage queries the file system, and reports a problem if it does not respond.
 func (s *Service) usage(ctx context.Context, d Device, e mount.Entry) ([]*csispec.VolumeUsage, []trouble) {
-	patience := askPatience
+	timeout := usageTimeout
 	if end, ok := ctx.Deadline(); ok {
-		patience = min(patience, time.Until(end)*3/4) // leave time to answer without the usage
+		timeout = min(timeout, time.Until(end)*3/4) // leave time to answer without the usage
 	}
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	u, err := s.asking.usage(ctx, d.Volume.String(), e.Point)
 	switch {

@@ -85,7 +85,7 @@ func (s *Service) letGo(ctx context.Context, id block.VolumeID) (ended bool) {
 		return isNotFound(err) || err == nil && d.Condition.State == Failed
 	}
 	s.cfg.Log.Warn("failing a device: its file system stopped after an error and no server answers", "volume_id", id, "device", d.Path)
-	ctx, cancel := context.WithTimeout(ctx, detachPatience)
+	ctx, cancel := context.WithTimeout(ctx, detachTimeout)
 	defer cancel()
 	err = s.cfg.Attacher.Fail(ctx, id, "its file system had stopped after an error, and it was unstaged while no server answered")
 	if err == nil || errors.Is(err, block.ErrInUse) { // the mount holds it until unmounted
@@ -102,15 +102,15 @@ func (s *Service) stopped(f *flight, d Device, e mount.Entry) bool {
 	if e.SuperReadOnly {
 		return true
 	}
-	ctx, cancel := context.WithTimeout(f.ctx, stoppedPatience)
+	ctx, cancel := context.WithTimeout(f.ctx, stoppedTimeout)
 	defer cancel()
 	u, err := s.asking.usage(ctx, d.Volume.String(), e.Point)
 	// Stage checks ext4 before mounting it, so any counted errors are newer than the mount.
 	return errors.Is(err, mount.ErrShutDown) || err == nil && u.Errors > 0 && e.StopsOnError
 }
 
-// stoppedPatience is the timeout for asking a file system whether it has stopped.
-const stoppedPatience = time.Second
+// stoppedTimeout is the timeout for asking a file system whether it has stopped.
+const stoppedTimeout = time.Second
 
 // hide removes the mounts at a staging path, and the files of raw block staging.
 func (s *Service) hide(f *flight, r stageRequest) error {

@@ -90,7 +90,7 @@ func (l *Linux) checkDestroy() error {
 	}
 	s := &tcpSocket{TCPConn: conn.(*net.TCPConn)}
 	defer s.Close()
-	if err := s.settle(); err != nil {
+	if err := s.configure(); err != nil {
 		return err
 	}
 	if i, err := l.Socket(s.ID()); err != nil {

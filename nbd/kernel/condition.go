@@ -15,21 +15,21 @@ type conditions struct {
 
 // memory holds the observations of one device.
 type memory struct {
-	made     time.Time // when this process created it; zero if it was discovered
-	shown    Condition // the last one reported
-	trouble  string    // why the last attempt failed
-	nextLook time.Time // time of the next metadata check
-	warned   time.Time // when a failure to replace working sockets was last logged
-	settled  bool      // no work is needed until the next check
-	phase    phase     // the record's phase at the last scan
-	queue    queueState
+	made      time.Time // when this process created it; zero if it was discovered
+	shown     Condition // the last one reported
+	trouble   string    // why the last attempt failed
+	nextCheck time.Time // time of the next metadata check
+	warned    time.Time // when a failure to replace working sockets was last logged
+	upToDate  bool      // no work is needed until the next check
+	phase     phase     // the record's phase at the last scan
+	queue     queueState
 
-	session  block.SessionNumber
-	since    time.Time // when this process first saw session
-	taken    uint64    // bytes read from all sockets at the last poll
-	progress time.Time // when taken last changed, or nothing was in flight
-	hearing  hearing
-	silent   bool // no progress for too long, or the driver's receiver has stalled
+	session       block.SessionNumber
+	since         time.Time // when this process first saw session
+	taken         uint64    // bytes read from all sockets at the last poll
+	progress      time.Time // when taken last changed, or nothing was in flight
+	stallDetector stallDetector
+	silent        bool // no progress for too long, or the driver's receiver has stalled
 }
 
 // with lets f update a device's observations. f must not block.
@@ -44,31 +44,31 @@ func (c *conditions) with(backend string, f func(*memory)) {
 	f(m)
 }
 
-// hasten makes the metadata check of a volume's devices due now, and reports whether it has any.
-func (c *conditions) hasten(id block.VolumeID) (found bool) {
+// checkNow makes the metadata check of a volume's devices due now, and reports whether it has any.
+func (c *conditions) checkNow(id block.VolumeID) (found bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for backend, m := range c.of {
 		if i, ours := ParseBackend(backend); ours && i.Volume == id {
-			m.nextLook, found = time.Now(), true
+			m.nextCheck, found = time.Now(), true
 		}
 	}
 	return found
 }
 
-// lookWithin makes a device's metadata check due after at most delay.
-func (c *conditions) lookWithin(r *record, delay time.Duration) {
+// checkWithin makes a device's metadata check due after at most delay.
+func (c *conditions) checkWithin(r *record, delay time.Duration) {
 	c.with(r.Backend(), func(m *memory) {
-		if latest := time.Now().Add(delay); m.nextLook.After(latest) {
-			m.nextLook = latest
+		if latest := time.Now().Add(delay); m.nextCheck.After(latest) {
+			m.nextCheck = latest
 		}
 	})
 }
 
-// mayWarn returns true at most once per tellAgain for each device.
+// mayWarn returns true at most once per logAgain for each device.
 func (c *conditions) mayWarn(r *record) (yes bool) {
 	c.with(r.Backend(), func(m *memory) {
-		if yes = time.Since(m.warned) >= tellAgain; yes {
+		if yes = time.Since(m.warned) >= logAgain; yes {
 			m.warned = time.Now()
 		}
 	})
@@ -79,7 +79,7 @@ func (c *conditions) mayWarn(r *record) (yes bool) {
 // resent only when they time out.
 func (c *conditions) moved(r *record) {
 	c.with(r.Backend(), func(m *memory) {
-		m.session, m.progress, m.silent, m.hearing = r.Session, time.Now().Add(r.Timeout), false, hearing{}
+		m.session, m.progress, m.silent, m.stallDetector = r.Session, time.Now().Add(r.Timeout), false, stallDetector{}
 		m.since = time.Now()
 	})
 }
@@ -101,11 +101,11 @@ func (c *conditions) silent(r *record) (yes bool) {
 }
 
 // prune forgets devices that are missing from a listing, unless they were created after it.
-func (c *conditions) prune(there map[string]bool, listed time.Time) {
+func (c *conditions) prune(present map[string]bool, listed time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for b, m := range c.of {
-		if !there[b] && m.made.Before(listed) {
+		if !present[b] && m.made.Before(listed) {
 			delete(c.of, b)
 		}
 	}

@@ -16,8 +16,8 @@ const (
 	maxTries = 64 // indexes to try when other programs take them first
 	// How long to wait for another program to close a new device. After that, the next attach
 	// reuses the device.
-	openPatience = 5 * time.Second
-	openPause    = 20 * time.Millisecond
+	openTimeout = 5 * time.Second
+	openPause   = 20 * time.Millisecond
 )
 
 // connect creates a device. After a failure, either no device and no record remain, or the next
@@ -54,7 +54,7 @@ func (m *Manager) connect(ctx context.Context, r *record, readOnly bool) error {
 	if err := m.cfg.Kernel.Tune(r.Index); err != nil {
 		m.cfg.Log.Warn("cannot raise the device's maximum request size", "volume_id", r.Volume, "device", r.path(), "err", err)
 	}
-	m.conditions.with(r.Backend(), func(k *memory) { *k = memory{made: time.Now(), phase: r.Phase, settled: true} })
+	m.conditions.with(r.Backend(), func(k *memory) { *k = memory{made: time.Now(), phase: r.Phase, upToDate: true} })
 	m.deadSockets.touch(r.Index) // make the watcher start monitoring the new device
 	m.cfg.Log.Info("attached", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "size", r.Size, "tls", r.TLS)
 	return nil
@@ -69,7 +69,7 @@ func (m *Manager) take(ctx context.Context, r *record, s *session, flags uint16)
 			return err
 		}
 		from, r.Index = index+1, index
-		err = m.takePatiently(ctx, r, s, flags)
+		err = m.takeWithRetries(ctx, r, s, flags)
 		m.release(index)
 		if !errors.Is(err, block.ErrInUse) {
 			return err
@@ -83,11 +83,11 @@ func (m *Manager) take(ctx context.Context, r *record, s *session, flags uint16)
 	return fmt.Errorf("%w: no nbd device is free; last error: %v", block.ErrUnavailable, refusal)
 }
 
-// takePatiently connects at an index that had no device, with retries. The driver creates the
+// takeWithRetries connects at an index that had no device, with retries. The driver creates the
 // device first, and rejects the call if a device manager such as udev has just opened it. Without a
 // retry an unused device would remain.
-func (m *Manager) takePatiently(ctx context.Context, r *record, s *session, flags uint16) error {
-	for end := time.Now().Add(openPatience); ; {
+func (m *Manager) takeWithRetries(ctx context.Context, r *record, s *session, flags uint16) error {
+	for end := time.Now().Add(openTimeout); ; {
 		err := m.takeAt(ctx, r, s, flags)
 		if !errors.Is(err, block.ErrInUse) || time.Now().After(end) {
 			return err
@@ -177,7 +177,7 @@ func (m *Manager) verify(r *record) error {
 // rollback. If the device may still exist, the error is not retryable, because a retry would create
 // a second device. The next call finds it.
 func (m *Manager) undo(ctx context.Context, r *record, failure error) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), endPatience)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), endTimeout)
 	defer cancel()
 	if err := errors.Join(m.disconnect(ctx, r), m.awaitGone(ctx, r)); err != nil {
 		return fmt.Errorf("%w: %s may still be connected: %v; it was being removed because of: %v", block.ErrUnknown, r.path(), err, failure)

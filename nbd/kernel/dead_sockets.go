@@ -57,13 +57,13 @@ func (d *deadSockets) listen(m *Manager) (stop func()) {
 
 // feed receives the driver's events until ctx ends.
 func (d *deadSockets) feed(ctx context.Context, m *Manager, ready func()) {
-	for told := false; ctx.Err() == nil; {
+	for logged := false; ctx.Err() == nil; {
 		err := m.cfg.Kernel.Watch(ctx, func(index int) {
 			ready()
 			d.note(index)
 		})
-		if err != nil && ctx.Err() == nil && !told {
-			told = true
+		if err != nil && ctx.Err() == nil && !logged {
+			logged = true
 			m.cfg.Log.Warn("cannot receive events from the nbd driver; polling devices every two seconds", "err", err)
 		}
 		wait.Sleep(ctx, watchAgain)

@@ -11,11 +11,11 @@ import (
 )
 
 const (
-	// endPatience is how long to wait for transient openers (udev, blkid), and for a disconnected
+	// endTimeout is how long to wait for transient openers (udev, blkid), and for a disconnected
 	// device to disappear.
-	endPatience = 3 * time.Second
-	endLook     = 20 * time.Millisecond
-	claimLook   = 100 * time.Millisecond // longer, because each attempt scans all processes
+	endTimeout = 3 * time.Second
+	endPoll    = 20 * time.Millisecond
+	claimPoll  = 100 * time.Millisecond // longer, because each attempt scans all processes
 )
 
 // end disconnects an unused device. ErrInUse means that it is in use and unchanged, unless the
@@ -77,7 +77,7 @@ func (m *Manager) endClaimed(ctx context.Context, r *record, release func()) err
 // keeps its number even if another program disconnects it. Disconnecting requires a claim, because
 // a device that cannot be opened in time may be mounted in another namespace.
 func (m *Manager) claim(ctx context.Context, r *record) (release func(), err error) {
-	patience, cancel := context.WithTimeout(ctx, endPatience)
+	limited, cancel := context.WithTimeout(ctx, endTimeout)
 	defer cancel()
 	for {
 		u, err := m.cfg.Kernel.Users(r.Index)
@@ -89,14 +89,14 @@ func (m *Manager) claim(ctx context.Context, r *record) (release func(), err err
 		} else if release, err = m.tryClaim(ctx, r); err == nil {
 			return release, nil
 		}
-		if !errors.Is(err, block.ErrInUse) || len(u.Mounts) > 0 || len(u.Holders) > 0 || !wait.Sleep(patience, claimLook) {
+		if !errors.Is(err, block.ErrInUse) || len(u.Mounts) > 0 || len(u.Holders) > 0 || !wait.Sleep(limited, claimPoll) {
 			return nil, err
 		}
 	}
 }
 
 func (m *Manager) tryClaim(ctx context.Context, r *record) (release func(), err error) {
-	ctx, cancel := context.WithTimeout(ctx, endPatience)
+	ctx, cancel := context.WithTimeout(ctx, endTimeout)
 	defer cancel()
 	return m.cfg.Kernel.Claim(ctx, r.Index)
 }
@@ -137,7 +137,7 @@ func (m *Manager) disconnect(ctx context.Context, r *record) error {
 	return m.calls.do(ctx, call{
 		name: "disconnecting " + r.path(), rescue: m.destroyer(r),
 		do: func() error {
-			if there, err := m.there(r); err != nil || !there {
+			if exists, err := m.exists(r); err != nil || !exists {
 				return err
 			}
 			return m.cfg.Kernel.Disconnect(r.Index)
@@ -145,8 +145,8 @@ func (m *Manager) disconnect(ctx context.Context, r *record) error {
 	})
 }
 
-// there reports whether the record's device still exists at its index, connected or as a zombie.
-func (m *Manager) there(r *record) (bool, error) {
+// exists reports whether the record's device still exists at its index, connected or as a zombie.
+func (m *Manager) exists(r *record) (bool, error) {
 	n, err := m.cfg.Kernel.Node(r.Index)
 	if errors.Is(err, block.ErrNotFound) {
 		return false, nil
@@ -166,13 +166,13 @@ func (m *Manager) quiet(r *record) bool {
 
 // awaitGone waits until a disconnected device disappears. It returns ErrInUse for a zombie.
 func (m *Manager) awaitGone(ctx context.Context, r *record) error {
-	patience, cancel := context.WithTimeout(ctx, endPatience)
+	limited, cancel := context.WithTimeout(ctx, endTimeout)
 	defer cancel()
 	for {
-		if there, err := m.there(r); err == nil && !there {
+		if exists, err := m.exists(r); err == nil && !exists {
 			return nil
 		}
-		if !wait.Sleep(patience, endLook) {
+		if !wait.Sleep(limited, endPoll) {
 			break
 		}
 	}

@@ -24,7 +24,7 @@ type found struct {
 // find returns a volume's devices: the connected one, if any, zombies, and devices of other
 // attachments. The caller holds the volume's lock.
 func (m *Manager) find(ctx context.Context, id block.VolumeID) ([]found, error) {
-	if err := m.settle(ctx, id); err != nil {
+	if err := m.awaitConnects(ctx, id); err != nil {
 		return nil, err
 	}
 	places, err := m.cfg.Kernel.Places()
@@ -49,10 +49,10 @@ func (m *Manager) find(ctx context.Context, id block.VolumeID) ([]found, error) 
 	return all, nil
 }
 
-// settle waits until no CONNECT for the volume is in progress. The driver creates the device even
+// awaitConnects waits until no CONNECT for the volume is in progress. The driver creates the device even
 // if the caller has timed out or was killed. It handles one call at a time, so a reply to a probe
 // proves that earlier calls have finished.
-func (m *Manager) settle(ctx context.Context, id block.VolumeID) error {
+func (m *Manager) awaitConnects(ctx context.Context, id block.VolumeID) error {
 	kept, err := m.state.of(id)
 	if err != nil {
 		return err
@@ -106,8 +106,8 @@ func (m *Manager) recognise(ctx context.Context, p Place, i Identity) (found, er
 	if err != nil && !d.zombie {
 		return d, err
 	}
-	there, err := m.there(d.rec)
-	if err == nil && !there {
+	exists, err := m.exists(d.rec)
+	if err == nil && !exists {
 		err = fmt.Errorf("%w: %s is gone", block.ErrNotFound, d.rec.path())
 	}
 	return d, err
@@ -136,7 +136,7 @@ func (m *Manager) newRecord(i Identity) *record {
 func (m *Manager) adopt(ctx context.Context, d found) error {
 	r := d.rec
 	r.Refused = ""
-	if err := m.calm(ctx, r); err != nil {
+	if err := m.restoreTimeout(ctx, r); err != nil {
 		return err
 	}
 	m.cfg.Log.Info("adopted", "volume_id", r.Volume, "device", r.path())
@@ -184,8 +184,8 @@ func (r *record) learn(a Attachment) {
 	}
 }
 
-// shun moves a server to the end of the address list.
-func (r *record) shun(server string) {
+// tryLast moves a server to the end of the address list.
+func (r *record) tryLast(server string) {
 	if i := slices.Index(r.Addresses, server); i >= 0 {
 		r.Addresses = append(slices.Delete(slices.Clone(r.Addresses), i, i+1), server)
 	}
@@ -233,8 +233,8 @@ type answer struct {
 }
 
 const (
-	inquiryTimeout = 5 * time.Second
-	inquiryGlance  = 700 * time.Millisecond // the service may first need to detect a dead server
+	inquiryTimeout   = 5 * time.Second
+	inquiryBriefWait = 700 * time.Millisecond // the service may first need to detect a dead server
 
 	inquiryPauseFirst = 200 * time.Millisecond // delay between queries; it doubles
 	inquiryPauseLast  = 30 * time.Second
@@ -245,18 +245,18 @@ var errNoAnswer = fmt.Errorf("%w: the metadata service has not answered yet", bl
 // errAsked means that the next metadata query is not due yet.
 var errAsked = fmt.Errorf("%w: waiting before the next query to the metadata service", block.ErrUnavailable)
 
-// glance is get for callers that can proceed without the answer. It waits briefly, and only for a
+// getBriefly is get for callers that can proceed without the answer. It waits briefly, and only for a
 // query that it started.
-func (q *inquiry) glance(ctx context.Context) (Attachment, error) {
+func (q *inquiry) getBriefly(ctx context.Context) (Attachment, error) {
 	if q.answer != nil {
 		return q.get(ctx, 0)
 	}
-	return q.get(ctx, inquiryGlance)
+	return q.get(ctx, inquiryBriefWait)
 }
 
-// get waits up to patience for the answer. ErrUnavailable: there is none yet, and the query
+// get waits up to timeout for the answer. ErrUnavailable: there is none yet, and the query
 // continues. Repeated queries back off while a problem persists.
-func (q *inquiry) get(ctx context.Context, patience time.Duration) (Attachment, error) {
+func (q *inquiry) get(ctx context.Context, timeout time.Duration) (Attachment, error) {
 	if q.answer == nil && time.Now().Before(q.next) {
 		return Attachment{}, errAsked
 	}
@@ -270,9 +270,9 @@ func (q *inquiry) get(ctx context.Context, patience time.Duration) (Attachment, 
 			said <- answer{a, err}
 		})
 	}
-	t := time.NewTimer(patience)
+	t := time.NewTimer(timeout)
 	defer t.Stop()
-	if patience == 0 && len(q.answer) == 0 {
+	if timeout == 0 && len(q.answer) == 0 {
 		return Attachment{}, errNoAnswer
 	}
 	select {

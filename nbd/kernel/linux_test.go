@@ -274,7 +274,7 @@ func TestSocketIsFoundAndEnded(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer peer.Close()
-		if err := s.settle(); err != nil {
+		if err := s.configure(); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := peer.Write(make([]byte, 100)); err != nil {

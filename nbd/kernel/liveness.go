@@ -13,7 +13,7 @@ import (
 
 const (
 	answerTime        = time.Second // time for a healthy device to answer a new request
-	answerLook        = 20 * time.Millisecond
+	answerPoll        = 20 * time.Millisecond
 	receiverStallTime = 500 * time.Millisecond
 )
 
@@ -23,14 +23,14 @@ var errSilent = fmt.Errorf("%w: silent", block.ErrUnavailable)
 // answers returns nil if the device's server is responsive. It waits for a reply to a request in
 // flight or, if ask is set, for a reply on each socket, sending probe reads as needed. It destroys
 // the sockets if a receiver of the driver has stalled.
-func (m *Manager) answers(ctx context.Context, r *record, ask bool, patience time.Duration) error {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+func (m *Manager) answers(ctx context.Context, r *record, ask bool, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	var poked chan error
-	var h hearing
+	var probed chan error
+	var h stallDetector
 	before := m.sockets(r)
-	look := time.NewTicker(answerLook)
-	defer look.Stop()
+	poll := time.NewTicker(answerPoll)
+	defer poll.Stop()
 	for {
 		n, err := m.cfg.Kernel.Node(r.Index)
 		if err != nil {
@@ -48,20 +48,20 @@ func (m *Manager) answers(ctx context.Context, r *record, ask bool, patience tim
 			return fmt.Errorf("%w: %s was not responding; its connections are being replaced", errSilent, r.path())
 		case ask && heard >= min(n.Queues, len(now)), !ask && (n.InFlight == 0 || heard > 0):
 			return nil
-		case poked == nil && (n.InFlight == 0 || heard > 0):
+		case probed == nil && (n.InFlight == 0 || heard > 0):
 			// The condition keeps unanswered probes from accumulating.
-			poked = make(chan error, 1)
-			m.running.Go(func() { poked <- m.cfg.Kernel.Poke(ctx, r.Index, n.Size) })
+			probed = make(chan error, 1)
+			m.running.Go(func() { probed <- m.cfg.Kernel.Poke(ctx, r.Index, n.Size) })
 		}
 		select {
-		case err := <-poked:
+		case err := <-probed:
 			if err == nil || errors.Is(err, block.ErrUnsupported) {
 				return nil
 			}
 			if ctx.Err() == nil {
 				return err
 			}
-		case <-look.C:
+		case <-poll.C:
 		case <-ctx.Done():
 		}
 		if ctx.Err() == nil {
@@ -71,7 +71,7 @@ func (m *Manager) answers(ctx context.Context, r *record, ask bool, patience tim
 		if progress(before, now) > 0 && !slices.ContainsFunc(now, func(s SocketInfo) bool { return s.Untaken > 0 }) {
 			return nil // an error reply also proves that the server responds
 		}
-		return fmt.Errorf("%w: the server of %s has not answered for %v", errSilent, r.path(), patience)
+		return fmt.Errorf("%w: the server of %s has not answered for %v", errSilent, r.path(), timeout)
 	}
 }
 
@@ -124,16 +124,16 @@ func taken(all []SocketInfo) (sum uint64) {
 	return sum
 }
 
-// hearing detects stalled receivers: sockets with data that the driver does not read. Before Linux
+// stallDetector detects stalled receivers: sockets with data that the driver does not read. Before Linux
 // 7.0, a workqueue that cannot create threads quickly enough gives all of a device's receivers to
 // one thread, which never reaches the second.
-type hearing struct {
+type stallDetector struct {
 	taken []uint64
 	since []time.Time // since when taken is unchanged despite unread data
 }
 
 // receiverStalled reports whether the driver's receiver has been stalled for receiverStallTime.
-func (h *hearing) receiverStalled(sockets []SocketInfo) (yes bool) {
+func (h *stallDetector) receiverStalled(sockets []SocketInfo) (yes bool) {
 	if len(h.taken) != len(sockets) {
 		h.taken, h.since = make([]uint64, len(sockets)), make([]time.Time, len(sockets))
 	}

@@ -46,8 +46,8 @@ const (
 	defaultTimeout     = 3 * time.Second
 	defaultDeadTimeout = 24 * time.Hour
 
-	attachPatience = 10 * time.Second // how long to retry if no server accepts the session
-	closePatience  = 5 * time.Second
+	attachTimeout = 10 * time.Second // how long to retry if no server accepts the session
+	closeTimeout  = 5 * time.Second
 )
 
 // Manager creates, maintains and removes the devices of this node's volumes. The kernel's state is
@@ -64,7 +64,7 @@ type Manager struct {
 	informed    atomic.Bool // the metadata service has answered this process
 
 	life    context.Context // ends with Close
-	die     context.CancelFunc
+	cancel  context.CancelFunc
 	running sync.WaitGroup
 
 	mu       sync.Mutex
@@ -98,21 +98,21 @@ func New(cfg Config) (*Manager, error) {
 		deadSockets: newDeadSockets(),
 		reserved:    make(map[int]bool), blank: make(map[int]bool),
 	}
-	m.life, m.die = context.WithCancel(context.Background())
+	m.life, m.cancel = context.WithCancel(context.Background())
 	return m, nil
 }
 
 // Close waits for operations in progress, but only briefly for a hanging driver. Devices remain. No
 // method may be called afterwards.
 func (m *Manager) Close() error {
-	m.die()
+	m.cancel()
 	idle := make(chan struct{})
 	go func() {
 		defer close(idle)
 		m.calls.running.Wait()
 		m.running.Wait()
 	}()
-	t := time.NewTimer(closePatience)
+	t := time.NewTimer(closeTimeout)
 	defer t.Stop()
 	select {
 	case <-idle:
@@ -168,7 +168,7 @@ func (m *Manager) attach(ctx context.Context, i Identity, a Attachment, readOnly
 			mine = &d
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, attachPatience)
+	ctx, cancel := context.WithTimeout(ctx, attachTimeout)
 	defer cancel()
 	if mine == nil {
 		return m.attachNew(ctx, i, a, readOnly)
@@ -182,7 +182,7 @@ func (m *Manager) attach(ctx context.Context, i Identity, a Attachment, readOnly
 			return nil, err
 		}
 	}
-	return mine.rec, insist(ctx, func() error { return m.repair(ctx, mine.rec, true) })
+	return mine.rec, retry(ctx, func() error { return m.repair(ctx, mine.rec, true) })
 }
 
 // supersede fails a device that a newer attachment or cache epoch has replaced.
@@ -191,9 +191,9 @@ func (m *Manager) supersede(ctx context.Context, d found, a Attachment) error {
 	if err == nil || d.rec.Attachment == a.ID && errors.Is(err, block.ErrInUse) {
 		return nil
 	}
-	u, look := m.cfg.Kernel.Users(d.Index)
-	if look != nil {
-		return look
+	u, usersErr := m.cfg.Kernel.Users(d.Index)
+	if usersErr != nil {
+		return usersErr
 	}
 	if len(u.Mounts) > 0 {
 		return fmt.Errorf("%w: %s of an earlier attachment is still mounted at %s: unmount it first", block.ErrPrecondition, d.rec.path(), u.Mounts[0])
@@ -215,7 +215,7 @@ func (m *Manager) attachNew(ctx context.Context, i Identity, a Attachment, readO
 	if old, err := m.state.load(i); err == nil && old != nil {
 		r.Session = old.Session
 	}
-	return r, insist(ctx, func() error {
+	return r, retry(ctx, func() error {
 		if r.Phase == phaseConnecting { // otherwise it exists and is repaired
 			if err := m.connect(ctx, r, readOnly); err != nil {
 				r.Phase = phaseConnecting
@@ -232,7 +232,7 @@ var errOutdated = fmt.Errorf("%w: the attachment has changed", block.ErrUnavaila
 // reconsider asks the metadata service again when a server denies or contradicts the attachment.
 func (m *Manager) reconsider(ctx context.Context, r *record, failure error) error {
 	if errors.Is(failure, errNoAccess) {
-		ctx, cancel := context.WithTimeout(ctx, inquiryGlance)
+		ctx, cancel := context.WithTimeout(ctx, inquiryBriefWait)
 		defer cancel()
 		if reason := r.verdict(m.attachment(ctx, r.Volume)); reason != "" {
 			return fmt.Errorf("%w: %s", errOutdated, reason)
@@ -251,24 +251,24 @@ func (m *Manager) reconsider(ctx context.Context, r *record, failure error) erro
 // repair ensures that an existing device has live sockets and a responsive server. If ask is set it
 // verifies this with a request, as it always does after a reconnect.
 func (m *Manager) repair(ctx context.Context, r *record, ask bool) error {
-	patience := answerTime
+	timeout := answerTime
 	if !m.alive(r) {
 		if err := m.move(ctx, r); err != nil {
 			return err
 		}
-		ask, patience = true, r.Timeout+answerTime
+		ask, timeout = true, r.Timeout+answerTime
 	}
 	if r.Phase == phaseMoving { // a reconnect was interrupted after the kernel got its sockets
-		if err := m.calm(ctx, r); err != nil {
+		if err := m.restoreTimeout(ctx, r); err != nil {
 			return err
 		}
 	}
-	return m.answers(ctx, r, ask, patience)
+	return m.answers(ctx, r, ask, timeout)
 }
 
-// insist repeats a step until ctx ends, while its error is transient. An attempt that the
+// retry repeats a step until ctx ends, while its error is transient. An attempt that the
 // deadline interrupts may show no cause, so the previous error is reported with it.
-func insist(ctx context.Context, step func() error) error {
+func retry(ctx context.Context, step func() error) error {
 	var previous error
 	for delays := retryDelays(); ; {
 		err := step()
@@ -412,8 +412,8 @@ func (m *Manager) forgetGone(id block.VolumeID) error {
 		return err
 	}
 	for _, i := range kept {
-		there := slices.ContainsFunc(places, func(p Place) bool { return p.Configured && p.Backend == i.Backend() })
-		if there {
+		exists := slices.ContainsFunc(places, func(p Place) bool { return p.Configured && p.Backend == i.Backend() })
+		if exists {
 			continue
 		}
 		if r, err := m.state.load(i); err == nil && r != nil && r.Phase == phaseConnecting {

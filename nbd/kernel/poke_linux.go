@@ -18,7 +18,7 @@ import (
 const (
 	pokeSize  = 4096
 	pokeTries = 8
-	pokeLook  = 5 * time.Millisecond
+	pokePoll  = 5 * time.Millisecond
 )
 
 // Poke implements Kernel.
@@ -66,7 +66,7 @@ func (l *Linux) poke(ctx context.Context, fd, index int, size int64) error {
 	if len(pages) == 0 {
 		return failure
 	}
-	t := time.NewTicker(pokeLook)
+	t := time.NewTicker(pokePoll)
 	defer t.Stop()
 	for len(pages) > 0 {
 		switch err := cached(fd, pages[0]); {

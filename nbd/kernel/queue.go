@@ -19,9 +19,9 @@ const (
 	preferredKiB = 128
 	pageKiB      = 4
 
-	queuePatience = time.Second             // a change that takes longer continues in the background
-	idlePatience  = 500 * time.Millisecond  // how long a change waits for an idle moment
-	timerSlack    = 1500 * time.Millisecond // the kernel rounds request timers up to whole seconds
+	queueChangeWait = time.Second             // a change that takes longer continues in the background
+	queueIdleWait   = 500 * time.Millisecond  // how long a change waits for an idle moment
+	timerSlack      = 1500 * time.Millisecond // the kernel rounds request timers up to whole seconds
 )
 
 // Queue bounds the requests that a device has in flight. The zero value is the default.
@@ -66,7 +66,7 @@ func (m *Manager) fitQueue(ctx context.Context, r *record, l block.Limits) error
 		return nil
 	}
 	if m.conditions.queue(r) != (queueState{want, queueSet}) {
-		m.conditions.lookWithin(r, lookSoon)
+		m.conditions.checkWithin(r, checkSoon)
 		if m.mayBeParked(ctx, r) {
 			return nil
 		}
@@ -93,9 +93,9 @@ func (m *Manager) mayBeParked(ctx context.Context, r *record) bool {
 	if m.conditions.sessionAge(r) > 2*(r.Timeout+timerSlack) {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(ctx, idlePatience)
+	ctx, cancel := context.WithTimeout(ctx, queueIdleWait)
 	defer cancel()
-	return !m.lull(ctx, r.Index)
+	return !m.awaitIdle(ctx, r.Index)
 }
 
 // setQueue changes the queue unless an earlier change is still waiting. It waits only briefly,
@@ -116,7 +116,7 @@ func (m *Manager) setQueue(ctx context.Context, setter QueueSetter, r *record, w
 		}
 		m.conditions.setQueue(r, result)
 	})
-	wait.SleepOr(ctx, queuePatience, done)
+	wait.SleepOr(ctx, queueChangeWait, done)
 }
 
 // queueState is this process's last change of a device's queue.

@@ -12,12 +12,12 @@ import (
 )
 
 const (
-	goneLook    = 5 * time.Millisecond
-	gonePatient = time.Second // timeout for destroyed sockets to disappear
+	gonePoll    = 5 * time.Millisecond
+	goneTimeout = time.Second // timeout for destroyed sockets to disappear
 
-	lullTime     = 20 * time.Millisecond
-	lullLook     = time.Millisecond
-	lullPatience = 2 * time.Second
+	idleTime    = 20 * time.Millisecond
+	idlePoll    = time.Millisecond
+	idleTimeout = 2 * time.Second
 )
 
 // move reconnects a device with the sockets of a new session. After a failure the device is
@@ -46,7 +46,7 @@ func (m *Manager) move(ctx context.Context, r *record) error {
 	if !m.alive(r) {
 		return fmt.Errorf("%w: the driver did not accept all sockets, or they closed immediately", block.ErrUnavailable)
 	}
-	r.Phase, r.Server, r.Hasty = phaseConnected, s.server, false
+	r.Phase, r.Server, r.ShortTimeout = phaseConnected, s.server, false
 	m.write(r)
 	m.conditions.moved(r)
 	m.deadSockets.touch(r.Index)
@@ -97,14 +97,14 @@ func (m *Manager) endSockets(ctx context.Context, r *record) error {
 	if err := m.destroy(r.Sockets); err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, gonePatient)
+	ctx, cancel := context.WithTimeout(ctx, goneTimeout)
 	defer cancel()
 	for _, id := range r.Sockets {
 		for {
 			if i, err := m.cfg.Kernel.Socket(id); errors.Is(err, block.ErrNotFound) || err == nil && !i.Established {
 				break
 			}
-			if !wait.Sleep(ctx, goneLook) {
+			if !wait.Sleep(ctx, gonePoll) {
 				return fmt.Errorf("%w: cannot close a socket of %s: %w", block.ErrUnavailable, r.path(), ctx.Err())
 			}
 		}
@@ -114,19 +114,19 @@ func (m *Manager) endSockets(ctx context.Context, r *record) error {
 	return nil
 }
 
-// lull waits until a device has been idle for lullTime, and returns false after lullPatience. A
+// awaitIdle waits until a device has been idle for idleTime, and returns false after idleTimeout. A
 // shorter pause may only be the gap between dependent requests.
-func (m *Manager) lull(ctx context.Context, index int) bool {
+func (m *Manager) awaitIdle(ctx context.Context, index int) bool {
 	began := time.Now()
 	for busy := began; ; {
 		now := time.Now()
 		if m.cfg.Kernel.InFlight(index) > 0 {
 			busy = now
 		}
-		if now.Sub(busy) >= lullTime {
+		if now.Sub(busy) >= idleTime {
 			return true
 		}
-		if now.Sub(began) > lullPatience || !wait.Sleep(ctx, lullLook) {
+		if now.Sub(began) > idleTimeout || !wait.Sleep(ctx, idlePoll) {
 			return false
 		}
 	}

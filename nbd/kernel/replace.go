@@ -10,8 +10,8 @@ import (
 const (
 	// maxKeyLimit is the most traffic, in bytes, under one TLS key of a device.
 	maxKeyLimit = socket.KeyLimit
-	// rehearsalTimeout is short because the supervisor cannot reconnect the device meanwhile.
-	rehearsalTimeout = 3 * time.Second
+	// reconnectCheckTimeout is short because the supervisor cannot reconnect the device meanwhile.
+	reconnectCheckTimeout = 3 * time.Second
 )
 
 // keyUse returns the traffic, in bytes, under the most used key of a device. Each direction of each
@@ -42,29 +42,29 @@ func (m *Manager) replaceSockets(ctx context.Context, r *record, elsewhere bool)
 	if !elsewhere && !outdated {
 		return nil
 	}
-	if err := m.rehearse(ctx, r, !outdated); err != nil {
+	if err := m.checkReconnect(ctx, r, !outdated); err != nil {
 		if ctx.Err() == nil && m.conditions.mayWarn(r) {
 			m.cfg.Log.Warn("cannot replace a working device's connections", "volume_id", r.Volume, "device", r.path(), "tls", r.TLS, "err", err)
 		}
 		return nil
 	}
-	quiet := m.lull(ctx, r.Index)
+	quiet := m.awaitIdle(ctx, r.Index)
 	if ctx.Err() != nil || !quiet && !switches {
-		m.conditions.lookWithin(r, lookSoon)
+		m.conditions.checkWithin(r, checkSoon)
 		return nil
 	}
 	return m.move(ctx, r)
 }
 
-// rehearse returns an error if a reconnect would probably leave a working device without sockets.
+// checkReconnect returns an error if a reconnect would probably leave a working device without sockets.
 // It tests the certificate and kernel TLS with one more connection of the current session.
-func (m *Manager) rehearse(ctx context.Context, r *record, needsPrimary bool) error {
+func (m *Manager) checkReconnect(ctx context.Context, r *record, needsPrimary bool) error {
 	policy, err := m.policy().forSession(r)
 	if err != nil {
 		return err
 	}
 	if r.TLS || policy != nil {
-		ctx, cancel := context.WithTimeout(ctx, rehearsalTimeout)
+		ctx, cancel := context.WithTimeout(ctx, reconnectCheckTimeout)
 		defer cancel()
 		extra, _, err := m.cfg.Dialer.Dial(ctx, r.target(r.Sockets[0].Remote.String(), policy))
 		if err != nil {

@@ -8,28 +8,28 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// hastyDeadTimeout is how long the driver waits for new sockets if the server fails during a
+// resizeDeadTimeout is how long the driver waits for new sockets if the server fails during a
 // resize. It is short because no sockets can be handed over then, and the call blocks all devices
 // of the machine.
-const hastyDeadTimeout = 10 * time.Second
+const resizeDeadTimeout = 10 * time.Second
 
 // resize grows a device that is currently healthy. DESIGN.md describes a failure during the resize.
 func (m *Manager) resize(ctx context.Context, r *record, size int64) error {
 	if err := m.answers(ctx, r, true, answerTime); err != nil {
 		return err
 	}
-	r.Hasty = true
+	r.ShortTimeout = true
 	if err := m.state.save(r); err != nil {
 		return err
 	}
-	err := m.change(ctx, r, Change{DeadTimeout: hastyDeadTimeout})
+	err := m.change(ctx, r, Change{DeadTimeout: resizeDeadTimeout})
 	if err == nil {
 		err = m.change(ctx, r, Change{Size: size})
 	}
-	calm, cancel := context.WithTimeout(context.WithoutCancel(ctx), endPatience)
+	uncancelled, cancel := context.WithTimeout(context.WithoutCancel(ctx), endTimeout)
 	defer cancel()
-	if calmed := m.calm(calm, r); err == nil { // if this fails, the watcher restores the timeout
-		err = calmed
+	if restoreErr := m.restoreTimeout(uncancelled, r); err == nil { // if this fails, the watcher restores the timeout
+		err = restoreErr
 	}
 	if err != nil {
 		return err
@@ -46,12 +46,12 @@ func (m *Manager) resize(ctx context.Context, r *record, size int64) error {
 	return m.state.save(r)
 }
 
-// calm restores a device's configured timeout.
-func (m *Manager) calm(ctx context.Context, r *record) error {
+// restoreTimeout restores a device's configured timeout.
+func (m *Manager) restoreTimeout(ctx context.Context, r *record) error {
 	if err := m.change(ctx, r, Change{DeadTimeout: r.DeadTimeout}); err != nil {
 		return err
 	}
-	r.Hasty, r.Phase = false, phaseConnected
+	r.ShortTimeout, r.Phase = false, phaseConnected
 	return m.state.save(r)
 }
 

@@ -40,7 +40,7 @@ type record struct {
 	Index   int    `json:"index"`
 	Refused string `json:"refused,omitempty"` // why it failed permanently
 	// The short dead-connection timeout of a resize may still be in effect.
-	Hasty bool `json:"hasty,omitempty"`
+	ShortTimeout bool `json:"hasty,omitempty"`
 	// The queue may be bounded for rate limits. Otherwise its settings are left to the administrator.
 	Bounded bool `json:"bounded,omitempty"`
 

@@ -21,8 +21,8 @@ type supervisor struct {
 	// The last pass yielded. The next must not, or frequent calls would starve reconnects.
 	yielded bool
 
-	told   string // the last error logged
-	toldAt time.Time
+	logged   string // the last error logged
+	loggedAt time.Time
 }
 
 // inquiry returns a device's metadata query. Each device has its own, because the answer to a query
@@ -42,21 +42,21 @@ func (k *supervisor) run(ctx context.Context) {
 		if err == nil {
 			return
 		}
-		k.tell(ctx, err)
+		k.logError(ctx, err)
 		wait.Sleep(ctx, delays.NextBackOff())
 	}
 }
 
-// tell logs an error when it changes, and periodically while it persists.
-func (k *supervisor) tell(ctx context.Context, err error) {
-	quiet := tellOther
-	if err.Error() == k.told {
-		quiet = tellAgain
+// logError logs an error when it changes, and periodically while it persists.
+func (k *supervisor) logError(ctx context.Context, err error) {
+	quiet := logOther
+	if err.Error() == k.logged {
+		quiet = logAgain
 	}
-	if ctx.Err() != nil || errors.Is(err, context.Canceled) || k.told != "" && time.Since(k.toldAt) < quiet {
+	if ctx.Err() != nil || errors.Is(err, context.Canceled) || k.logged != "" && time.Since(k.loggedAt) < quiet {
 		return
 	}
-	k.told, k.toldAt = err.Error(), time.Now()
+	k.logged, k.loggedAt = err.Error(), time.Now()
 	k.w.m.cfg.Log.Warn("device is waiting; retrying", "volume_id", k.id, "err", err)
 }
 
@@ -81,9 +81,9 @@ func (k *supervisor) work(ctx context.Context) error {
 	var errs []error
 	for _, d := range all {
 		k.indexes = append(k.indexes, d.Index)
-		err := k.mind(ctx, d)
+		err := k.supervise(ctx, d)
 		m.conditions.with(d.Backend, func(c *memory) {
-			c.settled, c.trouble = err == nil, ""
+			c.upToDate, c.trouble = err == nil, ""
 			if err != nil {
 				c.trouble = err.Error()
 			}
@@ -93,12 +93,12 @@ func (k *supervisor) work(ctx context.Context) error {
 	return errors.Join(append(errs, m.forgetGone(k.id))...)
 }
 
-// mind handles one device.
-func (k *supervisor) mind(ctx context.Context, d found) error {
+// supervise handles one device.
+func (k *supervisor) supervise(ctx context.Context, d found) error {
 	m, r := k.w.m, d.rec
 	switch {
 	case d.zombie, r.Refused != "":
-		return k.bury(ctx, d)
+		return k.disconnectFailed(ctx, d)
 	case d.lost:
 		return k.claim(ctx, d)
 	case r.Phase == phaseConnecting:
@@ -112,17 +112,17 @@ func (k *supervisor) mind(ctx context.Context, d found) error {
 			return err
 		}
 	}
-	if err := k.look(ctx, d, m.alive(r)); err != nil || d.rec.Refused != "" {
+	if err := k.checkMetadata(ctx, d, m.alive(r)); err != nil || d.rec.Refused != "" {
 		return err
 	}
-	if r.Hasty && m.alive(r) {
-		if err := m.calm(ctx, r); err != nil {
+	if r.ShortTimeout && m.alive(r) {
+		if err := m.restoreTimeout(ctx, r); err != nil {
 			return err
 		}
 	}
 	silent := k.silent(r)
 	if silent || !m.alive(r) {
-		a, err := k.inquiry(d).glance(ctx)
+		a, err := k.inquiry(d).getBriefly(ctx)
 		if reason := r.verdict(a, err); reason != "" {
 			return k.refuse(ctx, d, reason)
 		}
@@ -130,7 +130,7 @@ func (k *supervisor) mind(ctx context.Context, d found) error {
 			r.learn(a)
 		} else if silent {
 			// The metadata query may be stuck on the same server, so try that server last.
-			r.shun(r.Server)
+			r.tryLast(r.Server)
 		}
 	}
 	var err error
@@ -143,24 +143,24 @@ func (k *supervisor) mind(ctx context.Context, d found) error {
 	if err == nil {
 		return nil
 	}
-	return k.judge(ctx, d, err)
+	return k.handleFailure(ctx, d, err)
 }
 
 // silent reports whether the watcher found the server unresponsive and it still is.
 func (k *supervisor) silent(r *record) (yes bool) {
 	sockets := k.w.m.sockets(r)
 	k.w.m.conditions.with(r.Backend(), func(c *memory) {
-		yes, c.silent = c.silent && (taken(sockets) == c.taken || c.hearing.receiverStalled(sockets)), false
+		yes, c.silent = c.silent && (taken(sockets) == c.taken || c.stallDetector.receiverStalled(sockets)), false
 	})
 	return yes && k.w.m.cfg.Kernel.InFlight(r.Index) > 0
 }
 
-// bury disconnects a permanently failed device. It does not wait for a zombie's last close.
-func (k *supervisor) bury(ctx context.Context, d found) error {
+// disconnectFailed disconnects a permanently failed device. It does not wait for a zombie's last close.
+func (k *supervisor) disconnectFailed(ctx context.Context, d found) error {
 	if !d.zombie {
 		return k.refuse(ctx, d, d.rec.Refused)
 	}
-	k.looked(d)
+	k.scheduleCheck(d)
 	if d.lost || d.rec.Phase == phaseEnding {
 		return nil
 	}
@@ -189,7 +189,7 @@ func (k *supervisor) finish(ctx context.Context, d found) error {
 func (k *supervisor) claim(ctx context.Context, d found) error {
 	a, err := k.inquiry(d).get(ctx, inquiryTimeout)
 	if errors.Is(err, block.ErrNotFound) {
-		k.looked(d)
+		k.scheduleCheck(d)
 		k.w.m.cfg.Log.Warn("ignoring a device: it has no state file, and the metadata service does not know its attachment",
 			"volume_id", k.id, "device", d.rec.path(), "remedy", "`gabion detach --give-up "+d.rec.path()+"` removes it")
 		return nil
@@ -207,20 +207,20 @@ func (k *supervisor) claim(ctx context.Context, d found) error {
 	return k.w.m.repair(ctx, d.rec, false)
 }
 
-// look runs a device's metadata check if it is due. well means that its sockets are alive.
-func (k *supervisor) look(ctx context.Context, d found, well bool) error {
+// checkMetadata runs a device's metadata check if it is due. alive means that its sockets are alive.
+func (k *supervisor) checkMetadata(ctx context.Context, d found, alive bool) error {
 	m, due := k.w.m, false
-	m.conditions.with(d.Backend, func(c *memory) { due = !time.Now().Before(c.nextLook) })
-	if !due || !well {
+	m.conditions.with(d.Backend, func(c *memory) { due = !time.Now().Before(c.nextCheck) })
+	if !due || !alive {
 		return nil
 	}
 	select {
-	case k.w.looks <- struct{}{}:
-		defer func() { <-k.w.looks }()
+	case k.w.checks <- struct{}{}:
+		defer func() { <-k.w.checks }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	k.looked(d) // first, so that a change during the query causes another check
+	k.scheduleCheck(d) // first, so that a change during the query causes another check
 	a, err := k.inquiry(d).get(ctx, inquiryTimeout)
 	if reason := d.rec.verdict(a, err); reason != "" {
 		return k.refuse(ctx, d, reason)
@@ -242,26 +242,26 @@ func (k *supervisor) look(ctx context.Context, d found, well bool) error {
 	return m.replaceSockets(ctx, d.rec, elsewhere)
 }
 
-func (k *supervisor) looked(d found) {
-	k.w.m.conditions.with(d.Backend, func(c *memory) { c.nextLook = time.Now().Add(lookEvery*2/3 + rand.N(lookEvery*2/3)) })
+func (k *supervisor) scheduleCheck(d found) {
+	k.w.m.conditions.with(d.Backend, func(c *memory) { c.nextCheck = time.Now().Add(checkEvery*2/3 + rand.N(checkEvery*2/3)) })
 }
 
-// judge interprets a failed reconnect. Only the metadata service can make a failure permanent;
+// handleFailure interprets a failed reconnect. Only the metadata service can make a failure permanent;
 // without its answer the device waits.
-func (k *supervisor) judge(ctx context.Context, d found, failure error) error {
-	if there, err := k.w.m.there(d.rec); err != nil || !there {
+func (k *supervisor) handleFailure(ctx context.Context, d found, failure error) error {
+	if exists, err := k.w.m.exists(d.rec); err != nil || !exists {
 		return err // nil: it is gone
 	}
 	if errors.Is(failure, errEnded) {
 		d.zombie = true
-		return k.bury(ctx, d)
+		return k.disconnectFailed(ctx, d)
 	}
 	if !errors.Is(failure, errSilent) {
 		// The primary may change at any moment, whereas a silent server may just be waiting for
 		// space.
 		k.inquiry(d).delays.Reset()
 	}
-	ask := k.inquiry(d).glance
+	ask := k.inquiry(d).getBriefly
 	if errors.Is(failure, errNoAccess) || d.rec.Token == "" {
 		// Only the metadata service can resolve this, so wait for its answer.
 		ask = func(ctx context.Context) (Attachment, error) { return k.inquiry(d).get(ctx, inquiryTimeout) }

@@ -34,7 +34,7 @@ func (TCP) Dial(ctx context.Context, t client.Target) (Socket, client.Export, er
 	}
 	export, err := s.negotiate(ctx, t)
 	if err == nil {
-		err = s.settle()
+		err = s.configure()
 	}
 	if err != nil {
 		_ = s.Close()
@@ -130,9 +130,9 @@ func (s *tcpSocket) negotiate(ctx context.Context, t client.Target) (client.Expo
 // ID implements Socket.
 func (s *tcpSocket) ID() SocketID { return s.id }
 
-// settle configures the connection to survive silence. An idle connection closes only when the peer
+// configure configures the connection to survive silence. An idle connection closes only when the peer
 // is gone; with requests pending, the driver's own timeout applies.
-func (s *tcpSocket) settle() error {
+func (s *tcpSocket) configure() error {
 	slow := net.KeepAliveConfig{Enable: true, Idle: 30 * time.Second, Interval: 10 * time.Second, Count: 6}
 	if err := s.SetKeepAliveConfig(slow); err != nil {
 		return fmt.Errorf("%w: %w", block.ErrUnavailable, err)

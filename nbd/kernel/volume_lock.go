@@ -86,7 +86,7 @@ func (ls *lanes) enter(ctx context.Context, id block.VolumeID, yields bool) (_ c
 	}, nil
 }
 
-const lockLook = 20 * time.Millisecond
+const lockPoll = 20 * time.Millisecond
 
 // lockByte locks the volume's byte of a file until unlock is called or the process exits. Two
 // volumes may map to the same byte, which only makes them wait for each other.
@@ -113,7 +113,7 @@ func lockByte(ctx context.Context, path string, id block.VolumeID) (unlock func(
 			_ = f.Close()
 			return nil, fmt.Errorf("%w: locking %s: %w", block.ErrUnavailable, path, err)
 		}
-		if !wait.Sleep(ctx, lockLook) {
+		if !wait.Sleep(ctx, lockPoll) {
 			_ = f.Close()
 			return nil, fmt.Errorf("%w: another process is working on volume %s: %w", block.ErrUnavailable, id, ctx.Err())
 		}

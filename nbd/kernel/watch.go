@@ -12,22 +12,22 @@ import (
 )
 
 const (
-	pulseEvery = 250 * time.Millisecond
-	scanEvery  = 2 * time.Second
-	lookEvery  = time.Minute      // interval of a device's metadata check, ± one third
-	lookSoon   = 5 * time.Second  // interval while working sockets await replacement
-	maxLooks   = 8                // concurrent metadata checks
-	tellAgain  = time.Minute      // log interval for an unchanged error
-	tellOther  = 10 * time.Second // log interval for a changed error
+	silenceCheckEvery = 250 * time.Millisecond
+	scanEvery         = 2 * time.Second
+	checkEvery        = time.Minute      // interval of a device's metadata check, ± one third
+	checkSoon         = 5 * time.Second  // interval while working sockets await replacement
+	maxChecks         = 8                // concurrent metadata checks
+	logAgain          = time.Minute      // log interval for an unchanged error
+	logOther          = 10 * time.Second // log interval for a changed error
 )
 
 // Run keeps the devices connected until ctx ends. It adopts existing devices, including those of
 // other processes, reconnects them indefinitely when their sockets die, and disconnects those that
 // have failed permanently. Call it once.
 func (m *Manager) Run(ctx context.Context) error {
-	w := &watch{m: m, supervisors: make(map[block.VolumeID]bool), looks: make(chan struct{}, maxLooks)}
+	w := &watch{m: m, supervisors: make(map[block.VolumeID]bool), checks: make(chan struct{}, maxChecks)}
 	defer m.deadSockets.listen(m)()
-	w.running.Go(func() { w.feel(ctx) })
+	w.running.Go(func() { w.detectSilence(ctx) })
 	tick := time.NewTicker(scanEvery)
 	defer tick.Stop()
 	for all := true; ctx.Err() == nil; {
@@ -55,16 +55,16 @@ func (m *Manager) Run(ctx context.Context) error {
 // Moved reports that a volume's primary or rate limits may have changed. Its device, if any, is
 // checked immediately instead of within a minute.
 func (m *Manager) Moved(id block.VolumeID) {
-	if m.conditions.hasten(id) {
+	if m.conditions.checkNow(id) {
 		m.deadSockets.touch(-1)
 	}
 }
 
-// feel detects unresponsive servers before the driver's request timeout (T) expires. The driver
+// detectSilence detects unresponsive servers before the driver's request timeout (T) expires. The driver
 // would only resend the request on another silent socket, where it would wait another T after that
 // socket is destroyed.
-func (w *watch) feel(ctx context.Context) {
-	tick := time.NewTicker(pulseEvery)
+func (w *watch) detectSilence(ctx context.Context) {
+	tick := time.NewTicker(silenceCheckEvery)
 	defer tick.Stop()
 	for {
 		select {
@@ -73,11 +73,11 @@ func (w *watch) feel(ctx context.Context) {
 			return
 		}
 		w.mu.Lock()
-		well := w.well
+		connected := w.connected
 		w.mu.Unlock()
-		for _, r := range well {
+		for _, r := range connected {
 			if w.silent(r) {
-				w.keep(ctx, r.Volume)
+				w.startSupervisor(ctx, r.Volume)
 			}
 		}
 	}
@@ -95,7 +95,7 @@ func (w *watch) silent(r *record) (yes bool) {
 	w.m.conditions.with(r.Backend(), func(k *memory) {
 		now := time.Now()
 		if k.session != 0 && k.session != r.Session { // another process has reconnected it
-			k.progress, k.hearing = now.Add(r.Timeout), hearing{}
+			k.progress, k.stallDetector = now.Add(r.Timeout), stallDetector{}
 		}
 		if k.session != r.Session {
 			k.session, k.since = r.Session, now
@@ -106,7 +106,7 @@ func (w *watch) silent(r *record) (yes bool) {
 				k.progress = now
 			}
 		}
-		yes = now.Sub(k.progress) >= r.Timeout*3/4 || k.hearing.receiverStalled(sockets)
+		yes = now.Sub(k.progress) >= r.Timeout*3/4 || k.stallDetector.receiverStalled(sockets)
 		k.silent = yes
 	})
 	return yes
@@ -115,14 +115,14 @@ func (w *watch) silent(r *record) (yes bool) {
 // watch is the state of one call of Run.
 type watch struct {
 	m       *Manager
-	looks   chan struct{} // cap maxLooks
+	checks  chan struct{} // cap maxChecks
 	running sync.WaitGroup
 	policy  tlsPolicy // as of the last scanAll; only scans use it
 
 	mu sync.Mutex
 	// Devices with live sockets at the last scan, by backend. Only scans replace the map, and it is
 	// never modified in place.
-	well        map[string]*record
+	connected   map[string]*record
 	supervisors map[block.VolumeID]bool // volumes with a running supervisor
 }
 
@@ -134,24 +134,24 @@ func (w *watch) scanAll(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	there, well := make(map[string]bool), make(map[string]*record)
+	present, connected := make(map[string]bool), make(map[string]*record)
 	for _, p := range places {
 		if _, ours := ParseBackend(p.Backend); ours && p.Configured {
-			there[p.Backend] = true
-			if err := w.see(ctx, p, well); err != nil {
+			present[p.Backend] = true
+			if err := w.inspect(ctx, p, connected); err != nil {
 				return err
 			}
 		}
 	}
-	w.publish(well)
-	w.m.conditions.prune(there, listed)
-	return w.finishCutOff(ctx, there)
+	w.publish(connected)
+	w.m.conditions.prune(present, listed)
+	return w.superviseLeftovers(ctx, present)
 }
 
 // scan is scanAll for the given indexes. Its cost does not depend on the number of other devices.
 func (w *watch) scan(ctx context.Context, touched map[int]bool) error {
-	well := maps.Clone(w.well)
-	maps.DeleteFunc(well, func(_ string, r *record) bool { return touched[r.Index] })
+	connected := maps.Clone(w.connected)
+	maps.DeleteFunc(connected, func(_ string, r *record) bool { return touched[r.Index] })
 	for index := range touched {
 		n, err := w.m.cfg.Kernel.Node(index)
 		if errors.Is(err, block.ErrNotFound) {
@@ -160,17 +160,17 @@ func (w *watch) scan(ctx context.Context, touched map[int]bool) error {
 		if err != nil {
 			return err
 		}
-		if err := w.see(ctx, n.Place, well); err != nil {
+		if err := w.inspect(ctx, n.Place, connected); err != nil {
 			return err
 		}
 	}
-	w.publish(well)
+	w.publish(connected)
 	return nil
 }
 
-// see checks one device, starts a supervisor if needed, and adds the device to well if it is
-// connected.
-func (w *watch) see(ctx context.Context, p Place, well map[string]*record) error {
+// inspect checks one device, starts a supervisor if needed, and adds it to connected if its record says
+// so.
+func (w *watch) inspect(ctx context.Context, p Place, connected map[string]*record) error {
 	i, ours := ParseBackend(p.Backend)
 	if !ours || !p.Configured {
 		return nil
@@ -180,30 +180,30 @@ func (w *watch) see(ctx context.Context, p Place, well map[string]*record) error
 		return err
 	}
 	if w.needed(p, r) {
-		w.keep(ctx, i.Volume)
+		w.startSupervisor(ctx, i.Volume)
 	}
 	if r != nil && r.Phase == phaseConnected && r.Index == p.Index {
-		well[p.Backend] = r
+		connected[p.Backend] = r
 	}
 	return nil
 }
 
-func (w *watch) publish(well map[string]*record) {
+func (w *watch) publish(connected map[string]*record) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.well = well
+	w.connected = connected
 }
 
-// finishCutOff starts supervisors for records without a device, which remain after a disconnect or
+// superviseLeftovers starts supervisors for records without a device, which remain after a disconnect or
 // an interrupted attach.
-func (w *watch) finishCutOff(ctx context.Context, there map[string]bool) error {
+func (w *watch) superviseLeftovers(ctx context.Context, present map[string]bool) error {
 	kept, err := w.m.state.list("")
 	if err != nil {
 		return err
 	}
 	for _, i := range kept {
-		if !there[i.Backend()] {
-			w.keep(ctx, i.Volume)
+		if !present[i.Backend()] {
+			w.startSupervisor(ctx, i.Volume)
 		}
 	}
 	return nil
@@ -218,26 +218,26 @@ func (w *watch) needed(p Place, r *record) (yes bool) {
 	w.m.conditions.with(p.Backend, func(k *memory) {
 		if k.phase != at {
 			// Another process, possibly dead by now, may have changed it, or the record is lost.
-			k.phase, k.settled = at, false
+			k.phase, k.upToDate = at, false
 		}
 		now := time.Now()
-		if k.nextLook.IsZero() { // spread the first checks after a restart
-			k.nextLook = now.Add(rand.N(lookEvery))
+		if k.nextCheck.IsZero() { // spread the first checks after a restart
+			k.nextCheck = now.Add(rand.N(checkEvery))
 		}
-		yes = !now.Before(k.nextLook) || !k.settled
+		yes = !now.Before(k.nextCheck) || !k.upToDate
 	})
 	if yes || r == nil || r.Index != p.Index || r.Phase == phaseEnding {
 		return yes
 	}
 	sockets := w.m.sockets(r)
 	if w.policy.switches(r) || r.keysAging(sockets) {
-		w.m.conditions.lookWithin(r, lookSoon)
+		w.m.conditions.checkWithin(r, checkSoon)
 	}
-	return r.Hasty || r.Phase != phaseConnected || !established(sockets) || r.keysExhausted(sockets)
+	return r.ShortTimeout || r.Phase != phaseConnected || !established(sockets) || r.keysExhausted(sockets)
 }
 
-// keep starts a supervisor, unless the volume has one.
-func (w *watch) keep(ctx context.Context, id block.VolumeID) {
+// startSupervisor starts a supervisor, unless the volume has one.
+func (w *watch) startSupervisor(ctx context.Context, id block.VolumeID) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.supervisors[id] {

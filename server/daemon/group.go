@@ -104,13 +104,13 @@ func (g *Group) stop(ctx context.Context, up int) error {
 	return errors.Join(errs...)
 }
 
-// patience is how long a step may take to return after its ctx ends.
-const patience = 2 * time.Second
+// stopTimeout is how long a step may take to return after its ctx ends.
+const stopTimeout = 2 * time.Second
 
 // afterGrace is closed when a step must have returned.
 func afterGrace(ctx context.Context) <-chan struct{} {
 	c := make(chan struct{})
-	context.AfterFunc(ctx, func() { time.AfterFunc(patience, func() { close(c) }) })
+	context.AfterFunc(ctx, func() { time.AfterFunc(stopTimeout, func() { close(c) }) })
 	return c
 }
 

@@ -113,7 +113,7 @@ func TestGroupHungStop(t *testing.T) {
 		if !errors.Is(err, block.ErrShutdown) || !strings.Contains(err.Error(), "nbd") {
 			t.Errorf("got %v, want the hung step named", err)
 		}
-		if took := time.Since(begin) - time.Second; took != 10*time.Second+patience {
+		if took := time.Since(begin) - time.Second; took != 10*time.Second+stopTimeout {
 			t.Errorf("gave up after %v", took)
 		}
 		d.expect(t, "+store +nbd +listener -listener")

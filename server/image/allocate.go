@@ -17,13 +17,13 @@ func (i *Image) Birth(g block.Generation, runs []block.RunIndex) error {
 		return err
 	}
 	defer i.leave()
-	if err := i.birth(g, runs); err != nil {
+	if err := i.allocateRuns(g, runs); err != nil {
 		return fmt.Errorf("allocate extents of volume %s at generation %d: %w", i.name, g, err)
 	}
 	return nil
 }
 
-func (i *Image) birth(g block.Generation, runs []block.RunIndex) error {
+func (i *Image) allocateRuns(g block.Generation, runs []block.RunIndex) error {
 	x := &i.index
 	// One allocation or record write at a time, so that a concurrent retry sees the first call's
 	// records.
@@ -36,7 +36,7 @@ func (i *Image) birth(g block.Generation, runs []block.RunIndex) error {
 	if err != nil {
 		return err
 	}
-	return i.allocate(slot{flags: present, born: g}, unallocated, len(runs))
+	return i.allocate(slot{flags: present, allocatedAt: g}, unallocated, len(runs))
 }
 
 // sealedAt returns an error unless g is the sealed generation. Called with index.turn held.
@@ -76,7 +76,7 @@ func (i *Image) unallocated(g block.Generation, runs []block.RunIndex) ([]block.
 	var list []block.ExtentIndex
 	for _, e := range extents {
 		if err := x.loadInTurn(e); err != nil {
-			return nil, i.disk.judge(err)
+			return nil, i.disk.failUnlessFull(err)
 		}
 		x.mu.Lock()
 		r := *x.record(e)
@@ -88,10 +88,10 @@ func (i *Image) unallocated(g block.Generation, runs []block.RunIndex) ([]block.
 			return nil, fmt.Errorf("%w: extent %d is lost; it may have had data", block.ErrPrecondition, e)
 		case r.flags&present == 0:
 			list = append(list, e)
-		case r.born == g:
+		case r.allocatedAt == g:
 			// A retry of this allocation; the extent may have been written since.
-		case r.flags&written != 0 || r.born > g:
-			return nil, fmt.Errorf("%w: extent %d was allocated at generation %d and has been written since", block.ErrPrecondition, e, r.born)
+		case r.flags&written != 0 || r.allocatedAt > g:
+			return nil, fmt.Errorf("%w: extent %d was allocated at generation %d and has been written since", block.ErrPrecondition, e, r.allocatedAt)
 		default:
 			list = append(list, e) // an older allocation that was never committed
 		}
@@ -149,7 +149,7 @@ func (i *Image) blank(extents []block.ExtentIndex) error {
 			err = i.trim(start, end-start)
 		}
 		if err != nil {
-			return i.disk.judge(err)
+			return i.disk.failUnlessFull(err)
 		}
 	}
 	if !i.punched {

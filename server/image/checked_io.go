@@ -81,13 +81,13 @@ func (i *Image) merged(w *block.IO, off int64) (e entry, err error) {
 	var found block.Condition
 	err = i.sums.each(off, off+grain, false, func(p *cachedPage) error {
 		p.withSums(content, off, func(at int64, sum uint32) bool {
-			found = p.judge(at, sum)
+			found = p.classify(at, sum)
 			return true
 		})
 		return nil
 	})
 	if err != nil {
-		return e, i.disk.judge(err)
+		return e, i.disk.failUnlessFull(err)
 	}
 	from, to := max(off, w.Offset), min(off+grain, w.Offset+w.Length)
 	if part := content[from-off : to-off]; w.Op == block.OpWrite {
@@ -99,7 +99,7 @@ func (i *Image) merged(w *block.IO, off int64) (e entry, err error) {
 	case block.Good:
 		return entry{sum: blockSum(content)}, nil
 	case block.Plausible:
-		return entry{blockSum(content), doubted}, nil
+		return entry{blockSum(content), uncertain}, nil
 	case block.Unchecked:
 		return entry{state: absent}, nil
 	case block.Suspect:
@@ -117,7 +117,7 @@ func (i *Image) change(off, end int64, sparse bool, apply func() error, record f
 	failure := apply()
 	err = i.sums.each(off, end, sparse, func(p *cachedPage) error {
 		if failure != nil {
-			p.entries(off, end, p.doubt)
+			p.entries(off, end, p.markUncertain)
 			return nil
 		}
 		before := p.condemnedIn(off, end)

@@ -11,8 +11,8 @@ import (
 // CheckpointEvery is the interval at which a disk's owner calls Image.Checkpoint.
 const CheckpointEvery = 30 * time.Second
 
-// maxDoubtsPerCheckpoint bounds the pages that one checkpoint rewrites after a crash.
-const maxDoubtsPerCheckpoint = 2048
+// maxUncertainPages bounds the pages that one checkpoint rewrites after a crash.
+const maxUncertainPages = 2048
 
 // SetChecksums turns verification and maintenance of checksums on or off. No other operation may be
 // running. Turning them on durably upgrades the index to version 2.
@@ -88,8 +88,8 @@ const (
 	idleExtents           // without a write in flight
 )
 
-// settled is what a checkpoint changes in one record.
-type settled struct {
+// recordChange is what a checkpoint changes in one record.
+type recordChange struct {
 	record  *record // stays in memory, because it has stale bits
 	regions uint64  // stale bits to clear
 	paged   uint32
@@ -105,7 +105,7 @@ func (i *Image) checkpoint(which selection) error {
 	x, s := &i.index, &i.sums
 	plan := x.selectStale(which)
 	if which != noRegions {
-		if err := s.touch(x.someDoubtedPages(maxDoubtsPerCheckpoint)); err != nil {
+		if err := s.touch(x.someUncertainPages(maxUncertainPages)); err != nil {
 			return err
 		}
 	}
@@ -120,11 +120,11 @@ func (i *Image) checkpoint(which selection) error {
 	if err := s.sync(); err != nil {
 		return err
 	}
-	return x.settle(plan)
+	return x.commitCheckpoint(plan)
 }
 
-// settleChecksums clears the stale bits of idle extents. On a full disk they stay set, which is safe.
-func (i *Image) settleChecksums() error {
+// clearIdleStaleBits clears the stale bits of idle extents. On a full disk they stay set, which is safe.
+func (i *Image) clearIdleStaleBits() error {
 	if err := i.checkpoint(idleExtents); !errors.Is(err, block.ErrNoSpace) {
 		return err
 	}
@@ -150,7 +150,7 @@ func (x *index) anyStale() bool {
 }
 
 // selectStale lists the records with stale bits, and selects regions whose writes have all ended.
-func (x *index) selectStale(which selection) (plan []settled) {
+func (x *index) selectStale(which selection) (plan []recordChange) {
 	x.mu.Lock()
 	previous := x.period ^ 1
 	aged := which == agedRegions && x.running[previous] == 0
@@ -159,7 +159,7 @@ func (x *index) selectStale(which selection) (plan []settled) {
 		if r.stale == 0 || !x.present(r.extent) { // the pages of a truncated extent are unknown
 			return
 		}
-		next := settled{record: r}
+		next := recordChange{record: r}
 		switch {
 		case aged:
 			next.regions = r.agedStale()
@@ -189,12 +189,12 @@ func (r *record) agedStale() uint64 {
 
 // noteStored completes the plan with the pages that the file has now. It reports whether any stale
 // bits are left to clear.
-func (x *index) noteStored(plan []settled) (clears bool) {
+func (x *index) noteStored(plan []recordChange) (clears bool) {
 	for n := range plan {
 		next := &plan[n]
 		x.mu.Lock()
 		_, next.paged = x.coverageOf(next.record.extent)
-		for _, page := range x.doubtedPages(next.record.extent) {
+		for _, page := range x.uncertainPages(next.record.extent) {
 			next.regions &^= x.layout.regions(page)
 		}
 		x.mu.Unlock()
@@ -203,8 +203,8 @@ func (x *index) noteStored(plan []settled) (clears bool) {
 	return clears
 }
 
-// settle commits a checkpoint whose data and pages are durable.
-func (x *index) settle(plan []settled) error {
+// commitCheckpoint commits a checkpoint whose data and pages are durable.
+func (x *index) commitCheckpoint(plan []recordChange) error {
 	x.turn.Lock()
 	defer x.turn.Unlock()
 	var batch []*record

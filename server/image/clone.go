@@ -14,16 +14,16 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// cut is a snapshot or clone of an image. Until it is complete, it consists of this in-memory state
+// clone is a snapshot or clone of an image. Until it is complete, it consists of this in-memory state
 // and a temporary directory, which the next open of the disk removes.
-type cut struct {
+type clone struct {
 	block.Cut
 	dir     string        // in volumes/
 	img     vfs.File      // its head.img
 	sums    vfs.File      // its head.sum, or nil; guarded by turn
 	format2 bool          // the source may have checksums
 	limit   int64         // the source's size at the clone's point in time
-	groups  []*cutGroup   // by index group; nil if the clone has no extents there
+	groups  []*cloneGroup // by index group; nil if the clone has no extents there
 	source  *block.Layout // the source's layout record at that point, or nil
 
 	// turn is held while reflinking a region, and while completing or removing the clone.
@@ -33,24 +33,24 @@ type cut struct {
 	over error // why the clone ended, or nil while it is in progress; guarded by index.mu
 }
 
-// cutGroup is a clone's state for one index group of 64 extents.
-type cutGroup struct {
+// cloneGroup is a clone's state for one index group of 64 extents.
+type cloneGroup struct {
 	present uint64
 	behind  [slotsPerPage]uint64 // dirty bits at the clone's point in time
-	owed    [slotsPerPage]uint64 // pending regions, not reflinked yet; guarded by index.mu
+	pending [slotsPerPage]uint64 // pending regions, not reflinked yet; guarded by index.mu
 
-	owedSums uint64 // extents whose checksums are not reflinked yet; guarded by index.mu
-	suspect  uint64 // extents with that flag
-	coverage        // of the extents whose checksums are reflinked
+	pendingSums uint64 // extents whose checksums are not reflinked yet; guarded by index.mu
+	suspect     uint64 // extents with that flag
+	coverage           // of the extents whose checksums are reflinked
 }
 
-// owes returns the pending regions of e, which must be reflinked before they change. Called with
+// pendingRegions returns the pending regions of e, which must be reflinked before they change. Called with
 // index.mu held; c may be nil.
-func (c *cut) owes(e block.ExtentIndex) uint64 {
+func (c *clone) pendingRegions(e block.ExtentIndex) uint64 {
 	if c == nil || int(e/slotsPerPage) >= len(c.groups) || c.groups[e/slotsPerPage] == nil {
 		return 0
 	}
-	return c.groups[e/slotsPerPage].owed[e%slotsPerPage]
+	return c.groups[e/slotsPerPage].pending[e%slotsPerPage]
 }
 
 // owing reports whether a range has regions pending for a clone, so overwriting it needs space.
@@ -58,7 +58,7 @@ func (x *index) owing(off, length int64) bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	for e := x.geometry.Extent(off); e <= x.geometry.Extent(off+length-1); e++ {
-		if x.making.owes(e)&x.geometry.Regions(e, off, length) != 0 {
+		if x.making.pendingRegions(e)&x.geometry.Regions(e, off, length) != 0 {
 			return true
 		}
 	}
@@ -66,7 +66,7 @@ func (x *index) owing(off, length int64) bool {
 }
 
 // extents yields the clone's present extents, in order.
-func (c *cut) extents(yield func(block.ExtentIndex) bool) {
+func (c *clone) extents(yield func(block.ExtentIndex) bool) {
 	for k, g := range c.groups {
 		if g == nil {
 			continue
@@ -88,27 +88,27 @@ func (i *Image) Cut(c block.Cut) error {
 		return err
 	}
 	defer i.leave()
-	i.endCuts(errAnother)
-	if err := i.cut(c); err != nil {
+	i.endClones(errAnother)
+	if err := i.startClone(c); err != nil {
 		return fmt.Errorf("clone volume %s into %s: %w", i.name, c.Volume, err)
 	}
 	return nil
 }
 
-func (i *Image) cut(spec block.Cut) error {
+func (i *Image) startClone(spec block.Cut) error {
 	if !i.disk.reflink {
 		return fmt.Errorf("%w: the file system of disk %s cannot share blocks between files; use XFS made with reflink=1", block.ErrUnsupported, i.disk.name)
 	}
-	if err := i.checkCut(spec); err != nil {
+	if err := i.checkClone(spec); err != nil {
 		return err
 	}
-	c := &cut{
-		Cut: spec, turn: newTurn(), dir: fmt.Sprintf("%s%s.%d", unfinished, spec.Volume, i.disk.cuts.Add(1)),
-		groups: make([]*cutGroup, i.index.nodesFor(spec.Size)*groupsPerNode),
+	c := &clone{
+		Cut: spec, turn: newTurn(), dir: fmt.Sprintf("%s%s.%d", unfinished, spec.Volume, i.disk.clones.Add(1)),
+		groups: make([]*cloneGroup, i.index.nodesFor(spec.Size)*groupsPerNode),
 	}
 	for _, r := range spec.Runs {
 		if k := r.First() / slotsPerPage; c.groups[k] == nil {
-			c.groups[k] = new(cutGroup)
+			c.groups[k] = new(cloneGroup)
 		}
 	}
 	err := c.create(i.disk.volumes)
@@ -121,7 +121,7 @@ func (i *Image) cut(spec block.Cut) error {
 	return err
 }
 
-func (i *Image) checkCut(c block.Cut) error {
+func (i *Image) checkClone(c block.Cut) error {
 	if err := block.ValidateSize(c.Size); err != nil {
 		return err
 	}
@@ -135,7 +135,7 @@ func (i *Image) checkCut(c block.Cut) error {
 }
 
 // create makes the directory and head.img, without a sync.
-func (c *cut) create(volumes vfs.Dir) error {
+func (c *clone) create(volumes vfs.Dir) error {
 	if err := volumes.Mkdir(c.dir); err != nil {
 		return err
 	}
@@ -151,7 +151,7 @@ func (c *cut) create(volumes vfs.Dir) error {
 }
 
 // takeMoment fixes the clone's point in time: the new volume gets the image's current contents.
-func (i *Image) takeMoment(c *cut) error {
+func (i *Image) takeMoment(c *clone) error {
 	x := &i.index
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -166,10 +166,10 @@ func (i *Image) takeMoment(c *cut) error {
 			}
 			g, n := c.groups[e/slotsPerPage], e%slotsPerPage
 			if g.present |= 1 << n; c.format2 {
-				g.owedSums |= 1 << n
+				g.pendingSums |= 1 << n
 			}
 			if start := int64(e) * x.geometry.ExtentSize; start < c.limit {
-				g.owed[n] = x.geometry.Regions(e, start, min(x.geometry.ExtentSize, c.limit-start))
+				g.pending[n] = x.geometry.Regions(e, start, min(x.geometry.ExtentSize, c.limit-start))
 			}
 			if record := x.record(e); record != nil {
 				if record.busy > 0 {
@@ -181,11 +181,11 @@ func (i *Image) takeMoment(c *cut) error {
 			}
 		}
 	}
-	if x.making != nil { // a concurrent Cut started after this one called endCuts
+	if x.making != nil { // a concurrent Cut started after this one called endClones
 		x.making.over = errAnother
 	}
 	x.making = c
-	i.cuts = append(i.cuts, c)
+	i.clones = append(i.clones, c)
 	return nil
 }
 
@@ -195,40 +195,40 @@ func (i *Image) give(e block.ExtentIndex, regions uint64) {
 	x := &i.index
 	x.mu.Lock()
 	c := x.making
-	owed, owesSums := c.owes(e)&regions, c.owesSums(e)
+	pending, sumsPending := c.pendingRegions(e)&regions, c.sumsPending(e)
 	x.mu.Unlock()
-	if owed == 0 && !owesSums {
+	if pending == 0 && !sumsPending {
 		return
 	}
 	c.turn.Lock()
 	defer c.turn.Unlock()
 	i.giveSums(c, e)
-	for ; owed != 0; owed &= owed - 1 {
-		i.clone(c, e, bits.TrailingZeros64(owed))
+	for ; pending != 0; pending &= pending - 1 {
+		i.cloneRegion(c, e, bits.TrailingZeros64(pending))
 	}
 }
 
-// clone reflinks a region if c is in progress and the region is pending. Called with c.turn held.
-func (i *Image) clone(c *cut, e block.ExtentIndex, region int) {
+// cloneRegion reflinks a region if c is in progress and the region is pending. Called with c.turn held.
+func (i *Image) cloneRegion(c *clone, e block.ExtentIndex, region int) {
 	x := &i.index
 	x.mu.Lock()
-	owed := x.making == c && c.owes(e)>>region&1 != 0
+	pending := x.making == c && c.pendingRegions(e)>>region&1 != 0
 	x.mu.Unlock()
-	if !owed {
+	if !pending {
 		return
 	}
 	off := int64(e)*x.geometry.ExtentSize + int64(region)*x.geometry.RegionSize()
 	if err := i.disk.reflinkOrCopy(c.img, i.img, off, min(off+x.geometry.RegionSize(), c.limit)); err != nil {
-		i.abandonCut(c, err)
+		i.abandonClone(c, err)
 		return
 	}
-	i.settleDebt(c, e, 1<<region)
+	i.clearPending(c, e, 1<<region)
 }
 
-// abandonCut aborts a clone after a failed reflink.
-func (i *Image) abandonCut(c *cut, err error) {
+// abandonClone aborts a clone after a failed reflink.
+func (i *Image) abandonClone(c *clone, err error) {
 	i.disk.log.Error("snapshot or clone attempt abandoned", "disk_id", i.disk.name, "volume_id", i.name, "new_volume_id", c.Volume.String(), "err", err)
-	i.endCut(c, fmt.Errorf("disk %s: %w", i.disk.name, err))
+	i.endClone(c, fmt.Errorf("disk %s: %w", i.disk.name, err))
 }
 
 // giveAll reflinks the pending regions of extents that are about to be removed.
@@ -242,11 +242,11 @@ func (i *Image) giveAll(extents []block.ExtentIndex) error {
 	return i.cloneRest(context.Background(), c, slices.Values(extents))
 }
 
-// settleDebt records that the regions are no longer pending.
-func (i *Image) settleDebt(c *cut, e block.ExtentIndex, regions uint64) {
+// clearPending records that the regions are no longer pending.
+func (i *Image) clearPending(c *clone, e block.ExtentIndex, regions uint64) {
 	i.index.mu.Lock()
 	defer i.index.mu.Unlock()
-	c.groups[e/slotsPerPage].owed[e%slotsPerPage] &^= regions
+	c.groups[e/slotsPerPage].pending[e%slotsPerPage] &^= regions
 }
 
 // FinishCut returns when the clone that Cut started is complete, durable and independent of this
@@ -259,25 +259,25 @@ func (i *Image) FinishCut(ctx context.Context, volume block.VolumeID) error {
 // Finish returns a FinishCut that is bound to the latest attempt, even if another attempt starts
 // before the returned function is called.
 func (i *Image) Finish(volume block.VolumeID) func(context.Context) error {
-	c := i.cutInto(volume)
+	c := i.cloneInto(volume)
 	return func(ctx context.Context) error {
 		if err := i.enter(); err != nil {
 			return err
 		}
 		defer i.leave()
-		if err := i.finishCut(ctx, c); err != nil {
+		if err := i.finishClone(ctx, c); err != nil {
 			return fmt.Errorf("finish cloning volume %s into %s: %w", i.name, volume, err)
 		}
 		return nil
 	}
 }
 
-func (i *Image) finishCut(ctx context.Context, c *cut) error {
-	i.removeCuts()
+func (i *Image) finishClone(ctx context.Context, c *clone) error {
+	i.removeClones()
 	switch {
 	case c == nil:
 		return fmt.Errorf("%w: no clone is in progress", block.ErrStale)
-	case i.cutOver(c) == nil:
+	case i.cloneOutcome(c) == nil:
 		if err := i.cloneRest(ctx, c, c.extents); err != nil {
 			return err
 		}
@@ -289,11 +289,11 @@ func (i *Image) finishCut(ctx context.Context, c *cut) error {
 			err = i.complete(c)
 		}
 		if err != nil {
-			i.endCut(c, i.disk.judgeIO(err))
+			i.endClone(c, i.disk.failOnIOError(err))
 		}
-		i.removeCuts()
+		i.removeClones()
 	}
-	if err := i.cutOver(c); !errors.Is(err, errWhole) {
+	if err := i.cloneOutcome(c); !errors.Is(err, errWhole) {
 		return err
 	}
 	return nil
@@ -301,14 +301,14 @@ func (i *Image) finishCut(ctx context.Context, c *cut) error {
 
 var errAnother = fmt.Errorf("%w: another clone attempt has started", block.ErrStale)
 
-// errWhole is the value of cut.over after a successful clone.
+// errWhole is the value of clone.over after a successful clone.
 var errWhole = errors.New("the new volume is complete")
 
-// cutInto returns the latest attempt to clone this image into the volume, or nil.
-func (i *Image) cutInto(volume block.VolumeID) *cut {
+// cloneInto returns the latest attempt to clone this image into the volume, or nil.
+func (i *Image) cloneInto(volume block.VolumeID) *clone {
 	i.index.mu.Lock()
 	defer i.index.mu.Unlock()
-	for _, c := range slices.Backward(i.cuts) {
+	for _, c := range slices.Backward(i.clones) {
 		if c.Volume == volume {
 			return c
 		}
@@ -316,7 +316,7 @@ func (i *Image) cutInto(volume block.VolumeID) *cut {
 	return nil
 }
 
-func (i *Image) cutOver(c *cut) error {
+func (i *Image) cloneOutcome(c *clone) error {
 	i.index.mu.Lock()
 	defer i.index.mu.Unlock()
 	return c.over
@@ -324,38 +324,38 @@ func (i *Image) cutOver(c *cut) error {
 
 // cloneRest reflinks the extents' pending regions. It does so one region at a time, because a
 // reflink blocks all I/O on the image.
-func (i *Image) cloneRest(ctx context.Context, c *cut, extents iter.Seq[block.ExtentIndex]) error {
+func (i *Image) cloneRest(ctx context.Context, c *clone, extents iter.Seq[block.ExtentIndex]) error {
 	g := i.index.geometry
 	data := dataFinder{file: i.img}
 	for e := range extents {
 		i.give(e, 0) // its checksums
 		i.index.mu.Lock()
-		owed := c.owes(e)
+		pending := c.pendingRegions(e)
 		i.index.mu.Unlock()
-		for start := int64(e) * g.ExtentSize; owed != 0; owed &= owed - 1 {
+		for start := int64(e) * g.ExtentSize; pending != 0; pending &= pending - 1 {
 			if ctx.Err() != nil {
 				return fmt.Errorf("%w: %w", block.ErrUnavailable, ctx.Err())
 			}
-			if i.cutOver(c) != nil {
+			if i.cloneOutcome(c) != nil {
 				return nil
 			}
-			region := bits.TrailingZeros64(owed)
+			region := bits.TrailingZeros64(pending)
 			at, err := data.from(start + int64(region)*g.RegionSize())
 			if err != nil {
-				i.disk.doubt(err)
-				i.endCut(c, err)
+				i.disk.noteReadError(err)
+				i.endClone(c, err)
 				return nil
 			}
 			if at >= start+g.ExtentSize { // only holes remain, and a write would reflink first
-				i.settleDebt(c, e, owed)
+				i.clearPending(c, e, pending)
 				break
 			}
 			if at >= start+int64(region+1)*g.RegionSize() {
-				i.settleDebt(c, e, 1<<region)
+				i.clearPending(c, e, 1<<region)
 				continue
 			}
 			c.turn.Lock()
-			i.clone(c, e, region)
+			i.cloneRegion(c, e, region)
 			c.turn.Unlock()
 		}
 	}
@@ -384,13 +384,13 @@ func (f *dataFinder) from(off int64) (int64, error) {
 // EndCut aborts the clone into a volume unless it is complete. It does not block; RemoveCuts
 // deletes the partial files.
 func (i *Image) EndCut(volume block.VolumeID) {
-	if c := i.cutInto(volume); c != nil {
-		i.endCut(c, fmt.Errorf("%w: the clone attempt was abandoned", block.ErrStale))
+	if c := i.cloneInto(volume); c != nil {
+		i.endClone(c, fmt.Errorf("%w: the clone attempt was abandoned", block.ErrStale))
 	}
 }
 
-// endCut ends a clone that is in progress. Writes no longer clone regions for it.
-func (i *Image) endCut(c *cut, why error) {
+// endClone ends a clone that is in progress. Writes no longer clone regions for it.
+func (i *Image) endClone(c *clone, why error) {
 	i.index.mu.Lock()
 	defer i.index.mu.Unlock()
 	if c.over == nil {
@@ -401,28 +401,28 @@ func (i *Image) endCut(c *cut, why error) {
 	}
 }
 
-// endCuts aborts the clone in progress and drops the state of completed clones.
-func (i *Image) endCuts(why error) {
+// endClones aborts the clone in progress and drops the state of completed clones.
+func (i *Image) endClones(why error) {
 	i.index.mu.Lock()
 	defer i.index.mu.Unlock()
 	if c := i.index.making; c != nil {
 		c.over, i.index.making = why, nil
 	}
-	i.cuts = slices.DeleteFunc(i.cuts, func(c *cut) bool { return errors.Is(c.over, errWhole) })
+	i.clones = slices.DeleteFunc(i.clones, func(c *clone) bool { return errors.Is(c.over, errWhole) })
 }
 
 // RemoveCuts deletes the files of aborted clones. It can be slow.
 func (i *Image) RemoveCuts() {
 	if i.enter() == nil {
 		defer i.leave()
-		i.removeCuts()
+		i.removeClones()
 	}
 }
 
-func (i *Image) removeCuts() {
+func (i *Image) removeClones() {
 	i.index.mu.Lock()
-	var over []*cut
-	for _, c := range i.cuts {
+	var over []*clone
+	for _, c := range i.clones {
 		if c.over != nil && !errors.Is(c.over, errWhole) {
 			over = append(over, c)
 		}
@@ -433,18 +433,18 @@ func (i *Image) removeCuts() {
 	}
 	i.index.mu.Lock()
 	defer i.index.mu.Unlock()
-	i.cuts = slices.DeleteFunc(i.cuts, func(c *cut) bool { return slices.Contains(over, c) })
+	i.clones = slices.DeleteFunc(i.clones, func(c *clone) bool { return slices.Contains(over, c) })
 }
 
 // remove deletes an incomplete clone. If that fails, the next open of the disk deletes it.
-func (c *cut) remove(d *Disk) {
+func (c *clone) remove(d *Disk) {
 	if c.leave() && d.Err() == nil {
 		_ = removeDir(d.volumes, c.dir) // without c.turn, which a writer may still be waiting for
 	}
 }
 
 // leave closes the clone's file. It returns false if the clone was already committed or removed.
-func (c *cut) leave() bool {
+func (c *clone) leave() bool {
 	c.turn.Lock()
 	defer c.turn.Unlock()
 	if c.gone {

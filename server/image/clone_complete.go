@@ -10,26 +10,26 @@ import (
 )
 
 // complete turns the reflinked data into an independent image.
-func (i *Image) complete(c *cut) error {
+func (i *Image) complete(c *clone) error {
 	c.turn.Lock()
 	defer c.turn.Unlock()
-	if i.cutOver(c) != nil {
+	if i.cloneOutcome(c) != nil {
 		return nil
 	}
 	if err := c.fill(i.disk); err != nil {
 		return err
 	}
 	i.pieces.reflinks.Add(1)
-	return i.disk.adoptCut(c, func() error {
+	return i.disk.adoptClone(c, func() error {
 		if err := i.disk.Err(); err != nil {
 			return err
 		}
-		return i.cutOver(c)
-	}, func() { i.endCut(c, errWhole) })
+		return i.cloneOutcome(c)
+	}, func() { i.endClone(c, errWhole) })
 }
 
 // fill writes the new volume's other files, and syncs all files and the directory.
-func (c *cut) fill(d *Disk) error {
+func (c *clone) fill(d *Disk) error {
 	record, whole, err := c.firstLayout(d.ID(), d.identity.Geometry)
 	if err != nil {
 		return err
@@ -59,7 +59,7 @@ func (c *cut) fill(d *Disk) error {
 
 // writeIndex writes both pages of each record. The clone has no unflushed bits. It inherits the
 // behind bits, because a replica that is out lacks the same data in both volumes.
-func (c *cut) writeIndex(f vfs.File, g block.Geometry, hasLayout bool) error {
+func (c *clone) writeIndex(f vfs.File, g block.Geometry, hasLayout bool) error {
 	h := header{extentSize: g.ExtentSize, volume: c.Volume, generation: c.Generation, content: c.Generation, size: c.Size, format2: c.format2}
 	h.layoutCurrent = hasLayout
 	if err := writeAll(f, h.pages()); err != nil {
@@ -74,7 +74,7 @@ func (c *cut) writeIndex(f vfs.File, g block.Geometry, hasLayout bool) error {
 		clear(pages)
 		for here := group.present; here != 0; here &= here - 1 {
 			n := bits.TrailingZeros64(here)
-			s := slot{counter: 1, extent: block.ExtentIndex(k*slotsPerPage + n), flags: present, born: c.Generation, behind: group.behind[n]}
+			s := slot{counter: 1, extent: block.ExtentIndex(k*slotsPerPage + n), flags: present, allocatedAt: c.Generation, behind: group.behind[n]}
 			at, err := data.from(int64(s.extent) * g.ExtentSize)
 			if err != nil {
 				return err
@@ -96,10 +96,10 @@ func (c *cut) writeIndex(f vfs.File, g block.Geometry, hasLayout bool) error {
 	return nil
 }
 
-// adoptCut installs a complete clone as its volume's image, unless may returns an error. An
+// adoptClone installs a complete clone as its volume's image, unless may returns an error. An
 // existing image must come from an earlier attempt, because the volume is not used until an attempt
 // has succeeded. Called with c.turn held.
-func (d *Disk) adoptCut(c *cut, may func() error, done func()) error {
+func (d *Disk) adoptClone(c *clone, may func() error, done func()) error {
 	if !d.gate.TryRLock() { // only Close takes the write lock, and Close waits for this caller
 		return fmt.Errorf("disk %s: closing: %w", d.name, block.ErrShutdown)
 	}

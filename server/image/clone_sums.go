@@ -7,32 +7,32 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// owesSums reports whether e's checksums must be reflinked before anything in e changes. Called
+// sumsPending reports whether e's checksums must be reflinked before anything in e changes. Called
 // with index.mu held; c may be nil.
-func (c *cut) owesSums(e block.ExtentIndex) bool {
+func (c *clone) sumsPending(e block.ExtentIndex) bool {
 	if c == nil || int(e/slotsPerPage) >= len(c.groups) || c.groups[e/slotsPerPage] == nil {
 		return false
 	}
-	return c.groups[e/slotsPerPage].owedSums>>(e%slotsPerPage)&1 != 0
+	return c.groups[e/slotsPerPage].pendingSums>>(e%slotsPerPage)&1 != 0
 }
 
 // giveSums gives a clone in progress the checksums of an extent, unless it has them. A failure
 // aborts the clone. Called with c.turn held.
-func (i *Image) giveSums(c *cut, e block.ExtentIndex) {
+func (i *Image) giveSums(c *clone, e block.ExtentIndex) {
 	x := &i.index
 	x.mu.Lock()
-	owed, doubted := x.making == c && c.owesSums(e), x.doubtedPages(e)
+	pending, pages := x.making == c && c.sumsPending(e), x.uncertainPages(e)
 	x.mu.Unlock()
-	if !owed {
+	if !pending {
 		return
 	}
-	err := i.sums.touch(doubted)
+	err := i.sums.touch(pages)
 	if err == nil {
 		err = i.sums.flush(i.sums.pagesOf(e))
 	}
 	x.mu.Lock()
 	legacy, stored := x.coverageOf(e)
-	if err == nil && x.doubts[e] != nil { // a page was dropped
+	if err == nil && x.uncertain[e] != nil { // a page was dropped
 		err = block.ErrNoSpace
 	}
 	x.mu.Unlock()
@@ -40,13 +40,13 @@ func (i *Image) giveSums(c *cut, e block.ExtentIndex) {
 		err = i.reflinkSums(c, e)
 	}
 	if err != nil {
-		i.abandonCut(c, fmt.Errorf("%s: %w", sumFile, err))
+		i.abandonClone(c, fmt.Errorf("%s: %w", sumFile, err))
 		return
 	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	g, n := c.groups[e/slotsPerPage], e%slotsPerPage
-	g.owedSums &^= 1 << n
+	g.pendingSums &^= 1 << n
 	if g.stored[n] = stored; legacy {
 		g.legacy |= 1 << n
 	}
@@ -54,7 +54,7 @@ func (i *Image) giveSums(c *cut, e block.ExtentIndex) {
 
 // reflinkSums shares an extent's pages. Those that a damaged head.sum lacks are damaged in the
 // clone too.
-func (i *Image) reflinkSums(c *cut, e block.ExtentIndex) error {
+func (i *Image) reflinkSums(c *clone, e block.ExtentIndex) error {
 	source := i.sums.file.Load()
 	if source == nil {
 		return nil
@@ -77,7 +77,7 @@ func (i *Image) reflinkSums(c *cut, e block.ExtentIndex) error {
 }
 
 // describeSums completes the clone's record of the n-th extent of the group.
-func (g *cutGroup) describeSums(s *slot, n int) {
+func (g *cloneGroup) describeSums(s *slot, n int) {
 	if s.paged = g.stored[n]; g.legacy>>n&1 == 0 {
 		s.flags |= summed
 	}
@@ -86,14 +86,14 @@ func (g *cutGroup) describeSums(s *slot, n int) {
 	}
 }
 
-func (c *cut) syncSums() error {
+func (c *clone) syncSums() error {
 	if c.sums == nil {
 		return nil
 	}
 	return c.sums.Sync()
 }
 
-func (c *cut) closeFiles() {
+func (c *clone) closeFiles() {
 	for _, f := range []vfs.File{c.img, c.sums} {
 		if f != nil {
 			_ = f.Close()

@@ -139,7 +139,7 @@ func (d *Disk) CreateImage(desc Description) (*Image, error) {
 	defer h.mu.Unlock()
 	if !h.exists.Load() {
 		if err := createImage(d, desc); err != nil {
-			return nil, fmt.Errorf("create volume %s on disk %s: %w", desc.ID, d.name, d.judgeIO(err))
+			return nil, fmt.Errorf("create volume %s on disk %s: %w", desc.ID, d.name, d.failOnIOError(err))
 		}
 		h.exists.Store(true)
 	}
@@ -177,7 +177,7 @@ func (d *Disk) putAside(h *holder, id block.VolumeID, reason string) error {
 		if errors.Is(err, block.ErrNotFound) { // already removed
 			h.exists.Store(false)
 		}
-		return fmt.Errorf("quarantine volume %s on disk %s: %w", id, d.name, d.judgeIO(err))
+		return fmt.Errorf("quarantine volume %s on disk %s: %w", id, d.name, d.failOnIOError(err))
 	}
 	h.exists.Store(false)
 	d.log.Info("image quarantined", "disk_id", d.name, "volume_id", id.String(), "reason", reason)

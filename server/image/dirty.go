@@ -21,12 +21,12 @@ const everywhere = ^uint64(0)
 type readiness uint8
 
 const (
-	ready    readiness = iota // it has started: finish must follow
-	missing                   // an extent is not present
-	owed                      // a region is pending for a clone and must be reflinked first
-	unloaded                  // an index group's records are not in memory
-	covered                   // checksums are off, and the write would outdate some
-	unmarked                  // a region's dirty bits are not durably set
+	ready        readiness = iota // it has started: finish must follow
+	missing                       // an extent is not present
+	clonePending                  // a region is pending for a clone and must be reflinked first
+	unloaded                      // an index group's records are not in memory
+	covered                       // checksums are off, and the write would outdate some
+	unmarked                      // a region's dirty bits are not durably set
 )
 
 // access is a write as the index sees it.
@@ -70,8 +70,8 @@ func (x *index) begin(a *access) (readiness, block.ExtentIndex) {
 		}
 		regions, r := x.dataRegions(a, e), x.record(e)
 		switch {
-		case x.making.owes(e)&regions != 0 || x.making.owesSums(e):
-			return owed, e
+		case x.making.pendingRegions(e)&regions != 0 || x.making.sumsPending(e):
+			return clonePending, e
 		case r == nil:
 			return unloaded, e
 		case x.format2 && !x.summing.Load() && x.covered(r):

@@ -105,7 +105,7 @@ type Disk struct {
 	err      error         // why the instance ended; written once, before dead
 	failed   chan struct{} // closed after dead is set
 
-	cuts atomic.Uint64 // clones started; gives each a unique directory name
+	clones atomic.Uint64 // clones started; gives each a unique directory name
 
 	syncs, recordSyncs, readErrors, trimsWritten atomic.Uint64
 

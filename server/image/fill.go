@@ -128,7 +128,7 @@ func (s *filling) execute(relatives []block.VolumeID) error {
 func (s *filling) apply(zeros block.BlockSet, relatives []block.VolumeID) error {
 	i := s.image
 	if err := i.disk.fault.Hit("disk.write", i.name); err != nil {
-		return i.disk.judge(err)
+		return i.disk.failUnlessFull(err)
 	}
 	if err := s.punch(zeros); err != nil {
 		return err
@@ -176,7 +176,7 @@ func (s *filling) matching(f vfs.File, among block.BlockSet) (found block.BlockS
 	for start, end := range among.Spans(readGap) {
 		n, err := f.ReadAt((*buf)[start:end], s.Offset+start)
 		if err != nil && !errors.Is(err, io.EOF) { // a relative may be smaller
-			d.doubt(err)
+			d.noteReadError(err)
 			continue
 		}
 		for at := start; at+block.FillBlock <= start+int64(n); at += block.FillBlock {
@@ -198,7 +198,7 @@ func (s *filling) request(start, end int64) *block.IO {
 func (s *filling) punch(blocks block.BlockSet) error {
 	for start, end := range blocks.Ranges() {
 		if err := s.image.trim(s.Offset+start, end-start); err != nil {
-			return s.image.disk.judge(err)
+			return s.image.disk.failUnlessFull(err)
 		}
 	}
 	return nil
@@ -217,7 +217,7 @@ func (s *filling) writeMissing() error {
 		}
 		i.disk.space.give(credit(w), err == nil)
 		if err != nil {
-			return i.disk.judge(err)
+			return i.disk.failUnlessFull(err)
 		}
 		for at := start; at < end; at += grain {
 			s.noteSum(at, s.Data[at:])

@@ -36,7 +36,7 @@ func (s *filling) recordSums(p *cachedPage) {
 		switch at := off - s.Offset; {
 		case s.Skip.Has(at):
 		case !s.write && s.missing.Has(at):
-			p.doubt(off, e)
+			p.markUncertain(off, e)
 		default:
 			p.put(off, entry{sum: s.sums[at/grain]})
 		}

@@ -166,14 +166,14 @@ const (
 
 // slot is one extent's record as it is on disk.
 type slot struct {
-	counter   uint64 // 0: never written; odd: page A, even: page B
-	extent    block.ExtentIndex
-	flags     slotFlags
-	born      block.Generation
-	behind    uint64 // bit r: region r may differ from other replicas
-	unflushed uint64 // bit r: region r may not survive a reboot
-	stale     uint64 // bit r: the durable checksums of region r may not match its data
-	paged     uint32 // the pages that head.sum has; see sumLayout.bit
+	counter     uint64 // 0: never written; odd: page A, even: page B
+	extent      block.ExtentIndex
+	flags       slotFlags
+	allocatedAt block.Generation
+	behind      uint64 // bit r: region r may differ from other replicas
+	unflushed   uint64 // bit r: region r may not survive a reboot
+	stale       uint64 // bit r: the durable checksums of region r may not match its data
+	paged       uint32 // the pages that head.sum has; see sumLayout.bit
 }
 
 // offset is where the slot belongs in head.idx.
@@ -193,7 +193,7 @@ func (s *slot) encode(p []byte) {
 	le.PutUint64(p, s.counter)
 	le.PutUint32(p[8:], uint32(s.extent))
 	le.PutUint32(p[12:], uint32(s.flags))
-	le.PutUint64(p[16:], uint64(s.born))
+	le.PutUint64(p[16:], uint64(s.allocatedAt))
 	le.PutUint64(p[24:], s.behind)
 	le.PutUint64(p[32:], s.unflushed)
 	le.PutUint64(p[40:], s.stale)
@@ -217,14 +217,14 @@ func decodeSlot(p []byte, e block.ExtentIndex, page int) (slot, slotState) {
 		return slot{}, blank
 	}
 	s := slot{
-		counter:   le.Uint64(p),
-		extent:    block.ExtentIndex(le.Uint32(p[8:])),
-		flags:     slotFlags(le.Uint32(p[12:])),
-		born:      block.Generation(le.Uint64(p[16:])),
-		behind:    le.Uint64(p[24:]),
-		unflushed: le.Uint64(p[32:]),
-		stale:     le.Uint64(p[40:]),
-		paged:     le.Uint32(p[56:]),
+		counter:     le.Uint64(p),
+		extent:      block.ExtentIndex(le.Uint32(p[8:])),
+		flags:       slotFlags(le.Uint32(p[12:])),
+		allocatedAt: block.Generation(le.Uint64(p[16:])),
+		behind:      le.Uint64(p[24:]),
+		unflushed:   le.Uint64(p[32:]),
+		stale:       le.Uint64(p[40:]),
+		paged:       le.Uint32(p[56:]),
 	}
 	if le.Uint32(p[60:]) != crc32c.Checksum(p[:60]) ||
 		s.extent != e || s.counter == 0 || int((s.counter+1)%2) != page || s.flags&^knownFlags != 0 {

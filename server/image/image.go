@@ -47,7 +47,7 @@ type Image struct {
 	// before index.turn, which other goroutines can acquire between the steps.
 	moves turn
 
-	cuts []*cut // clones with a directory, and the last completed one; guarded by index.mu
+	clones []*clone // clones with a directory, and the last completed one; guarded by index.mu
 
 	fileSize int64 // lower bound on head.img's durable length; guarded by index.turn
 	// A failed or interrupted allocation may have punched holes that are not synced yet. Guarded by
@@ -79,7 +79,7 @@ func (i *Image) leave() { i.gate.RUnlock() }
 // close waits for running operations and closes the files. It syncs first if sync is set.
 func (i *Image) close(sync bool) (err error) {
 	closed := fmt.Errorf("%w: the image is closed", block.ErrShutdown)
-	i.endCuts(closed) // a running FinishCut would delay the close
+	i.endClones(closed) // a running FinishCut would delay the close
 	if sync {
 		if err = i.syncForClose(); errors.Is(err, block.ErrIO) {
 			err = nil // the instance has failed, which was already reported
@@ -88,8 +88,8 @@ func (i *Image) close(sync bool) (err error) {
 	i.gate.Lock()
 	defer i.gate.Unlock()
 	i.closed = true
-	i.endCuts(closed)
-	i.removeCuts()
+	i.endClones(closed)
+	i.removeClones()
 	i.closeFiles()
 	return err
 }
@@ -104,7 +104,7 @@ func (i *Image) syncForClose() error {
 	if err := i.sync(); err != nil {
 		return err
 	}
-	if err := i.settleChecksums(); err != nil {
+	if err := i.clearIdleStaleBits(); err != nil {
 		return err
 	}
 	return i.index.unmark((*record).withdraw)
@@ -168,7 +168,7 @@ func (i *Image) writeDescription(d Description) error {
 	}
 	defer dir.Close()
 	if err := vfs.Replace(dir, volumeFile, p); err != nil {
-		err = i.disk.judgeIO(err)
+		err = i.disk.failOnIOError(err)
 		return fmt.Errorf("describe volume %s: %w", i.name, err)
 	}
 	i.desc, i.descOK = d, true
@@ -208,7 +208,7 @@ func (i *Image) Seal(g, admitted block.Generation) error {
 	if g < h.generation {
 		return fmt.Errorf("seal volume %s at generation %d: %w: disk %s has seen %d", i.name, g, block.ErrStale, i.disk.name, h.generation)
 	}
-	i.endCuts(fmt.Errorf("%w: the volume was sealed again", block.ErrStale))
+	i.endClones(fmt.Errorf("%w: the volume was sealed again", block.ErrStale))
 	if g == h.generation {
 		return nil
 	}
@@ -301,7 +301,7 @@ func (i *Image) extend(size, need int64) error {
 		}
 	}
 	if err != nil {
-		return i.disk.judge(err)
+		return i.disk.failUnlessFull(err)
 	}
 	if err := i.syncAll(); err != nil {
 		return err
@@ -318,7 +318,7 @@ func (i *Image) syncAll() error {
 	defer i.syncs.turn.Unlock()
 	i.disk.syncs.Add(1)
 	if err := i.disk.queue.run(i.disk.queue.data, i.img.Sync); err != nil {
-		return i.disk.judge(fmt.Errorf("%w: %w", errSync, err))
+		return i.disk.failUnlessFull(fmt.Errorf("%w: %w", errSync, err))
 	}
 	return i.disk.Err()
 }
@@ -364,7 +364,7 @@ func (i *Image) ClearMarks(upto block.Sequence, kinds Marks) error {
 		return err
 	}
 	defer i.leave()
-	err := i.settleChecksums()
+	err := i.clearIdleStaleBits()
 	if err == nil {
 		err = i.index.clear(upto, kinds)
 	}

@@ -83,7 +83,7 @@ func openImage(d *Disk, id block.VolumeID) (_ *Image, err error) {
 	defer func() {
 		if err != nil {
 			if errors.Is(err, block.ErrIO) && d.Err() == nil {
-				d.doubt(err)
+				d.noteReadError(err)
 			}
 			i.closeFiles()
 			err = fmt.Errorf("volume %s on disk %s: %w", id, d.name, err)
@@ -129,9 +129,9 @@ func missingIsCorrupt(err error) error {
 // the image assumes that all records it reads are durable.
 func (i *Image) harden() error {
 	if err := i.index.file.Datasync(); err != nil {
-		return i.disk.judge(fmt.Errorf("%s: %w: %w", indexFile, errSync, err))
+		return i.disk.failUnlessFull(fmt.Errorf("%s: %w: %w", indexFile, errSync, err))
 	}
-	if !i.disk.instance.doubted {
+	if !i.disk.instance.cacheUntrusted {
 		return nil
 	}
 	return errors.Join(i.index.file.Evict(), i.img.Evict())
@@ -140,7 +140,7 @@ func (i *Image) harden() error {
 func (i *Image) openIndex() error {
 	x := &i.index
 	x.geometry = i.disk.identity.Geometry
-	x.failed, x.doubt = i.disk.judge, i.disk.doubt
+	x.failed, x.noteReadError = i.disk.failUnlessFull, i.disk.noteReadError
 	x.inject = func() error { return i.disk.fault.Hit("disk.record", i.name) }
 	x.syncs, x.admit = &i.disk.recordSyncs, i.disk.queue
 	x.turn, x.commits.turn, x.idle.L = newTurn(), newTurn(), &x.mu

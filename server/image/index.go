@@ -23,14 +23,14 @@ const groupsPerNode = 128
 //
 // Locks, in order: turn, then mu.
 type index struct {
-	file     vfs.File
-	geometry block.Geometry
-	layout   sumLayout
-	failed   func(error) error // handles a failed write or sync of the file; see Disk.judge
-	doubt    func(error)       // records a failed read
-	inject   func() error      // fault point disk.record
-	admit    *syncQueue        // the disk's sync queue
-	syncs    *atomic.Uint64    // counts syncs of the file
+	file          vfs.File
+	geometry      block.Geometry
+	layout        sumLayout
+	failed        func(error) error // handles a failed write or sync of the file; see Disk.failUnlessFull
+	noteReadError func(error)       // records a failed read
+	inject        func() error      // fault point disk.record
+	admit         *syncQueue        // the disk's sync queue
+	syncs         *atomic.Uint64    // counts syncs of the file
 
 	// turn is held across every write to the file.
 	turn     turn
@@ -53,13 +53,13 @@ type index struct {
 	queue     []*record // records with dirty bits to commit
 	committed int       // records committed since the last checkpoint
 	format2   bool      // the image may have checksums
-	doubts    map[block.ExtentIndex]*doubt
+	uncertain map[block.ExtentIndex]*uncertainty
 	// running counts the writes in flight by the period in which they began. A checkpoint that clears
 	// aged regions starts the other period.
 	running [2]int
 	period  uint8
 	// making is the clone in progress, or nil. Its pending regions are reflinked before a change.
-	making *cut
+	making *clone
 	idle   sync.Cond // broadcast when the last write to a removed extent ends
 	// tree is replaced when the volume grows; its pointers are set once.
 	tree atomic.Pointer[[]atomic.Pointer[node]]
@@ -275,7 +275,7 @@ func (x *index) read(p []byte, off int64) error {
 	if !errors.Is(err, block.ErrIO) {
 		return err
 	}
-	x.doubt(err)
+	x.noteReadError(err)
 	unreadable := int64(-1)
 	for ; len(p) > 0; p, off = p[pageSize:], off+pageSize {
 		err := readUpTo(x.file, p[:pageSize], off)

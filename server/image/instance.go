@@ -20,12 +20,12 @@ type instance struct {
 	path string  // empty: there is no file, and every open is a new instance
 	dir  vfs.Dir // of path; nil if it could not be opened in time
 	uuid block.UUID
-	// doubted means that an instance ended during this boot, possibly after a failed sync, so the
+	// cacheUntrusted means that an instance ended during this boot, possibly after a failed sync, so the
 	// page cache may hold data that the device lacks.
-	doubted bool
-	once    sync.Once
-	removal chan error  // receives the result of the removal; nil before end
-	removed atomic.Bool // the removal has returned
+	cacheUntrusted bool
+	once           sync.Once
+	removal        chan error  // receives the result of the removal; nil before end
+	removed        atomic.Bool // the removal has returned
 }
 
 type instanceJSON struct {
@@ -56,7 +56,7 @@ const (
 // ended means that the previous instance ended in this process. Its file is then invalid, but may
 // still exist if removing it failed.
 func openInstance(fs vfs.FS, path string, disk block.DiskID, boot block.UUID, where vfs.Identity, ended bool) (*instance, error) {
-	unrecorded := &instance{fs: fs, path: path, uuid: block.NewUUID(), doubted: true}
+	unrecorded := &instance{fs: fs, path: path, uuid: block.NewUUID(), cacheUntrusted: true}
 	if path == "" {
 		return unrecorded, nil
 	}
@@ -113,12 +113,12 @@ func (i *instance) record(now instanceJSON, ended bool) error {
 	if ok && !ended {
 		now.Instance, now.Doubted = before.Instance, before.Doubted
 		if before == now && !now.Instance.IsZero() {
-			i.uuid, i.doubted = now.Instance, now.Doubted
+			i.uuid, i.cacheUntrusted = now.Instance, now.Doubted
 			return nil
 		}
 	}
 	now.Instance, now.Doubted = block.NewUUID(), !ok || before.Boot == now.Boot
-	i.uuid, i.doubted = now.Instance, now.Doubted
+	i.uuid, i.cacheUntrusted = now.Instance, now.Doubted
 	return vfs.Replace(dir, filepath.Base(i.path), encodeJSON(now))
 }
 

@@ -78,7 +78,7 @@ func (i *Image) readRaw(p []byte, off int64) error {
 
 // readFailed records a device read error and returns it as ErrIO.
 func (i *Image) readFailed(off, length int64, err error) error {
-	i.disk.doubt(err)
+	i.disk.noteReadError(err)
 	if !errors.Is(err, block.ErrIO) {
 		err = fmt.Errorf("%w: %v", block.ErrIO, err)
 	}
@@ -169,10 +169,10 @@ func (i *Image) writeFailed(w *block.IO, err error) error {
 		}
 	}
 	if errors.Is(err, block.ErrCorrupt) {
-		i.disk.doubt(err)
+		i.disk.noteReadError(err)
 		return err
 	}
-	return i.disk.judge(err)
+	return i.disk.failUnlessFull(err)
 }
 
 // prepare makes a write's dirty bits durable and registers the write as in flight.
@@ -188,13 +188,13 @@ func (i *Image) prepare(a *access) error {
 			return err
 		case state == missing:
 			return i.errNoRecord(e)
-		case state == owed:
+		case state == clonePending:
 			i.give(e, x.dataRegions(a, e))
 		case state == covered:
 			err = i.uncover(e)
 		case state == unloaded:
 			if err = x.load(e); err != nil {
-				return i.disk.judge(err)
+				return i.disk.failUnlessFull(err)
 			}
 		default:
 			x.want(a)
@@ -296,7 +296,7 @@ func (i *Image) syncOnce() error {
 		err = i.disk.queue.run(i.disk.queue.data, i.img.Datasync)
 	}
 	if err != nil {
-		return i.disk.judge(fmt.Errorf("%w: %w", errSync, err))
+		return i.disk.failUnlessFull(fmt.Errorf("%w: %w", errSync, err))
 	}
 	i.index.synced.Store(covered)
 	return nil

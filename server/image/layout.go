@@ -115,7 +115,7 @@ func (i *Image) setWhole(whole bool) error {
 	if whole {
 		return nil
 	}
-	return i.disk.judgeIO(i.inDir(func(dir vfs.Dir) error {
+	return i.disk.failOnIOError(i.inDir(func(dir vfs.Dir) error {
 		if err := dir.Unlink(volumeFile); err != nil {
 			return err
 		}
@@ -139,7 +139,7 @@ func (i *Image) writeLayout(l *block.Layout) error {
 	if err != nil {
 		return err
 	}
-	return i.disk.judgeIO(i.inDir(func(dir vfs.Dir) error {
+	return i.disk.failOnIOError(i.inDir(func(dir vfs.Dir) error {
 		f, c, err := i.openLayout(dir)
 		if err != nil {
 			return err
@@ -173,7 +173,7 @@ func (i *Image) openLayout(dir vfs.Dir) (f vfs.File, c layoutCopies, err error) 
 		return nil, c, err
 	}
 	if !i.layout.durable { // a killed process may have left an unsynced copy
-		if err = i.syncLayout(f.Datasync); err == nil && i.disk.instance.doubted {
+		if err = i.syncLayout(f.Datasync); err == nil && i.disk.instance.cacheUntrusted {
 			err = f.Evict()
 		}
 	}
@@ -190,7 +190,7 @@ func (i *Image) openLayout(dir vfs.Dir) (f vfs.File, c layoutCopies, err error) 
 
 func (i *Image) syncLayout(sync func() error) error {
 	if err := i.disk.queue.run(i.disk.queue.index, sync); err != nil {
-		return i.disk.judge(fmt.Errorf("%s: %w: %w", layoutFile, errSync, err))
+		return i.disk.failUnlessFull(fmt.Errorf("%s: %w: %w", layoutFile, errSync, err))
 	}
 	return nil
 }
@@ -215,7 +215,7 @@ func (i *Image) Evidence() (e block.Evidence, err error) {
 
 // firstLayout returns the clone's encoded layout record, and whether the clone is whole. A clone has
 // no record if its source had no current one at the point in time.
-func (c *cut) firstLayout(disk block.DiskID, g block.Geometry) (record []byte, whole bool, err error) {
+func (c *clone) firstLayout(disk block.DiskID, g block.Geometry) (record []byte, whole bool, err error) {
 	if c.source == nil {
 		return nil, false, nil
 	}

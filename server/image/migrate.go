@@ -36,7 +36,7 @@ func (i *Image) arrive(g block.Generation, runs []block.RunIndex) error {
 	if err != nil {
 		return err
 	}
-	return i.allocate(slot{flags: present | arriving, born: g}, extents, len(runs))
+	return i.allocate(slot{flags: present | arriving, allocatedAt: g}, extents, len(runs))
 }
 
 // Settle durably ends migrations. The extent groups in here become this disk's own. Those in gone
@@ -99,11 +99,11 @@ func (x *index) arriving() (runs []block.RunIndex) {
 	return slices.Compact(runs)
 }
 
-// remove deletes extent groups. Unless settled is set, it refuses written extents that are not
+// remove deletes extent groups. Unless force is set, it refuses written extents that are not
 // migrating. It releases index.turn between steps, because freeing fragmented data is slow.
-func (i *Image) remove(g block.Generation, runs []block.RunIndex, settled bool) error {
+func (i *Image) remove(g block.Generation, runs []block.RunIndex, force bool) error {
 	x := &i.index
-	left, err := i.giveUp(g, runs, settled)
+	left, err := i.giveUp(g, runs, force)
 	if err != nil || len(left) == 0 {
 		return err
 	}
@@ -113,7 +113,7 @@ func (i *Image) remove(g block.Generation, runs []block.RunIndex, settled bool) 
 	}
 	for _, e := range left {
 		if err := errors.Join(i.sums.forget(e, false), i.free(e)); err != nil {
-			return i.disk.judge(err)
+			return i.disk.failUnlessFull(err)
 		}
 	}
 	if err := i.syncAll(); err != nil {
@@ -126,7 +126,7 @@ func (i *Image) remove(g block.Generation, runs []block.RunIndex, settled bool) 
 
 // giveUp flags the groups' existing extents as being removed, and returns them. They are no longer
 // present afterwards.
-func (i *Image) giveUp(g block.Generation, runs []block.RunIndex, settled bool) (left []block.ExtentIndex, err error) {
+func (i *Image) giveUp(g block.Generation, runs []block.RunIndex, force bool) (left []block.ExtentIndex, err error) {
 	x := &i.index
 	x.turn.Lock()
 	defer x.turn.Unlock()
@@ -139,12 +139,12 @@ func (i *Image) giveUp(g block.Generation, runs []block.RunIndex, settled bool) 
 	}
 	for _, e := range extents {
 		if err := x.loadInTurn(e); err != nil {
-			return nil, i.disk.judge(err)
+			return nil, i.disk.failUnlessFull(err)
 		}
 		x.mu.Lock()
 		r := *x.record(e)
 		x.mu.Unlock()
-		if !settled && r.flags&(present|written|arriving) == present|written {
+		if !force && r.flags&(present|written|arriving) == present|written {
 			return nil, fmt.Errorf("%w: extent %d was written on disk %s and is not migrating", block.ErrPrecondition, e, i.disk.name)
 		}
 		if r.flags != 0 || r.damaged {
@@ -201,14 +201,14 @@ func (i *Image) Unsettled(committed []block.RunIndex, moved block.Generation) (r
 	err = x.writtenOutside(setOf(committed), func(r *record) {
 		switch {
 		case r.flags&arriving != 0:
-		case r.born <= moved:
+		case r.allocatedAt <= moved:
 			runs = append(runs, r.extent.RunOf())
 		default:
 			strangers = append(strangers, r.extent)
 		}
 	})
 	if err != nil {
-		return nil, nil, fmt.Errorf("volume %s: %w", i.name, i.disk.judge(err))
+		return nil, nil, fmt.Errorf("volume %s: %w", i.name, i.disk.failUnlessFull(err))
 	}
 	slices.Sort(runs)
 	return slices.Compact(runs), strangers, nil

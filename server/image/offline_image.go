@@ -45,7 +45,7 @@ func (d *OfflineDisk) Image(id block.VolumeID) (*OfflineImage, error) {
 	}
 	defer dir.Close()
 	i := &OfflineImage{group: -1, pageNumber: -1}
-	i.index.geometry, i.index.layout, i.index.doubt = d.Geometry, newSumLayout(d.Geometry), func(error) {}
+	i.index.geometry, i.index.layout, i.index.noteReadError = d.Geometry, newSumLayout(d.Geometry), func(error) {}
 	if err := i.open(dir, id); err != nil {
 		i.Close()
 		return nil, err

@@ -78,7 +78,7 @@ func (i *OfflineImage) loadPage(number int64) {
 	for at := start; at < end; at += grain {
 		n := int((at - start) / grain)
 		if e := i.page.get(n); e.state == trusted && s.stale&s.behind&l.Regions(s.extent, at, grain) != 0 {
-			i.page.set(n, entry{e.sum, doubted})
+			i.page.set(n, entry{e.sum, uncertain})
 		}
 	}
 }

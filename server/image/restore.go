@@ -42,7 +42,7 @@ func (i *Image) restore(g block.Generation, runs []block.RunIndex) error {
 	if err := i.distrust(extents); err != nil {
 		return err
 	}
-	return i.allocate(slot{flags: present | written, born: g, behind: everywhere}, slices.DeleteFunc(extents, x.present), len(runs))
+	return i.allocate(slot{flags: present | written, allocatedAt: g, behind: everywhere}, slices.DeleteFunc(extents, x.present), len(runs))
 }
 
 // distrust sets all behind bits of the present extents if the disk was rolled back, because their

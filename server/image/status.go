@@ -26,10 +26,10 @@ func (i *Image) Status(dst []block.Status, off, length int64, limit int) ([]bloc
 	for end := off + length; off < end; {
 		next, hole, err := i.piece(off, end)
 		if hole { // if data has turned into a hole, the client must read it to get a good replica's
-			next, hole, err = i.sums.holeEnd(off, next, undoubted)
+			next, hole, err = i.sums.holeEnd(off, next, mayBeHole)
 		}
 		if err != nil {
-			i.disk.doubt(err)
+			i.disk.noteReadError(err)
 			return dst, i.errorAt("status", off, end-off, err)
 		}
 		if n := len(dst); n > begun && dst[n-1].Hole == hole {
@@ -44,9 +44,9 @@ func (i *Image) Status(dst []block.Status, off, length int64, limit int) ([]bloc
 	return dst, nil
 }
 
-// undoubted reports whether Status may call a block a hole. One whose checksum is in doubt counts as
+// mayBeHole reports whether Status may call a block a hole. One whose checksum is in doubt counts as
 // data, so that the next scrub or resync visits it and settles the doubt.
-func undoubted(c block.Condition) bool { return c == block.Good || c == block.Unchecked }
+func mayBeHole(c block.Condition) bool { return c == block.Good || c == block.Unchecked }
 
 // piece returns the end of the hole or data range at off.
 func (i *Image) piece(off, end int64) (next int64, hole bool, err error) {

@@ -252,7 +252,7 @@ func (c *sumCache) load(p *cachedPage, s *sums, number int64, wait bool) (*cache
 	if found == pageDamaged {
 		c.damaged++
 	}
-	c.setDirty(p, found == pageDoubted)
+	c.setDirty(p, found == pageUncertain)
 	return p, nil
 }
 
@@ -290,7 +290,7 @@ func (c *sumCache) writeBack(p *cachedPage, expendable bool) error {
 	var err error
 	c.unlocked(func() {
 		if err = p.owner.write(p.number, content); expendable && errors.Is(err, block.ErrNoSpace) {
-			p.owner.index.doubtPage(p.number)
+			p.owner.index.markPageUncertain(p.number)
 		}
 	})
 	if p.writing = false; err != nil {

@@ -16,13 +16,13 @@ type coverage struct {
 	stored [slotsPerPage]uint32 // slot.paged, including the pages that are not synced yet
 }
 
-// doubt lists the stored pages of an extent that may be outdated or torn. Guarded by index.mu.
-type doubt struct {
+// uncertainty lists the stored pages of an extent that may be outdated or torn. Guarded by index.mu.
+type uncertainty struct {
 	regions uint64 // in which data may have changed
 	pages   [(maxExtentPages + 63) / 64]uint64
 }
 
-func (d *doubt) has(page int64) bool { return d.pages[page/64]>>(page%64)&1 != 0 }
+func (d *uncertainty) has(page int64) bool { return d.pages[page/64]>>(page%64)&1 != 0 }
 
 // coverageOf returns an extent's part of the coverage. Called with mu held.
 func (x *index) coverageOf(e block.ExtentIndex) (legacy bool, stored uint32) {
@@ -63,41 +63,41 @@ func (x *index) adoptSums(r *record) {
 	}
 	for n := range x.layout.perExtent {
 		if page := x.layout.first(r.extent) + n; x.layout.regions(page)&r.stale != 0 {
-			x.addDoubt(r, page)
+			x.addUncertain(r, page)
 		}
 	}
 }
 
-// addDoubt is called with mu held, or before the index is in use.
-func (x *index) addDoubt(r *record, page int64) {
-	d := x.doubts[r.extent]
+// addUncertain is called with mu held, or before the index is in use.
+func (x *index) addUncertain(r *record, page int64) {
+	d := x.uncertain[r.extent]
 	if d == nil {
-		if x.doubts == nil {
-			x.doubts = map[block.ExtentIndex]*doubt{}
+		if x.uncertain == nil {
+			x.uncertain = map[block.ExtentIndex]*uncertainty{}
 		}
-		d = new(doubt)
-		x.doubts[r.extent] = d
+		d = new(uncertainty)
+		x.uncertain[r.extent] = d
 	}
 	page %= x.layout.perExtent
 	d.regions |= r.stale & r.differing()
 	d.pages[page/64] |= 1 << (page % 64)
 }
 
-// doubtPage records that the changes to a cached page are about to be lost.
-func (x *index) doubtPage(page int64) {
+// markPageUncertain records that the changes to a cached page are about to be lost.
+func (x *index) markPageUncertain(page int64) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if r := x.record(x.layout.extentOf(page)); r != nil {
-		x.addDoubt(r, page)
+		x.addUncertain(r, page)
 	}
 }
 
 // origin says where the content of a page that is not cached comes from.
 type origin struct {
-	stored  bool
-	blank   sumState // of all its blocks, if it is not stored
-	doubted bool
-	regions uint64 // whose checksums are in doubt
+	stored    bool
+	blank     sumState // of all its blocks, if it is not stored
+	uncertain bool
+	regions   uint64 // whose checksums are in doubt
 }
 
 func (x *index) origin(page int64) (o origin) {
@@ -108,8 +108,8 @@ func (x *index) origin(page int64) (o origin) {
 	if o.stored = stored&x.layout.bit(page) != 0; legacy {
 		o.blank = absent
 	}
-	if d := x.doubts[e]; d != nil && d.has(page%x.layout.perExtent) {
-		o.doubted, o.regions = true, d.regions
+	if d := x.uncertain[e]; d != nil && d.has(page%x.layout.perExtent) {
+		o.uncertain, o.regions = true, d.regions
 	}
 	return o
 }
@@ -121,10 +121,10 @@ func (x *index) stored(page int64) {
 	defer x.mu.Unlock()
 	legacy, stored := x.coverageOf(e)
 	x.setCoverage(e, legacy, stored|x.layout.bit(page))
-	if d := x.doubts[e]; d != nil {
+	if d := x.uncertain[e]; d != nil {
 		page %= x.layout.perExtent
-		if d.pages[page/64] &^= 1 << (page % 64); d.pages == (doubt{}).pages {
-			delete(x.doubts, e)
+		if d.pages[page/64] &^= 1 << (page % 64); d.pages == (uncertainty{}).pages {
+			delete(x.uncertain, e)
 		}
 	}
 }
@@ -135,7 +135,7 @@ func (x *index) uncovered(e block.ExtentIndex, legacy bool) bool {
 	defer x.mu.Unlock()
 	_, stored := x.coverageOf(e)
 	x.setCoverage(e, legacy, 0)
-	delete(x.doubts, e)
+	delete(x.uncertain, e)
 	return stored != 0
 }
 
@@ -147,9 +147,9 @@ func (x *index) covered(r *record) bool {
 
 func (s *slot) hasSums() bool { return s.flags&summed != 0 || s.stale != 0 || s.paged != 0 }
 
-// doubtedPages lists an extent's pages that are in doubt. Called with mu held.
-func (x *index) doubtedPages(e block.ExtentIndex) (pages []int64) {
-	d := x.doubts[e]
+// uncertainPages lists an extent's pages that are in doubt. Called with mu held.
+func (x *index) uncertainPages(e block.ExtentIndex) (pages []int64) {
+	d := x.uncertain[e]
 	for n := int64(0); d != nil && n < x.layout.perExtent; n++ {
 		if d.has(n) {
 			pages = append(pages, x.layout.first(e)+n)
@@ -158,12 +158,12 @@ func (x *index) doubtedPages(e block.ExtentIndex) (pages []int64) {
 	return pages
 }
 
-// someDoubtedPages lists the pages in doubt, in order, until it has at least limit.
-func (x *index) someDoubtedPages(limit int) (pages []int64) {
+// someUncertainPages lists the pages in doubt, in order, until it has at least limit.
+func (x *index) someUncertainPages(limit int) (pages []int64) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	for _, e := range slices.Sorted(maps.Keys(x.doubts)) {
-		if pages = append(pages, x.doubtedPages(e)...); len(pages) >= limit {
+	for _, e := range slices.Sorted(maps.Keys(x.uncertain)) {
+		if pages = append(pages, x.uncertainPages(e)...); len(pages) >= limit {
 			break
 		}
 	}

@@ -42,7 +42,7 @@ func (s *sums) open(dir vfs.Dir) error {
 	}
 	s.file.Store(&f)
 	s.unsynced.Store(true) // a killed process may have written it
-	if s.disk.instance.doubted {
+	if s.disk.instance.cacheUntrusted {
 		return f.Evict()
 	}
 	return nil
@@ -82,8 +82,8 @@ func (s *sums) pagesOf(e block.ExtentIndex) []int64 {
 type pageFound uint8
 
 const (
-	pageIntact  pageFound = iota
-	pageDoubted           // it must be written back before its stale bits are cleared
+	pageIntact    pageFound = iota
+	pageUncertain           // it must be written back before its stale bits are cleared
 	pageDamaged
 	pageMissed // reading it failed, or would have blocked
 )
@@ -100,10 +100,10 @@ func (s *sums) read(p *cachedPage, wait bool) (pageFound, error) {
 			return pageMissed, err
 		}
 		lost := destroyed
-		if o.doubted {
+		if o.uncertain {
 			lost = interrupted
 		}
-		if intact := p.data.salvage(p.number, lost); !intact && !o.doubted {
+		if intact := p.data.salvage(p.number, lost); !intact && !o.uncertain {
 			found = pageDamaged
 			s.disk.log.Warn("a page of head.sum is damaged; its checksums will be rebuilt", "disk_id", s.disk.name,
 				"volume_id", s.name, "offset", p.start, "length", p.end-p.start)
@@ -111,16 +111,16 @@ func (s *sums) read(p *cachedPage, wait bool) (pageFound, error) {
 	} else {
 		p.data.reset(o.blank)
 	}
-	if !o.doubted {
+	if !o.uncertain {
 		return found, nil
 	}
 	for at := p.start; at < p.end; at += grain {
 		n := p.slot(at)
 		if e := p.data.get(n); e.state == trusted && o.regions>>(at%s.layout.ExtentSize/s.layout.RegionSize())&1 != 0 {
-			p.data.set(n, entry{e.sum, doubted})
+			p.data.set(n, entry{e.sum, uncertain})
 		}
 	}
-	return pageDoubted, nil
+	return pageUncertain, nil
 }
 
 // readStored reads a page from the file. What is missing or unreadable becomes zeros, which are
@@ -133,7 +133,7 @@ func (s *sums) readStored(p *cachedPage) error {
 	}
 	err := readUpTo(*f, p.data[:], p.number*pageSize)
 	if errors.Is(err, block.ErrIO) {
-		s.disk.doubt(err)
+		s.disk.noteReadError(err)
 		clear(p.data[:])
 		return nil
 	}
@@ -154,7 +154,7 @@ func (s *sums) write(number int64, p *sumPage) error {
 	}
 	s.unsynced.Store(true)
 	if err != nil {
-		return s.disk.judge(fmt.Errorf("%s: %w", sumFile, err))
+		return s.disk.failUnlessFull(fmt.Errorf("%s: %w", sumFile, err))
 	}
 	s.index.stored(number)
 	return nil
@@ -248,7 +248,7 @@ func (s *sums) sync() error {
 		err = s.disk.queue.run(s.disk.queue.data, (*f).Datasync)
 	}
 	if err != nil {
-		return s.disk.judge(fmt.Errorf("%s: %w: %w", sumFile, errSync, err))
+		return s.disk.failUnlessFull(fmt.Errorf("%s: %w: %w", sumFile, errSync, err))
 	}
 	s.named = true
 	return s.disk.Err()
@@ -288,7 +288,7 @@ func (s *sums) forget(e block.ExtentIndex, legacy bool) error {
 	if !s.index.uncovered(e, legacy) || f == nil {
 		return nil
 	}
-	return s.disk.judgeIO(onlyIO((*f).PunchHole(s.layout.first(e)*pageSize, s.layout.perExtent*pageSize)))
+	return s.disk.failOnIOError(onlyIO((*f).PunchHole(s.layout.first(e)*pageSize, s.layout.perExtent*pageSize)))
 }
 
 // onlyIO drops the errors of optional work, except those that concern the whole disk.

@@ -32,7 +32,7 @@ type sumState uint8
 
 const (
 	trusted        sumState = iota
-	doubted                 // a crash or a failed write may have outdated it
+	uncertain               // a crash or a failed write may have outdated it
 	absent                  // the data was written without checksums
 	interrupted             // a crash left none
 	destroyed               // its page was damaged
@@ -58,9 +58,9 @@ func (e entry) condition(sum uint32) block.Condition {
 		return block.Corrupt
 	case e.state == absent:
 		return block.Unchecked
-	case matches && e.state == doubted:
+	case matches && e.state == uncertain:
 		return block.Plausible
-	case e.state == doubted || e.state == interrupted:
+	case e.state == uncertain || e.state == interrupted:
 		return block.Suspect
 	case e.state == destroyed:
 		return block.Uncovered

@@ -43,7 +43,7 @@ func (i *Image) unshareAround(w *block.IO) {
 	}
 	done, err := i.unsharePiece(w.Offset / pieceSize * pieceSize)
 	if errors.Is(err, block.ErrIO) {
-		i.disk.doubt(err) // a read failed, or a write-back, which the next sync reports
+		i.disk.noteReadError(err) // a read failed, or a write-back, which the next sync reports
 	}
 	i.pieces.surveyed(w, done || err != nil)
 }

@@ -271,8 +271,8 @@ func TestFailedUnshareDoesNotFailTheWrite(t *testing.T) {
 				l.write(120, 1, 2)
 				l.expect(unshares)
 				ok(t, l.image.Sync())
-				if doubted := l.disk.Counters().ReadErrors > 0; doubted != (cause == "eio") {
-					t.Errorf("doubted: %v", doubted)
+				if uncertain := l.disk.Counters().ReadErrors > 0; uncertain != (cause == "eio") {
+					t.Errorf("doubted: %v", uncertain)
 				}
 			})
 		}

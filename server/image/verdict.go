@@ -43,7 +43,7 @@ func (i *Image) Inspect(q block.Inspection, found []block.Inspected) error {
 		p.entries(q.Offset, q.Offset+q.Length, func(at int64, e entry) {
 			b := &found[(at-q.Offset)/grain]
 			if b.Condition != block.Unreadable {
-				b.Condition = p.judge(at, b.Sum)
+				b.Condition = p.classify(at, b.Sum)
 			}
 			if b.Condition.Bad() && (e.state == trusted || e.state == condemned) {
 				b.Expected, b.Expects = e.sum, true
@@ -92,7 +92,7 @@ func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected) error {
 	if failure == nil {
 		return nil
 	}
-	i.disk.doubt(failure)
+	i.disk.noteReadError(failure)
 	return i.disk.probeDevice((*buf)[:grain])
 }
 
@@ -143,7 +143,7 @@ func (i *Image) resolve(verdicts []block.Verdict) error {
 	}
 	if len(saves) > 0 {
 		if err := i.save(saves); err != nil {
-			return i.disk.judgeIO(err)
+			return i.disk.failOnIOError(err)
 		}
 	}
 	switch {

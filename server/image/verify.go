@@ -44,9 +44,9 @@ func (p *cachedPage) withSums(data []byte, off int64, f func(at int64, sum uint3
 	return ok
 }
 
-// judge returns the condition of the block at off, and counts a corrupt one once. Called with the
+// classify returns the condition of the block at off, and counts a corrupt one once. Called with the
 // cache's lock held.
-func (p *cachedPage) judge(off int64, sum uint32) block.Condition {
+func (p *cachedPage) classify(off int64, sum uint32) block.Condition {
 	n := p.slot(off)
 	found := p.data.get(n).condition(sum)
 	if found == block.Corrupt && !p.isNoticed(n) {
@@ -92,11 +92,11 @@ func (p *cachedPage) entries(off, end int64, f func(at int64, e entry)) {
 	})
 }
 
-// doubt records that the block at off may have changed. A block that is known to be bad stays so.
+// markUncertain records that the block at off may have changed. A block that is known to be bad stays so.
 // Called like put.
-func (p *cachedPage) doubt(off int64, e entry) {
+func (p *cachedPage) markUncertain(off int64, e entry) {
 	if e.state == trusted && !p.isNoticed(p.slot(off)) {
-		p.put(off, entry{e.sum, doubted})
+		p.put(off, entry{e.sum, uncertain})
 	}
 }
 
@@ -133,7 +133,7 @@ func (s *sums) pristine(number int64) bool {
 func (s *sums) verify(data []byte, off int64) error {
 	return s.each(off, off+int64(len(data)), false, func(p *cachedPage) (err error) {
 		p.withSums(data, off, func(at int64, sum uint32) bool {
-			if found := p.judge(at, sum); !found.Readable() && err == nil {
+			if found := p.classify(at, sum); !found.Readable() && err == nil {
 				err = s.blockError(at, found)
 			}
 			return true // count all corrupt blocks
@@ -239,7 +239,7 @@ func (h *held) wrote(w *block.IO, succeeded bool) {
 		if succeeded {
 			p.record(w.Data, w.Offset)
 		} else {
-			p.entries(w.Offset, w.Offset+w.Length, p.doubt)
+			p.entries(w.Offset, w.Offset+w.Length, p.markUncertain)
 		}
 	}
 }

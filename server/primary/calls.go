@@ -45,7 +45,7 @@ func (v *volume) call(a Action) {
 	case ArriveRun:
 		v.arrive(a)
 	case SettleRuns:
-		v.settle(a)
+		v.cleanUp(a)
 	case CutCopy:
 		v.startClone(a)
 	case FinishCopy:
@@ -182,7 +182,7 @@ func (v *volume) arrive(a ArriveRun) {
 	})
 }
 
-func (v *volume) settle(a SettleRuns) {
+func (v *volume) cleanUp(a SettleRuns) {
 	err := v.hit("primary.settle")
 	if err == nil {
 		err = a.Copy.Member.Settle(v.ctx, v.core.Generation(), a.Here, a.Gone)

@@ -63,7 +63,7 @@ func (k *Checker) plan() *checkPlan {
 
 func (p *checkPlan) isTarget(i int) bool { return slices.Contains(p.Targets, p.replicas[i]) }
 
-func (p *checkPlan) judge(i int, kind block.VerdictKind, at int64, sum uint32) {
+func (p *checkPlan) addVerdict(i int, kind block.VerdictKind, at int64, sum uint32) {
 	p.verdicts[i] = append(p.verdicts[i], block.Verdict{Kind: kind, Offset: p.off + at, Sum: sum})
 }
 
@@ -99,7 +99,7 @@ func (p *checkPlan) planSource(i int, at int64, b, winner block.Inspected, o vot
 		p.outcome.SourceDamaged = true
 	}
 	if i == o.Winner && !b.Condition.Readable() {
-		p.judge(i, block.Vouch, at, b.Sum)
+		p.addVerdict(i, block.Vouch, at, b.Sum)
 	} else if p.overruled(i, b, o) {
 		p.outvote(i, at)
 	}
@@ -124,7 +124,7 @@ func (p *checkPlan) planKeep(i int, at int64, b, winner block.Inspected) {
 	// Data without checksums gains them only from a comparison of all sources.
 	adopts := winner.Condition != block.Unchecked || p.Equal && !p.Resync
 	if b.Condition != block.Good && (b.Condition != block.Unchecked || adopts) {
-		p.judge(i, block.Vouch, at, b.Sum)
+		p.addVerdict(i, block.Vouch, at, b.Sum)
 	}
 }
 
@@ -151,7 +151,7 @@ func (p *checkPlan) overruled(i int, b block.Inspected, o vote.Outcome) bool {
 }
 
 func (p *checkPlan) outvote(i int, at int64) {
-	p.judge(i, block.Save, at, 0)
+	p.addVerdict(i, block.Save, at, 0)
 	p.note(core.EventBlocksOutvoted, p.replicas[i].Disk, at)
 }
 
@@ -161,7 +161,7 @@ func (p *checkPlan) planConflict(at int64, blocks []block.Inspected) {
 	p.note(core.EventReplicasDisagree, block.DiskID{}, at)
 	for i, b := range blocks[:len(p.Sources)] {
 		if p.isTarget(i) && !b.Condition.Bad() {
-			p.judge(i, block.Save, at, 0)
+			p.addVerdict(i, block.Save, at, 0)
 		}
 	}
 }
@@ -184,10 +184,10 @@ func (p *checkPlan) planLoss(at int64, blocks []block.Inspected) {
 		switch {
 		case b.Condition == block.Condemned, pending && b.Condition != block.Corrupt:
 		case i >= len(p.Sources) && sum == 0: // the zeros of an empty target would match
-			p.judge(i, block.CondemnBlind, at, 0)
+			p.addVerdict(i, block.CondemnBlind, at, 0)
 			condemns = true
 		case p.isTarget(i):
-			p.judge(i, kind, at, sum)
+			p.addVerdict(i, kind, at, sum)
 			condemns = true
 		default:
 			p.outcome.SourceDamaged = p.outcome.SourceDamaged || b.Condition != block.Unreadable

@@ -51,8 +51,8 @@ func (v *volume) startEarlySyncs() (<-chan error, error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	s := v.core.Status()
-	unsettled := func(m MemberStatus) bool { return m.State == MemberAway || m.State == MemberJoining }
-	if !v.core.Active() || s.Hung || s.Problem != "" && !s.Degraded || slices.ContainsFunc(s.Members, unsettled) {
+	recovering := func(m MemberStatus) bool { return m.State == MemberAway || m.State == MemberJoining }
+	if !v.core.Active() || s.Hung || s.Problem != "" && !s.Degraded || slices.ContainsFunc(s.Members, recovering) {
 		return nil, fmt.Errorf("%w: volume %s is blocked, resyncing or closing", block.ErrUnavailable, v.name)
 	}
 	replicas := core.PlanFinalSync(v.core).Copies

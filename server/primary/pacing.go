@@ -106,9 +106,9 @@ func (m *Manager) askAdvice(ctx context.Context, from, to block.DiskID, reserve 
 // pacing is a volume's state for pacing. The volume's mu guards it.
 type pacing struct {
 	answered int64 // requests, at the last tick
-	// calm ends when the volume's copying becomes urgent. It is nil until a step waits.
-	calm  context.Context
-	hurry context.CancelFunc
+	// notUrgent ends when the volume's copying becomes urgent. It is nil until a step waits.
+	notUrgent context.Context
+	hurry     context.CancelFunc
 }
 
 // tickPacing notes client activity, and releases waiting steps that became urgent; mu is held.
@@ -122,9 +122,9 @@ func (v *volume) tickPacing(now time.Duration) {
 }
 
 func (v *volume) hurryIfUrgent() {
-	if p := &v.pacing; p.calm != nil && v.core.CopyIsUrgent() {
+	if p := &v.pacing; p.notUrgent != nil && v.core.CopyIsUrgent() {
 		p.hurry()
-		p.calm = nil
+		p.notUrgent = nil
 	}
 }
 
@@ -133,12 +133,12 @@ func (v *volume) untilUrgent() context.Context {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	p := &v.pacing
-	if p.calm == nil {
-		p.calm, p.hurry = context.WithCancel(v.ctx)
+	if p.notUrgent == nil {
+		p.notUrgent, p.hurry = context.WithCancel(v.ctx)
 	}
-	calm := p.calm
+	notUrgent := p.notUrgent
 	v.hurryIfUrgent()
-	return calm
+	return notUrgent
 }
 
 func (v *volume) awaitTurn(a core.AskTurn) {

@@ -70,10 +70,10 @@ func (p *posting) Complete(err error) {
 }
 
 // Settle implements block.Completion.
-func (p *posting) Settle() { p.lane.settle() }
+func (p *posting) Settle() { p.lane.reportBatch() }
 
-// settle reports all completed IOs and syncs to the core in one batch.
-func (l *lane) settle() {
+// reportBatch reports all completed IOs and syncs to the core in one batch.
+func (l *lane) reportBatch() {
 	v, q := l.v, l.posted
 	s := v.scratchPool.Get().(*scratch)
 	q.mu.Lock()

@@ -92,7 +92,7 @@ func (y *laneSync) Complete(err error) {
 }
 
 // Settle implements block.Completion.
-func (y *laneSync) Settle() { y.lane.settle() }
+func (y *laneSync) Settle() { y.lane.reportBatch() }
 
 // report passes the result to the core; the volume's mu is held.
 func (y *laneSync) report() {

@@ -138,8 +138,8 @@ func examine(img *image.Image, by block.Seal) ([]block.RunIndex, error) {
 // compare returns the extent groups to settle. It rejects a volume map that lacks groups which were
 // written here and did not migrate away up to the given generation. Such a map comes from metadata
 // restored from an old backup, and serving it would return zeros in place of data.
-func compare(img *image.Image, born []block.RunIndex, moved block.Generation) ([]block.RunIndex, error) {
-	unsettled, strangers, err := img.Unsettled(born, moved)
+func compare(img *image.Image, allocated []block.RunIndex, moved block.Generation) ([]block.RunIndex, error) {
+	unsettled, strangers, err := img.Unsettled(allocated, moved)
 	if err != nil || len(strangers) == 0 {
 		return unsettled, err
 	}

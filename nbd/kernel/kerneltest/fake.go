@@ -298,7 +298,7 @@ func (f *Fake) Disconnect(index int) error {
 		f.unref(p.socket)
 		p.dead = true
 	}
-	f.settle(index)
+	f.removeIfUnused(index)
 	f.change()
 	return nil
 }
@@ -308,8 +308,8 @@ func (f *Fake) fullBuffers(d *device) bool {
 	return slices.ContainsFunc(d.slots, func(p *slot) bool { return p.socket.established && p.socket.unsent() > 0 })
 }
 
-// settle removes a device that is disconnected and unused. f.mu is held.
-func (f *Fake) settle(index int) {
+// removeIfUnused removes a device that is disconnected and unused. f.mu is held.
+func (f *Fake) removeIfUnused(index int) {
 	if d := f.devices[index]; d != nil && d.disconnected && !d.foreign && d.users() == 0 {
 		delete(f.devices, index)
 		f.goneAt[index] = time.Now()
@@ -471,7 +471,7 @@ func (f *Fake) use(index int, count func(d *device, by int)) (leave func()) {
 		defer f.mu.Unlock()
 		count(d, -1)
 		if f.devices[index] == d {
-			f.settle(index)
+			f.removeIfUnused(index)
 		}
 	})
 }
@@ -538,7 +538,7 @@ func (f *Fake) countUnseen(index, by int) {
 	defer f.mu.Unlock()
 	if d := f.devices[index]; d != nil {
 		d.unseen += by
-		f.settle(index)
+		f.removeIfUnused(index)
 	}
 }
 
@@ -554,7 +554,7 @@ func (f *Fake) Orphan() {
 	}
 	for index, d := range f.devices {
 		d.hidden = 0
-		f.settle(index)
+		f.removeIfUnused(index)
 	}
 }
 

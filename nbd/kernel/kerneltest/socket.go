@@ -294,11 +294,11 @@ func (f *Fake) greet(ctx context.Context, address string) (*Server, error) {
 	if s == nil || s.state == down {
 		return nil, refused
 	}
-	patience := time.Second // for a lost SYN
+	timeout := time.Second // for a lost SYN
 	if s.state == silent {
-		patience = 2 * time.Second // for a greeting
+		timeout = 2 * time.Second // for a greeting
 	}
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	expired := make(chan time.Time)
 	defer context.AfterFunc(ctx, func() { close(expired) })()

@@ -141,15 +141,15 @@ func (c *Client) move(ctx context.Context, r request, runs []block.RunIndex) err
 // too old for clones. If ctx ends first the connection is closed, because a late Cut would capture
 // the wrong point in time.
 func (c *Client) Cut(ctx context.Context, g block.Generation, cut block.Cut) error {
-	if err := c.knowsCuts(); err != nil {
+	if err := c.supportsClones(); err != nil {
 		return err
 	}
 	if len(cut.Name) > maxName {
 		return fmt.Errorf("%w: a name of %d bytes", block.ErrTooLarge, len(cut.Name))
 	}
-	payload, flags := putCut(cut), uint8(0)
+	payload, flags := putClone(cut), uint8(0)
 	if c.version >= layoutVersion {
-		payload, flags = putCutDescription(payload, cut.Description), flagDescribed|uint8(bit(cut.Snapshot, flagSnapshot))
+		payload, flags = putCloneDescription(payload, cut.Description), flagDescribed|uint8(bit(cut.Snapshot, flagSnapshot))
 	}
 	_, err := c.do(ctx, request{
 		op: opCut, flags: flags, generation: g, number: uint64(cut.Generation), offset: int64(len(cut.Name)), length: cut.Size, payload: len(payload),
@@ -162,7 +162,7 @@ func (c *Client) Cut(ctx context.Context, g block.Generation, cut block.Cut) err
 
 // FinishCut returns when the new volume is complete and durable, which may take minutes.
 func (c *Client) FinishCut(ctx context.Context, g block.Generation, volume block.VolumeID) error {
-	if err := c.knowsCuts(); err != nil {
+	if err := c.supportsClones(); err != nil {
 		return err
 	}
 	_, err := c.do(ctx, request{op: opFinishCut, generation: g, payload: volumeSize}, volume.UUID[:])
@@ -171,13 +171,13 @@ func (c *Client) FinishCut(ctx context.Context, g block.Generation, volume block
 
 // EndCut aborts the clone that Cut started. It does not block.
 func (c *Client) EndCut(g block.Generation, volume block.VolumeID) {
-	if c.knowsCuts() == nil {
+	if c.supportsClones() == nil {
 		c.post(request{op: opEndCut, generation: g, payload: volumeSize}, volume.UUID[:], &waiter{done: make(chan struct{}, 1)})
 	}
 }
 
-func (c *Client) knowsCuts() error {
-	if c.version < cutVersion {
+func (c *Client) supportsClones() error {
+	if c.version < cloneVersion {
 		return fmt.Errorf("%w: the server of disk %s is too old for snapshots and clones: upgrade it", block.ErrUnsupported, c.hello.Disk)
 	}
 	return nil

@@ -95,7 +95,7 @@ func (l *opList) pop() *op {
 
 func newClient(d *Dialer, conn, stream net.Conn, h Hello, version uint16, p *peer) *Client {
 	c := &Client{dialer: d, peer: p, conn: conn, stream: stream, hello: h, version: version, running: 1}
-	c.in = input{pools: &d.pools, count: &d.received, wait: c.settle, peer: &p.reads}
+	c.in = input{pools: &d.pools, count: &d.received, wait: c.endBatch, peer: &p.reads}
 	c.in.use(stream)
 	c.out = output{pools: &d.pools, count: &d.sent}
 	c.send = c.sendAll

@@ -265,7 +265,7 @@ func TestSealOfTheLargestVolumeAfterAMove(t *testing.T) {
 func TestCutBehindAnOlderServer(t *testing.T) {
 	m := newCopy()
 	c := dial(t, m)
-	c.version = cutVersion - 1
+	c.version = cloneVersion - 1
 	c.EndCut(1, hello.Volume)
 	for _, err := range []error{c.Cut(t.Context(), 1, block.Cut{}), c.FinishCut(t.Context(), 1, hello.Volume)} {
 		if !errors.Is(err, block.ErrUnsupported) {

@@ -26,23 +26,23 @@ func decodeRuns(p []byte) []block.RunIndex {
 	return runs
 }
 
-// putCut encodes the fields of a clone request that are not in the header.
-func putCut(c block.Cut) []byte {
+// putClone encodes the fields of a clone request that are not in the header.
+func putClone(c block.Cut) []byte {
 	p := make([]byte, 0, volumeSize+len(c.Name)+4*len(c.Runs))
 	p = append(p, c.Volume.UUID[:]...)
 	p = append(p, c.Name...)
 	return append(p, putRuns(c.Runs)...)
 }
 
-// decodeCut reads a request that check has accepted.
-func decodeCut(r *request, p []byte) (c block.Cut, err error) {
+// decodeClone reads a request that check has accepted.
+func decodeClone(r *request, p []byte) (c block.Cut, err error) {
 	c = block.Cut{
 		Volume: decodeVolume(p), Name: string(p[volumeSize:][:r.offset]), Size: r.length,
 		Generation: block.Generation(r.number), Snapshot: r.flags&flagSnapshot != 0,
 	}
 	runs := p[volumeSize+r.offset:]
 	if r.flags&flagDescribed != 0 {
-		runs, c.Description, err = decodeCutDescription(runs)
+		runs, c.Description, err = decodeCloneDescription(runs)
 	}
 	c.Runs = decodeRuns(runs)
 	return c, err

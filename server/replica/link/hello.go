@@ -39,7 +39,7 @@ const (
 
 	promiseVersion  = 2 // adds read leases, which seals wait for
 	moveVersion     = 3 // adds migration of extent groups, whose leftovers seals report
-	cutVersion      = 4 // adds snapshots and clones
+	cloneVersion    = 4 // adds snapshots and clones
 	fillVersion     = 5 // adds fills, which share blocks between related volumes
 	tlsVersion      = 5 // adds the upgrade of a plain connection to TLS
 	checksumVersion = 5 // adds block checksums

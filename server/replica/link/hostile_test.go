@@ -193,7 +193,7 @@ func FuzzServer(f *testing.F) {
 	f.Add(append(frame(request{op: opWrite, flags: flagSyncFollows, cookie: 1, generation: 1, length: 1}, []byte{1}),
 		frame(request{op: opChainedSync, cookie: 2, generation: 1}, nil)...))
 	cut := block.Cut{Name: "copy", Runs: []block.RunIndex{0, 7}}
-	f.Add(frame(request{op: opCut, cookie: 1, generation: 1, offset: 4, length: 4096}, putCut(cut)))
+	f.Add(frame(request{op: opCut, cookie: 1, generation: 1, offset: 4, length: 4096}, putClone(cut)))
 	f.Add(frame(request{op: opFinishCut, cookie: 1, generation: 1}, make([]byte, volumeSize)))
 	f.Add(frame(request{op: opResolve, cookie: 1, generation: 1}, putVerdicts([]block.Verdict{{Kind: block.Save, Offset: 4096}})))
 	f.Add(frame(request{op: opOffer, cookie: 1, generation: 1, length: 4096}, putOffer(make([]byte, 4096), 7)))

@@ -43,15 +43,15 @@ func (c *conn) storeLayout(j *job) error {
 	return replica.StoreLayout(c.ctx, j.generation, l) // nil if it is empty or of a newer version
 }
 
-// putCutDescription appends a clone's description to the payload of its request, as whole words: the
+// putCloneDescription appends a clone's description to the payload of its request, as whole words: the
 // text, padding, and the text's length.
-func putCutDescription(p []byte, text string) []byte {
+func putCloneDescription(p []byte, text string) []byte {
 	p = append(append(p, text...), make([]byte, -len(text)&3)...)
 	return le.AppendUint32(p, uint32(len(text)))
 }
 
-// decodeCutDescription splits the words after a clone's name into its groups and its description.
-func decodeCutDescription(p []byte) (runs []byte, text string, err error) {
+// decodeCloneDescription splits the words after a clone's name into its groups and its description.
+func decodeCloneDescription(p []byte) (runs []byte, text string, err error) {
 	if len(p) < 4 {
 		return nil, "", errPayload
 	}

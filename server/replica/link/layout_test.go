@@ -59,10 +59,10 @@ func TestOlderServerHasNoLayouts(t *testing.T) {
 }
 
 func FuzzCutDescription(f *testing.F) {
-	f.Add(putCutDescription(putRuns([]block.RunIndex{1, 2}), "text"))
+	f.Add(putCloneDescription(putRuns([]block.RunIndex{1, 2}), "text"))
 	f.Fuzz(func(t *testing.T, p []byte) {
-		runs, text, err := decodeCutDescription(p)
-		if err == nil && len(putCutDescription(slices.Clone(runs), text)) != len(p) {
+		runs, text, err := decodeCloneDescription(p)
+		if err == nil && len(putCloneDescription(slices.Clone(runs), text)) != len(p) {
 			t.Fatalf("%x was split into %x and %q", p, runs, text)
 		}
 	})

@@ -16,7 +16,7 @@ type output struct {
 
 	chunk  *buffer.Buffer // nil while the output is empty
 	used   int            // bytes of chunk in use
-	cut    int            // bytes of chunk already added to pieces, or sent
+	queued int            // bytes of chunk already added to pieces, or sent
 	pieces net.Buffers
 	rest   net.Buffers // the unsent part of pieces, during send
 	refers int         // bytes of referenced payloads
@@ -41,8 +41,8 @@ func (o *output) shrink(n int) { o.used -= n }
 
 // refer appends p by reference. p must not change until send returns.
 func (o *output) refer(p []byte) {
-	o.pieces = append(o.pieces, o.chunk.Data[o.cut:o.used], p)
-	o.cut = o.used
+	o.pieces = append(o.pieces, o.chunk.Data[o.queued:o.used], p)
+	o.queued = o.used
 	o.refers += len(p)
 }
 
@@ -53,10 +53,10 @@ func (o *output) send(conn net.Conn) error {
 	}
 	var err error
 	if len(o.pieces) == 0 {
-		_, err = conn.Write(o.chunk.Data[o.cut:o.used])
+		_, err = conn.Write(o.chunk.Data[o.queued:o.used])
 	} else {
-		if o.cut < o.used {
-			o.pieces = append(o.pieces, o.chunk.Data[o.cut:o.used])
+		if o.queued < o.used {
+			o.pieces = append(o.pieces, o.chunk.Data[o.queued:o.used])
 		}
 		o.rest = o.pieces
 		err = socket.WriteBuffers(conn, &o.rest)
@@ -72,7 +72,7 @@ func (o *output) trySend(conn net.Conn) bool {
 	if !ok || len(o.pieces) > 0 {
 		return false
 	}
-	if o.cut += c.TryWrite(o.chunk.Data[o.cut:o.used]); o.cut < o.used {
+	if o.queued += c.TryWrite(o.chunk.Data[o.queued:o.used]); o.queued < o.used {
 		return false
 	}
 	o.count.Add(uint64(o.used))
@@ -84,5 +84,5 @@ func (o *output) trySend(conn net.Conn) bool {
 func (o *output) reset() {
 	o.pools.Put(o.chunk)
 	clear(o.pieces)
-	o.chunk, o.used, o.cut, o.pieces, o.rest, o.refers = nil, 0, 0, o.pieces[:0], nil, 0
+	o.chunk, o.used, o.queued, o.pieces, o.rest, o.refers = nil, 0, 0, o.pieces[:0], nil, 0
 }

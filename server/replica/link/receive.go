@@ -21,10 +21,10 @@ func (c *Client) read() {
 		err = errEnded
 	}
 	c.fail(err)
-	c.settle()
+	c.endBatch()
 	c.in.close()
 	_ = c.in.conn.Close()
-	c.bury()
+	c.failPending()
 	c.dialer.connections.Add(-1)
 }
 
@@ -121,8 +121,8 @@ func (c *Client) outcome(o *op, r reply, want uint32) (outcome, err error) {
 	return errorOf(r.status, p), err
 }
 
-// settle ends a batch of replies. It is called before the reader may block.
-func (c *Client) settle() {
+// endBatch ends a batch of replies. It is called before the reader may block.
+func (c *Client) endBatch() {
 	if len(c.answered) == 0 {
 		return
 	}
@@ -140,8 +140,8 @@ func (c *Client) settle() {
 	}
 }
 
-// bury fails the pending operations of a closed connection, once the sender has stopped.
-func (c *Client) bury() {
+// failPending fails the pending operations of a closed connection, once the sender has stopped.
+func (c *Client) failPending() {
 	c.mu.Lock()
 	for c.sending {
 		c.end.Wait()

@@ -39,8 +39,8 @@ func appendStamp(p []byte, s block.Stamp, version uint16) []byte {
 	return le.AppendUint64(p, uint64(s))
 }
 
-// cutStamp is the inverse of appendStamp.
-func cutStamp(p []byte, version uint16) (rest []byte, s block.Stamp, err error) {
+// splitStamp is the inverse of appendStamp.
+func splitStamp(p []byte, version uint16) (rest []byte, s block.Stamp, err error) {
 	if version < stampVersion {
 		return p, 0, nil
 	}
@@ -52,7 +52,7 @@ func cutStamp(p []byte, version uint16) (rest []byte, s block.Stamp, err error) 
 }
 
 func decodeStampedSealed(p []byte, version uint16) (block.Sealed, error) {
-	p, stamp, err := cutStamp(p, version)
+	p, stamp, err := splitStamp(p, version)
 	if err != nil {
 		return block.Sealed{}, err
 	}

@@ -95,7 +95,7 @@ func (c *Client) startTLS(refusal error) error {
 	if !c.in.drained() {
 		return errAfterStartTLS
 	}
-	c.settle()
+	c.endBatch()
 	c.mu.Lock()
 	c.handshaking = true
 	for c.sending {

@@ -267,7 +267,7 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 		runs := decodeRuns(payload)
 		err = c.copy.Settle(c.ctx, g, runs[:j.number], runs[j.number:])
 	case opCut:
-		err = c.cut(j)
+		err = c.clone(j)
 	case opStoreLayout:
 		err = c.storeLayout(j)
 	case opFinishCut:
@@ -304,7 +304,7 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 }
 
 func (c *conn) seal(j *job) ([]byte, error) {
-	runs, stamp, err := cutStamp(j.io.Data, c.version)
+	runs, stamp, err := splitStamp(j.io.Data, c.version)
 	if err != nil {
 		return nil, err
 	}
@@ -320,12 +320,12 @@ func (c *conn) seal(j *job) ([]byte, error) {
 	return appendStamp(putSealed(s), s.Stamp, c.version), err
 }
 
-func (c *conn) cut(j *job) error {
-	cut, err := decodeCut(&j.request, j.io.Data)
+func (c *conn) clone(j *job) error {
+	clone, err := decodeClone(&j.request, j.io.Data)
 	if err != nil {
 		return err
 	}
-	return c.copy.Cut(c.ctx, j.generation, cut)
+	return c.copy.Cut(c.ctx, j.generation, clone)
 }
 
 // finish queues a job's reply. One goroutine at a time sends replies, including those of jobs that

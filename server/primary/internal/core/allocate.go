@@ -58,7 +58,7 @@ func (c *Core) wantAllocation(off, end int64) {
 	}
 }
 
-func (c *Core) settleAllocation() {
+func (c *Core) advanceAllocation() {
 	b := &c.allocation
 	switch b.phase {
 	case allocIdle:
@@ -105,7 +105,7 @@ func (c *Core) Placed(runs []Run, err error) {
 		}
 	}
 	b.phase = allocSealing
-	c.settleReplicas()
+	c.advanceReplicas()
 }
 
 // checkPlacement checks that exactly the runs of the batch were placed.

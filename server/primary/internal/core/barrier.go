@@ -13,8 +13,8 @@ type barrier struct {
 // syncsWrites reports whether a mutation that completes now must be synced before it is answered.
 func (c *Core) syncsWrites() bool { return c.info.WriteThrough || c.barrier.raised }
 
-// settleBarrier holds the barrier raised during a change to write-through and during a drop.
-func (c *Core) settleBarrier() {
+// holdBarrier holds the barrier raised during a change to write-through and during a drop.
+func (c *Core) holdBarrier() {
 	b := &c.barrier
 	needed := c.info.WantsWriteThrough || c.migration.phase == migrationDropping
 	if needed && !b.raised {

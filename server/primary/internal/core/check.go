@@ -15,7 +15,7 @@ type Verifier interface {
 	Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error
 	// Resolve carries out verdicts on inspected blocks. It returns the errors of Write.
 	Resolve(ctx context.Context, g block.Generation, verdicts []block.Verdict) error
-	// Stale lists, in order, the regions whose checksums a crash would put in doubt now.
+	// Stale lists, in order, the regions whose checksums a crash would make uncertain now.
 	Stale(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error)
 }
 
@@ -77,7 +77,7 @@ const giveUpAfter = 2
 // verifies reports whether a replica was sealed with checksums.
 func (cp *Copy) verifies() bool { return cp.checksums || cp.host != nil && cp.host.checksums }
 
-// suspect reports whether a crash has put some of a replica's checksums in doubt.
+// suspect reports whether a crash has made some of a replica's checksums uncertain.
 func (cp *Copy) suspect() bool { return cp.checksums && cp.sealed.Suspect }
 
 // checksAlone reports whether a repair has work even if a stretch has only one replica.
@@ -202,8 +202,8 @@ func (c *Core) checkAndRetry(op *Op) {
 
 var errSwitching = fmt.Errorf("%w: checksums are being switched on or off", block.ErrUnavailable)
 
-// settleChecksums seals the next live replica again whose mode differs from the volume's.
-func (c *Core) settleChecksums() {
+// switchChecksums seals the next live replica again whose mode differs from the volume's.
+func (c *Core) switchChecksums() {
 	i := slices.IndexFunc(c.replicas, func(cp *Copy) bool { return cp.state == replicaLive && cp.checksums != c.info.Checksums })
 	if i < 0 || !c.serving || c.handover != handoverNone || c.cloning.phase != cloneIdle || c.cmd != nil ||
 		c.allocation.phase != allocIdle || c.admitting() || slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.switching }) {

@@ -65,8 +65,8 @@ func (k *clone) wants(volume block.VolumeID) bool {
 	return slices.ContainsFunc(k.wanted, func(p PendingCut) bool { return p.Volume == volume })
 }
 
-// settleClone advances the current clone or starts the next.
-func (c *Core) settleClone() {
+// advanceClone advances the current clone or starts the next.
+func (c *Core) advanceClone() {
 	k := &c.cloning
 	if k.phase != cloneIdle && k.err == nil {
 		if k.err = c.cloneError(); k.err != nil {
@@ -100,13 +100,13 @@ func (c *Core) settleClone() {
 					}
 				}
 			}
-			c.settleReplicas()
-			c.settleClone()
+			c.advanceReplicas()
+			c.advanceClone()
 		}
 	case cloneSyncing:
 		if c.cmd == nil && !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.toSync > 0 && cp.holdsData() }) {
 			k.phase, k.since = clonePausing, c.ticks
-			c.settleClone()
+			c.advanceClone()
 		}
 	case clonePausing:
 		if c.mutating == 0 && c.cmd == nil && c.layoutCoversClone() {

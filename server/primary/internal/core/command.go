@@ -12,11 +12,11 @@ import (
 
 // command is a metadata command that was sent and whose outcome is not yet known.
 type command struct {
-	cmd     Command
-	version block.Version    // the version that it expects
-	epoch   block.CacheEpoch // for a Takeover, the resulting cache epoch
-	doubt   bool             // the reply was inconclusive, so a map read must decide
-	after   uint64           // only a read with a higher number decides
+	cmd          Command
+	version      block.Version    // the version that it expects
+	epoch        block.CacheEpoch // for a Takeover, the resulting cache epoch
+	inconclusive bool             // the reply was inconclusive, so a map read must decide
+	after        uint64           // only a read with a higher number decides
 }
 
 // mapReads tracks reads of the map. They are numbered, and one runs at a time.
@@ -31,8 +31,8 @@ type mapReads struct {
 
 func (r *mapReads) want() { r.wanted = true }
 
-// settleCommand sends the most urgent command that is due, unless another is pending.
-func (c *Core) settleCommand() {
+// sendDueCommand sends the most urgent command that is due, unless another is pending.
+func (c *Core) sendDueCommand() {
 	if c.cmd != nil || c.holdSend {
 		return
 	}
@@ -89,7 +89,7 @@ func (c *Core) due() (Command, block.CacheEpoch) {
 }
 
 func (c *Core) send() {
-	c.cmd.doubt = false
+	c.cmd.inconclusive = false
 	if t, ok := c.cmd.cmd.(TakeCut); ok {
 		t.Age = c.now + TickEvery - c.cloning.at
 		c.cmd.cmd = t
@@ -107,7 +107,7 @@ func (c *Core) Proposed(v block.Version, err error) {
 		c.info.Version = max(c.info.Version, v)
 		c.applied()
 	case !errors.Is(err, block.ErrInvalid) && !errors.Is(err, block.ErrPrecondition) && !errors.Is(err, block.ErrTooLarge):
-		c.cmd.doubt, c.cmd.after = true, c.reads.started
+		c.cmd.inconclusive, c.cmd.after = true, c.reads.started
 		c.reads.want()
 	case c.leaveRejected(), c.cloneRefused(err):
 	default:
@@ -140,7 +140,7 @@ func (c *Core) MapRead(m Map, err error) {
 		return
 	}
 	c.adopt(m)
-	if k := c.cmd; k != nil && k.doubt && c.reads.started > k.after {
+	if k := c.cmd; k != nil && k.inconclusive && c.reads.started > k.after {
 		c.decide(m)
 	}
 }

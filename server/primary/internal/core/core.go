@@ -139,7 +139,7 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 // Take processes the consequences of all events since the last Take and stores the resulting work
 // in o. It keeps o's previous slices for reuse.
 func (c *Core) Take(o *Output) {
-	c.settle()
+	c.advance()
 	c.countThrottled()
 	c.clock = unknown
 	clear(o.Start)
@@ -148,28 +148,28 @@ func (c *Core) Take(o *Output) {
 	*o, c.out = c.out, Output{o.Start[:0], o.Done[:0], o.Actions[:0]}
 }
 
-// settle advances every activity that an event may have unblocked.
-func (c *Core) settle() {
+// advance advances every activity that an event may have unblocked.
+func (c *Core) advance() {
 	for again := true; again; again = c.lists[opReady].head != nil {
 		c.examineReady()
 		if c.over != nil {
 			return
 		}
-		c.settleChecksums()
-		c.settleReplicas()
-		c.settleReconciliation()
-		c.settleResyncs()
-		c.settleMigration()
-		c.settleBarrier()
-		c.settleClone()
-		c.settleScrub()
-		c.settleLock()
+		c.switchChecksums()
+		c.advanceReplicas()
+		c.advanceReconciliation()
+		c.advanceResyncs()
+		c.advanceMigration()
+		c.holdBarrier()
+		c.advanceClone()
+		c.advanceScrub()
+		c.letRepairsOvertake()
 	}
-	c.settleLayouts()
-	c.settleAllocation()
-	c.settleSpace()
-	c.settleSessions()
-	c.settleCommand()
+	c.sendLayouts()
+	c.advanceAllocation()
+	c.reportShortage()
+	c.answerSessions()
+	c.sendDueCommand()
 	if c.reads.wanted && !c.reads.running && !c.reads.deferred {
 		c.reads.running, c.reads.wanted = true, false
 		c.reads.started++

@@ -22,7 +22,7 @@ func (c *Core) startDrop() {
 	}
 	m.phase, m.from, m.checks.batchEnds = migrationVerifying, c.replicaOn(m.plan.From), c.now+dropEvery
 	if c.verifyNext() {
-		c.settleVerification()
+		c.advanceVerification()
 	} else {
 		c.endBatch()
 	}
@@ -51,8 +51,8 @@ func (c *Core) keptAre(ok func(*Copy) bool) bool {
 	return !slices.ContainsFunc(m.dropping, func(r block.RunIndex) bool { return !c.runs.committed(r).restAre(m.from, ok) })
 }
 
-// settleDrop abandons a drop that is no longer wanted or safe, unless it may be committed.
-func (c *Core) settleDrop() {
+// abandonStaleDrop abandons a drop that is no longer wanted or safe, unless it may be committed.
+func (c *Core) abandonStaleDrop() {
 	if c.cmd == nil && (c.migration.cancelled || !c.mayDrop() || !c.keptAre(isCurrent)) {
 		c.endMigration()
 	}

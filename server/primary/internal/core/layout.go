@@ -124,8 +124,8 @@ func (l *layouts) relabel(v VolumeInfo) {
 	}
 }
 
-// settleLayouts sends the present layout to every sealed replica that lacks it, whether in or out.
-func (c *Core) settleLayouts() {
+// sendLayouts sends the present layout to every sealed replica that lacks it, whether in or out.
+func (c *Core) sendLayouts() {
 	l := &c.layouts
 	for _, cp := range c.replicas {
 		if joins := cp.commitPending && !cp.inSync(); joins != (cp.layout.intent > 0) {

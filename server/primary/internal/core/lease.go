@@ -76,14 +76,14 @@ func (c *Core) leased(set *replicaSet) bool {
 // requires sealing a replica, so leases from all replicas rule it out. If there is no replica, or
 // one is unreachable, the metadata service confirms the grant instead.
 func (c *Core) solePrimary() bool {
-	requestedSize, held := !c.addingReplicas(), true
+	allSealed, held := !c.addingReplicas(), true
 	members := false
 	for _, cp := range c.replicas {
 		if cp.required() {
-			members, requestedSize, held = true, requestedSize && cp.state >= replicaSealed, c.hasLease(cp) && held
+			members, allSealed, held = true, allSealed && cp.state >= replicaSealed, c.hasLease(cp) && held
 		}
 	}
-	if members && requestedSize {
+	if members && allSealed {
 		return held
 	}
 	if c.allocation.proposesAhead() { // a successor could write to those runs without any delay

@@ -45,14 +45,14 @@ const (
 
 var errCancelled = errors.New("the move was cancelled")
 
-// settleMigration advances the current migration or starts the next.
-func (c *Core) settleMigration() {
+// advanceMigration advances the current migration or starts the next.
+func (c *Core) advanceMigration() {
 	m := &c.migration
 	switch m.phase {
 	case migrationVerifying:
-		c.settleVerification()
+		c.advanceVerification()
 	case migrationDropping:
-		c.settleDrop()
+		c.abandonStaleDrop()
 	case migrationSealing:
 		c.allocateTarget()
 	case migrationCopying:

@@ -11,21 +11,21 @@ import (
 
 // handled is a core whose calls are answered at once, unless they are held.
 type handled struct {
-	t             *testing.T
-	c             *Core
-	now           time.Duration
-	version       block.Version
-	hold          func(Action) bool
-	held          []Action
-	down          map[byte]bool
-	replace       func() (Run, error)
-	place         []block.DiskID
-	ops           []*Op
-	done          []*block.Request
-	log           []string
-	remote        byte
-	hungUp        bool
-	requestedSize block.RunIndex
+	t        *testing.T
+	c        *Core
+	now      time.Duration
+	version  block.Version
+	hold     func(Action) bool
+	held     []Action
+	down     map[byte]bool
+	replace  func() (Run, error)
+	place    []block.DiskID
+	ops      []*Op
+	done     []*block.Request
+	log      []string
+	remote   byte
+	hungUp   bool
+	askedRun block.RunIndex
 }
 
 // remoteMember stands for a replica on another server. The core never calls a Member.
@@ -128,7 +128,7 @@ func (m *handled) answer(a Action) {
 		}
 		c.Placed(runs, nil)
 	case Replace:
-		m.requestedSize = a.Run
+		m.askedRun = a.Run
 		c.Replaced(m.replace())
 	case Send:
 		m.say("%T", a.Command)
@@ -299,10 +299,10 @@ func TestMoveWithoutSources(t *testing.T) {
 func TestMoveGoesOnWithOtherRuns(t *testing.T) {
 	m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}, {1, []block.DiskID{numbered(1), numbered(4), numbered(3)}}, {2, []block.DiskID{numbered(1), numbered(4), numbered(3)}}}, 1, 2, 3, 4)
 	m.replace = func() (Run, error) {
-		if m.requestedSize == 0 {
+		if m.askedRun == 0 {
 			return Run{}, block.ErrNoSpace
 		}
-		return Run{m.requestedSize, []block.DiskID{numbered(1), numbered(4), numbered(2)}}, nil
+		return Run{m.askedRun, []block.DiskID{numbered(1), numbered(4), numbered(2)}}, nil
 	}
 	m.pump()
 	m.open()

@@ -12,8 +12,8 @@ func (c *Core) parked() int {
 	return c.count[opBlocked] + c.count[opAllocating] + c.count[opSpace] + c.held()
 }
 
-// settleLock lets repairs overtake if one has been queued, or an op has been parked.
-func (c *Core) settleLock() {
+// letRepairsOvertake lets repairs overtake if one has been queued, or an op has been parked.
+func (c *Core) letRepairsOvertake() {
 	if c.reorder && c.parked() > 0 {
 		c.overtake()
 	}

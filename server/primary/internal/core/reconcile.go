@@ -24,9 +24,9 @@ const ReconcileAhead = 4 // limit on concurrent background repairs
 
 func (e *reconciliation) finished() bool { return !e.reading && len(e.regions) == 0 && e.running == 0 }
 
-// settleReconciliation reads the dirty bits once no replica is still being admitted. It then lets
+// advanceReconciliation reads the dirty bits once no replica is still being admitted. It then lets
 // the volume serve, and starts background repairs.
-func (c *Core) settleReconciliation() {
+func (c *Core) advanceReconciliation() {
 	e := &c.reconciliation
 	if !c.opened || e.reading {
 		return
@@ -52,7 +52,7 @@ func (c *Core) settleReconciliation() {
 	}
 }
 
-// toReconcile lists the live in-sync replicas that share runs with others or have checksums in doubt,
+// toReconcile lists the live in-sync replicas that share runs with others or have uncertain checksums,
 // and reports whether any of them is not yet reconciled.
 func (c *Core) toReconcile() (all []*Copy, needed bool) {
 	for _, cp := range c.replicas {

@@ -111,7 +111,7 @@ func (c *Core) examineRepair(op *Op) {
 			m.err = errUnreadable
 		}
 		if m.verification != nil {
-			m.verification.doubtful = true
+			m.verification.mayBeIntact = true
 		}
 		if m.resyncing != nil { // never invent content for a block that no replica can read
 			c.lose(m.resyncing, errNoSource)

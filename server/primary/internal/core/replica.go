@@ -198,9 +198,9 @@ func (cp *Copy) serves(g block.Geometry, off, end int64) bool {
 	return i == len(cp.sealed.Lost) || cp.sealed.Lost[i] > g.Extent(end-1)
 }
 
-// settleReplicas starts the seal, sync, growth or cleanup that each replica needs. Replicas are
+// advanceReplicas starts the seal, sync, growth or cleanup that each replica needs. Replicas are
 // reconnected even if they are marked out or no request waits for them.
-func (c *Core) settleReplicas() {
+func (c *Core) advanceReplicas() {
 	for _, cp := range c.replicas {
 		if cp.hosted && cp.state >= replicaSealed && cp.cleanedUp() && cp.guest != c.migration.to {
 			cp.hosted = false
@@ -219,7 +219,7 @@ func (c *Core) settleReplicas() {
 				}})
 			}
 		case replicaSealed:
-			c.settleSealed(cp)
+			c.advanceSealed(cp)
 		case replicaAdmitted:
 			c.startSync(cp)
 		case replicaResyncing:
@@ -238,9 +238,9 @@ func (c *Core) settleReplicas() {
 	}
 }
 
-// settleSealed decides the next step for a sealed replica. One that was admitted in this generation
+// advanceSealed decides the next step for a sealed replica. One that was admitted in this generation
 // and has not restarted since needs no new takeover.
-func (c *Core) settleSealed(cp *Copy) {
+func (c *Core) advanceSealed(cp *Copy) {
 	m := &cp.membership
 	switch {
 	case c.leavePending(cp), c.joinPending(cp), c.migrationPending(cp):

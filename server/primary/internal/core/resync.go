@@ -125,8 +125,8 @@ func (c *Core) mirror(cp *Copy) {
 	cp.resync.phase, cp.resync.after = resyncDraining, c.sequence
 }
 
-// settleResyncs advances every resync.
-func (c *Core) settleResyncs() {
+// advanceResyncs advances every resync.
+func (c *Core) advanceResyncs() {
 	for _, cp := range c.replicas {
 		if cp.state != replicaResyncing {
 			continue

@@ -85,8 +85,8 @@ func (c *Core) scrubLoses(cp *Copy) {
 	}
 }
 
-// settleScrub starts the next background check, and reports progress.
-func (c *Core) settleScrub() {
+// advanceScrub starts the next background check, and reports progress.
+func (c *Core) advanceScrub() {
 	k := &c.scrub
 	if k.current.ID == 0 && len(k.patrol) == 0 {
 		return

@@ -175,9 +175,9 @@ func (c *Core) drained(cn *Conn) {
 	}
 }
 
-// settleSessions answers waiting connections once the volume is serving and no request of another
+// answerSessions answers waiting connections once the volume is serving and no request of another
 // session, or of an older attempt of the same stream, is in flight.
-func (c *Core) settleSessions() {
+func (c *Core) answerSessions() {
 	if !c.serving {
 		return
 	}

@@ -28,10 +28,10 @@ func (c *Core) spaceShort(disk block.DiskID) {
 	c.short.last = c.now
 }
 
-// settleSpace tells the planner of refusals. It announces a shortage once it has lasted a while,
+// reportShortage tells the planner of refusals. It announces a shortage once it has lasted a while,
 // and later its end. The end requires a period without refusals, because no request is waiting
 // while all are being retried.
-func (c *Core) settleSpace() {
+func (c *Core) reportShortage() {
 	s := &c.short
 	if !s.on {
 		return

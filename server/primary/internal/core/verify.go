@@ -39,9 +39,9 @@ type verification struct {
 	offset  int64 // of the next step
 	running int
 
-	conflicts []block.Range // the first that were found
-	doubtful  bool          // a lost block may be intact on a replica that could not be read
-	full      *Copy         // it had no room for a repair
+	conflicts   []block.Range // the first that were found
+	mayBeIntact bool          // a lost block may be intact on a replica that could not be read
+	full        *Copy         // it had no room for a repair
 }
 
 // verifyNext starts to verify the next run that can do without the replica, if there is one.
@@ -58,8 +58,8 @@ func (c *Core) verifyNext() bool {
 	return false
 }
 
-// settleVerification advances the checks of a drop, and ends its batch when that is due.
-func (c *Core) settleVerification() {
+// advanceVerification advances the checks of a drop, and ends its batch when that is due.
+func (c *Core) advanceVerification() {
 	m, k := &c.migration, &c.migration.checks
 	if m.cancelled || c.handover != handoverNone || !c.mayDrop() || !c.keptAre(isCurrent) {
 		c.endMigration()
@@ -103,15 +103,15 @@ func (v *verification) add(a Check, r *CheckResult) {
 		v.conflicts = r.Conflicts
 	}
 	asked := slices.Contains(a.Sources, a.Op.repair.leaving)
-	v.doubtful = v.doubtful || len(r.Lost) > 0 && (r.Unreadable || !asked)
+	v.mayBeIntact = v.mayBeIntact || len(r.Lost) > 0 && (r.Unreadable || !asked)
 }
 
 // objection says why a verified run must keep the leaving replica. It is empty if it need not.
 func (c *Core) objection(v *verification) string {
 	k, from := &c.migration.checks, c.migration.from.Disk
-	if v.doubtful && k.giveUpAt == 0 {
+	if v.mayBeIntact && k.giveUpAt == 0 {
 		k.giveUpAt, k.waitsFor = c.now+lastCopyWait, v.survey.run
-	} else if !v.doubtful && v.survey.run == k.waitsFor {
+	} else if !v.mayBeIntact && v.survey.run == k.waitsFor {
 		k.giveUpAt = 0
 	}
 	switch {
@@ -120,7 +120,7 @@ func (c *Core) objection(v *verification) string {
 			v.conflicts[0].Offset, from)
 	case v.full != nil:
 		return fmt.Sprintf("disk %s has no room to repair its replica, so the one on disk %s is kept", v.full.Disk, from)
-	case v.doubtful && c.now < k.giveUpAt:
+	case v.mayBeIntact && c.now < k.giveUpAt:
 		return fmt.Sprintf("extent group %d has damaged blocks whose last copy may be on disk %s, which cannot be read; the drop waits for up to %.0f minutes",
 			v.survey.run, from, lastCopyWait.Minutes())
 	}
