@@ -98,12 +98,12 @@ func (c *conn) abandon() {
 			c.replies.put(r.taken)
 		}
 		r.taken, r.abandoned = 0, true
-		c.waiting = append(c.waiting, again)
+		c.move.waiting = append(c.move.waiting, again)
 	}
 	c.lent, c.busy = lent{abandoned: c.lent.abandoned + 1}, 0
 	c.room.Broadcast()
-	if c.between && !c.blocking { // the Device blocks the reader without having asked
-		c.blocking, c.handOff = true, func() {}
+	if c.role.between && !c.role.blocking { // the Device blocks the reader without having asked
+		c.role.blocking, c.role.handOff = true, func() {}
 		c.srv.running.Go(c.takeOver)
 	}
 	c.handReplies()

@@ -90,15 +90,9 @@ type conn struct {
 	dev       block.Device // nil if none is open
 	busy      int          // outstanding calls and requests on dev
 	lent      lent         // see abandon.go
-	moving    bool         // dev is being replaced; see handover.go
-	again     bool         // its replacement must be replaced too
-	waiting   []*request   // requests queued for the next Device
+	move      moveState    // see handover.go
 	failover  failover     // see failover.go
-	between   bool         // in Submit, with no request partly parsed
-	blocking  bool         // Submit may block, so the reader role can be taken over
-	handOff   func()       // the callback passed to Blocking
-	reads     int          // number of takeovers of the reader role
-	takeover  *time.Timer
+	role      readerRole   // see reader_handoff.go
 	first     *request
 	last      *request       // tail of the queue of finished requests
 	arena     *buffer.Buffer // current, or nil

@@ -16,7 +16,13 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A connection outlives its Device when the volume is handed over to another server; see DESIGN.md.
+// moveState lets a connection outlive its Device when the volume is handed over to another server;
+// see "Moving" in RELAY.md.
+type moveState struct {
+	active  bool       // the Device is being replaced
+	again   bool       // its replacement must be replaced too
+	waiting []*request // requests queued for the next Device
+}
 
 var errChanged = fmt.Errorf("nbd: the reopened export differs from the one negotiated with the client: %w", block.ErrPrecondition)
 
@@ -25,7 +31,7 @@ var errChanged = fmt.Errorf("nbd: the reopened export differs from the one negot
 func (c *conn) use() (dev block.Device, device int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for c.moving && c.reason == nil {
+	for c.move.active && c.reason == nil {
 		c.room.Wait()
 	}
 	if c.reason != nil {
@@ -42,7 +48,7 @@ func (c *conn) used(device int) {
 
 // release drops n references to the Device. Called with mu held.
 func (c *conn) release(n int) {
-	if c.busy -= n; c.busy == 0 && c.moving || c.parting {
+	if c.busy -= n; c.busy == 0 && c.move.active || c.parting {
 		c.room.Broadcast()
 	}
 }
@@ -64,7 +70,7 @@ var _ relaywire.Stream = (*conn)(nil)
 func (c *conn) Reopen() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.transmitting() && c.reason == nil && !c.moving {
+	if c.transmitting() && c.reason == nil && !c.move.active {
 		c.startMove()
 	}
 }
@@ -82,7 +88,7 @@ func (c *conn) notify(err error) {
 func (c *conn) finalDevice() block.Device {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for c.moving {
+	for c.move.active {
 		c.room.Wait()
 	}
 	return c.dev
@@ -103,16 +109,16 @@ func (c *conn) cameBack(r *request) bool {
 		// Release the buffer, or another read could wait for this one's memory.
 		c.releaseMemory(r)
 	}
-	c.waiting = append(c.waiting, r)
+	c.move.waiting = append(c.move.waiting, r)
 	c.startMove()
 	return true
 }
 
 // startMove tells the mover to replace the current Device. Called with mu held.
 func (c *conn) startMove() {
-	c.again = true
-	if !c.moving {
-		c.moving = true
+	c.move.again = true
+	if !c.move.active {
+		c.move.active = true
 		c.srv.running.Go(c.move)
 	}
 }
@@ -120,7 +126,7 @@ func (c *conn) startMove() {
 // setAside queues the reader's batch for the next Device. Called with mu held.
 func (c *conn) setAside(batch []*block.Request) {
 	for _, r := range batch {
-		c.waiting = append(c.waiting, c.own(r))
+		c.move.waiting = append(c.move.waiting, c.own(r))
 	}
 }
 
@@ -218,10 +224,10 @@ func (c *conn) openWhileConnected(timeout time.Duration) (block.Device, error) {
 func (c *conn) resume(dev block.Device) (moved bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.dev, c.again = dev, false
-	slices.SortFunc(c.waiting, func(a, b *request) int { return cmp.Compare(a.turn, b.turn) })
-	for len(c.waiting) > 0 && c.reason == nil && !c.again {
-		if c.info.Resends && c.srv.now()-time.Duration(c.waiting[0].Start) > holdUpLimit {
+	c.dev, c.move.again = dev, false
+	slices.SortFunc(c.move.waiting, func(a, b *request) int { return cmp.Compare(a.turn, b.turn) })
+	for len(c.move.waiting) > 0 && c.reason == nil && !c.move.again {
+		if c.info.Resends && c.srv.now()-time.Duration(c.move.waiting[0].Start) > holdUpLimit {
 			// The client may have resent it on another connection.
 			c.halt(errHeldUp, true)
 			break
@@ -233,29 +239,29 @@ func (c *conn) resume(dev block.Device) (moved bool) {
 		c.mu.Lock()
 		c.endCall(device)
 	}
-	if c.again && c.reason == nil {
+	if c.move.again && c.reason == nil {
 		return true
 	}
 	c.dropWaiting()
-	c.moving = false
+	c.move.active = false
 	c.room.Broadcast()
 	return false
 }
 
 // dropWaiting fails the queued requests of a closing connection. Called with mu held.
 func (c *conn) dropWaiting() {
-	for _, r := range c.waiting {
+	for _, r := range c.move.waiting {
 		r.Err = errShutdown
 		c.queue(r)
 	}
 	c.wakeWriter()
-	c.waiting = nil
+	c.move.waiting = nil
 }
 
 // next takes a batch of queued requests. Called with mu held.
 func (c *conn) next() (batch []*block.Request) {
 	bytes := int64(0)
-	for _, r := range c.waiting[:min(len(c.waiting), maxBatch)] {
+	for _, r := range c.move.waiting[:min(len(c.move.waiting), maxBatch)] {
 		if batch = append(batch, &r.Request); r.Op == block.OpRead || r.Op == block.OpWrite {
 			bytes += r.Length
 		}
@@ -263,6 +269,6 @@ func (c *conn) next() (batch []*block.Request) {
 			break
 		}
 	}
-	c.waiting = c.waiting[len(batch):]
+	c.move.waiting = c.move.waiting[len(batch):]
 	return batch
 }

@@ -6,9 +6,16 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// One goroutine at a time has a connection's reader role. A Device that executes a request inline
-// may block on a disk (see Blocking). Another goroutine then takes over the role, because leaving
-// bytes unread for too long closes the connection (see DESIGN.md).
+// readerRole is held by one goroutine at a time. A Device that executes a request inline may block
+// on a disk (see Blocking). Another goroutine then takes over the role, because leaving bytes
+// unread for too long closes the connection (see DESIGN.md).
+type readerRole struct {
+	between   bool   // in Submit, with no request partly parsed
+	blocking  bool   // Submit may block, so the role can be taken over
+	handOff   func() // the callback passed to Blocking
+	takeovers int
+	timer     *time.Timer // starts a takeover
+}
 
 // takeoverTime is how long the reader may wait in Submit before it is replaced.
 const takeoverTime = 4 * time.Millisecond
@@ -17,16 +24,16 @@ const takeoverTime = 4 * time.Millisecond
 // it queues the batch for the next Device instead.
 func (c *conn) deliver(batch []*block.Request, at where) bool {
 	c.mu.Lock()
-	if c.moving || c.dev == nil {
+	if c.move.active || c.dev == nil {
 		c.setAside(batch)
-		if !c.moving { // the reopen failed after the batch was admitted
+		if !c.move.active { // the reopen failed after the batch was admitted
 			c.dropWaiting()
 		}
 		c.mu.Unlock()
 		return true
 	}
-	reads, dev := c.reads, c.dev
-	c.between = at == between
+	takeovers, dev := c.role.takeovers, c.dev
+	c.role.between = at == between
 	device := c.lend(batch)
 	c.mu.Unlock()
 
@@ -35,10 +42,10 @@ func (c *conn) deliver(batch []*block.Request, at where) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.endCall(device)
-	if c.reads != reads {
+	if c.role.takeovers != takeovers {
 		return false // the reader state now belongs to another goroutine
 	}
-	c.between, c.blocking = false, false
+	c.role.between, c.role.blocking = false, false
 	return true
 }
 
@@ -46,14 +53,14 @@ func (c *conn) deliver(batch []*block.Request, at where) bool {
 func (c *conn) Blocking(handOff func()) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !c.between {
+	if !c.role.between {
 		return false
 	}
-	c.blocking, c.handOff = true, handOff
-	if c.takeover == nil {
-		c.takeover = time.AfterFunc(takeoverTime, c.takeOver)
+	c.role.blocking, c.role.handOff = true, handOff
+	if c.role.timer == nil {
+		c.role.timer = time.AfterFunc(takeoverTime, c.takeOver)
 	} else {
-		c.takeover.Reset(takeoverTime)
+		c.role.timer.Reset(takeoverTime)
 	}
 	return true
 }
@@ -62,17 +69,17 @@ func (c *conn) Blocking(handOff func()) bool {
 // of an earlier Submit may trigger it early, which is harmless.
 func (c *conn) takeOver() {
 	c.mu.Lock()
-	if !c.blocking {
+	if !c.role.blocking {
 		c.mu.Unlock()
 		return
 	}
-	c.between, c.blocking = false, false
-	c.reads++
+	c.role.between, c.role.blocking = false, false
+	c.role.takeovers++
 	c.srv.running.Add(1) // the old reader is still counted, so the counter is not zero
 	defer c.srv.running.Done()
 	c.gathering = false
 	c.wakeWriter()
-	handOff := c.handOff
+	handOff := c.role.handOff
 	if c.lent.abandoned > 0 { // an abandoned Device may still read the batch
 		c.reader.batch = nil
 	}

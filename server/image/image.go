@@ -54,9 +54,11 @@ type Image struct {
 	// index.turn.
 	punched bool
 
-	descMu sync.Mutex
-	desc   Description
-	descOK bool
+	desc struct { // volume.json
+		mu    sync.Mutex
+		value Description
+		valid bool
+	}
 }
 
 // enter begins an operation and leave ends it. enter never waits for a close: a close waits for
@@ -131,9 +133,9 @@ func (i *Image) Generation() block.Generation { return block.Generation(i.genera
 // Description is volume.json as last read or written; ok is false if the file
 // is missing or damaged (SetDescription restores it).
 func (i *Image) Description() (d Description, ok bool) {
-	i.descMu.Lock()
-	defer i.descMu.Unlock()
-	return i.desc, i.descOK
+	i.desc.mu.Lock()
+	defer i.desc.mu.Unlock()
+	return i.desc.value, i.desc.valid
 }
 
 // SetDescription replaces volume.json atomically and durably, using the image's own size.
@@ -149,13 +151,13 @@ func (i *Image) describe(d Description) error {
 	if d.ID != i.id {
 		return fmt.Errorf("describe volume %s: %w: the description belongs to volume %s", i.name, block.ErrInvalid, d.ID)
 	}
-	i.descMu.Lock()
-	defer i.descMu.Unlock()
-	d.Whole = i.descOK && i.desc.Whole
+	i.desc.mu.Lock()
+	defer i.desc.mu.Unlock()
+	d.Whole = i.desc.valid && i.desc.value.Whole
 	return i.writeDescription(d)
 }
 
-// writeDescription replaces volume.json. Called with descMu held.
+// writeDescription replaces volume.json. Called with desc.mu held.
 func (i *Image) writeDescription(d Description) error {
 	d.Size = i.size.Load()
 	p, err := d.encode()
@@ -171,7 +173,7 @@ func (i *Image) writeDescription(d Description) error {
 		err = i.disk.failOnIOError(err)
 		return fmt.Errorf("describe volume %s: %w", i.name, err)
 	}
-	i.desc, i.descOK = d, true
+	i.desc.value, i.desc.valid = d, true
 	return nil
 }
 

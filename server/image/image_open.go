@@ -183,10 +183,10 @@ func (i *Image) openIndex() error {
 func (i *Image) readDescription(dir vfs.Dir) {
 	p, err := vfs.ReadFile(dir, volumeFile, jsonLimit)
 	if err == nil {
-		i.desc, err = decodeDescription(p)
+		i.desc.value, err = decodeDescription(p)
 	}
-	i.descOK = err == nil && i.desc.ID == i.id
-	if !i.descOK {
+	i.desc.valid = err == nil && i.desc.value.ID == i.id
+	if !i.desc.valid {
 		i.disk.log.Warn("volume.json is missing or damaged; it will be rewritten", "disk_id", i.disk.name, "volume_id", i.name, "err", err)
 	}
 }

@@ -102,10 +102,10 @@ func isWhole(l *block.Layout, disk block.DiskID, content block.Generation, lost 
 // setWhole updates volume.json. If a full disk prevents that, a file that would wrongly call the
 // image whole is removed; the next seal restores it.
 func (i *Image) setWhole(whole bool) error {
-	i.descMu.Lock()
-	defer i.descMu.Unlock()
-	d := i.desc
-	if !i.descOK || d.Whole == whole {
+	i.desc.mu.Lock()
+	defer i.desc.mu.Unlock()
+	d := i.desc.value
+	if !i.desc.valid || d.Whole == whole {
 		return nil
 	}
 	d.Whole = whole
@@ -119,7 +119,7 @@ func (i *Image) setWhole(whole bool) error {
 		if err := dir.Unlink(volumeFile); err != nil {
 			return err
 		}
-		i.desc, i.descOK = Description{}, false
+		i.desc.value, i.desc.valid = Description{}, false
 		return dir.Sync()
 	}))
 }

@@ -11,7 +11,7 @@ const quietBeforeWake = time.Second
 // WakesUp reports whether a client's request is about to end a quiet time.
 func (c *Core) WakesUp() bool {
 	op := c.lists[opReady].head
-	return c.requests == c.idle.requests && c.now-c.idle.since >= quietBeforeWake &&
+	return c.requests == c.idle.requests && c.clock.tick-c.idle.since >= quietBeforeWake &&
 		op != nil && op.repair == nil && !c.paused && c.over == nil
 }
 
@@ -32,7 +32,7 @@ func (c *Core) Resume() {
 }
 
 // WakeupAdmitted reports that the volume's first request was admitted, which ends its quiet time.
-func (c *Core) WakeupAdmitted() { c.idle.since = c.now }
+func (c *Core) WakeupAdmitted() { c.idle.since = c.clock.tick }
 
 // Requests returns the number of requests answered so far.
 func (c *Core) Requests() int64 { return c.requests }
@@ -42,7 +42,7 @@ func (c *Core) Ticks() int { return c.ticks }
 
 // SealQueued says that a replica's seal entered or left the queue. Time spent there is no sign of a
 // hung disk.
-func (c *Core) SealQueued(cp *Copy, queued bool) { cp.queued, cp.sealedAt = queued, c.ticks }
+func (c *Core) SealQueued(cp *Copy, queued bool) { cp.seal.queued, cp.seal.tick = queued, c.ticks }
 
 // MapReadAdmitted says that ReadMap is sent only now. The confirmed grant counts from here:
 // otherwise it would expire in a long queue, every time.

@@ -51,7 +51,7 @@ func (b *burst) allowance(now time.Duration) int {
 // follow the batch's first run, so the remaining gaps stay scattered and writes to them still jump.
 func (c *Core) runsAhead() (runs []block.RunIndex) {
 	b, batch := &c.allocation.burst, c.allocation.batch
-	limit := min(b.allowance(c.now), MaxRunsPerBirth-len(batch))
+	limit := min(b.allowance(c.clock.tick), MaxRunsPerBirth-len(batch))
 	if limit == 0 || !c.mayAllocateAhead() {
 		return nil
 	}
@@ -97,7 +97,7 @@ func (c *Core) extendBurst() {
 	b := &c.allocation
 	b.burst.ahead += len(b.ahead)
 	for _, run := range b.batch {
-		b.burst.add(run, c.now)
+		b.burst.add(run, c.clock.tick)
 	}
 	if len(b.ahead) > 0 {
 		// Writes may have asked for some of the runs meanwhile.

@@ -144,7 +144,7 @@ func TestOccasionalWritesAllocateNothingAhead(t *testing.T) {
 
 func TestTroubledVolumeAllocatesNothingAhead(t *testing.T) {
 	for name, trouble := range map[string]func(c *Core, cp *Copy){
-		"a replica is out":      func(c *Core, cp *Copy) { c.lose(cp, errLate); cp.notBefore = unknown },
+		"a replica is out":      func(c *Core, cp *Copy) { c.lose(cp, errLate); cp.seal.notBefore = unknown },
 		"a disk is nearly full": func(_ *Core, cp *Copy) { cp.room.observe(true) },
 		"writes lack space":     func(c *Core, cp *Copy) { c.spaceShort(cp.Disk) },
 		"a move is due":         func(c *Core, _ *Copy) { c.migration.due, c.migration.notBefore = true, unknown },

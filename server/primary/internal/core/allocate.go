@@ -235,7 +235,7 @@ func (c *Core) allocationCommand() CommitRuns {
 		case cp.recorded:
 		case slices.Contains(c.allocation.participants, cp):
 			cmd.Members = append(cmd.Members,
-				Membership{Disk: cp.Disk, In: true, Incarnation: cp.sealed.Incarnation, Admitted: c.generation})
+				Membership{Disk: cp.Disk, In: true, Incarnation: cp.seal.Incarnation, Admitted: c.generation})
 		default:
 			cmd.Members = append(cmd.Members, Membership{Disk: cp.Disk})
 		}
@@ -265,7 +265,7 @@ func (c *Core) allocationCommitted(cmd CommitRuns) {
 // no acknowledged data from earlier.
 func (c *Core) addReplica(cp *Copy, m Membership) {
 	cp.record(m)
-	if m.In && cp.state == replicaSealed && cp.sealed.Incarnation == m.Incarnation {
+	if m.In && cp.state == replicaSealed && cp.seal.Incarnation == m.Incarnation {
 		cp.reconciled = c.reconciliation.number
 		c.live(cp)
 	}
@@ -276,7 +276,7 @@ func (c *Core) addReplica(cp *Copy, m Membership) {
 func (c *Core) reseal(cp *Copy) {
 	switch cp.state {
 	case replicaSealing:
-		cp.sealOutdated = true
+		cp.seal.outdated = true
 	case replicaSealed, replicaResyncing:
 		c.lose(cp, errMissedAllocation)
 	}

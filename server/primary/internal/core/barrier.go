@@ -32,7 +32,7 @@ func (c *Core) holdBarrier() {
 
 // flushed reports whether the barrier guarantees that a replica has all acknowledged data durably.
 func (c *Core) flushed(cp *Copy) bool {
-	return c.barrier.raised && cp.syncable() && cp.barrier == c.barrier.number
+	return c.barrier.raised && cp.syncable() && cp.sync.passed == c.barrier.number
 }
 
 // writeThroughReady reports whether a wanted write-through can be confirmed.

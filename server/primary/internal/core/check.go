@@ -75,10 +75,10 @@ type Finding struct {
 const giveUpAfter = 2
 
 // verifies reports whether a replica was sealed with checksums.
-func (cp *Copy) verifies() bool { return cp.checksums || cp.host != nil && cp.host.checksums }
+func (cp *Copy) verifies() bool { return cp.seal.checksums || cp.host != nil && cp.host.seal.checksums }
 
 // suspect reports whether a crash has made some of a replica's checksums uncertain.
-func (cp *Copy) suspect() bool { return cp.checksums && cp.sealed.Suspect }
+func (cp *Copy) suspect() bool { return cp.seal.checksums && cp.seal.Suspect }
 
 // checksAlone reports whether a repair has work even if a stretch has only one replica.
 func (m *repair) checksAlone(set *replicaSet) bool {
@@ -204,12 +204,12 @@ var errSwitching = fmt.Errorf("%w: checksums are being switched on or off", bloc
 
 // switchChecksums seals the next live replica again whose mode differs from the volume's.
 func (c *Core) switchChecksums() {
-	i := slices.IndexFunc(c.replicas, func(cp *Copy) bool { return cp.state == replicaLive && cp.checksums != c.info.Checksums })
+	i := slices.IndexFunc(c.replicas, func(cp *Copy) bool { return cp.state == replicaLive && cp.seal.checksums != c.info.Checksums })
 	if i < 0 || !c.serving || c.handover != handoverNone || c.cloning.phase != cloneIdle || c.cmd != nil ||
-		c.allocation.phase != allocIdle || c.admitting() || slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.switching }) {
+		c.allocation.phase != allocIdle || c.admitting() || slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.seal.switching }) {
 		return
 	}
-	c.replicas[i].switching = true
+	c.replicas[i].seal.switching = true
 	c.lose(c.replicas[i], errSwitching)
 }
 

@@ -6,6 +6,18 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
+// migrationState is a replica's part in migrations, and the cleanup that they leave on its disk.
+type migrationState struct {
+	leaving   bool             // its runs must migrate, and there is no planner
+	hosted    bool             // it was a migration's target, and may hold a partial run
+	adopted   uint64           // for a guest, its life when its host adopted the run
+	hostLife  uint64           // the host's life at that time
+	leftover  bool             // runs that migrated away must be deleted from its disk
+	unsettled []block.RunIndex // migrated runs that the disk must keep or delete
+	since     uint64           // migration epoch in which the last of them left
+	cleanup   call
+}
+
 // enterEpoch counts a starting request or repair in the current migration epoch.
 func (c *Core) enterEpoch(op *Op) {
 	op.epoch = c.epoch
@@ -26,9 +38,9 @@ func (c *Core) epochDrained(epoch uint64) bool {
 func (c *Core) vacate(from *Copy, runs ...block.RunIndex) {
 	from.membership.Moved = c.generation
 	if from.state >= replicaSealed {
-		from.unsettled, from.since = append(from.unsettled, runs...), c.epoch
+		from.migration.unsettled, from.migration.since = append(from.migration.unsettled, runs...), c.epoch
 		// A later resync must not restore them.
-		from.sealed.Lost = slices.DeleteFunc(slices.Clone(from.sealed.Lost), func(x block.ExtentIndex) bool {
+		from.seal.Lost = slices.DeleteFunc(slices.Clone(from.seal.Lost), func(x block.ExtentIndex) bool {
 			return slices.Contains(runs, x.RunOf())
 		})
 	} else {
@@ -43,15 +55,15 @@ const cleanupBatch = 4
 
 // startCleanup tells a replica which migrated runs to keep and which to delete.
 func (c *Core) startCleanup(cp *Copy) {
-	if len(cp.unsettled) == 0 || cp.settle.running || cp.deferred || c.migrationPending(cp) || !c.knowsRemovals(cp) || !c.epochDrained(cp.since) {
+	if len(cp.migration.unsettled) == 0 || cp.migration.cleanup.running || cp.deferred || c.migrationPending(cp) || !c.knowsRemovals(cp) || !c.epochDrained(cp.migration.since) {
 		return
 	}
 	if cp.resync != nil && cp.resync.phase == resyncRestoring { // Restore could recreate a deleted run
 		return
 	}
 	a := SettleRuns{Copy: cp}
-	slices.Sort(cp.unsettled)
-	all := slices.Compact(cp.unsettled)
+	slices.Sort(cp.migration.unsettled)
+	all := slices.Compact(cp.migration.unsettled)
 	n := min(len(all), cleanupBatch)
 	for _, r := range all[:n] {
 		if set := c.runs.at(r); set >= firstSet && slices.Contains(c.runs.set(set).replicas, cp) {
@@ -60,8 +72,8 @@ func (c *Core) startCleanup(cp *Copy) {
 			a.Gone = append(a.Gone, r)
 		}
 	}
-	cp.unsettled = slices.Clone(all[n:])
-	cp.settle = call{running: true, life: cp.life}
+	cp.migration.unsettled = slices.Clone(all[n:])
+	cp.migration.cleanup = call{running: true, life: cp.life}
 	cp.busy++
 	c.act(a)
 }
@@ -69,19 +81,21 @@ func (c *Core) startCleanup(cp *Copy) {
 // Settled takes the result of SettleRuns.
 func (c *Core) Settled(a SettleRuns, err error) {
 	cp := a.Copy
-	switch done := c.answered(cp, &cp.settle, "clean up after migration", err); {
+	switch done := c.answered(cp, &cp.migration.cleanup, "clean up after migration", err); {
 	case done && len(a.Gone) > 0:
 		c.needStamp(cp)
 	case !done && cp.deferred: // the disk is full; retry later
-		cp.unsettled = append(cp.unsettled, append(a.Here, a.Gone...)...)
+		cp.migration.unsettled = append(cp.migration.unsettled, append(a.Here, a.Gone...)...)
 	}
 }
 
 // cleanupUnconfirmed reports whether the metadata service awaits confirmation that an in-sync
 // replica has deleted the runs that migrated off it. One confirmation follows the last run.
 func (c *Core) cleanupUnconfirmed(cp *Copy) bool {
-	return cp.inSync() && cp.membership.Moved > 0 && (cp.runs == 0 || !cp.leaving && cp.Disk != c.migration.plan.From)
+	return cp.inSync() && cp.membership.Moved > 0 && (cp.runs == 0 || !cp.migration.leaving && cp.Disk != c.migration.plan.From)
 }
 
 // cleanedUp reports whether a replica has no migration left to clean up.
-func (cp *Copy) cleanedUp() bool { return len(cp.unsettled) == 0 && !cp.settle.running }
+func (cp *Copy) cleanedUp() bool {
+	return len(cp.migration.unsettled) == 0 && !cp.migration.cleanup.running
+}

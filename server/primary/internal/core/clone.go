@@ -87,7 +87,7 @@ func (c *Core) advanceClone() {
 		if k.lastFailure != "" && !k.wants(k.next.Volume) {
 			k.attempts, k.lastFailure = 0, ""
 		}
-		if len(k.wanted) > 0 && c.now >= k.notBefore && c.cmd == nil && c.serving &&
+		if len(k.wanted) > 0 && c.clock.tick >= k.notBefore && c.cmd == nil && c.serving &&
 			c.handover == handoverNone && c.allLive() {
 			// Rotate, so that a failing clone does not block the others.
 			k.next, k.phase = k.wanted[k.attempts%len(k.wanted)], cloneSyncing
@@ -95,8 +95,8 @@ func (c *Core) advanceClone() {
 			for _, cp := range c.replicas {
 				if cp.holdsData() {
 					// A sync that has already started does not count.
-					if cp.toSync = cloneSyncs; cp.sync.running {
-						cp.toSync++
+					if cp.sync.forClone = cloneSyncs; cp.sync.running {
+						cp.sync.forClone++
 					}
 				}
 			}
@@ -104,7 +104,7 @@ func (c *Core) advanceClone() {
 			c.advanceClone()
 		}
 	case cloneSyncing:
-		if c.cmd == nil && !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.toSync > 0 && cp.holdsData() }) {
+		if c.cmd == nil && !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.sync.forClone > 0 && cp.holdsData() }) {
 			k.phase, k.since = clonePausing, c.ticks
 			c.advanceClone()
 		}
@@ -157,7 +157,7 @@ var (
 func (c *Core) takeClone() {
 	k := &c.cloning
 	k.identical = c.planned && c.identical() // an older leader refuses the field
-	k.phase, k.parts, k.at, k.version = cloneTaking, k.parts[:0], c.now, c.info.Version
+	k.phase, k.parts, k.at, k.version = cloneTaking, k.parts[:0], c.clock.tick, c.info.Version
 	for _, cp := range c.replicas {
 		if cp.holdsData() {
 			k.parts = append(k.parts, part{cp, cp.Member, cp.life})
@@ -202,8 +202,8 @@ func (c *Core) partDone(cp *Copy, err error) bool {
 		return false
 	case err != nil && k.err == nil:
 		k.err = fmt.Errorf("disk %s: %w", cp.Disk, err)
-		cp.diskChanged = true // perhaps its open instance has ended
-		c.wake(opBlocked)     // do not wait for the other replicas
+		cp.sync.diskChanged = true // perhaps its open instance has ended
+		c.wake(opBlocked)          // do not wait for the other replicas
 	}
 	return true
 }
@@ -262,7 +262,7 @@ func (c *Core) cloneFailed() {
 		if k.lastFailure = k.err.Error(); k.attempts == 0 {
 			c.report("CutFailed", block.DiskID{}, "cannot create snapshot or clone %q: %s; retrying automatically", k.next.Name, k.lastFailure)
 		}
-		k.notBefore = c.now + cloneBackoff<<min(k.attempts, maxBackoffDoublings)
+		k.notBefore = c.clock.tick + cloneBackoff<<min(k.attempts, maxBackoffDoublings)
 		k.attempts++
 	}
 	k.phase, k.err = cloneIdle, nil

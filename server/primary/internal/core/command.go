@@ -91,7 +91,7 @@ func (c *Core) due() (Command, block.CacheEpoch) {
 func (c *Core) send() {
 	c.cmd.inconclusive = false
 	if t, ok := c.cmd.cmd.(TakeCut); ok {
-		t.Age = c.now + TickEvery - c.cloning.at
+		t.Age = c.clock.tick + TickEvery - c.cloning.at
 		c.cmd.cmd = t
 	}
 	c.act(Send{Fence: Fence{Volume: c.info.ID, Generation: c.generation, Version: c.cmd.version}, Command: c.cmd.cmd})
@@ -153,7 +153,7 @@ func (c *Core) adopt(m Map) {
 	c.info.Size, c.info.CacheEpoch = size, epoch
 	c.layouts.relabel(c.info)
 	c.wantedSize = max(c.wantedSize, m.Volume.WantedSize)
-	c.throttle.setLimits(c.latest, m.Volume.Limits)
+	c.throttle.setLimits(c.clock.latest, m.Volume.Limits)
 	c.adoptAttachments(m.Attachments)
 	c.adoptPlan(m)
 	c.cloning.wanted = m.Cuts

@@ -58,14 +58,12 @@ type Core struct {
 	sameNode        bool          // the previous grant was this node's, so its primary has ended
 	noStaleReaders  bool          // no previous primary can still serve reads
 	began           time.Duration // a time after the grant was made
-	clock           time.Duration // set by Now; reset to unknown by Take
-	latest          time.Duration // the latest time that Now or Tick reported
 	grantValidUntil time.Duration // until then, a map read serves as a read lease
 	timed           int           // unanswered requests that may need the current time
 
+	clock     clock
 	ticks     int           // number of calls of Tick
 	hung      bool          // a local disk was unresponsive at the last Tick
-	now       time.Duration // of the last Tick
 	retryAt   time.Duration // when deferred work is retried
 	holdSend  bool          // commands wait until retryAt
 	lastWrite time.Duration // Tick at which a new mutation was last seen
@@ -85,6 +83,13 @@ type Core struct {
 	copied   int64 // bytes copied by repairs
 	diverged bool  // a repair was abandoned, so the replicas may differ
 	out      Output
+}
+
+// clock is what the driver has told the core about the time.
+type clock struct {
+	tick   time.Duration // of the last Tick; drives retries and timeouts
+	exact  time.Duration // set by Now, and reset to unknown by Take; decides whether a lease is valid
+	latest time.Duration // the latest time that Now or Tick reported; drives rate limits
 }
 
 const (
@@ -113,8 +118,8 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	c := &Core{
 		geometry: g, runShift: bits.TrailingZeros64(uint64(g.RunSize())), generation: m.Generation,
 		info: m.Volume, wantedSize: max(m.Volume.WantedSize, m.Volume.Size),
-		sameNode: sameNode, noStaleReaders: m.Generation == 1 || sameNode &&
-			before.Orderly, began: now, clock: unknown, latest: now, now: now, lastWrite: now, usedAt: now, epoch: 1,
+		sameNode: sameNode, noStaleReaders: m.Generation == 1 || sameNode && before.Orderly,
+		clock: clock{tick: now, exact: unknown, latest: now}, began: now, lastWrite: now, usedAt: now, epoch: 1,
 	}
 	for _, mb := range m.Members {
 		cp := c.replicaOn(mb.Disk)
@@ -141,7 +146,7 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 func (c *Core) Take(o *Output) {
 	c.advance()
 	c.countThrottled()
-	c.clock = unknown
+	c.clock.exact = unknown
 	clear(o.Start)
 	clear(o.Done)
 	clear(o.Actions)
@@ -214,7 +219,7 @@ func (c *Core) wake(s opState) {
 // it every 200 ms.
 func (c *Core) Tick(now time.Duration) {
 	c.Now(now)
-	c.now = now
+	c.clock.tick = now
 	c.ticks++
 	c.sharing.tick()
 	c.freeIdleMemory() // first, because it discards pending output
@@ -251,10 +256,10 @@ func (c *Core) Tick(now time.Duration) {
 // while.
 func (c *Core) freeIdleMemory() {
 	if c.requests != c.idle.requests || c.locks.entries > 0 {
-		c.idle.requests, c.idle.since = c.requests, c.now
+		c.idle.requests, c.idle.since = c.requests, c.clock.tick
 		return
 	}
-	if c.free != nil && c.now-c.idle.since >= quietBeforeFree {
+	if c.free != nil && c.clock.tick-c.idle.since >= quietBeforeFree {
 		c.free, c.granted, c.out = nil, nil, Output{}
 		c.locks = rangeLock{}
 	}
@@ -283,7 +288,7 @@ func (c *Core) Learn(m Map) {
 func (c *Core) DiskChanged(disk block.DiskID) {
 	for _, cp := range c.replicas {
 		if cp.Disk == disk {
-			cp.deferred, cp.diskChanged = false, true
+			cp.deferred, cp.sync.diskChanged = false, true
 		}
 	}
 	c.allocation.deferred = false

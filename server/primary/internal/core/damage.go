@@ -46,7 +46,7 @@ func (c *Core) noteDamage(findings []Finding) {
 // reportDamage publishes the pending findings if they are due, or the core has ended.
 func (c *Core) reportDamage() {
 	d := &c.damage
-	if len(d.pending) == 0 || c.now < d.notBefore && c.over == nil {
+	if len(d.pending) == 0 || c.clock.tick < d.notBefore && c.over == nil {
 		return
 	}
 	for _, f := range d.pending {
@@ -65,5 +65,5 @@ func (c *Core) reportDamage() {
 			c.report(f.Type, f.Disk, "the replicas differ without a majority in %s, the first at offset %d; none was overwritten", blocks, f.First)
 		}
 	}
-	d.pending, d.notBefore = nil, c.now+damageEvery
+	d.pending, d.notBefore = nil, c.clock.tick+damageEvery
 }

@@ -10,14 +10,14 @@ func (c *Core) clearDirtyBits() {
 	equal := c.ReplicasEqual() && c.contentWitnessed()
 	for _, cp := range c.replicas {
 		// Repairs may have followed the last flush.
-		if cp.holdsData() && cp.state == replicaLive && !cp.quiet.reached(c.sequence) {
+		if cp.holdsData() && cp.state == replicaLive && !cp.sync.quiet.reached(c.sequence) {
 			c.startSync(cp)
 		}
-		equal = equal && (!cp.recorded || cp.runs == 0 || cp.inSync() && cp.state == replicaLive && cp.quiet.reached(c.sequence))
+		equal = equal && (!cp.recorded || cp.runs == 0 || cp.inSync() && cp.state == replicaLive && cp.sync.quiet.reached(c.sequence))
 	}
 	for _, cp := range c.replicas {
 		done := cp.cleared.reached(c.sequence) && (cp.clearedAll || !equal)
-		if cp.holdsData() && cp.state == replicaLive && cp.quiet.reached(c.sequence) && !cp.clear.running && !done {
+		if cp.holdsData() && cp.state == replicaLive && cp.sync.quiet.reached(c.sequence) && !cp.clear.running && !done {
 			cp.clear = call{running: true, life: cp.life, upto: c.sequence}
 			cp.clearedAll = equal
 			cp.busy++

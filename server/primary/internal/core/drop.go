@@ -20,7 +20,7 @@ func (c *Core) startDrop() {
 		c.repeatReconciliation()
 		return
 	}
-	m.phase, m.from, m.checks.batchEnds = migrationVerifying, c.replicaOn(m.plan.From), c.now+dropEvery
+	m.phase, m.from, m.checks.batchEnds = migrationVerifying, c.replicaOn(m.plan.From), c.clock.tick+dropEvery
 	if c.verifyNext() {
 		c.advanceVerification()
 	} else {

@@ -62,7 +62,7 @@ func (c *Core) startEarlySync(io *IO) {
 		return
 	}
 	c.beginSync(cp)
-	cp.sync.covers, cp.sync.early, cp.earlySync = true, true, io.Sequence
+	cp.sync.covers, cp.sync.early, cp.sync.lastEarly = true, true, io.Sequence
 	io.EarlySync = true
 }
 
@@ -77,13 +77,13 @@ func (c *Core) continueEarlySync(io *IO) {
 // may have checked the generation before the FLUSH arrived, so a read lease stands in for that.
 // A server that grants no leases must always be called.
 func (c *Core) earlySyncCoversFlush(cp *Copy) bool {
-	return cp.earlySync != 0 && cp.earlySync == c.sequence && cp.leaseUntil != unknown && c.hasLease(cp)
+	return cp.sync.lastEarly != 0 && cp.sync.lastEarly == c.sequence && cp.lease.until != unknown && c.hasLease(cp)
 }
 
 // joinEarlySync makes an op wait for the replica's last early sync, if that has not completed.
 func (cp *Copy) joinEarlySync(op *Op) {
 	if cp.sync.running && cp.sync.early {
-		cp.syncing = append(cp.syncing, op)
+		cp.sync.waiters = append(cp.sync.waiters, op)
 		op.pending++
 	}
 }

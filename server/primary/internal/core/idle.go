@@ -23,8 +23,8 @@ var ErrIdle = fmt.Errorf("%w: the volume was closed because it is idle", block.E
 func (c *Core) CloseIfIdle() {
 	switch {
 	case !c.Unused():
-		c.usedAt = c.now
-	case c.now-c.usedAt >= idleBeforeClose && !c.reads.running && !slices.ContainsFunc(c.replicas, c.dirty):
+		c.usedAt = c.clock.tick
+	case c.clock.tick-c.usedAt >= idleBeforeClose && !c.reads.running && !slices.ContainsFunc(c.replicas, c.dirty):
 		c.end(ErrIdle)
 	}
 }
@@ -43,9 +43,9 @@ func (c *Core) Unused() bool {
 // replica on a lost disk does not: the map reopens the volume when the disk returns.
 func (c *Core) needsPrimary(cp *Copy) bool {
 	switch {
-	case cp.hosted && c.now-c.migration.abandonedAt < cleanupWait:
+	case cp.migration.hosted && c.clock.tick-c.migration.abandonedAt < cleanupWait:
 		return true
-	case cp.leftover && cp.membership.Moved > 0:
+	case cp.migration.leftover && cp.membership.Moved > 0:
 		return true
 	case !cp.recorded || cp.runs == 0 && cp.state <= replicaSealing:
 		return false

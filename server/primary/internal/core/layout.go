@@ -222,6 +222,6 @@ func (k *keptLayout) downgraded(m Member) bool {
 // image.
 func (c *Core) layoutSealed(cp *Copy) {
 	k := &cp.layout
-	k.kept, k.unable, k.due = cp.sealed.Layouts, !cp.sealed.Layouts, true
+	k.kept, k.unable, k.due = cp.seal.Layouts, !cp.seal.Layouts, true
 	c.layouts.behind = true
 }

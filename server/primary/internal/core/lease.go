@@ -22,19 +22,26 @@ const (
 	leaseDuration = block.PromiseTime - block.PromiseMargin
 	// renewBelow is the remaining lease time below which a read triggers a renewal.
 	renewBelow = leaseDuration / 2
-	// unknown is the clock's value when Now has not been called. It is later than any expiry.
+	// unknown is clock.exact when Now has not been called. It is later than any expiry.
 	unknown = time.Duration(math.MaxInt64)
 )
+
+// leaseState is a replica's read lease, and the call that renews it.
+type leaseState struct {
+	call
+	askedAt time.Duration // when the pending lease was requested
+	until   time.Duration // expiry; 0 if there is no lease
+}
 
 // Now sets the time until the next Take. The clock must keep running while the machine is
 // suspended, and must be read after the submitted requests arrived. Without Now, all leases count
 // as expired.
-func (c *Core) Now(now time.Duration) { c.clock, c.latest = now, max(c.latest, now) }
+func (c *Core) Now(now time.Duration) { c.clock.exact, c.clock.latest = now, max(c.clock.latest, now) }
 
 // NeedsTime reports whether the next Take may check a lease or a rate limit, and so needs a call of
 // Now first.
 func (c *Core) NeedsTime() bool {
-	if c.clock == unknown && (c.held() > 0 || c.Throttles() && c.count[opReady]+c.count[opQueued] > 0) {
+	if c.clock.exact == unknown && (c.held() > 0 || c.Throttles() && c.count[opReady]+c.count[opQueued] > 0) {
 		return true
 	}
 	return c.timed > 0 && c.count[opReady]+c.count[opQueued]+c.count[opBlocked]+c.count[opAllocating]+c.count[opSpace] > 0
@@ -42,20 +49,20 @@ func (c *Core) NeedsTime() bool {
 
 // leaseStart returns the time from which a lease requested now is counted.
 func (c *Core) leaseStart() time.Duration {
-	if c.clock == unknown {
-		return c.now
+	if c.clock.exact == unknown {
+		return c.clock.tick
 	}
-	return c.clock
+	return c.clock.exact
 }
 
 // hasLease reports whether a replica's lease is valid, and renews it if that is due.
 func (c *Core) hasLease(cp *Copy) bool {
-	if cp.leaseUntil == unknown {
+	if cp.lease.until == unknown {
 		return true
 	}
-	left := cp.leaseUntil - c.clock
+	left := cp.lease.until - c.clock.exact
 	if left < renewBelow && cp.state >= replicaSealed && !cp.lease.running {
-		cp.lease, cp.askedAt = call{running: true, life: cp.life}, c.leaseStart()
+		cp.lease.call, cp.lease.askedAt = call{running: true, life: cp.life}, c.leaseStart()
 		cp.busy++
 		c.act(AskPromise{Copy: cp})
 	}
@@ -89,7 +96,7 @@ func (c *Core) solePrimary() bool {
 	if c.allocation.proposesAhead() { // a successor could write to those runs without any delay
 		return false
 	}
-	left := c.grantValidUntil - c.clock
+	left := c.grantValidUntil - c.clock.exact
 	if left < renewBelow && !c.reads.running {
 		c.reads.want()
 	}
@@ -110,14 +117,14 @@ func (c *Core) addingReplicas() bool {
 
 // Promised takes the result of AskPromise.
 func (c *Core) Promised(cp *Copy, err error) {
-	until := cp.askedAt + leaseDuration
+	until := cp.lease.askedAt + leaseDuration
 	if errors.Is(err, block.ErrUnsupported) { // an older server has no leases; read without one
 		err, until = nil, unknown
 	}
-	if !c.answered(cp, &cp.lease, "read lease", err) {
+	if !c.answered(cp, &cp.lease.call, "read lease", err) {
 		return
 	}
-	cp.leaseUntil = until
+	cp.lease.until = until
 	c.wake(opBlocked)
 }
 
@@ -130,8 +137,8 @@ func (c *Core) confirmGrant() {
 // releaseLeases releases all read leases, so that the next primary need not wait for them.
 func (c *Core) releaseLeases() {
 	for _, cp := range c.replicas {
-		if cp.leaseUntil > 0 && cp.leaseUntil != unknown {
-			cp.leaseUntil = 0
+		if cp.lease.until > 0 && cp.lease.until != unknown {
+			cp.lease.until = 0
 			c.act(EndPromise{Member: cp.Member})
 		}
 	}
@@ -139,7 +146,7 @@ func (c *Core) releaseLeases() {
 
 // fenced reports whether a replica is in sync and no older primary can use it.
 func (c *Core) fenced(cp *Copy) bool {
-	return cp.inSync() && (cp.fenced || c.generation == 1 || c.sameNode && cp.membership.Admitted+1 == c.generation)
+	return cp.inSync() && (cp.seal.fenced || c.generation == 1 || c.sameNode && cp.membership.Admitted+1 == c.generation)
 }
 
 // dropParked closes connections with pending requests if cp is the first replica of some run to be
@@ -167,7 +174,9 @@ func (c *Core) fencedAll() bool {
 }
 
 // OnlyReader reports whether every older primary's confirmation of its grant has expired.
-func (c *Core) OnlyReader() bool { return c.noStaleReaders || c.now >= c.began+block.PromiseTime }
+func (c *Core) OnlyReader() bool {
+	return c.noStaleReaders || c.clock.tick >= c.began+block.PromiseTime
+}
 
 // mayAllocate reports whether runs may be allocated. An older primary reads unallocated runs as
 // zeros without asking a replica, so it must first have lost both a replica's lease and the

@@ -11,7 +11,7 @@ import (
 // bits record the writes that it misses until it resyncs.
 func (c *Core) leaveCommand() (cmd Leave, ok bool) {
 	for _, cp := range c.replicas {
-		if !cp.inSync() || isComplete(cp) || cp.state == replicaAdmitted || cp.switching || !c.coveredElsewhere(cp, isComplete) {
+		if !cp.inSync() || isComplete(cp) || cp.state == replicaAdmitted || cp.seal.switching || !c.coveredElsewhere(cp, isComplete) {
 			continue
 		}
 		restarted := cp.state == replicaSealed || cp.state == replicaLive
@@ -54,7 +54,7 @@ func (c *Core) markedOut(cmd Leave) {
 		if cp.state == replicaLive {
 			c.lose(cp, errFull)
 		}
-		cp.room.ranOut(c.now)
+		cp.room.ranOut(c.clock.tick)
 		c.SpaceChanged()
 	}
 	c.reportMarkedOut(cp)

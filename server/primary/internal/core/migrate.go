@@ -69,7 +69,7 @@ func (c *Core) advanceMigration() {
 		}
 	}
 	// Reconciliation goes first, unless it may be waiting for the space that the migration frees.
-	if m.phase == migrationIdle && m.due && c.serving && c.handover == handoverNone && c.now >= m.notBefore &&
+	if m.phase == migrationIdle && m.due && c.serving && c.handover == handoverNone && c.clock.tick >= m.notBefore &&
 		(c.reconciliation.finished() || c.short.on) {
 		c.startMigration()
 	}
@@ -83,7 +83,7 @@ func (c *Core) startMigration() {
 	switch {
 	case len(m.plan.Runs) == 0:
 		best, ok = c.nextLeaving()
-		m.due = slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.leaving && cp.runs > 0 })
+		m.due = slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.migration.leaving && cp.runs > 0 })
 	case m.plan.To.IsZero():
 		c.startDrop()
 		return
@@ -91,7 +91,7 @@ func (c *Core) startMigration() {
 		best, ok = c.nextPlanned()
 	}
 	if !ok { // no run has a live source
-		m.notBefore = c.now + resyncBackoff
+		m.notBefore = c.clock.tick + resyncBackoff
 		return
 	}
 	m.was = Run{Index: best}
@@ -120,7 +120,7 @@ func (c *Core) Replaced(run Run, err error) {
 	}
 	// The run no longer needs to migrate, or the plan has changed.
 	if to.IsZero() || c.planned && !m.plan.orders(from, to, run.Index) {
-		m.due, m.phase, m.notBefore = false, migrationIdle, c.now+TickEvery
+		m.due, m.phase, m.notBefore = false, migrationIdle, c.clock.tick+TickEvery
 		c.act(MoveOver{})
 		c.reads.want()
 		return
@@ -169,11 +169,11 @@ func (c *Core) allocateTarget() {
 		c.migrationFailed(fmt.Sprintf("the replica on target disk %s is marked out and must resync first", host.Disk))
 	case host.state != replicaLive && (host.state != replicaSealed || host.recorded), !host.cleanedUp(), to.busy > 0, !host.hasLayout(1):
 	default:
-		to.Member, to.local, to.fenced, to.size, to.state = host.Member, host.local, true, host.size, replicaSealed
-		to.sealed.Incarnation = host.sealed.Incarnation
+		to.Member, to.local, to.seal.fenced, to.size, to.state = host.Member, host.local, true, host.size, replicaSealed
+		to.seal.Incarnation = host.seal.Incarnation
 		to.allocate = call{running: true, life: to.life}
 		to.busy++
-		c.migration.phase, host.hosted = migrationAllocating, true
+		c.migration.phase, host.migration.hosted = migrationAllocating, true
 		c.act(ArriveRun{Copy: to, Run: c.migration.run.Index})
 	}
 }
@@ -236,7 +236,7 @@ func (c *Core) mayDiffer(m *repair, set *replicaSet, off, end int64) bool {
 func (c *Core) migrationCommand() MoveRun {
 	cmd, host := MoveRun{Run: c.migration.run, Stamp: c.migration.to.host.stamp.stored}, c.migration.to.host
 	if !host.recorded {
-		cmd.Members = []Membership{{Disk: host.Disk, In: true, Incarnation: host.sealed.Incarnation, Admitted: c.generation}}
+		cmd.Members = []Membership{{Disk: host.Disk, In: true, Incarnation: host.seal.Incarnation, Admitted: c.generation}}
 	}
 	return cmd
 }
@@ -251,13 +251,13 @@ func (c *Core) migrated(cmd MoveRun) {
 	}
 	c.commitRun(cmd.Run)
 	delete(c.damage.unreadable, cmd.Run.Index)
-	host.unsettled = append(host.unsettled, cmd.Run.Index)
+	host.migration.unsettled = append(host.migration.unsettled, cmd.Run.Index)
 	if to.state == replicaResyncing {
-		to.adopted, to.hostLife = to.life, host.life
+		to.migration.adopted, to.migration.hostLife = to.life, host.life
 	} else {
 		// The guest was lost while MoveRun was pending. Ignore its outstanding results; only a new
 		// seal shows which data it lacks.
-		to.adopted, to.hostLife = to.life-1, host.life-1
+		to.migration.adopted, to.migration.hostLife = to.life-1, host.life-1
 		c.reseal(host)
 	}
 	if from != nil {
@@ -272,13 +272,13 @@ func (c *Core) migrationFailed(why string) {
 	m := &c.migration
 	if m.phase == migrationCopying {
 		c.commitRun(m.was)
-		m.abandonedAt = c.now
+		m.abandonedAt = c.clock.tick
 		if host := m.to.host; host.state >= replicaSealed {
-			host.unsettled, host.since = append(host.unsettled, m.was.Index), c.epoch
+			host.migration.unsettled, host.migration.since = append(host.migration.unsettled, m.was.Index), c.epoch
 		}
 	}
 	if !m.cancelled {
-		m.lastFailure, m.notBefore = why, c.now+resyncBackoff<<min(m.attempts, maxBackoffDoublings)
+		m.lastFailure, m.notBefore = why, c.clock.tick+resyncBackoff<<min(m.attempts, maxBackoffDoublings)
 		m.attempts++
 	}
 	c.endMigration()
@@ -287,7 +287,7 @@ func (c *Core) migrationFailed(why string) {
 func (c *Core) endMigration() {
 	m := &c.migration
 	if to := m.to; to != nil {
-		to.state, to.resync, to.commitPending, to.leaseUntil = replicaUnreachable, nil, false, 0
+		to.state, to.resync, to.commitPending, to.lease.until = replicaUnreachable, nil, false, 0
 		to.life++
 		c.examineSyncing(to)
 	}

@@ -75,8 +75,8 @@ type IO struct {
 // owner returns the replica responsible for an IO, and that replica's life when the IO was sent.
 // For a guest whose migration has since been committed, this is its host.
 func (io *IO) owner() (cp *Copy, life uint64) {
-	if cp = io.Copy; cp != nil && cp.host != nil && cp.adopted == io.life {
-		return cp.host, cp.hostLife
+	if cp = io.Copy; cp != nil && cp.host != nil && cp.migration.adopted == io.life {
+		return cp.host, cp.migration.hostLife
 	}
 	return cp, io.life
 }
@@ -155,7 +155,7 @@ func (c *Core) newOp(cn *Conn, r *block.Request) *Op {
 	op := c.takeOp()
 	op.Req, op.conn, op.window = r, cn, wholeRange(r.Offset, r.Offset+r.Length)
 	op.arrival, op.layout = c.reads.started, c.layouts.committed
-	op.submitted, op.resends, op.charged, op.shared = c.latest, cn.Number > 0, false, false
+	op.submitted, op.resends, op.charged, op.shared = c.clock.latest, cn.Number > 0, false, false
 	op.hurried = false
 	if r.Op != block.OpWrite {
 		c.timed++

@@ -76,7 +76,7 @@ func (c *Core) evaluateIO(io *IO) outcome {
 		if !c.runs.committed(block.RunIndex(io.Offset >> c.runShift)).on(cp.Disk) { // it has moved since
 			return outcomeAgain
 		}
-		cp.refusal.refuses(err, c.now)
+		cp.refusal.refuses(err, c.clock.tick)
 		return outcomeNoSpace
 	case errors.Is(err, block.ErrInvalid), errors.Is(err, block.ErrTooLarge):
 		return outcomeFailed

@@ -15,16 +15,16 @@ import (
 func (c *Core) adoptPlan(mp Map) {
 	m, next := &c.migration, mp.Move
 	if next.From != m.plan.From || next.To != m.plan.To || next.Urgent && !m.plan.Urgent {
-		m.attempts, m.lastFailure, m.notBefore = 0, "", c.now
+		m.attempts, m.lastFailure, m.notBefore = 0, "", c.clock.tick
 		m.checks.held, m.checks.giveUpAt, m.checks.reconciled = nil, 0, false
 	}
 	next.Runs = slices.Clone(next.Runs)
 	c.planned, m.plan, m.due = mp.Planned, next, len(next.Runs) > 0
 	for _, mb := range mp.Members {
 		cp := c.replicaOn(mb.Disk)
-		cp.leaving, cp.leftover = mb.Leaving && !c.planned, mb.Leftover
+		cp.migration.leaving, cp.migration.leftover = mb.Leaving && !c.planned, mb.Leftover
 		cp.room.observe(mb.Full)
-		m.due = m.due || cp.leaving && cp.runs > 0
+		m.due = m.due || cp.migration.leaving && cp.runs > 0
 	}
 	switch m.phase {
 	case migrationIdle, migrationPlacing:
@@ -51,7 +51,7 @@ func (m *Move) pending(set *replicaSet) bool {
 // read per run.
 func (c *Core) strikeOff() {
 	m := &c.migration
-	m.attempts, m.lastFailure, m.notBefore = 0, "", c.now
+	m.attempts, m.lastFailure, m.notBefore = 0, "", c.clock.tick
 	if len(m.plan.Runs) == 0 {
 		return
 	}
@@ -105,7 +105,7 @@ func (c *Core) nextLeaving() (best block.RunIndex, ok bool) {
 	m, fewest := &c.migration, 0
 	for r, set := range c.runs.all() {
 		live := set.sources()
-		if live == 0 || !slices.ContainsFunc(set.replicas, func(cp *Copy) bool { return cp.leaving }) {
+		if live == 0 || !slices.ContainsFunc(set.replicas, func(cp *Copy) bool { return cp.migration.leaving }) {
 			continue
 		}
 		if m.attempts > 0 && r > m.was.Index { // after a failure, the next run may have a target

@@ -49,10 +49,10 @@ func (c *Core) refusalOf(disk block.DiskID) *refusal {
 // noteRefusal records that a disk, or the placement, had no room for an op.
 func (c *Core) noteRefusal(op *Op, disk block.DiskID, err error) {
 	f := c.refusalOf(disk)
-	f.refuses(err, c.now)
+	f.refuses(err, c.clock.tick)
 	f.disk, f.due = disk, c.planned
 	if op.refusal == nil {
-		op.refusedAt = c.now
+		op.refusedAt = c.clock.tick
 	}
 	op.refusal = f
 }
@@ -75,12 +75,12 @@ func (c *Core) givesUp(op *Op) bool {
 	switch {
 	case f == nil || op.Req == nil || c.info.WaitWhenFull:
 		return false
-	case c.now-op.refusedAt >= remedyTimeout:
+	case c.clock.tick-op.refusedAt >= remedyTimeout:
 		return true
 	case op.repair != nil: // the write is being undone or completed
 		return false
 	}
-	return !c.planned || f.advises(RemedyNone, c.now) || f.asking && c.now-f.askedAt >= answerTimeout
+	return !c.planned || f.advises(RemedyNone, c.clock.tick) || f.asking && c.clock.tick-f.askedAt >= answerTimeout
 }
 
 // failRefused fails the parked requests that may wait no longer.
@@ -118,12 +118,12 @@ func (c *Core) refusedRuns(f *refusal) (runs []block.RunIndex) {
 
 // reportRefusal sends a report if one is due and ops still wait.
 func (c *Core) reportRefusal(f *refusal) {
-	if !f.due || f.asking || c.now < f.expires {
+	if !f.due || f.asking || c.clock.tick < f.expires {
 		return
 	}
 	f.due = false
 	if runs := c.refusedRuns(f); len(runs) > 0 {
-		f.asking, f.askedAt = true, c.now
+		f.asking, f.askedAt = true, c.clock.tick
 		c.act(ReportFull{Disk: f.disk, Runs: runs})
 	}
 }
@@ -137,20 +137,20 @@ func (c *Core) FullReported(a ReportFull, remedy Remedy, err error) {
 		remedy = RemedyNone
 	}
 	f := c.refusalOf(a.Disk)
-	f.asking, f.remedy, f.expires = false, remedy, c.now+RetryEvery
+	f.asking, f.remedy, f.expires = false, remedy, c.clock.tick+RetryEvery
 	c.failRefused()
 }
 
 // leavesFull reports whether a working replica is to be marked out because it is full. The primary
 // may know before the planner that another has failed or is full, so it counts the rest too.
 func (c *Core) leavesFull(cp *Copy) bool {
-	if !cp.refusal.advises(RemedyMarkOut, c.now) || !cp.holdsData() || cp.state != replicaLive || cp.leaveRefused {
+	if !cp.refusal.advises(RemedyMarkOut, c.clock.tick) || !cp.holdsData() || cp.state != replicaLive || cp.leaveRefused {
 		return false
 	}
 	return !c.runs.some(func(replicas []*Copy) bool {
 		rest := 0
 		for _, o := range replicas {
-			if o != cp && isCurrent(o) && !o.refusal.recent(c.now) {
+			if o != cp && isCurrent(o) && !o.refusal.recent(c.clock.tick) {
 				rest++
 			}
 		}

@@ -34,49 +34,32 @@ type Copy struct {
 	Tag    any    // reserved for the driver, which sets it before the first Sealed
 
 	state        replicaState
-	sealed       block.Sealed  // the result of the last seal
-	life         uint64        // rises when the replica is lost; older results are ignored
-	busy         int           // outstanding calls of all lives; must be 0 for a seal
-	deferred     bool          // the next attempt waits for the retry interval
-	notBefore    time.Duration // earliest time of the next seal
-	wanted       bool          // an allocation needs this disk
-	sealOutdated bool          // its runs changed during its seal
-	local        bool          // on a disk of this server
-	reconciled   int           // number of its reconciliation; 0 if it still needs one
-	sealedAt     int           // tick at which the last seal began or returned
-	queued       bool          // its seal waits for admission
-	excused      int           // it is congested and does not time out before this tick
-	fenced       bool          // sealed in this generation, which excludes older primaries
-	leaseUntil   time.Duration // expiry of its read lease; 0 if there is none
-	askedAt      time.Duration // when the pending lease was requested
-	attempts     int           // consecutive failed resyncs
-	lastFailure  string        // why the last attempt failed
-	leaveRefused bool          // a Leave was rejected; reset at the next retry
-	resync       *resync       // progress of its resync, or nil
-	checksums    bool          // as its last seal requested
-	switching    bool          // it is being sealed again only to change that
-	leftover     bool          // runs that migrated away must be deleted from its disk
-	leaving      bool          // its runs must migrate, and there is no planner
+	life         uint64  // rises when the replica is lost; older results are ignored
+	busy         int     // outstanding calls of all lives; must be 0 for a seal
+	deferred     bool    // the next attempt waits for the retry interval
+	wanted       bool    // an allocation needs this disk
+	local        bool    // on a disk of this server
+	reconciled   int     // number of its reconciliation; 0 if it still needs one
+	excused      int     // it is congested and does not time out before this tick
+	attempts     int     // consecutive failed resyncs
+	lastFailure  string  // why the last attempt failed
+	leaveRefused bool    // a Leave was rejected; reset at the next retry
+	resync       *resync // progress of its resync, or nil
 	// The target of a migration is a guest: a separate Copy that resyncs the one run. It uses the
 	// Member of its host, the Copy that keeps serving the disk's other runs.
 	guest, host *Copy
-	adopted     uint64           // for a guest, its life when its host adopted the run
-	hostLife    uint64           // the host's life at that time
-	unsettled   []block.RunIndex // migrated runs that the disk must keep or delete
-	since       uint64           // migration epoch in which the last of them left
-	hosted      bool             // it was a migration's target, and may hold a partial run
 	// commitPending means that the replica has caught up and the command that marks it in may be
 	// committed. Until the outcome is known, every acknowledgement requires it.
 	commitPending bool
-	// diskChanged means that the disk's open instance may have ended since the last sync began.
-	diskChanged bool
-	toSync      int // syncs that a clone still waits for
 
-	barrier uint64 // the barrier's number when its last completed sync began
-	refusal refusal
-	room    room
-	layout  keptLayout
-	stamp   keptStamp
+	seal      sealState
+	lease     leaseState
+	sync      syncState
+	migration migrationState
+	refusal   refusal
+	room      room
+	layout    keptLayout
+	stamp     keptStamp
 
 	strandedFor int              // ticks for which it could neither serve nor be marked out
 	lastServed  block.Generation // in which it was last admitted, before this one
@@ -91,25 +74,27 @@ type Copy struct {
 	failed   block.Incarnation // an incarnation that had an I/O error; never trusted again
 	reported bool              // a VolumeBlocked event was sent
 
-	syncing  []*Op // waiters for the running sync
-	nextSync []*Op // waiters for the next sync
-	// earlySync is the write before the last early sync of this life, or 0. That sync is running or
-	// has succeeded.
-	earlySync block.Sequence
+	allocate, grow, clear call
+	requestedSize         int64 // size in the last SealCopy or GrowCopy
 
-	// At most one call of each kind is in flight.
-	sync, allocate, grow, clear, lease, settle call
-	requestedSize                              int64 // size in the last SealCopy or GrowCopy
-
-	// How far the last quiet sync and the last ClearMarks of this life reached. A sync is quiet if
-	// no mutation was running when it began, so it covers all mutations up to then.
-	quiet      progress
-	cleared    progress
-	clearedAll bool // the last ClearMarks included the "behind" bits
+	cleared    progress // of the last ClearMarks
+	clearedAll bool     // the last ClearMarks included the "behind" bits
 }
 
-// call tracks one kind of call to a replica. Its result is ignored if the replica's life has
-// changed.
+// sealState is the last seal of a replica, and the conditions for the next.
+type sealState struct {
+	block.Sealed               // the result of the last seal
+	tick         int           // at which the last seal began or returned
+	notBefore    time.Duration // earliest time of the next seal
+	queued       bool          // the seal waits for admission
+	outdated     bool          // the replica's runs changed during the seal
+	fenced       bool          // sealed in this generation, which excludes older primaries
+	checksums    bool          // as the last seal requested
+	switching    bool          // it is being sealed again only to change that
+}
+
+// call tracks one kind of call to a replica, of which at most one is in flight. Its result is
+// ignored if the replica's life has changed.
 type call struct {
 	running bool
 	life    uint64
@@ -161,7 +146,7 @@ func (cp *Copy) inSync() bool { return cp.recorded && cp.membership.In }
 
 // isComplete reports whether a replica is live and has lost no extents, so it can be a source for
 // all its runs.
-func isComplete(cp *Copy) bool { return cp.state == replicaLive && len(cp.sealed.Lost) == 0 }
+func isComplete(cp *Copy) bool { return cp.state == replicaLive && len(cp.seal.Lost) == 0 }
 
 // holdsData reports whether the replica may hold acknowledged data.
 func (cp *Copy) holdsData() bool { return cp.inSync() && cp.runs > 0 }
@@ -191,30 +176,30 @@ func (cp *Copy) serves(g block.Geometry, off, end int64) bool {
 	if cp.state != replicaLive {
 		return false
 	}
-	if len(cp.sealed.Lost) == 0 {
+	if len(cp.seal.Lost) == 0 {
 		return true
 	}
-	i, _ := slices.BinarySearch(cp.sealed.Lost, g.Extent(off))
-	return i == len(cp.sealed.Lost) || cp.sealed.Lost[i] > g.Extent(end-1)
+	i, _ := slices.BinarySearch(cp.seal.Lost, g.Extent(off))
+	return i == len(cp.seal.Lost) || cp.seal.Lost[i] > g.Extent(end-1)
 }
 
 // advanceReplicas starts the seal, sync, growth or cleanup that each replica needs. Replicas are
 // reconnected even if they are marked out or no request waits for them.
 func (c *Core) advanceReplicas() {
 	for _, cp := range c.replicas {
-		if cp.hosted && cp.state >= replicaSealed && cp.cleanedUp() && cp.guest != c.migration.to {
-			cp.hosted = false
+		if cp.migration.hosted && cp.state >= replicaSealed && cp.cleanedUp() && cp.guest != c.migration.to {
+			cp.migration.hosted = false
 		}
 		switch cp.state {
 		case replicaUnreachable:
-			if cp.busy == 0 && !cp.deferred && c.now >= cp.notBefore &&
-				(cp.recorded || cp.wanted || cp.hosted || cp.guest != nil && cp.guest == c.migration.to) {
-				cp.state, cp.sealOutdated, cp.sealedAt = replicaSealing, false, c.ticks
+			if cp.busy == 0 && !cp.deferred && c.clock.tick >= cp.seal.notBefore &&
+				(cp.recorded || cp.wanted || cp.migration.hosted || cp.guest != nil && cp.guest == c.migration.to) {
+				cp.state, cp.seal.outdated, cp.seal.tick = replicaSealing, false, c.ticks
 				cp.busy++
-				cp.requestedSize, cp.checksums = c.wantedSize, c.info.Checksums
+				cp.requestedSize, cp.seal.checksums = c.wantedSize, c.info.Checksums
 				c.act(SealCopy{Copy: cp, Volume: c.info, Chosen: cp.membership.Chosen, Seal: block.Seal{
 					Generation: c.generation, Admitted: cp.membership.Admitted, Heir: c.sameNode, Size: cp.requestedSize, Born: c.runs.allocatedOn(cp), Moved: c.movedOff(cp),
-					Renew: cp.recorded && !cp.required() && c.coveredElsewhere(cp, isComplete), Checksums: cp.checksums,
+					Renew: cp.recorded && !cp.required() && c.coveredElsewhere(cp, isComplete), Checksums: cp.seal.checksums,
 					Layouts: true, Stamp: cp.stamp.stored,
 				}})
 			}
@@ -223,13 +208,13 @@ func (c *Core) advanceReplicas() {
 		case replicaAdmitted:
 			c.startSync(cp)
 		case replicaResyncing:
-			if len(cp.nextSync) > 0 {
+			if len(cp.sync.next) > 0 {
 				c.startSync(cp)
 			}
 			c.startGrow(cp)
 			c.startCleanup(cp)
 		case replicaLive:
-			if len(cp.nextSync) > 0 || cp.diskChanged || cp.toSync > 0 {
+			if len(cp.sync.next) > 0 || cp.sync.diskChanged || cp.sync.forClone > 0 {
 				c.startSync(cp)
 			}
 			c.startGrow(cp)
@@ -268,7 +253,7 @@ func (c *Core) admitting() bool {
 // nil unless the seal was sent.
 func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 	cp.busy--
-	cp.state, cp.switching = replicaUnreachable, false
+	cp.state, cp.seal.switching = replicaUnreachable, false
 	switch {
 	case errors.Is(err, block.ErrStale):
 		c.depose(err)
@@ -289,20 +274,20 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 	case slices.ContainsFunc(s.Unsettled, func(r block.RunIndex) bool { return c.runs.at(r) < firstSet }):
 		c.closeLink(member)
 		c.unreachable(cp, fmt.Errorf("%w: the disk holds extent groups that are missing from the metadata; the metadata was probably restored from an older backup", block.ErrPrecondition))
-	case cp.sealOutdated: // the seal listed outdated runs; repeat it
+	case cp.seal.outdated: // the seal listed outdated runs; repeat it
 		c.closeLink(member)
 	default:
 		c.dropParked(cp)
-		cp.state, cp.Member, cp.sealed, cp.sealedAt = replicaSealed, member, s, c.ticks
+		cp.state, cp.Member, cp.seal.Sealed, cp.seal.tick = replicaSealed, member, s, c.ticks
 		_, remote := member.(Poster)
-		cp.local, cp.fenced, cp.leaseUntil = !remote, true, 0
-		cp.size, cp.problem, cp.unsettled, cp.since = cp.requestedSize, "", s.Unsettled, 0
-		cp.quiet, cp.cleared = progress{}, progress{}
+		cp.local, cp.seal.fenced, cp.lease.until = !remote, true, 0
+		cp.size, cp.problem, cp.migration.unsettled, cp.migration.since = cp.requestedSize, "", s.Unsettled, 0
+		cp.sync.quiet, cp.cleared = progress{}, progress{}
 		c.layoutSealed(cp)
 		c.confirmStamp(cp, s.Stamp)
 		cp.stamp.rejected = cp.stamp.rejected && cp.rolledBack()
 		// Sealed in this generation, it is no longer the collector's to clean up.
-		cp.hosted = cp.hosted || !cp.recorded && len(s.Unsettled) > 0
+		cp.migration.hosted = cp.migration.hosted || !cp.recorded && len(s.Unsettled) > 0
 		if cp.inSync() && len(s.Lost) > 0 {
 			c.report("ExtentsLost", cp.Disk, "disk %s has no valid record for %s, starting at extent %d; requests to that data are blocked",
 				cp.Disk, text.Count(len(s.Lost), "extent"), s.Lost[0])
@@ -329,14 +314,14 @@ func (c *Core) lose(cp *Copy, err error) {
 	if cp.guest != nil {
 		c.lose(cp.guest, err)
 	}
-	cp.state, cp.resync, cp.commitPending, cp.leaseUntil = replicaUnreachable, nil, c.joinPending(cp), 0
+	cp.state, cp.resync, cp.commitPending, cp.lease.until = replicaUnreachable, nil, c.joinPending(cp), 0
 	cp.life++
-	cp.earlySync = 0
+	cp.sync.lastEarly = 0
 	if cp.host == nil { // a guest shares its host's Member
 		c.closeLink(cp.Member)
 	}
 	if errors.Is(err, block.ErrIO) { // ErrCorrupt concerns only a range
-		cp.failed = cp.sealed.Incarnation
+		cp.failed = cp.seal.Incarnation
 	}
 	cp.problem = err.Error()
 	c.reportUnreachable(cp)
@@ -363,7 +348,7 @@ func (c *Core) closeLink(m Member) {
 }
 
 func (c *Core) reportUnreachable(cp *Copy) {
-	if cp.reported || cp.switching || !cp.holdsData() {
+	if cp.reported || cp.seal.switching || !cp.holdsData() {
 		return
 	}
 	cp.reported = true
@@ -392,9 +377,9 @@ func (c *Core) answered(cp *Copy, k *call, what string, err error) bool {
 	case k.life != cp.life || c.over != nil:
 	case err == nil:
 		return true
-	case errors.Is(err, block.ErrNoSpace) && k != &cp.sync:
+	case errors.Is(err, block.ErrNoSpace) && k != &cp.sync.call:
 		cp.deferred = true
-		cp.refusal.refuses(err, c.now)
+		cp.refusal.refuses(err, c.clock.tick)
 	case errors.Is(err, block.ErrNoSpace): // a failed sync may have dropped written data
 		c.lose(cp, fmt.Errorf("%s: %w: %v", what, block.ErrIO, err))
 	default:

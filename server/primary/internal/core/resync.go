@@ -56,10 +56,10 @@ func (c *Core) resyncFailed(cp *Copy, err error) {
 		return
 	}
 	if errors.Is(err, block.ErrNoSpace) && c.planned && cp.host == nil {
-		cp.room.ranOut(c.now)
+		cp.room.ranOut(c.clock.tick)
 		return
 	}
-	cp.notBefore, cp.lastFailure = c.now+resyncBackoff<<min(cp.attempts, maxBackoffDoublings), err.Error()
+	cp.seal.notBefore, cp.lastFailure = c.clock.tick+resyncBackoff<<min(cp.attempts, maxBackoffDoublings), err.Error()
 	cp.attempts++
 }
 
@@ -80,14 +80,14 @@ func (c *Core) share(a, b *Copy) bool {
 
 // startResync starts a resync if every run of the replica has a source.
 func (c *Core) startResync(cp *Copy) {
-	if cp.waitsForRoom() && !cp.room.expected(c.now) {
+	if cp.waitsForRoom() && !cp.room.expected(c.clock.tick) {
 		return
 	}
 	if !c.coveredElsewhere(cp, isComplete) || !c.serving || cp.resync != nil || !c.knowsRemovals(cp) {
 		return
 	}
 	cp.resync, cp.room.lacking = new(resync), false
-	if len(cp.sealed.Lost) == 0 && !cp.rolledBack() {
+	if len(cp.seal.Lost) == 0 && !cp.rolledBack() {
 		c.mirror(cp)
 		return
 	}
@@ -101,7 +101,7 @@ func (c *Core) runsToRestore(cp *Copy) (runs []block.RunIndex) {
 	if cp.rolledBack() {
 		return c.runs.allocatedOn(cp)
 	}
-	for _, x := range cp.sealed.Lost {
+	for _, x := range cp.seal.Lost {
 		if n := len(runs); n == 0 || runs[n-1] != x.RunOf() {
 			runs = append(runs, x.RunOf())
 		}
@@ -112,7 +112,7 @@ func (c *Core) runsToRestore(cp *Copy) (runs []block.RunIndex) {
 // Restored takes the result of RestoreRuns.
 func (c *Core) Restored(cp *Copy, err error) {
 	if c.answered(cp, &cp.allocate, "restore", err) {
-		cp.sealed.Lost = nil
+		cp.seal.Lost = nil
 		c.mirror(cp)
 	} else if cp.resync != nil { // the disk is full; retry later
 		c.lose(cp, fmt.Errorf("restore: %w", err))
@@ -237,7 +237,7 @@ func (c *Core) joinCommand() Command {
 		case whole && cp.host != nil:
 			return c.migrationCommand()
 		case (whole || cp.state == replicaLive && c.cleanupUnconfirmed(cp)) && cp.cleanedUp():
-			return Join{Membership{Disk: cp.Disk, In: true, Incarnation: cp.sealed.Incarnation, Admitted: c.generation, Stamp: cp.stamp.stored}}
+			return Join{Membership{Disk: cp.Disk, In: true, Incarnation: cp.seal.Incarnation, Admitted: c.generation, Stamp: cp.stamp.stored}}
 		}
 	}
 	return nil

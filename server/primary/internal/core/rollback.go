@@ -12,7 +12,7 @@ import (
 
 // rolledBack reports whether a sealed replica's disk was restored from an older image of itself: it
 // does not know the generation in which it was admitted, or lacks a stamp that it has stored.
-func (cp *Copy) rolledBack() bool { return cp.sealed.Generation < cp.membership.Admitted }
+func (cp *Copy) rolledBack() bool { return cp.seal.Generation < cp.membership.Admitted }
 
 var errRolledBack = fmt.Errorf("%w: the disk was rolled back to an older state", block.ErrPrecondition)
 
@@ -42,7 +42,7 @@ func (c *Core) outranked(cp *Copy) bool {
 			return o.outranks(cp)
 		}
 		// Neither is intact, but both have all flushed writes unless one was rolled back.
-		return !c.intact(cp) && o.state == replicaSealed && !o.rolledBack() && len(o.sealed.Lost) == 0 && o.sealed.Stamp > cp.sealed.Stamp
+		return !c.intact(cp) && o.state == replicaSealed && !o.rolledBack() && len(o.seal.Lost) == 0 && o.seal.Stamp > cp.seal.Stamp
 	})
 }
 
@@ -50,14 +50,14 @@ func (c *Core) outranked(cp *Copy) bool {
 // A disk that was reverted to an idle moment has no unflushed bits, and must not pass for intact.
 func (c *Core) predatesWrites(cp *Copy) bool {
 	return c.info.Stamps && slices.ContainsFunc(c.replicas, func(o *Copy) bool {
-		return o.state == replicaSealed && o.inSync() && !o.rolledBack() && o.sealed.Unflushed && o.sealed.Stamp > cp.sealed.Stamp && c.share(cp, o)
+		return o.state == replicaSealed && o.inSync() && !o.rolledBack() && o.seal.Unflushed && o.seal.Stamp > cp.seal.Stamp && c.share(cp, o)
 	})
 }
 
 // outranks compares an up-to-date replica with one that has restarted. The order is strict, so the
 // best replica of each run stays in. Unflushed bits are the trace of recent writes.
 func (cp *Copy) outranks(restarted *Copy) bool {
-	switch a, b := &cp.sealed, &restarted.sealed; {
+	switch a, b := &cp.seal.Sealed, &restarted.seal.Sealed; {
 	case cp.state != replicaSealed, cp.continuous() && a.Unflushed:
 		return true
 	case a.Stamp != b.Stamp:
@@ -68,7 +68,7 @@ func (cp *Copy) outranks(restarted *Copy) bool {
 }
 
 // continuous reports whether one process has had a sealed replica's disk open since its admission.
-func (cp *Copy) continuous() bool { return cp.sealed.Incarnation == cp.membership.Incarnation }
+func (cp *Copy) continuous() bool { return cp.seal.Incarnation == cp.membership.Incarnation }
 
 // movedOff returns Seal.Moved. The metadata has forgotten a former replica, but a rollback can bring
 // its runs back. Sealed refuses those that are not allocated elsewhere.

@@ -68,7 +68,7 @@ func (c *Core) adoptScrub(s Scrub) {
 		c.reads.want()
 	}
 	s.Damaged = slices.Clone(s.Damaged)
-	k.current, k.reported, k.reportAt = s, s.Offset, c.now+scrubReportEvery
+	k.current, k.reported, k.reportAt = s, s.Offset, c.clock.tick+scrubReportEvery
 	k.survey, k.ahead = nil, nil
 	k.markSafe()
 }
@@ -100,7 +100,7 @@ func (c *Core) advanceScrub() {
 			c.scrubNext()
 		}
 	}
-	if s := k.safe; k.current.ID != 0 && !k.reporting && c.now >= k.reportAt && (s.Done || s.Offset != k.reported) {
+	if s := k.safe; k.current.ID != 0 && !k.reporting && c.clock.tick >= k.reportAt && (s.Done || s.Offset != k.reported) {
 		k.reporting = true
 		c.act(ReportScrub{Scrub: s})
 	}
@@ -128,7 +128,7 @@ func (c *Core) repeatReconciliation() {
 // mayCheck reports whether the replicas can be compared.
 func (c *Core) mayCheck() bool {
 	return c.serving && c.info.Checksums && c.handover == handoverNone && c.reconciliation.finished() && !c.reconciliation.due &&
-		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.switching || cp.state == replicaLive && !cp.checksums })
+		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.seal.switching || cp.state == replicaLive && !cp.seal.checksums })
 }
 
 func (c *Core) scrubNext() {
@@ -155,7 +155,7 @@ func (c *Core) scrubNext() {
 			k.markSafe()
 		}
 	}
-	s.Done, k.reportAt = true, c.now
+	s.Done, k.reportAt = true, c.clock.tick
 	k.markSafe()
 }
 
@@ -240,14 +240,14 @@ func (c *Core) ScrubReported(a ReportScrub, err error) {
 	switch {
 	case a.Scrub.ID != k.current.ID:
 	case err != nil:
-		if k.reportAt = c.now + RetryEvery; errors.Is(err, block.ErrStale) || errors.Is(err, block.ErrNotFound) {
+		if k.reportAt = c.clock.tick + RetryEvery; errors.Is(err, block.ErrStale) || errors.Is(err, block.ErrNotFound) {
 			c.reads.want()
 		}
 	case a.Scrub.Done:
 		k.ended, k.current = a.Scrub.ID, Scrub{}
 	default:
 		if k.reported = a.Scrub.Offset; !k.current.Done {
-			k.reportAt = c.now + scrubReportEvery
+			k.reportAt = c.clock.tick + scrubReportEvery
 		}
 	}
 }
@@ -256,12 +256,12 @@ func (c *Core) ScrubReported(a ReportScrub, err error) {
 // patrol has ended.
 func (c *Core) startPatrol() {
 	k := &c.scrub
-	if c.now < k.patrolAt || len(k.patrol) > 0 {
+	if c.clock.tick < k.patrolAt || len(k.patrol) > 0 {
 		return
 	}
-	k.patrolAt = c.now + PatrolEvery
+	k.patrolAt = c.clock.tick + PatrolEvery
 	for _, cp := range c.replicas {
-		if cp.holdsData() && cp.state == replicaLive && cp.checksums && !c.coveredElsewhere(cp, isComplete) {
+		if cp.holdsData() && cp.state == replicaLive && cp.seal.checksums && !c.coveredElsewhere(cp, isComplete) {
 			cp.busy++
 			c.act(ListStale{Copy: cp})
 		}

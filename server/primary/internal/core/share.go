@@ -81,7 +81,7 @@ func (c *Core) withinShare(op *Op) bool {
 // releaseYielding makes the next yielding request ready, if it may start.
 func (c *Core) releaseYielding() bool {
 	s := &c.sharing
-	op := s.waiting.overdue(c.latest)
+	op := s.waiting.overdue(c.clock.latest)
 	if op == nil && c.count[opYielding] > 0 && s.open() {
 		op = s.waiting.next()
 	}

@@ -23,9 +23,9 @@ func (c *Core) SpaceChanged() {
 // spaceShort notes that a request waits for space.
 func (c *Core) spaceShort(disk block.DiskID) {
 	if s := &c.short; !s.on {
-		*s = shortage{on: true, disk: disk, first: c.now}
+		*s = shortage{on: true, disk: disk, first: c.clock.tick}
 	}
-	c.short.last = c.now
+	c.short.last = c.clock.tick
 }
 
 // reportShortage tells the planner of refusals. It announces a shortage once it has lasted a while,
@@ -42,10 +42,10 @@ func (c *Core) reportShortage() {
 	}
 	waiting := c.waitingForSpace() > 0
 	switch {
-	case waiting && !s.announced && c.now-s.first >= RetryEvery:
+	case waiting && !s.announced && c.clock.tick-s.first >= RetryEvery:
 		s.announced = true
 		c.report("VolumeWaitsForSpace", s.disk, "writes wait for space; free some or add a disk, and they resume automatically")
-	case !waiting && c.now-s.last > 2*RetryEvery:
+	case !waiting && c.clock.tick-s.last > 2*RetryEvery:
 		if s.announced {
 			c.report("VolumeResumed", block.DiskID{}, "writes are no longer blocked by a lack of space")
 		}

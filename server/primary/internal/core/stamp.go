@@ -93,9 +93,9 @@ func (c *Core) tickStamps() {
 		return
 	}
 	s := &c.stamps
-	if (s.written || s.synced) && c.now >= s.nextAt {
+	if (s.written || s.synced) && c.clock.tick >= s.nextAt {
 		s.issue()
-		s.nextAt = c.now + StampEvery
+		s.nextAt = c.clock.tick + StampEvery
 	}
 	c.sendStamps()
 	if s.reporting {

@@ -111,7 +111,7 @@ func (c *Core) diagnose() (problem, remedy string) {
 		if cp.holdsData() && cp.stamp.rejected {
 			return diagnoseRollback(cp)
 		}
-		if !cp.holdsData() || cp.problem == "" || cp.switching {
+		if !cp.holdsData() || cp.problem == "" || cp.seal.switching {
 			continue
 		}
 		problem = fmt.Sprintf("Disk %s is unreachable (%s): all flushes and the writes to its %s are blocked.",
@@ -122,7 +122,7 @@ func (c *Core) diagnose() (problem, remedy string) {
 		return problem, "Bring the disk back online; requests resume automatically."
 	}
 	for _, cp := range c.replicas {
-		if n := len(cp.sealed.Lost); n > 0 && cp.holdsData() {
+		if n := len(cp.seal.Lost); n > 0 && cp.holdsData() {
 			return fmt.Sprintf("Disk %s has no valid record for %s: requests to that data are blocked.", cp.Disk, text.Count(n, "extent")),
 				"Restore the volume from a backup, or detach it."
 		}

@@ -6,6 +6,23 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
+// syncState is a replica's running or last sync, and the reasons for the next.
+type syncState struct {
+	call
+	waiters  []*Op // for the running sync
+	next     []*Op // waiters for the next sync
+	forClone int   // syncs that a clone still waits for
+	// diskChanged means that the disk's open instance may have ended since the last sync began.
+	diskChanged bool
+	// lastEarly is the write before the last early sync of this life, or 0. That sync is running or
+	// has succeeded.
+	lastEarly block.Sequence
+	passed    uint64 // the barrier's number when the last completed sync began
+	// quiet is how far the last quiet sync reached. A sync is quiet if no mutation was running when
+	// it began, so it covers all mutations up to then.
+	quiet progress
+}
+
 // flush starts a FLUSH or blocks it. It covers all writes acknowledged before it arrived, on any
 // connection: they are already on the replicas, and the syncs that it relies on start later than
 // they completed there.
@@ -68,10 +85,10 @@ func (c *Core) awaitSyncs(op *Op) {
 
 // syncFor adds an op to the waiters for the replica's next sync.
 func (cp *Copy) syncFor(op *Op) {
-	if n := len(cp.nextSync); n > 0 && cp.nextSync[n-1] == op {
+	if n := len(cp.sync.next); n > 0 && cp.sync.next[n-1] == op {
 		return // already added for an earlier stretch
 	}
-	cp.nextSync = append(cp.nextSync, op)
+	cp.sync.next = append(cp.sync.next, op)
 	op.pending++
 }
 
@@ -85,7 +102,7 @@ func (c *Core) synced(op *Op) {
 	}
 }
 
-// startSync starts a sync for the ops in nextSync, unless one is already running.
+// startSync starts a sync for the ops in sync.next, unless one is already running.
 func (c *Core) startSync(cp *Copy) {
 	if !cp.sync.running {
 		c.beginSync(cp)
@@ -95,29 +112,29 @@ func (c *Core) startSync(cp *Copy) {
 
 // beginSync records the start of a sync.
 func (c *Core) beginSync(cp *Copy) {
-	cp.diskChanged = false
-	cp.syncing, cp.nextSync = cp.nextSync, cp.syncing[:0]
-	cp.sync = call{running: true, life: cp.life, upto: c.sequence, covers: c.mutating == 0, barrier: c.barrier.number}
+	cp.sync.diskChanged = false
+	cp.sync.waiters, cp.sync.next = cp.sync.next, cp.sync.waiters[:0]
+	cp.sync.call = call{running: true, life: cp.life, upto: c.sequence, covers: c.mutating == 0, barrier: c.barrier.number}
 	cp.busy++
 }
 
 // Synced takes the result of SyncCopy, or of a sync that the driver chained to a write.
 func (c *Core) Synced(cp *Copy, err error) {
-	if !c.answered(cp, &cp.sync, "sync", err) {
+	if !c.answered(cp, &cp.sync.call, "sync", err) {
 		return
 	}
-	cp.toSync, cp.barrier = max(0, cp.toSync-1), cp.sync.barrier
-	c.stamps.synced = c.stamps.synced || cp.sync.upto > 0 && !cp.quiet.reached(cp.sync.upto)
+	cp.sync.forClone, cp.sync.passed = max(0, cp.sync.forClone-1), cp.sync.barrier
+	c.stamps.synced = c.stamps.synced || cp.sync.upto > 0 && !cp.sync.quiet.reached(cp.sync.upto)
 	if cp.sync.covers {
-		cp.quiet = progress{cp.sync.upto, true}
+		cp.sync.quiet = progress{cp.sync.upto, true}
 	}
-	for i, op := range cp.syncing {
-		cp.syncing[i] = nil
+	for i, op := range cp.sync.waiters {
+		cp.sync.waiters[i] = nil
 		if op.pending--; op.pending == 0 {
 			c.synced(op)
 		}
 	}
-	cp.syncing = cp.syncing[:0]
+	cp.sync.waiters = cp.sync.waiters[:0]
 	switch {
 	case cp.state == replicaAdmitted:
 		c.live(cp)
@@ -128,15 +145,15 @@ func (c *Core) Synced(cp *Copy, err error) {
 
 // examineSyncing schedules all ops that wait for a replica's syncs to be examined again.
 func (c *Core) examineSyncing(cp *Copy) {
-	for len(cp.syncing)+len(cp.nextSync) > 0 {
-		c.setState(append(cp.syncing, cp.nextSync...)[0], opReady)
+	for len(cp.sync.waiters)+len(cp.sync.next) > 0 {
+		c.setState(append(cp.sync.waiters, cp.sync.next...)[0], opReady)
 	}
 }
 
 // unsync removes an op from the sync waiters of all replicas.
 func (c *Core) unsync(op *Op) {
 	for _, cp := range c.replicas {
-		for _, list := range []*[]*Op{&cp.syncing, &cp.nextSync} {
+		for _, list := range []*[]*Op{&cp.sync.waiters, &cp.sync.next} {
 			if i := slices.Index(*list, op); i >= 0 {
 				*list = slices.Delete(*list, i, i+1)
 			}

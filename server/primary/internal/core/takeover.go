@@ -12,7 +12,7 @@ const takeoverWaitTicks = 25
 
 // intact reports whether a sealed replica has all data that was acknowledged or read.
 func (c *Core) intact(cp *Copy) bool {
-	return cp.state == replicaSealed && len(cp.sealed.Lost) == 0 && !cp.rolledBack() && !c.mayLack(cp)
+	return cp.state == replicaSealed && len(cp.seal.Lost) == 0 && !cp.rolledBack() && !c.mayLack(cp)
 }
 
 // coveredElsewhere reports whether every run of cp is also on another in-sync replica that
@@ -40,7 +40,7 @@ func (c *Core) takeover() Takeover {
 
 // upToDate reports whether a replica has all acknowledged data and is live or about to be.
 func (c *Core) upToDate(cp *Copy) bool {
-	return (cp.state == replicaLive || cp.state == replicaAdmitted) && len(cp.sealed.Lost) == 0 || c.intact(cp)
+	return (cp.state == replicaLive || cp.state == replicaAdmitted) && len(cp.seal.Lost) == 0 || c.intact(cp)
 }
 
 // shouldMarkOut reports whether a takeover marks a replica out: because others have more data or,
@@ -56,7 +56,7 @@ func (c *Core) shouldMarkOut(cp *Copy) bool {
 	case c.coveredElsewhere(cp, c.intact):
 		return true
 	}
-	sealed := func(o *Copy) bool { return o.state == replicaSealed && !o.rolledBack() && len(o.sealed.Lost) == 0 }
+	sealed := func(o *Copy) bool { return o.state == replicaSealed && !o.rolledBack() && len(o.seal.Lost) == 0 }
 	return !sealed(cp) && c.coveredElsewhere(cp, sealed)
 }
 
@@ -73,7 +73,7 @@ func (c *Core) memberList() []Membership {
 		case c.shouldMarkOut(cp):
 			m.In = false
 		case cp.state == replicaSealed && !cp.rolledBack():
-			m = Membership{Disk: cp.Disk, In: true, Incarnation: cp.sealed.Incarnation, Admitted: c.generation, Moved: m.Moved}
+			m = Membership{Disk: cp.Disk, In: true, Incarnation: cp.seal.Incarnation, Admitted: c.generation, Moved: m.Moved}
 		}
 		list = append(list, m)
 	}
@@ -89,7 +89,7 @@ func (c *Core) takeoverDue() bool {
 		switch {
 		case !cp.inSync():
 		case cp.state == replicaSealed && !cp.rolledBack():
-			if c.mayHaveLost(cp) && c.needsUnreachable(cp) && c.ticks-cp.sealedAt < takeoverWaitTicks {
+			if c.mayHaveLost(cp) && c.needsUnreachable(cp) && c.ticks-cp.seal.tick < takeoverWaitTicks {
 				return false
 			}
 			due = true
@@ -157,8 +157,8 @@ func (c *Core) shares(cp *Copy) bool {
 // restarted since it was admitted, and it has unflushed or lost extents, or missed recent writes. A
 // replica without committed runs has no data to lose.
 func (c *Core) mayLack(cp *Copy) bool {
-	return cp.runs > 0 && cp.sealed.Incarnation.Since(cp.membership.Incarnation) == block.Rebooted &&
-		(cp.sealed.Unflushed || len(cp.sealed.Lost) > 0 || c.predatesWrites(cp))
+	return cp.runs > 0 && cp.seal.Incarnation.Since(cp.membership.Incarnation) == block.Rebooted &&
+		(cp.seal.Unflushed || len(cp.seal.Lost) > 0 || c.predatesWrites(cp))
 }
 
 // mayHaveLost reports whether that loss may include data that was acknowledged or read. On a

@@ -67,8 +67,8 @@ func (c *Core) withinLimits(op *Op) bool {
 	case op.charged:
 	case t.limits == block.Limits{}:
 		op.charged = true
-	case c.count[opThrottled] == 0 && c.latest >= t.paidUntil():
-		t.charge(c.latest, op)
+	case c.count[opThrottled] == 0 && c.clock.latest >= t.paidUntil():
+		t.charge(c.clock.latest, op)
 	}
 	return op.charged
 }
@@ -77,11 +77,11 @@ func (c *Core) withinLimits(op *Op) bool {
 // charged: its debt would outlast the overload and keep the volume below its limits.
 func (c *Core) releaseThrottled() bool {
 	t := &c.throttle
-	op := t.waiting.overdue(c.latest)
+	op := t.waiting.overdue(c.clock.latest)
 	switch {
-	case c.count[opThrottled] > 0 && c.latest >= t.paidUntil():
+	case c.count[opThrottled] > 0 && c.clock.latest >= t.paidUntil():
 		op = t.waiting.next()
-		t.charge(c.latest, op)
+		t.charge(c.clock.latest, op)
 	case op != nil:
 		op.charged = true
 		t.overruns++
@@ -96,7 +96,7 @@ func (c *Core) releaseThrottled() bool {
 func (c *Core) countThrottled() {
 	t := &c.throttle
 	if t.wasHeld {
-		t.waited += c.latest - t.waitingAt
+		t.waited += c.clock.latest - t.waitingAt
 	}
-	t.waitingAt, t.wasHeld = c.latest, c.count[opThrottled] > 0
+	t.waitingAt, t.wasHeld = c.clock.latest, c.count[opThrottled] > 0
 }

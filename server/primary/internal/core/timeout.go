@@ -57,7 +57,7 @@ func (c *Core) checkTimeouts() {
 			blame(cp)
 		}
 		// Such a seal is local: a remote one would have failed by now.
-		if cp.state == replicaSealing && !cp.queued && c.ticks-cp.sealedAt >= LongTicks {
+		if cp.state == replicaSealing && !cp.seal.queued && c.ticks-cp.seal.tick >= LongTicks {
 			c.hung = true
 		}
 	}
@@ -98,14 +98,14 @@ func (op *Op) doneAt(off int64) bool {
 // stamp or layout record is not a failure while another replica's is slow too.
 func (c *Core) hangs(cp *Copy) bool {
 	long := false
-	for _, k := range []*call{&cp.allocate, &cp.grow, &cp.clear, &cp.lease, &cp.settle, &cp.stamp.call, &cp.layout.call, &cp.sync} {
+	for _, k := range []*call{&cp.allocate, &cp.grow, &cp.clear, &cp.lease.call, &cp.migration.cleanup, &cp.stamp.call, &cp.layout.call, &cp.sync.call} {
 		if !k.running {
 			k.ticks = 0
 			continue
 		}
 		k.ticks++
 		record := k == &cp.layout.call || k == &cp.stamp.call
-		others := (k == &cp.sync || record) && slices.ContainsFunc(c.replicas, func(o *Copy) bool {
+		others := (k == &cp.sync.call || record) && slices.ContainsFunc(c.replicas, func(o *Copy) bool {
 			return o != cp && (o.sync.late() || record && (o.layout.call.late() || o.stamp.call.late()))
 		})
 		long = long || k.ticks >= LongTicks && !others && !c.excuses(cp, k.ticks)

@@ -72,7 +72,7 @@ func (c *Core) advanceVerification() {
 			}
 			k.held[k.current.survey.run], k.why, m.dropping = true, why, m.dropping[:len(m.dropping)-1]
 		}
-		if n := len(m.dropping); n == MaxRunsPerBirth || n > 0 && c.now >= k.batchEnds || !c.verifyNext() {
+		if n := len(m.dropping); n == MaxRunsPerBirth || n > 0 && c.clock.tick >= k.batchEnds || !c.verifyNext() {
 			c.endBatch()
 			return
 		}
@@ -110,7 +110,7 @@ func (v *verification) add(a Check, r *CheckResult) {
 func (c *Core) objection(v *verification) string {
 	k, from := &c.migration.checks, c.migration.from.Disk
 	if v.mayBeIntact && k.giveUpAt == 0 {
-		k.giveUpAt, k.waitsFor = c.now+lastCopyWait, v.survey.run
+		k.giveUpAt, k.waitsFor = c.clock.tick+lastCopyWait, v.survey.run
 	} else if !v.mayBeIntact && v.survey.run == k.waitsFor {
 		k.giveUpAt = 0
 	}
@@ -120,7 +120,7 @@ func (c *Core) objection(v *verification) string {
 			v.conflicts[0].Offset, from)
 	case v.full != nil:
 		return fmt.Sprintf("disk %s has no room to repair its replica, so the one on disk %s is kept", v.full.Disk, from)
-	case v.mayBeIntact && c.now < k.giveUpAt:
+	case v.mayBeIntact && c.clock.tick < k.giveUpAt:
 		return fmt.Sprintf("extent group %d has damaged blocks whose last copy may be on disk %s, which cannot be read; the drop waits for up to %.0f minutes",
 			v.survey.run, from, lastCopyWait.Minutes())
 	}
@@ -137,7 +137,7 @@ func (c *Core) endBatch() {
 		m.checks.held = nil
 		c.migrationFailed(m.checks.why)
 	default:
-		m.notBefore = c.now + RetryEvery
+		m.notBefore = c.clock.tick + RetryEvery
 		c.endMigration()
 	}
 }
