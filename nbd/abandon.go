@@ -98,7 +98,7 @@ func (c *conn) abandon() {
 			c.replies.put(r.taken)
 		}
 		r.taken, r.abandoned = 0, true
-		c.move.waiting = append(c.move.waiting, again)
+		c.moving.waiting = append(c.moving.waiting, again)
 	}
 	c.lent, c.busy = lent{abandoned: c.lent.abandoned + 1}, 0
 	c.room.Broadcast()

@@ -90,7 +90,7 @@ type conn struct {
 	dev       block.Device // nil if none is open
 	busy      int          // outstanding calls and requests on dev
 	lent      lent         // see abandon.go
-	move      moveState    // see handover.go
+	moving    moveState    // see handover.go
 	failover  failover     // see failover.go
 	role      readerRole   // see reader_handoff.go
 	first     *request

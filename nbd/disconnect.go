@@ -17,7 +17,7 @@ func (c *conn) awaitRequests() {
 		c.room.Broadcast()
 	})
 	defer timer.Stop()
-	for (c.busy > 0 || c.move.active) && !stalled && !c.shutdown {
+	for (c.busy > 0 || c.moving.active) && !stalled && !c.shutdown {
 		before := c.busy
 		if c.room.Wait(); c.busy < before {
 			timer.Reset(c.srv.cfg.StallTimeout)

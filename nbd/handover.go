@@ -31,7 +31,7 @@ var errChanged = fmt.Errorf("nbd: the reopened export differs from the one negot
 func (c *conn) use() (dev block.Device, device int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for c.move.active && c.reason == nil {
+	for c.moving.active && c.reason == nil {
 		c.room.Wait()
 	}
 	if c.reason != nil {
@@ -48,7 +48,7 @@ func (c *conn) used(device int) {
 
 // release drops n references to the Device. Called with mu held.
 func (c *conn) release(n int) {
-	if c.busy -= n; c.busy == 0 && c.move.active || c.parting {
+	if c.busy -= n; c.busy == 0 && c.moving.active || c.parting {
 		c.room.Broadcast()
 	}
 }
@@ -70,7 +70,7 @@ var _ relaywire.Stream = (*conn)(nil)
 func (c *conn) Reopen() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.transmitting() && c.reason == nil && !c.move.active {
+	if c.transmitting() && c.reason == nil && !c.moving.active {
 		c.startMove()
 	}
 }
@@ -88,7 +88,7 @@ func (c *conn) notify(err error) {
 func (c *conn) finalDevice() block.Device {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for c.move.active {
+	for c.moving.active {
 		c.room.Wait()
 	}
 	return c.dev
@@ -109,16 +109,16 @@ func (c *conn) cameBack(r *request) bool {
 		// Release the buffer, or another read could wait for this one's memory.
 		c.releaseMemory(r)
 	}
-	c.move.waiting = append(c.move.waiting, r)
+	c.moving.waiting = append(c.moving.waiting, r)
 	c.startMove()
 	return true
 }
 
 // startMove tells the mover to replace the current Device. Called with mu held.
 func (c *conn) startMove() {
-	c.move.again = true
-	if !c.move.active {
-		c.move.active = true
+	c.moving.again = true
+	if !c.moving.active {
+		c.moving.active = true
 		c.srv.running.Go(c.move)
 	}
 }
@@ -126,7 +126,7 @@ func (c *conn) startMove() {
 // setAside queues the reader's batch for the next Device. Called with mu held.
 func (c *conn) setAside(batch []*block.Request) {
 	for _, r := range batch {
-		c.move.waiting = append(c.move.waiting, c.own(r))
+		c.moving.waiting = append(c.moving.waiting, c.own(r))
 	}
 }
 
@@ -224,10 +224,10 @@ func (c *conn) openWhileConnected(timeout time.Duration) (block.Device, error) {
 func (c *conn) resume(dev block.Device) (moved bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.dev, c.move.again = dev, false
-	slices.SortFunc(c.move.waiting, func(a, b *request) int { return cmp.Compare(a.turn, b.turn) })
-	for len(c.move.waiting) > 0 && c.reason == nil && !c.move.again {
-		if c.info.Resends && c.srv.now()-time.Duration(c.move.waiting[0].Start) > holdUpLimit {
+	c.dev, c.moving.again = dev, false
+	slices.SortFunc(c.moving.waiting, func(a, b *request) int { return cmp.Compare(a.turn, b.turn) })
+	for len(c.moving.waiting) > 0 && c.reason == nil && !c.moving.again {
+		if c.info.Resends && c.srv.now()-time.Duration(c.moving.waiting[0].Start) > holdUpLimit {
 			// The client may have resent it on another connection.
 			c.halt(errHeldUp, true)
 			break
@@ -239,29 +239,29 @@ func (c *conn) resume(dev block.Device) (moved bool) {
 		c.mu.Lock()
 		c.endCall(device)
 	}
-	if c.move.again && c.reason == nil {
+	if c.moving.again && c.reason == nil {
 		return true
 	}
 	c.dropWaiting()
-	c.move.active = false
+	c.moving.active = false
 	c.room.Broadcast()
 	return false
 }
 
 // dropWaiting fails the queued requests of a closing connection. Called with mu held.
 func (c *conn) dropWaiting() {
-	for _, r := range c.move.waiting {
+	for _, r := range c.moving.waiting {
 		r.Err = errShutdown
 		c.queue(r)
 	}
 	c.wakeWriter()
-	c.move.waiting = nil
+	c.moving.waiting = nil
 }
 
 // next takes a batch of queued requests. Called with mu held.
 func (c *conn) next() (batch []*block.Request) {
 	bytes := int64(0)
-	for _, r := range c.move.waiting[:min(len(c.move.waiting), maxBatch)] {
+	for _, r := range c.moving.waiting[:min(len(c.moving.waiting), maxBatch)] {
 		if batch = append(batch, &r.Request); r.Op == block.OpRead || r.Op == block.OpWrite {
 			bytes += r.Length
 		}
@@ -269,6 +269,6 @@ func (c *conn) next() (batch []*block.Request) {
 			break
 		}
 	}
-	c.move.waiting = c.move.waiting[len(batch):]
+	c.moving.waiting = c.moving.waiting[len(batch):]
 	return batch
 }

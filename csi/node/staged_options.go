@@ -12,8 +12,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// stagedOptions holds the options that a volume was staged with, in <StateDir>/<volume id>.json. It is
-// written before the mount and removed after the detach, and serves only to compare a repeated
+// stagedOptions holds the options that a volume was staged with, in <StateDir>/<volume id>.json. It
+// is written before the mount and removed after the detach, and serves only to compare a repeated
 // stage. It has no secrets, because options that could hold one are rejected.
 type stagedOptions struct {
 	Staging string   `json:"staging"`

@@ -49,9 +49,9 @@ func (m *Manager) find(ctx context.Context, id block.VolumeID) ([]found, error) 
 	return all, nil
 }
 
-// awaitConnects waits until no CONNECT for the volume is in progress. The driver creates the device even
-// if the caller has timed out or was killed. It handles one call at a time, so a reply to a probe
-// proves that earlier calls have finished.
+// awaitConnects waits until no CONNECT for the volume is in progress. The driver creates the device
+// even if the caller has timed out or was killed. It handles one call at a time, so a reply to a
+// probe proves that earlier calls have finished.
 func (m *Manager) awaitConnects(ctx context.Context, id block.VolumeID) error {
 	kept, err := m.state.of(id)
 	if err != nil {
@@ -245,8 +245,8 @@ var errNoAnswer = fmt.Errorf("%w: the metadata service has not answered yet", bl
 // errAsked means that the next metadata query is not due yet.
 var errAsked = fmt.Errorf("%w: waiting before the next query to the metadata service", block.ErrUnavailable)
 
-// getBriefly is get for callers that can proceed without the answer. It waits briefly, and only for a
-// query that it started.
+// getBriefly is get, for callers that can proceed without the answer. It waits briefly, and only
+// for a query that it started.
 func (q *inquiry) getBriefly(ctx context.Context) (Attachment, error) {
 	if q.answer != nil {
 		return q.get(ctx, 0)

@@ -31,14 +31,14 @@ func TestB029ServerKilled(t *testing.T) {
 		r.two.Kill()
 		d := r.attach(m, v)
 		l := r.load(d.Index)
-		here, exists := r.one, r.two
+		here, there := r.one, r.two
 		const outage = 2 * time.Second
 		for i := range 20 {
 			time.Sleep(timer + rand.N(time.Second)) // one outage at a time
 			here.Kill()
 			time.Sleep(rand.N(outage))
 			if i%2 == 1 {
-				here, exists = exists, here
+				here, there = there, here
 			}
 			here.Serve()
 			eventually(t, "connected", 2*time.Second, func() bool { return health(m, v) == "connected" })

@@ -124,9 +124,9 @@ func taken(all []SocketInfo) (sum uint64) {
 	return sum
 }
 
-// stallDetector detects stalled receivers: sockets with data that the driver does not read. Before Linux
-// 7.0, a workqueue that cannot create threads quickly enough gives all of a device's receivers to
-// one thread, which never reaches the second.
+// stallDetector detects stalled receivers: sockets with data that the driver does not read. Before
+// Linux 7.0, a workqueue that cannot create threads quickly enough gives all of a device's
+// receivers to one thread, which never reaches the second.
 type stallDetector struct {
 	taken []uint64
 	since []time.Time // since when taken is unchanged despite unread data

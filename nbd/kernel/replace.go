@@ -56,8 +56,8 @@ func (m *Manager) replaceSockets(ctx context.Context, r *record, elsewhere bool)
 	return m.move(ctx, r)
 }
 
-// checkReconnect returns an error if a reconnect would probably leave a working device without sockets.
-// It tests the certificate and kernel TLS with one more connection of the current session.
+// checkReconnect returns an error if a reconnect would probably leave a working device without
+// sockets. It tests the certificate and kernel TLS with one more connection of the current session.
 func (m *Manager) checkReconnect(ctx context.Context, r *record, needsPrimary bool) error {
 	policy, err := m.policy().forSession(r)
 	if err != nil {

@@ -155,7 +155,8 @@ func (k *supervisor) silent(r *record) (yes bool) {
 	return yes && k.w.m.cfg.Kernel.InFlight(r.Index) > 0
 }
 
-// disconnectFailed disconnects a permanently failed device. It does not wait for a zombie's last close.
+// disconnectFailed disconnects a permanently failed device. It does not wait for a zombie's last
+// close.
 func (k *supervisor) disconnectFailed(ctx context.Context, d found) error {
 	if !d.zombie {
 		return k.refuse(ctx, d, d.rec.Refused)
@@ -207,7 +208,8 @@ func (k *supervisor) claim(ctx context.Context, d found) error {
 	return k.w.m.repair(ctx, d.rec, false)
 }
 
-// checkMetadata runs a device's metadata check if it is due. alive means that its sockets are alive.
+// checkMetadata runs a device's metadata check if it is due. alive means that its sockets are
+// alive.
 func (k *supervisor) checkMetadata(ctx context.Context, d found, alive bool) error {
 	m, due := k.w.m, false
 	m.conditions.with(d.Backend, func(c *memory) { due = !time.Now().Before(c.nextCheck) })
@@ -246,8 +248,8 @@ func (k *supervisor) scheduleCheck(d found) {
 	k.w.m.conditions.with(d.Backend, func(c *memory) { c.nextCheck = time.Now().Add(checkEvery*2/3 + rand.N(checkEvery*2/3)) })
 }
 
-// handleFailure interprets a failed reconnect. Only the metadata service can make a failure permanent;
-// without its answer the device waits.
+// handleFailure interprets a failed reconnect. Only the metadata service can make a failure
+// permanent; without its answer the device waits.
 func (k *supervisor) handleFailure(ctx context.Context, d found, failure error) error {
 	if exists, err := k.w.m.exists(d.rec); err != nil || !exists {
 		return err // nil: it is gone

@@ -130,7 +130,7 @@ func (s *tcpSocket) negotiate(ctx context.Context, t client.Target) (client.Expo
 // ID implements Socket.
 func (s *tcpSocket) ID() SocketID { return s.id }
 
-// configure configures the connection to survive silence. An idle connection closes only when the peer
+// configure lets the connection survive silence. An idle connection closes only when the peer
 // is gone; with requests pending, the driver's own timeout applies.
 func (s *tcpSocket) configure() error {
 	slow := net.KeepAliveConfig{Enable: true, Idle: 30 * time.Second, Interval: 10 * time.Second, Count: 6}

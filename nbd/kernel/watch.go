@@ -60,9 +60,9 @@ func (m *Manager) Moved(id block.VolumeID) {
 	}
 }
 
-// detectSilence detects unresponsive servers before the driver's request timeout (T) expires. The driver
-// would only resend the request on another silent socket, where it would wait another T after that
-// socket is destroyed.
+// detectSilence detects unresponsive servers before the driver's request timeout (T) expires. The
+// driver would only resend the request on another silent socket, where it would wait another T
+// after that socket is destroyed.
 func (w *watch) detectSilence(ctx context.Context) {
 	tick := time.NewTicker(silenceCheckEvery)
 	defer tick.Stop()
@@ -168,8 +168,8 @@ func (w *watch) scan(ctx context.Context, touched map[int]bool) error {
 	return nil
 }
 
-// inspect checks one device, starts a supervisor if needed, and adds it to connected if its record says
-// so.
+// inspect checks one device, starts a supervisor if needed, and adds it to connected if its record
+// says so.
 func (w *watch) inspect(ctx context.Context, p Place, connected map[string]*record) error {
 	i, ours := ParseBackend(p.Backend)
 	if !ours || !p.Configured {
@@ -194,8 +194,8 @@ func (w *watch) publish(connected map[string]*record) {
 	w.connected = connected
 }
 
-// superviseLeftovers starts supervisors for records without a device, which remain after a disconnect or
-// an interrupted attach.
+// superviseLeftovers starts supervisors for records without a device, which remain after a
+// disconnect or an interrupted attach.
 func (w *watch) superviseLeftovers(ctx context.Context, present map[string]bool) error {
 	kept, err := w.m.state.list("")
 	if err != nil {

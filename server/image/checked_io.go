@@ -111,7 +111,7 @@ func (i *Image) merged(w *block.IO, off int64) (e entry, err error) {
 }
 
 // change calls apply, which changes the data in a prepared range of whole blocks, and then record
-// for each of its pages. If apply fails, the checksums become doubted instead. sparse is as for
+// for each of its pages. If apply fails, the checksums become uncertain instead. sparse is as for
 // sums.each. It returns the condemned blocks that are no longer so, for persistHealed.
 func (i *Image) change(off, end int64, sparse bool, apply func() error, record func(*cachedPage)) (healed []int64, err error) {
 	failure := apply()
@@ -121,7 +121,7 @@ func (i *Image) change(off, end int64, sparse bool, apply func() error, record f
 			return nil
 		}
 		before := p.condemnedIn(off, end)
-		if len(before) > 0 { // or a power cut could leave the bad content under a doubted checksum
+		if len(before) > 0 { // or a power cut could leave the bad content under an uncertain checksum
 			i.index.completed.Add(1)
 			if err := i.sync(); err != nil {
 				return err

@@ -123,7 +123,8 @@ func (i *Image) checkpoint(which selection) error {
 	return x.commitCheckpoint(plan)
 }
 
-// clearIdleStaleBits clears the stale bits of idle extents. On a full disk they stay set, which is safe.
+// clearIdleStaleBits clears the stale bits of idle extents. On a full disk they stay set, which is
+// safe.
 func (i *Image) clearIdleStaleBits() error {
 	if err := i.checkpoint(idleExtents); !errors.Is(err, block.ErrNoSpace) {
 		return err
@@ -131,7 +132,7 @@ func (i *Image) clearIdleStaleBits() error {
 	return nil
 }
 
-// touch loads pages, which makes those in doubt dirty.
+// touch loads pages, which makes the uncertain ones dirty.
 func (s *sums) touch(numbers []int64) error {
 	for _, n := range numbers {
 		p, err := s.disk.cache.pin(s, n, true)

@@ -14,8 +14,8 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// clone is a snapshot or clone of an image. Until it is complete, it consists of this in-memory state
-// and a temporary directory, which the next open of the disk removes.
+// clone is an attempt to create a snapshot or clone of an image. Until it is complete, it consists
+// of this in-memory state and a temporary directory, which the next open of the disk removes.
 type clone struct {
 	block.Cut
 	dir     string        // in volumes/
@@ -44,8 +44,8 @@ type cloneGroup struct {
 	coverage           // of the extents whose checksums are reflinked
 }
 
-// pendingRegions returns the pending regions of e, which must be reflinked before they change. Called with
-// index.mu held; c may be nil.
+// pendingRegions returns the pending regions of e, which must be reflinked before they change.
+// Called with index.mu held; c may be nil.
 func (c *clone) pendingRegions(e block.ExtentIndex) uint64 {
 	if c == nil || int(e/slotsPerPage) >= len(c.groups) || c.groups[e/slotsPerPage] == nil {
 		return 0
@@ -208,7 +208,8 @@ func (i *Image) give(e block.ExtentIndex, regions uint64) {
 	}
 }
 
-// cloneRegion reflinks a region if c is in progress and the region is pending. Called with c.turn held.
+// cloneRegion reflinks a region if c is in progress and the region is pending. Called with c.turn
+// held.
 func (i *Image) cloneRegion(c *clone, e block.ExtentIndex, region int) {
 	x := &i.index
 	x.mu.Lock()

@@ -23,8 +23,8 @@ func (d *Disk) Err() error {
 // errSync marks a failed sync, after which even ErrNoSpace means lost data.
 var errSync = errors.New("sync failed")
 
-// failUnlessFull handles a failed write or sync. A write that ran out of space only returns its error (each
-// block is old or new); any other failure ends the instance.
+// failUnlessFull handles a failed write or sync. A write that ran out of space only returns its
+// error (each block is old or new); any other failure ends the instance.
 func (d *Disk) failUnlessFull(err error) error {
 	if errors.Is(err, block.ErrNoSpace) && !errors.Is(err, errSync) {
 		_, _ = d.space.refresh() // the estimate was too high
@@ -33,7 +33,8 @@ func (d *Disk) failUnlessFull(err error) error {
 	return d.fail(err)
 }
 
-// failOnIOError applies failUnlessFull only to ErrIO, for operations that can also fail on a healthy device.
+// failOnIOError applies failUnlessFull only to ErrIO, for operations that can also fail on a
+// healthy device.
 func (d *Disk) failOnIOError(err error) error {
 	if errors.Is(err, block.ErrIO) {
 		return d.failUnlessFull(err)
@@ -59,8 +60,8 @@ func (d *Disk) fail(cause error) error {
 	return d.Err()
 }
 
-// noteReadError records a read error. The instance continues, but its file is removed, so that the next
-// process cannot assume that no data was lost.
+// noteReadError records a read error. The instance continues, but its file is removed, so that the
+// next process cannot assume that no data was lost.
 func (d *Disk) noteReadError(cause error) {
 	if d.readErrors.Add(1) == 1 {
 		d.log.Error("a read failed; after a restart this disk is treated as if the machine had rebooted", "disk_id", d.name, "err", cause)

@@ -158,7 +158,7 @@ const (
 	arriving
 	// summed means that the extent was never written without checksums.
 	summed
-	// suspect means that a crash has put checksums in doubt, in regions that are marked behind.
+	// suspect means that a crash has made checksums uncertain, in regions that are marked behind.
 	suspect
 
 	knownFlags = present | written | arriving | summed | suspect

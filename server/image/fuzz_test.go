@@ -38,7 +38,7 @@ func FuzzDecodeHeader(f *testing.F) {
 
 func FuzzDecodeRecord(f *testing.F) {
 	var p, q [slotSize]byte
-	s := slot{counter: 7, extent: 5, flags: present | written, born: 2, behind: 1, unflushed: 3}
+	s := slot{counter: 7, extent: 5, flags: present | written, allocatedAt: 2, behind: 1, unflushed: 3}
 	s.encode(p[:])
 	s.counter++
 	s.encode(q[:])

@@ -96,7 +96,7 @@ func (i *Image) close(sync bool) (err error) {
 	return err
 }
 
-// syncForClose makes the data and the checksums durable, so that the next open doubts none. It
+// syncForClose makes the data and the checksums durable, so that the next open trusts them all. It
 // withdraws the spare bits, which the next open could not tell from the others.
 func (i *Image) syncForClose() error {
 	if err := i.enter(); err != nil {

@@ -20,8 +20,8 @@ type instance struct {
 	path string  // empty: there is no file, and every open is a new instance
 	dir  vfs.Dir // of path; nil if it could not be opened in time
 	uuid block.UUID
-	// cacheUntrusted means that an instance ended during this boot, possibly after a failed sync, so the
-	// page cache may hold data that the device lacks.
+	// cacheUntrusted means that an instance ended during this boot, possibly after a failed sync,
+	// so the page cache may hold data that the device lacks.
 	cacheUntrusted bool
 	once           sync.Once
 	removal        chan error  // receives the result of the removal; nil before end

@@ -8,8 +8,8 @@ import (
 )
 
 // ReadBlocks fills p with the whole blocks at off, which must lie within present extents, and
-// describes each in found, without a hash. It judges them as a server would after opening the image.
-// A block that the device cannot read is Unreadable, and zeros in p.
+// describes each in found, without a hash. It classifies them as a server would after opening the
+// image. A block that the device cannot read is Unreadable, and zeros in p.
 func (i *OfflineImage) ReadBlocks(p []byte, off int64, found []block.Inspected) {
 	_, failed := i.img.ReadAt(p, off)
 	for n := range found[:len(p)/grain] {

@@ -44,8 +44,8 @@ func (i *Image) Status(dst []block.Status, off, length int64, limit int) ([]bloc
 	return dst, nil
 }
 
-// mayBeHole reports whether Status may call a block a hole. One whose checksum is in doubt counts as
-// data, so that the next scrub or resync visits it and settles the doubt.
+// mayBeHole reports whether Status may call a block a hole. One whose checksum is uncertain counts
+// as data, so that the next scrub or resync visits it and resolves it.
 func mayBeHole(c block.Condition) bool { return c == block.Good || c == block.Unchecked }
 
 // piece returns the end of the hole or data range at off.

@@ -280,7 +280,7 @@ func (c *sumCache) evict(p *cachedPage) error {
 var pageCopies = sync.Pool{New: func() any { return new(sumPage) }}
 
 // writeBack writes a dirty page that is not being written. If expendable is set and the disk is
-// full, the stored page becomes doubted, so that this one can be dropped. Called with mu held,
+// full, the stored page becomes uncertain, so that this one can be dropped. Called with mu held,
 // which it releases meanwhile.
 func (c *sumCache) writeBack(p *cachedPage, expendable bool) error {
 	content := pageCopies.Get().(*sumPage)

@@ -7,7 +7,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// This file has the index's knowledge of which checksums exist, and which a crash has put in doubt.
+// This file has the index's knowledge of which checksums exist, and which a crash has made
+// uncertain.
 
 // coverage describes the checksums of an index group. Unlike the records, it stays in memory.
 // Guarded by index.mu.
@@ -16,7 +17,8 @@ type coverage struct {
 	stored [slotsPerPage]uint32 // slot.paged, including the pages that are not synced yet
 }
 
-// uncertainty lists the stored pages of an extent that may be outdated or torn. Guarded by index.mu.
+// uncertainty lists the stored pages of an extent that may be outdated or torn. Guarded by
+// index.mu.
 type uncertainty struct {
 	regions uint64 // in which data may have changed
 	pages   [(maxExtentPages + 63) / 64]uint64
@@ -97,7 +99,7 @@ type origin struct {
 	stored    bool
 	blank     sumState // of all its blocks, if it is not stored
 	uncertain bool
-	regions   uint64 // whose checksums are in doubt
+	regions   uint64 // whose checksums are uncertain
 }
 
 func (x *index) origin(page int64) (o origin) {
@@ -147,7 +149,7 @@ func (x *index) covered(r *record) bool {
 
 func (s *slot) hasSums() bool { return s.flags&summed != 0 || s.stale != 0 || s.paged != 0 }
 
-// uncertainPages lists an extent's pages that are in doubt. Called with mu held.
+// uncertainPages lists an extent's pages that are uncertain. Called with mu held.
 func (x *index) uncertainPages(e block.ExtentIndex) (pages []int64) {
 	d := x.uncertain[e]
 	for n := int64(0); d != nil && n < x.layout.perExtent; n++ {
@@ -158,7 +160,7 @@ func (x *index) uncertainPages(e block.ExtentIndex) (pages []int64) {
 	return pages
 }
 
-// someUncertainPages lists the pages in doubt, in order, until it has at least limit.
+// someUncertainPages lists the uncertain pages, in order, until it has at least limit.
 func (x *index) someUncertainPages(limit int) (pages []int64) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -170,14 +172,14 @@ func (x *index) someUncertainPages(limit int) (pages []int64) {
 	return pages
 }
 
-// Suspect reports whether a crash has left checksums in doubt, in regions that are marked behind.
+// Suspect reports whether a crash has left checksums uncertain, in regions that are marked behind.
 func (i *Image) Suspect() bool {
 	found := false
 	i.index.each(func(r *record) { found = found || r.flags&suspect != 0 })
 	return found
 }
 
-// Stale lists, in order, the regions whose checksums a crash would put in doubt now.
+// Stale lists, in order, the regions whose checksums a crash would make uncertain now.
 func (i *Image) Stale() (list []block.ExtentMarks) {
 	i.index.each(func(r *record) {
 		if regions := r.stale & r.behind; regions != 0 && i.index.present(r.extent) {

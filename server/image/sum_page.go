@@ -49,7 +49,7 @@ type entry struct {
 
 func (e entry) condemned() bool { return e.state >= condemned }
 
-// condition judges a block whose content has the given checksum.
+// condition classifies a block whose content has the given checksum.
 func (e entry) condition(sum uint32) block.Condition {
 	switch matches := sum == e.sum; {
 	case matches && (e.state == trusted || e.state == condemned):

@@ -271,7 +271,7 @@ func TestFailedUnshareDoesNotFailTheWrite(t *testing.T) {
 				l.write(120, 1, 2)
 				l.expect(unshares)
 				ok(t, l.image.Sync())
-				if uncertain := l.disk.Counters().ReadErrors > 0; uncertain != (cause == "eio") {
+				if noted := l.disk.Counters().ReadErrors > 0; noted != (cause == "eio") {
 					t.Errorf("doubted: %v", uncertain)
 				}
 			})

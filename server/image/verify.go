@@ -44,8 +44,8 @@ func (p *cachedPage) withSums(data []byte, off int64, f func(at int64, sum uint3
 	return ok
 }
 
-// classify returns the condition of the block at off, and counts a corrupt one once. Called with the
-// cache's lock held.
+// classify returns the condition of the block at off, and counts a corrupt one once. Called with
+// the cache's lock held.
 func (p *cachedPage) classify(off int64, sum uint32) block.Condition {
 	n := p.slot(off)
 	found := p.data.get(n).condition(sum)
@@ -92,8 +92,8 @@ func (p *cachedPage) entries(off, end int64, f func(at int64, e entry)) {
 	})
 }
 
-// markUncertain records that the block at off may have changed. A block that is known to be bad stays so.
-// Called like put.
+// markUncertain records that the block at off may have changed. A block that is known to be bad
+// stays so. Called like put.
 func (p *cachedPage) markUncertain(off int64, e entry) {
 	if e.state == trusted && !p.isNoticed(p.slot(off)) {
 		p.put(off, entry{e.sum, uncertain})

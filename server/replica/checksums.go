@@ -36,7 +36,7 @@ func (c *Copy) Resolve(_ context.Context, g block.Generation, verdicts []block.V
 	return c.noteSpace(img.Resolve(verdicts))
 }
 
-// Stale lists, in order, the regions whose checksums a crash would put in doubt now.
+// Stale lists, in order, the regions whose checksums a crash would make uncertain now.
 func (c *Copy) Stale(_ context.Context, g block.Generation) ([]block.ExtentMarks, error) {
 	img, err := c.enter(g)
 	if err != nil {

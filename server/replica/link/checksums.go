@@ -53,7 +53,7 @@ func (c *Client) Resolve(ctx context.Context, g block.Generation, verdicts []blo
 	return err
 }
 
-// Stale lists the regions whose checksums a crash would put in doubt now.
+// Stale lists the regions whose checksums a crash would make uncertain now.
 func (c *Client) Stale(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error) {
 	answer, err := c.verify(ctx, request{op: opStale, generation: g}, nil)
 	if err != nil {

@@ -43,8 +43,8 @@ func (c *conn) storeLayout(j *job) error {
 	return replica.StoreLayout(c.ctx, j.generation, l) // nil if it is empty or of a newer version
 }
 
-// putCloneDescription appends a clone's description to the payload of its request, as whole words: the
-// text, padding, and the text's length.
+// putCloneDescription appends a clone's description to the payload of its request, as whole words:
+// the text, padding, and the text's length.
 func putCloneDescription(p []byte, text string) []byte {
 	p = append(append(p, text...), make([]byte, -len(text)&3)...)
 	return le.AppendUint32(p, uint32(len(text)))

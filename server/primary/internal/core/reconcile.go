@@ -52,8 +52,8 @@ func (c *Core) advanceReconciliation() {
 	}
 }
 
-// toReconcile lists the live in-sync replicas that share runs with others or have uncertain checksums,
-// and reports whether any of them is not yet reconciled.
+// toReconcile lists the live in-sync replicas that share runs with others or have uncertain
+// checksums, and reports whether any of them is not yet reconciled.
 func (c *Core) toReconcile() (all []*Copy, needed bool) {
 	for _, cp := range c.replicas {
 		switch {

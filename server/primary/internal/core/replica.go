@@ -223,8 +223,8 @@ func (c *Core) advanceReplicas() {
 	}
 }
 
-// advanceSealed decides the next step for a sealed replica. One that was admitted in this generation
-// and has not restarted since needs no new takeover.
+// advanceSealed decides the next step for a sealed replica. One that was admitted in this
+// generation and has not restarted since needs no new takeover.
 func (c *Core) advanceSealed(cp *Copy) {
 	m := &cp.membership
 	switch {
