@@ -115,6 +115,8 @@ func readEvidence(dir vfs.Dir, disk block.DiskID, h header) block.Evidence {
 
 // ReadEvidence reads the layout record in the directory of an image that is not open. It writes
 // nothing. It fails only if head.idx has no valid header.
+//
+// Deprecated: only the simulator needs it.
 func ReadEvidence(dir vfs.Dir, disk block.DiskID) (block.Evidence, error) {
 	f, err := dir.Open(indexFile, vfs.ReadOnly)
 	if err != nil {

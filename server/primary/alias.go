@@ -10,6 +10,8 @@ import (
 // These names are defined, and documented in full, in internal/core.
 
 // The state machine and its view of requests, connections and replicas.
+//
+// Deprecated: only the simulator needs them outside this package.
 type (
 	// Core is the state machine of one volume under one grant.
 	Core = core.Core
@@ -65,6 +67,8 @@ type (
 	Scrub = core.Scrub
 	// ReplicaStamp says that a replica has stored a stamp.
 	ReplicaStamp = core.ReplicaStamp
+	// ReportStamps is the argument of a StampReporter: the stamps of a volume's replicas.
+	ReportStamps = core.ReportStamps
 	// Remedy is the planner's answer to a full disk.
 	Remedy = core.Remedy
 	// Membership is the metadata record of one replica.
@@ -108,6 +112,8 @@ type (
 )
 
 // Actions that a Core asks of its driver.
+//
+// Deprecated: only the simulator needs them outside this package.
 type (
 	// Action is one of the actions below.
 	Action = core.Action
@@ -155,8 +161,6 @@ type (
 	StoreLayout = core.StoreLayout
 	// StoreStamp raises a replica's stamp.
 	StoreStamp = core.StoreStamp
-	// ReportStamps records the stamps of a volume's replicas in the metadata.
-	ReportStamps = core.ReportStamps
 	// HangUp closes the link to a remote replica.
 	HangUp = core.HangUp
 	// Place asks where to allocate extent groups.
@@ -207,10 +211,14 @@ const (
 )
 
 // MaxRunsPerBirth is the largest number of extent groups in one allocation.
+//
+// Deprecated: only the simulator needs it outside this package.
 const MaxRunsPerBirth = core.MaxRunsPerBirth
 
 // NewCore returns the state machine for a new grant. m is the map that came with the grant, before
 // is the map read before the grant was requested, and now is the time on the clock of Core.Tick.
+//
+// Deprecated: only the simulator needs it outside this package.
 func NewCore(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	return core.New(g, m, now, before)
 }

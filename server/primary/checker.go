@@ -11,6 +11,8 @@ import (
 )
 
 // CheckCall is one call to a replica that a Checker needs.
+//
+// Deprecated: only the simulator needs it outside this package.
 type CheckCall struct {
 	Copy *Copy
 	Kind CheckCallKind
@@ -18,9 +20,13 @@ type CheckCall struct {
 }
 
 // CheckCallKind says what a CheckCall does.
+//
+// Deprecated: only the simulator needs it outside this package.
 type CheckCallKind uint8
 
 // The kinds of calls.
+//
+// Deprecated: only the simulator needs them outside this package.
 const (
 	CheckInspects CheckCallKind = iota
 	CheckResolves
@@ -31,6 +37,8 @@ const (
 // Checker carries out a Check, one MiB at a time. It leaves the scheduling of its calls to its
 // user, which repeats: call Next, run the calls, and report each error to Failed. It is not safe
 // for concurrent use, but the calls of one batch may run concurrently.
+//
+// Deprecated: only the simulator needs it outside this package.
 type Checker struct {
 	Check
 	generation block.Generation
@@ -47,6 +55,8 @@ type Checker struct {
 
 // NewChecker returns the Checker of a Check in generation g. seed should be random. It uses buffer,
 // of block.MaxFill bytes, until it has ended.
+//
+// Deprecated: only the simulator needs it outside this package.
 func NewChecker(a Check, g block.Generation, seed uint64, buffer []byte) *Checker {
 	k := &Checker{Check: a, generation: g, seed: seed, buffer: buffer, replicas: slices.Clone(a.Sources), end: a.Offset}
 	for _, cp := range a.Targets {

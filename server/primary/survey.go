@@ -12,6 +12,9 @@ import (
 // surveyEntries limits the descriptors that a survey asks for at a time.
 const surveyEntries = 4096
 
+// The arguments and results of FindData.
+//
+// Deprecated: only the simulator needs them outside this package.
 type (
 	// Survey asks replicas which regions of an extent group may hold data.
 	Survey = core.Survey
@@ -36,6 +39,8 @@ func (v *volume) survey(a Survey) {
 // FindData carries out a Survey on one replica. It relies on Member.Status, which reports a hole only
 // where the checksums expect zeros. After an error, the rest of the range counts as data: the repairs
 // that visit it deal with the cause.
+//
+// Deprecated: only the simulator needs it outside this package.
 func FindData(ctx context.Context, a Survey, g block.Generation, m Member) (data Regions) {
 	first, region, end := a.Geometry.Extent(a.Offset), a.Geometry.RegionSize(), a.Offset+a.Length
 	add := func(from, to int64) {

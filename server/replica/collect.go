@@ -43,6 +43,8 @@ func (s *Store) collectLoop(ctx context.Context, sl *slot) {
 }
 
 // CollectNow runs one garbage collection pass over all disks. Run does this periodically.
+//
+// Deprecated: only the simulator needs it.
 func (s *Store) CollectNow(ctx context.Context) {
 	s.mu.Lock()
 	slots := slices.Clone(s.slots)

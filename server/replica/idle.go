@@ -30,6 +30,8 @@ func (s *Store) closeIdleLoop(ctx context.Context, sl *slot) {
 
 // CloseIdle closes, on all disks, the images that no primary uses and that were not looked up
 // since the previous call. Run does this periodically.
+//
+// Deprecated: only the simulator needs it.
 func (s *Store) CloseIdle() {
 	for _, d := range s.online() {
 		s.closeIdle(d)
