@@ -32,6 +32,12 @@ type Client interface {
 	Relayed() bool
 }
 
+var (
+	_ Client          = (*conn)(nil)
+	_ TLSClient       = (*conn)(nil)
+	_ block.Resumable = (*conn)(nil)
+)
+
 // RemoteAddr implements Client.
 func (c *conn) RemoteAddr() net.Addr {
 	if c.client != nil {

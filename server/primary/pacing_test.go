@@ -1,10 +1,12 @@
 package primary
 
 import (
+	"context"
 	"slices"
 	"testing"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/internal/pace"
 )
 
 func TestDisksAreBusyWhileClientsUseThem(t *testing.T) {
@@ -35,4 +37,42 @@ func TestRebuildDoesNotWaitForOtherMigrations(t *testing.T) {
 	eventually(t, "the replica is rebuilt", func() bool {
 		return r.read(func(m *Map) bool { return slices.Contains(m.Runs[0].Disks, to) })
 	})
+}
+
+// digestLog is a Member that records the length of each comparison. Its content is all zeros.
+type digestLog struct {
+	Member
+	lengths []int64
+}
+
+func (m *digestLog) Digest(_ context.Context, _ block.Generation, _ uint64, _, length int64, _ []uint64) error {
+	m.lengths = append(m.lengths, length)
+	return nil
+}
+
+func TestSteadyRepairUsesSmallPiecesWhileClientsAreActive(t *testing.T) {
+	const length = 2*contendedPiece + block.DigestBlock
+	whole, pieces := []int64{length}, []int64{contendedPiece, contendedPiece, block.DigestBlock}
+	for name, test := range map[string]struct {
+		busy, paced, yielding bool
+		want                  []int64
+	}{
+		"contended":       {busy: true, paced: true, want: pieces},
+		"idle clients":    {paced: true, want: whole},
+		"urgent":          {busy: true, want: whole},
+		"yielding stream": {busy: true, paced: true, yielding: true, want: whole},
+	} {
+		t.Run(name, func(t *testing.T) {
+			v := &volume{m: new(Manager), ctx: t.Context(), core: new(Core)}
+			source := new(digestLog)
+			a := Equalise{
+				From: &Copy{Member: source}, To: &Copy{Member: new(digestLog)},
+				Length: length, Paced: test.paced, MayBeSlow: test.yielding,
+			}
+			v.m.streamTo(a.To.Disk, false).Wait(t.Context(), pace.Step{Bytes: length, Busy: test.busy})
+			if _, _, err := v.repair(a); err != nil || !slices.Equal(source.lengths, test.want) {
+				t.Errorf("compared %v, want %v; error: %v", source.lengths, test.want, err)
+			}
+		})
+	}
 }

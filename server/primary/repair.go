@@ -57,7 +57,7 @@ func (v *volume) repair(a Equalise) (copied int64, of *Copy, err error) {
 func (v *volume) repairStep(a Equalise, off, length int64) (copied int64, of *Copy, err error) {
 	defer v.m.repairSlot(a.From.Disk, a.To.Disk)()
 	// The target of a migration is empty, so a comparison would only read the source twice.
-	if a.Resyncs() && a.Migrates() {
+	if a.Migrates() && a.Resyncs() {
 		if copied, of, err = v.fillRange(a, off, length); !errors.Is(err, block.ErrUnsupported) {
 			return copied, of, err
 		}

@@ -10,6 +10,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
+var _ ExtentMapper = (*osFile)(nil)
+
 // The kernel's struct fiemap with room for some extents (linux/fiemap.h).
 type fiemap struct {
 	start, length           uint64

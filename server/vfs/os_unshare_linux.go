@@ -12,6 +12,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
+var _ Unsharer = (*osFile)(nil)
+
 // unshareSupport says how well a kernel implements FALLOC_FL_UNSHARE_RANGE.
 type unshareSupport uint8
 

@@ -66,9 +66,14 @@ func (o *output) send(conn net.Conn) error {
 	return err
 }
 
+// tryWriter is a connection that can write without blocking.
+type tryWriter interface{ TryWrite(p []byte) int }
+
+var _, _ tryWriter = (*socket.Conn)(nil), (*socket.TLSConn)(nil)
+
 // trySend is a non-blocking send. If it returns false, send must write the remainder.
 func (o *output) trySend(conn net.Conn) bool {
-	c, ok := conn.(interface{ TryWrite(p []byte) int })
+	c, ok := conn.(tryWriter)
 	if !ok || len(o.pieces) > 0 {
 		return false
 	}
