@@ -6,7 +6,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A failed Device returns its requests only when its disk does. See DESIGN.md, A hung Device.
+// A failed Device returns its requests only when its disk does. See RELAY.md, A hung Device.
 
 // abandonTime is how long the mover waits for a failed Device before it resends without it.
 const abandonTime = time.Second

@@ -9,7 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A plain client's connection outlives the failure of its primary: see DESIGN.md, Failover. The
+// A plain client's connection outlives the failure of its primary: see RELAY.md, Failover. The
 // mover (handover.go) reopens the volume and resends; this file decides when that is safe.
 
 var errCannotResume = fmt.Errorf("%w: the primary failed, and the new one runs an older version that cannot accept resent requests safely",

@@ -253,7 +253,7 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 
 // Disconnect implements block.Device. It half-closes the connection. The primary reads the
 // remaining requests, drops unstarted ones, answers the rest and then closes. For a frozen primary,
-// see "Relay" in nbd/DESIGN.md.
+// see "Relay" in nbd/RELAY.md.
 func (d *device) Disconnect() {
 	late := time.AfterFunc(closeTime, func() { _ = d.conn.tcp.Close() })
 	defer late.Stop()

@@ -20,7 +20,7 @@ import (
 
 const (
 	greetTime = time.Second // for a server's greeting; detects a frozen server
-	// Timeout for the primary to accept a kernel device's requests; see nbd/DESIGN.md.
+	// Timeout for the primary to accept a kernel device's requests; see nbd/RELAY.md.
 	wireTime = 500 * time.Millisecond
 
 	// The pause between two tries to open a volume, and the time limit of one try to reopen it.

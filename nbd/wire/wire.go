@@ -20,7 +20,7 @@ const (
 	OptStructuredReply = uint32(8)
 	OptListMetaContext = uint32(9)
 	OptSetMetaContext  = uint32(10)
-	// OptRelay is a Gabion extension used between servers; see nbd/DESIGN.md.
+	// OptRelay is a Gabion extension used between servers; see nbd/RELAY.md.
 	OptRelay = uint32(0x67620001)
 
 	RepMetaContext = uint32(4)
@@ -82,7 +82,7 @@ const (
 	EOVERFLOW = uint32(75)
 	ENOTSUP   = uint32(95)
 	ESHUTDOWN = uint32(108)
-	EREMOTE   = uint32(66) // only from one server to another: see the server's DESIGN.md
+	EREMOTE   = uint32(66) // only from one server to another: see the server's RELAY.md
 )
 
 // Sizes in bytes.

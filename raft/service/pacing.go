@@ -23,7 +23,7 @@ const (
 )
 
 // copying is the leader's knowledge of background copying and of the clients that it must yield to.
-// See "Pacing" in server/primary/DESIGN.md. The zero value is empty.
+// See "Pacing" in server/primary/LOAD.md. The zero value is empty.
 type copying struct {
 	mu       sync.Mutex
 	reserved time.Time                           // the end of the last slice handed out

@@ -2,7 +2,7 @@ package block
 
 // Attempt identifies one opening of a volume for a plain client's connection. The server that holds
 // the connection opens the volume again when the primary fails, and resends unanswered requests.
-// See "Failover" in nbd/DESIGN.md. The zero Attempt stands for a connection that never resends.
+// See "Failover" in nbd/RELAY.md. The zero Attempt stands for a connection that never resends.
 type Attempt struct {
 	Stream UUID   // random; the same in all attempts of one client connection
 	Number uint64 // rises with every attempt of the stream, from 1

@@ -12,7 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// The number of relatives that one fill reads, however large the family is; see DESIGN.md.
+// The number of relatives that one fill reads, however large the family is; see CLONES.md.
 const (
 	nearRelatives   = 8 // the first in the caller's order
 	provenRelatives = 4 // the distant ones that most recently had blocks which the near ones lacked

@@ -12,7 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-// The simulator counts the state transitions listed in server/primary/DESIGN.md (replicas) and
+// The simulator counts the state transitions listed in server/primary/REPLICAS.md (replicas) and
 // raft/metadata/DESIGN.md (replica records, volumes, extent groups), so that a test can tell which
 // ones random runs never reach.
 

@@ -1,5 +1,5 @@
 // Package relaywire encodes Gabion's additions to the NBD handshake. The layouts are in
-// nbd/DESIGN.md, under "Failover".
+// nbd/RELAY.md, under "Failover".
 package relaywire
 
 import (

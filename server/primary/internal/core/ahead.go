@@ -8,7 +8,7 @@ import (
 )
 
 // This file decides which runs are allocated ahead of their first writes. They only ever join a
-// batch that a write waits for. See "Allocating ahead" in server/primary/DESIGN.md.
+// batch that a write waits for. See "Allocating ahead" in server/primary/COMMANDS.md.
 
 const (
 	burstGap     = time.Second // without an allocation, after which a burst has ended

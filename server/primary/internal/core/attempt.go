@@ -7,7 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// The primary's part in the failover of a plain client: see "Failover" in nbd/DESIGN.md. A stream
+// The primary's part in the failover of a plain client: see "Failover" in nbd/RELAY.md. A stream
 // is known only through its listed connections, so nothing is remembered once they are drained.
 
 // sameStream reports whether two connections are attempts for the same client connection.

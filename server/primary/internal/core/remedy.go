@@ -8,7 +8,7 @@ import (
 )
 
 // This file asks the planner what to do about a full disk. See "Full disks" in
-// server/primary/DESIGN.md.
+// server/primary/REPLICAS.md.
 
 // Limits on how long a write waits if the on-full policy is to fail it.
 const (

@@ -13,7 +13,7 @@ const (
 )
 
 // share bounds a volume's data in flight, tightly while other volumes use its disks. See "Sharing a
-// disk" in server/primary/DESIGN.md.
+// disk" in server/primary/LOAD.md.
 type share struct {
 	on       bool
 	inFlight int64  // bytes of the running and syncing requests that started in this round

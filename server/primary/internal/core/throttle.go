@@ -9,7 +9,7 @@ import (
 // burstTime is the burst allowance: a volume saves up unused limits for this long.
 const burstTime = 500 * time.Millisecond
 
-// throttle enforces a volume's rate limits. See "Rate limits" in server/primary/DESIGN.md.
+// throttle enforces a volume's rate limits. See "Rate limits" in server/primary/LOAD.md.
 type throttle struct {
 	limits          block.Limits
 	requests, bytes bucket
