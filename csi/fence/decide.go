@@ -41,15 +41,15 @@ type sight struct {
 type step int
 
 const (
-	rest    step = iota
-	wait         // for the reason given
-	mark         // annotate the node for fencing
-	shutOut      // revoke its attachments, then taint it
-	forget       // remove the annotation
-	release      // lift the fence from a recovered node
+	rest     step = iota
+	postpone      // for the reason given
+	mark          // annotate the node for fencing
+	shutOut       // revoke its attachments, then taint it
+	forget        // remove the annotation
+	release       // lift the fence from a recovered node
 )
 
-// decide implements the state table in DESIGN.md. With wait, it also returns the reason.
+// decide implements the state table in DESIGN.md. With postpone, it also returns the reason.
 func decide(s sight) (step, string) {
 	tainted := slices.ContainsFunc(s.node.Spec.Taints, isTaint)
 	switch s.node.Metadata.Annotations[Annotation] {
@@ -76,10 +76,10 @@ func (s sight) died() (step, string) {
 	case s.node.Ready().Status != kube.Unknown || s.silent < s.grace || len(ours) == 0:
 		return rest, ""
 	case s.widespread:
-		return wait, "Kubernetes has lost contact with more than half of its nodes. The nodes are unlikely to be the " +
+		return postpone, "Kubernetes has lost contact with more than half of its nodes. The nodes are unlikely to be the " +
 			"cause, so none is fenced: check the control plane and its network."
 	case len(others) > 0:
-		return wait, fmt.Sprintf("The node is not fenced, because it also has volumes that Gabion cannot revoke: %s. Make sure "+
+		return postpone, fmt.Sprintf("The node is not fenced, because it also has volumes that Gabion cannot revoke: %s. Make sure "+
 			"that the machine is off, then run: kubectl taint node %s %s=%s:%s", some(others), s.node.Metadata.Name, Taint.Key, Taint.Value, Taint.Effect)
 	}
 	return mark, ""
@@ -93,7 +93,7 @@ func (s sight) returned() (step, string) {
 	left = append(left, s.attached...)
 	slices.Sort(left)
 	if left = slices.Compact(left); len(left) > 0 {
-		return wait, fmt.Sprintf("The node is back, but stays out of service while it has volumes from before it was fenced: %s. "+
+		return postpone, fmt.Sprintf("The node is back, but stays out of service while it has volumes from before it was fenced: %s. "+
 			"If this persists, delete the pods on it that use them.", some(left))
 	}
 	return release, ""

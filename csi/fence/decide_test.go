@@ -45,8 +45,8 @@ func TestDecide(t *testing.T) {
 		"never reported":                   {sight{node: kube.Node{}, silent: grace}, rest, ""},
 		"dead without a volume":            {sight{node: nodeAs("", false, kube.Unknown), silent: grace}, rest, ""},
 		"dead with another driver's":       {sight{node: nodeAs("", false, kube.Unknown, theirs), silent: grace}, rest, ""},
-		"dead with another driver's, too":  {sight{node: nodeAs("", false, kube.Unknown, ours, theirs), silent: grace}, wait, theirs},
-		"most are silent":                  {sight{node: nodeAs("", false, kube.Unknown, ours), silent: grace, widespread: true}, wait, "control plane"},
+		"dead with another driver's, too":  {sight{node: nodeAs("", false, kube.Unknown, ours, theirs), silent: grace}, postpone, theirs},
+		"most are silent":                  {sight{node: nodeAs("", false, kube.Unknown, ours), silent: grace, widespread: true}, postpone, "control plane"},
 		"tainted by hand":                  {sight{node: nodeAs("", true, kube.Unknown, ours), silent: grace}, rest, ""},
 
 		"being fenced":                      {sight{node: nodeAs(revoking, false, kube.Unknown, ours)}, shutOut, ""},
@@ -56,14 +56,14 @@ func TestDecide(t *testing.T) {
 		"out of service":                    {sight{node: nodeAs(outOfService, true, kube.Unknown)}, rest, ""},
 		"out of service, taint gone":        {sight{node: nodeAs(outOfService, false, kube.Unknown)}, forget, ""},
 		"back, kubelet not ready":           {sight{node: nodeAs(outOfService, true, "False")}, rest, ""},
-		"back, to be detached":              {sight{node: nodeAs(outOfService, true, kube.True, ours)}, wait, "3b241101"},
-		"back, still mounted":               {sight{node: using}, wait, "3b241101"},
-		"back, storage has an attachment":   {sight{node: nodeAs(outOfService, true, kube.True), attached: []string{"v7"}}, wait, "v7"},
+		"back, to be detached":              {sight{node: nodeAs(outOfService, true, kube.True, ours)}, postpone, "3b241101"},
+		"back, still mounted":               {sight{node: using}, postpone, "3b241101"},
+		"back, storage has an attachment":   {sight{node: nodeAs(outOfService, true, kube.True), attached: []string{"v7"}}, postpone, "v7"},
 		"back and clean":                    {sight{node: nodeAs(outOfService, true, kube.True)}, release, ""},
 		"back and clean but for a stranger": {sight{node: nodeAs(outOfService, true, kube.True, theirs)}, release, ""},
 	} {
 		c.grace = grace
-		if got, why := decide(c.sight); got != c.want || !strings.Contains(why, c.says) || (why != "") != (got == wait) {
+		if got, why := decide(c.sight); got != c.want || !strings.Contains(why, c.says) || (why != "") != (got == postpone) {
 			t.Errorf("%s: step %d, %q", name, got, why)
 		}
 	}

@@ -189,7 +189,7 @@ func (f *Fencer) see(ctx context.Context, s sight) error {
 	}
 	n := s.node
 	switch next, why := decide(s); next {
-	case wait:
+	case postpone:
 		f.say(ctx, n, kube.Warning, "FencingWaits", why)
 	case mark:
 		if _, err := f.attachments(ctx, n); err != nil {

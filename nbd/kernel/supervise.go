@@ -47,7 +47,7 @@ func (k *supervisor) run(ctx context.Context) {
 	}
 }
 
-// logError logs an error when it changes, and periodically while it persists.
+// logError reports an error when it changes, and periodically while it persists.
 func (k *supervisor) logError(ctx context.Context, err error) {
 	quiet := logOther
 	if err.Error() == k.logged {

@@ -32,7 +32,7 @@ func TestInstanceWithoutStateDirectory(t *testing.T) {
 				disk, boot, seen := block.DiskID{UUID: block.NewUUID()}, block.NewUUID(), map[block.UUID]bool{}
 				open := func(ended bool) *instance {
 					i, err := openInstance(fs, path, disk, boot, vfs.Identity{Mount: "m"}, ended)
-					if err != nil || seen[i.uuid] || !i.uncertain {
+					if err != nil || seen[i.uuid] || !i.cacheUntrusted {
 						t.Fatalf("instance %+v after %v: %v", i, seen, err)
 					}
 					seen[i.uuid] = true

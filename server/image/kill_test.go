@@ -40,7 +40,7 @@ func killAtEveryOperation(t *testing.T, sums bool, step int) {
 			ok(t, d.Close())
 		})
 		for seed := range uint64(3) {
-			judge(t, at, m.Crash(seed), sums)
+			verifyAfterKill(t, at, m.Crash(seed), sums)
 		}
 		ok(t, d.Close())
 		if finished {
@@ -106,8 +106,8 @@ func lifetime(t *testing.T, fs vfs.FS, first, sums bool, look func()) *Disk {
 	return d
 }
 
-// judgeCut checks the clone that was created before the last writes.
-func judgeCut(t *testing.T, at int, d *Disk) {
+// verifyClones checks the clone that was created before the last writes.
+func verifyClones(t *testing.T, at int, d *Disk) {
 	t.Helper()
 	i := getImage(t, d, volC)
 	if lost := i.Lost([]block.RunIndex{0, 1, 2}); i.Generation() != 2 || len(lost) != 4 || lost[0] != 32 {
@@ -136,7 +136,7 @@ func comeAndGo(t *testing.T, d *Disk, sums bool) {
 	ok(t, i.Settle(2, []block.RunIndex{1}, []block.RunIndex{0}))
 }
 
-func judgeMoves(t *testing.T, at int, d *Disk) {
+func verifyMigrations(t *testing.T, at int, d *Disk) {
 	t.Helper()
 	i := getImage(t, d, volB)
 	unsettled, strangers, err := i.Unsettled([]block.RunIndex{1}, 0)
@@ -151,11 +151,11 @@ func judgeMoves(t *testing.T, at int, d *Disk) {
 	isAll(t, get(t, i, 16*extent+4096, extent), 0)
 }
 
-func judge(t *testing.T, at int, fs vfs.FS, sums bool) {
+func verifyAfterKill(t *testing.T, at int, fs vfs.FS, sums bool) {
 	t.Helper()
 	d := openDisk(t, fs)
 	if sums {
-		judgeSums(t, at, d)
+		verifySums(t, at, d)
 	}
 	i, err := d.Image(volA)
 	if err != nil {
@@ -174,8 +174,8 @@ func judge(t *testing.T, at int, fs vfs.FS, sums bool) {
 			t.Fatalf("killed before operation %d: extent %d is marked %x and %x, not %x", at, e, behind, unflushed, need)
 		}
 	}
-	judgeMoves(t, at, d)
-	judgeCut(t, at, d)
+	verifyMigrations(t, at, d)
+	verifyClones(t, at, d)
 	ok(t, d.Close())
 }
 
@@ -192,9 +192,9 @@ func vouchAfterCrash(t *testing.T, i *Image, e block.ExtentIndex) {
 	ok(t, i.Resolve(vouchers(int64(e)*extent, found)))
 }
 
-// judgeSums turns checksums on, so that all later reads are verified. Only the extents that were
+// verifySums turns checksums on, so that all later reads are verified. Only the extents that were
 // written last need a verdict for that.
-func judgeSums(t *testing.T, at int, d *Disk) {
+func verifySums(t *testing.T, at int, d *Disk) {
 	t.Helper()
 	for _, id := range []block.VolumeID{volA, volB, volC} {
 		ok(t, getImage(t, d, id).SetChecksums(true))

@@ -75,7 +75,7 @@ type sectorModel struct {
 
 func newModel(id block.VolumeID) *model {
 	return &model{
-		id: id, origin: id, allocatedAt: map[block.RunIndex]bool{}, missed: map[block.RunIndex]bool{}, whole: map[block.RunIndex]bool{},
+		id: id, origin: id, born: map[block.RunIndex]bool{}, missed: map[block.RunIndex]bool{}, whole: map[block.RunIndex]bool{},
 		moves: map[block.RunIndex]stage{}, sectors: map[int64]*sectorModel{}, buf: make([]byte, extent),
 		sums: newSumsModel(),
 	}
@@ -539,7 +539,7 @@ func (m *model) unsettled(i *Image, known []block.RunIndex, adopt bool) (here, l
 	}
 	told, strangers, err := i.Unsettled(known, moved)
 	if err == nil && len(strangers) > 0 {
-		err = fmt.Errorf("written outside of what was allocatedAt: %v", strangers)
+		err = fmt.Errorf("written outside of what was allocated: %v", strangers)
 	}
 	if err != nil {
 		return nil, nil, err
