@@ -38,6 +38,7 @@ func (s denseSource) Changes(context.Context, string, int64) iter.Seq2[Change, e
 }
 
 func TestUnalignedChangesAndGrowthRestoreExactly(t *testing.T) {
+	t.Parallel()
 	r := newRig(t, []byte(testSecret)).process(nil)
 	r.workers = 3
 	random := rand.NewChaCha8([32]byte{1})

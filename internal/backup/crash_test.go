@@ -47,6 +47,7 @@ func freeze(others func(g *rig)) func(*rig, func()) error {
 }
 
 func TestKilledBackupResumes(t *testing.T) {
+	t.Parallel()
 	g := newRig(t, nil)
 	base := g.create(0)
 	everyRequest(g, kill, func(g *rig, h hook) {
@@ -138,6 +139,7 @@ func TestFrozenDeleteSparesTheSameDataUploadedAgain(t *testing.T) {
 
 // The deletion is slow as well: its removals of data may arrive after the backup has finished.
 func TestFrozenBackupSurvivesTheDeletionOfItsBase(t *testing.T) {
+	t.Parallel()
 	g := newRig(t, nil)
 	base := g.create(0)
 	for _, slow := range []bool{false, true} {

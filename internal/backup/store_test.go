@@ -109,6 +109,7 @@ func TestDirectoryRepository(t *testing.T) {
 
 // Deletions remove empty directories and temporary files while backups write into them.
 func TestConcurrentUseOfADirectory(t *testing.T) {
+	t.Parallel()
 	target := Target{URL: t.TempDir(), Init: true}
 	var processes errgroup.Group
 	for n := range 3 {

@@ -11,6 +11,7 @@ import "testing"
 // B129: all members change address at once. They find each other by exchanging addresses, which are
 // then committed to the log.
 func TestB129AllAddressesChanged(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	if _, err := c.do(t.Context(), "a 1"); err != nil {
 		t.Fatal(err)

@@ -163,6 +163,7 @@ func (f *fleet) must(command string) {
 
 // A joining server receives the state. As servers join, the number of voters is 1, 1, 3, 3, 5.
 func TestServersJoin(t *testing.T) {
+	t.Parallel()
 	f := newFleet(t, "r1")
 	f.must("a 1")
 	for i, want := range []struct{ voters, learners int }{{1, 1}, {3, 0}, {3, 1}, {5, 0}} {
@@ -221,6 +222,7 @@ func TestJoinerIsNotBlank(t *testing.T) {
 // B115: dead voters are replaced, singly and two at once. A returning server becomes a learner, and
 // a voter again if that is better. No command is lost.
 func TestB115VotersDie(t *testing.T) {
+	t.Parallel()
 	f := newFleet(t, "r1", "r1", "r2", "r2", "r3", "r3")
 	_, spare := f.counted(5, 1)
 	f.must("a 1")
@@ -248,6 +250,7 @@ func TestB115VotersDie(t *testing.T) {
 
 // H82: two of three voters in one rack, until there is a server in another.
 func TestH82VotersAreSpreadOverRacks(t *testing.T) {
+	t.Parallel()
 	f := newFleet(t, "r1", "r2", "r2")
 	f.counted(3, 0)
 	f.add("n4", "r3", false)
@@ -258,6 +261,7 @@ func TestH82VotersAreSpreadOverRacks(t *testing.T) {
 
 // A server that is no longer registered is removed, even if it is a voter.
 func TestRemovedServerLeaves(t *testing.T) {
+	t.Parallel()
 	f := newFleet(t, "r1", "r2", "r3", "r4")
 	f.counted(3, 1)
 	name := f.voter()
@@ -275,6 +279,7 @@ func TestRemovedServerLeaves(t *testing.T) {
 
 // A server that comes back elsewhere is found there, whether it votes or not.
 func TestAddressChanges(t *testing.T) {
+	t.Parallel()
 	f := newFleet(t, "r1", "r2", "r3", "r4")
 	_, learners := f.counted(3, 1)
 	for _, name := range []string{learners[0], f.voter()} {
@@ -298,6 +303,7 @@ func TestAddressChanges(t *testing.T) {
 // H81, across a cluster: a voter that cannot apply what the others can halts,
 // and they go on; with a newer binary it follows.
 func TestH81MixedCluster(t *testing.T) {
+	t.Parallel()
 	f := newFleet(t, "r1", "r2", "r3")
 	f.counted(3, 0)
 	f.must("a 1")
@@ -327,6 +333,7 @@ func TestH81MixedCluster(t *testing.T) {
 
 // Only the leader pilots; an ended pilot leaves nothing behind.
 func TestPilotEnds(t *testing.T) {
+	t.Parallel()
 	f := newFleet(t, "r1", "r2", "r3")
 	f.counted(3, 0)
 	for _, end := range f.pilots {

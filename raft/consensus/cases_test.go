@@ -14,6 +14,7 @@ import (
 // B124: the leader's log disk is full. Another server leads and commits. The full one does not
 // regain leadership, and follows automatically once it has space.
 func TestB124LeaderWithFullDisk(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	if _, err := c.do(t.Context(), "a 1"); err != nil {
 		t.Fatal(err)

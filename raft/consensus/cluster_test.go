@@ -53,8 +53,10 @@ func newCluster(t testing.TB) *cluster {
 	return c
 }
 
+// freePort returns a port on a random loopback address, so that a parallel test does not take it
+// while its node is stopped.
 func freePort(t testing.TB) string {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := net.Listen("tcp", fmt.Sprintf("127.1.%d.%d:0", rand.N(256), 1+rand.N(254)))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -153,6 +155,7 @@ func (c *cluster) converged() map[string]string {
 // B122: while the leader is stopped again and again, clients repeat until an
 // answer. What was acknowledged is there, once, on all.
 func TestB122LeadershipLostIsNotNotApplied(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 	defer cancel()
@@ -199,6 +202,7 @@ func TestB122LeadershipLostIsNotNotApplied(t *testing.T) {
 // H79: the leader's log disk hangs. Another leads; the old one confirms no
 // read and commits nothing; when the disk goes on it follows.
 func TestH79LeaderHangs(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	if _, err := c.do(t.Context(), "a 1"); err != nil {
 		t.Fatal(err)
@@ -228,6 +232,7 @@ func TestH79LeaderHangs(t *testing.T) {
 
 // A returning or new voter gets a snapshot if the log was compacted.
 func TestSnapshotInstalled(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	away := "n3"
 	if c.leader().config.Node == away {
@@ -280,6 +285,7 @@ func TestFollowerRefuses(t *testing.T) {
 // H78, as far as one process goes: without a majority nothing commits and
 // nothing is confirmed; it resumes by itself.
 func TestH78MajorityGone(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	if _, err := c.do(t.Context(), "a 1"); err != nil {
 		t.Fatal(err)
@@ -362,6 +368,7 @@ func TestB147StrangersOnTheRaftPort(t *testing.T) {
 
 // A starting voter's state machine may be stale until there is a leader.
 func TestReplayTakesLeader(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	if _, err := c.do(t.Context(), "a 1"); err != nil {
 		t.Fatal(err)

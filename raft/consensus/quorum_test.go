@@ -59,6 +59,7 @@ func waitUntil(t *testing.T, what string, ok func() bool) {
 // A deposed leader truncates its uncommitted tail, and then fails to append. Raft still believes in
 // the tail, and must be able to replace it later.
 func TestFailedAppendAfterTruncation(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	if _, err := c.do(t.Context(), "a 1"); err != nil {
 		t.Fatal(err)

@@ -10,6 +10,7 @@ import (
 
 // A former leader that hears from no successor stands again only after its abstention.
 func TestAbdicatedLeaderAbstains(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	c.converged()
 	old := c.leader()

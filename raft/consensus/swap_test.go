@@ -13,6 +13,7 @@ import (
 // n3 was down and lacks acknowledged entries. All servers restart, and n3 gets the address of n1,
 // which is not up yet. It must not count its own reply at that address as n1's vote.
 func TestStaleMemberAtAnothersAddress(t *testing.T) {
+	t.Parallel()
 	for range 2 { // without the check it fails in two of three
 		c := newCluster(t)
 		c.converged()

@@ -80,6 +80,7 @@ func allocation(v *View, short string, from, count int) *metapb.Command {
 // TestB126StateDependsOnTheLogOnly replays one log of 10,000 entries on three
 // machines: as it is, from its bytes, and with half of it through a snapshot.
 func TestB126StateDependsOnTheLogOnly(t *testing.T) {
+	t.Parallel()
 	const entries = 10_000
 	g := &generator{source: rand.New(rand.NewPCG(*seed, 126))}
 	first := New()

@@ -13,6 +13,7 @@ import (
 // TestReleasedEventMessages replays the scripts at feature level 8. The golden file has one example
 // of each message that servers of that level store; it must never be regenerated.
 func TestReleasedEventMessages(t *testing.T) {
+	t.Parallel()
 	golden, err := os.ReadFile("testdata/events_level8.golden")
 	if err != nil {
 		t.Fatal(err)

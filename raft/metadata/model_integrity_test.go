@@ -14,6 +14,7 @@ import (
 
 // TestScrubsAgainstModel interleaves scrubs and corruption with policy changes, snapshots and drains.
 func TestScrubsAgainstModel(t *testing.T) {
+	t.Parallel()
 	for i := range uint64(2) {
 		t.Run(fmt.Sprint("seed=", *seed, ",", i), func(t *testing.T) {
 			againstModel(t, &generator{source: rand.New(rand.NewPCG(*seed, i)), moving: true, scrubbing: true}, 600)

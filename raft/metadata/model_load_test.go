@@ -14,6 +14,7 @@ import (
 // TestLoadsAgainstModel lets several loaders compete for a volume, while others try to use it and
 // its cache epoch rises.
 func TestLoadsAgainstModel(t *testing.T) {
+	t.Parallel()
 	for i := range uint64(4) {
 		t.Run(fmt.Sprint("seed=", *seed, ",", i), func(t *testing.T) {
 			againstModel(t, &generator{source: rand.New(rand.NewPCG(*seed, i)), loading: true}, 200)

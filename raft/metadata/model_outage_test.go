@@ -11,6 +11,7 @@ import (
 
 // TestOutagesAgainstModel interleaves outages with restarts and removals of their nodes.
 func TestOutagesAgainstModel(t *testing.T) {
+	t.Parallel()
 	t.Run(fmt.Sprint("seed=", *seed), func(t *testing.T) {
 		againstModel(t, &generator{source: rand.New(rand.NewPCG(*seed, 0)), failing: true}, 500)
 	})

@@ -16,8 +16,10 @@ import (
 // TestMovesAgainstModel keeps a few volumes open, so that plans, policy changes, snapshots and the
 // steps of primaries interleave.
 func TestMovesAgainstModel(t *testing.T) {
+	t.Parallel()
 	for i := range uint64(5) {
 		t.Run(fmt.Sprint("seed=", *seed, ",", i), func(t *testing.T) {
+			t.Parallel()
 			againstModel(t, &generator{source: rand.New(rand.NewPCG(*seed, i)), moving: true}, 1000)
 		})
 	}

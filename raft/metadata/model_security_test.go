@@ -178,6 +178,7 @@ func (m *keyModel) matches(v *View) bool {
 }
 
 func TestSecurityAgainstModel(t *testing.T) {
+	t.Parallel()
 	seed := rand.Uint64()
 	t.Log("seed", seed)
 	for round := range uint64(10) {

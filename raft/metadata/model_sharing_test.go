@@ -15,6 +15,7 @@ import (
 
 // TestSharingAgainstModel attaches, formats, writes and detaches one volume, plain or encrypted.
 func TestSharingAgainstModel(t *testing.T) {
+	t.Parallel()
 	for i := range uint64(30) {
 		t.Run(fmt.Sprint("seed=", *seed, ",", i), func(t *testing.T) {
 			againstModel(t, &generator{source: rand.New(rand.NewPCG(*seed, i)), sharing: true}, 80)

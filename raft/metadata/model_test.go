@@ -21,6 +21,7 @@ import (
 // that is written another way: plain maps, changed in place, no versions of
 // anything. After every command both must say the same, and all invariants hold.
 func TestAgainstModel(t *testing.T) {
+	t.Parallel()
 	rapid.Check(t, func(rt *rapid.T) {
 		againstModel(rt, &generator{source: drawn{rt}}, rapid.IntRange(1, 80).Draw(rt, "commands"))
 	})
@@ -29,6 +30,7 @@ func TestAgainstModel(t *testing.T) {
 // TestLongLogsAgainstModel reaches states that short logs rarely do: a volume with allocated data
 // is cloned, and both stay in use.
 func TestLongLogsAgainstModel(t *testing.T) {
+	t.Parallel()
 	for range 3 {
 		seed := rand.Uint64()
 		t.Run(fmt.Sprint(seed), func(t *testing.T) { againstModel(t, &generator{source: rand.New(rand.NewPCG(seed, 0))}, 300) })

@@ -54,6 +54,7 @@ func opening(v *View, short string, newer *metapb.Volume) *metapb.Command {
 
 // Any state can start an epoch, and no ordinary command then acts on a closed volume's stale data.
 func TestNewEpochFromRandomStates(t *testing.T) {
+	t.Parallel()
 	for i := range 8 {
 		seed := rand.Uint64()
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

@@ -149,6 +149,7 @@ func TestRevertCanBeReplacedOrDeleted(t *testing.T) {
 
 // Every state and transition of a random walk is checked against the invariants.
 func TestRevertsKeepTheInvariants(t *testing.T) {
+	t.Parallel()
 	lines := []string{
 		"revert v1 v2", "revert v1 v3", "revert v1 v4", "take-cut v3 v1 as=NEXT", "take-cut v4 v1 as=NEXT", "finish-cut v3 v1", "finish-cut v4 v1",
 		"take-cut v3 v1 as=NEXT", "take-cut v4 v1 as=NEXT", "finish-cut v3 v1", "finish-cut v4 v1",

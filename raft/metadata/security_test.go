@@ -141,6 +141,7 @@ func TestSecurityNeedsItsLevel(t *testing.T) {
 }
 
 func TestSecurityAtItsLimits(t *testing.T) {
+	t.Parallel()
 	var nodes []string
 	for i := range maxServerCredentials {
 		nodes = append(nodes, fmt.Sprintf("%0*d", maxNodeName, i))

@@ -65,33 +65,34 @@ func (r *rig) shell(script string) {
 }
 
 func TestFormatGuard(t *testing.T) {
+	t.Parallel()
 	const (
 		header = `printf other | cryptsetup luksFormat -q "$0" --key-file - --pbkdf pbkdf2 --pbkdf-force-iterations 1000 --luks2-keyslots-size 1M --offset 32768`
 		noSlot = header + `; cryptsetup erase -q "$0"`
 		torn   = header + `; dd if=/dev/zero of="$0" bs=4096 seek=1 count=7 conv=notrunc`
 	)
 	for name, c := range map[string]struct {
-		content                 string // a script that writes it
-		state                   node.FormatState
-		born, readOnly, formats bool
-		err                     error
+		content                      string // a script that writes it
+		state                        node.FormatState
+		allocated, readOnly, formats bool
+		err                          error
 	}{
 		"blank":                    {formats: true},
 		"blank, read-only":         {readOnly: true, err: block.ErrPrecondition},
 		"another volume's device":  {content: header, err: block.ErrCorrupt},
-		"interrupted, torn header": {content: torn, state: node.FormatStarted, born: true, formats: true},
-		"interrupted, no slot":     {content: noSlot, state: node.FormatStarted, born: true, formats: true},
-		"interrupted, wrong key":   {content: header, state: node.FormatStarted, born: true},
-		"plaintext":                {content: `mkswap "$0"`, state: node.FormatStarted, born: true, err: block.ErrPrecondition},
-		"unknown data":             {born: true, err: block.ErrCorrupt},
-		"imported":                 {content: header, born: true},
-		"imported, other offset":   {content: header + " --offset 4096", born: true, err: block.ErrPrecondition},
-		"damaged":                  {content: torn, state: node.FormatDone, born: true, err: block.ErrCorrupt},
+		"interrupted, torn header": {content: torn, state: node.FormatStarted, allocated: true, formats: true},
+		"interrupted, no slot":     {content: noSlot, state: node.FormatStarted, allocated: true, formats: true},
+		"interrupted, wrong key":   {content: header, state: node.FormatStarted, allocated: true},
+		"plaintext":                {content: `mkswap "$0"`, state: node.FormatStarted, allocated: true, err: block.ErrPrecondition},
+		"unknown data":             {allocated: true, err: block.ErrCorrupt},
+		"imported":                 {content: header, allocated: true},
+		"imported, other offset":   {content: header + " --offset 4096", allocated: true, err: block.ErrPrecondition},
+		"damaged":                  {content: torn, state: node.FormatDone, allocated: true, err: block.ErrCorrupt},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newRig(t)
 			r.shell(c.content)
-			r.volumes.Set(r.device.Volume, func(v *node.Volume) { v.Format, v.Born = c.state, c.born })
+			r.volumes.Set(r.device.Volume, func(v *node.Volume) { v.Format, v.Born = c.state, c.allocated })
 			r.device.ReadOnly = c.readOnly
 			before := r.content()
 			err := r.ensureHeader(t.Context(), r.device, r.container, "key")
@@ -115,6 +116,7 @@ func TestNoFormatUnderAnEarlierAttachment(t *testing.T) {
 }
 
 func TestRotationLeavesOnlyTheCurrentPassphrase(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	next := passphrase("new\n\x00" + strings.Repeat("x", maxPassphrase-5))
 	must(t, r.format("old"))
@@ -135,6 +137,7 @@ func TestRotationLeavesOnlyTheCurrentPassphrase(t *testing.T) {
 
 // A node beside another neither rotates, nor repairs a header copy that the other is writing.
 func TestOnlyALoneNodeWritesTheHeader(t *testing.T) {
+	t.Parallel()
 	r := newRig(t)
 	must(t, r.format("old"))
 	r.shell(`dd if=/dev/zero of="$0" bs=4096 seek=5 count=1 conv=notrunc`) // the second copy's JSON

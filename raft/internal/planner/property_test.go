@@ -75,6 +75,7 @@ func untidy(t *testing.T, random *rand.Rand, clones bool) *world {
 }
 
 func TestConvergesWithoutOscillation(t *testing.T) {
+	t.Parallel()
 	forSeeds(t, func(t *testing.T, random *rand.Rand) {
 		clones := random.IntN(3) > 0
 		w := untidy(t, random, clones)
@@ -123,6 +124,7 @@ func TestDeterministicAndStable(t *testing.T) {
 
 // All volumes start on the same disks, so that only moves can bring the others into use.
 func TestWritesReach85Percent(t *testing.T) {
+	t.Parallel()
 	const write = 8 * mib
 	forSeeds(t, func(t *testing.T, random *rand.Rand) {
 		w, ids := nineServers(t, random)

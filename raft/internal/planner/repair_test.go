@@ -307,6 +307,7 @@ func TestTransfersPerDisk(t *testing.T) {
 }
 
 func TestFamilyLargerThanACommand(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, "a1 a2 a3")
 	v := w.volume("v", "a1", 60)
 	for i := range metadata.MaxPlannedMoves + 10 {

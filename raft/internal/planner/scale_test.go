@@ -108,6 +108,7 @@ func (f *fleet) expand(t testing.TB, chosen func(Result) []Work) (spread, ratio 
 
 // The test carries out queued work at once, to save rounds. BenchmarkExpansion runs them all.
 func TestExpansionOfALargeCluster(t *testing.T) {
+	t.Parallel()
 	spread, ratio := newFleet().expand(t, func(r Result) []Work { return slices.Concat(r.Active, r.Queued) })
 	t.Logf("the disks end %.1f points apart, and %.2f times the minimum has moved", spread, ratio)
 }
