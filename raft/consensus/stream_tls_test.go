@@ -8,14 +8,14 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/gabion-storage/gabion/raft/internal/faketls"
+	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // guardedNode starts a node that waits to be added, so it makes no calls of its own.
-func guardedNode(t *testing.T, name string) (*Node, *faketls.Policy) {
-	policy := faketls.New(metapb.TLSMode_TLS_PREPARING, "server:"+name)
+func guardedNode(t *testing.T, name string) (*Node, *tlstest.IdentityPolicy) {
+	policy := tlstest.NewIdentityPolicy(metapb.TLSMode_TLS_PREPARING, "server:"+name)
 	config := single(t, t.TempDir(), newList())
 	config.Node, config.Bootstrap, config.Guard = name, false, socket.NewGuard(policy, slog.New(slog.DiscardHandler))
 	t.Cleanup(config.Guard.Close)
@@ -48,12 +48,12 @@ func TestRaftPortFollowsItsPolicy(t *testing.T) {
 	if err := call(); err != nil || plain() != 1 {
 		t.Fatalf("before the switch: %v, %d plain connections", err, plain())
 	}
-	dialling.Change(func(s *faketls.Settings) { s.Mode = metapb.TLSMode_TLS_OPTIONAL })
+	dialling.Change(func(s *tlstest.IdentitySettings) { s.Mode = metapb.TLSMode_TLS_OPTIONAL })
 	await("the idle plain connection is closed", func() bool { return plain() == 0 })
 	if err := call(); err != nil || plain() != 0 {
 		t.Fatalf("the first call after the switch: %v, %d plain connections", err, plain())
 	}
-	accepting.Change(func(s *faketls.Settings) { s.Revoked = "server:n1" })
+	accepting.Change(func(s *tlstest.IdentitySettings) { s.Revoked = "server:n1" })
 	await("the revoked server learns the reason", func() bool {
 		err := call()
 		return err != nil && strings.Contains(err.Error(), "server:n1 was revoked")

@@ -14,9 +14,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/internal/channel"
-	"github.com/gabion-storage/gabion/raft/internal/faketls"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
@@ -25,10 +25,12 @@ import (
 // guardedWorld is a world with the volume "v" that accepts both TLS and its own plain client.
 type guardedWorld struct {
 	*world
-	policy *faketls.Policy
+	policy *tlstest.IdentityPolicy
 }
 
-func certified(id string) *faketls.Policy { return faketls.New(metapb.TLSMode_TLS_OPTIONAL, id) }
+func certified(id string) *tlstest.IdentityPolicy {
+	return tlstest.NewIdentityPolicy(metapb.TLSMode_TLS_OPTIONAL, id)
+}
 
 func newGuardedWorld(t *testing.T, config ...func(*Config)) guardedWorld {
 	policy := certified("server:n1")
@@ -152,7 +154,7 @@ func TestRecordOmitsDigests(t *testing.T) {
 
 // The leader judges the caller itself, also if a follower has let the call through.
 func TestForwardedCallerGainsNoRights(t *testing.T) {
-	w, follower := newGuardedWorld(t), faketls.New(metapb.TLSMode_TLS_PREPARING, "server:n2")
+	w, follower := newGuardedWorld(t), tlstest.NewIdentityPolicy(metapb.TLSMode_TLS_PREPARING, "server:n2")
 	f := newForwarder(follower)
 	defer f.close()
 	forward := func(c channel.Caller, rpc string) error {
@@ -163,7 +165,7 @@ func TestForwardedCallerGainsNoRights(t *testing.T) {
 	if err := forward(channel.Caller{TLS: true}, "ListNodes"); !errors.Is(err, block.ErrUnavailable) {
 		t.Errorf("a TLS call was forwarded without TLS: %v", err)
 	}
-	follower.Change(func(s *faketls.Settings) { s.Mode = metapb.TLSMode_TLS_OPTIONAL })
+	follower.Change(func(s *tlstest.IdentitySettings) { s.Mode = metapb.TLSMode_TLS_OPTIONAL })
 	if err := forward(channel.Caller{}, "ListNodes"); err != nil {
 		t.Error(err)
 	}
@@ -175,9 +177,9 @@ func TestForwardedCallerGainsNoRights(t *testing.T) {
 func TestLockoutEndsStreamsAndConnections(t *testing.T) {
 	w := newGuardedWorld(t)
 	revoked, plain := runningWatch(t, w.as("node:a")), runningWatch(t, w.dialWith(nil))
-	w.policy.Change(func(s *faketls.Settings) { s.Revoked = "node:a" })
+	w.policy.Change(func(s *tlstest.IdentitySettings) { s.Revoked = "node:a" })
 	wantDenied(t, revoked(), "node:a was revoked")
-	w.policy.Change(func(s *faketls.Settings) { s.Mode = metapb.TLSMode_TLS_REQUIRED })
+	w.policy.Change(func(s *tlstest.IdentitySettings) { s.Mode = metapb.TLSMode_TLS_REQUIRED })
 	wantDenied(t, plain(), "this cluster requires TLS")
 	w.awaitPlain(0) // the world's own client is idle
 }
@@ -226,13 +228,13 @@ func TestClientTurnsToTLSWithoutFailingCalls(t *testing.T) {
 			return ctx.Err()
 		}
 	})
-	policy := faketls.New(metapb.TLSMode_TLS_PREPARING, "server:n2")
+	policy := tlstest.NewIdentityPolicy(metapb.TLSMode_TLS_PREPARING, "server:n2")
 	busy, watch := w.dialWith(policy), runningWatch(t, w.dialWith(policy))
 	done := make(chan error, 1)
 	go func() { done <- errorOf(busy.HandOver(t.Context(), &metapb.HandOverRequest{VolumeId: proc})) }()
 	<-entered
 
-	policy.Change(func(s *faketls.Settings) { s.Mode = metapb.TLSMode_TLS_OPTIONAL })
+	policy.Change(func(s *tlstest.IdentitySettings) { s.Mode = metapb.TLSMode_TLS_OPTIONAL })
 	if err := watch(); !errors.Is(err, block.ErrUnavailable) {
 		t.Errorf("the watch cannot resume after %v", err)
 	}
@@ -256,7 +258,7 @@ func TestClientRecoversFromRefusals(t *testing.T) {
 	if err := list(single); err != nil {
 		t.Fatal(err)
 	}
-	stale.policy.Change(func(s *faketls.Settings) { s.Revoked = "admin:a" })
+	stale.policy.Change(func(s *tlstest.IdentitySettings) { s.Revoked = "admin:a" })
 	if err := list(both()); err != nil {
 		t.Errorf("the other server was not tried: %v", err)
 	}
@@ -264,13 +266,13 @@ func TestClientRecoversFromRefusals(t *testing.T) {
 	current.stop()
 	wantDenied(t, list(both()), "admin:a was revoked")
 
-	policy.Change(func(s *faketls.Settings) { s.Own = "admin:renewed" })
+	policy.Change(func(s *tlstest.IdentitySettings) { s.Own = "admin:renewed" })
 	if err := list(single); err != nil {
 		t.Errorf("the new certificate was not used: %v", err)
 	}
 
 	// These calls have no deadline.
-	policy.Change(func(s *faketls.Settings) { s.Revoked = "server:n1" })
+	policy.Change(func(s *tlstest.IdentitySettings) { s.Revoked = "server:n1" })
 	wantDenied(t, list(both()), "server:n1 was revoked")
 	wantDenied(t, list(guardedWorld{world: newWorld(t)}.as("admin:a")), "does not speak TLS")
 }

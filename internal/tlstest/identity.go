@@ -1,12 +1,7 @@
-// Package faketls is a TLS policy for tests. It believes the identity in any certificate.
-package faketls
+package tlstest
 
 import (
-	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
-	"crypto/x509/pkix"
 	"fmt"
 	"sync/atomic"
 
@@ -14,43 +9,44 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Settings are the state of a Policy.
-type Settings struct {
+// IdentitySettings are the state of an IdentityPolicy.
+type IdentitySettings struct {
 	Mode    metapb.TLSMode
 	Own     string // ROLE:NAME of the certificate; empty: none
 	Revoked string // ROLE:NAME of a peer to refuse
 }
 
-// Policy implements socket.Policy and service.Authenticator.
-type Policy struct{ current atomic.Pointer[version] }
+// IdentityPolicy is the socket.Policy of the metadata and Raft ports, and a service.Authenticator.
+// A certificate's common name is a whole identity.
+type IdentityPolicy struct{ current atomic.Pointer[version] }
 
 type version struct {
-	Settings
+	IdentitySettings
 	replaced chan struct{}
 }
 
-// New returns a policy with a certificate for own.
-func New(mode metapb.TLSMode, own string) *Policy {
-	p := new(Policy)
-	p.current.Store(&version{Settings{Mode: mode, Own: own}, make(chan struct{})})
+// NewIdentityPolicy returns a policy with a certificate for own.
+func NewIdentityPolicy(mode metapb.TLSMode, own string) *IdentityPolicy {
+	p := new(IdentityPolicy)
+	p.current.Store(&version{IdentitySettings{Mode: mode, Own: own}, make(chan struct{})})
 	return p
 }
 
 // Change edits the settings.
-func (p *Policy) Change(edit func(*Settings)) {
-	next := &version{p.current.Load().Settings, make(chan struct{})}
-	edit(&next.Settings)
+func (p *IdentityPolicy) Change(edit func(*IdentitySettings)) {
+	next := &version{p.current.Load().IdentitySettings, make(chan struct{})}
+	edit(&next.IdentitySettings)
 	close(p.current.Swap(next).replaced)
 }
 
 // Changed implements socket.DialPolicy.
-func (p *Policy) Changed() <-chan struct{} { return p.current.Load().replaced }
+func (p *IdentityPolicy) Changed() <-chan struct{} { return p.current.Load().replaced }
 
 // Mode implements service.Authenticator.
-func (p *Policy) Mode() metapb.TLSMode { return p.current.Load().Mode }
+func (p *IdentityPolicy) Mode() metapb.TLSMode { return p.current.Load().Mode }
 
 // ClientTLS implements socket.DialPolicy.
-func (p *Policy) ClientTLS() (*tls.Config, error) {
+func (p *IdentityPolicy) ClientTLS() (*tls.Config, error) {
 	if p.Mode() < metapb.TLSMode_TLS_OPTIONAL {
 		return nil, nil
 	}
@@ -62,7 +58,7 @@ func (p *Policy) ClientTLS() (*tls.Config, error) {
 }
 
 // ServerTLS implements socket.Policy.
-func (p *Policy) ServerTLS() *tls.Config {
+func (p *IdentityPolicy) ServerTLS() *tls.Config {
 	if p.Mode() == metapb.TLSMode_TLS_OFF {
 		return nil
 	}
@@ -73,13 +69,13 @@ func (p *Policy) ServerTLS() *tls.Config {
 }
 
 // Admit implements socket.Policy. It refuses only the revoked identity.
-func (p *Policy) Admit(state *tls.ConnectionState) error {
+func (p *IdentityPolicy) Admit(state *tls.ConnectionState) error {
 	_, err := p.Identify(state)
 	return err
 }
 
 // Identify implements service.Authenticator.
-func (p *Policy) Identify(state *tls.ConnectionState) (*metapb.Identity, error) {
+func (p *IdentityPolicy) Identify(state *tls.ConnectionState) (*metapb.Identity, error) {
 	if state == nil || len(state.PeerCertificates) == 0 {
 		return nil, nil
 	}
@@ -90,13 +86,11 @@ func (p *Policy) Identify(state *tls.ConnectionState) (*metapb.Identity, error) 
 	return metapb.ParseIdentity(name)
 }
 
-func (p *Policy) certificate() (*tls.Certificate, error) {
+func (p *IdentityPolicy) certificate() (*tls.Certificate, error) {
 	own := p.current.Load().Own
 	if own == "" {
 		return new(tls.Certificate), nil
 	}
-	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
-	template := &x509.Certificate{Subject: pkix.Name{CommonName: own}}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
-	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}, err
+	certificate, err := Certificate(own)
+	return &certificate, err
 }
