@@ -211,7 +211,7 @@ func TestMigrations(t *testing.T) {
 	l.model = model
 
 	l.write("c", 0, 3, 'x')
-	l.layout.Runs[0].Disks = []block.DiskID{l.id('c')} // committed, but not settled: /a and /b have leftovers
+	l.layout.Runs[0].Disks = []block.DiskID{l.id('c')} // committed, but not cleaned up: /a and /b have leftovers
 	l.record("abc")
 	l.flushed("c", 0, 1, 'n')
 	l.rescue("abc", "")

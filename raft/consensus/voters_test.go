@@ -105,8 +105,8 @@ func TestH82Losses(t *testing.T) {
 	}
 }
 
-// cell draws servers over racks; one of them leads.
-func cell(t *rapid.T) []Elector {
+// drawElectors draws servers over racks; one of them leads.
+func drawElectors(t *rapid.T) []Elector {
 	n := rapid.IntRange(1, 9).Draw(t, "servers")
 	racks := rapid.IntRange(1, 5).Draw(t, "racks")
 	var list []Elector
@@ -136,7 +136,7 @@ func cell(t *rapid.T) []Elector {
 // An exhaustive search finds no better set of voters than the chosen one.
 func TestElectorateIsBest(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		list := cell(t)
+		list := drawElectors(t)
 		got := electorate(list, len(list))
 		chosen := scoreVoters(list, got)
 		for set := range 1 << len(list) {
@@ -190,7 +190,7 @@ func scoreVoters(list []Elector, set []string) []int {
 // is stable.
 func TestElectorateSteps(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		list := cell(t)
+		list := drawElectors(t)
 		well := present(list)
 		for _, e := range list {
 			well = well && (e.Alive == e.Healthy)

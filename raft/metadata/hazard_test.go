@@ -192,7 +192,7 @@ func TestH81NewerCommandOlderVoter(t *testing.T) {
 func TestCommonLevel(t *testing.T) {
 	s := newChecked(t)
 	if got := s.View().CommonLevel(); got != 0 {
-		t.Errorf("an empty cell has level %d", got)
+		t.Errorf("an empty cluster has level %d", got)
 	}
 	s = prepared(t)
 	for i, level := range []uint32{3, 2, 5, 0} {

@@ -54,7 +54,7 @@ func (g *generator) share(c *metapb.Command, v *View) {
 	}
 }
 
-// admits reports whether a volume with attachments takes another. It judges them as a set, not in
+// admits reports whether a volume with attachments takes another. It checks them as a set, not in
 // pairs.
 func (v *modelVolume) admits(next modelAttachment) bool {
 	all := append(slices.Collect(maps.Values(v.attached)), next)

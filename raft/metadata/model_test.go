@@ -518,7 +518,7 @@ func (m *model) fits(extra *modelVolume, bytes int64) bool {
 				out[""]++
 			}
 		}
-		// Only the volume that grows is judged: others may be over after a disk failed.
+		// Only the volume that grows is checked: others may be over after a disk failed.
 		needs := bytes * max(int64(extra.replicas)-out[extra.pin()], 0)
 		if needs == 0 {
 			continue

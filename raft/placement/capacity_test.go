@@ -68,7 +68,7 @@ func TestCapacityTable(t *testing.T) {
 			1<<63 - 4096, 64 << 40},
 		{"promises to a rack are its own", uneven, Demand{}, map[string]Demand{"r1": {1: 60 * gib}}, "r2", 1, 10 * gib, 10 * gib},
 		{"and take from the rack", uneven, Demand{}, map[string]Demand{"r1": {1: 60 * gib}}, "r1", 1, 50 * gib, 50 * gib},
-		{"and from the cell", uneven, Demand{}, map[string]Demand{"r1": {1: 60 * gib}}, "", 1, 60 * gib, 60 * gib},
+		{"and from the cluster", uneven, Demand{}, map[string]Demand{"r1": {1: 60 * gib}}, "", 1, 60 * gib, 60 * gib},
 		{"two copies in a rack fill its smaller node", uneven, Demand{}, map[string]Demand{"r1": {2: 10 * gib}}, "r1", 1, 90 * gib, 90 * gib},
 		{"what lies in a rack leaves its partner none", uneven, Demand{}, map[string]Demand{"r2": {1: 10 * gib}}, "", 3, 0, 0},
 		{"a rack that lost its nodes burdens nobody", uneven, Demand{}, map[string]Demand{"r9": {1: 500 * gib}}, "r2", 1, 10 * gib, 10 * gib},
@@ -226,7 +226,7 @@ func TestRacksAddUp(t *testing.T) {
 		}
 		all := c.Capacity(promised, "", 1).Available
 		if rounding := int64(len(c.racks())+1) * 2 * block.SizeQuantum; sum > all || sum < all-rounding {
-			t.Fatalf("racks have %d, the cell %d", sum, all)
+			t.Fatalf("racks have %d, the cluster %d", sum, all)
 		}
 		if of := c.CapacityOfRacks(promised, 1).Available; of != sum {
 			t.Fatalf("racks have %d, together they say %d", sum, of)

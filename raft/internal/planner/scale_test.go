@@ -23,9 +23,9 @@ const (
 // fleet is a large cluster, about 70% full, with one disk on each node and one group in each volume.
 type fleet struct {
 	layouts
-	cell  placement.Cell
-	disks map[string]*metapb.Disk
-	usage map[string]*metapb.ImageUsage // by volume
+	cluster placement.Cell
+	disks   map[string]*metapb.Disk
+	usage   map[string]*metapb.ImageUsage // by volume
 }
 
 func newFleet() *fleet {
@@ -38,7 +38,7 @@ func newFleet() *fleet {
 		l := metadata.Layout{ID: id, Family: id, Volume: &metapb.Volume{Id: id.String(), WantedSize: gib, Policy: policy}}
 		var disks []string
 		for _, rack := range random.Perm(fleetRacks)[:3] {
-			inRack := func() *metapb.Disk { return f.cell.Disks[random.IntN(fleetNodes/fleetRacks)*fleetRacks+rack] }
+			inRack := func() *metapb.Disk { return f.cluster.Disks[random.IntN(fleetNodes/fleetRacks)*fleetRacks+rack] }
 			d := inRack()
 			if other := inRack(); other.Available > d.Available+4*gib {
 				d = other
@@ -64,13 +64,13 @@ func (f *fleet) addNodes(n int) {
 		i := len(f.disks)
 		node := &metapb.Node{Name: fmt.Sprint("n", i), Rack: fmt.Sprint("r", i%fleetRacks), Up: true, FeatureLevel: metadata.Level}
 		d := &metapb.Disk{Id: volumeID(i).String(), Node: node.Name, Capacity: 214 * gib, Available: 214 * gib, State: metapb.Disk_ONLINE}
-		f.cell.Nodes, f.cell.Disks, f.disks[d.Id] = append(f.cell.Nodes, node), append(f.cell.Disks, d), d
+		f.cluster.Nodes, f.cluster.Disks, f.disks[d.Id] = append(f.cluster.Nodes, node), append(f.cluster.Disks, d), d
 	}
 }
 
 func (f *fleet) observed() Observed {
 	usage := func(volume, _ string) (int64, *metapb.ImageUsage) { return f.usage[volume].Charged, f.usage[volume] }
-	return Observed{Cell: f.cell, Usage: usage, Now: time.Minute, History: History{valid: true}}
+	return Observed{Cell: f.cluster, Usage: usage, Now: time.Minute, History: History{valid: true}}
 }
 
 // expand adds 10% more nodes, carries out the chosen work of each round until there is none, and
@@ -79,7 +79,7 @@ func (f *fleet) observed() Observed {
 func (f *fleet) expand(t testing.TB, chosen func(Result) []Work) (spread, ratio float64) {
 	fill := func(d *metapb.Disk) float64 { return 100 - 100*float64(d.Available)/float64(d.Capacity) }
 	var total, moved float64 // in points of one disk
-	for _, d := range f.cell.Disks {
+	for _, d := range f.cluster.Disks {
 		total += fill(d)
 	}
 	const added = fleetNodes / 10
@@ -100,7 +100,7 @@ func (f *fleet) expand(t testing.TB, chosen func(Result) []Work) (spread, ratio 
 		}
 	}
 	byFill := func(a, b *metapb.Disk) int { return cmp.Compare(fill(a), fill(b)) }
-	if spread = fill(slices.MaxFunc(f.cell.Disks, byFill)) - fill(slices.MinFunc(f.cell.Disks, byFill)); spread > 10 {
+	if spread = fill(slices.MaxFunc(f.cluster.Disks, byFill)) - fill(slices.MinFunc(f.cluster.Disks, byFill)); spread > 10 {
 		t.Fatalf("the disks end %.1f points apart", spread)
 	}
 	return spread, ratio
@@ -136,10 +136,10 @@ func (f *fleet) view(b *testing.B) *metadata.View {
 		}
 	}
 	register := func(nodes int) {
-		for i, n := range f.cell.Nodes[:nodes] {
-			id := f.cell.Disks[i].Id
-			f.cell.Disks[i].Incarnation = &metapb.Incarnation{Boot: id, Process: id, Instance: id}
-			apply(&metapb.Command{Kind: &metapb.Command_PutNode{PutNode: &metapb.PutNode{Node: n, Disks: f.cell.Disks[i : i+1]}}})
+		for i, n := range f.cluster.Nodes[:nodes] {
+			id := f.cluster.Disks[i].Id
+			f.cluster.Disks[i].Incarnation = &metapb.Incarnation{Boot: id, Process: id, Instance: id}
+			apply(&metapb.Command{Kind: &metapb.Command_PutNode{PutNode: &metapb.PutNode{Node: n, Disks: f.cluster.Disks[i : i+1]}}})
 		}
 	}
 	cluster := &metapb.InitCluster{ClusterId: volumeID(0).String(), ExtentSize: f.extent, DefaultReplicas: 3, Overcommit: placement.MaxOvercommit}
@@ -177,10 +177,10 @@ func BenchmarkRound(b *testing.B) {
 	f.addNodes(fleetNodes / 10)
 	b.Run("expanded", round)
 	for i := 0; i < len(f.disks); i += fleetRacks {
-		f.cell.Nodes[i].Up, f.cell.Disks[i].Lost = false, true
+		f.cluster.Nodes[i].Up, f.cluster.Disks[i].Lost = false, true
 	}
 	b.Run("rack-lost", round)
-	for _, d := range f.cell.Disks {
+	for _, d := range f.cluster.Disks {
 		d.Available = d.Capacity / 20
 	}
 	b.Run("full", round)

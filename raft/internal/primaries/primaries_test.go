@@ -67,7 +67,7 @@ func (m *model) converge(t *testing.T) (handovers int) {
 		}
 		handovers += len(plan)
 	}
-	t.Fatal("the primaries do not settle")
+	t.Fatal("the primaries do not converge")
 	return 0
 }
 
