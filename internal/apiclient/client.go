@@ -23,14 +23,19 @@ import (
 // connectTimeout is how long a starting server may take to listen.
 const connectTimeout = 2 * time.Second
 
+// WithLimit is like context.WithTimeout, but a limit of 0 is none.
+func WithLimit(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+	if limit <= 0 {
+		return ctx, func() {}
+	}
+	return context.WithTimeout(ctx, limit)
+}
+
 // WithClient runs f with a client of the comma-separated metadata servers. A timeout of 0 is none.
 // It calls secure only once a server listens, because a starting server may supply the credentials.
 func WithClient(ctx context.Context, servers string, timeout time.Duration, secure func(context.Context) ([]grpc.DialOption, error), f func(context.Context, *client.Client) error) error {
-	if timeout > 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, timeout)
-		defer cancel()
-	}
+	ctx, cancel := WithLimit(ctx, timeout)
+	defer cancel()
 	if err := process.CheckServers("--server", servers); err != nil {
 		return err
 	}

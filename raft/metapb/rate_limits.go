@@ -2,10 +2,10 @@ package metapb
 
 import (
 	"fmt"
-	"math/big"
-	"regexp"
 	"strconv"
 	"strings"
+
+	"github.com/gabion-storage/gabion/internal/units"
 )
 
 // The bounds of a volume's rate limits. At the minimums, a device's queue still drains well within
@@ -34,9 +34,9 @@ var (
 		choices: fmt.Sprintf("a whole number from %d to %d, or %s", MinIOPS, MaxIOPS, Unlimited),
 	}
 	throughputRate = rate{
-		min: MinThroughput, max: MaxThroughput, parse: parseThroughput, format: formatThroughput,
+		min: MinThroughput, max: MaxThroughput, parse: units.ParseThroughput, format: units.FormatThroughput,
 		choices: fmt.Sprintf("a rate from %s to %s, such as 125 (MiB/s), 200MB/s or 1GiB/s, or %s",
-			formatThroughput(MinThroughput), formatThroughput(MaxThroughput), Unlimited),
+			units.FormatThroughput(MinThroughput), units.FormatThroughput(MaxThroughput), Unlimited),
 	}
 )
 
@@ -88,51 +88,4 @@ func (x *Policy) DropRemovedLimits() {
 func parseCount(text string) (uint64, bool) {
 	n, err := strconv.ParseUint(text, 10, 64)
 	return n, err == nil
-}
-
-// throughputUnits is in the order of preference for output.
-var throughputUnits = []struct {
-	name  string
-	bytes int64
-}{
-	{"TiB", 1 << 40}, {"GiB", 1 << 30}, {"MiB", 1 << 20},
-	{"TB", 1e12}, {"GB", 1e9}, {"MB", 1e6},
-	{"KiB", 1 << 10}, {"KB", 1e3}, {"B", 1},
-}
-
-// throughputText matches a number, and optionally a unit's prefix, its "b", and "/s".
-var throughputText = regexp.MustCompile(`^([0-9]{1,20}(?:\.[0-9]{1,12})?) *([kmgt]i?)?(b)?(/s)?$`)
-
-// parseThroughput returns bytes per second, rounded up. A bare number is in MiB/s.
-func parseThroughput(text string) (uint64, bool) {
-	m := throughputText.FindStringSubmatch(text)
-	if m == nil {
-		return 0, false
-	}
-	name := m[2] + "b"
-	if m[2]+m[3] == "" {
-		name = "MiB"
-	}
-	r, _ := new(big.Rat).SetString(m[1])
-	for _, u := range throughputUnits {
-		if strings.EqualFold(u.name, name) {
-			r.Mul(r, big.NewRat(u.bytes, 1))
-		}
-	}
-	n := new(big.Int).Quo(r.Num(), r.Denom())
-	if !r.IsInt() {
-		n.Add(n, big.NewInt(1))
-	}
-	return n.Uint64(), n.IsUint64()
-}
-
-// formatThroughput is exact, so that two limits are equal only if their texts are.
-func formatThroughput(bytes uint64) string {
-	unit := throughputUnits[0]
-	for _, unit = range throughputUnits {
-		if bytes%uint64(unit.bytes) == 0 {
-			break
-		}
-	}
-	return fmt.Sprintf("%d%s/s", bytes/uint64(unit.bytes), unit.name)
 }

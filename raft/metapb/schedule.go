@@ -3,13 +3,12 @@ package metapb
 import (
 	"cmp"
 	"fmt"
-	"math"
-	"strconv"
 	"strings"
 	"time"
 
 	"github.com/robfig/cron/v3"
 
+	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -27,8 +26,7 @@ const (
 	// one second, for tests.
 	MinScheduleInterval = time.Minute
 
-	day                 = 24 * time.Hour
-	maxScheduleInterval = 366 * day
+	maxScheduleInterval = 366 * units.Day
 	maxScheduleText     = 128
 
 	scheduleChoices = `a cron expression in UTC such as "30 2 * * *" (Sunday is 0), @hourly, @daily, @weekly or @monthly, an interval from 1m to 366d such as 6h, or none`
@@ -126,15 +124,7 @@ func (s Schedule) Next(anchor, after time.Time) time.Time {
 }
 
 // ParseDuration reads a duration that is not negative, such as 90m, or days, such as 7d.
-func ParseDuration(text string) (time.Duration, bool) {
-	d, err := time.ParseDuration(text)
-	if number, ok := strings.CutSuffix(text, "d"); ok {
-		var days uint64
-		days, err = strconv.ParseUint(number, 10, 16)
-		d = time.Duration(days) * day
-	}
-	return d, err == nil && d >= 0 && d <= math.MaxUint16*day
-}
+func ParseDuration(text string) (time.Duration, bool) { return units.ParseDuration(text) }
 
 // ValidateBackupTarget returns ErrInvalid unless a policy can name the target.
 func ValidateBackupTarget(name string) error {

@@ -17,6 +17,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/security/credentials"
 	"github.com/gabion-storage/gabion/internal/security/trust"
 	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // app is one run of the command line.
@@ -84,6 +85,19 @@ func (a *app) rootCommand() *cobra.Command {
 		RunE:                       help,
 		SuggestionsMinimumDistance: 2,
 	}
+	a.bind(root)
+	a.addVersionFlag(root)
+	root.SetHelpCommand(helpCommand(root))
+	root.AddCommand(
+		a.serverCommand(), a.volumeCommand(), a.snapshotCommand(), a.withVolumeArg(a.attachCommand()), a.withVolumeArg(a.detachCommand()), a.attachdCommand(), a.csiCommand(), a.nodeCommand(), a.diskCommand(),
+		a.backupCommand(), a.metadataCommand(), a.recoveryCommand(), a.rescueCommand(),
+		a.rebalanceCommand(), a.tlsCommand(), a.tokenCommand(), a.credentialsCommand(), a.statusCommand(), a.eventsCommand(), a.topCommand(), a.uiCommand(), a.supportBundleCommand(), a.doctorCommand(), a.demoCommand(), a.versionCommand(),
+	)
+	return root
+}
+
+// bind connects the output and the global flags of a root command to a.
+func (a *app) bind(root *cobra.Command) {
 	root.SetOut(a.out)
 	root.SetErr(a.err)
 	f := root.PersistentFlags()
@@ -93,14 +107,11 @@ func (a *app) rootCommand() *cobra.Command {
 	f.VarP(newChoice(&a.output, "table", "json"), "output", "o", "output format")
 	f.DurationVar(&a.timeout, "timeout", 30*time.Second, "time limit for the command; 0 means no limit")
 	root.SetFlagErrorFunc(badFlag)
-	a.addVersionFlag(root)
-	root.SetHelpCommand(helpCommand(root))
-	root.AddCommand(
-		a.serverCommand(), a.volumeCommand(), a.snapshotCommand(), a.withVolumeArg(a.attachCommand()), a.withVolumeArg(a.detachCommand()), a.attachdCommand(), a.csiCommand(), a.nodeCommand(), a.diskCommand(),
-		a.backupCommand(), a.metadataCommand(), a.recoveryCommand(), a.rescueCommand(),
-		a.rebalanceCommand(), a.tlsCommand(), a.tokenCommand(), a.credentialsCommand(), a.statusCommand(), a.eventsCommand(), a.topCommand(), a.uiCommand(), a.supportBundleCommand(), a.doctorCommand(), a.demoCommand(), a.versionCommand(),
-	)
-	return root
+}
+
+// fork returns an App for a nested command, which prints to out and uses the open connection c.
+func (a *app) fork(out io.Writer, c *client.Client) *app {
+	return &app{out: out, err: io.Discard, version: a.version, servers: a.servers, timeout: a.timeout, connected: c}
 }
 
 // locateServer replaces the default --server with the address of this machine's server. Daemons
@@ -112,8 +123,11 @@ func (a *app) locateServer(cmd *cobra.Command) {
 	}
 }
 
+// runFunc is the RunE of a command.
+type runFunc = func(*cobra.Command, []string) error
+
 // action wraps f as a command's RunE, and records that the command line was parsed.
-func (a *app) action(f func(ctx context.Context, args []string) error) func(*cobra.Command, []string) error {
+func (a *app) action(f func(ctx context.Context, args []string) error) runFunc {
 	return func(cmd *cobra.Command, args []string) error {
 		a.parsed = true
 		if a.timeout < 0 {
@@ -125,6 +139,18 @@ func (a *app) action(f func(ctx context.Context, args []string) error) func(*cob
 		a.locateServer(cmd)
 		return f(cmd.Context(), args)
 	}
+}
+
+// clientAction is like action, for a command that runs entirely within withClient.
+func (a *app) clientAction(f func(ctx context.Context, c *client.Client, args []string) error) runFunc {
+	return a.action(func(ctx context.Context, args []string) error {
+		return a.withClient(ctx, func(ctx context.Context, c *client.Client) error { return f(ctx, c, args) })
+	})
+}
+
+// volumeAction is like action, for a command that runs entirely within withVolume.
+func (a *app) volumeAction(f func(context.Context, *client.Client, *metapb.GetVolumeResponse) error) runFunc {
+	return a.action(func(ctx context.Context, args []string) error { return a.withVolume(ctx, args[0], f) })
 }
 
 // group returns a command that only has subcommands. An unknown subcommand is a usage error.
@@ -181,3 +207,13 @@ func helpCommand(root *cobra.Command) *cobra.Command {
 }
 
 func help(cmd *cobra.Command, _ []string) error { return cmd.Help() }
+
+// exactArgs requires one argument for each word of usage, such as "VOLUME SNAPSHOT".
+func exactArgs(advice, usage string) cobra.PositionalArgs {
+	return func(cmd *cobra.Command, args []string) error {
+		if len(args) != len(strings.Fields(usage)) {
+			return fmt.Errorf("%s: %s %s", advice, cmd.CommandPath(), usage)
+		}
+		return nil
+	}
+}

@@ -66,11 +66,7 @@ func (a *app) attachCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				found, err := a.findVolume(ctx, c, args[0])
-				if err != nil {
-					return err
-				}
+			return a.withVolume(ctx, args[0], func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
 				if err := keys.check(found.GetVolume()); err != nil {
 					return err
 				}
@@ -123,11 +119,7 @@ are lost. This contacts no server. Use it when the cluster is permanently gone.`
 			if err != nil {
 				return err
 			}
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				found, err := a.findVolume(ctx, c, args[0])
-				if err != nil {
-					return err
-				}
+			return a.withVolume(ctx, args[0], func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
 				held, err := a.attachmentOf(found, consumer)
 				if err != nil {
 					return err

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/filelock"
 	"github.com/gabion-storage/gabion/internal/security/credentials"
 	"github.com/gabion-storage/gabion/internal/security/pki"
 	"github.com/gabion-storage/gabion/internal/wait"
@@ -139,8 +140,8 @@ func lockDir(ctx context.Context, path string) (*os.File, error) {
 		return nil, err
 	}
 	dir, err := os.Open(path)
-	for err == nil && errors.Is(unix.Flock(int(dir.Fd()), unix.LOCK_EX|unix.LOCK_NB), unix.EWOULDBLOCK) {
-		if wait.Sleep(ctx, 20*time.Millisecond); ctx.Err() != nil {
+	for err == nil && errors.Is(filelock.Try(dir), filelock.ErrHeld) {
+		if !wait.Sleep(ctx, 20*time.Millisecond) {
 			return nil, errors.Join(fmt.Errorf("another process has locked %s: %w", path, ctx.Err()), dir.Close())
 		}
 	}

@@ -52,10 +52,8 @@ and then backs up what has changed since.`,
 			if m.clear(); err != nil {
 				return err
 			}
-			return a.print(b, func(t *table) {
-				t.line(fmt.Sprintf("backup %s of volume %s as of %s is finished: read %s, uploaded %s",
-					b.ID, text.Quote(b.VolumeName), localTime(b.TakenAt), block.FormatSize(b.Read), block.FormatSize(b.Uploaded)))
-			})
+			return a.printLine(b, fmt.Sprintf("backup %s of volume %s as of %s is finished: read %s, uploaded %s",
+				b.ID, text.Quote(b.VolumeName), localTime(b.TakenAt), block.FormatSize(b.Read), block.FormatSize(b.Uploaded)))
 		})
 	})
 	return cmd
@@ -178,9 +176,7 @@ repeat the command to free the remaining space.`,
 			ID string `json:"id"`
 			backup.Freed
 		}{args[0], freed}
-		return a.print(view, func(t *table) {
-			t.line(fmt.Sprintf("backup %s is deleted: freed %s", view.ID, block.FormatSize(freed.Bytes)))
-		})
+		return a.printLine(view, fmt.Sprintf("backup %s is deleted: freed %s", view.ID, block.FormatSize(freed.Bytes)))
 	})
 	return cmd
 }

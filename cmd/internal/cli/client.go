@@ -30,16 +30,24 @@ func (a *app) withClient(ctx context.Context, f func(ctx context.Context, c *cli
 // withClientFor is withClient with another time limit; 0 is none.
 func (a *app) withClientFor(ctx context.Context, limit time.Duration, f func(ctx context.Context, c *client.Client) error) error {
 	if a.connected != nil {
-		if limit > 0 {
-			var cancel context.CancelFunc
-			ctx, cancel = context.WithTimeout(ctx, limit)
-			defer cancel()
-		}
+		ctx, cancel := apiclient.WithLimit(ctx, limit)
+		defer cancel()
 		return f(ctx, a.connected)
 	}
 	return apiclient.WithClient(ctx, a.servers, limit, a.findCredentials, func(ctx context.Context, c *client.Client) error {
 		defer a.keepRenewed(ctx, c, limit)()
 		return f(ctx, c)
+	})
+}
+
+// withVolume is like withClient, for a command that acts on the volume with this name or id.
+func (a *app) withVolume(ctx context.Context, name string, f func(context.Context, *client.Client, *metapb.GetVolumeResponse) error) error {
+	return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
+		found, err := a.findVolume(ctx, c, name)
+		if err != nil {
+			return err
+		}
+		return f(ctx, c, found)
 	})
 }
 

@@ -80,23 +80,21 @@ func (a *app) credentialsListCommand() *cobra.Command {
 		Long: `List the registered keys and the revoked identities. The state "outdated" means
 that a CA rotation waits for the client to renew its certificate. The cluster
 does not know the certificates of an external CA.`,
-		RunE: a.action(func(ctx context.Context, _ []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				r, err := c.GetTLS(ctx, &metapb.GetTLSRequest{})
-				if err != nil {
-					return err
+		RunE: a.clientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			r, err := c.GetTLS(ctx, &metapb.GetTLSRequest{})
+			if err != nil {
+				return err
+			}
+			views := viewAll(viewCredential, r.GetSecurity().GetCredentials())
+			for _, id := range r.GetSecurity().GetRevoked() {
+				views = append(views, credentialView{Identity: id.Text(), State: "revoked"})
+			}
+			slices.SortStableFunc(views, func(a, b credentialView) int { return cmp.Compare(a.Identity, b.Identity) })
+			return a.print(views, func(t *table) {
+				t.row("IDENTITY", "KEY", "STATE", "EXPIRES")
+				for _, v := range views {
+					t.row(text.Quote(v.Identity), fmt.Sprintf("%.16s", v.Fingerprint), v.State, localTime(v.ExpiresAt))
 				}
-				views := viewAll(viewCredential, r.GetSecurity().GetCredentials())
-				for _, id := range r.GetSecurity().GetRevoked() {
-					views = append(views, credentialView{Identity: id.Text(), State: "revoked"})
-				}
-				slices.SortStableFunc(views, func(a, b credentialView) int { return cmp.Compare(a.Identity, b.Identity) })
-				return a.print(views, func(t *table) {
-					t.row("IDENTITY", "KEY", "STATE", "EXPIRES")
-					for _, v := range views {
-						t.row(text.Quote(v.Identity), fmt.Sprintf("%.16s", v.Fingerprint), v.State, localTime(v.ExpiresAt))
-					}
-				})
 			})
 		}),
 	}
@@ -131,9 +129,8 @@ func (a *app) revoke(ctx context.Context, c metapb.MetadataClient, in *metapb.Re
 	if !hadKey && !slices.ContainsFunc(s.GetRevoked(), id.Equal) {
 		a.notice(name + " has no registered key: unless an external CA certifies it, check the spelling with `gabion credentials list`")
 	}
-	return a.print(revocationView{id.Text(), !in.GetUndo()}, func(t *table) {
-		t.line(name + choose(in.GetUndo(), " is no longer revoked; its old keys stay invalid, unless your own CA certified them", " is revoked"))
-	})
+	return a.printLine(revocationView{id.Text(), !in.GetUndo()},
+		name+choose(in.GetUndo(), " is no longer revoked; its old keys stay invalid, unless your own CA certified them", " is revoked"))
 }
 
 // identityArgument requires exactly one argument, and parses it into *id.

@@ -74,14 +74,14 @@ func (a *app) issue(ctx context.Context, to *credentials.Source, id *metapb.Iden
 	}
 	view := viewStored(created, to.Path())
 	if view.Path != "" {
-		return a.print(view, func(t *table) { t.line(view.sentence("ready")) })
+		return a.printLine(view, view.sentence("ready"))
 	}
 	text, err := created.Encode()
 	if err != nil {
 		return err
 	}
 	view.PEM = string(text)
-	return a.print(view, func(t *table) { t.line(strings.TrimSpace(view.PEM)) })
+	return a.printLine(view, strings.TrimSpace(view.PEM))
 }
 
 // reserve claims a path for new credentials before the cluster registers their key. The function

@@ -9,10 +9,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 func (a *app) volumeDeclareLostCommand() *cobra.Command {
@@ -43,11 +41,7 @@ A replica whose disk was rolled back to an older state counts as stale.`,
 		if disks := slices.Concat(replicas, copies); len(disks) > 0 {
 			return a.declareLost(ctx, cmd.InOrStdin(), args[0], disks, yes)
 		}
-		return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-			found, err := a.findVolume(ctx, c, args[0])
-			if err != nil {
-				return err
-			}
+		return a.withVolume(ctx, args[0], func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
 			members := viewDetails(found).Members
 			return a.print(members, func(t *table) { showReplicas(t, members, diskNamer(ctx, c)) })
 		})
@@ -80,7 +74,8 @@ func (a *app) declareLost(ctx context.Context, in io.Reader, volume string, disk
 	if err != nil {
 		return err
 	}
-	if err := a.confirmLoss(in, found, names, yes); err != nil {
+	warning := fmt.Sprintf("All writes to %s that are not on %s will be lost permanently. ", label(found.GetVolume()), strings.Join(names, ", "))
+	if err := a.confirmName(in, yes, "volume", found.GetVolume().GetName(), warning); err != nil {
 		return err
 	}
 	return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
@@ -97,7 +92,7 @@ func showReplicas(t *table, members []memberView, diskName func(string) string) 
 	t.row("DISK", "RACK", "REACHABLE", "STATE", "STALE FOR", "GENERATION")
 	for _, m := range members {
 		state, since := "in-sync", ""
-		if m.State != "in" {
+		if !m.inSync() {
 			state, since = "stale", "unknown"
 			if !m.LeftAt.IsZero() {
 				since = age(m.LeftAt)
@@ -108,20 +103,4 @@ func showReplicas(t *table, members []memberView, diskName func(string) string) 
 		}
 		t.row(diskName(m.DiskID), m.Rack, choose(m.Away, "no", "yes"), state, since, fmt.Sprint(m.Generation))
 	}
-}
-
-// confirmLoss requires the volume's name, from --yes or from a prompt.
-func (a *app) confirmLoss(in io.Reader, v *metapb.GetVolumeResponse, disks []string, yes string) error {
-	name := v.GetVolume().GetName()
-	if yes == "" {
-		answer, ok := a.prompt(in, fmt.Sprintf("All writes to %s that are not on %s will be lost permanently. Type the volume's name to continue:", label(v.GetVolume()), strings.Join(disks, ", ")))
-		if !ok {
-			return fmt.Errorf("%w: no confirmation was entered, so nothing was changed: in scripts, use --yes NAME", block.ErrPrecondition)
-		}
-		yes = answer
-	}
-	if yes != name {
-		return fmt.Errorf("%w: the volume's name is %s, not %s: nothing was changed", block.ErrPrecondition, text.Quote(name), text.Quote(yes))
-	}
-	return nil
 }

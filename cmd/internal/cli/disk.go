@@ -27,12 +27,7 @@ func (a *app) diskCommand() *cobra.Command {
 
 const diskArgumentHelp = `DISK is NODE:PATH, a disk id, or a unique prefix of an id: see "gabion disk list".`
 
-func diskArgument(cmd *cobra.Command, args []string) error {
-	if len(args) != 1 {
-		return fmt.Errorf("name one disk, as NODE:PATH or by its id: %s DISK", cmd.CommandPath())
-	}
-	return nil
-}
+var diskArgument = exactArgs("name one disk, as NODE:PATH or by its id", "DISK")
 
 // pathArgument checks the path of a new disk. It is on the server's machine, so it cannot be relative.
 func pathArgument(path string) error {
@@ -75,21 +70,19 @@ func (a *app) diskListCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List disks by node and path", Args: cobra.NoArgs,
 		Long: "List disks by node and path.\n\n" + drainColumnsHelp + "\n\n" + damageHelp,
-		RunE: a.action(func(ctx context.Context, _ []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				r, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
-				if err != nil {
-					return err
+		RunE: a.clientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			r, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
+			if err != nil {
+				return err
+			}
+			views := viewAll(viewDisk, r.GetDisks())
+			slices.SortFunc(views, func(a, b diskView) int { return cmp.Or(cmp.Compare(a.Node, b.Node), cmp.Compare(a.Path, b.Path)) })
+			return a.print(views, func(t *table) {
+				t.row("NODE", "PATH", "STATE", "CAPACITY", "AVAILABLE", "MODE", "ID", "LEAVING", "LEFT", "TYPE", "DAMAGE", "PROBLEM")
+				for _, d := range views {
+					leaving, left := drainColumns(d.Drained, d.Lost, d.Left)
+					t.row(d.Node, d.Path, cmp.Or(d.Impairment, d.State), block.FormatSize(d.Capacity), block.FormatSize(d.Available), d.IOMode, d.ID, leaving, left, d.Type, d.damage(), d.Problem)
 				}
-				views := viewAll(viewDisk, r.GetDisks())
-				slices.SortFunc(views, func(a, b diskView) int { return cmp.Or(cmp.Compare(a.Node, b.Node), cmp.Compare(a.Path, b.Path)) })
-				return a.print(views, func(t *table) {
-					t.row("NODE", "PATH", "STATE", "CAPACITY", "AVAILABLE", "MODE", "ID", "LEAVING", "LEFT", "TYPE", "DAMAGE", "PROBLEM")
-					for _, d := range views {
-						leaving, left := drainColumns(d.Drained, d.Lost, d.Left)
-						t.row(d.Node, d.Path, cmp.Or(d.Impairment, d.State), block.FormatSize(d.Capacity), block.FormatSize(d.Available), d.IOMode, d.ID, leaving, left, d.Type, d.damage(), d.Problem)
-					}
-				})
 			})
 		}),
 	}
@@ -117,14 +110,12 @@ other commands, you can also write NODE:PATH.`,
 			return pathArgument(in.GetPath())
 		},
 		ValidArgsFunction: firstArgument(a.completeNode),
-		RunE: a.action(func(ctx context.Context, _ []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				d, err := c.AddDisk(ctx, &in)
-				if err != nil {
-					return err
-				}
-				return a.printDisk(d, fmt.Sprintf("is added: %s, %s", block.FormatSize(d.GetCapacity()), describeType(d)))
-			})
+		RunE: a.clientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			d, err := c.AddDisk(ctx, &in)
+			if err != nil {
+				return err
+			}
+			return a.printDisk(d, fmt.Sprintf("is added: %s, %s", block.FormatSize(d.GetCapacity()), describeType(d)))
 		}),
 	}
 	cmd.Flags().Var(diskTypeFlag{&in.Type}, "type", "type of the disk (default the server's --disk-type, or detected)")
@@ -186,7 +177,7 @@ func (a *app) withDisk(ctx context.Context, text string, f func(context.Context,
 }
 
 func (a *app) printDisk(d *metapb.Disk, outcome string) error {
-	return a.print(viewDisk(d), func(t *table) { t.line("disk " + metadata.DiskName(d) + " " + outcome) })
+	return a.printLine(viewDisk(d), "disk "+metadata.DiskName(d)+" "+outcome)
 }
 
 func describeType(d *metapb.Disk) string {

@@ -71,7 +71,7 @@ func (a *app) drainCommand(kind string, cmd *cobra.Command) *cobra.Command {
 				return err
 			}
 		}
-		return a.print(views, func(t *table) { t.line(kind + " " + name + " " + cmp.Or(vote, drainSummary(undo, views))) })
+		return a.printLine(views, kind+" "+name+" "+cmp.Or(vote, drainSummary(undo, views)))
 	})
 	cmd.Flags().BoolVar(&undo, "undo", false, "cancel the drain")
 	cmd.Flags().BoolVar(&wait, "wait", false, "show progress until the drain is complete; has no time limit unless --timeout is given")
@@ -108,6 +108,8 @@ func drainColumns(drained, lost bool, left int64) (state, groups string) {
 	return "", ""
 }
 
+const partlyLeaving = "partly"
+
 // drainColumns returns a node's LEAVING and LEFT columns. A node that keeps some disks is "partly"
 // leaving, and never "drained".
 func (n *nodeView) drainColumns(disks []*metapb.Disk) (state, groups string) {
@@ -115,7 +117,7 @@ func (n *nodeView) drainColumns(disks []*metapb.Disk) (state, groups string) {
 	if state != "" && slices.ContainsFunc(disks, func(d *metapb.Disk) bool {
 		return d.GetNode() == n.Name && !d.GetDrained() && !d.GetLost()
 	}) {
-		state = "partly"
+		state = partlyLeaving
 	}
 	return state, groups
 }

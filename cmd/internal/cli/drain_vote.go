@@ -35,7 +35,7 @@ func (a *app) voteSummary(ctx context.Context, cmd *cobra.Command, node string, 
 		return err
 	}
 	if err = a.withClient(ctx, poll); err == nil && wait && vote == metapb.Standing_MOVING {
-		display := a.newProgress()
+		display := newProgress(a.err)
 		err = a.withClientFor(ctx, a.waitLimit(cmd), func(ctx context.Context, c *client.Client) error {
 			return display.follow(ctx, "drain", func(ctx context.Context) (bool, error) {
 				display.update("handing over the vote", "draining: handing over the vote")

@@ -22,7 +22,7 @@ const drainStallAfter = 5 * time.Second // without progress, before looking for 
 // awaitDrain shows progress on standard error until the disks are empty, and returns them. A drain
 // can take hours, so only an explicit --timeout limits the wait.
 func (a *app) awaitDrain(ctx context.Context, cmd *cobra.Command, disks []*metapb.Disk) ([]*metapb.Disk, error) {
-	w := drainWatch{disks: disks, display: drainDisplay{progress: a.newProgress()}}
+	w := drainWatch{disks: disks, display: drainDisplay{progress: newProgress(a.err)}}
 	err := a.withClientFor(ctx, a.waitLimit(cmd), func(ctx context.Context, c *client.Client) error { return w.run(ctx, c) })
 	return w.disks, err
 }
@@ -73,7 +73,8 @@ func (w *drainWatch) poll(ctx context.Context, c metapb.MetadataClient) error {
 	}
 	switch {
 	case left.groups != w.left.groups:
-		w.checkedAt, w.display.reason = time.Now(), ""
+		w.checkedAt = time.Now()
+		w.display.explain("")
 	case left.groups > 0 && time.Since(w.checkedAt) >= drainStallAfter:
 		w.checkedAt = time.Now()
 		w.display.explain(w.obstacle(ctx, c, plan))
@@ -99,7 +100,7 @@ func (w *drainWatch) obstacle(ctx context.Context, c metapb.MetadataClient, plan
 	// An older server names obstacles only in its status.
 	status, _ := c.GetStatus(ctx, &metapb.GetStatusRequest{}) // the next poll reports an outage
 	for _, problem := range status.GetConditions() {
-		if w.watches(strings.TrimPrefix(problem.GetObject(), "disk ")) && strings.Contains(problem.GetRemedy(), "cannot move") {
+		if _, id, _ := object(problem.GetObject()).split(); w.watches(id) && strings.Contains(problem.GetRemedy(), "cannot move") {
 			return problem.GetRemedy()
 		}
 	}

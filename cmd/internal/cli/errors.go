@@ -78,7 +78,7 @@ func (a *app) report(cmd *cobra.Command, args []string, err error) int {
 		e.Code, e.Message, e.ExitCode = "usage", strings.TrimPrefix(err.Error(), process.ErrUsage.Error()+": "), exitUsage
 		advice = fmt.Sprintf("Run '%s --help' for usage.\n", cmd.CommandPath())
 	}
-	if a.output == "json" || !a.parsed && asksForJSON(cmd, args) {
+	if a.wantsJSON() || !a.parsed && asksForJSON(cmd, args) {
 		_ = writeJSON(a.err, v, "") // there is nowhere left to report a failure
 	} else {
 		fmt.Fprintf(a.err, "gabion: %s\n%s", e.Message, advice)
@@ -101,7 +101,9 @@ func asksForJSON(cmd *cobra.Command, args []string) (json bool) {
 	return json
 }
 
-// advisedError adds a sentence that remains when errorMessage rewords the error.
+// withAdvice adds a sentence that remains when errorMessage rewords the error.
+func withAdvice(err error, advice string) error { return advisedError{err, advice} }
+
 type advisedError struct {
 	error
 	advice string

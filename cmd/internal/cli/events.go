@@ -47,8 +47,8 @@ resumes at the same position on another one.`,
 	}
 	cmd.RunE = a.action(func(ctx context.Context, _ []string) error {
 		o.resumes = cmd.Flags().Changed("after")
-		o.gapless = a.output == "json" && !o.raw && o.selectsAll()
-		o.raw = o.raw || o.resumes || a.output == "json"
+		o.gapless = a.wantsJSON() && !o.raw && o.selectsAll()
+		o.raw = o.raw || o.resumes || a.wantsJSON()
 		if err := o.check(); err != nil {
 			return err
 		}
@@ -109,7 +109,7 @@ func (a *app) showEvents(ctx context.Context, c metapb.MetadataClient, o *eventO
 			return r.printer.isArchived(g) && (g.GetFirst().GetVolumeId() != "" || g.GetFirst().GetVolumeName() != "" || g.GetSeveralVolumes())
 		})
 	}
-	if len(groups) == 0 && a.output != "json" {
+	if len(groups) == 0 && !a.wantsJSON() {
 		a.notice("no retained event matches")
 	}
 	return r.printer.print(groups...)
@@ -174,7 +174,7 @@ func (r *eventReader) follow(ctx context.Context) error {
 		if err := r.printer.print(r.bursts.flush()...); err != nil {
 			return err
 		}
-		if !errors.Is(err, metapb.ErrIndexGone) || !r.started || r.app.output == "json" {
+		if !errors.Is(err, metapb.ErrIndexGone) || !r.started || r.app.wantsJSON() {
 			return err
 		}
 		fmt.Fprintf(r.app.err, "gabion: fell behind after index %d: some of the next events are only counted, or missing\n", r.position)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -101,7 +102,7 @@ func (f momentFlag) Set(s string) (err error) {
 
 // parseMoment reads an age, RFC 3339, or a date and time in the zone of now, as tables print it.
 func parseMoment(s string, now time.Time) (time.Time, error) {
-	if d, ok := metapb.ParseDuration(s); ok {
+	if d, ok := units.ParseDuration(s); ok {
 		return now.Add(-d), nil
 	}
 	for _, layout := range []string{time.RFC3339, time.DateTime, "2006-01-02 15:04", time.DateOnly} {

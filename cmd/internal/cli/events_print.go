@@ -46,7 +46,7 @@ type eventPrinter struct {
 }
 
 func (a *app) newEventPrinter(diskName func(string) string) *eventPrinter {
-	return &eventPrinter{out: a.out, json: a.output == "json", diskName: diskName}
+	return &eventPrinter{out: a.out, json: a.wantsJSON(), diskName: diskName}
 }
 
 func (p *eventPrinter) isArchived(g *metapb.EventGroup) bool {

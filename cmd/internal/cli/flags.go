@@ -3,9 +3,7 @@ package cli
 import (
 	"errors"
 	"fmt"
-	"math"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -13,6 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 )
@@ -44,13 +43,13 @@ type choice struct {
 }
 
 // newChoice sets *value to the first word, which is the default.
-func newChoice(value *string, allowed ...string) *choice {
+func newChoice(value *string, allowed ...string) pflag.Value {
 	*value = allowed[0]
 	return &choice{value, allowed}
 }
 
 // newOptionalChoice leaves *value empty until one of the words is given.
-func newOptionalChoice(value *string, allowed ...string) *choice { return &choice{value, allowed} }
+func newOptionalChoice(value *string, allowed ...string) pflag.Value { return &choice{value, allowed} }
 
 func (c *choice) String() string { return *c.value }
 
@@ -77,7 +76,7 @@ func (f sizeFlag) String() string {
 }
 
 func (f sizeFlag) Set(s string) error {
-	n, err := parseSize(s)
+	n, err := units.ParseSize(s)
 	if err == nil {
 		*f.size = n
 	}
@@ -90,11 +89,11 @@ type volumeSizeFlag struct{ sizeFlag }
 // Set rounds a size with a unit up to block.SizeQuantum, so that 500M is valid. A plain number of
 // bytes is taken exactly.
 func (f volumeSizeFlag) Set(s string) error {
-	n, err := parseSize(s)
+	n, err := units.ParseSize(s)
 	if err != nil {
 		return err
 	}
-	if _, exact := parseBytes(s); !exact && n > 0 && n <= block.MaxVolumeSize {
+	if _, exact := units.ParseBytes(s); !exact && n > 0 && n <= block.MaxVolumeSize {
 		n = (n + block.SizeQuantum - 1) / block.SizeQuantum * block.SizeQuantum
 	}
 	if err := block.ValidateSize(n); err != nil {
@@ -122,7 +121,7 @@ func (f newSizeFlag) Set(s string) error {
 type cacheSizeFlag struct{ sizeFlag }
 
 func (f cacheSizeFlag) Set(s string) error {
-	if n, err := parseSize(s); err == nil && n < image.MinChecksumCache {
+	if n, err := units.ParseSize(s); err == nil && n < image.MinChecksumCache {
 		return fmt.Errorf("must be %s or more", block.FormatSize(image.MinChecksumCache))
 	}
 	return f.sizeFlag.Set(s)
@@ -156,19 +155,17 @@ func (f outageFlag) Set(s string) error {
 	return nil
 }
 
-const day = 24 * time.Hour
-
 // lifetimeFlag is a positive duration, which may also be a number of days.
 type lifetimeFlag struct{ lifetime *time.Duration }
 
 func (f lifetimeFlag) Type() string { return "DURATION" }
 
 func (f lifetimeFlag) String() string {
-	return choose(*f.lifetime == 0, "", formatLifetime(*f.lifetime))
+	return choose(*f.lifetime == 0, "", units.FormatDuration(*f.lifetime))
 }
 
 func (f lifetimeFlag) Set(s string) error {
-	d, ok := parseLongDuration(s)
+	d, ok := units.ParseDuration(s)
 	if !ok || d == 0 {
 		return errors.New("must be a positive duration with a unit, such as 30m, 12h or 90d")
 	}
@@ -181,30 +178,15 @@ type intervalFlag struct{ interval *time.Duration }
 
 func (f intervalFlag) Type() string { return "DURATION" }
 
-func (f intervalFlag) String() string { return formatLifetime(*f.interval) }
+func (f intervalFlag) String() string { return units.FormatDuration(*f.interval) }
 
 func (f intervalFlag) Set(s string) error {
-	d, ok := parseLongDuration(s)
+	d, ok := units.ParseDuration(s)
 	if !ok {
 		return errors.New("must be a positive duration with a unit, such as 12h or 7d, or 0 for never")
 	}
 	*f.interval = d
 	return nil
-}
-
-// parseLongDuration accepts a duration that is not negative, or a number of days.
-func parseLongDuration(s string) (time.Duration, bool) {
-	d, err := time.ParseDuration(s)
-	if number, ok := strings.CutSuffix(s, "d"); ok {
-		var days uint64
-		days, err = strconv.ParseUint(number, 10, 16)
-		d = time.Duration(days) * day
-	}
-	return d, err == nil && d >= 0 && d <= math.MaxUint16*day
-}
-
-func formatLifetime(d time.Duration) string {
-	return choose(d%day == 0, fmt.Sprintf("%dd", d/day), d.String())
 }
 
 func addProcessFlags(f *pflag.FlagSet, c *process.Options) {

@@ -15,15 +15,21 @@ type loadView struct {
 	Failure string `json:"failure,omitempty"`
 }
 
+// The states of a load that listings show differently.
+const (
+	loadRunning  = "loading"
+	loadFinished = "finished"
+)
+
 func viewLoad(v *metapb.Volume) *loadView {
 	l := v.GetLoad()
 	if l == nil {
 		return nil
 	}
-	view := &loadView{From: l.Content(), State: "loading", Loaded: v.Loaded(), Failure: l.GetFailure()}
+	view := &loadView{From: l.Content(), State: loadRunning, Loaded: v.Loaded(), Failure: l.GetFailure()}
 	switch {
 	case l.GetFinished():
-		view.State, view.Loaded = "finished", l.GetOffset()
+		view.State, view.Loaded = loadFinished, l.GetOffset()
 	case l.GetSuspended():
 		view.State = "suspended"
 	case l.GetFailure() != "":
@@ -35,10 +41,8 @@ func viewLoad(v *metapb.Volume) *loadView {
 // sizeCell returns a volume's size for a listing. It marks a volume that is not loaded yet, in one
 // word, so that columns can still be counted. l may be nil.
 func (l *loadView) sizeCell(size int64) string {
-	if l == nil || l.State == "finished" {
+	if l == nil || l.State == loadFinished {
 		return block.FormatSize(size)
 	}
-	return fmt.Sprintf("%s(%s)", block.FormatSize(size), choose(l.State == "loading", l.State, "load-"+l.State))
+	return fmt.Sprintf("%s(%s)", block.FormatSize(size), choose(l.State == loadRunning, l.State, "load-"+l.State))
 }
-
-func (l *loadView) text() string { return l.From + ", " + l.State }

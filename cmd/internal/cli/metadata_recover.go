@@ -1,9 +1,9 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"fmt"
-	"io"
 	"log/slog"
 	"os"
 	"strings"
@@ -12,9 +12,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 const metadataRecoverHelp = `Rebuild the metadata service after a majority of its voters has permanently lost
@@ -61,7 +59,7 @@ func (a *app) metadataRecoverCommand() *cobra.Command {
 		c.Log = slog.New(slog.NewTextHandler(a.err, &slog.HandlerOptions{Level: slog.LevelWarn}))
 		c.Confirm = func(r storagenode.Recovery) error {
 			fmt.Fprint(a.err, describeRecoveryPlan(c, r))
-			return a.confirmRecovery(ctx, cmd.InOrStdin(), r.Node, yes)
+			return cmp.Or(a.confirmName(cmd.InOrStdin(), yes, "node", r.Node, ""), ctx.Err()) // the prompt may be interrupted
 		}
 		r, err := storagenode.Recover(ctx, c)
 		if err != nil {
@@ -95,21 +93,6 @@ func describeRecoveryPlan(c storagenode.RecoverConfig, r storagenode.Recovery) s
 		fmt.Fprintf(&b, "Warning: these servers still run, and may be serving clients; stop them first: %s.\n", strings.Join(r.Running, ", "))
 	}
 	return b.String()
-}
-
-// confirmRecovery requires the node's name, from --yes or from a prompt.
-func (a *app) confirmRecovery(ctx context.Context, in io.Reader, node, yes string) error {
-	if yes == "" {
-		answer, ok := a.prompt(in, "Type the node's name to continue:")
-		if !ok {
-			return fmt.Errorf("%w: no confirmation was entered, so nothing was changed: in scripts, use --yes NAME", block.ErrPrecondition)
-		}
-		yes = answer
-	}
-	if yes != node {
-		return fmt.Errorf("%w: the node's name is %s, not %s: nothing was changed", block.ErrPrecondition, text.Quote(node), text.Quote(yes))
-	}
-	return ctx.Err() // an interrupt at the prompt
 }
 
 func (a *app) printRecoveredMetadata(r storagenode.Recovery) error {

@@ -27,27 +27,25 @@ func (a *app) nodeListCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List nodes by name", Args: cobra.NoArgs,
 		Long: "List nodes by name. SEEN is the age of the last heartbeat, and OUTDATED the number\nof stale replicas.\n\n" + drainColumnsHelp,
-		RunE: a.action(func(ctx context.Context, _ []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				r, err := c.ListNodes(ctx, &metapb.ListNodesRequest{})
-				if err != nil {
-					return err
+		RunE: a.clientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			r, err := c.ListNodes(ctx, &metapb.ListNodesRequest{})
+			if err != nil {
+				return err
+			}
+			disks, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
+			if err != nil {
+				return err
+			}
+			views := viewAll(viewNode, r.GetNodes())
+			for i := range views {
+				views[i].addDrainState(disks.GetDisks())
+			}
+			return a.print(views, func(t *table) {
+				t.row("NAME", "RACK", "STATE", "ROLE", "SEEN", "OUTDATED", "NBD", "SOCKET", "VERSION", "LEAVING", "LEFT")
+				for _, n := range views {
+					leaving, left := n.drainColumns(disks.GetDisks())
+					t.row(n.Name, n.Rack, choose(n.Up, "up", "down")+choose(n.Cordoned, ",cordoned", ""), n.Role, age(n.SeenAt), strconv.FormatInt(n.Outdated, 10), n.NBDAddress, n.NBDSocket, n.Version, leaving, left)
 				}
-				disks, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
-				if err != nil {
-					return err
-				}
-				views := viewAll(viewNode, r.GetNodes())
-				for i := range views {
-					views[i].addDrainState(disks.GetDisks())
-				}
-				return a.print(views, func(t *table) {
-					t.row("NAME", "RACK", "STATE", "ROLE", "SEEN", "OUTDATED", "NBD", "SOCKET", "VERSION", "LEAVING", "LEFT")
-					for _, n := range views {
-						leaving, left := n.drainColumns(disks.GetDisks())
-						t.row(n.Name, n.Rack, upOrDown(n.Up)+choose(n.Cordoned, ",cordoned", ""), n.Role, age(n.SeenAt), strconv.FormatInt(n.Outdated, 10), n.NBDAddress, n.NBDSocket, n.Version, leaving, left)
-					}
-				})
 			})
 		}),
 	}
@@ -79,9 +77,7 @@ func (a *app) cordon(ctx context.Context, in *metapb.CordonRequest) error {
 		if err != nil {
 			return err
 		}
-		return a.print(viewNode(n), func(t *table) {
-			t.line("node " + n.GetName() + choose(n.GetCordoned(), " is cordoned", " is no longer cordoned"))
-		})
+		return a.printLine(viewNode(n), "node "+n.GetName()+choose(n.GetCordoned(), " is cordoned", " is no longer cordoned"))
 	})
 }
 
@@ -112,7 +108,7 @@ as in sync. --for 15s outlasts that time.`,
 			if err != nil {
 				return err
 			}
-			return a.print(viewNode(n), func(t *table) { t.line("node " + n.GetName() + " is ready") })
+			return a.printLine(viewNode(n), "node "+n.GetName()+" is ready")
 		}),
 	}
 	cmd.Flags().DurationVar(&period, "for", 0, "succeed only if the node stays ready for this long; --timeout limits each check")
@@ -185,18 +181,16 @@ data with "gabion node drain", which also works while the node is down.
 If the node was a Raft voter, another server is promoted. Afterwards, a server
 with a different data directory can reuse the name.`,
 		Args: nodeArgument,
-		RunE: a.action(func(ctx context.Context, args []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				n, err := findNode(ctx, c, args[0])
-				if err != nil {
-					return err
-				}
-				if _, err := c.RemoveNode(ctx, &metapb.RemoveNodeRequest{Name: args[0]}); err != nil {
-					return err
-				}
-				a.adviseRotation(ctx, c)
-				return a.print(viewNode(n), func(t *table) { t.line("node " + args[0] + " is removed") })
-			})
+		RunE: a.clientAction(func(ctx context.Context, c *client.Client, args []string) error {
+			n, err := findNode(ctx, c, args[0])
+			if err != nil {
+				return err
+			}
+			if _, err := c.RemoveNode(ctx, &metapb.RemoveNodeRequest{Name: args[0]}); err != nil {
+				return err
+			}
+			a.adviseRotation(ctx, c)
+			return a.printLine(viewNode(n), "node "+args[0]+" is removed")
 		}),
 	}
 }
@@ -208,16 +202,4 @@ func (a *app) adviseRotation(ctx context.Context, c metapb.MetadataClient) {
 	}
 }
 
-func nodeArgument(cmd *cobra.Command, args []string) error {
-	if len(args) != 1 {
-		return fmt.Errorf("name one node: %s NAME", cmd.CommandPath())
-	}
-	return nil
-}
-
-func upOrDown(up bool) string {
-	if up {
-		return "up"
-	}
-	return "down"
-}
+var nodeArgument = exactArgs("name one node", "NAME")

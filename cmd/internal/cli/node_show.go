@@ -50,21 +50,19 @@ func (a *app) nodeShowCommand() *cobra.Command {
 snapshots. For the whole lists, use "gabion volume list --node NAME" and
 "gabion events --node NAME".`,
 		Example: "  gabion node show n1",
-		RunE: a.action(func(ctx context.Context, args []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				d, err := readNode(ctx, c, args[0])
-				if err != nil {
-					return err
-				}
-				if d.Volumes == nil {
-					a.notice(errNoHealth.Error())
-				}
-				diskName := diskNamer(ctx, c)
-				if err := a.print(d, func(t *table) { d.show(t, diskName) }); err != nil || a.output == "json" {
-					return err
-				}
-				return a.newEventPrinter(diskName).print(d.events...)
-			})
+		RunE: a.clientAction(func(ctx context.Context, c *client.Client, args []string) error {
+			d, err := readNode(ctx, c, args[0])
+			if err != nil {
+				return err
+			}
+			if d.Volumes == nil {
+				a.notice(errNoHealth.Error())
+			}
+			diskName := diskNamer(ctx, c)
+			if err := a.print(d, func(t *table) { d.show(t, diskName) }); err != nil || a.wantsJSON() {
+				return err
+			}
+			return a.newEventPrinter(diskName).print(d.events...)
 		}),
 	}
 }
@@ -86,7 +84,7 @@ func readNode(ctx context.Context, c *client.Client, name string) (*nodeDetails,
 	if err != nil {
 		return nil, err
 	}
-	own := append(viewAll(func(d *metapb.Disk) string { return "disk " + d.GetId() }, disks), "node "+name)
+	own := append(viewAll(func(d *metapb.Disk) object { return diskObject(d.GetId()) }, disks), nodeObject(name))
 	d := &nodeDetails{
 		nodeView: viewNode(n), Disks: viewAll(viewDisk, disks), disks: disks,
 		Causes:     slices.DeleteFunc(viewAll(viewCause, status.GetCauses()), func(c causeView) bool { return !slices.Contains(own, c.Object) }),
@@ -167,9 +165,9 @@ func (d *nodeDetails) showProblems(t *table, diskName func(string) string) {
 }
 
 func (d *nodeDetails) describeState() string {
-	state := upOrDown(d.Up) + choose(d.Cordoned, ", cordoned", "")
+	state := choose(d.Up, "up", "down") + choose(d.Cordoned, ", cordoned", "")
 	if leaving, _ := d.drainColumns(d.disks); leaving != "" {
-		state += fmt.Sprintf(", %s (%s left)", choose(leaving == "partly", "partly leaving", leaving), count(d.Left, "extent group"))
+		state += fmt.Sprintf(", %s (%s left)", choose(leaving == partlyLeaving, "partly leaving", leaving), count(d.Left, "extent group"))
 	}
 	return state + choose(d.SeenAt.IsZero(), "", ", seen "+age(d.SeenAt)+" ago")
 }

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/server/block"
 )
 
 // print writes v as JSON, or the table that fill produces.
@@ -19,7 +21,7 @@ import (
 // Scripts rely on the JSON: names are snake_case and never change their meaning, sizes are in
 // bytes, times are RFC 3339, and absent values are omitted.
 func (a *app) print(v any, fill func(*table)) error {
-	if a.output == "json" {
+	if a.wantsJSON() {
 		return writeJSON(a.out, v, "  ")
 	}
 	t := table{tabwriter.NewWriter(a.out, 0, 8, 2, ' ', 0)}
@@ -27,12 +29,42 @@ func (a *app) print(v any, fill func(*table)) error {
 	return t.w.Flush()
 }
 
+// printLine writes v as JSON, or else one line.
+func (a *app) printLine(v any, line string) error {
+	return a.print(v, func(t *table) { t.line(line) })
+}
+
+// wantsJSON reports whether -o json is in effect.
+func (a *app) wantsJSON() bool { return a.output == "json" }
+
 // notice prints a remark on standard error, at most once.
 func (a *app) notice(text string) {
 	if !slices.Contains(a.noticed, text) {
 		a.noticed = append(a.noticed, text)
 		fmt.Fprintln(a.err, "gabion:", text)
 	}
+}
+
+// confirmName requires the name of a "volume" or "node", from --yes or from a prompt that starts
+// with the warning.
+func (a *app) confirmName(in io.Reader, yes, kind, name, warning string) error {
+	answer, err := a.confirmation(in, yes, "NAME", warning+"Type the "+kind+"'s name to continue:")
+	if err == nil && answer != name {
+		return fmt.Errorf("%w: the %s's name is %s, not %s: nothing was changed", block.ErrPrecondition, kind, text.Quote(name), text.Quote(answer))
+	}
+	return err
+}
+
+// confirmation returns the value of --yes, or else asks for one. Without an answer, it recommends
+// --yes with the placeholder.
+func (a *app) confirmation(in io.Reader, yes, placeholder, question string) (string, error) {
+	if yes != "" {
+		return yes, nil
+	}
+	if answer, ok := a.prompt(in, question); ok {
+		return answer, nil
+	}
+	return "", fmt.Errorf("%w: no confirmation was entered, so nothing was changed: in scripts, use --yes %s", block.ErrPrecondition, placeholder)
 }
 
 // prompt asks on standard error, and reads one line. It reports whether there was an answer.

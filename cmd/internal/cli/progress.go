@@ -18,6 +18,7 @@ import (
 const (
 	progressPollInterval = 500 * time.Millisecond
 	progressLineInterval = 5 * time.Second // between two lines of progress, without a terminal
+	redrawInterval       = 100 * time.Millisecond
 )
 
 // waitLimit is the time limit for work that can take hours: none, unless --timeout is given.
@@ -34,11 +35,25 @@ type progress struct {
 	terminal bool
 	line     string // the last one shown
 	shownAt  time.Time
+	dueAt    time.Time
 	reason   string // the last one explained
 }
 
-func (a *app) newProgress() progress {
-	return progress{out: a.err, terminal: process.IsTerminal(a.err)}
+// newProgress returns a display that writes to out.
+func newProgress(out io.Writer) progress {
+	return progress{out: out, terminal: process.IsTerminal(out)}
+}
+
+// postpone delays the first line, so that short work prints nothing without a terminal.
+func (p *progress) postpone() { p.shownAt = time.Now() }
+
+// due limits how often a caller with frequent reports calls Update.
+func (p *progress) due() bool {
+	if time.Now().Before(p.dueAt) {
+		return false
+	}
+	p.dueAt = time.Now().Add(redrawInterval)
+	return true
 }
 
 // follow polls background work, such as a "drain", until it is done. It outlasts outages of the
@@ -59,8 +74,15 @@ func (p *progress) follow(ctx context.Context, work string, poll func(context.Co
 			return err
 		}
 	}
-	return fmt.Errorf("%s: the %s continues in the background; repeat the command to resume",
-		choose(errors.Is(ctx.Err(), context.Canceled), "interrupted", "--timeout has passed"), work)
+	return fmt.Errorf("%s: the %s continues in the background; repeat the command to resume", stopReason(ctx), work)
+}
+
+// stopReason says why the context of a command has ended.
+func stopReason(ctx context.Context) string {
+	if errors.Is(ctx.Err(), context.Canceled) {
+		return "interrupted"
+	}
+	return "--timeout has passed"
 }
 
 // update shows one of the two forms of the present state.
@@ -75,7 +97,7 @@ func (p *progress) update(bar, line string) {
 	}
 }
 
-// explain prints why the work waits, unless it has just done so.
+// explain prints why the work waits, unless it has just done so. An empty reason ends the wait.
 func (p *progress) explain(reason string) {
 	if reason != "" && reason != p.reason {
 		p.clear()
@@ -91,10 +113,12 @@ func (p *progress) clear() {
 	}
 }
 
+// progressBar draws a bar, followed by its percentage.
 func progressBar(done, total int64) string {
 	const width = 24
 	filled := int(width * percent(done, total) / 100)
 	return fmt.Sprintf("%s%s %3d%%", strings.Repeat("█", filled), strings.Repeat("░", width-filled), percent(done, total))
 }
 
+// percent is at most 100, and accepts a total of 0.
 func percent(done, total int64) int64 { return min(100*done/max(total, 1), 100) }

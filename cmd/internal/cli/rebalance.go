@@ -9,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -32,15 +33,13 @@ func (a *app) rebalanceCommand() *cobra.Command {
 		a.pauseCommand("resume", "Resume paused moves", false),
 		a.limitCommand())
 	cmd.Long = rebalanceHelp
-	cmd.RunE = a.action(func(ctx context.Context, _ []string) error {
-		return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-			r, err := c.GetRebalance(ctx, &metapb.GetRebalanceRequest{})
-			if err != nil {
-				return err
-			}
-			view := viewRebalance(r)
-			return a.print(view, func(t *table) { view.write(t, diskNamer(ctx, c)) })
-		})
+	cmd.RunE = a.clientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+		r, err := c.GetRebalance(ctx, &metapb.GetRebalanceRequest{})
+		if err != nil {
+			return err
+		}
+		view := viewRebalance(r)
+		return a.print(view, func(t *table) { view.write(t, diskNamer(ctx, c)) })
 	})
 	return cmd
 }
@@ -58,12 +57,7 @@ func (a *app) limitCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "limit RATE|none", Short: "Limit the whole cluster's background copying, in bytes per second",
 		Example: "  gabion rebalance limit 200MiB/s\n  gabion rebalance limit none",
-		Args: func(cmd *cobra.Command, args []string) error {
-			if len(args) != 1 {
-				return fmt.Errorf("give one rate, such as 200MiB/s, or none: %s RATE", cmd.CommandPath())
-			}
-			return nil
-		},
+		Args:    exactArgs("give one rate, such as 200MiB/s, or none", "RATE"),
 		RunE: a.action(func(ctx context.Context, args []string) error {
 			rate, err := parseRate(args[0])
 			if err != nil {
@@ -79,7 +73,7 @@ func parseRate(text string) (int64, error) {
 	if text == "none" {
 		return 0, nil
 	}
-	rate, err := parseSize(strings.TrimSuffix(text, "/s"))
+	rate, err := units.ParseRate(text)
 	if err == nil && rate == 0 {
 		err = fmt.Errorf("the rate %.40q is zero: write none for no limit, or run `gabion rebalance pause`", text)
 	}

@@ -25,14 +25,12 @@ func (a *app) recoveryStatusCommand() *cobra.Command {
 itself when all its disks are back and prove its content.`,
 		Example: "  gabion recovery status",
 		Args:    cobra.NoArgs,
-		RunE: a.action(func(ctx context.Context, _ []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				r, err := wholeRecovery(ctx, c)
-				if err != nil {
-					return err
-				}
-				return a.print(viewRecovery(r), func(t *table) { showRecovery(t, r, diskNamer(ctx, c)) })
-			})
+		RunE: a.clientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			r, err := wholeRecovery(ctx, c)
+			if err != nil {
+				return err
+			}
+			return a.print(viewRecovery(r), func(t *table) { showRecovery(t, r, diskNamer(ctx, c)) })
 		}),
 	}
 }

@@ -166,16 +166,10 @@ func (a *app) confirmLosses(in io.Reader, volumes []*metapb.ClosedVolume, o loss
 		fmt.Fprint(a.err, describeClosed(v))
 	}
 	want := choose(o.all, "all", volumes[0].GetName())
-	if o.yes == "" {
-		answer, ok := a.prompt(in, fmt.Sprintf("Writes that only other disks have, also outside these ranges, will be lost permanently. Type %s to continue:",
-			choose(o.all, `"all"`, "the volume's name")))
-		if !ok {
-			return fmt.Errorf("%w: no confirmation was entered, so nothing was changed: in scripts, use --yes %s", block.ErrPrecondition, choose(o.all, "all", "NAME"))
-		}
-		o.yes = answer
+	answer, err := a.confirmation(in, o.yes, choose(o.all, "all", "NAME"),
+		"Writes that only other disks have, also outside these ranges, will be lost permanently. Type "+choose(o.all, `"all"`, "the volume's name")+" to continue:")
+	if err == nil && answer != want {
+		return fmt.Errorf("%w: the confirmation must be %s, not %s: nothing was changed", block.ErrPrecondition, text.Quote(want), text.Quote(answer))
 	}
-	if o.yes != want {
-		return fmt.Errorf("%w: the confirmation must be %s, not %s: nothing was changed", block.ErrPrecondition, text.Quote(want), text.Quote(o.yes))
-	}
-	return nil
+	return err
 }

@@ -6,10 +6,10 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/rescue"
 	"github.com/gabion-storage/gabion/internal/text"
@@ -29,8 +29,6 @@ cluster that you have.
 If a range is missing, corrupt or of unproven age, the command names it, calls
 the image FILE.incomplete and exits with 1. If it is interrupted, repeat it to
 resume.`
-
-const rescueRedraw = 100 * time.Millisecond // between two updates of the progress bar
 
 func (a *app) rescueCommand() *cobra.Command {
 	return group("rescue", "Read volumes from the disks alone, without a cluster", a.rescueListCommand(), a.rescueAssembleCommand())
@@ -64,11 +62,8 @@ func (a *app) rescueAssembleCommand() *cobra.Command {
 		Args:    rescueArgs(2, "VOLUME FILE DISK..."),
 	}
 	cmd.RunE = a.action(func(ctx context.Context, args []string) error {
-		if limit := a.waitLimit(cmd); limit > 0 {
-			var cancel context.CancelFunc
-			ctx, cancel = context.WithTimeout(ctx, limit)
-			defer cancel()
-		}
+		ctx, cancel := apiclient.WithLimit(ctx, a.waitLimit(cmd))
+		defer cancel()
 		return a.rescueAssemble(ctx, args[0], args[1], args[2:])
 	})
 	return cmd
@@ -97,12 +92,11 @@ func (a *app) rescueAssemble(ctx context.Context, volume, file string, paths []s
 	if err != nil {
 		return err
 	}
-	bar, drawnAt := a.newProgress(), time.Time{}
+	bar := newProgress(a.err)
 	r, err := disks.Assemble(ctx, id, file, func(done, total int64) {
-		if time.Since(drawnAt) >= rescueRedraw {
+		if bar.due() {
 			amount := fmt.Sprintf("%s of %s", block.FormatSize(done), block.FormatSize(total))
 			bar.update(progressBar(done, total)+"  "+amount, "assembled "+amount)
-			drawnAt = time.Now()
 		}
 	})
 	bar.clear()

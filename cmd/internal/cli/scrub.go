@@ -32,11 +32,7 @@ func (a *app) volumeScrubCommand() *cobra.Command {
 	cmd.RunE = a.action(func(ctx context.Context, args []string) error {
 		var v *metapb.Volume
 		var scrub *metapb.Scrub
-		err := a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-			found, err := a.findVolume(ctx, c, args[0])
-			if err != nil {
-				return err
-			}
+		err := a.withVolume(ctx, args[0], func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
 			r, err := c.ScrubVolume(ctx, &metapb.ScrubVolumeRequest{Volume: byID(found), Cancel: cancel})
 			v, scrub = found.GetVolume(), r.GetScrub()
 			return err
@@ -45,15 +41,13 @@ func (a *app) volumeScrubCommand() *cobra.Command {
 		case err != nil:
 			return err
 		case cancel:
-			return a.print(viewScrub(scrub), func(t *table) {
-				t.line(label(v) + choose(scrub == nil, " is not being scrubbed", " is no longer being scrubbed"))
-			})
+			return a.printLine(viewScrub(scrub),
+				label(v)+choose(scrub == nil, " is not being scrubbed", " is no longer being scrubbed"))
 		case noWait:
-			return a.print(viewScrub(scrub), func(t *table) {
-				t.line(fmt.Sprintf("%s is being scrubbed: see `gabion volume show %s`", label(v), text.Quote(v.GetName())))
-			})
+			return a.printLine(viewScrub(scrub),
+				fmt.Sprintf("%s is being scrubbed: see `gabion volume show %s`", label(v), text.Quote(v.GetName())))
 		}
-		w := scrubWatch{volume: v, scrub: scrub, display: a.newProgress()}
+		w := scrubWatch{volume: v, scrub: scrub, display: newProgress(a.err)}
 		if err := a.withClientFor(ctx, a.waitLimit(cmd), func(ctx context.Context, c *client.Client) error { return w.run(ctx, c) }); err != nil {
 			return err
 		}
@@ -119,7 +113,8 @@ func (w *scrubWatch) poll(ctx context.Context, c metapb.MetadataClient) (done bo
 	w.display.update("scrubbing "+progressBar(s.GetBytesDone(), s.GetBytesTotal())+"  "+amount, "scrubbing: "+amount)
 	switch conditions := r.GetConditions(); {
 	case s.GetOffset() != w.scrub.GetOffset():
-		w.movedAt, w.display.reason = time.Now(), ""
+		w.movedAt = time.Now()
+		w.display.explain("")
 	case time.Since(w.movedAt) >= scrubStallAfter && len(conditions) > 0:
 		w.display.explain(conditions[0].GetProblem() + " " + conditions[0].GetRemedy())
 	}

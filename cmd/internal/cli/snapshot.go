@@ -2,7 +2,6 @@ package cli
 
 import (
 	"context"
-	"fmt"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -30,24 +29,17 @@ nothing.
 To restore a snapshot: gabion volume create NAME --from SNAPSHOT`,
 		Example:           "  gabion snapshot create db before-upgrade",
 		ValidArgsFunction: a.completeVolume,
-		Args: func(cmd *cobra.Command, args []string) error {
-			if len(args) != 2 {
-				return fmt.Errorf("name the volume and the snapshot: %s VOLUME SNAPSHOT", cmd.CommandPath())
+		Args:              exactArgs("name the volume and the snapshot", "VOLUME SNAPSHOT"),
+		RunE: a.clientAction(func(ctx context.Context, c *client.Client, args []string) error {
+			source, err := a.source(ctx, c, args[0])
+			if err != nil {
+				return err
 			}
-			return nil
-		},
-		RunE: a.action(func(ctx context.Context, args []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				source, err := a.source(ctx, c, args[0])
-				if err != nil {
-					return err
-				}
-				v, err := c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: source, Volume: &metapb.CreateVolumeRequest{Name: args[1]}, Snapshot: true})
-				if err != nil {
-					return err
-				}
-				return a.printVolume(v, label(v)+" is ready")
-			})
+			v, err := c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: source, Volume: &metapb.CreateVolumeRequest{Name: args[1]}, Snapshot: true})
+			if err != nil {
+				return err
+			}
+			return a.printVolume(v, label(v)+" is ready")
 		}),
 	}
 }
@@ -57,33 +49,31 @@ func (a *app) snapshotListCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List snapshots by name", Args: cobra.NoArgs,
 		Long: "List snapshots by name.\n\n" + usageHelp,
-		RunE: a.action(func(ctx context.Context, _ []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				in := &metapb.ListVolumesRequest{Snapshots: true}
-				if volume != "" {
-					found, err := a.findVolume(ctx, c, volume)
-					if err != nil {
-						return err
-					}
-					in.SourceId = found.GetVolume().GetId()
-				}
-				snapshots, err := apiclient.ListVolumes(ctx, c, in)
+		RunE: a.clientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			in := &metapb.ListVolumesRequest{Snapshots: true}
+			if volume != "" {
+				found, err := a.findVolume(ctx, c, volume)
 				if err != nil {
 					return err
 				}
-				// An older server ignores the snapshot filter and lists its volumes.
-				snapshots = slices.DeleteFunc(snapshots, func(v *metapb.Volume) bool { return !v.GetSnapshot() })
-				views := viewAll(viewVolume, snapshots)
-				return a.print(views, func(t *table) {
-					t.row("NAME", "VOLUME", "SIZE", "USED", "AGE", "ID", "EXCLUSIVE")
-					for _, v := range views {
-						taken := age(v.Source.TakenAt)
-						if v.Source.Pending {
-							taken = "pending"
-						}
-						t.row(text.Quote(v.Name), text.Quote(v.Source.VolumeName), block.FormatSize(v.Size), block.FormatSize(v.Used), taken, v.ID, measuredSize(v.Exclusive))
+				in.SourceId = found.GetVolume().GetId()
+			}
+			snapshots, err := apiclient.ListVolumes(ctx, c, in)
+			if err != nil {
+				return err
+			}
+			// An older server ignores the snapshot filter and lists its volumes.
+			snapshots = slices.DeleteFunc(snapshots, func(v *metapb.Volume) bool { return !v.GetSnapshot() })
+			views := viewAll(viewVolume, snapshots)
+			return a.print(views, func(t *table) {
+				t.row("NAME", "VOLUME", "SIZE", "USED", "AGE", "ID", "EXCLUSIVE")
+				for _, v := range views {
+					taken := age(v.Source.TakenAt)
+					if v.Source.Pending {
+						taken = "pending"
 					}
-				})
+					t.row(text.Quote(v.Name), text.Quote(v.Source.VolumeName), block.FormatSize(v.Size), block.FormatSize(v.Used), taken, v.ID, measuredSize(v.Exclusive))
+				}
 			})
 		}),
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
+	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -46,7 +47,7 @@ if the command succeeds.`,
 			base = volumes[0].GetId()
 		}
 		return a.withClientFor(ctx, a.waitLimit(cmd), func(ctx context.Context, c *client.Client) error {
-			return a.printChanges(ctx, pageLimiter{c, a}, base, volumes[len(volumes)-1].GetId())
+			return a.printChanges(ctx, pageLimiter{c, a.timeout}, base, volumes[len(volumes)-1].GetId())
 		})
 	})
 	return cmd
@@ -69,16 +70,13 @@ func (a *app) findVolumes(ctx context.Context, texts []string) (volumes []*metap
 
 // pageLimiter applies --timeout to each page, because the whole listing has no limit by default.
 type pageLimiter struct {
-	api client.Differ
-	app *app
+	api     client.Differ
+	timeout time.Duration
 }
 
 func (p pageLimiter) DiffSnapshots(ctx context.Context, in *metapb.DiffSnapshotsRequest, opts ...grpc.CallOption) (*metapb.DiffSnapshotsResponse, error) {
-	if p.app.timeout > 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, p.app.timeout)
-		defer cancel()
-	}
+	ctx, cancel := apiclient.WithLimit(ctx, p.timeout)
+	defer cancel()
 	return p.api.DiffSnapshots(ctx, in, opts...)
 }
 
@@ -126,8 +124,8 @@ func (w *changeWriter) release() error {
 }
 
 func (a *app) printChanges(ctx context.Context, api client.Differ, base, snapshot string) error {
-	w, bar := changeWriter{out: bufio.NewWriter(a.out), json: a.output == "json"}, a.newProgress()
-	bar.shownAt = time.Now() // a quick comparison needs no line of progress
+	w, bar := changeWriter{out: bufio.NewWriter(a.out), json: a.wantsJSON()}, newProgress(a.err)
+	bar.postpone()
 	defer bar.clear()
 	var size int64
 	for page, err := range client.ChangePages(ctx, api, base, snapshot, 0) {

@@ -29,12 +29,7 @@ The revert continues if the command is interrupted. While it runs, repeating the
 command waits for it.`,
 		Example:           "  gabion detach db\n  gabion snapshot revert db before-upgrade",
 		ValidArgsFunction: a.completeVolume,
-		Args: func(cmd *cobra.Command, args []string) error {
-			if len(args) != 2 {
-				return fmt.Errorf("name the volume and the snapshot: %s VOLUME SNAPSHOT", cmd.CommandPath())
-			}
-			return nil
-		},
+		Args:              exactArgs("name the volume and the snapshot", "VOLUME SNAPSHOT"),
 	}
 	cmd.RunE = a.action(func(ctx context.Context, args []string) error {
 		found, err := a.findVolumes(ctx, args)
@@ -66,18 +61,9 @@ func (a *app) confirmRevert(in io.Reader, volume, snapshot *metapb.Volume, yes s
 		return fmt.Errorf("%w: %s is not a snapshot of %s: name the volume first, and then one of its snapshots",
 			block.ErrInvalid, text.Quote(snapshot.GetName()), text.Quote(volume.GetName()))
 	}
-	if yes == "" {
-		answer, ok := a.prompt(in, fmt.Sprintf("All writes to %s since snapshot %s of %s will be lost permanently. Type the volume's name to continue:",
-			label(volume), text.Quote(snapshot.GetName()), localTime(unixTime(snapshot.GetSource().GetTakenAt()))))
-		if !ok {
-			return fmt.Errorf("%w: no confirmation was entered, so nothing was changed: in scripts, use --yes NAME", block.ErrPrecondition)
-		}
-		yes = answer
-	}
-	if name := volume.GetName(); yes != name {
-		return fmt.Errorf("%w: the volume's name is %s, not %s: nothing was changed", block.ErrPrecondition, text.Quote(name), text.Quote(yes))
-	}
-	return nil
+	warning := fmt.Sprintf("All writes to %s since snapshot %s of %s will be lost permanently. ",
+		label(volume), text.Quote(snapshot.GetName()), localTime(unixTime(snapshot.GetSource().GetTakenAt())))
+	return a.confirmName(in, yes, "volume", volume.GetName(), warning)
 }
 
 const (
@@ -115,7 +101,7 @@ func volumeState(ctx context.Context, c *client.Client, id string) *metapb.GetVo
 // revert repeats the request until the volume is usable. It gives up after --timeout if the cluster
 // has not accepted it by then.
 func (a *app) revert(ctx context.Context, c *client.Client, in *metapb.RevertVolumeRequest) (*metapb.Volume, error) {
-	bar, began, accepted := a.newProgress(), time.Now(), false
+	bar, began, accepted := newProgress(a.err), time.Now(), false
 	defer bar.clear()
 	for {
 		call, cancel := context.WithTimeout(ctx, revertCallLimit)
@@ -129,7 +115,7 @@ func (a *app) revert(ctx context.Context, c *client.Client, in *metapb.RevertVol
 		switch {
 		case ctx.Err() != nil && accepted:
 			return nil, fmt.Errorf("%s: the revert continues in the background; `gabion volume show` tells when it has finished",
-				choose(errors.Is(ctx.Err(), context.Canceled), "interrupted", "--timeout has passed"))
+				stopReason(ctx))
 		case ctx.Err() != nil, !accepted && a.timeout > 0 && time.Since(began) > a.timeout:
 			return nil, fmt.Errorf("%w; `gabion volume show` tells whether the revert has begun", err)
 		case accepted:
@@ -146,10 +132,8 @@ func showRevert(bar *progress, state *metapb.GetVolumeResponse, elapsed time.Dur
 	if state.GetBornExtents() > 0 {
 		step, what = 1, "cloning the snapshot"
 	}
-	for _, c := range state.GetConditions() {
-		if bar.reason == "" {
-			bar.explain(c.GetProblem())
-		}
+	if conditions := state.GetConditions(); len(conditions) > 0 && bar.reason == "" {
+		bar.explain(conditions[0].GetProblem())
 	}
 	bar.update(fmt.Sprintf("%s  %s, %s", progressBar(step, 2), what, elapsed.Round(time.Second)), fmt.Sprintf("step %d of 2: %s", step+1, what))
 }

@@ -69,21 +69,19 @@ func (a *app) statusCommand() *cobra.Command {
 	var all, check bool
 	cmd := &cobra.Command{
 		Use: "status", Short: "Show the cluster's health, problems and remedies", Long: statusHelp, Args: cobra.NoArgs,
-		RunE: a.action(func(ctx context.Context, _ []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				s, err := readStatus(ctx, c)
-				if err != nil {
-					return err
-				}
-				err = a.print(s, func(t *table) {
-					showProblems(t, s, all, diskNamer(ctx, c))
-					showStatus(t, s)
-				})
-				if err == nil && check && !s.Healthy {
-					return fmt.Errorf("%w: %s", errUnhealthy, needAttention(s))
-				}
+		RunE: a.clientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			s, err := readStatus(ctx, c)
+			if err != nil {
 				return err
+			}
+			err = a.print(s, func(t *table) {
+				showProblems(t, s, all, diskNamer(ctx, c))
+				showStatus(t, s)
 			})
+			if err == nil && check && !s.Healthy {
+				return fmt.Errorf("%w: %s", errUnhealthy, needAttention(s))
+			}
+			return err
 		}),
 	}
 	cmd.Flags().BoolVar(&all, "all", false, "show every cause in full, and list the conditions behind them, one on each line")
@@ -91,6 +89,7 @@ func (a *app) statusCommand() *cobra.Command {
 	return cmd
 }
 
+// errUnhealthy is the failure of `gabion status --check`.
 var errUnhealthy = errors.New("the cluster is not healthy")
 
 func readStatus(ctx context.Context, c *client.Client) (statusView, error) {
@@ -154,10 +153,10 @@ func showHardware(t *table, s statusView) {
 }
 
 // conditionObject formats the subject of a condition, such as "volume NAME" or "disk ID".
-func conditionObject(s string, diskName func(string) string) string {
-	kind, name, named := strings.Cut(s, " ")
+func conditionObject(o object, diskName func(string) string) string {
+	kind, name, named := o.split()
 	if !named {
-		return s
+		return kind
 	}
 	if _, err := block.ParseUUID(name); kind == "disk" && err == nil {
 		return "disk " + diskName(name)

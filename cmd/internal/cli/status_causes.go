@@ -19,10 +19,32 @@ const (
 	causesInFull, causesInBrief = 3, 7
 )
 
+// The severities of causes and conditions.
+const (
+	severityWarning = "warning"
+	severityError   = "error"
+)
+
+var severities = map[metapb.Condition_Severity]string{metapb.Condition_WARNING: severityWarning, metapb.Condition_ERROR: severityError}
+
+// object is the API's key for the subject of a problem: "node NAME", "disk ID", "volume NAME", or a
+// single word such as "metadata".
+type object string
+
+// nodeObject returns the key of a node.
+func nodeObject(name string) object { return object("node " + name) }
+
+// diskObject returns the key of a disk.
+func diskObject(id string) object { return object("disk " + id) }
+
+// split returns the kind, and the name or id if there is one.
+func (o object) split() (kind, name string, named bool) { return strings.Cut(string(o), " ") }
+
+// causeView is a root cause, which explains any number of conditions.
 type causeView struct {
 	Severity       string   `json:"severity"` // "error" or "warning"
 	Kind           string   `json:"kind"`
-	Object         string   `json:"object"`
+	Object         object   `json:"object"`
 	Problem        string   `json:"problem"`
 	Volumes        int64    `json:"volumes"`
 	BlockedVolumes int64    `json:"blocked_volumes"`
@@ -33,8 +55,12 @@ type causeView struct {
 }
 
 func viewCause(c *metapb.Cause) causeView {
+	severity := severityWarning
+	if c.GetError() {
+		severity = severityError
+	}
 	return causeView{
-		Severity: choose(c.GetError(), "error", "warning"), Kind: c.GetKind(), Object: c.GetObject(), Problem: c.GetProblem(),
+		Severity: severity, Kind: c.GetKind(), Object: object(c.GetObject()), Problem: c.GetProblem(),
 		Volumes: c.GetVolumes(), BlockedVolumes: c.GetBlockedVolumes(), Examples: c.GetExamples(),
 		Activity: c.GetActivity(), SecondsLeft: c.SecondsLeft, NextStep: c.GetNextStep(),
 	}
@@ -78,9 +104,9 @@ func showConditionLines(t *table, list []conditionView, diskName func(string) st
 }
 
 func showCause(t *table, c causeView, full bool, diskName func(string) string) {
-	heading, object := withPeriod(c.Problem), conditionObject(c.Object, diskName)
-	if !strings.HasPrefix(strings.ToLower(heading), strings.ToLower(object)+" ") { // a disk's name is long
-		heading = object + ": " + heading
+	heading, subject := withPeriod(c.Problem), conditionObject(c.Object, diskName)
+	if !strings.HasPrefix(strings.ToLower(heading), strings.ToLower(subject)+" ") { // a disk's name is long
+		heading = subject + ": " + heading
 	}
 	heading = strings.ToUpper(c.Severity) + ": " + heading
 	if !full {
@@ -104,7 +130,7 @@ func showCause(t *table, c causeView, full bool, diskName func(string) string) {
 
 // affected describes a cause's volumes, unless the cause is about a single one that still serves.
 func affected(c causeView) string {
-	if c.Volumes == 0 || strings.HasPrefix(c.Object, "volume ") && c.BlockedVolumes == 0 {
+	if kind, _, _ := c.Object.split(); c.Volumes == 0 || kind == "volume" && c.BlockedVolumes == 0 {
 		return ""
 	}
 	names := viewAll(text.Quote, c.Examples)

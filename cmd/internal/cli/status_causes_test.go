@@ -37,7 +37,7 @@ func TestStatusShowsACause(t *testing.T) {
 func TestStatusOfManyCausesIsShort(t *testing.T) {
 	s := statusView{Conditions: []conditionView{{Severity: "warning", Object: "volume v", Problem: "It is degraded"}}}
 	for i := range 50 {
-		s.Causes = append(s.Causes, causeView{Severity: "warning", Object: fmt.Sprint("node n", i), Problem: "Wrong.", NextStep: "Fix it."})
+		s.Causes = append(s.Causes, causeView{Severity: "warning", Object: nodeObject(fmt.Sprint("n", i)), Problem: "Wrong.", NextStep: "Fix it."})
 	}
 	if got := problemsText(t, s, false); strings.Count(got, "\n") > 15 || !strings.Contains(got, "--all` shows all 50") || strings.Contains(got, "degraded") {
 		t.Errorf("by default:\n%s", got)

@@ -84,9 +84,8 @@ func (a *app) saveBundle(path string, collect func() (*support.Bundle, error)) e
 	if err := errors.Join(b.Write(f), f.Close()); err != nil {
 		return errors.Join(fmt.Errorf("%w: cannot write the bundle: %w", block.ErrIO, err), os.Remove(path))
 	}
-	return a.print(bundleView{path, b}, func(t *table) {
-		t.line(fmt.Sprintf("saved %d of %d parts in %s", len(b.Parts)-len(failedParts(b)), len(b.Parts), text.Quote(path)))
-	})
+	return a.printLine(bundleView{path, b},
+		fmt.Sprintf("saved %d of %d parts in %s", len(b.Parts)-len(failedParts(b)), len(b.Parts), text.Quote(path)))
 }
 
 // collectBundle fails only if it is interrupted, or learns nothing about the cluster.

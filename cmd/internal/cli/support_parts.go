@@ -36,7 +36,7 @@ func (a *app) clusterParts(c *client.Client) []support.Part {
 		a.commandPart("credentials.json", "credentials list -o json", c),
 		a.commandPart("recovery.json", "recovery status -o json", c),
 		a.part("unhealthy-volumes.json", "gabion volume show NAME -o json", c, func(ctx context.Context, run *app) error {
-			return run.withClient(ctx, run.printUnhealthy)
+			return run.withClient(ctx, func(ctx context.Context, c *client.Client) error { return run.printUnhealthy(ctx, c) })
 		}),
 	}
 }
@@ -52,7 +52,7 @@ func (a *app) commandPart(file, line string, c *client.Client) support.Part {
 // part calls f with an app of its own, which prints to the part's file and uses the connection c.
 func (a *app) part(file, source string, c *client.Client, f func(ctx context.Context, run *app) error) support.Part {
 	return support.Part{File: file, Source: source, Collect: func(ctx context.Context, w io.Writer) error {
-		run := &app{out: w, err: io.Discard, version: a.version, servers: a.servers, timeout: a.timeout, connected: c}
+		run := a.fork(w, c)
 		if err := f(ctx, run); err != nil {
 			return errors.New(run.errorMessage(err))
 		}

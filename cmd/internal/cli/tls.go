@@ -150,8 +150,9 @@ that uses it, such as "gabion credentials renew".` + tlsWaitHelp + " Here --time
 					return a.rotate(ctx, c, &in)
 				},
 				pending: tlsView.awaitedByRotation,
-				finish:  a.renewOwn, // so that the files stop trusting the old CA
-				show:    func(t *table, v tlsView) { t.line(fmt.Sprintf("the CA is replaced; the new one is %.16s", v.CA)) },
+				// Renewing once more makes the files stop trusting the old CA.
+				finish: func(ctx context.Context, c metapb.MetadataClient) error { return a.renewOwn(ctx, c) },
+				show:   func(t *table, v tlsView) { t.line(fmt.Sprintf("the CA is replaced; the new one is %.16s", v.CA)) },
 			})
 		}),
 	}

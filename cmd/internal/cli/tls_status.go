@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/gabion-storage/gabion/internal/security/pki"
+	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -50,15 +51,13 @@ type (
 func (a *app) tlsStatusCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "status", Short: "Show the TLS settings, and each server's certificate and plain connections", Args: cobra.NoArgs,
-		RunE: a.action(func(ctx context.Context, _ []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				r, err := c.GetTLS(ctx, &metapb.GetTLSRequest{})
-				if err != nil {
-					return err
-				}
-				v := viewTLS(r)
-				return a.print(v, func(t *table) { showTLS(t, v) })
-			})
+		RunE: a.clientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			r, err := c.GetTLS(ctx, &metapb.GetTLSRequest{})
+			if err != nil {
+				return err
+			}
+			v := viewTLS(r)
+			return a.print(v, func(t *table) { showTLS(t, v) })
 		}),
 	}
 }
@@ -112,7 +111,7 @@ func caFingerprint(der []byte) string {
 	return fmt.Sprintf("%x", pki.Fingerprint(ca.RawSubjectPublicKeyInfo))
 }
 
-var modeMeanings = words[metapb.TLSMode]{
+var modeMeanings = map[metapb.TLSMode]string{
 	metapb.TLSMode_TLS_OFF:       ": connections are neither encrypted nor authenticated; `gabion tls enable` turns it on",
 	metapb.TLSMode_TLS_PREPARING: ": the servers are receiving the CA",
 	metapb.TLSMode_TLS_OPTIONAL:  ": plain clients still have access to all volumes; give them credentials, then run `gabion tls require`",
@@ -122,7 +121,7 @@ func showMode(t *table, v tlsView) { t.line("TLS is " + v.Mode + modeMeanings[v.
 
 func showTLSSettings(t *table, v tlsView) {
 	t.row("plain NBD", choose(v.PlainNBD, "allowed", choose(v.trust.GetMode() == metapb.TLSMode_TLS_REQUIRED, "refused", "allowed until TLS is required")))
-	t.row("certificate lifetime", formatLifetime(time.Duration(v.Lifetime)*time.Second))
+	t.row("certificate lifetime", units.FormatDuration(time.Duration(v.Lifetime)*time.Second))
 }
 
 func showTLS(t *table, v tlsView) {

@@ -5,10 +5,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 func TestWhatTLSChangesWaitFor(t *testing.T) {
+	const day = units.Day
 	outdated := func(name string, left time.Duration) *metapb.Credential {
 		return &metapb.Credential{Identity: &metapb.Identity{Role: metapb.Identity_NODE, Name: name}, Outdated: true, ExpiresAt: time.Now().Add(left).UnixNano()}
 	}
@@ -43,7 +45,7 @@ func FuzzLifetime(f *testing.F) {
 		if (lifetimeFlag{&parsed}).Set(s) != nil {
 			return
 		}
-		if err := (lifetimeFlag{&again}).Set(formatLifetime(parsed)); err != nil || parsed <= 0 || again != parsed {
+		if err := (lifetimeFlag{&again}).Set(units.FormatDuration(parsed)); err != nil || parsed <= 0 || again != parsed {
 			t.Errorf("%q is %v, which reads back as %v, %v", s, parsed, again, err)
 		}
 	})

@@ -15,7 +15,10 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-const tlsPollInterval = 250 * time.Millisecond
+const (
+	tlsPollInterval = 250 * time.Millisecond
+	clientsNamed    = 5 // of those that a rotation waits for
+)
 
 // tlsChange is a change of the TLS settings that takes time to reach all servers.
 type tlsChange struct {
@@ -33,11 +36,8 @@ type tlsChange struct {
 // changeTLS requests a change, and shows progress on standard error until it is complete. Each poll
 // connects again, because the change may alter how this command has to connect.
 func (a *app) changeTLS(ctx context.Context, change tlsChange) error {
-	if a.timeout > 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, a.timeout)
-		defer cancel()
-	}
+	ctx, cancel := apiclient.WithLimit(ctx, a.timeout)
+	defer cancel()
 	display := progress{out: a.err}
 	for ; ctx.Err() == nil; wait.Sleep(ctx, tlsPollInterval) {
 		err := a.withClientFor(ctx, apiclient.CallTimeout, change.poll)
@@ -56,7 +56,7 @@ func (a *app) changeTLS(ctx context.Context, change tlsChange) error {
 		}
 	}
 	return fmt.Errorf("%s: %s; repeat the command to resume",
-		choose(errors.Is(ctx.Err(), context.Canceled), "interrupted", "--timeout has passed"),
+		stopReason(ctx),
 		choose(change.accepted, "the change continues in the background, as `gabion tls status` shows", "the cluster has not accepted the change"))
 }
 
@@ -110,7 +110,7 @@ func (v tlsView) awaitedByRotation() []string {
 	}
 	awaited := v.laggards(true)
 	if clients := v.Rotation.Outdated; len(clients) > 0 {
-		awaited = append(awaited, someOf(clients)+" must renew: run `gabion credentials renew` there, or revoke them")
+		awaited = append(awaited, text.FirstFew(viewAll(text.Quote, clients), clientsNamed)+" must renew: run `gabion credentials renew` there, or revoke them")
 	}
 	return orLeader(awaited)
 }
@@ -133,14 +133,4 @@ func orLeader(awaited []string) []string {
 		return []string{"all are ready, and the leader finishes within seconds"}
 	}
 	return awaited
-}
-
-// someOf lists the first few names.
-func someOf(names []string) string {
-	const few = 5
-	text := strings.Join(viewAll(text.Quote, names[:min(few, len(names))]), ", ")
-	if len(names) > few {
-		text += fmt.Sprintf(" and %d more", len(names)-few)
-	}
-	return text
 }

@@ -31,14 +31,12 @@ is removed or the CA is rotated. Pass it to "gabion server" with
 
 Keep it secret: a server has full access to the cluster.`,
 		Example: "  gabion token create | ssh n2 'umask 077; cat > /etc/gabion-token'",
-		RunE: a.action(func(ctx context.Context, _ []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				token, expiry, err := credentials.CreateJoinToken(ctx, c, lifetime)
-				if err != nil {
-					return err
-				}
-				return a.print(tokenView{token.Reveal(), expiry}, func(t *table) { t.line(token.Reveal()) })
-			})
+		RunE: a.clientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			token, expiry, err := credentials.CreateJoinToken(ctx, c, lifetime)
+			if err != nil {
+				return err
+			}
+			return a.printLine(tokenView{token.Reveal(), expiry}, token.Reveal())
 		}),
 	}
 	cmd.Flags().Var(lifetimeFlag{&lifetime}, "valid-for", "how long servers can join with the token")
@@ -55,13 +53,11 @@ func (a *app) tokenRevokeCommand() *cobra.Command {
 			}
 			return nil
 		},
-		RunE: a.action(func(ctx context.Context, _ []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				if _, err := c.RevokeJoinTokens(ctx, &metapb.RevokeJoinTokensRequest{}); err != nil {
-					return err
-				}
-				return a.print(revocationView{Revoked: true}, func(t *table) { t.line("all join tokens are revoked") })
-			})
+		RunE: a.clientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			if _, err := c.RevokeJoinTokens(ctx, &metapb.RevokeJoinTokensRequest{}); err != nil {
+				return err
+			}
+			return a.printLine(revocationView{Revoked: true}, "all join tokens are revoked")
 		}),
 	}
 }

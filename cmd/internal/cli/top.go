@@ -97,7 +97,7 @@ func (o topOptions) order() metapb.GetTrafficRequest_Order {
 
 func (a *app) top(ctx context.Context, c metapb.MetadataClient, o topOptions) error {
 	var display topDisplay = &topPrinter{app: a}
-	if o.count == 0 && a.output != "json" && canRedraw(a.out) {
+	if o.count == 0 && !a.wantsJSON() && canRedraw(a.out) {
 		screen := &topScreen{out: a.out, size: terminalSize(a.out), sort: o.sort}
 		defer screen.close()
 		display = screen
@@ -114,7 +114,9 @@ func (a *app) top(ctx context.Context, c metapb.MetadataClient, o topOptions) er
 func (a *app) refreshTop(ctx context.Context, c metapb.MetadataClient, o topOptions, display topDisplay) error {
 	timeout, persist := a.timeout, false
 	for shown := 1; ; shown++ {
-		r, err := getTraffic(ctx, c, timeout, &metapb.GetTrafficRequest{MaxVolumes: int32(cmp.Or(o.limit, display.room())), Order: o.order()})
+		call, cancel := apiclient.WithLimit(ctx, timeout)
+		r, err := c.GetTraffic(call, &metapb.GetTrafficRequest{MaxVolumes: int32(cmp.Or(o.limit, display.room())), Order: o.order()})
+		cancel()
 		switch {
 		case err == nil:
 			err = display.show(viewTraffic(r, time.Now()))
@@ -127,17 +129,8 @@ func (a *app) refreshTop(ctx context.Context, c metapb.MetadataClient, o topOpti
 		if o.count == 0 {
 			timeout, persist = topRefreshTimeout, true
 		}
-		if wait.Sleep(ctx, o.interval); ctx.Err() != nil {
+		if !wait.Sleep(ctx, o.interval) {
 			return ctx.Err()
 		}
 	}
-}
-
-func getTraffic(ctx context.Context, c metapb.MetadataClient, timeout time.Duration, in *metapb.GetTrafficRequest) (*metapb.GetTrafficResponse, error) {
-	if timeout > 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, timeout)
-		defer cancel()
-	}
-	return c.GetTraffic(ctx, in)
 }

@@ -24,7 +24,7 @@ func (p *topPrinter) room() int { return defaultTopLimit }
 
 func (p *topPrinter) show(v trafficView) error {
 	p.failing = false
-	if p.app.output == "json" {
+	if p.app.wantsJSON() {
 		return writeJSON(p.app.out, v, "")
 	}
 	gap := choose(p.printed, "\n", "")

@@ -3,7 +3,6 @@ package cli
 import (
 	"cmp"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/text"
@@ -61,11 +60,7 @@ const silentNodesNamed = 5
 // lines returns the table, with the most important lines first.
 func (v trafficView) lines() (lines []string) {
 	if len(v.SilentNodes) > 0 {
-		names := strings.Join(v.SilentNodes[:min(len(v.SilentNodes), silentNodesNamed)], ", ")
-		if more := len(v.SilentNodes) - silentNodesNamed; more > 0 {
-			names += fmt.Sprintf(" and %d more", more)
-		}
-		lines = append(lines, "Incomplete: no figures from "+names+"; see `gabion node list`.")
+		lines = append(lines, "Incomplete: no figures from "+text.FirstFew(v.SilentNodes, silentNodesNamed)+"; see `gabion node list`.")
 	}
 	width := len("PRIMARY")
 	for _, busy := range v.Volumes {

@@ -2,12 +2,12 @@ package cli
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/backup/transfer"
 	"github.com/gabion-storage/gabion/internal/security/credentials"
@@ -16,28 +16,18 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// redrawInterval is the shortest time between two updates of a bar.
-const redrawInterval = 100 * time.Millisecond
-
 // meter shows the progress of a transfer.
 type meter struct {
 	progress
-	verb             string // such as "restoring"
-	began, updatedAt time.Time
-}
-
-func (a *app) newMeter(verb string) *meter {
-	m := &meter{progress: a.newProgress(), verb: verb, began: time.Now()}
-	m.shownAt = m.began // without a terminal, short work prints nothing
-	return m
+	verb  string // such as "restoring"
+	began time.Time
 }
 
 // report is a backup.ProgressFunc.
 func (m *meter) report(p backup.Progress) error {
-	if time.Since(m.updatedAt) < redrawInterval {
+	if !m.due() {
 		return nil
 	}
-	m.updatedAt = time.Now()
 	rate := int64(float64(p.Data) / max(time.Since(m.began).Seconds(), 1))
 	amount := fmt.Sprintf("%s of %s, %s/s", block.FormatSize(p.Offset), block.FormatSize(p.Size), block.FormatSize(rate))
 	m.update(m.verb+" "+progressBar(p.Offset, p.Size)+"  "+amount, m.verb+": "+amount)
@@ -45,19 +35,17 @@ func (m *meter) report(p backup.Progress) error {
 }
 
 // longAction is action for work that can take hours, and therefore has no default time limit.
-func (a *app) longAction(verb string, f func(ctx context.Context, args []string, m *meter) error) func(*cobra.Command, []string) error {
+func (a *app) longAction(verb string, f func(ctx context.Context, args []string, m *meter) error) runFunc {
 	return func(cmd *cobra.Command, args []string) error {
 		return a.action(func(ctx context.Context, args []string) error {
-			if limit := a.waitLimit(cmd); limit > 0 {
-				var cancel context.CancelFunc
-				ctx, cancel = context.WithTimeout(ctx, limit)
-				defer cancel()
-			}
-			m := a.newMeter(verb)
+			ctx, cancel := apiclient.WithLimit(ctx, a.waitLimit(cmd))
+			defer cancel()
+			m := &meter{progress: newProgress(a.err), verb: verb, began: time.Now()}
+			m.postpone()
 			defer m.clear()
 			err := f(ctx, args, m)
 			if err != nil && ctx.Err() != nil {
-				return fmt.Errorf("%s while %s: repeat the command to finish", choose(errors.Is(ctx.Err(), context.Canceled), "interrupted", "--timeout has passed"), verb)
+				return fmt.Errorf("%s while %s: repeat the command to finish", stopReason(ctx), verb)
 			}
 			return err
 		})(cmd, args)
@@ -144,7 +132,6 @@ type imageView struct {
 }
 
 func (a *app) printImage(v imageView, volume string) error {
-	return a.print(v, func(t *table) {
-		t.line(fmt.Sprintf("%s (%s) holds %s%s as of %s", v.File, block.FormatSize(v.Size), choose(v.LUKS, "the LUKS2 container of ", ""), volume, localTime(v.TakenAt)))
-	})
+	return a.printLine(v,
+		fmt.Sprintf("%s (%s) holds %s%s as of %s", v.File, block.FormatSize(v.Size), choose(v.LUKS, "the LUKS2 container of ", ""), volume, localTime(v.TakenAt)))
 }

@@ -46,7 +46,7 @@ func (a *app) uiCommand() *cobra.Command {
 
 // printURL prints one line in either format, so that a script can read it while the command runs.
 func (a *app) printURL(url string) error {
-	if a.output == "json" {
+	if a.wantsJSON() {
 		return writeJSON(a.out, map[string]string{"url": url}, "")
 	}
 	_, err := fmt.Fprintln(a.out, url)

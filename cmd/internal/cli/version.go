@@ -10,7 +10,7 @@ import (
 )
 
 func (a *app) versionCommand() *cobra.Command {
-	return &cobra.Command{Use: "version", Short: "Print the version of this binary", Args: cobra.NoArgs, RunE: a.action(a.printVersion)}
+	return &cobra.Command{Use: "version", Short: "Print the version of this binary", Args: cobra.NoArgs, RunE: a.versionAction()}
 }
 
 // addVersionFlag makes --version a synonym of the command. Cobra's own flag would ignore -o.
@@ -18,13 +18,15 @@ func (a *app) addVersionFlag(root *cobra.Command) {
 	wanted, otherwise := root.Flags().Bool("version", false, "print the version of this binary"), root.RunE
 	root.RunE = func(cmd *cobra.Command, args []string) error {
 		if *wanted {
-			return a.action(a.printVersion)(cmd, args)
+			return a.versionAction()(cmd, args)
 		}
 		return otherwise(cmd, args)
 	}
 }
 
-func (a *app) printVersion(context.Context, []string) error {
-	v := daemon.ReadVersion(a.version)
-	return a.print(v, func(t *table) { t.line(fmt.Sprintf("gabion %s (%s, %s/%s)", v.Version, v.Go, v.OS, v.Arch)) })
+func (a *app) versionAction() runFunc {
+	return a.action(func(context.Context, []string) error {
+		v := daemon.ReadVersion(a.version)
+		return a.printLine(v, fmt.Sprintf("gabion %s (%s, %s/%s)", v.Version, v.Go, v.OS, v.Arch))
+	})
 }

@@ -71,8 +71,6 @@ type (
 		Conditions  []conditionView  `json:"conditions"`
 		Move        *replicaMoveView `json:"move,omitempty"`
 		Integrity   integrityView    `json:"integrity"`
-
-		volume *metapb.Volume
 	}
 	// replicaMoveView is the planned change to one replica of a volume.
 	replicaMoveView struct {
@@ -133,7 +131,7 @@ type (
 	}
 	conditionView struct {
 		Severity string `json:"severity"`
-		Object   string `json:"object"`
+		Object   object `json:"object"`
 		Problem  string `json:"problem"`
 		Remedy   string `json:"remedy"`
 	}
@@ -141,14 +139,11 @@ type (
 
 // The names of enumerated values, as tables and JSON show them.
 var (
-	diskStates   = words[metapb.Disk_State]{metapb.Disk_ONLINE: "online", metapb.Disk_FAILED: "failed", metapb.Disk_FULL: "full"}
-	memberStates = words[metapb.Member_State]{metapb.Member_IN: "in", metapb.Member_OUT: "out"}
-	formats      = words[metapb.Volume_Format]{metapb.Volume_STARTED: "started", metapb.Volume_DONE: "done"}
-	roles        = words[metapb.Node_Role]{metapb.Node_LEADER: "leader", metapb.Node_VOTER: "voter", metapb.Node_LEARNER: "learner"}
-	severities   = words[metapb.Condition_Severity]{metapb.Condition_WARNING: "warning", metapb.Condition_ERROR: "error"}
+	diskStates   = map[metapb.Disk_State]string{metapb.Disk_ONLINE: "online", metapb.Disk_FAILED: "failed", metapb.Disk_FULL: "full"}
+	memberStates = map[metapb.Member_State]string{metapb.Member_IN: "in", metapb.Member_OUT: "out"}
+	formats      = map[metapb.Volume_Format]string{metapb.Volume_STARTED: "started", metapb.Volume_DONE: "done"}
+	roles        = map[metapb.Node_Role]string{metapb.Node_LEADER: "leader", metapb.Node_VOTER: "voter", metapb.Node_LEARNER: "learner"}
 )
-
-type words[E comparable] map[E]string
 
 func viewPolicy(p *metapb.Policy) policyView {
 	return policyView{
@@ -208,7 +203,7 @@ func (m *sourceView) when() string {
 
 func viewDetails(r *metapb.GetVolumeResponse) volumeDetails {
 	d := volumeDetails{
-		volumeView: viewVolume(r.GetVolume()), BornExtents: r.GetBornExtents(), volume: r.GetVolume(), Integrity: viewIntegrity(r),
+		volumeView: viewVolume(r.GetVolume()), BornExtents: r.GetBornExtents(), Integrity: viewIntegrity(r),
 		Attachments: []attachmentView{}, Members: []memberView{}, Conditions: viewAll(viewCondition, r.GetConditions()),
 	}
 	for _, t := range r.GetAttachments() {
@@ -233,6 +228,9 @@ func viewDetails(r *metapb.GetVolumeResponse) volumeDetails {
 	return d
 }
 
+// inSync reports whether the metadata counts the replica as having all writes.
+func (m memberView) inSync() bool { return m.State == memberStates[metapb.Member_IN] }
+
 // totalExclusive returns nil unless all replicas have been measured.
 func totalExclusive(replicas []memberView) *int64 {
 	var sum int64
@@ -246,7 +244,7 @@ func totalExclusive(replicas []memberView) *int64 {
 }
 
 func viewCondition(c *metapb.Condition) conditionView {
-	return conditionView{severities[c.GetSeverity()], c.GetObject(), c.GetProblem(), c.GetRemedy()}
+	return conditionView{severities[c.GetSeverity()], object(c.GetObject()), c.GetProblem(), c.GetRemedy()}
 }
 
 func viewEvent(e *metapb.Event) eventView {

@@ -18,7 +18,7 @@ func (a *app) volumeCommand() *cobra.Command {
 	return group("volume", "Create, list, show, resize, change, move, scrub, import, export and delete volumes",
 		a.volumeCreateCommand(), a.volumeListCommand(), a.withVolumeArg(a.volumeShowCommand()), a.withVolumeArg(a.volumeResizeCommand()),
 		a.withVolumeArg(a.volumeSetCommand()), a.withVolumeArg(a.volumeMapCommand()), a.withVolumeArg(a.volumeMoveCommand()),
-		a.withVolumeArg(a.volumeScrubCommand()), a.withVolumeArg(a.volumeDeclareLostCommand()), a.withVolumeArg(a.volumeDeleteCommand()),
+		a.withVolumeArg(a.volumeScrubCommand()), a.withVolumeArg(a.volumeDeclareLostCommand()), a.withVolumeArg(a.deleteCommand(false)),
 		a.volumeImportCommand(), a.volumeExportCommand(), a.withVolumeArg(a.volumeReleaseCommand()))
 }
 
@@ -90,27 +90,19 @@ func (a *app) volumeMoveCommand() *cobra.Command {
 		Long: `Move a volume's primary to another server, which must have an in-sync replica.
 No data is moved. If the volume is in use, its I/O pauses briefly.`,
 		Example: "  gabion volume move db --to n2",
-		RunE: a.action(func(ctx context.Context, args []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				found, err := a.findVolume(ctx, c, args[0])
-				if err != nil {
-					return err
-				}
-				r, err := c.MoveVolume(ctx, &metapb.MoveVolumeRequest{Volume: byID(found), Node: to})
-				if err != nil {
-					return err
-				}
-				v := movedView{volumeView: viewVolume(found.GetVolume())}
-				v.Primary.Node = r.GetNode()
-				return a.print(v, func(t *table) { t.line(label(found.GetVolume()) + " is served by node " + r.GetNode()) })
-			})
+		RunE: a.volumeAction(func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
+			r, err := c.MoveVolume(ctx, &metapb.MoveVolumeRequest{Volume: byID(found), Node: to})
+			if err != nil {
+				return err
+			}
+			v := movedView{volumeView: viewVolume(found.GetVolume())}
+			v.Primary.Node = r.GetNode()
+			return a.printLine(v, label(found.GetVolume())+" is served by node "+r.GetNode())
 		}),
 	}
 	cmd.Flags().StringVar(&to, "to", "", "`NODE` of the new primary (default chosen by the cluster)")
 	return cmd
 }
-
-func (a *app) volumeDeleteCommand() *cobra.Command { return a.deleteCommand(false) }
 
 // deleteCommand returns the delete command for volumes or for snapshots. Each refuses the other
 // kind.
@@ -123,23 +115,21 @@ func (a *app) deleteCommand(snapshots bool) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "delete NAME", Aliases: []string{"rm"}, Short: fmt.Sprintf("Delete a %s and its data, by name or id", kind),
 		Long: fmt.Sprintf("Delete a %s and its data, by name or id. It must be detached first.\nThis cannot be undone.", kind),
-		RunE: a.action(func(ctx context.Context, args []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				found, err := a.findVolume(ctx, c, args[0])
-				if ifExists && errors.Is(err, block.ErrNotFound) {
-					return a.print(nil, func(*table) {})
-				}
-				if err != nil {
-					return err
-				}
-				if found.GetVolume().GetSnapshot() != snapshots {
-					return fmt.Errorf("%w: %s is a %s: delete it with `gabion %s delete`", block.ErrPrecondition, text.Quote(found.GetVolume().GetName()), other, other)
-				}
-				if _, err = c.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: byID(found)}); err != nil {
-					return err
-				}
-				return a.printVolume(found.GetVolume(), label(found.GetVolume())+" is deleted")
-			})
+		RunE: a.clientAction(func(ctx context.Context, c *client.Client, args []string) error {
+			found, err := a.findVolume(ctx, c, args[0])
+			if ifExists && errors.Is(err, block.ErrNotFound) {
+				return a.print(nil, func(*table) {})
+			}
+			if err != nil {
+				return err
+			}
+			if found.GetVolume().GetSnapshot() != snapshots {
+				return fmt.Errorf("%w: %s is a %s: delete it with `gabion %s delete`", block.ErrPrecondition, text.Quote(found.GetVolume().GetName()), other, other)
+			}
+			if _, err = c.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: byID(found)}); err != nil {
+				return err
+			}
+			return a.printVolume(found.GetVolume(), label(found.GetVolume())+" is deleted")
 		}),
 	}
 	cmd.Flags().BoolVar(&ifExists, "if-exists", false, fmt.Sprintf("succeed if the %s does not exist; -o json then prints null", kind))
@@ -163,7 +153,7 @@ func (a *app) source(ctx context.Context, c *client.Client, text string) (*metap
 
 // printVolume reports a change: v in JSON, otherwise the sentence.
 func (a *app) printVolume(v *metapb.Volume, sentence string) error {
-	return a.print(viewVolume(v), func(t *table) { t.line(sentence) })
+	return a.printLine(viewVolume(v), sentence)
 }
 
 // label names a volume in a message, such as "volume db (10GiB)".

@@ -54,18 +54,12 @@ func (a *app) volumeReleaseCommand() *cobra.Command {
 		Long: `Keep a volume whose restore or import a quorum recovery has suspended, and make it
 usable as it is. The recovered metadata cannot tell whether the volume was
 complete, so run this only if you know that it was. Otherwise delete the volume.`,
-		RunE: a.action(func(ctx context.Context, args []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				found, err := a.findVolume(ctx, c, args[0])
-				if err != nil {
-					return err
-				}
-				v, err := c.UpdateLoad(ctx, &metapb.UpdateLoadRequest{VolumeId: found.GetVolume().GetId(), Step: metapb.UpdateLoadRequest_RELEASE})
-				if err != nil {
-					return err
-				}
-				return a.printVolume(v, label(v)+" is ready")
-			})
+		RunE: a.volumeAction(func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
+			v, err := c.UpdateLoad(ctx, &metapb.UpdateLoadRequest{VolumeId: found.GetVolume().GetId(), Step: metapb.UpdateLoadRequest_RELEASE})
+			if err != nil {
+				return err
+			}
+			return a.printVolume(v, label(v)+" is ready")
 		}),
 	}
 }

@@ -64,24 +64,22 @@ func (a *app) volumeListCommand() *cobra.Command {
 		Long:    volumeListHelp + "\n\n" + usageHelp,
 		Example: "  gabion volume list --health unhealthy\n  gabion volume list 'db-*' --node n2\n  gabion volume list --claim shop/orders",
 		Args:    filter.patternArgument, ValidArgsFunction: a.completeVolume,
-		RunE: a.action(func(ctx context.Context, _ []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				if err := filter.resolve(ctx, c); err != nil {
-					return err
+		RunE: a.clientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			if err := filter.resolve(ctx, c); err != nil {
+				return err
+			}
+			volumes, err := listVolumes(ctx, c)
+			if err != nil {
+				return err
+			}
+			if lacksHealth(volumes) {
+				if filter.needsHealth() {
+					return errNoHealth
 				}
-				volumes, err := listVolumes(ctx, c)
-				if err != nil {
-					return err
-				}
-				if lacksHealth(volumes) {
-					if filter.needsHealth() {
-						return errNoHealth
-					}
-					a.notice(errNoHealth.Error())
-				}
-				volumes = slices.DeleteFunc(volumes, func(v listedVolume) bool { return !filter.passes(&v) })
-				return a.print(volumes, func(t *table) { showVolumeList(t, volumes) })
-			})
+				a.notice(errNoHealth.Error())
+			}
+			volumes = slices.DeleteFunc(volumes, func(v listedVolume) bool { return !filter.passes(&v) })
+			return a.print(volumes, func(t *table) { showVolumeList(t, volumes) })
 		}),
 	}
 	a.addVolumeFilter(cmd, &filter)

@@ -28,28 +28,22 @@ func (a *app) volumeMapCommand() *cobra.Command {
 		Long: `List a volume's allocated ranges in bytes, and the nodes that hold their replicas.
 A range is readable while one of its in-sync replicas is reachable; a dead server
 counts as reachable for up to 10 seconds. Ranges that are not listed read as zeros.`,
-		RunE: a.action(func(ctx context.Context, args []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				found, err := a.findVolume(ctx, c, args[0])
-				if err != nil {
-					return err
+		RunE: a.volumeAction(func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
+			m, err := c.ReadMap(ctx, &metapb.ReadMapRequest{VolumeId: found.GetVolume().GetId()})
+			if err != nil {
+				return err
+			}
+			status, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
+			if err != nil {
+				return err
+			}
+			ranges := viewRanges(m, viewDetails(found).Members, block.Geometry{ExtentSize: status.GetExtentSize()})
+			return a.print(ranges, func(t *table) {
+				t.row("OFFSET", "LENGTH", "READABLE", "NODES")
+				for _, r := range ranges {
+					t.row(strconv.FormatInt(r.Offset, 10), strconv.FormatInt(r.Length, 10),
+						choose(r.Readable, "yes", "no"), strings.Join(r.Nodes, ","))
 				}
-				m, err := c.ReadMap(ctx, &metapb.ReadMapRequest{VolumeId: found.GetVolume().GetId()})
-				if err != nil {
-					return err
-				}
-				status, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
-				if err != nil {
-					return err
-				}
-				ranges := viewRanges(m, viewDetails(found).Members, block.Geometry{ExtentSize: status.GetExtentSize()})
-				return a.print(ranges, func(t *table) {
-					t.row("OFFSET", "LENGTH", "READABLE", "NODES")
-					for _, r := range ranges {
-						t.row(strconv.FormatInt(r.Offset, 10), strconv.FormatInt(r.Length, 10),
-							choose(r.Readable, "yes", "no"), strings.Join(r.Nodes, ","))
-					}
-				})
 			})
 		}),
 	}
@@ -64,7 +58,7 @@ func viewRanges(m *metapb.VolumeMap, members []memberView, g block.Geometry) []r
 		for _, member := range members {
 			if slices.Contains(run.GetDisks(), member.DiskID) {
 				r.Nodes = append(r.Nodes, member.Node)
-				r.Readable = r.Readable || member.State == memberStates[metapb.Member_IN] && !member.Away
+				r.Readable = r.Readable || member.inSync() && !member.Away
 			}
 		}
 		slices.Sort(r.Nodes)

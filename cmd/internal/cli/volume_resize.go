@@ -2,14 +2,16 @@ package cli
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/spf13/cobra"
 
+	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
 )
 
 const resizeHelp = `Grow a volume, even while it is in use. A volume cannot shrink. A size that starts
@@ -27,11 +29,7 @@ func (a *app) volumeResizeCommand() *cobra.Command {
 			if size == 0 {
 				return process.Usagef("the new size is missing: add --size, for example --size 20GiB")
 			}
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				found, err := a.findVolume(ctx, c, args[0])
-				if err != nil {
-					return err
-				}
+			return a.withVolume(ctx, args[0], func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
 				if relative { // the request has the sum, so that the client can repeat it
 					size += requestedSize(found.GetVolume())
 				}
@@ -41,8 +39,8 @@ func (a *app) volumeResizeCommand() *cobra.Command {
 				}
 				v, err := c.ResizeVolume(ctx, &metapb.ResizeVolumeRequest{Volume: byID(found), Size: stored})
 				if err != nil {
-					if relative && slices.Contains([]string{"outcome_unknown", "interrupted", "timeout", "unavailable"}, errorCode(err)) {
-						return advisedError{err, fmt.Sprintf("To retry without growing the volume twice, use --size %d", size)}
+					if relative && (apiclient.Transient(err) || errors.Is(err, context.Canceled) || errors.Is(err, block.ErrMoved)) {
+						return withAdvice(err, fmt.Sprintf("To retry without growing the volume twice, use --size %d", size))
 					}
 					return err
 				}

@@ -34,11 +34,7 @@ The command returns at once, and data moves in the background. Follow it with
 			if describePolicy(changes) == "" && !flags.anyDiskType() {
 				return process.Usagef("nothing to change: add a flag, for example --replicas 3")
 			}
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				found, err := a.findVolume(ctx, c, args[0])
-				if err != nil {
-					return err
-				}
+			return a.withVolume(ctx, args[0], func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
 				v, err := c.SetVolumePolicy(ctx, &metapb.SetVolumePolicyRequest{Volume: byID(found), Changes: changes, AnyDiskType: flags.anyDiskType()})
 				if err != nil {
 					return err

@@ -16,20 +16,14 @@ import (
 func (a *app) volumeShowCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "show NAME", Short: "Show one volume, by name or id",
-		RunE: a.action(func(ctx context.Context, args []string) error {
-			return a.withClient(ctx, func(ctx context.Context, c *client.Client) error {
-				r, err := a.findVolume(ctx, c, args[0])
-				if err != nil {
-					return err
-				}
-				d := viewDetails(r)
-				return a.print(d, func(t *table) { showVolume(t, d, diskNamer(ctx, c)) })
-			})
+		RunE: a.volumeAction(func(ctx context.Context, c *client.Client, r *metapb.GetVolumeResponse) error {
+			d := viewDetails(r)
+			return a.print(d, func(t *table) { showVolume(t, r.GetVolume(), d, diskNamer(ctx, c)) })
 		}),
 	}
 }
 
-func showVolume(t *table, d volumeDetails, diskName func(string) string) {
+func showVolume(t *table, v *metapb.Volume, d volumeDetails, diskName func(string) string) {
 	size := fmt.Sprintf("%s (%d bytes)", block.FormatSize(d.Size), d.Size)
 	if d.Encrypted {
 		size += " plus a LUKS2 header of " + block.FormatSize(metapb.EncryptionHeaderSize)
@@ -56,15 +50,15 @@ func showVolume(t *table, d volumeDetails, diskName func(string) string) {
 		t.row(choose(d.Snapshot, "snapshot of", "clone of"), text.Quote(s.VolumeName)+", "+s.when())
 	}
 	if d.Load != nil {
-		t.row("loaded from", d.Load.text())
+		t.row("loaded from", d.Load.From+", "+d.Load.State)
 	}
 	if d.RevertingTo != "" {
 		t.row("reverting to", "snapshot "+text.Quote(d.RevertingTo))
 	}
 	t.row("size", size)
-	t.row("policy", describePolicy(d.volume.GetPolicy()))
+	t.row("policy", describePolicy(v.GetPolicy()))
 	if d.WantedPolicy != nil {
-		t.row("changing to", describeChanges(d.volume.GetPolicy(), d.volume.Wanted()))
+		t.row("changing to", describeChanges(v.GetPolicy(), v.Wanted()))
 	}
 	if d.Rack != "" {
 		t.row("rack", d.Rack)
@@ -111,7 +105,7 @@ func describeAttachments(list []attachmentView) string {
 }
 
 func describeReplica(m memberView) string {
-	text := choose(m.State == memberStates[metapb.Member_IN], "in sync", "marked out")
+	text := choose(m.inSync(), "in sync", "marked out")
 	if m.Away {
 		text += ", unreachable"
 	}

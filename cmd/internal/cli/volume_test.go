@@ -16,7 +16,7 @@ func TestShowMembers(t *testing.T) {
 	}
 	var out strings.Builder
 	a := app{out: &out}
-	if err := a.print(viewDetails(r), func(t *table) { showVolume(t, viewDetails(r), func(id string) string { return id }) }); err != nil {
+	if err := a.print(viewDetails(r), func(t *table) { showVolume(t, r.GetVolume(), viewDetails(r), func(id string) string { return id }) }); err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []string{

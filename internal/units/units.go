@@ -1,0 +1,124 @@
+// Package units parses sizes, rates and durations as users write them.
+//
+// A unit with an i is a power of 1024, and one without is a power of 1000. Its case never matters.
+// A fraction of a byte is rounded up.
+package units
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"math/big"
+	"regexp"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// prefixes are those of Kubernetes quantities, in upper case.
+var prefixes = map[string]int64{
+	"": 1, "B": 1, "K": 1e3, "M": 1e6, "G": 1e9, "T": 1e12, "P": 1e15,
+	"KI": 1 << 10, "MI": 1 << 20, "GI": 1 << 30, "TI": 1 << 40, "PI": 1 << 50,
+}
+
+// unitBytes returns the size of a unit, such as Gi or GiB.
+func unitBytes(unit string) (bytes int64, known bool) {
+	bytes, known = prefixes[strings.TrimSuffix(strings.ToUpper(unit), "B")]
+	return bytes, known
+}
+
+// multiply returns a decimal number of units in bytes, or nil if the number is malformed.
+func multiply(number string, unit int64) *big.Int {
+	r, ok := new(big.Rat).SetString(number)
+	if !ok {
+		return nil
+	}
+	r.Mul(r, big.NewRat(unit, 1))
+	n := new(big.Int).Quo(r.Num(), r.Denom())
+	if !r.IsInt() {
+		n.Add(n, big.NewInt(1))
+	}
+	return n
+}
+
+// ParseSize returns the bytes of a size, such as 10GiB, 1Ti, 500M, 1.5gb or 4096.
+func ParseSize(s string) (int64, error) {
+	if n, ok := ParseBytes(s); ok {
+		return n, nil
+	}
+	digits := strings.TrimRight(s, "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz ")
+	if digits == "" || len(digits) > 40 || strings.Trim(digits, "0123456789.") != "" {
+		return 0, notSize(s)
+	}
+	unit, known := unitBytes(strings.TrimSpace(s[len(digits):]))
+	if !known {
+		return 0, fmt.Errorf("%.40q has an unknown unit: the units are KiB MiB GiB TiB PiB (powers of 1024) and K M G T P (powers of 1000)", s)
+	}
+	n := multiply(digits, unit)
+	switch {
+	case n == nil:
+		return 0, notSize(s)
+	case !n.IsInt64():
+		return 0, fmt.Errorf("%.40s is more than %d bytes", s, int64(math.MaxInt64))
+	}
+	return n.Int64(), nil
+}
+
+// ParseBytes accepts a size without a unit.
+func ParseBytes(s string) (int64, bool) {
+	n, err := strconv.ParseUint(s, 10, 63)
+	return int64(n), err == nil
+}
+
+func notSize(s string) error {
+	return fmt.Errorf("%.40q is not a size: write it as 10GiB, 500M or 4096", s)
+}
+
+// ParseRate returns the bytes per second of a size with an optional "/s". A bare number is in bytes.
+func ParseRate(s string) (int64, error) { return ParseSize(strings.TrimSuffix(s, "/s")) }
+
+// throughputSyntax captures a number and an optional unit.
+var throughputSyntax = regexp.MustCompile(`^([0-9]{1,20}(?:\.[0-9]{1,12})?) *((?:[kmgt]i?)?b?)(?:/s)?$`)
+
+// ParseThroughput is like ParseRate, for a volume's limit. Here a bare number is in MiB/s.
+func ParseThroughput(s string) (uint64, bool) {
+	m := throughputSyntax.FindStringSubmatch(strings.ToLower(s))
+	if m == nil {
+		return 0, false
+	}
+	unit, _ := unitBytes(cmp.Or(m[2], "MiB"))
+	n := multiply(m[1], unit)
+	return n.Uint64(), n.IsUint64()
+}
+
+// FormatThroughput is exact, so that two limits are equal only if their texts are.
+func FormatThroughput(bytes uint64) string {
+	for _, name := range []string{"TiB", "GiB", "MiB", "TB", "GB", "MB", "KiB", "KB"} { // by preference
+		if unit, _ := unitBytes(name); bytes%uint64(unit) == 0 {
+			return fmt.Sprintf("%d%s/s", bytes/uint64(unit), name)
+		}
+	}
+	return fmt.Sprintf("%dB/s", bytes)
+}
+
+// Day is the duration that the suffix "d" stands for.
+const Day = 24 * time.Hour
+
+// ParseDuration reads a duration that is not negative, such as 90m, or days, such as 7d.
+func ParseDuration(s string) (time.Duration, bool) {
+	d, err := time.ParseDuration(s)
+	if number, ok := strings.CutSuffix(s, "d"); ok {
+		var days uint64
+		days, err = strconv.ParseUint(number, 10, 16)
+		d = time.Duration(days) * Day
+	}
+	return d, err == nil && d >= 0 && d <= math.MaxUint16*Day
+}
+
+// FormatDuration is the inverse of ParseDuration. It prefers days.
+func FormatDuration(d time.Duration) string {
+	if d%Day == 0 {
+		return fmt.Sprintf("%dd", d/Day)
+	}
+	return d.String()
+}
