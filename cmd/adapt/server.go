@@ -62,6 +62,8 @@ func (m Metadata) ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Ge
 	return runs[0], nil
 }
 
+var _ primary.FullReporter = Metadata{}
+
 // ReportFull implements primary.FullReporter.
 func (m Metadata) ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, runs []block.RunIndex) (primary.Remedy, error) {
 	req := &metapb.ReportFullRequest{VolumeId: id.String(), Generation: uint64(g), Runs: runIndexesTo(runs)}

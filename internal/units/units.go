@@ -74,7 +74,7 @@ func notSize(s string) error {
 	return fmt.Errorf("%.40q is not a size: write it as 10GiB, 500M or 4096", s)
 }
 
-// ParseRate returns the bytes per second of a size with an optional "/s". A bare number is in bytes.
+// ParseRate returns the bytes per second of a size with an optional "/s". A bare number is bytes.
 func ParseRate(s string) (int64, error) { return ParseSize(strings.TrimSuffix(s, "/s")) }
 
 // throughputSyntax captures a number and an optional unit.

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 
+	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -48,22 +49,22 @@ type taskView struct {
 func (s *site) activity() reading[activityView] {
 	status, pendingMoves, pendingScrubs := s.status.start(), s.rebalance.start(), s.scrubs.start()
 	servers, moves, scrubs, causes := s.servers.get(), <-pendingMoves, <-pendingScrubs, (<-status).value().Causes
-	view := activityView{
+	out := activityView{
 		Resyncs: []taskView{}, Moves: moves.Data,
 		Scrubs: append([]taskView{}, head(scrubs.value(), maxTasks)...), ScrubCount: len(scrubs.value()),
 	}
 	for _, server := range servers.value().Servers {
 		if server.State == "resyncing" {
-			view.Resyncs = append(view.Resyncs, viewResync(server, causes))
+			out.Resyncs = append(out.Resyncs, viewResync(server, causes))
 		}
 	}
-	return reading[activityView]{&view, servers.ReadAt, cmp.Or(servers.Error, moves.Error, scrubs.Error)}
+	return reading[activityView]{&out, servers.ReadAt, cmp.Or(servers.Error, moves.Error, scrubs.Error)}
 }
 
 func viewResync(server serverView, causes []causeView) taskView {
 	task := taskView{Kind: "resync", Name: server.Name, Done: server.mostOutdated - server.Outdated, Total: server.mostOutdated}
 	for _, c := range causes {
-		if c.Kind == "Resync" && c.Object == "node "+server.Name {
+		if c.Kind == "Resync" && c.Object == view.NodeObject(server.Name) {
 			task.SecondsLeft = c.SecondsLeft
 		}
 	}
@@ -75,25 +76,25 @@ func (s *site) readMoves(ctx context.Context) (movesView, error) {
 	if err != nil {
 		return movesView{}, err
 	}
-	view := movesView{
+	out := movesView{
 		Paused: r.GetSettings().GetPaused(), Rate: r.GetSettings().GetRate(), Done: r.GetBytesDone(), Total: r.GetBytesDone() + r.GetBytesLeft(),
 		Running: r.GetRunning(), Queued: r.GetQueued(), Blocked: r.GetBlocked(), Transfers: []taskView{},
-		Obstacles: viewAll(viewObstacle, head(r.GetObstacles(), maxTasks)),
+		Obstacles: view.All(viewObstacle, head(r.GetObstacles(), maxTasks)),
 	}
 	servers := s.servers.get().value()
 	for _, t := range head(r.GetTransfers(), maxTasks) {
-		view.Kind = cmp.Or(view.Kind, word(t.GetReason()))
+		out.Kind = cmp.Or(out.Kind, word(t.GetReason()))
 		if t.GetState() == metapb.Transfer_RUNNING {
-			view.Transfers = append(view.Transfers, taskView{
+			out.Transfers = append(out.Transfers, taskView{
 				Kind: word(t.GetReason()), Name: t.GetVolumeName(), VolumeID: t.GetVolumeId(),
 				From: servers.diskName(t.GetFromDisk()), To: servers.diskName(t.GetToDisk()),
 				Done: t.GetBytesDone(), Total: t.GetBytesDone() + t.GetBytesLeft(),
 			})
 		}
 	}
-	return view, nil
+	return out, nil
 }
 
 func viewObstacle(o *metapb.Obstacle) causeView {
-	return causeView{Severity: "warning", Object: "volume " + o.GetVolumeName(), Problem: o.GetProblem(), NextStep: o.GetRemedy()}
+	return causeView{Severity: "warning", Object: view.VolumeObject(o.GetVolumeName()), Problem: o.GetProblem(), NextStep: o.GetRemedy()}
 }

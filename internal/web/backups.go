@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/view"
 )
 
 const maxBackups = 100
@@ -52,14 +53,14 @@ func (r *repository) reader(volumeID string) reader[backupsView] {
 		}
 		all, err := opened.List(ctx, volumeID)
 		slices.Reverse(all)
-		return backupsView{true, viewAll(viewBackup, head(all, maxBackups)), len(all)}, err
+		return backupsView{true, view.All(viewBackup, head(all, maxBackups)), len(all)}, err
 	}
 }
 
 func viewBackup(b backup.Backup) backupView {
-	view := backupView{b.ID, string(b.State), b.TakenAt, b.Data}
+	out := backupView{b.ID, string(b.State), b.TakenAt, b.Data}
 	if b.Suspect && b.State == backup.Finished {
-		view.State = "suspect"
+		out.State = "suspect"
 	}
-	return view
+	return out
 }

@@ -104,12 +104,12 @@ func (c *cache[T]) start() <-chan reading[T] {
 	return result
 }
 
-// within is get, but falls back on the last reading if the read takes longer than patience.
-func (c *cache[T]) within(patience time.Duration) reading[T] {
+// within is get, but falls back on the last reading if the read takes longer than timeout.
+func (c *cache[T]) within(timeout time.Duration) reading[T] {
 	select {
 	case r := <-c.start():
 		return r
-	case <-time.After(patience):
+	case <-time.After(timeout):
 		return c.peek()
 	}
 }

@@ -7,14 +7,15 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 const (
 	maxSnapshots = 100
 
-	healthPatience = 250 * time.Millisecond
-	maxHealthAge   = time.Minute
+	healthTimeout = 250 * time.Millisecond
+	maxHealthAge  = time.Minute
 )
 
 type detailsView struct {
@@ -88,7 +89,7 @@ type scrubView struct {
 func (s *site) serveDetails(r *http.Request) (reading[detailsView], error) {
 	details, err := s.details.get(r.PathValue("id"))
 	return derive(details, func(d detailsView) detailsView {
-		listing := s.volumes.within(healthPatience)
+		listing := s.volumes.within(healthTimeout)
 		if listing.Error != "" || time.Since(listing.ReadAt) > maxHealthAge {
 			return d
 		}
@@ -112,38 +113,38 @@ func (s *site) detailsReader(id string) reader[detailsView] {
 			snapshots = append(snapshots, page.GetVolumes()...)
 		})
 		slices.SortStableFunc(snapshots, func(a, b *metapb.Volume) int { return cmp.Compare(b.GetCreatedAt(), a.GetCreatedAt()) })
-		view := viewDetails(r)
-		view.Snapshots, view.SnapshotCount = viewAll(viewSnapshot, head(snapshots, maxSnapshots)), len(snapshots)
-		return view, err
+		out := viewDetails(r)
+		out.Snapshots, out.SnapshotCount = view.All(viewSnapshot, head(snapshots, maxSnapshots)), len(snapshots)
+		return out, err
 	}
 }
 
 func viewDetails(r *metapb.GetVolumeResponse) detailsView {
 	v := r.GetVolume()
 	p := v.GetPolicy()
-	view := detailsView{
+	out := detailsView{
 		volumeRow: *viewRow(v, &metapb.VolumeHealth{Primary: r.GetGrant().GetNode()}, r.GetAttachments()),
-		CreatedAt: instant(v.GetCreatedAt()), IsSnapshot: v.GetSnapshot(),
+		CreatedAt: view.Time(v.GetCreatedAt()), IsSnapshot: v.GetSnapshot(),
 		SourceID: v.GetSource().GetVolumeId(), SourceName: v.GetSource().GetVolumeName(),
 		Policy: policyView{
 			Spread: p.Text("spread"), Durability: p.Text("durability"), DiskType: p.GetDiskType(), Encrypted: p.GetEncrypted(),
 			Checksums: r.GetChecksums(), IOPS: p.GetIops(), Throughput: p.GetThroughput(),
 		},
-		Conditions: viewAll(viewCondition, r.GetConditions()), Members: []replicaView{},
+		Conditions: view.All(viewCondition, r.GetConditions()), Members: []replicaView{},
 		SnapshotSchedule: viewSchedule(p.GetSnapshotSchedule(), v.GetSchedules().GetSnapshot()),
 		BackupSchedule:   viewSchedule(p.GetBackupSchedule(), v.GetSchedules().GetBackup()),
 		Scrub:            viewScrub(v.GetIntegrity().GetRunning()), LastScrub: viewScrub(v.GetIntegrity().GetLast()),
 	}
-	view.Used = 0
+	out.Used = 0
 	for i, m := range r.GetMembers() {
 		var at *metapb.Place
 		if i < len(r.GetPlaces()) {
 			at = r.GetPlaces()[i]
 		}
-		view.Members = append(view.Members, replicaView{m.GetDiskId(), at.GetNode(), at.GetRack(), at.GetPath(), replicaState(m, at), at.GetUsed()})
-		view.Used += at.GetUsed()
+		out.Members = append(out.Members, replicaView{m.GetDiskId(), at.GetNode(), at.GetRack(), at.GetPath(), replicaState(m, at), at.GetUsed()})
+		out.Used += at.GetUsed()
 	}
-	return view
+	return out
 }
 
 func replicaState(m *metapb.Member, at *metapb.Place) string {
@@ -159,7 +160,7 @@ func replicaState(m *metapb.Member, at *metapb.Place) string {
 }
 
 func viewSnapshot(v *metapb.Volume) snapshotView {
-	return snapshotView{v.GetId(), v.GetName(), instant(v.GetSource().GetTakenAt()), v.GetSource().GetPending(), v.Exclusive}
+	return snapshotView{v.GetId(), v.GetName(), view.Time(v.GetSource().GetTakenAt()), v.GetSource().GetPending(), v.Exclusive}
 }
 
 func viewSchedule(schedule string, s *metapb.ScheduleState) *scheduleView {
@@ -167,17 +168,18 @@ func viewSchedule(schedule string, s *metapb.ScheduleState) *scheduleView {
 		return nil
 	}
 	return &scheduleView{
-		Schedule: schedule, Target: s.GetTarget(), DueAt: instant(s.GetTiming().GetDueAt()), Running: s.GetRunning() != nil, Overdue: s.GetMissed(),
-		Last: cmp.Or(s.GetLast().GetBackupId(), s.GetLast().GetName()), LastAt: instant(s.GetLast().GetStartedAt()), Failure: s.GetFailure().GetMessage(),
+		Schedule: schedule, Target: s.GetTarget(), DueAt: view.Time(s.GetTiming().GetDueAt()), Running: s.GetRunning() != nil, Overdue: s.GetMissed(),
+		Last: cmp.Or(s.GetLast().GetBackupId(), s.GetLast().GetName()), LastAt: view.Time(s.GetLast().GetStartedAt()), Failure: s.GetFailure().GetMessage(),
 	}
 }
 
-func viewScrub(s *metapb.Scrub) *scrubView {
+func viewScrub(scrub *metapb.Scrub) *scrubView {
+	s := view.ScrubOf(scrub)
 	if s == nil {
 		return nil
 	}
 	return &scrubView{
-		Done: s.GetBytesDone(), Total: s.GetBytesTotal(), Checked: s.GetChecked(), Repaired: s.GetRepaired(),
-		Damaged: s.GetLost() + s.GetConflicts(), Partial: s.GetPartial(), FinishedAt: instant(s.GetFinishedAt()),
+		Done: s.Done, Total: s.Total, Checked: s.Checked, Repaired: s.Repaired,
+		Damaged: s.Lost + s.Conflicts, Partial: s.Partial, FinishedAt: s.FinishedAt,
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -31,17 +32,17 @@ type eventView struct {
 // readEvents returns the whole history, newest first.
 func (s *site) readEvents(ctx context.Context) ([]eventView, error) {
 	r, err := apiclient.ListEvents(ctx, s.cluster, &metapb.ListEventsRequest{})
-	events := viewAll(viewEvent, r.GetGroups())
+	events := view.All(viewEvent, r.GetGroups())
 	slices.Reverse(events)
 	return events, err
 }
 
 func viewEvent(g *metapb.EventGroup) eventView {
-	e := g.GetFirst()
+	e := view.EventOf(g.GetFirst())
 	return eventView{
-		Key: fmt.Sprintf("%d.%d", e.GetIndex(), e.GetOrdinal()), Time: instant(e.GetTime()), LastTime: instant(g.GetLastTime()), Count: g.GetCount(),
-		Type: e.GetType(), Message: e.GetMessage(), VolumeID: e.GetVolumeId(), Volume: e.GetVolumeName(), Server: e.GetNode(), Actor: e.GetActor(),
-		Several: g.GetSeveralVolumes(), text: searchable(e.GetType(), e.GetMessage(), e.GetVolumeName(), e.GetNode(), e.GetActor()),
+		Key: fmt.Sprintf("%d.%d", e.Index, e.Ordinal), Time: e.Time, LastTime: view.Time(g.GetLastTime()), Count: g.GetCount(),
+		Type: e.Type, Message: e.Message, VolumeID: e.VolumeID, Volume: e.VolumeName, Server: e.Node, Actor: e.Actor,
+		Several: g.GetSeveralVolumes(), text: searchable(e.Type, e.Message, e.VolumeName, e.Node, e.Actor),
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -109,7 +110,7 @@ func TestTrafficKeepsFiveMinutes(t *testing.T) {
 			samples = data[trafficView](t, h, "/api/traffic").Samples
 			time.Sleep(time.Minute)
 		}
-		if got := viewAll(func(s sampleView) float64 { return s.Writes.IOPS }, samples); !slices.Equal(got, []float64{4, 5, 6, 7, 8, 9}) {
+		if got := view.All(func(s sampleView) float64 { return s.Writes.IOPS }, samples); !slices.Equal(got, []float64{4, 5, 6, 7, 8, 9}) {
 			t.Errorf("samples %v", got)
 		}
 		for id, want := range map[string]float64{volumeID(0): 7, volumeID(1): 0} {

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 )
@@ -65,13 +66,13 @@ func (r *serverReader) read(ctx context.Context) (serversView, error) {
 		}
 	}
 	most := map[string]int64{}
-	servers := viewAll(func(n *metapb.Node) serverView {
-		view := viewServer(n, disksOf[n.GetName()])
-		if view.Outdated > 0 {
-			view.mostOutdated = max(view.Outdated, r.mostOutdated[view.Name])
-			most[view.Name] = view.mostOutdated
+	servers := view.All(func(n *metapb.Node) serverView {
+		out := viewServer(n, disksOf[n.GetName()])
+		if out.Outdated > 0 {
+			out.mostOutdated = max(out.Outdated, r.mostOutdated[out.Name])
+			most[out.Name] = out.mostOutdated
 		}
-		return view
+		return out
 	}, nodes.GetNodes())
 	r.mostOutdated = most
 	slices.SortFunc(servers, func(a, b serverView) int { return cmp.Or(cmp.Compare(a.Rack, b.Rack), cmp.Compare(a.Name, b.Name)) })
@@ -79,18 +80,18 @@ func (r *serverReader) read(ctx context.Context) (serversView, error) {
 }
 
 func viewServer(n *metapb.Node, disks []*metapb.Disk) serverView {
-	view := serverView{
+	out := serverView{
 		Name: n.GetName(), Rack: n.GetRack(), State: serverState(n, disks), Role: word(n.GetRole()), Version: n.GetVersion(),
-		SeenAt: instant(n.GetSeenAt()), Outdated: n.GetOutdated(),
+		SeenAt: view.Time(n.GetSeenAt()), Outdated: n.GetOutdated(),
 	}
-	view.Disks = viewAll(func(d *metapb.Disk) diskView {
+	out.Disks = view.All(func(d *metapb.Disk) diskView {
 		return diskView{
 			ID: d.GetId(), Path: d.GetPath(), Type: placement.DiskType(d), State: diskState(d, n.GetUp()), Problem: d.GetProblem(),
 			Capacity: d.GetCapacity(), Used: max(0, d.GetCapacity()-d.GetAvailable()), Corrupt: d.GetErrors().GetCorruptBlocks(),
 		}
 	}, disks)
-	slices.SortFunc(view.Disks, func(a, b diskView) int { return cmp.Compare(a.Path, b.Path) })
-	return view
+	slices.SortFunc(out.Disks, func(a, b diskView) int { return cmp.Compare(a.Path, b.Path) })
+	return out
 }
 
 func serverState(n *metapb.Node, disks []*metapb.Disk) string {

@@ -1,11 +1,13 @@
 package web
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
 
 	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -33,18 +35,18 @@ type statusView struct {
 	Provisioned int64       `json:"provisioned"`
 }
 
-// causeView is a root cause, or a single condition.
+// causeView is a view.Cause with the page's JSON names. It also stands for a single condition.
 type causeView struct {
-	Severity    string   `json:"severity"` // warning or error
-	Kind        string   `json:"kind,omitempty"`
-	Object      string   `json:"object"`
-	Problem     string   `json:"problem"`
-	Volumes     int64    `json:"volumes,omitempty"`
-	Blocked     int64    `json:"blocked,omitempty"`
-	Examples    []string `json:"examples,omitempty"`
-	Activity    string   `json:"activity,omitempty"`
-	SecondsLeft *int64   `json:"seconds_left,omitempty"`
-	NextStep    string   `json:"next_step"`
+	Severity       string      `json:"severity"` // warning or error
+	Kind           string      `json:"kind,omitempty"`
+	Object         view.Object `json:"object"`
+	Problem        string      `json:"problem"`
+	Volumes        int64       `json:"volumes,omitempty"`
+	BlockedVolumes int64       `json:"blocked,omitempty"`
+	Examples       []string    `json:"examples,omitempty"`
+	Activity       string      `json:"activity,omitempty"`
+	SecondsLeft    *int64      `json:"seconds_left,omitempty"`
+	NextStep       string      `json:"next_step"`
 }
 
 func (s *site) readStatus(ctx context.Context) (statusView, error) {
@@ -52,12 +54,12 @@ func (s *site) readStatus(ctx context.Context) (statusView, error) {
 	if err != nil {
 		return statusView{}, err
 	}
-	causes := viewAll(viewCause, r.GetCauses())
+	causes := view.All(viewCause, r.GetCauses())
 	if len(causes) == 0 { // an older leader sends only conditions
-		causes = viewAll(viewCondition, r.GetConditions())
+		causes = view.All(viewCondition, r.GetConditions())
 		slices.SortStableFunc(causes, func(a, b causeView) int { return strings.Compare(a.Severity, b.Severity) })
 	}
-	view := statusView{
+	out := statusView{
 		ClusterID: r.GetClusterId(), Verdict: verdict(causes), Problems: len(causes), Causes: head(causes, maxCauses),
 		Leader: r.GetLeader(), Leaderless: apiclient.Leaderless(r), Voters: len(r.GetVoters()), Tolerance: r.GetEndurance(), TLS: r.GetTlsMode().Text(),
 		Servers: r.GetNodes(), ServersUp: r.GetNodesUp(), Disks: r.GetDisks(), DisksOnline: r.GetDisksOnline(),
@@ -65,39 +67,30 @@ func (s *site) readStatus(ctx context.Context) (statusView, error) {
 		Capacity: r.GetCapacity(), Used: r.GetUsed(), Provisioned: r.GetProvisioned(),
 	}
 	servers := s.servers.get
-	if view.Leaderless { // a read would only time out
+	if out.Leaderless { // a read would only time out
 		servers = s.servers.peek
 	}
-	for i, c := range view.Causes {
-		if id, ok := strings.CutPrefix(c.Object, "disk "); ok {
-			view.Causes[i].Object = "disk " + servers().value().diskName(id)
+	for i, c := range out.Causes {
+		if kind, id, named := c.Object.Split(); named && kind == "disk" {
+			out.Causes[i].Object = view.DiskObject(servers().value().diskName(id))
 		}
 	}
-	return view, nil
+	return out, nil
 }
 
 func verdict(causes []causeView) string {
 	switch {
 	case len(causes) == 0:
 		return "healthy"
-	case slices.ContainsFunc(causes, func(c causeView) bool { return c.Severity == "error" }):
-		return "error"
+	case slices.ContainsFunc(causes, func(c causeView) bool { return c.Severity == view.SeverityError }):
+		return view.SeverityError
 	}
-	return "warning"
+	return view.SeverityWarning
 }
 
-func viewCause(c *metapb.Cause) causeView {
-	view := causeView{
-		Severity: "warning", Kind: c.GetKind(), Object: c.GetObject(), Problem: c.GetProblem(),
-		Volumes: c.GetVolumes(), Blocked: c.GetBlockedVolumes(), Examples: c.GetExamples(),
-		Activity: c.GetActivity(), SecondsLeft: c.SecondsLeft, NextStep: c.GetNextStep(),
-	}
-	if c.GetError() {
-		view.Severity = "error"
-	}
-	return view
-}
+func viewCause(c *metapb.Cause) causeView { return causeView(view.CauseOf(c)) }
 
-func viewCondition(c *metapb.Condition) causeView {
-	return causeView{Severity: word(c.GetSeverity()), Object: c.GetObject(), Problem: c.GetProblem(), NextStep: c.GetRemedy()}
+func viewCondition(condition *metapb.Condition) causeView {
+	c := view.ConditionOf(condition)
+	return causeView{Severity: cmp.Or(c.Severity, "unknown"), Object: c.Object, Problem: c.Problem, NextStep: c.Remedy}
 }

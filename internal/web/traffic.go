@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -64,7 +65,7 @@ func (s *site) trafficReader(volumeID string) reader[trafficView] {
 		now := time.Now().UnixMilli()
 		samples = slices.DeleteFunc(samples, func(s sampleView) bool { return s.Time < now-plotWindow.Milliseconds() || s.Time > now })
 		samples = append(samples, sampleView{now, viewRates(traffic.GetReads()), viewRates(traffic.GetWrites())})
-		return trafficView{slices.Clone(samples), viewAll(viewBusy, r.GetVolumes()), append([]string{}, r.GetSilentNodes()...)}, nil
+		return trafficView{slices.Clone(samples), view.All(viewBusy, r.GetVolumes()), append([]string{}, r.GetSilentNodes()...)}, nil
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -75,7 +76,7 @@ func viewRow(v *metapb.Volume, health *metapb.VolumeHealth, attached []*metapb.A
 	row := &volumeRow{
 		ID: v.GetId(), Name: v.GetName(), Health: word(health.GetState()), InSync: health.GetReplicas(), Replicas: v.Wanted().GetReplicas(),
 		Size: v.GetPolicy().UsableSize(v.GetSize()), Used: v.GetUsed(), Primary: health.GetPrimary(),
-		Consumers: viewAll((*metapb.Attachment).GetNode, attached),
+		Consumers: view.All((*metapb.Attachment).GetNode, attached),
 	}
 	if c := v.GetClaim(); c != nil {
 		row.Claim = c.GetNamespace() + "/" + c.GetName()

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -116,7 +117,7 @@ func TestDetailsOfAVolume(t *testing.T) {
 	}
 
 	d := data[detailsView](t, c.handler(t), "/api/volumes/"+v.Id)
-	states := viewAll(func(r replicaView) string { return r.State }, d.Members)
+	states := view.All(func(r replicaView) string { return r.State }, d.Members)
 	if d.Health != "degraded" || d.Used != 7 || !slices.Equal(states, []string{"in sync", "unreachable", "out of sync"}) {
 		t.Errorf("health %s, used %d, replicas %q", d.Health, d.Used, states)
 	}

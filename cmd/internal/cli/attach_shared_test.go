@@ -24,7 +24,7 @@ func TestFenceOneOfTwoWriters(t *testing.T) {
 	defer http.DefaultClient.CloseIdleConnections()
 	api := kubetest.New(t)
 	defer api.Close()
-	b := newBench(t)
+	b := newDeviceFixture(t)
 	defer b.close()
 	b.server.gabion(t, "volume", "create", "v", "--size", "16MiB", "--replicas", "1")
 	v, err := b.api.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: "v"}})
@@ -40,9 +40,9 @@ func TestFenceOneOfTwoWriters(t *testing.T) {
 		writers[node] = b.server.connect(t, b.server.gabion(t, "attach", "v", "--shared", "--node", node))
 		defer writers[node].Abort()
 	}
-	p := plugIn(t, pluginFlags(t, "--mode=controller", "--endpoint=unix://"+filepath.Join(filepath.Dir(b.state), "csi.sock"),
+	p := connectPlugin(t, pluginFlags(t, "--mode=controller", "--endpoint=unix://"+filepath.Join(filepath.Dir(b.state), "csi.sock"),
 		"--fence-dead-nodes", "--fence-grace=1ms", "--kubeconfig="+api.Config(t)), fmt.Sprintf("127.0.0.1:%d", b.server.Ports.Metadata))
-	defer p.unplug(t)
+	defer p.stop(t)
 
 	api.Put(kubeNode("dead", kube.Unknown, v.GetVolume().GetId()))
 	data := bytes.Repeat([]byte{1}, 4096)
@@ -61,7 +61,7 @@ func TestFenceOneOfTwoWriters(t *testing.T) {
 }
 
 func TestAttachSharedDevice(t *testing.T) {
-	b := newBench(t)
+	b := newDeviceFixture(t)
 	defer b.close()
 	b.server.gabion(t, "volume", "create", "v", "--size", "16MiB", "--replicas", "1")
 	b.server.gabion(t, "attach", "v", "--shared", "--node", "there")

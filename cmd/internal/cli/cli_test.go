@@ -11,13 +11,15 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// canned is a metadata service with fixed answers. The scripts in cmd/gabion use the real one.
-type canned struct {
+// fakeService is a metadata service with fixed answers. The scripts in cmd/gabion use the real one.
+type fakeService struct {
 	metapb.UnimplementedMetadataServer
 	get        func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error)
 	list       func(*metapb.ListVolumesRequest) (*metapb.ListVolumesResponse, error)
@@ -34,66 +36,66 @@ type canned struct {
 	actedOn    []string // the disks of the last Drain or DeclareLost
 }
 
-func (c *canned) Drain(_ context.Context, r *metapb.DrainRequest) (*metapb.DrainResponse, error) {
+func (c *fakeService) Drain(_ context.Context, r *metapb.DrainRequest) (*metapb.DrainResponse, error) {
 	c.actedOn = []string{r.GetDisk()}
 	return &metapb.DrainResponse{Disks: c.disks}, nil
 }
 
-func (c *canned) DeclareLost(_ context.Context, r *metapb.DeclareLostRequest) (*metapb.Volume, error) {
+func (c *fakeService) DeclareLost(_ context.Context, r *metapb.DeclareLostRequest) (*metapb.Volume, error) {
 	c.actedOn = r.GetDisks()
 	return aVolume().GetVolume(), nil
 }
 
-func (c *canned) LookupVolume(_ context.Context, r *metapb.LookupVolumeRequest) (*metapb.LookupVolumeResponse, error) {
+func (c *fakeService) LookupVolume(_ context.Context, r *metapb.LookupVolumeRequest) (*metapb.LookupVolumeResponse, error) {
 	return &metapb.LookupVolumeResponse{State: c.fate[r.GetVolumeId()]}, nil
 }
 
-func (c *canned) GetVolume(_ context.Context, r *metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
+func (c *fakeService) GetVolume(_ context.Context, r *metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
 	v, err := c.get(r)
 	return v, metapb.ToStatus(err)
 }
 
-func (c *canned) ListVolumes(_ context.Context, r *metapb.ListVolumesRequest) (*metapb.ListVolumesResponse, error) {
+func (c *fakeService) ListVolumes(_ context.Context, r *metapb.ListVolumesRequest) (*metapb.ListVolumesResponse, error) {
 	v, err := c.list(r)
 	return v, metapb.ToStatus(err)
 }
 
-func (c *canned) ListDisks(context.Context, *metapb.ListDisksRequest) (*metapb.ListDisksResponse, error) {
+func (c *fakeService) ListDisks(context.Context, *metapb.ListDisksRequest) (*metapb.ListDisksResponse, error) {
 	return &metapb.ListDisksResponse{Disks: c.disks}, nil
 }
 
-func (c *canned) ListNodes(context.Context, *metapb.ListNodesRequest) (*metapb.ListNodesResponse, error) {
+func (c *fakeService) ListNodes(context.Context, *metapb.ListNodesRequest) (*metapb.ListNodesResponse, error) {
 	return &metapb.ListNodesResponse{Nodes: c.nodes}, nil
 }
 
-func (c *canned) ResizeVolume(_ context.Context, r *metapb.ResizeVolumeRequest) (*metapb.Volume, error) {
+func (c *fakeService) ResizeVolume(_ context.Context, r *metapb.ResizeVolumeRequest) (*metapb.Volume, error) {
 	return &metapb.Volume{Name: "db", Size: r.GetSize()}, metapb.ToStatus(c.resize(r))
 }
 
-func (c *canned) MoveVolume(_ context.Context, r *metapb.MoveVolumeRequest) (*metapb.MoveVolumeResponse, error) {
+func (c *fakeService) MoveVolume(_ context.Context, r *metapb.MoveVolumeRequest) (*metapb.MoveVolumeResponse, error) {
 	return &metapb.MoveVolumeResponse{Node: r.GetNode()}, nil
 }
 
-func (c *canned) Attach(_ context.Context, r *metapb.AttachRequest) (*metapb.AttachResponse, error) {
+func (c *fakeService) Attach(_ context.Context, r *metapb.AttachRequest) (*metapb.AttachResponse, error) {
 	v, err := c.attach(r)
 	return v, metapb.ToStatus(err)
 }
 
-func (c *canned) Detach(_ context.Context, r *metapb.DetachRequest) (*metapb.DetachResponse, error) {
+func (c *fakeService) Detach(_ context.Context, r *metapb.DetachRequest) (*metapb.DetachResponse, error) {
 	v, err := c.detach(r)
 	return v, metapb.ToStatus(err)
 }
 
-func (c *canned) Watch(r *metapb.WatchRequest, s grpc.ServerStreamingServer[metapb.Event]) error {
+func (c *fakeService) Watch(r *metapb.WatchRequest, s grpc.ServerStreamingServer[metapb.Event]) error {
 	return metapb.ToStatus(c.watch(r, s))
 }
 
-func (c *canned) GetStatus(context.Context, *metapb.GetStatusRequest) (*metapb.GetStatusResponse, error) {
+func (c *fakeService) GetStatus(context.Context, *metapb.GetStatusRequest) (*metapb.GetStatusResponse, error) {
 	return &metapb.GetStatusResponse{AppliedIndex: 10, Conditions: c.conditions, Causes: c.causes}, nil
 }
 
 // serve returns the address of a server that ends with the test.
-func (c *canned) serve(t *testing.T) string {
+func (c *fakeService) serve(t *testing.T) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -108,10 +110,10 @@ func (c *canned) serve(t *testing.T) string {
 }
 
 // gabion runs a command line against the service.
-func (c *canned) gabion(t *testing.T, args ...string) (code int, out, errs string) {
+func (c *fakeService) gabion(t *testing.T, args ...string) (code int, out, errs string) {
 	t.Helper()
 	var o, e bytes.Buffer
-	code = newApp(&o, &e).run(t.Context(), append([]string{"--server", c.serve(t)}, args...))
+	code = run(t.Context(), &app.App{Out: &o, Err: &e}, append([]string{"--server", c.serve(t)}, args...))
 	return code, o.String(), e.String()
 }
 
@@ -126,7 +128,8 @@ func aVolume(attached ...string) *metapb.GetVolumeResponse {
 }
 
 func TestListReadsAllPages(t *testing.T) {
-	c := &canned{list: func(r *metapb.ListVolumesRequest) (*metapb.ListVolumesResponse, error) {
+	t.Parallel()
+	c := &fakeService{list: func(r *metapb.ListVolumesRequest) (*metapb.ListVolumesResponse, error) {
 		switch r.GetStartingToken() {
 		case "":
 			return &metapb.ListVolumesResponse{Volumes: []*metapb.Volume{{Name: "a"}, {Name: "b"}}, NextToken: "b"}, nil
@@ -136,7 +139,7 @@ func TestListReadsAllPages(t *testing.T) {
 		return nil, fmt.Errorf("%w: token", metapb.ErrPageToken)
 	}}
 	code, out, errs := c.gabion(t, "volume", "list", "-o", "json")
-	var got []volumeView
+	var got []view.Volume
 	if err := json.Unmarshal([]byte(out), &got); code != 0 || err != nil || len(got) != 3 || got[2].Name != "c" {
 		t.Errorf("exit %d %s\n%s", code, errs, out)
 	}
@@ -144,7 +147,8 @@ func TestListReadsAllPages(t *testing.T) {
 
 // H81: an older server ignores the request's snapshot filter.
 func TestSnapshotsOfAnOlderServer(t *testing.T) {
-	c := &canned{list: func(*metapb.ListVolumesRequest) (*metapb.ListVolumesResponse, error) {
+	t.Parallel()
+	c := &fakeService{list: func(*metapb.ListVolumesRequest) (*metapb.ListVolumesResponse, error) {
 		return &metapb.ListVolumesResponse{Volumes: []*metapb.Volume{{Name: "db"}}}, nil
 	}}
 	if code, out, errs := c.gabion(t, "snapshot", "list"); code != 0 || strings.Contains(out, "db") {
@@ -154,6 +158,7 @@ func TestSnapshotsOfAnOlderServer(t *testing.T) {
 
 // B062: a printed name cannot be confused with the surrounding text or with another name.
 func TestB062NamesAreShownUnambiguously(t *testing.T) {
+	t.Parallel()
 	for name, want := range map[string]string{
 		"db": "db", "a/b": "a/b", "🧱": "🧱", "-rf": "-rf", "pvc-6f1b": "pvc-6f1b", "é": "é",
 		"a\tb": `"a\tb"`, "a\nb": `"a\nb"`, "a\r": `"a\r"`, "a b": `"a b"`, " ": `" "`, `a\tb`: `"a\\tb"`, `"db"`: `"\"db\""`,
@@ -166,7 +171,7 @@ func TestB062NamesAreShownUnambiguously(t *testing.T) {
 	v := aVolume()
 	v.Volume.Name = "a\nb"
 	v.Conditions = []*metapb.Condition{{Object: "volume a\nb", Problem: "It waits.", Remedy: "Wait."}}
-	c := &canned{
+	c := &fakeService{
 		list: func(*metapb.ListVolumesRequest) (*metapb.ListVolumesResponse, error) {
 			return &metapb.ListVolumesResponse{Volumes: []*metapb.Volume{v.Volume, {Name: "db"}}}, nil
 		},
@@ -190,8 +195,9 @@ func TestB062NamesAreShownUnambiguously(t *testing.T) {
 
 // The argument is looked up as a name first, then as an id.
 func TestVolumeByNameOrID(t *testing.T) {
+	t.Parallel()
 	var asked []string
-	c := &canned{get: func(r *metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
+	c := &fakeService{get: func(r *metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
 		asked = append(asked, r.GetVolume().GetName()+"|"+r.GetVolume().GetId())
 		if r.GetVolume().GetId() == id1 || r.GetVolume().GetName() == "db" {
 			return aVolume(), nil
@@ -212,8 +218,9 @@ func TestVolumeByNameOrID(t *testing.T) {
 // Text that refers to two volumes is refused, so that the wrong one cannot be deleted. With --id it
 // is always an id.
 func TestNameThatIsAnotherVolumesID(t *testing.T) {
+	t.Parallel()
 	id2, there := "6f1b7a52-4d51-4bd9-9a51-222222222222", true
-	c := &canned{fate: map[string]metapb.LookupVolumeResponse_State{id1: metapb.LookupVolumeResponse_LIVE}, get: func(r *metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
+	c := &fakeService{fate: map[string]metapb.LookupVolumeResponse_State{id1: metapb.LookupVolumeResponse_LIVE}, get: func(r *metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
 		switch v := r.GetVolume(); {
 		case v.GetId() == id1 && there:
 			return aVolume(), nil
@@ -243,18 +250,20 @@ func TestNameThatIsAnotherVolumesID(t *testing.T) {
 }
 
 func TestMoveSaysWhoServes(t *testing.T) {
-	c := &canned{get: func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) { return aVolume(), nil }}
+	t.Parallel()
+	c := &fakeService{get: func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) { return aVolume(), nil }}
 	_, out, errs := c.gabion(t, "volume", "move", "db", "--to", "n2", "-o", "json")
-	var v volumeDetails
+	var v view.Details
 	if err := json.Unmarshal([]byte(out), &v); err != nil || v.Name != "db" || v.Primary == nil || v.Primary.Node != "n2" {
 		t.Errorf("%v\n%s%s", err, out, errs)
 	}
 }
 
 func TestDisksByNodeAndPath(t *testing.T) {
-	c := &canned{disks: []*metapb.Disk{{Id: "1", Node: "n2", Path: "/a"}, {Id: "2", Node: "n1", Path: "/b"}, {Id: "3", Node: "n1", Path: "/a"}}}
+	t.Parallel()
+	c := &fakeService{disks: []*metapb.Disk{{Id: "1", Node: "n2", Path: "/a"}, {Id: "2", Node: "n1", Path: "/b"}, {Id: "3", Node: "n1", Path: "/a"}}}
 	_, out, errs := c.gabion(t, "disk", "list", "-o", "json")
-	var list []diskView
+	var list []struct{ ID string }
 	if err := json.Unmarshal([]byte(out), &list); err != nil || len(list) != 3 || list[0].ID+list[1].ID+list[2].ID != "321" {
 		t.Errorf("%v\n%s%s", err, out, errs)
 	}
@@ -262,7 +271,8 @@ func TestDisksByNodeAndPath(t *testing.T) {
 
 // The first URI names the primary, and the others name reachable servers.
 func TestAttachNamesSeveralServers(t *testing.T) {
-	c := &canned{
+	t.Parallel()
+	c := &fakeService{
 		get: func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) { return aVolume(), nil },
 		attach: func(*metapb.AttachRequest) (*metapb.AttachResponse, error) {
 			return &metapb.AttachResponse{Volume: aVolume().Volume, Attachment: &metapb.Attachment{Token: []byte("t")}, Endpoints: []*metapb.Endpoint{
@@ -281,7 +291,8 @@ func TestAttachNamesSeveralServers(t *testing.T) {
 }
 
 func TestAttachWithoutServer(t *testing.T) {
-	c := &canned{
+	t.Parallel()
+	c := &fakeService{
 		get: func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) { return aVolume(), nil },
 		attach: func(*metapb.AttachRequest) (*metapb.AttachResponse, error) {
 			return &metapb.AttachResponse{Volume: aVolume().Volume}, nil
@@ -293,8 +304,9 @@ func TestAttachWithoutServer(t *testing.T) {
 }
 
 func TestDetachNamesTheHolder(t *testing.T) {
+	t.Parallel()
 	var detached *metapb.DetachRequest
-	c := &canned{
+	c := &fakeService{
 		get: func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) { return aVolume("n1"), nil },
 		detach: func(r *metapb.DetachRequest) (*metapb.DetachResponse, error) {
 			detached = r
@@ -318,6 +330,7 @@ func TestDetachNamesTheHolder(t *testing.T) {
 
 // After losing its server, --follow resumes at the same position and repeats no event.
 func TestEventsResume(t *testing.T) {
+	t.Parallel()
 	event := func(index uint64, ordinal uint32) *metapb.Event {
 		return &metapb.Event{Index: index, Ordinal: ordinal, Type: "T", Message: fmt.Sprintf("%d.%d", index, ordinal)}
 	}
@@ -327,7 +340,7 @@ func TestEventsResume(t *testing.T) {
 		{event(7, 0), event(7, 1)},
 	}
 	var asked []string
-	c := &canned{watch: func(r *metapb.WatchRequest, s grpc.ServerStreamingServer[metapb.Event]) error {
+	c := &fakeService{watch: func(r *metapb.WatchRequest, s grpc.ServerStreamingServer[metapb.Event]) error {
 		if !r.GetFollow() {
 			return nil // there is no history yet
 		}
@@ -347,7 +360,7 @@ func TestEventsResume(t *testing.T) {
 	}
 	var messages []string
 	for line := range strings.Lines(out) {
-		var e eventView
+		var e view.Event
 		if err := json.Unmarshal([]byte(line), &e); err != nil {
 			t.Fatalf("%v: %s", err, line)
 		}
@@ -364,7 +377,8 @@ func TestEventsResume(t *testing.T) {
 
 // Each row has the index that --after takes, and what the event is about.
 func TestEventsAsTable(t *testing.T) {
-	c := &canned{watch: func(_ *metapb.WatchRequest, s grpc.ServerStreamingServer[metapb.Event]) error {
+	t.Parallel()
+	c := &fakeService{watch: func(_ *metapb.WatchRequest, s grpc.ServerStreamingServer[metapb.Event]) error {
 		for _, e := range []*metapb.Event{
 			{Index: 7, Type: "NodeRegistered", Node: "n1", Message: "node started"},
 			{Index: 8, Type: "MemberJoined", VolumeId: id1, VolumeName: "a longer name", Node: "n1", DiskId: "d1", Message: "the replica is in sync"},
@@ -397,8 +411,9 @@ func TestEventsAsTable(t *testing.T) {
 }
 
 func TestServerNotThere(t *testing.T) {
+	t.Parallel()
 	var out, errs bytes.Buffer
-	code := newApp(&out, &errs).run(t.Context(), []string{"--server", "127.0.0.1:1,127.0.0.1:2", "volume", "list"})
+	code := run(t.Context(), &app.App{Out: &out, Err: &errs}, []string{"--server", "127.0.0.1:1,127.0.0.1:2", "volume", "list"})
 	if says := "no metadata server listens at 127.0.0.1:1, 127.0.0.1:2: start `gabion server`"; code != 1 || !strings.Contains(errs.String(), says) {
 		t.Errorf("exit %d, %s", code, errs.String())
 	}

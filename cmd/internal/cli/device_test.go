@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/base64"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -15,6 +16,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/plugin"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
@@ -23,10 +25,10 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// bench is a real server and a machine with a fake kernel.
-type bench struct {
+// deviceFixture is a real server and a machine with a fake kernel.
+type deviceFixture struct {
 	t      *testing.T
-	server *running
+	server *runningServer
 	fake   *kerneltest.Fake
 	nbd    *kerneltest.Server
 	api    *client.Client
@@ -34,10 +36,10 @@ type bench struct {
 	plugin.Machine
 }
 
-func newBench(t *testing.T) *bench {
+func newDeviceFixture(t *testing.T) *deviceFixture {
 	t.Helper()
-	dir, ports := newSite(t)
-	b := &bench{t: t, server: start(t, dir, ports), fake: kerneltest.New(), state: filepath.Join(dir, "state")}
+	dir, ports := newServerDir(t)
+	b := &deviceFixture{t: t, server: start(t, dir, ports), fake: kerneltest.New(), state: filepath.Join(dir, "state")}
 	b.Machine = plugin.Machine{Kernel: b.fake, Dialer: b.fake}
 	b.nbd = b.fake.Server(fmt.Sprintf("127.0.0.1:%d", b.server.Ports.NBD))
 	var err error
@@ -47,7 +49,7 @@ func newBench(t *testing.T) *bench {
 	return b
 }
 
-func (b *bench) close() {
+func (b *deviceFixture) close() {
 	_ = b.api.Close()
 	b.server.stop(b.t)
 	b.fake.Close()
@@ -55,28 +57,28 @@ func (b *bench) close() {
 }
 
 // run runs a command line on the machine.
-func (b *bench) run(args ...string) (code int, out, errs string) {
+func (b *deviceFixture) run(args ...string) (code int, out, errs string) {
 	var stdout, stderr bytes.Buffer
-	a := newApp(&stdout, &stderr)
-	a.machine = b.Machine
-	code = a.run(b.t.Context(), append([]string{"--server", fmt.Sprintf("127.0.0.1:%d", b.server.Ports.Metadata)}, args...))
+	a := &app.App{Out: &stdout, Err: &stderr}
+	a.Machine = b.Machine
+	code = run(b.t.Context(), a, append([]string{"--server", fmt.Sprintf("127.0.0.1:%d", b.server.Ports.Metadata)}, args...))
 	return code, stdout.String(), stderr.String()
 }
 
 // volume creates a volume, and serves it.
-func (b *bench) volume(name, node string) *kerneltest.Volume {
+func (b *deviceFixture) volume(name, node string) *kerneltest.Volume {
 	b.t.Helper()
 	b.server.gabion(b.t, "volume", "create", name, "--size", "64MiB")
 	return b.serve(name, node)
 }
 
 // serve attaches a volume to a node and exports that attachment from the fake NBD server.
-func (b *bench) serve(name, node string) *kerneltest.Volume {
+func (b *deviceFixture) serve(name, node string) *kerneltest.Volume {
 	b.t.Helper()
 	return b.serveAs(&metapb.AttachRequest{Volume: &metapb.VolumeRef{Name: name}, Node: node})
 }
 
-func (b *bench) serveAs(in *metapb.AttachRequest) *kerneltest.Volume {
+func (b *deviceFixture) serveAs(in *metapb.AttachRequest) *kerneltest.Volume {
 	b.t.Helper()
 	r, err := b.api.Attach(b.t.Context(), in)
 	if err != nil {
@@ -99,14 +101,14 @@ func (b *bench) serveAs(in *metapb.AttachRequest) *kerneltest.Volume {
 }
 
 // device attaches a volume to the machine under a node's name, as a device.
-func (b *bench) device(name, node string) {
+func (b *deviceFixture) device(name, node string) {
 	b.t.Helper()
 	if code, _, errs := b.run("attach", name, "--device", "--node", node, "--state", b.state); code != 0 {
 		b.t.Fatalf("exit %d, %q", code, errs)
 	}
 }
 
-func (b *bench) attachments(name string) int {
+func (b *deviceFixture) attachments(name string) int {
 	b.t.Helper()
 	r, err := b.api.GetVolume(b.t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
 	if err != nil {
@@ -116,7 +118,7 @@ func (b *bench) attachments(name string) int {
 }
 
 // move ends a volume's attachment to one node and attaches it to another.
-func (b *bench) move(name, from, to string) {
+func (b *deviceFixture) move(name, from, to string) {
 	b.t.Helper()
 	ref := &metapb.VolumeRef{Name: name}
 	if _, err := b.api.Detach(b.t.Context(), &metapb.DetachRequest{Volume: ref, Node: from}); err != nil {
@@ -131,11 +133,11 @@ func (b *bench) move(name, from, to string) {
 // the attachment.
 func TestDetachFromContainer(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
-	b := newBench(t)
+	b := newDeviceFixture(t)
 	defer b.close()
 	b.volume("v", "here")
 	b.device("v", "here")
-	s := &stuck{Kernel: b.fake, answer: make(chan error, 1)}
+	s := &hungKernel{Kernel: b.fake, answer: make(chan error, 1)}
 	s.answer <- fmt.Errorf("%w: no driver", block.ErrPrecondition)
 	b.Kernel = s
 	if code, _, errs := b.run("detach", "v", "--node", "here", "--state", t.TempDir()); code != 0 || b.attachments("v") != 0 {
@@ -146,7 +148,7 @@ func TestDetachFromContainer(t *testing.T) {
 // B033: a device's outage limit is fixed when the device is created.
 func TestOutageLimit(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
-	b := newBench(t)
+	b := newDeviceFixture(t)
 	defer b.close()
 	for i, c := range []struct {
 		flags []string
@@ -179,7 +181,7 @@ func TestOutageLimit(t *testing.T) {
 // Without Kubernetes: attach is idempotent, and detach is refused while the device is mounted.
 func TestAttachDevice(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
-	b := newBench(t)
+	b := newDeviceFixture(t)
 	defer b.close()
 	b.volume("v", "here")
 	attach := []string{"attach", "v", "--device", "--node", "here", "--state", b.state}
@@ -191,7 +193,10 @@ func TestAttachDevice(t *testing.T) {
 		t.Errorf("exit %d, %q, %q", code, again, errs)
 	}
 	code, out, _ := b.run(append(attach, "-o", "json")...)
-	var view deviceView
+	var view struct {
+		Device, Node string
+		Size         int64
+	}
 	if err := json.Unmarshal([]byte(out), &view); code != 0 || err != nil || view.Device != "/dev/nbd0" || view.Size != 64<<20 || view.Node != "here" {
 		t.Errorf("%v: %s", err, out)
 	}
@@ -217,7 +222,7 @@ func TestAttachDevice(t *testing.T) {
 // lead the user to detach another node, and the machine must not adopt that node's name.
 func TestDetachWithoutState(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
-	b := newBench(t)
+	b := newDeviceFixture(t)
 	defer b.close()
 	b.volume("db", "n1")
 	b.device("db", "n1")
@@ -247,7 +252,7 @@ func TestDetachWithoutState(t *testing.T) {
 // An attach that times out keeps the attachment, because a concurrent call may be using it.
 func TestAttachDeviceFails(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
-	b := newBench(t)
+	b := newDeviceFixture(t)
 	defer b.close()
 	b.server.gabion(t, "volume", "create", "v", "--size", "64MiB")
 	attach := []string{"attach", "v", "--device", "--node", "here", "--state", b.state, "--timeout", "2s"}
@@ -272,7 +277,7 @@ func TestAttachDeviceFails(t *testing.T) {
 // attachd adopts an existing device, reconnects it, and leaves it connected when it exits.
 func TestAttachd(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
-	b := newBench(t)
+	b := newDeviceFixture(t)
 	defer b.close()
 	v := b.volume("v", "here")
 	attach := []string{"attach", "v", "--device", "--node", "here", "--state", b.state}
@@ -321,5 +326,32 @@ func TestAttachd(t *testing.T) {
 	}
 	if b.fake.Established() != 0 {
 		t.Error("sockets are left")
+	}
+}
+
+// H86, B044: with no server reachable, --give-up on a mounted device fails the waiting requests.
+// The device number is free once it is unmounted.
+func TestDetachGiveUp(t *testing.T) {
+	b := newDeviceFixture(t)
+	defer b.close()
+	b.volume("v", "here")
+	b.device("v", "here")
+	unmount := b.fake.Mount(0, "/mnt")
+	b.nbd.Kill()
+	waits := b.fake.Start(0)
+	for _, name := range []string{"v", "/dev/nbd1"} {
+		if code, _, errs := b.run("detach", name, "--give-up", "--state", b.state); code != 1 || !strings.Contains(errs, "/dev/nbd0") {
+			t.Errorf("%s: exit %d, %q", name, code, errs)
+		}
+	}
+	if code, _, errs := b.run("detach", "/dev/nbd0", "--give-up", "--state", b.state, "--server", "127.0.0.1:1"); code != 0 || !strings.Contains(errs, "mounted at /mnt") {
+		t.Errorf("exit %d, %q", code, errs)
+	}
+	if err := <-waits; !errors.Is(err, block.ErrIO) {
+		t.Errorf("a request that waited: %v", err)
+	}
+	unmount()
+	if nodes, err := b.fake.Places(); err != nil || len(nodes) > 0 && nodes[0].Configured {
+		t.Errorf("%v, %v", nodes, err)
 	}
 }

@@ -1,10 +1,7 @@
 package cli
 
 import (
-	"bytes"
-	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -14,7 +11,8 @@ import (
 )
 
 func TestErrorsAsJSON(t *testing.T) {
-	c := &canned{get: func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
+	t.Parallel()
+	c := &fakeService{get: func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
 		return nil, fmt.Errorf("%w: no volume \"a\nb\"", block.ErrNotFound)
 	}}
 	for _, test := range []struct {
@@ -46,30 +44,10 @@ func TestErrorsAsJSON(t *testing.T) {
 }
 
 func TestErrorsStayTextWithoutJSON(t *testing.T) {
+	t.Parallel()
 	for _, line := range []string{"status --missing", "status -o yaml", "status --missing -- -o json", "volume create db --size much --from -o json"} {
-		if exit, _, errs := new(canned).gabion(t, strings.Fields(line)...); exit != 2 || !strings.HasPrefix(errs, "gabion: ") {
+		if exit, _, errs := new(fakeService).gabion(t, strings.Fields(line)...); exit != 2 || !strings.HasPrefix(errs, "gabion: ") {
 			t.Errorf("%s: exit %d, %s", line, exit, errs)
-		}
-	}
-}
-
-func TestErrorCodeAssumesTheLeast(t *testing.T) {
-	for want, err := range map[string]error{
-		"outcome_unknown": errors.Join(context.DeadlineExceeded, block.ErrUnknown),
-		"timeout":         errors.Join(block.ErrUnavailable, context.DeadlineExceeded),
-		"failed":          errors.New("no sentinel"),
-	} {
-		if got := errorCode(err); got != want {
-			t.Errorf("%v: got %s, want %s", err, got, want)
-		}
-	}
-}
-
-func TestPromptEndsItsLineWithoutATerminal(t *testing.T) {
-	for input, want := range map[string]string{"": "", "db\n": "db", "db": "db"} {
-		var errs bytes.Buffer
-		if answer, ok := newApp(nil, &errs).prompt(strings.NewReader(input), "Sure?"); answer != want || ok != (want != "") || errs.String() != "Sure? \n" {
-			t.Errorf("%q: got %q, %v after %q", input, answer, ok, errs.String())
 		}
 	}
 }

@@ -5,19 +5,18 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"io"
 	"net"
 	"regexp"
 	"slices"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
 
-	"github.com/gabion-storage/gabion/cmd/internal/support"
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/internal/eventlog"
+	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -25,8 +24,8 @@ import (
 
 const eventDisk = "3f2a9c1e-4d51-4bd9-9a51-222222222222"
 
-// historian serves the events of a real state machine.
-type historian struct {
+// eventService serves the events of a real state machine.
+type eventService struct {
 	metapb.UnimplementedMetadataServer
 	t        *testing.T
 	state    *metadata.State
@@ -39,14 +38,14 @@ type historian struct {
 
 var errEnough = fmt.Errorf("%w: enough", block.ErrPermission)
 
-func newHistorian(t *testing.T) *historian {
-	h := &historian{t: t, state: metadata.New(), now: time.Now().Add(-3 * time.Hour)}
+func newEventService(t *testing.T) *eventService {
+	h := &eventService{t: t, state: metadata.New(), now: time.Now().Add(-3 * time.Hour)}
 	h.apply(&metapb.Command{Kind: &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{
 		ClusterId: id1, ExtentSize: block.DefaultExtentSize, DefaultReplicas: 1}}})
 	return h
 }
 
-func (h *historian) apply(c *metapb.Command) {
+func (h *eventService) apply(c *metapb.Command) {
 	h.now = h.now.Add(4 * time.Millisecond)
 	c.Level, c.Time = metadata.Level, h.now.UnixNano()
 	if r := h.state.Apply(h.state.View().Index()+1, c); r.Err != nil {
@@ -54,12 +53,12 @@ func (h *historian) apply(c *metapb.Command) {
 	}
 }
 
-func (h *historian) record(e *metapb.Event) {
+func (h *eventService) record(e *metapb.Event) {
 	h.apply(&metapb.Command{Actor: e.Actor, Kind: &metapb.Command_RecordEvent{RecordEvent: &metapb.RecordEvent{Event: e}}})
 }
 
 // storm records an event on a disk of n2 for each of the volumes v0, v1, and so on.
-func (h *historian) storm(kind string, volumes int) {
+func (h *eventService) storm(kind string, volumes int) {
 	for i := range volumes {
 		h.record(&metapb.Event{Type: kind, VolumeId: block.UUID{1, byte(i), byte(i >> 8)}.String(), VolumeName: fmt.Sprint("v", i),
 			Node: "n2", DiskId: eventDisk, Message: "disk 3f2a9c1e changed"})
@@ -67,7 +66,7 @@ func (h *historian) storm(kind string, volumes int) {
 }
 
 // outage takes two hours.
-func (h *historian) outage(volumes int) {
+func (h *eventService) outage(volumes int) {
 	h.record(&metapb.Event{Type: "NodeDown", Node: "n2", Message: "down"})
 	h.storm("MemberLeft", volumes)
 	h.now = h.now.Add(2 * time.Hour)
@@ -75,18 +74,18 @@ func (h *historian) outage(volumes int) {
 	h.storm("MemberJoined", volumes)
 }
 
-func (h *historian) ListDisks(context.Context, *metapb.ListDisksRequest) (*metapb.ListDisksResponse, error) {
+func (h *eventService) ListDisks(context.Context, *metapb.ListDisksRequest) (*metapb.ListDisksResponse, error) {
 	return &metapb.ListDisksResponse{Disks: []*metapb.Disk{{Id: eventDisk, Node: "n2", Path: "/mnt/a"}}}, nil
 }
 
-func (h *historian) ListEvents(ctx context.Context, q *metapb.ListEventsRequest) (*metapb.ListEventsResponse, error) {
+func (h *eventService) ListEvents(ctx context.Context, q *metapb.ListEventsRequest) (*metapb.ListEventsResponse, error) {
 	if h.released {
 		return h.UnimplementedMetadataServer.ListEvents(ctx, q)
 	}
 	return &metapb.ListEventsResponse{Groups: h.state.View().History(q), Index: h.state.View().Index()}, nil
 }
 
-func (h *historian) Watch(r *metapb.WatchRequest, s grpc.ServerStreamingServer[metapb.Event]) error {
+func (h *eventService) Watch(r *metapb.WatchRequest, s grpc.ServerStreamingServer[metapb.Event]) error {
 	if r.GetFollow() && len(h.later) > 0 {
 		h.later[0]()
 		h.later = h.later[1:]
@@ -108,7 +107,11 @@ func (h *historian) Watch(r *metapb.WatchRequest, s grpc.ServerStreamingServer[m
 	return nil
 }
 
-func (h *historian) events(flags string) (code int, out, errs string) {
+func (h *eventService) events(flags string) (code int, out, errs string) {
+	return h.gabion("events " + flags)
+}
+
+func (h *eventService) gabion(line string) (code int, out, errs string) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		h.t.Fatal(err)
@@ -119,7 +122,7 @@ func (h *historian) events(flags string) (code int, out, errs string) {
 	go func() { defer close(done); _ = s.Serve(l) }()
 	defer func() { s.Stop(); <-done }()
 	var o, e bytes.Buffer
-	code = newApp(&o, &e).run(h.t.Context(), append([]string{"--server", l.Addr().String(), "events"}, strings.Fields(flags)...))
+	code = run(h.t.Context(), &app.App{Out: &o, Err: &e}, append([]string{"--server", l.Addr().String()}, strings.Fields(line)...))
 	return code, o.String(), e.String()
 }
 
@@ -135,7 +138,8 @@ func outline(table string) string {
 }
 
 func TestEventsKeepAnOutage(t *testing.T) {
-	h := newHistorian(t)
+	t.Parallel()
+	h := newEventService(t)
 	for _, name := range []string{"a", "b", "c"} {
 		h.record(&metapb.Event{Type: "VolumeCreated", VolumeId: id1, VolumeName: name, Actor: "admin:ann", Message: "created"})
 	}
@@ -169,7 +173,8 @@ func TestEventsKeepAnOutage(t *testing.T) {
 
 // Programs rely on the retained events having no gaps, and only the released fields.
 func TestEventsAsJSONListEachRetainedEvent(t *testing.T) {
-	h := newHistorian(t)
+	t.Parallel()
+	h := newEventService(t)
 	h.record(&metapb.Event{Type: "VolumeCreated", VolumeId: id1, VolumeName: "db"})
 	h.outage(1500)
 	_, retained, _ := h.events("-o json --after 0")
@@ -190,27 +195,27 @@ func TestEventsAsJSONListEachRetainedEvent(t *testing.T) {
 func archivedLines(t *testing.T, text string) (lines []string) {
 	t.Helper()
 	for line := range strings.Lines(text) {
-		var g eventGroupView
+		var g view.EventGroup
 		if err := json.Unmarshal([]byte(line), &g); err != nil {
 			t.Fatal(err)
 		}
-		mark := choose(strings.Contains(line, `"archived":true`), "", " unmarked")
+		mark := app.Choose(strings.Contains(line, `"archived":true`), "", " unmarked")
 		lines = append(lines, fmt.Sprint(g.Type, " ", g.Count, " ", g.LastIndex, " ", g.SeveralVolumes, mark))
 	}
 	return lines
 }
 
 func TestASupportBundleHasTheWholeArchive(t *testing.T) {
-	h := newHistorian(t)
+	t.Parallel()
+	h := newEventService(t)
 	h.outage(1500)
-	parts := newApp(io.Discard, io.Discard).clusterParts(nil)
-	part := parts[slices.IndexFunc(parts, func(p support.Part) bool { return p.File == "events.jsonl" })]
-	if _, out, errs := h.events(strings.TrimPrefix(part.Source, "gabion events")); !strings.Contains(out, "MemberLeft") {
-		t.Errorf("%s lacks the archived events of volumes. %s", part.Source, errs)
+	if _, out, errs := h.gabion("support-bundle -"); !strings.Contains(unpack(t, out)["events.jsonl"], "MemberLeft") {
+		t.Errorf("the bundle lacks the archived events of volumes. %s", errs)
 	}
 }
 
 func TestControlCharactersDoNotReachTheTerminal(t *testing.T) {
+	t.Parallel()
 	const name = "db\n\x1b[2Jforged"
 	c := withEventsOfTwoNodes(true)
 	c.conditions = []*metapb.Condition{{Object: "disk " + diskA, Problem: name, Remedy: name}}
@@ -225,37 +230,9 @@ func TestControlCharactersDoNotReachTheTerminal(t *testing.T) {
 	}
 }
 
-// leaderless never lists the disks, like a cluster without a quorum.
-type leaderless struct{ metapb.MetadataClient }
-
-func (leaderless) ListDisks(ctx context.Context, _ *metapb.ListDisksRequest, _ ...grpc.CallOption) (*metapb.ListDisksResponse, error) {
-	<-ctx.Done()
-	return nil, ctx.Err()
-}
-
-func TestEventsDoNotWaitLongForAQuorum(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		defer cancel()
-		began := time.Now()
-		printer := newApp(io.Discard, io.Discard).newEventPrinter(diskNamer(ctx, leaderless{}))
-		err := printer.print(slices.Repeat([]*metapb.EventGroup{{First: &metapb.Event{DiskId: eventDisk}}}, 100)...)
-		if waited := time.Since(began); err != nil || waited > time.Second {
-			t.Errorf("a table took %v: %v", waited, err)
-		}
-		if q, err := (&eventFilter{disk: eventDisk}).request(ctx, leaderless{}); err != nil || q.DiskId != eventDisk {
-			t.Errorf("with a full id: %v, %v", q, err)
-		}
-		began = time.Now()
-		_, err = (&eventFilter{disk: "n2:/mnt/a"}).request(ctx, leaderless{})
-		if waited := time.Since(began); waited > 5*time.Second || !strings.Contains(fmt.Sprint(err), "full id") {
-			t.Errorf("with a path, after %v: %v", waited, err)
-		}
-	})
-}
-
 func TestEventsOfAReleasedServer(t *testing.T) {
-	h := newHistorian(t)
+	t.Parallel()
+	h := newEventService(t)
 	h.released = true
 	h.outage(100)
 	h.later = []func(){func() { h.record(&metapb.Event{Type: "NodeDown", Node: "n3"}) }}
@@ -266,6 +243,7 @@ func TestEventsOfAReleasedServer(t *testing.T) {
 }
 
 func TestEventsFollow(t *testing.T) {
+	t.Parallel()
 	first := func(kind string) (rows string) {
 		for i := range eventlog.BurstSize - 1 {
 			rows += fmt.Sprintf("%s v%d, ", kind, i)
@@ -284,7 +262,7 @@ func TestEventsFollow(t *testing.T) {
 		{"-o json --node n2", 1500, "", "no longer kept"},
 		{"--after 1", 1500, "", "no longer kept"},
 	} {
-		h := newHistorian(t)
+		h := newEventService(t)
 		h.later = []func(){func() { h.outage(c.volumes) }}
 		_, out, errs := h.events("--follow " + c.flags)
 		if got := outline(out); got != c.want || !strings.Contains(errs, c.says) || c.want == "" && out != "" {
@@ -293,19 +271,9 @@ func TestEventsFollow(t *testing.T) {
 	}
 }
 
-func TestEventsAfterAPauseAreShownAgain(t *testing.T) {
-	var b liveBursts
-	for range 20 {
-		b.add(&metapb.Event{Type: "Attached", VolumeId: id1})
-	}
-	lines := b.add(&metapb.Event{Type: "Attached", VolumeId: id1, Time: int64(time.Minute)})
-	if len(lines) != 2 || lines[0].Count != 11 || lines[1].Count != 1 {
-		t.Errorf("%v", lines)
-	}
-}
-
 func TestEventsRefuseBadFlags(t *testing.T) {
-	h := newHistorian(t)
+	t.Parallel()
+	h := newEventService(t)
 	for flags, says := range map[string]string{
 		"--since yesterday":     "give an age such as 30m",
 		"--since 9999-01-01":    "between 1970 and 2200",
@@ -322,26 +290,4 @@ func TestEventsRefuseBadFlags(t *testing.T) {
 			t.Errorf("%s: exit %d %s", flags, code, errs)
 		}
 	}
-}
-
-// A time that a table prints can be given back to --since.
-func FuzzParseMoment(f *testing.F) {
-	for _, s := range []string{"90m", "7d", "65535d", "2026-01-31", "2026-01-31 08:00", "2026-01-31T08:00:00Z", "-1h", "0001-01-01"} {
-		f.Add(s)
-	}
-	now := time.Date(2026, 2, 1, 0, 0, 0, 0, time.FixedZone("", 3600))
-	f.Fuzz(func(t *testing.T, s string) {
-		at, err := parseMoment(s, now)
-		if err != nil {
-			return
-		}
-		if !time.Unix(0, at.UnixNano()).Equal(at) {
-			t.Fatalf("%q is %v, which the API cannot express", s, at)
-		}
-		if at = at.In(now.Location()); at.Year() > 1970 && at.Year() < 2200 {
-			if again, err := parseMoment(at.Format(time.DateTime), now); err != nil || again.Unix() != at.Unix() {
-				t.Fatalf("%q is %v, and then %v, %v", s, at, again, err)
-			}
-		}
-	})
 }

@@ -43,14 +43,14 @@ func TestFenceDeadNodes(t *testing.T) {
 	defer api.Close()
 	api.Put(kubeNode("k1", kube.True))
 	api.Put(kubeNode("k2", kube.True))
-	dir, ports := newSite(t)
+	dir, ports := newServerDir(t)
 	r := start(t, dir, ports, func(c *storagenode.Config) {
 		c.Kube, c.KubeNode = process.Kube{ConfigFile: api.Config(t), RackLabel: zone}, "k2"
 	})
 	if out := r.gabion(t, "node", "list"); !strings.Contains(out, "r7") {
 		t.Errorf("the server is in another rack than its node:\n%s", out)
 	}
-	p := plugIn(t, pluginFlags(t, "--mode=controller", "--endpoint=unix://"+filepath.Join(dir, "csi.sock"), "--fence-dead-nodes", "--fence-grace=1ms",
+	p := connectPlugin(t, pluginFlags(t, "--mode=controller", "--endpoint=unix://"+filepath.Join(dir, "csi.sock"), "--fence-dead-nodes", "--fence-grace=1ms",
 		"--kubeconfig="+api.Config(t)), fmt.Sprintf("127.0.0.1:%d", ports[0]))
 	controller := csispec.NewControllerClient(p.conn)
 	block := &csispec.VolumeCapability{
@@ -115,7 +115,7 @@ func TestFenceDeadNodes(t *testing.T) {
 	n.Status = kubeNode("k1", kube.True).Status
 	api.Put(n)
 	until(false)
-	p.unplug(t)
+	p.stop(t)
 	next.Abort()
 	r.stop(t)
 }

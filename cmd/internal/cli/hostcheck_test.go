@@ -15,14 +15,14 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// stuck is a kernel whose nbd driver is hung. Check blocks until it receives from answer.
-type stuck struct {
+// hungKernel is a kernel whose nbd driver is hung. Check blocks until it receives from answer.
+type hungKernel struct {
 	kernel.Kernel
 	checks atomic.Int32
 	answer chan error
 }
 
-func (s *stuck) Check() ([]string, error) {
+func (s *hungKernel) Check() ([]string, error) {
 	s.checks.Add(1)
 	return []string{"load it otherwise"}, <-s.answer
 }
@@ -31,11 +31,11 @@ func (s *stuck) Check() ([]string, error) {
 // because a restart would not help. At most one check is pending, however often it is probed.
 func TestPluginOfAStuckMachine(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
-	b := newBench(t)
+	b := newDeviceFixture(t)
 	defer b.close()
 	v := b.volume("v", "here")
 	b.device("v", "here")
-	s := &stuck{Kernel: b.fake, answer: make(chan error)}
+	s := &hungKernel{Kernel: b.fake, answer: make(chan error)}
 	c := pluginFlags(t, "--node=here", "--state="+b.state)
 	c.Machine = plugin.Machine{Kernel: s, Dialer: b.fake}
 	p := runPlugin(t, c, fmt.Sprintf("127.0.0.1:%d", b.server.Ports.Metadata))

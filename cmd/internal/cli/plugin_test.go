@@ -17,14 +17,15 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/gabion-storage/gabion/cmd/internal/cli/daemons"
 	"github.com/gabion-storage/gabion/cmd/internal/demo"
 	"github.com/gabion-storage/gabion/cmd/internal/plugin"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/daemon"
 )
 
-// plugged is a plugin inside the test process.
-type plugged struct {
+// runningPlugin is a plugin inside the test process.
+type runningPlugin struct {
 	*plugin.Plugin
 	log  logBuffer
 	end  context.CancelFunc
@@ -32,8 +33,8 @@ type plugged struct {
 	conn *grpc.ClientConn
 }
 
-// plugIn runs a plugin until unplug; it is ready when plugIn returns.
-func plugIn(t *testing.T, c plugin.Config, servers string) *plugged {
+// connectPlugin runs a plugin until stop; it is ready when connectPlugin returns.
+func connectPlugin(t *testing.T, c plugin.Config, servers string) *runningPlugin {
 	t.Helper()
 	p := runPlugin(t, c, servers)
 	var err error
@@ -44,9 +45,9 @@ func plugIn(t *testing.T, c plugin.Config, servers string) *plugged {
 }
 
 // runPlugin runs a plugin, or attachd, until its end is called.
-func runPlugin(t *testing.T, c plugin.Config, servers string) *plugged {
+func runPlugin(t *testing.T, c plugin.Config, servers string) *runningPlugin {
 	t.Helper()
-	p := &plugged{done: make(chan error, 1)}
+	p := &runningPlugin{done: make(chan error, 1)}
 	if err := c.Complete(servers); err != nil {
 		t.Fatal(err)
 	}
@@ -68,7 +69,7 @@ func runPlugin(t *testing.T, c plugin.Config, servers string) *plugged {
 	return p
 }
 
-func (p *plugged) unplug(t *testing.T) {
+func (p *runningPlugin) stop(t *testing.T) {
 	t.Helper()
 	_ = p.conn.Close()
 	p.end()
@@ -84,8 +85,8 @@ func (p *plugged) unplug(t *testing.T) {
 func pluginFlags(t *testing.T, args ...string) (c plugin.Config) {
 	t.Helper()
 	f := pflag.NewFlagSet("csi", pflag.ContinueOnError)
-	addPluginFlags(f, &c)
-	addCSIKubeFlags(f, &c)
+	daemons.AddPluginFlags(f, &c)
+	daemons.AddCSIKubeFlags(f, &c)
 	f.StringVar(&c.Mode, "mode", "", "")
 	f.StringVar(&c.Endpoint, "endpoint", "", "")
 	if err := f.Parse(args); err != nil {
@@ -108,7 +109,7 @@ func TestCSIController(t *testing.T) {
 	}
 	socket := filepath.Join(dir, "new", "csi.sock")
 	flags := []string{"--mode=controller", "--endpoint=unix://" + socket, "--node=n1", fmt.Sprintf("--http=127.0.0.1:%d", ports[len(demo.PortNames)])}
-	p := plugIn(t, pluginFlags(t, flags...), fmt.Sprintf("127.0.0.1:%d", ports[0]))
+	p := connectPlugin(t, pluginFlags(t, flags...), fmt.Sprintf("127.0.0.1:%d", ports[0]))
 	probe := func() bool {
 		r, err := csispec.NewIdentityClient(p.conn).Probe(t.Context(), &csispec.ProbeRequest{})
 		if err != nil {
@@ -161,7 +162,7 @@ func TestCSIController(t *testing.T) {
 		t.Errorf("the log:\n%s", log)
 	}
 	r.stop(t)
-	p.unplug(t)
+	p.stop(t)
 }
 
 func stat(t *testing.T, path string) os.FileInfo {
@@ -198,6 +199,7 @@ func TestCSINodeRefusesAMachineWithoutDevices(t *testing.T) {
 }
 
 func TestPluginUsage(t *testing.T) {
+	t.Parallel()
 	good := []string{"--mode=controller", "--endpoint=unix:///tmp/csi.sock", "--node=n1"}
 	for _, c := range []struct {
 		args []string

@@ -8,12 +8,14 @@ import (
 	"path/filepath"
 	"testing"
 	"time"
+
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 )
 
 // The procedure of docs/operate/integrity.md#lost-blocks, with a real server.
 func TestHealingALostBlock(t *testing.T) {
 	const damaged = 8192
-	dir, ports := newSite(t)
+	dir, ports := newServerDir(t)
 	r := start(t, dir, ports)
 	defer r.stop(t)
 	r.gabion(t, "volume", "create", "v", "--size", "1MiB")
@@ -26,7 +28,7 @@ func TestHealingALostBlock(t *testing.T) {
 	corruptOnlyImage(t, filepath.Join(dir, "disk"), damaged)
 
 	var out bytes.Buffer
-	code := newApp(&out, &out).run(t.Context(), []string{"--server", fmt.Sprintf("127.0.0.1:%d", r.Ports.Metadata), "volume", "scrub", "v"})
+	code := run(t.Context(), &app.App{Out: &out, Err: &out}, []string{"--server", fmt.Sprintf("127.0.0.1:%d", r.Ports.Metadata), "volume", "scrub", "v"})
 	if code != 1 || !says(out.String(), "lost 1 block", "damaged 4096 bytes at offset 8192") {
 		t.Fatalf("exit %d:\n%s", code, &out)
 	}

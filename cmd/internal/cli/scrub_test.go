@@ -2,19 +2,13 @@ package cli
 
 import (
 	"context"
-	"fmt"
 	"strings"
 	"testing"
-	"testing/synctest"
-	"time"
-
-	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
-func (c *canned) ScrubVolume(_ context.Context, r *metapb.ScrubVolumeRequest) (*metapb.ScrubVolumeResponse, error) {
+func (c *fakeService) ScrubVolume(_ context.Context, r *metapb.ScrubVolumeRequest) (*metapb.ScrubVolumeResponse, error) {
 	return &metapb.ScrubVolumeResponse{Scrub: c.scrub(r)}, nil
 }
 
@@ -36,6 +30,7 @@ func says(text string, parts ...string) bool {
 }
 
 func TestScrubCommand(t *testing.T) {
+	t.Parallel()
 	clean := &metapb.Scrub{Id: 2, Checked: 3 << 20, Repaired: 1}
 	lost := &metapb.Scrub{Id: 2, Lost: 3, Damaged: []*metapb.ByteRange{{Offset: 12288, Length: 8192}}}
 	for _, c := range []struct {
@@ -56,7 +51,7 @@ func TestScrubCommand(t *testing.T) {
 		{"--cancel", lost, 0, []string{"is not being scrubbed"}},
 		{"--cancel -o json", lost, 0, []string{"null"}},
 	} {
-		server := &canned{
+		server := &fakeService{
 			get: func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
 				return volumeWith(&metapb.VolumeIntegrity{Last: c.last}), nil
 			},
@@ -74,60 +69,8 @@ func TestScrubCommand(t *testing.T) {
 	}
 }
 
-// scrubbingServer scrubs one of four GiB every minute. It has no call that could cancel that.
-type scrubbingServer struct {
-	metapb.MetadataClient
-	began            time.Time
-	outage, replaced bool
-	conditions       []*metapb.Condition
-}
-
-func (s scrubbingServer) GetVolume(context.Context, *metapb.GetVolumeRequest, ...grpc.CallOption) (*metapb.GetVolumeResponse, error) {
-	done := int64(time.Since(s.began)/time.Minute) << 30
-	scrub := &metapb.Scrub{Id: 2, Offset: done, BytesDone: done, BytesTotal: 4 << 30}
-	state := &metapb.VolumeIntegrity{Running: scrub, Last: &metapb.Scrub{Id: 1}}
-	switch {
-	case s.outage && done == 1<<30:
-		return nil, block.ErrUnavailable
-	case s.replaced:
-		scrub.Id++
-	case done == scrub.GetBytesTotal():
-		state.Running, state.Last = nil, scrub
-	}
-	r := volumeWith(state)
-	r.Conditions = s.conditions
-	return r, nil
-}
-
-func TestWaitingForAScrub(t *testing.T) {
-	for _, c := range []struct {
-		server   scrubbingServer
-		terminal bool
-		limit    time.Duration
-		want     string
-	}{
-		{scrubbingServer{}, true, time.Hour, "██████░░░░░░  75%  3GiB of 4GiB\r\x1b[K<nil>"},
-		{scrubbingServer{}, false, time.Hour, "scrubbing: 2GiB of 4GiB\nscrubbing: 3GiB of 4GiB\n<nil>"},
-		{scrubbingServer{outage: true}, false, time.Hour, "waiting: The metadata service does not answer.\nscrubbing: 2GiB"},
-		{scrubbingServer{conditions: []*metapb.Condition{{Problem: "P.", Remedy: "R."}}}, false, time.Hour, "0B of 4GiB\nwaiting: P. R.\nscrubbing: 1GiB"},
-		{scrubbingServer{replaced: true}, false, time.Hour, "was cancelled"},
-		{scrubbingServer{}, false, time.Second, "the scrub continues in the background"},
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			ctx, cancel := context.WithTimeout(t.Context(), c.limit)
-			defer cancel()
-			var out strings.Builder
-			c.server.began = time.Now()
-			w := scrubWatch{scrub: &metapb.Scrub{Id: 2}, display: progress{out: &out, terminal: c.terminal}}
-			fmt.Fprint(&out, w.run(ctx, c.server))
-			if !strings.Contains(out.String(), c.want) {
-				t.Errorf("%q lacks %q", out.String(), c.want)
-			}
-		})
-	}
-}
-
 func TestShowIntegrity(t *testing.T) {
+	t.Parallel()
 	off := aVolume()
 	off.Volume.Policy = &metapb.Policy{Checksums: new(bool)}
 	for _, c := range []struct {
@@ -145,7 +88,7 @@ func TestShowIntegrity(t *testing.T) {
 			[]string{"(partial): 1GiB checked, 2 blocks repaired, 1 lost, 0 conflicting damaged 4096 bytes at offset 0"},
 		},
 	} {
-		server := &canned{get: func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) { return c.volume, nil }}
+		server := &fakeService{get: func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) { return c.volume, nil }}
 		if _, out, errs := server.gabion(t, "volume", "show", "db"); !says(out, c.want...) {
 			t.Errorf("want %q:\n%s%s", c.want, out, errs)
 		}
@@ -156,7 +99,8 @@ func TestShowIntegrity(t *testing.T) {
 }
 
 func TestDiskListShowsDamage(t *testing.T) {
-	server := &canned{disks: []*metapb.Disk{{
+	t.Parallel()
+	server := &fakeService{disks: []*metapb.Disk{{
 		Errors: &metapb.DiskErrors{CorruptBlocks: 12, DamagedPages: 2, ReadErrors: 1}, Corruption: &metapb.Corruption{Incidents: []int64{1e9}},
 	}}}
 	for format, want := range map[string]string{

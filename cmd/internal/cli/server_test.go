@@ -13,19 +13,18 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spf13/pflag"
 	"go.uber.org/goleak"
 
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/demo"
 	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
 	"github.com/gabion-storage/gabion/internal/process"
 	nbd "github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/server/daemon"
-	"github.com/gabion-storage/gabion/server/image"
 )
 
-// running is a server inside the test process.
-type running struct {
+// runningServer is a server inside the test process.
+type runningServer struct {
 	*storagenode.Server
 	log  logBuffer
 	end  context.CancelFunc
@@ -50,8 +49,8 @@ func (b *logBuffer) String() string {
 	return b.buf.String()
 }
 
-// newSite returns a directory with a disk subdirectory, and free ports for one server.
-func newSite(t *testing.T) (dir string, ports []int) {
+// newServerDir returns a directory with a disk subdirectory, and free ports for one server.
+func newServerDir(t *testing.T) (dir string, ports []int) {
 	t.Helper()
 	dir = t.TempDir()
 	if err := os.Mkdir(filepath.Join(dir, "disk"), 0o700); err != nil {
@@ -65,7 +64,7 @@ func newSite(t *testing.T) (dir string, ports []int) {
 }
 
 // start runs a server in dir until stop; it is ready when start returns.
-func start(t *testing.T, dir string, ports []int, change ...func(*storagenode.Config)) *running {
+func start(t *testing.T, dir string, ports []int, change ...func(*storagenode.Config)) *runningServer {
 	t.Helper()
 	c := storagenode.Config{
 		Data: filepath.Join(dir, "data"), Disks: []string{filepath.Join(dir, "disk")}, Listen: "127.0.0.1",
@@ -80,7 +79,7 @@ func start(t *testing.T, dir string, ports []int, change ...func(*storagenode.Co
 	if err := c.Complete(); err != nil {
 		t.Fatal(err)
 	}
-	r := &running{done: make(chan error, 1)}
+	r := &runningServer{done: make(chan error, 1)}
 	var err error
 	if r.Server, err = storagenode.New(c, &r.log); err != nil {
 		t.Fatal(err)
@@ -99,7 +98,7 @@ func start(t *testing.T, dir string, ports []int, change ...func(*storagenode.Co
 	return r
 }
 
-func (r *running) stop(t *testing.T) {
+func (r *runningServer) stop(t *testing.T) {
 	t.Helper()
 	r.end()
 	select {
@@ -112,11 +111,11 @@ func (r *running) stop(t *testing.T) {
 	}
 }
 
-func (r *running) url(path string) string {
+func (r *runningServer) url(path string) string {
 	return fmt.Sprintf("http://127.0.0.1:%d%s", r.Ports.HTTP, path)
 }
 
-func (r *running) get(t *testing.T, path string) (int, string) {
+func (r *runningServer) get(t *testing.T, path string) (int, string) {
 	t.Helper()
 	answer, err := http.Get(r.url(path))
 	if err != nil {
@@ -131,17 +130,17 @@ func (r *running) get(t *testing.T, path string) (int, string) {
 }
 
 // gabion runs a command line that must succeed and returns what it printed.
-func (r *running) gabion(t *testing.T, args ...string) string {
+func (r *runningServer) gabion(t *testing.T, args ...string) string {
 	t.Helper()
 	var out, errs bytes.Buffer
-	if code := newApp(&out, &errs).run(t.Context(), append([]string{"--server", fmt.Sprintf("127.0.0.1:%d", r.Ports.Metadata)}, args...)); code != 0 {
+	if code := run(t.Context(), &app.App{Out: &out, Err: &errs}, append([]string{"--server", fmt.Sprintf("127.0.0.1:%d", r.Ports.Metadata)}, args...)); code != 0 {
 		t.Fatalf("gabion %s: exit %d, %s", strings.Join(args, " "), code, errs.String())
 	}
 	return out.String()
 }
 
 // connect opens the first URI that attach prints.
-func (r *running) connect(t *testing.T, attached string) *nbd.Client {
+func (r *runningServer) connect(t *testing.T, attached string) *nbd.Client {
 	t.Helper()
 	uri, _, _ := strings.Cut(attached, "\n")
 	target, err := nbd.ParseURI(uri)
@@ -159,7 +158,7 @@ func (r *running) connect(t *testing.T, attached string) *nbd.Client {
 func TestServer(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	defer http.DefaultClient.CloseIdleConnections()
-	dir, ports := newSite(t)
+	dir, ports := newServerDir(t)
 
 	r := start(t, dir, ports)
 	r.gabion(t, "volume", "create", "v", "--size", "64MiB", "--durability", "flush")
@@ -206,7 +205,7 @@ func TestServer(t *testing.T) {
 	r.stop(t)
 }
 
-func checkHTTP(t *testing.T, r *running) {
+func checkHTTP(t *testing.T, r *runningServer) {
 	t.Helper()
 	for _, path := range []string{"/healthz", "/readyz", "/debug/pprof/goroutine?debug=1"} {
 		if code, body := r.get(t, path); code != http.StatusOK {
@@ -222,40 +221,6 @@ func checkHTTP(t *testing.T, r *running) {
 	} {
 		if !strings.Contains(metrics, m) {
 			t.Errorf("no metric %s", m)
-		}
-	}
-}
-
-func TestIOMode(t *testing.T) {
-	for _, m := range []image.Mode{image.Auto, image.Direct, image.Buffered} {
-		var c storagenode.Config
-		f := pflag.NewFlagSet("server", pflag.ContinueOnError)
-		addServerFlags(f, &c)
-		if err := f.Parse([]string{"--io-mode", m.String()}); err != nil || c.ImageMode() != m {
-			t.Errorf("--io-mode %s: %s, %v", m, c.ImageMode(), err)
-		}
-	}
-}
-
-func TestChecksumFlags(t *testing.T) {
-	for args, want := range map[string]string{
-		"": "67108864 168h0m0s 3",
-		"--checksum-cache 256KiB --scrub-interval 30d --corruption-limit 9": "262144 720h0m0s 9",
-		"--checksum-cache 1Gi --scrub-interval 0 --corruption-limit 0":      "1073741824 0s 0",
-		"--scrub-interval 90m":    " 1h30m0s ",
-		"--checksum-cache 255KiB": "must be 256KiB or more",
-		"--checksum-cache 0":      "must be 256KiB or more",
-		"--checksum-cache much":   "is not a size",
-		"--scrub-interval 7":      "with a unit",
-		"--scrub-interval -1h":    "positive",
-		"--corruption-limit -1":   "invalid argument",
-	} {
-		var c storagenode.Config
-		f := pflag.NewFlagSet("server", pflag.ContinueOnError)
-		addServerFlags(f, &c)
-		err := f.Parse(strings.Fields(args))
-		if got := fmt.Sprint(c.ChecksumCache, c.ScrubInterval, c.CorruptionLimit, err); !strings.Contains(got, want) {
-			t.Errorf("%s: got %q, want %q", args, got, want)
 		}
 	}
 }

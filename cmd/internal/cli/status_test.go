@@ -10,7 +10,7 @@ import (
 
 // H78: status must also work, and name the problem, when no leader can confirm a read.
 func TestStatusWithoutLeader(t *testing.T) {
-	dir, ports := newSite(t)
+	dir, ports := newServerDir(t)
 	r := start(t, dir, ports)
 	defer r.stop(t)
 	if got := r.gabion(t, "status"); !strings.Contains(got, "All is well") || !strings.Contains(got, "1 of 1 up") || !strings.Contains(got, "1 of 1 online") {
@@ -25,19 +25,25 @@ func TestStatusWithoutLeader(t *testing.T) {
 	}
 }
 
-// One 64 GiB volume with three replicas must not read as "1 of 192GiB".
-func TestStatusSeparatesVolumeCountFromProvisionedSize(t *testing.T) {
-	var out strings.Builder
-	s := statusView{Volumes: 1, ProvisionedSize: 3 * 64 << 30}
-	err := newApp(&out, &out).print(s, func(t *table) { showStatus(t, s) })
-	if want := "1 (0 attached), 192GiB provisioned counting all replicas\n"; err != nil || !strings.Contains(out.String(), want) {
-		t.Errorf("%v\n%s", err, &out)
+func TestStatusOfAReleasedServerWithoutLeader(t *testing.T) {
+	t.Parallel()
+	c := &fakeService{conditions: []*metapb.Condition{{Object: "metadata", Problem: "No leader confirms this answer, which may be old."}}}
+	if _, out, errs := c.gabion(t, "status"); !says(out, "state unknown") || says(out, "0 of") {
+		t.Errorf("%s%s", out, errs)
 	}
 }
 
-func TestStatusOfAReleasedServerWithoutLeader(t *testing.T) {
-	c := &canned{conditions: []*metapb.Condition{{Object: "metadata", Problem: "No leader confirms this answer, which may be old."}}}
-	if _, out, errs := c.gabion(t, "status"); !says(out, "state unknown") || says(out, "0 of") {
-		t.Errorf("%s%s", out, errs)
+func TestTopRefusals(t *testing.T) {
+	t.Parallel()
+	for line, want := range map[string]string{
+		"--limit 501": "between 1 and 500", "--limit -1": "between 1 and 500", "--interval 0s": "at least 100ms",
+		"--count -1": "must be positive", "--sort name": "iops or throughput or latency", "--once --count 2": "count once",
+	} {
+		if code, _, errs := new(fakeService).gabion(t, append([]string{"top"}, strings.Fields(line)...)...); code != 2 || !strings.Contains(errs, want) {
+			t.Errorf("top %s: exit code %d, %q; want 2 and %q", line, code, errs, want)
+		}
+	}
+	if code, _, errs := new(fakeService).gabion(t, "top"); code != 1 || !strings.Contains(errs, "older release") {
+		t.Errorf("with an older leader: exit code %d, %q", code, errs)
 	}
 }

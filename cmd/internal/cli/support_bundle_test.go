@@ -14,6 +14,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/cmd/internal/support"
+	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -37,7 +39,7 @@ func unpack(t *testing.T, archive string) map[string]string {
 }
 
 // forBundle is a service that lacks most calls, like an older one.
-func forBundle() *canned {
+func forBundle() *fakeService {
 	c := withFourVolumes(true)
 	c.get = func(r *metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
 		return &metapb.GetVolumeResponse{Volume: &metapb.Volume{Id: r.GetVolume().GetId()}}, nil
@@ -52,13 +54,14 @@ func serveText(t *testing.T, text string) string {
 }
 
 func TestBundleRecordsWhatFailed(t *testing.T) {
+	t.Parallel()
 	ours, foreign := serveText(t, "# TYPE gabion_raft_leader gauge\n"), serveText(t, "a foreign password")
 	code, out, errs := forBundle().gabion(t, "support-bundle", "-", "--metrics", ours+","+foreign)
 	if code != 0 || !says(errs, "the bundle lacks rebalance.json", "tls.json, credentials.json:", "no metrics of Gabion") {
 		t.Fatalf("exit %d, %s", code, errs)
 	}
 	files := unpack(t, out)
-	var manifest bundleView
+	var manifest support.Bundle
 	if err := json.Unmarshal([]byte(files["manifest.json"]), &manifest); err != nil {
 		t.Fatal(err)
 	}
@@ -70,7 +73,7 @@ func TestBundleRecordsWhatFailed(t *testing.T) {
 	if all := fmt.Sprint(files); !says(all, "gabion_raft_leader", "upgrade all servers") || says(all, "password") || !says(files["volumes.json"], "team/db") {
 		t.Error(all)
 	}
-	var details []volumeDetails
+	var details []view.Details
 	if err := json.Unmarshal([]byte(files["unhealthy-volumes.json"]), &details); err != nil || len(details) != 2 || details[0].ID+details[1].ID != "42" {
 		t.Errorf("want the blocked volume, then the degraded one: %v %s", err, files["unhealthy-volumes.json"])
 	}
@@ -79,7 +82,7 @@ func TestBundleRecordsWhatFailed(t *testing.T) {
 func TestBundleIsPrivateAndReplacesNothing(t *testing.T) {
 	t.Chdir(t.TempDir())
 	_, out, errs := forBundle().gabion(t, "support-bundle", "-o", "json")
-	var v bundleView
+	var v struct{ File string }
 	if err := json.Unmarshal([]byte(out), &v); err != nil {
 		t.Fatal(err, errs)
 	}
@@ -105,11 +108,11 @@ func TestBundleWithoutAServer(t *testing.T) {
 	stopped := httptest.NewServer(nil)
 	stopped.Close()
 	path, server := filepath.Join(t.TempDir(), "bundle"), "--server="+stopped.Listener.Addr().String()
-	if code, _, errs := new(canned).gabion(t, "support-bundle", path, server); code != 1 || !says(errs, "no metadata server listens") {
+	if code, _, errs := new(fakeService).gabion(t, "support-bundle", path, server); code != 1 || !says(errs, "no metadata server listens") {
 		t.Errorf("exit %d, %s", code, errs)
 	}
 	// The failed run has left no file behind.
-	code, out, errs := new(canned).gabion(t, "support-bundle", path, server, "--metrics", serveText(t, "# TYPE gabion_raft_leader gauge\n"))
+	code, out, errs := new(fakeService).gabion(t, "support-bundle", path, server, "--metrics", serveText(t, "# TYPE gabion_raft_leader gauge\n"))
 	if code != 0 || !says(out, "saved 2 of 3 parts") || !says(errs, "no metadata server listens") {
 		t.Errorf("exit %d, %s%s", code, out, errs)
 	}

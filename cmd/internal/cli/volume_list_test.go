@@ -7,11 +7,12 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // withFourVolumes lists its volumes on two pages. Without health it behaves like an older leader.
-func withFourVolumes(health bool) *canned {
+func withFourVolumes(health bool) *fakeService {
 	pages := map[string]*metapb.ListVolumesResponse{
 		"": {
 			NextToken: "more",
@@ -48,6 +49,7 @@ func withFourVolumes(health bool) *canned {
 }
 
 func TestVolumeListColumns(t *testing.T) {
+	t.Parallel()
 	c := withFourVolumes(true)
 	_, out, errs := c.gabion(t, "volume", "list")
 	if !says(out, "REPLICAS HEALTH PRIMARY CONSUMER CLAIM", "healthy n1 - shop/data", "degraded n2 k1,k2,+1 blog/data", "healthy n1 k1 -", "blocked - - -") || errs != "" {
@@ -62,6 +64,7 @@ func TestVolumeListColumns(t *testing.T) {
 }
 
 func TestVolumeListFilters(t *testing.T) {
+	t.Parallel()
 	for filter, want := range map[string]string{
 		"--health healthy": "13", "--health unhealthy": "24", "--health blocked,healthy": "134", "--health blocked --health degraded": "24",
 		"--health damaged": "", "--node n1": "134", "--node n2": "12", "--primary n1": "13", "--consumer k1": "23", "--consumer k3": "2",
@@ -69,15 +72,16 @@ func TestVolumeListFilters(t *testing.T) {
 		"db-*": "12", "*db*": "124", "db": "", "db-[2-9]": "2", "team/*": "4", "db-? --health unhealthy --node n2": "2",
 	} {
 		code, out, errs := withFourVolumes(true).gabion(t, strings.Fields("volume list -o json "+filter)...)
-		var volumes []listedVolume
+		var volumes []view.ListedVolume
 		err := json.Unmarshal([]byte(out), &volumes)
-		if got := strings.Join(viewAll(func(v listedVolume) string { return v.ID }, volumes), ""); code != 0 || err != nil || volumes == nil || got != want {
+		if got := strings.Join(view.All(func(v view.ListedVolume) string { return v.ID }, volumes), ""); code != 0 || err != nil || volumes == nil || got != want {
 			t.Errorf("%s: exit %d, listed %q, want %q: %v %s", filter, code, got, want, err, errs)
 		}
 	}
 }
 
 func TestVolumeListRefusesBadFilters(t *testing.T) {
+	t.Parallel()
 	for filter, want := range map[string]string{
 		"--health sick": "must be healthy or", "--health=": "must be healthy or", "--node=": "must not be empty", "db[": "not a pattern",
 		"a b": "give one pattern", "--node n9": "there is no node", "--primary n9": "there is no node", "--disk 3f2": "matches 2 disks",
@@ -90,6 +94,7 @@ func TestVolumeListRefusesBadFilters(t *testing.T) {
 
 // An empty result would tell a script that no volume is unhealthy.
 func TestVolumeListOfAnOlderLeader(t *testing.T) {
+	t.Parallel()
 	c := withFourVolumes(false)
 	if code, out, errs := c.gabion(t, "volume", "list", "--consumer", "k2"); code != 0 || !says(out, "0 - - k1,k2,+1") || !says(errs, "older release") {
 		t.Errorf("exit %d\n%s%s", code, out, errs)

@@ -11,6 +11,7 @@ import (
 )
 
 func TestRelativeResize(t *testing.T) {
+	t.Parallel()
 	const gib, header = 1 << 30, metapb.EncryptionHeaderSize
 	for _, test := range []struct {
 		volume *metapb.Volume
@@ -24,7 +25,7 @@ func TestRelativeResize(t *testing.T) {
 		{&metapb.Volume{Size: 10*gib + header, Policy: &metapb.Policy{Encrypted: true}}, "+5GiB", 15*gib + header},
 	} {
 		var got int64
-		c := &canned{
+		c := &fakeService{
 			get: func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
 				return &metapb.GetVolumeResponse{Volume: test.volume}, nil
 			},
@@ -35,7 +36,7 @@ func TestRelativeResize(t *testing.T) {
 		}
 	}
 	for size, says := range map[string]string{"-5GiB": "cannot shrink", "+0": "must be positive", "++5G": "not a size", "+": "not a size", "+1000": "multiple of 4096"} {
-		if code, _, errs := new(canned).gabion(t, "volume", "resize", "db", "--size", size); code != 2 || !strings.Contains(errs, says) {
+		if code, _, errs := new(fakeService).gabion(t, "volume", "resize", "db", "--size", size); code != 2 || !strings.Contains(errs, says) {
 			t.Errorf("%s: exit %d, %s", size, code, errs)
 		}
 	}
@@ -43,9 +44,10 @@ func TestRelativeResize(t *testing.T) {
 
 // The cluster applies every request, but its answers are lost.
 func TestRetriedResizeGrowsOnce(t *testing.T) {
+	t.Parallel()
 	v := aVolume()
 	var asked []int64
-	c := &canned{
+	c := &fakeService{
 		get: func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) { return v, nil },
 		resize: func(r *metapb.ResizeVolumeRequest) error {
 			asked, v.Volume.Size = append(asked, r.GetSize()), r.GetSize()

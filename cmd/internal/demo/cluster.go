@@ -13,7 +13,7 @@ import (
 // cluster is the demo's servers, each with one disk. The first bootstraps, and the last joins late.
 type cluster []*child
 
-// newCluster puts two of the founders in one rack, and the newcomer in a rack of its own. That
+// newCluster puts two of the first servers in one rack, and the last in a rack of its own. That
 // gives the planner a reason to move data: it would also balance by fill, but directories of one
 // file system are all equally full.
 func newCluster(dir string, keep bool) (cluster, error) {
@@ -47,11 +47,11 @@ func (c cluster) primary() *child { return c[1] }
 // secondary returns a server that holds a replica but is not the initial primary.
 func (c cluster) secondary() *child { return c[2] }
 
-// founders returns the servers that hold the volume's replicas at first.
-func (c cluster) founders() []*child { return c[:tourReplicas] }
+// initialServers returns the servers that hold the volume's replicas at first.
+func (c cluster) initialServers() []*child { return c[:tourReplicas] }
 
-// newcomer returns the server that joins last.
-func (c cluster) newcomer() *child { return c[tourReplicas] }
+// lastServer returns the server that joins last.
+func (c cluster) lastServer() *child { return c[tourReplicas] }
 
 // metadata returns the servers' addresses in the format of --server.
 func (c cluster) metadata() string {

@@ -115,7 +115,7 @@ type tourStep struct {
 
 func (t *tour) steps() []tourStep {
 	amount, primary, secondary := block.FormatSize(t.size), t.cluster.primary(), t.cluster.secondary()
-	newcomer := t.cluster.newcomer()
+	lastServer := t.cluster.lastServer()
 	all := []tourStep{
 		{"gabion server --bootstrap", t.bootstrap},
 		{"gabion token create", t.createToken},
@@ -136,7 +136,7 @@ func (t *tour) steps() []tourStep {
 		{"verify " + amount + " through another server", t.verify},
 		{"gabion server --node " + primary.name + ", again", func(ctx context.Context) (string, error) { return t.resync(ctx, primary) }},
 		{"gabion server --join, once more", t.addServer},
-		{"wait for " + newcomer.name + " to take its share", t.awaitShare},
+		{"wait for " + lastServer.name + " to take its share", t.awaitMove},
 	}
 	if t.keep {
 		return append(all, tourStep{"gabion ui", t.servePage})
@@ -169,7 +169,7 @@ func (t *tour) createToken(ctx context.Context) (string, error) {
 
 func (t *tour) join(ctx context.Context) (string, error) {
 	var joined []string
-	for _, c := range t.cluster.founders()[1:] {
+	for _, c := range t.cluster.initialServers()[1:] {
 		if err := c.start(ctx); err != nil {
 			return "", err
 		}
@@ -227,7 +227,7 @@ func (t *tour) connect(ctx context.Context) error {
 }
 
 func (t *tour) write(ctx context.Context) (string, error) {
-	p := t.screen.progress("writing", t.size)
+	p := t.screen.meter("writing", t.size)
 	err := chunks(ctx, t.size, func(off int64, buf []byte) error {
 		t.pattern(buf, off, t.round)
 		if err := t.writeAt(buf, off); err != nil {
@@ -243,7 +243,7 @@ func (t *tour) write(ctx context.Context) (string, error) {
 }
 
 func (t *tour) verify(ctx context.Context) (string, error) {
-	p := t.screen.progress("verifying", t.size)
+	p := t.screen.meter("verifying", t.size)
 	err := chunks(ctx, t.size, func(off int64, buf []byte) error {
 		if err := t.readAt(buf, off); err != nil {
 			return err

@@ -36,7 +36,7 @@ func (t *tour) killUnderLoad(victim *child) (string, error) {
 		longest = max(longest, time.Since(begin))
 	}
 	t.round++
-	return fmt.Sprintf("no error; the longest pause was %s", brief(longest)), errors.Join(kill(), t.disk.Flush())
+	return fmt.Sprintf("no error; the longest pause was %s", formatDuration(longest)), errors.Join(kill(), t.disk.Flush())
 }
 
 // resync restarts a server and waits until its replica is in sync.
@@ -50,7 +50,7 @@ func (t *tour) resync(ctx context.Context, lost *child) (string, error) {
 	if err := lost.start(ctx); err != nil {
 		return "", err
 	}
-	p := t.screen.progress("resyncing", t.size)
+	p := t.screen.meter("resyncing", t.size)
 	for copied := int64(0); ; wait.Sleep(ctx, 10*time.Millisecond) {
 		now, err := t.replicaStats(ctx)
 		if err != nil {

@@ -13,17 +13,17 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// moveTimeout bounds the wait for the newcomer's replica. The move takes seconds on an idle machine.
+// moveTimeout bounds the move to the new server, which takes seconds on an idle machine.
 const moveTimeout = 3 * time.Minute
 
 func (t *tour) addServer(ctx context.Context) (string, error) {
-	c := t.cluster.newcomer()
+	c := t.cluster.lastServer()
 	return fmt.Sprintf("%s in a new rack, %s", c.name, c.rack), c.start(ctx)
 }
 
-// awaitShare only watches: the planner moves a replica to the newcomer on its own.
-func (t *tour) awaitShare(ctx context.Context) (string, error) {
-	newcomer, deadline := t.cluster.newcomer(), time.Now().Add(moveTimeout)
+// awaitMove only watches: the planner moves a replica to the new server on its own.
+func (t *tour) awaitMove(ctx context.Context) (string, error) {
+	lastServer, deadline := t.cluster.lastServer(), time.Now().Add(moveTimeout)
 	for ; time.Now().Before(deadline); wait.Sleep(ctx, 100*time.Millisecond) {
 		var v *metapb.GetVolumeResponse
 		var disks *metapb.ListDisksResponse
@@ -36,21 +36,21 @@ func (t *tour) awaitShare(ctx context.Context) (string, error) {
 		if err != nil {
 			return "", err
 		}
-		left := slices.IndexFunc(t.cluster.founders(), func(c *child) bool { return !holdsReplica(v, c) })
-		if left >= 0 && holdsReplica(v, newcomer) {
-			_, err := t.verifyReplica(ctx, newcomer)
+		left := slices.IndexFunc(t.cluster.initialServers(), func(c *child) bool { return !holdsReplica(v, c) })
+		if left >= 0 && holdsReplica(v, lastServer) {
+			_, err := t.verifyReplica(ctx, lastServer)
 			return fmt.Sprintf("a replica moved there from %s; every byte matches", t.cluster[left].name), err
 		}
-		if v.GetMove() == nil && slices.ContainsFunc(disks.GetDisks(), t.tooFull) {
+		if v.GetMove() == nil && slices.ContainsFunc(disks.GetDisks(), t.exceedsHighWater) {
 			return fmt.Sprintf("nothing moves: it would fill this file system beyond %.0f%%", 100*placement.HighWater), nil
 		}
 	}
-	return "", fmt.Errorf("%w: no replica moved to %s within %v", block.ErrUnavailable, newcomer.name, moveTimeout)
+	return "", fmt.Errorf("%w: no replica moved to %s within %v", block.ErrUnavailable, lastServer.name, moveTimeout)
 }
 
-// tooFull reports whether another replica would take a disk above the high-water mark, in which
-// case the planner rightly leaves the data where it is.
-func (t *tour) tooFull(d *metapb.Disk) bool {
+// exceedsHighWater reports whether another replica would take a disk above the high-water mark,
+// in which case the planner rightly leaves the data where it is.
+func (t *tour) exceedsHighWater(d *metapb.Disk) bool {
 	return float64(d.GetCapacity()-d.GetAvailable()+t.size) > placement.HighWater*float64(d.GetCapacity())
 }
 

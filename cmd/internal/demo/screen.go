@@ -4,19 +4,17 @@ import (
 	"fmt"
 	"io"
 	"sync"
-	"sync/atomic"
 	"time"
 
-	"github.com/schollz/progressbar/v3"
-
+	"github.com/gabion-storage/gabion/cmd/internal/progress"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 // screen prints one line per step. On a terminal it adds colour and live progress.
 type screen struct {
-	out   io.Writer
-	fancy bool
+	out      io.Writer
+	terminal bool
 }
 
 func newScreen(out io.Writer) *screen { return &screen{out, process.IsTerminal(out)} }
@@ -25,7 +23,7 @@ func (s *screen) say(format string, args ...any) { fmt.Fprintf(s.out, format+"\n
 
 // step runs do, and prints the step's name, outcome, detail and duration.
 func (s *screen) step(name string, do func() (detail string, err error)) error {
-	if s.fancy {
+	if s.terminal {
 		fmt.Fprintf(s.out, "  · %s\r", name)
 	}
 	begin := time.Now()
@@ -34,16 +32,16 @@ func (s *screen) step(name string, do func() (detail string, err error)) error {
 	if err != nil {
 		mark, colour, detail = "✗", "\x1b[31m", "failed"
 	}
-	if s.fancy {
-		fmt.Fprintf(s.out, "\r\x1b[K  %s%s\x1b[0m %-47s %s \x1b[2m%s\x1b[0m\n", colour, mark, name, detail, brief(time.Since(begin)))
+	if s.terminal {
+		fmt.Fprintf(s.out, "\r\x1b[K  %s%s\x1b[0m %-47s %s \x1b[2m%s\x1b[0m\n", colour, mark, name, detail, formatDuration(time.Since(begin)))
 	} else {
-		fmt.Fprintf(s.out, "  %s %-47s %s (%s)\n", mark, name, detail, brief(time.Since(begin)))
+		fmt.Fprintf(s.out, "  %s %-47s %s (%s)\n", mark, name, detail, formatDuration(time.Since(begin)))
 	}
 	return err
 }
 
-// brief formats a duration with about three significant digits.
-func brief(d time.Duration) string {
+// formatDuration formats a duration with about three significant digits.
+func formatDuration(d time.Duration) string {
 	switch {
 	case d < time.Millisecond:
 		return d.Round(time.Microsecond).String()
@@ -53,51 +51,42 @@ func brief(d time.Duration) string {
 	return d.Round(10 * time.Millisecond).String()
 }
 
-// progress counts the bytes of a step that takes a while. Safe for concurrent use.
-type progress struct {
+// meter counts the bytes of a step that takes a while. Safe for concurrent use.
+type meter struct {
+	name  string
+	size  int64
 	begin time.Time
-	bytes atomic.Int64
 
-	mu  sync.Mutex
-	bar *progressbar.ProgressBar // nil if the output is not a terminal
+	mu      sync.Mutex
+	bytes   int64
+	display progress.Display // used only on a terminal
 }
 
 // warmUp delays the progress bar until its rate is meaningful.
 const warmUp = 100 * time.Millisecond
 
-func (s *screen) progress(name string, size int64) *progress {
-	p := &progress{begin: time.Now()}
-	if s.fancy {
-		p.bar = progressbar.NewOptions64(size,
-			progressbar.OptionSetWriter(s.out),
-			progressbar.OptionSetDescription("  · "+name),
-			progressbar.OptionShowBytes(true),
-			progressbar.OptionUseIECUnits(true),
-			progressbar.OptionSetWidth(24),
-			progressbar.OptionThrottle(50*time.Millisecond),
-			progressbar.OptionSetPredictTime(false),
-			progressbar.OptionClearOnFinish(),
-			progressbar.OptionSetTheme(progressbar.Theme{Saucer: "█", SaucerPadding: "░", BarStart: "", BarEnd: ""}),
-		)
-	}
-	return p
+func (s *screen) meter(name string, size int64) *meter {
+	return &meter{name: name, size: size, begin: time.Now(), display: progress.New(s.out)}
 }
 
-func (p *progress) add(n int64) {
-	p.bytes.Add(n)
-	if p.bar == nil || time.Since(p.begin) < warmUp {
-		return
+func (m *meter) add(n int64) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.bytes += n
+	if m.display.Terminal && time.Since(m.begin) >= warmUp && m.display.Due() {
+		m.display.Update(fmt.Sprintf("  · %s %s  %s", m.name, progress.Bar(m.bytes, m.size), m.throughput()), "")
 	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	_ = p.bar.Set64(p.bytes.Load())
 }
 
-// done ends the bar and returns the throughput.
-func (p *progress) done() string {
-	if p.bar != nil {
-		_ = p.bar.Finish()
-	}
-	rate := float64(p.bytes.Load()) / max(time.Since(p.begin).Seconds(), 1e-6)
-	return fmt.Sprintf("%s at %s/s", block.FormatSize(p.bytes.Load()), block.FormatSize(int64(rate)>>20<<20))
+// done erases the bar and returns the throughput.
+func (m *meter) done() string {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.display.Clear()
+	return m.throughput()
+}
+
+func (m *meter) throughput() string {
+	rate := float64(m.bytes) / max(time.Since(m.begin).Seconds(), 1e-6)
+	return fmt.Sprintf("%s at %s/s", block.FormatSize(m.bytes), block.FormatSize(int64(rate)>>20<<20))
 }

@@ -1,4 +1,4 @@
-// Package hostcheck judges the storage below a server's directories. `gabion doctor` prints its
+// Package hostcheck checks the storage below a server's directories. `gabion doctor` prints its
 // findings, and a running server reports them to `gabion status`. The checks read only the mount
 // table and sysfs, so a hung disk cannot block them.
 package hostcheck

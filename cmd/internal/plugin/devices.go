@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/internal/filelock"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/security/luks"
 	"github.com/gabion-storage/gabion/nbd/kernel"
@@ -106,7 +107,7 @@ func (d *Devices) Watched(take bool) (bool, error) {
 		return true, syscall.Flock(int(f.Fd()), syscall.LOCK_SH)
 	}
 	defer func() { _ = f.Close() }()
-	return syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB) != nil, nil
+	return filelock.Try(f) != nil, nil
 }
 
 // nodeFile, in the state directory, holds this machine's node name.

@@ -27,7 +27,7 @@ func (s *Server) enroll(ctx context.Context) error {
 		request.Directory = directory.String()
 	}
 	return s.retryJoin(ctx, func() error {
-		config, err := s.prove(ctx, request)
+		config, err := s.addEnrollmentProof(ctx, request)
 		if err != nil {
 			return err
 		}
@@ -56,9 +56,9 @@ func (s *Server) enrolled(ctx context.Context, step func(context.Context) error)
 	return step(ctx)
 }
 
-// prove adds this server's proof to a request, and returns the configuration that authenticates the
-// cluster. That is nil if Kubernetes says that the cluster's TLS is off.
-func (s *Server) prove(ctx context.Context, request *metapb.EnrollRequest) (*tls.Config, error) {
+// addEnrollmentProof adds this server's proof to a request, and returns the configuration that
+// authenticates the cluster. That is nil if Kubernetes says that the cluster's TLS is off.
+func (s *Server) addEnrollmentProof(ctx context.Context, request *metapb.EnrollRequest) (*tls.Config, error) {
 	switch {
 	case s.hasJoinToken():
 		token, err := s.joinToken()

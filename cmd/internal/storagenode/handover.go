@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -35,9 +34,9 @@ func (s *Server) handOverOnRequest(ctx context.Context, id block.VolumeID, to st
 	return s.handOver(ctx, id, to, "it was moved there")
 }
 
-// handOverIfSmooth hands a volume over for the balancer, unless its clients might notice more than a
+// handOverIfQuick hands a volume over for the balancer, unless its clients might notice more than a
 // short pause.
-func (s *Server) handOverIfSmooth(ctx context.Context, id block.VolumeID, to, why string) error {
+func (s *Server) handOverIfQuick(ctx context.Context, id block.VolumeID, to, why string) error {
 	if err := s.Readiness(); err != nil {
 		return err
 	}
@@ -147,10 +146,7 @@ func (s *Server) reportUnserved(ctx context.Context, names []string) {
 		return
 	}
 	slices.Sort(names)
-	list := strings.Join(names[:min(len(names), maxNamesInEvent)], ", ")
-	if more := len(names) - maxNamesInEvent; more > 0 {
-		list += fmt.Sprintf(" and %d more", more)
-	}
+	list := text.FirstFew(names, maxNamesInEvent)
 	_, err := s.client.ReportEvent(ctx, &metapb.ReportEventRequest{Event: &metapb.Event{Type: "VolumesWait", Node: s.Node, Message: adapt.TruncateText(fmt.Sprintf(
 		"the server of node %q is stopping and has the only in-sync replica of these volumes, which are unavailable until it restarts: %s", s.Node, list))}})
 	if err != nil {

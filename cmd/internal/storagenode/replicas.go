@@ -26,16 +26,6 @@ type replicaConnector struct {
 	ports   *portWatch
 }
 
-// Without these optional interfaces, copies would silently lose their sharing.
-var (
-	_ primary.Filler = (*replica.Copy)(nil)
-	_ primary.Filler = (*link.Client)(nil)
-	_ link.Filler    = (*replica.Copy)(nil)
-)
-
-// Without this one, a write and its sync would silently take two round trips.
-var _ primary.SyncPoster = (*link.Client)(nil)
-
 // dialTimeout bounds how long an unresponsive node delays the opening of a volume.
 const dialTimeout = time.Second
 

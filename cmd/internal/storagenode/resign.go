@@ -36,11 +36,11 @@ type resigner struct {
 	remoteReplicas func(primary.VolumeStatus) []primary.MemberStatus
 	impaired       func() map[block.VolumeID]metapb.Disk_Impairment
 	log            *slog.Logger
-	ordeals        map[block.VolumeID]ordeal
+	outages        map[block.VolumeID]outage
 }
 
-// ordeal is the time for which a volume has been unservable.
-type ordeal struct {
+// outage is the time for which a volume has been unservable.
+type outage struct {
 	since, resigned time.Time
 	refusals        int
 }
@@ -48,13 +48,13 @@ type ordeal struct {
 // run checks the volumes until ctx ends.
 func (a *resigner) run(ctx context.Context) {
 	for ; ctx.Err() == nil; wait.Sleep(ctx, resignCheckInterval) {
-		now, unservable, impaired := time.Now(), map[block.VolumeID]ordeal{}, a.impaired()
+		now, unservable, impaired := time.Now(), map[block.VolumeID]outage{}, a.impaired()
 		for _, v := range a.volumes() {
 			why, limit := a.diagnose(v, impaired[v.ID])
 			if why == "" {
 				continue
 			}
-			o, known := a.ordeals[v.ID]
+			o, known := a.outages[v.ID]
 			if !known {
 				o.since = now
 			}
@@ -69,7 +69,7 @@ func (a *resigner) run(ctx context.Context) {
 			}
 			unservable[v.ID] = o
 		}
-		a.ordeals = unservable
+		a.outages = unservable
 	}
 }
 

@@ -5,15 +5,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/metadata"
-	"github.com/gabion-storage/gabion/server/primary"
-	"github.com/gabion-storage/gabion/server/replica"
-	"github.com/gabion-storage/gabion/server/replica/link"
-)
-
-// The primary finds this interface by type assertion.
-var (
-	_ primary.StampKeeper = (*replica.Copy)(nil)
-	_ primary.StampKeeper = (*link.Client)(nil)
 )
 
 // enableStamps makes the volumes that stayed open through an upgrade keep stamps, once every server

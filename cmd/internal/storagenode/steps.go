@@ -145,7 +145,7 @@ func (s *Server) startService(ctx context.Context) (err error) {
 		ChangeDisk:       s.changeDisk,
 		DiffImages:       s.diffImages,
 		ListImages:       s.listImages,
-		HandOverIfSmooth: s.handOverIfSmooth,
+		HandOverIfSmooth: s.handOverIfQuick,
 		ScrubInterval:    s.ScrubInterval, CorruptionLimit: int(s.CorruptionLimit),
 
 		Guard: s.guards[trust.Metadata], Authenticator: s.trust, Authority: authority{s.trust, s.Node, s.guards}, TokenReviewer: s.tokenReviewer(),

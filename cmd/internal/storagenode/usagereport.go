@@ -68,7 +68,8 @@ func (u *usageReport) lostDisk(disks []replica.Report) bool {
 	return kept < len(u.sent)
 }
 
-// diff returns the entries in which a disk differs from sent, as many as fit, and records them there.
+// diff returns the entries in which a disk differs from sent, as many as fit, and records them
+// there.
 func (u *usageReport) diff(d replica.Report) *metapb.DiskContent {
 	if u.sent[d.ID] == nil {
 		u.sent[d.ID] = map[block.VolumeID]usageEntry{}

@@ -1,0 +1,91 @@
+package app
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/security/credentials"
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const defaultServer = "127.0.0.1:7400"
+
+// WithClient runs f with a client of the metadata service, within --timeout.
+func (a *App) WithClient(ctx context.Context, f func(ctx context.Context, c *client.Client) error) error {
+	return a.WithClientFor(ctx, a.Timeout, f)
+}
+
+// WithClientFor is WithClient with another time limit; 0 is none.
+func (a *App) WithClientFor(ctx context.Context, limit time.Duration, f func(ctx context.Context, c *client.Client) error) error {
+	if a.connected != nil {
+		ctx, cancel := apiclient.WithLimit(ctx, limit)
+		defer cancel()
+		return f(ctx, a.connected)
+	}
+	return apiclient.WithClient(ctx, a.Servers, limit, a.FindCredentials, func(ctx context.Context, c *client.Client) error {
+		defer a.keepRenewed(ctx, c, limit)()
+		return f(ctx, c)
+	})
+}
+
+// WithVolume is like WithClient, for a command that acts on the volume with this name or id.
+func (a *App) WithVolume(ctx context.Context, name string, f func(context.Context, *client.Client, *metapb.GetVolumeResponse) error) error {
+	return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
+		found, err := a.FindVolume(ctx, c, name)
+		if err != nil {
+			return err
+		}
+		return f(ctx, c, found)
+	})
+}
+
+// FindCredentials reads a user's file only once, since it may be a pipe.
+func (a *App) FindCredentials(ctx context.Context) ([]grpc.DialOption, error) {
+	if a.Identity == nil || a.Identity.Empty() {
+		source, err := credentials.Find(ctx, a.Credentials, strings.Split(a.Servers, ","))
+		if err != nil {
+			return nil, err
+		}
+		a.Identity = source
+	}
+	return a.Identity.CommandOptions(ctx)
+}
+
+// renewalLimit bounds the renewal before a command, which must also work without a Raft leader.
+const renewalLimit = 2 * time.Second
+
+// keepRenewed renews a credentials file now, and then in the background until stop is called. It
+// reports only local failures; the command itself meets and reports the others.
+func (a *App) keepRenewed(ctx context.Context, c *client.Client, limit time.Duration) (stop func()) {
+	if a.Identity.Path() == "" {
+		return func() {}
+	}
+	first, cancel := context.WithTimeout(ctx, min(renewalLimit, cmp.Or(limit/4, renewalLimit)))
+	defer cancel()
+	if err := a.Identity.Renew(first, c); IsUnstored(err) {
+		a.Notice(err.Error())
+	}
+	ctx, end := context.WithCancel(ctx)
+	var background sync.WaitGroup
+	background.Go(func() {
+		wait.Sleep(ctx, a.Identity.Interval())
+		a.Identity.Run(ctx, c, slog.New(slog.DiscardHandler))
+	})
+	return func() { end(); background.Wait() }
+}
+
+// IsUnstored reports whether a renewal failed only because its result cannot be stored.
+func IsUnstored(err error) bool {
+	return errors.Is(err, block.ErrReadOnly) || errors.Is(err, block.ErrIO)
+}

@@ -1,0 +1,172 @@
+package app
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// FindVolume resolves a name or an id to one volume, so that the caller can act on its id. It
+// refuses text that is the name of one volume and the id of another. That includes deleted volumes,
+// because a script may repeat a delete.
+func (a *App) FindVolume(ctx context.Context, c *client.Client, text string) (*metapb.GetVolumeResponse, error) {
+	withID := &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: text}}
+	_, notID := block.ParseUUID(text)
+	if a.byID {
+		if notID != nil {
+			return nil, process.Usagef("--id %.60q: a volume id must be a UUID: see `gabion volume list`", text)
+		}
+		return c.GetVolume(ctx, withID)
+	}
+	called, err := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: text}})
+	if notID != nil || err != nil && !errors.Is(err, block.ErrNotFound) {
+		return called, err
+	}
+	if err != nil {
+		return c.GetVolume(ctx, withID)
+	}
+	other, err := c.LookupVolume(ctx, &metapb.LookupVolumeRequest{VolumeId: text})
+	if err != nil {
+		return nil, err
+	}
+	if s := other.GetState(); s == metapb.LookupVolumeResponse_LIVE || s == metapb.LookupVolumeResponse_TOMBSTONE {
+		return nil, process.Usagef("%s is both the name of one volume and the id of another, possibly deleted, volume: write --id %s for the former, or add --id for the latter",
+			text, called.GetVolume().GetId())
+	}
+	return called, nil
+}
+
+// RefByID refers to a volume by its id, which unlike its name is never reused.
+func RefByID(v *metapb.GetVolumeResponse) *metapb.VolumeRef {
+	return &metapb.VolumeRef{Id: v.GetVolume().GetId()}
+}
+
+// FindNode returns the node with this name, or ErrNotFound.
+func FindNode(ctx context.Context, c *client.Client, name string) (*metapb.Node, error) {
+	r, err := c.ListNodes(ctx, &metapb.ListNodesRequest{})
+	if err != nil {
+		return nil, err
+	}
+	for _, n := range r.GetNodes() {
+		if n.GetName() == name {
+			return n, nil
+		}
+	}
+	return nil, fmt.Errorf("%w: there is no node %.60q: see `gabion node list`", block.ErrNotFound, name)
+}
+
+// FindNodeAndDisks returns a node, and its disks in order of path.
+func FindNodeAndDisks(ctx context.Context, c *client.Client, name string) (*metapb.Node, []*metapb.Disk, error) {
+	n, err := FindNode(ctx, c, name)
+	if err != nil {
+		return nil, nil, err
+	}
+	r, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
+	disks := slices.DeleteFunc(r.GetDisks(), func(d *metapb.Disk) bool { return d.GetNode() != name })
+	slices.SortFunc(disks, func(x, y *metapb.Disk) int { return cmp.Compare(x.GetPath(), y.GetPath()) })
+	return n, disks, err
+}
+
+const (
+	// diskListTimeout is short because status and events must also work without a Raft leader.
+	diskListTimeout = time.Second
+	// diskListMaxAge limits how often `events --follow` lists the disks.
+	diskListMaxAge = 5 * time.Second
+)
+
+// DiskNamer returns a function that turns a disk id into "node:path (short id)". It lists the disks
+// only when it is called, and returns the id unchanged if it cannot find the disk.
+func DiskNamer(ctx context.Context, c metapb.MetadataClient) func(id string) string {
+	names := map[string]string{}
+	var listedAt time.Time
+	return func(id string) string {
+		if time.Since(listedAt) > diskListMaxAge {
+			ctx, cancel := context.WithTimeout(ctx, diskListTimeout)
+			defer cancel()
+			r, _ := c.ListDisks(ctx, &metapb.ListDisksRequest{}) // on failure, ids are shown
+			for _, d := range r.GetDisks() {
+				names[d.GetId()] = metadata.DiskName(d)
+			}
+			listedAt = time.Now()
+		}
+		return cmp.Or(names[id], id)
+	}
+}
+
+// ResolveDisk returns the id of the disk given as NODE:PATH, as an id, or as a unique id prefix. It
+// leaves the check of a full id to the metadata service.
+func ResolveDisk(ctx context.Context, c metapb.MetadataClient, given string) (string, error) {
+	if _, err := block.ParseUUID(given); err == nil {
+		return given, nil
+	}
+	d, err := FindDisk(ctx, c, given)
+	return d.GetId(), err
+}
+
+// FindDisk returns the listed disk that is given as NODE:PATH, or as a unique id prefix.
+func FindDisk(ctx context.Context, c metapb.MetadataClient, given string) (*metapb.Disk, error) {
+	r, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
+	if err != nil {
+		return nil, err
+	}
+	return MatchDisk(r.GetDisks(), given)
+}
+
+// MatchDisk is like FindDisk, among the given disks.
+func MatchDisk(disks []*metapb.Disk, given string) (*metapb.Disk, error) {
+	var matches []*metapb.Disk
+	for _, d := range disks {
+		path, onNode := strings.CutPrefix(given, d.GetNode()+":")
+		if onNode && filepath.Clean(path) == d.GetPath() || given != "" && strings.HasPrefix(d.GetId(), strings.ToLower(given)) {
+			matches = append(matches, d)
+		}
+	}
+	switch len(matches) {
+	case 0:
+		return nil, fmt.Errorf("%w: there is no disk %.80q: see `gabion disk list`, and give NODE:PATH or an id", block.ErrNotFound, given)
+	case 1:
+		return matches[0], nil
+	}
+	names := view.All(func(d *metapb.Disk) string {
+		return d.GetId() + Choose(d.GetNode() == "", "", " ("+text.Quote(diskLocation(d))+")")
+	}, matches)
+	return nil, fmt.Errorf("%w: %.80q matches %d disks: use one of the ids %s", block.ErrInvalid, given, len(matches), strings.Join(names, ", "))
+}
+
+func diskLocation(d *metapb.Disk) string { return d.GetNode() + ":" + d.GetPath() }
+
+// ListVolumes returns all volumes, with one call per page. The result is not nil.
+func ListVolumes(ctx context.Context, c metapb.MetadataClient) ([]view.ListedVolume, error) {
+	volumes, in := []view.ListedVolume{}, &metapb.ListVolumesRequest{Health: true}
+	for {
+		page, err := c.ListVolumes(ctx, in)
+		if err != nil {
+			return nil, err
+		}
+		volumes = append(volumes, view.ListingOf(page)...)
+		if in.StartingToken = page.GetNextToken(); in.GetStartingToken() == "" {
+			return volumes, nil
+		}
+	}
+}
+
+// ErrNoHealth explains a ListedVolume without Health.
+var ErrNoHealth = fmt.Errorf("%w: the leader runs an older release, which lists no health, primaries or replicas: upgrade all servers", block.ErrUnsupported)
+
+// LacksHealth reports whether a leader of an older release made the listing.
+func LacksHealth(volumes []view.ListedVolume) bool {
+	return slices.ContainsFunc(volumes, func(v view.ListedVolume) bool { return v.Health == "" })
+}

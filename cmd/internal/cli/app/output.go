@@ -1,0 +1,163 @@
+package app
+
+import (
+	"bufio"
+	"encoding/json"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"strings"
+	"text/tabwriter"
+	"time"
+	"unicode"
+
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Print writes v as JSON, or the table that fill produces. Package view has the rules for JSON.
+func (a *App) Print(v any, fill func(*Table)) error {
+	if a.WantsJSON() {
+		return WriteJSON(a.Out, v, "  ")
+	}
+	t := Table{tabwriter.NewWriter(a.Out, 0, 8, 2, ' ', 0)}
+	fill(&t)
+	return t.w.Flush()
+}
+
+// PrintLine writes v as JSON, or else one line.
+func (a *App) PrintLine(v any, line string) error {
+	return a.Print(v, func(t *Table) { t.Line(line) })
+}
+
+// WantsJSON reports whether -o json is in effect.
+func (a *App) WantsJSON() bool { return a.output == "json" }
+
+// Notice prints a remark on standard error, at most once.
+func (a *App) Notice(text string) {
+	if !slices.Contains(a.noticed, text) {
+		a.noticed = append(a.noticed, text)
+		fmt.Fprintln(a.Err, "gabion:", text)
+	}
+}
+
+// ConfirmName requires the name of a "volume" or "node", from --yes or from a prompt that starts
+// with the warning.
+func (a *App) ConfirmName(in io.Reader, yes, kind, name, warning string) error {
+	answer, err := a.Confirmation(in, yes, "NAME", warning+"Type the "+kind+"'s name to continue:")
+	if err == nil && answer != name {
+		return fmt.Errorf("%w: the %s's name is %s, not %s: nothing was changed", block.ErrPrecondition, kind, text.Quote(name), text.Quote(answer))
+	}
+	return err
+}
+
+// Confirmation returns the value of --yes, or else asks for one. Without an answer, it recommends
+// --yes with the placeholder.
+func (a *App) Confirmation(in io.Reader, yes, placeholder, question string) (string, error) {
+	if yes != "" {
+		return yes, nil
+	}
+	if answer, ok := a.prompt(in, question); ok {
+		return answer, nil
+	}
+	return "", fmt.Errorf("%w: no confirmation was entered, so nothing was changed: in scripts, use --yes %s", block.ErrPrecondition, placeholder)
+}
+
+// prompt asks on standard error, and reads one line. It reports whether there was an answer.
+func (a *App) prompt(in io.Reader, question string) (answer string, ok bool) {
+	fmt.Fprint(a.Err, question, " ")
+	line, err := bufio.NewReader(in).ReadString('\n')
+	if f, _ := in.(*os.File); err != nil || f == nil || !process.IsTerminal(f) || !process.IsTerminal(a.Err) {
+		fmt.Fprintln(a.Err) // no echo has ended the line, and an error needs its own
+	}
+	return strings.TrimRight(line, "\r\n"), err == nil || line != ""
+}
+
+// WriteJSON writes v on one line, unless indent is set.
+func WriteJSON(w io.Writer, v any, indent string) error {
+	e := json.NewEncoder(w)
+	e.SetEscapeHTML(false)
+	e.SetIndent("", indent)
+	return e.Encode(v)
+}
+
+// Table is text in columns.
+type Table struct{ w *tabwriter.Writer }
+
+// Row writes one line; an empty cell becomes a dash, so that columns can be counted.
+func (t *Table) Row(cells ...string) {
+	for i, c := range cells {
+		if c == "" {
+			cells[i] = "-"
+		}
+	}
+	_, _ = io.WriteString(t.w, strings.Join(cells, "\t")+"\n") // reported by Flush
+}
+
+// LocalTime formats a time for a table. The zero time is empty.
+func LocalTime(t time.Time) string { return Choose(t.IsZero(), "", t.Local().Format(time.DateTime)) }
+
+// Age returns the time since t in a single unit, such as 5m or 3d.
+func Age(t time.Time) string {
+	if t.IsZero() {
+		return ""
+	}
+	d := max(time.Since(t), 0)
+	switch {
+	case d < 2*time.Minute:
+		return fmt.Sprintf("%ds", int(d.Seconds()))
+	case d < 2*time.Hour:
+		return fmt.Sprintf("%dm", int(d.Minutes()))
+	case d < 48*time.Hour:
+		return fmt.Sprintf("%dh", int(d.Hours()))
+	}
+	return fmt.Sprintf("%dd", int(d.Hours())/24)
+}
+
+// Line writes text that belongs to no column.
+func (t *Table) Line(text string) { _, _ = io.WriteString(t.w, text+"\n") }
+
+// Choose returns one of two texts.
+func Choose(b bool, yes, no string) string {
+	if b {
+		return yes
+	}
+	return no
+}
+
+// PrintVolume reports a change: v in JSON, otherwise the sentence.
+func (a *App) PrintVolume(v *metapb.Volume, sentence string) error {
+	return a.PrintLine(view.VolumeOf(v), sentence)
+}
+
+// Label names a volume in a message, such as "volume db (10GiB)".
+func Label(v *metapb.Volume) string {
+	return fmt.Sprintf("%s %s (%s)", Choose(v.GetSnapshot(), "snapshot", "volume"), text.Quote(v.GetName()), block.FormatSize(RequestedSize(v)))
+}
+
+// RequestedSize returns the size that users see once a resize in progress has finished.
+func RequestedSize(v *metapb.Volume) int64 {
+	return v.GetPolicy().UsableSize(max(v.GetSize(), v.GetWantedSize()))
+}
+
+// WithPeriod ends a non-empty s with a period.
+func WithPeriod(s string) string {
+	if s == "" || strings.HasSuffix(s, ".") {
+		return s
+	}
+	return s + "."
+}
+
+// Printable replaces control characters, which names and servers' errors may contain, with spaces.
+func Printable(text string) string {
+	return strings.Map(func(r rune) rune {
+		if unicode.IsPrint(r) {
+			return r
+		}
+		return ' '
+	}, text)
+}

@@ -1,0 +1,109 @@
+// Package cli is gabion's root command. Each subpackage but app defines one group of commands. Only
+// these packages use cobra: the server, the plugin and the demo each receive a config struct.
+package cli
+
+import (
+	"context"
+	"fmt"
+	"io"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/cmd/internal/cli/attach"
+	"github.com/gabion-storage/gabion/cmd/internal/cli/backup"
+	"github.com/gabion-storage/gabion/cmd/internal/cli/cluster"
+	"github.com/gabion-storage/gabion/cmd/internal/cli/daemons"
+	"github.com/gabion-storage/gabion/cmd/internal/cli/monitor"
+	"github.com/gabion-storage/gabion/cmd/internal/cli/recovery"
+	"github.com/gabion-storage/gabion/cmd/internal/cli/security"
+	"github.com/gabion-storage/gabion/cmd/internal/cli/volume"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/server/daemon"
+)
+
+// Config is what the command line needs from the main package.
+type Config struct {
+	Version        string // empty: taken from the build information
+	Stdout, Stderr io.Writer
+	Tuning         process.Tuning
+}
+
+// Run executes one command line and returns its exit code.
+func Run(ctx context.Context, c Config, args []string) int {
+	return run(ctx, &app.App{Out: c.Stdout, Err: c.Stderr, Version: c.Version, Tuning: c.Tuning}, args)
+}
+
+func run(ctx context.Context, a *app.App, args []string) int {
+	root := rootCommand(a)
+	root.SetArgs(args)
+	if cmd, err := root.ExecuteContextC(ctx); err != nil {
+		return a.Report(cmd, args, err)
+	}
+	return 0
+}
+
+const rootHelp = `Gabion turns the disks of ordinary Linux machines into replicated,
+thin-provisioned volumes and serves them over NBD.
+
+Try it without root: gabion demo
+Exit codes: 0 success, 1 refused or failed, 2 usage error. With -o json, an error
+is one line of JSON on standard error.`
+
+func rootCommand(a *app.App) *cobra.Command {
+	root := app.Group("gabion", "Replicated block storage over NBD")
+	root.Long, root.SilenceErrors, root.SilenceUsage = rootHelp, true, true
+	a.Bind(root)
+	addVersionFlag(a, root)
+	root.SetHelpCommand(helpCommand(root))
+	root.AddCommand( // suggestions for a misspelt command come in this order
+		daemons.ServerCommand(a),
+		volume.Command(a, backup.ImportCommand(a), backup.ExportCommand(a)), volume.SnapshotCommand(a),
+		attach.Command(a), attach.DetachCommand(a), daemons.AttachdCommand(a), daemons.CSICommand(a),
+		cluster.NodeCommand(a), cluster.DiskCommand(a), backup.Command(a),
+		recovery.MetadataCommand(a), recovery.Command(a), recovery.RescueCommand(a), cluster.RebalanceCommand(a),
+		security.TLSCommand(a), security.TokenCommand(a), security.CredentialsCommand(a),
+		monitor.StatusCommand(a), monitor.EventsCommand(a), monitor.TopCommand(a), monitor.UICommand(a),
+		monitor.SupportBundleCommand(a, rootCommand), daemons.DoctorCommand(a), daemons.DemoCommand(a), versionCommand(a),
+	)
+	return root
+}
+
+// helpCommand replaces cobra's, so that help for an unknown command is a usage error.
+func helpCommand(root *cobra.Command) *cobra.Command {
+	return &cobra.Command{
+		Use: "help [COMMAND]", Short: "Help about any command",
+		RunE: func(_ *cobra.Command, args []string) error {
+			cmd, rest, err := root.Find(args)
+			if err == nil {
+				err = app.NoSuchCommand(cmd, rest)
+			}
+			if err != nil {
+				return err
+			}
+			return cmd.Help()
+		},
+	}
+}
+
+func versionCommand(a *app.App) *cobra.Command {
+	return &cobra.Command{Use: "version", Short: "Print the version of this binary", Args: cobra.NoArgs, RunE: versionAction(a)}
+}
+
+// addVersionFlag makes --version a synonym of the command. Cobra's own flag would ignore -o.
+func addVersionFlag(a *app.App, root *cobra.Command) {
+	wanted, otherwise := root.Flags().Bool("version", false, "print the version of this binary"), root.RunE
+	root.RunE = func(cmd *cobra.Command, args []string) error {
+		if *wanted {
+			return versionAction(a)(cmd, args)
+		}
+		return otherwise(cmd, args)
+	}
+}
+
+func versionAction(a *app.App) app.RunFunc {
+	return a.Action(func(context.Context, []string) error {
+		v := daemon.ReadVersion(a.Version)
+		return a.PrintLine(v, fmt.Sprintf("gabion %s (%s, %s/%s)", v.Version, v.Go, v.OS, v.Arch))
+	})
+}

@@ -1,0 +1,183 @@
+// Package cluster defines `gabion node`, `disk` and `rebalance`.
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// NodeCommand returns `gabion node`.
+func NodeCommand(a *app.App) *cobra.Command {
+	return app.Group("node", "List, show, cordon, drain and remove the servers of the cluster",
+		nodeListCommand(a), a.WithNodeArg(nodeShowCommand(a)), a.WithNodeArg(nodeReadyCommand(a)), a.WithNodeArg(cordonCommand(a)),
+		a.WithNodeArg(uncordonCommand(a)), a.WithNodeArg(nodeDrainCommand(a)), a.WithNodeArg(nodeRemoveCommand(a)))
+}
+
+func nodeListCommand(a *app.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "list", Aliases: []string{"ls"}, Short: "List nodes by name", Args: cobra.NoArgs,
+		Long: "List nodes by name. SEEN is the age of the last heartbeat, and OUTDATED the number\nof stale replicas.\n\n" + drainColumnsHelp,
+		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			r, err := c.ListNodes(ctx, &metapb.ListNodesRequest{})
+			if err != nil {
+				return err
+			}
+			disks, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
+			if err != nil {
+				return err
+			}
+			views := view.All(viewNode, r.GetNodes())
+			for i := range views {
+				views[i].addDrainState(disks.GetDisks())
+			}
+			return a.Print(views, func(t *app.Table) {
+				t.Row("NAME", "RACK", "STATE", "ROLE", "SEEN", "OUTDATED", "NBD", "SOCKET", "VERSION", "LEAVING", "LEFT")
+				for _, n := range views {
+					leaving, left := n.drainColumns(disks.GetDisks())
+					t.Row(n.Name, n.Rack, app.Choose(n.Up, "up", "down")+app.Choose(n.Cordoned, ",cordoned", ""), n.Role, app.Age(n.SeenAt), strconv.FormatInt(n.Outdated, 10), n.NBDAddress, n.NBDSocket, n.Version, leaving, left)
+				}
+			})
+		}),
+	}
+}
+
+func cordonCommand(a *app.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "cordon NAME", Short: "Keep new data and primaries off a node", Args: nodeArgument,
+		Long: `Keep new data and primaries off a node, for example before maintenance. Its
+replicas stay and keep receiving writes; "gabion node drain" moves them.`,
+		RunE: a.Action(func(ctx context.Context, args []string) error {
+			return setCordon(ctx, a, &metapb.CordonRequest{Node: args[0]})
+		}),
+	}
+}
+
+func uncordonCommand(a *app.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "uncordon NAME", Short: "Allow new data and primaries on a cordoned node", Args: nodeArgument,
+		RunE: a.Action(func(ctx context.Context, args []string) error {
+			return setCordon(ctx, a, &metapb.CordonRequest{Node: args[0], Undo: true})
+		}),
+	}
+}
+
+func setCordon(ctx context.Context, a *app.App, in *metapb.CordonRequest) error {
+	return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
+		n, err := c.Cordon(ctx, in)
+		if err != nil {
+			return err
+		}
+		return a.PrintLine(viewNode(n), "node "+n.GetName()+app.Choose(n.GetCordoned(), " is cordoned", " is no longer cordoned"))
+	})
+}
+
+// readyPoll is the interval between the checks of `gabion node ready --for`.
+const readyPoll = time.Second
+
+func nodeReadyCommand(a *app.App) *cobra.Command {
+	var period time.Duration
+	cmd := &cobra.Command{
+		Use: "ready NAME", Short: "Check that a node is up and its replicas are in sync",
+		Long: `Succeed only if the node's server is up and keeps up with the metadata log, and
+all replicas on its disks are in sync. Only then is it safe to stop the next
+server. Use this in rolling-upgrade scripts and Kubernetes probes.
+
+For some seconds after a restart, a replica that missed writes can still count
+as in sync. --for 15s outlasts that time.`,
+		Example: "  until gabion node ready n1 --for 15s; do sleep 5; done",
+		Args:    nodeArgument,
+		RunE: a.Action(func(ctx context.Context, args []string) error {
+			if period < 0 {
+				return process.Usagef("--for %v: must not be negative", period)
+			}
+			n, err := readyNode(ctx, a, args[0])
+			for end := time.Now().Add(period); err == nil && time.Now().Before(end); {
+				wait.Sleep(ctx, min(readyPoll, time.Until(end)))
+				n, err = readyNode(ctx, a, args[0])
+			}
+			if err != nil {
+				return err
+			}
+			return a.PrintLine(viewNode(n), "node "+n.GetName()+" is ready")
+		}),
+	}
+	cmd.Flags().DurationVar(&period, "for", 0, "succeed only if the node stays ready for this long; --timeout limits each check")
+	return cmd
+}
+
+// readyNode returns a node if it is up and its replicas are in sync.
+func readyNode(ctx context.Context, a *app.App, name string) (n *metapb.Node, err error) {
+	err = a.WithClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
+		switch n, err = app.FindNode(ctx, c, name); {
+		case err != nil:
+			return err
+		case !n.GetUp():
+			return fmt.Errorf("%w: node %q is down", block.ErrUnavailable, name)
+		case n.GetOutdated() > 0:
+			return fmt.Errorf("%w: node %q has %s; %s", block.ErrUnavailable, name, text.Count(n.GetOutdated(), "stale replica"), resyncAdvice(ctx, c, name))
+		}
+		standing, err := standingOf(ctx, c, name)
+		if problem := standing.GetProblem(); problem != "" {
+			return fmt.Errorf("%w: node %q is not ready: %s; see `gabion status`", block.ErrUnavailable, name, problem)
+		}
+		return err
+	})
+	return n, err
+}
+
+// resyncAdvice says whether waiting will bring the outdated replicas of a node in sync.
+func resyncAdvice(ctx context.Context, c metapb.MetadataClient, node string) string {
+	r, _ := c.ListDisks(ctx, &metapb.ListDisksRequest{}) // without an answer the general advice applies
+	for _, d := range r.GetDisks() {
+		if d.GetNode() == node && d.GetState() != metapb.Disk_ONLINE {
+			return fmt.Sprintf("its disk at %s is in state %q, which can keep replicas from resyncing: see `gabion status`", d.GetPath(), diskStates[d.GetState()])
+		}
+	}
+	return "replicas resync automatically while an in-sync replica is reachable: `gabion status` shows progress and obstacles"
+}
+
+func nodeRemoveCommand(a *app.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "remove NAME", Aliases: []string{"rm"}, Short: "Remove a node from the cluster permanently",
+		Long: `Remove a node from the cluster permanently. Its server must be down (no
+heartbeat for ten seconds), and its disks must hold no volume data. Move the
+data with "gabion node drain", which also works while the node is down.
+
+If the node was a Raft voter, another server is promoted. Afterwards, a server
+with a different data directory can reuse the name.`,
+		Args: nodeArgument,
+		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
+			n, err := app.FindNode(ctx, c, args[0])
+			if err != nil {
+				return err
+			}
+			if _, err := c.RemoveNode(ctx, &metapb.RemoveNodeRequest{Name: args[0]}); err != nil {
+				return err
+			}
+			adviseRotation(ctx, a, c)
+			return a.PrintLine(viewNode(n), "node "+args[0]+" is removed")
+		}),
+	}
+}
+
+// adviseRotation follows the removal of a server, if the cluster has a CA.
+func adviseRotation(ctx context.Context, a *app.App, c metapb.MetadataClient) {
+	if s, err := c.GetStatus(ctx, &metapb.GetStatusRequest{}); err == nil && s.GetTlsMode() != metapb.TLSMode_TLS_OFF {
+		a.Notice("the removed machine still holds the CA key. It cannot connect with TLS, but it could pose as a server to clients until you run `gabion tls rotate-ca`")
+	}
+}
+
+var nodeArgument = app.ExactArgs("name one node", "NAME")

@@ -1,0 +1,277 @@
+// Package monitor defines `gabion status`, `events`, `top`, `ui` and `support-bundle`.
+package monitor
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"regexp"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+type statusView struct {
+	ClusterID       string           `json:"cluster_id"`
+	Healthy         bool             `json:"healthy"`
+	Causes          []view.Cause     `json:"causes"` // empty if the leader runs an older release
+	Conditions      []view.Condition `json:"conditions"`
+	Leader          string           `json:"leader"`
+	Term            uint64           `json:"term"`
+	AppliedIndex    uint64           `json:"applied_index"`
+	Voters          []string         `json:"voters"`
+	FeatureLevel    uint32           `json:"feature_level"`
+	ExtentSize      int64            `json:"extent_size"`
+	Endurance       string           `json:"endurance"` // fault tolerance of the metadata service
+	Nodes           int64            `json:"nodes"`
+	WithoutDisks    int64            `json:"nodes_without_disks"`
+	NodesUp         int64            `json:"nodes_up"`
+	Disks           int64            `json:"disks"`
+	DisksOnline     int64            `json:"disks_online"`
+	Volumes         int64            `json:"volumes"`
+	Snapshots       int64            `json:"snapshots"` // not counted in Volumes
+	Attachments     int64            `json:"attachments"`
+	Capacity        int64            `json:"capacity"`
+	Used            int64            `json:"used"`
+	ProvisionedSize int64            `json:"provisioned"`
+	DiskTypes       []diskTypeView   `json:"disk_types"`
+	TLS             string           `json:"tls"` // the mode
+	PlainNBD        bool             `json:"plain_nbd"`
+
+	leaderless bool
+}
+
+// diskTypeView is the space of the working disks of one type.
+type diskTypeView struct {
+	Type     string `json:"type,omitempty"` // absent: unknown
+	Disks    int64  `json:"disks"`
+	Capacity int64  `json:"capacity"`
+	Used     int64  `json:"used"`
+}
+
+func viewDiskType(c *metapb.TypeCapacity) diskTypeView {
+	return diskTypeView{c.GetType(), c.GetDisks(), c.GetCapacity(), c.GetUsed()}
+}
+
+const statusHelp = `Show the cluster's problems by root cause: how many volumes each affects, what
+the cluster is doing about it, the time left, and the next safe step.
+
+The exit code is 0 whenever a server answers. With --check it is 1 unless all
+is well.`
+
+// StatusCommand returns `gabion status`.
+func StatusCommand(a *app.App) *cobra.Command {
+	var all, check bool
+	cmd := &cobra.Command{
+		Use: "status", Short: "Show the cluster's health, problems and remedies", Long: statusHelp, Args: cobra.NoArgs,
+		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			s, err := readStatus(ctx, c)
+			if err != nil {
+				return err
+			}
+			err = a.Print(s, func(t *app.Table) {
+				showProblems(t, s, all, app.DiskNamer(ctx, c))
+				showStatus(t, s)
+			})
+			if err == nil && check && !s.Healthy {
+				return fmt.Errorf("%w: %s", app.ErrUnhealthy, describeProblemCount(s))
+			}
+			return err
+		}),
+	}
+	cmd.Flags().BoolVar(&all, "all", false, "show every cause in full, and list the conditions behind them, one on each line")
+	cmd.Flags().BoolVar(&check, "check", false, "exit with 1 if there is an error or a warning")
+	return cmd
+}
+
+func readStatus(ctx context.Context, c *client.Client) (statusView, error) {
+	r, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
+	if err != nil {
+		return statusView{}, err
+	}
+	s := statusView{
+		ClusterID: r.GetClusterId(), Healthy: len(r.GetConditions())+len(r.GetCauses()) == 0,
+		Causes: view.All(view.CauseOf, r.GetCauses()), Conditions: view.All(view.ConditionOf, r.GetConditions()),
+		Leader: r.GetLeader(), Term: r.GetTerm(), AppliedIndex: r.GetAppliedIndex(), Voters: append([]string{}, r.GetVoters()...),
+		Endurance: r.GetEndurance(), WithoutDisks: r.GetNodesWithoutDisks(),
+		FeatureLevel: r.GetFeatureLevel(), ExtentSize: r.GetExtentSize(),
+		Nodes: r.GetNodes(), NodesUp: r.GetNodesUp(), Disks: r.GetDisks(), DisksOnline: r.GetDisksOnline(),
+		Volumes: r.GetVolumes(), Snapshots: r.GetSnapshots(), Attachments: r.GetAttachments(),
+		Capacity: r.GetCapacity(), Used: r.GetUsed(), ProvisionedSize: r.GetProvisioned(),
+		DiskTypes: view.All(viewDiskType, r.GetDiskTypes()), TLS: r.GetTlsMode().Text(), PlainNBD: r.GetPlainNbd(),
+		leaderless: apiclient.Leaderless(r),
+	}
+	return s, nil
+}
+
+func showStatus(t *app.Table, s statusView) {
+	t.Line("")
+	t.Row("cluster", s.ClusterID)
+	t.Row("leader", fmt.Sprintf("%s (term %d, applied %d)", cmp.Or(s.Leader, "none"), s.Term, s.AppliedIndex))
+	t.Row("voters", strings.Join(s.Voters, ", "))
+	if tolerance, advice, _ := strings.Cut(s.Endurance, ": "); advice != "" {
+		t.Row("metadata", tolerance+":")
+		t.Row(" ", advice)
+	} else if tolerance != "" {
+		t.Row("metadata", tolerance)
+	}
+	t.Row("tls", s.TLS+app.Choose(s.PlainNBD, ", but NBD clients may be plain", ""))
+	showHardware(t, s)
+	t.Row("volumes", fmt.Sprintf("%d (%d attached), %s provisioned counting all replicas", s.Volumes, s.Attachments, block.FormatSize(s.ProvisionedSize)))
+	if s.Snapshots > 0 {
+		t.Row("snapshots", strconv.FormatInt(s.Snapshots, 10))
+	}
+}
+
+func showHardware(t *app.Table, s statusView) {
+	if s.leaderless {
+		t.Row("nodes", fmt.Sprintf("%d, state unknown", s.Nodes))
+		t.Row("disks", fmt.Sprintf("%d, state unknown", s.Disks))
+		t.Row("space", "unknown")
+		return
+	}
+	nodes := fmt.Sprintf("%d of %d up", s.NodesUp, s.Nodes)
+	if s.WithoutDisks > 0 {
+		nodes += fmt.Sprintf(", %d without disks", s.WithoutDisks)
+	}
+	t.Row("nodes", nodes)
+	t.Row("disks", fmt.Sprintf("%d of %d online", s.DisksOnline, s.Disks))
+	t.Row("space", fmt.Sprintf("%s free of %s", block.FormatSize(s.Capacity-s.Used), block.FormatSize(s.Capacity)))
+	if len(s.DiskTypes) > 1 {
+		for _, c := range s.DiskTypes {
+			t.Row("  "+cmp.Or(c.Type, "no type"), fmt.Sprintf("%s free of %s on %s", block.FormatSize(c.Capacity-c.Used), block.FormatSize(c.Capacity), text.Count(c.Disks, "disk")))
+		}
+	}
+}
+
+// describeObject formats the subject of a condition, such as "volume NAME" or "disk ID".
+func describeObject(o view.Object, diskName func(string) string) string {
+	kind, name, named := o.Split()
+	if !named {
+		return kind
+	}
+	if _, err := block.ParseUUID(name); kind == "disk" && err == nil {
+		return "disk " + diskName(name)
+	}
+	return kind + " " + text.Quote(name)
+}
+
+const (
+	statusWidth = 100 // columns
+	// Without --all, this many causes are shown in full, and so many more by their problem alone.
+	causesInFull, causesInBrief = 3, 7
+)
+
+// describeProblemCount counts the causes, or the conditions of a leader that reports no causes.
+func describeProblemCount(s statusView) string {
+	n := int64(cmp.Or(len(s.Causes), len(s.Conditions)))
+	return text.Count(n, "problem") + app.Choose(n == 1, " needs", " need") + " attention"
+}
+
+func showProblems(t *app.Table, s statusView, all bool, diskName func(string) string) {
+	if s.Healthy {
+		t.Line("All is well.")
+		return
+	}
+	t.Line(describeProblemCount(s) + ":")
+	for i, c := range s.Causes {
+		if !all && i == causesInFull+causesInBrief {
+			break
+		}
+		ShowCause(t, c, all || i < causesInFull, diskName)
+	}
+	switch {
+	case len(s.Causes) == 0:
+		ShowConditionLines(t, s.Conditions, diskName)
+		t.Line("The leader runs an older release, which does not group problems by cause.")
+	case all:
+		t.Line("\nConditions:")
+		ShowConditionLines(t, s.Conditions, diskName)
+	case len(s.Causes) > causesInFull:
+		t.Line(fmt.Sprintf("`gabion status --all` shows all %d in full.", len(s.Causes)))
+	}
+}
+
+// ShowConditionLines does not wrap, so that grep finds whole conditions.
+func ShowConditionLines(t *app.Table, list []view.Condition, diskName func(string) string) {
+	for _, c := range list {
+		t.Line(app.Printable(fmt.Sprintf("  %s: %s: %s %s", strings.ToUpper(c.Severity), describeObject(c.Object, diskName), app.WithPeriod(c.Problem), app.WithPeriod(c.Remedy))))
+	}
+}
+
+// ShowCause writes a cause, in full or as its problem alone.
+func ShowCause(t *app.Table, c view.Cause, full bool, diskName func(string) string) {
+	heading, subject := app.WithPeriod(c.Problem), describeObject(c.Object, diskName)
+	if !strings.HasPrefix(strings.ToLower(heading), strings.ToLower(subject)+" ") { // a disk's name is long
+		heading = subject + ": " + heading
+	}
+	heading = strings.ToUpper(c.Severity) + ": " + heading
+	if !full {
+		heading, _, _ = strings.Cut(heading, " For example, ")
+	}
+	t.Line(wrap("  ", "    ", heading))
+	if !full {
+		return
+	}
+	activity := c.Activity
+	if c.SecondsLeft != nil {
+		activity += fmt.Sprintf(" About %s left.", formatEstimate(time.Duration(*c.SecondsLeft)*time.Second))
+	}
+	for _, part := range [][2]string{{"Affects:", describeAffected(c)}, {"Doing:", activity}, {"Next:", app.WithPeriod(c.NextStep)}} {
+		if part[1] != "" {
+			label := fmt.Sprintf("    %-9s", part[0])
+			t.Line(wrap(label, strings.Repeat(" ", len(label)), part[1]))
+		}
+	}
+}
+
+// describeAffected names a cause's volumes, unless it is about a single one that still serves.
+func describeAffected(c view.Cause) string {
+	if kind, _, _ := c.Object.Split(); c.Volumes == 0 || kind == "volume" && c.BlockedVolumes == 0 {
+		return ""
+	}
+	names := view.All(text.Quote, c.Examples)
+	if c.Volumes > int64(len(names)) {
+		names = append(names, "...")
+	}
+	blocked := app.Choose(c.BlockedVolumes == 0, "none", fmt.Sprint(c.BlockedVolumes))
+	return fmt.Sprintf("%s, %s blocked: %s", text.Count(c.Volumes, "volume"), blocked, strings.Join(names, ", "))
+}
+
+// formatEstimate formats an estimate in a single unit.
+func formatEstimate(d time.Duration) string {
+	switch {
+	case d < 2*time.Minute:
+		return text.Count(int64(d/time.Second), "second")
+	case d < 2*time.Hour:
+		return text.Count(int64(d.Round(time.Minute)/time.Minute), "minute")
+	}
+	return text.Count(int64(d.Round(time.Hour)/time.Hour), "hour")
+}
+
+// unbreakable matches a word. A command in backquotes is part of one, so that it can be copied.
+var unbreakable = regexp.MustCompile("(?:`[^`]*`|\\S)+")
+
+// wrap fills lines of statusWidth. The first begins with prefix, and the others with indent.
+func wrap(prefix, indent, text string) string {
+	var lines []string
+	line, gap := prefix, ""
+	for _, word := range unbreakable.FindAllString(app.Printable(text), -1) {
+		if gap != "" && utf8.RuneCountInString(line+gap+word) > statusWidth {
+			lines, line, gap = append(lines, line), indent, ""
+		}
+		line, gap = line+gap+word, " "
+	}
+	return strings.Join(append(lines, line), "\n")
+}

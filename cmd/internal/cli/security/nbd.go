@@ -1,0 +1,150 @@
+package security
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/filelock"
+	"github.com/gabion-storage/gabion/internal/security/credentials"
+	"github.com/gabion-storage/gabion/internal/security/pki"
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// noNBDCredentials is the value of --nbd-credentials for a client that has its own, or needs none.
+const noNBDCredentials = "none"
+
+// NBDAccess decides whether a consumer's NBD client uses TLS, and provides its credentials. They
+// have the role node, so the client gets none of the rights of the user who runs the command.
+func NBDAccess(ctx context.Context, a *app.App, c metapb.MetadataClient, consumer, dir string) (apiclient.NBDAccess, error) {
+	own, err := a.Identity.Current()
+	secure := own != nil && !a.Identity.PlainNBD()
+	switch {
+	case err != nil, dir == noNBDCredentials, dir == "" && !secure:
+		return apiclient.NBDAccess{TLS: secure}, err
+	case own == nil:
+		return apiclient.NBDAccess{}, fmt.Errorf("%w: --nbd-credentials needs a connection with TLS: see `gabion tls status` and --credentials", block.ErrPrecondition)
+	}
+	d := nbdDir{id: &metapb.Identity{Role: metapb.Identity_NODE, Name: consumer}, own: own, chosen: dir != ""}
+	if d.chosen {
+		d.path, err = filepath.Abs(dir)
+	} else if dir, err = nbdRoot(ctx, c); err == nil {
+		d.path = filepath.Join(dir, "node-"+url.PathEscape(consumer))
+	}
+	if err == nil {
+		err = renewOrIssue(ctx, a, c, d)
+	}
+	// The default directory may be unavailable, as in a container with a read-only file system.
+	if err != nil && !d.chosen && ctx.Err() == nil && !errors.Is(err, block.ErrPermission) {
+		a.Notice(fmt.Sprintf("the nbds URIs name no credentials (%v): choose a directory with --nbd-credentials; the UNIX socket needs none", err))
+		return apiclient.NBDAccess{TLS: true}, nil
+	}
+	return apiclient.NBDAccess{TLS: true, Dir: d.path}, err
+}
+
+// nbdRoot returns the parent of the directories that attach creates for this cluster.
+func nbdRoot(ctx context.Context, c metapb.MetadataClient) (string, error) {
+	status, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
+	if err != nil {
+		return "", err
+	}
+	cluster, err := block.ParseUUID(status.GetClusterId())
+	if err != nil {
+		return "", err
+	}
+	dir, err := credentials.UserDir()
+	return filepath.Join(dir, "nbd", fmt.Sprintf("%.8s", cluster)), err
+}
+
+// nbdDir is a directory for a consumer's credentials.
+type nbdDir struct {
+	path   string
+	chosen bool // by the user, so it may hold something else
+	id     *metapb.Identity
+	own    *pki.Credentials // of this command
+}
+
+// renewOrIssue renews the credentials in a directory, or creates them if it has no valid ones.
+func renewOrIssue(ctx context.Context, a *app.App, c metapb.MetadataClient, d nbdDir) error {
+	lock, err := lockDir(ctx, d.path)
+	if err != nil {
+		return err
+	}
+	defer lock.Close()
+	if hasLayoutFile(d.path, pki.CertManagerLayout) && !hasLayoutFile(d.path, pki.NBDLayout) {
+		return fmt.Errorf("%w: NBD clients cannot read %s: they need %s, %s and %s", block.ErrInvalid, d.path, pki.NBDLayout.Chain, pki.NBDLayout.Key, pki.NBDLayout.CAs)
+	}
+	if old, err := pki.Load(d.path); err == nil && d.chosen && old.Identity.GetRole() == metapb.Identity_NODE && !old.Identity.Equal(d.id) {
+		return fmt.Errorf("%w: %s holds the credentials of %s, which cannot open an attachment of %s: choose another directory",
+			block.ErrExists, d.path, old.Identity.Text(), d.id.Text())
+	}
+	if hasLayoutFile(d.path, pki.NBDLayout) {
+		_, err := renewAt(ctx, a, d.path)
+		switch {
+		case app.IsUnstored(err):
+			a.Notice(err.Error())
+			return nil
+		case !errors.Is(err, block.ErrPermission) && !errors.Is(err, block.ErrInvalid), !d.replaceable():
+			return err
+		}
+	}
+	return issueInto(ctx, a, c, d)
+}
+
+// issueInto does not readmit a revoked consumer, which takes an explicit command.
+func issueInto(ctx context.Context, a *app.App, c metapb.MetadataClient, d nbdDir) error {
+	r, err := c.GetTLS(ctx, &metapb.GetTLSRequest{})
+	if err != nil {
+		return err
+	}
+	if slices.ContainsFunc(r.GetSecurity().GetRevoked(), d.id.Equal) {
+		return fmt.Errorf("%w: %s is revoked: to admit it again, run `gabion credentials revoke %[2]s --undo`", block.ErrPermission, d.id.Text())
+	}
+	if hasLayoutFile(d.path, pki.NBDLayout) {
+		a.Notice("replacing the credentials in " + d.path + ", which are no longer valid")
+	}
+	if err := unix.Access(d.path, unix.W_OK); err != nil { // before the cluster registers a key
+		return fmt.Errorf("%w: %s: %w", block.ErrReadOnly, d.path, err)
+	}
+	return credentials.At(d.path).Issue(ctx, c, d.id, 0)
+}
+
+// replaceable reports whether the directory is known to belong to this consumer and cluster.
+func (d nbdDir) replaceable() bool {
+	old, err := pki.Load(d.path)
+	return !d.chosen || err == nil && credentials.Renewable(old) && old.Identity.Equal(d.id) && slices.ContainsFunc(d.own.CAs, old.CAs[0].Equal)
+}
+
+// hasLayoutFile reports whether a directory has any file of a layout.
+func hasLayoutFile(dir string, l pki.Layout) bool {
+	return slices.ContainsFunc([]string{l.Chain, l.Key, l.CAs}, func(name string) bool {
+		_, err := os.Lstat(filepath.Join(dir, name))
+		return err == nil
+	})
+}
+
+// lockDir creates and locks a directory, so that concurrent commands do not mix the files of two
+// keys. It proceeds without the lock on a file system that has none.
+func lockDir(ctx context.Context, path string) (*os.File, error) {
+	if err := os.MkdirAll(path, 0o700); err != nil {
+		return nil, err
+	}
+	dir, err := os.Open(path)
+	for err == nil && errors.Is(filelock.Try(dir), filelock.ErrHeld) {
+		if !wait.Sleep(ctx, 20*time.Millisecond) {
+			return nil, errors.Join(fmt.Errorf("another process has locked %s: %w", path, ctx.Err()), dir.Close())
+		}
+	}
+	return dir, err
+}

@@ -1,0 +1,142 @@
+package volume
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/cmd/internal/progress"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func snapshotRevertCommand(a *app.App) *cobra.Command {
+	var yes string
+	cmd := &cobra.Command{
+		Use: "revert VOLUME SNAPSHOT", Short: "Give a detached volume the content of one of its snapshots",
+		Long: `Give a detached volume the content of one of its snapshots. All writes since the
+snapshot are discarded; take another snapshot first to keep them. The volume keeps
+its name, id, policy and size, and all of its snapshots remain.
+
+The revert continues if the command is interrupted. While it runs, repeating the
+command waits for it.`,
+		Example:           "  gabion detach db\n  gabion snapshot revert db before-upgrade",
+		ValidArgsFunction: a.CompleteVolume,
+		Args:              app.ExactArgs("name the volume and the snapshot", "VOLUME SNAPSHOT"),
+	}
+	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
+		found, err := findVolumes(ctx, a, args)
+		if err != nil {
+			return err
+		}
+		volume, snapshot := found[0], found[1]
+		in := &metapb.RevertVolumeRequest{VolumeId: volume.GetId(), SnapshotId: snapshot.GetId(), Version: volume.GetVersion()}
+		if r := volume.GetRevert(); r.GetPending() && r.GetSnapshotId() == snapshot.GetId() {
+			in.Version = r.GetFromVersion()
+		} else if err := confirmRevert(a, cmd.InOrStdin(), volume, snapshot, yes); err != nil {
+			return err
+		}
+		return a.WithClientFor(ctx, a.WaitLimit(cmd), func(ctx context.Context, c *client.Client) error {
+			v, err := revertWithRetries(ctx, a, c, in, volume.GetRevert())
+			if err != nil {
+				return err
+			}
+			return a.PrintVolume(v, app.Label(v)+" was reverted to snapshot "+text.Quote(snapshot.GetName()))
+		})
+	})
+	cmd.Flags().StringVar(&yes, "yes", "", "confirm with the volume's `NAME` instead of prompting (for scripts)")
+	return cmd
+}
+
+// confirmRevert requires the volume's name, from --yes or from a prompt.
+func confirmRevert(a *app.App, in io.Reader, volume, snapshot *metapb.Volume, yes string) error {
+	if !snapshot.GetSnapshot() || snapshot.GetSource().GetVolumeId() != volume.GetId() {
+		return fmt.Errorf("%w: %s is not a snapshot of %s: name the volume first, and then one of its snapshots",
+			block.ErrInvalid, text.Quote(snapshot.GetName()), text.Quote(volume.GetName()))
+	}
+	warning := fmt.Sprintf("All writes to %s since snapshot %s of %s will be lost permanently. ",
+		app.Label(volume), text.Quote(snapshot.GetName()), app.LocalTime(view.Time(snapshot.GetSource().GetTakenAt())))
+	return a.ConfirmName(in, yes, "volume", volume.GetName(), warning)
+}
+
+const (
+	revertCallLimit = 3 * time.Second // for each call, so that the command can show progress
+	revertAttempts  = 5               // while background work keeps changing the volume's version
+)
+
+// revertWithRetries follows changes of the volume's version, such as those of a move, for as long
+// as its latest revert is still the given one. That proves that no earlier attempt took effect.
+func revertWithRetries(ctx context.Context, a *app.App, c *client.Client, in *metapb.RevertVolumeRequest, latest *metapb.Revert) (*metapb.Volume, error) {
+	for attempt := 1; ; attempt++ {
+		v, err := awaitRevert(ctx, a, c, in)
+		if !errors.Is(err, block.ErrStale) {
+			return v, err
+		}
+		now := volumeState(ctx, c, in.GetVolumeId()).GetVolume()
+		if now == nil || now.GetRevert().GetFromVersion() != latest.GetFromVersion() || attempt == revertAttempts {
+			return nil, fmt.Errorf("%w; check the volume before you repeat the command", err)
+		}
+		in.Version = now.GetVersion()
+	}
+}
+
+// volumeState returns a volume's state, or nil if that is not available promptly.
+func volumeState(ctx context.Context, c *client.Client, id string) *metapb.GetVolumeResponse {
+	ctx, cancel := context.WithTimeout(ctx, apiclient.ContactTimeout)
+	defer cancel()
+	state, err := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id}})
+	if err != nil {
+		return nil
+	}
+	return state
+}
+
+// awaitRevert repeats the request until the volume is usable. It gives up after --timeout if the
+// cluster has not accepted it by then.
+func awaitRevert(ctx context.Context, a *app.App, c *client.Client, in *metapb.RevertVolumeRequest) (*metapb.Volume, error) {
+	bar, began, accepted := progress.New(a.Err), time.Now(), false
+	defer bar.Clear()
+	for {
+		call, cancel := context.WithTimeout(ctx, revertCallLimit)
+		v, err := c.RevertVolume(call, in)
+		cancel()
+		if err == nil || ctx.Err() == nil && !apiclient.Transient(err) {
+			return v, err
+		}
+		state := volumeState(ctx, c, in.GetVolumeId())
+		accepted = accepted || state.GetVolume().GetRevert().GetFromVersion() == in.GetVersion()
+		switch {
+		case ctx.Err() != nil && accepted:
+			return nil, fmt.Errorf("%s: the revert continues in the background; `gabion volume show` tells when it has finished",
+				progress.StopReason(ctx))
+		case ctx.Err() != nil, !accepted && a.Timeout > 0 && time.Since(began) > a.Timeout:
+			return nil, fmt.Errorf("%w; `gabion volume show` tells whether the revert has begun", err)
+		case accepted:
+			showRevert(&bar, state, time.Since(began))
+		}
+		wait.Sleep(ctx, progress.PollInterval)
+	}
+}
+
+// showRevert shows which of its two steps a revert has reached. Disks do not report how much of a
+// clone is done.
+func showRevert(bar *progress.Display, state *metapb.GetVolumeResponse, elapsed time.Duration) {
+	step, what := int64(0), "opening the snapshot"
+	if state.GetBornExtents() > 0 {
+		step, what = 1, "cloning the snapshot"
+	}
+	if conditions := state.GetConditions(); len(conditions) > 0 && bar.Reason == "" {
+		bar.Explain(conditions[0].GetProblem())
+	}
+	bar.Update(fmt.Sprintf("%s  %s, %s", progress.Bar(step, 2), what, elapsed.Round(time.Second)), fmt.Sprintf("step %d of 2: %s", step+1, what))
+}

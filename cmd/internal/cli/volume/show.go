@@ -1,0 +1,306 @@
+package volume
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/cmd/internal/progress"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func showCommand(a *app.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "show NAME", Short: "Show one volume, by name or id",
+		RunE: a.VolumeAction(func(ctx context.Context, c *client.Client, r *metapb.GetVolumeResponse) error {
+			d := view.DetailsOf(r)
+			return a.Print(d, func(t *app.Table) { showVolume(t, r.GetVolume(), d, app.DiskNamer(ctx, c)) })
+		}),
+	}
+}
+
+func showVolume(t *app.Table, v *metapb.Volume, d view.Details, diskName func(string) string) {
+	size := fmt.Sprintf("%s (%d bytes)", block.FormatSize(d.Size), d.Size)
+	if d.Encrypted {
+		size += " plus a LUKS2 header of " + block.FormatSize(metapb.EncryptionHeaderSize)
+	}
+	if d.WantedSize > 0 {
+		size += ", growing to " + block.FormatSize(d.WantedSize)
+	}
+	primary := "none yet: it has never been opened"
+	if p := d.Primary; p != nil {
+		primary = fmt.Sprintf("%s, generation %d", p.Node, p.Generation)
+		if p.Pinned {
+			primary += ", pinned"
+		}
+		if !p.Opened {
+			primary += ", not open yet"
+		}
+	}
+	t.Row("name", text.Quote(d.Name))
+	t.Row("id", d.ID)
+	if d.Claim != nil {
+		t.Row("claim", describeClaim(d.Claim))
+	}
+	if s := d.Source; s != nil {
+		t.Row(app.Choose(d.Snapshot, "snapshot of", "clone of"), text.Quote(s.VolumeName)+", "+describeSourceTime(s))
+	}
+	if d.Load != nil {
+		t.Row("loaded from", d.Load.From+", "+d.Load.State)
+	}
+	if d.RevertingTo != "" {
+		t.Row("reverting to", "snapshot "+text.Quote(d.RevertingTo))
+	}
+	t.Row("size", size)
+	t.Row("policy", describePolicy(v.GetPolicy()))
+	if d.WantedPolicy != nil {
+		t.Row("changing to", describeChanges(v.GetPolicy(), v.Wanted()))
+	}
+	if d.Rack != "" {
+		t.Row("rack", d.Rack)
+	}
+	if d.Format != "" {
+		t.Row("formatting", d.Format)
+	}
+	t.Row("attached to", describeAttachments(d.Attachments))
+	t.Row("primary", primary)
+	t.Row("allocated", text.Count(d.BornExtents, "extent"))
+	if d.Used > 0 {
+		t.Row("space", describeUsage(d.Used, d.Exclusive))
+	}
+	t.Row("version", fmt.Sprintf("%d, cache epoch %d", d.Version, d.CacheEpoch))
+	for _, m := range d.Members {
+		t.Row("replica", diskName(m.DiskID)+": "+describeReplica(m))
+	}
+	if d.Move != nil {
+		t.Row("move", describeReplicaMove(d.Move, diskName))
+	}
+	showIntegrity(t, d.Integrity)
+	showSchedules(t, d.Schedules)
+	for _, c := range d.Conditions {
+		t.Row(c.Severity, app.Printable(c.Problem+" "+c.Remedy))
+	}
+}
+
+func describeAttachments(list []view.Attachment) string {
+	var attached []string
+	for _, t := range list {
+		line := t.Node
+		if t.ReadOnly {
+			line += " (read-only)"
+		}
+		if t.Shared {
+			line += " (shared)"
+		}
+		if t.Detaching {
+			line += " (being detached)"
+		}
+		attached = append(attached, line)
+	}
+	return strings.Join(attached, ", ")
+}
+
+func describeReplica(m view.Member) string {
+	s := app.Choose(m.InSync(), "in sync", "marked out")
+	if m.Away {
+		s += ", unreachable"
+	}
+	if m.Rack != "" {
+		s += ", rack " + m.Rack
+	}
+	if m.Used > 0 {
+		s += ", " + describeUsage(m.Used, m.Exclusive)
+	}
+	if m.Leaving {
+		s += ", " + text.Count(m.Runs, "extent group") + " left to move"
+	}
+	return s
+}
+
+func describeReplicaMove(m *view.Move, diskName func(string) string) string {
+	var s string
+	switch {
+	case m.FromDisk == "":
+		s = "add a replica on " + diskName(m.ToDisk)
+	case m.ToDisk == "":
+		s = "drop the replica on " + diskName(m.FromDisk)
+	default:
+		s = "from " + diskName(m.FromDisk) + " to " + diskName(m.ToDisk)
+	}
+	return fmt.Sprintf("%s: %s, %s left", m.Reason+app.Choose(m.Urgent, " (urgent)", ""), s, text.Count(m.Runs, "extent group"))
+}
+
+// describeTransition shows a parameter as "1->3" while its wanted value is not in effect.
+func describeTransition[T comparable](effective, wanted T) string {
+	if effective == wanted {
+		return fmt.Sprint(effective)
+	}
+	return fmt.Sprintf("%v->%v", effective, wanted)
+}
+
+// measuredSize formats a size that may not have been measured.
+func measuredSize(bytes *int64) string {
+	if bytes == nil {
+		return "-"
+	}
+	return block.FormatSize(*bytes)
+}
+
+func describeUsage(used int64, exclusive *int64) string {
+	text := block.FormatSize(used) + " used"
+	if exclusive != nil {
+		text += ", " + block.FormatSize(*exclusive) + " exclusive"
+	}
+	return text
+}
+
+// describeSourceTime describes the point in time that the snapshot or clone captures.
+func describeSourceTime(m *view.Source) string {
+	if m.Pending {
+		return "being created"
+	}
+	return "as of " + m.TakenAt.Local().Format(time.DateTime)
+}
+
+func showSchedules(t *app.Table, v *view.Schedules) {
+	if v == nil {
+		return
+	}
+	if v.Snapshot != nil {
+		t.Row("snapshots", describeSchedule(v.Snapshot))
+	}
+	if v.Backup != nil {
+		t.Row("backups", describeSchedule(v.Backup))
+	}
+	if v.MadeBy != "" {
+		t.Row("made by", "the "+v.MadeBy+" schedule of its source, which also deletes it")
+	}
+	if !v.ExpiresAt.IsZero() {
+		t.Row("expires", v.ExpiresAt.Local().Format(time.DateTime)+", because its source was deleted")
+	}
+}
+
+// describeSchedule leaves out failures, which the volume's conditions report.
+func describeSchedule(v *view.Schedule) string {
+	parts := []string{"none yet"}
+	if v.Last != nil {
+		parts[0] = fmt.Sprintf("last %s, as of %s", cmp.Or(v.Last.BackupID, v.Last.Name), v.Last.StartedAt.Local().Format(time.DateTime))
+	}
+	if v.Running != nil {
+		parts = append(parts, v.Running.Name+" is in progress")
+	} else if !v.DueAt.IsZero() {
+		parts = append(parts, "next due "+v.DueAt.Local().Format(time.DateTime))
+	}
+	return strings.Join(parts, "; ")
+}
+
+func showIntegrity(t *app.Table, v view.Integrity) {
+	switch v.Checksums {
+	case view.ChecksumsAdding:
+		t.Row("checksums", "being added: a complete scrub covers the older data")
+	case view.ChecksumsPending:
+		t.Row("checksums", "off until all servers are upgraded")
+	default:
+		t.Row("checksums", v.Checksums)
+	}
+	if s := v.Scrub; s != nil {
+		t.Row("scrub", fmt.Sprintf("%d%% done, since %s: %s", progress.Percent(s.Done, s.Total), app.LocalTime(s.StartedAt), describeFindings(s)))
+	}
+	if s := v.LastScrub; s != nil {
+		t.Row("last scrub", app.LocalTime(s.FinishedAt)+app.Choose(s.Partial, " (partial)", "")+": "+describeFindings(s))
+		showDamage(t, s)
+	} else if v.Checksums == view.ChecksumsOn {
+		t.Row("last scrub", "none yet")
+	}
+}
+
+func describeFindings(s *view.Scrub) string {
+	checked := block.FormatSize(s.Checked) + " checked, "
+	if s.Repaired+s.Lost+s.Conflicts == 0 {
+		return checked + "no damage found"
+	}
+	return checked + fmt.Sprintf("%s repaired, %d lost, %d conflicting", text.Count(s.Repaired, "block"), s.Lost, s.Conflicts)
+}
+
+// showDamage prints exact byte offsets, for use with dd and the file system's tools.
+func showDamage(t *app.Table, s *view.Scrub) {
+	unlisted := s.Lost + s.Conflicts
+	for _, r := range s.Damaged {
+		t.Row("damaged", fmt.Sprintf("%d bytes at offset %d", r.Length, r.Offset))
+		unlisted -= r.Length / block.ChecksumBlock
+	}
+	if unlisted > 0 {
+		t.Row("damaged", text.Count(unlisted, "more block"))
+	}
+}
+
+// rangeView is an allocated range of a volume whose replicas are on the same nodes.
+type rangeView struct {
+	Offset   int64    `json:"offset"`
+	Length   int64    `json:"length"`
+	Readable bool     `json:"readable"` // an in-sync replica is reachable
+	Nodes    []string `json:"nodes"`
+}
+
+func mapCommand(a *app.App) *cobra.Command {
+	return &cobra.Command{
+		Use:   "map NAME",
+		Short: "List a volume's allocated ranges, their nodes, and which can be read",
+		Long: `List a volume's allocated ranges in bytes, and the nodes that hold their replicas.
+A range is readable while one of its in-sync replicas is reachable; a dead server
+counts as reachable for up to 10 seconds. Ranges that are not listed read as zeros.`,
+		RunE: a.VolumeAction(func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
+			m, err := c.ReadMap(ctx, &metapb.ReadMapRequest{VolumeId: found.GetVolume().GetId()})
+			if err != nil {
+				return err
+			}
+			status, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
+			if err != nil {
+				return err
+			}
+			ranges := viewRanges(m, view.DetailsOf(found).Members, block.Geometry{ExtentSize: status.GetExtentSize()})
+			return a.Print(ranges, func(t *app.Table) {
+				t.Row("OFFSET", "LENGTH", "READABLE", "NODES")
+				for _, r := range ranges {
+					t.Row(strconv.FormatInt(r.Offset, 10), strconv.FormatInt(r.Length, 10),
+						app.Choose(r.Readable, "yes", "no"), strings.Join(r.Nodes, ","))
+				}
+			})
+		}),
+	}
+}
+
+// viewRanges merges adjacent extent groups that have the same nodes and state.
+func viewRanges(m *metapb.VolumeMap, members []view.Member, g block.Geometry) []rangeView {
+	ranges := []rangeView{}
+	for _, run := range m.GetRuns() {
+		off := int64(run.GetIndex()) * g.RunSize()
+		r := rangeView{Offset: off, Length: min(g.RunSize(), m.GetVolume().GetSize()-off)}
+		for _, member := range members {
+			if slices.Contains(run.GetDisks(), member.DiskID) {
+				r.Nodes = append(r.Nodes, member.Node)
+				r.Readable = r.Readable || member.InSync() && !member.Away
+			}
+		}
+		slices.Sort(r.Nodes)
+		if n := len(ranges); n > 0 {
+			if last := &ranges[n-1]; last.Offset+last.Length == off && last.Readable == r.Readable && slices.Equal(last.Nodes, r.Nodes) {
+				last.Length += r.Length
+				continue
+			}
+		}
+		ranges = append(ranges, r)
+	}
+	return ranges
+}

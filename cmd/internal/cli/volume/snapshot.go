@@ -1,0 +1,238 @@
+package volume
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/cmd/internal/progress"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// SnapshotCommand returns `gabion snapshot`.
+func SnapshotCommand(a *app.App) *cobra.Command {
+	return app.Group("snapshot", "Create, list, compare, revert to and delete snapshots of volumes",
+		snapshotCreateCommand(a), snapshotListCommand(a), snapshotDiffCommand(a), snapshotRevertCommand(a), snapshotDeleteCommand(a))
+}
+
+func snapshotCreateCommand(a *app.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "create VOLUME SNAPSHOT", Short: "Take a snapshot of a volume, even while it is in use",
+		Long: `Take a snapshot of a volume, even while it is in use. The snapshot is
+crash-consistent and contains every acknowledged write. It uses additional space
+only as the volume is overwritten. Repeating the command succeeds and changes
+nothing.
+
+To restore a snapshot: gabion volume create NAME --from SNAPSHOT`,
+		Example:           "  gabion snapshot create db before-upgrade",
+		ValidArgsFunction: a.CompleteVolume,
+		Args:              app.ExactArgs("name the volume and the snapshot", "VOLUME SNAPSHOT"),
+		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
+			source, err := resolveSource(ctx, a, c, args[0])
+			if err != nil {
+				return err
+			}
+			v, err := c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: source, Volume: &metapb.CreateVolumeRequest{Name: args[1]}, Snapshot: true})
+			if err != nil {
+				return err
+			}
+			return a.PrintVolume(v, app.Label(v)+" is ready")
+		}),
+	}
+}
+
+func snapshotListCommand(a *app.App) *cobra.Command {
+	var volume string
+	cmd := &cobra.Command{
+		Use: "list", Aliases: []string{"ls"}, Short: "List snapshots by name", Args: cobra.NoArgs,
+		Long: "List snapshots by name.\n\n" + usageHelp,
+		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			in := &metapb.ListVolumesRequest{Snapshots: true}
+			if volume != "" {
+				found, err := a.FindVolume(ctx, c, volume)
+				if err != nil {
+					return err
+				}
+				in.SourceId = found.GetVolume().GetId()
+			}
+			snapshots, err := apiclient.ListVolumes(ctx, c, in)
+			if err != nil {
+				return err
+			}
+			// An older server ignores the snapshot filter and lists its volumes.
+			snapshots = slices.DeleteFunc(snapshots, func(v *metapb.Volume) bool { return !v.GetSnapshot() })
+			views := view.All(view.VolumeOf, snapshots)
+			return a.Print(views, func(t *app.Table) {
+				t.Row("NAME", "VOLUME", "SIZE", "USED", "AGE", "ID", "EXCLUSIVE")
+				for _, v := range views {
+					taken := app.Age(v.Source.TakenAt)
+					if v.Source.Pending {
+						taken = "pending"
+					}
+					t.Row(text.Quote(v.Name), text.Quote(v.Source.VolumeName), block.FormatSize(v.Size), block.FormatSize(v.Used), taken, v.ID, measuredSize(v.Exclusive))
+				}
+			})
+		}),
+	}
+	cmd.Flags().StringVar(&volume, "volume", "", "list only the snapshots of this `VOLUME` (name or id)")
+	return cmd
+}
+
+func snapshotDeleteCommand(a *app.App) *cobra.Command {
+	cmd := a.WithVolumeArg(deleteCommand(a, true))
+	cmd.ValidArgsFunction = func(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
+		return a.CompleteVolumes(cmd, args, &metapb.ListVolumesRequest{Snapshots: true})
+	}
+	return cmd
+}
+
+func snapshotDiffCommand(a *app.App) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "diff [BASE] SNAPSHOT", Short: "List the byte ranges in which two snapshots may differ",
+		Long: `List the byte ranges in which SNAPSHOT may differ from BASE, without reading their
+data. Every byte outside the ranges is equal in both. Without BASE, list the
+ranges of SNAPSHOT that may hold data.
+
+A range is "data" if it was written, "zero" if SNAPSHOT has only zeros there, and
+"assumed" if it could not be compared, for example because a server is down.
+With -o json, each range is one object on its own line. The list is complete only
+if the command succeeds.`,
+		Example: "  gabion snapshot diff monday tuesday",
+		ValidArgsFunction: func(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
+			return a.CompleteVolumes(cmd, args[min(len(args), 1):], &metapb.ListVolumesRequest{Snapshots: true})
+		},
+		Args: func(cmd *cobra.Command, args []string) error {
+			if len(args) != 1 && len(args) != 2 {
+				return fmt.Errorf("name one or two snapshots: %s [BASE] SNAPSHOT", cmd.CommandPath())
+			}
+			return nil
+		},
+	}
+	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
+		volumes, err := findVolumes(ctx, a, args)
+		if err != nil {
+			return err
+		}
+		var base string
+		if len(volumes) == 2 {
+			base = volumes[0].GetId()
+		}
+		return a.WithClientFor(ctx, a.WaitLimit(cmd), func(ctx context.Context, c *client.Client) error {
+			return printChanges(ctx, a, pageLimiter{c, a.Timeout}, base, volumes[len(volumes)-1].GetId())
+		})
+	})
+	return cmd
+}
+
+// findVolumes looks up volumes or snapshots by name or id.
+func findVolumes(ctx context.Context, a *app.App, texts []string) (volumes []*metapb.Volume, err error) {
+	err = a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
+		for _, text := range texts {
+			found, err := a.FindVolume(ctx, c, text)
+			if err != nil {
+				return err
+			}
+			volumes = append(volumes, found.GetVolume())
+		}
+		return nil
+	})
+	return volumes, err
+}
+
+// pageLimiter applies --timeout to each page, because the whole listing has no limit by default.
+type pageLimiter struct {
+	api     client.Differ
+	timeout time.Duration
+}
+
+func (p pageLimiter) DiffSnapshots(ctx context.Context, in *metapb.DiffSnapshotsRequest, opts ...grpc.CallOption) (*metapb.DiffSnapshotsResponse, error) {
+	ctx, cancel := apiclient.WithLimit(ctx, p.timeout)
+	defer cancel()
+	return p.api.DiffSnapshots(ctx, in, opts...)
+}
+
+// changeView is the JSON of one range.
+type changeView struct {
+	Offset int64  `json:"offset"`
+	Length int64  `json:"length"`
+	Kind   string `json:"kind"` // data, zero or assumed
+}
+
+// changeWriter prints ranges as they arrive, and joins those that continue each other.
+type changeWriter struct {
+	out   *bufio.Writer
+	json  bool
+	held  changeView // not printed yet
+	total int64      // bytes
+	lines int64
+}
+
+func (w *changeWriter) add(r *metapb.ChangedRange) error {
+	next := changeView{r.GetOffset(), r.GetLength(), app.Choose(r.GetAssumed(), "assumed", app.Choose(r.GetZero(), "zero", "data"))}
+	if w.total += next.Length; next.Kind == w.held.Kind && next.Offset == w.held.Offset+w.held.Length {
+		w.held.Length += next.Length
+		return nil
+	}
+	err := w.release()
+	w.held = next
+	return err
+}
+
+// release prints the held range.
+func (w *changeWriter) release() error {
+	const columns = "%-15v %-15v %s\n" // wide enough for the largest volume
+	if w.held.Length == 0 {
+		return nil
+	}
+	if w.lines++; w.json {
+		return app.WriteJSON(w.out, w.held, "")
+	}
+	if w.lines == 1 {
+		fmt.Fprintf(w.out, columns, "OFFSET", "LENGTH", "KIND")
+	}
+	_, err := fmt.Fprintf(w.out, columns, w.held.Offset, w.held.Length, w.held.Kind)
+	return err
+}
+
+func printChanges(ctx context.Context, a *app.App, api client.Differ, base, snapshot string) error {
+	w, bar := changeWriter{out: bufio.NewWriter(a.Out), json: a.WantsJSON()}, progress.New(a.Err)
+	bar.Postpone()
+	defer bar.Clear()
+	var size int64
+	for page, err := range client.ChangePages(ctx, api, base, snapshot, 0) {
+		if err != nil {
+			return err
+		}
+		bar.Clear()
+		for _, r := range page.GetRanges() {
+			if err := w.add(r); err != nil {
+				return err
+			}
+		}
+		if err := w.out.Flush(); err != nil {
+			return err
+		}
+		if size = page.GetSize(); page.GetNextOffset() < size {
+			bar.Update(progress.Bar(page.GetNextOffset(), size), fmt.Sprintf("compared %d%%", progress.Percent(page.GetNextOffset(), size)))
+		}
+	}
+	if err := w.release(); err != nil {
+		return err
+	}
+	if err := w.out.Flush(); err != nil || w.json {
+		return err
+	}
+	_, err := fmt.Fprintf(a.Err, "%s of %s in %s\n", block.FormatSize(w.total), block.FormatSize(size), text.Count(w.lines, "range"))
+	return err
+}

@@ -1,0 +1,203 @@
+// Package volume defines `gabion volume` and `snapshot`.
+package volume
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Command returns `gabion volume`, with any further subcommands.
+func Command(a *app.App, more ...*cobra.Command) *cobra.Command {
+	cmd := app.Group("volume", "Create, list, show, resize, change, move, scrub, import, export and delete volumes",
+		createCommand(a), listCommand(a), a.WithVolumeArg(showCommand(a)), a.WithVolumeArg(resizeCommand(a)),
+		a.WithVolumeArg(setCommand(a)), a.WithVolumeArg(mapCommand(a)), a.WithVolumeArg(moveCommand(a)),
+		a.WithVolumeArg(scrubCommand(a)), a.WithVolumeArg(declareLostCommand(a)), a.WithVolumeArg(deleteCommand(a, false)),
+		a.WithVolumeArg(releaseCommand(a)))
+	cmd.AddCommand(more...)
+	return cmd
+}
+
+const sizeHelp = `Write a size as 10GiB or 10Gi (powers of 1024), 10G or 10GB (powers of 1000), or
+a number of bytes. Case does not matter. A size with a unit is rounded up to a
+multiple of 4096 bytes; a plain number must already be a multiple.`
+
+func createCommand(a *app.App) *cobra.Command {
+	var size int64
+	var flags *app.PolicyFlags
+	var racks []string
+	var from string
+	cmd := &cobra.Command{
+		Use:   "create NAME --size SIZE",
+		Short: "Create a volume; it uses no space until it is written",
+		Long: "Create a volume; it uses no space until it is written. Creating it again with the\n" +
+			"same size and policy succeeds and changes nothing.\n\n" +
+			"With --from, the volume is a clone of another volume or of a snapshot, and shares\n" +
+			"its blocks until either is written. Size and policy default to those of the\n" +
+			"source; --size may be larger. If flags ask for other replicas, disks or racks,\n" +
+			"the clone is usable at once and its data moves in the background.\n\n" + sizeHelp,
+		Example: "  gabion volume create db --size 10GiB --replicas 1\n  gabion volume create restored --from before-upgrade",
+		Args:    app.OneVolume,
+		RunE: a.Action(func(ctx context.Context, args []string) error {
+			if size == 0 && from == "" {
+				return process.Usagef("a volume needs a size: add --size, for example --size 10GiB")
+			}
+			policy, err := flags.Policy()
+			if err != nil {
+				return err
+			}
+			return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
+				source, err := resolveSource(ctx, a, c, from)
+				if err != nil {
+					return err
+				}
+				in := &metapb.CreateVolumeRequest{Name: args[0], Size: size, Racks: racks, Policy: policy}
+				if err := addHeader(ctx, c, in, source, flags); err != nil {
+					return err
+				}
+				var v *metapb.Volume
+				if source == nil {
+					policy.DropRemovedLimits() // an older leader refuses the fields
+					v, err = c.CreateVolume(ctx, in)
+				} else {
+					v, err = c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: source, Volume: in, AnyDiskType: flags.AnyDiskType()})
+				}
+				if err != nil {
+					return err
+				}
+				return a.PrintVolume(v, app.Label(v)+" is ready")
+			})
+		}),
+	}
+	f := cmd.Flags()
+	f.Var(app.VolumeSizeFlag{SizeFlag: app.SizeFlag{Size: &size}}, "size", "size of the volume, such as 10GiB")
+	f.StringVar(&from, "from", "", "`VOLUME` or snapshot to clone (name or id)")
+	flags = app.AddPolicyFlags(f)
+	f.StringSliceVar(&racks, "rack", nil, "`RACK[,...]` where the volume will be used, in order of preference. With --access rack, one\n"+
+		"of them holds all replicas; otherwise they are preferred for the first replica (default any)")
+	return cmd
+}
+
+func moveCommand(a *app.App) *cobra.Command {
+	var to string
+	cmd := &cobra.Command{
+		Use:   "move NAME",
+		Short: "Move a volume's primary to another server",
+		Long: `Move a volume's primary to another server, which must have an in-sync replica.
+No data is moved. If the volume is in use, its I/O pauses briefly.`,
+		Example: "  gabion volume move db --to n2",
+		RunE: a.VolumeAction(func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
+			r, err := c.MoveVolume(ctx, &metapb.MoveVolumeRequest{Volume: app.RefByID(found), Node: to})
+			if err != nil {
+				return err
+			}
+			v := movedView{Volume: view.VolumeOf(found.GetVolume())}
+			v.Primary.Node = r.GetNode()
+			return a.PrintLine(v, app.Label(found.GetVolume())+" is served by node "+r.GetNode())
+		}),
+	}
+	cmd.Flags().StringVar(&to, "to", "", "`NODE` of the new primary (default chosen by the cluster)")
+	return cmd
+}
+
+// deleteCommand returns the delete command for volumes or for snapshots. Each refuses the other
+// kind.
+func deleteCommand(a *app.App, snapshots bool) *cobra.Command {
+	kind, other := "volume", "snapshot"
+	if snapshots {
+		kind, other = other, kind
+	}
+	var ifExists bool
+	cmd := &cobra.Command{
+		Use: "delete NAME", Aliases: []string{"rm"}, Short: fmt.Sprintf("Delete a %s and its data, by name or id", kind),
+		Long: fmt.Sprintf("Delete a %s and its data, by name or id. It must be detached first.\nThis cannot be undone.", kind),
+		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
+			found, err := a.FindVolume(ctx, c, args[0])
+			if ifExists && errors.Is(err, block.ErrNotFound) {
+				return a.Print(nil, func(*app.Table) {})
+			}
+			if err != nil {
+				return err
+			}
+			if found.GetVolume().GetSnapshot() != snapshots {
+				return fmt.Errorf("%w: %s is a %s: delete it with `gabion %s delete`", block.ErrPrecondition, text.Quote(found.GetVolume().GetName()), other, other)
+			}
+			if _, err = c.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: app.RefByID(found)}); err != nil {
+				return err
+			}
+			return a.PrintVolume(found.GetVolume(), app.Label(found.GetVolume())+" is deleted")
+		}),
+	}
+	cmd.Flags().BoolVar(&ifExists, "if-exists", false, fmt.Sprintf("succeed if the %s does not exist; -o json then prints null", kind))
+	return cmd
+}
+
+// resolveSource resolves the source of a snapshot or clone. It returns nil for empty text.
+func resolveSource(ctx context.Context, a *app.App, c *client.Client, text string) (*metapb.VolumeRef, error) {
+	if text == "" {
+		return nil, nil
+	}
+	found, err := a.FindVolume(ctx, c, text)
+	if errors.Is(err, block.ErrNotFound) { // a repeated request succeeds after the source is deleted
+		return &metapb.VolumeRef{Name: text}, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	return app.RefByID(found), nil
+}
+
+// addHeader adds the header of an encrypted volume to the requested size. A clone inherits the
+// encryption of its source, which may be nil.
+func addHeader(ctx context.Context, c *client.Client, in *metapb.CreateVolumeRequest, source *metapb.VolumeRef, flags *app.PolicyFlags) (err error) {
+	policy := in.GetPolicy()
+	if source != nil {
+		like, err := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: source})
+		if errors.Is(err, block.ErrNotFound) { // a repeated request succeeds after the source is deleted
+			like, err = c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: in.GetName()}})
+		}
+		if err != nil && !errors.Is(err, block.ErrNotFound) {
+			return err
+		}
+		policy = like.GetVolume().GetPolicy()
+	}
+	if policy.GetEncrypted() && flags.Unencrypted() {
+		return fmt.Errorf("%w: a clone keeps the encryption of its source: omit --encrypted=false", block.ErrInvalid)
+	}
+	in.Size, err = policy.StoredSize(in.GetSize())
+	return err
+}
+
+// movedView has the primary's node at the same JSON path as Details.
+type movedView struct {
+	view.Volume
+	Primary struct {
+		Node string `json:"node"`
+	} `json:"primary"`
+}
+
+func releaseCommand(a *app.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "release NAME", Short: "Keep a volume whose restore or import a quorum recovery has suspended",
+		Long: `Keep a volume whose restore or import a quorum recovery has suspended, and make it
+usable as it is. The recovered metadata cannot tell whether the volume was
+complete, so run this only if you know that it was. Otherwise delete the volume.`,
+		RunE: a.VolumeAction(func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
+			v, err := c.UpdateLoad(ctx, &metapb.UpdateLoadRequest{VolumeId: found.GetVolume().GetId(), Step: metapb.UpdateLoadRequest_RELEASE})
+			if err != nil {
+				return err
+			}
+			return a.PrintVolume(v, app.Label(v)+" is ready")
+		}),
+	}
+}

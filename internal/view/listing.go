@@ -1,0 +1,73 @@
+package view
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// ListedVolume is a volume in `gabion volume list`. Its primary and attachments have the same JSON
+// paths as in Details.
+type ListedVolume struct {
+	Volume
+	// The next four fields are absent if the leader runs an older release.
+	Health  string         `json:"health,omitempty"`
+	InSync  *uint32        `json:"replicas_in_sync,omitempty"` // and reachable, in its least protected extent group
+	Primary *ListedPrimary `json:"primary,omitempty"`
+	DiskIDs []string       `json:"disk_ids,omitempty"` // of its replicas
+
+	Attachments []Attachment `json:"attachments"`
+}
+
+func (v *ListedVolume) setHealth(h *metapb.VolumeHealth) {
+	v.Health, v.InSync, v.DiskIDs = strings.ToLower(h.GetState().String()), &h.Replicas, h.GetDiskIds()
+	if h.GetPrimary() != "" {
+		v.Primary = &ListedPrimary{h.GetPrimary()}
+	}
+}
+
+// PrimaryNode returns "" if the listing names no primary.
+func (v *ListedVolume) PrimaryNode() string {
+	if v.Primary == nil {
+		return ""
+	}
+	return v.Primary.Node
+}
+
+// Consumers returns the nodes that the volume is attached to.
+func (v *ListedVolume) Consumers() []string {
+	return All(func(t Attachment) string { return t.Node }, v.Attachments)
+}
+
+// HasReplicaOn reports whether any of the disks has a replica.
+func (v *ListedVolume) HasReplicaOn(disks ...*metapb.Disk) bool {
+	return slices.ContainsFunc(disks, func(d *metapb.Disk) bool { return slices.Contains(v.DiskIDs, d.GetId()) })
+}
+
+// ListedPrimary names the node of a primary.
+type ListedPrimary struct {
+	Node string `json:"node"`
+}
+
+// Healthy is the health of a volume whose replicas are all in sync.
+const Healthy = "healthy"
+
+// HealthNames is in order of severity.
+var HealthNames = []string{Healthy, "resyncing", "degraded", "damaged", "blocked"}
+
+// ListingOf converts one page of a listing.
+func ListingOf(page *metapb.ListVolumesResponse) []ListedVolume {
+	attached := map[string][]*metapb.Attachment{}
+	for _, t := range page.GetAttachments() {
+		attached[t.GetVolumeId()] = append(attached[t.GetVolumeId()], t)
+	}
+	volumes := make([]ListedVolume, len(page.GetVolumes()))
+	for i, v := range page.GetVolumes() {
+		volumes[i] = ListedVolume{Volume: VolumeOf(v), Attachments: All(AttachmentOf, attached[v.GetId()])}
+		if health := page.GetHealth(); i < len(health) {
+			volumes[i].setHealth(health[i])
+		}
+	}
+	return volumes
+}

@@ -1,0 +1,64 @@
+package view
+
+import (
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+type (
+	Schedules struct {
+		Snapshot  *Schedule `json:"snapshot,omitempty"`
+		Backup    *Schedule `json:"backup,omitempty"`
+		MadeBy    string    `json:"made_by,omitempty"`   // of a snapshot: the kind of schedule that took it
+		ExpiresAt time.Time `json:"expires_at,omitzero"` // of a scheduled snapshot whose volume was deleted
+	}
+	Schedule struct {
+		DueAt              time.Time `json:"due_at,omitzero"`
+		DeadlineAt         time.Time `json:"deadline_at,omitzero"`
+		Running            *Job      `json:"running,omitempty"`
+		Last               *Job      `json:"last,omitempty"`  // the last job that succeeded
+		Error              string    `json:"error,omitempty"` // of the last attempt
+		RetentionError     string    `json:"retention_error,omitempty"`
+		RetentionSuspended bool      `json:"retention_suspended,omitempty"`
+	}
+	Job struct {
+		Name       string    `json:"name"` // of its snapshot
+		BackupID   string    `json:"backup_id,omitempty"`
+		StartedAt  time.Time `json:"started_at"`
+		FinishedAt time.Time `json:"finished_at,omitzero"`
+	}
+)
+
+func schedulesOf(s *metapb.Schedules) *Schedules {
+	if s == nil {
+		return nil
+	}
+	view := &Schedules{Snapshot: scheduleOf(s.GetSnapshot()), Backup: scheduleOf(s.GetBackup())}
+	if s.GetMadeBy() != metapb.ScheduleKind_SCHEDULE_KIND_UNSPECIFIED {
+		view.MadeBy = s.GetMadeBy().Text()
+	}
+	if s.GetOrphanedAt() != 0 {
+		view.ExpiresAt = Time(s.GetOrphanedAt()).Add(metadata.OrphansKept)
+	}
+	return view
+}
+
+func scheduleOf(s *metapb.ScheduleState) *Schedule {
+	if s == nil {
+		return nil
+	}
+	return &Schedule{
+		DueAt: Time(s.GetTiming().GetDueAt()), DeadlineAt: Time(s.GetTiming().GetDeadlineAt()),
+		Running: jobOf(s.GetRunning()), Last: jobOf(s.GetLast()), Error: s.GetFailure().GetMessage(),
+		RetentionError: s.GetRetentionProblem(), RetentionSuspended: s.GetRetentionSuspended(),
+	}
+}
+
+func jobOf(j *metapb.ScheduledJob) *Job {
+	if j == nil {
+		return nil
+	}
+	return &Job{j.GetName(), j.GetBackupId(), Time(j.GetStartedAt()), Time(j.GetFinishedAt())}
+}

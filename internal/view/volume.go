@@ -1,0 +1,235 @@
+package view
+
+import (
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// Volumes as -o json shows them.
+type (
+	Volume struct {
+		ID           string     `json:"id"`
+		Name         string     `json:"name"`
+		Size         int64      `json:"size"`
+		WantedSize   int64      `json:"wanted_size,omitempty"` // while it grows
+		Used         int64      `json:"used,omitempty"`        // bytes on disk, all replicas; list and show only
+		Exclusive    *int64     `json:"exclusive,omitempty"`   // the part of Used that is not shared, if measured
+		Policy                  // in effect
+		WantedPolicy *Policy    `json:"wanted_policy,omitempty"` // while it differs
+		Rack         string     `json:"rack,omitempty"`          // required (access rack) or preferred rack
+		Format       string     `json:"format,omitempty"`        // state of mkfs: started or done
+		Version      uint64     `json:"version"`
+		CacheEpoch   uint64     `json:"cache_epoch"`
+		CreatedAt    time.Time  `json:"created_at,omitzero"`
+		Snapshot     bool       `json:"snapshot,omitempty"`
+		Source       *Source    `json:"source,omitempty"`
+		Claim        *Claim     `json:"claim,omitempty"`
+		Load         *Load      `json:"load,omitempty"`
+		RevertingTo  string     `json:"reverting_to,omitempty"` // the snapshot's name, until the revert has finished
+		Schedules    *Schedules `json:"schedules,omitempty"`
+	}
+	// Claim is the Kubernetes claim that a volume was created for.
+	Claim struct {
+		Namespace string `json:"namespace"`
+		Name      string `json:"name"`
+	}
+	Policy struct {
+		Replicas   uint32 `json:"replicas"`
+		Spread     string `json:"spread"`
+		Access     string `json:"access"`
+		Durability string `json:"durability"`
+		OnFull     string `json:"on_full"`
+		BlockSize  uint32 `json:"block_size"`
+		Type       string `json:"type,omitempty"` // of the disks; absent: any
+		Encrypted  bool   `json:"encrypted,omitempty"`
+		IOPS       uint64 `json:"iops,omitempty"`       // absent: unlimited
+		Throughput uint64 `json:"throughput,omitempty"` // bytes per second; absent: unlimited
+		Checksums  bool   `json:"checksums"`
+
+		SnapshotSchedule string `json:"snapshot_schedule,omitempty"`
+		SnapshotKeep     uint32 `json:"snapshot_keep,omitempty"` // absent: 7
+		BackupSchedule   string `json:"backup_schedule,omitempty"`
+		BackupKeep       uint32 `json:"backup_keep,omitempty"`   // absent: 7
+		BackupTarget     string `json:"backup_target,omitempty"` // absent: default
+	}
+	// Source is the volume that a snapshot or clone was created from.
+	Source struct {
+		VolumeID   string    `json:"volume_id"`
+		VolumeName string    `json:"volume_name"`
+		TakenAt    time.Time `json:"taken_at,omitzero"` // writes acknowledged by then are included
+		Pending    bool      `json:"pending,omitempty"` // the snapshot or clone is not usable yet
+	}
+	Details struct {
+		Volume
+		BornExtents int64        `json:"born_extents"`
+		Attachments []Attachment `json:"attachments"`
+		Primary     *Primary     `json:"primary,omitempty"`
+		Members     []Member     `json:"members"`
+		Conditions  []Condition  `json:"conditions"`
+		Move        *Move        `json:"move,omitempty"`
+		Integrity   Integrity    `json:"integrity"`
+	}
+	// Move is the planned change to one replica of a volume.
+	Move struct {
+		FromDisk string `json:"from_disk,omitempty"` // absent: a replica is added
+		ToDisk   string `json:"to_disk,omitempty"`   // absent: a replica is dropped
+		Runs     int64  `json:"runs"`                // extent groups left
+		Reason   string `json:"reason"`
+		Urgent   bool   `json:"urgent,omitempty"` // a write waits for it
+	}
+	Attachment struct {
+		ID        string    `json:"id"`
+		Node      string    `json:"node"`
+		ReadOnly  bool      `json:"read_only"`
+		Shared    bool      `json:"shared,omitempty"` // other consumers may write too
+		Detaching bool      `json:"detaching,omitempty"`
+		CreatedAt time.Time `json:"created_at,omitzero"`
+	}
+	Primary struct {
+		Node       string `json:"node"`
+		Generation uint64 `json:"generation"`
+		Opened     bool   `json:"opened"`
+		Pinned     bool   `json:"pinned,omitempty"` // an operator chose the node
+	}
+	Member struct {
+		DiskID    string `json:"disk_id"`
+		Node      string `json:"node,omitempty"` // absent: no server has the disk
+		Rack      string `json:"rack,omitempty"`
+		State     string `json:"state"`               // in: in sync; out: missing writes
+		Away      bool   `json:"away,omitempty"`      // its server is down or its disk failed
+		Used      int64  `json:"used"`                // bytes on disk
+		Exclusive *int64 `json:"exclusive,omitempty"` // the part of Used that is not shared, if measured
+		// Generation is the last primary generation in which the replica was in sync.
+		Generation uint64    `json:"generation"`
+		LeftAt     time.Time `json:"left_at,omitzero"`  // when it was marked out, if known
+		Leaving    bool      `json:"leaving,omitempty"` // its data is moving to other disks
+		Runs       int64     `json:"runs"`              // extent groups on this disk
+		// RolledBack means that it is marked in, but its disk has older content that is not served.
+		RolledBack bool `json:"rolled_back,omitempty"`
+	}
+)
+
+// The names of enumerated values, as tables and JSON show them.
+var (
+	memberStates = map[metapb.Member_State]string{metapb.Member_IN: "in", metapb.Member_OUT: "out"}
+	formats      = map[metapb.Volume_Format]string{metapb.Volume_STARTED: "started", metapb.Volume_DONE: "done"}
+)
+
+func policyOf(p *metapb.Policy) Policy {
+	return Policy{
+		Replicas: p.GetReplicas(), Spread: p.Text("spread"), Access: p.Text("access"),
+		Durability: p.Text("durability"), OnFull: p.Text("on-full"), BlockSize: p.GetBlockSize(), Type: p.GetDiskType(),
+		Encrypted: p.GetEncrypted(), IOPS: p.GetIops(), Throughput: p.GetThroughput(), Checksums: p.WantsChecksums(),
+		SnapshotSchedule: p.GetSnapshotSchedule(), SnapshotKeep: p.GetSnapshotKeep(),
+		BackupSchedule: p.GetBackupSchedule(), BackupKeep: p.GetBackupKeep(), BackupTarget: p.GetBackupTarget(),
+	}
+}
+
+// VolumeOf converts a volume or a snapshot.
+func VolumeOf(v *metapb.Volume) Volume {
+	view := Volume{
+		ID: v.GetId(), Name: v.GetName(), Size: v.GetPolicy().UsableSize(v.GetSize()), Used: v.GetUsed(), Policy: policyOf(v.GetPolicy()),
+		Rack: v.GetRack(), Format: formats[v.GetFormat()],
+		Version: v.GetVersion(), CacheEpoch: v.GetCacheEpoch(), CreatedAt: Time(v.GetCreatedAt()),
+	}
+	if v != nil { // the getter cannot tell zero from not measured
+		view.Exclusive = v.Exclusive
+	}
+	if v.GetWantedSize() > v.GetSize() {
+		view.WantedSize = v.GetPolicy().UsableSize(v.GetWantedSize())
+	}
+	if p := v.GetWantedPolicy(); p != nil {
+		wanted := policyOf(p)
+		view.WantedPolicy = &wanted
+	}
+	view.Snapshot, view.Schedules = v.GetSnapshot(), schedulesOf(v.GetSchedules())
+	view.Load = loadOf(v)
+	if r := v.GetRevert(); r.GetPending() {
+		view.RevertingTo = r.GetSnapshotName()
+	}
+	if s := v.GetSource(); s != nil {
+		view.Source = &Source{s.GetVolumeId(), s.GetVolumeName(), Time(s.GetTakenAt()), s.GetPending()}
+	}
+	if c := v.GetClaim(); c != nil {
+		view.Claim = &Claim{c.GetNamespace(), c.GetName()}
+	}
+	return view
+}
+
+// DetailsOf converts a volume with its replicas, attachments and problems.
+func DetailsOf(r *metapb.GetVolumeResponse) Details {
+	d := Details{
+		Volume: VolumeOf(r.GetVolume()), BornExtents: r.GetBornExtents(), Integrity: integrityOf(r),
+		Attachments: All(AttachmentOf, r.GetAttachments()), Members: []Member{}, Conditions: All(ConditionOf, r.GetConditions()),
+	}
+	if g := r.GetGrant(); g.GetNode() != "" {
+		d.Primary = &Primary{g.GetNode(), g.GetGeneration(), g.GetOpened(), g.GetPinned()}
+	}
+	if m := r.GetMove(); m != nil {
+		d.Move = &Move{m.GetFromDisk(), m.GetToDisk(), int64(len(m.GetRuns())), strings.ToLower(m.GetReason().String()), m.GetUrgent()}
+	}
+	for i, m := range r.GetMembers() {
+		view := Member{DiskID: m.GetDiskId(), State: memberStates[m.GetState()], Generation: m.GetAdmittedGeneration(), RolledBack: m.GetRolledBack()}
+		if at := r.GetPlaces(); i < len(at) { // an older server sends no places
+			view.Node, view.Rack, view.Away, view.LeftAt = at[i].GetNode(), at[i].GetRack(), at[i].GetAway(), Time(at[i].GetLeftAt())
+			view.Used, view.Exclusive, view.Leaving, view.Runs = at[i].GetUsed(), at[i].Exclusive, m.GetLeaving(), at[i].GetRuns()
+			d.Used += view.Used
+		}
+		d.Members = append(d.Members, view)
+	}
+	d.Exclusive = totalExclusive(d.Members)
+	return d
+}
+
+// InSync reports whether the metadata counts the replica as having all writes.
+func (m Member) InSync() bool { return m.State == memberStates[metapb.Member_IN] }
+
+// totalExclusive returns nil unless all replicas have been measured.
+func totalExclusive(replicas []Member) *int64 {
+	var sum int64
+	for _, m := range replicas {
+		if m.Exclusive == nil {
+			return nil
+		}
+		sum += *m.Exclusive
+	}
+	return &sum
+}
+
+// Load describes the restore or import that fills, or has filled, a volume.
+type Load struct {
+	From    string `json:"from"`
+	State   string `json:"state"` // loading, failed, suspended or finished
+	Loaded  int64  `json:"loaded"`
+	Failure string `json:"failure,omitempty"`
+}
+
+// The states of a load that listings show differently.
+const (
+	LoadRunning  = "loading"
+	LoadFinished = "finished"
+)
+
+func loadOf(v *metapb.Volume) *Load {
+	l := v.GetLoad()
+	if l == nil {
+		return nil
+	}
+	view := &Load{From: l.Content(), State: LoadRunning, Loaded: v.Loaded(), Failure: l.GetFailure()}
+	switch {
+	case l.GetFinished():
+		view.State, view.Loaded = LoadFinished, l.GetOffset()
+	case l.GetSuspended():
+		view.State = "suspended"
+	case l.GetFailure() != "":
+		view.State = "failed"
+	}
+	return view
+}
+
+// AttachmentOf converts an attachment, without its token.
+func AttachmentOf(t *metapb.Attachment) Attachment {
+	return Attachment{t.GetId(), t.GetNode(), t.GetReadOnly(), t.GetShared(), t.GetRevoking(), Time(t.GetCreatedAt())}
+}
