@@ -16,8 +16,7 @@ import (
 // maxMetrics bounds the answer of one process.
 const maxMetrics = 256 << 20
 
-// Metrics returns the part that scrapes a server or a CSI plugin at HOST:PORT. A timeout of 0 is
-// none.
+// Metrics returns a part that scrapes a server or CSI plugin at HOST:PORT. A timeout of 0 is none.
 func Metrics(address string, timeout time.Duration) Part {
 	source := (&url.URL{Scheme: "http", Host: address, Path: "/metrics"}).String()
 	return Part{

@@ -130,14 +130,14 @@ volume shares no data with the damaged one.`,
 		if m.Clear(); err != nil && report.Damaged == 0 {
 			return err
 		}
-		view := struct {
+		result := struct {
 			ID     string `json:"id"`
 			Intact bool   `json:"intact"`
 			backup.Report
 		}{args[0], err == nil, report}
-		return errors.Join(err, a.Print(view, func(t *app.Table) {
-			if view.Intact {
-				t.Line(fmt.Sprintf("backup %s is intact: checked %s, %s", view.ID, text.Count(report.Objects, "object"), block.FormatSize(report.Bytes)))
+		return errors.Join(err, a.Print(result, func(t *app.Table) {
+			if result.Intact {
+				t.Line(fmt.Sprintf("backup %s is intact: checked %s, %s", result.ID, text.Count(report.Objects, "object"), block.FormatSize(report.Bytes)))
 				return
 			}
 			t.Row("OBJECT", "OFFSET", "LENGTH", "PROBLEM")
@@ -175,11 +175,11 @@ repeat the command to free the remaining space.`,
 		if errors.Is(absent, block.ErrNotFound) && freed.Objects == 0 && !ifExists {
 			return absent
 		}
-		view := struct {
+		result := struct {
 			ID string `json:"id"`
 			backup.Freed
 		}{args[0], freed}
-		return a.PrintLine(view, fmt.Sprintf("backup %s is deleted: freed %s", view.ID, block.FormatSize(freed.Bytes)))
+		return a.PrintLine(result, fmt.Sprintf("backup %s is deleted: freed %s", result.ID, block.FormatSize(freed.Bytes)))
 	})
 	return cmd
 }

@@ -196,5 +196,5 @@ func describeVolumes(names []string) string {
 		return ""
 	}
 	first := view.All(text.Quote, names[:min(len(names), namedInline)])
-	return text.Count(int64(len(names)), "volume") + ": " + strings.Join(first, ", ") + app.Choose(len(names) > namedInline, ", ...", "")
+	return text.Count(len(names), "volume") + ": " + strings.Join(first, ", ") + app.Choose(len(names) > namedInline, ", ...", "")
 }

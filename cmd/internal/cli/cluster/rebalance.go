@@ -41,8 +41,8 @@ func RebalanceCommand(a *app.App) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		view := viewRebalance(r)
-		return a.Print(view, func(t *app.Table) { view.write(t, app.DiskNamer(ctx, c)) })
+		v := viewRebalance(r)
+		return a.Print(v, func(t *app.Table) { v.write(t, app.DiskNamer(ctx, c)) })
 	})
 	return cmd
 }
@@ -89,8 +89,8 @@ func configureRebalance(ctx context.Context, a *app.App, in *metapb.ConfigureReb
 		if err != nil {
 			return err
 		}
-		view := viewRebalanceSettings(settings)
-		return a.Print(view, view.write)
+		v := viewRebalanceSettings(settings)
+		return a.Print(v, v.write)
 	})
 }
 

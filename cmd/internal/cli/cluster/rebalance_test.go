@@ -36,14 +36,14 @@ func FuzzParseRate(f *testing.F) {
 }
 
 func TestRebalanceTable(t *testing.T) {
-	view := viewRebalance(&metapb.GetRebalanceResponse{
+	v := viewRebalance(&metapb.GetRebalanceResponse{
 		Settings: &metapb.RebalanceSettings{Rate: 200 << 20}, BytesDone: 1 << 30, BytesLeft: 5 << 30, Running: 1, Queued: 2, Blocked: 1,
 		Transfers: []*metapb.Transfer{{VolumeName: "db", FromDisk: "a", ToDisk: "b", Reason: metapb.Move_RELIEF, Urgent: true,
 			State: metapb.Transfer_RUNNING, BytesDone: 1 << 30, BytesLeft: 2 << 30}},
 		Obstacles: []*metapb.Obstacle{{VolumeName: "old\nlogs", Problem: "No disk\x1bhas room.", Remedy: "Add one."}},
 	})
 	var out strings.Builder
-	if err := (&app.App{Out: &out, Err: &out}).Print(view, func(t *app.Table) { view.write(t, strings.ToUpper) }); err != nil {
+	if err := (&app.App{Out: &out, Err: &out}).Print(v, func(t *app.Table) { v.write(t, strings.ToUpper) }); err != nil {
 		t.Fatal(err)
 	}
 	const want = `Rebalancing:  on

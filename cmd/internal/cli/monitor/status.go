@@ -175,7 +175,7 @@ const (
 
 // describeProblemCount counts the causes, or the conditions of a leader that reports no causes.
 func describeProblemCount(s statusView) string {
-	n := int64(cmp.Or(len(s.Causes), len(s.Conditions)))
+	n := cmp.Or(len(s.Causes), len(s.Conditions))
 	return text.Count(n, "problem") + app.Choose(n == 1, " needs", " need") + " attention"
 }
 

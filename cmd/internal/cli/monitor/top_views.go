@@ -46,8 +46,8 @@ func viewTraffic(r *metapb.GetTrafficResponse, at time.Time) trafficView {
 }
 
 func viewOperations(t *metapb.Traffic) operationsView {
-	view := func(r *metapb.Rates) ratesView { return ratesView{r.GetRequests(), r.GetBytes(), r.GetLatency()} }
-	return operationsView{view(t.GetReads()), view(t.GetWrites()), view(t.GetFlushes())}
+	rates := func(r *metapb.Rates) ratesView { return ratesView{r.GetRequests(), r.GetBytes(), r.GetLatency()} }
+	return operationsView{rates(t.GetReads()), rates(t.GetWrites()), rates(t.GetFlushes())}
 }
 
 // trafficColumns has fixed widths, so that the columns stay in place from one refresh to the next.

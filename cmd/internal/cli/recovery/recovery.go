@@ -85,24 +85,24 @@ type (
 )
 
 func viewRecovery(r *metapb.GetRecoveryResponse) recoveryView {
-	view := recoveryView{Epoch: r.GetEpoch(), Closed: viewClosed(r.GetVolumes())}
+	v := recoveryView{Epoch: r.GetEpoch(), Closed: viewClosed(r.GetVolumes())}
 	for _, s := range r.GetStrays() {
-		view.Strays = append(view.Strays, strayView{ID: s.GetId(), Name: s.GetName(), Disks: s.GetDisks()})
+		v.Strays = append(v.Strays, strayView{ID: s.GetId(), Name: s.GetName(), Disks: s.GetDisks()})
 	}
-	return view
+	return v
 }
 
 func viewClosed(volumes []*metapb.ClosedVolume) []closedView {
 	views := []closedView{}
 	for _, c := range volumes {
-		view := closedView{
+		v := closedView{
 			ID: c.GetId(), Name: c.GetName(), Size: c.GetSize(), State: strings.ToLower(c.GetState().String()),
 			MissingDisks: c.GetMissingDisks(), DoubtfulBytes: c.GetDoubtfulBytes(), Problem: c.GetProblem(), Remedy: c.GetRemedy(),
 		}
 		for _, r := range c.GetRanges() {
-			view.Ranges = append(view.Ranges, unprovenRangeView{Offset: r.GetOffset(), Length: r.GetLength(), Fate: strings.ToLower(r.GetFate().String())})
+			v.Ranges = append(v.Ranges, unprovenRangeView{Offset: r.GetOffset(), Length: r.GetLength(), Fate: strings.ToLower(r.GetFate().String())})
 		}
-		views = append(views, view)
+		views = append(views, v)
 	}
 	return views
 }

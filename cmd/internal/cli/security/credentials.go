@@ -207,16 +207,16 @@ func issue(ctx context.Context, a *app.App, to *credentials.Source, id *metapb.I
 	if err != nil {
 		return err
 	}
-	view := viewStored(created, to.Path())
-	if view.Path != "" {
-		return a.PrintLine(view, view.sentence("ready"))
+	stored := viewStored(created, to.Path())
+	if stored.Path != "" {
+		return a.PrintLine(stored, stored.sentence("ready"))
 	}
 	text, err := created.Encode()
 	if err != nil {
 		return err
 	}
-	view.PEM = string(text)
-	return a.PrintLine(view, strings.TrimSpace(view.PEM))
+	stored.PEM = string(text)
+	return a.PrintLine(stored, strings.TrimSpace(stored.PEM))
 }
 
 // reserve claims a path for new credentials before the cluster registers their key. The function

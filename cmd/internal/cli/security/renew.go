@@ -93,9 +93,9 @@ func renewAll(ctx context.Context, a *app.App, paths []string) error {
 	views := []storedView{}
 	var failed error
 	for _, path := range paths {
-		view, err := renewAt(ctx, a, path)
+		stored, err := renewAt(ctx, a, path)
 		if failed = errors.Join(failed, err); err == nil {
-			views = append(views, view)
+			views = append(views, stored)
 		}
 	}
 	return errors.Join(failed, a.Print(views, func(t *app.Table) {
@@ -122,7 +122,7 @@ func renewAt(ctx context.Context, a *app.App, path string) (storedView, error) {
 	if err != nil {
 		return storedView{}, err
 	}
-	view := viewStored(after, path)
-	view.Renewed, view.External = !after.Leaf().Equal(before.Leaf()), !credentials.Renewable(after)
-	return view, nil
+	stored := viewStored(after, path)
+	stored.Renewed, stored.External = !after.Leaf().Equal(before.Leaf()), !credentials.Renewable(after)
+	return stored, nil
 }
