@@ -2324,7 +2324,9 @@ type Condition struct {
 	Damage   bool                   `protobuf:"varint,5,opt,name=damage,proto3" json:"damage,omitempty"` // some blocks are lost or conflict; the others are served
 	// Only in heartbeats. Present if the problem is a resync that is under way: the bytes left to
 	// compare.
-	ResyncLeft    *int64 `protobuf:"varint,6,opt,name=resync_left,json=resyncLeft,proto3,oneof" json:"resync_left,omitempty"`
+	ResyncLeft *int64 `protobuf:"varint,6,opt,name=resync_left,json=resyncLeft,proto3,oneof" json:"resync_left,omitempty"`
+	// Only in heartbeats: the volume that object names, if any. Older servers do not send it.
+	VolumeId      string `protobuf:"bytes,7,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2399,6 +2401,13 @@ func (x *Condition) GetResyncLeft() int64 {
 		return *x.ResyncLeft
 	}
 	return 0
+}
+
+func (x *Condition) GetVolumeId() string {
+	if x != nil {
+		return x.VolumeId
+	}
+	return ""
 }
 
 type GetCapacityRequest struct {
@@ -4643,7 +4652,7 @@ const file_metadata_proto_rawDesc = "" +
 	"disk_types\x18\x15 \x03(\v2\x17.gabion.v1.TypeCapacityR\tdiskTypes\x12-\n" +
 	"\btls_mode\x18\x16 \x01(\x0e2\x12.gabion.v1.TLSModeR\atlsMode\x12\x1b\n" +
 	"\tplain_nbd\x18\x17 \x01(\bR\bplainNbd\x12(\n" +
-	"\x06causes\x18\x18 \x03(\v2\x10.gabion.v1.CauseR\x06causes\"\x9c\x02\n" +
+	"\x06causes\x18\x18 \x03(\v2\x10.gabion.v1.CauseR\x06causes\"\xb9\x02\n" +
 	"\tCondition\x129\n" +
 	"\bseverity\x18\x01 \x01(\x0e2\x1d.gabion.v1.Condition.SeverityR\bseverity\x12\x16\n" +
 	"\x06object\x18\x02 \x01(\tR\x06object\x12\x18\n" +
@@ -4651,7 +4660,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\x06remedy\x18\x04 \x01(\tR\x06remedy\x12\x16\n" +
 	"\x06damage\x18\x05 \x01(\bR\x06damage\x12$\n" +
 	"\vresync_left\x18\x06 \x01(\x03H\x00R\n" +
-	"resyncLeft\x88\x01\x01\"<\n" +
+	"resyncLeft\x88\x01\x01\x12\x1b\n" +
+	"\tvolume_id\x18\a \x01(\tR\bvolumeId\"<\n" +
 	"\bSeverity\x12\x18\n" +
 	"\x14SEVERITY_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aWARNING\x10\x01\x12\t\n" +

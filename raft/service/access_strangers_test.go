@@ -2,8 +2,6 @@ package service
 
 import (
 	"context"
-	"errors"
-	"net"
 	"sync"
 	"testing"
 	"time"
@@ -12,7 +10,6 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 func TestOneHostCannotOccupyAllReviews(t *testing.T) {
@@ -36,23 +33,4 @@ func TestOneHostCannotOccupyAllReviews(t *testing.T) {
 	}
 	cancel()
 	flood.Wait()
-}
-
-func TestStrangerHostsAreCountedApart(t *testing.T) {
-	var hosts strangerHosts
-	var leaves []func()
-	for i := range 2 * strangerCallsPerHost {
-		leaves = append(leaves, must(hosts.enter(t.Context(), &net.TCPAddr{IP: net.IPv4(192, 0, 2, byte(i%2)), Port: 1000 + i})))
-	}
-	ended, cancel := context.WithCancel(t.Context())
-	cancel()
-	if _, err := hosts.enter(ended, &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)}); !errors.Is(err, block.ErrUnavailable) {
-		t.Errorf("a call beyond the limit: %v", err)
-	}
-	for _, leave := range leaves {
-		leave()
-	}
-	if len(hosts.hosts) > 0 {
-		t.Errorf("still counted: %v", hosts.hosts)
-	}
 }

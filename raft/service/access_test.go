@@ -16,6 +16,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -87,6 +88,7 @@ func runningWatch(t *testing.T, c *client.Client) (end func() error) {
 }
 
 func TestWhoObtainsAToken(t *testing.T) {
+	t.Parallel()
 	w, ctx := newGuardedWorld(t), t.Context()
 	controller, reader := w.as("controller:a"), w.as("read-only:a")
 	attach, get := &metapb.AttachRequest{Volume: byName("v"), Node: "a"}, &metapb.GetAttachmentRequest{Volume: byName("v"), Node: "a"}
@@ -117,6 +119,7 @@ func TestWhoObtainsAToken(t *testing.T) {
 }
 
 func TestNodeActsOnlyAsItself(t *testing.T) {
+	t.Parallel()
 	w, ctx := newGuardedWorld(t), t.Context()
 	own, other := w.as("node:a"), w.as("node:b")
 	wantDenied(t, errorOf(other.RegisterConsumer(ctx, &metapb.Consumer{Name: "a", Rack: "r1"})), "may not act for")
@@ -129,6 +132,7 @@ func TestNodeActsOnlyAsItself(t *testing.T) {
 }
 
 func TestOnlyAServerActsForOthers(t *testing.T) {
+	t.Parallel()
 	w, ctx := newGuardedWorld(t), t.Context()
 	forAnn := client.OnBehalfOf(must(metapb.ParseIdentity("admin:ann")))
 	remove := &metapb.DeleteVolumeRequest{Volume: byName("v")}
@@ -143,22 +147,14 @@ func TestOnlyAServerActsForOthers(t *testing.T) {
 	}
 }
 
-func TestRecordOmitsDigests(t *testing.T) {
-	var text strings.Builder
-	s := &Service{log: slog.New(slog.NewTextHandler(&text, nil))}
-	s.audit(permit{rpc: "CreateJoinToken"}, &metapb.CreateJoinTokenRequest{Digest: []byte("hush")}, nil)
-	if log := text.String(); !strings.Contains(log, "rpc=CreateJoinToken") || strings.Contains(log, "hush") {
-		t.Error(log)
-	}
-}
-
 // The leader judges the caller itself, also if a follower has let the call through.
 func TestForwardedCallerGainsNoRights(t *testing.T) {
+	t.Parallel()
 	w, follower := newGuardedWorld(t), tlstest.NewIdentityPolicy(metapb.TLSMode_TLS_PREPARING, "server:n2")
-	f := newForwarder(follower)
+	f := newForwarder(follower, block.MetadataEpoch{})
 	defer f.close()
 	forward := func(c channel.Caller, rpc string) error {
-		ctx := context.WithValue(t.Context(), permitKey{}, permit{caller: c})
+		ctx := access.WithCall(t.Context(), access.Call{Caller: c})
 		_, err := f.call(ctx, w.address(), "/gabion.v1.Metadata/"+rpc, &metapb.ListNodesRequest{})
 		return metapb.FromStatus(err)
 	}
@@ -175,6 +171,7 @@ func TestForwardedCallerGainsNoRights(t *testing.T) {
 }
 
 func TestLockoutEndsStreamsAndConnections(t *testing.T) {
+	t.Parallel()
 	w := newGuardedWorld(t)
 	revoked, plain := runningWatch(t, w.as("node:a")), runningWatch(t, w.dialWith(nil))
 	w.policy.Change(func(s *tlstest.IdentitySettings) { s.Revoked = "node:a" })
@@ -185,6 +182,7 @@ func TestLockoutEndsStreamsAndConnections(t *testing.T) {
 }
 
 func TestStrangersAreBounded(t *testing.T) {
+	t.Parallel()
 	w := newGuardedWorld(t)
 	stranger := func() metapb.MetadataClient {
 		conn := must(grpc.NewClient(w.address(), append(client.DialOptions(), client.WithTLS(certified("")))...))
@@ -206,6 +204,7 @@ func TestStrangersAreBounded(t *testing.T) {
 // The limit of calls per connection says nothing about the caller, so it must never become the
 // outcome of an enrollment that is retried until its deadline.
 func TestCallLimitIsNoRefusal(t *testing.T) {
+	t.Parallel()
 	w := newGuardedWorld(t)
 	c := must(channel.New(w.address(), certified(""), client.DialOptions()...))
 	defer c.Close()
@@ -218,6 +217,7 @@ func TestCallLimitIsNoRefusal(t *testing.T) {
 }
 
 func TestClientTurnsToTLSWithoutFailingCalls(t *testing.T) {
+	t.Parallel()
 	entered, released := make(chan struct{}, 1), make(chan struct{})
 	release := sync.OnceFunc(func() { close(released) })
 	defer release()
@@ -247,6 +247,7 @@ func TestClientTurnsToTLSWithoutFailingCalls(t *testing.T) {
 }
 
 func TestClientRecoversFromRefusals(t *testing.T) {
+	t.Parallel()
 	stale, current, policy := newGuardedWorld(t), newGuardedWorld(t), certified("admin:a")
 	list := func(c *client.Client) error { return errorOf(c.ListNodes(t.Context(), &metapb.ListNodesRequest{})) }
 	both := func() *client.Client {

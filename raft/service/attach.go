@@ -2,12 +2,16 @@ package service
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"sync"
 
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -22,13 +26,9 @@ const attempts = 8
 // attach cannot undo a later change. It does not start just before the deadline, when the caller
 // may already have given up.
 func (s *Service) Attach(ctx context.Context, in *metapb.AttachRequest) (*metapb.AttachResponse, error) {
-	ctx, cancel := s.pending(ctx)
+	ctx, cancel := s.beforeDeadline(ctx)
 	defer cancel()
-	v, err := s.cluster(ctx)
-	if err != nil {
-		return nil, err
-	}
-	vol, id, err := find(v, in.GetVolume())
+	v, vol, id, err := s.readVolume(ctx, in.GetVolume())
 	if err != nil {
 		return nil, err
 	}
@@ -56,7 +56,7 @@ func (s *Service) Attach(ctx context.Context, in *metapb.AttachRequest) (*metapb
 		if v, err = s.cluster(ctx); err != nil { // the volume changed: read it again
 			return nil, err
 		}
-		if vol, _, err = findID(v, id.String()); err != nil {
+		if vol, _, err = query.VolumeByID(v, id.String()); err != nil {
 			return nil, err
 		}
 	}
@@ -73,7 +73,7 @@ func (s *Service) attached(ctx context.Context, id block.VolumeID, r metadata.Re
 	if vol == nil {
 		return nil, fmt.Errorf("%w: volume %s was deleted during the attach", block.ErrNotFound, id)
 	}
-	return &metapb.AttachResponse{Volume: vol, Attachment: a, Endpoints: s.endpoints(ctx, v, id, ""), ClusterId: v.Cluster().GetClusterId()}, nil
+	return &metapb.AttachResponse{Volume: vol, Attachment: a, Endpoints: s.selector.Endpoints(ctx, v, id, ""), ClusterId: v.Cluster().GetClusterId()}, nil
 }
 
 // GetAttachment implements the API. An attachment that is being detached counts as absent, because
@@ -94,7 +94,7 @@ func (s *Service) GetAttachment(ctx context.Context, in *metapb.GetAttachmentReq
 	if err := checkKnowsEncryption(vol, in.GetKnowsEncryption()); err != nil {
 		return nil, err
 	}
-	return &metapb.AttachResponse{Volume: vol, Attachment: a, Endpoints: s.endpoints(ctx, v, id, ""), ClusterId: cluster}, nil
+	return &metapb.AttachResponse{Volume: vol, Attachment: a, Endpoints: s.selector.Endpoints(ctx, v, id, ""), ClusterId: cluster}, nil
 }
 
 // checkKnowsEncryption keeps the token of an encrypted volume from clients of older releases.
@@ -106,7 +106,7 @@ func checkKnowsEncryption(vol *metapb.Volume, knows bool) error {
 }
 
 func attachment(v *metadata.View, in *metapb.GetAttachmentRequest) (*metapb.Volume, block.VolumeID, *metapb.Attachment, error) {
-	vol, id, err := find(v, in.GetVolume())
+	vol, id, err := query.Volume(v, in.GetVolume())
 	if err != nil {
 		return nil, id, nil, err
 	}
@@ -139,7 +139,7 @@ func (s *Service) Detach(ctx context.Context, in *metapb.DetachRequest) (*metapb
 		return &metapb.DetachResponse{}, err
 	}
 	name := v.Volume(id).GetName()
-	if err := s.settle(ctx, id); err != nil {
+	if err := s.awaitAttaches(ctx, id); err != nil {
 		return nil, err
 	}
 	var list []*metapb.Attachment
@@ -161,7 +161,7 @@ func (s *Service) detach(ctx context.Context, id block.VolumeID, name string, li
 			return err
 		}
 	}
-	wait, cancel := s.pending(ctx)
+	wait, cancel := s.beforeDeadline(ctx)
 	defer cancel()
 	left := func(v *metadata.View) (nodes []string) {
 		for _, a := range v.Attachments(id) {
@@ -171,57 +171,58 @@ func (s *Service) detach(ctx context.Context, id block.VolumeID, name string, li
 		}
 		return nodes
 	}
-	v, err := s.confirmed(wait, id, func(v *metadata.View) bool { return left(v) == nil })
+	v, err := s.awaitPrimary(wait, id, func(v *metadata.View) bool { return left(v) == nil })
 	if err != nil {
 		return s.unconfirmed(v, id, fmt.Sprintf("volume %q is being detached from node %s", name, strings.Join(left(v), ", ")), err)
 	}
 	return nil
 }
 
-// underway tracks the attaches that are being committed, by volume. Their callers may have given
-// up, so a detach that finds no attachment must wait for them before it succeeds. Attaches accepted
-// by an earlier leader are resolved before this one reads.
-type underway struct {
+// pendingAttaches tracks the attaches that are being committed, by volume. Their callers may have
+// given up, so a detach that finds no attachment must wait for them before it succeeds. Attaches
+// accepted by an earlier leader are resolved before this one reads.
+type pendingAttaches struct {
 	mu sync.Mutex
 	of map[block.VolumeID][]chan struct{}
 }
 
-func newUnderway() *underway { return &underway{of: map[block.VolumeID][]chan struct{}{}} }
-
 // begin counts an attach until the returned function is called.
-func (u *underway) begin(id block.VolumeID) (end func()) {
+func (u *pendingAttaches) begin(id block.VolumeID) (end func()) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	over := make(chan struct{})
-	u.of[id] = append(u.of[id], over)
+	if u.of == nil {
+		u.of = map[block.VolumeID][]chan struct{}{}
+	}
+	ended := make(chan struct{})
+	u.of[id] = append(u.of[id], ended)
 	return func() {
 		u.mu.Lock()
 		defer u.mu.Unlock()
-		close(over)
-		if u.of[id] = slices.DeleteFunc(u.of[id], func(c chan struct{}) bool { return c == over }); len(u.of[id]) == 0 {
+		close(ended)
+		if u.of[id] = slices.DeleteFunc(u.of[id], func(c chan struct{}) bool { return c == ended }); len(u.of[id]) == 0 {
 			delete(u.of, id)
 		}
 	}
 }
 
-// now returns a channel for each attach of a volume in progress, closed when it ends.
-func (u *underway) now(id block.VolumeID) []chan struct{} {
+// inProgress returns a channel for each attach of a volume in progress, closed when it ends.
+func (u *pendingAttaches) inProgress(id block.VolumeID) []chan struct{} {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	return slices.Clone(u.of[id])
 }
 
-// settle waits for the attaches of a volume that are in progress.
-func (s *Service) settle(ctx context.Context, id block.VolumeID) error {
-	list := s.attaches.now(id)
+// awaitAttaches waits for the attaches of a volume that are in progress.
+func (s *Service) awaitAttaches(ctx context.Context, id block.VolumeID) error {
+	list := s.attaches.inProgress(id)
 	if list == nil {
 		return nil
 	}
-	wait, cancel := s.pending(ctx)
+	wait, cancel := s.beforeDeadline(ctx)
 	defer cancel()
-	for _, over := range list {
+	for _, ended := range list {
 		select {
-		case <-over:
+		case <-ended:
 		case <-wait.Done():
 			return fmt.Errorf("%w: an attach of volume %s is still being committed: try again", block.ErrUnavailable, id)
 		}
@@ -230,7 +231,7 @@ func (s *Service) settle(ctx context.Context, id block.VolumeID) error {
 }
 
 // applyAttach is apply for an attach. It keeps waiting in the background if the caller gives up, so
-// that settle sees the outcome.
+// that awaitAttaches sees the outcome.
 func (s *Service) applyAttach(ctx context.Context, a *metapb.Attachment, command []byte) (r metadata.Result, index uint64, err error) {
 	id, err := metapb.ParseVolumeID("volume id", a.GetVolumeId())
 	if err != nil {
@@ -251,7 +252,7 @@ func (s *Service) applyAttach(ctx context.Context, a *metapb.Attachment, command
 		defer close(done)
 		defer end()
 		if out.err = s.config.Faults.Hit("metadata.log", a.GetVolumeId()); out.err == nil {
-			out.r, out.index, out.err = s.apply(s.life, command)
+			out.r, out.index, out.err = s.apply(s.lifetime, command)
 		}
 	})
 	select {
@@ -260,4 +261,47 @@ func (s *Service) applyAttach(ctx context.Context, a *metapb.Attachment, command
 	case <-ctx.Done():
 		return r, 0, fmt.Errorf("%w: the command was submitted and may still be committed: %w", block.ErrUnknown, ctx.Err())
 	}
+}
+
+// newToken draws an attachment's secret: 32 bytes.
+func newToken() []byte {
+	token := make([]byte, 32)
+	_, _ = rand.Read(token) // never fails
+	return token
+}
+
+// RegisterConsumer implements the API.
+func (s *Service) RegisterConsumer(ctx context.Context, in *metapb.Consumer) (*metapb.RegisterConsumerResponse, error) {
+	c := &metapb.PutConsumer{Consumer: in}
+	return &metapb.RegisterConsumerResponse{}, s.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_PutConsumer{PutConsumer: c}})
+}
+
+// GetConsumer implements the API. max_volumes is filled in.
+func (s *Service) GetConsumer(ctx context.Context, in *metapb.GetConsumerRequest) (*metapb.Consumer, error) {
+	if err := metadata.ValidateNodeName(in.GetName()); err != nil {
+		return nil, err
+	}
+	v, err := s.cluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	c := v.Consumer(in.GetName())
+	if c == nil {
+		return nil, fmt.Errorf("%w: no node %q has registered to use volumes: check that its CSI node plugin runs with this name as --node", block.ErrNotFound, in.GetName())
+	}
+	c = proto.CloneOf(c)
+	c.MaxVolumes = uint32(v.MaxVolumes(c.GetName()))
+	return c, nil
+}
+
+// SetFormat implements the API. The state machine decides, at one index, that
+// the attachment is current and the volume blank.
+func (s *Service) SetFormat(ctx context.Context, in *metapb.SetFormatRequest) (*metapb.Volume, error) {
+	_, _, id, err := s.readVolume(ctx, in.GetVolume())
+	if err != nil {
+		return nil, err
+	}
+	return s.proposeVolume(ctx, &metapb.Command{Kind: &metapb.Command_SetFormat{SetFormat: &metapb.SetFormat{
+		VolumeId: id.String(), AttachmentId: in.GetAttachmentId(), Format: in.GetFormat(),
+	}}})
 }

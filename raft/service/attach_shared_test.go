@@ -15,25 +15,27 @@ func sharedDevice(node string) *metapb.AttachRequest {
 // The primary stays with the first consumer, whichever server the clients ask, and follows the
 // second only when the first has left.
 func TestPrimaryStaysWithOneOfTwoConsumers(t *testing.T) {
+	t.Parallel()
 	b := newBalancing(t)
 	first := b.attachAs(sharedDevice("n1")).GetAttachment()
 	b.attachAs(sharedDevice("n2"))
 	for _, entry := range []string{"n2", "n1", "n3", "n2"} {
 		r := must(b.GetPrimary(t.Context(), &metapb.GetPrimaryRequest{VolumeId: b.id, Node: entry}))
-		if plan := b.after(2 * settleTime); plan != nil || r.GetPrimary().GetNode() != "n1" {
+		if plan := b.after(2 * stableAfter); plan != nil || r.GetPrimary().GetNode() != "n1" {
 			t.Fatalf("a client at %s is sent to %s, and the plan is %v", entry, r.GetPrimary().GetNode(), plan)
 		}
 	}
 	b.apply(&metapb.Command{Kind: &metapb.Command_DetachVolume{DetachVolume: &metapb.DetachVolume{VolumeId: b.id, AttachmentId: first.GetId()}}})
 	b.n1.refresh()
 	b.n1.must(&metapb.ProposeRequest_ConfirmDetach{ConfirmDetach: &metapb.ConfirmDetach{AttachmentId: first.GetId()}})
-	if plan := b.after(2 * settleTime); len(plan) != 1 || plan[0].To.Node != "n2" {
+	if plan := b.after(2 * stableAfter); len(plan) != 1 || plan[0].To.Node != "n2" {
 		t.Errorf("after the migration, the plan is %v", plan)
 	}
 }
 
 // H87: if every replica's node is buffered and uses the volume, none takes it from another.
 func TestH87UnsafeConsumersDoNotTakeTurns(t *testing.T) {
+	t.Parallel()
 	w, disks, servers, v := mates(t, 2)
 	for i, d := range disks {
 		d.IoMode = "buffered"
@@ -50,6 +52,7 @@ func TestH87UnsafeConsumersDoNotTakeTurns(t *testing.T) {
 }
 
 func TestSharedAndExclusiveAtOnce(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	w.create("v", gib)

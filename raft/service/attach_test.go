@@ -21,6 +21,7 @@ import (
 )
 
 func TestAttach(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	v := w.create("v", gib)
@@ -64,6 +65,7 @@ func TestAttach(t *testing.T) {
 // H72, API part: a detach returns once the primary confirms it. Until then no other node can
 // attach.
 func TestDetachWaitsForThePrimary(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	d := disk(1, 100*gib)
 	w.register("n1", d)
@@ -124,6 +126,7 @@ func TestStrandedDetach(t *testing.T) {
 
 // H74: a call that hung after its look-up touches nothing that came after.
 func TestH74LateDuplicates(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	// hung runs call, which stops before its command, runs meanwhile, and lets it go on.
@@ -206,6 +209,7 @@ func TestH74LateDuplicates(t *testing.T) {
 
 // A repeated detach that names its attachment cannot meet a newer one.
 func TestDetachByAttachment(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	w.create("v", gib)
@@ -226,6 +230,7 @@ func TestDetachByAttachment(t *testing.T) {
 
 // H80 through the API: the state machine's refusal of a committed command reaches the caller.
 func TestH80RefusalReachesTheCaller(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	d := disk(1, 100*gib)
 	w.register("n1", d)
@@ -250,6 +255,7 @@ func TestH80RefusalReachesTheCaller(t *testing.T) {
 // H77: the map is read at an index not below the grant, and holds what was
 // committed just before.
 func TestH77MapAfterGrant(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	d := disk(1, 1000*gib)
 	w.register("n1", d)
@@ -270,6 +276,7 @@ func TestH77MapAfterGrant(t *testing.T) {
 }
 
 func TestGrantIsRefused(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	d1, d2 := disk(1, 100*gib), disk(2, 100*gib)
 	w.register("n1", d1)
@@ -307,6 +314,7 @@ func TestGrantIsRefused(t *testing.T) {
 }
 
 func TestPlaceRuns(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	d1, d2 := disk(1, 100*gib), disk(2, 1000*gib)
 	w.register("n1", d1)
@@ -342,6 +350,7 @@ func TestPlaceRuns(t *testing.T) {
 // B166: a token is in the answers to Attach and GetAttachment, in the log and in snapshots (which
 // are the secret's store), and nowhere else.
 func TestB166TokensAreNotLogged(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	d := disk(1, 100*gib)
 	w.register("n1", d)

@@ -2,7 +2,6 @@ package service
 
 import (
 	"fmt"
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -10,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/fault"
 )
@@ -34,6 +34,7 @@ func (w *world) wantCauses(want ...string) []*metapb.Cause {
 	w.t.Helper()
 	s := must(w.GetStatus(w.t.Context(), &metapb.GetStatusRequest{}))
 	wantExplained(w.t, s)
+	w.wantDisksNamed(s)
 	var got []string
 	for _, c := range s.Causes {
 		got = append(got, fmt.Sprintf("%s %d/%d", c.Kind, c.Volumes, c.BlockedVolumes))
@@ -69,11 +70,12 @@ func (w *world) complain(node string, list ...*metapb.Condition) {
 	must(w.ReportDisks(w.t.Context(), &metapb.ReportDisksRequest{Node: node, Conditions: list}))
 }
 
-func (w *world) measure() { w.service.measureProgress(w.service.machine.View()) }
+func (w *world) measure() { w.service.measureProgress() }
 
 func TestOutageIsOneCause(t *testing.T) {
-	w, d, look := cared(t, 4)
-	const n = degradedNamed + 5
+	t.Parallel()
+	w, d, look := rebuilding(t, 4)
+	const n = conditionsNamed + 5
 	volumes := w.fill("v", n, d[:3]...)
 	w.fill("single", 1, d[2])
 	w.fill("elsewhere", 1, d[3])
@@ -100,14 +102,16 @@ func TestOutageIsOneCause(t *testing.T) {
 
 // A countdown would promise a rebuild that cannot happen.
 func TestOutageWithoutASpareNode(t *testing.T) {
-	w, d, _ := cared(t, 3)
+	t.Parallel()
+	w, d, _ := rebuilding(t, 3)
 	w.fill("v", 1, d...)
 	w.only(d[0], d[1])
 	tells(t, w.wantCauses("NodeDown 1/0")[0], 0, "cannot be rebuilt")
 }
 
 func TestRackOutageIsOneCause(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	w.registerIn("r3", "n4", disk(4, 100*gib))
 	w.fill("v", 2, d...)
 	w.only(d[0], d[1])
@@ -117,7 +121,8 @@ func TestRackOutageIsOneCause(t *testing.T) {
 }
 
 func TestResyncCause(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	volumes := w.fill("v", 3, d...)
 	for _, p := range volumes {
 		wantError(t, p.leave(d[2], false), nil)
@@ -147,22 +152,8 @@ func TestResyncCause(t *testing.T) {
 	tells(t, w.wantCauses("Resync 1/0")[0], 0, "volume v02", "resync failed: timeout")
 }
 
-func TestNoEstimateWithoutRecentProgress(t *testing.T) {
-	var p progress
-	now, job := time.Unix(0, 0), task{node: "n1"}
-	for _, step := range []struct {
-		passed time.Duration
-		left   int64
-		want   time.Duration
-	}{{0, 5, 0}, {time.Second, 10, 0}, {time.Second, 8, 4 * time.Second}, {progressWindow, 8, 0}} {
-		now = now.Add(step.passed)
-		if p.record(now, map[task]int64{job: step.left}); p.left(job) != step.want {
-			t.Errorf("after %+v, the estimate is %v", step, p.left(job))
-		}
-	}
-}
-
 func TestRebuildBelongsToItsCause(t *testing.T) {
+	t.Parallel()
 	w, d, p := placedVolume(t, 4)
 	d[2].State, d[2].Problem = metapb.Disk_FAILED, "input/output error"
 	w.beat(d...)
@@ -176,6 +167,7 @@ func TestRebuildBelongsToItsCause(t *testing.T) {
 }
 
 func TestDrainCause(t *testing.T) {
+	t.Parallel()
 	w, d, _ := drainingVolume(t, 4)
 	tells(t, w.wantCauses("Drain 1/0")[0], 0, "is draining", "Moving data", "Do not remove")
 	w.pause(true)
@@ -189,7 +181,8 @@ func TestDrainCause(t *testing.T) {
 }
 
 func TestSpaceCauses(t *testing.T) {
-	w, d := cellOf(t, 5)
+	t.Parallel()
+	w, d := clusterOf(t, 5)
 	w.fill("a", 2, d[0])
 	w.fill("b", 1, d[1], d[2])
 	for _, disk := range d {
@@ -205,7 +198,8 @@ func TestSpaceCauses(t *testing.T) {
 }
 
 func TestComplaintsAreNotHiddenByAnOutage(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	for _, p := range w.fill("v", 3, d...) {
 		wantError(t, p.leave(d[2], false), nil)
 	}
@@ -222,7 +216,8 @@ func TestComplaintsAreNotHiddenByAnOutage(t *testing.T) {
 }
 
 func TestCausesAreBounded(t *testing.T) {
-	w, _ := cellOf(t, 1)
+	t.Parallel()
+	w, _ := clusterOf(t, 1)
 	var list []*metapb.Condition
 	for i := range 2 * maxCauses {
 		list = append(list, condition(metapb.Condition_WARNING, "node n1", "Minor.", fmt.Sprint("Remedy ", i)))
@@ -234,9 +229,10 @@ func TestCausesAreBounded(t *testing.T) {
 }
 
 func TestBackupFailuresAreGroupedByTarget(t *testing.T) {
-	w, _ := cellOf(t, 1)
+	t.Parallel()
+	w, _ := clusterOf(t, 1)
 	due := w.clock.Now()
-	for i, target := range append(slices.Repeat([]string{"s3"}, integrityNamed+2), "nfs", "late") {
+	for i, target := range append(slices.Repeat([]string{"s3"}, conditionsNamed+2), "nfs", "late") {
 		vol := must(w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: fmt.Sprint("v", i), Size: gib, Policy: &metapb.Policy{BackupSchedule: "1h", BackupTarget: target}}))
 		c := &metapb.ScheduleCommand{VolumeId: vol.Id, Kind: metapb.ScheduleKind_SCHEDULE_BACKUP}
 		c.Step = &metapb.ScheduleCommand_Plan_{Plan: &metapb.ScheduleCommand_Plan{Timing: &metapb.ScheduleTiming{Schedule: "1h", DueAt: due.UnixNano(), DeadlineAt: due.UnixNano() + 1}}}
@@ -251,6 +247,7 @@ func TestBackupFailuresAreGroupedByTarget(t *testing.T) {
 }
 
 func TestIntegrityCauses(t *testing.T) {
+	t.Parallel()
 	g := newGuarded(t, 2)
 	for _, p := range g.fill("v", 2, g.disks...) {
 		must(g.ReportEvent(t.Context(), &metapb.ReportEventRequest{Event: &metapb.Event{Type: "BlocksLost", VolumeId: p.fence.VolumeId, Message: "lost"}}))
@@ -265,7 +262,8 @@ func TestIntegrityCauses(t *testing.T) {
 }
 
 func TestPolicyCauses(t *testing.T) {
-	w, d := cellOf(t, 2)
+	t.Parallel()
+	w, d := clusterOf(t, 2)
 	w.fill("v", 2, d[0])
 	for _, name := range []string{"v00", "v01"} {
 		must(w.SetVolumePolicy(t.Context(), &metapb.SetVolumePolicyRequest{Volume: byName(name), Changes: &metapb.Policy{Replicas: 2}}))
@@ -276,14 +274,16 @@ func TestPolicyCauses(t *testing.T) {
 }
 
 func TestLoadsAreOneCause(t *testing.T) {
-	w, _ := cellOf(t, 1)
-	for i := range degradedNamed + 1 {
+	t.Parallel()
+	w, _ := clusterOf(t, 1)
+	for i := range conditionsNamed + 1 {
 		must(w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: fmt.Sprint("v", i), Size: gib, Load: &metapb.Load{Target: "t", Backup: "b"}}))
 	}
 	tells(t, w.wantCauses("Loading 21/0")[0], 0, "21 volumes", "keeps trying")
 }
 
 func TestCausesOfTheCluster(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1")
 	w.wantCauses("TooFewNodes 0/0")
@@ -292,37 +292,9 @@ func TestCausesOfTheCluster(t *testing.T) {
 	tells(t, w.wantCauses("NoQuorum 0/0")[0], 0, "No leader confirms")
 }
 
-func TestQuorumRiskBelongsToAVotersOutage(t *testing.T) {
-	w, disks := cellOf(t, 2)
-	w.only(disks[0])
-	for _, c := range []struct {
-		down  []string
-		kinds string
-	}{{[]string{"n2"}, "NodeDown"}, {[]string{"removed"}, "NodeDown QuorumAtRisk"}} {
-		d := w.service.diagnose(w.service.machine.View(), nil)
-		w.service.nodeConditions(d)
-		d.traceQuorum(condition(metapb.Condition_WARNING, "metadata", "It has no margin.", "Add a server."), c.down)
-		var kinds []string
-		for _, cause := range d.result() {
-			kinds = append(kinds, cause.Kind)
-		}
-		if got := strings.Join(kinds, " "); got != c.kinds {
-			t.Errorf("with the voters %v down, the causes are %s", c.down, got)
-		}
-	}
-}
-
-func TestEveryKindIsInTheManual(t *testing.T) {
-	manual := string(must(os.ReadFile("../../docs/operate/monitoring.md")))
-	for k := noQuorum; k <= omittedCauses; k++ {
-		if name, _ := k.about(); name == "" || !strings.Contains(manual, "`"+name+"`") {
-			t.Errorf("kind %d, %q, is not in the manual", k, name)
-		}
-	}
-}
-
 func TestOutageIsShownAfterAnElection(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	w.fill("v", 1, d...)
 	w.restart()
 	w.volume("v00") // waits for the new term
@@ -339,7 +311,8 @@ func TestOutageIsShownAfterAnElection(t *testing.T) {
 }
 
 func TestBlockedVolumesThatAReportOmits(t *testing.T) {
-	w, d := cellOf(t, 2)
+	t.Parallel()
+	w, d := clusterOf(t, 2)
 	w.fill("v", 3, d...)
 	w.fill("roomy", 1, d[0])
 	w.fill("other", 1, d[1])
@@ -356,7 +329,8 @@ func TestBlockedVolumesThatAReportOmits(t *testing.T) {
 }
 
 func TestResyncOnANearlyFullDisk(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	wantError(t, w.fill("v", 1, d...)[0].leave(d[2], false), nil)
 	d[2].Available = gib
 	w.beat(d...)
@@ -369,11 +343,29 @@ func TestResyncOnANearlyFullDisk(t *testing.T) {
 
 // A server of the first release reports its omitted conditions as an error, whatever they are.
 func TestOmittedWarningsOfAnOldServer(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	wantError(t, w.fill("v", 1, d...)[0].leave(d[2], false), nil)
 	w.complain("n1", condition(metapb.Condition_WARNING, "volume v00", "It is resyncing.", "No action is required."),
 		condition(metapb.Condition_ERROR, "metrics", "This node has 9 more problems.", "See its metrics."))
 	if c := w.wantCauses("Resync 1/0")[0]; c.Error {
 		t.Errorf("the cause is an error: %v", c)
+	}
+}
+
+// wantDisksNamed checks that no sentence of a status refers to a registered disk by its id.
+func (w *world) wantDisksNamed(s *metapb.GetStatusResponse) {
+	w.t.Helper()
+	var sentences []string
+	for _, c := range s.Conditions {
+		sentences = append(sentences, c.Problem, c.Remedy)
+	}
+	for _, c := range s.Causes {
+		sentences = append(sentences, c.Problem, c.Activity, c.NextStep)
+	}
+	for _, sentence := range sentences {
+		if diagnosis.NameDisks(w.service.machine.View(), sentence) != sentence {
+			w.t.Errorf("a disk is not named: %s", sentence)
+		}
 	}
 }

@@ -8,6 +8,7 @@ import (
 )
 
 func TestCensus(t *testing.T) {
+	t.Parallel()
 	g := newGuarded(t, 3)
 	g.filled("replicated", g.disks...)
 	g.filled("single", g.disks[2])
@@ -32,6 +33,6 @@ func TestCensus(t *testing.T) {
 	check(counts{metapb.VolumeHealth_HEALTHY: 3}, 3, 1, 2)
 
 	g.disks = g.disks[:2]
-	g.after(g.service.nodes.downAfter)
+	g.after(g.service.config.DownAfter)
 	check(counts{metapb.VolumeHealth_HEALTHY: 1, metapb.VolumeHealth_DEGRADED: 1, metapb.VolumeHealth_BLOCKED: 1}, 2, 1, 2)
 }

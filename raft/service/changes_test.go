@@ -45,7 +45,7 @@ func newDiffLab(t *testing.T, identical bool) *diffLab {
 	var served sync.WaitGroup
 	served.Go(func() { _ = l.servers.server.Serve(listener) })
 	t.Cleanup(func() { l.servers.server.Stop(); served.Wait() })
-	l.world, l.disks = cellOf(t, 2)
+	l.world, l.disks = clusterOf(t, 2)
 	for _, d := range l.disks {
 		l.hear(d, l.servers.mate)
 	}
@@ -86,6 +86,7 @@ func dataAt(first, blocks int64) []*metapb.ChangedRange {
 }
 
 func TestDiffCountsTheUnknownAsChanged(t *testing.T) {
+	t.Parallel()
 	l := newDiffLab(t, true)
 	l.expect("1+2:data", func(in *metapb.DiffImagesRequest) ([]*metapb.ChangedRange, error) {
 		if in.DiskId == l.disks[0].Id {
@@ -109,6 +110,7 @@ func TestDiffCountsTheUnknownAsChanged(t *testing.T) {
 }
 
 func TestDiffDiscardsAnAnswerFromAReplicaThatLeft(t *testing.T) {
+	t.Parallel()
 	l := newDiffLab(t, true)
 	p := l.serve(l.b, "n1", l.disks...)
 	l.expect("7+1:data", func(in *metapb.DiffImagesRequest) ([]*metapb.ChangedRange, error) {
@@ -120,6 +122,7 @@ func TestDiffDiscardsAnAnswerFromAReplicaThatLeft(t *testing.T) {
 }
 
 func TestDiffAssumesRegionsInWhichReplicasMayDiffer(t *testing.T) {
+	t.Parallel()
 	l := newDiffLab(t, false)
 	l.expect("0+1:data 8+8:assumed", func(in *metapb.DiffImagesRequest) ([]*metapb.ChangedRange, error) {
 		switch {
@@ -133,6 +136,7 @@ func TestDiffAssumesRegionsInWhichReplicasMayDiffer(t *testing.T) {
 }
 
 func TestDiffPagesAndRefusals(t *testing.T) {
+	t.Parallel()
 	l := newDiffLab(t, true)
 	l.servers.mu.Lock()
 	l.servers.answer = func(in *metapb.DiffImagesRequest) (ranges []*metapb.ChangedRange, _ error) {

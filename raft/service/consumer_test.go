@@ -16,6 +16,7 @@ import (
 )
 
 func TestConsumers(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	get := func(name string) (*metapb.Consumer, error) {
@@ -145,6 +146,7 @@ func TestGetAttachment(t *testing.T) {
 // B068, B069: formatting is allowed if nothing was ever allocated, or if formatting has already
 // begun.
 func TestSetFormat(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	d := disk(1, 100*gib)
 	w.register("n1", d)
@@ -200,6 +202,7 @@ func TestSetFormat(t *testing.T) {
 // B069: formatting may restart after a node's death, but not after the volume was attached to a
 // writer that does not record its formatting.
 func TestB069BegunAndThenForeign(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	for _, tt := range []struct {
@@ -248,6 +251,7 @@ func TestB069BegunAndThenForeign(t *testing.T) {
 
 // B065: an attach beyond a node's volume limit is refused until another volume is detached.
 func TestB065AttachLimit(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	w.consumer("k1", "r1", 3)

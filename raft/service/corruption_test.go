@@ -13,7 +13,7 @@ import (
 func (g *guarded) reportErrors(d *metapb.Disk, totals *metapb.DiskErrors) {
 	g.t.Helper()
 	in := &metapb.ReportDisksRequest{Node: "n" + strings.TrimPrefix(d.Path, "/disk"), Disks: []*metapb.Disk{d}, Errors: map[string]*metapb.DiskErrors{d.Id: totals}}
-	if !g.service.nodes.usage.known(d.Id) {
+	if !g.service.nodes.Usage.Known(d.Id) {
 		in.Contents = []*metapb.DiskContent{{DiskId: d.Id}}
 	}
 	if _, err := g.ReportDisks(g.t.Context(), in); err != nil {
@@ -48,6 +48,7 @@ func (g *guarded) drained(d *metapb.Disk, want bool) {
 }
 
 func TestIncidents(t *testing.T) {
+	t.Parallel()
 	g := newGuarded(t, 1, func(c *Config) { c.CorruptionLimit = 0 })
 	d := g.disks[0]
 	check := func(totals *metapb.DiskErrors, incidents int) {
@@ -84,6 +85,7 @@ func TestIncidents(t *testing.T) {
 }
 
 func TestCorruptingDiskIsDrained(t *testing.T) {
+	t.Parallel()
 	g := newGuarded(t, 4, func(c *Config) { c.ScrubInterval = 0 })
 	d := g.disks
 	p := g.filled("a", d[:2]...)
@@ -114,6 +116,7 @@ func TestCorruptingDiskIsDrained(t *testing.T) {
 }
 
 func TestCorruptingDiskNeedsATarget(t *testing.T) {
+	t.Parallel()
 	g := newGuarded(t, 2)
 	d := g.disks[1]
 	p := g.filled("a", g.disks...)
@@ -139,10 +142,12 @@ func TestCorruptingDiskNeedsATarget(t *testing.T) {
 
 // A new leader does not take a disk whose usage it has not heard for an empty one.
 func TestDrainWaitsForUsage(t *testing.T) {
+	t.Parallel()
 	g := newGuarded(t, 3)
 	d := g.disks[0]
 	g.corrupt(d, DefaultCorruptionLimit-1)
-	g.service.nodes.usage.reset()
+	g.restart()
+	g.beat(g.disks...)
 	g.after(10 * time.Minute)
 	in := &metapb.ReportDisksRequest{Node: "n1", Disks: []*metapb.Disk{d}, Errors: map[string]*metapb.DiskErrors{d.Id: {CorruptBlocks: 9}}}
 	if _, err := g.ReportDisks(t.Context(), in); err != nil {

@@ -12,7 +12,8 @@ import (
 
 // H38: only an operator can promote a stale replica, and only if no complete one is available.
 func TestH38WhatMayBeDeclaredLost(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	v := w.createCopies("v", 3)
 	p := w.serve(v.Id, "n1", d...)
 	p.commit(d...)

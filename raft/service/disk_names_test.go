@@ -10,32 +10,23 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-func TestDisksAreNamed(t *testing.T) {
-	w := newWorld(t)
-	a, b := disk(1, 1<<40), disk(2, 1<<40)
-	w.register("n1", a, b)
-	v := w.service.machine.View()
-	ids := strings.NewReplacer("$A", a.Id, "$B", b.Id, "$UNKNOWN", disk(3, 0).Id)
-	for text, want := range map[string]string{
-		"Disk $A is full.":                          "Disk n1:/disk1 (d0010000) is full.",
-		"on disks $A, $B: gone":                     "on disks n1:/disk1 (d0010000), n1:/disk2 (d0020000): gone",
-		`disk $A at "/o\"ld" of node "n0" is "new"`: `disk n0:/o"ld (d0010000) is "new"`,
-		`disk $A of node "" left`:                   "disk n1:/disk1 (d0010000) left",
-		"run `gabion disk drain $A`":                "run `gabion disk drain $A`",
-		"disk $UNKNOWN":                             "disk $UNKNOWN",
-	} {
-		if got := nameDisks(v, ids.Replace(text)); got != ids.Replace(want) {
-			t.Errorf("%s became %s, want %s", text, got, want)
-		}
-	}
-
-	stored := &metapb.Event{DiskId: a.Id, Message: "read error"}
-	if e := nameDisksInEvent(v, stored); e.Message != "disk n1:/disk1 (d0010000): read error" || e.DiskId != a.Id || stored.Message != "read error" {
-		t.Errorf("event %v is shown as %v", stored, e)
-	}
-
-	err := metapb.FromStatus(nameDisksInStatus(v, metapb.ToStatus(fmt.Errorf("%w: disk %s", block.ErrNoSpace, a.Id))))
+func TestDisksAreNamedInErrors(t *testing.T) {
+	t.Parallel()
+	w, d := clusterOf(t, 1)
+	err := metapb.FromStatus(nameDisksInStatus(w.service.machine.View(), metapb.ToStatus(fmt.Errorf("%w: disk %s", block.ErrNoSpace, d[0].Id))))
 	if !errors.Is(err, block.ErrNoSpace) || !strings.HasSuffix(err.Error(), "disk n1:/disk1 (d0010000)") {
 		t.Errorf("the error is %v", err)
 	}
+}
+
+// A report that has a volume's id belongs to that volume, whatever its object says.
+func TestReportsAreJoinedByID(t *testing.T) {
+	t.Parallel()
+	w, d := clusterOf(t, 1)
+	vol := w.create("v", gib)
+	report := condition(metapb.Condition_ERROR, "another wording", "Writes wait for disk "+d[0].Id+".", "Add a disk.")
+	report.VolumeId = vol.Id
+	w.complain("n1", report)
+	says(t, w.volume("v").Conditions, "another wording", "disk n1:/disk1 (d0010000)")
+	w.wantCauses("VolumeBlocked 1/1")
 }

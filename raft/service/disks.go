@@ -5,28 +5,31 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"slices"
 
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// This file implements the calls that add, remove and label disks. "Adding and removing disks" in
-// server/replica/DESIGN.md describes their steps and crash behaviour.
+// "Adding and removing disks" in server/replica/DESIGN.md describes the steps and the crash
+// behaviour of AddDisk and RemoveDisk.
 
-// upgradedCluster is like cluster, but refuses an operation during the upgrade to LevelPlanner.
-func (s *Service) upgradedCluster(ctx context.Context, operation string) (*metadata.View, error) {
+// ListDisks implements the API. It lists a removed disk until its replicas are rebuilt.
+func (s *Service) ListDisks(ctx context.Context, _ *metapb.ListDisksRequest) (*metapb.ListDisksResponse, error) {
 	v, err := s.cluster(ctx)
-	if err == nil && v.Level() < metadata.LevelPlanner {
-		err = fmt.Errorf("%w: %s needs feature level %d, but the cluster is at %d: upgrade all servers first",
-			block.ErrPrecondition, operation, metadata.LevelPlanner, v.Level())
+	if err != nil {
+		return nil, err
 	}
-	return v, err
+	gone := func(d *metapb.Disk) bool { return d.GetRemoved() && d.GetRuns() == 0 }
+	return &metapb.ListDisksResponse{Disks: slices.DeleteFunc(s.observe(v).ShownDisks(s.nodes.Disks(v)), gone)}, nil
 }
 
 // AddDisk implements the API. It returns when the disk can receive data.
 func (s *Service) AddDisk(ctx context.Context, in *metapb.AddDiskRequest) (*metapb.Disk, error) {
-	ctx, cancel := s.pending(ctx)
+	ctx, cancel := s.beforeDeadline(ctx)
 	defer cancel()
 	v, err := s.upgradedCluster(ctx, "adding a disk online")
 	if err != nil {
@@ -51,7 +54,7 @@ func (s *Service) AddDisk(ctx context.Context, in *metapb.AddDiskRequest) (*meta
 	if id, err = s.askToChangeDisk(ctx, n, &metapb.ChangeDiskRequest{Change: &metapb.ChangeDiskRequest_AddPath{AddPath: path}}); err != nil {
 		return nil, err
 	}
-	if _, err = s.machine.until(ctx, func(v *metadata.View) bool { return diskOf(v, id).GetNode() == n.GetName() }); err != nil {
+	if _, err = s.machine.until(ctx, func(v *metadata.View) bool { return query.Disk(v, id).GetNode() == n.GetName() }); err != nil {
 		return nil, fmt.Errorf("%w: node %q has opened disk %s, but not reported it yet: see its log", block.ErrUnknown, n.GetName(), id)
 	}
 	return s.shownDisk(id), nil
@@ -63,7 +66,7 @@ func (s *Service) mayAddDisk(v *metadata.View, in *metapb.AddDiskRequest) (*meta
 		return nil, err
 	}
 	n, err := findNode(v, in.GetNode())
-	if err == nil && !s.nodes.lately(n.GetName()) {
+	if err == nil && !s.nodes.HeardRecently(n.GetName()) {
 		err = fmt.Errorf("%w: node %q is down: start its server first", block.ErrPrecondition, n.GetName())
 	}
 	return n, err
@@ -72,7 +75,7 @@ func (s *Service) mayAddDisk(v *metadata.View, in *metapb.AddDiskRequest) (*meta
 // RemoveDisk implements the API. If the disk's server is up, it returns when that has closed the
 // disk. Otherwise the server closes it when it learns of the removal.
 func (s *Service) RemoveDisk(ctx context.Context, in *metapb.RemoveDiskRequest) (*metapb.RemoveDiskResponse, error) {
-	ctx, cancel := s.pending(ctx)
+	ctx, cancel := s.beforeDeadline(ctx)
 	defer cancel()
 	v, err := s.upgradedCluster(ctx, "removing a disk online")
 	if err != nil {
@@ -85,18 +88,18 @@ func (s *Service) RemoveDisk(ctx context.Context, in *metapb.RemoveDiskRequest) 
 	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_RemoveDisk{RemoveDisk: c}}); err != nil {
 		return nil, err
 	}
-	return &metapb.RemoveDiskResponse{}, s.awaitRelease(ctx, v.Node(diskOf(v, c.DiskId).GetNode()), c.DiskId)
+	return &metapb.RemoveDiskResponse{}, s.awaitRelease(ctx, v.Node(query.Disk(v, c.DiskId).GetNode()), c.DiskId)
 }
 
 // awaitRelease waits until a node, if there is one and it answers, has closed a removed disk.
 func (s *Service) awaitRelease(ctx context.Context, n *metapb.Node, disk string) error {
-	patience := probeTimeout
-	if s.nodes.up(n.GetName()) { // mistaking a slow node for a dead one would report an open disk as closed
-		patience *= 10
+	timeout := liveness.ProbeTimeout
+	if s.nodes.Up(n.GetName()) { // mistaking a slow node for a dead one would report an open disk as closed
+		timeout *= 10
 	}
-	probe, cancel := context.WithTimeout(ctx, patience)
+	probe, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	if running := n != nil && s.ask(probe, n) == nil; !running {
+	if running := n != nil && s.prober.Probe(probe, n) == nil; !running {
 		return nil
 	}
 	_, err := s.askToChangeDisk(ctx, n, &metapb.ChangeDiskRequest{Change: &metapb.ChangeDiskRequest_RemoveDisk{RemoveDisk: disk}})
@@ -110,7 +113,7 @@ func (s *Service) awaitRelease(ctx context.Context, n *metapb.Node, disk string)
 // machine makes the other checks, but does not know which servers are.
 func (s *Service) mayRemoveDisk(v *metadata.View, disk string) error {
 	for _, id := range v.Contents(func(d *metapb.Disk) bool { return d.GetId() == disk && !d.GetRemoved() })[disk].Volumes {
-		if s.blocked(v, id) {
+		if s.nodes.Blocked(v, id) {
 			return fmt.Errorf("%w: disk %s holds data of volume %q, part of which has no reachable in-sync replica: bring one back; "+
 				"if none will return, see `gabion volume declare-lost`, or delete the volume", block.ErrInUse, disk, v.Volume(id).GetName())
 		}
@@ -133,17 +136,17 @@ func (s *Service) SetDisk(ctx context.Context, in *metapb.SetDiskRequest) (*meta
 // shownDisk returns a registered disk as ListDisks would.
 func (s *Service) shownDisk(id string) *metapb.Disk {
 	v := s.machine.View()
-	return s.shownDisks(v, []*metapb.Disk{diskOf(v, id)})[0]
+	return s.observe(v).ShownDisks([]*metapb.Disk{query.Disk(v, id)})[0]
 }
 
 // askToChangeDisk calls ChangeDisk on a node, and returns the id of the disk.
 func (s *Service) askToChangeDisk(ctx context.Context, n *metapb.Node, in *metapb.ChangeDiskRequest) (string, error) {
-	conn, err := s.forward.conn(n.GetMetadataAddress())
+	peer, err := s.forward.peer(n)
 	if err != nil {
 		return "", err
 	}
 	in.Node = n.GetName()
-	r, err := metapb.NewMetadataClient(conn).ChangeDisk(ctx, in)
+	r, err := peer.ChangeDisk(ctx, in)
 	switch err = metapb.FromStatus(err); {
 	case errors.Is(err, context.DeadlineExceeded): // passed on, it would blame the metadata service
 		return "", fmt.Errorf("%w: node %q or its disk is not responding: check the server's log and the kernel log", block.ErrUnavailable, in.Node)
@@ -155,12 +158,76 @@ func (s *Service) askToChangeDisk(ctx context.Context, n *metapb.Node, in *metap
 
 // ChangeDisk implements the API, for the disks of this server.
 func (s *Service) ChangeDisk(ctx context.Context, in *metapb.ChangeDiskRequest) (*metapb.ChangeDiskResponse, error) {
-	if in.GetNode() != s.consensus.Name() {
-		return nil, fmt.Errorf("%w: this is the server of node %q, not of %.300q", block.ErrNotFound, s.consensus.Name(), in.GetNode())
+	if err := s.checkOwnName(in.GetNode()); err != nil {
+		return nil, err
 	}
 	if s.config.ChangeDisk == nil {
 		return nil, fmt.Errorf("%w: this server cannot have disks", block.ErrPrecondition)
 	}
 	id, err := s.config.ChangeDisk(ctx, in)
 	return &metapb.ChangeDiskResponse{Disk: id.String()}, err
+}
+
+// Drain implements the API.
+func (s *Service) Drain(ctx context.Context, in *metapb.DrainRequest) (*metapb.DrainResponse, error) {
+	v, err := s.cluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	disks, err := toDrain(v, in)
+	if err != nil {
+		return nil, err
+	}
+	c := &metapb.MarkDisks{Disks: disks, Mark: metapb.MarkDisks_KEPT}
+	if !in.GetUndo() {
+		if err := query.CheckDrain(v, disks); err != nil {
+			return nil, err
+		}
+		c.Mark = metapb.MarkDisks_DRAINED
+	}
+	if len(disks) > 0 {
+		if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: c}}); err != nil {
+			return nil, err
+		}
+	}
+	if err := s.drainDiskless(ctx, v, in); err != nil {
+		return nil, err
+	}
+	s.mover.Wake()
+	v = s.machine.View()
+	marked := slices.DeleteFunc(s.nodes.Disks(v), func(d *metapb.Disk) bool { return !slices.Contains(disks, d.GetId()) })
+	return &metapb.DrainResponse{Disks: s.observe(v).ShownDisks(marked)}, nil
+}
+
+// toDrain returns the ids of the disks that a request names.
+func toDrain(v *metadata.View, in *metapb.DrainRequest) (ids []string, err error) {
+	node, disk := in.GetNode(), in.GetDisk()
+	switch {
+	case (node == "") == (disk == ""):
+		return nil, fmt.Errorf("%w: specify either a node or a disk", block.ErrInvalid)
+	case disk != "" && query.Disk(v, disk) == nil:
+		return nil, fmt.Errorf("%w: there is no disk %.80q: see `gabion disk list`", block.ErrNotFound, disk)
+	case disk != "":
+		return []string{query.Disk(v, disk).GetId()}, nil
+	}
+	if _, err := findNode(v, node); err != nil {
+		return nil, err
+	}
+	for _, d := range v.Disks() {
+		if d.GetNode() == node {
+			ids = append(ids, d.GetId())
+		}
+	}
+	return ids, nil
+}
+
+// drainDiskless cordons a node that has no disk to mark as drained, so that it gives up its vote.
+func (s *Service) drainDiskless(ctx context.Context, v *metadata.View, in *metapb.DrainRequest) error {
+	hasDisk := slices.ContainsFunc(v.Disks(), func(d *metapb.Disk) bool { return d.GetNode() == in.GetNode() && !d.GetRemoved() })
+	if in.GetNode() == "" || hasDisk || v.Level() < metadata.LevelPlanner {
+		return nil
+	}
+	c := &metapb.CordonNode{Name: in.GetNode(), Cordoned: !in.GetUndo()}
+	_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_CordonNode{CordonNode: c}})
+	return err
 }

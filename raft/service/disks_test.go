@@ -7,6 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -18,7 +20,8 @@ func (w *world) removeDisk(d *metapb.Disk) error {
 }
 
 func TestRemoveDiskKeepsDataAndRedundancy(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	w.serve(w.createCopies("v", 2).Id, "n1", d[:2]...).commit(d[:2]...)
 	if err := w.removeDisk(d[1]); !errors.Is(err, block.ErrInUse) {
 		t.Errorf("removing a working replica: %v", err)
@@ -43,19 +46,21 @@ func TestRemoveDiskKeepsDataAndRedundancy(t *testing.T) {
 
 // The reply tells the operator that the disk can be unmounted, so a slow server must confirm it.
 func TestRemoveDiskAsksASlowServer(t *testing.T) {
+	t.Parallel()
 	w, d, servers, _ := mates(t, 3)
 	d[2].State = metapb.Disk_FAILED
 	w.hear(d[2], servers[2])
 	hold := make(chan struct{})
 	servers[2].hold = hold
-	time.AfterFunc(2*probeTimeout, func() { close(hold) })
+	time.AfterFunc(2*liveness.ProbeTimeout, func() { close(hold) })
 	if err := w.removeDisk(d[2]); err == nil || !strings.Contains(err.Error(), "may stay open") {
 		t.Errorf("the server did not close the disk, but the removal returned %v", err)
 	}
 }
 
 func TestAnAllocationThatRacesWithARemovalFails(t *testing.T) {
-	w, d := cellOf(t, 2)
+	t.Parallel()
+	w, d := clusterOf(t, 2)
 	p := w.serve(w.createCopies("v", 2).Id, "n1", d...)
 	w.clock.pass(time.Minute) // so that the leader does not ask n2 to close the disk
 	if err := w.removeDisk(d[1]); err != nil {
@@ -72,6 +77,7 @@ func TestAnAllocationThatRacesWithARemovalFails(t *testing.T) {
 }
 
 func TestTraitsAreStoredOnceEveryServerIsUpgraded(t *testing.T) {
+	t.Parallel()
 	w, n := newWorld(t), node("n1")
 	d := []*metapb.Disk{disk(1, 1<<30), disk(2, 1<<30), disk(3, 4<<30)}
 	shared := &metapb.DiskTraits{Type: "ssd", FileSystem: "a"}
@@ -98,10 +104,11 @@ func TestTraitsAreStoredOnceEveryServerIsUpgraded(t *testing.T) {
 }
 
 func TestCrossingTheHighWaterMarkIsCommitted(t *testing.T) {
-	w, d := cellOf(t, 1)
+	t.Parallel()
+	w, d := clusterOf(t, 1)
 	for _, offset := range []int64{4096, -4096, 4096} {
 		d[0].Available = d[0].Capacity/10 + offset
-		if w.beat(d[0]); diskOf(w.service.machine.View(), d[0].Id).Available != d[0].Available {
+		if w.beat(d[0]); query.Disk(w.service.machine.View(), d[0].Id).Available != d[0].Available {
 			t.Errorf("%d bytes from the mark were not committed", offset)
 		}
 	}

@@ -40,6 +40,7 @@ func (w *world) status() []*metapb.Condition {
 		w.t.Fatal(err)
 	}
 	wantExplained(w.t, s)
+	w.wantDisksNamed(s)
 	return s.Conditions
 }
 
@@ -64,7 +65,8 @@ func (p *primary) replace(run uint32) ([]string, error) {
 
 // A node is drained and then removed.
 func TestDrain(t *testing.T) {
-	w, d := cellOf(t, 4)
+	t.Parallel()
+	w, d := clusterOf(t, 4)
 	v := w.createCopies("v", 3)
 	p := w.serve(v.Id, "n1", d[:3]...)
 	p.commit(d[:3]...)
@@ -127,7 +129,8 @@ func TestDrain(t *testing.T) {
 
 // A drain that could never finish is refused, with the remedy.
 func TestDrainRefused(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	v := w.createCopies("v", 3)
 	w.serve(v.Id, "n1", d...).commit(d...)
 	for _, c := range []struct {
@@ -166,7 +169,8 @@ func TestDrainRefused(t *testing.T) {
 }
 
 func TestDrainNeedsADiskOfTheType(t *testing.T) {
-	w, d := cellOf(t, 2)
+	t.Parallel()
+	w, d := clusterOf(t, 2)
 	makeFast := func(d *metapb.Disk) {
 		if _, err := w.SetDisk(t.Context(), &metapb.SetDiskRequest{Disk: d.Id, Type: "fast"}); err != nil {
 			t.Fatal(err)
@@ -187,6 +191,7 @@ func TestDrainNeedsADiskOfTheType(t *testing.T) {
 
 // While an older server is registered there are no plans, and ReplaceDisk chooses the target.
 func TestDrainDuringAnUpgrade(t *testing.T) {
+	t.Parallel()
 	w, old := newWorld(t), node("old")
 	old.FeatureLevel = metadata.LevelPlanner - 1
 	if _, err := w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: old}); err != nil {

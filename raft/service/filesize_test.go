@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -20,7 +21,7 @@ const (
 	highRun    = 17 << 10
 )
 
-// reportLimits sends a heartbeat for each node of cellOf, with the largest file of its disk.
+// reportLimits sends a heartbeat for each node of clusterOf, with the largest file of its disk.
 func (w *world) reportLimits(disks []*metapb.Disk, limits ...int64) {
 	w.t.Helper()
 	for i, limit := range limits {
@@ -52,7 +53,8 @@ func wantError(t *testing.T, err, want error, words ...string) {
 }
 
 func TestFileSizeLimitsVolumes(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	two := &metapb.Policy{Replicas: 2}
 	wantError(t, w.tryCreate("old", 20*tib, two), nil)
 	capacity := func() *metapb.GetCapacityResponse {
@@ -78,7 +80,8 @@ func TestFileSizeLimitsVolumes(t *testing.T) {
 }
 
 func TestFileSizeLimitsPlacement(t *testing.T) {
-	w, d := cellOf(t, 2)
+	t.Parallel()
+	w, d := clusterOf(t, 2)
 	w.reportLimits(d, ext4Limit, xfsLimit)
 	p := w.serve(w.create("v", 20*tib).Id, "n1", d...)
 	for run, want := range map[uint32]*metapb.Disk{runAtLimit - 1: d[0], runAtLimit: d[1], highRun: d[1]} {
@@ -96,7 +99,8 @@ func TestFileSizeLimitsPlacement(t *testing.T) {
 }
 
 func TestFileSizeLimitsDrain(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	w.reportLimits(d, xfsLimit, ext4Limit, ext4Limit)
 	p := w.serve(w.create("v", 20*tib).Id, "n1", d[0])
 	p.commitRun(0, d[0])
@@ -119,9 +123,11 @@ func TestFileSizeLimitsDrain(t *testing.T) {
 	says(t, w.status(), "disk "+d[0].Id, "Volume v cannot move", "free space", "node n3", "XFS")
 }
 
-// Allocated data stays on its disks when the volume grows or is cloned, whatever other disks can hold.
+// Allocated data stays on its disks when the volume grows or is cloned, whatever other disks can
+// hold.
 func TestFileSizeLimitsAllocatedData(t *testing.T) {
-	w, d := cellOf(t, 2)
+	t.Parallel()
+	w, d := clusterOf(t, 2)
 	w.reportLimits(d, ext4Limit, xfsLimit)
 	v := w.create("v", ext4Limit)
 	w.serve(v.Id, "n1", d[0]).commitRun(runAtLimit, d[0])
@@ -145,6 +151,7 @@ func TestFileSizeLimitsAllocatedData(t *testing.T) {
 
 // An older server would halt at the field, so it reaches the log only when all are upgraded.
 func TestFileSizeWaitsForFeatureLevel(t *testing.T) {
+	t.Parallel()
 	w, d := newWorld(t), disk(1, gib)
 	ctx, cancel := contextFor(t, defaultDeadline) // the client retries a refusal for the level
 	defer cancel()
@@ -158,7 +165,7 @@ func TestFileSizeWaitsForFeatureLevel(t *testing.T) {
 		must(w.RegisterNode(ctx, &metapb.RegisterNodeRequest{Node: n, Disks: []*metapb.Disk{d}, MaxFileSizes: map[string]int64{d.Id: c.reported}}))
 		index := w.index()
 		w.reportLimits([]*metapb.Disk{d}, c.reported)
-		if got := diskOf(w.service.machine.View(), d.Id).MaxFileSize; got != c.stored || w.index() != index {
+		if got := query.Disk(w.service.machine.View(), d.Id).MaxFileSize; got != c.stored || w.index() != index {
 			t.Errorf("%+v: stored %d; the heartbeat made %d log entries", c, got, w.index()-index)
 		}
 	}

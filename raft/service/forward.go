@@ -8,11 +8,13 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc/metadata"
+	grpcmetadata "google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
 	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -41,21 +43,21 @@ func (s *Service) awaitLeader(ctx context.Context) {
 		case <-changed:
 		case <-ctx.Done():
 			return
-		case <-s.life.Done():
+		case <-s.lifetime.Done():
 			return
 		}
 	}
 }
 
-// elsewhere is the leader and its metadata address if that is another server,
+// remoteLeader is the leader and its metadata address if that is another server,
 // and the call came from a client.
-func (s *Service) elsewhere(ctx context.Context) (leader, address string) {
+func (s *Service) remoteLeader(ctx context.Context) (leader, address string) {
 	state, _ := s.consensus.Leadership()
 	leader, _ = s.consensus.Leader()
 	if state.Leads || leader == "" {
 		return "", ""
 	}
-	if md, ok := metadata.FromIncomingContext(ctx); ok && len(md.Get(forwarded)) > 0 {
+	if len(grpcmetadata.ValueFromIncomingContext(ctx, forwarded)) > 0 {
 		return "", ""
 	}
 	if leader == s.consensus.Name() { // elected, and not established yet: wait here
@@ -64,12 +66,12 @@ func (s *Service) elsewhere(ctx context.Context) (leader, address string) {
 	return leader, s.machine.View().Node(leader).GetMetadataAddress()
 }
 
-// pass forwards a call to the leader and cancels it if leadership changes. Otherwise a frozen
+// forwardTo forwards a call to the leader and cancels it if leadership changes. Otherwise a frozen
 // leader would hold the caller until its deadline.
-func (s *Service) pass(ctx context.Context, leader, address, method string, req any) (any, error) {
+func (s *Service) forwardTo(ctx context.Context, leader, address, method string, req proto.Message) (proto.Message, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	go s.whileLeads(ctx, leader, cancel)
+	go s.cancelOnNewLeader(ctx, leader, cancel)
 	reply, err := s.forward.call(ctx, address, method, req)
 	if cause := context.Cause(ctx); err != nil && errors.Is(cause, block.ErrUnknown) {
 		return nil, cause
@@ -77,8 +79,8 @@ func (s *Service) pass(ctx context.Context, leader, address, method string, req 
 	return reply, err
 }
 
-// whileLeads calls cancel when this server no longer considers that node the leader.
-func (s *Service) whileLeads(ctx context.Context, leader string, cancel context.CancelCauseFunc) {
+// cancelOnNewLeader calls cancel when this server no longer considers that node the leader.
+func (s *Service) cancelOnNewLeader(ctx context.Context, leader string, cancel context.CancelCauseFunc) {
 	for {
 		_, changed := s.consensus.Leadership()
 		if now, _ := s.consensus.Leader(); now != leader {
@@ -101,8 +103,8 @@ type forwarder struct {
 	conns  map[string]*channel.Channel
 }
 
-func newForwarder(policy socket.DialPolicy) *forwarder {
-	return &forwarder{policy: policy, conns: map[string]*channel.Channel{}}
+func newForwarder(policy socket.DialPolicy, epoch block.MetadataEpoch) *forwarder {
+	return &forwarder{policy: policy, epoch: epoch, conns: map[string]*channel.Channel{}}
 }
 
 func (f *forwarder) close() {
@@ -133,9 +135,15 @@ func (f *forwarder) conn(address string) (*channel.Channel, error) {
 	return c, nil
 }
 
+// peer returns a client of a node's server.
+func (f *forwarder) peer(n *metapb.Node) (metapb.MetadataClient, error) {
+	conn, err := f.conn(n.GetMetadataAddress())
+	return metapb.NewMetadataClient(conn), err
+}
+
 // call passes a call on to the leader and its answer back, as they are. It always names the
 // caller, who would otherwise gain this server's rights.
-func (f *forwarder) call(ctx context.Context, address, method string, req any) (any, error) {
+func (f *forwarder) call(ctx context.Context, address, method string, req proto.Message) (proto.Message, error) {
 	reply, err := replyOf(method)
 	if err != nil {
 		return nil, err
@@ -144,31 +152,35 @@ func (f *forwarder) call(ctx context.Context, address, method string, req any) (
 	if err != nil {
 		return nil, err
 	}
-	caller := callerOf(ctx)
+	caller := access.CallOf(ctx).Caller
 	if caller.TLS && !conn.DialsTLS() { // the call would lose its caller and its secrecy
 		return nil, fmt.Errorf("%w: TLS is still being enabled on this server: try again, or see `gabion tls status`", block.ErrUnavailable)
 	}
-	ctx = metadata.AppendToOutgoingContext(ctx, forwarded, "1", channel.CallerHeader, caller.Header())
+	ctx = grpcmetadata.AppendToOutgoingContext(ctx, forwarded, "1", channel.CallerHeader, caller.Header())
 	if err := conn.Invoke(ctx, method, req, reply); err != nil {
 		return nil, err
 	}
 	return reply, nil
 }
 
-// replyOf is an empty reply of a method, "/package.Service/Method".
-func replyOf(method string) (protoreflect.ProtoMessage, error) {
-	name := protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(method, "/"), "/", "."))
-	d, err := protoregistry.GlobalFiles.FindDescriptorByName(name)
-	if err != nil {
-		return nil, fmt.Errorf("%w: method %s: %w", metapb.ErrInternal, method, err)
-	}
-	m, ok := d.(protoreflect.MethodDescriptor)
-	if !ok {
-		return nil, fmt.Errorf("%w: %s is not a method", metapb.ErrInternal, method)
-	}
+// replyOf returns an empty reply of a known method, "/package.Service/Method".
+func replyOf(method string) (proto.Message, error) {
+	m := metapb.File_metadata_proto.Services().Get(0).Methods().ByName(protoreflect.Name(method[strings.LastIndex(method, "/")+1:]))
 	t, err := protoregistry.GlobalTypes.FindMessageByName(m.Output().FullName())
 	if err != nil {
 		return nil, fmt.Errorf("%w: method %s: %w", metapb.ErrInternal, method, err)
 	}
 	return t.New().Interface(), nil
+}
+
+// processAt returns the id of the process at a node's registered address; older servers return "".
+// It uses a new connection, because an existing one may be backing off after earlier failures.
+func (s *Service) processAt(ctx context.Context, n *metapb.Node) (string, error) {
+	conn, err := s.forward.dial(n.GetMetadataAddress())
+	if err != nil {
+		return "", fmt.Errorf("%w: server %q: %w", block.ErrUnavailable, n.GetMetadataAddress(), err)
+	}
+	defer conn.Close()
+	r, err := metapb.NewMetadataClient(conn).GetProgress(ctx, &metapb.GetProgressRequest{Node: n.GetName()})
+	return r.GetProcess(), metapb.FromStatus(err)
 }

@@ -9,6 +9,7 @@ import (
 
 // A leader that saw none of a server's freezes learns of them from its heartbeat.
 func TestReportedFreezesAreFlapping(t *testing.T) {
+	t.Parallel()
 	w, disks, _, _ := mates(t, 2)
 	for _, tc := range []struct {
 		ages []int64
@@ -22,7 +23,7 @@ func TestReportedFreezesAreFlapping(t *testing.T) {
 		{nil, false},
 	} {
 		must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n2", Disks: disks[1:], FreezeAges: tc.ages}))
-		if got := w.service.nodes.flapping("n2"); got != tc.want {
+		if got := w.service.nodes.Flapping("n2"); got != tc.want {
 			t.Errorf("with freezes %v ns ago, flapping is %v", tc.ages, got)
 		}
 	}

@@ -8,6 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -16,7 +18,7 @@ import (
 func (w *world) resign(id, to string) (string, error) {
 	w.t.Helper()
 	g := w.service.machine.View()
-	_, parsed, err := findID(g, id)
+	_, parsed, err := query.VolumeByID(g, id)
 	if err != nil {
 		w.t.Fatal(err)
 	}
@@ -35,6 +37,7 @@ func (m *mate) HandOver(_ context.Context, in *metapb.HandOverRequest) (*metapb.
 // A primary that resigns is not chosen again although it is up. Its successor gets the grant at
 // once.
 func TestResign(t *testing.T) {
+	t.Parallel()
 	w, d, all, v := mates(t, 3)
 	next, err := w.resign(v, "")
 	if err != nil || next == "n2" || w.primary(v) != next {
@@ -68,13 +71,14 @@ func TestResign(t *testing.T) {
 	}
 	p.must(&metapb.ProposeRequest_Join{Join: &metapb.Join{Member: p.member(d[2])}})
 	all[2].server.Stop()
-	w.clock.pass(probeAfter)
+	w.clock.pass(liveness.ProbeAfter)
 	if _, err := w.resign(v, ""); !errors.Is(err, block.ErrPrecondition) {
 		t.Errorf("a dead node follows: %v", err)
 	}
 }
 
 func TestMoveVolume(t *testing.T) {
+	t.Parallel()
 	w, _, all, v := mates(t, 3)
 	move := func(to string) (string, error) {
 		r, err := w.MoveVolume(t.Context(), &metapb.MoveVolumeRequest{Volume: byName("v"), Node: to})
@@ -113,17 +117,18 @@ func TestMoveVolume(t *testing.T) {
 // H72: a detach completes although the primary is dead. Another node seals the replicas and
 // confirms.
 func TestH72DetachFromADeadPrimary(t *testing.T) {
+	t.Parallel()
 	w, d, all, v := mates(t, 3)
 	a := w.attach("v", "c1").Attachment
 	all[1].server.Stop()
-	w.clock.pass(probeAfter)
+	w.clock.pass(liveness.ProbeAfter)
 	detached := make(chan error, 1)
 	go func() {
 		_, err := w.Detach(t.Context(), &metapb.DetachRequest{Volume: byName("v"), Node: "c1"})
 		detached <- err
 	}()
 	view, err := w.service.machine.until(t.Context(), func(v *metadata.View) bool {
-		_, id, _ := findID(v, a.VolumeId)
+		_, id, _ := query.VolumeByID(v, a.VolumeId)
 		return v.Attachment(id, "c1").GetRevoking() && v.Grant(id).GetNode() != "n2"
 	})
 	if err != nil {
@@ -134,7 +139,7 @@ func TestH72DetachFromADeadPrimary(t *testing.T) {
 		t.Fatalf("detached before anybody confirmed: %v", err)
 	default:
 	}
-	_, id, _ := findID(view, v)
+	_, id, _ := query.VolumeByID(view, v)
 	next := view.Grant(id)
 	p := &primary{w: w, fence: &metapb.Fence{VolumeId: v, Generation: next.Generation, Version: view.Volume(id).Version}}
 	p.must(&metapb.ProposeRequest_Takeover{Takeover: &metapb.Takeover{Members: []*metapb.Member{p.member(d[0]), p.member(d[1]), p.member(d[2])}}})

@@ -302,3 +302,7 @@ func (p *primary) refresh() *metapb.VolumeMap {
 
 // index is the newest log index: it tells whether a call made an entry.
 func (w *world) index() uint64 { return w.node.Stats().LastIndex }
+
+func condition(severity metapb.Condition_Severity, object, problem, remedy string) *metapb.Condition {
+	return &metapb.Condition{Severity: severity, Object: object, Problem: problem, Remedy: remedy}
+}

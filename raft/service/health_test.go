@@ -28,6 +28,7 @@ func (w *world) only(disks ...*metapb.Disk) {
 }
 
 func TestHealthFollowsAnOutage(t *testing.T) {
+	t.Parallel()
 	w, d, p := placedVolume(t, 3)
 	w.createCopies("empty", 2)
 	if page := must(w.ListVolumes(t.Context(), &metapb.ListVolumesRequest{})); page.Health != nil {
@@ -50,6 +51,7 @@ func TestHealthFollowsAnOutage(t *testing.T) {
 }
 
 func TestHealthOfARebuild(t *testing.T) {
+	t.Parallel()
 	w, d, p := placedVolume(t, 4)
 	w.only(d[0], d[1], d[3])
 	wantError(t, p.leave(d[2], false), nil)
@@ -59,6 +61,7 @@ func TestHealthOfARebuild(t *testing.T) {
 }
 
 func TestHealthOfWhatPrimariesReport(t *testing.T) {
+	t.Parallel()
 	w, _, p := placedVolume(t, 3)
 	must(w.ReportEvent(t.Context(), &metapb.ReportEventRequest{Event: &metapb.Event{Type: "BlocksLost", VolumeId: p.fence.VolumeId, Message: "lost"}}))
 	w.wantHealth("v", metapb.VolumeHealth_DAMAGED, 3)
@@ -69,6 +72,7 @@ func TestHealthOfWhatPrimariesReport(t *testing.T) {
 }
 
 func TestHealthOfSnapshots(t *testing.T) {
+	t.Parallel()
 	w, d, p := placedVolume(t, 3)
 	id := p.snapshotNow("v", "s", true)
 	w.only(d[0], d[1])
@@ -79,7 +83,8 @@ func TestHealthOfSnapshots(t *testing.T) {
 }
 
 func TestHealthOfAFailedRestore(t *testing.T) {
-	w, _ := cellOf(t, 1)
+	t.Parallel()
+	w, _ := clusterOf(t, 1)
 	vol := must(w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "v", Size: gib, Load: &metapb.Load{Target: "t", Backup: "b"}}))
 	w.wantHealth("v", metapb.VolumeHealth_HEALTHY, 1)
 	must(w.UpdateLoad(t.Context(), &metapb.UpdateLoadRequest{VolumeId: vol.Id, Loader: "l", Step: metapb.UpdateLoadRequest_BEGIN}))

@@ -2,12 +2,10 @@ package service
 
 import (
 	"fmt"
-	"maps"
-	"slices"
-	"strings"
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -24,6 +22,7 @@ func (w *world) beatWith(disks []*metapb.Disk, impairments ...metapb.Disk_Impair
 }
 
 func TestImpairedDisksAreLostUntilTheyRecover(t *testing.T) {
+	t.Parallel()
 	const hung, slow = metapb.Disk_HUNG, metapb.Disk_SLOW
 	for name, tc := range map[string]struct {
 		impairments []metapb.Disk_Impairment
@@ -35,12 +34,12 @@ func TestImpairedDisksAreLostUntilTheyRecover(t *testing.T) {
 		"a verdict that is not ours": {[]metapb.Disk_Impairment{metapb.Disk_FLAPPING}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			w, d, look := cared(t, 4)
+			w, d, look := rebuilding(t, 4)
 			w.serve(w.createCopies("v", 3).Id, "n2", d[:3]...).commit(d[:3]...)
 			for range 12 {
 				w.beatWith(d, tc.impairments...)
 				look()
-				w.clock.pass(2 * careEvery)
+				w.clock.pass(2 * leader.MaintainEvery)
 			}
 			if w.beatWith(d, tc.impairments...); w.lost(d[0]) != tc.lost || w.lost(d[3]) {
 				t.Errorf("the impaired disk is lost: %t; the healthy one: %t", w.lost(d[0]), w.lost(d[3]))
@@ -54,7 +53,8 @@ func TestImpairedDisksAreLostUntilTheyRecover(t *testing.T) {
 }
 
 func TestNodeWithAHungDiskIsNotReady(t *testing.T) {
-	w, d, _ := cared(t, 3)
+	t.Parallel()
+	w, d, _ := rebuilding(t, 3)
 	w.beatWith(d, metapb.Disk_HUNG)
 	standings := must(w.ListNodes(t.Context(), &metapb.ListNodesRequest{})).GetStandings()
 	if standings["n1"].GetProblem() == "" || standings["n2"].GetProblem() != "" {
@@ -63,7 +63,8 @@ func TestNodeWithAHungDiskIsNotReady(t *testing.T) {
 }
 
 func TestIntermittentlyHungDiskIsLost(t *testing.T) {
-	w, d, look := cared(t, 4)
+	t.Parallel()
+	w, d, look := rebuilding(t, 4)
 	w.serve(w.createCopies("v", 3).Id, "n2", d[:3]...).commit(d[:3]...)
 	for round := 0; !w.lost(d[0]); round++ {
 		if round == 60 {
@@ -75,13 +76,14 @@ func TestIntermittentlyHungDiskIsLost(t *testing.T) {
 			w.beatWith(d, metapb.Disk_HUNG)
 		}
 		look()
-		w.clock.pass(2 * careEvery)
+		w.clock.pass(2 * leader.MaintainEvery)
 	}
 }
 
 // A volume leaves a hung disk only for a better one.
 func TestResignationAvoidsImpairedDisks(t *testing.T) {
-	w, d, _ := cared(t, 3)
+	t.Parallel()
+	w, d, _ := rebuilding(t, 3)
 	v := w.createCopies("v", 3)
 	w.serve(v.Id, "n1", d...).commit(d...)
 	giveUp := func() (string, error) {
@@ -102,79 +104,23 @@ func TestResignationAvoidsImpairedDisks(t *testing.T) {
 	}
 }
 
-func TestFlapping(t *testing.T) {
-	for _, tc := range []struct {
-		returns     int
-		every, hold time.Duration
-	}{
-		{1, time.Second, 0}, {3, time.Second, 0}, {4, 2 * time.Second, 15 * time.Second},
-		{5, 12 * time.Second, 24 * time.Second}, {9, time.Minute, time.Minute}, {9, 2 * time.Minute, 0},
-	} {
-		var i interruptions
-		now := time.Unix(1e9, 0)
-		for range tc.returns {
-			now = now.Add(tc.every)
-			i.add(now)
-		}
-		if i.flapping(now.Add(max(tc.hold-time.Second, 0))) != (tc.hold > 0) || i.flapping(now.Add(tc.hold)) {
-			t.Errorf("%d returns, one every %v, do not count as flapping for exactly %v", tc.returns, tc.every, tc.hold)
-		}
-	}
-}
-
-func TestReplicaPortVerdicts(t *testing.T) {
-	for _, tc := range []struct {
-		name, nodes string
-		blocked     string // pairs of witness and target
-		want        string
-	}{
-		{"a blocked port", "abc", "ac bc", "c"},
-		{"a server that is cut off both ways", "abc", "ac bc ca cb", "c"},
-		{"a server that reaches nothing", "abcd", "ab ac ad", ""},
-		{"two servers that reach nothing", "abc", "ab ac ba bc", ""},
-		{"one path", "abc", "ab ba", ""},
-		{"two servers", "ab", "ab", ""},
-		{"equal halves", "abcd", "ac ad bc bd ca cb da db", ""},
-		{"a minority", "abcde", "ad ae bd be cd ce da db dc ea eb ec", "de"},
-	} {
-		began := time.Unix(1e9, 0)
-		p := replicaPorts{reports: map[string]map[string]time.Time{}}
-		for witness := range strings.SplitSeq(tc.nodes, "") {
-			p.reports[witness] = map[string]time.Time{}
-			for target := range strings.SplitSeq(tc.nodes, "") {
-				if strings.Contains(tc.blocked, witness+target) {
-					p.reports[witness][target] = began
-				} else if target != witness {
-					p.reports[witness][target] = time.Time{}
-				}
-			}
-		}
-		if p.decide(began.Add(portFailsAfter - time.Second)); len(p.unreachable) > 0 {
-			t.Errorf("%s: a premature verdict: %v", tc.name, p.unreachable)
-		}
-		p.decide(began.Add(portFailsAfter))
-		if got := strings.Join(slices.Sorted(maps.Keys(p.unreachable)), ""); got != tc.want {
-			t.Errorf("%s: unreachable: %q, want %q", tc.name, got, tc.want)
-		}
-	}
-}
-
 // Probes fail while a server is frozen or restarts. That is no verdict on its port.
 func TestSilentNodeHasNoUnreachablePort(t *testing.T) {
+	t.Parallel()
 	for _, silent := range []bool{false, true} {
-		w, d, _ := cared(t, 3)
+		w, d, _ := rebuilding(t, 3)
 		for range 5 {
 			for witness, other := range map[string]string{"n1": "n2", "n2": "n1"} {
 				must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: witness, ReplicaPorts: map[string]bool{other: true, "n3": false}}))
 			}
-			if got := w.service.nodes.portUnreachable("n3"); got && silent {
+			if got := w.service.nodes.PortUnreachable("n3"); got && silent {
 				t.Fatal("the port of a silent node is unreachable")
 			}
 			if w.clock.pass(2 * time.Second); !silent {
 				w.beat(d[2])
 			}
 		}
-		if !silent && !w.service.nodes.portUnreachable("n3") {
+		if !silent && !w.service.nodes.PortUnreachable("n3") {
 			t.Error("the blocked port is not found")
 		}
 	}

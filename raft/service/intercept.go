@@ -4,16 +4,23 @@ import (
 	"context"
 	"fmt"
 	"runtime/debug"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
+	grpcmetadata "google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/consensus"
+	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/channel"
+	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
 )
 
 const (
@@ -27,9 +34,7 @@ const (
 // deadline, authorize calls and forward them to the leader, recover from panics, convert errors to
 // statuses and name disks.
 func (s *Service) newServer() *grpc.Server {
-	return grpc.NewServer(
-		grpc.Creds(handshaker{insecure.NewCredentials(), s}),
-		grpc.InTapHandle(s.screen),
+	return grpc.NewServer(append(s.gate.ServerOptions(),
 		grpc.MaxHeaderListSize(maxHeaders),
 		grpc.MaxRecvMsgSize(maxRequest),
 		grpc.MaxConcurrentStreams(maxStreams),
@@ -39,7 +44,7 @@ func (s *Service) newServer() *grpc.Server {
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}),
 		grpc.UnaryInterceptor(s.unary),
 		grpc.StreamInterceptor(s.stream),
-	)
+	)...)
 }
 
 func (s *Service) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (reply any, err error) {
@@ -47,64 +52,52 @@ func (s *Service) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo
 		if p := recover(); p != nil {
 			err = s.panicked(info.FullMethod, p)
 		}
-		v := s.machine.View()
-		if r, ok := reply.(conditionsReply); ok {
-			nameDisksInReply(v, r)
-		}
-		err = nameDisksInStatus(v, metapb.ToStatus(err))
+		err = nameDisksInStatus(s.machine.View(), metapb.ToStatus(err))
 	}()
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, defaultDeadline)
 		defer cancel()
 	}
-	p, err := s.authorize(ctx, info.FullMethod)
+	call, err := s.authorize(ctx, info.FullMethod)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.checkEpoch(ctx, p); err != nil {
+	leave, err := s.gate.AwaitTurn(ctx)
+	if err != nil {
 		return nil, err
 	}
-	if c := connectionOf(ctx); c.stranger {
-		leave, err := s.strangers.enter(ctx, c.RemoteAddr())
-		if err != nil {
-			return nil, err
-		}
-		defer leave()
+	defer leave()
+	ctx, request := access.WithCall(ctx, call), req.(proto.Message)
+	handle := func() (proto.Message, error) {
+		reply, err := handler(ctx, request)
+		message, _ := reply.(proto.Message)
+		return message, err
 	}
-	ctx = context.WithValue(ctx, permitKey{}, p)
-	if p.local {
-		return s.execute(ctx, req.(proto.Message), handler)
+	if call.Local {
+		return s.gate.Execute(ctx, request, handle)
 	}
 	s.awaitStart(ctx, info.FullMethod)
 	if info.FullMethod != metapb.Metadata_GetStatus_FullMethodName {
 		s.awaitLeader(ctx)
 	}
-	if leader, address := s.elsewhere(ctx); address != "" {
-		reply, err := s.pass(ctx, leader, address, info.FullMethod, req)
+	if leader, address := s.remoteLeader(ctx); address != "" {
+		reply, err := s.forwardTo(ctx, leader, address, info.FullMethod, request)
 		if err == nil || channel.IsRefusal(err) || info.FullMethod != metapb.Metadata_GetStatus_FullMethodName {
+			nameDisksInReply(s.machine.View(), reply)
 			return reply, err
 		} // a local status is better than none
 	}
-	return s.execute(ctx, req.(proto.Message), handler)
+	return s.gate.Execute(ctx, request, handle)
 }
 
-// execute answers an authorized call on this server.
-func (s *Service) execute(ctx context.Context, req proto.Message, handler grpc.UnaryHandler) (reply any, err error) {
-	p := permitOf(ctx)
-	if p.scope != nil {
-		err = p.scope(ctx, s, req)
-	}
+// authorize checks the caller of a method and, if that is a server, its metadata epoch.
+func (s *Service) authorize(ctx context.Context, method string) (access.Call, error) {
+	call, err := s.gate.Authorize(ctx, method)
 	if err == nil {
-		reply, err = handler(ctx, req)
+		err = s.checkEpoch(ctx, call)
 	}
-	if r, ok := reply.(*metapb.AttachResponse); ok {
-		withholdToken(p.caller, r)
-	}
-	if p.recorded && (err == nil || p.proposed.Load()) { // retried refusals must not fill the log (B161)
-		s.audit(p, req, err)
-	}
-	return reply, err
+	return call, err
 }
 
 func (s *Service) stream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) (err error) {
@@ -114,34 +107,128 @@ func (s *Service) stream(srv any, stream grpc.ServerStream, info *grpc.StreamSer
 		}
 		err = metapb.ToStatus(err)
 	}()
-	p, err := s.authorize(stream.Context(), info.FullMethod)
+	call, err := s.authorize(stream.Context(), info.FullMethod)
 	if err != nil {
 		return err
 	}
-	if err := s.checkEpoch(stream.Context(), p); err != nil {
-		return err
-	}
-	ctx, cancel := context.WithCancel(context.WithValue(stream.Context(), permitKey{}, p))
-	defer cancel()
-	admitted := connectionOf(ctx).life
-	defer context.AfterFunc(admitted, cancel)()
-	if err = handler(srv, permittedStream{stream, ctx}); admitted.Err() != nil {
-		return channel.Refusal(context.Cause(admitted))
-	}
-	return err
+	return access.Stream(call, stream, func(stream grpc.ServerStream) error { return handler(srv, stream) })
 }
-
-// permittedStream is a stream whose context also ends when its caller is locked out.
-type permittedStream struct {
-	grpc.ServerStream
-	ctx context.Context
-}
-
-func (s permittedStream) Context() context.Context { return s.ctx }
 
 // panicked logs a panic and returns an error without its details. The request is not logged,
 // because it may hold a token.
 func (s *Service) panicked(method string, p any) error {
 	s.log.Error("panic in a metadata call", "method", method, "panic", fmt.Sprint(p), "stack", string(debug.Stack()))
 	return fmt.Errorf("%w: in %s; see the server's log for details", metapb.ErrInternal, method)
+}
+
+// nameDisksInReply translates the conditions from a leader of the first release, which has ids.
+func nameDisksInReply(v *metadata.View, reply proto.Message) {
+	if r, ok := reply.(interface{ GetConditions() []*metapb.Condition }); ok {
+		for i, c := range r.GetConditions() {
+			r.GetConditions()[i] = diagnosis.NameDisksIn(v, c)
+		}
+	}
+}
+
+// nameDisksInStatus translates the message of a gRPC status, keeping its code and details.
+func nameDisksInStatus(v *metadata.View, err error) error {
+	if err == nil {
+		return nil
+	}
+	s := status.Convert(err).Proto()
+	s.Message = diagnosis.NameDisks(v, s.GetMessage())
+	return status.ErrorProto(s)
+}
+
+// GetEpoch implements the API.
+func (s *Service) GetEpoch(_ context.Context, in *metapb.GetEpochRequest) (*metapb.GetEpochResponse, error) {
+	if in.GetClusterId() != s.consensus.Cluster().String() {
+		return nil, fmt.Errorf("%w: this server does not belong to cluster %.40q", block.ErrNotFound, in.GetClusterId())
+	}
+	epoch := s.consensus.Epoch()
+	leader, _ := s.consensus.Leader()
+	return &metapb.GetEpochResponse{Number: epoch.Number, Id: epoch.ID[:], Node: s.consensus.Name(), HasLeader: leader != ""}, nil
+}
+
+// checkEpoch refuses a call from a server of another metadata epoch. Clients have no epoch.
+func (s *Service) checkEpoch(ctx context.Context, call access.Call) (err error) {
+	var caller block.MetadataEpoch
+	switch header := grpcmetadata.ValueFromIncomingContext(ctx, channel.EpochHeader); {
+	case call.RPC == "GetEpoch":
+		return nil
+	case len(header) > 0:
+		if caller, err = channel.ParseEpoch(header[0]); err != nil {
+			return err
+		}
+	case !call.BetweenServers() && len(grpcmetadata.ValueFromIncomingContext(ctx, forwarded)) == 0:
+		return nil
+	}
+	switch own := s.consensus.Epoch(); {
+	case caller == own:
+		return nil
+	case caller.Number < own.Number:
+		return Superseded(caller, own, s.consensus.Name())
+	default: // the caller tries its other servers
+		return fmt.Errorf("%w: node %q is in metadata epoch %s, not in %s: it must join the cluster again",
+			block.ErrUnavailable, s.consensus.Name(), own, caller)
+	}
+}
+
+// Superseded returns the error for a server of an old epoch that has met a node of a newer one.
+func Superseded(old, current block.MetadataEpoch, node string) error {
+	return fmt.Errorf("%w: the cluster was recovered, and node %q is in metadata epoch %s; a server of epoch %s must join again: "+
+		"stop it, move raft/ out of its --data, and start it with --join (and a new join token, with TLS)", block.ErrPrecondition, node, current, old)
+}
+
+// These bound the waits for facts that are about to arrive. See "Starting" in DESIGN.md.
+const (
+	// startTimeout is how long after New calls wait for the server to start. A server that takes
+	// longer, perhaps for lack of a quorum, must be able to say so.
+	startTimeout = 10 * time.Second
+	// reportTimeout is how long a status waits for a node's first heartbeat; they come every 2 s.
+	reportTimeout = 3 * time.Second
+	reportPoll    = 10 * time.Millisecond
+)
+
+// awaitStart delays the calls whose answer depends on this server's disks until it has registered
+// them. The server's own start needs none of these calls.
+func (s *Service) awaitStart(ctx context.Context, method string) {
+	switch method {
+	case metapb.Metadata_GetStatus_FullMethodName, metapb.Metadata_CreateVolume_FullMethodName, metapb.Metadata_GetCapacity_FullMethodName:
+	default:
+		return
+	}
+	if s.config.Started == nil {
+		return
+	}
+	ctx, cancel := halfOf(ctx, startTimeout-time.Since(s.created))
+	defer cancel()
+	select {
+	case <-s.config.Started:
+	case <-ctx.Done():
+	case <-s.lifetime.Done():
+	}
+}
+
+// awaitReports waits for the first heartbeat of every node that counts as up. Until then a new
+// leader knows none of the problems that servers report, and a joining server has no disks.
+func (s *Service) awaitReports(ctx context.Context) {
+	if s.config.Started == nil {
+		return
+	}
+	ctx, cancel := halfOf(ctx, reportTimeout)
+	defer cancel()
+	for s.lifetime.Err() == nil && s.expectsReport(s.machine.View()) {
+		if !wait.Sleep(ctx, reportPoll) {
+			return
+		}
+	}
+}
+
+func (s *Service) expectsReport(v *metadata.View) bool {
+	return slices.ContainsFunc(v.Nodes(), func(n *metapb.Node) bool {
+		reported, recently := s.nodes.Reported(n.GetName(), reportTimeout)
+		restarted := s.serving.Health(n).Process != n.GetProcess()
+		return (!reported || restarted) && recently && s.nodes.ShownUp(v, n.GetName())
+	})
 }

@@ -3,28 +3,24 @@ package service
 import (
 	"cmp"
 	"fmt"
-	"slices"
-	"strings"
 
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 // These limits keep every message that is not paged within what its receiver accepts. DESIGN.md
 // says which message each one bounds, and docs/reference/limits.md states them for users.
 const (
-	maxNodes       = 1024
-	maxDisks       = 16384   // ever registered: the state never forgets a disk
-	maxVolumeRuns  = 1 << 17 // twice as many as the largest volume has with the default extent size
-	maxMembers     = 4096    // of a volume; from then on, placement uses only these disks
-	maxAttachments = 5000    // of a volume
-	maxPendingCuts = 1024    // of a source
+	maxNodes         = 1024
+	maxDisks         = 16384   // ever registered: the state never forgets a disk
+	maxVolumeRuns    = 1 << 17 // twice as many as the largest volume has with the default extent size
+	maxAttachments   = 5000    // of a volume
+	maxPendingClones = 1024    // of a source
 
-	maxConditions    = 1000    // in one answer
-	maxConditionText = 2048    // bytes of a problem or a remedy
-	maxPageBytes     = 1 << 20 // a page of volumes ends with the volume that reaches it
+	maxPageBytes = 1 << 20 // a page of volumes ends with the volume that reaches it
 )
 
 // checkLimits refuses a command that would change the state, with result r, to beyond a limit. The
@@ -54,18 +50,18 @@ func checkLimits(v *metadata.View, c *metapb.Command, r metadata.Result) error {
 func checkDiskCount(v *metadata.View, disks []*metapb.Disk) error {
 	added := 0
 	for _, d := range disks {
-		if diskOf(v, d.GetId()) == nil {
+		if query.Disk(v, d.GetId()) == nil {
 			added++
 		}
 	}
 	if added > 0 && len(v.Disks())+added > maxDisks {
-		return fmt.Errorf("%w: %s cannot be added: a cluster registers at most %d disks, removed ones included", block.ErrTooLarge, count(added, "disk"), maxDisks)
+		return fmt.Errorf("%w: %s cannot be added: a cluster registers at most %d disks, removed ones included", block.ErrTooLarge, text.Count(added, "disk"), maxDisks)
 	}
 	return nil
 }
 
 func checkAttachmentCount(v *metadata.View, a *metapb.Attachment) error {
-	vol, id, err := findID(v, a.GetVolumeId())
+	vol, id, err := query.VolumeByID(v, a.GetVolumeId())
 	if err == nil && len(v.Attachments(id)) >= maxAttachments && v.Attachment(id, a.GetNode()) == nil {
 		return fmt.Errorf("%w: volume %q can be attached to at most %d nodes: detach it from one, or attach a clone", block.ErrNoSpace, vol.GetName(), maxAttachments)
 	}
@@ -88,32 +84,32 @@ func checkCreation(v *metadata.View, vol *metapb.Volume) error {
 	if vol.GetSource() == nil {
 		return checkSize(v, vol)
 	}
-	source, id, err := findID(v, vol.GetSource().GetVolumeId())
+	source, id, err := query.VolumeByID(v, vol.GetSource().GetVolumeId())
 	if err != nil {
 		return err
 	}
-	if len(source.GetCuts()) >= maxPendingCuts {
+	if len(source.GetCuts()) >= maxPendingClones {
 		return fmt.Errorf("%w: volume %q can have at most %d unfinished snapshots and clones: wait for them, or delete some",
-			block.ErrNoSpace, source.GetName(), maxPendingCuts)
+			block.ErrNoSpace, source.GetName(), maxPendingClones)
 	}
 	// An existing volume can be cloned on its own disks whatever its size.
 	if vol.GetSize() > source.GetWantedSize() || vol.Wanted().NeedsMoreThan(source.Wanted()) {
 		err = checkSize(v, vol)
 	}
-	return cmp.Or(err, checkSourceDisks(v, id, vol.GetSize()))
+	return cmp.Or(err, query.CheckSourceDisks(v, id, vol.GetSize()))
 }
 
 func checkGrowth(v *metadata.View, vol *metapb.Volume) error {
-	_, id, err := findID(v, vol.GetId())
+	_, id, err := query.VolumeByID(v, vol.GetId())
 	if err != nil {
 		return err
 	}
-	return cmp.Or(checkSize(v, vol), checkLastRun(v, id, vol.GetWantedSize()))
+	return cmp.Or(checkSize(v, vol), query.CheckLastRun(v, id, vol.GetWantedSize()))
 }
 
 func checkPolicyChange(v *metadata.View, vol *metapb.Volume) error {
 	if vol.Wanted().NeedsMoreThan(v.VolumeByName(vol.GetName()).Wanted()) {
-		return checkFileSize(v, vol)
+		return query.CheckFileSize(v, vol)
 	}
 	return nil
 }
@@ -124,42 +120,8 @@ func checkSize(v *metadata.View, vol *metapb.Volume) error {
 		return fmt.Errorf("%w: %s requested, but with this cluster's --extent-size of %s the largest volume is %s",
 			block.ErrTooLarge, block.FormatSize(vol.GetWantedSize()), block.FormatSize(v.Cluster().GetExtentSize()), block.FormatSize(limit))
 	}
-	return checkFileSize(v, vol)
+	return query.CheckFileSize(v, vol)
 }
 
 // maxMappedSize is the size of a volume with maxVolumeRuns, in bytes.
 func maxMappedSize(v *metadata.View) int64 { return maxVolumeRuns * v.Geometry().RunSize() }
-
-// withinMemberLimit is c without the disks that a volume with these members may not spread to.
-func withinMemberLimit(c placement.Cell, members []*metapb.Member) placement.Cell {
-	if len(members) < maxMembers {
-		return c
-	}
-	isMember := make(map[string]bool, len(members))
-	for _, m := range members {
-		isMember[m.GetDiskId()] = true
-	}
-	c.Disks = slices.DeleteFunc(slices.Clone(c.Disks), func(d *metapb.Disk) bool { return !isMember[d.GetId()] })
-	return c
-}
-
-// boundConditions shortens a list for an answer. Errors are kept before warnings.
-func boundConditions(list []*metapb.Condition) []*metapb.Condition {
-	if more := len(list) - maxConditions; more > 0 {
-		slices.SortStableFunc(list, func(a, b *metapb.Condition) int { return cmp.Compare(b.GetSeverity(), a.GetSeverity()) })
-		list = append(list[:maxConditions], condition(list[maxConditions].GetSeverity(), "cluster",
-			fmt.Sprintf("This list omits %s.", count(more, "more condition")), "Resolve the listed ones, or see `gabion node list` and `gabion disk list`."))
-	}
-	for i, c := range list {
-		list[i] = condition(c.GetSeverity(), clip(c.GetObject()), clip(c.GetProblem()), clip(c.GetRemedy()))
-		list[i].Damage = c.GetDamage()
-	}
-	return list
-}
-
-func clip(text string) string {
-	if len(text) <= maxConditionText {
-		return text
-	}
-	return strings.ToValidUTF8(text[:maxConditionText], "") + "..."
-}

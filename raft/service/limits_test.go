@@ -9,6 +9,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
@@ -22,7 +24,7 @@ func offline(w *world) (s *Service, do func(*metapb.Command) error) {
 	s.machine.state.Restore(w.service.machine.View())
 	return s, func(c *metapb.Command) error {
 		c.Level = metadata.Level
-		if r, settled := s.foresee(c); settled {
+		if r, final := s.dryRun(c); final {
 			return r.Err
 		}
 		return s.machine.state.Apply(s.machine.View().Index()+1, c).Err
@@ -38,6 +40,7 @@ func attachReader(volume, node string) *metapb.Command {
 }
 
 func TestCountLimits(t *testing.T) {
+	t.Parallel()
 	w, _ := filled(t) // one node, with one disk
 	db := w.volume("db").Volume
 	for _, c := range []struct {
@@ -57,7 +60,7 @@ func TestCountLimits(t *testing.T) {
 			return &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: put}}
 		}, block.ErrTooLarge, "at most 16384 disks"},
 		{maxAttachments, func(i int) *metapb.Command { return attachReader(db.Id, fmt.Sprintf("c%05d", i)) }, block.ErrNoSpace, "at most 5000 nodes"},
-		{maxPendingCuts, func(i int) *metapb.Command {
+		{maxPendingClones, func(i int) *metapb.Command {
 			return &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{
 				Id: numberedID(0xe1, i), Name: fmt.Sprint("s", i), Policy: db.Policy, Source: db.Id, Snapshot: true,
 			}}}
@@ -77,6 +80,7 @@ func TestCountLimits(t *testing.T) {
 }
 
 func TestSmallExtentsLimitVolumeSize(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, func(c *Config) { c.ExtentSize = block.MinExtentSize })
 	w.register("n1", disk(1, gib))
 	if c := must(w.GetCapacity(t.Context(), &metapb.GetCapacityRequest{})); c.MaximumVolumeSize != 512*gib {
@@ -88,31 +92,33 @@ func TestSmallExtentsLimitVolumeSize(t *testing.T) {
 }
 
 func TestMemberLimit(t *testing.T) {
+	t.Parallel()
 	var c placement.Cell
 	var members []*metapb.Member
-	for i := range maxMembers + 1 {
+	for i := range query.MaxMembers + 1 {
 		c.Disks = append(c.Disks, &metapb.Disk{Id: numberedID(0xe0, i)})
 		members = append(members, &metapb.Member{DiskId: c.Disks[i].Id})
 	}
-	if below, at := withinMemberLimit(c, members[2:]), withinMemberLimit(c, members[1:]); !slices.Equal(below.Disks, c.Disks) || !slices.Equal(at.Disks, c.Disks[1:]) {
+	if below, at := query.WithinMemberLimit(c, members[2:]), query.WithinMemberLimit(c, members[1:]); !slices.Equal(below.Disks, c.Disks) || !slices.Equal(at.Disks, c.Disks[1:]) {
 		t.Errorf("%d disks are eligible below the limit, and %d at it", len(below.Disks), len(at.Disks))
 	}
 }
 
 // At the limits, and with the longest texts, each message that is not paged fits its receiver.
 func TestLargestMessagesFit(t *testing.T) {
+	t.Parallel()
 	const maxAnswer, most = 64 << 20, math.MaxInt64 // what released clients accept
 	text, name := strings.Repeat("t", 1024), strings.Repeat("n", 253)
 	life := &metapb.Incarnation{Boot: proc, Process: proc, Instance: proc}
 	members := slices.Repeat([]*metapb.Member{{DiskId: proc, State: metapb.Member_IN, Incarnation: life, AdmittedGeneration: most, MovedGeneration: most}},
-		maxMembers+maxRuns*placement.MaxReplicas)
+		query.MaxMembers+maxRuns*placement.MaxReplicas)
 	attachments := slices.Repeat([]*metapb.Attachment{{Id: proc, VolumeId: proc, Node: name, CreatedAt: most, TokenDigest: newToken()}}, maxAttachments)
 	long := strings.Repeat(text, 100)
-	conditions := boundConditions(slices.Repeat([]*metapb.Condition{{Object: long, Problem: long, Remedy: long}}, maxDisks))
+	conditions := diagnosis.Bound(slices.Repeat([]*metapb.Condition{{Object: long, Problem: long, Remedy: long}}, maxDisks))
 	for m, limit := range map[proto.Message]int{
 		&metapb.Takeover{Members: members}: maxRequest,
 		&metapb.VolumeMap{
-			Members: members, Attachments: attachments, Cuts: slices.Repeat([]*metapb.Cut{{Volume: &metapb.Volume{Name: text}}}, maxPendingCuts),
+			Members: members, Attachments: attachments, Cuts: slices.Repeat([]*metapb.Cut{{Volume: &metapb.Volume{Name: text}}}, maxPendingClones),
 			Runs: slices.Repeat([]*metapb.Run{{Index: maxVolumeRuns, Disks: []string{proc, proc, proc}}}, maxVolumeRuns),
 		}: maxAnswer,
 		&metapb.GetVolumeResponse{
@@ -129,6 +135,7 @@ func TestLargestMessagesFit(t *testing.T) {
 }
 
 func TestConditionsAreBounded(t *testing.T) {
+	t.Parallel()
 	w, _ := filled(t)
 	list := slices.Repeat([]*metapb.Condition{condition(metapb.Condition_WARNING, "volume db", "Minor.", "")}, maxConditions+4)
 	list = append(list, condition(metapb.Condition_ERROR, "volume db", "Major.", ""))
@@ -142,7 +149,8 @@ func TestConditionsAreBounded(t *testing.T) {
 }
 
 func TestPagesAreBoundedInBytes(t *testing.T) {
-	w, _ := cellOf(t, 1)
+	t.Parallel()
+	w, _ := clusterOf(t, 1)
 	var volumes []*metapb.Volume
 	for i := range 8 {
 		volumes = append(volumes, w.create(fmt.Sprint("v", i), gib))
@@ -161,7 +169,8 @@ func TestPagesAreBoundedInBytes(t *testing.T) {
 }
 
 func TestUsageVersions(t *testing.T) {
-	w, d := cellOf(t, 1)
+	t.Parallel()
+	w, d := clusterOf(t, 1)
 	type used = map[string]int64
 	for _, c := range []struct {
 		what          string
@@ -181,8 +190,8 @@ func TestUsageVersions(t *testing.T) {
 		r := must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{
 			Node: "n1", UsageBase: c.base, UsageVersion: c.version, Contents: []*metapb.DiskContent{{DiskId: d[0].Id, Used: c.contents}},
 		}))
-		u := &w.service.nodes.usage
-		if a, b := u.of("a", d[0].Id), u.of("b", d[0].Id); r.UsageVersion != c.has || a != c.a || b != c.b {
+		u := &w.service.nodes.Usage
+		if a, b := u.Used("a", d[0].Id), u.Used("b", d[0].Id); r.UsageVersion != c.has || a != c.a || b != c.b {
 			t.Errorf("%s: version %d, a %d, b %d", c.what, r.UsageVersion, a, b)
 		}
 	}

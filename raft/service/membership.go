@@ -10,43 +10,45 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/consensus"
+	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// fleet presents the registered servers as a consensus.Application.
-type fleet struct{ *Service }
+// raftServers presents the registered servers as a consensus.Application.
+type raftServers struct{ *Service }
 
 // Servers implements consensus.Application.
-func (f fleet) Servers() (list []consensus.Server) {
+func (f raftServers) Servers() (list []consensus.Server) {
 	v := f.machine.View()
 	leaving := leavingNodes(v)
 	for _, n := range v.Nodes() {
 		list = append(list, consensus.Server{
-			Name: n.GetName(), Rack: n.GetRack(), Address: n.GetRaftAddress(), Alive: f.nodes.lately(n.GetName()), Leaving: leaving[n.GetName()],
+			Name: n.GetName(), Rack: n.GetRack(), Address: n.GetRaftAddress(), Alive: f.nodes.HeardRecently(n.GetName()), Leaving: leaving[n.GetName()],
 		})
 	}
 	return list
 }
 
 // Progress implements consensus.Application.
-func (f fleet) Progress(ctx context.Context, name string) (consensus.Progress, error) {
-	address := f.machine.View().Node(name).GetMetadataAddress()
-	if address == "" {
+func (f raftServers) Progress(ctx context.Context, name string) (consensus.Progress, error) {
+	n := f.machine.View().Node(name)
+	if n.GetMetadataAddress() == "" {
 		return consensus.Progress{}, fmt.Errorf("%w: node %q has no metadata address", block.ErrUnavailable, name)
 	}
-	conn, err := f.forward.conn(address)
+	peer, err := f.forward.peer(n)
 	if err != nil {
 		return consensus.Progress{}, err
 	}
-	r, err := metapb.NewMetadataClient(conn).GetProgress(ctx, &metapb.GetProgressRequest{Node: name})
+	r, err := peer.GetProgress(ctx, &metapb.GetProgressRequest{Node: name})
 	if err != nil {
 		return consensus.Progress{}, metapb.FromStatus(err)
 	}
 	return consensus.Progress{
 		LastContact: time.Duration(r.GetLastContact()), LastTerm: r.GetLastTerm(), LastIndex: r.GetLastIndex(),
-		Problem: clip(r.GetDataProblem()), Warning: clip(r.GetDataWarning()),
+		Problem: diagnosis.Clip(r.GetDataProblem()), Warning: diagnosis.Clip(r.GetDataWarning()),
 	}, nil
 }
 
@@ -93,14 +95,14 @@ func (s *Service) mayLocate(ctx context.Context, in *metapb.LocateRequest) error
 			return err
 		}
 	}
-	if state, _ := s.consensus.Leadership(); state.Leads {
-		return s.checkClone(ctx, n, in.GetProcess())
+	if s.leads() {
+		return s.prober.CheckClone(ctx, n, in.GetProcess())
 	}
-	leader, address := s.elsewhere(ctx)
+	leader, address := s.remoteLeader(ctx)
 	if address == "" || leader == in.GetNode() {
 		return nil
 	}
-	_, err := s.pass(ctx, leader, address, metapb.Metadata_Locate_FullMethodName, in)
+	_, err := s.forwardTo(ctx, leader, address, metapb.Metadata_Locate_FullMethodName, in)
 	if err = metapb.FromStatus(err); errors.Is(err, block.ErrInUse) {
 		return err
 	}
@@ -126,24 +128,26 @@ func (s *Service) roles() map[string]metapb.Node_Role {
 	return roles
 }
 
-// electors returns the registered servers, and the removed ones that still vote because autopilot
+// quorum describes the registered servers, and the removed ones that still vote because autopilot
 // demotes one at a time. A server is Healthy if it is up, and Alive if it can also append.
-func (s *Service) electors(v *metadata.View) (list []consensus.Elector) {
+func (s *Service) quorum(v *metadata.View) diagnosis.Quorum {
+	q := diagnosis.Quorum{Standings: map[string]consensus.Standing{}}
 	roles, leaving := s.roles(), leavingNodes(v)
-	for _, n := range s.shownNodes(v) {
-		role := roles[n.GetName()]
+	for _, n := range s.nodes.ShownNodes(v) {
+		role, standing := roles[n.GetName()], s.consensus.Standing(n.GetName())
+		q.Standings[n.GetName()] = standing
 		up := n.GetUp() || role == metapb.Node_LEADER
-		list = append(list, consensus.Elector{
-			Name: n.GetName(), Rack: n.GetRack(), Healthy: up, Alive: up && s.consensus.Standing(n.GetName()).Sound(), Leaving: leaving[n.GetName()],
+		q.Electors = append(q.Electors, consensus.Elector{
+			Name: n.GetName(), Rack: n.GetRack(), Healthy: up, Alive: up && standing.Sound(), Leaving: leaving[n.GetName()],
 			Voter: role == metapb.Node_VOTER || role == metapb.Node_LEADER, Leader: role == metapb.Node_LEADER,
 		})
 	}
 	for _, name := range slices.Sorted(maps.Keys(roles)) {
 		if v.Node(name) == nil && roles[name] == metapb.Node_VOTER {
-			list = append(list, consensus.Elector{Name: name, Voter: true})
+			q.Electors = append(q.Electors, consensus.Elector{Name: name, Voter: true})
 		}
 	}
-	return list
+	return q
 }
 
 // RemoveNode implements the API. After the node is removed from the state, autopilot removes its
@@ -156,20 +160,76 @@ func (s *Service) RemoveNode(ctx context.Context, in *metapb.RemoveNodeRequest) 
 	if err != nil {
 		return nil, err
 	}
-	switch at, lately := s.nodes.lastSeen(in.GetName()); {
-	case v.Node(in.GetName()) == nil || !lately:
+	switch at, recent := s.nodes.LastSeen(in.GetName()); {
+	case v.Node(in.GetName()) == nil || !recent:
 	case at.IsZero():
 		return nil, fmt.Errorf("%w: the leader of the metadata service is new, and does not know yet whether node %q is up: try again in %v",
-			block.ErrPrecondition, in.GetName(), s.nodes.downAfter)
+			block.ErrPrecondition, in.GetName(), s.config.DownAfter)
 	default:
 		return nil, fmt.Errorf("%w: node %q is up (last heartbeat %v ago): stop its server first; it counts as down after %v without a heartbeat",
-			block.ErrPrecondition, in.GetName(), s.config.Clock().Sub(at).Round(time.Second), s.nodes.downAfter)
+			block.ErrPrecondition, in.GetName(), s.config.Clock().Sub(at).Round(time.Second), s.config.DownAfter)
 	}
 	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_RemoveNode{RemoveNode: &metapb.RemoveNode{Name: in.GetName()}}})
 	if err != nil {
 		return nil, err
 	}
-	s.nodes.forget(in.GetName())
-	s.awaitAdoption(ctx, s.machine.View())
+	s.nodes.Forget(in.GetName())
+	s.security.AwaitAdoption(ctx, s.machine.View())
 	return &metapb.RemoveNodeResponse{}, nil
+}
+
+// leavingNodes returns the nodes that should give up their votes: those whose disks are all
+// drained, and cordoned ones without disks.
+func leavingNodes(v *metadata.View) map[string]bool {
+	leaving, equipped := map[string]bool{}, map[string]bool{}
+	for _, n := range v.Nodes() {
+		leaving[n.GetName()] = n.GetCordoned()
+	}
+	for _, d := range v.Disks() {
+		if node := d.GetNode(); node != "" && !d.GetRemoved() {
+			leaving[node] = d.GetDrained() && (leaving[node] || !equipped[node])
+			equipped[node] = true
+		}
+	}
+	return leaving
+}
+
+// ListNodes implements the API.
+func (s *Service) ListNodes(ctx context.Context, _ *metapb.ListNodesRequest) (*metapb.ListNodesResponse, error) {
+	v, err := s.cluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	list := s.nodes.ShownNodes(v)
+	roles, outOfSync := s.roles(), query.OutOfSync(v)
+	for _, n := range list {
+		n.Role, n.Outdated = roles[n.GetName()], outOfSync[n.GetName()]
+	}
+	return &metapb.ListNodesResponse{Nodes: list, Standings: s.observe(v).Standings(s.quorum(v))}, nil
+}
+
+// Cordon implements the API.
+func (s *Service) Cordon(ctx context.Context, in *metapb.CordonRequest) (*metapb.Node, error) {
+	v, err := s.upgradedCluster(ctx, "cordoning a node")
+	if err != nil {
+		return nil, err
+	}
+	n, err := findNode(v, in.GetNode())
+	if err != nil {
+		return nil, err
+	}
+	c := &metapb.CordonNode{Name: n.GetName(), Cordoned: !in.GetUndo()}
+	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_CordonNode{CordonNode: c}}); err != nil {
+		return nil, err
+	}
+	n = s.nodes.WithLiveness([]*metapb.Node{n})[0]
+	n.Cordoned = c.GetCordoned()
+	return n, nil
+}
+
+func findNode(v *metadata.View, name string) (*metapb.Node, error) {
+	if n := v.Node(name); n != nil {
+		return n, nil
+	}
+	return nil, fmt.Errorf("%w: there is no node %.80q: see `gabion node list`", block.ErrNotFound, name)
 }

@@ -172,6 +172,7 @@ func (p *peer) remove(t *testing.T, node string) {
 // A server that reuses a just-removed voter's name must not inherit its vote, since it lacks the
 // entries that voter acknowledged.
 func TestVoteIsNotInherited(t *testing.T) {
+	t.Parallel()
 	n1, n2, n3, end := threeVoters(t)
 	end()
 	beat(t, n1, n2)
@@ -185,6 +186,7 @@ func TestVoteIsNotInherited(t *testing.T) {
 
 // Three servers become one metadata service, and one of them leaves again.
 func TestServersJoinAndLeave(t *testing.T) {
+	t.Parallel()
 	n1, n2, n3, end := threeVoters(t)
 	s, err := n3.GetStatus(t.Context(), &metapb.GetStatusRequest{}) // forwarded
 	if err != nil || s.GetEndurance() != "3 voters in 3 racks; survives the loss of any one server or rack" || s.GetNodesWithoutDisks() != 3 {
@@ -213,6 +215,7 @@ func TestServersJoinAndLeave(t *testing.T) {
 // A removed server that returns with its old directory receives nothing meant for the server that
 // now has its name.
 func TestReplacedServerIsNotLocated(t *testing.T) {
+	t.Parallel()
 	n1 := startPeer(t, "n1", "r1", t.TempDir(), true)
 	n2 := startPeer(t, "n2", "r2", t.TempDir(), false)
 	n1.enter(t, n1)
@@ -235,6 +238,7 @@ func TestReplacedServerIsNotLocated(t *testing.T) {
 // A copy of a machine has its server's directory and disks, and must not take its place while that
 // runs.
 func TestCopyOfRunningServer(t *testing.T) {
+	t.Parallel()
 	n1 := startPeer(t, "n1", "r1", t.TempDir(), true)
 	n2 := startPeer(t, "n2", "r2", t.TempDir(), false)
 	n1.enter(t, n1)
@@ -262,6 +266,7 @@ func TestCopyOfRunningServer(t *testing.T) {
 
 // Each invalid join is refused with an explanation and changes nothing.
 func TestWrongJoins(t *testing.T) {
+	t.Parallel()
 	t.TempDir()
 	n1 := startPeer(t, "n1", "r1", t.TempDir(), true)
 	n2 := startPeer(t, "n2", "r2", t.TempDir(), false)
@@ -295,6 +300,7 @@ func TestWrongJoins(t *testing.T) {
 // H81: while an older server is registered, the cluster keeps its feature level. Nodes cannot be
 // removed, and the older server can still stop and return.
 func TestH81OlderServerInTheCell(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	old := node("n1")
 	old.FeatureLevel = metadata.LevelServers - 1
@@ -336,6 +342,7 @@ func TestH81OlderServerInTheCell(t *testing.T) {
 
 // A server without disks cannot become a primary.
 func TestGrantWithoutDisks(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	w.register("n2")
@@ -348,6 +355,7 @@ func TestGrantWithoutDisks(t *testing.T) {
 // H81: while any server can reach only its local disks, a volume has one replica, entirely on one
 // node, even if other disks have space.
 func TestH81LocalCopies(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	full := disk(1, 100*gib)
 	old := node("n1")
@@ -393,6 +401,7 @@ func TestH81LocalCopies(t *testing.T) {
 
 // The disks of a removed node held nothing, so the status does not miss them.
 func TestDisksOfRemovedNodeAreNotMissed(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	w.register("n2", disk(2, 100*gib))
@@ -410,6 +419,7 @@ func TestDisksOfRemovedNodeAreNotMissed(t *testing.T) {
 // Any node can serve a volume without data when its primary is down, so Attach does not name that
 // primary.
 func TestEndpointsOfDownPrimary(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 200*gib))
 	w.register("n2", disk(2, 100*gib))

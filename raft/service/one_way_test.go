@@ -8,12 +8,13 @@ import (
 // A server that accepts connections but cannot open any answers every probe. It can neither reach
 // its replicas nor resign, so the missing heartbeats must cost it its volumes.
 func TestProbesDoNotReplaceHeartbeats(t *testing.T) {
+	t.Parallel()
 	w, disks, all, v := mates(t, 2)
-	for silence := time.Second; silence <= w.service.nodes.downAfter; silence += time.Second {
+	for silence := time.Second; silence <= w.service.config.DownAfter; silence += time.Second {
 		w.clock.pass(time.Second)
 		w.hear(disks[0], all[0])
 		want := "n2"
-		if silence == w.service.nodes.downAfter {
+		if silence == w.service.config.DownAfter {
 			want = "n1"
 		}
 		if got := w.primary(v); got != want {

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -20,6 +21,7 @@ func (p *primary) disksFor(run uint32) []string {
 
 // No volume has written anything, and only some have committed their placement.
 func TestBurstOfVolumesSpreadsEvenly(t *testing.T) {
+	t.Parallel()
 	w, disks := newWorld(t), []*metapb.Disk(nil)
 	for i := range 6 {
 		disks = append(disks, disk(i+1, 100*gib))
@@ -42,16 +44,18 @@ func TestBurstOfVolumesSpreadsEvenly(t *testing.T) {
 }
 
 func TestGrowthIsWhatIsUnwritten(t *testing.T) {
-	w, d := cellOf(t, 1)
+	t.Parallel()
+	w, d := clusterOf(t, 1)
 	w.serve(w.create("v", 20*gib).Id, "n1", d...).commit(d...)
-	var g growth
-	g.refresh(w.service.machine.View(), func(_, _ string) int64 { return 8 * gib })
-	if got := g.current()[d[0].Id]; got != 3*gib {
+	var g leader.Growth
+	g.Refresh(w.service.machine.View(), func(_, _ string) int64 { return 8 * gib })
+	if got := g.Current()[d[0].Id]; got != 3*gib {
 		t.Errorf("the expected growth is %d, not a quarter of 12 GiB", got)
 	}
 }
 
 func TestNewGroupsFollowTheMove(t *testing.T) {
+	t.Parallel()
 	w, d, p := drainingVolume(t, 8)
 	target := p.refresh().Move.GetToDisk()
 	for run := uint32(1); run < 8; run++ {
@@ -66,7 +70,8 @@ func TestNewGroupsFollowTheMove(t *testing.T) {
 }
 
 func TestMissingReplicasBlockNoWrite(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	p := w.serve(w.create("v", 8*gib).Id, "n1", d[0])
 	p.commit(d[0])
 	if _, err := w.SetVolumePolicy(t.Context(), &metapb.SetVolumePolicyRequest{Volume: byName("v"), Changes: &metapb.Policy{Replicas: 3}}); err != nil {

@@ -4,7 +4,12 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/raft/internal/planner"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
@@ -15,17 +20,13 @@ func mapOf(v *metadata.View, id block.VolumeID) (*metapb.VolumeMap, error) {
 	if m := v.Map(id); m != nil {
 		return m, nil
 	}
-	_, _, err := findID(v, id.String())
+	_, _, err := query.VolumeByID(v, id.String())
 	return nil, err
 }
 
 // ReadMap implements the API.
 func (s *Service) ReadMap(ctx context.Context, in *metapb.ReadMapRequest) (*metapb.VolumeMap, error) {
-	v, err := s.cluster(ctx)
-	if err != nil {
-		return nil, err
-	}
-	id, err := metapb.ParseVolumeID("volume id", in.GetVolumeId())
+	v, _, id, err := s.readVolumeByID(ctx, in.GetVolumeId())
 	if err != nil {
 		return nil, err
 	}
@@ -53,10 +54,7 @@ func (s *Service) LookupVolume(ctx context.Context, in *metapb.LookupVolumeReque
 
 // granted returns a primary's volume, or ErrStale if g is no longer the current generation.
 func (s *Service) granted(ctx context.Context, volume string, g uint64) (v *metadata.View, vol *metapb.Volume, id block.VolumeID, err error) {
-	if v, err = s.cluster(ctx); err != nil {
-		return nil, nil, id, err
-	}
-	if vol, id, err = findID(v, volume); err != nil {
+	if v, vol, id, err = s.readVolumeByID(ctx, volume); err != nil {
 		return nil, nil, id, err
 	}
 	if now := v.Grant(id).GetGeneration(); now != g {
@@ -75,29 +73,19 @@ func (s *Service) ReplaceDisk(ctx context.Context, in *metapb.ReplaceDiskRequest
 	if run == nil {
 		return nil, fmt.Errorf("%w: extent group %d of volume %q is not allocated", block.ErrPrecondition, in.GetRun(), vol.GetName())
 	}
-	if plansMoves(v) {
+	if query.PlansMoves(v) {
 		next := v.NextPlacement(id, block.RunIndex(in.GetRun()))
 		if next == nil {
 			return run, nil
 		}
-		s.movement.attempted(replicaID{id, v.Move(id).GetToDisk()})
+		s.mover.Attempted(id, v.Move(id).GetToDisk())
 		return next, nil
 	}
-	next, err := replaceDisk(s.nodes.cell(v), v, id, run)
+	next, err := query.ReplaceDisk(s.nodes.Topology(v), v, id, run, rand.Uint64())
 	if err != nil {
 		return nil, fmt.Errorf("volume %q: %w", vol.GetName(), err)
 	}
 	return next, nil
-}
-
-// replaceDisk returns an extent group's placement with one drained or lost disk replaced by a disk
-// that has room for the whole group. It stands in for the planner during a rolling upgrade.
-func replaceDisk(c placement.Cell, v *metadata.View, id block.VolumeID, run *metapb.Run) (*metapb.Run, error) {
-	whole := v.Cluster().GetExtentSize() * block.ExtentsPerRun
-	left := v.Volume(id).GetWantedSize() - int64(run.GetIndex())*whole // the last one may be short
-	q := placing(v, id, min(whole, left))
-	q.Salt, q.FileSize = rand.Uint64(), fileSizeFor(v, run.GetIndex(), v.Volume(id).GetWantedSize())
-	return withinMemberLimit(c, q.Members).ReplaceDisk(q, run)
 }
 
 // Propose implements the API.
@@ -112,12 +100,12 @@ func (s *Service) Propose(ctx context.Context, in *metapb.ProposeRequest) (*meta
 	}
 	switch leave := f.GetLeave(); {
 	case leave.GetFull():
-		if err := s.checkFullLeave(v, f.GetFence(), leave.GetDiskId()); err != nil {
+		if err := s.mover.CheckFullLeave(v, f.GetFence(), leave.GetDiskId()); err != nil {
 			return nil, err
 		}
 		leave.Least = placement.MaxReplicas - 1
 	case leave != nil:
-		leave.Least = s.least(v, f.GetFence().GetVolumeId(), leave)
+		leave.Least = s.minInSync(v, f.GetFence().GetVolumeId(), leave)
 	}
 	r, index, err := s.commit(ctx, &metapb.Command{Kind: &metapb.Command_Fenced{Fenced: f}})
 	if err != nil {
@@ -127,38 +115,116 @@ func (s *Service) Propose(ctx context.Context, in *metapb.ProposeRequest) (*meta
 	if err != nil {
 		return nil, err
 	}
-	s.trackMove(v, f)
+	s.mover.Committed(v, f)
 	if leave := f.GetLeave(); leave != nil && !leave.GetFull() {
-		s.nodes.markedOut(diskOf(v, leave.GetDiskId()).GetNode())
+		s.nodes.MarkedOut(query.Disk(v, leave.GetDiskId()).GetNode())
 	}
 	return &metapb.ProposeResponse{Index: index, Version: vol.GetVersion()}, nil
 }
 
-// trackMove records the progress that a committed command made on its volume's move, if any. The
-// end of a move makes way for the next.
-func (s *Service) trackMove(before *metadata.View, f *metapb.FencedCommand) {
-	_, id, err := findID(before, f.GetFence().GetVolumeId())
-	if err != nil || before.Move(id) == nil {
-		return
-	}
-	if f.GetMoveRun() != nil {
-		s.movement.copied(replicaID{id, before.Move(id).GetToDisk()})
-	}
-	if s.machine.View().Move(id) == nil {
-		s.movement.wake()
-	}
-}
-
-// least returns how many replicas must stay in sync when one is marked out. To a partitioned
+// minInSync returns how many replicas must stay in sync when one is marked out. To a partitioned
 // primary every other node looks dead, so its report alone cannot go below the policy's minimum.
 // That takes either the replica's own report that it restarted, or this leader finding it
 // unavailable too. A primary whose own disk is hung is no better than the replica.
-func (s *Service) least(v *metadata.View, volume string, c *metapb.Leave) uint32 {
+func (s *Service) minInSync(v *metadata.View, volume string, c *metapb.Leave) uint32 {
 	leadership, _ := s.consensus.Leadership()
-	vol, id, _ := findID(v, volume) // the state machine refuses a missing volume
-	unavailable := s.nodes.lost(v, c.GetDiskId(), leadership.Term) || s.nodes.portUnreachable(diskOf(v, c.GetDiskId()).GetNode())
-	if c.GetRestarted() || leadership.Leads && unavailable && !s.primaryHangs(v, id) {
+	vol, id, _ := query.VolumeByID(v, volume) // the state machine refuses a missing volume
+	unavailable := s.nodes.ObservedUnavailable(v, c.GetDiskId(), leadership.Term) || s.nodes.PortUnreachable(query.Disk(v, c.GetDiskId()).GetNode())
+	if c.GetRestarted() || leadership.Leads && unavailable && !s.nodes.PrimaryHangs(v, id) {
 		return 1
 	}
 	return uint32(placement.MinReplicas(int(vol.GetPolicy().GetReplicas())))
+}
+
+const maxRuns = 256
+
+// PlaceRuns implements the API. An extent group that is already allocated keeps its placement.
+func (s *Service) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest) (*metapb.PlaceRunsResponse, error) {
+	if n := len(in.GetRuns()); n == 0 || n > maxRuns {
+		return nil, fmt.Errorf("%w: %d extent groups were requested; one call can place 1 to %d", block.ErrInvalid, n, maxRuns)
+	}
+	v, vol, id, err := s.granted(ctx, in.GetVolumeId(), in.GetGeneration())
+	if err != nil {
+		return nil, err
+	}
+	out, q := &metapb.PlaceRunsResponse{}, query.PlacementRequest(v, id, v.Cluster().GetExtentSize())
+	for _, r := range in.GetRuns() {
+		if int64(r) >= v.Geometry().Runs(vol.GetWantedSize()) {
+			return nil, fmt.Errorf("%w: volume %q of %d bytes has no extent group %d", block.ErrInvalid, vol.GetName(), vol.GetWantedSize(), r)
+		}
+		if allocated := v.Run(id, block.RunIndex(r)); allocated != nil {
+			out.Runs = append(out.Runs, allocated)
+			continue
+		}
+		q.Runs = append(q.Runs, block.RunIndex(r))
+		q.FileSize = max(q.FileSize, query.FileSizeFor(v, r, vol.GetWantedSize()))
+	}
+	if len(q.Runs) > 0 {
+		placed, err := s.placeRuns(v, q)
+		if err != nil {
+			return nil, fmt.Errorf("volume %q: %w", vol.GetName(), err)
+		}
+		out.Runs = append(out.Runs, placed...)
+	}
+	return out, nil
+}
+
+// placeRuns places extent groups on one of the volume's replica sets, or chooses its first.
+func (s *Service) placeRuns(v *metadata.View, q placement.Request) ([]*metapb.Run, error) {
+	vol, topology := v.Volume(q.Volume), query.WithinMemberLimit(s.placesFor(v, q.Near), q.Members)
+	q.Sets, q.Size, q.AllowFull = v.ReplicaSets(q.Volume), vol.GetWantedSize(), query.PlansMoves(v)
+	if len(q.Sets) == 0 {
+		return s.growth.PlaceFirst(v, topology, q)
+	}
+	q.Growth = s.growth.Current()
+	runs, err := topology.Place(q)
+	if present := vol.GetPolicy().GetReplicas(); err != nil && present < q.Policy.GetReplicas() {
+		// A replica that the volume does not have yet must not block its writes.
+		q.Policy = proto.CloneOf(q.Policy)
+		q.Policy.Replicas = present
+		return topology.Place(q)
+	}
+	return runs, err
+}
+
+// placesFor returns the part of the cluster that a primary on the node can reach.
+func (s *Service) placesFor(v *metadata.View, node string) placement.Cell {
+	topology := s.nodes.Topology(v)
+	if query.LocalOnly(v) {
+		topology.Disks = slices.DeleteFunc(topology.Disks, func(d *metapb.Disk) bool { return d.GetNode() != node })
+	}
+	return topology
+}
+
+// ReportFull implements the API.
+func (s *Service) ReportFull(ctx context.Context, in *metapb.ReportFullRequest) (*metapb.ReportFullResponse, error) {
+	if n := len(in.GetRuns()); n > maxRuns {
+		return nil, fmt.Errorf("%w: %d extent groups were reported; one call can name at most %d", block.ErrInvalid, n, maxRuns)
+	}
+	v, _, id, err := s.granted(ctx, in.GetVolumeId(), in.GetGeneration())
+	if err != nil {
+		return nil, err
+	}
+	disk := query.Disk(v, in.GetDiskId())
+	if disk == nil && in.GetDiskId() != "" {
+		return nil, fmt.Errorf("%w: disk %.80q is not registered", block.ErrInvalid, in.GetDiskId())
+	}
+	if !query.PlansMoves(v) {
+		return &metapb.ReportFullResponse{Remedy: metapb.ReportFullResponse_NONE}, nil
+	}
+	w := planner.Waiting{Volume: id, Disk: disk.GetId(), Runs: in.GetRuns()}
+	return &metapb.ReportFullResponse{Remedy: s.mover.ReportFull(v, w)}, nil
+}
+
+// ReportStamps implements the API.
+func (s *Service) ReportStamps(ctx context.Context, in *metapb.ReportStampsRequest) (*metapb.ReportStampsResponse, error) {
+	return &metapb.ReportStampsResponse{}, s.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_ReportStamps{ReportStamps: in}})
+}
+
+// ReserveCopy implements the API. It only advises, so it needs no linearizable read.
+func (s *Service) ReserveCopy(_ context.Context, in *metapb.ReserveCopyRequest) (*metapb.ReserveCopyResponse, error) {
+	if !s.leads() {
+		return nil, fmt.Errorf("%w: the metadata service has no leader", block.ErrUnavailable)
+	}
+	return s.pacer.Reserve(s.machine.View(), in, s.config.Clock())
 }

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/primaries"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -19,12 +20,12 @@ type balancing struct {
 	id       string
 	n1       *primary
 	stopping string
-	balancer *primaryBalancer
+	balancer *leader.Balancer
 }
 
 func newBalancing(t *testing.T) *balancing {
-	w, d := cellOf(t, 3)
-	b := &balancing{world: w, disks: d, id: w.createCopies("v", 3).Id, balancer: &primaryBalancer{Service: w.service}}
+	w, d := clusterOf(t, 3)
+	b := &balancing{world: w, disks: d, id: w.createCopies("v", 3).Id, balancer: w.service.newBalancer()}
 	b.n1 = w.serve(b.id, "n1", d...)
 	b.n1.commit(d...)
 	w.consumer("in-r2", "r2", 0)
@@ -39,7 +40,7 @@ func (b *balancing) after(d time.Duration) (plan []primaries.Handover) {
 			node := fmt.Sprint("n", i+1)
 			must(b.ReportDisks(b.t.Context(), &metapb.ReportDisksRequest{Node: node, Disks: b.disks[i : i+1], Unready: node == b.stopping}))
 		}
-		plan = b.balancer.decide(b.service.machine.View())
+		plan = b.balancer.Decide(b.service.machine.View(), 1)
 	}
 	return plan
 }
@@ -51,6 +52,7 @@ func (b *balancing) cordon(node string) {
 }
 
 func TestWhereTheBalancerMovesAPrimary(t *testing.T) {
+	t.Parallel()
 	buffered := func(b *balancing) { b.disks[1].IoMode = "buffered" }
 	for name, c := range map[string]struct {
 		consumer, want string
@@ -92,7 +94,7 @@ func TestWhereTheBalancerMovesAPrimary(t *testing.T) {
 			if c.consumer != "" {
 				b.attachAs(&metapb.AttachRequest{Volume: byID(b.id), Node: c.consumer, Device: true})
 			}
-			if plan := b.after(2 * settleTime); plan != nil {
+			if plan := b.after(2 * stableAfter); plan != nil {
 				got = plan[0].To.Node
 			}
 			if got != c.want {
@@ -103,6 +105,7 @@ func TestWhereTheBalancerMovesAPrimary(t *testing.T) {
 }
 
 func TestBalancerWaits(t *testing.T) {
+	t.Parallel()
 	b := newBalancing(t)
 	b.attach("v", "n2")
 	waits := func(what string, d time.Duration) []primaries.Handover {
@@ -113,18 +116,19 @@ func TestBalancerWaits(t *testing.T) {
 		}
 		return plan
 	}
-	waits("new leader", settleTime+time.Second)
+	waits("new leader", stableAfter+time.Second)
 	b.stopping = "n2"
 	b.after(time.Second)
 	b.stopping = ""
-	plan := waits("returned node", settleTime+time.Second)
+	plan := waits("returned node", stableAfter+time.Second)
 	for attempt := range 3 {
-		b.balancer.carryOut(plan)
+		b.balancer.CarryOut(t.Context(), plan)
 		waits("failed handover", firstHandoverWait<<attempt)
 	}
 }
 
 func TestNewPrimariesFollowConsumersAndLoad(t *testing.T) {
+	t.Parallel()
 	b := newBalancing(t)
 	b.attach("v", "n3")
 	if next := must(b.resign(b.id, "")); next != "n3" {

@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -56,7 +57,7 @@ func newMate(t *testing.T) *mate {
 // its primary, and n1 is the leader.
 func mates(t *testing.T, count int) (w *world, disks []*metapb.Disk, all []*mate, volume string) {
 	t.Helper()
-	w, disks = cellOf(t, count)
+	w, disks = clusterOf(t, count)
 	for i, d := range disks {
 		all = append(all, newMate(t))
 		w.hear(d, all[i])
@@ -104,12 +105,12 @@ func TestDeadPrimaryIsNoticedAtOnce(t *testing.T) {
 				t.Fatalf("%s is to serve, and n2 was asked %d times though it had just been heard of", got, all[1].asked.Load())
 			}
 			die(all[1])
-			w.clock.pass(probeAfter)
+			w.clock.pass(liveness.ProbeAfter)
 			began := time.Now()
 			if got := w.primary(v); got == "n2" {
 				t.Error("the dead node is still to serve")
 			}
-			if took := time.Since(began); took > probeTimeout+300*time.Millisecond {
+			if took := time.Since(began); took > liveness.ProbeTimeout+300*time.Millisecond {
 				t.Errorf("it took %v", took)
 			}
 			if err := w.grant(v, w.primary(v)); err != nil {
@@ -121,9 +122,10 @@ func TestDeadPrimaryIsNoticedAtOnce(t *testing.T) {
 
 // A server that did not reach the primary need not wait until that counts as silent.
 func TestWhoDidNotReachThePrimaryTakesItsPlace(t *testing.T) {
+	t.Parallel()
 	w, _, all, v := mates(t, 2)
 	all[1].server.Stop()
-	w.clock.pass(doubtAfter)
+	w.clock.pass(liveness.TakeoverProbeAfter)
 	if got := w.primary(v); got != "n2" {
 		t.Errorf("%s is to serve, though n2 had just been heard of", got)
 	}
@@ -134,9 +136,10 @@ func TestWhoDidNotReachThePrimaryTakesItsPlace(t *testing.T) {
 
 // A live primary keeps its volume however long it was silent. Concurrent callers share one probe.
 func TestLivingPrimaryIsAskedOnce(t *testing.T) {
+	t.Parallel()
 	w, _, all, v := mates(t, 2)
 	all[1].hold = make(chan struct{})
-	w.clock.pass(probeAfter)
+	w.clock.pass(liveness.ProbeAfter)
 	var callers sync.WaitGroup
 	for range 20 {
 		callers.Go(func() {
@@ -161,6 +164,7 @@ func TestLivingPrimaryIsAskedOnce(t *testing.T) {
 // A new leader allows a grace period before replicas are marked out, but does not send clients to a
 // dead primary during it.
 func TestNewLeaderAsksAtOnce(t *testing.T) {
+	t.Parallel()
 	w, _, all, v := mates(t, 2)
 	all[1].server.Stop()
 	w.restart()
@@ -174,9 +178,10 @@ func TestNewLeaderAsksAtOnce(t *testing.T) {
 
 // A node named as the next primary is not refused because the previous one has since resumed.
 func TestWhoWasNamedMayServe(t *testing.T) {
+	t.Parallel()
 	w, d, all, v := mates(t, 2)
 	all[1].hold = make(chan struct{})
-	w.clock.pass(probeAfter)
+	w.clock.pass(liveness.ProbeAfter)
 	if got := w.primary(v); got != "n1" {
 		t.Fatalf("%s is to serve", got)
 	}
@@ -188,7 +193,7 @@ func TestWhoWasNamedMayServe(t *testing.T) {
 	if err := w.grant(v, "n1"); err != nil {
 		t.Error(err)
 	}
-	w.clock.pass(yields)
+	w.clock.pass(yieldUntil)
 	if err := w.grant(v, "n2"); !errors.Is(err, block.ErrInUse) {
 		t.Errorf("the one before it took the volume back: %v", err)
 	}
@@ -196,6 +201,7 @@ func TestWhoWasNamedMayServe(t *testing.T) {
 
 // H87: a node with a buffered disk that uses a volume does not serve it while another can.
 func TestH87ServedElsewhereThanUsed(t *testing.T) {
+	t.Parallel()
 	w, d, all, v := mates(t, 2)
 	d[1].IoMode = "buffered"
 	w.hear(d[1], all[1])

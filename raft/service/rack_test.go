@@ -22,6 +22,7 @@ func sameRack(replicas uint32) *metapb.Policy {
 // B064: a rack-local volume is placed in one of the requested racks. Its extent groups, primary and
 // reported topology match that rack.
 func TestB064Racks(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.registerIn("r1", "n1", disk(1, 100*gib))
 	w.registerIn("r2", "n2", disk(2, 50*gib))
@@ -101,6 +102,7 @@ func TestB064Racks(t *testing.T) {
 
 // A rack whose nodes are down is passed over while another will do.
 func TestB064RackThatIsDown(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.registerIn("r1", "n1", disk(1, 100*gib))
 	w.registerIn("r2", "n2", disk(2, 100*gib))
@@ -120,6 +122,7 @@ func TestB064RackThatIsDown(t *testing.T) {
 // B138, B139 per rack and policy: the reported maximum volume size is accepted, one block more is
 // not, and the racks' capacities add up.
 func TestB138B139CapacityOfRacks(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, func(c *Config) { c.Overcommit = 2 })
 	w.registerIn("r1", "n1", disk(1, 100*gib))
 	w.registerIn("r2", "n2", disk(2, 50*gib))
@@ -195,6 +198,7 @@ func TestB138B139CapacityOfRacks(t *testing.T) {
 
 // B140 over racks: whichever rack a create meets full, the other still takes it.
 func TestB140FiftyCreatesInTwoRacks(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, func(c *Config) { c.Overcommit = 1 })
 	w.registerIn("r1", "n1", disk(1, 6*gib))
 	w.registerIn("r2", "n2", disk(2, 4*gib))
@@ -224,6 +228,7 @@ func TestB140FiftyCreatesInTwoRacks(t *testing.T) {
 // B056 over racks: the same create fifty times at once is one volume, in a rack that all of them
 // asked for.
 func TestB056DuplicatesWithRacks(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.registerIn("r1", "n1", disk(1, 100*gib))
 	w.registerIn("r2", "n2", disk(2, 100*gib))
@@ -252,6 +257,7 @@ func TestB056DuplicatesWithRacks(t *testing.T) {
 // B056: a concurrent call creates the volume in another requested rack, after this call has read
 // the state to choose one.
 func TestB056TheOtherRackMeanwhile(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.registerIn("r1", "n1", disk(1, 100*gib))
 	w.registerIn("r2", "n2", disk(2, 100*gib))

@@ -3,8 +3,14 @@ package service
 import (
 	"context"
 	"fmt"
+	"maps"
+	"slices"
+	"time"
 
+	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
+	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/planner"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
@@ -24,8 +30,8 @@ func (s *Service) GetRebalance(ctx context.Context, _ *metapb.GetRebalanceReques
 	if err != nil {
 		return nil, err
 	}
-	p, ok := s.currentPlan(v)
-	if !ok && plansMoves(v) {
+	p, ok := s.mover.CurrentPlan(v)
+	if !ok && query.PlansMoves(v) {
 		return nil, fmt.Errorf("%w: the new leader is still planning: try again", block.ErrUnavailable)
 	}
 	out := s.summarise(v, p)
@@ -40,10 +46,10 @@ func (s *Service) GetRebalance(ctx context.Context, _ *metapb.GetRebalanceReques
 	for _, work := range p.Queued[:min(len(p.Queued), maxTransfers-len(out.Transfers))] {
 		out.Transfers = append(out.Transfers, transferOf(v, work, metapb.Transfer_QUEUED))
 	}
-	for _, problem := range p.blocked[:min(len(p.blocked), maxObstacles)] {
+	for _, problem := range p.Blocked[:min(len(p.Blocked), maxObstacles)] {
 		out.Obstacles = append(out.Obstacles, &metapb.Obstacle{
 			VolumeId: problem.Volume.String(), VolumeName: v.Volume(problem.Volume).GetName(), DiskId: problem.Disk, Reason: problem.Reason,
-			Problem: clip(nameDisks(v, problem.Cause)), Remedy: clip(nameDisks(v, problem.Remedy)),
+			Problem: diagnosis.Clip(diagnosis.NameDisks(v, problem.Cause)), Remedy: diagnosis.Clip(diagnosis.NameDisks(v, problem.Remedy)),
 		})
 	}
 	return out, nil
@@ -52,19 +58,19 @@ func (s *Service) GetRebalance(ctx context.Context, _ *metapb.GetRebalanceReques
 // RebalanceTotals returns GetRebalance's settings and totals as of the last round of planning, for
 // metrics. It returns nil unless this server leads and has a plan.
 func (s *Service) RebalanceTotals() *metapb.GetRebalanceResponse {
-	p := s.movement.lastPlan()
-	if state, _ := s.consensus.Leadership(); !state.Leads || p == nil {
+	p := s.mover.LastPlan()
+	if !s.leads() || p == nil {
 		return nil
 	}
 	return s.summarise(s.machine.View(), p)
 }
 
-func (s *Service) summarise(v *metadata.View, p *plan) *metapb.GetRebalanceResponse {
+func (s *Service) summarise(v *metadata.View, p *leader.Plan) *metapb.GetRebalanceResponse {
 	out := &metapb.GetRebalanceResponse{
-		Settings: v.Rebalance(), BytesDone: s.movement.progress(), BytesLeft: p.bytesLeft, Blocked: int64(len(p.blocked)),
+		Settings: v.Rebalance(), BytesDone: s.mover.BytesDone(), BytesLeft: p.BytesLeft, Blocked: int64(len(p.Blocked)),
 	}
 	for _, work := range p.Active {
-		if !isPaused(v, work.Reason, work.Urgent) {
+		if !query.IsPaused(v, work.Reason, work.Urgent) {
 			out.Running++
 		}
 	}
@@ -72,13 +78,8 @@ func (s *Service) summarise(v *metadata.View, p *plan) *metapb.GetRebalanceRespo
 	return out
 }
 
-// isPaused reports whether a move waits for `gabion rebalance resume`.
-func isPaused(v *metadata.View, reason metapb.Move_Reason, urgent bool) bool {
-	return v.Rebalance().GetPaused() && reason != metapb.Move_REBUILD && !urgent
-}
-
 func transferOf(v *metadata.View, work planner.Work, state metapb.Transfer_State) *metapb.Transfer {
-	if isPaused(v, work.Reason, work.Urgent) {
+	if query.IsPaused(v, work.Reason, work.Urgent) {
 		state = metapb.Transfer_PAUSED
 	}
 	return &metapb.Transfer{
@@ -93,11 +94,7 @@ func (s *Service) leavingBytes(v *metadata.View) map[string]int64 {
 	bytes := map[string]int64{}
 	for disk, content := range v.Contents(placement.Leaves) {
 		for _, id := range content.Volumes {
-			if detail := s.nodes.usage.detail(id.String(), disk); detail != nil {
-				bytes[disk] += detail.GetCharged()
-			} else {
-				bytes[disk] += s.nodes.usage.of(id.String(), disk)
-			}
+			bytes[disk] += s.nodes.Usage.Charged(id.String(), disk)
 		}
 	}
 	return bytes
@@ -109,13 +106,61 @@ func (s *Service) ConfigureRebalance(ctx context.Context, in *metapb.ConfigureRe
 		return nil, fmt.Errorf("%w: a rate limit of %d bytes per second is too low: use at least %s/s, or run `gabion rebalance pause`",
 			block.ErrInvalid, rate, block.FormatSize(minRateLimit))
 	}
-	if _, err := s.cluster(ctx); err != nil {
-		return nil, err
-	}
 	set := &metapb.SetRebalance{Paused: in.Paused, Rate: in.Rate}
-	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetRebalance{SetRebalance: set}}); err != nil {
+	if err := s.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_SetRebalance{SetRebalance: set}}); err != nil {
 		return nil, err
 	}
-	s.movement.wake()
+	s.mover.Wake()
 	return s.machine.View().Rebalance(), nil
+}
+
+// Planner makes a leader's decisions about data movement without a Service, for the simulator. The
+// zero value is a leader at the start of its term. Times are on any monotonic clock. It is not safe
+// for concurrent use.
+type Planner struct {
+	// Usage returns the bytes that an image takes, and how it shares them. It may be nil.
+	Usage func(volume, disk string) (int64, *metapb.ImageUsage)
+
+	history planner.History
+	reports []planner.Waiting
+	stalls  map[planner.Stall]time.Duration // when each expires
+}
+
+// Plan runs one round, and returns the changes to commit, or nil.
+func (p *Planner) Plan(v *metadata.View, topology placement.Cell, now time.Duration) *metapb.PlanMoves {
+	result := planner.Plan(v, p.observe(topology, now))
+	p.history = result.History
+	return result.Changes
+}
+
+// ReportFull answers like the call of that name. The writes count as waiting for two seconds.
+func (p *Planner) ReportFull(v *metadata.View, topology placement.Cell, now time.Duration, in *metapb.ReportFullRequest) metapb.ReportFullResponse_Remedy {
+	id, err := metapb.ParseVolumeID("volume id", in.GetVolumeId())
+	if err != nil {
+		return metapb.ReportFullResponse_NONE
+	}
+	w := planner.Waiting{Volume: id, Disk: in.GetDiskId(), Runs: in.GetRuns(), At: now}
+	p.reports = append(p.reports, w)
+	return planner.Remedy(v, p.observe(topology, now), w)
+}
+
+// Stall records for a minute that a volume's move to a disk makes no progress.
+func (p *Planner) Stall(now time.Duration, volume block.VolumeID, disk string) {
+	if p.stalls == nil {
+		p.stalls = map[planner.Stall]time.Duration{}
+	}
+	p.stalls[planner.Stall{Volume: volume, Disk: disk}] = now + leader.StalledFor
+}
+
+// MayMarkOut reports whether the leader accepts a Leave for a replica whose disk is full.
+func (p *Planner) MayMarkOut(v *metadata.View, topology placement.Cell, now time.Duration, volume block.VolumeID, disk string) bool {
+	return planner.Remedy(v, p.observe(topology, now), planner.Waiting{Volume: volume, Disk: disk}) == metapb.ReportFullResponse_MARK_OUT
+}
+
+func (p *Planner) observe(topology placement.Cell, now time.Duration) planner.Observed {
+	p.reports = slices.DeleteFunc(p.reports, func(w planner.Waiting) bool { return w.At+leader.WaitingFor <= now })
+	o := planner.Observed{Cell: topology, Usage: p.Usage, Now: now, History: p.history, Waiting: p.reports}
+	maps.DeleteFunc(p.stalls, func(_ planner.Stall, expires time.Duration) bool { return expires <= now })
+	o.Stalled = slices.Collect(maps.Keys(p.stalls))
+	return o
 }

@@ -40,7 +40,7 @@ func (w *world) pause(paused bool) {
 // placedVolume is a volume "v" with one extent group on the first three nodes of a cluster.
 func placedVolume(t *testing.T, nodes int) (*world, []*metapb.Disk, *primary) {
 	t.Helper()
-	w, d := cellOf(t, nodes)
+	w, d := clusterOf(t, nodes)
 	v, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "v", Size: 8 * gib, Policy: &metapb.Policy{Replicas: 3}})
 	if err != nil {
 		t.Fatal(err)
@@ -60,6 +60,7 @@ func drainingVolume(t *testing.T, nodes int) (*world, []*metapb.Disk, *primary) 
 }
 
 func TestRebalanceShowsProgress(t *testing.T) {
+	t.Parallel()
 	w, d, p := placedVolume(t, 4)
 	p.must(&metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Index: 1, Disks: p.disksFor(1)}}}})
 	id := p.fence.VolumeId
@@ -87,6 +88,7 @@ func TestRebalanceShowsProgress(t *testing.T) {
 }
 
 func TestPauseHoldsADrain(t *testing.T) {
+	t.Parallel()
 	w, d, p := drainingVolume(t, 4)
 	w.pause(true)
 	w.restart()
@@ -105,7 +107,8 @@ func TestPauseHoldsADrain(t *testing.T) {
 }
 
 func TestRateLimitHasAMinimum(t *testing.T) {
-	w, _ := cellOf(t, 1)
+	t.Parallel()
+	w, _ := clusterOf(t, 1)
 	for rate, want := range map[int64]error{-1: block.ErrInvalid, minRateLimit - 1: block.ErrInvalid, minRateLimit: nil, 0: nil} {
 		if got, err := w.ConfigureRebalance(t.Context(), &metapb.ConfigureRebalanceRequest{Rate: &rate}); !errors.Is(err, want) || err == nil && got.Rate != rate {
 			t.Errorf("rate %d: %v, %v", rate, got, err)
@@ -114,6 +117,7 @@ func TestRateLimitHasAMinimum(t *testing.T) {
 }
 
 func TestStalledMoveGetsAnotherTarget(t *testing.T) {
+	t.Parallel()
 	w, _, p := drainingVolume(t, 5)
 	first := p.refresh().Move.GetToDisk()
 	for attempt := range stallAttempts + 1 {
@@ -126,6 +130,7 @@ func TestStalledMoveGetsAnotherTarget(t *testing.T) {
 }
 
 func TestNewLeaderPlansAfterHeartbeats(t *testing.T) {
+	t.Parallel()
 	w, d, p := placedVolume(t, 5)
 	w.restart()
 	w.beat(d[:4]...)
@@ -143,6 +148,7 @@ func TestNewLeaderPlansAfterHeartbeats(t *testing.T) {
 }
 
 func TestFullDiskRemedies(t *testing.T) {
+	t.Parallel()
 	for _, c := range []struct {
 		nodes, full int
 		want        metapb.ReportFullResponse_Remedy
@@ -178,6 +184,7 @@ func TestFullDiskRemedies(t *testing.T) {
 }
 
 func TestLargeClusterTakesRemediesFromTheLastRound(t *testing.T) {
+	t.Parallel()
 	w, d, p := placedVolume(t, 3)
 	for i := range freshPlanVolumes {
 		if _, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: fmt.Sprint("v", i), Size: 1 << 20}); err != nil {
@@ -189,9 +196,9 @@ func TestLargeClusterTakesRemediesFromTheLastRound(t *testing.T) {
 	}
 	w.beat(d...)
 	for _, want := range []metapb.ReportFullResponse_Remedy{metapb.ReportFullResponse_MOVE, metapb.ReportFullResponse_NONE} {
-		w.service.movement.round.Lock() // no round may overtake the call
+		w.service.planMu.Lock() // no round may overtake the call
 		r, err := w.ReportFull(t.Context(), &metapb.ReportFullRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, DiskId: d[0].Id})
-		w.service.movement.round.Unlock()
+		w.service.planMu.Unlock()
 		if err != nil || r.Remedy != want {
 			t.Fatalf("the remedy is %v, %v; want %v", r, err, want)
 		}
@@ -200,6 +207,7 @@ func TestLargeClusterTakesRemediesFromTheLastRound(t *testing.T) {
 }
 
 func TestMarkOutWaitsForFreshFigures(t *testing.T) {
+	t.Parallel()
 	w, d, p := placedVolume(t, 3)
 	w.clock.pass(time.Second)
 	for _, want := range []metapb.ReportFullResponse_Remedy{metapb.ReportFullResponse_MOVE, metapb.ReportFullResponse_MARK_OUT} {

@@ -6,29 +6,34 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// cared is a cluster whose disks count as lost after a minute. The test triggers the caretaker's
-// passes.
-func cared(t *testing.T, nodes int) (*world, []*metapb.Disk, func()) {
+// cared is a cluster whose disks count as lost after a minute. The test triggers the Rebuilder's
+// rounds.
+func rebuilding(t *testing.T, nodes int) (*world, []*metapb.Disk, func()) {
 	t.Helper()
 	w, disks := newWorld(t, func(c *Config) { c.RebuildAfter = time.Minute }), []*metapb.Disk(nil)
 	for i := range nodes {
 		disks = append(disks, disk(i+1, 100*gib))
 	}
 	w.beat(disks...)
-	c := &caretaker{Service: w.service}
+	c := w.service.newRebuilder()
 	state, _ := w.node.Leadership()
-	return w, disks, func() { c.round(state.Term) }
+	return w, disks, func() { c.Round(t.Context(), state.Term) }
 }
 
-func (w *world) lost(d *metapb.Disk) bool { return diskOf(w.service.machine.View(), d.Id).GetLost() }
+func (w *world) lost(d *metapb.Disk) bool {
+	return query.Disk(w.service.machine.View(), d.Id).GetLost()
+}
 
 // A disk counts as lost once the leader has continuously seen it unreachable for long enough, and
 // until it returns.
 func TestLostDisks(t *testing.T) {
-	w, d, look := cared(t, 4)
+	t.Parallel()
+	w, d, look := rebuilding(t, 4)
 	v := w.createCopies("v", 3)
 	w.serve(v.Id, "n1", d[:3]...).commit(d[:3]...)
 	w.clock.pass(time.Minute)
@@ -41,7 +46,7 @@ func TestLostDisks(t *testing.T) {
 	w.beat(d...)
 	look()
 	d[1].State, d[1].Problem = metapb.Disk_FAILED, "it clicks"
-	const step = 2 * careEvery
+	const step = 2 * leader.MaintainEvery
 	rounds := 0
 	for ; !w.lost(d[2]) && rounds < 100; rounds++ {
 		w.beat(d[0], d[1])
@@ -72,7 +77,7 @@ func TestLostDisks(t *testing.T) {
 
 // Unused volumes get a primary while their data migrates, a limited number at a time.
 func TestEntrust(t *testing.T) {
-	w, d, look := cared(t, 4)
+	w, d, look := rebuilding(t, 4)
 	const volumes = grantsAtOnce + 3
 	for i := range volumes {
 		v := w.createCopies(fmt.Sprint("v", i), 3)
@@ -96,7 +101,7 @@ func TestEntrust(t *testing.T) {
 	w.drain(&metapb.DrainRequest{Node: "n3"})
 	for _, want := range []int{grantsAtOnce, volumes, volumes} {
 		look()
-		if n := moved(); n < want || n > want && time.Since(began) < careEvery { // the service's own caretaker looks, too
+		if n := moved(); n < want || n > want && time.Since(began) < leader.MaintainEvery { // the service's own Rebuilder runs, too
 			t.Errorf("%d volumes have another primary, not %d", n, want)
 		}
 	}

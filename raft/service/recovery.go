@@ -4,9 +4,16 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
+	"time"
 
+	"google.golang.org/grpc"
+
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/internal/access"
+	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/inventory"
+	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -15,7 +22,6 @@ import (
 const (
 	closedPerPage = 100
 	maxStrays     = 100
-	disksNamed    = 8 // in the text about one volume
 )
 
 // GetRecovery implements the API.
@@ -30,9 +36,8 @@ func (s *Service) GetRecovery(ctx context.Context, in *metapb.GetRecoveryRequest
 		if out.More = len(out.Volumes) == closedPerPage; out.More {
 			break
 		}
-		c := assess(v, inv, vol).ClosedVolume
-		problem, remedy := explainClosed(c, len(pending))
-		c.Problem, c.Remedy = nameDisks(v, problem), remedy
+		c := leader.Assess(v, inv, vol).ClosedVolume
+		c.Problem, c.Remedy = diagnosis.ExplainClosed(v, c, len(pending))
 		out.Volumes = append(out.Volumes, c)
 	}
 	for _, stranger := range inv.Strangers(v) {
@@ -45,19 +50,15 @@ func (s *Service) GetRecovery(ctx context.Context, in *metapb.GetRecoveryRequest
 
 // AcceptLoss implements the API.
 func (s *Service) AcceptLoss(ctx context.Context, in *metapb.AcceptLossRequest) (*metapb.AcceptLossResponse, error) {
-	v, err := s.cluster(ctx)
-	if err != nil {
-		return nil, err
-	}
-	vol, _, err := findID(v, in.GetVolumeId())
+	v, vol, _, err := s.readVolumeByID(ctx, in.GetVolumeId())
 	if err != nil || vol.GetRecovery() == nil {
 		return &metapb.AcceptLossResponse{}, err
 	}
 	inv, pending := s.inventory(v)
 	if len(pending) > 0 {
-		return nil, fmt.Errorf("%w: the leader is still listing %s: try again", block.ErrUnavailable, count(len(pending), "disk"))
+		return nil, fmt.Errorf("%w: the leader is still listing %s: try again", block.ErrUnavailable, text.Count(len(pending), "disk"))
 	}
-	a := assess(v, inv, vol)
+	a := leader.Assess(v, inv, vol)
 	if a.GetVersion() != in.GetVersion() || a.GetState() != in.GetState() {
 		return nil, fmt.Errorf("%w: the recovery of volume %q has changed: check `gabion recovery status` again", block.ErrStale, vol.GetName())
 	}
@@ -65,15 +66,15 @@ func (s *Service) AcceptLoss(ctx context.Context, in *metapb.AcceptLossRequest) 
 	if err != nil {
 		return nil, err
 	}
-	if a = assess(v, inv, vol, discard...); a.Open == nil {
+	if a = leader.Assess(v, inv, vol, discard...); a.Open == nil {
 		return nil, fmt.Errorf("%w: no remaining disk has data of volume %q: bring its disks back, or delete it", block.ErrPrecondition, vol.GetName())
 	}
 	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_Recovery{Recovery: a.Open}})
 	return &metapb.AcceptLossResponse{}, err
 }
 
-// disksToDiscard checks that an operator named every missing disk, and returns the other named ones.
-// Those are allowed only if no record says which replicas are the newest.
+// disksToDiscard checks that an operator named every missing disk, and returns the other named
+// ones. Those are allowed only if no record says which replicas are the newest.
 func disksToDiscard(a inventory.Assessment, inv inventory.Inventory, named []string) (discard []block.DiskID, err error) {
 	for _, disk := range a.GetMissingDisks() {
 		if !slices.Contains(named, disk) {
@@ -98,80 +99,129 @@ func disksToDiscard(a inventory.Assessment, inv inventory.Inventory, named []str
 	return discard, nil
 }
 
-// explainClosed says why a volume is closed, and what an operator can do. It gives no advice while
-// disks are pending, because those may hold the volume.
-func explainClosed(c *metapb.ClosedVolume, pending int) (problem, remedy string) {
-	if pending > 0 {
-		return "The leader is still listing " + count(pending, "disk") + ".", "Check again in a moment."
+// ListImages implements the API, for the disks of this server.
+func (s *Service) ListImages(ctx context.Context, in *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error) {
+	if s.config.ListImages == nil {
+		return nil, fmt.Errorf("%w: this server cannot have disks", block.ErrPrecondition)
 	}
-	const allJoined = "Start all servers with all their disks, also those added after the metadata backup."
-	accept := "`gabion recovery accept-loss " + c.GetId() + "`"
-	switch c.GetState() {
-	case metapb.ClosedVolume_PROVEN:
-		return "Its disks prove its content, and it is being opened.", "If this persists, check the log of the leader."
-	case metapb.ClosedVolume_WAITING:
-		problem = "The other disks have all its flushed writes."
-		if c.GetDoubtfulBytes() > 0 {
-			problem = "The other disks do not prove " + block.FormatSize(c.GetDoubtfulBytes()) + " of it."
-		}
-		remedy = "Start a server with the missing disks. If they will not return, " + accept + " shows what would be lost."
-		if c.GetNoReplica() {
-			problem, remedy = "No other disk has data of it.", "Start a server with the missing disks. If they will not return, delete the volume."
-		}
-	case metapb.ClosedVolume_UNPROVEN:
-		problem = fmt.Sprintf("A replica or its layout record is lost or outdated, so %s of it may lack writes.", block.FormatSize(c.GetDoubtfulBytes()))
-		remedy = allJoined + " Then " + accept + " continues from the best replicas."
-	case metapb.ClosedVolume_UNRECORDED:
-		problem = "Its replicas have no layout records, and the recovered metadata may not know which are in sync."
-		remedy = allJoined + " Then run " + accept + ", and name with --disk any replica that you know was marked out."
-	case metapb.ClosedVolume_BLANK:
-		problem = "No inventoried disk has data of it: it is empty, was deleted, or was written on other disks."
-		remedy = allJoined + " Then delete it, or open it as an empty volume with " + accept + "."
-	case metapb.ClosedVolume_REVERTING:
-		problem = "It was being reverted, and no inventoried disk has the result."
-		remedy = allJoined + " When the snapshot is open, " + accept + " repeats the revert."
-	default:
-		problem = "No inventoried disk has data of it: it was deleted, never finished, or is on other disks."
-		remedy = allJoined + " If it is still not found, run `gabion volume delete " + c.GetId() + "`."
+	if epoch := s.machine.View().Epoch(); epoch != in.GetEpoch() {
+		return nil, fmt.Errorf("%w: this server's state is of metadata epoch %d, not %d", block.ErrUnavailable, epoch, in.GetEpoch())
 	}
-	if missing := c.GetMissingDisks(); len(missing) > 0 {
-		names := "disk " + strings.Join(missing[:min(len(missing), disksNamed)], ", ")
-		if more := len(missing) - disksNamed; more > 0 {
-			names += fmt.Sprintf(" and %d more", more)
-		}
-		problem = "Not inventoried: " + names + ". " + problem
-	}
-	return problem, remedy
+	return s.config.ListImages(ctx, in)
 }
 
-// recoveryConditions lists the first closed volumes.
-func (s *Service) recoveryConditions(d *diagnosis) (list []*metapb.Condition) {
-	v := d.view
-	closed := v.Closed("", 0)
-	if len(closed) == 0 {
-		return nil
-	}
-	inv, pending := s.inventory(v)
-	for _, vol := range closed[:min(len(closed), degradedNamed)] {
-		list = append(list, closedCondition(assess(v, inv, vol), len(pending)))
-	}
-	for _, vol := range closed {
-		d.ofVolumes(volumeClosed, "").includesAll(vol, true, list[0])
-	}
-	if more := len(closed) - degradedNamed; more > 0 {
-		list = append(list, condition(metapb.Condition_ERROR, "cluster",
-			moreVolumes(more)+" closed by the quorum recovery.", "`gabion recovery status` lists them."))
-	}
-	return list
+func (s *Service) inventory(v *metadata.View) (inv inventory.Inventory, pending map[string]bool) {
+	state, _ := s.consensus.Leadership()
+	return s.recovery.Inventory(v, state.Term)
 }
 
-// closedConditions replaces all other conditions of a closed volume, which rest on stale metadata.
-func (s *Service) closedConditions(v *metadata.View, vol *metapb.Volume) []*metapb.Condition {
-	inv, pending := s.inventory(v)
-	return []*metapb.Condition{closedCondition(assess(v, inv, vol), len(pending))}
+func (s *Service) askToListImages(ctx context.Context, n *metapb.Node, in *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error) {
+	peer, err := s.forward.peer(n)
+	if err != nil {
+		return nil, err
+	}
+	page, err := peer.ListImages(ctx, in)
+	return page, metapb.FromStatus(err)
 }
 
-func closedCondition(a inventory.Assessment, pending int) *metapb.Condition {
-	problem, remedy := explainClosed(a.ClosedVolume, pending)
-	return condition(metapb.Condition_ERROR, "volume "+a.GetName(), "The quorum recovery keeps it closed. "+problem, remedy)
+// DeclareLost implements the API. Only an operator can give up the last in-sync replica, and only
+// while it is unreachable.
+func (s *Service) DeclareLost(ctx context.Context, in *metapb.DeclareLostRequest) (*metapb.Volume, error) {
+	v, vol, id, err := s.readVolume(ctx, in.GetVolume())
+	if err != nil {
+		return nil, err
+	}
+	reachable := func(disk string) bool {
+		return !s.nodes.Failed(v, disk) && s.prober.Answers(ctx, v, query.Disk(v, disk).GetNode())
+	}
+	copies := v.Copies(id)
+	for _, disk := range in.GetDisks() {
+		if !slices.ContainsFunc(copies, func(m *metapb.Member) bool { return m.GetDiskId() == disk }) {
+			return nil, fmt.Errorf("%w: disk %.80s holds no replica of volume %q", block.ErrInvalid, disk, vol.GetName())
+		}
+		if query.Disk(v, disk) != nil && !reachable(disk) {
+			return nil, fmt.Errorf("%w: disk %s has failed or is unreachable, so its replica of volume %q cannot be kept: bring it back, or choose another replica", block.ErrPrecondition, disk, vol.GetName())
+		}
+	}
+	lost := false
+	for run, disks := range query.InSyncDisks(v, id, reachable) {
+		lost = lost || len(disks) == 0
+		if len(disks) > 0 && !slices.ContainsFunc(disks, func(d string) bool { return slices.Contains(in.GetDisks(), d) }) && len(in.GetDisks()) > 0 {
+			return nil, fmt.Errorf("%w: disk %s has a reachable in-sync replica of extent group %d of volume %q: include it in the replicas to keep", block.ErrPrecondition, disks[0], run, vol.GetName())
+		}
+	}
+	if !lost {
+		return nil, fmt.Errorf("%w: every part of volume %q has a reachable in-sync replica: no data is lost", block.ErrPrecondition, vol.GetName())
+	}
+	return s.proposeVolume(ctx, &metapb.Command{Kind: &metapb.Command_DeclareLost{DeclareLost: &metapb.DeclareLost{
+		VolumeId: id.String(), Version: in.GetVersion(), Disks: in.GetDisks(),
+	}}})
+}
+
+const (
+	exportPiece = 256 << 10 // bytes in one message
+	// catchUpTimeout is how long an export waits for a leader before it uses the local state.
+	catchUpTimeout = 5 * time.Second
+)
+
+// ExportMetadata implements the API.
+func (s *Service) ExportMetadata(in *metapb.ExportMetadataRequest, stream grpc.ServerStreamingServer[metapb.ExportMetadataResponse]) (err error) {
+	ctx := stream.Context()
+	defer func() { s.gate.Audit(access.CallOf(ctx), in, err) }()
+	voters, _ := s.consensus.Members()
+	header := metadata.BackupHeader{
+		Epoch: s.consensus.Epoch(), Node: s.consensus.Name(), CreatedAt: s.config.Clock().UTC(), Voters: voters,
+		Confirmed: s.catchUp(ctx) == nil,
+	}
+	v := s.machine.View()
+	if !header.Confirmed && !s.consensus.Replayed() { // without a leader, a restarted server does not apply its log
+		machine := NewMachine()
+		committed, err := s.consensus.ReplayInto(machine)
+		if err != nil {
+			return err
+		}
+		v = machine.View().WithoutTombstonesAfter(committed)
+	}
+	if v.Cluster() == nil {
+		return fmt.Errorf("%w: node %q has no metadata yet: ask another server", block.ErrUnavailable, header.Node)
+	}
+	if in.GetFeatureLevel() < metadata.LevelHealth { // the CLI decodes a backup to verify it
+		v = v.WithoutStamps()
+	}
+	return metadata.EncodeBackup(exportWriter{stream}, header, v)
+}
+
+// catchUp returns once this server has applied everything that was committed before the call.
+func (s *Service) catchUp(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
+	defer cancel()
+	s.awaitLeader(ctx)
+	leader, address := s.remoteLeader(ctx)
+	if address == "" {
+		_, err := s.read(ctx)
+		return err
+	}
+	// LookupVolume is a linearizable read that returns the log index, whatever the id.
+	reply, err := s.forwardTo(ctx, leader, address, metapb.Metadata_LookupVolume_FullMethodName, &metapb.LookupVolumeRequest{VolumeId: block.NewUUID().String()})
+	if err != nil {
+		return err
+	}
+	index := reply.(*metapb.LookupVolumeResponse).GetIndex()
+	_, err = s.machine.until(ctx, func(v *metadata.View) bool { return v.Index() >= index })
+	return err
+}
+
+// exportWriter sends what is written to it as messages of bounded size.
+type exportWriter struct {
+	stream grpc.ServerStreamingServer[metapb.ExportMetadataResponse]
+}
+
+func (w exportWriter) Write(p []byte) (n int, err error) {
+	for piece := range slices.Chunk(p, exportPiece) {
+		if err := w.stream.Send(&metapb.ExportMetadataResponse{Data: slices.Clone(piece)}); err != nil {
+			return n, err
+		}
+		n += len(piece)
+	}
+	return n, nil
 }

@@ -73,6 +73,7 @@ func (w *world) awaitClosed(n int) *metapb.GetRecoveryResponse {
 }
 
 func TestAcceptLossNeedsEveryMissingDiskNamed(t *testing.T) {
+	t.Parallel()
 	w := recoveredWorld(t)
 	r := w.awaitClosed(2)
 	adopted, old := r.Volumes[0], r.Volumes[1]

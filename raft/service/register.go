@@ -9,6 +9,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
@@ -32,7 +34,7 @@ func (s *Service) RegisterNode(ctx context.Context, in *metapb.RegisterNodeReque
 	if err := s.register(ctx, in); err != nil {
 		return nil, err
 	}
-	s.nodes.heard(s.machine.View(), name, in.GetDisks())
+	s.nodes.Heard(s.machine.View(), name, in.GetDisks())
 	if address := in.GetNode().GetRaftAddress(); address != "" {
 		if err := s.consensus.Admit(ctx, name, address); err != nil {
 			return nil, fmt.Errorf("node %q is registered, but not a member of the metadata service yet: %w", name, err)
@@ -45,7 +47,7 @@ func (s *Service) RegisterNode(ctx context.Context, in *metapb.RegisterNodeReque
 // address that still belongs to another server.
 func (s *Service) mayRegister(ctx context.Context, v *metadata.View, n *metapb.Node) error {
 	if old := v.Node(n.GetName()); old.GetDirectory() == n.GetDirectory() { // the state machine refuses a different directory
-		if err := s.checkClone(ctx, old, n.GetProcess()); err != nil {
+		if err := s.prober.CheckClone(ctx, old, n.GetProcess()); err != nil {
 			return err
 		}
 	}
@@ -56,7 +58,7 @@ func (s *Service) mayRegister(ctx context.Context, v *metadata.View, n *metapb.N
 		return fmt.Errorf("%w: the removed server named %q is still a Raft voter: try again in a few seconds; if this lasts, start or remove the servers that are down", block.ErrUnavailable, n.GetName())
 	}
 	for _, other := range v.Nodes() {
-		if a := n.GetRaftAddress(); a != "" && a == other.GetRaftAddress() && other.GetName() != n.GetName() && s.stays(ctx, other) {
+		if a := n.GetRaftAddress(); a != "" && a == other.GetRaftAddress() && other.GetName() != n.GetName() && s.keepsAddress(ctx, other) {
 			return fmt.Errorf("%w: the Raft address %s of node %q is in use by node %q: choose another address or --raft-port or, if that node is permanently gone, run `gabion node remove %s` first",
 				block.ErrInUse, a, n.GetName(), other.GetName(), other.GetName())
 		}
@@ -64,16 +66,16 @@ func (s *Service) mayRegister(ctx context.Context, v *metadata.View, n *metapb.N
 	return nil
 }
 
-// stays reports whether a node's server is still at its registered address; restarted pods may swap
-// addresses. An answer from another node proves that it has moved.
-func (s *Service) stays(ctx context.Context, n *metapb.Node) bool {
+// keepsAddress reports whether a node's server is still at its registered address; restarted pods
+// may swap addresses. An answer from another node proves that it has moved.
+func (s *Service) keepsAddress(ctx context.Context, n *metapb.Node) bool {
 	if n.GetName() == s.consensus.Name() {
 		return n.GetRaftAddress() == s.consensus.Address()
 	}
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	ctx, cancel := context.WithTimeout(ctx, liveness.ProbeTimeout)
 	defer cancel()
-	err := s.ask(ctx, n)
-	return err == nil || !isNotFound(err) && s.nodes.lately(n.GetName())
+	err := s.prober.Probe(ctx, n)
+	return err == nil || !isNotFound(err) && s.nodes.HeardRecently(n.GetName())
 }
 
 // register commits a registration if it changes anything. If that raises the cluster's feature
@@ -89,7 +91,7 @@ func (s *Service) register(ctx context.Context, in *metapb.RegisterNodeRequest) 
 				node.Directory = ""
 			}
 		}
-		put := &metapb.PutNode{Node: node, Disks: in.GetDisks(), MovedDisks: s.moved(v, node.GetName(), in.GetDisks())}
+		put := &metapb.PutNode{Node: node, Disks: in.GetDisks(), MovedDisks: s.movedDisks(v, node.GetName(), in.GetDisks())}
 		if !sameNode(v, put) {
 			if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutNode{PutNode: put}}); err != nil {
 				return err
@@ -114,7 +116,7 @@ type diskReport interface {
 func reportedDisks(v *metadata.View, node string, in diskReport) (disks []*metapb.Disk) {
 	storesTraits := v.Level() >= metadata.LevelPlanner
 	for _, d := range in.GetDisks() {
-		old := diskOf(v, d.GetId())
+		old := query.Disk(v, d.GetId())
 		if old.GetRemoved() || d.GetState() == metapb.Disk_FAILED && cmp.Or(old.GetNode(), node) != node {
 			continue
 		}
@@ -130,11 +132,11 @@ func reportedDisks(v *metadata.View, node string, in diskReport) (disks []*metap
 	return disks
 }
 
-// moved returns the disks that may change nodes because their previous node is down.
-func (s *Service) moved(v *metadata.View, node string, disks []*metapb.Disk) []string {
+// movedDisks returns the disks that may change nodes because their previous node is down.
+func (s *Service) movedDisks(v *metadata.View, node string, disks []*metapb.Disk) []string {
 	var ids []string
 	for _, d := range disks {
-		if old := diskOf(v, d.GetId()).GetNode(); old != "" && old != node && !s.nodes.lately(old) {
+		if old := query.Disk(v, d.GetId()).GetNode(); old != "" && old != node && !s.nodes.HeardRecently(old) {
 			ids = append(ids, d.GetId())
 		}
 	}
@@ -164,7 +166,7 @@ func sameNode(v *metadata.View, put *metapb.PutNode) bool {
 // capacity that do not cross the high-water mark.
 func sameDisks(v *metadata.View, node string, disks []*metapb.Disk) bool {
 	for _, d := range disks {
-		old := diskOf(v, d.GetId())
+		old := query.Disk(v, d.GetId())
 		if old == nil {
 			return false
 		}
@@ -196,9 +198,9 @@ func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 		return nil, fmt.Errorf("%w: server process %.300q of node %q is not the registered one", block.ErrNotFound, p, in.GetNode())
 	}
 	in.Disks = reportedDisks(v, node.GetName(), in)
-	stored := slices.DeleteFunc(slices.Clone(in.GetDisks()), func(d *metapb.Disk) bool { return s.nodes.staysLost(v, in, d) })
+	stored := slices.DeleteFunc(slices.Clone(in.GetDisks()), func(d *metapb.Disk) bool { return s.nodes.StaysLost(v, in, d) })
 	if !sameDisks(v, in.GetNode(), stored) {
-		s.nodes.heard(v, in.GetNode(), nil) // the node is up even if the command never ends
+		s.nodes.Heard(v, in.GetNode(), nil) // the node is up even if the command never ends
 		put := &metapb.PutDisks{Node: in.GetNode(), Disks: stored}
 		// A leader that cannot commit must still show what the node reports.
 		_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: put}})
@@ -208,18 +210,27 @@ func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 	}
 	v = s.machine.View()
 	for _, d := range in.GetDisks() {
-		d.Errors, d.Impairment = in.GetErrors()[d.GetId()], reportedImpairment(in, d.GetId())
+		d.Errors, d.Impairment = in.GetErrors()[d.GetId()], liveness.ReportedImpairment(in, d.GetId())
 	}
-	s.nodes.heard(v, in.GetNode(), in.GetDisks())
-	s.recordCorruption(ctx, v, node, in.GetDisks())
-	s.nodes.complains(v, in.GetNode(), in.GetConditions())
-	s.nodes.froze(in.GetNode(), in.GetFreezeAges())
-	s.serving.setUnready(node, in.GetUnready())
-	s.traffic.heard(in.GetNode(), in.GetTraffic(), s.config.Clock())
-	s.copying.heard(in.GetNode(), busyNodes(v, in), s.config.Clock())
-	suspects := s.nodes.witnessed(v, in.GetNode(), in.GetReplicaPorts())
+	s.nodes.Heard(v, in.GetNode(), in.GetDisks())
+	s.corruption.Record(ctx, v, node, in.GetDisks())
+	suspects := s.nodes.Report(v, in)
+	s.serving.SetUnready(node, in.GetUnready())
+	s.traffic.Record(in.GetNode(), in.GetTraffic(), s.config.Clock())
+	s.pacer.Report(v, in, s.config.Clock())
 	if err != nil {
 		return nil, err
 	}
-	return &metapb.ReportDisksResponse{UsageVersion: s.nodes.usage.apply(v, in), ProbeNodes: suspects}, nil
+	return &metapb.ReportDisksResponse{UsageVersion: s.nodes.Usage.Apply(v, in), ProbeNodes: suspects}, nil
+}
+
+// setMaxFileSizes copies the limits that a node reports into its disks, once every server can store
+// them. A disk that reports none, such as a failed one, keeps its last limit.
+func setMaxFileSizes(v *metadata.View, disks []*metapb.Disk, sizes map[string]int64) {
+	stored := v.Level() >= metadata.LevelFileSizes
+	for _, d := range disks {
+		if d.MaxFileSize = 0; stored {
+			d.MaxFileSize = cmp.Or(sizes[d.GetId()], query.Disk(v, d.GetId()).GetMaxFileSize())
+		}
+	}
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// cellOf is a world with nodes n1, n2, ... in racks of their own, each with one disk.
-func cellOf(t *testing.T, nodes int) (*world, []*metapb.Disk) {
+// clusterOf is a world with nodes n1, n2, ... in racks of their own, each with one disk.
+func clusterOf(t *testing.T, nodes int) (*world, []*metapb.Disk) {
 	t.Helper()
 	w, disks := newWorld(t), []*metapb.Disk(nil)
 	for i := range nodes {
@@ -61,7 +61,8 @@ func (p *primary) leave(d *metapb.Disk, restarted bool) error {
 // H51, H97: two of three replicas suffice. One suffices only if the other two report a restart
 // themselves or are also unreachable from the leader, since the primary may be the isolated node.
 func TestH51H97WhoMayLeave(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	v := w.createCopies("v", 3)
 	p := w.serve(v.Id, "n1", d...)
 	p.commit(d...)
@@ -104,7 +105,8 @@ func TestH51H97WhoMayLeave(t *testing.T) {
 
 // A disk that its own node reports as failed counts as restarted: its unsynced data is lost.
 func TestFailedDiskLeaves(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	v := w.createCopies("v", 3)
 	p := w.serve(v.Id, "n1", d...)
 	p.commit(d...)
@@ -118,24 +120,9 @@ func TestFailedDiskLeaves(t *testing.T) {
 	}
 }
 
-// A leader considers no node lost before it starts receiving heartbeats in its term.
-func TestNobodyIsLostBeforeTheLeaderListens(t *testing.T) {
-	w, d := cellOf(t, 1)
-	v := w.service.machine.View()
-	n := newNodes(time.Second, w.clock.Now)
-	if n.lost(v, d[0].Id, 7) {
-		t.Error("lost before anybody listened")
-	}
-	n.begin(v, 7)
-	w.clock.pass(time.Second)
-	if !n.lost(v, d[0].Id, 7) || n.lost(v, d[0].Id, 8) {
-		t.Error("what was heard in one term counts in another")
-	}
-}
-
 // Extent groups are still placed while a node is down, including that node's replica.
 func TestPlaceRunsWhileANodeIsDown(t *testing.T) {
-	w, d := cellOf(t, 3)
+	w, d := clusterOf(t, 3)
 	v := w.createCopies("v", 3)
 	p := w.serve(v.Id, "n1", d[0], d[1])
 	place := func() ([]string, error) {
@@ -170,7 +157,8 @@ func TestPlaceRunsWhileANodeIsDown(t *testing.T) {
 // Nodes with a replica may serve, the best first. A node with a stale replica redirects its client
 // to an in-sync one.
 func TestWhoServesCopies(t *testing.T) {
-	w, d := cellOf(t, 4)
+	t.Parallel()
+	w, d := clusterOf(t, 4)
 	v := w.createCopies("v", 3)
 	p := w.serve(v.Id, "n2", d[:3]...)
 	p.commit(d[:3]...)
@@ -210,8 +198,9 @@ func TestWhoServesCopies(t *testing.T) {
 
 // A volume that has a disk which is out is degraded, and the status says so, with what to do.
 func TestDegradedVolumes(t *testing.T) {
-	w, d := cellOf(t, 2)
-	for i := range degradedNamed + 2 {
+	t.Parallel()
+	w, d := clusterOf(t, 2)
+	for i := range conditionsNamed + 2 {
 		v := w.createCopies(fmt.Sprintf("v%02d", i), 2)
 		p := w.serve(v.Id, "n1", d...)
 		p.commit(d...)
@@ -235,7 +224,7 @@ func TestDegradedVolumes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	expect(status.Conditions, degradedNamed+1, "newer writes are missing on disk n2:/disk2 (d0020000)", "resyncs automatically", "primary, node n1")
+	expect(status.Conditions, conditionsNamed+1, "newer writes are missing on disk n2:/disk2 (d0020000)", "resyncs automatically", "primary, node n1")
 	if last := status.Conditions[len(status.Conditions)-1]; !strings.HasPrefix(last.Problem, "2 more volumes are degraded") {
 		t.Errorf("the last says %v", last)
 	}
@@ -244,7 +233,7 @@ func TestDegradedVolumes(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, n := range nodes.Nodes {
-		if want := map[string]int64{"n2": degradedNamed + 2}[n.Name]; n.Outdated != want {
+		if want := map[string]int64{"n2": conditionsNamed + 2}[n.Name]; n.Outdated != want {
 			t.Errorf("node %s lacks writes of %d copies, not %d", n.Name, n.Outdated, want)
 		}
 	}
@@ -260,7 +249,8 @@ func TestDegradedVolumes(t *testing.T) {
 // n1 serves a volume whose only part was placed on n2, because n1's disk is full. n1's server
 // restarts.
 func TestPrimaryWithoutACopyRestarts(t *testing.T) {
-	w, d := cellOf(t, 2)
+	t.Parallel()
+	w, d := clusterOf(t, 2)
 	v := w.createCopies("v", 1)
 	p := w.serve(v.Id, "n1")
 	d[0].State, d[0].Available = metapb.Disk_FULL, 0
@@ -279,7 +269,8 @@ func TestPrimaryWithoutACopyRestarts(t *testing.T) {
 
 // n1 was the last primary of v. While v is unused, n1's failed disk is replaced.
 func TestPrimaryGotANewDisk(t *testing.T) {
-	w, d := cellOf(t, 2)
+	t.Parallel()
+	w, d := clusterOf(t, 2)
 	v := w.createCopies("v", 2)
 	w.serve(v.Id, "n1", d...).commit(d...)
 	w.clock.pass(time.Minute)

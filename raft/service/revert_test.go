@@ -5,6 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -13,9 +15,10 @@ import (
 // A revert whose caller has gone, and whose snapshot has lost its primary, gets another primary and
 // never expires.
 func TestRevertOutlivesItsCaller(t *testing.T) {
+	t.Parallel()
 	w, d, all, v := mates(t, 3)
 	snapshot := w.serve(v, "n2", d...).snapshotNow("v", "snap", true)
-	_, id, err := findID(w.service.machine.View(), snapshot)
+	_, id, err := query.VolumeByID(w.service.machine.View(), snapshot)
 	wantError(t, err, nil)
 	in := &metapb.RevertVolumeRequest{VolumeId: v, SnapshotId: snapshot, Version: w.volume("v").Volume.Version}
 	ctx, cancel := context.WithCancel(t.Context())
@@ -32,15 +35,18 @@ func TestRevertOutlivesItsCaller(t *testing.T) {
 	w.clock.pass(time.Minute)
 	w.hear(d[0], all[0])
 	w.hear(d[2], all[2])
-	c := &caretaker{Service: w.service}
+	c := w.service.newRebuilder()
 	state, _ := w.node.Leadership()
-	c.round(state.Term)
+	c.Round(t.Context(), state.Term)
 	node := w.service.machine.View().Grant(id).GetNode()
 	if node == "n2" {
 		t.Fatal("the snapshot's primary was not replaced")
 	}
-	for range 3 {
-		c.forsake(t.Context(), w.service.machine.View(), unaskedKept)
+	collector, now := &leader.CloneCollector{Env: w.service.clones.Env}, w.clock.Now()
+	collector.Clock = func() time.Time { return now }
+	for range 3 * abandonedAfter / leader.MaintainEvery {
+		collector.Round(t.Context(), state.Term)
+		now = now.Add(leader.MaintainEvery)
 	}
 	says(t, w.volume("v").Conditions, "volume v", "being reverted to snapshot snap")
 	says(t, w.status(), "volume v", "being reverted to snapshot snap")
@@ -57,6 +63,7 @@ func TestRevertOutlivesItsCaller(t *testing.T) {
 }
 
 func TestRevertNeedsAReachableSnapshot(t *testing.T) {
+	t.Parallel()
 	w, d, all, v := mates(t, 3)
 	p := w.serve(v, "n2", d...)
 	wantError(t, p.leave(d[0], true), nil)

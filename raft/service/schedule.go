@@ -1,9 +1,12 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
+	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -24,29 +27,55 @@ func (s *Service) CommitSchedule(ctx context.Context, c *metapb.ScheduleCommand)
 // AwaitSnapshot waits until a scheduled snapshot is ready, like CutVolume. Unlike it, it never
 // creates one. It returns ErrNotFound if the snapshot was deleted.
 func (s *Service) AwaitSnapshot(ctx context.Context, id string) (*metapb.Volume, error) {
-	vol, _, err := findID(s.machine.View(), id)
+	vol, _, err := query.VolumeByID(s.machine.View(), id)
 	if err != nil || !vol.GetSource().GetPending() {
 		return vol, err
 	}
-	s.asked.add(id)
-	return s.made(ctx, vol)
+	s.clones.Requested(id)
+	return s.awaitClone(ctx, vol)
 }
 
 // checkSchedules refuses a requested policy whose intervals are too short. Servers with fault
 // injection, which only tests run, accept intervals of seconds.
 func (s *Service) checkSchedules(p *metapb.Policy) error {
 	for _, kind := range metapb.ScheduleKinds() {
-		text := p.Schedule(kind).Schedule
-		if text == "" || text == metapb.NoSchedule {
+		spec := p.Schedule(kind).Schedule
+		if spec == "" || spec == metapb.NoSchedule {
 			continue
 		}
-		schedule, err := metapb.ParseSchedule(text)
+		schedule, err := metapb.ParseSchedule(spec)
 		if err != nil {
 			return err
 		}
 		if schedule.Interval != 0 && schedule.Interval < metapb.MinScheduleInterval && s.config.Faults == nil {
-			return fmt.Errorf("%w: the %s schedule %q is too frequent: the shortest interval is 1m", block.ErrInvalid, kind.Text(), text)
+			return fmt.Errorf("%w: the %s schedule %q is too frequent: the shortest interval is 1m", block.ErrInvalid, kind.Text(), spec)
 		}
 	}
 	return nil
+}
+
+// ScrubVolume implements the API.
+func (s *Service) ScrubVolume(ctx context.Context, in *metapb.ScrubVolumeRequest) (*metapb.ScrubVolumeResponse, error) {
+	_, vol, _, err := s.readVolume(ctx, in.GetVolume())
+	if err != nil {
+		return nil, err
+	}
+	if in.GetCancel() {
+		if vol.GetIntegrity().GetRunning() != nil {
+			_, err = s.propose(ctx, leader.CancelScrub(vol, ""))
+		}
+		if err != nil {
+			return nil, err
+		}
+		return &metapb.ScrubVolumeResponse{Scrub: vol.GetIntegrity().GetRunning()}, nil
+	}
+	if vol, err = s.proposeVolume(ctx, leader.StartScrub(vol, true)); err != nil {
+		return nil, err
+	}
+	return &metapb.ScrubVolumeResponse{Scrub: cmp.Or(vol.GetIntegrity().GetRunning(), vol.GetIntegrity().GetLast())}, nil
+}
+
+// ReportScrub implements the API.
+func (s *Service) ReportScrub(ctx context.Context, in *metapb.ReportScrubRequest) (*metapb.ReportScrubResponse, error) {
+	return &metapb.ReportScrubResponse{}, s.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_ReportScrub{ReportScrub: in}})
 }

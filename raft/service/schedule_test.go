@@ -12,6 +12,7 @@ import (
 )
 
 func TestSchedulesInPolicies(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, func(c *Config) { c.Faults = nil })
 	w.register("n1", disk(1, 100*gib))
 	ctx, frequent := t.Context(), &metapb.Policy{SnapshotSchedule: "59s"}
@@ -41,6 +42,7 @@ func TestSchedulesInPolicies(t *testing.T) {
 }
 
 func TestSchedulesNeedTheFeatureLevel(t *testing.T) {
+	t.Parallel()
 	w := cloneWorld(t, metadata.LevelBackups-1)
 	// A client would retry until the servers are upgraded.
 	_, err := w.service.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "x", Size: gib, Policy: &metapb.Policy{BackupSchedule: "1h"}})
@@ -49,15 +51,16 @@ func TestSchedulesNeedTheFeatureLevel(t *testing.T) {
 
 // No job reports anything here: a deadline passes even if the leader's runner is stuck.
 func TestOverdueBackupsInStatus(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	due := w.clock.Now().Add(time.Hour)
 	plan := &metapb.ScheduleCommand_Plan{Timing: &metapb.ScheduleTiming{Schedule: "1h", DueAt: due.UnixNano(), DeadlineAt: due.Add(time.Hour).UnixNano()}}
-	for i := range integrityNamed + 2 {
+	for i := range conditionsNamed + 2 {
 		vol := must(w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: fmt.Sprint("v", i), Size: gib, Policy: &metapb.Policy{BackupSchedule: "1h"}}))
 		must(w.service.CommitSchedule(t.Context(), &metapb.ScheduleCommand{VolumeId: vol.GetId(), Kind: metapb.ScheduleKind_SCHEDULE_BACKUP, Step: &metapb.ScheduleCommand_Plan_{Plan: plan}}))
 	}
-	for i, want := range []int{0, integrityNamed} {
+	for i, want := range []int{0, conditionsNamed} {
 		w.clock.pass([]time.Duration{2 * time.Hour, time.Second}[i])
 		status := fmt.Sprint(must(w.GetStatus(t.Context(), &metapb.GetStatusRequest{})).GetConditions())
 		if strings.Count(status, "backup is overdue") != want || strings.Contains(status, "omits 2 more") != (want > 0) {

@@ -35,12 +35,12 @@ func newGuarded(t *testing.T, nodes int, config ...func(*Config)) *guarded {
 // after lets time pass, hears from all nodes, and runs a round. The service's own rounds wait.
 func (g *guarded) after(d time.Duration) {
 	g.t.Helper()
-	g.service.scrubs.mu.Lock()
+	g.service.integrityMu.Lock()
 	g.clock.pass(d)
 	g.beat(g.disks...)
-	g.service.scrubs.mu.Unlock()
+	g.service.integrityMu.Unlock()
 	state, _ := g.node.Leadership()
-	g.service.integrityRound(state.Term)
+	g.service.integrityRound(g.t.Context(), state.Term)
 }
 
 // filled creates a volume with one extent group, served by the node of the first disk.
@@ -106,6 +106,7 @@ func (p *primary) report(s *metapb.Scrub, done bool) {
 }
 
 func TestScrubVolume(t *testing.T) {
+	t.Parallel()
 	g := newGuarded(t, 2)
 	p := g.filled("a", g.disks...)
 	g.filled("b", g.disks...)
@@ -134,7 +135,7 @@ func TestScrubVolume(t *testing.T) {
 	g.clock.pass(time.Minute)
 	g.beat(g.disks[1])
 	state, _ := g.node.Leadership()
-	(&caretaker{Service: g.service}).round(state.Term)
+	g.service.newRebuilder().Round(t.Context(), state.Term)
 	if a, b := g.volume("a"), g.volume("b"); a.Grant.Node != "n2" || a.Volume.Integrity.Running.Offset != gib/4 || b.Grant.Node != "n1" {
 		t.Errorf("without n1: %v and %v", a, b)
 	}
@@ -143,6 +144,7 @@ func TestScrubVolume(t *testing.T) {
 }
 
 func TestScrubSchedule(t *testing.T) {
+	t.Parallel()
 	g := newGuarded(t, 4)
 	d := g.disks
 	old, wide := g.filled("old", d[0]), g.filled("wide", d[0], d[1])
@@ -180,6 +182,7 @@ func TestScrubSchedule(t *testing.T) {
 }
 
 func TestScrubsAddMissingChecksums(t *testing.T) {
+	t.Parallel()
 	g := newGuarded(t, 3, func(c *Config) { c.ScrubInterval = 0 })
 	p := g.filled("a", g.disks[:2]...)
 	g.setChecksums("a", false)
@@ -209,6 +212,7 @@ func TestScrubsAddMissingChecksums(t *testing.T) {
 }
 
 func TestDamageIsReported(t *testing.T) {
+	t.Parallel()
 	g := newGuarded(t, 1)
 	p := g.filled("a", g.disks...)
 	clean := func() {
@@ -237,6 +241,7 @@ func TestDamageIsReported(t *testing.T) {
 
 // A scrub that pauses for a resync keeps its progress, and one that was partial is repeated soon.
 func TestScrubOfADegradedVolume(t *testing.T) {
+	t.Parallel()
 	g := newGuarded(t, 2)
 	p := g.filled("a", g.disks...)
 	g.after(7 * day)

@@ -1,101 +1,114 @@
 package service
 
 import (
+	"cmp"
 	"context"
-	"fmt"
+	"crypto/tls"
+	"crypto/x509"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
-	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
-var errNoAuthority = fmt.Errorf("%w: this server runs without support for TLS", block.ErrUnsupported)
+// Authenticator identifies the callers of this server, and secures its calls to other servers.
+type Authenticator interface {
+	socket.DialPolicy
+	// Mode returns the mode that this server enforces. It is known before the Raft log is replayed.
+	Mode() metapb.TLSMode
+	// Identify returns the current identity of a TLS peer, or ErrPermission with the reason. A peer
+	// without a certificate is anonymous: its identity is nil.
+	Identify(state *tls.ConnectionState) (*metapb.Identity, error)
+}
 
-// secured is like cluster, but requires TLS to be enabled.
-func (s *Service) secured(ctx context.Context) (*metadata.View, error) {
-	v, err := s.cluster(ctx)
-	switch {
-	case err != nil:
+// Authority holds this server's private keys. Methods that take a state use the CA key that is
+// sealed to this server in it.
+type Authority interface {
+	// Stored returns the state that this server has stored and uses; nil if TLS is off. On a
+	// bootstrapping server it precedes the replicated state, and is the first to be committed.
+	Stored() *metapb.Security
+	// Describe returns this server's keys and TLS state, without the field security.
+	Describe() (*metapb.ServerTLS, error)
+	// NewCA returns a copy of the state with a new CA, whose key is sealed to every server in it.
+	// An existing CA becomes the previous one, and cross-signs the new one.
+	NewCA(state *metapb.Security) (*metapb.Security, error)
+	// Seal encrypts the CA key to another server.
+	Seal(state *metapb.Security, sealingKey []byte) ([]byte, error)
+	// Issue signs a client certificate. ErrInvalid: the public key is not usable.
+	Issue(state *metapb.Security, id *metapb.Identity, publicKey []byte, lifetime time.Duration) (*x509.Certificate, error)
+	// Due reports whether a certificate is old enough to be renewed.
+	Due(certificate *x509.Certificate) bool
+}
+
+// TokenReviewer checks Kubernetes ServiceAccount tokens.
+type TokenReviewer interface {
+	// Review returns ErrPermission unless the token entitles its holder to the identity.
+	Review(ctx context.Context, token string, id *metapb.Identity) error
+}
+
+func (s *Service) initAccess() {
+	c := s.config
+	env := access.Env{Name: s.consensus.Name(), Leads: s.leads, View: s.machine.View, Read: s.read, Cluster: s.cluster, Log: s.log}
+	s.gate = &access.Gate{Env: env, Guard: c.Guard, Authenticator: c.Authenticator, Lifetime: s.lifetime}
+	s.security = &access.Manager{
+		Env: env, Authority: c.Authority, Nodes: s.nodes, DownAfter: c.DownAfter, Clock: c.Clock,
+		Propose: s.propose, Peer: s.forward.peer, BeforeDeadline: s.beforeDeadline,
+	}
+	if c.TokenReviewer != nil {
+		s.security.Reviews = access.NewReviews(c.TokenReviewer.Review)
+	}
+}
+
+// GetServerTLS implements the API.
+func (s *Service) GetServerTLS(_ context.Context, in *metapb.GetServerTLSRequest) (*metapb.ServerTLS, error) {
+	if err := s.checkOwnName(cmp.Or(in.GetNode(), s.consensus.Name())); err != nil {
 		return nil, err
-	case v.Security() == nil:
-		return nil, metadata.ErrTLSOff
-	case s.config.Authority == nil:
-		return nil, errNoAuthority
 	}
-	return v, nil
-}
-
-// storedSecurity returns the state that this server uses, or nil while TLS is off.
-func (s *Service) storedSecurity() *metapb.Security {
-	if s.config.Authority == nil {
-		return nil
-	}
-	return s.config.Authority.Stored()
-}
-
-// newestTrust prefers the stored state while it is ahead of the log: at bootstrap, during a replay,
-// and on a server that is joining.
-func (s *Service) newestTrust(v *metadata.View) *metapb.Trust {
-	if stored := s.storedSecurity(); stored.GetVersion() > v.Security().GetVersion() {
-		return stored.GetTrust()
-	}
-	return v.Security().GetTrust()
-}
-
-func (s *Service) proposeSecurity(ctx context.Context, c *metapb.SecurityCommand) error {
-	_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_Security{Security: c}})
-	return err
-}
-
-// changeSecurity commits a command and gives the servers time to adopt the result, so that the
-// caller's next connection finds it in effect.
-func (s *Service) changeSecurity(ctx context.Context, c *metapb.SecurityCommand) (*metapb.Security, error) {
-	if err := s.proposeSecurity(ctx, c); err != nil {
-		return nil, err
-	}
-	v := s.machine.View()
-	s.awaitAdoption(ctx, v)
-	return v.Security(), nil
+	return s.security.GetServerTLS(in)
 }
 
 // GetTLS implements the API.
-func (s *Service) GetTLS(ctx context.Context, _ *metapb.GetTLSRequest) (*metapb.GetTLSResponse, error) {
-	v, err := s.cluster(ctx)
-	if err != nil {
-		return nil, err
-	}
-	public := proto.CloneOf(v.Security())
-	for _, c := range public.GetCredentials() {
-		c.SealedCaKey = nil
-	}
-	for _, t := range public.GetTokens() {
-		t.Digest = nil
-	}
-	return &metapb.GetTLSResponse{Security: public, Servers: s.survey(ctx, v.Nodes(), 0)}, nil
+func (s *Service) GetTLS(ctx context.Context, in *metapb.GetTLSRequest) (*metapb.GetTLSResponse, error) {
+	return s.security.GetTLS(ctx, in)
 }
 
-// tlsConditions reports an unfinished switch to TLS, and a CA rotation that takes long. Each server
-// reports the mode off itself, since only it knows whether that was intended.
-func (s *Service) tlsConditions(v *metadata.View) (list []*metapb.Condition) {
-	warn := func(problem, remedy string) {
-		list = append(list, condition(metapb.Condition_WARNING, "cluster", problem, remedy))
-	}
-	switch v.TLSSettings().GetMode() {
-	case metapb.TLSMode_TLS_PREPARING:
-		warn("TLS is not in use yet: a server has not stored the cluster CA.", "Start or remove the servers that `gabion tls status` shows as behind.")
-	case metapb.TLSMode_TLS_OPTIONAL:
-		warn("TLS is optional, so the servers still accept clients without credentials.", "Give every client credentials, then run `gabion tls require`.")
-	}
-	if age := s.rotationAge(v.Security()); v.RotatingCA() && age >= rotationOverdue {
-		problem := fmt.Sprintf("The CA rotation that started %v ago still waits for ", age.Round(time.Minute))
-		if clients := s.awaitedClients(v.Security()); len(clients) > 0 {
-			warn(problem+firstFew(clients)+".", "Run `gabion credentials renew` with those credentials, revoke them, or run `gabion tls rotate-ca --force`.")
-		} else {
-			warn(problem+"a server.", "Start or remove the servers that `gabion tls status` shows as behind.")
-		}
-	}
-	return list
+// ConfigureTLS implements the API.
+func (s *Service) ConfigureTLS(ctx context.Context, in *metapb.ConfigureTLSRequest) (*metapb.Trust, error) {
+	return s.security.ConfigureTLS(ctx, in)
+}
+
+// RotateCA implements the API.
+func (s *Service) RotateCA(ctx context.Context, in *metapb.RotateCARequest) (*metapb.Trust, error) {
+	return s.security.RotateCA(ctx, in)
+}
+
+// CreateJoinToken implements the API.
+func (s *Service) CreateJoinToken(ctx context.Context, in *metapb.CreateJoinTokenRequest) (*metapb.CreateJoinTokenResponse, error) {
+	return s.security.CreateJoinToken(ctx, in)
+}
+
+// RevokeJoinTokens implements the API.
+func (s *Service) RevokeJoinTokens(ctx context.Context, in *metapb.RevokeJoinTokensRequest) (*metapb.RevokeJoinTokensResponse, error) {
+	return s.security.RevokeJoinTokens(ctx, in)
+}
+
+// Enroll implements the API.
+func (s *Service) Enroll(ctx context.Context, in *metapb.EnrollRequest) (*metapb.EnrollResponse, error) {
+	return s.security.Enroll(ctx, in)
+}
+
+// IssueCredential implements the API.
+func (s *Service) IssueCredential(ctx context.Context, in *metapb.IssueCredentialRequest) (*metapb.IssuedCertificate, error) {
+	return s.security.IssueCredential(ctx, in)
+}
+
+// RenewCredential implements the API.
+func (s *Service) RenewCredential(ctx context.Context, in *metapb.RenewCredentialRequest) (*metapb.IssuedCertificate, error) {
+	return s.security.RenewCredential(ctx, in)
+}
+
+// RevokeCredential implements the API.
+func (s *Service) RevokeCredential(ctx context.Context, in *metapb.RevokeCredentialRequest) (*metapb.RevokeCredentialResponse, error) {
+	return s.security.RevokeCredential(ctx, in)
 }

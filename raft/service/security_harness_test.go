@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/ed25519"
 	"crypto/rand"
+	"crypto/sha256"
 	"crypto/x509"
 	"errors"
 	"fmt"
@@ -19,6 +20,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -52,7 +54,7 @@ func (a *fakeAuthority) NewCA(state *metapb.Security) (*metapb.Security, error) 
 	next.Trust.Ca = must(x509.CreateCertificate(rand.Reader, ca, ca, key.Public(), key))
 	next.Trust.PreviousCa, next.Trust.CrossCertificate = state.Trust.Ca, state.Trust.Ca
 	for _, c := range next.Credentials {
-		if !isClient(c) {
+		if c.Identity.Role == metapb.Identity_SERVER {
 			c.SealedCaKey = sha256Of(next.Trust.Ca)
 		}
 	}
@@ -96,12 +98,12 @@ func (r fakeReviewer) Review(ctx context.Context, token string, id *metapb.Ident
 	return nil
 }
 
-// tlsWorld calls the security handlers directly, without the checks of access.go.
+// tlsWorld calls the security handlers directly, without the checks of access.Gate.
 type tlsWorld struct {
 	*world
 	authority *fakeAuthority
 	reviewer  fakeReviewer
-	loop      *securityLoop
+	loop      *access.Loop
 	admin     context.Context
 }
 
@@ -116,7 +118,7 @@ func newTLSWorld(t *testing.T, mode metapb.TLSMode) *tlsWorld {
 		w.authority.bootstrap.Version = 1
 	}
 	w.world = newWorld(t, func(c *Config) { w.authority.config, c.Authority, c.TokenReviewer = *c, w.authority, w.reviewer })
-	w.loop, w.admin = &securityLoop{Service: w.service}, w.caller("admin:a")
+	w.loop, w.admin = &access.Loop{Manager: w.service.security}, w.caller("admin:a")
 	must(w.service.machine.until(t.Context(), func(v *metadata.View) bool { return v.Cluster() != nil }))
 	w.ok(w.join(node("n1")))
 	return w
@@ -125,7 +127,7 @@ func newTLSWorld(t *testing.T, mode metapb.TLSMode) *tlsWorld {
 // caller returns the context of a recorded call over TLS; an empty identity is anonymous.
 func (w *tlsWorld) caller(identity string) context.Context {
 	id, _ := metapb.ParseIdentity(identity)
-	return context.WithValue(w.t.Context(), permitKey{}, permit{rule: rule{recorded: true}, caller: channel.Caller{Identity: id, TLS: true}})
+	return access.WithCall(w.t.Context(), access.Call{Rule: access.Rule{Recorded: true}, Caller: channel.Caller{Identity: id, TLS: true}})
 }
 
 func (w *tlsWorld) ok(err error) {
@@ -161,7 +163,7 @@ func (w *tlsWorld) unchangedBy(f func()) {
 func (w *tlsWorld) after(d time.Duration) {
 	w.t.Helper()
 	w.clock.pass(d)
-	w.ok(w.loop.round())
+	w.ok(w.loop.Round(w.t.Context()))
 }
 
 func (w *tlsWorld) warns(problem string) {
@@ -240,4 +242,9 @@ func (f *fakeServer) GetServerTLS(context.Context, *metapb.GetServerTLSRequest) 
 		out.Plain = []*metapb.PlainConnections{{Port: metapb.PlainConnections_Port(port), Count: 1, Hosts: []string{"192.0.2.1"}}}
 	}
 	return out, nil
+}
+
+func sha256Of(b []byte) []byte {
+	sum := sha256.Sum256(b)
+	return sum[:]
 }

@@ -10,17 +10,19 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 func TestBootstrapCommitsTheStoredState(t *testing.T) {
+	t.Parallel()
 	w := newTLSWorld(t, metapb.TLSMode_TLS_REQUIRED)
 	if got := w.view().Security(); !proto.Equal(got, w.authority.bootstrap) {
 		t.Errorf("committed %v", got)
 	}
-	if mode := w.service.newestTrust(metadata.New().View()).GetMode(); mode != metapb.TLSMode_TLS_REQUIRED {
+	if mode := w.service.security.NewestTrust(metadata.New().View()).GetMode(); mode != metapb.TLSMode_TLS_REQUIRED {
 		t.Errorf("before the first command the mode is %v", mode)
 	}
 	w.createToken()
@@ -75,6 +77,7 @@ func TestSwitchToTLS(t *testing.T) {
 }
 
 func TestServerEnrollment(t *testing.T) {
+	t.Parallel()
 	w := newTLSWorld(t, metapb.TLSMode_TLS_REQUIRED)
 	w.createToken()
 	w.ok(w.enroll(byToken("server:n2", "failed join")))
@@ -138,6 +141,7 @@ func TestEnrollWithoutProofIsCheap(t *testing.T) {
 }
 
 func TestEnrollRacesWithARotation(t *testing.T) {
+	t.Parallel()
 	for _, identity := range []string{"server:n2", "node:a"} {
 		w, in := newTLSWorld(t, metapb.TLSMode_TLS_REQUIRED), byKubernetes(identity, "key", identity)
 		w.authority.meanwhile = func() { w.ok(w.rotate(false)) }
@@ -147,6 +151,7 @@ func TestEnrollRacesWithARotation(t *testing.T) {
 }
 
 func TestRenewalCommitsOnlyChanges(t *testing.T) {
+	t.Parallel()
 	w := newTLSWorld(t, metapb.TLSMode_TLS_REQUIRED)
 	stored := w.issue("node:a", time.Hour)
 	w.unchangedBy(func() {
@@ -172,6 +177,7 @@ func TestRenewalCommitsOnlyChanges(t *testing.T) {
 }
 
 func TestExpiredKeysOutliveTheirAttachments(t *testing.T) {
+	t.Parallel()
 	w := newTLSWorld(t, metapb.TLSMode_TLS_OFF)
 	must(w.service.ReportDisks(w.admin, &metapb.ReportDisksRequest{Node: "n1", Disks: []*metapb.Disk{disk(1, 100*gib)}}))
 	w.create("v", gib)
@@ -188,6 +194,7 @@ func TestExpiredKeysOutliveTheirAttachments(t *testing.T) {
 }
 
 func TestForcedRotationEndsRenewals(t *testing.T) {
+	t.Parallel()
 	w := newTLSWorld(t, metapb.TLSMode_TLS_REQUIRED)
 	late, prompt := w.issue("admin:late", 0), w.issue("admin:prompt", 0)
 	w.ok(w.rotate(true))
@@ -201,6 +208,7 @@ func TestForcedRotationEndsRenewals(t *testing.T) {
 }
 
 func TestWhatARotationWaitsFor(t *testing.T) {
+	t.Parallel()
 	// Each case prepares an obstacle, and returns the function that removes it.
 	for name, prepare := range map[string]func(*tlsWorld) func(){
 		"a client confirms": func(w *tlsWorld) func() {
@@ -255,7 +263,7 @@ func TestWhatARotationWaitsFor(t *testing.T) {
 			if v := w.view(); v.RotatingCA() || w.key("never joins") != nil || !bytes.Equal(w.key("n1").SealedCaKey, sha256Of(trust.Ca)) {
 				t.Errorf("after the rotation: %v", v.Security())
 			}
-			if left := w.service.awaitedClients(w.view().Security()); left != nil {
+			if left := access.AwaitedClients(w.view().Security(), w.clock.Now()); left != nil {
 				t.Errorf("%v would delay the next rotation", left)
 			}
 		})

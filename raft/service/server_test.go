@@ -27,6 +27,7 @@ import (
 // B147: connections that send garbage to the metadata port are closed, retain no memory, and affect
 // no other client.
 func TestB147StrangersOnTheMetadataPort(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	seed := rand.Uint64()
@@ -69,6 +70,7 @@ func TestB147StrangersOnTheMetadataPort(t *testing.T) {
 }
 
 func TestRequestsAreBounded(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	_, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: strings.Repeat("n", 2<<20), Size: gib})
@@ -80,6 +82,7 @@ func TestRequestsAreBounded(t *testing.T) {
 
 // A panic ends one call, not the server, and says nothing of the request.
 func TestPanicEndsOneCall(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, func(c *Config) {
 		clock := c.Clock
 		c.Clock = func() time.Time {
@@ -113,6 +116,7 @@ func callers(pc []uintptr) string {
 }
 
 func TestReadFault(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	if err := w.faults.Arm(fault.Rule{Point: "metadata.read", Error: "io", Count: 1}); err != nil {
@@ -273,6 +277,7 @@ func (c *three) leader() *consensus.Node { return c.nodes[c.leads()] }
 
 // Any server answers.
 func TestFollowersForward(t *testing.T) {
+	t.Parallel()
 	c := newThree(t)
 	for i := range 3 {
 		cl := c.client(c.listen[i]) // this one only
@@ -298,6 +303,7 @@ func TestFollowersForward(t *testing.T) {
 // B122, B057 through the API: the leader is stopped again and again; clients
 // call until they have an answer; the state is exactly what was acknowledged.
 func TestB122ThroughTheAPI(t *testing.T) {
+	t.Parallel()
 	c := newThree(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Second)
 	defer cancel()

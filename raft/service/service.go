@@ -3,7 +3,6 @@ package service
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -11,12 +10,13 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/semaphore"
-	"golang.org/x/sync/singleflight"
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/raft/consensus"
+	"github.com/gabion-storage/gabion/raft/internal/access"
+	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
+	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -92,28 +92,36 @@ type Service struct {
 	log       *slog.Logger
 	consensus *consensus.Node
 	machine   *Machine
-	nodes     *nodes
-	movement  *movement
-	growth    growth
-	progress  progress
-	events    *limiter
-	copying   copying
-	forward   *forwarder
 	server    *grpc.Server
-	attaches  *underway
-	asked     asked
-	serving   serving
-	traffic   traffic
-	scrubs    scrubSchedule
-	stock     stocktaking
-	questions singleflight.Group  // probes in flight, by node
-	reviews   *semaphore.Weighted // Kubernetes token reviews in flight
-	strangers strangerHosts
+	forward   *forwarder
+	gate      *access.Gate
+	security  *access.Manager
+	events    limiter
+	attaches  pendingAttaches
 	created   time.Time
 
-	life context.Context // for work that outlives its caller; ends with Stop
-	stop func()
-	wait sync.WaitGroup
+	// What the leader observes.
+	nodes   *liveness.Tracker
+	prober  *liveness.Prober
+	serving liveness.Serving
+	traffic liveness.Traffic
+	meter   diagnosis.Meter
+
+	// What the leader decides.
+	selector   *leader.Selector
+	mover      *leader.Mover
+	growth     leader.Growth
+	pacer      leader.Pacer
+	clones     *leader.CloneCollector
+	scrubs     *leader.ScrubScheduler
+	corruption *leader.CorruptionMonitor
+	recovery   *leader.Recovery
+
+	planMu, integrityMu sync.Mutex // held during planRound and integrityRound
+
+	lifetime context.Context // for work that outlives its caller; ends with Stop
+	stop     func()
+	wait     sync.WaitGroup
 }
 
 // New returns a Service and starts its background tasks, which Stop ends.
@@ -127,24 +135,15 @@ func New(c Config) *Service {
 		c.Clock = time.Now
 	}
 	s := &Service{
-		config: c, log: c.Log.With("component", "metadata"), consensus: c.Consensus, machine: c.Machine,
-		nodes: newNodes(c.DownAfter, c.Clock), events: newLimiter(), forward: newForwarder(c.Authenticator), attaches: newUnderway(),
-		movement: newMovement(c.Clock), reviews: semaphore.NewWeighted(maxReviews),
+		config: c, log: c.Log.With("component", "metadata"), consensus: c.Consensus, machine: c.Machine, created: time.Now(),
+		forward: newForwarder(c.Authenticator, c.Consensus.Epoch()), nodes: liveness.NewTracker(c.Consensus.Name(), c.DownAfter, c.Clock),
 	}
-	s.forward.epoch, s.created = c.Consensus.Epoch(), time.Now()
+	s.lifetime, s.stop = context.WithCancel(context.Background())
+	s.initAccess()
+	s.initLeader()
 	s.server = s.newServer()
 	metapb.RegisterMetadataServer(s.server, s)
-	s.life, s.stop = context.WithCancel(context.Background())
-	s.wait.Go(s.lead)
-	s.wait.Go(s.balancePrimaries)
-	s.wait.Go(s.care)
-	s.wait.Go(s.planLoop)
-	s.wait.Go(s.guardIntegrity)
-	s.wait.Go(s.maintainSecurity)
-	s.wait.Go(s.takeInventory)
-	s.wait.Go(s.recordOutages)
-	s.wait.Go(s.abdicateIfUnreachable)
-	s.wait.Go(func() { s.consensus.Pilot(s.life, fleet{s}) })
+	s.startLoops()
 	return s
 }
 
@@ -180,182 +179,23 @@ func (s *Service) Stop(ctx context.Context) {
 	s.forward.close()
 }
 
-// lead resets failure detection whenever this server becomes the leader, and initialises a new
-// cluster.
-func (s *Service) lead() {
-	for {
-		state, changed := s.consensus.Leadership()
-		if state.Leads {
-			s.beginTerm()
-			if err := s.initialise(); err != nil {
-				s.log.Error("the cluster could not be initialised", "err", err)
-				select {
-				case <-time.After(time.Second):
-					continue
-				case <-changed:
-				case <-s.life.Done():
-					return
-				}
-			}
-		}
-		select {
-		case <-changed:
-		case <-s.life.Done():
-			return
-		}
-	}
-}
-
-func (s *Service) initialise() error {
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
-	defer cancel()
-	v, err := s.read(ctx)
-	if err != nil || v.Cluster() != nil {
-		return err
-	}
-	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{
-		ClusterId: s.consensus.Cluster().String(), ExtentSize: s.config.ExtentSize,
-		DefaultReplicas: s.config.DefaultReplicas, Overcommit: s.config.Overcommit, Security: s.storedSecurity(),
-	}}})
-	return err
-}
-
-// whileLeading calls round periodically whenever this server leads, until the service stops.
-func (s *Service) whileLeading(period time.Duration, round func(term uint64)) {
-	tick := time.NewTicker(period)
-	defer tick.Stop()
-	for {
-		select {
-		case <-tick.C:
-		case <-s.life.Done():
-			return
-		}
-		if state, _ := s.consensus.Leadership(); state.Leads {
-			s.beginTerm()
-			round(state.Term)
-		}
-	}
-}
-
-// logRetry logs the error of a round of background work, if any. A change of leader interrupts
-// such work, which is routine.
-func (s *Service) logRetry(msg string, err error) {
-	switch {
-	case err == nil || s.life.Err() != nil:
-	case errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrUnknown):
-		s.log.Info(msg, "err", err)
-	default:
-		s.log.Warn(msg, "err", err)
-	}
-}
-
-// beginTerm starts failure detection and planning for the current term. It is idempotent, so
-// readers call it too instead of waiting for lead.
-func (s *Service) beginTerm() {
-	if state, _ := s.consensus.Leadership(); state.Leads {
-		s.nodes.begin(s.machine.View(), state.Term)
-		s.movement.begin(state.Term)
-	}
-}
-
-// read returns a state that holds everything committed before the call.
-func (s *Service) read(ctx context.Context) (*metadata.View, error) {
-	if err := s.config.Faults.Hit("metadata.read", ""); err != nil {
-		return nil, err
-	}
-	if _, err := s.consensus.Read(ctx); err != nil {
-		return nil, err
-	}
-	s.beginTerm()
-	return s.machine.View(), nil
-}
-
-// cluster is like read, but requires an initialised cluster.
-func (s *Service) cluster(ctx context.Context) (*metadata.View, error) {
-	v, err := s.read(ctx)
-	if err == nil && v.Cluster() == nil {
-		err = fmt.Errorf("%w: the cluster is being initialised: try again", block.ErrUnavailable)
-	}
-	return v, err
-}
-
-// propose commits a command and returns its result. A refusal by the state machine is returned as
-// the error and is definite. After ErrUnknown the command may be applied, now or later.
-func (s *Service) propose(ctx context.Context, c *metapb.Command) (metadata.Result, error) {
-	r, _, err := s.commit(ctx, c)
-	return r, err
-}
-
-// commit is like propose and also returns the log index, or 0 if no entry was written.
-func (s *Service) commit(ctx context.Context, c *metapb.Command) (r metadata.Result, index uint64, err error) {
-	// Use the cluster's level, not this binary's: an older voter would halt at a newer command.
-	c.Level, c.Time = s.machine.View().Level(), s.config.Clock().UnixNano()
-	if c.GetInitCluster().GetSecurity() != nil { // no node has announced a level yet
-		c.Level = metadata.LevelSecurity
-	}
-	if c.Level >= metadata.LevelSecurity {
-		c.Actor = actorOf(ctx)
-	}
-	if err := metadata.Validate(c); err != nil {
-		return r, 0, fmt.Errorf("%w: %v", block.ErrUnsupported, err) // the client is newer; ErrFormat would blame stored data
-	}
-	b, err := proto.Marshal(c)
-	if err != nil {
-		return r, 0, fmt.Errorf("%w: %w", block.ErrInvalid, err)
-	}
-	if r, settled := s.foresee(c); settled {
-		return r, 0, r.Err
-	}
-	if err := s.config.Faults.Hit("metadata.commit", ""); err != nil {
-		return r, 0, err
-	}
-	if proposed := permitOf(ctx).proposed; proposed != nil {
-		proposed.Store(true)
-	}
-	if a := c.GetAttachVolume().GetAttachment(); a != nil {
-		return s.applyAttach(ctx, a, b)
-	}
-	return s.apply(ctx, b)
-}
-
-func (s *Service) apply(ctx context.Context, command []byte) (r metadata.Result, index uint64, err error) {
-	response, index, err := s.consensus.Apply(ctx, command)
-	if err != nil {
-		return r, 0, err
-	}
-	r, ok := response.(metadata.Result)
-	if !ok {
-		return r, 0, fmt.Errorf("%w: the state machine returned %T", metapb.ErrInternal, response)
-	}
-	return r, index, r.Err
-}
-
-// foresee dry-runs a command. A refusal or a no-op is settled without a log entry, so retries cost
-// no disk sync. The answer is linearizable because the caller has read since its call began.
-func (s *Service) foresee(c *metapb.Command) (r metadata.Result, settled bool) {
-	v := s.machine.View()
-	if r = v.Try(c); r.Changed {
-		r.Err = checkLimits(v, c, r)
-	}
-	return r, r.Err != nil || !r.Changed
-}
-
-// newToken draws an attachment's secret: 32 bytes.
-func newToken() []byte {
-	token := make([]byte, 32)
-	_, _ = rand.Read(token) // never fails
-	return token
-}
-
-// pending returns a context that ends shortly before the caller's deadline, so that an explanatory
-// error still reaches the caller. It also ends when the service stops.
-func (s *Service) pending(ctx context.Context) (context.Context, context.CancelFunc) {
+// beforeDeadline returns a context that ends shortly before the caller's deadline, so that an
+// explanatory error still reaches the caller. It also ends when the service stops.
+func (s *Service) beforeDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	deadline, ok := ctx.Deadline()
 	if !ok {
 		deadline = time.Now().Add(defaultDeadline)
 	}
 	left := time.Until(deadline)
 	ctx, cancel := context.WithTimeout(ctx, left-min(left/5, 500*time.Millisecond))
-	stop := context.AfterFunc(s.life, cancel)
+	stop := context.AfterFunc(s.lifetime, cancel)
 	return ctx, func() { stop(); cancel() }
+}
+
+// halfOf limits a wait to half of the caller's remaining time, so that the caller gets an answer.
+func halfOf(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
+	if deadline, limited := ctx.Deadline(); limited {
+		timeout = min(timeout, time.Until(deadline)/2)
+	}
+	return context.WithTimeout(ctx, timeout)
 }

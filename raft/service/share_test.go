@@ -33,6 +33,7 @@ func (w *world) nodesOf(name string) (nodes []string) {
 
 // B066, B150: a second node is refused by name, unless both only read.
 func TestB066SeveralReaders(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	d := disk(1, 100*gib)
 	w.register("n1", d)
@@ -90,6 +91,7 @@ func TestB066SeveralReaders(t *testing.T) {
 
 // B060: detaching a missing attachment succeeds repeatedly, whichever of its objects is unknown.
 func TestB060DetachOfWhatIsGone(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	v := w.create("v", gib)
@@ -122,6 +124,7 @@ func TestB060DetachOfWhatIsGone(t *testing.T) {
 // B150, B066: five hundred nodes want a volume at once, to write or to be the only one that reads;
 // one has it, and the others are told which.
 func TestB150OneOfManyWins(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	w.create("v", gib)
@@ -214,6 +217,7 @@ func TestB151AttachAfterItsCallerLeft(t *testing.T) {
 
 // Pages of volumes show where each is attached, and no token.
 func TestListShowsAttachments(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	for i := range 5 {

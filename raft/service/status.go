@@ -7,6 +7,10 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/raft/consensus"
+	"github.com/gabion-storage/gabion/raft/internal/access"
+	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
@@ -30,51 +34,87 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 	if err != nil && v.Cluster() == nil { // just started: the client should ask another server
 		return nil, err
 	}
-	leader, _ := s.consensus.Leader()
+	var out *metapb.GetStatusResponse
 	voters, _ := s.consensus.Members()
-	snapshots, trust := int64(v.Snapshots()), s.newestTrust(v)
-	out := &metapb.GetStatusResponse{
-		ClusterId: s.consensus.Cluster().String(), ExtentSize: v.Cluster().GetExtentSize(),
-		Leader: leader, Term: s.consensus.Term(), AppliedIndex: v.Index(), Voters: voters,
-		Volumes: int64(v.VolumeCount()) - snapshots, Snapshots: snapshots, Attachments: int64(v.AttachmentCount()),
-		Provisioned: v.Provisioned(), FeatureLevel: v.CommonLevel(), TlsMode: trust.GetMode(), PlainNbd: trust.GetPlainNbd(),
+	if own := s.consensus.Name(); err != nil {
+		out = s.observe(v).Status(diagnosis.Quorum{
+			Electors:  []consensus.Elector{{Name: own, Voter: slices.Contains(voters, own), Healthy: true}},
+			Standings: map[string]consensus.Standing{own: s.consensus.Standing(own)}, Unconfirmed: err,
+		})
+	} else {
+		in := s.observeWork(v)
+		in.DrainObstacles = s.corruption.Obstacles(v)
+		out = in.Status(s.quorum(v))
 	}
-	equipped := nodesWithDisks(v)
-	for _, n := range s.shownNodes(v) {
-		out.Nodes++
-		if n.GetUp() {
-			out.NodesUp++
-		}
-		if !equipped[n.GetName()] {
-			out.NodesWithoutDisks++
-		}
-	}
-	disks := s.wantedDisks(v)
-	for _, d := range disks {
-		out.Disks++
-		if d.GetState() == metapb.Disk_ONLINE && !d.Stalled() && s.shownUp(v, d.GetNode()) {
-			out.DisksOnline++
-		}
-	}
-	addCapacity(out, disks)
-	d := s.diagnose(v, disks)
-	switch {
-	case err != nil: // only the leader knows which nodes are up
-		out.Conditions = append(s.leaderlessConditions(d, err), d.diskConditions(disks)...)
-	case v.Cluster() != nil:
-		out.Conditions = s.conditions(d, disks)
-		endurance, quorum := s.quorumConditions(d)
-		out.Endurance, out.Conditions = endurance, append(out.Conditions, quorum...)
-		d.traceReplicas()
-		d.describeActivity()
-	}
-	out.Conditions, out.Causes = boundConditions(out.Conditions), d.result()
+	snapshots, trust := int64(v.Snapshots()), s.security.NewestTrust(v)
+	out.ClusterId, out.ExtentSize, out.FeatureLevel = s.consensus.Cluster().String(), v.Cluster().GetExtentSize(), v.CommonLevel()
+	out.Leader, _ = s.consensus.Leader()
+	out.Term, out.AppliedIndex, out.Voters = s.consensus.Term(), v.Index(), voters
+	out.Volumes, out.Snapshots = int64(v.VolumeCount())-snapshots, snapshots
+	out.Attachments, out.Provisioned = int64(v.AttachmentCount()), v.Provisioned()
+	out.TlsMode, out.PlainNbd = trust.GetMode(), trust.GetPlainNbd()
 	return out, nil
 }
 
-// wantedDisks returns all disks except those that are orphaned and empty.
-func (s *Service) wantedDisks(v *metadata.View) []*metapb.Disk {
-	return slices.DeleteFunc(s.nodes.disks(v), func(d *metapb.Disk) bool { return d.GetNode() == "" && !v.Holds(d.GetId()) })
+// observe returns the input of a diagnosis, without the leader's work.
+func (s *Service) observe(v *metadata.View) *diagnosis.Input {
+	c := &s.config
+	return &diagnosis.Input{
+		View: v, Nodes: s.nodes.Snapshot(), Now: c.Clock(),
+		DownAfter: c.DownAfter, RebuildAfter: c.RebuildAfter, ScrubInterval: c.ScrubInterval, CorruptionLimit: c.CorruptionLimit,
+	}
+}
+
+// observeWork is like observe, with the leader's work.
+func (s *Service) observeWork(v *metadata.View) *diagnosis.Input {
+	in := s.observe(v)
+	in.Plan, _ = s.mover.CurrentPlan(v)
+	in.Estimates, in.AwaitedClients = s.meter.Estimates(), access.AwaitedClients(v.Security(), in.Now)
+	if len(v.Closed("", 1)) > 0 {
+		inv, pending := s.inventory(v)
+		in.Inventory, in.UnlistedDisks = inv, len(pending)
+	}
+	return in
+}
+
+// Census is the part of the cluster's health that only the leader knows, for its metrics. Unlike
+// the reports of primaries, it covers servers that are down and volumes that are closed.
+type Census struct {
+	Nodes              []*metapb.Node
+	Volumes, Snapshots map[metapb.VolumeHealth_State]int
+	CorruptingDisks    []*metapb.Disk
+	OverdueScrubs      int
+}
+
+// Census returns nil unless this server leads. It does not wait for a quorum.
+func (s *Service) Census() *Census {
+	v := s.machine.View()
+	if _, leads := s.beginTerm(); !leads || v.Cluster() == nil {
+		return nil
+	}
+	c := &Census{Nodes: s.nodes.ShownNodes(v), Volumes: map[metapb.VolumeHealth_State]int{}, Snapshots: map[metapb.VolumeHealth_State]int{}}
+	health := s.observe(v).Health()
+	for _, vol := range v.Volumes(metadata.Position{}, 0) {
+		id, err := metapb.ParseVolumeID("volume id", vol.GetId())
+		switch {
+		case err != nil:
+		case vol.GetSnapshot():
+			c.Snapshots[health.Of(id).GetState()]++
+		default:
+			c.Volumes[health.Of(id).GetState()]++
+		}
+	}
+	for _, vol := range v.Scrubbable() {
+		if health.ScrubOverdue(vol) {
+			c.OverdueScrubs++
+		}
+	}
+	for _, d := range v.Disks() {
+		if health.Corrupting(d) {
+			c.CorruptingDisks = append(c.CorruptingDisks, d)
+		}
+	}
+	return c
 }
 
 // GetCapacity implements the API. A volume of the reported maximum size can be created immediately.
@@ -89,7 +129,7 @@ func (s *Service) GetCapacity(ctx context.Context, in *metapb.GetCapacityRequest
 		if err := metadata.ValidatePolicy(p); err != nil {
 			return nil, err
 		}
-		if mayHave(v, p) != nil {
+		if query.CheckReplicas(v, p) != nil {
 			return &metapb.GetCapacityResponse{}, nil
 		}
 		return capacity(v, capacityOf(v, p, in.GetRack())), nil
@@ -98,7 +138,7 @@ func (s *Service) GetCapacity(ctx context.Context, in *metapb.GetCapacityRequest
 	if replicas > placement.MaxReplicas {
 		return nil, fmt.Errorf("%w: replicas is %d; it must be 1 to %d, or 0 for the cluster's default", block.ErrInvalid, replicas, placement.MaxReplicas)
 	}
-	if mayHave(v, &metapb.Policy{Replicas: replicas}) != nil {
+	if query.CheckReplicas(v, &metapb.Policy{Replicas: replicas}) != nil {
 		return &metapb.GetCapacityResponse{}, nil
 	}
 	return capacity(v, v.Capacity(in.GetRack(), int(replicas))), nil
@@ -117,4 +157,19 @@ func capacityOf(v *metadata.View, p *metapb.Policy, rack string) placement.Capac
 
 func capacity(v *metadata.View, c placement.Capacity) *metapb.GetCapacityResponse {
 	return &metapb.GetCapacityResponse{Available: c.Available, MaximumVolumeSize: min(c.MaximumVolumeSize, maxMappedSize(v))}
+}
+
+// GetTraffic implements the API.
+func (s *Service) GetTraffic(ctx context.Context, in *metapb.GetTrafficRequest) (*metapb.GetTrafficResponse, error) {
+	if in.GetMaxVolumes() < 0 {
+		return nil, fmt.Errorf("%w: max_volumes is %d: it must not be negative", block.ErrInvalid, in.GetMaxVolumes())
+	}
+	if _, known := metapb.GetTrafficRequest_Order_name[int32(in.GetOrder())]; !known {
+		return nil, fmt.Errorf("%w: this server cannot sort volumes by order %d", block.ErrInvalid, in.GetOrder())
+	}
+	v, err := s.cluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return s.traffic.Summary(v, s.nodes, in)
 }

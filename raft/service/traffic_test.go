@@ -42,6 +42,7 @@ func (w *world) busiest(in *metapb.GetTrafficRequest) (r *metapb.GetTrafficRespo
 }
 
 func TestTrafficOfAllServers(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	w.register("n2")
@@ -83,6 +84,7 @@ func TestTrafficOfAllServers(t *testing.T) {
 }
 
 func TestTrafficNamesSilentServers(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	for _, name := range []string{"dead", "frozen", "new", "older"} {
@@ -93,7 +95,7 @@ func TestTrafficNamesSilentServers(t *testing.T) {
 	w.clock.pass(trafficLifetime - trafficSumLifetime)
 	w.reportTraffic("n1", reading(db, 7, 0, 0))
 	w.reportTraffic("dead", reading(db, 100, 0, 0))
-	w.service.nodes.missed("dead", w.clock.Now().Add(time.Millisecond))
+	w.service.nodes.ProbeFailed("dead", w.clock.Now().Add(time.Millisecond))
 	if _, err := w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "older"}); err != nil {
 		t.Fatal(err)
 	}
@@ -104,6 +106,7 @@ func TestTrafficNamesSilentServers(t *testing.T) {
 }
 
 func TestTrafficListIsBounded(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 1000*gib))
 	var busy []*metapb.VolumeTraffic

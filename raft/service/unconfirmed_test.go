@@ -13,7 +13,8 @@ import (
 
 // Resize, detach and snapshot share the message for a wait that timed out.
 func TestTimeoutNamesCause(t *testing.T) {
-	w, d := cellOf(t, 2)
+	t.Parallel()
+	w, d := clusterOf(t, 2)
 	v := w.createCopies("v", 2)
 	w.serve(v.Id, "n1", d...).commit(d...)
 	blames := func(words ...string) {
@@ -40,6 +41,7 @@ func TestTimeoutNamesCause(t *testing.T) {
 
 // A server that does not lead gets no heartbeats: it must neither wait nor blame the primary.
 func TestWaitEndsWithLeadership(t *testing.T) {
+	t.Parallel()
 	n1, n2, _, end := threeVoters(t)
 	defer end()
 	s := n1.service
@@ -48,12 +50,13 @@ func TestWaitEndsWithLeadership(t *testing.T) {
 	}
 	ctx, cancel := contextFor(t, defaultDeadline)
 	defer cancel()
-	v, err := s.confirmed(ctx, block.VolumeID{}, func(*metadata.View) bool { return false })
+	v, err := s.awaitPrimary(ctx, block.VolumeID{}, func(*metadata.View) bool { return false })
 	wantError(t, ctx.Err(), nil)
 	wantError(t, s.unconfirmed(v, block.VolumeID{}, "it is to grow", err), block.ErrUnavailable, "lost its leader")
 }
 
 func TestMoveTimeoutNamesPrimary(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, func(c *Config) {
 		c.HandOver = func(context.Context, block.VolumeID, string) error { return context.DeadlineExceeded }
 	})
@@ -64,7 +67,8 @@ func TestMoveTimeoutNamesPrimary(t *testing.T) {
 }
 
 func TestSnapshotRefusalNamesCause(t *testing.T) {
-	w, d := cellOf(t, 1)
+	t.Parallel()
+	w, d := clusterOf(t, 1)
 	p := w.serve(w.create("db", gib).Id, "n1", d...)
 	p.commit(d...)
 	ctx, cancel := contextFor(t, time.Hour)
@@ -85,7 +89,8 @@ func TestSnapshotRefusalNamesCause(t *testing.T) {
 }
 
 func TestStatusNamesObstacleToRecovery(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	p := w.serve(w.createCopies("v", 2).Id, "n1", d[:2]...)
 	p.commit(d[:2]...)
 	d[1].State, d[2].State = metapb.Disk_FAILED, metapb.Disk_FULL
@@ -102,7 +107,8 @@ func TestStatusNamesObstacleToRecovery(t *testing.T) {
 // No primary has marked the failed replica of a closed volume out. The snapshot must be recorded,
 // because that opens the volume.
 func TestSnapshotBesideAFailedDisk(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	w.serve(w.createCopies("v", 3).Id, "n1", d...).commit(d...)
 	d[2].State, d[2].Reflink = metapb.Disk_FAILED, false
 	w.beat(d...)

@@ -13,6 +13,7 @@ import (
 )
 
 func TestUnknownRackListsTheRacks(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.registerIn("r2", "n1", disk(1, 100*gib))
 	w.registerIn("r1", "n2", disk(2, 100*gib))

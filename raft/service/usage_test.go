@@ -9,14 +9,15 @@ import (
 )
 
 func TestUsageDetail(t *testing.T) {
-	w, d := cellOf(t, 1)
+	t.Parallel()
+	w, d := clusterOf(t, 1)
 	report := func(detail *metapb.ImageUsage) *metapb.ImageUsage {
 		c := &metapb.DiskContent{DiskId: d[0].Id, Used: map[string]int64{"v": 9}}
 		if detail != nil {
 			c.Details = map[string]*metapb.ImageUsage{"v": detail}
 		}
 		must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: d, Contents: []*metapb.DiskContent{c}}))
-		return w.service.nodes.usage.detail("v", d[0].Id)
+		return w.service.nodes.Usage.Detail("v", d[0].Id)
 	}
 	good := &metapb.ImageUsage{Exclusive: 1, Charged: 5, Runs: []uint32{0, 7}, RunCharged: []int64{2, 3}}
 	for _, bad := range []*metapb.ImageUsage{

@@ -31,6 +31,7 @@ func cloneOfDB(name string, asNew bool, p *metapb.Policy, racks ...string) *meta
 }
 
 func TestClonePolicy(t *testing.T) {
+	t.Parallel()
 	w := cloneWorld(t, metadata.Level)
 	cases := map[*metapb.CutVolumeRequest]string{
 		cloneOfDB("inherited", false, nil):                         "1 rack write-through in r2",
@@ -60,6 +61,7 @@ func TestClonePolicy(t *testing.T) {
 
 // Clones inherit until the last server is upgraded, and a retry after that finds the same clone.
 func TestClonePolicyDuringUpgrade(t *testing.T) {
+	t.Parallel()
 	w := cloneWorld(t, metadata.LevelCuts)
 	before := must(w.CutVolume(t.Context(), cloneOfDB("restored", true, nil)))
 	if !proto.Equal(before.Wanted(), w.volume("db").Volume.Policy) || before.Family != "" {
@@ -77,6 +79,7 @@ func TestClonePolicyDuringUpgrade(t *testing.T) {
 }
 
 func TestSnapshotRacesWithPolicyChange(t *testing.T) {
+	t.Parallel()
 	w := cloneWorld(t, metadata.Level)
 	w.create("v", gib)
 	early, stale := must(w.CutVolume(t.Context(), snapshotOf("v", "early"))), w.service.machine.View()
@@ -87,13 +90,14 @@ func TestSnapshotRacesWithPolicyChange(t *testing.T) {
 	if again, err := w.CutVolume(t.Context(), snapshotOf("v", "early")); again.GetId() != early.Id {
 		t.Errorf("a retry: %v, %v", again, err)
 	}
-	if late, err := w.service.requestCut(t.Context(), stale, snapshotOf("v", "late")); late.Wanted().GetReplicas() != 1 {
+	if late, err := w.service.requestClone(t.Context(), stale, snapshotOf("v", "late")); late.Wanted().GetReplicas() != 1 {
 		t.Errorf("a request that saw the old policy: %v, %v", late, err)
 	}
 }
 
 func TestPolicyChangeChecksFileSizes(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	w.reportLimits(d, ext4Limit, ext4Limit, xfsLimit)
 	wantError(t, w.tryCreate("db", 20*tib, &metapb.Policy{Replicas: 1}), nil)
 	two := &metapb.Policy{Replicas: 2}
@@ -102,6 +106,7 @@ func TestPolicyChangeChecksFileSizes(t *testing.T) {
 }
 
 func TestExclusiveSpaceIsAbsentUntilMeasured(t *testing.T) {
+	t.Parallel()
 	w, p := filled(t)
 	for _, measured := range []map[string]*metapb.ImageUsage{nil, {p.fence.VolumeId: {Charged: 4096}}} {
 		content := &metapb.DiskContent{DiskId: disk(1, 0).Id, Used: map[string]int64{p.fence.VolumeId: 8192}, Details: measured}

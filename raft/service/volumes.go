@@ -1,6 +1,7 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"encoding/base64"
 	"errors"
@@ -8,10 +9,11 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
@@ -30,7 +32,7 @@ func (s *Service) CreateVolume(ctx context.Context, in *metapb.CreateVolumeReque
 		Claim: claimOf(v, in), Load: in.GetLoad(),
 	}
 	// If the name exists, the state machine compares the volume with the request instead.
-	if err := mayHave(v, c.Policy); err != nil && v.VolumeByName(c.Name) == nil {
+	if err := query.CheckReplicas(v, c.Policy); err != nil && v.VolumeByName(c.Name) == nil {
 		return nil, fmt.Errorf("volume %q: %w", c.Name, err)
 	}
 	if err := s.checkSchedules(in.GetPolicy()); err != nil {
@@ -70,15 +72,6 @@ func claimOf(v *metadata.View, in *metapb.CreateVolumeRequest) *metapb.Claim {
 		return nil
 	}
 	return in.GetClaim()
-}
-
-// mayHave refuses a policy that some servers in the cluster cannot serve.
-func mayHave(v *metadata.View, p *metapb.Policy) error {
-	if n := p.GetReplicas(); localOnly(v) && n > 1 && n <= placement.MaxReplicas && len(v.Nodes()) > 0 {
-		return fmt.Errorf("%w: %d replicas were requested, but older servers support only one: upgrade the servers that `gabion node list -o json` shows "+
-			"at a lower feature level than %d, or use --replicas 1", block.ErrPrecondition, n, metadata.LevelCopies)
-	}
-	return nil
 }
 
 // maxRacks limits the racks in one request.
@@ -122,8 +115,8 @@ func (s *Service) rackFor(v *metadata.View, c *metapb.CreateVolume, requested []
 	if len(requested) > 0 && !slices.ContainsFunc(requested, v.KnowsRack) {
 		return "", &unknownRackError{requested: requested, known: knownRacks(v)}
 	}
-	cell := placement.Cell{Nodes: s.nodes.all(v), Disks: v.Disks(), Overcommit: v.Cluster().GetOvercommit()}
-	return cell.PickRack(v.Promises(), c.GetPolicy(), c.GetSize(), requested)
+	topology := placement.Cell{Nodes: s.nodes.WithLiveness(v.Nodes()), Disks: v.Disks(), Overcommit: v.Cluster().GetOvercommit()}
+	return topology.PickRack(v.Promises(), c.GetPolicy(), c.GetSize(), requested)
 }
 
 // unknownRackError reports that none of the requested racks exists. It wraps block.ErrNoSpace,
@@ -168,38 +161,25 @@ func rackNames(racks []string, separator string) string {
 	return text
 }
 
-// value returns a command's result as type T.
-func value[T proto.Message](r metadata.Result) (T, error) {
-	v, ok := r.Value.(T)
-	if !ok {
-		return v, fmt.Errorf("%w: the command's result is a %T", metapb.ErrInternal, r.Value)
-	}
-	return v, nil
-}
-
 // GetVolume implements the API. It waits for attach commands that are still in the log, so an
 // attachment missing from the response can only appear through a new Attach call. Clients rely on
 // this when they detach the attachments they find.
 func (s *Service) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
-	v, err := s.cluster(ctx)
+	v, _, id, err := s.readVolume(ctx, in.GetVolume())
 	if err != nil {
 		return nil, err
 	}
-	_, id, err := find(v, in.GetVolume())
-	if err != nil {
-		return nil, err
-	}
-	if err := s.settle(ctx, id); err != nil {
+	if err := s.awaitAttaches(ctx, id); err != nil {
 		return nil, err
 	}
 	v = s.machine.View()
-	vol, _, err := findID(v, id.String())
+	vol, _, err := query.VolumeByID(v, id.String())
 	if err != nil {
 		return nil, err
 	}
 	out := &metapb.GetVolumeResponse{Volume: vol, Grant: v.Grant(id), BornExtents: v.BornExtents(id), Members: v.Copies(id), Move: v.Move(id)}
 	out.Attachments, out.Checksums = shown(v.Attachments(id)), v.Checksums(vol)
-	out.Conditions = boundConditions(s.volumeConditions(v, vol, id))
+	out.Conditions = s.volumeConditions(v, id)
 	runs := map[string]int64{}
 	for run := range v.Runs(id) {
 		for _, disk := range run.GetDisks() {
@@ -214,12 +194,22 @@ func (s *Service) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) (*
 	return out, nil
 }
 
+func (s *Service) volumeConditions(v *metadata.View, id block.VolumeID) []*metapb.Condition {
+	in := s.observeWork(v)
+	up := func(node string) bool { return in.Nodes.ShownUp(v, node) }
+	var successor *metapb.Node
+	if primary := v.Grant(id).GetNode(); primary != "" && !up(primary) {
+		successor, _ = s.selector.Successor(v, id, "", up)
+	}
+	return in.VolumeConditions(id, successor)
+}
+
 // exclusive returns the bytes of some replicas of a volume that no other volume shares, or nil
 // unless all of them have been measured.
 func (s *Service) exclusive(vol *metapb.Volume, replicas ...*metapb.Member) *int64 {
 	var sum int64
 	for _, m := range replicas {
-		measured := s.nodes.usage.detail(vol.GetId(), m.GetDiskId())
+		measured := s.nodes.Usage.Detail(vol.GetId(), m.GetDiskId())
 		if measured == nil {
 			return nil
 		}
@@ -229,43 +219,11 @@ func (s *Service) exclusive(vol *metapb.Volume, replicas ...*metapb.Member) *int
 }
 
 // shown returns the attachments without their tokens.
-func shown(list []*metapb.Attachment) []*metapb.Attachment {
-	var out []*metapb.Attachment
+func shown(list []*metapb.Attachment) (out []*metapb.Attachment) {
 	for _, a := range list {
 		out = append(out, metadata.WithoutToken(a))
 	}
 	return out
-}
-
-// find resolves a reference in a state.
-func find(v *metadata.View, ref *metapb.VolumeRef) (*metapb.Volume, block.VolumeID, error) {
-	switch {
-	case (ref.GetId() == "") == (ref.GetName() == ""):
-		return nil, block.VolumeID{}, fmt.Errorf("%w: specify either the volume's id or its name", block.ErrInvalid)
-	case ref.GetId() != "":
-		return findID(v, ref.GetId())
-	}
-	vol := v.VolumeByName(ref.GetName())
-	if vol == nil {
-		return nil, block.VolumeID{}, fmt.Errorf("%w: there is no volume %q", block.ErrNotFound, ref.GetName())
-	}
-	id, err := metapb.ParseVolumeID("volume", vol.GetId())
-	return vol, id, err
-}
-
-// findID resolves an id. For a deleted volume, the error has the detail "tombstone".
-func findID(v *metadata.View, text string) (*metapb.Volume, block.VolumeID, error) {
-	id, err := metapb.ParseVolumeID("volume id", text)
-	if err != nil {
-		return nil, id, err
-	}
-	if vol := v.Volume(id); vol != nil {
-		return vol, id, nil
-	}
-	if at, ok := v.Tombstone(id); ok {
-		return nil, id, metapb.WithDetail(fmt.Errorf("%w: volume %s was deleted at index %d", block.ErrNotFound, id, at), "tombstone", id.String())
-	}
-	return nil, id, fmt.Errorf("%w: there is no volume %s", block.ErrNotFound, id)
 }
 
 const (
@@ -286,22 +244,19 @@ func (s *Service) ListVolumes(ctx context.Context, in *metapb.ListVolumesRequest
 	if err != nil {
 		return nil, err
 	}
-	limit := min(int(in.GetMaxEntries()), maxPage)
-	if limit == 0 {
-		limit = defaultPage
-	}
+	limit := min(cmp.Or(int(in.GetMaxEntries()), defaultPage), maxPage)
 	page := v.Select(after, limit+1, func(vol *metapb.Volume) bool {
 		return vol.GetSnapshot() == in.GetSnapshots() && (in.GetSourceId() == "" || vol.GetSource().GetVolumeId() == in.GetSourceId())
 	})
-	var health *healthCheck
+	var health *diagnosis.Health
 	if in.GetHealth() {
-		health = s.healthCheck(v)
+		health = s.observe(v).Health()
 	}
 	return s.listPage(v, page, limit, health)
 }
 
 // listPage returns the first volumes, up to limit entries or about maxPageBytes. health may be nil.
-func (s *Service) listPage(v *metadata.View, volumes []*metapb.Volume, limit int, health *healthCheck) (*metapb.ListVolumesResponse, error) {
+func (s *Service) listPage(v *metadata.View, volumes []*metapb.Volume, limit int, health *diagnosis.Health) (*metapb.ListVolumesResponse, error) {
 	out, size := &metapb.ListVolumesResponse{}, 0
 	for i, vol := range volumes {
 		id, err := metapb.ParseVolumeID("volume id", vol.GetId())
@@ -315,11 +270,11 @@ func (s *Service) listPage(v *metadata.View, volumes []*metapb.Volume, limit int
 		vol = proto.CloneOf(vol)
 		vol.Exclusive = s.exclusive(vol, v.Copies(id)...)
 		for _, m := range v.Members(id) {
-			vol.Used += s.nodes.usage.of(vol.GetId(), m.GetDiskId())
+			vol.Used += s.nodes.Usage.Used(vol.GetId(), m.GetDiskId())
 		}
 		out.Volumes, size = append(out.Volumes, vol), size+proto.Size(vol)
 		if health != nil {
-			h := health.of(id)
+			h := health.Of(id)
 			out.Health, size = append(out.Health, h), size+proto.Size(h)
 		}
 		for _, a := range shown(v.Attachments(id)) {
@@ -351,11 +306,7 @@ func parseToken(token string) (metadata.Position, error) {
 // ResizeVolume implements the API. It commits the requested size, then waits for the primary to
 // confirm it.
 func (s *Service) ResizeVolume(ctx context.Context, in *metapb.ResizeVolumeRequest) (*metapb.Volume, error) {
-	v, err := s.cluster(ctx)
-	if err != nil {
-		return nil, err
-	}
-	vol, id, err := find(v, in.GetVolume())
+	v, vol, id, err := s.readVolume(ctx, in.GetVolume())
 	if err != nil {
 		return nil, err
 	}
@@ -363,52 +314,17 @@ func (s *Service) ResizeVolume(ctx context.Context, in *metapb.ResizeVolumeReque
 	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_ResizeVolume{ResizeVolume: c}}); err != nil {
 		return nil, err
 	}
-	if err := checkLastRun(v, id, in.GetSize()); err != nil { // for a resize accepted earlier
+	if err := query.CheckLastRun(v, id, in.GetSize()); err != nil { // for a resize accepted earlier
 		return nil, fmt.Errorf("volume %q: %w", vol.GetName(), err)
 	}
-	wait, cancel := s.pending(ctx)
+	wait, cancel := s.beforeDeadline(ctx)
 	defer cancel()
-	v, err = s.confirmed(wait, id, func(v *metadata.View) bool { return v.Volume(id) == nil || v.Volume(id).GetSize() >= in.GetSize() })
+	v, err = s.awaitPrimary(wait, id, func(v *metadata.View) bool { return v.Volume(id) == nil || v.Volume(id).GetSize() >= in.GetSize() })
 	if err != nil {
 		return nil, s.unconfirmed(v, id, fmt.Sprintf("volume %q is being resized to %d bytes", vol.GetName(), in.GetSize()), err)
 	}
-	if vol, _, err = findID(v, id.String()); err != nil {
-		return nil, err
-	}
-	return vol, nil
-}
-
-// confirmTimeout is how long the leader waits for a confirmation before it probes the primary.
-const confirmTimeout = time.Second
-
-// confirmed waits until the volume's primary has made ok true. If the primary is unreachable,
-// another node gets the grant and does the work. That is safe because, once the new primary has
-// sealed the replicas, no request to the old one can reach a disk.
-func (s *Service) confirmed(ctx context.Context, id block.VolumeID, ok func(*metadata.View) bool) (*metadata.View, error) {
-	for {
-		attempt, cancel := context.WithTimeout(ctx, confirmTimeout)
-		v, err := s.machine.until(attempt, ok)
-		cancel()
-		if err == nil || ctx.Err() != nil || !s.leads() { // the caller asks the next leader
-			return v, err
-		}
-		s.replace(ctx, v, id)
-	}
-}
-
-// replace grants a volume to another node if its primary is unreachable and a successor exists.
-func (s *Service) replace(ctx context.Context, v *metadata.View, id block.VolumeID) {
-	holder := v.Grant(id).GetNode()
-	if holder == "" || v.Volume(id) == nil || s.answers(ctx, v, holder) {
-		return
-	}
-	next, err := s.successor(ctx, v, id, "")
-	if err == nil {
-		err = s.grant(ctx, grantTo(next, id, fmt.Sprintf("node %q does not answer", holder)))
-	}
-	if err != nil {
-		s.log.Debug("cannot replace an unreachable primary", "volume_id", id, "node", holder, "err", err)
-	}
+	vol, _, err = query.VolumeByID(v, id.String())
+	return vol, err
 }
 
 // DeleteVolume implements the API. Deleting a volume that does not exist succeeds.
@@ -422,17 +338,71 @@ func (s *Service) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeReque
 		return &metapb.DeleteVolumeResponse{}, err
 	}
 	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: id.String()}}})
-	if err != nil {
-		return nil, err
-	}
-	return &metapb.DeleteVolumeResponse{}, nil
+	return &metapb.DeleteVolumeResponse{}, err
 }
 
 // resolve is like find, but returns a zero id and no error for a volume that does not exist.
 func resolve(v *metadata.View, ref *metapb.VolumeRef) (block.VolumeID, error) {
-	vol, id, err := find(v, ref)
+	vol, id, err := query.Volume(v, ref)
 	if vol == nil && isNotFound(err) {
 		return block.VolumeID{}, nil
 	}
 	return id, err
+}
+
+// place returns the location and state of a member's disk.
+func (s *Service) place(v *metadata.View, id block.VolumeID, m *metapb.Member) *metapb.Place {
+	d := query.Disk(v, m.GetDiskId())
+	p := &metapb.Place{
+		Node: d.GetNode(), Rack: v.Node(d.GetNode()).GetRack(), Path: d.GetPath(),
+		Away: !s.nodes.Usable(v, d),
+		Used: s.nodes.Usage.Used(id.String(), m.GetDiskId()),
+	}
+	if m.GetState() == metapb.Member_OUT {
+		p.LeftAt = leftAt(v, id, m.GetDiskId())
+	}
+	return p
+}
+
+// leftAt is when a member was last marked out, or 0 if that event is no longer kept.
+func leftAt(v *metadata.View, id block.VolumeID, disk string) int64 {
+	events, _ := v.Events(v.ForgottenEvents())
+	for _, e := range slices.Backward(events) {
+		if e.GetType() == metadata.MemberLeft && e.GetVolumeId() == id.String() && e.GetDiskId() == disk {
+			return e.GetTime()
+		}
+	}
+	return 0
+}
+
+// UpdateLoad implements the API.
+func (s *Service) UpdateLoad(ctx context.Context, in *metapb.UpdateLoadRequest) (*metapb.Volume, error) {
+	if _, err := s.cluster(ctx); err != nil {
+		return nil, err
+	}
+	return s.proposeVolume(ctx, &metapb.Command{Kind: &metapb.Command_UpdateLoad{UpdateLoad: in}})
+}
+
+// SetVolumePolicy implements the API. It commits the wanted policy; the planner and the volume's
+// primary then put it in effect.
+func (s *Service) SetVolumePolicy(ctx context.Context, in *metapb.SetVolumePolicyRequest) (*metapb.Volume, error) {
+	_, vol, _, err := s.readVolume(ctx, in.GetVolume())
+	if err != nil {
+		return nil, err
+	}
+	if err := s.checkSchedules(in.GetChanges()); err != nil {
+		return nil, err
+	}
+	c := &metapb.SetPolicy{VolumeId: vol.GetId(), Changes: withSafeDurability(vol.Wanted(), in.GetChanges()), AnyDiskType: in.GetAnyDiskType()}
+	return s.proposeVolume(ctx, &metapb.Command{Kind: &metapb.Command_SetPolicy{SetPolicy: c}})
+}
+
+// withSafeDurability adds write-through to changes that reduce a policy to one replica and name no
+// durability. A new volume has the same default: no other replica holds its unflushed writes.
+func withSafeDurability(old, changes *metapb.Policy) *metapb.Policy {
+	if old.GetReplicas() > 1 && changes.GetReplicas() == 1 {
+		changes = proto.CloneOf(changes)
+		changes.Durability = cmp.Or(changes.Durability, metapb.Policy_WRITE_THROUGH)
+	}
+	return changes
 }

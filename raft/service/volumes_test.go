@@ -28,6 +28,7 @@ func code(err error) codes.Code {
 
 // B051, B056: the same name is the same volume, or refused, saying what differs.
 func TestB051SameName(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	v := w.create("n", gib)
@@ -57,6 +58,7 @@ func TestB051SameName(t *testing.T) {
 }
 
 func TestB056DuplicatesInParallel(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	ids := make(chan string, 50)
@@ -91,6 +93,7 @@ func TestB056DuplicatesInParallel(t *testing.T) {
 
 // B053, B054, B055: sizes are taken as they are or refused with what is allowed.
 func TestB053B054B055Sizes(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	for _, c := range []struct {
@@ -151,6 +154,7 @@ func TestB057TimedOutCreate(t *testing.T) {
 }
 
 func TestB062Names(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	long := strings.Repeat("n", 127)
@@ -183,6 +187,7 @@ func TestB062Names(t *testing.T) {
 }
 
 func TestB063Paging(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	const n = 250
@@ -250,6 +255,7 @@ func TestB063Paging(t *testing.T) {
 
 // B138, B139: the size that GetCapacity reports is accepted, and one block more is not.
 func TestB138B139Capacity(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, func(c *Config) { c.Overcommit = 2 })
 	w.register("n1", disk(1, 100*gib), disk(2, 50*gib))
 	for i := range 3 {
@@ -282,6 +288,7 @@ func TestB138B139Capacity(t *testing.T) {
 
 // B140: fifty at once, room for ten.
 func TestB140FiftyCreatesAtOnce(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, func(c *Config) { c.Overcommit = 1 })
 	w.register("n1", disk(1, 10*gib))
 	round := func(prefix string, want int) {
@@ -319,6 +326,7 @@ func TestB140FiftyCreatesAtOnce(t *testing.T) {
 
 // B161: calls that fail make no log entry.
 func TestB161FailingCallsAreCheap(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, func(c *Config) { c.Overcommit = 1 })
 	d := disk(1, 10*gib)
 	w.register("n1", d)
@@ -400,6 +408,7 @@ func (w *world) create0(t *testing.T) string {
 }
 
 func TestReplicasBeyondNodes(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	_, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "v", Size: gib})
 	if code(err) != codes.FailedPrecondition {
@@ -421,6 +430,7 @@ func TestReplicasBeyondNodes(t *testing.T) {
 }
 
 func TestDeleteAndTombstone(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	v := w.create("v", gib)
@@ -468,6 +478,7 @@ func TestDeleteAndTombstone(t *testing.T) {
 // A growth is answered when the primary confirmed it; before the deadline the
 // error says who has not.
 func TestResizeWaitsForThePrimary(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	d := disk(1, 100*gib)
 	w.register("n1", d)
@@ -510,6 +521,7 @@ func TestResizeWaitsForThePrimary(t *testing.T) {
 
 // H70: a node whose disks are another cluster's is told so.
 func TestH70AnotherClustersNode(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	other := block.NewUUID().String()
 	_, err := w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: node("n1"), ClusterId: other, Disks: []*metapb.Disk{disk(1, gib)}})
@@ -528,6 +540,7 @@ func TestH70AnotherClustersNode(t *testing.T) {
 }
 
 func TestDisksOfTwoNodes(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	d := disk(1, gib)
 	w.register("n1", d)
@@ -553,6 +566,7 @@ func TestDisksOfTwoNodes(t *testing.T) {
 // A dead server process's registration arrives after its successor's. The next report is refused,
 // so that the successor registers again.
 func TestLateRegistrationOfAPredecessor(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	d := disk(1, gib)
 	w.register("n1", d)
@@ -578,6 +592,7 @@ func TestLateRegistrationOfAPredecessor(t *testing.T) {
 // Free space changes constantly. The leader keeps the exact figure, and logs only significant
 // changes.
 func TestReportsThatMatter(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	d := disk(1, 100*gib)
 	w.register("n1", d)
@@ -605,7 +620,8 @@ func TestReportsThatMatter(t *testing.T) {
 
 // A volume's usage comes from each node's latest report about its own disks.
 func TestUsed(t *testing.T) {
-	w, d := cellOf(t, 3)
+	t.Parallel()
+	w, d := clusterOf(t, 3)
 	v := w.createCopies("v", 2)
 	w.serve(v.Id, "n1", d[0], d[1]).commit(d[0], d[1])
 	for node, used := range map[string]int64{"n1": 5, "n2": 6, "n3": 7} {

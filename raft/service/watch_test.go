@@ -46,6 +46,7 @@ func types(events []*metapb.Event) (list []string) {
 }
 
 func TestWatch(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	w.create("a", gib)
@@ -86,6 +87,7 @@ func TestWatch(t *testing.T) {
 
 // The index that a restart or a snapshot leaves is the same history.
 func TestH77WatchResumesAcrossARestart(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	for i := range 10 {
@@ -111,6 +113,7 @@ func TestH77WatchResumesAcrossARestart(t *testing.T) {
 // H77: an index that is not kept any more, and a watcher that falls behind,
 // are told; no event is missed silently.
 func TestH77WatcherFallsBehind(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	first := w.create("v", gib)
@@ -169,6 +172,7 @@ func TestH77WatcherFallsBehind(t *testing.T) {
 
 // B162: events are rate-limited separately for each subject.
 func TestB162EventsAreLimited(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
 	v := w.create("v", gib)
@@ -191,6 +195,7 @@ func TestB162EventsAreLimited(t *testing.T) {
 }
 
 func TestStatus(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, func(c *Config) { c.DefaultReplicas = 3 })
 	status := func() (*metapb.GetStatusResponse, string) {
 		t.Helper()

@@ -67,12 +67,14 @@ func (c *conditionTracker) current() []*metapb.Condition {
 		problems[v.ID] = w
 		switch {
 		case w.last.Sub(w.first) < debounce:
+			continue
 		case w.degraded:
 			add(metapb.Condition_WARNING, "volume "+v.Name, w.problem, w.remedy)
 			list[len(list)-1].ResyncLeft = resyncLeft(v)
 		default:
 			addError("volume "+v.Name, w.problem, w.remedy)
 		}
+		list[len(list)-1].VolumeId = v.ID.String()
 	}
 	c.problems = problems
 	if more := len(list) - maxConditions; more > 0 {

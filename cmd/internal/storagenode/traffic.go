@@ -14,7 +14,7 @@ import (
 const minTrafficPeriod = time.Second
 
 // trafficMeter turns the request counters into the rates that heartbeats carry. See "Traffic" in
-// raft/service/DESIGN.md.
+// raft/internal/liveness/DESIGN.md.
 type trafficMeter struct {
 	table   *daemon.TrafficTable
 	sampled time.Time           // the start of the current period

@@ -17,7 +17,8 @@ const (
 )
 
 // usageReport tracks which image sizes the leader has, so that a heartbeat carries only changes,
-// and only as many as fit. See "Usage reports" in raft/service/DESIGN.md. The zero value is ready.
+// and only as many as fit. See "Usage reports" in raft/internal/liveness/DESIGN.md. The zero value
+// is ready.
 type usageReport struct {
 	sent    map[block.DiskID]map[block.VolumeID]usageEntry // the leader's usage at version
 	changes []*metapb.DiskContent                          // from base to version, until the leader answers

@@ -1,5 +1,5 @@
 // Package primaries decides which node should be the primary of a volume. It is pure. See "Choosing
-// the primary" in raft/service/DESIGN.md.
+// the primary" in raft/internal/leader/DESIGN.md.
 package primaries
 
 import (

@@ -1,0 +1,223 @@
+package access
+
+import (
+	"context"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Authority is documented in package service.
+type Authority interface {
+	Stored() *metapb.Security
+	Describe() (*metapb.ServerTLS, error)
+	NewCA(state *metapb.Security) (*metapb.Security, error)
+	Seal(state *metapb.Security, sealingKey []byte) ([]byte, error)
+	Issue(state *metapb.Security, id *metapb.Identity, publicKey []byte, lifetime time.Duration) (*x509.Certificate, error)
+	Due(*x509.Certificate) bool
+}
+
+// Manager answers the calls that concern TLS, credentials and enrollment.
+type Manager struct {
+	Env
+	Authority Authority // nil: no support for TLS
+	Reviews   *Reviews  // nil outside Kubernetes
+	Nodes     *liveness.Tracker
+	DownAfter time.Duration
+	Clock     func() time.Time
+	Propose   func(context.Context, *metapb.Command) (metadata.Result, error)
+	// Peer returns a client of another node's server.
+	Peer func(*metapb.Node) (metapb.MetadataClient, error)
+	// BeforeDeadline limits a wait, so that the caller still gets an answer.
+	BeforeDeadline func(context.Context) (context.Context, context.CancelFunc)
+}
+
+var errNoAuthority = fmt.Errorf("%w: this server runs without support for TLS", block.ErrUnsupported)
+
+// secured is like Cluster, but requires TLS to be enabled.
+func (m *Manager) secured(ctx context.Context) (*metadata.View, error) {
+	v, err := m.Cluster(ctx)
+	switch {
+	case err != nil:
+		return nil, err
+	case v.Security() == nil:
+		return nil, metadata.ErrTLSOff
+	case m.Authority == nil:
+		return nil, errNoAuthority
+	}
+	return v, nil
+}
+
+// Stored returns the state that this server uses, or nil while TLS is off.
+func (m *Manager) Stored() *metapb.Security {
+	if m.Authority == nil {
+		return nil
+	}
+	return m.Authority.Stored()
+}
+
+// NewestTrust prefers the stored state while it is ahead of the log: at bootstrap, during a replay,
+// and on a server that is joining.
+func (m *Manager) NewestTrust(v *metadata.View) *metapb.Trust {
+	if stored := m.Stored(); stored.GetVersion() > v.Security().GetVersion() {
+		return stored.GetTrust()
+	}
+	return v.Security().GetTrust()
+}
+
+func (m *Manager) proposeSecurity(ctx context.Context, c *metapb.SecurityCommand) error {
+	_, err := m.Propose(ctx, &metapb.Command{Kind: &metapb.Command_Security{Security: c}})
+	return err
+}
+
+// changeSecurity commits a command and gives the servers time to adopt the result, so that the
+// caller's next connection finds it in effect.
+func (m *Manager) changeSecurity(ctx context.Context, c *metapb.SecurityCommand) (*metapb.Security, error) {
+	if err := m.proposeSecurity(ctx, c); err != nil {
+		return nil, err
+	}
+	v := m.View()
+	m.AwaitAdoption(ctx, v)
+	return v.Security(), nil
+}
+
+// GetTLS implements the API.
+func (m *Manager) GetTLS(ctx context.Context, _ *metapb.GetTLSRequest) (*metapb.GetTLSResponse, error) {
+	v, err := m.Cluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	public := proto.CloneOf(v.Security())
+	for _, c := range public.GetCredentials() {
+		c.SealedCaKey = nil
+	}
+	for _, t := range public.GetTokens() {
+		t.Digest = nil
+	}
+	return &metapb.GetTLSResponse{Security: public, Servers: m.survey(ctx, v.Nodes(), 0)}, nil
+}
+
+const (
+	surveyTimeout   = 2 * time.Second
+	surveyRetry     = 25 * time.Millisecond // for a server that is behind
+	itemsNamed      = 8                     // of a list in an error
+	maxProblemBytes = 2048                  // of one server
+)
+
+// GetServerTLS implements the API.
+func (m *Manager) GetServerTLS(in *metapb.GetServerTLSRequest) (*metapb.ServerTLS, error) {
+	if m.Authority == nil {
+		return nil, errNoAuthority
+	}
+	out, err := m.Authority.Describe()
+	if err != nil {
+		return nil, err
+	}
+	if stored := m.Stored(); in.KnownVersion != nil && stored.GetVersion() > in.GetKnownVersion() {
+		out.Security = stored
+	}
+	return out, nil
+}
+
+// survey returns the TLS state of each node. A server that does not report at least the given
+// version in time has a problem instead.
+func (m *Manager) survey(ctx context.Context, nodes []*metapb.Node, version uint64) []*metapb.ServerTLS {
+	ctx, release := m.BeforeDeadline(ctx)
+	defer release()
+	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
+	defer cancel()
+	servers := make([]*metapb.ServerTLS, len(nodes))
+	var calls sync.WaitGroup
+	for i, n := range nodes {
+		calls.Go(func() {
+			server, err := m.awaitVersion(ctx, n, version)
+			if err != nil {
+				server = &metapb.ServerTLS{Problem: fmt.Sprintf("%.*s", maxProblemBytes, err)}
+			}
+			server.Node = n.GetName()
+			servers[i] = server
+		})
+	}
+	calls.Wait()
+	return servers
+}
+
+// AwaitAdoption waits briefly until the servers that are up use the security state of v.
+func (m *Manager) AwaitAdoption(ctx context.Context, v *metadata.View) {
+	if v.Security() != nil {
+		down := func(n *metapb.Node) bool { return !m.Nodes.Up(n.GetName()) }
+		m.survey(ctx, slices.DeleteFunc(v.Nodes(), down), v.Security().GetVersion())
+	}
+}
+
+func (m *Manager) awaitVersion(ctx context.Context, n *metapb.Node, version uint64) (*metapb.ServerTLS, error) {
+	for {
+		server, err := m.describeServer(ctx, n)
+		if err != nil {
+			return nil, err
+		}
+		if server.GetVersion() >= version {
+			return server, m.checkNotAhead(ctx, server)
+		}
+		if !wait.Sleep(ctx, surveyRetry) {
+			return nil, errors.New("it has not stored the latest TLS settings")
+		}
+	}
+}
+
+// checkNotAhead refuses a state that the cluster never committed, because its server would ignore
+// the real ones.
+func (m *Manager) checkNotAhead(ctx context.Context, server *metapb.ServerTLS) error {
+	if server.GetVersion() <= m.View().Security().GetVersion() {
+		return nil
+	}
+	v, err := m.Read(ctx) // a follower may apply an entry before the leader does
+	if err != nil || server.GetVersion() <= v.Security().GetVersion() {
+		return err
+	}
+	return errors.New("it uses a TLS state that this cluster never had: stop it, and copy tls/security.pb from the leader")
+}
+
+func (m *Manager) describeServer(ctx context.Context, n *metapb.Node) (*metapb.ServerTLS, error) {
+	request := &metapb.GetServerTLSRequest{Node: n.GetName()}
+	if n.GetName() == m.Name {
+		return m.GetServerTLS(request)
+	}
+	if !m.Nodes.Up(n.GetName()) || n.GetMetadataAddress() == "" {
+		return nil, errors.New("it is down")
+	}
+	peer, err := m.Peer(n)
+	if err != nil {
+		return nil, err
+	}
+	// The connection may still be backing off from a restart of that server.
+	server, err := peer.GetServerTLS(ctx, request, grpc.WaitForReady(true))
+	return server, metapb.FromStatus(err)
+}
+
+// checkAnswered returns an error that names the servers with a problem.
+func checkAnswered(servers []*metapb.ServerTLS) error {
+	var silent []string
+	for _, server := range servers {
+		if server.GetProblem() != "" {
+			silent = append(silent, fmt.Sprintf("node %q (%.200s)", server.GetNode(), server.GetProblem()))
+		}
+	}
+	if silent == nil {
+		return nil
+	}
+	return fmt.Errorf("%w: this needs an answer from every server: start or remove %s", block.ErrUnavailable, text.FirstFew(silent, itemsNamed))
+}

@@ -1,0 +1,267 @@
+package diagnosis
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// rebuildTrials bounds the placements that a status tries, to learn whether a rebuild could start.
+const rebuildTrials = 32
+
+// describeActivity says what the cluster does about each cause that concerns disks.
+func (d *diagnoser) describeActivity() {
+	work := map[string]plannedWork{}
+	for _, w := range slices.Concat(d.Plan.Active, d.Plan.Queued) {
+		if !query.IsPaused(d.View, w.Reason, w.Urgent) {
+			work[w.From] = work[w.From].plus(plannedWork{1, w.Bytes, w.Reason})
+		}
+	}
+	trials, impaired := rebuildTrials, d.Nodes.Replaceable(d.View)
+	for _, c := range d.causes {
+		if len(c.disks) == 0 || len(c.volumes) == 0 {
+			continue
+		}
+		var planned plannedWork
+		for _, disk := range c.disks {
+			planned = planned.plus(work[disk])
+		}
+		timed := impaired[c.disks[0]] && c == d.impairment(d.disks[c.disks[0]])
+		switch unavailable := c.kind == rackDown || c.kind == nodeDown || c.kind == diskFailed || timed; {
+		case planned.moves > 0 || c.leaving:
+			d.describeMoves(c, planned)
+		case unavailable:
+			d.describeWait(c, &trials)
+		}
+		if blocked := c.blocked(); len(blocked) > 0 && c.kind != diskFull && c.obstacle == "" {
+			c.nextStep += fmt.Sprintf(" Blocked I/O resumes when a replica returns. If none will, see `gabion volume declare-lost %s`.", blocked[0].GetId())
+		}
+	}
+}
+
+// plannedWork sums up the moves off some disks.
+type plannedWork struct {
+	moves  int
+	bytes  int64
+	reason metapb.Move_Reason // of the moves that run last
+}
+
+func (w plannedWork) plus(o plannedWork) plannedWork {
+	return plannedWork{w.moves + o.moves, w.bytes + o.bytes, max(w.reason, o.reason)}
+}
+
+func (d *diagnoser) describeMoves(c *cause, planned plannedWork) {
+	activity := "Moving data to other disks"
+	if slices.ContainsFunc(c.disks, func(disk string) bool { return !d.reachable(disk) || d.disks[disk].Stalled() }) {
+		activity = "Rebuilding the replicas on other disks"
+	}
+	switch {
+	case planned.bytes > 0:
+		c.activity = fmt.Sprintf("%s: %s left to copy.", activity, block.FormatSize(planned.bytes))
+	case planned.moves > 0 || c.obstacle == "":
+		c.activity = activity + "."
+	}
+	switch {
+	case c.obstacle == "":
+		c.left = d.Estimates.left[task{reason: planned.reason}]
+	case c.kind == rebuilding:
+		c.nextStep = c.obstacle
+	default:
+		c.nextStep += " " + c.obstacle
+	}
+}
+
+// describeWait covers the time between the loss of a node or disk and its rebuild.
+func (d *diagnoser) describeWait(c *cause, trials *int) {
+	after := d.RebuildAfter
+	switch {
+	case after == 0:
+		c.activity = "Waiting for it to return: --rebuild-after is 0, so nothing is rebuilt automatically."
+	case !d.mayRebuild(c, trials):
+		c.activity = "Waiting for it to return: its replicas cannot be rebuilt on the remaining disks."
+		return
+	default:
+		c.activity = "Waiting for it to return before rebuilding its replicas on other disks."
+		c.left = max(after-d.Estimates.longestOutage(c.disks), time.Second)
+	}
+	if c.kind == nodeDown {
+		c.nextStep += fmt.Sprintf(" If it will not return, `gabion node drain %s` rebuilds them now.", d.disks[c.disks[0]].GetNode())
+	}
+}
+
+// mayRebuild reports whether some of a cause's replicas would find a new disk. It tries one volume
+// of each kind of policy, and assumes that they would once the trials are used up.
+func (d *diagnoser) mayRebuild(c *cause, trials *int) bool {
+	if *trials <= 0 {
+		return true
+	}
+	topology := d.Nodes.Topology(d.View)
+	for i, disk := range topology.Disks {
+		if slices.Contains(c.disks, disk.GetId()) {
+			topology.Disks[i] = proto.CloneOf(disk)
+			topology.Disks[i].Lost = true
+		}
+	}
+	tried := map[string]bool{}
+	for _, vol := range c.byName() {
+		p := vol.Wanted()
+		demands := fmt.Sprint(p.GetReplicas(), p.GetSpread(), p.GetAccess(), p.GetDiskType())
+		if c.volumes[vol] || tried[demands] {
+			continue
+		}
+		if tried[demands], *trials = true, *trials-1; *trials < 0 || d.findsDisk(topology, vol, c.disks) {
+			return true
+		}
+	}
+	return false
+}
+
+// findsDisk reports whether a volume's first extent group on the lost disks could move.
+func (d *diagnoser) findsDisk(topology placement.Cell, vol *metapb.Volume, lost []string) bool {
+	_, id, err := query.VolumeByID(d.View, vol.GetId())
+	if err != nil {
+		return false
+	}
+	for run := range d.View.Runs(id) {
+		if slices.ContainsFunc(run.GetDisks(), func(disk string) bool { return slices.Contains(lost, disk) }) {
+			_, err := query.ReplaceDisk(topology, d.View, id, run, 0)
+			return err == nil
+		}
+	}
+	return false
+}
+
+// progressWindow is the time over which a rate is measured.
+const progressWindow = 5 * time.Minute
+
+// Estimates is what the leader has measured of outages and background work, for the time left in a
+// status. It is immutable.
+type Estimates struct {
+	left    map[task]time.Duration   // 0: unknown
+	outages map[string]time.Duration // by disk id, as the Rebuilder counts them
+}
+
+// Meter turns samples into Estimates. The zero value is empty.
+type Meter struct {
+	mu        sync.Mutex
+	samples   map[task][]sample // oldest first
+	estimates Estimates
+}
+
+// task is an amount of work that shrinks: the bytes of all moves with one reason, or a node's
+// resync in replicas or in bytes.
+type task struct {
+	reason  metapb.Move_Reason
+	node    string
+	inBytes bool
+}
+
+type sample struct {
+	at   time.Time
+	left int64
+}
+
+// Estimates returns the latest ones.
+func (m *Meter) Estimates() Estimates {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.estimates
+}
+
+// SetOutages stores how long each disk has been unavailable, by id. The Meter keeps the map.
+func (m *Meter) SetOutages(outages map[string]time.Duration) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.estimates.outages = outages
+}
+
+// Sample records the work that is left. The plan may be nil.
+func (m *Meter) Sample(in *Input) {
+	left := map[task]int64{}
+	if p := in.Plan; p != nil {
+		for _, work := range slices.Concat(p.Active, p.Queued) {
+			if !query.IsPaused(in.View, work.Reason, work.Urgent) {
+				left[task{reason: work.Reason}] += work.Bytes
+			}
+		}
+	}
+	reports, bytes := in.reportedResyncs()
+	for node, replicas := range query.OutOfSync(in.View) {
+		if !in.Nodes.Up(node) {
+			continue
+		}
+		if left[task{node: node}] = replicas; reports[node] == replicas {
+			left[task{node: node, inBytes: true}] = bytes[node]
+		}
+	}
+	m.record(in.Now, left)
+}
+
+// reportedResyncs returns how many resyncs the primaries report for each node, and their bytes
+// left.
+func (in *Input) reportedResyncs() (reports, bytes map[string]int64) {
+	v := in.View
+	reports, bytes = map[string]int64{}, map[string]int64{}
+	for _, c := range in.Nodes.Conditions(v) {
+		if c.ResyncLeft == nil {
+			continue
+		}
+		_, id, err := query.VolumeByID(v, c.GetVolumeId())
+		if err != nil {
+			continue
+		}
+		out := slices.DeleteFunc(v.Copies(id), func(m *metapb.Member) bool { return m.GetState() != metapb.Member_OUT })
+		if len(out) == 1 { // a report does not say which of several it means
+			node := query.Disk(v, out[0].GetDiskId()).GetNode()
+			reports[node]++
+			bytes[node] += c.GetResyncLeft()
+		}
+	}
+	return reports, bytes
+}
+
+// record adds a sample for each unfinished task, and forgets the other tasks.
+func (m *Meter) record(now time.Time, left map[task]int64) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	samples, times := make(map[task][]sample, len(left)), make(map[task]time.Duration, len(left))
+	for t, n := range left {
+		recent := slices.DeleteFunc(m.samples[t], func(s sample) bool { return now.Sub(s.at) > progressWindow })
+		samples[t] = append(recent, sample{now, n})
+		times[t] = extrapolate(samples[t])
+	}
+	m.samples, m.estimates.left = samples, times
+}
+
+// extrapolate continues a task's progress since it was largest. It returns 0 if there has been
+// none.
+func extrapolate(samples []sample) time.Duration {
+	peak, last := slices.MaxFunc(samples, func(a, b sample) int { return cmp.Compare(a.left, b.left) }), samples[len(samples)-1]
+	if last.left >= peak.left {
+		return 0
+	}
+	const longest = 365 * 24 * time.Hour // keeps the conversion from overflowing
+	return time.Duration(min(float64(last.at.Sub(peak.at))*float64(last.left)/float64(peak.left-last.left), float64(longest)))
+}
+
+// resyncLeft prefers the measurement in bytes, which is finer.
+func (e Estimates) resyncLeft(node string) time.Duration {
+	return cmp.Or(e.left[task{node: node, inBytes: true}], e.left[task{node: node}])
+}
+
+// longestOutage is how far the first of some disks is on its way to a rebuild.
+func (e Estimates) longestOutage(disks []string) (longest time.Duration) {
+	for _, disk := range disks {
+		longest = max(longest, e.outages[disk])
+	}
+	return longest
+}

@@ -1,0 +1,95 @@
+package diagnosis
+
+// causeKind orders the causes of one severity: servers, then disks, then volumes, then settings.
+type causeKind int
+
+const (
+	noQuorum causeKind = iota
+	rackDown
+	nodeDown
+	diskFailed
+	diskHung
+	portUnreachable
+	diskFull
+	volumeClosed
+	volumeBlocked
+	volumeDamaged
+	dataDirectory
+	voterBehind
+	quorumAtRisk
+	nodeFlapping
+	diskSlow
+	pathBroken
+	rebuilding
+	resyncing
+	diskCorrupting
+	diskNearlyFull
+	draining
+	diskEmpty
+	serverProblem
+	volumeProblem
+	policyUnmet
+	policyChange
+	cloneSlow
+	revertSlow
+	loading
+	backupFailed
+	snapshotFailed
+	scheduleOverdue
+	retentionProblem
+	scrubOverdue
+	tooFewNodes
+	sharedFileSystem
+	nodeCordoned
+	rebalancePaused
+	tlsIncomplete
+	omittedCauses
+)
+
+// about returns the kind's name in the API, which docs/operate/monitoring.md lists, and what
+// follows the count in a summary of several causes or volumes.
+func (k causeKind) about() (name, several string) {
+	about := [...][2]string{
+		noQuorum:         {"NoQuorum"},
+		rackDown:         {"RackDown", "racks are down"},
+		nodeDown:         {"NodeDown", "nodes are down"},
+		diskFailed:       {"DiskFailed", "disks have failed"},
+		diskHung:         {"DiskHung", "disks are hung"},
+		portUnreachable:  {"ReplicaPortUnreachable", "nodes have an unreachable replica port"},
+		diskFull:         {"DiskFull", "disks are full"},
+		volumeClosed:     {"VolumeClosed", "volumes are closed by the quorum recovery"},
+		volumeBlocked:    {"VolumeBlocked", "volumes have blocked I/O"},
+		volumeDamaged:    {"VolumeDamaged", "volumes have damaged data"},
+		dataDirectory:    {"DataDirectory", "servers have a problem with --data"},
+		voterBehind:      {"VoterBehind", "servers cannot keep up with the metadata log"},
+		quorumAtRisk:     {"QuorumAtRisk"},
+		nodeFlapping:     {"NodeFlapping", "nodes are flapping"},
+		diskSlow:         {"DiskSlow", "disks are very slow"},
+		pathBroken:       {"ReplicaPathBroken", "nodes cannot reach other nodes' replica ports"},
+		rebuilding:       {"Rebuild", "lost disks still hold data"},
+		resyncing:        {"Resync", "nodes have replicas that missed writes"},
+		diskCorrupting:   {"DiskCorrupting", "disks keep corrupting data"},
+		diskNearlyFull:   {"DiskNearlyFull", "disks are nearly full"},
+		draining:         {"Drain", "disks are draining"},
+		diskEmpty:        {"DiskEmpty", "drained or lost disks are empty"},
+		serverProblem:    {"ServerProblem", "similar problems are reported by servers"},
+		volumeProblem:    {"VolumeProblem", "volumes have a similar problem"},
+		policyUnmet:      {"PolicyUnmet", "volumes cannot be placed according to their policy"},
+		policyChange:     {"PolicyChange", "volumes are not yet placed according to their policy"},
+		cloneSlow:        {"CloneSlow", "snapshots or clones are taking a long time to create"},
+		revertSlow:       {"RevertSlow", "volumes are taking a long time to revert"},
+		loading:          {"Loading", "volumes have an unfinished restore or import"},
+		backupFailed:     {"BackupFailed", "volumes have a failed backup"},
+		snapshotFailed:   {"SnapshotFailed", "volumes have a failed scheduled snapshot"},
+		scheduleOverdue:  {"ScheduleOverdue", "volumes have an overdue schedule"},
+		retentionProblem: {"RetentionStopped", "volumes keep expired snapshots or backups"},
+		scrubOverdue:     {"ScrubOverdue", "volumes have an overdue scrub"},
+		tooFewNodes:      {"TooFewNodes"},
+		sharedFileSystem: {"SharedFileSystem", "file systems hold several disks"},
+		nodeCordoned:     {"NodeCordoned", "nodes are cordoned"},
+		rebalancePaused:  {"RebalancePaused"},
+		tlsIncomplete:    {"TLSIncomplete"},
+		omittedCauses:    {"Omitted"},
+	}[k]
+	return about[0], about[1]
+}

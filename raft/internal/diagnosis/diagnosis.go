@@ -1,0 +1,232 @@
+// Package diagnosis finds a cluster's conditions, their root causes and the health of its volumes.
+// Its results are pure functions of an Input. See DESIGN.md.
+package diagnosis
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/internal/inventory"
+	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Input is what a server knows at one moment.
+type Input struct {
+	View  *metadata.View
+	Nodes *liveness.Observations // a snapshot
+	Now   time.Time
+
+	// The server's settings, as in service.Config.
+	DownAfter, RebuildAfter, ScrubInterval time.Duration
+	CorruptionLimit                        int
+
+	// The leader's work. Only Status and VolumeConditions use it.
+	Plan           *leader.Plan
+	Estimates      Estimates
+	DrainObstacles map[string]string   // why a corrupting disk is not drained, by id
+	Inventory      inventory.Inventory // after a quorum recovery
+	UnlistedDisks  int                 // that the inventory still waits for
+	AwaitedClients []string            // that delay the end of a CA rotation
+}
+
+// Status returns the counts of nodes and disks, the capacity, the fault tolerance, the conditions
+// and their causes. It leaves the other fields to the caller.
+func (in *Input) Status(q Quorum) *metapb.GetStatusResponse {
+	v, out := in.View, &metapb.GetStatusResponse{}
+	d, equipped := newDiagnoser(in), query.NodesWithDisks(v)
+	for _, n := range v.Nodes() {
+		out.Nodes++
+		if d.up[n.GetName()] {
+			out.NodesUp++
+		}
+		if !equipped[n.GetName()] {
+			out.NodesWithoutDisks++
+		}
+	}
+	orphanedAndEmpty := func(disk *metapb.Disk) bool { return disk.GetNode() == "" && !v.Holds(disk.GetId()) }
+	disks := slices.DeleteFunc(in.Nodes.Disks(v), orphanedAndEmpty)
+	for _, disk := range disks {
+		out.Disks++
+		if disk.GetState() == metapb.Disk_ONLINE && !disk.Stalled() && d.up[disk.GetNode()] {
+			out.DisksOnline++
+		}
+	}
+	addCapacity(out, disks)
+	switch {
+	case q.Unconfirmed != nil: // only the leader knows which nodes are up
+		out.Conditions = append(d.leaderlessConditions(q), d.diskConditions(disks)...)
+	case v.Cluster() != nil:
+		out.Conditions = d.conditions(disks)
+		endurance, quorum := d.quorumConditions(q)
+		out.Endurance, out.Conditions = endurance, append(out.Conditions, quorum...)
+		d.traceReplicas()
+		d.describeActivity()
+	}
+	out.Conditions, out.Causes = Bound(out.Conditions), d.result()
+	return out
+}
+
+// conditions lists the cluster's problems: nodes, disks, the nodes' own reports, volumes, then
+// settings. It records their causes, except those of degraded volumes, which traceReplicas finds.
+func (d *diagnoser) conditions(disks []*metapb.Disk) []*metapb.Condition {
+	v := d.View
+	return slices.Concat(
+		d.nodeConditions(),
+		d.each(tooFewNodes, defaultReplicaConditions(v)...),
+		d.diskConditions(disks),
+		d.leavingConditions(disks),
+		d.traceReports(d.Nodes.Conditions(v)),
+		d.degradedConditions(),
+		d.planConditions(),
+		d.unplaceableConditions(),
+		d.integrityConditions(),
+		d.recoveryConditions(),
+		d.scheduleConditions(),
+		d.failingSchedules(),
+		d.loadConditions(),
+		d.slowReverts(),
+		d.slowClones(),
+		d.each(sharedFileSystem, sharedFileSystems(disks)...),
+		d.each(nodeCordoned, cordonConditions(v)...),
+		d.each(tlsIncomplete, d.tlsConditions()...),
+	)
+}
+
+// VolumeConditions lists the problems of a volume that the leader knows of. If its primary is down,
+// successor is the node that would take over, or nil.
+func (in *Input) VolumeConditions(id block.VolumeID, successor *metapb.Node) []*metapb.Condition {
+	absent := func(c *metapb.Condition) bool { return c == nil }
+	return Bound(slices.DeleteFunc(in.volumeConditions(id, successor), absent))
+}
+
+func (in *Input) volumeConditions(id block.VolumeID, successor *metapb.Node) (list []*metapb.Condition) {
+	v, vol := in.View, in.View.Volume(id)
+	if vol.GetRecovery() != nil { // its other conditions would rest on stale metadata
+		return append(list, in.closedCondition(vol))
+	}
+	if vol.GetSource().GetPending() {
+		return append(list, in.slowClone(vol))
+	}
+	if vol.GetRevert().GetPending() {
+		return append(list, in.slowRevert(vol))
+	}
+	object, grant, waits := "volume "+vol.GetName(), v.Grant(id), false
+	if node := grant.GetNode(); node != "" && !in.Nodes.ShownUp(v, node) {
+		problem := fmt.Sprintf("Its primary, node %s, is down: it has sent no heartbeat for %s", node, in.silence(node))
+		if waits = successor == nil; waits {
+			list = append(list, condition(metapb.Condition_ERROR, object, problem+". I/O is blocked.",
+				"Start `gabion server` on that node, or check its log and network. I/O resumes automatically when it returns."))
+		} else {
+			list = append(list, condition(metapb.Condition_WARNING, object, problem+".",
+				fmt.Sprintf("Node %s or another node takes over as soon as a client uses the volume.", successor.GetName())))
+		}
+	}
+	list = append(list, in.memberConditions(id, grant.GetNode())...)
+	list = append(list, in.policyConditions(id)...)
+	list = append(list, in.moving(vol, id)...)
+	list = append(list, in.degradation(vol))
+	list = append(list, in.volumeIntegrity(vol)...)
+	list = append(list, in.volumeSchedules(vol)...)
+	list = append(list, in.failingSchedule(vol), in.loadCondition(vol))
+	for _, c := range in.reportsOn(vol) {
+		list = append(list, in.named(c))
+	}
+	for _, a := range v.Attachments(id) {
+		if a.GetRevoking() {
+			list = append(list, condition(metapb.Condition_WARNING, object,
+				fmt.Sprintf("It is being detached from node %s: the primary, node %s, has not yet confirmed that the attachment's I/O has stopped.", a.GetNode(), grant.GetNode()),
+				confirmation(waits)))
+		}
+	}
+	if c := hardwareOf(v).unplaceable(vol); c != nil {
+		list = append(list, c)
+	} else if vol.GetWantedSize() > vol.GetSize() {
+		list = append(list, condition(metapb.Condition_WARNING, object,
+			fmt.Sprintf("It is growing to %s: the primary, node %s, has not yet confirmed the new size.", block.FormatSize(vol.GetWantedSize()), grant.GetNode()), confirmation(waits)))
+	}
+	return list
+}
+
+// confirmation is the remedy for an intent that the primary has not confirmed.
+func confirmation(down bool) string {
+	if down {
+		return "The operation completes when the primary is back."
+	}
+	return "This normally takes a moment. If it persists, check the primary's log."
+}
+
+// memberConditions lists the problems of a volume's disks and of their nodes, except the primary's
+// node.
+func (in *Input) memberConditions(id block.VolumeID, primary string) (list []*metapb.Condition) {
+	for _, m := range in.View.Copies(id) {
+		d := in.Nodes.Latest(query.Disk(in.View, m.GetDiskId()))
+		if d == nil {
+			continue
+		}
+		list = append(list, in.stateCondition(d), progressCondition(d))
+		if node := d.GetNode(); node != "" && node != primary && !in.Nodes.ShownUp(in.View, node) {
+			list = append(list, condition(metapb.Condition_ERROR, "node "+node,
+				fmt.Sprintf("The node is down, so the volume's replica on disk %s is unreachable.", in.diskName(m.GetDiskId())),
+				"Start `gabion server` on it, or check its log and network."))
+		}
+	}
+	return list
+}
+
+// reportsOn returns the conditions that servers report of a volume.
+func (in *Input) reportsOn(vol *metapb.Volume) []*metapb.Condition {
+	return slices.DeleteFunc(in.Nodes.Conditions(in.View), func(c *metapb.Condition) bool { return c.GetVolumeId() != vol.GetId() })
+}
+
+// Delay is the most specific known reason why a volume's primary does not confirm an intent.
+func (in *Input) Delay(id block.VolumeID) string {
+	v := in.View
+	node := v.Grant(id).GetNode()
+	if v.Node(node) != nil && !in.Nodes.Up(node) {
+		return "that node is down; the request completes when it or another node with an in-sync replica serves the volume"
+	}
+	full := ""
+	for _, m := range v.Copies(id) {
+		d := query.Disk(v, m.GetDiskId())
+		switch why := in.whyUnusable(d); {
+		case m.GetState() != metapb.Member_IN:
+		case why != "":
+			return "it waits for a replica: " + why
+		case d.GetState() == metapb.Disk_FULL:
+			full = "disk " + metadata.DiskName(d) + " is full; free space there"
+		}
+	}
+	if reports := in.reportsOn(v.Volume(id)); len(reports) > 0 {
+		c := in.named(reports[0])
+		return "it reports: " + strings.TrimSuffix(c.GetProblem()+" "+c.GetRemedy(), ".")
+	}
+	switch {
+	case full != "":
+		return full
+	case v.Node(node) == nil:
+		return "that node was removed, and no other has taken over yet; try again"
+	}
+	return "that node is up and reports no problem; try again, or look at its log"
+}
+
+// whyUnusable says why a disk cannot be used now; empty: it can.
+func (in *Input) whyUnusable(d *metapb.Disk) string {
+	switch name := "disk " + metadata.DiskName(d); {
+	case d.GetNode() == "":
+		return "no server has " + name
+	case !in.Nodes.Up(d.GetNode()):
+		return fmt.Sprintf("node %q, which has %s, is down", d.GetNode(), name)
+	case in.Nodes.Latest(d).GetImpairment() == metapb.Disk_HUNG:
+		return name + " is hung"
+	case in.Nodes.Failed(in.View, d.GetId()):
+		return name + " has failed"
+	}
+	return ""
+}

@@ -1,0 +1,199 @@
+package diagnosis
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const spaceRemedy = "To make room, add a disk (`gabion disk add NODE PATH`), delete or trim volumes, or grow the file system."
+
+// stateCondition returns the condition of a disk that has failed or lacks space, or nil.
+func (in *Input) stateCondition(d *metapb.Disk) *metapb.Condition {
+	object := "disk " + d.GetId()
+	switch {
+	case d.GetRemoved():
+	case d.GetState() == metapb.Disk_FAILED:
+		return condition(metapb.Condition_ERROR, object,
+			fmt.Sprintf("Disk %s failed: %s.", metadata.DiskName(d), cmp.Or(NameDisks(in.View, d.GetProblem()), "no reason was given")),
+			fmt.Sprintf("Check the kernel log and the mount. The server reopens the disk automatically once it works. If it is broken, see `gabion disk replace %s`.", d.GetId()))
+	case d.GetState() == metapb.Disk_FULL:
+		return condition(metapb.Condition_ERROR, object,
+			fmt.Sprintf("Disk %s is full.", metadata.DiskName(d)),
+			spaceRemedy+" Blocked writes then resume automatically.")
+	case placement.AboveHighWater(d):
+		return condition(metapb.Condition_WARNING, object,
+			fmt.Sprintf("Disk %s is nearly full: %s of %s is free.", metadata.DiskName(d), block.FormatSize(d.GetAvailable()), block.FormatSize(d.GetCapacity())),
+			"`gabion rebalance` shows whether data is moving to other disks. "+spaceRemedy)
+	}
+	return nil
+}
+
+// impairmentProblem is the problem that `gabion disk list` shows for an impaired disk.
+func impairmentProblem(d *metapb.Disk) string {
+	switch d.GetImpairment() {
+	case metapb.Disk_HUNG:
+		return "it completes no writes"
+	case metapb.Disk_SLOW:
+		return "a small write takes more than a second"
+	case metapb.Disk_UNREACHABLE:
+		return "the replica port of node " + d.GetNode() + " is unreachable"
+	case metapb.Disk_FLAPPING:
+		return "node " + d.GetNode() + " is flapping"
+	default:
+		return ""
+	}
+}
+
+// impairment returns the cause for a disk that is impaired, and nil for any other.
+func (d *diagnoser) impairment(disk *metapb.Disk) *cause {
+	switch disk.GetImpairment() {
+	case metapb.Disk_HUNG:
+		return d.ofDisk(diskHung, disk)
+	case metapb.Disk_SLOW:
+		return d.ofDisk(diskSlow, disk)
+	case metapb.Disk_UNREACHABLE:
+		return d.ofNode(portUnreachable, disk.GetNode())
+	case metapb.Disk_FLAPPING:
+		return d.ofNode(nodeFlapping, disk.GetNode())
+	default:
+		return nil
+	}
+}
+
+// impairmentConditions lists the disks and nodes that make too little progress.
+func (d *diagnoser) impairmentConditions(disks []*metapb.Disk) (list []*metapb.Condition) {
+	for _, disk := range disks {
+		if x := progressCondition(disk); x != nil && d.up[disk.GetNode()] {
+			d.impairment(disk).explains(x)
+			list = append(list, x)
+		}
+	}
+	for _, n := range d.View.Nodes() {
+		name, object := n.GetName(), "node "+n.GetName()
+		add := func(kind causeKind, x *metapb.Condition) {
+			d.ofNode(kind, name).explains(x)
+			list = append(list, x)
+		}
+		if d.up[name] && d.Nodes.PortUnreachable(name) {
+			add(portUnreachable, condition(metapb.Condition_ERROR, object,
+				fmt.Sprintf("The node is up, but other servers cannot reach its replica port, %s.", n.GetReplicaAddress()),
+				"Check the firewall and the network for that port. Its replicas resync automatically when it is reachable."))
+		}
+		if to := d.Nodes.BrokenPaths(name); d.up[name] && to != nil {
+			add(pathBroken, condition(metapb.Condition_WARNING, object,
+				fmt.Sprintf("The node cannot reach the replica port of node %s.", text.FirstFew(to, itemsNamed)),
+				"Check the firewall and the network between these nodes."))
+		}
+		if d.Nodes.Flapping(name) {
+			add(nodeFlapping, condition(metapb.Condition_WARNING, object,
+				fmt.Sprintf("The node is flapping: it stopped answering and returned at least %d times within %.0f minutes.", liveness.FlapCount, liveness.FlapWindow.Minutes()),
+				"Check its log, load, memory and network. It gets primaries and new data again when it has stayed up for a minute at most."))
+		}
+	}
+	return list
+}
+
+// progressCondition returns the condition of a disk that is hung or slow, and nil for any other.
+func progressCondition(d *metapb.Disk) *metapb.Condition {
+	const remedy = "Check the kernel log and the device, and whether the file system is frozen. " +
+		"The disk returns to service automatically when it recovers. If it is broken, see `gabion disk replace %s`."
+	id := d.GetId()
+	switch d.GetImpairment() {
+	case metapb.Disk_HUNG:
+		return condition(metapb.Condition_ERROR, "disk "+id, fmt.Sprintf("Disk %s is hung: %s.", metadata.DiskName(d), impairmentProblem(d)), fmt.Sprintf(remedy, id))
+	case metapb.Disk_SLOW:
+		return condition(metapb.Condition_WARNING, "disk "+id,
+			fmt.Sprintf("Disk %s is very slow: %s, although the disk is not busy.", metadata.DiskName(d), impairmentProblem(d)), fmt.Sprintf(remedy, id))
+	default:
+		return nil
+	}
+}
+
+// ShownDisks adds derived fields to disks: the runs left to move, and the problem of a disk whose
+// node is down or that is impaired.
+func (in *Input) ShownDisks(list []*metapb.Disk) []*metapb.Disk {
+	contents := in.View.Contents(placement.Leaves)
+	for i, d := range list {
+		node := d.GetNode()
+		down := node != "" && d.GetProblem() == "" && !in.Nodes.ShownUp(in.View, node)
+		if !down && !placement.Leaves(d) && !d.Impaired() {
+			continue
+		}
+		d = proto.CloneOf(d)
+		if d.Runs = contents[d.GetId()].Runs; down {
+			d.Problem, d.Impairment = "node "+node+" is down", metapb.Disk_IMPAIRMENT_UNSPECIFIED
+		} else if d.Impaired() {
+			d.Problem = impairmentProblem(d)
+		}
+		list[i] = d
+	}
+	return list
+}
+
+// byFileSystem groups the working disks by the file system that they are on.
+func byFileSystem(disks []*metapb.Disk) (groups [][]*metapb.Disk) {
+	type fileSystem struct{ node, id string }
+	index := map[fileSystem]int{}
+	for _, d := range disks {
+		if d.GetState() == metapb.Disk_FAILED {
+			continue
+		}
+		fs := fileSystem{d.GetNode(), cmp.Or(d.GetFileSystem(), d.GetId())}
+		if _, seen := index[fs]; !seen {
+			index[fs], groups = len(groups), append(groups, nil)
+		}
+		groups[index[fs]] = append(groups[index[fs]], d)
+	}
+	return groups
+}
+
+// addCapacity adds the space of the disks to a status. A file system counts once in the total, and
+// once for each type that its disks have.
+func addCapacity(out *metapb.GetStatusResponse, disks []*metapb.Disk) {
+	types := map[string]*metapb.TypeCapacity{}
+	for _, group := range byFileSystem(disks) {
+		size, used := group[0].GetCapacity(), group[0].GetCapacity()-group[0].GetAvailable()
+		out.Capacity, out.Used = out.Capacity+size, out.Used+used
+		disksOfType := map[string]int64{}
+		for _, d := range group {
+			disksOfType[placement.DiskType(d)]++
+		}
+		for name, n := range disksOfType {
+			t := types[name]
+			types[name] = &metapb.TypeCapacity{Type: name, Disks: t.GetDisks() + n, Capacity: t.GetCapacity() + size, Used: t.GetUsed() + used}
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(types)) {
+		out.DiskTypes = append(out.DiskTypes, types[name])
+	}
+}
+
+// sharedFileSystems warns of each file system that has several disks of one node.
+func sharedFileSystems(disks []*metapb.Disk) (list []*metapb.Condition) {
+	for _, group := range byFileSystem(disks) {
+		if len(group) == 1 {
+			continue
+		}
+		var paths []string
+		for _, d := range group {
+			paths = append(paths, d.GetPath())
+		}
+		slices.Sort(paths)
+		list = append(list, condition(metapb.Condition_WARNING, "node "+group[0].GetNode(),
+			fmt.Sprintf("%d disks share a file system, so they fill up and fail together, and their space counts once: %s.", len(group), strings.Join(paths, ", ")),
+			"A mount may be missing. Move each to a file system of its own with `gabion disk replace DISK PATH`."))
+	}
+	return list
+}

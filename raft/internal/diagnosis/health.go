@@ -1,0 +1,173 @@
+package diagnosis
+
+import (
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Health rates any number of volumes, without taking a lock for each.
+type Health struct {
+	*Input
+	up    map[string]bool         // by node
+	disks map[string]*metapb.Disk // by id, as last reported
+
+	// What primaries report:
+	stalled     map[string]bool // the ids of volumes with an error
+	hindered    map[string]bool // the ids of volumes with a warning other than a running resync
+	omitsErrors map[string]bool // by node
+}
+
+// Health indexes the observations.
+func (in *Input) Health() *Health {
+	v, h := in.View, &Health{
+		Input: in, up: map[string]bool{}, disks: map[string]*metapb.Disk{},
+		stalled: map[string]bool{}, hindered: map[string]bool{}, omitsErrors: map[string]bool{},
+	}
+	for _, n := range v.Nodes() {
+		h.up[n.GetName()], h.omitsErrors[n.GetName()] = in.Nodes.ShownUp(v, n.GetName()), in.Nodes.OmitsErrors(n.GetName())
+	}
+	for _, c := range in.Nodes.Conditions(v) {
+		if c.GetSeverity() == metapb.Condition_ERROR {
+			h.stalled[c.GetVolumeId()] = true
+		} else if c.ResyncLeft == nil {
+			h.hindered[c.GetVolumeId()] = true
+		}
+	}
+	for _, d := range in.Nodes.Disks(v) {
+		h.disks[d.GetId()] = d
+	}
+	return h
+}
+
+func (h *Health) reachable(disk string) bool {
+	d := h.disks[disk]
+	return h.up[d.GetNode()] && d.GetState() != metapb.Disk_FAILED && d.GetImpairment() != metapb.Disk_HUNG
+}
+
+// replica is the state of a volume on one disk that holds some of its data.
+type replica struct {
+	disk           string
+	out, reachable bool
+	awaited        bool // in sync, in an extent group that has no available replica
+	resyncs        bool // out, and nothing that the leader knows of keeps it from catching up in place
+}
+
+func (r replica) available() bool { return r.reachable && !r.out }
+
+// replicas returns a volume's replicas by disk id, and how many of them are available to its least
+// protected extent group. A volume without data lacks none of those that its policy asks for.
+func (h *Health) replicas(l metadata.Layout) (list []replica, least int) {
+	least = int(l.Volume.Wanted().GetReplicas())
+	if len(l.Sets) == 0 {
+		return nil, least
+	}
+	out := map[string]bool{}
+	for _, m := range l.Members {
+		out[m.GetDiskId()] = m.GetState() == metapb.Member_OUT
+	}
+	holds, awaited := map[string]bool{}, map[string]bool{}
+	least = placement.MaxReplicas
+	for _, set := range l.Sets {
+		available := 0
+		for _, disk := range set.Disks {
+			if !out[disk] && h.reachable(disk) {
+				available++
+			}
+		}
+		for _, disk := range set.Disks {
+			holds[disk], awaited[disk] = true, awaited[disk] || available == 0 && !out[disk]
+		}
+		least = min(least, available)
+	}
+	for _, m := range l.Members {
+		if disk := m.GetDiskId(); holds[disk] {
+			list = append(list, replica{
+				disk: disk, out: out[disk], reachable: h.reachable(disk), awaited: awaited[disk],
+				resyncs: out[disk] && h.mayResync(l.Volume, disk),
+			})
+		}
+	}
+	return list, least
+}
+
+// mayResync reports whether a replica can catch up on its disk. Above the high-water mark it does
+// unless it ran out of space, which only the primary knows.
+func (h *Health) mayResync(vol *metapb.Volume, disk string) bool {
+	d := h.disks[disk]
+	noRoom := d.GetState() == metapb.Disk_FULL || placement.AboveHighWater(d) && h.hindered[vol.GetId()]
+	return h.reachable(disk) && !d.Stalled() && !placement.Leaves(d) && !noRoom
+}
+
+// blocksSilently reports whether a replica presumably blocks writes although the primary does not
+// say so: it is in sync on a full disk, and the primary has more errors than it can report.
+func (h *Health) blocksSilently(primary string, p replica) bool {
+	return h.omitsErrors[primary] && p.available() && h.disks[p.disk].GetState() == metapb.Disk_FULL
+}
+
+// Of returns the health of a volume.
+func (h *Health) Of(id block.VolumeID) *metapb.VolumeHealth {
+	vol := h.View.Volume(id)
+	out := &metapb.VolumeHealth{VolumeId: vol.GetId(), Primary: h.View.Grant(id).GetNode()}
+	h.rateReplicas(id, out)
+	switch load := vol.GetLoad(); {
+	case out.State == metapb.VolumeHealth_BLOCKED, vol.GetRecovery() != nil, h.stalled[vol.GetId()], h.stuck(vol):
+		out.State = metapb.VolumeHealth_BLOCKED
+	case vol.GetIntegrity().GetDamage() != nil:
+		out.State = metapb.VolumeHealth_DAMAGED
+	case vol.Loading() && (load.GetSuspended() || load.GetFailure() != ""): // not BLOCKED: no consumer's I/O waits
+		out.State = metapb.VolumeHealth_DEGRADED
+	}
+	return out
+}
+
+// rateReplicas sets the part of a volume's health that follows from its replicas. It spares the
+// usual, healthy volume the cost of a layout.
+func (h *Health) rateReplicas(id block.VolumeID, out *metapb.VolumeHealth) {
+	troubled := func(disk string) bool { return !h.reachable(disk) || h.disks[disk].GetState() == metapb.Disk_FULL }
+	if disks, intact := h.View.Intact(id); intact && !slices.ContainsFunc(disks, troubled) {
+		out.State, out.Replicas, out.DiskIds = metapb.VolumeHealth_HEALTHY, h.View.Volume(id).Wanted().GetReplicas(), disks
+		return
+	}
+	l := h.View.Layout(id)
+	replicas, least := h.replicas(l)
+	out.State, out.Replicas = h.redundancy(l, replicas), uint32(least)
+	for _, r := range replicas {
+		out.DiskIds = append(out.DiskIds, r.disk)
+	}
+	if least == 0 || slices.ContainsFunc(replicas, func(r replica) bool { return h.blocksSilently(out.Primary, r) }) {
+		out.State = metapb.VolumeHealth_BLOCKED
+	}
+}
+
+// stuck reports whether a clone or a revert, which normally takes a moment, is overdue.
+func (h *Health) stuck(vol *metapb.Volume) bool {
+	slow := func(since int64) bool { return h.Now.Sub(time.Unix(0, since)) >= slowAfter }
+	return vol.GetSource().GetPending() && slow(vol.GetCreatedAt()) || vol.GetRevert().GetPending() && slow(vol.GetRevert().GetRequestedAt())
+}
+
+// redundancy is RESYNCING only if every missing replica is on its way back.
+func (h *Health) redundancy(l metadata.Layout, replicas []replica) metapb.VolumeHealth_State {
+	state, moving := metapb.VolumeHealth_HEALTHY, h.View.Moving(l.ID)
+	for _, r := range replicas {
+		switch {
+		case r.available():
+		case r.resyncs, moving && l.Move.GetFromDisk() == r.disk:
+			state = metapb.VolumeHealth_RESYNCING
+		default:
+			return metapb.VolumeHealth_DEGRADED
+		}
+	}
+	short := func(set metadata.ReplicaSet) bool { return len(set.Disks) < int(l.Volume.Wanted().GetReplicas()) }
+	switch {
+	case !slices.ContainsFunc(l.Sets, short):
+		return state
+	case moving && l.Move.GetFromDisk() == "":
+		return metapb.VolumeHealth_RESYNCING
+	}
+	return metapb.VolumeHealth_DEGRADED
+}

@@ -1,0 +1,325 @@
+package diagnosis
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/consensus"
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+func (d *diagnoser) nodeConditions() (list []*metapb.Condition) {
+	v, holds := d.View, map[string]bool{}
+	for id := range v.Contents(func(disk *metapb.Disk) bool { return !d.up[disk.GetNode()] }) {
+		holds[query.Disk(v, id).GetNode()] = true
+	}
+	for _, n := range v.Nodes() {
+		if c := d.outage(n.GetName()); c != nil {
+			remedy := "Start `gabion server` on it, or check its log and network."
+			if !holds[n.GetName()] {
+				remedy = fmt.Sprintf("Start `gabion server` on it. It holds no volume data, so if it will not return, run `gabion node remove %s`.", n.GetName())
+			}
+			list = append(list, condition(metapb.Condition_ERROR, "node "+n.GetName(),
+				"The node is down: it has sent no heartbeat for "+d.silence(n.GetName())+".", remedy))
+			c.explains(list[len(list)-1])
+		}
+	}
+	return list
+}
+
+// silence describes the time since a node was last heard from.
+func (in *Input) silence(node string) string {
+	at, _ := in.Nodes.LastSeen(node)
+	since := func(t time.Time) string { return in.Now.Sub(t).Round(time.Second).String() }
+	switch outage := in.View.Outage(node); {
+	case !at.IsZero():
+		return since(at)
+	case outage == nil:
+		return "the whole term of the current leader"
+	case outage.GetEarlier():
+		return "at least " + since(time.Unix(0, outage.GetSince()))
+	default:
+		return since(time.Unix(0, outage.GetSince()))
+	}
+}
+
+// defaultReplicaConditions reports why a volume with the default policy cannot be created.
+func defaultReplicaConditions(v *metadata.View) (list []*metapb.Condition) {
+	serving := map[string]bool{}
+	for _, d := range v.Disks() {
+		if d.GetNode() != "" && d.GetState() != metapb.Disk_FAILED {
+			serving[d.GetNode()] = true
+		}
+	}
+	switch want := int(v.Cluster().GetDefaultReplicas()); {
+	case len(serving) > 0 && query.CheckReplicas(v, &metapb.Policy{Replicas: uint32(want)}) != nil:
+		list = append(list, condition(metapb.Condition_WARNING, "cluster",
+			fmt.Sprintf("New volumes get %d replicas by default, but some servers run a release that supports only one.", want),
+			"Upgrade them, or create volumes with --replicas 1."))
+	case len(serving) == 0:
+		list = append(list, condition(metapb.Condition_ERROR, "cluster",
+			"No disk is registered, so no volume can be created.", "Start a server with --disk DIR, or run `gabion disk add NODE PATH`."))
+	case len(serving) < want:
+		list = append(list, condition(metapb.Condition_WARNING, "cluster",
+			fmt.Sprintf("New volumes get %d replicas by default, but only %s disks.", want, nodesHave(len(serving))),
+			fmt.Sprintf("Create volumes with --replicas %d, or add nodes; the default is set once, by --default-replicas with --bootstrap.", len(serving))))
+	}
+	return list
+}
+
+func nodesHave(n int) string {
+	if n == 1 {
+		return "1 node has"
+	}
+	return fmt.Sprintf("%d nodes have", n)
+}
+
+// cordonConditions keeps a cordon from being forgotten.
+func cordonConditions(v *metadata.View) (list []*metapb.Condition) {
+	for _, n := range v.Nodes() {
+		if n.GetCordoned() {
+			list = append(list, condition(metapb.Condition_WARNING, "node "+n.GetName(),
+				"The node is cordoned: new data and primaries go to other nodes.",
+				fmt.Sprintf("Run `gabion node uncordon %s` to use it again.", n.GetName())))
+		}
+	}
+	return list
+}
+
+// tlsConditions reports an unfinished switch to TLS, and a CA rotation that takes long. Each server
+// reports the mode off itself, since only it knows whether that was intended.
+func (in *Input) tlsConditions() (list []*metapb.Condition) {
+	const rotationOverdue = 10 * time.Minute
+	warn := func(problem, remedy string) {
+		list = append(list, condition(metapb.Condition_WARNING, "cluster", problem, remedy))
+	}
+	switch in.View.TLSSettings().GetMode() {
+	case metapb.TLSMode_TLS_PREPARING:
+		warn("TLS is not in use yet: a server has not stored the cluster CA.", "Start or remove the servers that `gabion tls status` shows as behind.")
+	case metapb.TLSMode_TLS_OPTIONAL:
+		warn("TLS is optional, so the servers still accept clients without credentials.", "Give every client credentials, then run `gabion tls require`.")
+	}
+	if age := in.Now.Sub(time.Unix(0, in.View.Security().GetRotatedAt())); in.View.RotatingCA() && age >= rotationOverdue {
+		problem := fmt.Sprintf("The CA rotation that started %v ago still waits for ", age.Round(time.Minute))
+		if len(in.AwaitedClients) > 0 {
+			warn(problem+text.FirstFew(in.AwaitedClients, itemsNamed)+".", "Run `gabion credentials renew` with those credentials, revoke them, or run `gabion tls rotate-ca --force`.")
+		} else {
+			warn(problem+"a server.", "Start or remove the servers that `gabion tls status` shows as behind.")
+		}
+	}
+	return list
+}
+
+// Quorum describes the servers of the metadata service.
+type Quorum struct {
+	Electors  []consensus.Elector           // Healthy: it is up; Alive: it can also append to its log
+	Standings map[string]consensus.Standing // by name
+	// Unconfirmed is why no leader confirms the state, or nil. If it is set, the only elector is the
+	// server that answers.
+	Unconfirmed error
+}
+
+// quorumConditions describes the fault tolerance, and returns the conditions of the quorum.
+func (d *diagnoser) quorumConditions(q Quorum) (endurance string, list []*metapb.Condition) {
+	electors := q.Electors
+	list = d.storageConditions(q)
+	endurance, risk := faultTolerance(electors)
+	if risk == nil {
+		return endurance, list
+	}
+	if len(behindVoters(electors)) == 0 || len(downVoters(electors)) > 0 { // otherwise list explains it
+		d.traceQuorum(risk, missedVoters(electors))
+	}
+	return endurance, append(list, risk)
+}
+
+// leaderlessConditions are those of a status that no leader confirms.
+func (d *diagnoser) leaderlessConditions(q Quorum) []*metapb.Condition {
+	return slices.Concat(
+		d.each(noQuorum, condition(metapb.Condition_ERROR, "metadata",
+			fmt.Sprintf("No leader confirms this status, so it may be out of date (%v).", q.Unconfirmed),
+			"Check that a majority of the voters are running, can reach each other and can write to --data. "+
+				"Meanwhile an open volume serves I/O only while all its in-sync replicas are reachable and it needs no new space; other I/O waits.")),
+		d.storageConditions(q))
+}
+
+// storageConditions reports the servers that are up and cannot append to their Raft log, or soon
+// may not.
+func (d *diagnoser) storageConditions(q Quorum) (list []*metapb.Condition) {
+	for _, e := range q.Electors {
+		if e.Healthy {
+			list = append(list, d.standing(e.Name, q.Standings[e.Name], e.Voter)...)
+		}
+	}
+	return list
+}
+
+// standing returns the condition of one server's log, if any.
+func (d *diagnoser) standing(node string, x consensus.Standing, voter bool) []*metapb.Condition {
+	kind, object, effect := dataDirectory, "node "+node, " It cannot become a voter meanwhile."
+	if voter {
+		effect = " Its vote does not count towards the fault tolerance."
+	}
+	var c *metapb.Condition
+	switch {
+	case x.Problem != "":
+		c = condition(metapb.Condition_ERROR, object, fmt.Sprintf("The server's %s.%s", x.Problem, effect),
+			"If --data is full, free space on its file system; if it hangs or fails, check its device and the kernel log. The server then catches up by itself.")
+	case x.Lag != "":
+		kind, c = voterBehind, condition(metapb.Condition_WARNING, object,
+			fmt.Sprintf("The server does not keep up with the metadata log: %s.%s", x.Lag, effect),
+			"It catches up by itself. If this lasts, check its log, the disk of its --data, and that the leader can reach its --raft-port.")
+	case x.Warning != "":
+		c = condition(metapb.Condition_WARNING, object, fmt.Sprintf("The server's %s.", x.Warning),
+			"Free space on the file system of --data before the server can no longer store metadata.")
+	default:
+		return nil
+	}
+	d.ofNode(kind, node).explains(c)
+	return []*metapb.Condition{c}
+}
+
+// Standings returns the standing of each node that has a problem or is needed for the quorum.
+func (in *Input) Standings(q Quorum) map[string]*metapb.Standing {
+	all, electors := map[string]*metapb.Standing{}, q.Electors
+	losses := consensus.LossesOf(electors)
+	spare := losses.Servers
+	hasSuccessor := slices.ContainsFunc(electors, func(e consensus.Elector) bool {
+		return e.Alive && !e.Leaving && (!e.Voter || losses.Voters < 3 || len(electors) < 3)
+	})
+	stalled := map[string]string{}
+	for _, d := range in.Nodes.Disks(in.View) {
+		if d.Stalled() && !d.GetLost() && !d.GetDrained() {
+			stalled[d.GetNode()] = fmt.Sprintf("its disk at %s is impaired: %s", d.GetPath(), impairmentProblem(d))
+		}
+	}
+	for _, e := range electors {
+		out := &metapb.Standing{Problem: stalled[e.Name]}
+		if x := q.Standings[e.Name]; e.Healthy && x.Problem != "" {
+			out.Problem = x.Problem
+		} else if e.Healthy && x.Lag != "" {
+			out.Problem = "it does not keep up with the metadata log: " + x.Lag
+		}
+		switch {
+		case !e.Voter || !e.Leader && !e.Alive || spare > 0:
+		case e.Leaving && hasSuccessor && spare == 0:
+			out.Vote = metapb.Standing_MOVING
+		default:
+			out.Vote = metapb.Standing_NEEDED
+		}
+		if out.GetProblem() != "" || out.GetVote() != metapb.Standing_VOTE_UNSPECIFIED {
+			all[e.Name] = out
+		}
+	}
+	return all
+}
+
+// faultTolerance describes which failures the Raft quorum survives. It also returns a condition if
+// the cluster tolerates less than its servers and racks would allow.
+func faultTolerance(electors []consensus.Elector) (sentence string, risk *metapb.Condition) {
+	l := consensus.LossesOf(electors)
+	if l.Voters == 0 {
+		return "", nil // the bootstrapping server has not registered yet
+	}
+	voting := slices.DeleteFunc(slices.Clone(electors), func(e consensus.Elector) bool { return !e.Voter })
+	voters := fmt.Sprintf("%s in %s", text.Count(l.Voters, "voter"), text.Count(rackCount(voting), "rack"))
+	down, behind := strings.Join(downVoters(electors), " and "), strings.Join(behindVoters(electors), " and ")
+	var remedies []string
+	if down != "" {
+		voters += fmt.Sprintf(", %s down", down)
+		remedies = append(remedies, fmt.Sprintf("start the server of %s, or a replacement with --join", down))
+	}
+	if behind != "" {
+		voters += fmt.Sprintf(", %s unable to keep up with the log", behind)
+		remedies = append(remedies, "resolve the problem of "+behind)
+	}
+	if l.Servers <= 0 && remedies == nil { // one voter, or two on the way to three
+		return voters + "; cannot survive the loss of a server" + growthAdvice(len(electors)), nil
+	}
+	switch {
+	case l.Servers <= 0:
+		problem, remedy := "cannot survive the loss of another server", strings.Join(remedies, "; ")
+		if l.Servers < 0 {
+			problem = "may be unable to commit changes"
+		}
+		return fmt.Sprintf("%s; %s: %s", voters, problem, remedy),
+			condition(metapb.Condition_WARNING, "metadata", fmt.Sprintf("It has %s, and %s.", voters, problem), capitalise(remedy)+".")
+	case len(l.Fatal) == 0:
+		if l.Servers == 1 {
+			return voters + "; survives the loss of any one server or rack", nil
+		}
+		return fmt.Sprintf("%s; survives the loss of any %s, or of any one rack", voters, anyServers(l.Servers)), nil
+	}
+	problem := fmt.Sprintf("survives the loss of any %s, but not of rack %s", anyServers(l.Servers), strings.Join(l.Fatal, " or rack "))
+	const remedy = "start a server in another rack with --join (--disk is optional)"
+	if rackCount(electors) > 1 { // with one rack, racks are probably not configured
+		risk = condition(metapb.Condition_WARNING, "metadata", fmt.Sprintf("It has %s, and %s.", voters, problem), capitalise(remedy)+".")
+	}
+	return fmt.Sprintf("%s; %s: %s", voters, problem, remedy), risk
+}
+
+// growthAdvice advises how a cluster of that many servers can come to tolerate one failure.
+func growthAdvice(servers int) string {
+	const how = " with --join (--disk is optional)"
+	switch servers {
+	case 1:
+		return ": start two more in other racks" + how
+	case 2:
+		return ": start one more in another rack" + how
+	}
+	return " yet: the other servers become voters once they have been healthy for a while"
+}
+
+func downVoters(electors []consensus.Elector) (names []string) {
+	for _, e := range electors {
+		if e.Voter && !e.Alive && !e.Healthy {
+			names = append(names, e.Name)
+		}
+	}
+	return names
+}
+
+// behindVoters returns the voters that are up, but cannot be relied on to append.
+func behindVoters(electors []consensus.Elector) (names []string) {
+	for _, e := range electors {
+		if e.Voter && !e.Alive && e.Healthy {
+			names = append(names, e.Name)
+		}
+	}
+	return names
+}
+
+// missedVoters returns the servers whose return would strengthen the quorum: voters that are down,
+// then other down servers of a rack without a live voter. A failed voter soon loses its vote.
+func missedVoters(electors []consensus.Elector) []string {
+	names, racks := downVoters(electors), consensus.LossesOf(electors).Racks
+	for _, e := range electors {
+		if !e.Voter && !e.Alive && !slices.Contains(racks, e.Rack) {
+			names = append(names, e.Name)
+		}
+	}
+	return names
+}
+
+func rackCount(electors []consensus.Elector) int {
+	racks := map[string]bool{}
+	for _, e := range electors {
+		racks[e.Rack] = true
+	}
+	return len(racks)
+}
+
+// anyServers formats a number of servers to follow "any".
+func anyServers(n int) string {
+	if n == 1 {
+		return "one server"
+	}
+	return fmt.Sprintf("%d servers", n)
+}
+
+func capitalise(s string) string { return strings.ToUpper(s[:1]) + s[1:] }

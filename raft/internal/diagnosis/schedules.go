@@ -1,0 +1,139 @@
+package diagnosis
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+func (d *diagnoser) scheduleConditions() []*metapb.Condition {
+	var late, unexpired namedList
+	for vol := range d.View.Scheduled() {
+		for _, kind := range metapb.ScheduleKinds() {
+			state := vol.GetSchedules().Of(kind)
+			if isLate(state, d.Now) {
+				late.addVolume(d.lateSchedule(kind, state), vol, func() *metapb.Condition { return d.lateCondition(vol, kind) })
+			}
+			if retentionStopped(state) {
+				unexpired.addVolume(d.ofVolumes(retentionProblem, strconv.FormatBool(state.GetRetentionSuspended())), vol,
+					func() *metapb.Condition { return d.retentionCondition(vol, kind) })
+			}
+		}
+	}
+	const remedy = "Resolve the listed ones first: the others usually have the same cause."
+	return append(late.conditions("failed or overdue schedule", remedy), unexpired.conditions("retention problem", remedy)...)
+}
+
+// lateSchedule returns the cause of a failed or overdue job. Each backup target has its own.
+func (d *diagnoser) lateSchedule(kind metapb.ScheduleKind, state *metapb.ScheduleState) *cause {
+	if state.GetFailure() == nil {
+		return d.ofVolumes(scheduleOverdue, kind.Text())
+	}
+	if kind == metapb.ScheduleKind_SCHEDULE_SNAPSHOT {
+		return d.ofVolumes(snapshotFailed, "")
+	}
+	c := d.ofVolumes(backupFailed, state.GetTarget())
+	c.summary = "target " + state.GetTarget()
+	return c
+}
+
+func (in *Input) volumeSchedules(vol *metapb.Volume) (list []*metapb.Condition) {
+	for _, kind := range metapb.ScheduleKinds() {
+		state := vol.GetSchedules().Of(kind)
+		if isLate(state, in.Now) {
+			list = append(list, in.lateCondition(vol, kind))
+		}
+		if retentionStopped(state) {
+			list = append(list, in.retentionCondition(vol, kind))
+		}
+	}
+	return list
+}
+
+func isLate(state *metapb.ScheduleState, now time.Time) bool {
+	return state.GetFailure() != nil || state.Overdue(now)
+}
+
+func retentionStopped(state *metapb.ScheduleState) bool {
+	return state.GetRetentionSuspended() || state.GetRetentionProblem() != ""
+}
+
+func (in *Input) lateCondition(vol *metapb.Volume, kind metapb.ScheduleKind) *metapb.Condition {
+	state, now := vol.GetSchedules().Of(kind), in.Now
+	ago := func(at int64) time.Duration { return now.Sub(time.Unix(0, at)).Round(time.Second) }
+	var problems []string
+	if state.Overdue(now) {
+		problems = append(problems, fmt.Sprintf("Its scheduled %s is overdue: it was due %s ago.", kind.Text(), ago(state.GetTiming().GetDueAt())))
+	}
+	remedy := "It waits for other jobs of the Raft leader. If this persists, choose a longer interval, or spread the volumes' schedules."
+	switch failure := state.GetFailure(); {
+	case failure != nil:
+		problems = append(problems, fmt.Sprintf("Its scheduled %s failed %s ago: %s.", kind.Text(), ago(failure.GetAt()), in.quote(failure.GetMessage())))
+		remedy = "Remove the cause. The cluster tries again within 15 minutes."
+	case !metadata.Schedulable(vol):
+		remedy = "The schedule continues when the volume can be used again."
+	case state.GetRunning() != nil:
+		remedy = "It is still running. If this recurs, choose a longer interval."
+	}
+	if last := state.GetLast(); last != nil {
+		problems = append(problems, fmt.Sprintf("The last good one began %s ago.", ago(last.GetStartedAt())))
+	} else {
+		problems = append(problems, "None has succeeded yet.")
+	}
+	return condition(metapb.Condition_WARNING, "volume "+vol.GetName(), strings.Join(problems, " "), remedy)
+}
+
+func (in *Input) retentionCondition(vol *metapb.Volume, kind metapb.ScheduleKind) *metapb.Condition {
+	state, object := vol.GetSchedules().Of(kind), "volume "+vol.GetName()
+	if state.GetRetentionSuspended() {
+		return condition(metapb.Condition_WARNING, object,
+			fmt.Sprintf("Its scheduled %ss do not expire, because a quorum recovery may have restored an outdated policy.", kind.Text()),
+			fmt.Sprintf("Confirm or correct the number to keep: `gabion volume set %s --%s-keep %d`.", vol.GetId(), kind.Text(), vol.GetPolicy().Schedule(kind).Keep))
+	}
+	return condition(metapb.Condition_WARNING, object,
+		fmt.Sprintf("Its last backup succeeded, but expired backups remain in target %q: %s.", state.GetTarget(), in.quote(state.GetRetentionProblem())),
+		"Remove the cause. The cluster tries again after the next backup.")
+}
+
+func lacksReflink(d *metapb.Disk) bool {
+	return d.GetState() != metapb.Disk_FAILED && !d.GetReflink() // a failed disk reports no features
+}
+
+// failingSchedule returns a condition if a volume's next scheduled snapshot or backup will be
+// refused, or nil. Its failure would show that too, but perhaps only in a month.
+func (in *Input) failingSchedule(vol *metapb.Volume) *metapb.Condition {
+	id, err := metapb.ParseVolumeID("volume id", vol.GetId())
+	failed := vol.GetSchedules().Of(metapb.ScheduleKind_SCHEDULE_SNAPSHOT).GetFailure() != nil ||
+		vol.GetSchedules().Of(metapb.ScheduleKind_SCHEDULE_BACKUP).GetFailure() != nil
+	if err != nil || failed || vol.GetPolicy().GetSnapshotSchedule()+vol.GetPolicy().GetBackupSchedule() == "" {
+		return nil
+	}
+	disks, _ := in.View.Intact(id) // a degraded volume is reported anyway
+	for _, disk := range disks {
+		if lacksReflink(query.Disk(in.View, disk)) {
+			return condition(metapb.Condition_WARNING, "volume "+vol.GetName(),
+				fmt.Sprintf("Its schedule will fail: it has data on disk %s, whose file system has no reflink and so cannot hold snapshots.", in.diskName(disk)),
+				fmt.Sprintf("Add a disk with XFS and move the data there with `gabion disk drain %s`, or remove the schedule.", disk))
+		}
+	}
+	return nil
+}
+
+func (d *diagnoser) failingSchedules() []*metapb.Condition {
+	if !slices.ContainsFunc(d.View.Disks(), lacksReflink) {
+		return nil
+	}
+	var list namedList
+	for vol := range d.View.Scheduled() {
+		if c := d.failingSchedule(vol); c != nil {
+			list.addVolume(d.ofVolumes(volumeProblem, "reflink"), vol, func() *metapb.Condition { return c })
+		}
+	}
+	return list.conditions("failing schedule", "Resolve the listed ones first.")
+}

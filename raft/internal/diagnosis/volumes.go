@@ -1,0 +1,326 @@
+package diagnosis
+
+import (
+	"cmp"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// slowAfter is how long a clone or a revert may be pending before it is reported.
+const slowAfter = 5 * time.Second
+
+// slowClones lists the snapshots and clones that have been pending for too long.
+func (d *diagnoser) slowClones() []*metapb.Condition {
+	var list namedList
+	for vol := range d.View.Pending() {
+		if x := d.slowClone(vol); x != nil {
+			d.ofVolumes(cloneSlow, "").includesAs(vol, true, x)
+			list.add(func() *metapb.Condition { return x })
+		}
+	}
+	return list.volumeConditions(metapb.Condition_WARNING, "also taking a long time to create", "Check the listed volumes first: the cause is usually the same.")
+}
+
+// slowReverts lists the first reverts that have been pending for too long.
+func (d *diagnoser) slowReverts() (list []*metapb.Condition) {
+	for vol := range d.View.Reverting() {
+		if x := d.slowRevert(vol); x != nil {
+			d.ofVolumes(revertSlow, "").includesAs(vol, true, x)
+			list = append(list, x)
+		}
+	}
+	return list[:min(len(list), conditionsNamed)]
+}
+
+// loadConditions lists the volumes that a restore or an import has yet to fill.
+func (d *diagnoser) loadConditions() []*metapb.Condition {
+	var list namedList
+	for vol := range d.View.Loading() {
+		l := vol.GetLoad()
+		stopped := l.GetSuspended() || l.GetFailure() != "" // these must not hide behind those that proceed
+		list.addVolume(d.ofVolumes(loading, strconv.FormatBool(stopped)), vol, func() *metapb.Condition { return d.loadCondition(vol) })
+	}
+	return list.volumeConditions(metapb.Condition_WARNING, "also still being restored or imported", "See `gabion volume list`.")
+}
+
+// slowClone explains why a clone is still pending after slowAfter.
+func (in *Input) slowClone(vol *metapb.Volume) *metapb.Condition {
+	age := in.Now.Sub(time.Unix(0, vol.GetCreatedAt()))
+	source, err := metapb.ParseVolumeID("source", vol.GetSource().GetVolumeId())
+	if age < slowAfter || err != nil {
+		return nil
+	}
+	node, name := in.View.Grant(source).GetNode(), vol.GetSource().GetVolumeName()
+	remedy := fmt.Sprintf("If this persists, check `gabion events` and the log of node %s, the source's primary.", node)
+	if why := in.View.MayCut(source); why != nil {
+		remedy = NameDisks(in.View, strings.TrimPrefix(why.Error(), block.ErrPrecondition.Error()+": ")) + "."
+	} else if !in.Nodes.Up(node) {
+		remedy = fmt.Sprintf("Node %s, the source's primary, is down. Repeat the create request so that another node takes over, if one can.", node)
+	}
+	return condition(metapb.Condition_WARNING, "volume "+vol.GetName(),
+		fmt.Sprintf("The volume is not ready: it is still being created from volume %s after %s.", name, age.Round(time.Second)), remedy)
+}
+
+// slowRevert explains why a revert is still pending after slowAfter.
+func (in *Input) slowRevert(vol *metapb.Volume) *metapb.Condition {
+	r := vol.GetRevert()
+	age := in.Now.Sub(time.Unix(0, r.GetRequestedAt()))
+	_, snapshot, err := query.VolumeByID(in.View, r.GetSnapshotId())
+	if age < slowAfter || err != nil {
+		return nil
+	}
+	return condition(metapb.Condition_WARNING, "volume "+vol.GetName(),
+		fmt.Sprintf("The volume cannot be used: it is still being reverted to snapshot %s after %s. Node %s clones the snapshot; %s.",
+			r.GetSnapshotName(), age.Round(time.Second), cmp.Or(in.View.Grant(snapshot).GetNode(), "none"), in.Delay(snapshot)),
+		"If this persists, check `gabion events`, or revert to another snapshot.")
+}
+
+// loadCondition explains why a volume with an unfinished load cannot be used.
+func (in *Input) loadCondition(vol *metapb.Volume) *metapb.Condition {
+	if !vol.Loading() {
+		return nil
+	}
+	l, object := vol.GetLoad(), "volume "+vol.GetName()
+	remedy := "Wait for the command that loads it. If that has ended, repeat it to resume, or delete the volume."
+	if l.GetTarget() != "" && l.GetPermanent() {
+		remedy = "The cluster has given up. Delete the volume, and restore again when the cause is removed."
+	} else if l.GetTarget() != "" {
+		remedy = "The cluster keeps trying to restore it. To give up, delete the volume."
+	}
+	problem := fmt.Sprintf("The volume is not ready: it is being loaded from %s (%s of %s).",
+		l.Content(), block.FormatSize(vol.Loaded()), block.FormatSize(vol.GetSize()))
+	switch {
+	case l.GetSuspended():
+		problem = fmt.Sprintf("The volume is not ready: the recovered metadata does not say whether loading it from %s had finished.", l.Content())
+		remedy = fmt.Sprintf("If it had, run `gabion volume release %s`. Otherwise delete the volume and load it again.", vol.GetName())
+	case l.GetFailure() != "":
+		problem = fmt.Sprintf("The volume is not ready: loading it from %s failed: %s.", l.Content(), NameDisks(in.View, l.GetFailure()))
+	}
+	return condition(metapb.Condition_WARNING, object, problem, remedy)
+}
+
+// hardware is what the cluster has to place new data on. Nodes that are down and disks that have
+// failed count, because they have causes of their own.
+type hardware struct {
+	view         *metadata.View
+	nodes        map[diskClass]map[string]bool // that have a disk of the class
+	smallestFile int64                         // the lowest file size limit of any disk
+}
+
+// diskClass selects disks by rack and type; an empty field matches any.
+type diskClass struct{ rack, diskType string }
+
+func hardwareOf(v *metadata.View) hardware {
+	h := hardware{v, map[diskClass]map[string]bool{}, block.MaxVolumeSize}
+	for _, d := range v.Disks() {
+		if d.GetNode() == "" || d.GetRemoved() {
+			continue
+		}
+		h.smallestFile = min(h.smallestFile, placement.MaxFileSize(d))
+		rack, diskType := v.Node(d.GetNode()).GetRack(), placement.DiskType(d)
+		for _, class := range []diskClass{{}, {rack, ""}, {"", diskType}, {rack, diskType}} {
+			if h.nodes[class] == nil {
+				h.nodes[class] = map[string]bool{}
+			}
+			h.nodes[class][d.GetNode()] = true
+		}
+	}
+	return h
+}
+
+// unplaceable returns the reason why a write to an unallocated range of a volume will not succeed,
+// or nil. The planner cannot tell, because it sees only allocated data.
+func (h hardware) unplaceable(vol *metapb.Volume) *metapb.Condition {
+	class, replicas := diskClass{query.RequiredRack(vol), vol.Wanted().GetDiskType()}, int(vol.Wanted().GetReplicas())
+	nodes := len(h.nodes[class])
+	if vol.GetSnapshot() || nodes >= replicas && vol.GetWantedSize() <= h.smallestFile {
+		return nil
+	}
+	object := "volume " + vol.GetName()
+	id, err := metapb.ParseVolumeID("volume id", vol.GetId())
+	if err != nil {
+		return nil
+	}
+	if nodes < replicas && len(h.view.Copies(id)) == 0 && !vol.GetSource().GetPending() {
+		return condition(metapb.Condition_WARNING, object,
+			fmt.Sprintf("It cannot be written: it needs %s with a disk%s, and the cluster has %d.", text.Count(replicas, "node"), class, nodes),
+			"Add nodes or disks, or change the volume's policy with `gabion volume set`.")
+	}
+	if err := query.CheckLastRun(h.view, id, vol.GetWantedSize()); err != nil {
+		return condition(metapb.Condition_WARNING, object,
+			fmt.Sprintf("It cannot grow to %s, and is served at its present size.", block.FormatSize(vol.GetWantedSize())), fmt.Sprintf("It is %v.", err))
+	}
+	if err := query.CheckFileSize(h.view, vol); err != nil {
+		return condition(metapb.Condition_WARNING, object, "Writes near its end will fail, because too few disks can hold a file of its size.", fmt.Sprintf("It is %v.", err))
+	}
+	return nil
+}
+
+// String describes the class, to follow the word "disk".
+func (c diskClass) String() (s string) {
+	if c.diskType != "" {
+		s = fmt.Sprintf(" of type %q", c.diskType)
+	}
+	if c.rack != "" {
+		s += fmt.Sprintf(" in rack %q", c.rack)
+	}
+	return s
+}
+
+// unplaceableConditions lists the volumes that the cluster's hardware can no longer hold.
+func (d *diagnoser) unplaceableConditions() []*metapb.Condition {
+	var list namedList
+	h := hardwareOf(d.View)
+	for _, vol := range d.View.Volumes(metadata.Position{}, 0) {
+		if c := h.unplaceable(vol); c != nil {
+			list.addVolume(d.ofVolumes(policyUnmet, ""), vol, func() *metapb.Condition { return c })
+		}
+	}
+	return list.conditions("unplaceable volume", "Resolve the listed ones first.")
+}
+
+// recoveryConditions lists the volumes that a quorum recovery keeps closed.
+func (d *diagnoser) recoveryConditions() []*metapb.Condition {
+	var list namedList
+	for _, vol := range d.View.Closed("", 0) {
+		list.add(func() *metapb.Condition { return d.closedCondition(vol) })
+		d.ofVolumes(volumeClosed, "").includesAs(vol, true, list.list[0])
+	}
+	return list.volumeConditions(metapb.Condition_ERROR, "closed by the quorum recovery", "`gabion recovery status` lists them.")
+}
+
+func (in *Input) closedCondition(vol *metapb.Volume) *metapb.Condition {
+	c := leader.Assess(in.View, in.Inventory, vol).ClosedVolume
+	problem, remedy := ExplainClosed(in.View, c, in.UnlistedDisks)
+	return condition(metapb.Condition_ERROR, "volume "+c.GetName(), "The quorum recovery keeps it closed. "+problem, remedy)
+}
+
+// ExplainClosed says why a volume is closed, and what an operator can do. It gives no advice while
+// disks are pending, because those may hold the volume.
+func ExplainClosed(v *metadata.View, c *metapb.ClosedVolume, pending int) (problem, remedy string) {
+	if pending > 0 {
+		return "The leader is still listing " + text.Count(pending, "disk") + ".", "Check again in a moment."
+	}
+	const allJoined = "Start all servers with all their disks, also those added after the metadata backup."
+	accept := "`gabion recovery accept-loss " + c.GetId() + "`"
+	switch c.GetState() {
+	case metapb.ClosedVolume_PROVEN:
+		return "Its disks prove its content, and it is being opened.", "If this persists, check the log of the leader."
+	case metapb.ClosedVolume_WAITING:
+		problem = "The other disks have all its flushed writes."
+		if c.GetDoubtfulBytes() > 0 {
+			problem = "The other disks do not prove " + block.FormatSize(c.GetDoubtfulBytes()) + " of it."
+		}
+		remedy = "Start a server with the missing disks. If they will not return, " + accept + " shows what would be lost."
+		if c.GetNoReplica() {
+			problem, remedy = "No other disk has data of it.", "Start a server with the missing disks. If they will not return, delete the volume."
+		}
+	case metapb.ClosedVolume_UNPROVEN:
+		problem = fmt.Sprintf("A replica or its layout record is lost or outdated, so %s of it may lack writes.", block.FormatSize(c.GetDoubtfulBytes()))
+		remedy = allJoined + " Then " + accept + " continues from the best replicas."
+	case metapb.ClosedVolume_UNRECORDED:
+		problem = "Its replicas have no layout records, and the recovered metadata may not know which are in sync."
+		remedy = allJoined + " Then run " + accept + ", and name with --disk any replica that you know was marked out."
+	case metapb.ClosedVolume_BLANK:
+		problem = "No inventoried disk has data of it: it is empty, was deleted, or was written on other disks."
+		remedy = allJoined + " Then delete it, or open it as an empty volume with " + accept + "."
+	case metapb.ClosedVolume_REVERTING:
+		problem = "It was being reverted, and no inventoried disk has the result."
+		remedy = allJoined + " When the snapshot is open, " + accept + " repeats the revert."
+	default:
+		problem = "No inventoried disk has data of it: it was deleted, never finished, or is on other disks."
+		remedy = allJoined + " If it is still not found, run `gabion volume delete " + c.GetId() + "`."
+	}
+	var missing []string
+	for _, id := range c.GetMissingDisks() {
+		missing = append(missing, diskName(v, id))
+	}
+	if missing != nil {
+		problem = "Not inventoried: disk " + text.FirstFew(missing, itemsNamed) + ". " + problem
+	}
+	return problem, remedy
+}
+
+// Corrupting reports whether a disk has reached the limit of incidents.
+func (in *Input) Corrupting(d *metapb.Disk) bool {
+	return leader.Corrupting(d, in.CorruptionLimit, in.Now)
+}
+
+func (d *diagnoser) integrityConditions() []*metapb.Condition {
+	var damaged, corrupting, overdue namedList
+	v := d.View
+	for _, vol := range v.Scrubbable() {
+		if vol.GetIntegrity().GetDamage() != nil {
+			damaged.addVolume(d.ofVolumes(volumeDamaged, ""), vol, func() *metapb.Condition { return d.damageCondition(vol) })
+		}
+		if d.ScrubOverdue(vol) {
+			overdue.addVolume(d.ofVolumes(scrubOverdue, ""), vol, func() *metapb.Condition { return d.overdueCondition(vol) })
+		}
+	}
+	for _, disk := range v.Disks() {
+		if d.Corrupting(disk) {
+			c := d.corruptionCondition(disk)
+			d.ofDisk(diskCorrupting, disk).explains(c)
+			corrupting.add(func() *metapb.Condition { return c })
+		}
+	}
+	list := damaged.conditions("damaged volume", "Resolve the listed ones first.")
+	list = append(list, corrupting.conditions("corrupting disk", "See `gabion disk list`.")...)
+	return append(list, overdue.conditions("overdue scrub", "If the scrubs cannot keep up, raise --scrub-interval.")...)
+}
+
+func (in *Input) volumeIntegrity(vol *metapb.Volume) (list []*metapb.Condition) {
+	if vol.GetIntegrity().GetDamage() != nil {
+		list = append(list, in.damageCondition(vol))
+	}
+	if in.ScrubOverdue(vol) {
+		list = append(list, in.overdueCondition(vol))
+	}
+	return list
+}
+
+func (in *Input) damageCondition(vol *metapb.Volume) *metapb.Condition {
+	remedy := fmt.Sprintf("Overwrite the damaged ranges or restore them from a backup, then run `gabion volume scrub %s`, which lists those that remain.", vol.GetId())
+	if vol.GetSnapshot() {
+		remedy = fmt.Sprintf("A snapshot cannot be overwritten: `gabion volume scrub %s` lists the damaged ranges. Delete it when its other data is no longer needed.", vol.GetId())
+	}
+	detail := cmp.Or(in.quote(vol.GetIntegrity().GetDamage().GetMessage()), "its primary gave no details")
+	c := condition(metapb.Condition_ERROR, "volume "+vol.GetName(), fmt.Sprintf("It has damaged data that cannot be repaired: %s.", detail), remedy)
+	c.Damage = true
+	return c
+}
+
+// ScrubOverdue reports whether a volume has gone too long without a scrub. Time without checksums
+// does not count.
+func (in *Input) ScrubOverdue(vol *metapb.Volume) bool {
+	since := time.Unix(0, max(leader.LastScrubbed(vol), vol.GetIntegrity().GetEnabledAt()))
+	return in.ScrubInterval > 0 && in.View.Checksums(vol) && in.Now.Sub(since)/2 > in.ScrubInterval
+}
+
+func (in *Input) overdueCondition(vol *metapb.Volume) *metapb.Condition {
+	remedy := fmt.Sprintf("Scheduled scrubs wait for other scrubs, and while a volume is degraded or moving. `gabion volume scrub %s` starts one now.", vol.GetId())
+	if vol.GetIntegrity().GetRunning() != nil {
+		remedy = fmt.Sprintf("A scrub is running: `gabion volume scrub %s` shows its progress.", vol.GetId())
+	}
+	return condition(metapb.Condition_WARNING, "volume "+vol.GetName(),
+		fmt.Sprintf("Its scrub is overdue: none has finished for more than twice the --scrub-interval of %v.", in.ScrubInterval), remedy)
+}
+
+func (in *Input) corruptionCondition(d *metapb.Disk) *metapb.Condition {
+	remedy := "Its data moves to other disks automatically. Replace the disk once it is empty."
+	if obstacle := in.DrainObstacles[d.GetId()]; obstacle != "" {
+		remedy = fmt.Sprintf("Replace it; see `gabion disk replace %s`. It is not drained automatically, because %s.", d.GetId(), obstacle)
+	}
+	incidents := text.Count(leader.Incidents(d, in.Now), "incident")
+	return condition(metapb.Condition_WARNING, "disk "+d.GetId(), fmt.Sprintf("Disk %s keeps corrupting data: it had %s in the last 7 days.", metadata.DiskName(d), incidents), remedy)
+}

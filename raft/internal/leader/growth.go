@@ -1,0 +1,107 @@
+package leader
+
+import (
+	"maps"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// uncommittedFor is how long a first placement counts if its primary does not commit it.
+const uncommittedFor = time.Minute
+
+// Growth is the leader's estimate of the space that replicas will yet take on each disk. See
+// "Placing data" in DESIGN.md. The zero value is empty.
+type Growth struct {
+	nextScan time.Time // used only by Refresh
+
+	mu     sync.Mutex
+	byDisk map[string]int64                  // the last scan plus recent; replaced, never modified
+	recent map[block.VolumeID]firstPlacement // that no scan has seen yet
+}
+
+type firstPlacement struct {
+	byDisk map[string]int64
+	at     time.Time
+}
+
+// Current returns the bytes by disk id. The caller must not change the map.
+func (g *Growth) Current() map[string]int64 {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.byDisk
+}
+
+// PlaceFirst chooses a volume's first replica set, and counts it before the next one is chosen.
+func (g *Growth) PlaceFirst(v *metadata.View, topology placement.Cell, q placement.Request) ([]*metapb.Run, error) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	q.Growth = make(map[string]int64, len(g.byDisk))
+	for disk, bytes := range g.byDisk {
+		q.Growth[disk] = bytes - g.recent[q.Volume].byDisk[disk] // a retry replaces its earlier placement
+	}
+	runs, err := topology.Place(q)
+	if err != nil {
+		return nil, err
+	}
+	first := firstPlacement{byDisk: map[string]int64{}, at: time.Now()}
+	for _, disk := range runs[0].GetDisks() {
+		first.byDisk[disk] = placement.ExpectedGrowth(q.Size, query.Disk(v, disk))
+		q.Growth[disk] += first.byDisk[disk]
+	}
+	if g.recent == nil {
+		g.recent = map[block.VolumeID]firstPlacement{}
+	}
+	g.byDisk, g.recent[q.Volume] = q.Growth, first
+	return runs, nil
+}
+
+// Refresh scans all volumes, unless the last scan was too recent for its cost.
+func (g *Growth) Refresh(v *metadata.View, used func(volume, disk string) int64) {
+	began := time.Now()
+	if began.Before(g.nextScan) {
+		return
+	}
+	byDisk := expectedGrowth(v, used)
+	g.nextScan = time.Now().Add(idleRestFactor * time.Since(began))
+
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	maps.DeleteFunc(g.recent, func(id block.VolumeID, first firstPlacement) bool {
+		_, deleted := v.Tombstone(id)
+		return deleted || v.RunCount(id) > 0 || time.Since(first.at) > uncommittedFor
+	})
+	for _, first := range g.recent {
+		for disk, bytes := range first.byDisk {
+			byDisk[disk] += bytes
+		}
+	}
+	g.byDisk = byDisk
+}
+
+// expectedGrowth divides each writable volume's size among its disks like its allocated extent
+// groups, and sums by disk what is not written yet.
+func expectedGrowth(v *metadata.View, used func(volume, disk string) int64) map[string]int64 {
+	byDisk, shares := map[string]int64{}, map[string]int64{}
+	for l := range v.Layouts() {
+		if l.Volume.GetSnapshot() {
+			continue
+		}
+		clear(shares)
+		perRun := l.Volume.GetWantedSize() / int64(v.RunCount(l.ID))
+		for _, set := range l.Sets {
+			for _, disk := range set.Disks {
+				shares[disk] += perRun * int64(len(set.Runs))
+			}
+		}
+		for disk, share := range shares {
+			byDisk[disk] += placement.ExpectedGrowth(share-used(l.Volume.GetId(), disk), query.Disk(v, disk))
+		}
+	}
+	return byDisk
+}

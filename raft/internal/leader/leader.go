@@ -1,0 +1,47 @@
+// Package leader has the decisions that the Raft leader makes by itself, one type for each loop.
+// The metadata service calls their rounds while it leads. Their state is not replicated, and safety
+// does not depend on it. See DESIGN.md.
+package leader
+
+import (
+	"context"
+	"log/slog"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+const (
+	// MaintainEvery is the period of the Rebuilder and the CloneCollector.
+	MaintainEvery = 3 * time.Second
+	commitTimeout = 30 * time.Second // for one command of a round that has no deadline
+)
+
+// Env is what every loop needs of its server.
+type Env struct {
+	// View returns the state as this server knows it now.
+	View func() *metadata.View
+	// Propose commits a command. A refusal by the state machine is returned as the error.
+	Propose func(context.Context, *metapb.Command) (metadata.Result, error)
+	Nodes   *liveness.Tracker
+	Clock   func() time.Time
+	Log     *slog.Logger
+}
+
+// roundTimer measures the time that this leader has observed.
+type roundTimer struct {
+	term uint64
+	last time.Time
+}
+
+// lap returns the time since the previous round of a term, and whether this is its first. The time
+// is capped, so that a leader that was frozen does not count its own pause.
+func (t *roundTimer) lap(term uint64, now time.Time) (passed time.Duration, newTerm bool) {
+	if newTerm = t.term != term; !newTerm {
+		passed = min(now.Sub(t.last), 2*MaintainEvery)
+	}
+	t.term, t.last = term, now
+	return passed, newTerm
+}

@@ -1,0 +1,338 @@
+package leader
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/raft/internal/planner"
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	// WaitingFor is how long a write counts as waiting; its primary reports twice a second.
+	WaitingFor = 2 * time.Second
+	// stallAttempts is how often a primary starts to copy to one target, without finishing an extent
+	// group, until the planner looks for another. Time says nothing, because of the rate limit.
+	stallAttempts = 3
+	// StalledFor is how long the planner then avoids that target for the volume.
+	StalledFor = time.Minute
+
+	planEvery = time.Second
+	// minPlanRest lets one round handle a burst of wake-ups.
+	minPlanRest = 20 * time.Millisecond
+	// The loop rests for these multiples of a round's duration, so that planning takes at most a
+	// fifth of a core, and a twentieth if nothing wakes it.
+	busyRestFactor, idleRestFactor = 4, 19
+
+	// Within these bounds, a call that reports the plan computes a fresh one.
+	freshPlanVolumes = 200
+	freshPlanCost    = 100 * time.Millisecond
+)
+
+// Mover runs the planner, and keeps what the leader has learnt about data movement in its term. See
+// "Moving data" in DESIGN.md.
+type Mover struct {
+	Env
+	wakeups chan struct{} // holds at most one request for a round
+
+	mu        sync.Mutex
+	term      uint64
+	began     time.Time
+	waiting   map[replicaID]waitingWrites
+	attempts  map[replicaID]int       // by target, since it last received an extent group
+	stalled   map[replicaID]time.Time // by target
+	history   planner.History
+	last      *Plan // nil before the first round
+	bytesDone int64 // since the plan was last empty
+}
+
+// replicaID names a volume's present or future replica on a disk.
+type replicaID struct {
+	volume block.VolumeID
+	disk   string
+}
+
+type waitingWrites struct {
+	runs        []uint32
+	first, last time.Time // reports
+}
+
+// NewMover returns a Mover that has seen no term.
+func NewMover(env Env) *Mover {
+	return &Mover{
+		Env: env, began: env.Clock(), wakeups: make(chan struct{}, 1),
+		waiting: map[replicaID]waitingWrites{}, attempts: map[replicaID]int{}, stalled: map[replicaID]time.Time{},
+	}
+}
+
+// BeginTerm forgets earlier terms.
+func (m *Mover) BeginTerm(term uint64) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if term <= m.term {
+		return
+	}
+	m.term, m.began, m.history, m.last, m.bytesDone = term, m.Clock(), planner.History{}, nil, 0
+	clear(m.waiting)
+	clear(m.attempts)
+	clear(m.stalled)
+}
+
+// Wake asks for a round of planning soon.
+func (m *Mover) Wake() {
+	select {
+	case m.wakeups <- struct{}{}:
+	default:
+	}
+}
+
+// writesWait records a primary's report of a full disk, and returns the time of the first.
+func (m *Mover) writesWait(w planner.Waiting) (since time.Time) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	id := replicaID{w.Volume, w.Disk}
+	old, known := m.waiting[id]
+	if !known {
+		old.first = m.Clock()
+	}
+	if !known || !slices.Equal(old.runs, w.Runs) {
+		m.Wake()
+	}
+	m.waiting[id] = waitingWrites{runs: w.Runs, first: old.first, last: m.Clock()}
+	return old.first
+}
+
+// Attempted records that a primary starts to copy an extent group to a target.
+func (m *Mover) Attempted(volume block.VolumeID, disk string) {
+	target := replicaID{volume, disk}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.attempts[target]++; m.attempts[target] >= stallAttempts {
+		m.stalled[target] = m.Clock()
+		m.Wake()
+	}
+}
+
+// Committed records the progress that a command made on its volume's move, if any. The end of a
+// move makes way for the next.
+func (m *Mover) Committed(before *metadata.View, f *metapb.FencedCommand) {
+	_, id, err := query.VolumeByID(before, f.GetFence().GetVolumeId())
+	if err != nil || before.Move(id) == nil {
+		return
+	}
+	if f.GetMoveRun() != nil {
+		m.copied(replicaID{id, before.Move(id).GetToDisk()})
+	}
+	if m.View().Move(id) == nil {
+		m.Wake()
+	}
+}
+
+// copied records that an extent group has reached a target.
+func (m *Mover) copied(target replicaID) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	delete(m.attempts, target)
+	delete(m.stalled, target)
+	if m.last == nil {
+		return
+	}
+	for _, work := range m.last.Active {
+		if work.Volume == target.volume {
+			m.bytesDone += work.Bytes / int64(max(work.Runs, 1))
+		}
+	}
+}
+
+// observe gathers the planner's unreplicated input, without the reports that have expired.
+func (m *Mover) observe(v *metadata.View) planner.Observed {
+	topology := m.Nodes.Topology(v)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	now := m.Clock()
+	maps.DeleteFunc(m.waiting, func(_ replicaID, w waitingWrites) bool { return now.Sub(w.last) > WaitingFor })
+	maps.DeleteFunc(m.stalled, func(_ replicaID, at time.Time) bool { return now.Sub(at) > StalledFor })
+	o := planner.Observed{Now: now.Sub(m.began), History: m.history, Cell: topology}
+	o.Usage = func(volume, disk string) (int64, *metapb.ImageUsage) {
+		return m.Nodes.Usage.Used(volume, disk), m.Nodes.Usage.Detail(volume, disk)
+	}
+	for id, w := range m.waiting {
+		o.Waiting = append(o.Waiting, planner.Waiting{Volume: id.volume, Disk: id.disk, Runs: w.runs, At: w.last.Sub(m.began)})
+	}
+	for id := range m.stalled {
+		o.Stalled = append(o.Stalled, planner.Stall{Volume: id.volume, Disk: id.disk})
+	}
+	return o
+}
+
+// publish stores the plan that a round of a term made from v.
+func (m *Mover) publish(term uint64, v *metadata.View, p *Plan) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if term != m.term {
+		return
+	}
+	if m.last = p; len(p.Active)+len(p.Queued) == 0 {
+		m.bytesDone = 0
+	}
+	maps.DeleteFunc(m.attempts, func(id replicaID, _ int) bool { return v.Move(id.volume).GetToDisk() != id.disk })
+}
+
+// keepHistory stores the history of a round whose changes are committed.
+func (m *Mover) keepHistory(term uint64, h planner.History) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if term == m.term {
+		m.history = h
+	}
+}
+
+// LastPlan returns the plan of the term's last round, or nil.
+func (m *Mover) LastPlan() *Plan {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.last
+}
+
+// BytesDone returns the bytes moved since the plan was last empty.
+func (m *Mover) BytesDone() int64 {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.bytesDone
+}
+
+// Plan is the result of one round. It is immutable.
+type Plan struct {
+	planner.Result
+	cost      time.Duration // of computing it
+	BytesLeft int64
+	Blocked   []planner.Problem
+	ByVolume  map[block.VolumeID][]planner.Problem
+}
+
+// Round runs the planner once and commits its changes. It returns the time spent planning. Rounds
+// must not overlap.
+func (m *Mover) Round(ctx context.Context, term uint64) (time.Duration, error) {
+	v := m.View()
+	if v.Cluster() == nil || !query.PlansMoves(v) {
+		return 0, nil
+	}
+	o := m.observe(v)
+	p := newPlan(v, o)
+	m.publish(term, v, p)
+	if slices.ContainsFunc(o.Cell.Nodes, presumedUp) && len(o.Waiting) == 0 {
+		return p.cost, nil
+	}
+	if p.Changes != nil {
+		ctx, cancel := context.WithTimeout(ctx, commitTimeout)
+		defer cancel()
+		if _, err := m.Propose(ctx, &metapb.Command{Kind: &metapb.Command_PlanMoves{PlanMoves: p.Changes}}); err != nil {
+			return p.cost, err
+		}
+	}
+	m.keepHistory(term, p.History)
+	return p.cost, nil
+}
+
+// Rest waits until the round after one of the given cost is due. It returns false if ctx has ended.
+func (m *Mover) Rest(ctx context.Context, cost time.Duration) bool {
+	least, most := max(minPlanRest, busyRestFactor*cost), max(planEvery, idleRestFactor*cost)
+	return wait.Sleep(ctx, least) && wait.SleepOr(ctx, most-least, m.wakeups)
+}
+
+// presumedUp reports whether a node counts as up only because the leader is new.
+func presumedUp(n *metapb.Node) bool { return n.GetUp() && n.GetSeenAt() == 0 }
+
+func newPlan(v *metadata.View, o planner.Observed) *Plan {
+	began := time.Now()
+	p := &Plan{Result: planner.Plan(v, o), ByVolume: map[block.VolumeID][]planner.Problem{}}
+	for _, work := range slices.Concat(p.Active, p.Queued) {
+		p.BytesLeft += work.Bytes
+	}
+	for _, problem := range p.Problems {
+		p.ByVolume[problem.Volume] = append(p.ByVolume[problem.Volume], problem)
+		if problem.Blocked {
+			p.Blocked = append(p.Blocked, problem)
+		}
+	}
+	p.cost = time.Since(began)
+	return p
+}
+
+// cheapToPlan reports whether a call can afford to run the planner itself.
+func cheapToPlan(v *metadata.View, last *Plan) bool {
+	return v.VolumeCount() <= freshPlanVolumes && (last == nil || last.cost <= freshPlanCost)
+}
+
+// CurrentPlan returns the plan to report. In a large cluster that is the last round's, and may name
+// deleted volumes. If there is none yet, the plan is empty and ok is false.
+func (m *Mover) CurrentPlan(v *metadata.View) (p *Plan, ok bool) {
+	switch last := m.LastPlan(); {
+	case !query.PlansMoves(v):
+	case cheapToPlan(v, last):
+		return newPlan(v, m.observe(v)), true
+	case last != nil:
+		return last, true
+	}
+	return new(Plan), false
+}
+
+// ReportFull records that writes wait for a disk, and returns their remedy.
+func (m *Mover) ReportFull(v *metadata.View, w planner.Waiting) metapb.ReportFullResponse_Remedy {
+	fresh := m.peersHeardSince(v, w, m.writesWait(w))
+	remedy := m.remedy(v, w)
+	if remedy == metapb.ReportFullResponse_MARK_OUT && !fresh {
+		// Equal disks fill up together, so the writes wait for the others' next heartbeats.
+		return metapb.ReportFullResponse_MOVE
+	}
+	return remedy
+}
+
+// remedy returns the planner's answer to waiting writes. In a large cluster, where a pass for each
+// report would swamp the leader, they wait for the next round to decide.
+func (m *Mover) remedy(v *metadata.View, w planner.Waiting) metapb.ReportFullResponse_Remedy {
+	last := m.LastPlan()
+	if cheapToPlan(v, last) {
+		return planner.Remedy(v, m.observe(v), w)
+	}
+	if last != nil {
+		if remedy, ok := last.History.LastRemedy(w); ok {
+			return remedy
+		}
+	}
+	return metapb.ReportFullResponse_MOVE
+}
+
+// peersHeardSince reports whether the running nodes of a volume's other replicas were heard from
+// since a time.
+func (m *Mover) peersHeardSince(v *metadata.View, w planner.Waiting, since time.Time) bool {
+	for _, member := range v.Copies(w.Volume) {
+		node := query.Disk(v, member.GetDiskId()).GetNode()
+		if at, _ := m.Nodes.LastSeen(node); member.GetDiskId() != w.Disk && m.Nodes.Up(node) && at.Before(since) {
+			return false
+		}
+	}
+	return true
+}
+
+// CheckFullLeave refuses to mark a full replica out unless that is still the remedy. The state
+// machine refuses an outdated fence.
+func (m *Mover) CheckFullLeave(v *metadata.View, fence *metapb.Fence, disk string) error {
+	vol, id, err := query.VolumeByID(v, fence.GetVolumeId())
+	if err != nil || fence.GetGeneration() < v.Grant(id).GetGeneration() || fence.GetVersion() < vol.GetVersion() {
+		return err
+	}
+	if planner.Remedy(v, m.observe(v), planner.Waiting{Volume: id, Disk: disk}) != metapb.ReportFullResponse_MARK_OUT {
+		return fmt.Errorf("%w: the replica of volume %q on disk %.80s is not marked out for lack of space: "+
+			"its data can move, or too few other replicas have room", block.ErrPrecondition, vol.GetName(), disk)
+	}
+	return nil
+}

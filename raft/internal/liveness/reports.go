@@ -1,0 +1,227 @@
+package liveness
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// Usage is the space that each image takes, as heartbeats reported it to this leader. See "Usage
+// reports" in DESIGN.md. The zero value is empty.
+type Usage struct {
+	mu       sync.Mutex
+	images   map[string]map[string]imageSpace // by disk id and volume id
+	versions map[string]uint64                // by node
+}
+
+type imageSpace struct {
+	used   int64              // shared blocks included
+	detail *metapb.ImageUsage // nil: not measured
+}
+
+// Apply records the contents of a heartbeat and returns the version of the node's usage after it.
+func (u *Usage) Apply(v *metadata.View, in *metapb.ReportDisksRequest) uint64 {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	node, base := in.GetNode(), in.GetUsageBase()
+	if base != 0 && base != u.versions[node] {
+		return u.versions[node]
+	}
+	if u.images == nil {
+		u.images, u.versions = map[string]map[string]imageSpace{}, map[string]uint64{}
+	}
+	for _, c := range in.GetContents() {
+		d := query.Disk(v, c.GetDiskId())
+		if d.GetNode() != node {
+			continue
+		}
+		used := u.images[d.GetId()]
+		if base == 0 || used == nil {
+			used = make(map[string]imageSpace, len(c.GetUsed()))
+			u.images[d.GetId()] = used
+		}
+		for volume, bytes := range c.GetUsed() {
+			if bytes == 0 {
+				delete(used, volume)
+			} else {
+				used[volume] = imageSpace{used: bytes, detail: wellFormed(c.GetDetails()[volume])}
+			}
+		}
+	}
+	u.versions[node] = in.GetUsageVersion()
+	return in.GetUsageVersion()
+}
+
+// Used is the bytes that a volume's image takes on a disk.
+func (u *Usage) Used(volume, disk string) int64 {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.images[disk][volume].used
+}
+
+// Known reports whether a disk's node has reported its usage to this leader.
+func (u *Usage) Known(disk string) bool {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.images[disk] != nil
+}
+
+// Detail returns the space of a volume's image on a disk with sharing taken into account, or nil if
+// its node has not measured it. The caller must not change it.
+func (u *Usage) Detail(volume, disk string) *metapb.ImageUsage {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.images[disk][volume].detail
+}
+
+// Charged is like Used, but counts shared blocks once where they have been measured.
+func (u *Usage) Charged(volume, disk string) int64 {
+	if detail := u.Detail(volume, disk); detail != nil {
+		return detail.GetCharged()
+	}
+	return u.Used(volume, disk)
+}
+
+// wellFormed returns d, or nil if it breaks a rule that readers rely on.
+func wellFormed(d *metapb.ImageUsage) *metapb.ImageUsage {
+	if d.GetExclusive() < 0 || d.GetCharged() < d.GetExclusive() || len(d.GetRuns()) != len(d.GetRunCharged()) {
+		return nil
+	}
+	for i, run := range d.GetRuns() {
+		if d.GetRunCharged()[i] < 0 || i > 0 && run <= d.GetRuns()[i-1] {
+			return nil
+		}
+	}
+	return d
+}
+
+func (u *Usage) reset() {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.images, u.versions = nil, nil
+}
+
+const (
+	defaultTrafficVolumes = 20
+	trafficLifetime       = 5 * time.Second        // of a report: one heartbeat may be lost
+	trafficSumLifetime    = 500 * time.Millisecond // of a sum that calls share
+)
+
+// Traffic is the I/O rates that heartbeats reported to this leader. See "Traffic" in DESIGN.md.
+// The zero value is empty.
+type Traffic struct {
+	mu      sync.Mutex
+	reports map[string]trafficReport // by node
+
+	summing sync.Mutex // guards sum. It is separate so that heartbeats do not wait for viewers
+	sum     *trafficSum
+}
+
+type trafficReport struct {
+	rates *metapb.NodeTraffic
+	at    time.Time
+}
+
+// trafficSum combines the reports of one moment. Its messages are never changed.
+type trafficSum struct {
+	at      time.Time
+	total   *metapb.Traffic
+	silent  []string
+	volumes map[string]*metapb.VolumeTraffic                           // by id
+	sorted  map[metapb.GetTrafficRequest_Order][]*metapb.VolumeTraffic // filled on demand
+}
+
+// Record replaces a node's rates, which are nil from an older server, and drops expired reports.
+func (t *Traffic) Record(node string, rates *metapb.NodeTraffic, now time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.reports == nil {
+		t.reports = map[string]trafficReport{}
+	}
+	maps.DeleteFunc(t.reports, func(_ string, r trafficReport) bool { return now.Sub(r.at) >= trafficLifetime })
+	t.reports[node] = trafficReport{rates, now}
+}
+
+// of returns a node's rates, or nil if it has no recent ones.
+func (t *Traffic) of(node string, now time.Time) *metapb.NodeTraffic {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if r := t.reports[node]; now.Sub(r.at) < trafficLifetime {
+		return r.rates
+	}
+	return nil
+}
+
+// recentSum returns a recent sum of all reports, and its volumes in the given order.
+func (t *Traffic) recentSum(v *metadata.View, nodes *Tracker, order metapb.GetTrafficRequest_Order) (*trafficSum, []*metapb.VolumeTraffic) {
+	t.summing.Lock()
+	defer t.summing.Unlock()
+	if now := nodes.clock(); t.sum == nil || now.Sub(t.sum.at) >= trafficSumLifetime {
+		t.sum = t.addUp(v.Nodes(), nodes, now)
+	}
+	list, ok := t.sum.sorted[order]
+	if !ok {
+		list = slices.Collect(maps.Values(t.sum.volumes))
+		order.Sort(list)
+		t.sum.sorted[order] = list
+	}
+	return t.sum, list
+}
+
+func (t *Traffic) addUp(registered []*metapb.Node, nodes *Tracker, now time.Time) *trafficSum {
+	sum := &trafficSum{
+		at: now, total: &metapb.Traffic{},
+		volumes: map[string]*metapb.VolumeTraffic{}, sorted: map[metapb.GetTrafficRequest_Order][]*metapb.VolumeTraffic{},
+	}
+	for _, n := range registered {
+		rates := t.of(n.GetName(), now)
+		if rates == nil || !nodes.Up(n.GetName()) {
+			sum.silent = append(sum.silent, n.GetName())
+			continue
+		}
+		sum.total = sum.total.Plus(rates.GetTotal())
+		for _, v := range rates.GetVolumes() {
+			if other := sum.volumes[v.GetVolumeId()]; other != nil { // it has clients on several servers
+				v = &metapb.VolumeTraffic{VolumeId: v.GetVolumeId(), Traffic: v.GetTraffic().Plus(other.GetTraffic())}
+			}
+			sum.volumes[v.GetVolumeId()] = v
+		}
+	}
+	return sum
+}
+
+// Summary answers a valid request of GetTraffic.
+func (t *Traffic) Summary(v *metadata.View, nodes *Tracker, in *metapb.GetTrafficRequest) (*metapb.GetTrafficResponse, error) {
+	sum, list := t.recentSum(v, nodes, in.GetOrder())
+	if in.GetVolumeId() != "" {
+		vol, _, err := query.VolumeByID(v, in.GetVolumeId())
+		if err != nil {
+			return nil, err
+		}
+		list = nil
+		if only := sum.volumes[vol.GetId()]; only != nil {
+			list = append(list, only)
+		}
+	}
+	limit := min(cmp.Or(int(in.GetMaxVolumes()), defaultTrafficVolumes), metapb.MaxTrafficVolumes)
+	out := &metapb.GetTrafficResponse{Total: sum.total, SilentNodes: sum.silent}
+	for _, busy := range list {
+		vol, id, err := query.VolumeByID(v, busy.GetVolumeId())
+		if err != nil {
+			continue // deleted since it was reported
+		}
+		out.Volumes = append(out.Volumes, &metapb.VolumeTraffic{
+			VolumeId: vol.GetId(), VolumeName: vol.GetName(), Node: v.Grant(id).GetNode(), Traffic: busy.GetTraffic(),
+		})
+		if len(out.Volumes) == limit {
+			break
+		}
+	}
+	return out, nil
+}

@@ -1,0 +1,248 @@
+package liveness
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/singleflight"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Tracker is the leader's failure detector and its cache of the latest reports.
+type Tracker struct {
+	Observations
+	Usage Usage
+
+	// Guarded by mu:
+	began     time.Time       // when the term's observations started
+	inherited map[string]bool // the disks that were lost then, on nodes without an outage
+}
+
+// NewTracker returns the tracker of the node self. A node is down after downAfter of silence.
+func NewTracker(self string, downAfter time.Duration, clock func() time.Time) *Tracker {
+	return &Tracker{Observations: Observations{
+		self: self, downAfter: downAfter, clock: clock,
+		records: map[string]nodeRecord{}, reports: map[string]*metapb.Disk{}, conditions: map[string][]*metapb.Condition{},
+	}}
+}
+
+// BeginTerm resets all observations once per term, giving every node a grace period of downAfter.
+func (t *Tracker) BeginTerm(v *metadata.View, term uint64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.term == term {
+		return
+	}
+	t.term = term
+	clear(t.records)
+	clear(t.reports)
+	clear(t.conditions)
+	t.Usage.reset()
+	t.ports, t.began, t.inherited = replicaPorts{}, t.clock(), map[string]bool{}
+	for _, d := range v.Disks() {
+		if d.GetLost() && v.Outage(d.GetNode()) == nil {
+			t.inherited[d.GetId()] = true
+		}
+	}
+	for _, node := range v.Nodes() {
+		t.records[node.GetName()] = nodeRecord{seen: t.clock()}
+	}
+}
+
+// Heard records a sign of life from a node, with any disks it reported. Unregistered nodes and
+// disks are ignored, which bounds memory.
+func (t *Tracker) Heard(v *metadata.View, node string, disks []*metapb.Disk) {
+	if v.Node(node) == nil {
+		return
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	rec, known := t.records[node]
+	if known && !t.isUp(rec) {
+		rec.back = t.clock()
+	}
+	if known && (!t.isUp(rec) || rec.markedOut && t.clock().Sub(rec.seen) >= missedBeat) {
+		rec.returns.add(t.clock())
+	}
+	rec.seen, rec.heard, rec.silent, rec.markedOut = t.clock(), true, false, false
+	t.records[node] = rec
+	for _, d := range disks {
+		if known := query.Disk(v, d.GetId()); known.GetNode() == node {
+			d = proto.CloneOf(d)
+			d.Node = node
+			t.reports[d.GetId()] = d
+		}
+	}
+}
+
+// OmittedObject is the object of the condition that ends a truncated report, and counts the rest.
+const OmittedObject = "metrics"
+
+// Report records the conditions, freezes and probes of replica ports in a registered node's
+// heartbeat. It returns the nodes whose ports that node should probe.
+func (t *Tracker) Report(v *metadata.View, in *metapb.ReportDisksRequest) (suspects []string) {
+	if v.Node(in.GetNode()) == nil {
+		return nil
+	}
+	var freezes interruptions
+	for _, age := range in.GetFreezeAges() {
+		if age >= 0 {
+			freezes.add(t.clock().Add(-time.Duration(age)))
+		}
+	}
+	t.update(in.GetNode(), func(r *nodeRecord) { r.freezes = freezes })
+	upgradeConditions(v, in.GetConditions())
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.conditions[in.GetNode()] = in.GetConditions()
+	return t.recordPorts(v, in.GetNode(), in.GetReplicaPorts())
+}
+
+// upgradeConditions brings the report of an older server into the present form.
+func upgradeConditions(v *metadata.View, list []*metapb.Condition) {
+	for _, c := range list {
+		if name, ok := strings.CutPrefix(c.GetObject(), "volume "); ok && c.GetVolumeId() == "" {
+			c.VolumeId = v.VolumeByName(name).GetId()
+		}
+	}
+	// A server of the first release calls its omitted conditions an error, whatever they are.
+	if last := len(list) - 1; last > 0 && list[last].GetObject() == OmittedObject {
+		list[last].Severity = min(list[last].GetSeverity(), list[last-1].GetSeverity())
+	}
+}
+
+// update changes the record of a node, if it has one.
+func (t *Tracker) update(node string, change func(*nodeRecord)) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if r, known := t.records[node]; known {
+		change(&r)
+		t.records[node] = r
+	}
+}
+
+// ProbeFailed records that a node failed a probe sent at the given time. It returns false if the
+// node was heard from since.
+func (t *Tracker) ProbeFailed(node string, sent time.Time) (down bool) {
+	t.update(node, func(r *nodeRecord) {
+		down = !r.heard || !r.seen.After(sent)
+		r.silent = r.silent || down
+	})
+	return down
+}
+
+// probeAnswered does not postpone the time at which a node counts as down: a server that is
+// reachable but reaches no other can neither serve nor resign.
+func (t *Tracker) probeAnswered(node string) {
+	t.update(node, func(r *nodeRecord) { r.probed = t.clock() })
+}
+
+// MarkedOut records that a primary gave up waiting for a replica on a node. If the node turns out
+// to have been silent, that was an interruption, even one too short to count as an outage.
+func (t *Tracker) MarkedOut(node string) { t.update(node, func(r *nodeRecord) { r.markedOut = true }) }
+
+// EndProbation lets a node that has just returned keep a volume that it was granted.
+func (t *Tracker) EndProbation(node string) {
+	t.update(node, func(r *nodeRecord) { r.back = time.Time{} })
+}
+
+// Forget drops what is known of a node that was removed.
+func (t *Tracker) Forget(node string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	delete(t.records, node)
+	delete(t.conditions, node)
+}
+
+const (
+	// ProbeAfter is how long a node may be silent before a decision that depends on it triggers a
+	// probe.
+	ProbeAfter = 250 * time.Millisecond
+	// TakeoverProbeAfter replaces ProbeAfter when another node wants to take over, which suggests
+	// that it failed to reach this one.
+	TakeoverProbeAfter = 10 * time.Millisecond
+	// ProbeTimeout is the timeout of a probe.
+	ProbeTimeout = 500 * time.Millisecond
+)
+
+// Prober checks on demand whether a node's server is alive.
+type Prober struct {
+	Nodes *Tracker
+	View  func() *metadata.View
+	// ProcessAt returns the id of the process at a node's registered address; older servers
+	// return "".
+	ProcessAt func(context.Context, *metapb.Node) (string, error)
+	// LastRaftAnswer returns when a node last answered this server's Raft traffic.
+	LastRaftAnswer func(node string) time.Time
+	Lifetime       context.Context // of the server: a shared probe outlives its first caller
+	Log            *slog.Logger
+
+	inFlight singleflight.Group // by node
+}
+
+// Answers reports whether a node's server is alive. It probes a node that was not heard from
+// recently, sharing the probe among callers. A node that fails the probe counts as down, without
+// further probes, until it is heard from again. Failures are thus detected on demand, and an idle
+// cluster sends no probes.
+func (p *Prober) Answers(ctx context.Context, v *metadata.View, node string) bool {
+	return p.AnswersSince(ctx, v, node, ProbeAfter)
+}
+
+// AnswersSince is like Answers, but probes after the given period of silence.
+func (p *Prober) AnswersSince(ctx context.Context, v *metadata.View, node string, silence time.Duration) bool {
+	if node == p.Nodes.self || v.Node(node).GetMetadataAddress() == "" || !p.Nodes.Up(node) || p.Nodes.heardWithin(node, silence) {
+		return p.Nodes.Up(node)
+	}
+	done := p.inFlight.DoChan(node, func() (any, error) {
+		ctx, cancel := context.WithTimeout(p.Lifetime, ProbeTimeout)
+		defer cancel()
+		began, halfway := p.Nodes.clock(), time.Now().Add(ProbeTimeout/2)
+		err := p.Probe(ctx, p.View().Node(node))
+		switch {
+		case err == nil:
+			p.Nodes.probeAnswered(node)
+		case p.LastRaftAnswer(node).After(halfway): // too busy for a new connection, but alive
+		case p.Lifetime.Err() == nil && p.Nodes.ProbeFailed(node, began):
+			p.Log.Info("node did not answer a probe; other nodes may take over its volumes", "node", node, "err", err)
+		}
+		return nil, nil
+	})
+	select {
+	case <-done:
+	case <-ctx.Done():
+	}
+	return p.Nodes.Up(node)
+}
+
+// Probe returns nil if the registered server of a node answers.
+func (p *Prober) Probe(ctx context.Context, n *metapb.Node) error {
+	process, err := p.ProcessAt(ctx, n)
+	if err == nil && process != "" && process != n.GetProcess() {
+		err = fmt.Errorf("%w: its server has restarted and is not registered yet", block.ErrUnavailable)
+	}
+	return err
+}
+
+// CheckClone refuses a new process while the node's registered process still answers: one of them
+// runs on a cloned machine, with the same directory and disks. This delays a normal restart only if
+// the old address drops packets.
+func (p *Prober) CheckClone(ctx context.Context, n *metapb.Node, process string) error {
+	if process == "" || process == n.GetProcess() || n.GetMetadataAddress() == "" || !p.Nodes.Up(n.GetName()) {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, ProbeTimeout)
+	defer cancel()
+	if runs, err := p.ProcessAt(ctx, n); err != nil || runs == "" || runs != n.GetProcess() {
+		return nil
+	}
+	return fmt.Errorf("%w: another server of node %q runs at %s: if this machine is a clone of that one, give this server another name, an empty --data and empty disks",
+		block.ErrInUse, n.GetName(), n.GetMetadataAddress())
+}

@@ -1,0 +1,252 @@
+// Package query answers the questions about the replicated state that the metadata service, the
+// leader's loops and the diagnosis share. It is pure.
+package query
+
+import (
+	"fmt"
+	"iter"
+	"slices"
+
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Disk returns the disk with an id in text form, or nil.
+func Disk(v *metadata.View, id string) *metapb.Disk {
+	u, err := block.ParseUUID(id)
+	if err != nil {
+		return nil
+	}
+	return v.Disk(block.DiskID{UUID: u})
+}
+
+// Volume resolves a reference in a state.
+func Volume(v *metadata.View, ref *metapb.VolumeRef) (*metapb.Volume, block.VolumeID, error) {
+	switch {
+	case (ref.GetId() == "") == (ref.GetName() == ""):
+		return nil, block.VolumeID{}, fmt.Errorf("%w: specify either the volume's id or its name", block.ErrInvalid)
+	case ref.GetId() != "":
+		return VolumeByID(v, ref.GetId())
+	}
+	vol := v.VolumeByName(ref.GetName())
+	if vol == nil {
+		return nil, block.VolumeID{}, fmt.Errorf("%w: there is no volume %q", block.ErrNotFound, ref.GetName())
+	}
+	id, err := metapb.ParseVolumeID("volume", vol.GetId())
+	return vol, id, err
+}
+
+// VolumeByID resolves an id. For a deleted volume, the error has the detail "tombstone".
+func VolumeByID(v *metadata.View, text string) (*metapb.Volume, block.VolumeID, error) {
+	id, err := metapb.ParseVolumeID("volume id", text)
+	if err != nil {
+		return nil, id, err
+	}
+	if vol := v.Volume(id); vol != nil {
+		return vol, id, nil
+	}
+	if at, ok := v.Tombstone(id); ok {
+		return nil, id, metapb.WithDetail(fmt.Errorf("%w: volume %s was deleted at index %d", block.ErrNotFound, id, at), "tombstone", id.String())
+	}
+	return nil, id, fmt.Errorf("%w: there is no volume %s", block.ErrNotFound, id)
+}
+
+// NodesWithDisks returns the nodes that can serve at all: a server without disks takes part in the
+// metadata service only.
+func NodesWithDisks(v *metadata.View) map[string]bool {
+	equipped := map[string]bool{}
+	for _, d := range v.Disks() {
+		equipped[d.GetNode()] = true
+	}
+	return equipped
+}
+
+// OutOfSync counts the out-of-sync replicas of each node.
+func OutOfSync(v *metadata.View) map[string]int64 {
+	replicas := map[string]int64{}
+	for m := range v.Out() {
+		replicas[Disk(v, m.GetDiskId()).GetNode()]++
+	}
+	return replicas
+}
+
+// InSyncDisks yields each run of a volume with the disks of its reachable in-sync replicas.
+func InSyncDisks(v *metadata.View, id block.VolumeID, reachable func(disk string) bool) iter.Seq2[uint32, []string] {
+	counts := map[string]bool{} // each disk is asked once, however many runs there are
+	for _, m := range v.Members(id) {
+		counts[m.GetDiskId()] = m.GetState() == metapb.Member_IN && !m.GetRolledBack() && reachable(m.GetDiskId())
+	}
+	return func(yield func(uint32, []string) bool) {
+		for run := range v.Runs(id) {
+			if !yield(run.GetIndex(), slices.DeleteFunc(run.GetDisks(), func(d string) bool { return !counts[d] })) {
+				return
+			}
+		}
+	}
+}
+
+// PlansMoves reports whether all servers follow planned moves.
+func PlansMoves(v *metadata.View) bool { return v.Level() >= metadata.LevelPlanner }
+
+// IsPaused reports whether a move waits for `gabion rebalance resume`.
+func IsPaused(v *metadata.View, reason metapb.Move_Reason, urgent bool) bool {
+	return v.Rebalance().GetPaused() && reason != metapb.Move_REBUILD && !urgent
+}
+
+// LocalOnly reports whether the cluster has servers below LevelCopies. They reach only their own
+// disks, so until they are upgraded every volume has one replica, on its primary's node.
+func LocalOnly(v *metadata.View) bool { return v.Level() < metadata.LevelCopies }
+
+// CheckReplicas refuses a policy that some servers in the cluster cannot serve.
+func CheckReplicas(v *metadata.View, p *metapb.Policy) error {
+	if n := p.GetReplicas(); LocalOnly(v) && n > 1 && n <= placement.MaxReplicas && len(v.Nodes()) > 0 {
+		return fmt.Errorf("%w: %d replicas were requested, but older servers support only one: upgrade the servers that `gabion node list -o json` shows "+
+			"at a lower feature level than %d, or use --replicas 1", block.ErrPrecondition, n, metadata.LevelCopies)
+	}
+	return nil
+}
+
+// TrueFirst orders true before false.
+func TrueFirst(a, b bool) int {
+	switch {
+	case a == b:
+		return 0
+	case a:
+		return -1
+	}
+	return 1
+}
+
+// MaxMembers bounds the disks of a volume. From then on, placement uses only these disks.
+const MaxMembers = 4096
+
+// PlacementRequest builds a placement request for disks that each have room for the given bytes.
+func PlacementRequest(v *metadata.View, id block.VolumeID, bytes int64) placement.Request {
+	grant := v.Grant(id)
+	return placement.Request{
+		Volume: id, Policy: v.Volume(id).Wanted(), ExtentSize: bytes, Near: grant.GetNode(), Rack: v.RackOf(id),
+		Members: v.Members(id), Generation: grant.GetGeneration(),
+	}
+}
+
+// WithinMemberLimit is c without the disks that a volume with these members may not spread to.
+func WithinMemberLimit(c placement.Cell, members []*metapb.Member) placement.Cell {
+	if len(members) < MaxMembers {
+		return c
+	}
+	isMember := make(map[string]bool, len(members))
+	for _, m := range members {
+		isMember[m.GetDiskId()] = true
+	}
+	c.Disks = slices.DeleteFunc(slices.Clone(c.Disks), func(d *metapb.Disk) bool { return !isMember[d.GetId()] })
+	return c
+}
+
+// ReplaceDisk returns an extent group's placement with one drained or lost disk replaced by a disk
+// that has room for the whole group. It stands in for the planner during a rolling upgrade. salt
+// varies the choice among equal disks.
+func ReplaceDisk(c placement.Cell, v *metadata.View, id block.VolumeID, run *metapb.Run, salt uint64) (*metapb.Run, error) {
+	whole := v.Cluster().GetExtentSize() * block.ExtentsPerRun
+	left := v.Volume(id).GetWantedSize() - int64(run.GetIndex())*whole // the last one may be short
+	q := PlacementRequest(v, id, min(whole, left))
+	q.Salt, q.FileSize = salt, FileSizeFor(v, run.GetIndex(), v.Volume(id).GetWantedSize())
+	return WithinMemberLimit(c, q.Members).ReplaceDisk(q, run)
+}
+
+// CheckDrain refuses a drain that could never finish: a volume on these disks has more replicas
+// than nodes with disks of its type would remain, or needs a larger file than those can hold. It
+// ignores free space and node liveness, which can change.
+func CheckDrain(v *metadata.View, disks []string) error {
+	leaves := func(d *metapb.Disk) bool { return slices.Contains(disks, d.GetId()) }
+	nodes, remaining := v.Nodes(), slices.DeleteFunc(v.Disks(), leaves)
+	for disk, content := range v.Contents(func(d *metapb.Disk) bool { return leaves(d) && !d.GetDrained() }) {
+		for _, id := range content.Volumes {
+			vol, rack, where := v.Volume(id), "", ""
+			if vol.Wanted().GetAccess() == metapb.Policy_SAME_RACK {
+				rack = v.RackOf(id)
+				where = fmt.Sprintf(" in rack %q", rack)
+			}
+			left := placement.Cell{Nodes: nodes, Disks: remaining}
+			if diskType := vol.Wanted().GetDiskType(); diskType != "" {
+				left.Disks = slices.DeleteFunc(slices.Clone(remaining), func(d *metapb.Disk) bool { return !placement.OfType(d, vol.Wanted()) })
+				where = fmt.Sprintf(" of type %q%s", diskType, where)
+			}
+			if n := left.Equipped(rack); n < int(vol.Wanted().GetReplicas()) {
+				return fmt.Errorf("%w: volume %q needs %s with a usable disk%s (one per replica), but this drain would leave %d: add a node with a disk%s first",
+					block.ErrPrecondition, vol.GetName(), text.Count(vol.Wanted().GetReplicas(), "node"), where, n, where)
+			}
+			size := FileSizeFor(v, LastRunOn(v, id, disk).GetIndex(), vol.GetWantedSize())
+			if left.CheckFileSize(vol.Wanted(), rack, size) != nil {
+				return fmt.Errorf("%w: volume %q needs a file of %s, and too few of the remaining disks%s have a file system that can hold one: add a disk with XFS first",
+					block.ErrPrecondition, vol.GetName(), block.FormatSize(size), where)
+			}
+		}
+	}
+	return nil
+}
+
+// FileSizeFor is how long an image file must be to hold a run of a volume of size bytes.
+func FileSizeFor(v *metadata.View, run uint32, size int64) int64 {
+	return min((int64(run)+1)*v.Geometry().RunSize(), size)
+}
+
+// RequiredRack is the rack that all replicas of a volume must be in; empty: any.
+func RequiredRack(vol *metapb.Volume) string {
+	if vol.GetPolicy().GetAccess() == metapb.Policy_SAME_RACK {
+		return vol.GetRack()
+	}
+	return ""
+}
+
+// CheckFileSize refuses a volume whose wanted size is beyond the largest file of the disks.
+func CheckFileSize(v *metadata.View, vol *metapb.Volume) error {
+	return placement.Cell{Nodes: v.Nodes(), Disks: v.Disks()}.CheckFileSize(vol.Wanted(), RequiredRack(vol), vol.GetWantedSize())
+}
+
+// CheckLastRun refuses growth to size bytes if the volume's last run, which grows where it is,
+// would pass the largest file of one of its disks.
+func CheckLastRun(v *metadata.View, id block.VolumeID, size int64) error {
+	now := v.Volume(id).GetSize()
+	if size <= now {
+		return nil
+	}
+	run := v.Run(id, v.Geometry().Run(now-1))
+	return checkDisks(v, run.GetDisks(), FileSizeFor(v, run.GetIndex(), size))
+}
+
+// CheckSourceDisks refuses a snapshot or clone of size bytes that a disk of its source cannot hold:
+// each in-sync replica creates the new image file at its full size.
+func CheckSourceDisks(v *metadata.View, source block.VolumeID, size int64) error {
+	var disks []string
+	for _, m := range v.Copies(source) {
+		if m.GetState() == metapb.Member_IN {
+			disks = append(disks, m.GetDiskId())
+		}
+	}
+	return checkDisks(v, disks, size)
+}
+
+func checkDisks(v *metadata.View, disks []string, size int64) error {
+	for _, id := range disks {
+		d := Disk(v, id)
+		if limit := placement.MaxFileSize(d); size > limit {
+			return fmt.Errorf("%w: it needs a file of %s on disk %s, whose file system limits files to %s (%d bytes): "+
+				"`gabion disk drain %s` moves the data to other disks, which should have XFS",
+				block.ErrTooLarge, block.FormatSize(size), metadata.DiskName(d), block.FormatSize(limit), limit, id)
+		}
+	}
+	return nil
+}
+
+// LastRunOn is the highest run of a volume on a disk, which needs the largest file; nil: none.
+func LastRunOn(v *metadata.View, id block.VolumeID, disk string) (last *metapb.Run) {
+	for run := range v.Runs(id) {
+		if slices.Contains(run.GetDisks(), disk) {
+			last = run
+		}
+	}
+	return last
+}

@@ -1,0 +1,250 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// CutVolume implements the API. It commits the snapshot or clone as pending, then waits for the
+// source's primary to complete it. A repeated call with the same name waits for the same volume.
+func (s *Service) CutVolume(ctx context.Context, in *metapb.CutVolumeRequest) (*metapb.Volume, error) {
+	v, err := s.cluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.config.Faults.Hit("metadata.create", in.GetVolume().GetName()); err != nil {
+		return nil, err
+	}
+	vol, err := s.requestClone(ctx, v, in)
+	if err != nil || !vol.GetSource().GetPending() {
+		return vol, err
+	}
+	s.clones.Requested(vol.GetId())
+	return s.awaitClone(ctx, vol)
+}
+
+// requestClone commits a snapshot or clone as pending, or returns the one that exists. Its policy
+// and rack depend on the state, so a refused command is retried if a newer state yields another
+// one.
+func (s *Service) requestClone(ctx context.Context, v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.Volume, error) {
+	c, err := s.cloneCommand(v, in)
+	for err == nil {
+		r, refusal := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
+		if refusal == nil {
+			return value[*metapb.Volume](r)
+		}
+		if !errors.Is(refusal, block.ErrInvalid) && !errors.Is(refusal, block.ErrNoSpace) && !errors.Is(refusal, block.ErrExists) {
+			return nil, refusal
+		}
+		refused := c
+		if c, err = s.cloneCommand(s.machine.View(), in); err == nil && c.Rack == refused.Rack && proto.Equal(c.Policy, refused.Policy) {
+			return nil, refusal
+		}
+	}
+	return nil, fmt.Errorf("volume %q: %w", in.GetVolume().GetName(), err)
+}
+
+// cloneCommand builds the command that creates a snapshot or clone.
+func (s *Service) cloneCommand(v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.CreateVolume, error) {
+	if in.GetSource() == nil {
+		return nil, fmt.Errorf("%w: the request names no source volume", block.ErrInvalid)
+	}
+	if in.GetSnapshot() && (in.GetVolume().GetSize() != 0 || in.GetVolume().GetPolicy() != nil) {
+		return nil, fmt.Errorf("%w: a snapshot inherits the size and policy of its source: omit both", block.ErrInvalid)
+	}
+	like, id, err := sourceOf(v, in)
+	if err != nil {
+		return nil, err
+	}
+	c := &metapb.CreateVolume{
+		Id: block.NewUUID().String(), Name: in.GetVolume().GetName(), Size: in.GetVolume().GetSize(), Source: id, Snapshot: in.GetSnapshot(),
+		Claim: claimOf(v, in.GetVolume()), Load: in.GetVolume().GetLoad(), // the state machine refuses a load
+	}
+	return c, s.setClonePolicy(v, c, in, like)
+}
+
+// sourceOf returns the source's id and the volume to inherit the policy from. That is the source
+// itself, or its existing clone with the requested name: if the source has been deleted, or if the
+// request leaves the policy to the cluster, which might choose another one now.
+func sourceOf(v *metadata.View, in *metapb.CutVolumeRequest) (like *metapb.Volume, id string, err error) {
+	source, _, err := query.Volume(v, in.GetSource())
+	old := v.VolumeByName(in.GetVolume().GetName())
+	if err == nil && old.GetSource().GetVolumeId() == source.GetId() && (in.GetSnapshot() || in.GetAsNew()) {
+		return old, source.GetId(), nil
+	}
+	if !isNotFound(err) {
+		return source, source.GetId(), err
+	}
+	if from := old.GetSource(); from != nil && (from.GetVolumeId() == in.GetSource().GetId() || from.GetVolumeName() == in.GetSource().GetName()) {
+		return old, from.GetVolumeId(), nil
+	}
+	return nil, "", err
+}
+
+// awaitClone waits until a clone is ready, replacing the source's primary if it is unreachable. It
+// gives up at once if the source gains data on a healthy disk that cannot hold the clone.
+func (s *Service) awaitClone(ctx context.Context, vol *metapb.Volume) (*metapb.Volume, error) {
+	id, err := metapb.ParseVolumeID("volume id", vol.GetId())
+	if err != nil {
+		return nil, err
+	}
+	source, err := metapb.ParseVolumeID("source", vol.GetSource().GetVolumeId())
+	if err != nil {
+		return nil, err
+	}
+	refusal := func(v *metadata.View) error {
+		return cmp.Or(v.MayCut(source), query.CheckSourceDisks(v, source, vol.GetSize()))
+	}
+	wait, cancel := s.beforeDeadline(ctx)
+	defer cancel()
+	v, err := s.awaitPrimary(wait, source, func(v *metadata.View) bool {
+		from := v.Volume(id).GetSource()
+		return !from.GetPending() || from.GetTakenAt() == 0 && refusal(v) != nil && !hasFailedReplica(v, source)
+	})
+	s.clones.Requested(vol.GetId())
+	if v.Volume(id).GetSource().GetPending() {
+		if why := refusal(v); why != nil { // a refused caller will neither retry nor clean up
+			_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: vol.GetId(), Version: v.Volume(id).GetVersion()}}})
+			if err != nil {
+				return nil, fmt.Errorf("%w: volume %q is not ready yet: %v", block.ErrUnavailable, vol.GetName(), why)
+			}
+			return nil, fmt.Errorf("volume %q: %w", vol.GetName(), why)
+		}
+		return nil, s.unconfirmed(v, source, fmt.Sprintf("volume %q is being created from volume %q", vol.GetName(), vol.GetSource().GetVolumeName()), err)
+	}
+	if now := v.Volume(id); now != nil {
+		return now, nil
+	}
+	return nil, fmt.Errorf("%w: volume %q was deleted before it was ready: try again", block.ErrUnavailable, vol.GetName())
+}
+
+// hasFailedReplica reports whether an in-sync replica of a volume is on a disk that has failed.
+func hasFailedReplica(v *metadata.View, id block.VolumeID) bool {
+	return slices.ContainsFunc(v.Copies(id), func(m *metapb.Member) bool {
+		return m.GetState() == metapb.Member_IN && query.Disk(v, m.GetDiskId()).GetState() == metapb.Disk_FAILED
+	})
+}
+
+// RevertVolume implements the API. It commits the revert, then waits for the snapshot's primary to
+// complete it.
+func (s *Service) RevertVolume(ctx context.Context, in *metapb.RevertVolumeRequest) (*metapb.Volume, error) {
+	v, vol, id, err := s.readVolumeByID(ctx, in.GetVolumeId())
+	if err != nil {
+		return nil, err
+	}
+	snapshot, err := metapb.ParseVolumeID("snapshot id", in.GetSnapshotId())
+	if err != nil {
+		return nil, err
+	}
+	if vol.GetVersion() == in.GetVersion() { // otherwise the request is repeated or stale
+		if err := s.mayClone(ctx, v, snapshot, vol.GetWantedSize()); err != nil {
+			return nil, fmt.Errorf("volume %q was not reverted: %w", vol.GetName(), err)
+		}
+	}
+	c := &metapb.RevertVolume{VolumeId: id.String(), SnapshotId: snapshot.String(), Version: in.GetVersion()}
+	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_RevertVolume{RevertVolume: c}}); err != nil {
+		return nil, err
+	}
+	return s.awaitRevert(ctx, id, snapshot, in.GetVersion())
+}
+
+// mayClone refuses a snapshot that cannot be cloned now. A revert cannot be undone, so it must not
+// trade a volume's data for a snapshot that may never return.
+func (s *Service) mayClone(ctx context.Context, v *metadata.View, snapshot block.VolumeID, size int64) error {
+	var usable []string
+	for _, m := range v.Copies(snapshot) {
+		d := query.Disk(v, m.GetDiskId())
+		if m.GetState() == metapb.Member_IN && s.nodes.Usable(v, d) && s.prober.Answers(ctx, v, d.GetNode()) {
+			usable = append(usable, d.GetId())
+		}
+	}
+	for run := range v.Runs(snapshot) {
+		if !slices.ContainsFunc(run.GetDisks(), func(id string) bool { return slices.Contains(usable, id) }) {
+			return fmt.Errorf("%w: a part of snapshot %q has no reachable in-sync replica: start the servers of disks %s",
+				block.ErrPrecondition, v.Volume(snapshot).GetName(), strings.Join(run.GetDisks(), ", "))
+		}
+	}
+	return query.CheckSourceDisks(v, snapshot, size)
+}
+
+// awaitRevert waits for the revert that was requested at a version, replacing the snapshot's
+// primary if it is unreachable.
+func (s *Service) awaitRevert(ctx context.Context, id, snapshot block.VolumeID, version uint64) (*metapb.Volume, error) {
+	wait, cancel := s.beforeDeadline(ctx)
+	defer cancel()
+	v, waitErr := s.awaitPrimary(wait, snapshot, func(v *metadata.View) bool {
+		r := v.Volume(id).GetRevert()
+		return !r.GetPending() || r.GetFromVersion() != version
+	})
+	vol, _, err := query.VolumeByID(v, id.String())
+	switch r := vol.GetRevert(); {
+	case err != nil:
+		return nil, err
+	case r.GetFromVersion() != version:
+		return nil, fmt.Errorf("%w: another request has since reverted volume %q to snapshot %q", block.ErrStale, vol.GetName(), r.GetSnapshotName())
+	case r.GetPending():
+		return nil, s.unconfirmed(v, snapshot, fmt.Sprintf("volume %q is being reverted to snapshot %q", vol.GetName(), r.GetSnapshotName()), waitErr)
+	}
+	return vol, nil
+}
+
+// setClonePolicy gives the command for a snapshot or clone its policy and rack. like is the volume
+// to inherit from.
+func (s *Service) setClonePolicy(v *metadata.View, c *metapb.CreateVolume, in *metapb.CutVolumeRequest, like *metapb.Volume) error {
+	requested, err := racksOf(in.GetVolume().GetRacks())
+	if err = cmp.Or(err, s.checkSchedules(in.GetVolume().GetPolicy())); err != nil {
+		return err
+	}
+	// Below LevelPlanner no data moves after the cloning, so the state machine refuses a placement
+	// other than the source's.
+	c.Converge = !c.Snapshot && v.Level() >= metadata.LevelPlanner
+	asNew := c.Converge && in.GetAsNew() && like.GetName() != c.Name
+	c.Policy, c.Rack = proto.CloneOf(like.Wanted()), like.GetRack()
+	if like.GetName() != c.Name { // schedules cost space and traffic, so a clone has only those that it requests
+		c.Policy.ClearSchedules()
+	}
+	if asNew {
+		c.Policy, c.Rack = &metapb.Policy{BlockSize: c.Policy.GetBlockSize(), FsType: c.Policy.GetFsType()}, ""
+	}
+	if in.GetAnyDiskType() {
+		c.Policy.DiskType = ""
+	}
+	proto.Merge(c.Policy, withSafeDurability(c.Policy, in.GetVolume().GetPolicy()))
+	c.Policy = c.Policy.WithDefaults(v.Cluster())
+
+	oneRack := c.Policy.GetAccess() == metapb.Policy_SAME_RACK
+	elsewhere := len(requested) > 0 && !slices.Contains(requested, c.Rack)
+	switch {
+	case c.Converge && (elsewhere || oneRack && (asNew || like.GetPolicy().GetAccess() != metapb.Policy_SAME_RACK)):
+		c.Rack, err = s.rackForClone(v, c, like, requested)
+		return err
+	case oneRack && elsewhere:
+		return fmt.Errorf("%w: the clone cannot be used in rack %s, because all replicas of volume %q are in rack %q: request that rack",
+			block.ErrNoSpace, rackNames(requested, " or "), like.GetName(), c.Rack)
+	}
+	return nil
+}
+
+// rackForClone chooses a clone's rack like that of a new volume. If any rack will do, it prefers
+// the source's, where less data must be copied.
+func (s *Service) rackForClone(v *metadata.View, c *metapb.CreateVolume, source *metapb.Volume, requested []string) (string, error) {
+	c = proto.CloneOf(c)
+	c.Size = cmp.Or(c.Size, source.GetWantedSize())
+	if len(requested) == 0 && source.GetRack() != "" && v.VolumeByName(c.Name) == nil {
+		if rack, err := s.rackFor(v, c, []string{source.GetRack()}); err == nil {
+			return rack, nil
+		}
+	}
+	return s.rackFor(v, c, requested)
+}

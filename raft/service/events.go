@@ -1,0 +1,134 @@
+package service
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"golang.org/x/time/rate"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// maxEventTypes bounds the work of one ListEvents.
+const maxEventTypes = 100
+
+// ListEvents implements the API. Like Watch it reads this server's own state, so the history is
+// available without a Raft leader.
+func (s *Service) ListEvents(_ context.Context, in *metapb.ListEventsRequest) (*metapb.ListEventsResponse, error) {
+	if n := len(in.GetTypes()); n > maxEventTypes {
+		return nil, fmt.Errorf("%w: the filter names %d event types; at most %d are allowed", block.ErrInvalid, n, maxEventTypes)
+	}
+	if in.GetMaxEntries() < 0 {
+		return nil, fmt.Errorf("%w: the number of events to list is negative", block.ErrInvalid)
+	}
+	v := s.machine.View()
+	groups := v.History(in)
+	for i, g := range groups {
+		groups[i] = proto.CloneOf(g)
+		groups[i].First = diagnosis.NameDisksInEvent(v, g.GetFirst())
+	}
+	return &metapb.ListEventsResponse{Groups: groups, Index: v.Index()}, nil
+}
+
+// Watch implements the API. It reads events from the state, which keeps the newest, so a watcher
+// needs no queue and delays nothing. A watcher that falls too far behind is disconnected.
+func (s *Service) Watch(in *metapb.WatchRequest, stream grpc.ServerStreamingServer[metapb.Event]) error {
+	v, changed := s.machine.watch()
+	after := in.GetAfterIndex()
+	switch {
+	case after == 0 && in.GetHistory():
+		after = v.ForgottenEvents()
+	case after == 0:
+		after = v.Index()
+	}
+	began := after
+	for {
+		events, kept := v.Events(after)
+		switch {
+		case !kept && after == began:
+			return fmt.Errorf("%w: events after index %d are no longer kept: read the current state, then watch again", metapb.ErrIndexGone, after)
+		case !kept:
+			return fmt.Errorf("%w: events after index %d were dropped before they could be sent: read the current state, then watch again", metapb.ErrSlowWatcher, after)
+		}
+		for _, e := range events {
+			if err := stream.Send(diagnosis.NameDisksInEvent(v, e)); err != nil {
+				return err
+			}
+			after = e.GetIndex()
+		}
+		if !in.GetFollow() {
+			return nil
+		}
+		select {
+		case <-changed:
+		case <-stream.Context().Done():
+			return stream.Context().Err()
+		case <-s.lifetime.Done():
+			return fmt.Errorf("%w: this metadata server is stopping: watch on another server", block.ErrShutdown)
+		}
+		v, changed = s.machine.watch()
+	}
+}
+
+// ReportEvent implements the API. Events above the rate limit for their object are dropped
+// silently, since the caller could not act on an error.
+func (s *Service) ReportEvent(ctx context.Context, in *metapb.ReportEventRequest) (*metapb.ReportEventResponse, error) {
+	e := in.GetEvent()
+	v, err := s.cluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if !s.events.allow(e.GetType()+"\x00"+e.GetVolumeId()+"\x00"+e.GetDiskId()+"\x00"+e.GetNode()) && !newDamage(v, e) {
+		return &metapb.ReportEventResponse{}, nil
+	}
+	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_RecordEvent{RecordEvent: &metapb.RecordEvent{Event: e}}})
+	if err != nil {
+		return nil, err
+	}
+	return &metapb.ReportEventResponse{}, nil
+}
+
+// newDamage reports whether an event is the first report of damage since the start of its volume's
+// newest scrub. Dropping it would hide the damage from the status.
+func newDamage(v *metadata.View, e *metapb.Event) bool {
+	vol, _, err := query.VolumeByID(v, e.GetVolumeId())
+	if err != nil || !metadata.ReportsDamage(e) || !v.Checksums(vol) {
+		return false
+	}
+	state := vol.GetIntegrity()
+	return state.GetDamage() == nil || state.GetDamage().GetScrub() < state.GetScrubs()
+}
+
+// limiter is a token bucket per key.
+type limiter struct {
+	mu   sync.Mutex
+	keys map[string]*rate.Limiter
+}
+
+const (
+	eventBurst  = 5
+	eventEvery  = 10 * time.Second
+	limiterKeys = 4096
+)
+
+func (l *limiter) allow(key string) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	k := l.keys[key]
+	if k == nil {
+		if l.keys == nil || len(l.keys) >= limiterKeys {
+			l.keys = map[string]*rate.Limiter{}
+		}
+		k = rate.NewLimiter(rate.Every(eventEvery), eventBurst)
+		l.keys[key] = k
+	}
+	return k.Allow()
+}
