@@ -361,13 +361,7 @@ func (f *faults) succeed() {
 }
 
 // handOver starts an orderly handover.
-func (f *faults) handOver() {
-	if p := f.primary(); p.up && !p.frozen {
-		if v := p.find(f.id); v != nil && v.core != nil && v.core.Over() == nil && !v.leaves {
-			v.handOver()
-		}
-	}
-}
+func (f *faults) handOver() { f.primary().handOverTo(f.id, "") }
 
 func (f *faults) grow() {
 	size := f.volume().WantedSize

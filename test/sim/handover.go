@@ -8,11 +8,23 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
 // handOverTime is how long a handover waits for running requests.
 const handOverTime = 5 * time.Second
+
+// handOverTo hands a volume over if this server can do so now. An empty successor means any.
+func (s *server) handOverTo(id block.VolumeID, successor string) {
+	if !s.up || s.frozen {
+		return
+	}
+	if v := s.find(id); v != nil && v.core != nil && v.core.Over() == nil && !v.leaves {
+		v.successor = successor
+		v.handOver()
+	}
+}
 
 // handOver models primary.Manager.HandOver: it finishes running requests, syncs every active
 // replica, and returns the remaining requests to their connections.
@@ -85,7 +97,8 @@ func (v *volume) givenBack(durable, inOrder bool) {
 		v.server.changed(v.id)
 	}
 	i := slices.IndexFunc(v.net.servers, func(s *server) bool {
-		return s != v.server && s.up && slices.ContainsFunc(s.host.disks, func(d *disk) bool { return v.cell.isIn(v.id, d) })
+		return s != v.server && s.up && (v.successor == "" || v.successor == s.node) &&
+			slices.ContainsFunc(s.host.disks, func(d *disk) bool { return v.cell.isIn(v.id, d) })
 	})
 	if i < 0 || !inOrder {
 		done()

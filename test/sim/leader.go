@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/raft/service"
+	"github.com/gabion-storage/gabion/raft/service/servicetest"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
 )
@@ -19,6 +20,7 @@ import (
 // leader is the unreplicated state of the metadata leader. It lasts for one term.
 type leader struct {
 	planner  service.Planner
+	loops    *servicetest.Leader   // the balancer and the scrub schedule
 	reported map[string]diskReport // from the latest heartbeats, by disk id
 	attempts map[transfer]int      // to copy to a target, since it last received an extent group
 	busy     bool                  // it awaits the outcome of a PlanMoves
@@ -39,6 +41,7 @@ func (c *cell) elect() {
 	c.tracef("leader: a term begins")
 	l := &leader{reported: map[string]diskReport{}, attempts: map[transfer]int{}}
 	l.planner.Usage = func(volume, disk string) (int64, *metapb.ImageUsage) { return l.reported[disk].used[volume], nil }
+	l.loops = servicetest.NewLeader(c.state.View, func() time.Time { return time.Unix(0, int64(c.now)) })
 	c.leader = l
 }
 
@@ -48,16 +51,20 @@ func (c *cell) hear(s *server) {
 	if s.blind || c.down {
 		return
 	}
+	var disks []*metapb.Disk
 	for _, d := range s.host.disks {
 		if d.store == nil || d.ended {
 			continue
 		}
-		r := diskReport{available: d.report().Available, used: map[string]int64{}}
+		report := d.report()
+		disks = append(disks, report)
+		r := diskReport{available: report.Available, used: map[string]int64{}}
 		for id := range volumesOf(c.state.View()) {
 			r.used[id.String()] = d.allocated(id)
 		}
 		c.leader.reported[d.id.String()] = r
 	}
+	c.leader.loops.Heartbeat(s.node, disks)
 }
 
 // observed returns the nodes and disks as the leader last heard of them.
@@ -100,6 +107,24 @@ func (c *cell) plan() {
 		}
 		c.order(changes, func() { l.busy = false })
 	}
+}
+
+// keepLeading runs the production balancer and scrub schedule every second, until the given time.
+func (s *sim) keepLeading(until, scrubInterval time.Duration) {
+	if s.now >= until {
+		return
+	}
+	if loops := s.cell.leader.loops; !s.cell.down {
+		for _, cmd := range loops.Scrubs(scrubInterval) {
+			s.cell.apply("scheduled scrub", cmd)
+		}
+		for _, in := range loops.Handovers() {
+			s.tracef("leader: volume %.8s goes to %s: %s", in.VolumeId, in.To, in.Why)
+			id := volumeID(in.VolumeId)
+			s.net.named(s.view().Grant(id).GetNode()).handOverTo(id, in.To)
+		}
+	}
+	s.after(time.Second, func() { s.keepLeading(until, scrubInterval) })
 }
 
 // order proposes moves. The command can be late or lost like any other.

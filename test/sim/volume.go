@@ -15,17 +15,18 @@ import (
 // actions at times that the scheduler chooses.
 type volume struct {
 	*server
-	id      block.VolumeID
-	core    *primary.Core // nil: the grant is under way
-	copies  []*primary.Copy
-	was     map[*primary.Copy]string // the replicas' last observed states
-	waiting []func(*volume, error)
-	early   bool // changed before it was open
-	out     primary.Output
-	failed  []*primary.IO // finished in line
-	busy    bool          // pump runs
-	leaves  bool          // it is handed over
-	alarmAt time.Duration // when the core is next woken for held requests
+	id        block.VolumeID
+	core      *primary.Core // nil: the grant is under way
+	copies    []*primary.Copy
+	was       map[*primary.Copy]string // the replicas' last observed states
+	waiting   []func(*volume, error)
+	early     bool // changed before it was open
+	out       primary.Output
+	failed    []*primary.IO // finished in line
+	busy      bool          // pump runs
+	leaves    bool          // it is handed over
+	successor string        // the node that it is handed to; empty: any
+	alarmAt   time.Duration // when the core is next woken for held requests
 }
 
 // opened is the end of the grant.
