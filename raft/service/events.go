@@ -90,10 +90,7 @@ func (s *Service) ReportEvent(ctx context.Context, in *metapb.ReportEventRequest
 		return &metapb.ReportEventResponse{}, nil
 	}
 	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_RecordEvent{RecordEvent: &metapb.RecordEvent{Event: e}}})
-	if err != nil {
-		return nil, err
-	}
-	return &metapb.ReportEventResponse{}, nil
+	return &metapb.ReportEventResponse{}, err
 }
 
 // newDamage reports whether an event is the first report of damage since the start of its volume's

@@ -52,15 +52,10 @@ func (s *Service) awaitLeader(ctx context.Context) {
 // remoteLeader is the leader and its metadata address if that is another server,
 // and the call came from a client.
 func (s *Service) remoteLeader(ctx context.Context) (leader, address string) {
-	state, _ := s.consensus.Leadership()
+	leads := s.leads()
 	leader, _ = s.consensus.Leader()
-	if state.Leads || leader == "" {
-		return "", ""
-	}
-	if len(grpcmetadata.ValueFromIncomingContext(ctx, forwarded)) > 0 {
-		return "", ""
-	}
-	if leader == s.consensus.Name() { // elected, and not established yet: wait here
+	electing := leader == "" || leader == s.consensus.Name() // if elected but not established, wait here
+	if leads || electing || len(grpcmetadata.ValueFromIncomingContext(ctx, forwarded)) > 0 {
 		return "", ""
 	}
 	return leader, s.machine.View().Node(leader).GetMetadataAddress()

@@ -1,6 +1,7 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -75,11 +76,7 @@ func (s *Service) Resign(ctx context.Context, in *metapb.ResignRequest) (*metapb
 	if gaveUp {
 		s.serving.SetGaveUp(v.Node(v.Grant(id).GetNode()), s.config.Clock())
 	}
-	why := in.GetWhy()
-	if why == "" {
-		why = fmt.Sprintf("node %q handed it over", v.Grant(id).GetNode())
-	}
-	c := leader.GrantTo(next, id, why)
+	c := leader.GrantTo(next, id, cmp.Or(in.GetWhy(), fmt.Sprintf("node %q handed it over", v.Grant(id).GetNode())))
 	if in.GetOrderly() {
 		c.Resigned = in.GetGeneration()
 	}

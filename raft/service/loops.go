@@ -109,20 +109,16 @@ func (s *Service) logRetry(msg string, err error) {
 func (s *Service) lead() {
 	for {
 		state, changed := s.consensus.Leadership()
+		var retry <-chan time.Time
 		if state.Leads {
 			s.beginTerm()
 			if err := s.initialise(); err != nil {
 				s.log.Error("the cluster could not be initialised", "err", err)
-				select {
-				case <-time.After(time.Second):
-					continue
-				case <-changed:
-				case <-s.lifetime.Done():
-					return
-				}
+				retry = time.After(time.Second)
 			}
 		}
 		select {
+		case <-retry:
 		case <-changed:
 		case <-s.lifetime.Done():
 			return

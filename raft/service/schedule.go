@@ -64,10 +64,7 @@ func (s *Service) ScrubVolume(ctx context.Context, in *metapb.ScrubVolumeRequest
 		if vol.GetIntegrity().GetRunning() != nil {
 			_, err = s.propose(ctx, leader.CancelScrub(vol, ""))
 		}
-		if err != nil {
-			return nil, err
-		}
-		return &metapb.ScrubVolumeResponse{Scrub: vol.GetIntegrity().GetRunning()}, nil
+		return &metapb.ScrubVolumeResponse{Scrub: vol.GetIntegrity().GetRunning()}, err
 	}
 	if vol, err = s.proposeVolume(ctx, leader.StartScrub(vol, true)); err != nil {
 		return nil, err

@@ -70,7 +70,7 @@ func (s *Service) observeWork(v *metadata.View) *diagnosis.Input {
 	in := s.observe(v)
 	in.Plan, _ = s.mover.CurrentPlan(v)
 	in.Estimates, in.AwaitedClients = s.meter.Estimates(), access.AwaitedClients(v.Security(), in.Now)
-	if len(v.Closed("", 1)) > 0 {
+	if v.Epoch() > 0 { // only a recovered cluster has closed volumes
 		inv, pending := s.inventory(v)
 		in.Inventory, in.UnlistedDisks = inv, len(pending)
 	}

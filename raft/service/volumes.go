@@ -165,14 +165,14 @@ func rackNames(racks []string, separator string) string {
 // attachment missing from the response can only appear through a new Attach call. Clients rely on
 // this when they detach the attachments they find.
 func (s *Service) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
-	v, _, id, err := s.readVolume(ctx, in.GetVolume())
+	_, _, id, err := s.readVolume(ctx, in.GetVolume())
 	if err != nil {
 		return nil, err
 	}
 	if err := s.awaitAttaches(ctx, id); err != nil {
 		return nil, err
 	}
-	v = s.machine.View()
+	v := s.machine.View()
 	vol, _, err := query.VolumeByID(v, id.String())
 	if err != nil {
 		return nil, err
@@ -341,7 +341,8 @@ func (s *Service) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeReque
 	return &metapb.DeleteVolumeResponse{}, err
 }
 
-// resolve is like find, but returns a zero id and no error for a volume that does not exist.
+// resolve is like query.Volume, but returns a zero id and no error for a volume that does not
+// exist.
 func resolve(v *metadata.View, ref *metapb.VolumeRef) (block.VolumeID, error) {
 	vol, id, err := query.Volume(v, ref)
 	if vol == nil && isNotFound(err) {
@@ -355,8 +356,7 @@ func (s *Service) place(v *metadata.View, id block.VolumeID, m *metapb.Member) *
 	d := query.Disk(v, m.GetDiskId())
 	p := &metapb.Place{
 		Node: d.GetNode(), Rack: v.Node(d.GetNode()).GetRack(), Path: d.GetPath(),
-		Away: !s.nodes.Usable(v, d),
-		Used: s.nodes.Usage.Used(id.String(), m.GetDiskId()),
+		Away: !s.nodes.Usable(v, d), Used: s.nodes.Usage.Used(id.String(), m.GetDiskId()),
 	}
 	if m.GetState() == metapb.Member_OUT {
 		p.LeftAt = leftAt(v, id, m.GetDiskId())

@@ -133,12 +133,6 @@ func (c *cause) includes(vol *metapb.Volume, blocked bool, describe func() *meta
 	}
 }
 
-// includesAs is like includes, for a condition that exists already.
-func (c *cause) includesAs(vol *metapb.Volume, blocked bool, x *metapb.Condition) {
-	c.affects(vol, blocked)
-	c.explains(x)
-}
-
 // result returns the causes for an answer, the most urgent first.
 func (d *diagnoser) result() (out []*metapb.Cause) {
 	list := slices.DeleteFunc(d.causes, func(c *cause) bool { return c.problem == "" })

@@ -132,7 +132,7 @@ func (d *diagnoser) quorumConditions(q Quorum) (endurance string, list []*metapb
 	if risk == nil {
 		return endurance, list
 	}
-	if len(behindVoters(electors)) == 0 || len(downVoters(electors)) > 0 { // otherwise list explains it
+	if down, behind := weakVoters(electors); behind == nil || down != nil { // otherwise list explains it
 		d.traceQuorum(risk, missedVoters(electors))
 	}
 	return endurance, append(list, risk)
@@ -228,7 +228,8 @@ func faultTolerance(electors []consensus.Elector) (sentence string, risk *metapb
 	}
 	voting := slices.DeleteFunc(slices.Clone(electors), func(e consensus.Elector) bool { return !e.Voter })
 	voters := fmt.Sprintf("%s in %s", text.Count(l.Voters, "voter"), text.Count(rackCount(voting), "rack"))
-	down, behind := strings.Join(downVoters(electors), " and "), strings.Join(behindVoters(electors), " and ")
+	downVoters, behindVoters := weakVoters(electors)
+	down, behind := strings.Join(downVoters, " and "), strings.Join(behindVoters, " and ")
 	var remedies []string
 	if down != "" {
 		voters += fmt.Sprintf(", %s down", down)
@@ -275,29 +276,26 @@ func growthAdvice(servers int) string {
 	return " yet: the other servers become voters once they have been healthy for a while"
 }
 
-func downVoters(electors []consensus.Elector) (names []string) {
+// weakVoters returns the voters that are down, and those that are up but cannot be relied on to
+// append.
+func weakVoters(electors []consensus.Elector) (down, behind []string) {
 	for _, e := range electors {
-		if e.Voter && !e.Alive && !e.Healthy {
-			names = append(names, e.Name)
+		switch {
+		case !e.Voter || e.Alive:
+		case e.Healthy:
+			behind = append(behind, e.Name)
+		default:
+			down = append(down, e.Name)
 		}
 	}
-	return names
-}
-
-// behindVoters returns the voters that are up, but cannot be relied on to append.
-func behindVoters(electors []consensus.Elector) (names []string) {
-	for _, e := range electors {
-		if e.Voter && !e.Alive && e.Healthy {
-			names = append(names, e.Name)
-		}
-	}
-	return names
+	return down, behind
 }
 
 // missedVoters returns the servers whose return would strengthen the quorum: voters that are down,
 // then other down servers of a rack without a live voter. A failed voter soon loses its vote.
 func missedVoters(electors []consensus.Elector) []string {
-	names, racks := downVoters(electors), consensus.LossesOf(electors).Racks
+	names, _ := weakVoters(electors)
+	racks := consensus.LossesOf(electors).Racks
 	for _, e := range electors {
 		if !e.Voter && !e.Alive && !slices.Contains(racks, e.Rack) {
 			names = append(names, e.Name)

@@ -148,11 +148,8 @@ func (d *diagnoser) planConditions() (list []*metapb.Condition) {
 			list = append(list, d.policyConditions(problem.Volume)...)
 		}
 	}
-	if more := len(seen) - conditionsNamed; more > 0 {
-		list = append(list, condition(metapb.Condition_WARNING, "cluster",
-			fmt.Sprintf("%s not placed according to policy.", moreVolumes(more)), "See `gabion rebalance`."))
-	}
-	return list
+	all := namedList{list, max(len(seen)-conditionsNamed, 0)}
+	return all.volumeConditions(metapb.Condition_WARNING, "not placed according to policy", "See `gabion rebalance`.")
 }
 
 func (d *diagnoser) policyProblem(vol *metapb.Volume, problem planner.Problem) {

@@ -18,10 +18,10 @@ func (d *diagnoser) scheduleConditions() []*metapb.Condition {
 		for _, kind := range metapb.ScheduleKinds() {
 			state := vol.GetSchedules().Of(kind)
 			if isLate(state, d.Now) {
-				late.addVolume(d.lateSchedule(kind, state), vol, func() *metapb.Condition { return d.lateCondition(vol, kind) })
+				late.addVolume(d.lateSchedule(kind, state), vol, false, func() *metapb.Condition { return d.lateCondition(vol, kind) })
 			}
 			if retentionStopped(state) {
-				unexpired.addVolume(d.ofVolumes(retentionProblem, strconv.FormatBool(state.GetRetentionSuspended())), vol,
+				unexpired.addVolume(d.ofVolumes(retentionProblem, strconv.FormatBool(state.GetRetentionSuspended())), vol, false,
 					func() *metapb.Condition { return d.retentionCondition(vol, kind) })
 			}
 		}
@@ -132,7 +132,7 @@ func (d *diagnoser) failingSchedules() []*metapb.Condition {
 	var list namedList
 	for vol := range d.View.Scheduled() {
 		if c := d.failingSchedule(vol); c != nil {
-			list.addVolume(d.ofVolumes(volumeProblem, "reflink"), vol, func() *metapb.Condition { return c })
+			list.addVolume(d.ofVolumes(volumeProblem, "reflink"), vol, false, func() *metapb.Condition { return c })
 		}
 	}
 	return list.conditions("failing schedule", "Resolve the listed ones first.")

@@ -38,8 +38,8 @@ type namedList struct {
 }
 
 // addVolume adds a volume's condition, and counts the volume for its cause.
-func (l *namedList) addVolume(c *cause, vol *metapb.Volume, describe func() *metapb.Condition) {
-	c.includes(vol, false, describe)
+func (l *namedList) addVolume(c *cause, vol *metapb.Volume, blocked bool, describe func() *metapb.Condition) {
+	c.includes(vol, blocked, describe)
 	l.add(describe)
 }
 

@@ -24,22 +24,21 @@ func (d *diagnoser) slowClones() []*metapb.Condition {
 	var list namedList
 	for vol := range d.View.Pending() {
 		if x := d.slowClone(vol); x != nil {
-			d.ofVolumes(cloneSlow, "").includesAs(vol, true, x)
-			list.add(func() *metapb.Condition { return x })
+			list.addVolume(d.ofVolumes(cloneSlow, ""), vol, true, func() *metapb.Condition { return x })
 		}
 	}
 	return list.volumeConditions(metapb.Condition_WARNING, "also taking a long time to create", "Check the listed volumes first: the cause is usually the same.")
 }
 
 // slowReverts lists the first reverts that have been pending for too long.
-func (d *diagnoser) slowReverts() (list []*metapb.Condition) {
+func (d *diagnoser) slowReverts() []*metapb.Condition {
+	var list namedList
 	for vol := range d.View.Reverting() {
 		if x := d.slowRevert(vol); x != nil {
-			d.ofVolumes(revertSlow, "").includesAs(vol, true, x)
-			list = append(list, x)
+			list.addVolume(d.ofVolumes(revertSlow, ""), vol, true, func() *metapb.Condition { return x })
 		}
 	}
-	return list[:min(len(list), conditionsNamed)]
+	return list.list
 }
 
 // loadConditions lists the volumes that a restore or an import has yet to fill.
@@ -48,7 +47,7 @@ func (d *diagnoser) loadConditions() []*metapb.Condition {
 	for vol := range d.View.Loading() {
 		l := vol.GetLoad()
 		stopped := l.GetSuspended() || l.GetFailure() != "" // these must not hide behind those that proceed
-		list.addVolume(d.ofVolumes(loading, strconv.FormatBool(stopped)), vol, func() *metapb.Condition { return d.loadCondition(vol) })
+		list.addVolume(d.ofVolumes(loading, strconv.FormatBool(stopped)), vol, false, func() *metapb.Condition { return d.loadCondition(vol) })
 	}
 	return list.volumeConditions(metapb.Condition_WARNING, "also still being restored or imported", "See `gabion volume list`.")
 }
@@ -183,7 +182,7 @@ func (d *diagnoser) unplaceableConditions() []*metapb.Condition {
 	h := hardwareOf(d.View)
 	for _, vol := range d.View.Volumes(metadata.Position{}, 0) {
 		if c := h.unplaceable(vol); c != nil {
-			list.addVolume(d.ofVolumes(policyUnmet, ""), vol, func() *metapb.Condition { return c })
+			list.addVolume(d.ofVolumes(policyUnmet, ""), vol, false, func() *metapb.Condition { return c })
 		}
 	}
 	return list.conditions("unplaceable volume", "Resolve the listed ones first.")
@@ -193,8 +192,7 @@ func (d *diagnoser) unplaceableConditions() []*metapb.Condition {
 func (d *diagnoser) recoveryConditions() []*metapb.Condition {
 	var list namedList
 	for _, vol := range d.View.Closed("", 0) {
-		list.add(func() *metapb.Condition { return d.closedCondition(vol) })
-		d.ofVolumes(volumeClosed, "").includesAs(vol, true, list.list[0])
+		list.addVolume(d.ofVolumes(volumeClosed, ""), vol, true, func() *metapb.Condition { return d.closedCondition(vol) })
 	}
 	return list.volumeConditions(metapb.Condition_ERROR, "closed by the quorum recovery", "`gabion recovery status` lists them.")
 }
@@ -261,10 +259,10 @@ func (d *diagnoser) integrityConditions() []*metapb.Condition {
 	v := d.View
 	for _, vol := range v.Scrubbable() {
 		if vol.GetIntegrity().GetDamage() != nil {
-			damaged.addVolume(d.ofVolumes(volumeDamaged, ""), vol, func() *metapb.Condition { return d.damageCondition(vol) })
+			damaged.addVolume(d.ofVolumes(volumeDamaged, ""), vol, false, func() *metapb.Condition { return d.damageCondition(vol) })
 		}
 		if d.ScrubOverdue(vol) {
-			overdue.addVolume(d.ofVolumes(scrubOverdue, ""), vol, func() *metapb.Condition { return d.overdueCondition(vol) })
+			overdue.addVolume(d.ofVolumes(scrubOverdue, ""), vol, false, func() *metapb.Condition { return d.overdueCondition(vol) })
 		}
 	}
 	for _, disk := range v.Disks() {

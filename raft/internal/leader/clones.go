@@ -33,18 +33,15 @@ func (c *CloneCollector) Requested(id string) {
 	c.requested[id] = true
 }
 
-func (c *CloneCollector) takeRequests() map[string]bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	requested := c.requested
-	c.requested = nil
-	return requested
-}
-
 // Round is to be called every MaintainEvery. A clone that is already old when first seen is left to
 // the operator: the metadata may come from a backup taken before the clone was completed and used.
 func (c *CloneCollector) Round(ctx context.Context, term uint64) {
-	v, requested, idle := c.View(), c.takeRequests(), map[string]time.Duration{}
+	c.mu.Lock()
+	requested := c.requested
+	c.requested = nil
+	c.mu.Unlock()
+
+	v, idle := c.View(), map[string]time.Duration{}
 	passed, newTerm := c.timer.lap(term, c.Clock())
 	if newTerm {
 		c.idle = nil

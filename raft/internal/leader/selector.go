@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
@@ -295,14 +296,10 @@ func checkFirstPrimary(v *metadata.View, vol *metapb.Volume, node string) error 
 
 // nodeChoice formats nodes to follow "connect to node".
 func nodeChoice(nodes []string) string {
-	var list []string
-	for _, name := range nodes {
-		list = append(list, fmt.Sprintf("%q", name))
+	if len(nodes) == 1 {
+		return strconv.Quote(nodes[0])
 	}
-	if len(list) == 1 {
-		return list[0]
-	}
-	return fmt.Sprintf("one of %v", list)
+	return fmt.Sprintf("one of %q", nodes)
 }
 
 // WhyMoved is the reason for a change of primary, or empty if the primary stays the same.
