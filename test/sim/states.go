@@ -13,8 +13,8 @@ import (
 )
 
 // The simulator counts the state transitions listed in server/primary/REPLICAS.md (replicas) and
-// raft/metadata/DESIGN.md (replica records, volumes, extent groups), so that a test can tell which
-// ones random runs never reach.
+// raft/metadata/REPLICAS.md and raft/metadata/DESIGN.md (replica records, volumes, extent groups), so
+// that a test can tell which ones random runs never reach.
 
 func (w *world) count(format string, args ...any) { w.transitions[fmt.Sprintf(format, args...)]++ }
 
